@@ -20,6 +20,7 @@ use tokio::sync::{Notify, broadcast};
 use crate::model::{EncodedMessage, RetryPolicy, meter::HistogramView};
 
 pub mod embedded;
+mod queue;
 pub mod redis;
 #[cfg(test)]
 pub mod rig;

@@ -6,17 +6,13 @@
 //! index entry a message and a few bits a queue. The log of appended fjall- or LMDB-like stores was measured at a third to a
 //! seventh of the throughput of the plain segmented log used here.
 
-mod bits;
 mod checkpoint;
 mod clock;
 mod gather;
-mod leases;
 pub mod log;
 mod op;
-mod queue;
 mod state;
 mod timer;
-mod topic_log;
 
 use std::{
     path::Path,
@@ -32,19 +28,22 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
+pub use self::{clock::Clock, log::Durability};
 use self::{
-    bits::BLOCK,
     log::{AppendKind, Body, Location, Log, LogError, LogOptions},
     op::{Op, Ranges},
-    queue::{Budget, Effects, Picked, Seen},
     state::State,
     timer::Timer,
 };
-pub use self::{clock::Clock, log::Durability};
 use super::{
     Append, Appended, Attached, Broker, BrokerError, Change, DeadLetter, DeadlineChange, Effect, Event, Filter, Kind,
     LeaseRequest, LeaseToken, Leased, Measure, MeasureValue, Outcome, Peek, PeekRequest, Peeked, QueueRef, QueueStats, Record,
     Route, SeekTarget, Session, TopicRef,
+    queue::{
+        self, Budget, Effects, Picked, Seen,
+        bits::{self, BLOCK},
+        topic_log,
+    },
 };
 use crate::model::{EncodedMessage, Seal};
 

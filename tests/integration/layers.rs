@@ -40,7 +40,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("auth", &["connector", "rules", "broker", "model"]),
     ("connector", &["rules", "broker", "telemetry", "model"]),
     ("rules", &["model"]),
-    ("embedded", &["broker", "model"]),
+    ("embedded", &["queue", "broker", "model"]),
+    ("queue", &["broker", "model"]),
     ("redis", &["broker", "model"]),
     ("broker", &["model"]),
     ("model", &[]),
@@ -137,7 +138,7 @@ fn violations(file: &str, text: &str) -> Vec<String> {
 /// The layer of a module: its first part, but each engine is one of its own.
 fn layer<'p>(module: &[&'p str]) -> &'p str {
     match module {
-        ["broker", engine @ ("embedded" | "redis"), ..] => engine,
+        ["broker", engine @ ("embedded" | "redis" | "queue"), ..] => engine,
         [first, ..] => first,
         [] => "",
     }

@@ -2,15 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-/// Where a body lies. Stays valid until its segment is trimmed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
-pub struct Location {
-    pub segment: u32,
-    /// Bytes from the start of the segment.
-    pub offset: u32,
-    /// Bytes of the body.
-    pub length: u32,
-}
+pub use crate::broker::queue::Location;
 
 /// A body to append, in two parts that are stored one after the other: what is added to a message need not be copied behind it
 /// first.

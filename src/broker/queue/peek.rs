@@ -3,9 +3,9 @@
 use super::{Place, Queue};
 use crate::broker::{
     Standing,
-    embedded::{
+    queue::{
+        Location,
         bits::{BLOCK, block_of, offset_of},
-        log::Location,
         topic_log::TopicLog,
     },
 };

@@ -3,7 +3,7 @@
 use super::{Budget, Effects, Lease, Picked, Place, Queue};
 use crate::broker::{
     LeaseToken,
-    embedded::{
+    queue::{
         bits::{BLOCK, block_of, offset_of},
         topic_log::TopicLog,
     },

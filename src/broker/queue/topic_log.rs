@@ -11,8 +11,8 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::{
+    Location,
     bits::{BLOCK, Bits, block_of, offset_of},
-    log::Location,
 };
 
 /// One stored message.

@@ -3,7 +3,7 @@
 use super::{Acknowledged, Dead, Effects, Lease, Leases, Place, Queue, Retry};
 use crate::broker::{
     Backoff, LeaseToken, Outcome,
-    embedded::{
+    queue::{
         bits::{block_of, offset_of},
         topic_log::TopicLog,
     },

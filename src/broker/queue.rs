@@ -4,27 +4,31 @@
 //! A message of the queue is in exactly one place: acknowledged; fresh (not looked at yet, at or after `cursor`); leased;
 //! ready or delayed for redelivery; parked in the line of its ordering key; or dead, waiting to be forwarded.
 
+pub mod bits;
 mod dead;
 mod due;
+pub mod leases;
 mod leasing;
+mod location;
 mod ordering;
 mod peek;
 mod seek;
 mod settling;
 mod stored;
+pub mod topic_log;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use super::{
+use self::{
     bits::{BLOCK, Bits, block_of, offset_of},
     leases::{Lease, Leases},
-    log::Location,
     topic_log::TopicLog,
 };
 use crate::broker::{LeaseToken, Outcome, QueueConfig, QueueStats};
 use leasing::Pick;
+pub use location::Location;
 use ordering::Keys;
 pub use peek::Seen;
 pub use seek::SnapshotState;

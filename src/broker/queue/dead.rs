@@ -3,7 +3,7 @@
 use super::{Dead, Effects, Queue};
 use crate::broker::{
     LeaseToken,
-    embedded::{log::Location, topic_log::TopicLog},
+    queue::{Location, topic_log::TopicLog},
 };
 
 impl Queue {

@@ -3,7 +3,7 @@
 use super::{Effects, Lease, MAX_SETTLED, Place, Queue, SETTLED_MS};
 use crate::broker::{
     Backoff,
-    embedded::{
+    queue::{
         bits::{BLOCK, block_of, offset_of},
         topic_log::TopicLog,
     },

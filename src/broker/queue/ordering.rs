@@ -12,7 +12,7 @@ use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use super::{Effects, Lease, Pick, Place, Queue};
-use crate::broker::embedded::topic_log::TopicLog;
+use crate::broker::queue::topic_log::TopicLog;
 
 /// The session number of a key that belongs to nobody.
 const NOBODY: u64 = 0;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Effects, Queue, QueueBlock};
-use crate::broker::embedded::{
+use crate::broker::queue::{
     bits::{BLOCK, Bits, block_of, offset_of},
     topic_log::TopicLog,
 };
