@@ -19,11 +19,11 @@ use tokio::sync::{Notify, broadcast};
 
 use crate::model::{EncodedMessage, RetryPolicy, meter::HistogramView};
 
+#[cfg(test)]
+pub mod conformance;
 pub mod embedded;
 mod queue;
 pub mod redis;
-#[cfg(test)]
-pub mod rig;
 
 // ---------------------------------------------------------------------------------------------------------------- errors
 

@@ -2,6 +2,7 @@
 
 mod clock;
 mod model;
+#[path = "../conformance/promises.rs"]
 mod promises;
 mod restarts;
 mod room;
@@ -12,7 +13,7 @@ use super::*;
 use crate::{
     broker::{
         Expect, Target,
-        rig::{self, START_MS, account, change, ledger, retry, text},
+        conformance::{self, START_MS, account, change, ledger, retry, text},
     },
     model::EncodedMessage,
 };
@@ -20,7 +21,7 @@ use crate::{
 /// Of a broker on disk: so small that tests fill several.
 pub const SEGMENT_BYTES: u32 = 256 << 10;
 
-pub type Rig = rig::Rig<Embedded>;
+pub type Rig = conformance::Rig<Embedded>;
 
 impl Rig {
     pub async fn new() -> Self {

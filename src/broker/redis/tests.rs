@@ -9,9 +9,9 @@ mod rounds;
 pub mod server;
 mod trouble;
 
-// The very tests of the embedded engine: both must keep the same promises.
+// Every engine compiles the conformance suite against its own `Rig`.
 #[allow(clippy::duplicate_mod)]
-#[path = "../embedded/tests/promises.rs"]
+#[path = "../conformance/promises.rs"]
 mod promises;
 
 use std::sync::atomic::AtomicU64;
@@ -19,13 +19,14 @@ use std::sync::atomic::AtomicU64;
 use super::*;
 use crate::{
     broker::{
-        Backoff, Effect, Expect, QueueConfig, Target, TopicConfig, next_session_id,
-        rig::{self, START_MS, account, change, lease_request, ledger, retry, text},
+        Backoff, Effect, Expect, QueueConfig, Target, TopicConfig,
+        conformance::{self, START_MS, account, change, lease_request, ledger, retry, text},
+        next_session_id,
     },
     model::EncodedMessage,
 };
 
-pub type Rig = rig::Rig<Redis>;
+pub type Rig = conformance::Rig<Redis>;
 
 impl Rig {
     pub async fn new() -> Self {

@@ -721,7 +721,7 @@ async fn room_under_the_inflight_cap_goes_to_whoever_waits_for_it() {
     let queue = rig.queue(1, |c| c.retry = retry(60_000, 60_000)).await;
     rig.publish(&["a", "b", "c", "d"]).await;
     let (one, other) = (rig.session(&queue), rig.session(&queue));
-    let capped = |session| LeaseRequest { max_inflight: 2, ..crate::broker::rig::lease_request(&queue, session, 10) };
+    let capped = |session| LeaseRequest { max_inflight: 2, ..crate::broker::conformance::lease_request(&queue, session, 10) };
     let leased = rig.broker.lease(capped(&one)).await.unwrap();
     assert_eq!(leased.len(), 2);
     other.woken().await;
