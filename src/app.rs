@@ -1,32 +1,23 @@
 //! Puts the parts together: the process from start to drain.
 
 pub mod apply;
-mod body;
 pub mod cli;
-mod coalesce;
-mod connection;
-mod dispatch;
-mod exchange;
 mod exporting;
 mod files;
 pub mod floor;
-mod health;
 pub mod healthcheck;
 pub mod import;
 pub mod keys;
-mod listen;
 pub mod logs;
 pub mod mirror;
 mod node;
 mod preload;
 mod pushing;
-mod reflection;
 pub mod reset;
 mod security;
 mod signals;
 mod start;
 pub mod wait;
-mod workers;
 
 use std::{
     io::{self, Write},
@@ -41,21 +32,20 @@ use tokio::{net::TcpListener, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 use tonic_health::pb::health_server::HealthServer;
 
-use self::{
-    connection::Server,
-    dispatch::{Dispatch, Services},
-    exporting::Exporting,
-    health::Readiness,
-    security::Security,
-    signals::Signals,
-    start::Core,
-    workers::Workers,
-};
+use self::{exporting::Exporting, security::Security, signals::Signals, start::Core};
 use crate::{
     admin::{Admin, Requests},
     api::proto::FILE_DESCRIPTOR_SET,
     auth::KeysError,
     broker::BrokerError,
+    server::{
+        connection::Server,
+        dispatch::{Dispatch, Services},
+        health::Readiness,
+        listen::{self, ListenError},
+        reflection,
+        workers::Workers,
+    },
     settings::{BrokerUrl, Settings},
     tls::{Acceptor, TlsError},
 };
@@ -109,6 +99,12 @@ pub enum Error {
     Push(String),
     #[error("{0}")]
     Telemetry(String),
+}
+
+impl From<ListenError> for Error {
+    fn from(ListenError(address, error): ListenError) -> Self {
+        Self::Listen(address, error)
+    }
 }
 
 /// Exit code when a second signal cuts the drain short.

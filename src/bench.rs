@@ -3,6 +3,7 @@
 //! Every run makes its own topic and subscriptions, prints one line of JSON and removes them again. Each payload begins
 //! with its number and the time it was sent, so that loss, repeats, order and latency are seen by the receiver.
 
+pub(crate) mod baseline;
 mod client;
 mod idle;
 mod latency;

@@ -17,6 +17,7 @@ pub mod model;
 pub mod push;
 pub mod resources;
 pub mod rules;
+mod server;
 pub mod settings;
 pub mod telemetry;
 pub mod tls;

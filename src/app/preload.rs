@@ -9,13 +9,14 @@ use serde_json::{Map, json};
 use tonic::body::Body;
 use tower::Service;
 
-use super::{Error, dispatch, start};
+use super::{Error, start};
 use crate::{
     api::grpc::Gate,
     auth::Guard,
     broker::BrokerError,
     connector::Connector,
     resources::{Action, Caller, Document, Failure, Kind, Plan},
+    server::dispatch,
     settings::{PreloadExisting, Settings},
 };
 

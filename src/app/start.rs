@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use super::{Error, dispatch::Services, node, preload, pushing::Pushing};
+use super::{Error, node, preload, pushing::Pushing};
 use crate::{
     api::grpc::{self, Gate},
     broker::{
@@ -15,6 +15,7 @@ use crate::{
         redis,
     },
     connector::{self, Connector, Options},
+    server::dispatch::Services,
     settings::{BrokerUrl, Durability, Settings},
 };
 

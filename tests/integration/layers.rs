@@ -8,6 +8,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "app",
         &[
+            "server",
             "settings",
             "tls",
             "api",
@@ -27,8 +28,9 @@ const LAYERS: &[(&str, &[&str])] = &[
             "model",
         ],
     ),
+    ("server", &["settings", "tls", "api", "push", "admin", "auth", "broker", "telemetry", "model"]),
     // The load generator is a client: it knows the protocol and what a message is.
-    ("bench", &["client", "api", "model"]),
+    ("bench", &["client", "server", "api", "model"]),
     // So is what copies messages, and what compares resources with a file.
     ("mirror", &["client", "api", "model"]),
     ("resources", &["client", "api"]),
@@ -116,7 +118,8 @@ fn collect(folder: &Path, files: &mut Vec<String>) {
 
 /// What a file names that its layer must not.
 fn violations(file: &str, text: &str) -> Vec<String> {
-    let text = text.split(TESTS).next().unwrap_or_default();
+    // A quoted path is a log target, not an import.
+    let text = &text.split(TESTS).next().unwrap_or_default().replace("\"landline::", "\"");
     let module: Vec<_> = file.trim_end_matches(".rs").split('/').collect();
     let own = layer(&module);
     let Some((_, allowed)) = LAYERS.iter().find(|(name, _)| *name == own) else {

@@ -20,13 +20,13 @@ use crate::{
         rest::{self, Rest, SetupError},
         status,
     },
-    app::{
+    auth::{Authenticator, CallerRef, Invalid, Mode, Peer},
+    model::text::clipped,
+    server::{
         body::{Budget, Counted},
         connection::HEADER_LIST_BYTES,
         exchange,
     },
-    auth::{Authenticator, CallerRef, Invalid, Mode, Peer},
-    model::text::clipped,
     telemetry,
 };
 

@@ -28,6 +28,8 @@ use crate::{
     tls::{Acceptor, PeerName},
 };
 
+/// The name that `LOG` filters use for this module.
+const LOG_TARGET: &str = "landline::app::connection";
 /// Time from the connection to its first bytes; a client that means to speak does it at once.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time a TLS handshake may take: a few round trips, and processor time when many come at once.
@@ -105,7 +107,7 @@ impl Server {
         };
         if let Err(error) = outcome {
             // Clients come and go as they like: of interest only when one is looked at closely.
-            tracing::debug!(%error, "connection ended");
+            tracing::debug!(target: LOG_TARGET, %error, "connection ended");
         }
     }
 

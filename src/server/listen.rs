@@ -12,9 +12,11 @@ use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-use super::{Error, workers::Workers};
+use super::workers::Workers;
 use crate::settings::{Bind, DEFAULT_ADMIN, Settings};
 
+/// The name that `LOG` filters use for this module.
+const LOG_TARGET: &str = "landline::app::listen";
 /// Connections the kernel completes while the server is busy; Linux caps it at its own `somaxconn`, 4096 by default.
 const BACKLOG: i32 = 4096;
 /// Ports to try when any port will do and the one the first address got is taken on the second.
@@ -27,16 +29,21 @@ const COMPLAINT_INTERVAL: Duration = Duration::from_secs(10);
 /// Longer than HTTP/2's own keep-alive takes, so it decides only where there is none.
 const UNACKNOWLEDGED_BYTES_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// An address that could not be bound.
+#[derive(Debug, thiserror::Error)]
+#[error("can't listen on {0}: {1}")]
+pub struct ListenError(pub SocketAddr, #[source] pub io::Error);
+
 /// Opens a socket for each address, all on one port.
 ///
 /// # Errors
-/// [`Error::Listen`] names the address.
-pub fn open(settings: &Settings) -> Result<Vec<TcpListener>, Error> {
+/// [`ListenError`] names the address.
+pub fn open(settings: &Settings) -> Result<Vec<TcpListener>, ListenError> {
     let mut tries = 0;
     loop {
         tries += 1;
         match open_all(&settings.bind, settings.port) {
-            Err(Error::Listen(address, error))
+            Err(ListenError(address, error))
                 if settings.port == 0
                     && address.port() != 0
                     && error.kind() == io::ErrorKind::AddrInUse
@@ -46,21 +53,21 @@ pub fn open(settings: &Settings) -> Result<Vec<TcpListener>, Error> {
     }
 }
 
-fn open_all(bind: &Bind, mut port: u16) -> Result<Vec<TcpListener>, Error> {
+fn open_all(bind: &Bind, mut port: u16) -> Result<Vec<TcpListener>, ListenError> {
     let has_ipv4 = bind.addresses.iter().any(IpAddr::is_ipv4);
     let mut listeners: Vec<TcpListener> = Vec::new();
     for &ip in &bind.addresses {
         let address = SocketAddr::new(ip, port);
         match open_one(address, has_ipv4) {
             Ok(listener) => {
-                port = listener.local_addr().map_err(|e| Error::Listen(address, e))?.port();
+                port = listener.local_addr().map_err(|e| ListenError(address, e))?.port();
                 listeners.push(listener);
             }
             // Containers are often without IPv6; localhost then is 127.0.0.1 alone.
             Err(error) if bind.is_localhost && !listeners.is_empty() && error.kind() != io::ErrorKind::AddrInUse => {
-                tracing::debug!(%address, %error, "not listening there");
+                tracing::debug!(target: LOG_TARGET, %address, %error, "not listening there");
             }
-            Err(error) => return Err(Error::Listen(address, error)),
+            Err(error) => return Err(ListenError(address, error)),
         }
     }
     Ok(listeners)
@@ -83,16 +90,16 @@ fn open_one(address: SocketAddr, has_ipv4: bool) -> io::Result<TcpListener> {
 /// Opens the admin address, if there is one.
 ///
 /// # Errors
-/// [`Error::Listen`], but for [the default address](DEFAULT_ADMIN): there the server does without.
-pub fn open_admin(settings: &Settings) -> Result<Option<TcpListener>, Error> {
+/// [`ListenError`], but for [the default address](DEFAULT_ADMIN): there the server does without.
+pub fn open_admin(settings: &Settings) -> Result<Option<TcpListener>, ListenError> {
     let Some(address) = settings.admin else { return Ok(None) };
     match open_one(address, false) {
         Ok(listener) => Ok(Some(listener)),
         Err(error) if address == DEFAULT_ADMIN => {
-            tracing::warn!(%address, %error, "no metrics: set CONNECTORS_GCP_ADMIN_ADDRESS to another address");
+            tracing::warn!(target: LOG_TARGET, %address, %error, "no metrics: set CONNECTORS_GCP_ADMIN_ADDRESS to another address");
             Ok(None)
         }
-        Err(error) => Err(Error::Listen(address, error)),
+        Err(error) => Err(ListenError(address, error)),
     }
 }
 
@@ -107,7 +114,7 @@ pub async fn accept(listener: TcpListener, workers: Arc<Workers>, max_connection
         match accepted {
             Ok((stream, _)) if workers.connections() < max_connections => {
                 if let Err(error) = hand_over(stream, &workers) {
-                    tracing::debug!(%error, "connection lost before it began");
+                    tracing::debug!(target: LOG_TARGET, %error, "connection lost before it began");
                 }
             }
             // Closing it tells the client at once, where leaving it in the backlog would let it hang.
@@ -145,7 +152,7 @@ impl Complaint {
         let mut last = self.last.lock();
         if last.is_none_or(|at| at.elapsed() >= COMPLAINT_INTERVAL) {
             *last = Some(Instant::now());
-            tracing::warn!("{text}");
+            tracing::warn!(target: LOG_TARGET, "{text}");
         }
     }
 }
@@ -155,7 +162,7 @@ impl Complaint {
 mod tests {
     use super::*;
 
-    fn addresses(bind: &str, port: u16) -> Result<Vec<SocketAddr>, Error> {
+    fn addresses(bind: &str, port: u16) -> Result<Vec<SocketAddr>, ListenError> {
         let settings = crate::settings::load(None, [], &[format!("BIND={bind}"), format!("PORT={port}"), "AUTH=off".into()])
             .unwrap()
             .settings;

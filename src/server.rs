@@ -1,0 +1,11 @@
+//! The HTTP server: listeners, connections, worker threads, request dispatch and health.
+
+mod body;
+mod coalesce;
+pub(crate) mod connection;
+pub(crate) mod dispatch;
+mod exchange;
+pub(crate) mod health;
+pub(crate) mod listen;
+pub(crate) mod reflection;
+pub(crate) mod workers;
