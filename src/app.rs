@@ -1,23 +1,16 @@
 //! Puts the parts together: the process from start to drain.
 
-pub mod apply;
-pub mod cli;
 mod exporting;
 mod files;
 pub mod floor;
-pub mod healthcheck;
-pub mod import;
-pub mod keys;
 pub mod logs;
-pub mod mirror;
 mod node;
 mod preload;
 mod pushing;
-pub mod reset;
+mod released;
 mod security;
-mod signals;
+pub(crate) mod signals;
 mod start;
-pub mod wait;
 
 use std::{
     io::{self, Write},
@@ -32,6 +25,7 @@ use tokio::{net::TcpListener, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 use tonic_health::pb::health_server::HealthServer;
 
+pub use self::released::*;
 use self::{exporting::Exporting, security::Security, signals::Signals, start::Core};
 use crate::{
     admin::{Admin, Requests},
@@ -108,7 +102,7 @@ impl From<ListenError> for Error {
 }
 
 /// Exit code when a second signal cuts the drain short.
-const EXIT_CUT_SHORT: i32 = 130;
+pub(crate) const EXIT_CUT_SHORT: i32 = 130;
 /// Time the broker gets, after the drain, to write what is pending.
 const BROKER_CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 

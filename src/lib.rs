@@ -9,6 +9,7 @@ pub mod app;
 pub mod auth;
 pub mod bench;
 pub mod broker;
+mod cli;
 pub mod client;
 pub mod connector;
 pub mod mirror;
@@ -21,3 +22,5 @@ mod server;
 pub mod settings;
 pub mod telemetry;
 pub mod tls;
+
+pub use cli::run;

@@ -6,6 +6,7 @@
 mod caller;
 mod compare;
 mod document;
+pub(crate) mod import;
 mod plan;
 mod text;
 mod yaml;

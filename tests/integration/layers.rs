@@ -4,7 +4,8 @@ use std::{fs, path::Path};
 
 /// The layers and what each may name, beside itself.
 const LAYERS: &[(&str, &[&str])] = &[
-    ("main", &["app", "settings"]),
+    ("main", &[]),
+    ("cli", &["app", "settings", "tls", "auth", "bench", "client", "mirror", "resources", "broker", "redis", "model"]),
     (
         "app",
         &[
@@ -33,7 +34,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("bench", &["client", "server", "api", "model"]),
     // So is what copies messages, and what compares resources with a file.
     ("mirror", &["client", "api", "model"]),
-    ("resources", &["client", "api"]),
+    ("resources", &["client", "api", "model"]),
     ("client", &["tls", "auth"]),
     ("settings", &["tls", "auth", "connector", "telemetry", "model"]),
     ("api", &["auth", "connector", "rules", "broker", "model"]),
@@ -53,8 +54,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("tls", &[]),
 ];
 
-/// The crate's root names everything; the others are compiled for tests only, which stand on a real engine.
-const SKIPPED: &[&str] = &["lib.rs", "tests.rs", "rig.rs"];
+/// The crate's root and the released paths name everything; the others are compiled for tests only, which stand on a real engine.
+const SKIPPED: &[&str] = &["lib.rs", "released.rs", "tests.rs", "rig.rs"];
 
 /// Where the tests within a file begin; they end the file.
 const TESTS: &str = "#[cfg(test)]\nmod tests {";

@@ -1,15 +1,54 @@
 //! `landline keys`: issues, lists and takes back service-account keys.
 
-use std::io::Write;
+use std::{io::Write, path::PathBuf};
 
-use super::{
-    Error,
-    cli::{CreateKey, KeysCommand},
-};
+use clap::{Args, Subcommand};
+
+use super::Error;
 use crate::{
     auth::{KeyFile, KeysError, Registry},
     settings::Settings,
 };
+
+/// What `landline keys` does.
+#[derive(Debug, Clone, Subcommand)]
+pub enum KeysCommand {
+    /// Make a key: its private half goes to a new file that Google's clients load, its public half to AUTH_KEYS_FILE
+    Create(CreateKey),
+    /// Print the ids and holders of all keys
+    List,
+    /// Take a key back; running servers notice within seconds
+    Delete {
+        /// The key's id
+        id: String,
+    },
+}
+
+/// Arguments of `landline keys create`.
+#[derive(Debug, Clone, Args)]
+pub struct CreateKey {
+    /// The key file to write; it must not exist
+    #[arg(long, value_name = "FILE")]
+    pub out: PathBuf,
+
+    /// Whose key it is; policies call its holder serviceAccount:EMAIL. Made up by default
+    #[arg(long, value_name = "EMAIL", value_parser = parse_email)]
+    pub email: Option<String>,
+
+    /// The project that clients take for theirs when they are told no other
+    #[arg(long, value_name = "ID", default_value = "landline")]
+    pub project: String,
+
+    /// Where clients reach the server, HOST:PORT or a URL; ADVERTISED_ENDPOINT by default
+    #[arg(long, value_name = "ADDRESS")]
+    pub endpoint: Option<String>,
+}
+
+fn parse_email(text: &str) -> Result<String, String> {
+    let legal = text.split_once('@').is_some_and(|(name, domain)| !name.is_empty() && !domain.is_empty())
+        && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"@._-+".contains(&b));
+    if legal { Ok(text.to_owned()) } else { Err("must look like orders@shop.example".into()) }
+}
 
 /// Carries out what was asked; the answer goes to standard output.
 ///

@@ -2,8 +2,10 @@
 
 use tokio_util::sync::CancellationToken;
 
-use super::{EXIT_CUT_SHORT, Error, signals::Signals};
-use crate::mirror::{self, Options};
+use crate::{
+    app::{EXIT_CUT_SHORT, Error, signals::Signals},
+    mirror::{self, Options},
+};
 
 /// Copies until SIGTERM or SIGINT, then drains. A second signal ends at once.
 ///

@@ -4,14 +4,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
-    io::Write,
     path::{Path, PathBuf},
 };
 
-use clap::Args;
 use serde_json::{Map, Value, json};
 
-use super::Error;
 use crate::model::access::PermissionSet;
 
 /// Fields of a topic that the server keeps.
@@ -43,38 +40,14 @@ const EXPORTS: [&str; 3] = ["bigqueryConfig", "cloudStorageConfig", "bigtableCon
 /// What stands for the topic of a subscription whose topic was deleted.
 const DELETED_TOPIC: &str = "_deleted-topic_";
 
-/// Arguments of `landline import`.
-#[derive(Debug, Clone, Args)]
-pub struct Import {
-    /// Output of `gcloud pubsub topics list --format=json`; may be repeated
-    #[arg(long, value_name = "FILE", required = true)]
-    topics: Vec<PathBuf>,
-
-    /// Output of `gcloud pubsub subscriptions list --format=json`; may be repeated
-    #[arg(long, value_name = "FILE")]
-    subscriptions: Vec<PathBuf>,
-
-    /// Output of `gcloud pubsub schemas list --view=full --format=json`, or `list-revisions` of one schema; may be repeated
-    #[arg(long, value_name = "FILE")]
-    schemas: Vec<PathBuf>,
-
-    /// A resource's full name, and the output of its `get-iam-policy --format=json`; may be repeated
-    #[arg(long, value_name = "RESOURCE=FILE", value_parser = parse_policy)]
-    policy: Vec<(String, PathBuf)>,
-
-    /// Another name for a project; may be repeated
-    #[arg(long, value_name = "OLD=NEW", value_parser = parse_rename)]
-    project: Vec<(String, String)>,
-}
-
-fn parse_rename(text: &str) -> Result<(String, String), String> {
+pub fn parse_rename(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((old, new)) if !old.is_empty() && !new.is_empty() => Ok((old.to_owned(), new.to_owned())),
         _ => Err("must be OLD=NEW".into()),
     }
 }
 
-fn parse_policy(text: &str) -> Result<(String, PathBuf), String> {
+pub fn parse_policy(text: &str) -> Result<(String, PathBuf), String> {
     match text.split_once('=') {
         Some((resource, file)) if resource.starts_with("projects/") && !file.is_empty() => Ok((resource.to_owned(), file.into())),
         _ => Err("must be RESOURCE=FILE, such as projects/shop/topics/orders=policy.json".into()),
@@ -83,42 +56,18 @@ fn parse_policy(text: &str) -> Result<(String, PathBuf), String> {
 
 /// What gcloud printed.
 #[derive(Default)]
-struct Lists {
-    topics: Vec<Map<String, Value>>,
-    subscriptions: Vec<Map<String, Value>>,
+pub struct Lists {
+    pub topics: Vec<Map<String, Value>>,
+    pub subscriptions: Vec<Map<String, Value>>,
     /// Revisions of schemas.
-    schemas: Vec<Map<String, Value>>,
-    policies: Vec<(String, Map<String, Value>)>,
+    pub schemas: Vec<Map<String, Value>>,
+    pub policies: Vec<(String, Map<String, Value>)>,
 }
 
-/// Prints the file to standard output, and what it can't carry to standard error.
-///
-/// # Errors
-/// When a list can't be read or the output can't be written.
-pub fn run(import: &Import) -> Result<(), Error> {
-    let mut lists = Lists {
-        topics: read_all(&import.topics)?,
-        subscriptions: read_all(&import.subscriptions)?,
-        schemas: read_all(&import.schemas)?,
-        policies: Vec::new(),
-    };
-    for (resource, path) in &import.policy {
-        let policy = read_policy(path).map_err(|why| Error::Import(format!("{}: {why}", path.display())))?;
-        lists.policies.push((resource.clone(), policy));
-    }
-    let (document, left_out) = convert(lists, &import.project);
-    for line in left_out {
-        eprintln!("left out: {line}");
-    }
-    let text = serde_json::to_string_pretty(&document).map_err(|e| Error::Import(e.to_string()))?;
-    let mut out = std::io::stdout().lock();
-    writeln!(out, "{text}").and_then(|()| out.flush()).map_err(Error::Output)
-}
-
-fn read_all(paths: &[PathBuf]) -> Result<Vec<Map<String, Value>>, Error> {
+pub fn read_all(paths: &[PathBuf]) -> Result<Vec<Map<String, Value>>, String> {
     let mut resources = Vec::new();
     for path in paths {
-        resources.extend(read(path).map_err(|why| Error::Import(format!("{}: {why}", path.display())))?);
+        resources.extend(read(path).map_err(|why| format!("{}: {why}", path.display()))?);
     }
     Ok(resources)
 }
@@ -137,7 +86,7 @@ fn read(path: &Path) -> Result<Vec<Map<String, Value>>, String> {
     }
 }
 
-fn read_policy(path: &Path) -> Result<Map<String, Value>, String> {
+pub fn read_policy(path: &Path) -> Result<Map<String, Value>, String> {
     let text = fs::read_to_string(path).map_err(|e| e.to_string())?;
     match serde_json::from_str(&text).map_err(|e| e.to_string())? {
         Value::Object(policy)
@@ -150,7 +99,7 @@ fn read_policy(path: &Path) -> Result<Map<String, Value>, String> {
 }
 
 /// The file's content, and what is not in it, a line each.
-fn convert(lists: Lists, renames: &[(String, String)]) -> (Value, Vec<String>) {
+pub fn convert(lists: Lists, renames: &[(String, String)]) -> (Value, Vec<String>) {
     let Lists { topics, subscriptions, schemas, policies } = lists;
     let mut left_out = Vec::new();
     let mut missing = vec!["messages", "snapshots"];

@@ -1,0 +1,68 @@
+//! The command line: one module per command.
+
+pub mod apply;
+pub mod arguments;
+pub mod bench;
+pub mod check_config;
+pub mod healthcheck;
+pub mod import;
+pub mod inspect;
+pub mod keys;
+pub mod mirror;
+pub mod reset;
+pub mod wait;
+
+use std::process::ExitCode;
+
+use self::arguments::{Arguments, Command};
+use crate::{
+    app::{self, Error},
+    settings::{Loaded, Wrong},
+};
+
+/// Exit code for a wrong command line or setting, as clap's own.
+const USAGE: u8 = 2;
+
+/// Runs the `landline` command with the arguments of this process.
+pub fn run() -> ExitCode {
+    let arguments = Arguments::read();
+    let done = match arguments.command() {
+        Command::Serve => with_settings(&arguments, |loaded| {
+            app::logs::start(&loaded.settings);
+            app::serve(loaded.settings)
+        }),
+        Command::CheckConfig => with_settings(&arguments, |loaded| check_config::print(&loaded)),
+        Command::Healthcheck(check) => with_settings(&arguments, |loaded| healthcheck::run(&check, &loaded.settings)),
+        Command::Keys(command) => with_settings(&arguments, |loaded| keys::run(&command, &loaded.settings)),
+        Command::Inspect(asked) => with_settings(&arguments, |loaded| inspect::inspect(&asked, &loaded.settings)),
+        Command::Apply(apply) => match apply::run(&apply) {
+            Ok(code @ 1..) => return ExitCode::from(code),
+            done => Ok(done.map(drop)),
+        },
+        Command::Reset(reset) => match reset::run(&reset) {
+            Ok(code @ 1..) => return ExitCode::from(code),
+            done => Ok(done.map(drop)),
+        },
+        Command::Wait(wait) => with_settings(&arguments, |loaded| wait::run(&wait, &loaded.settings)),
+        Command::Import(import) => Ok(import::run(&import)),
+        Command::Mirror(options) => Ok(mirror::run(&options)),
+        Command::Bench(options) => Ok(bench::run_bench(&options)),
+        Command::Floor => with_settings(&arguments, |loaded| app::floor::serve(&loaded.settings)),
+    };
+    match done {
+        Ok(Ok(())) => ExitCode::SUCCESS,
+        Ok(Err(error)) => {
+            eprintln!("landline: {error}");
+            ExitCode::FAILURE
+        }
+        Err(wrong) => {
+            wrong.iter().for_each(|line| eprintln!("landline: {line}"));
+            ExitCode::from(USAGE)
+        }
+    }
+}
+
+/// Runs what needs the settings; the outer error is what is wrong with them.
+fn with_settings<T>(arguments: &Arguments, run: impl FnOnce(Loaded) -> T) -> Result<T, Vec<Wrong>> {
+    arguments.load_settings().map(run)
+}
