@@ -17,6 +17,7 @@ pub mod model;
 #[cfg(feature = "push")]
 pub mod push;
 pub mod resources;
+mod retry;
 pub mod rules;
 mod server;
 pub mod settings;

@@ -15,12 +15,13 @@ use crate::{
         redis,
     },
     connector::{self, Connector, Options},
+    retry::Backoff,
     server::dispatch::Services,
     settings::{BrokerUrl, Durability, Settings},
 };
 
-/// Pause between two tries to reach a broker that is not there; the second is the longest.
-const RETRY_PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+/// Delays between attempts to reach the broker.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
 /// The parts behind the API.
 pub struct Core {
@@ -73,10 +74,10 @@ fn broker_error(error: connector::Error) -> BrokerError {
 /// # Errors
 /// Only what does not pass by waiting.
 pub async fn open_patiently(settings: &Settings, port: u16) -> Result<Core, Error> {
-    let (mut pause, longest) = RETRY_PAUSES;
+    let mut backoff = BACKOFF;
     let mut said = String::new();
     loop {
-        tokio::time::sleep(pause).await;
+        backoff.wait().await;
         match open(settings, port).await {
             Err(error) if may_pass(&error, settings) => {
                 if std::mem::replace(&mut said, error.to_string()) != said {
@@ -85,7 +86,6 @@ pub async fn open_patiently(settings: &Settings, port: u16) -> Result<Core, Erro
             }
             opened => return opened,
         }
-        pause = (pause * 2).min(longest);
     }
 }
 

@@ -12,10 +12,11 @@ use super::{
 use crate::{
     api::proto::pubsub::{PublishRequest, publisher_client::PublisherClient},
     client::Connection,
+    retry::Backoff,
 };
 
-/// Pauses before a request is sent again: the first, and the longest.
-pub const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(15));
+/// Delays before a request is retried.
+pub const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(15));
 /// A request without an answer is sent again after this time.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -24,27 +25,6 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Destination {
     pub client: PublisherClient<Connection>,
     pub topic: String,
-}
-
-/// A pause that doubles, with some chance in it, so that not everyone comes back at once.
-pub struct Pause(Duration);
-
-impl Default for Pause {
-    fn default() -> Self {
-        Self(PAUSES.0)
-    }
-}
-
-impl Pause {
-    /// Waits; false when `stop` came first.
-    pub async fn wait(&mut self, stop: &CancellationToken) -> bool {
-        let time = self.0.mul_f64(rand::random_range(0.5..1.5));
-        self.0 = (self.0 * 2).min(PAUSES.1);
-        tokio::select! {
-            () = tokio::time::sleep(time) => true,
-            () = stop.cancelled() => false,
-        }
-    }
 }
 
 /// Adds the header by which balancers find the node of a resource.
@@ -101,7 +81,7 @@ impl Destination {
         stop: &CancellationToken,
         progress: &Progress,
     ) -> Option<Result<(), Status>> {
-        let mut pause = Pause::default();
+        let mut pause = BACKOFF;
         loop {
             let messages: Vec<_> = batch.items[range.clone()].iter().map(|item| item.wire.clone()).collect();
             let (count, bytes) = (messages.len(), messages.iter().map(bytes::Bytes::len).sum::<usize>());
@@ -119,7 +99,7 @@ impl Destination {
                 Err(_) => Status::deadline_exceeded("there was no answer within a minute"),
             };
             progress.tell(&format!("Publish: {}", text(&status)));
-            if !pause.wait(stop).await {
+            if !pause.wait_unless(stop).await {
                 return None;
             }
             progress.retries.fetch_add(1, Relaxed);

@@ -17,7 +17,7 @@ use super::{
     copy::{Verdict, copy},
     lanes::{Batch, Fate, Lanes, Taken},
     progress::Progress,
-    publish::{Destination, Pause, routed, text},
+    publish::{BACKOFF, Destination, routed, text},
     source::{Settle, Source},
 };
 use crate::{
@@ -106,7 +106,7 @@ async fn check(
     stop: &CancellationToken,
     progress: &Progress,
 ) -> Result<Option<Option<String>>, String> {
-    let mut pause = Pause::default();
+    let mut pause = BACKOFF;
     loop {
         let name = destination.topic.clone();
         let there = destination.client.get_topic(routed(GetTopicRequest { topic: name.clone() }, "topic", &name)).await;
@@ -131,7 +131,7 @@ async fn check(
                 _ => progress.tell(&format!("{name}: {}", text(&status))),
             },
         }
-        if !pause.wait(stop).await {
+        if !pause.wait_unless(stop).await {
             return Ok(None);
         }
     }

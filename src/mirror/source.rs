@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 
 use super::{
     progress::Progress,
-    publish::{Pause, routed, text},
+    publish::{BACKOFF, routed, text},
 };
 use crate::{
     api::proto::pubsub::{
@@ -17,6 +17,7 @@ use crate::{
         Subscription, subscriber_client::SubscriberClient,
     },
     client::Connection,
+    retry::Backoff,
 };
 
 /// Ack ids a request: Google bounds requests at 512 KiB, and an id has some 200 bytes.
@@ -62,7 +63,7 @@ impl Source {
     /// Receives until `stop`, over one stream at a time.
     pub async fn receive(mut self, out: mpsc::Sender<Vec<ReceivedMessage>>, stop: CancellationToken, progress: Arc<Progress>) {
         let client_id = format!("landline-mirror-{:x}", rand::random::<u64>());
-        let mut pause = Pause::default();
+        let mut pause = BACKOFF;
         while !stop.is_cancelled() {
             let ended = tokio::select! {
                 ended = self.stream(&client_id, &out, &mut pause) => ended,
@@ -72,14 +73,14 @@ impl Source {
             if !matches!(ended.code(), Code::Ok) {
                 progress.tell(&format!("StreamingPull: {}", text(&ended)));
             }
-            if !pause.wait(&stop).await {
+            if !pause.wait_unless(&stop).await {
                 return;
             }
         }
     }
 
     /// One stream, to its end.
-    async fn stream(&mut self, client_id: &str, out: &mpsc::Sender<Vec<ReceivedMessage>>, pause: &mut Pause) -> Status {
+    async fn stream(&mut self, client_id: &str, out: &mpsc::Sender<Vec<ReceivedMessage>>, pause: &mut Backoff) -> Status {
         let first = StreamingPullRequest {
             subscription: self.subscription.clone(),
             stream_ack_deadline_seconds: self.ack_deadline_seconds,
@@ -99,7 +100,7 @@ impl Source {
         loop {
             match answers.message().await {
                 Ok(Some(answer)) => {
-                    *pause = Pause::default();
+                    *pause = BACKOFF;
                     if !answer.received_messages.is_empty() && out.send(answer.received_messages).await.is_err() {
                         return Status::ok("");
                     }
@@ -135,7 +136,7 @@ impl Source {
 
     /// Until it is done, or the source says that it can't be: then the messages come again.
     async fn acknowledge(&mut self, ack_ids: &[String], progress: &Progress) {
-        let (mut pause, never) = (Pause::default(), CancellationToken::new());
+        let mut pause = BACKOFF;
         loop {
             let request = AcknowledgeRequest { subscription: self.subscription.clone(), ack_ids: ack_ids.to_vec() };
             let answer = self.client.acknowledge(routed(request, "subscription", &self.subscription));
@@ -148,12 +149,12 @@ impl Source {
             if matches!(status.code(), Code::InvalidArgument | Code::FailedPrecondition | Code::NotFound) {
                 return;
             }
-            pause.wait(&never).await;
+            pause.wait().await;
         }
     }
 
     async fn modify(&mut self, ack_ids: &[String], seconds: i32, progress: &Progress) {
-        let (mut pause, never) = (Pause::default(), CancellationToken::new());
+        let mut pause = BACKOFF;
         for _ in 0..SOME_TRIES {
             let request = ModifyAckDeadlineRequest {
                 subscription: self.subscription.clone(),
@@ -164,7 +165,7 @@ impl Source {
                 Ok(_) => return,
                 Err(status) => progress.tell(&format!("ModifyAckDeadline: {}", text(&status))),
             }
-            pause.wait(&never).await;
+            pause.wait().await;
         }
     }
 }

@@ -11,11 +11,12 @@ use tower::Service;
 use crate::{
     api::rest::{self, Rest, SetupError},
     client::Connection,
+    retry::Backoff,
 };
 
-/// Tries of a call over the network, and the pause before the second; it doubles.
+/// Attempts of a call over the network, and the delays between them.
 const TRIES: u32 = 5;
-const FIRST_PAUSE: Duration = Duration::from_millis(200);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(400), Duration::from_secs(4));
 /// Longest time one call may take.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -93,15 +94,14 @@ where
     /// # Errors
     /// What the API says against it.
     pub async fn call(&self, method: &Method, path: &str, body: Option<&Value>) -> Result<Value, Failure> {
-        let (mut pause, mut tries) = (FIRST_PAUSE, self.tries);
+        let (mut backoff, mut tries) = (BACKOFF, self.tries);
         loop {
             let answer = self.once(method, path, body).await;
             tries -= 1;
             match answer {
-                Err(failure) if failure.status == "UNAVAILABLE" && tries > 0 => tokio::time::sleep(pause).await,
+                Err(failure) if failure.status == "UNAVAILABLE" && tries > 0 => backoff.wait().await,
                 answer => return answer,
             }
-            pause *= 2;
         }
     }
 

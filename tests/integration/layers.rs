@@ -52,7 +52,11 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("telemetry", &["model"]),
     // The edge of the process: certificates, and nothing of Pub/Sub.
     ("tls", &[]),
+    ("retry", &[]),
 ];
+
+/// Layers that import nothing of ours and that every layer may import.
+const UTILITIES: &[&str] = &["retry"];
 
 /// The crate's root and the released paths name everything; the others are compiled for tests only, which stand on a real engine.
 const SKIPPED: &[&str] = &["lib.rs", "released.rs", "tests.rs", "rig.rs"];
@@ -132,7 +136,7 @@ fn violations(file: &str, text: &str) -> Vec<String> {
         let layer = layer(&path);
         // Other names at the root come from modules within a file, whose `super` is the file.
         let known = LAYERS.iter().any(|(name, _)| *name == layer);
-        if known && layer != own && !allowed.contains(&layer) {
+        if known && layer != own && !allowed.contains(&layer) && !UTILITIES.contains(&layer) {
             named.push(format!("{file}: {}", path.join("::")));
         }
     }

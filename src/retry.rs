@@ -1,0 +1,60 @@
+//! Exponential backoff with jitter, for every loop that retries.
+
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+/// The delays between the attempts of one operation.
+///
+/// The ceiling doubles after each attempt. Each delay is drawn from the upper half of the ceiling, so that callers that failed
+/// together do not retry together.
+#[derive(Debug, Clone)]
+pub(crate) struct Backoff {
+    ceiling: Duration,
+    maximum: Duration,
+}
+
+impl Backoff {
+    pub(crate) const fn new(initial: Duration, maximum: Duration) -> Self {
+        Self { ceiling: initial, maximum }
+    }
+
+    pub(crate) fn next_delay(&mut self) -> Duration {
+        let ceiling = self.ceiling.min(self.maximum);
+        self.ceiling = ceiling.saturating_mul(2);
+        ceiling.mul_f64(rand::random_range(0.5..=1.0))
+    }
+
+    pub(crate) async fn wait(&mut self) {
+        tokio::time::sleep(self.next_delay()).await;
+    }
+
+    /// Returns false if `stop` was cancelled before the delay had passed.
+    pub(crate) async fn wait_unless(&mut self, stop: &CancellationToken) -> bool {
+        stop.run_until_cancelled(self.wait()).await.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+
+    const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_millis(500));
+
+    #[test]
+    fn delays_double_up_to_the_maximum() {
+        let mut backoff = BACKOFF;
+        for ceiling in [100, 200, 400, 500, 500] {
+            let delay = backoff.next_delay().as_millis();
+            assert!((ceiling / 2..=ceiling).contains(&delay), "{delay} ms under a ceiling of {ceiling} ms");
+        }
+    }
+
+    #[test]
+    fn callers_get_different_delays() {
+        let delays: HashSet<_> = [BACKOFF; 20].iter_mut().map(Backoff::next_delay).collect();
+        assert!(delays.len() > 10, "{delays:?}");
+    }
+}
