@@ -22,6 +22,7 @@ use crate::model::{EncodedMessage, RetryPolicy, meter::HistogramView};
 #[cfg(test)]
 pub mod conformance;
 pub mod embedded;
+pub(crate) mod engine;
 mod queue;
 pub mod redis;
 

@@ -20,7 +20,7 @@ pub use self::{
     source::Given,
     value::{Bind, BrokerUrl, Durability, LogFormat, PreloadExisting, masked},
 };
-use crate::{auth, connector, telemetry, tls};
+use crate::{auth, broker::engine, connector, telemetry, tls};
 
 /// Where metrics are served unless something else is said. On this address alone the server does without when it is taken,
 /// so that two servers run side by side on one machine.
@@ -195,7 +195,7 @@ impl Settings {
     /// Values that are right each for itself but not together.
     fn contradictions(&self) -> Vec<Wrong> {
         let mut wrong = Vec::new();
-        if matches!((&self.broker, self.durability), (BrokerUrl::Embedded(_) | BrokerUrl::Memory, Durability::Replicas(_))) {
+        if !self.broker.engine().is_external() && matches!(self.durability, Durability::Replicas(_)) {
             wrong.push(Wrong(format!(
                 "DURABILITY={:?}: must be none or fsync with BROKER_URL={:?}; replicas needs a redis broker",
                 self.durability.to_string(),
@@ -248,10 +248,15 @@ impl Settings {
         own.iter().any(|own| !own.is_empty() && (*own == url || *own == address))
     }
 
+    pub(crate) fn engine_options(&self) -> engine::Options {
+        let is_set = self.durability_given || self.durability != Durability::Fsync;
+        engine::Options { durability: is_set.then_some(self.durability) }
+    }
+
     /// Where the public halves of Landline-issued keys are; empty for nowhere. By default beside the embedded broker's data.
     pub fn keys_file(&self) -> PathBuf {
-        match &self.broker {
-            BrokerUrl::Embedded(folder) if self.auth.keys_file.as_os_str().is_empty() => folder.join("keys.json"),
+        match self.broker.engine().data_directory() {
+            Some(folder) if self.auth.keys_file.as_os_str().is_empty() => folder.join("keys.json"),
             _ => self.auth.keys_file.clone(),
         }
     }

@@ -1,23 +1,15 @@
 //! Opens what the server stands on: the broker, and the use cases over it.
 
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use super::{Error, node, preload, pushing::Pushing};
 use crate::{
     api::grpc::{self, Gate},
-    broker::{
-        Broker, BrokerError,
-        embedded::{self, Embedded},
-        redis,
-    },
+    broker::{Broker, BrokerError},
     connector::{self, Connector, Options},
     retry::Backoff,
     server::dispatch::Services,
-    settings::{BrokerUrl, Durability, Settings},
+    settings::Settings,
 };
 
 /// Delays between attempts to reach the broker.
@@ -36,8 +28,10 @@ pub struct Core {
 /// [`Error::Broker`], which [may pass](may_pass) where the broker is another process; [`Error::NodeId`];
 /// [`Error::Preload`]; [`Error::Push`].
 pub async fn open(settings: &Settings, port: u16) -> Result<Core, Error> {
-    let broker = open_broker(settings).await?;
-    let node_id = node::id(&settings.connector.node_id, data_folder(settings)).map_err(Error::NodeId)?;
+    let engine = settings.broker.engine();
+    engine.check_url().map_err(Error::BrokerUrl)?;
+    let broker = engine.open(&settings.engine_options()).await?;
+    let node_id = node::id(&settings.connector.node_id, engine.data_directory()).map_err(Error::NodeId)?;
     let connector = Connector::open(broker.clone(), Options { node_id, ..settings.connector.clone() }).await;
     let connector = connector.map_err(|error| Error::Broker(broker_error(error)))?;
     preload::create(settings, &connector).await?;
@@ -91,49 +85,5 @@ pub async fn open_patiently(settings: &Settings, port: u16) -> Result<Core, Erro
 
 /// True for a broker that may come back by itself: another process that can't be reached.
 pub fn may_pass(error: &Error, settings: &Settings) -> bool {
-    matches!((error, &settings.broker), (Error::Broker(BrokerError::Unavailable(_)), BrokerUrl::Redis(_)))
-}
-
-fn data_folder(settings: &Settings) -> Option<&Path> {
-    match &settings.broker {
-        BrokerUrl::Embedded(path) => Some(path),
-        BrokerUrl::Memory | BrokerUrl::Redis(_) => None,
-    }
-}
-
-async fn open_broker(settings: &Settings) -> Result<Arc<dyn Broker>, Error> {
-    match &settings.broker {
-        BrokerUrl::Embedded(path) => open_embedded(path.clone(), embedded_durability(settings.durability)).await,
-        BrokerUrl::Memory => Ok(Embedded::memory()),
-        BrokerUrl::Redis(url) => {
-            // What is wrong with it does not pass by waiting.
-            redis::check_url(url).map_err(Error::BrokerUrl)?;
-            let options = redis::Options { durability: redis_durability(settings), ..redis::Options::default() };
-            Ok(redis::Redis::open(url, options).await?)
-        }
-    }
-}
-
-/// What nobody asked for is not insisted on: a Redis as it comes works, with a warning.
-fn redis_durability(settings: &Settings) -> redis::Durability {
-    match settings.durability {
-        _ if !settings.durability_given => redis::Durability::AsConfigured,
-        Durability::None => redis::Durability::None,
-        Durability::Fsync => redis::Durability::Fsync,
-        Durability::Replicas(count) => redis::Durability::Replicas(u32::from(count)),
-    }
-}
-
-/// Reading a large log takes a while, in which signals should be heard.
-async fn open_embedded(path: PathBuf, durability: embedded::Durability) -> Result<Arc<dyn Broker>, Error> {
-    let opened = tokio::task::spawn_blocking(move || Embedded::open(&path, durability)).await;
-    Ok(opened.map_err(|error| BrokerError::Damaged(error.to_string()))??)
-}
-
-/// The settings refuse to ask the embedded broker for replicas.
-fn embedded_durability(durability: Durability) -> embedded::Durability {
-    match durability {
-        Durability::None => embedded::Durability::None,
-        Durability::Fsync | Durability::Replicas(_) => embedded::Durability::Fsync,
-    }
+    matches!(error, Error::Broker(BrokerError::Unavailable(_))) && settings.broker.engine().is_external()
 }

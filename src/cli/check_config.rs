@@ -3,20 +3,14 @@
 use std::io::Write;
 
 use super::Error;
-use crate::{
-    broker::redis,
-    settings::{BrokerUrl, Loaded},
-    tls::Acceptor,
-};
+use crate::{settings::Loaded, tls::Acceptor};
 
 /// Prints the settings in force to standard output.
 ///
 /// # Errors
 /// When standard output can't be written.
 pub fn print(loaded: &Loaded) -> Result<(), Error> {
-    if let BrokerUrl::Redis(url) = &loaded.settings.broker {
-        redis::check_url(url).map_err(Error::BrokerUrl)?;
-    }
+    loaded.settings.broker.engine().check_url().map_err(Error::BrokerUrl)?;
     if loaded.settings.tls.is_set() {
         Acceptor::open(&loaded.settings.tls)?;
     }

@@ -10,6 +10,8 @@ use std::{
 use http::{HeaderName, HeaderValue};
 use tracing_subscriber::filter::Targets;
 
+pub use crate::broker::engine::Durability;
+use crate::broker::engine::Engine;
 use crate::{
     auth::{self, IssuerSpec, Mode},
     connector::Scope,
@@ -252,25 +254,27 @@ pub enum BrokerUrl {
     Embedded(PathBuf),
     /// In memory, gone with the process.
     Memory,
-    /// A Redis or Valkey URL as given, password included.
+    /// The URL of an external broker as given, password included. Its scheme selects the engine: programs match on this enum,
+    /// so other engines get no variant of their own.
     Redis(String),
 }
-
-/// Schemes of Redis URLs: plain or TLS; one server, a cluster, or found through Sentinel.
-const REDIS_SCHEMES: [&str; 6] = ["redis", "rediss", "redis+cluster", "rediss+cluster", "redis+sentinel", "rediss+sentinel"];
 
 impl BrokerUrl {
     pub(super) fn parse(given: &str) -> Option<Self> {
         let given = text(given)?;
-        if given == "memory:" {
-            return Some(Self::Memory);
+        Some(match Engine::from_url(&given)? {
+            Engine::Embedded(path) => Self::Embedded(path.into()),
+            Engine::Memory => Self::Memory,
+            _ => Self::Redis(given),
+        })
+    }
+
+    pub(crate) fn engine(&self) -> Engine<'_> {
+        match self {
+            Self::Embedded(path) => Engine::Embedded(path),
+            Self::Memory => Engine::Memory,
+            Self::Redis(url) => Engine::from_url(url).unwrap_or(Engine::Redis(url)),
         }
-        if let Some(path) = given.strip_prefix("embedded:") {
-            return (!path.is_empty()).then(|| Self::Embedded(path.into()));
-        }
-        let (scheme, rest) = given.split_once("://")?;
-        let host = rest.split(['/', '?']).next().unwrap_or_default();
-        (REDIS_SCHEMES.contains(&scheme) && !host.is_empty() && !rest.contains(' ')).then_some(Self::Redis(given))
     }
 }
 
@@ -313,17 +317,6 @@ fn masked_pair(pair: &str) -> String {
     let lower = name.to_ascii_lowercase();
     let secret = ["pass", "secret", "token", "key", "auth"].iter().any(|word| lower.contains(word));
     if secret { format!("{name}=***") } else { pair.to_owned() }
-}
-
-/// What must hold a message before its publish is confirmed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Durability {
-    /// The broker's memory.
-    None,
-    /// The broker's disk.
-    Fsync,
-    /// The broker's disk and this many of its replicas.
-    Replicas(u8),
 }
 
 impl Durability {

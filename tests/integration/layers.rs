@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 /// The layers and what each may name, beside itself.
 const LAYERS: &[(&str, &[&str])] = &[
     ("main", &[]),
-    ("cli", &["app", "settings", "tls", "auth", "bench", "client", "mirror", "resources", "broker", "redis", "model"]),
+    ("cli", &["app", "settings", "tls", "auth", "bench", "client", "mirror", "resources", "broker", "engine", "redis", "model"]),
     (
         "app",
         &[
@@ -24,8 +24,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "rules",
             "broker",
             "telemetry",
-            "embedded",
-            "redis",
+            "engine",
             "model",
         ],
     ),
@@ -36,13 +35,14 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("mirror", &["client", "api", "model"]),
     ("resources", &["client", "api", "model"]),
     ("client", &["tls", "auth"]),
-    ("settings", &["tls", "auth", "connector", "telemetry", "model"]),
+    ("settings", &["engine", "tls", "auth", "connector", "telemetry", "model"]),
     ("api", &["auth", "connector", "rules", "broker", "model"]),
     ("push", &["auth", "connector", "rules", "broker", "telemetry", "model"]),
     ("admin", &["auth", "connector", "rules", "broker", "telemetry", "model"]),
     ("auth", &["connector", "rules", "broker", "model"]),
     ("connector", &["rules", "broker", "telemetry", "model"]),
     ("rules", &["model"]),
+    ("engine", &["embedded", "redis", "broker", "model"]),
     ("embedded", &["queue", "broker", "model"]),
     ("queue", &["broker", "model"]),
     ("redis", &["broker", "model"]),
@@ -96,7 +96,7 @@ fn an_import_that_runs_outwards_is_found_however_it_is_written() {
 #[test]
 fn imports_that_run_inwards_pass() {
     for (file, text) in [
-        ("app/start.rs", "use crate::{broker::embedded::{self, Embedded}, settings::Settings};"),
+        ("app/start.rs", "use crate::{broker::engine::{self, Engine}, settings::Settings};"),
         ("app.rs", "use self::{connection::Server}; use crate::api::grpc;"),
         ("broker/embedded.rs", "use super::{Append, Broker}; use self::queue::Queue;"),
         ("broker/embedded/queue/due.rs", "use super::super::super::Session; use crate::model::Name;"),
@@ -146,7 +146,7 @@ fn violations(file: &str, text: &str) -> Vec<String> {
 /// The layer of a module: its first part, but each engine is one of its own.
 fn layer<'p>(module: &[&'p str]) -> &'p str {
     match module {
-        ["broker", engine @ ("embedded" | "redis" | "queue"), ..] => engine,
+        ["broker", engine @ ("embedded" | "redis" | "queue" | "engine"), ..] => engine,
         [first, ..] => first,
         [] => "",
     }

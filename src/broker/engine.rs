@@ -1,0 +1,100 @@
+//! The engine factory: the only place that lists the broker engines.
+
+use std::{path::Path, sync::Arc};
+
+use super::{
+    Broker, BrokerError,
+    embedded::{self, Embedded},
+    redis,
+};
+
+/// Schemes of Redis URLs: plain or TLS; one server, a cluster, or found through Sentinel.
+const REDIS_SCHEMES: [&str; 6] = ["redis", "rediss", "redis+cluster", "rediss+cluster", "redis+sentinel", "rediss+sentinel"];
+
+/// What must hold a message before its publish is confirmed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Durability {
+    /// The broker's memory.
+    None,
+    /// The broker's disk.
+    Fsync,
+    /// The broker's disk and this many of its replicas.
+    Replicas(u8),
+}
+
+/// The settings that engines act on.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Options {
+    /// `None` leaves the choice to the engine.
+    pub durability: Option<Durability>,
+}
+
+/// An engine and the location of its data. It has no `Debug`, because a URL may contain a password.
+#[derive(Clone, Copy)]
+pub(crate) enum Engine<'u> {
+    Embedded(&'u Path),
+    Memory,
+    Redis(&'u str),
+}
+
+impl<'u> Engine<'u> {
+    /// Selects the engine by the scheme of a broker URL.
+    pub(crate) fn from_url(url: &'u str) -> Option<Self> {
+        if url == "memory:" {
+            return Some(Self::Memory);
+        }
+        if let Some(path) = url.strip_prefix("embedded:") {
+            return (!path.is_empty()).then(|| Self::Embedded(Path::new(path)));
+        }
+        let (scheme, rest) = url.split_once("://")?;
+        let host = rest.split(['/', '?']).next().unwrap_or_default();
+        (REDIS_SCHEMES.contains(&scheme) && !host.is_empty() && !rest.contains(' ')).then_some(Self::Redis(url))
+    }
+
+    /// Whether the data is in another process, which may have replicas and may be unreachable for a while.
+    pub(crate) fn is_external(self) -> bool {
+        !matches!(self, Self::Embedded(_) | Self::Memory)
+    }
+
+    /// The local directory that also holds the node's own files.
+    pub(crate) fn data_directory(self) -> Option<&'u Path> {
+        if let Self::Embedded(path) = self { Some(path) } else { None }
+    }
+
+    /// Validates the URL and reads the files that it names, without connecting.
+    pub(crate) fn check_url(self) -> Result<(), String> {
+        match self {
+            Self::Embedded(_) | Self::Memory => Ok(()),
+            Self::Redis(url) => redis::check_url(url),
+        }
+    }
+
+    pub(crate) async fn open(self, options: &Options) -> Result<Arc<dyn Broker>, BrokerError> {
+        match self {
+            Self::Embedded(path) => open_embedded(path, options).await,
+            Self::Memory => Ok(Embedded::memory()),
+            Self::Redis(url) => redis::Redis::open(url, redis_options(options)).await,
+        }
+    }
+}
+
+/// Recovery runs on a blocking thread, so that signals are handled while a large log is read.
+async fn open_embedded(path: &Path, options: &Options) -> Result<Arc<dyn Broker>, BrokerError> {
+    let durability = match options.durability {
+        Some(Durability::None) => embedded::Durability::None,
+        _ => embedded::Durability::Fsync,
+    };
+    let path = path.to_owned();
+    let opened = tokio::task::spawn_blocking(move || Embedded::open(&path, durability)).await;
+    Ok(opened.map_err(|error| BrokerError::Damaged(error.to_string()))??)
+}
+
+fn redis_options(options: &Options) -> redis::Options {
+    let durability = match options.durability {
+        None => redis::Durability::AsConfigured,
+        Some(Durability::None) => redis::Durability::None,
+        Some(Durability::Fsync) => redis::Durability::Fsync,
+        Some(Durability::Replicas(count)) => redis::Durability::Replicas(u32::from(count)),
+    };
+    redis::Options { durability, ..redis::Options::default() }
+}
