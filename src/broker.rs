@@ -17,8 +17,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, broadcast};
 
+pub use self::capabilities::{Capabilities, Guarantee};
 use crate::model::{EncodedMessage, RetryPolicy, meter::HistogramView};
 
+mod capabilities;
 #[cfg(test)]
 pub mod conformance;
 pub mod embedded;
@@ -48,8 +50,23 @@ pub enum BrokerError {
     #[error("stale view of a record")]
     Stale,
     /// Stored data is damaged or of an unknown format.
-    #[error("stored data damaged: {0}")]
+    #[error("{prefix}{0}", prefix = if self.is_unsupported_version() { "" } else { "stored data damaged: " })]
     Damaged(String),
+}
+
+impl BrokerError {
+    /// Programs match on this enum, so an unsupported version is marked in the text instead of by a variant.
+    const UNSUPPORTED_VERSION: &str = "unsupported version: ";
+
+    /// Intact data in a format that a later release wrote.
+    pub fn unsupported_version(detail: impl std::fmt::Display) -> Self {
+        Self::Damaged(format!("{}{detail}", Self::UNSUPPORTED_VERSION))
+    }
+
+    /// Whether the data needs a later release, as opposed to being corrupt.
+    pub fn is_unsupported_version(&self) -> bool {
+        matches!(self, Self::Damaged(text) if text.starts_with(Self::UNSUPPORTED_VERSION))
+    }
 }
 
 // --------------------------------------------------------------------------------------------------------------- records
@@ -555,6 +572,16 @@ pub trait Broker: Send + Sync + 'static {
     /// Whether other nodes may work on the same store.
     fn is_shared(&self) -> bool {
         false
+    }
+
+    /// The engine's name and fixed properties.
+    fn capabilities(&self) -> Capabilities {
+        if self.is_shared() { Capabilities::shared("external") } else { Capabilities::local("embedded") }
+    }
+
+    /// The durability in effect, as last observed; `None` if the engine does not report it. Does not block.
+    fn guarantee(&self) -> Option<Guarantee> {
+        None
     }
 
     /// The engine's own state on this node. Takes no time.

@@ -235,7 +235,9 @@ impl Connector {
     /// The subscription as it is now where another node may have changed it a moment ago.
     async fn current(&self, entry: Arc<SubscriptionEntry>) -> Result<Arc<SubscriptionEntry>, Error> {
         let name = &entry.subscription.name;
-        if !self.broker.is_shared() || self.catalog.version(Kind::Subscription, name.as_str()).await? == Some(entry.version) {
+        if !self.broker.capabilities().stale_caches
+            || self.catalog.version(Kind::Subscription, name.as_str()).await? == Some(entry.version)
+        {
             return Ok(entry);
         }
         self.forget_subscription(name);

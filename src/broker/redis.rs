@@ -65,8 +65,8 @@ use tokio::sync::{broadcast, mpsc};
 
 use self::{address::Address, connection::Shards, engine::Engine};
 use super::{
-    Append, Appended, Broker, BrokerError, Change, DeadLetter, DeadlineChange, Event, Filter, Kind, LeaseRequest, LeaseToken,
-    Leased, Measure, Outcome, Peek, PeekRequest, QueueRef, QueueStats, Record, Route, SeekTarget, Session, TopicRef,
+    Append, Appended, Broker, BrokerError, Capabilities, Change, DeadLetter, DeadlineChange, Event, Filter, Kind, LeaseRequest,
+    LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, QueueRef, QueueStats, Record, Route, SeekTarget, Session, TopicRef,
 };
 
 pub use durability::Durability;
@@ -225,6 +225,10 @@ impl Broker for Redis {
 
     async fn peek(&self, request: PeekRequest) -> Result<Peek, BrokerError> {
         self.engine.peek(request).await
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::shared("Redis")
     }
 
     fn is_shared(&self) -> bool {

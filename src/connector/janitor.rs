@@ -116,7 +116,7 @@ impl Connector {
             Err(BrokerError::Gone) => return Ok(false),
             Err(error) => return Err(error.into()),
         };
-        if last_active_ms >= now_ms && !self.broker().is_shared() {
+        if last_active_ms >= now_ms && !self.broker().capabilities().persists_idle_sessions {
             // A stream that waits is use, but leaves no trace in a store of this process alone: a crash would forget it.
             self.broker().touch(&queue).await?;
         }

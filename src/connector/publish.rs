@@ -137,7 +137,7 @@ impl Connector {
 
     /// Whether the entry and the schema are those in force, where other nodes change them. What is not is forgotten.
     async fn is_current(&self, topic: &TopicEntry, named: &Named) -> Result<bool, Error> {
-        if !self.broker().is_shared() {
+        if !self.broker().capabilities().stale_caches {
             return Ok(true);
         }
         let name = topic.topic.name.as_str();

@@ -37,7 +37,7 @@ impl Nodes {
 
     /// Whether there may be others.
     pub fn is_shared(&self) -> bool {
-        self.broker.is_shared()
+        self.broker.capabilities().multiple_nodes
     }
 
     /// Whether this node pushes the subscription.

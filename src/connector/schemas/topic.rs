@@ -109,7 +109,7 @@ impl Connector {
 
     /// After a change of a schema: makes every node look its topics up again before it takes their next message.
     pub(super) async fn renew_topics_of(&self, schema: &SchemaName) -> Result<(), Error> {
-        if !self.broker().is_shared() {
+        if !self.broker().capabilities().stale_caches {
             return Ok(());
         }
         let mut after = String::new();
