@@ -22,6 +22,7 @@ pub mod rules;
 mod server;
 pub mod settings;
 pub mod telemetry;
+mod text_file;
 pub mod tls;
 
 pub use cli::run;

@@ -75,7 +75,7 @@ pub(super) fn file(path: &Path, given: &mut Vec<Given>, wrong: &mut Vec<Wrong>) 
             return;
         }
     };
-    let table = std::fs::read_to_string(path).map_err(|e| e.to_string());
+    let table = crate::text_file::read(path).map_err(|e| e.to_string());
     match table.and_then(|text| parse(&text, format)) {
         Ok(table) => flatten(&shown_path.to_string(), "", table, given, wrong),
         Err(error) => wrong.push(Wrong(format!("{shown_path}: {}", one_line(&error)))),

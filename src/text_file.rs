@@ -1,0 +1,99 @@
+//! The one reader for text files that users supply: settings, resource files, policies, keys, certificates and passwords.
+//!
+//! Editors and shells on Windows write byte order marks, UTF-16 and CRLF line endings. Parsers get UTF-8 with `\n` only.
+
+use std::{
+    fs::File,
+    io::{self, Read},
+    path::Path,
+    sync::OnceLock,
+};
+
+/// The largest file that is read.
+const MAX_BYTES: u64 = 64 << 20;
+
+/// Reads a text file, or standard input if the path is `-`. The error does not name the path.
+pub(crate) fn read(path: impl AsRef<Path>) -> io::Result<String> {
+    // Kept, because some files are read more than once.
+    static STDIN: OnceLock<Result<String, String>> = OnceLock::new();
+    if is_stdin(path.as_ref()) {
+        return STDIN.get_or_init(|| read_from(io::stdin()).map_err(|error| error.to_string())).clone().map_err(invalid);
+    }
+    read_from(File::open(path)?)
+}
+
+pub(crate) fn is_stdin(path: &Path) -> bool {
+    path.as_os_str() == "-"
+}
+
+fn read_from(source: impl Read) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    if source.take(MAX_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_BYTES {
+        return Err(invalid(format!("the file is larger than {} MiB", MAX_BYTES >> 20)));
+    }
+    decode(&bytes)
+}
+
+/// Decodes UTF-8 or UTF-16, removes byte order marks and normalizes line endings.
+pub(crate) fn decode(bytes: &[u8]) -> io::Result<String> {
+    let text = match bytes {
+        [0xFF, 0xFE, 0, 0, ..] | [0, 0, 0xFE, 0xFF, ..] => return Err(invalid("the file is UTF-32; save it as UTF-8".into())),
+        // Without a byte order mark, the zero byte of the first ASCII character gives the byte order.
+        [0xFF, 0xFE, ..] | [1..=0x7F, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
+        [0xFE, 0xFF, ..] | [0, 1..=0x7F, ..] => utf16(bytes, u16::from_be_bytes)?,
+        _ => utf8(bytes)?,
+    };
+    // Concatenated files, such as a certificate chain, have a byte order mark at the start of each part.
+    Ok(text.trim_start_matches('\u{FEFF}').replace("\r\n", "\n").replace('\r', "\n").replace("\n\u{FEFF}", "\n"))
+}
+
+fn utf8(bytes: &[u8]) -> io::Result<String> {
+    str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
+        let line = bytes[..error.valid_up_to()].split(|&byte| byte == b'\n').count();
+        invalid(format!("line {line} is not valid UTF-8; save the file as UTF-8"))
+    })
+}
+
+fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
+    let (units, rest) = bytes.as_chunks();
+    let text: Result<String, _> = char::decode_utf16(units.iter().copied().map(unit)).collect();
+    text.ok().filter(|_| rest.is_empty()).ok_or_else(|| invalid("the file is not valid UTF-16; save it as UTF-8".into()))
+}
+
+fn invalid(message: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_encoding_and_line_ending_gives_the_same_text() {
+        let clean = "name: café 🦀\nport: 1\n";
+        for mark in ["", "\u{FEFF}"] {
+            for ending in ["\n", "\r\n", "\r"] {
+                let text = format!("{mark}{}", clean.replace('\n', ending));
+                let little = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+                let big = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
+                for bytes in [text.into_bytes(), little, big] {
+                    assert_eq!(decode(&bytes).unwrap(), clean, "{bytes:?}");
+                }
+            }
+        }
+        assert_eq!(decode("\u{FEFF}a\r\n\u{FEFF}b\r\n".as_bytes()).unwrap(), "a\nb\n");
+    }
+
+    #[test]
+    fn other_encodings_are_rejected_with_the_cause() {
+        let error = |bytes: &[u8]| decode(bytes).unwrap_err().to_string();
+        assert_eq!(error(b"a\ncaf\xE9\n"), "line 2 is not valid UTF-8; save the file as UTF-8");
+        assert_eq!(error(b"\xFF\xFEa\0b"), "the file is not valid UTF-16; save it as UTF-8");
+        assert_eq!(error(b"\xFF\xFE\0\0a\0\0\0"), "the file is UTF-32; save it as UTF-8");
+    }
+
+    #[test]
+    fn an_endless_file_is_rejected() {
+        assert_eq!(read_from(io::repeat(b'a')).unwrap_err().to_string(), "the file is larger than 64 MiB");
+    }
+}
