@@ -10,21 +10,25 @@
 //!   beforehand: overwriting costs a sync a fraction of what growing a file does.
 //! - `frame` is the format, `recovery` the start.
 
+mod correction;
 mod directory;
 mod disk;
 mod frame;
+mod fs;
 mod head;
 mod memory;
 mod read;
 mod recovery;
 mod segment;
+mod stepping;
 mod stock;
 mod types;
+mod volume;
 mod wait;
 mod window;
 mod writer;
 
-use std::sync::Arc;
+use std::{path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 
@@ -33,6 +37,11 @@ pub use types::{
     MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES, Usage,
 };
 
+pub(crate) use self::{
+    correction::correct_bit,
+    fs::{File, FileSystem, Lock, Os},
+    volume::{Damage, Volume},
+};
 use self::{directory::Directory, disk::Disk, memory::Memory};
 use crate::model::meter::HistogramView;
 
@@ -42,6 +51,7 @@ pub type OnDurable = Box<dyn Fn(u64) + Send + Sync>;
 /// A log on disk or in memory. Dropping it writes and syncs what is pending, and blocks for that.
 pub struct Log {
     backend: Backend,
+    volume: Volume,
 }
 
 enum Backend {
@@ -63,6 +73,16 @@ impl Log {
     pub fn open(
         options: LogOptions,
         after: Option<u64>,
+        visit: impl FnMut(&[u8], &[Location]) -> Result<(), LogError>,
+    ) -> Result<Arc<Self>, LogError> {
+        Self::open_on(&Volume::os(), options, after, visit)
+    }
+
+    /// [`open`](Self::open) on a given volume.
+    pub(crate) fn open_on(
+        volume: &Volume,
+        options: LogOptions,
+        after: Option<u64>,
         mut visit: impl FnMut(&[u8], &[Location]) -> Result<(), LogError>,
     ) -> Result<Arc<Self>, LogError> {
         if !(MIN_SEGMENT_BYTES..=MAX_SEGMENT_BYTES).contains(&options.segment_bytes) {
@@ -71,9 +91,13 @@ impl Log {
         }
         let backend = match &options.directory {
             None => Backend::Memory(Memory::new(&options)),
-            Some(path) => Backend::Disk(Disk::open(Directory::open(path)?, &options, after.unwrap_or(0), &mut visit)?),
+            Some(path) => Backend::Disk(Disk::open(Directory::open(volume, path)?, &options, after.unwrap_or(0), &mut visit)?),
         };
-        Ok(Arc::new(Self { backend }))
+        Ok(Arc::new(Self { backend, volume: volume.clone() }))
+    }
+
+    pub(crate) fn volume(&self) -> &Volume {
+        &self.volume
     }
 
     /// Whether an operation may begin. Under one lock of the caller's, control records appended after it are taken.
@@ -143,6 +167,37 @@ impl Log {
             Backend::Memory(memory) => memory.read(locations),
             Backend::Disk(disk) => disk.read(locations).await,
         }
+    }
+
+    /// Like [`read`](Self::read), but a body that is corrupt or whose segment is gone is `None` and does not affect the
+    /// others. An I/O error may be transient, so it fails the call instead.
+    pub(crate) async fn read_each(&self, locations: &[Location]) -> Result<Vec<Option<Bytes>>, LogError> {
+        match &self.backend {
+            Backend::Memory(memory) => Ok(memory.read_each(locations)),
+            Backend::Disk(disk) => disk.read_with(locations, |body| Ok(body.ok())).await,
+        }
+    }
+
+    /// [`read_each`](Self::read_each) for one body that is already written, on the calling thread.
+    pub(crate) fn read_blocking(&self, location: Location) -> Result<Option<Bytes>, LogError> {
+        match &self.backend {
+            Backend::Memory(memory) => Ok(memory.read_each(&[location]).pop().flatten()),
+            Backend::Disk(disk) => disk.read_blocking(location),
+        }
+    }
+
+    /// The file of a segment, for reports.
+    pub(crate) fn segment_path(&self, segment: u32) -> PathBuf {
+        match &self.backend {
+            Backend::Memory(_) => format!("segment {segment}").into(),
+            Backend::Disk(disk) => disk.shared().directory.segment_path(segment),
+        }
+    }
+
+    /// Reports that a message was dropped because it is unreadable.
+    pub(crate) fn report_lost(&self, location: Location, topic: &str) {
+        let (path, what) = (self.segment_path(location.segment), format!("unreadable message of topic {topic}"));
+        self.volume.report(Damage::lost(path, location.offset.into(), location.length.into(), what));
     }
 
     /// Forgets segments that end at or before `before` and that `keep` does not hold on to. Whoever opens the log later

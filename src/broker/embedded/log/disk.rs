@@ -96,6 +96,9 @@ impl Disk {
             on_durable: OnceLock::new(),
             ended: Waiters::new(0),
         });
+        if shared.directory.volume.stepped {
+            return Ok(Self { shared, committer: None });
+        }
         let failed = |error: std::io::Error| LogError::Unavailable(format!("can't start a thread for the log: {error}"));
         let of_stock = shared.clone();
         let stock = thread::Builder::new().name("log-stock".into()).spawn(move || stock::run(&of_stock)).map_err(failed)?;
@@ -179,8 +182,7 @@ impl Disk {
     }
 
     pub fn free_bytes(&self) -> Option<u64> {
-        let space = rustix::fs::statvfs(self.shared.directory.path()).ok()?;
-        Some(space.f_bavail * space.f_frsize)
+        self.shared.directory.volume.fs.free_bytes(self.shared.directory.path())
     }
 
     pub fn on_durable(&self, callback: OnDurable) {
@@ -216,8 +218,8 @@ impl Disk {
         }
     }
 
-    /// Waits until what lies at `location` can be read back.
-    pub async fn readable(&self, location: Location) -> Result<Arc<Segment>, LogError> {
+    /// The segment that contains `location`.
+    pub fn segment_of(&self, location: Location) -> Result<Arc<Segment>, LogError> {
         let segment = self.shared.segments.read().get(&location.segment).cloned();
         let Some(segment) = segment else {
             return Err(LogError::Damaged(format!("segment {} is not in the log", location.segment)));
@@ -227,9 +229,15 @@ impl Disk {
             let (file, offset) = (segment.display(), location.offset);
             return Err(LogError::Damaged(format!("{file}: no body of {} bytes can lie at offset {offset}", location.length)));
         }
+        Ok(segment)
+    }
+
+    /// Waits until what lies at `location` can be read back.
+    pub async fn readable(&self, location: Location) -> Result<Arc<Segment>, LogError> {
+        let segment = self.segment_of(location)?;
         // Segments of a former run have no known start when they lie before what was replayed.
         let written = self.shared.written.reached();
-        if segment.end() > written && segment.position_at(end as u32) > written {
+        if segment.end() > written && segment.position_at(location.offset + location.length) > written {
             self.written(self.position()).await?;
         }
         Ok(segment)
@@ -284,11 +292,13 @@ impl Disk {
 
     pub async fn close(&self) {
         self.begin_close();
+        if self.committer.is_none() {
+            self.shared.close_stepped();
+        }
         // It never fails.
         let _ = self.shared.ended.wait(1).await;
     }
 
-    #[cfg(test)]
     pub fn shared(&self) -> &Arc<Shared> {
         &self.shared
     }
@@ -346,7 +356,7 @@ impl Shared {
     }
 }
 
-async fn yield_once() {
+pub(super) async fn yield_once() {
     let mut yielded = false;
     poll_fn(move |cx| {
         if yielded {

@@ -134,6 +134,11 @@ impl Memory {
         locations.iter().map(|location| state.read(*location)).collect()
     }
 
+    pub fn read_each(&self, locations: &[Location]) -> Vec<Option<Bytes>> {
+        let state = self.state.read();
+        locations.iter().map(|location| state.read(*location).ok()).collect()
+    }
+
     pub fn trim(&self, before: u64, keep: &dyn Fn(u32) -> bool) {
         let mut guard = self.state.write();
         let State { segments, bytes, .. } = &mut *guard;

@@ -1,12 +1,11 @@
 //! Reading bodies: neighbours with one system call, from the page cache without leaving the thread.
 
-use std::{io::IoSliceMut, os::unix::fs::FileExt, sync::Arc};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use rustix::io::{Errno, ReadWriteFlags, preadv2};
 
 use super::{
-    disk::Disk,
+    disk::{Disk, yield_once},
     frame::{BODY_OVERHEAD, body_checksum, u32_at},
     segment::Segment,
     types::{Location, LogError},
@@ -50,17 +49,59 @@ fn group(locations: &[Location]) -> Vec<Group> {
 
 impl Disk {
     pub async fn read(&self, locations: &[Location]) -> Result<Vec<Bytes>, LogError> {
+        self.read_with(locations, |body| body).await
+    }
+
+    /// Reads bodies and passes each one, or the reason why it is corrupt, through `convert`.
+    pub async fn read_with<T>(
+        &self,
+        locations: &[Location],
+        convert: fn(Result<Bytes, LogError>) -> Result<T, LogError>,
+    ) -> Result<Vec<T>, LogError> {
         let mut bodies = Vec::with_capacity(locations.len());
         for group in group(locations) {
             let members = &locations[group.first..group.first + group.count];
             let Some(last) = members.last() else { continue };
-            let segment = self.readable(*last).await?;
-            let bytes = Bytes::from(fetch(&segment, &group).await?);
+            let fetched = match self.readable(*last).await {
+                Ok(segment) => Ok((Bytes::from(self.fetch(&segment, &group).await?), segment)),
+                Err(error @ LogError::Damaged(_)) => Err(error),
+                Err(error) => return Err(error),
+            };
             for location in members {
-                bodies.push(checked(&segment, &bytes, location, group.from)?);
+                let fetched = fetched.as_ref().map_err(LogError::clone);
+                bodies.push(convert(fetched.and_then(|(bytes, segment)| checked(segment, bytes, location, group.from)))?);
             }
         }
         Ok(bodies)
+    }
+
+    pub fn read_blocking(&self, location: Location) -> Result<Option<Bytes>, LogError> {
+        let Ok(segment) = self.segment_of(location) else { return Ok(None) };
+        let from = location.offset - BODY_OVERHEAD as u32;
+        let mut bytes = vec![0; BODY_OVERHEAD + location.length as usize];
+        segment.read_at(&mut bytes, from)?;
+        Ok(checked(&segment, &bytes.into(), &location, from).ok())
+    }
+
+    async fn fetch(&self, segment: &Arc<Segment>, group: &Group) -> Result<Vec<u8>, LogError> {
+        let mut bytes = vec![0; (group.to - group.from) as usize];
+        let filled = segment.file().read_cached_at(&mut bytes, group.from.into());
+        if filled == bytes.len() {
+            return Ok(bytes);
+        }
+        let (segment, from) = (segment.clone(), group.from + filled as u32);
+        let read = move || segment.read_at(&mut bytes[filled..], from).map(|()| bytes);
+        if self.shared().directory.volume.stepped {
+            yield_once().await;
+            return read();
+        }
+        match tokio::runtime::Handle::try_current() {
+            Ok(runtime) => {
+                let stopped = |error| LogError::Unavailable(format!("reading the log was interrupted: {error}"));
+                runtime.spawn_blocking(read).await.map_err(stopped)?
+            }
+            Err(_) => read(),
+        }
     }
 }
 
@@ -73,39 +114,4 @@ fn checked(segment: &Segment, bytes: &Bytes, location: &Location, from: u32) -> 
         return Err(LogError::Damaged(format!("{file} is damaged at offset {offset}: a message of {} bytes", location.length)));
     }
     Ok(body)
-}
-
-async fn fetch(segment: &Arc<Segment>, group: &Group) -> Result<Vec<u8>, LogError> {
-    let mut bytes = vec![0; (group.to - group.from) as usize];
-    let filled = match cached(segment, &mut bytes, group.from) {
-        Some(filled) if filled == bytes.len() => return Ok(bytes),
-        Some(filled) => filled,
-        None => 0,
-    };
-    let (segment, from) = (segment.clone(), group.from);
-    let read = move || {
-        let result = segment.file().read_exact_at(&mut bytes[filled..], u64::from(from) + filled as u64);
-        let failed = |error| LogError::Damaged(format!("{} can't be read at offset {from}: {error}", segment.display()));
-        result.map(|()| bytes).map_err(failed)
-    };
-    match tokio::runtime::Handle::try_current() {
-        Ok(runtime) => {
-            let stopped = |error| LogError::Unavailable(format!("reading the log was interrupted: {error}"));
-            runtime.spawn_blocking(read).await.map_err(stopped)?
-        }
-        Err(_) => read(),
-    }
-}
-
-/// Reads what is in the page cache, without waiting for the disk. Answers how many bytes that was.
-fn cached(segment: &Segment, bytes: &mut [u8], from: u32) -> Option<usize> {
-    loop {
-        let mut slices = [IoSliceMut::new(bytes)];
-        match preadv2(segment.file(), &mut slices, u64::from(from), ReadWriteFlags::NOWAIT) {
-            Ok(filled) => return Some(filled),
-            Err(Errno::INTR) => {}
-            // Not cached, or the file system does not know the flag.
-            Err(_) => return None,
-        }
-    }
 }

@@ -1,9 +1,7 @@
 //! One segment file: created at full size, recycled when its records are no longer needed.
 
 use std::{
-    fs::{self, File, OpenOptions},
     io,
-    os::unix::fs::FileExt,
     path::PathBuf,
     sync::{
         Arc,
@@ -12,19 +10,17 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use rustix::{
-    fs::{FallocateFlags, fallocate, fdatasync},
-    io::Errno,
-};
 
 use super::{
     directory::Directory,
     frame::{FIRST_FRAME, HeaderError, SEGMENT_HEADER, SegmentHeader, VERSION},
+    fs::File,
     types::LogError,
 };
 
 /// Zeros written at once when a segment is filled: about a millisecond of the disk, so that commits come in between.
 const FILL_BYTES: usize = 1 << 20;
+const PAGE_BYTES: usize = 4096;
 static ZEROS: [u8; FILL_BYTES] = [0; FILL_BYTES];
 
 /// A segment file.
@@ -34,7 +30,7 @@ pub(super) struct Segment {
     /// Bytes of the file, header included.
     pub capacity: u32,
     directory: Arc<Directory>,
-    file: File,
+    file: Box<dyn File>,
     path: PathBuf,
     /// Position of the first frame; known once the one before is full.
     start: AtomicU64,
@@ -52,8 +48,8 @@ impl Segment {
     pub fn create(directory: &Arc<Directory>, number: u32, capacity: u32) -> io::Result<Self> {
         let path = directory.temporary_path(number);
         let made = (|| {
-            let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path)?;
-            let filled = reserve(&file, 0, capacity)?;
+            let file = directory.volume.fs.create(&path)?;
+            let filled = reserve(&*file, 0, capacity)?;
             let mut segment = Self::assemble(directory, file, path.clone(), number, capacity, filled);
             segment.fill_step()?;
             segment.publish()?;
@@ -61,7 +57,7 @@ impl Segment {
         })();
         if made.is_err() {
             // Leave the space to others.
-            let _ = fs::remove_file(&path);
+            let _ = directory.volume.fs.remove(&path);
         }
         made
     }
@@ -69,7 +65,7 @@ impl Segment {
     /// Makes a new segment out of one whose records are no longer needed: its blocks are there, and nobody reads it.
     pub fn recycle(self, number: u32) -> io::Result<Self> {
         let path = self.directory.temporary_path(number);
-        fs::rename(&self.path, &path)?;
+        self.directory.volume.fs.rename(&self.path, &path)?;
         // Before the header changes: the old name must never lead to the new header.
         self.directory.sync()?;
         let mut segment = Self::assemble(&self.directory, self.file, path, number, self.capacity, self.filling.into_inner());
@@ -77,10 +73,17 @@ impl Segment {
         Ok(segment)
     }
 
-    fn assemble(directory: &Arc<Directory>, file: File, path: PathBuf, number: u32, capacity: u32, filled: Option<u64>) -> Self {
+    fn assemble(
+        directory: &Arc<Directory>,
+        file: Box<dyn File>,
+        path: PathBuf,
+        number: u32,
+        capacity: u32,
+        filled: Option<u64>,
+    ) -> Self {
         Self {
             number,
-            stamp: rand::random(),
+            stamp: directory.volume.fs.new_stamp(),
             capacity,
             directory: directory.clone(),
             file,
@@ -98,7 +101,7 @@ impl Segment {
         self.file.write_all_at(&header.encode(), 0)?;
         self.file.sync_all()?;
         let path = self.directory.segment_path(self.number);
-        fs::rename(&self.path, &path)?;
+        self.directory.volume.fs.rename(&self.path, &path)?;
         self.path = path;
         self.directory.sync()
     }
@@ -108,7 +111,7 @@ impl Segment {
         let path = directory.segment_path(number);
         let failed = |error: io::Error| LogError::Unavailable(format!("{}: {error}", path.display()));
         let damaged = |detail: &str| LogError::Damaged(format!("{} is damaged at offset 0: {detail}", path.display()));
-        let file = OpenOptions::new().read(true).write(true).open(&path).map_err(failed)?;
+        let file = directory.volume.fs.open(&path).map_err(failed)?;
         let mut header = [0; SEGMENT_HEADER];
         match file.read_exact_at(&mut header, 0) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(damaged("the header is cut off")),
@@ -133,8 +136,28 @@ impl Segment {
         self.path.display()
     }
 
-    pub fn file(&self) -> &File {
-        &self.file
+    pub fn file(&self) -> &dyn File {
+        &*self.file
+    }
+
+    /// Fills `bytes`. What lies beyond the end of the file reads as zeros, and so do bad sectors during a repair.
+    pub fn read_at(&self, bytes: &mut [u8], offset: u32) -> Result<(), LogError> {
+        let read = |bytes: &mut [u8], offset: u64| self.file.read_at(bytes, offset).map(|count| bytes[count..].fill(0));
+        let Err(error) = read(bytes, offset.into()) else { return Ok(()) };
+        if !self.directory.volume.salvage {
+            let advice = "if this persists, stop the server and run `landline repair`";
+            return Err(LogError::Unavailable(format!("cannot read {} at offset {offset}: {error}; {advice}", self.display())));
+        }
+        let (mut rest, mut at) = (bytes, offset as usize);
+        while !rest.is_empty() {
+            let (page, later) = rest.split_at_mut(rest.len().min(PAGE_BYTES - at % PAGE_BYTES));
+            if read(page, at as u64).is_err() {
+                page.fill(0);
+            }
+            at += page.len();
+            rest = later;
+        }
+        Ok(())
     }
 
     pub fn set_start(&self, position: u64) {
@@ -172,14 +195,14 @@ impl Segment {
     pub fn sync(&self) -> io::Result<()> {
         #[cfg(test)]
         self.directory.faults.sync()?;
-        Ok(fdatasync(&self.file)?)
+        self.file.sync_data()
     }
 
     /// Gives a file that lost its end its full size again.
     pub fn extend(&self) -> io::Result<()> {
-        let length = self.file.metadata()?.len();
+        let length = self.file.size()?;
         if length < u64::from(self.capacity) {
-            reserve(&self.file, length, self.capacity)?;
+            reserve(&*self.file, length, self.capacity)?;
             self.file.sync_all()?;
         }
         Ok(())
@@ -200,7 +223,7 @@ impl Segment {
     /// Records may be written meanwhile; should they catch up, this ends, and when `go_on` says no.
     pub fn fill(&self, go_on: &dyn Fn() -> bool) -> io::Result<()> {
         while go_on() && self.fill_step()? {
-            fdatasync(&self.file)?;
+            self.file.sync_data()?;
         }
         Ok(())
     }
@@ -219,17 +242,17 @@ impl Segment {
     }
 
     pub fn remove(&self) -> io::Result<()> {
-        fs::remove_file(&self.path)
+        self.directory.volume.fs.remove(&self.path)
     }
 }
 
 /// Reserves the file's space, of which the first `length` bytes are there. Answers from where on to fill it with zeros.
-fn reserve(file: &File, length: u64, capacity: u32) -> io::Result<Option<u64>> {
+fn reserve(file: &dyn File, length: u64, capacity: u32) -> io::Result<Option<u64>> {
     let capacity = u64::from(capacity);
-    match fallocate(file, FallocateFlags::empty(), 0, capacity) {
+    match file.allocate(capacity) {
         Ok(()) => Ok(Some(u64::from(FIRST_FRAME))),
         // The file system can reserve space only by having it written.
-        Err(Errno::OPNOTSUPP) => {
+        Err(error) if error.kind() == io::ErrorKind::Unsupported => {
             let mut at = length;
             while at < capacity {
                 let step = FILL_BYTES.min((capacity - at) as usize);
@@ -238,6 +261,6 @@ fn reserve(file: &File, length: u64, capacity: u32) -> io::Result<Option<u64>> {
             }
             Ok(None)
         }
-        Err(error) => Err(error.into()),
+        Err(error) => Err(error),
     }
 }

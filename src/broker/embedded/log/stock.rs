@@ -27,19 +27,31 @@ enum Errand {
 }
 
 /// The thread's life.
-pub(super) fn run(shared: &Arc<Shared>) {
-    loop {
-        match shared.next_errand() {
-            Errand::Sync(segment) => shared.sync_full(&segment),
-            Errand::Prepare { number, old } => shared.prepare(number, old),
-            Errand::Fill(segment) => shared.fill(&segment),
-            Errand::Remove(segment) => remove(&segment),
-            Errand::Done => return,
-        }
-    }
+pub(super) fn run(shared: &Shared) {
+    while shared.perform(shared.next_errand()) {}
 }
 
 impl Shared {
+    /// One iteration of [`run`], as if its timeout had elapsed.
+    pub fn step_pool(&self) {
+        let errand = choose(&mut self.head.lock(), true);
+        if let Some(errand) = errand {
+            self.perform(errand);
+        }
+    }
+
+    /// Returns false when the log is closed.
+    fn perform(&self, errand: Errand) -> bool {
+        match errand {
+            Errand::Sync(segment) => self.sync_full(&segment),
+            Errand::Prepare { number, old } => self.prepare(number, old),
+            Errand::Fill(segment) => self.fill(&segment),
+            Errand::Remove(segment) => remove(&segment),
+            Errand::Done => return false,
+        }
+        true
+    }
+
     fn next_errand(&self) -> Errand {
         let mut head = self.head.lock();
         // The first attempt after a failure waits, unless space comes free.

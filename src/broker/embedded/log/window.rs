@@ -1,7 +1,5 @@
 //! Reads a segment front to back through a buffer.
 
-use std::os::unix::fs::FileExt;
-
 use super::{
     frame::{ALIGN, is_frame_magic, u32_at},
     segment::Segment,
@@ -24,7 +22,7 @@ impl<'a> Window<'a> {
         Self { segment, buffer: Vec::new(), start: 0 }
     }
 
-    /// The bytes from `offset` on, up to `length` of them; fewer only where the file or the segment ends.
+    /// The bytes from `offset` on, up to `length` of them; fewer only where the segment ends.
     pub fn get(&mut self, offset: u32, length: usize) -> Result<&[u8], LogError> {
         let length = length.min(self.segment.capacity.saturating_sub(offset) as usize);
         let inside = offset >= self.start && (offset - self.start) as usize + length <= self.buffer.len();
@@ -39,23 +37,10 @@ impl<'a> Window<'a> {
     fn load(&mut self, offset: u32, length: usize) -> Result<(), LogError> {
         let wanted = length.max(WINDOW_BYTES).min(self.segment.capacity.saturating_sub(offset) as usize);
         self.start = offset;
-        self.buffer.resize(wanted, 0);
-        let mut filled = 0;
-        while filled < wanted {
-            match self.segment.file().read_at(&mut self.buffer[filled..], u64::from(offset) + filled as u64) {
-                Ok(0) => break,
-                Ok(n) => filled += n,
-                Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
-                Err(error) => {
-                    self.buffer.clear();
-                    let at = u64::from(offset) + filled as u64;
-                    let text = format!("{} can't be read at offset {at}: {error}", self.segment.display());
-                    return Err(LogError::Damaged(text));
-                }
-            }
+        if self.buffer.len() != wanted {
+            self.buffer = vec![0; wanted];
         }
-        self.buffer.truncate(filled);
-        Ok(())
+        self.segment.read_at(&mut self.buffer, offset).inspect_err(|_| self.buffer.clear())
     }
 
     /// The next place from `from` on where a frame may begin.

@@ -59,10 +59,38 @@ pub(super) fn run(shared: &Arc<Shared>, stock: JoinHandle<()>) {
         }
         shared.turn();
     }
-    shared.wind_up(stock);
+    shared.head.lock().stock_done = true;
+    shared.errands.notify_one();
+    if stock.join().is_err() {
+        tracing::error!("the log's stock thread panicked");
+    }
+    shared.wind_up();
 }
 
 impl Shared {
+    /// One iteration of [`run`], as if all its timeouts had elapsed.
+    pub fn step_committer(&self) {
+        let head = self.head.lock();
+        if matches!(head.health, Health::Dead(_)) {
+            return;
+        }
+        let idle = !head.has_pending() && !head.retrying && !self.sync_is_due();
+        drop(head);
+        if idle && self.synced.load(Ordering::Acquire) > self.marked.load(Ordering::Acquire) {
+            self.mark();
+        }
+        self.turn();
+        self.wake_left();
+    }
+
+    /// What the two threads do when the log is closed.
+    pub fn close_stepped(&self) {
+        self.step_committer();
+        self.head.lock().stock_done = true;
+        super::stock::run(self);
+        self.wind_up();
+    }
+
     /// Waits for something to do.
     fn next_task(&self) -> Task {
         let mut head = self.head.lock();
@@ -263,12 +291,7 @@ impl Shared {
     }
 
     /// The end: makes everything durable, notes that nothing follows, and lets go of the directory.
-    fn wind_up(&self, stock: JoinHandle<()>) {
-        self.head.lock().stock_done = true;
-        self.errands.notify_one();
-        if stock.join().is_err() {
-            tracing::error!("the log's stock thread panicked");
-        }
+    fn wind_up(&self) {
         let good = self.head.lock().health == Health::Good;
         if good && let Err(error) = self.write_closing() {
             tracing::warn!("the log in {} could not be closed cleanly: {error}", self.directory.path().display());
