@@ -25,6 +25,7 @@ mod stock;
 mod types;
 mod volume;
 mod wait;
+mod watermark;
 mod window;
 mod writer;
 
@@ -64,7 +65,8 @@ impl Log {
     /// `visit`: `after` is the position that the caller's checkpoint covers, `None` repeats everything. Blocks. The
     /// directory stays locked until the log is closed or dropped.
     ///
-    /// A torn tail, which a crash in the middle of a write leaves, is cut with a warning.
+    /// A torn tail, which a crash in the middle of a write leaves, is cut with a warning. A corrupt body does not
+    /// prevent the start: [`read`](Self::read) reports it.
     ///
     /// # Errors
     /// [`LogError::Damaged`] when something that was durable can't be read back, files are missing or of a newer format;

@@ -23,6 +23,7 @@ use super::{
     stock,
     types::{AppendKind, Appended, Body, Durability, Location, LogError, LogOptions, Usage},
     wait::Waiters,
+    watermark::Watermark,
     writer::{self, Tail},
 };
 use crate::model::meter::{Histogram, HistogramView};
@@ -47,6 +48,7 @@ pub(super) struct Shared {
     pub durable: Waiters,
     /// What is known to be on the disk; behind `durable` only when that does not mean the disk.
     pub synced: AtomicU64,
+    watermark: Watermark,
     /// What the last frame says is on the disk.
     pub marked: AtomicU64,
     /// Up to where somebody wants the log synced.
@@ -67,7 +69,7 @@ pub(super) struct Disk {
 impl Disk {
     pub fn open(directory: Directory, options: &LogOptions, after: u64, visit: &mut Visit<'_>) -> Result<Self, LogError> {
         let directory = Arc::new(directory);
-        let Recovered { segments, current, end, spare, position } =
+        let Recovered { segments, current, end, spare, position, watermark } =
             recovery::recover(&directory, options.segment_bytes, after, visit)?;
         let spare = spare.map_or(Spare::Wanted { asked: false }, Spare::Ready);
         let unfilled = (position == 0).then(|| current.clone());
@@ -89,6 +91,7 @@ impl Disk {
             written: Waiters::new(position),
             durable: Waiters::new(position),
             synced: AtomicU64::new(position),
+            watermark,
             // A little less than the truth, but never more.
             marked: AtomicU64::new(position.saturating_sub(FRAME_HEADER as u64)),
             sync_to: AtomicU64::new(position),
@@ -318,6 +321,13 @@ impl Drop for Disk {
 }
 
 impl Shared {
+    /// Records that the log is on the disk up to `position`. Returns the previous such position.
+    pub fn note_synced(&self, position: u64) -> u64 {
+        let before = self.synced.fetch_max(position, Ordering::AcqRel);
+        self.watermark.write(position.max(before));
+        before
+    }
+
     /// Sees to it that the committer looks for work.
     pub fn wake_committer(&self) {
         self.head.lock().committer = Committer::Working;

@@ -2,13 +2,19 @@
 //!
 //! ```text
 //! segment  magic 8, version u32, number u32, stamp u64, capacity u32, checksum u32; frames from FIRST_FRAME on
-//! frame    magic u32, records u32, stamp u64, position u64, durable u64, length u32, payload checksum u32, 0 u32, checksum u32
+//! frame    magic u32, records u32, stamp u64, position u64, durable u64, length u32, payload checksum u32, format u32,
+//!          checksum u32
 //! record   header length u32, bodies u32, body lengths u32 each, header, (checksum u32, body) each, zeros up to a multiple of 8
 //! ```
 //! Numbers are little-endian, checksums CRC32C. The stamp is random, a new one each time a file becomes a segment, and
 //! every frame repeats it: what an earlier life of the file left behind, or what a message's content imitates, is never
 //! taken for a frame. A position is the byte count of the log up to there; that of a frame is where it begins, `durable`
 //! is what was known to be on the disk when it was written.
+//!
+//! From format 2 on, a record's header ends with a checksum of the record up to there, so that the intact records of a corrupt
+//! frame can be identified. Frames of format 1 store 0 as their format. A segment of format 1 may continue with later frames.
+
+use std::ops::Range;
 
 use crc32c::{crc32c, crc32c_append};
 
@@ -24,7 +30,11 @@ pub(super) const BODY_OVERHEAD: usize = 4;
 pub(super) const ALIGN: usize = 8;
 
 /// The version of this format.
-pub(super) const VERSION: u32 = 1;
+pub(super) const VERSION: u32 = 2;
+/// A larger number is corruption, not a later release.
+const MAX_VERSION: u32 = 0xffff;
+/// Bytes of the checksum at the end of a record's header.
+const RECORD_CHECKSUM: usize = 4;
 
 const SEGMENT_MAGIC: &[u8; 8] = b"LandLog\n";
 const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"LLfr");
@@ -36,11 +46,15 @@ pub(super) fn u32_at(bytes: &[u8], at: usize) -> u32 {
     bytes.get(at..at + 4).and_then(|b| b.try_into().ok()).map_or(0, u32::from_le_bytes)
 }
 
-pub(super) fn is_frame_magic(magic: u32) -> bool {
+pub(super) fn starts_with_frame_magic(word: &[u8; ALIGN]) -> bool {
+    is_frame_magic(u64::from_le_bytes(*word) as u32)
+}
+
+fn is_frame_magic(magic: u32) -> bool {
     magic == FRAME_MAGIC || magic == CLOSING_MAGIC
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
+pub(super) fn u64_at(bytes: &[u8], at: usize) -> u64 {
     bytes.get(at..at + 8).and_then(|b| b.try_into().ok()).map_or(0, u64::from_le_bytes)
 }
 
@@ -72,16 +86,24 @@ impl SegmentHeader {
         out
     }
 
+    /// Whether the header is valid once its version is replaced by a known one.
+    pub fn has_corrupt_version(mut bytes: [u8; SEGMENT_HEADER]) -> bool {
+        (1..=VERSION).any(|version| {
+            bytes[8..12].copy_from_slice(&version.to_le_bytes());
+            Self::decode(&bytes).is_ok()
+        })
+    }
+
     pub fn decode(bytes: &[u8]) -> Result<Self, HeaderError> {
         if bytes.len() < SEGMENT_HEADER || &bytes[..8] != SEGMENT_MAGIC {
             return Err(HeaderError::Damaged);
         }
         // A newer format may keep its checksum elsewhere, so the version comes first.
         let version = u32_at(bytes, 8);
-        if version > VERSION {
+        if (VERSION + 1..=MAX_VERSION).contains(&version) {
             return Err(HeaderError::Newer(version));
         }
-        if version == 0 || crc32c(&bytes[..28]) != u32_at(bytes, 28) {
+        if !(1..=VERSION).contains(&version) || crc32c(&bytes[..28]) != u32_at(bytes, 28) {
             return Err(HeaderError::Damaged);
         }
         Ok(Self { number: u32_at(bytes, 12), stamp: u64_at(bytes, 16), capacity: u32_at(bytes, 24) })
@@ -99,6 +121,8 @@ pub(super) struct FrameHeader {
     /// Bytes after the header.
     pub length: u32,
     pub payload_checksum: u32,
+    /// The format of the records.
+    pub format: u32,
 }
 
 impl FrameHeader {
@@ -112,6 +136,7 @@ impl FrameHeader {
         out[24..32].copy_from_slice(&self.durable.to_le_bytes());
         out[32..36].copy_from_slice(&self.length.to_le_bytes());
         out[36..40].copy_from_slice(&self.payload_checksum.to_le_bytes());
+        out[40..44].copy_from_slice(&self.format.to_le_bytes());
         let checksum = crc32c(&out[..44]);
         out[44..].copy_from_slice(&checksum.to_le_bytes());
         out
@@ -132,6 +157,7 @@ impl FrameHeader {
             durable: u64_at(bytes, 24),
             length: u32_at(bytes, 32),
             payload_checksum: u32_at(bytes, 36),
+            format: u32_at(bytes, 40).max(1),
         };
         let whole = (header.length as usize).is_multiple_of(ALIGN) && crc32c(&bytes[..44]) == u32_at(bytes, 44);
         (whole && header.stamp == stamp).then_some(header)
@@ -155,7 +181,7 @@ pub(super) fn body_checksum(stamp: u64, body: &[u8]) -> u32 {
 
 /// Bytes of a record.
 pub(super) fn record_bytes(header: usize, body: usize, bodies: usize) -> usize {
-    (8 + 4 * bodies + header + BODY_OVERHEAD * bodies + body).next_multiple_of(ALIGN)
+    (8 + 4 * bodies + header + RECORD_CHECKSUM + BODY_OVERHEAD * bodies + body).next_multiple_of(ALIGN)
 }
 
 /// Appends a record of `size` [bytes](record_bytes) to `out`, its body checksums still 0, and answers where the first body's
@@ -163,12 +189,13 @@ pub(super) fn record_bytes(header: usize, body: usize, bodies: usize) -> usize {
 pub(super) fn push_record(out: &mut Vec<u8>, header: &[u8], bodies: &[Body<'_>], size: usize) -> usize {
     let start = out.len();
     out.reserve(size);
-    out.extend_from_slice(&(header.len() as u32).to_le_bytes());
+    out.extend_from_slice(&((header.len() + RECORD_CHECKSUM) as u32).to_le_bytes());
     out.extend_from_slice(&(bodies.len() as u32).to_le_bytes());
     for body in bodies {
         out.extend_from_slice(&(body_bytes(body) as u32).to_le_bytes());
     }
     out.extend_from_slice(header);
+    out.extend_from_slice(&[0; RECORD_CHECKSUM]);
     let first = out.len();
     for [begin, rest] in bodies {
         out.extend_from_slice(&[0; BODY_OVERHEAD]);
@@ -197,8 +224,14 @@ impl Record {
         let bodies = header + header_length;
         payload.get(..bodies)?;
         let body: usize = (0..count).map(|i| u32_at(payload, lengths + 4 * i) as usize).sum();
-        let end = at + record_bytes(header_length, body, count);
+        let end = (bodies + BODY_OVERHEAD * count + body).next_multiple_of(ALIGN);
         (end <= payload.len()).then_some(Self { lengths, count, header, bodies, end })
+    }
+
+    /// The offset and the correct value of the record's checksum. The stamp keeps a payload from imitating a record.
+    fn checksum(&self, payload: &[u8], stamp: u64) -> Option<(usize, u32)> {
+        let at = self.bodies - RECORD_CHECKSUM;
+        (at >= self.header).then(|| (at, crc32c_append((stamp >> 32) as u32, &payload[self.lengths - 8..at])))
     }
 
     /// Where the bodies lie.
@@ -217,6 +250,9 @@ pub(super) fn finish(frame: &mut [u8], header: FrameHeader) {
     let (head, payload) = frame.split_at_mut(FRAME_HEADER);
     let mut at = 0;
     while let Some(record) = Record::at(payload, at) {
+        if let Some((at, checksum)) = record.checksum(payload, header.stamp) {
+            payload[at..record.bodies].copy_from_slice(&checksum.to_le_bytes());
+        }
         let mut body = record.bodies;
         for i in 0..record.count {
             let start = body + BODY_OVERHEAD;
@@ -230,26 +266,53 @@ pub(super) fn finish(frame: &mut [u8], header: FrameHeader) {
     head.copy_from_slice(&header.encode());
 }
 
-/// Walks the records of a payload whose checksum held: where each ends in it, its header and its bodies' locations.
-/// `offset` is the payload's place in its segment. Answers whether the payload was made of whole records.
-pub(super) fn walk<E>(
-    payload: &[u8],
-    segment: u32,
-    offset: u32,
-    mut visit: impl FnMut(usize, &[u8], &[Location]) -> Result<(), E>,
-) -> Result<bool, E> {
-    let mut locations = Vec::new();
-    let mut at = 0;
-    while at < payload.len() {
-        let Some(record) = Record::at(payload, at) else { return Ok(false) };
-        locations.clear();
-        record.each_body(payload, |start, length| {
-            locations.push(Location { segment, offset: offset + start as u32, length: length as u32 });
-        });
-        visit(record.end, &payload[record.header..record.bodies], &locations)?;
-        at = record.end;
+/// The records in corrupt `bytes` that match their own checksum.
+pub(super) fn intact_ranges(bytes: &[u8], stamp: u64) -> impl Iterator<Item = Range<usize>> {
+    let mut from = 0;
+    std::iter::from_fn(move || {
+        let range = (from..bytes.len()).step_by(ALIGN).find_map(|start| {
+            let record = Record::at(bytes, start)?;
+            let (at, checksum) = record.checksum(bytes, stamp)?;
+            (u32_at(bytes, at) == checksum).then_some(start..record.end)
+        })?;
+        from = range.end;
+        Some(range)
+    })
+}
+
+/// Consecutive records and their place in the log.
+pub(super) struct Payload<'a> {
+    pub bytes: &'a [u8],
+    pub segment: u32,
+    pub offset: u32,
+    pub format: u32,
+}
+
+impl Payload<'_> {
+    /// Visits each record with its end in the payload, its header and its bodies' locations. Returns whether the payload
+    /// consists of whole records.
+    pub fn walk<E>(&self, mut visit: impl FnMut(usize, &[u8], &[Location]) -> Result<(), E>) -> Result<bool, E> {
+        let checksum = if self.format == 1 { 0 } else { RECORD_CHECKSUM };
+        let mut locations = Vec::new();
+        let mut at = 0;
+        while at < self.bytes.len() {
+            let Some(record) = Record::at(self.bytes, at) else { return Ok(false) };
+            let Some(header) = self.bytes.get(record.header..record.bodies - checksum) else { return Ok(false) };
+            locations.clear();
+            record.each_body(self.bytes, |start, length| {
+                locations.push(Location { segment: self.segment, offset: self.offset + start as u32, length: length as u32 });
+            });
+            visit(record.end, header, &locations)?;
+            at = record.end;
+        }
+        Ok(true)
     }
-    Ok(true)
+
+    /// Whether the byte at this offset of the segment belongs to a body.
+    pub fn has_body_at(&self, offset: u32) -> bool {
+        let contains = |body: &Location| (body.offset..body.offset + body.length).contains(&offset);
+        self.walk(|_, _, bodies| if bodies.iter().any(contains) { Err(()) } else { Ok(()) }).is_err()
+    }
 }
 
 #[cfg(test)]
@@ -257,28 +320,38 @@ mod tests {
     use super::*;
 
     fn header() -> FrameHeader {
-        FrameHeader { closing: false, records: 2, stamp: 77, position: 4096, durable: 12, length: 0, payload_checksum: 0 }
+        FrameHeader {
+            closing: false,
+            records: 2,
+            stamp: 77,
+            position: 4096,
+            durable: 12,
+            length: 0,
+            payload_checksum: 0,
+            format: VERSION,
+        }
     }
 
     #[test]
     fn a_frame_reads_back_as_it_was_written() {
         let mut frame = vec![0; FRAME_HEADER];
-        push_record(&mut frame, b"head", &[[b"fi", b"rst"], [b"second", b""]], 40);
-        push_record(&mut frame, b"", &[], 8);
+        push_record(&mut frame, b"head", &[[b"fi", b"rst"], [b"second", b""]], 48);
+        push_record(&mut frame, b"", &[], 16);
         finish(&mut frame, header());
         let read = FrameHeader::decode(&frame, 77).unwrap();
         assert_eq!((read.records, read.position, read.durable), (2, 4096, 12));
         assert_eq!(read.frame_bytes() as usize, frame.len());
         assert_eq!(read.payload_checksum, crc32c(&frame[FRAME_HEADER..]));
         let mut seen = Vec::new();
-        let whole = walk(&frame[FRAME_HEADER..], 3, FRAME_HEADER as u32, |end, head, bodies| {
+        let payload = Payload { bytes: &frame[FRAME_HEADER..], segment: 3, offset: FRAME_HEADER as u32, format: read.format };
+        let whole = payload.walk(|end, head, bodies| {
             let bodies = bodies.iter().map(|l| frame[l.offset as usize..(l.offset + l.length) as usize].to_vec());
             seen.push((end, head.to_vec(), bodies.collect::<Vec<_>>()));
             Ok::<_, ()>(())
         });
         assert_eq!(whole, Ok(true));
         let bodies = vec![b"first".to_vec(), b"second".to_vec()];
-        assert_eq!(seen, vec![(40, b"head".to_vec(), bodies), (48, vec![], vec![])]);
+        assert_eq!(seen, vec![(48, b"head".to_vec(), bodies), (64, vec![], vec![])]);
     }
 
     #[test]
@@ -302,7 +375,8 @@ mod tests {
     #[test]
     fn a_payload_that_is_not_whole_records_is_told_apart() {
         for payload in [[0xff; 8], [0, 0, 0, 0, 0xff, 0xff, 0xff, 0x7f], [1, 0, 0, 0, 0, 0, 0, 0]] {
-            assert_eq!(walk(&payload, 1, 0, |_, _, _| Ok::<_, ()>(())), Ok(false));
+            let payload = Payload { bytes: &payload, segment: 1, offset: 0, format: VERSION };
+            assert_eq!(payload.walk(|_, _, _| Ok::<_, ()>(())), Ok(false));
         }
     }
 
@@ -311,8 +385,8 @@ mod tests {
         let bytes = SegmentHeader { number: 5, stamp: 9, capacity: 1 << 20 }.encode();
         assert_eq!(SegmentHeader::decode(&bytes), Ok(SegmentHeader { number: 5, stamp: 9, capacity: 1 << 20 }));
         let mut newer = bytes;
-        newer[8] = 2;
-        assert_eq!(SegmentHeader::decode(&newer), Err(HeaderError::Newer(2)));
+        newer[8] = 3;
+        assert_eq!(SegmentHeader::decode(&newer), Err(HeaderError::Newer(3)));
         for at in [0, 12, 16, 24, 28] {
             let mut damaged = bytes;
             damaged[at] ^= 1;

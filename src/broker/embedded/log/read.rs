@@ -111,7 +111,7 @@ fn checked(segment: &Segment, bytes: &Bytes, location: &Location, from: u32) -> 
     let body = bytes.slice(start..start + location.length as usize);
     if u32_at(bytes, start - BODY_OVERHEAD) != body_checksum(segment.stamp, &body) {
         let (file, offset) = (segment.display(), location.offset);
-        return Err(LogError::Damaged(format!("{file} is damaged at offset {offset}: a message of {} bytes", location.length)));
+        return Err(LogError::Damaged(format!("{file} is corrupt at offset {offset}: a message of {} bytes", location.length)));
     }
     Ok(body)
 }

@@ -2,7 +2,7 @@
 
 use std::{
     io,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -13,9 +13,9 @@ use parking_lot::Mutex;
 
 use super::{
     directory::Directory,
-    frame::{FIRST_FRAME, HeaderError, SEGMENT_HEADER, SegmentHeader, VERSION},
+    frame::{FIRST_FRAME, SegmentHeader},
     fs::File,
-    types::LogError,
+    types::{LogError, MAX_SEGMENT_BYTES},
 };
 
 /// Zeros written at once when a segment is filled: about a millisecond of the disk, so that commits come in between.
@@ -106,30 +106,17 @@ impl Segment {
         self.directory.sync()
     }
 
-    /// Opens an existing segment.
+    /// Opens an existing file without reading its header: the capacity is the file's size, and the stamp is a new one.
     pub fn open(directory: &Arc<Directory>, number: u32) -> Result<Self, LogError> {
         let path = directory.segment_path(number);
         let failed = |error: io::Error| LogError::Unavailable(format!("{}: {error}", path.display()));
-        let damaged = |detail: &str| LogError::Damaged(format!("{} is damaged at offset 0: {detail}", path.display()));
         let file = directory.volume.fs.open(&path).map_err(failed)?;
-        let mut header = [0; SEGMENT_HEADER];
-        match file.read_exact_at(&mut header, 0) {
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(damaged("the header is cut off")),
-            other => other.map_err(failed)?,
-        }
-        let header = SegmentHeader::decode(&header).map_err(|error| match error {
-            HeaderError::Damaged => damaged("not a segment header"),
-            HeaderError::Newer(version) => LogError::Damaged(format!(
-                "{} has format version {version}, and this program knows versions up to {VERSION}: a newer one wrote it",
-                path.display()
-            )),
-        })?;
-        if header.number != number {
-            return Err(damaged(&format!("it is the header of segment {}", header.number)));
-        }
-        let mut segment = Self::assemble(directory, file, path, number, header.capacity, None);
-        segment.stamp = header.stamp;
-        Ok(segment)
+        let size = file.size().map_err(failed)?.min(MAX_SEGMENT_BYTES.into());
+        Ok(Self::assemble(directory, file, path, number, size as u32, None))
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
     }
 
     pub fn display(&self) -> std::path::Display<'_> {
@@ -190,6 +177,12 @@ impl Segment {
         #[cfg(test)]
         self.directory.faults.write()?;
         self.file.write_all_at(bytes, u64::from(offset))
+    }
+
+    /// Writes and syncs.
+    pub fn overwrite(&self, bytes: &[u8], offset: u32) -> io::Result<()> {
+        self.write_at(bytes, offset)?;
+        self.sync()
     }
 
     pub fn sync(&self) -> io::Result<()> {

@@ -1,10 +1,6 @@
 //! The stock thread: keeps one prepared segment at hand, recycles and removes those that are no longer needed.
 
-use std::{
-    io,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
 use super::{
     disk::Shared,
@@ -73,7 +69,7 @@ impl Shared {
     fn sync_full(&self, segment: &Segment) {
         match segment.sync() {
             Ok(()) => {
-                self.synced.fetch_max(segment.end(), Ordering::AcqRel);
+                self.note_synced(segment.end());
             }
             Err(error) => self.die(format!("syncing {} failed: {error}", segment.display())),
         }

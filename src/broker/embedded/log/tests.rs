@@ -7,6 +7,7 @@ mod full_disk;
 mod memory;
 mod ordinary;
 mod random;
+mod salvage;
 
 use std::{
     fs, io,
@@ -20,7 +21,7 @@ use std::{
 
 use futures::executor::block_on;
 
-use super::{AppendKind, Appended, Backend, Durability, Log, LogError, LogOptions, MIN_SEGMENT_BYTES, disk::Shared};
+use super::{AppendKind, Appended, Backend, Durability, Log, LogError, LogOptions, MIN_SEGMENT_BYTES, Os, Volume, disk::Shared};
 
 /// Failures and delays that tests ask for.
 #[derive(Default)]
@@ -79,7 +80,7 @@ fn append(log: &Log, kind: AppendKind, header: &[u8], bodies: &[&[u8]]) -> Resul
 /// Appends a record with one body and waits until it is durable.
 fn put(log: &Log, body: &[u8]) -> Appended {
     let appended = append(log, AppendKind::Data, b"h", &[body]).unwrap();
-    block_on(log.durable(appended.position)).unwrap();
+    log.block_on(log.durable(appended.position)).unwrap();
     appended
 }
 
@@ -113,8 +114,10 @@ fn shared(log: &Log) -> &Arc<Shared> {
 /// What a killed process would leave of a log at this moment.
 fn copy(directory: &Path) -> tempfile::TempDir {
     let copy = tempfile::tempdir().unwrap();
-    for entry in fs::read_dir(directory).unwrap() {
-        let entry = entry.unwrap();
+    // The watermark comes first, so that it is not ahead of the copied segments.
+    let mut entries: Vec<_> = fs::read_dir(directory).unwrap().map(Result::unwrap).collect();
+    entries.sort_by_key(|entry| entry.file_name() != "watermark");
+    for entry in entries {
         // A segment may be removed or renamed meanwhile.
         match fs::copy(entry.path(), copy.path().join(entry.file_name())) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -122,6 +125,11 @@ fn copy(directory: &Path) -> tempfile::TempDir {
         }
     }
     copy
+}
+
+/// Opens a log without background threads, so that the test decides which frames it has.
+fn open_stepped(directory: &Path) -> Arc<Log> {
+    Log::open_on(&Volume::stepped(Arc::new(Os)), options(directory), None, |_, _| Ok(())).unwrap()
 }
 
 fn segment_file(directory: &Path, number: u32) -> std::path::PathBuf {

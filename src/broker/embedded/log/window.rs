@@ -1,13 +1,14 @@
 //! Reads a segment front to back through a buffer.
 
 use super::{
-    frame::{ALIGN, is_frame_magic, u32_at},
+    frame::{ALIGN, FRAME_HEADER, FrameHeader, starts_with_frame_magic},
     segment::Segment,
     types::LogError,
 };
 
 /// Bytes read at once: large enough for the disk, small enough to stay in the cache.
 const WINDOW_BYTES: usize = 1 << 20;
+static ZEROS: [u8; 4096] = [0; 4096];
 
 /// A view of a segment that moves forward.
 pub(super) struct Window<'a> {
@@ -43,6 +44,18 @@ impl<'a> Window<'a> {
         self.segment.read_at(&mut self.buffer, offset).inspect_err(|_| self.buffer.clear())
     }
 
+    /// The next valid frame header at or after `from`, and its offset.
+    pub fn next_frame(&mut self, mut from: u32) -> Result<Option<(u32, FrameHeader)>, LogError> {
+        let stamp = self.segment.stamp;
+        while let Some(offset) = self.find_frame(from)? {
+            if let Some(header) = FrameHeader::decode(self.get(offset, FRAME_HEADER)?, stamp) {
+                return Ok(Some((offset, header)));
+            }
+            from = offset + ALIGN as u32;
+        }
+        Ok(None)
+    }
+
     /// The next place from `from` on where a frame may begin.
     pub fn find_frame(&mut self, from: u32) -> Result<Option<u32>, LogError> {
         let mut at = from;
@@ -53,9 +66,11 @@ impl<'a> Window<'a> {
                 return Ok(None);
             }
             let loaded = &self.buffer[(at - self.start) as usize..];
-            let words = loaded.chunks_exact(ALIGN);
-            let length = words.len() * ALIGN;
-            if let Some(index) = words.map(|word| u32_at(word, 0)).position(is_frame_magic) {
+            // Most of what is searched was never written, and comparing a block is much faster than testing its words.
+            let length = (loaded.len() - loaded.len() % ALIGN).min(ZEROS.len());
+            if loaded[..length] != ZEROS[..length]
+                && let Some(index) = loaded[..length].as_chunks::<ALIGN>().0.iter().position(starts_with_frame_magic)
+            {
                 return Ok(Some(at + (index * ALIGN) as u32));
             }
             at += length as u32;

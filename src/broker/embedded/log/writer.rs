@@ -10,7 +10,7 @@ use std::{
 
 use super::{
     disk::Shared,
-    frame::{FrameHeader, finish},
+    frame::{FrameHeader, VERSION, finish},
     head::{Batch, Committer, Health},
     segment::Segment,
     types::Durability,
@@ -216,6 +216,7 @@ impl Shared {
             durable,
             length: 0,
             payload_checksum: 0,
+            format: VERSION,
         };
         finish(&mut batch.bytes, header);
         segment.write_at(&batch.bytes, batch.offset)?;
@@ -252,7 +253,7 @@ impl Shared {
             }
         }
         self.syncs.observe(begin.elapsed());
-        let before = self.synced.fetch_max(reached, Ordering::AcqRel);
+        let before = self.note_synced(reached);
         {
             let mut head = self.head.lock();
             (head.last_syncs, head.last_sync) = (syncs, begin.elapsed());
@@ -324,7 +325,7 @@ impl Shared {
         for segment in &unsynced {
             segment.sync()?;
         }
-        self.synced.fetch_max(reached, Ordering::AcqRel);
+        self.note_synced(reached);
         drop(tail);
         self.announce_written();
         self.announce_durable(reached);

@@ -3,30 +3,37 @@ use std::fs::OpenOptions;
 use super::*;
 use crate::broker::embedded::log::frame::{FIRST_FRAME, FRAME_HEADER};
 
-/// A log whose frames hold one record each, as a killed process would leave it. Answers where the frames begin, the last
-/// entry being the end.
+/// A log whose frames hold one record each, after a power failure that lost the watermark. Returns the offsets of the frames
+/// and of the end.
 fn killed(bodies: &[&[u8]]) -> (tempfile::TempDir, Vec<u64>) {
     let directory = tempfile::tempdir().unwrap();
-    let (log, _) = open(directory.path());
+    let log = open_stepped(directory.path());
     let mut edges = vec![u64::from(FIRST_FRAME)];
     for body in bodies {
         let position = put(&log, body).position;
         edges.push(u64::from(FIRST_FRAME) + position);
     }
-    (copy(directory.path()), edges)
+    fs::remove_file(directory.path().join("watermark")).unwrap();
+    (directory, edges)
 }
 
-fn truncate(directory: &Path, length: u64) {
-    OpenOptions::new().write(true).open(segment_file(directory, 1)).unwrap().set_len(length).unwrap();
+/// Makes everything from `offset` on look as if it had never been written.
+fn tear(directory: &Path, offset: u64) {
+    let file = OpenOptions::new().write(true).open(segment_file(directory, 1)).unwrap();
+    file.set_len(offset).unwrap();
+    file.set_len(MIN_SEGMENT_BYTES.into()).unwrap();
 }
+
+/// Bodies whose records need no padding, so that every byte matters.
+const BODIES: [&[u8]; 3] = [b"one", b"the 2nd one", b"3rd"];
 
 #[test]
 fn cut_at_any_byte_the_log_keeps_every_whole_frame_and_goes_on() {
-    let bodies: [&[u8]; 3] = [b"one", b"the second", b"3"];
+    let bodies = BODIES;
     let (directory, edges) = killed(&bodies);
     for length in edges[0]..=edges[3] {
         let cut = copy(directory.path());
-        truncate(cut.path(), length);
+        tear(cut.path(), length);
         let whole = edges[1..].iter().filter(|edge| **edge <= length).count();
         let (log, found) = open(cut.path());
         assert_eq!(found, bodies[..whole].iter().map(|body| record(body)).collect::<Vec<_>>(), "cut at {length}");
@@ -38,31 +45,31 @@ fn cut_at_any_byte_the_log_keeps_every_whole_frame_and_goes_on() {
 }
 
 #[test]
-fn any_changed_byte_before_a_later_frame_refuses_the_start_and_names_the_place() {
-    let (directory, edges) = killed(&[b"one", b"the second", b"3"]);
+fn any_changed_byte_before_a_later_frame_is_reported_with_its_place() {
+    let (directory, edges) = killed(&BODIES);
     for frame in 0..2 {
         for offset in edges[frame]..edges[frame + 1] {
             let damaged = copy(directory.path());
             flip(&segment_file(damaged.path(), 1), offset);
             let text = damage(open_after(options(damaged.path()), 0));
-            let place = format!("0000000001.log is damaged at offset {}", edges[frame]);
-            assert!(text.contains(&place), "byte {offset}: {text}");
+            let place = |at| format!("0000000001.log is corrupt at offset {at}:");
+            assert!((edges[frame]..edges[frame + 1]).any(|at| text.contains(&place(at))), "byte {offset}: {text}");
         }
     }
 }
 
 #[test]
 fn any_changed_byte_of_the_last_frame_cuts_only_that() {
-    let (directory, edges) = killed(&[b"one", b"the second", b"3"]);
+    let (directory, edges) = killed(&BODIES);
     for offset in edges[2]..edges[3] {
         let damaged = copy(directory.path());
         flip(&segment_file(damaged.path(), 1), offset);
-        assert_eq!(open(damaged.path()).1, [record(b"one"), record(b"the second")], "byte {offset}");
+        assert_eq!(open(damaged.path()).1, [record(b"one"), record(BODIES[1])], "byte {offset}");
     }
 }
 
 #[test]
-fn damage_to_the_last_frame_of_a_closed_or_resting_log_refuses_the_start() {
+fn damage_to_the_last_frame_of_a_closed_or_resting_log_is_reported() {
     let directory = tempfile::tempdir().unwrap();
     let (log, _) = open(directory.path());
     let last = put(&log, b"last").bodies[0].offset;
@@ -70,6 +77,7 @@ fn damage_to_the_last_frame_of_a_closed_or_resting_log_refuses_the_start() {
     let resting = copy(directory.path());
     drop(log);
     for directory in [resting.path(), directory.path()] {
+        fs::remove_file(directory.join("watermark")).unwrap();
         flip(&segment_file(directory, 1), u64::from(last));
         damage(open_after(options(directory), 0));
     }
@@ -94,7 +102,7 @@ fn after_a_clean_close_a_note_of_what_is_durable_takes_the_closing_frames_place(
         // At once, without any rest: a start after a crash knows that the records before were durable.
         let damaged = copy(directory.path());
         if n > 0 {
-            flip(&segment_file(damaged.path(), 1), u64::from(FIRST_FRAME) + ends[usize::from(n)] - 1);
+            flip(&segment_file(damaged.path(), 1), u64::from(FIRST_FRAME) + ends[usize::from(n)] - 2);
             damage(open_after(options(damaged.path()), 0));
         }
     }
@@ -117,9 +125,9 @@ fn what_a_cut_removed_never_comes_back() {
     let (log, found) = open(crashed.path());
     assert_eq!(found, [record(&[0; 10])]);
     // With the note that the start wrote, a record of this size ends exactly where the fourth one began.
-    assert_eq!(put(&log, &[9; 45]).position, frames[2]);
+    assert_eq!(put(&log, &[9; 41]).position, frames[2]);
     let again = copy(crashed.path());
-    assert_eq!(open(again.path()).1, [record(&[0; 10]), record(&[9; 45])]);
+    assert_eq!(open(again.path()).1, [record(&[0; 10]), record(&[9; 41])]);
 }
 
 /// A killed log of several segments.
@@ -167,7 +175,7 @@ fn a_damaged_segment_header_refuses_the_start() {
         let damaged = copy(directory.path());
         flip(&segment_file(damaged.path(), number), 17);
         let text = damage(open_after(options(damaged.path()), 0));
-        assert!(text.contains(&format!("{number:010}.log is damaged at offset 0")), "{text}");
+        assert!(text.contains(&format!("{number:010}.log is corrupt at offset 0")), "{text}");
     }
 }
 
@@ -178,7 +186,7 @@ fn a_damaged_first_frame_of_any_segment_refuses_the_start() {
         let damaged = copy(directory.path());
         flip(&segment_file(damaged.path(), number), u64::from(FIRST_FRAME));
         let text = damage(open_after(options(damaged.path()), 0));
-        assert!(text.contains("is damaged at offset"), "{text}");
+        assert!(text.contains("is corrupt at offset"), "{text}");
     }
 }
 
@@ -187,10 +195,11 @@ fn a_segment_of_a_newer_format_is_refused_with_both_versions() {
     let (directory, _) = killed(&[b"one"]);
     let path = segment_file(directory.path(), 1);
     let mut bytes = fs::read(&path).unwrap();
-    bytes[8] = 2;
+    bytes[8] = 3;
     fs::write(&path, bytes).unwrap();
     let text = damage(open_after(options(directory.path()), 0));
-    assert!(text.contains("format version 2, and this program knows versions up to 1"), "{text}");
+    assert!(text.contains("has format 3, and this release reads formats up to 2"), "{text}");
+    assert!(crate::broker::BrokerError::from(LogError::Damaged(text)).is_unsupported_version());
 }
 
 #[test]
@@ -204,7 +213,7 @@ fn a_segment_under_another_number_is_refused() {
 #[test]
 fn a_message_that_imitates_frames_is_not_taken_for_any() {
     let directory = tempfile::tempdir().unwrap();
-    let (log, _) = open(directory.path());
+    let log = open_stepped(directory.path());
     put(&log, b"genuine");
     // The forger knows everything but the stamp, and the torn frame exposes the message behind the log's end.
     let forged = crate::broker::embedded::log::frame::FrameHeader {
@@ -215,9 +224,11 @@ fn a_message_that_imitates_frames_is_not_taken_for_any() {
         durable: u64::MAX,
         length: 0,
         payload_checksum: 0,
+        format: 2,
     };
-    let position = put(&log, &forged.encode().repeat(20)).bodies[0].offset;
+    let position = put(&log, &[&b"pad"[..], &forged.encode().repeat(20)].concat()).bodies[0].offset;
     let crashed = copy(directory.path());
+    fs::remove_file(crashed.path().join("watermark")).unwrap();
     flip(&segment_file(crashed.path(), 1), u64::from(position) - 40);
     assert_eq!(open(crashed.path()).1, [record(b"genuine")]);
 }

@@ -51,8 +51,8 @@ fn bodies_are_read_in_any_order_and_from_several_segments() {
 fn a_record_as_large_as_a_segment_fits_and_a_larger_one_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let (log, _) = open(directory.path());
-    // Page of the segment's header, frame's header, lengths of header and body, the header's byte, the body's checksum.
-    let largest = MIN_SEGMENT_BYTES as usize - 4096 - 48 - 8 - 4 - 1 - 4;
+    // Page of the segment's header, frame's header, lengths of header and body, the header's byte, two checksums.
+    let largest = MIN_SEGMENT_BYTES as usize - 4096 - 48 - 8 - 4 - 1 - 8;
     let before = log.position();
     assert!(matches!(append(&log, AppendKind::Data, b"h", &[&vec![1; largest + 1]]), Err(LogError::Full(_))));
     assert_eq!(log.position(), before);
@@ -192,7 +192,7 @@ fn trimmed_segments_are_recycled_and_their_old_records_never_come_back() {
         let (_copied, found) = open_after(options(copy.path()), trimmed).unwrap();
         assert_eq!(found, since);
     }
-    wait_until("the removal of segments", || fs::read_dir(directory.path()).unwrap().count() < 8);
+    wait_until("the removal of segments", || fs::read_dir(directory.path()).unwrap().count() < 9);
     assert!(log.usage().bytes < 8 * u64::from(MIN_SEGMENT_BYTES));
 }
 

@@ -87,11 +87,10 @@ impl Subject {
         self.log = Some(log);
     }
 
-    /// Stops like a killed process. Answers the directory it leaves, and what its last frame says is durable.
+    /// Stops like a killed process. Answers the directory it leaves, and the position confirmed as durable.
     fn kill(mut self) -> (Self, u64) {
         block_on(self.log().written(self.log().position())).unwrap();
-        // Between these two lines the log may note once more how far it is durable, never less.
-        let durable = shared(self.log()).marked.load(SeqCst);
+        let durable = self.log().durable_position();
         let killed = copy(self.directory.path());
         drop(self.log.take());
         self.directory = killed;
@@ -141,15 +140,18 @@ proptest! {
     }
 
     #[test]
-    fn any_cut_is_found_or_in_the_tail(steps in vec(step(), 1..40), file in any::<prop::sample::Index>(), length in 4096u64..65536) {
+    fn any_cut_is_found_or_in_the_tail(steps in vec(step(), 1..40), cut in any::<prop::sample::Index>(), zeroed in any::<bool>()) {
         let mut subject = Subject::new();
         steps.iter().for_each(|step| subject.apply(step));
-        let (subject, _) = subject.kill();
-        let files = segment_files(subject.directory.path());
-        let path = file.get(&files);
-        fs::OpenOptions::new().write(true).open(path).unwrap().set_len(length).unwrap();
-        // A cut takes frames along that say what was durable.
-        subject.survives(0);
+        let segment = shared(subject.log()).head.lock().segment.clone();
+        let used = 4096 + subject.log().position() - segment.start();
+        let (subject, durable) = subject.kill();
+        let file = fs::OpenOptions::new().write(true).open(segment_file(subject.directory.path(), segment.number)).unwrap();
+        file.set_len(cut.index(used as usize) as u64).unwrap();
+        if zeroed {
+            file.set_len(MIN_SEGMENT_BYTES.into()).unwrap();
+        }
+        subject.survives(durable);
     }
 }
 
