@@ -92,15 +92,21 @@ register('landline_begin_removal', begin_change, 'allow-oom')
 register('landline_end_change', end_change, 'allow-oom')
 register('landline_list', list, 'no-writes')
 register('landline_version', function() return 'LANDLINE_VERSION' end, 'no-writes')
--- What a user of Redis must be allowed, beside what the connection itself begins with.
-local NEEDED = { 'TIME', 'MULTI', 'PUBLISH', 'SUBSCRIBE', 'SET', 'DEL', 'UNLINK', 'RENAME', 'COPY', 'PERSIST', 'PEXPIRE', 'HSET', 'HDEL', 'HINCRBY', 'LPUSH',
-    'RPUSH', 'LPOP', 'ZADD', 'ZREM', 'ZPOPMIN', 'XADD', 'XDEL' }
+-- Commands that the Redis user must be allowed to run. Each is a complete call: Redis 8.6 and later check the arity.
+local NEEDED = {
+    { 'TIME' }, { 'MULTI' }, { 'PUBLISH', 'gcp.a', '' }, { 'SUBSCRIBE', 'gcp.a' }, { 'SET', 'gcp.a', '' }, { 'DEL', 'gcp.a' },
+    { 'UNLINK', 'gcp.a' }, { 'RENAME', 'gcp.a', 'gcp.b' }, { 'COPY', 'gcp.a', 'gcp.b' }, { 'PERSIST', 'gcp.a' },
+    { 'PEXPIRE', 'gcp.a', '1' }, { 'HSET', 'gcp.a', 'f', '' }, { 'HDEL', 'gcp.a', 'f' }, { 'HINCRBY', 'gcp.a', 'f', '1' },
+    { 'LPUSH', 'gcp.a', '' }, { 'RPUSH', 'gcp.a', '' }, { 'LPOP', 'gcp.a' }, { 'ZADD', 'gcp.a', '0', '' },
+    { 'ZREM', 'gcp.a', '' }, { 'ZPOPMIN', 'gcp.a' }, { 'XADD', 'gcp.a', '*', 'f', '' }, { 'XDEL', 'gcp.a', '1-0' },
+}
 
 -- Refused where nothing can be written.
 local function writable()
-    for _, name in ipairs(NEEDED) do
-        local may = redis.acl_check_cmd(name, 'gcp.a', 'gcp.b', 'gcp.c')
-        if not may then return redis.error_reply('NOPERM this user has no permissions to run the \'' .. name .. '\' command') end
+    for _, call in ipairs(NEEDED) do
+        if not redis.acl_check_cmd(unpack(call)) then
+            return redis.error_reply('NOPERM this user has no permissions to run the \'' .. call[1] .. '\' command')
+        end
     end
     return 'OK'
 end
