@@ -1,7 +1,7 @@
 //! What the engine on Redis costs the Redis server, against a stream with a consumer group in the same run.
 //!
 //! `cargo bench --bench redis` starts a `redis-server` on a free loopback port, prints a table, and writes it to
-//! `benches/redis.md`. CPU is what the server says it used (`used_cpu_user` and `used_cpu_sys`), so that it counts however
+//! `target/redis.md`. CPU is what the server says it used (`used_cpu_user` and `used_cpu_sys`), so that it counts however
 //! busy the machine is; messages a second of one Redis core are its inverse. The cases take turns in rounds, and the table
 //! has the median of the rounds, so that what else runs on the machine hits all of them alike. With an argument, as in
 //! `cargo bench --bench redis -- 'ordering keys'`, it measures the cases whose names hold it, and only prints them.
@@ -420,7 +420,7 @@ async fn run() -> Result<(), Failure> {
         one.0, one.1, two.0, two.1,
     )?;
     print!("{text}");
-    std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/benches/redis.md"), text)?;
+    std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/target/redis.md"), text)?;
     Ok(())
 }
 

@@ -1,230 +1,227 @@
-# Landline's settings, each with its default. Leave out what you don't change.
-# The environment (CONNECTORS_GCP_PORT=8085, ...) is stronger than this file, and --set KEY=VALUE stronger than both.
-# A wrong or unknown key stops the start. `landline --config FILE check-config` prints what is in force.
+# Landline's settings with their defaults. Keep only those that you change.
+# Environment variables (CONNECTORS_GCP_PORT=8085) override this file, and --set KEY=VALUE overrides both.
+# `landline --config FILE check-config` validates the file and prints the effective settings.
 
-# Port of gRPC and REST.
-# Range: 0..65535 (0 takes any free port and prints it)
+# Port for gRPC and REST.
+# Values: 0..65535 (0 picks a free port and prints it)
 port: 8085
 
-# Addresses to listen on. localhost is 127.0.0.1 and ::1; 0.0.0.0 or [::] opens it to the network.
-# Range: IP addresses separated by commas, or localhost
-bind: localhost
+# Addresses to listen on. `localhost` means 127.0.0.1 and ::1. Use `0.0.0.0` or `[::]` to accept remote connections.
+# Values: IP addresses separated by commas, or localhost
+bind: "localhost"
 
-# Where the console, metrics, `/readyz` and `/livez` are served; empty for nowhere. It speaks plain HTTP.
-# Range: an IP address with a port, such as 127.0.0.1:9090 or [::]:9090, or empty
+# Address for the console, metrics, `/readyz` and `/livez`, over plain HTTP. Empty disables it.
+# Values: an IP address with a port, such as 127.0.0.1:9090 or [::]:9090, or empty
 admin_address: "127.0.0.1:9090"
 
-# Password of the console's operators, 12 bytes or more. Without it the console only shows things, and no messages. Read again when it changes.
-# Range: the path of a file, or empty
+# File with the console password, at least 12 bytes. Without it, the console is read-only and hides messages. Reloaded automatically.
+# Values: the path of a file, or empty
 admin_password_file: ""
 
-# Names by which browsers reach the console, beside addresses and localhost.
-# Range: host names separated by commas, or empty
+# Host names allowed for the console, in addition to IP addresses and localhost.
+# Values: host names separated by commas, or empty
 admin_hosts: ""
 
-# OpenTelemetry collector that metrics and spans are sent to; empty for none.
-# Range: an http or https URL without a slash at its end, such as http://localhost:4317, or empty
+# OpenTelemetry collector that receives metrics and traces.
+# Values: an http or https URL without a trailing slash, such as http://localhost:4317, or empty
 otlp_endpoint: ""
 
-# How the collector is spoken to: gRPC (usually port 4317), or protocol buffers over HTTP (4318).
-# Range: grpc or http
-otlp_protocol: grpc
+# Export protocol: gRPC (usually port 4317) or protobuf over HTTP (4318).
+# Values: grpc or http
+otlp_protocol: "grpc"
 
-# Headers sent to the collector, such as credentials. Not shown by check-config.
-# Range: name=value pairs separated by commas, or empty
+# Headers sent to the collector, such as credentials. Masked by check-config.
+# Values: name=value pairs separated by commas, or empty
 otlp_headers: ""
 
-# Root certificates of the collector, PEM, beside those of the machine.
-# Range: the path of a PEM file, or empty
+# CA certificates for the collector, in addition to the system's.
+# Values: the path of a PEM file, or empty
 otlp_ca_file: ""
 
-# Time between two reports of the metrics to the collector.
-# Range: 0..86400 (0 sends no metrics)
+# Interval between metric exports.
+# Values: 0..86400 (0 sends no metrics)
 otlp_metrics_seconds: 60
 
-# Which traces are recorded: those that a client records, and this part of those that no client began.
-# Range: off, or a number from 0 to 1
+# Sampling ratio for requests without a trace context. Unless this is `off`, traces that clients sample are always recorded.
+# Values: off, or a number from 0 to 1
 otlp_traces: "off"
 
-# Attributes of the resource, beside `service.name` (landline), `service.instance.id` (the node id) and `service.version`, or in their place.
-# Range: name=value pairs separated by commas, or empty
+# Resource attributes that add to or override `service.name` (landline), `service.instance.id` (the node ID) and `service.version`.
+# Values: name=value pairs separated by commas, or empty
 otlp_resource_attributes: ""
 
-# Where messages and resources are kept.
-# Range: embedded:PATH, memory:, redis://, rediss://, redis+cluster://, rediss+cluster://, redis+sentinel:// or rediss+sentinel://
+# Where messages and resources are stored.
+# Values: embedded:PATH, memory:, redis://, rediss://, redis+cluster://, rediss+cluster://, redis+sentinel:// or rediss+sentinel://
 broker_url: "embedded:./data"
 
-# What must hold a message before its publish is confirmed: memory, the disk, or N replicas as well (Redis only).
-# Range: none, fsync or replicas:N (N from 1 to 16)
-durability: fsync
+# What a publish or ack waits for before it is confirmed: nothing, a disk sync, or N replicas (Redis only).
+# Values: none, fsync or replicas:N (N from 1 to 16)
+durability: "fsync"
 
-# Certificate of the server and those between it and its root, PEM. With it the port speaks TLS and nothing else. The TLS files are read again when they change.
-# Range: the path of a PEM file, or empty
+# Server certificate chain. When set, the API port accepts only TLS. TLS files are reloaded automatically.
+# Values: the path of a PEM file, or empty
 tls_cert_file: ""
 
-# Private key of that certificate, PEM.
-# Range: the path of a PEM file, or empty
+# Private key for the server certificate.
+# Values: the path of a PEM file, or empty
 tls_key_file: ""
 
-# Root certificates of the clients' certificates, PEM.
-# Range: the path of a PEM file, or empty
+# CA certificates for verifying client certificates.
+# Values: the path of a PEM file, or empty
 tls_client_ca_file: ""
 
-# Whether clients are asked for certificates.
-# Range: off, optional or required
+# Whether clients must present a certificate (mutual TLS).
+# Values: off, optional or required
 tls_client_auth: "off"
 
-# Whether callers must say who they are and be allowed what they do. audit logs what enforce would refuse.
-# Range: off, audit, enforce, or empty (off, where all addresses are loopback)
+# Authentication and authorization mode. `audit` allows all requests and logs those that `enforce` would deny.
+# Values: off, audit, enforce, or empty (off if all addresses are loopback)
 auth: ""
 
-# Who may do everything in every project.
-# Range: members separated by commas, such as serviceAccount:EMAIL or user:EMAIL, or empty
+# Principals with full access to all projects.
+# Values: members separated by commas, such as serviceAccount:EMAIL or user:EMAIL, or empty
 auth_admins: ""
 
-# Who has which roles in which projects. Read again when it changes.
-# Range: the path of a .yaml, .yml, .toml or .json file, or empty
+# Project-level IAM role bindings. Reloaded automatically.
+# Values: the path of a .yaml, .yml, .toml or .json file, or empty
 auth_policy_file: ""
 
-# Public halves of the keys that landline keys create issued; the same file for every node. Read again when it changes.
-# Range: the path of a file, or empty (keys.json in the folder of the embedded broker)
+# File that stores the public keys from `landline keys create`. Must be the same on every node. Reloaded automatically.
+# Values: the path of a file, or empty (keys.json in the embedded broker's directory)
 auth_keys_file: ""
 
-# Identity providers (OpenID Connect) whose tokens are accepted.
-# Range: https:// addresses separated by commas, each perhaps followed by = and a URL or file of its keys, or empty
+# OpenID Connect providers whose tokens are accepted.
+# Values: https:// URLs separated by commas, each optionally followed by = and a URL or file of its keys, or empty
 auth_oidc_issuers: ""
 
-# Whom those tokens must be for (their aud); any one of them.
-# Range: texts separated by commas, or empty
+# Accepted token audiences (the `aud` claim).
+# Values: strings separated by commas, or empty
 auth_audiences: ""
 
-# Root certificates of the identity providers, PEM, beside those of the machine.
-# Range: the path of a PEM file, or empty
+# CA certificates for the OpenID Connect providers, in addition to the system's.
+# Values: the path of a PEM file, or empty
 auth_oidc_ca_file: ""
 
-# Calls a second of one project, on each node. A stream counts once.
-# Range: 0..4294967295 (0 sets no limit)
+# Maximum requests per second per project, on each node. A stream counts as one request.
+# Values: 0..4294967295 (0 means no limit)
 limit_requests_per_second: 0
 
-# Bytes a second of one project's Publish requests, on each node.
-# Range: 0..1099511627776 (0 sets no limit)
+# Maximum published bytes per second per project, on each node.
+# Values: 0..1099511627776 (0 means no limit)
 limit_publish_bytes_per_second: 0
 
-# Topics of one project.
-# Range: 0..1000000 (0 sets no limit)
+# Maximum topics per project.
+# Values: 0..1000000 (0 means no limit)
 limit_topics: 0
 
-# Subscriptions of one project.
-# Range: 0..1000000 (0 sets no limit)
+# Maximum subscriptions per project.
+# Values: 0..1000000 (0 means no limit)
 limit_subscriptions: 0
 
-# Bytes of all backlogs of one project, give or take two seconds' worth; beyond it nothing is published to its topics.
-# Range: 0..1099511627776 (0 sets no limit)
+# Maximum total backlog per project, above which publishes are rejected. Enforcement can lag by two seconds.
+# Values: 0..1099511627776 (0 means no limit)
 limit_backlog_bytes: 0
 
-# Ack deadline of a subscription that is created without one.
-# Range: 10..600
+# Ack deadline for subscriptions created without one.
+# Values: 10..600
 default_ack_deadline_seconds: 10
 
-# Outstanding messages of one stream that sets no limit of its own.
-# Range: 1..4294967295
+# Maximum outstanding messages per stream if the client sets no limit.
+# Values: 1..4294967295
 max_outstanding_messages: 1000
 
-# Leased messages of one subscription, over all its streams and all nodes.
-# Range: 1..4294967295
+# Maximum messages in flight per subscription, across all streams and nodes.
+# Values: 1..4294967295
 max_inflight_per_subscription: 20000
 
-# Age at which a StreamingPull stream is closed with UNAVAILABLE, give or take a tenth; clients open a new one.
-# Range: 1..4294967295
+# Age at which a StreamingPull stream is closed with UNAVAILABLE, with 10% jitter. Clients reconnect automatically.
+# Values: 1..4294967295
 stream_close_seconds: 1800
 
-# Bytes of the data of one message.
-# Range: 1..2147483647
+# Maximum size of a message's data.
+# Values: 1..2147483647
 max_message_bytes: 10485760
 
-# Open HTTP/2 streams of one connection.
-# Range: 1..2147483647
+# Maximum HTTP/2 streams per connection.
+# Values: 1..2147483647
 max_concurrent_streams: 65536
 
-# Open connections of the server; further ones are closed at once.
-# Range: 1..1048576
+# Maximum connections per node. Additional connections are closed immediately.
+# Values: 1..1048576
 max_connections: 16384
 
-# Longest total life of one lease, however often its deadline is extended.
-# Range: 0..3600 (0 sets no bound)
+# Maximum total duration of a lease, including ack deadline extensions.
+# Values: 0..3600 (0 means no limit)
 max_ack_extension_seconds: 0
 
-# Shortest ModifyAckDeadline, apart from 0, that is not refused.
-# Range: 0..10
+# Smallest non-zero deadline that ModifyAckDeadline accepts.
+# Values: 0..10
 min_ack_extension_seconds: 10
 
-# A nacked message is redelivered at once even under a retry policy.
-# Range: true or false
+# Redeliver nacked messages immediately, even with a retry policy.
+# Values: true or false
 nack_bypasses_backoff: false
 
-# Which nodes settle a lease of an exactly-once subscription: any, or only the one that delivered the message.
-# Range: cluster or node
-exactly_once_scope: cluster
+# Which nodes accept an exactly-once ack ID: any node, or only the one that delivered the message.
+# Values: cluster or node
+exactly_once_scope: "cluster"
 
-# Name of this node in ack ids.
-# Range: up to 64 of A-Z a-z 0-9 . _ - (empty: random, kept in the folder of the embedded broker)
+# Identifies this node in ack IDs.
+# Values: up to 64 of A-Z a-z 0-9 . _ - (empty: random, stored in the embedded broker's directory)
 node_id: ""
 
-# Serve gRPC reflection, for grpcurl and the like.
-# Range: true or false
+# Enable gRPC reflection for tools such as grpcurl.
+# Values: true or false
 enable_reflection: true
 
-# Origins whose pages browsers let call the REST API. Give `*` with `AUTH=enforce` only.
-# Range: origins separated by commas, such as https://app.example.com, or *, or empty (none)
+# Origins allowed to call the REST API from a browser. Use `*` only with `AUTH=enforce`.
+# Values: origins separated by commas, such as https://app.example.com, or *, or empty (none)
 cors_origins: ""
 
-# Address that clients reach the server by, shown in the start line of the log.
-# Range: host:port, or empty
+# Address at which clients reach Landline. Used in key files, as a token audience and in the startup log.
+# Values: host:port, or empty
 advertised_endpoint: ""
 
-# Whether push endpoints may be on this machine or in private networks. Link-local addresses never are.
-# Range: allow or deny
-push_internal_networks: allow
+# Whether push endpoints may be on localhost or private networks. Link-local addresses are always denied.
+# Values: allow or deny
+push_internal_networks: "allow"
 
-# Certificates that push endpoints are trusted by, beside those of the system.
-# Range: the path of a PEM file, or empty
+# CA certificates for push endpoints, in addition to the system's.
+# Values: the path of a PEM file, or empty
 push_ca_file: ""
 
-# Issuer of the tokens that pushes carry, and the URL that its keys are found below. Empty: made from
-# ADVERTISED_ENDPOINT, or else localhost and the port.
-# Range: an http or https URL without a slash at its end, or empty
+# Issuer of push tokens and base URL of their public keys. Defaults to ADVERTISED_ENDPOINT, or localhost and the port.
+# Values: an http or https URL without a trailing slash, or empty
 push_issuer: ""
 
-# Threads that serve connections.
-# Range: 0..256 (0 takes one a core)
+# Number of threads that serve connections.
+# Values: 0..256 (0 means one per core)
 workers: 0
 
-# After a stop is asked for, health is NOT_SERVING for this long while everything is still served, so that balancers notice.
-# Range: 0..600
+# How long a stopping node keeps serving while it reports NOT_SERVING, so that load balancers can remove it.
+# Values: 0..600
 drain_delay_seconds: 0
 
-# Longest time a stop (SIGTERM, SIGINT) waits for calls under way. A second signal ends at once.
-# Range: 0..3600
+# How long shutdown (SIGTERM, SIGINT) waits for requests in flight. A second signal exits immediately.
+# Values: 0..3600
 drain_seconds: 25
 
-# Which log lines are written, to standard error.
-# Range: off, error, warn, info, debug, trace, or target=level items separated by commas
-log: info
+# Log level. Logs go to standard error.
+# Values: off, error, warn, info, debug, trace, or target=level items separated by commas
+log: "info"
 
-# Form of the log lines.
-# Range: text or json
-log_format: text
+# Log format.
+# Values: text or json
+log_format: "text"
 
-# Topics and subscriptions that exist before the port answers.
-# Range: project,topic:subscription:...,topic... with legal ids; several projects are separated by semicolons
+# Topics and subscriptions to create at startup.
+# Values: project,topic:subscription:...,topic... with valid IDs; several projects are separated by semicolons
 preload: ""
 
-# YAML or JSON file of schemas, topics, subscriptions and policies with all their fields, created before the port answers.
-# `landline apply` takes the same file.
-# Range: the path of a YAML or JSON file, or empty
+# Resource file with schemas, topics, subscriptions and policies to create at startup, in the format of `landline apply`.
+# Values: the path of a YAML or JSON file, or empty
 preload_file: ""
 
-# What becomes of a resource that exists and differs from the file: it is left as it is, or changed where it can be. Nothing is
-# deleted.
-# Range: keep or update
-preload_existing: keep
+# Whether existing resources that differ from PRELOAD_FILE are kept or updated. Nothing is deleted.
+# Values: keep or update
+preload_existing: "keep"

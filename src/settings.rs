@@ -1,7 +1,7 @@
 //! Settings from the command line, the environment, and a YAML or TOML file, in this order of precedence.
 //!
 //! Every key is described once, in [`keys::KEYS`]: that table drives reading, `landline check-config` and the table of
-//! the README. A wrong or unknown key is an error; all of them are reported together.
+//! the manual. A wrong or unknown key is an error; all of them are reported together.
 
 pub mod keys;
 mod preload;

@@ -15,7 +15,7 @@ pub struct Key {
     pub name: &'static str,
     /// The values it takes, as a text that follows "must be".
     pub range: &'static str,
-    /// What it does, for the README.
+    /// What it does, for the manual.
     pub about: &'static str,
     /// Checks and stores a value; false when it is out of range.
     pub(super) set: fn(&mut Settings, &str) -> bool,
@@ -37,40 +37,42 @@ fn store<T>(place: &mut T, value: Option<T>) -> bool {
     value.map(|value| *place = value).is_some()
 }
 
-/// Every key, in the order of the README.
+/// Every key, in the order of the manual.
 pub static KEYS: &[Key] = &[
     Key {
         name: "PORT",
-        range: "0..65535 (0 takes any free port and prints it)",
-        about: "Port of gRPC and REST.",
+        range: "0..65535 (0 picks a free port and prints it)",
+        about: "Port for gRPC and REST.",
         set: |s, v| store(&mut s.port, integer(v, 0..=65_535)),
         get: |s| s.port.to_string(),
     },
     Key {
         name: "BIND",
         range: "IP addresses separated by commas, or localhost",
-        about: "Addresses to listen on. `localhost` is 127.0.0.1 and ::1; `0.0.0.0` or `[::]` opens it to the network.",
+        about: "Addresses to listen on. `localhost` means 127.0.0.1 and ::1. Use `0.0.0.0` or `[::]` to accept remote \
+                connections.",
         set: |s, v| store(&mut s.bind, value::Bind::parse(v)),
         get: |s| s.bind.to_string(),
     },
     Key {
         name: "ADMIN_ADDRESS",
         range: "an IP address with a port, such as 127.0.0.1:9090 or [::]:9090, or empty",
-        about: "Where the console, metrics, `/readyz` and `/livez` are served; empty for nowhere. It speaks plain HTTP.",
+        about: "Address for the console, metrics, `/readyz` and `/livez`, over plain HTTP. Empty disables it.",
         set: |s, v| store(&mut s.admin, value::admin(v)),
         get: |s| s.admin.map(|address| address.to_string()).unwrap_or_default(),
     },
     Key {
         name: "ADMIN_PASSWORD_FILE",
         range: "the path of a file, or empty",
-        about: "Password of the console's operators, 12 bytes or more. Without it the console only shows things, and no messages. Read again when it changes.",
+        about: "File with the console password, at least 12 bytes. Without it, the console is read-only and hides messages. \
+                Reloaded automatically.",
         set: |s, v| store(&mut s.admin_password_file, text(v).map(Into::into)),
         get: |s| s.admin_password_file.display().to_string(),
     },
     Key {
         name: "ADMIN_HOSTS",
         range: "host names separated by commas, or empty",
-        about: "Names by which browsers reach the console, beside addresses and localhost.",
+        about: "Host names allowed for the console, in addition to IP addresses and localhost.",
         set: |s, v| {
             store(&mut s.admin_hosts, value::texts(v).map(|names| names.iter().map(|n| n.to_ascii_lowercase()).collect()))
         },
@@ -78,64 +80,66 @@ pub static KEYS: &[Key] = &[
     },
     Key {
         name: "OTLP_ENDPOINT",
-        range: "an http or https URL without a slash at its end, such as http://localhost:4317, or empty",
-        about: "OpenTelemetry collector that metrics and spans are sent to; empty for none.",
+        range: "an http or https URL without a trailing slash, such as http://localhost:4317, or empty",
+        about: "OpenTelemetry collector that receives metrics and traces.",
         set: |s, v| store(&mut s.telemetry.endpoint, value::issuer(v)),
         get: |s| s.telemetry.endpoint.clone(),
     },
     Key {
         name: "OTLP_PROTOCOL",
         range: "grpc or http",
-        about: "How the collector is spoken to: gRPC (usually port 4317), or protocol buffers over HTTP (4318).",
+        about: "Export protocol: gRPC (usually port 4317) or protobuf over HTTP (4318).",
         set: |s, v| store(&mut s.telemetry.protocol, value::otlp_protocol(v)),
         get: |s| value::otlp_protocol_name(s.telemetry.protocol).into(),
     },
     Key {
         name: "OTLP_HEADERS",
         range: "name=value pairs separated by commas, or empty",
-        about: "Headers sent to the collector, such as credentials. Not shown by check-config.",
+        about: "Headers sent to the collector, such as credentials. Masked by check-config.",
         set: |s, v| store(&mut s.telemetry.headers, value::headers(v)),
         get: |s| s.telemetry.headers.iter().map(|(name, _)| format!("{name}=***")).collect::<Vec<_>>().join(","),
     },
     Key {
         name: "OTLP_CA_FILE",
         range: "the path of a PEM file, or empty",
-        about: "Root certificates of the collector, PEM, beside those of the machine.",
+        about: "CA certificates for the collector, in addition to the system's.",
         set: |s, v| store(&mut s.telemetry.ca_file, text(v).map(Into::into)),
         get: |s| s.telemetry.ca_file.display().to_string(),
     },
     Key {
         name: "OTLP_METRICS_SECONDS",
         range: "0..86400 (0 sends no metrics)",
-        about: "Time between two reports of the metrics to the collector.",
+        about: "Interval between metric exports.",
         set: |s, v| store(&mut s.telemetry.metrics_seconds, integer(v, 0..=86_400)),
         get: |s| s.telemetry.metrics_seconds.to_string(),
     },
     Key {
         name: "OTLP_TRACES",
         range: "off, or a number from 0 to 1",
-        about: "Which traces are recorded: those that a client records, and this part of those that no client began.",
+        about: "Sampling ratio for requests without a trace context. Unless this is `off`, traces that clients sample are \
+                always recorded.",
         set: |s, v| store(&mut s.telemetry.traces, value::traces(v)),
         get: |s| s.telemetry.traces.map_or_else(|| "off".into(), |ratio| ratio.to_string()),
     },
     Key {
         name: "OTLP_RESOURCE_ATTRIBUTES",
         range: "name=value pairs separated by commas, or empty",
-        about: "Attributes of the resource, beside `service.name` (landline), `service.instance.id` (the node id) and `service.version`, or in their place.",
+        about: "Resource attributes that add to or override `service.name` (landline), `service.instance.id` (the node ID) and \
+                `service.version`.",
         set: |s, v| store(&mut s.telemetry.attributes, value::pairs(v)),
         get: |s| s.telemetry.attributes.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(","),
     },
     Key {
         name: "BROKER_URL",
         range: "embedded:PATH, memory:, redis://, rediss://, redis+cluster://, rediss+cluster://, redis+sentinel:// or rediss+sentinel://",
-        about: "Where messages and resources are kept.",
+        about: "Where messages and resources are stored.",
         set: |s, v| store(&mut s.broker, value::BrokerUrl::parse(v)),
         get: |s| s.broker.to_string(),
     },
     Key {
         name: "DURABILITY",
         range: "none, fsync or replicas:N (N from 1 to 16)",
-        about: "What must hold a message before its publish is confirmed: memory, the disk, or N replicas as well (Redis only).",
+        about: "What a publish or ack waits for before it is confirmed: nothing, a disk sync, or N replicas (Redis only).",
         set: |s, v| {
             s.durability_given = true;
             store(&mut s.durability, value::Durability::parse(v))
@@ -145,189 +149,191 @@ pub static KEYS: &[Key] = &[
     Key {
         name: "TLS_CERT_FILE",
         range: "the path of a PEM file, or empty",
-        about: "Certificate of the server and those between it and its root, PEM. With it the port speaks TLS and nothing else. The TLS files are read again when they change.",
+        about: "Server certificate chain. When set, the API port accepts only TLS. TLS files are reloaded automatically.",
         set: |s, v| store(&mut s.tls.certificate, text(v).map(Into::into)),
         get: |s| s.tls.certificate.display().to_string(),
     },
     Key {
         name: "TLS_KEY_FILE",
         range: "the path of a PEM file, or empty",
-        about: "Private key of that certificate, PEM.",
+        about: "Private key for the server certificate.",
         set: |s, v| store(&mut s.tls.key, text(v).map(Into::into)),
         get: |s| s.tls.key.display().to_string(),
     },
     Key {
         name: "TLS_CLIENT_CA_FILE",
         range: "the path of a PEM file, or empty",
-        about: "Root certificates of the clients' certificates, PEM.",
+        about: "CA certificates for verifying client certificates.",
         set: |s, v| store(&mut s.tls.client_roots, text(v).map(Into::into)),
         get: |s| s.tls.client_roots.display().to_string(),
     },
     Key {
         name: "TLS_CLIENT_AUTH",
         range: "off, optional or required",
-        about: "Whether clients are asked for certificates.",
+        about: "Whether clients must present a certificate (mutual TLS).",
         set: |s, v| store(&mut s.tls.client_auth, value::client_auth(v)),
         get: |s| value::client_auth_name(s.tls.client_auth).into(),
     },
     Key {
         name: "AUTH",
-        range: "off, audit, enforce, or empty (off, where all addresses are loopback)",
-        about: "Whether callers must say who they are and be allowed what they do. `audit` logs what `enforce` would refuse.",
+        range: "off, audit, enforce, or empty (off if all addresses are loopback)",
+        about: "Authentication and authorization mode. `audit` allows all requests and logs those that `enforce` would deny.",
         set: |s, v| store(&mut s.auth.mode, value::auth_mode(v)),
         get: |s| s.auth.mode.map_or("", value::auth_mode_name).into(),
     },
     Key {
         name: "AUTH_ADMINS",
         range: "members separated by commas, such as serviceAccount:EMAIL or user:EMAIL, or empty",
-        about: "Who may do everything in every project.",
+        about: "Principals with full access to all projects.",
         set: |s, v| store(&mut s.auth.admins, value::members(v)),
         get: |s| s.auth.admins.join(","),
     },
     Key {
         name: "AUTH_POLICY_FILE",
         range: "the path of a .yaml, .yml, .toml or .json file, or empty",
-        about: "Who has which roles in which projects. Read again when it changes.",
+        about: "Project-level IAM role bindings. Reloaded automatically.",
         set: |s, v| store(&mut s.auth.policy_file, text(v).map(Into::into)),
         get: |s| s.auth.policy_file.display().to_string(),
     },
     Key {
         name: "AUTH_KEYS_FILE",
-        range: "the path of a file, or empty (keys.json in the folder of the embedded broker)",
-        about: "Public halves of the keys that `landline keys create` issued; the same file for every node. Read again when it changes.",
+        range: "the path of a file, or empty (keys.json in the embedded broker's directory)",
+        about: "File that stores the public keys from `landline keys create`. Must be the same on every node. Reloaded \
+                automatically.",
         set: |s, v| store(&mut s.auth.keys_file, text(v).map(Into::into)),
         get: |s| s.auth.keys_file.display().to_string(),
     },
     Key {
         name: "AUTH_OIDC_ISSUERS",
-        range: "https:// addresses separated by commas, each perhaps followed by = and a URL or file of its keys, or empty",
-        about: "Identity providers (OpenID Connect) whose tokens are accepted.",
+        range: "https:// URLs separated by commas, each optionally followed by = and a URL or file of its keys, or empty",
+        about: "OpenID Connect providers whose tokens are accepted.",
         set: |s, v| store(&mut s.auth.issuers, value::issuers(v)),
         get: |s| s.auth.issuers.iter().map(ToString::to_string).collect::<Vec<_>>().join(","),
     },
     Key {
         name: "AUTH_AUDIENCES",
-        range: "texts separated by commas, or empty",
-        about: "Whom those tokens must be for (their `aud`); any one of them.",
+        range: "strings separated by commas, or empty",
+        about: "Accepted token audiences (the `aud` claim).",
         set: |s, v| store(&mut s.auth.audiences, value::texts(v)),
         get: |s| s.auth.audiences.join(","),
     },
     Key {
         name: "AUTH_OIDC_CA_FILE",
         range: "the path of a PEM file, or empty",
-        about: "Root certificates of the identity providers, PEM, beside those of the machine.",
+        about: "CA certificates for the OpenID Connect providers, in addition to the system's.",
         set: |s, v| store(&mut s.auth.issuer_roots, text(v).map(Into::into)),
         get: |s| s.auth.issuer_roots.display().to_string(),
     },
     Key {
         name: "LIMIT_REQUESTS_PER_SECOND",
-        range: "0..4294967295 (0 sets no limit)",
-        about: "Calls a second of one project, on each node. A stream counts once.",
+        range: "0..4294967295 (0 means no limit)",
+        about: "Maximum requests per second per project, on each node. A stream counts as one request.",
         set: |s, v| store(&mut s.auth.limits.requests_per_second, integer(v, 0..=MOST)),
         get: |s| s.auth.limits.requests_per_second.to_string(),
     },
     Key {
         name: "LIMIT_PUBLISH_BYTES_PER_SECOND",
-        range: "0..1099511627776 (0 sets no limit)",
-        about: "Bytes a second of one project's Publish requests, on each node.",
+        range: "0..1099511627776 (0 means no limit)",
+        about: "Maximum published bytes per second per project, on each node.",
         set: |s, v| store(&mut s.auth.limits.publish_bytes_per_second, integer(v, 0..=MOST_BYTES)),
         get: |s| s.auth.limits.publish_bytes_per_second.to_string(),
     },
     Key {
         name: "LIMIT_TOPICS",
-        range: "0..1000000 (0 sets no limit)",
-        about: "Topics of one project.",
+        range: "0..1000000 (0 means no limit)",
+        about: "Maximum topics per project.",
         set: |s, v| store(&mut s.auth.limits.topics, integer(v, 0..=1_000_000)),
         get: |s| s.auth.limits.topics.to_string(),
     },
     Key {
         name: "LIMIT_SUBSCRIPTIONS",
-        range: "0..1000000 (0 sets no limit)",
-        about: "Subscriptions of one project.",
+        range: "0..1000000 (0 means no limit)",
+        about: "Maximum subscriptions per project.",
         set: |s, v| store(&mut s.auth.limits.subscriptions, integer(v, 0..=1_000_000)),
         get: |s| s.auth.limits.subscriptions.to_string(),
     },
     Key {
         name: "LIMIT_BACKLOG_BYTES",
-        range: "0..1099511627776 (0 sets no limit)",
-        about: "Bytes of all backlogs of one project, give or take two seconds' worth; beyond it nothing is published to its topics.",
+        range: "0..1099511627776 (0 means no limit)",
+        about: "Maximum total backlog per project, above which publishes are rejected. Enforcement can lag by two seconds.",
         set: |s, v| store(&mut s.auth.limits.backlog_bytes, integer(v, 0..=MOST_BYTES)),
         get: |s| s.auth.limits.backlog_bytes.to_string(),
     },
     Key {
         name: "DEFAULT_ACK_DEADLINE_SECONDS",
         range: "10..600",
-        about: "Ack deadline of a subscription that is created without one.",
+        about: "Ack deadline for subscriptions created without one.",
         set: |s, v| store(&mut s.connector.default_ack_deadline_seconds, integer(v, 10..=600)),
         get: |s| s.connector.default_ack_deadline_seconds.to_string(),
     },
     Key {
         name: "MAX_OUTSTANDING_MESSAGES",
         range: "1..4294967295",
-        about: "Outstanding messages of one stream that sets no limit of its own.",
+        about: "Maximum outstanding messages per stream if the client sets no limit.",
         set: |s, v| store(&mut s.connector.max_outstanding_messages, integer(v, 1..=MOST)),
         get: |s| s.connector.max_outstanding_messages.to_string(),
     },
     Key {
         name: "MAX_INFLIGHT_PER_SUBSCRIPTION",
         range: "1..4294967295",
-        about: "Leased messages of one subscription, over all its streams and all nodes.",
+        about: "Maximum messages in flight per subscription, across all streams and nodes.",
         set: |s, v| store(&mut s.connector.max_inflight_per_subscription, integer(v, 1..=MOST)),
         get: |s| s.connector.max_inflight_per_subscription.to_string(),
     },
     Key {
         name: "STREAM_CLOSE_SECONDS",
         range: "1..4294967295",
-        about: "Age at which a StreamingPull stream is closed with UNAVAILABLE, give or take a tenth; clients open a new one.",
+        about: "Age at which a StreamingPull stream is closed with UNAVAILABLE, with 10% jitter. Clients reconnect \
+                automatically.",
         set: |s, v| store(&mut s.connector.stream_close_seconds, integer(v, 1..=MOST_SECONDS)),
         get: |s| s.connector.stream_close_seconds.to_string(),
     },
     Key {
         name: "MAX_MESSAGE_BYTES",
         range: "1..2147483647",
-        about: "Bytes of the data of one message.",
+        about: "Maximum size of a message's data.",
         set: |s, v| store(&mut s.connector.max_message_bytes, integer(v, 1..=MOST_MESSAGE_BYTES)),
         get: |s| s.connector.max_message_bytes.to_string(),
     },
     Key {
         name: "MAX_CONCURRENT_STREAMS",
         range: "1..2147483647",
-        about: "Open HTTP/2 streams of one connection.",
+        about: "Maximum HTTP/2 streams per connection.",
         set: |s, v| store(&mut s.max_concurrent_streams, integer(v, 1..=i32::MAX as u64)),
         get: |s| s.max_concurrent_streams.to_string(),
     },
     Key {
         name: "MAX_CONNECTIONS",
         range: "1..1048576",
-        about: "Open connections of the server; further ones are closed at once.",
+        about: "Maximum connections per node. Additional connections are closed immediately.",
         set: |s, v| store(&mut s.max_connections, integer(v, 1..=1_048_576)),
         get: |s| s.max_connections.to_string(),
     },
     Key {
         name: "MAX_ACK_EXTENSION_SECONDS",
-        range: "0..3600 (0 sets no bound)",
-        about: "Longest total life of one lease, however often its deadline is extended.",
+        range: "0..3600 (0 means no limit)",
+        about: "Maximum total duration of a lease, including ack deadline extensions.",
         set: |s, v| store(&mut s.connector.max_ack_extension_seconds, integer(v, 0..=3600)),
         get: |s| s.connector.max_ack_extension_seconds.to_string(),
     },
     Key {
         name: "MIN_ACK_EXTENSION_SECONDS",
         range: "0..10",
-        about: "Shortest ModifyAckDeadline, apart from 0, that is not refused.",
+        about: "Smallest non-zero deadline that ModifyAckDeadline accepts.",
         set: |s, v| store(&mut s.connector.min_ack_extension_seconds, integer(v, 0..=10)),
         get: |s| s.connector.min_ack_extension_seconds.to_string(),
     },
     Key {
         name: "NACK_BYPASSES_BACKOFF",
         range: "true or false",
-        about: "A nacked message is redelivered at once even under a retry policy.",
+        about: "Redeliver nacked messages immediately, even with a retry policy.",
         set: |s, v| store(&mut s.connector.nack_bypasses_backoff, flag(v)),
         get: |s| s.connector.nack_bypasses_backoff.to_string(),
     },
     Key {
         name: "EXACTLY_ONCE_SCOPE",
         range: "cluster or node",
-        about: "Which nodes settle a lease of an exactly-once subscription: any, or only the one that delivered the message.",
+        about: "Which nodes accept an exactly-once ack ID: any node, or only the one that delivered the message.",
         set: |s, v| store(&mut s.connector.exactly_once_scope, value::scope(v)),
         get: |s| match s.connector.exactly_once_scope {
             Scope::Cluster => "cluster".into(),
@@ -336,109 +342,108 @@ pub static KEYS: &[Key] = &[
     },
     Key {
         name: "NODE_ID",
-        range: "up to 64 of A-Z a-z 0-9 . _ - (empty: random, kept in the folder of the embedded broker)",
-        about: "Name of this node in ack ids.",
+        range: "up to 64 of A-Z a-z 0-9 . _ - (empty: random, stored in the embedded broker's directory)",
+        about: "Identifies this node in ack IDs.",
         set: |s, v| store(&mut s.connector.node_id, value::node_id(v)),
         get: |s| s.connector.node_id.clone(),
     },
     Key {
         name: "ENABLE_REFLECTION",
         range: "true or false",
-        about: "Serve gRPC reflection, for grpcurl and the like.",
+        about: "Enable gRPC reflection for tools such as grpcurl.",
         set: |s, v| store(&mut s.enable_reflection, flag(v)),
         get: |s| s.enable_reflection.to_string(),
     },
     Key {
         name: "CORS_ORIGINS",
         range: "origins separated by commas, such as https://app.example.com, or *, or empty (none)",
-        about: "Origins whose pages browsers let call the REST API. Give `*` with `AUTH=enforce` only.",
+        about: "Origins allowed to call the REST API from a browser. Use `*` only with `AUTH=enforce`.",
         set: |s, v| store(&mut s.cors_origins, value::origins(v)),
         get: |s| s.cors_origins.join(","),
     },
     Key {
         name: "ADVERTISED_ENDPOINT",
         range: "host:port, or empty",
-        about: "Address that clients reach the server by, shown in the start line of the log.",
+        about: "Address at which clients reach Landline. Used in key files, as a token audience and in the startup log.",
         set: |s, v| store(&mut s.advertised_endpoint, value::endpoint(v)),
         get: |s| s.advertised_endpoint.clone(),
     },
     Key {
         name: "PUSH_INTERNAL_NETWORKS",
         range: "allow or deny",
-        about: "Whether push endpoints may be on this machine or in private networks. Link-local addresses never are.",
+        about: "Whether push endpoints may be on localhost or private networks. Link-local addresses are always denied.",
         set: |s, v| store(&mut s.push_internal_networks, value::allowed(v)),
         get: |s| if s.push_internal_networks { "allow".into() } else { "deny".into() },
     },
     Key {
         name: "PUSH_CA_FILE",
         range: "the path of a PEM file, or empty",
-        about: "Certificates that push endpoints are trusted by, beside those of the system.",
+        about: "CA certificates for push endpoints, in addition to the system's.",
         set: |s, v| store(&mut s.push_ca_file, text(v).map(Into::into)),
         get: |s| s.push_ca_file.display().to_string(),
     },
     Key {
         name: "PUSH_ISSUER",
-        range: "an http or https URL without a slash at its end, or empty",
-        about: "Issuer of the tokens that pushes carry, and the URL that its keys are found below. Empty: made from ADVERTISED_ENDPOINT, or else localhost and the port.",
+        range: "an http or https URL without a trailing slash, or empty",
+        about: "Issuer of push tokens and base URL of their public keys. Defaults to ADVERTISED_ENDPOINT, or localhost and the \
+                port.",
         set: |s, v| store(&mut s.push_issuer, value::issuer(v)),
         get: |s| s.push_issuer.clone(),
     },
     Key {
         name: "WORKERS",
-        range: "0..256 (0 takes one a core)",
-        about: "Threads that serve connections.",
+        range: "0..256 (0 means one per core)",
+        about: "Number of threads that serve connections.",
         set: |s, v| store(&mut s.workers, integer(v, 0..=256)),
         get: |s| s.workers.to_string(),
     },
     Key {
         name: "DRAIN_DELAY_SECONDS",
         range: "0..600",
-        about: "After a stop is asked for, health is NOT_SERVING for this long while everything is still served, so that \
-                balancers notice.",
+        about: "How long a stopping node keeps serving while it reports NOT_SERVING, so that load balancers can remove it.",
         set: |s, v| store(&mut s.drain_delay_seconds, integer(v, 0..=600)),
         get: |s| s.drain_delay_seconds.to_string(),
     },
     Key {
         name: "DRAIN_SECONDS",
         range: "0..3600",
-        about: "Longest time a stop (SIGTERM, SIGINT) waits for calls under way. A second signal ends at once.",
+        about: "How long shutdown (SIGTERM, SIGINT) waits for requests in flight. A second signal exits immediately.",
         set: |s, v| store(&mut s.drain_seconds, integer(v, 0..=3600)),
         get: |s| s.drain_seconds.to_string(),
     },
     Key {
         name: "LOG",
         range: "off, error, warn, info, debug, trace, or target=level items separated by commas",
-        about: "Which log lines are written, to standard error.",
+        about: "Log level. Logs go to standard error.",
         set: |s, v| store(&mut s.log, value::log_filter(v)),
         get: |s| s.log.clone(),
     },
     Key {
         name: "LOG_FORMAT",
         range: "text or json",
-        about: "Form of the log lines.",
+        about: "Log format.",
         set: |s, v| store(&mut s.log_format, value::LogFormat::parse(v)),
         get: |s| s.log_format.to_string(),
     },
     Key {
         name: "PRELOAD",
-        range: "project,topic:subscription:...,topic... with legal ids; several projects are separated by semicolons",
-        about: "Topics and subscriptions that exist before the port answers.",
+        range: "project,topic:subscription:...,topic... with valid IDs; several projects are separated by semicolons",
+        about: "Topics and subscriptions to create at startup.",
         set: |s, v| store(&mut s.preload, super::Preload::parse(v)),
         get: |s| s.preload.to_string(),
     },
     Key {
         name: "PRELOAD_FILE",
         range: "the path of a YAML or JSON file, or empty",
-        about: "YAML or JSON file of schemas, topics, subscriptions and policies with all their fields, created before the port \
-                answers. `landline apply` takes the same file.",
+        about: "Resource file with schemas, topics, subscriptions and policies to create at startup, in the format of \
+                `landline apply`.",
         set: |s, v| store(&mut s.preload_file, text(v).map(Into::into)),
         get: |s| s.preload_file.display().to_string(),
     },
     Key {
         name: "PRELOAD_EXISTING",
         range: "keep or update",
-        about: "What becomes of a resource that exists and differs from the file: it is left as it is, or changed where it can \
-                be. Nothing is deleted.",
+        about: "Whether existing resources that differ from PRELOAD_FILE are kept or updated. Nothing is deleted.",
         set: |s, v| store(&mut s.preload_existing, value::PreloadExisting::parse(v)),
         get: |s| s.preload_existing.to_string(),
     },
@@ -450,10 +455,10 @@ pub fn files(settings: &Settings) -> impl Iterator<Item = (&'static Key, String)
     files.filter(|(_, path)| !path.is_empty())
 }
 
-/// The README's table of settings.
+/// The manual's table of settings.
 pub fn markdown() -> String {
     let defaults = Settings::default();
-    let mut table = String::from("| CONNECTORS_GCP_… | default | range | what it does |\n|---|---|---|---|\n");
+    let mut table = String::from("| Setting | Default | Values | Description |\n|---|---|---|---|\n");
     for key in KEYS {
         let default = (key.get)(&defaults);
         let default = if default.is_empty() { String::new() } else { format!("`{default}`") };

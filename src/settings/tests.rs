@@ -232,12 +232,6 @@ fn the_examples_hold_every_key_with_its_default() {
 }
 
 #[test]
-fn the_readme_holds_the_table_of_keys() {
-    let table = keys::markdown();
-    assert!(include_str!("../../README.md").contains(&table), "the README's table should be:\n{table}");
-}
-
-#[test]
 fn headers_of_the_collector_are_pairs_that_are_never_shown() {
     let shown = set(&["OTLP_HEADERS=authorization=Basic aGk=, x-tenant=a", "OTLP_ENDPOINT=http://h:1"]).unwrap();
     assert_eq!(shown.settings.telemetry.headers[0], ("authorization".into(), "Basic aGk=".into()));

@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""Measures everything the README says of speed, and writes it into one table.
+"""Measures everything docs/performance.md says of speed, and writes it into one table.
 
     cargo build --release && nice -n -20 tests/bench/compare.py [--quick] [--rounds N] [--seconds S]
         [--emulator DIR] [--only SERVER] [--table FILE] [--out FILE] [PART]...
 
 The servers run beside each other and take turns, so that what else happens on the machine hits all of them: Landline without
 and with syncs, Landline on Redis, Google's Java emulator where it is installed, and the floor, which is Landline's transport
-with nothing behind it. Figures are medians over the rounds. The table goes to benches/performance.md unless --quick or --only
+with nothing behind it. Figures are medians over the rounds. The table goes to target/performance.md unless --quick or --only
 is given or only some PARTs are asked for: speed, latency, delivery, backlog, streams, keys, seek, trips. --out writes every
 report as a line of JSON. --only leaves out all but one server of speed and latency: "Google's emulator", for example. A
 scenario that fails puts its reason into the table. DIR is the emulator's folder, the one that holds
@@ -38,7 +38,7 @@ import urllib.request
 from servers import BINARY, ROOT, Failed, Process, Redis, cpu_seconds, folder_mb, landline, resident_mb
 
 EMULATOR = "/usr/lib/google-cloud-sdk/platform/pubsub-emulator"
-TABLE = ROOT / "benches" / "performance.md"
+TABLE = ROOT / "target" / "performance.md"
 FLOOR, FREE, SYNCED, REDIS, GOOGLE = "floor", "disk, no sync", "disk, fsync", "Redis", "Google's emulator"
 # Servers that keep messages.
 OURS = [FREE, SYNCED, REDIS]

@@ -354,8 +354,8 @@ class Chart(unittest.TestCase):
         self.assertEqual(set(values) | {"global"}, set(schema["properties"]))
 
     def test_every_setting_can_be_set_but_for_those_the_chart_decides(self):
-        # The README's table is held against the program's own list by another test.
-        with open(os.path.join(ROOT, "README.md"), encoding="utf-8") as file:
+        # The manual's table is held against the program's own list by another test.
+        with open(os.path.join(ROOT, "docs", "configuration.md"), encoding="utf-8") as file:
             keys = set(re.findall(r"^\| ([A-Z_]+) \| .*\| .*\| .*\|$", file.read(), re.MULTILINE))
         self.assertLess(OWN_SETTINGS, keys)
         self.settings({"settings": dict.fromkeys(keys - OWN_SETTINGS, "x")})

@@ -21,6 +21,7 @@ mod inspecting;
 mod layers;
 mod licences;
 mod long_texts;
+mod manual;
 mod masks;
 mod metrics;
 mod migration;

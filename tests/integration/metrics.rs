@@ -184,17 +184,16 @@ async fn every_metric_is_in_the_table(backend: Backend) {
     told.sort();
     listed.sort();
     assert_eq!(told, listed);
-    let file = include_str!("../../deploy/metrics.md");
-    assert!(file.contains(&table), "the table in deploy/metrics.md should be:\n{table}");
+    let file = crate::manual::read("docs/metrics.md");
     let of_broker = |line: &str, what: &str| line.strip_prefix(what).map(|rest| rest.replace([' ', '`'], ""));
     let mut told: Vec<_> = scrape.text.lines().filter_map(|line| of_broker(line, "# TYPE landline_broker_")).collect();
-    let heading = if backend == Backend::Embedded { "Those of the embedded broker:" } else { "Those of a broker on Redis:" };
+    let heading = if backend == Backend::Embedded { "## Embedded broker" } else { "## Redis broker" };
     let section = file.split_once(heading).and_then(|(_, rest)| rest.split("\n\n").nth(1)).unwrap_or_default();
     let rows = section.lines().filter_map(|row| of_broker(row, "| `landline_broker_"));
     let mut listed: Vec<_> = rows.map(|row| row.split('|').take(2).collect::<String>()).collect();
     told.sort();
     listed.sort();
-    assert_eq!(told, listed, "the engine's metrics and those in deploy/metrics.md");
+    assert_eq!(told, listed, "the engine's metrics and those in docs/metrics.md");
 }
 
 /// Series have the labels that the table says, and `le` in buckets.

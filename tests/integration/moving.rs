@@ -1,4 +1,4 @@
-//! A project moves from one server to another without a stop, as the README tells it: import, apply, mirrors in both
+//! A project moves from one server to another without a stop, as docs/migration.md tells it: import, apply, mirrors in both
 //! directions, publishers first, subscribers after them; and on the way both mirrors and the new server are killed.
 
 use std::{

@@ -1,9 +1,5 @@
-# Envoy
-
-A ring hash over the routing header pins a subscription to a node. The Lua filter brings all spellings of the header, and the
-paths of REST, into one form. Not run by the tests.
-
-```yaml
+# Envoy in front of two nodes. A ring hash routes each subscription to one node; the Lua filter normalizes the routing
+# header and REST paths. Not covered by the tests. See docs/kubernetes.md.
 static_resources:
   listeners:
     - address: {socket_address: {address: 0.0.0.0, port_value: 8085}}
@@ -68,4 +64,3 @@ static_resources:
           - lb_endpoints:
               - endpoint: {address: {socket_address: {address: node-a, port_value: 8085}}}
               - endpoint: {address: {socket_address: {address: node-b, port_value: 8085}}}
-```

@@ -1,13 +1,5 @@
-# Istio
-
-The chart's Service says `appProtocol: kubernetes.io/h2c`, so sidecars balance its calls one by one. In `cluster` scope nothing
-else is needed but time for streams. Not run by the tests.
-
-In `node` scope, hash the routing header. Istio hashes it as it is written, so all clients of a subscription must spell it
-alike, as those of one language and version do; with several, use the Lua filter of [envoy.md](envoy.md) in an `EnvoyFilter`
-and hash `x-landline-pin`.
-
-```yaml
+# Istio timeouts for streams, and sticky routing for EXACTLY_ONCE_SCOPE=node.
+# Not covered by the tests. See docs/kubernetes.md.
 apiVersion: networking.istio.io/v1
 kind: DestinationRule
 metadata:
@@ -31,4 +23,3 @@ spec:
     - route:
         - destination: {host: landline.default.svc.cluster.local, port: {number: 8085}}
       timeout: 0s
-```
