@@ -6,7 +6,7 @@ import os
 import re
 import unittest
 
-import helm_python as helm
+import helm
 import kubernetes_validate
 import yaml
 from kubernetes_validate import utils
@@ -34,14 +34,8 @@ def cases():
 
 def render(values, name="release"):
     """All objects of a release."""
-    with helm.Chart.load(CHART) as chart:
-        chart.validate_schema(values)
-        texts = chart.render(values, name=name, namespace="somewhere")
-    objects = []
-    for path, text in texts.items():
-        if path.endswith(".yaml"):
-            objects += [item for item in yaml.safe_load_all(text) if item]
-    return objects
+    text = helm.run("template", name, CHART, "--namespace", "somewhere", values=values)
+    return [item for item in yaml.safe_load_all(text) if item]
 
 
 def one(objects, kind, suffix=""):
@@ -81,9 +75,7 @@ class Chart(unittest.TestCase):
     def test_lint_finds_nothing(self):
         for name, values in cases().items():
             with self.subTest(values=name):
-                report = helm.lint(CHART, values, strict=True)
-                bad = [m for m in report["messages"] if m["severity"] >= 2]
-                self.assertEqual((bad, report["errors"] or []), ([], []))
+                self.assertIn("0 chart(s) failed", helm.run("lint", "--strict", CHART, values=values))
 
     def test_every_object_is_valid_in_every_version(self):
         self.assertGreaterEqual(len(VERSIONS), 10)
