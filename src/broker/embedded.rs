@@ -7,15 +7,17 @@
 //! seventh of the throughput of the plain segmented log used here.
 
 mod checkpoint;
+mod checkpoint_file;
 mod clock;
 mod gather;
 pub mod log;
 mod op;
+mod open;
+mod reading;
 mod state;
 mod timer;
 
 use std::{
-    path::Path,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -30,7 +32,7 @@ use tokio::sync::broadcast;
 
 pub use self::{clock::Clock, log::Durability};
 use self::{
-    log::{AppendKind, Body, Location, Log, LogError, LogOptions},
+    log::{AppendKind, Body, Location, Log, LogError},
     op::{Op, Ranges},
     state::State,
     timer::Timer,
@@ -57,9 +59,6 @@ const BEHIND_PAUSE: Duration = Duration::from_millis(2);
 /// A clock that is behind by less than this was not set back, and is waited for.
 const SET_BACK_MS: u64 = 100;
 
-/// Looks at messages that may move or go before they are read.
-const PEEK_TRIES: usize = 3;
-
 /// The embedded broker.
 pub struct Embedded {
     shared: Arc<Shared>,
@@ -85,80 +84,6 @@ impl From<LogError> for BrokerError {
             LogError::Damaged(text) => Self::Damaged(text),
             other => Self::Unavailable(other.to_string()),
         }
-    }
-}
-
-impl Embedded {
-    /// Opens or creates the broker in a directory.
-    ///
-    /// # Errors
-    /// [`BrokerError::Damaged`] when what is stored there is damaged or of a newer format, naming the file;
-    /// [`BrokerError::Unavailable`] when the directory can't be used, for example because another process has it.
-    pub fn open(directory: &Path, durability: Durability) -> Result<Arc<Self>, BrokerError> {
-        Self::start(LogOptions::on_disk(directory, durability), Clock::System)
-    }
-
-    /// A broker that keeps everything in memory and forgets it at the end.
-    pub fn memory() -> Arc<Self> {
-        Self::memory_with_clock(Clock::System)
-    }
-
-    /// The same with a clock of the caller's.
-    pub fn memory_with_clock(clock: Clock) -> Arc<Self> {
-        match Self::start(LogOptions::in_memory(), clock) {
-            Ok(broker) => broker,
-            Err(error) => unreachable!("a log in memory has nothing to fail on: {error}"),
-        }
-    }
-
-    /// Opens the broker with every option in hand.
-    ///
-    /// # Errors
-    /// As [`open`](Self::open).
-    pub fn start(options: LogOptions, clock: Clock) -> Result<Arc<Self>, BrokerError> {
-        let directory = options.directory.clone();
-        let (mut state, from) = match &directory {
-            Some(directory) => checkpoint::read(directory)?,
-            None => (State::default(), None),
-        };
-        let log = Log::open(options, from, |header, bodies| {
-            let op: Op = postcard::from_bytes(header).map_err(|e| LogError::Damaged(format!("unreadable record: {e}")))?;
-            state.replay(op, bodies);
-            Ok(())
-        })?;
-        state.recovered();
-        let now_ms = state.now_ms.max(clock.now_ms());
-        // Ids go on from the clock, so that none is repeated, be it of an earlier store or of a message that nobody wanted and
-        // no record tells of. 16 digits, as Google's are.
-        let next_message_id = state.next_message_id.max(now_ms * 1000);
-        let (events, _) = broadcast::channel(EVENT_BUFFER);
-        let shared = Arc::new(Shared {
-            state: Mutex::new(state),
-            log,
-            clock,
-            events,
-            timer: Timer::default(),
-            next_message_id: AtomicU64::new(next_message_id),
-            closed: AtomicBool::new(false),
-            orderly: AtomicBool::new(false),
-        });
-        shared.log.on_durable(Box::new({
-            let shared = Arc::downgrade(&shared);
-            move |position| {
-                if let Some(shared) = shared.upgrade() {
-                    let mut state = shared.state.lock();
-                    state.durable(position);
-                    shared.timer.arm(state.next_due_ms());
-                }
-            }
-        }));
-        {
-            let mut state = shared.state.lock();
-            let now_ms = shared.tick(&mut state);
-            state.count_from(now_ms);
-        }
-        let workers = Mutex::new(vec![timer::spawn(&shared), checkpoint::spawn(&shared, directory)]);
-        Ok(Arc::new(Self { shared, workers }))
     }
 }
 
@@ -222,15 +147,9 @@ impl Shared {
             let found: Vec<(u64, Location)> = there.filter_map(|s| Some((s, log.entry(s)?.location))).collect();
             (found, Vec::new())
         })?;
-        let locations: Vec<Location> = found.iter().map(|(_, location)| *location).collect();
-        let messages = match self.log.read(&locations).await {
-            // Some were acknowledged meanwhile. The others are asked about when they are delivered.
-            Err(LogError::Damaged(_)) => return Ok(()),
-            messages => messages?,
-        };
+        let messages = self.read_messages(queue, found, |found| *found).await?;
         let passes = |message: &Bytes| EncodedMessage::scan_system(message.clone()).map_or(true, |message| filter(&message));
-        let refused: Vec<u64> =
-            found.iter().zip(&messages).filter(|(_, message)| !passes(message)).map(|((sequence, _), _)| *sequence).collect();
+        let refused: Vec<u64> = messages.filter(|(_, message)| !passes(message)).map(|((sequence, _), _)| sequence).collect();
         if refused.is_empty() {
             return Ok(());
         }
@@ -450,7 +369,7 @@ impl Broker for Embedded {
             keys,
             filtered,
         };
-        let until = Instant::now() + BEHIND_PATIENCE;
+        let until = tokio::time::Instant::now() + BEHIND_PATIENCE;
         let position = loop {
             match shared.place(append.route_version, &mut op, publish_time_ms, &bodies(&append.messages, &seals_now)) {
                 Ok(Placed::At(position)) => break position,
@@ -459,7 +378,7 @@ impl Broker for Embedded {
                     publish_time_ms = time_ms;
                     seals_now = seals(count, first_id, publish_time_ms);
                 }
-                Err(BrokerError::Unavailable(_)) if shared.log.is_behind() && Instant::now() < until => {
+                Err(BrokerError::Unavailable(_)) if shared.log.is_behind() && tokio::time::Instant::now() < until => {
                     tokio::time::sleep(BEHIND_PAUSE).await;
                     shared.open()?;
                 }
@@ -489,22 +408,29 @@ impl Broker for Embedded {
     async fn lease(&self, request: LeaseRequest) -> Result<Vec<Leased>, BrokerError> {
         let shared = &self.shared;
         let queue = &request.queue;
-        let (picked, deadline_at_ms, position) = shared.pick(&request)?;
-        if picked.is_empty() {
-            return Ok(Vec::new());
+        loop {
+            let (picked, deadline_at_ms, position) = shared.pick(&request)?;
+            if picked.is_empty() {
+                return Ok(Vec::new());
+            }
+            let mut guard = Undelivered { shared, queue, tokens: picked.iter().map(|p| p.token).collect() };
+            shared.log.written(position).await?;
+            let mut delivered = Vec::with_capacity(picked.len());
+            let messages = shared.read_messages(queue, picked, |p| (p.token.sequence, p.location)).await?;
+            guard.tokens.clear();
+            let leased = |(p, message): (Picked, Bytes)| Leased {
+                token: p.token,
+                deadline_at_ms,
+                delivery_attempt: p.delivery_attempt,
+                message,
+            };
+            delivered.extend(messages.map(leased));
+            if !delivered.is_empty() {
+                return Ok(delivered);
+            }
+            // All of them were corrupt. An empty result would mean that nothing is waiting.
+            tokio::task::coop::consume_budget().await;
         }
-        let mut guard = Undelivered { shared, queue, tokens: picked.iter().map(|p| p.token).collect() };
-        shared.log.written(position).await?;
-        let locations: Vec<Location> = picked.iter().map(|p| p.location).collect();
-        let messages = shared.log.read(&locations).await?;
-        guard.tokens.clear();
-        let leased = |(p, message): (Picked, Bytes)| Leased {
-            token: p.token,
-            deadline_at_ms,
-            delivery_attempt: p.delivery_attempt,
-            message,
-        };
-        Ok(picked.into_iter().zip(messages).map(leased).collect())
     }
 
     async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
@@ -606,9 +532,8 @@ impl Broker for Embedded {
         let hold_ms = hold.as_millis() as u64;
         let (taken, _) =
             self.shared.on_queue(queue, |q, log, now_ms, _| (q.take_dead(log, max, now_ms + hold_ms, now_ms), Vec::new()))?;
-        let locations: Vec<Location> = taken.iter().map(|(_, _, location)| *location).collect();
-        let messages = self.shared.log.read(&locations).await?;
-        let dead = taken.into_iter().zip(messages).map(|((token, attempts, _), message)| DeadLetter { token, attempts, message });
+        let messages = self.shared.read_messages(queue, taken, |(token, _, location)| (token.sequence, *location)).await?;
+        let dead = messages.map(|((token, attempts, _), message)| DeadLetter { token, attempts, message });
         Ok(dead.collect())
     }
 
@@ -649,26 +574,15 @@ impl Broker for Embedded {
 
     async fn peek(&self, request: PeekRequest) -> Result<Peek, BrokerError> {
         let shared = &self.shared;
-        let mut tries = PEEK_TRIES;
-        loop {
-            let (seen, next) = shared.look(&request)?;
-            let locations: Vec<Location> = seen.iter().map(|seen| seen.location).collect();
-            tries -= 1;
-            match shared.log.read(&locations).await {
-                Ok(messages) => {
-                    let peeked = |(seen, message): (Seen, Bytes)| Peeked {
-                        sequence: seen.sequence,
-                        standing: seen.standing,
-                        failures: seen.failures,
-                        message,
-                    };
-                    return Ok(Peek { messages: seen.into_iter().zip(messages).map(peeked).collect(), next });
-                }
-                // Nobody holds the messages: one may have been acknowledged, and its segment gone, or have moved.
-                Err(LogError::Damaged(_)) if tries > 0 => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
+        let (seen, next) = shared.look(&request)?;
+        let messages = shared.read_messages(&request.queue, seen, |seen| (seen.sequence, seen.location)).await?;
+        let peeked = |(seen, message): (Seen, Bytes)| Peeked {
+            sequence: seen.sequence,
+            standing: seen.standing,
+            failures: seen.failures,
+            message,
+        };
+        Ok(Peek { messages: messages.map(peeked).collect(), next })
     }
 
     fn measures(&self) -> Vec<Measure> {

@@ -40,7 +40,9 @@ pub use types::{
 
 pub(crate) use self::{
     correction::correct_bit,
+    directory::{lock, segment_path},
     fs::{File, FileSystem, Lock, Os},
+    read::read_body,
     volume::{Damage, Volume},
 };
 use self::{directory::Directory, disk::Disk, memory::Memory};

@@ -7,9 +7,12 @@ mod promises;
 mod restarts;
 mod room;
 
-use std::sync::{Arc, atomic::AtomicU64};
+use std::{
+    path::Path,
+    sync::{Arc, atomic::AtomicU64},
+};
 
-use super::*;
+use super::{log::LogOptions, *};
 use crate::{
     broker::{
         Expect, Target,

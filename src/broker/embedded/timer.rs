@@ -97,16 +97,21 @@ pub(super) fn spawn(shared: &Arc<Shared>) -> JoinHandle<()> {
             if !slept && shared.timer.armed_ms.load(Ordering::Acquire) > shared.clock.now_ms() {
                 continue;
             }
-            let dead = {
-                let mut state = shared.state.lock();
-                let now_ms = shared.tick(&mut state);
-                let dead = state.advance(now_ms);
-                shared.timer.armed_ms.store(state.next_due_ms().unwrap_or(u64::MAX), Ordering::Release);
-                dead
-            };
-            for queue in dead {
-                let _ = shared.events.send(Event::DeadLetters(queue));
-            }
+            step(&shared);
         }
     })
+}
+
+/// Carries out what is due.
+pub(super) fn step(shared: &Shared) {
+    let dead = {
+        let mut state = shared.state.lock();
+        let now_ms = shared.tick(&mut state);
+        let dead = state.advance(now_ms);
+        shared.timer.armed_ms.store(state.next_due_ms().unwrap_or(u64::MAX), Ordering::Release);
+        dead
+    };
+    for queue in dead {
+        let _ = shared.events.send(Event::DeadLetters(queue));
+    }
 }

@@ -26,10 +26,7 @@ pub(super) struct Directory {
 impl Directory {
     /// Creates the directory where it is missing, and locks it.
     pub fn open(volume: &Volume, path: &Path) -> Result<Self, LogError> {
-        let lock = volume.fs.lock(path).map_err(|error| {
-            let link = if error.kind() == io::ErrorKind::WouldBlock { " is" } else { ":" };
-            LogError::Unavailable(format!("log directory {}{link} {error}", path.display()))
-        })?;
+        let lock = lock(volume, path)?;
         Ok(Self {
             path: path.into(),
             volume: volume.clone(),
@@ -49,7 +46,7 @@ impl Directory {
     }
 
     pub fn segment_path(&self, number: u32) -> PathBuf {
-        self.path.join(format!("{number:010}{SUFFIX}"))
+        segment_path(&self.path, number)
     }
 
     pub fn temporary_path(&self, number: u32) -> PathBuf {
@@ -75,4 +72,16 @@ impl Directory {
         numbers.sort_unstable();
         Ok(numbers)
     }
+}
+
+/// Creates a log's directory if necessary and locks it.
+pub(crate) fn lock(volume: &Volume, path: &Path) -> Result<Lock, LogError> {
+    volume.fs.lock(path).map_err(|error| {
+        let link = if error.kind() == io::ErrorKind::WouldBlock { " is" } else { ":" };
+        LogError::Unavailable(format!("log directory {}{link} {error}", path.display()))
+    })
+}
+
+pub(crate) fn segment_path(directory: &Path, number: u32) -> PathBuf {
+    directory.join(format!("{number:010}{SUFFIX}"))
 }

@@ -1,14 +1,16 @@
 //! Reading bodies: neighbours with one system call, from the page cache without leaving the thread.
 
-use std::sync::Arc;
+use std::{io, path::Path, sync::Arc};
 
 use bytes::Bytes;
 
 use super::{
+    directory::segment_path,
     disk::{Disk, yield_once},
-    frame::{BODY_OVERHEAD, body_checksum, u32_at},
+    frame::{BODY_OVERHEAD, SEGMENT_HEADER, SegmentHeader, body_checksum, u32_at},
     segment::Segment,
     types::{Location, LogError},
+    volume::Volume,
 };
 
 /// A gap between two bodies up to which reading it along is cheaper than a second call; it covers other records' headers.
@@ -114,4 +116,28 @@ fn checked(segment: &Segment, bytes: &Bytes, location: &Location, from: u32) -> 
         return Err(LogError::Damaged(format!("{file} is corrupt at offset {offset}: a message of {} bytes", location.length)));
     }
     Ok(body)
+}
+
+/// Reads one body without an open log, which replay needs.
+///
+/// # Errors
+/// [`LogError::Damaged`] if it is corrupt or missing, [`LogError::Unavailable`] for an I/O error that may be transient.
+pub(crate) fn read_body(volume: &Volume, directory: &Path, location: Location) -> Result<Bytes, LogError> {
+    let (path, offset) = (segment_path(directory, location.segment), location.offset);
+    let corrupt = || LogError::Damaged(format!("{} is corrupt at offset {offset}", path.display()));
+    let (mut header, mut bytes) = ([0; SEGMENT_HEADER], vec![0; BODY_OVERHEAD + location.length as usize]);
+    let read = volume.fs.open(&path).and_then(|file| {
+        file.read_exact_at(&mut header, 0)?;
+        file.read_exact_at(&mut bytes, offset.saturating_sub(BODY_OVERHEAD as u32).into())
+    });
+    read.map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof => corrupt(),
+        _ if volume.salvage && error.raw_os_error() == Some(libc::EIO) => corrupt(),
+        _ => LogError::Unavailable(format!("cannot read {} at offset {offset}: {error}", path.display())),
+    })?;
+    let stamp = SegmentHeader::decode(&header).map_err(|_| corrupt())?.stamp;
+    if u32_at(&bytes, 0) != body_checksum(stamp, &bytes[BODY_OVERHEAD..]) {
+        return Err(corrupt());
+    }
+    Ok(Bytes::from(bytes).slice(BODY_OVERHEAD..))
 }

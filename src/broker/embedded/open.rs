@@ -1,0 +1,105 @@
+//! Opening the broker: loading the checkpoint, replaying the log and starting the background threads.
+
+use std::{
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64},
+    },
+};
+
+use parking_lot::Mutex;
+use tokio::sync::broadcast;
+
+use super::{
+    Clock, Durability, EVENT_BUFFER, Embedded, Shared, checkpoint,
+    log::{self, Log, LogError, LogOptions, Volume},
+    op::Op,
+    state::State,
+    timer::{self, Timer},
+};
+use crate::broker::BrokerError;
+
+impl Embedded {
+    /// Opens or creates the broker in a directory.
+    ///
+    /// # Errors
+    /// [`BrokerError::Damaged`] when what is stored there is damaged or of a newer format, naming the file;
+    /// [`BrokerError::Unavailable`] when the directory can't be used, for example because another process has it.
+    pub fn open(directory: &Path, durability: Durability) -> Result<Arc<Self>, BrokerError> {
+        Self::start(LogOptions::on_disk(directory, durability), Clock::System)
+    }
+
+    /// A broker that keeps everything in memory and forgets it at the end.
+    pub fn memory() -> Arc<Self> {
+        Self::memory_with_clock(Clock::System)
+    }
+
+    /// The same with a clock of the caller's.
+    pub fn memory_with_clock(clock: Clock) -> Arc<Self> {
+        match Self::start(LogOptions::in_memory(), clock) {
+            Ok(broker) => broker,
+            Err(error) => unreachable!("a log in memory has nothing to fail on: {error}"),
+        }
+    }
+
+    /// Opens the broker with every option in hand.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open).
+    pub fn start(options: LogOptions, clock: Clock) -> Result<Arc<Self>, BrokerError> {
+        Self::start_on(&Volume::os(), options, clock)
+    }
+
+    /// [`start`](Self::start) on a given volume.
+    pub(super) fn start_on(volume: &Volume, options: LogOptions, clock: Clock) -> Result<Arc<Self>, BrokerError> {
+        let directory = options.directory.clone();
+        let (mut state, from) = match &directory {
+            Some(directory) => {
+                // A process that is shutting down may still be writing its last checkpoint.
+                let _lock = log::lock(volume, directory)?;
+                checkpoint::read(volume, directory)?
+            }
+            None => (State::default(), None),
+        };
+        let log = Log::open_on(volume, options, from, |header, bodies| {
+            let op: Op = postcard::from_bytes(header).map_err(|e| LogError::Damaged(format!("unreadable record: {e}")))?;
+            state.replay(op, bodies);
+            Ok(())
+        })?;
+        state.recovered();
+        let now_ms = state.now_ms.max(clock.now_ms());
+        // Ids go on from the clock, so that none is repeated, be it of an earlier store or of a message that nobody wanted and
+        // no record tells of. 16 digits, as Google's are.
+        let next_message_id = state.next_message_id.max(now_ms * 1000);
+        let (events, _) = broadcast::channel(EVENT_BUFFER);
+        let shared = Arc::new(Shared {
+            state: Mutex::new(state),
+            log,
+            clock,
+            events,
+            timer: Timer::default(),
+            next_message_id: AtomicU64::new(next_message_id),
+            closed: AtomicBool::new(false),
+            orderly: AtomicBool::new(false),
+        });
+        shared.log.on_durable(Box::new({
+            let shared = Arc::downgrade(&shared);
+            move |position| {
+                if let Some(shared) = shared.upgrade() {
+                    let mut state = shared.state.lock();
+                    state.durable(position);
+                    shared.timer.arm(state.next_due_ms());
+                }
+            }
+        }));
+        {
+            let mut state = shared.state.lock();
+            let now_ms = shared.tick(&mut state);
+            state.count_from(now_ms);
+        }
+        let workers =
+            if volume.stepped { Vec::new() } else { vec![timer::spawn(&shared), checkpoint::spawn(&shared, directory)] };
+        Ok(Arc::new(Self { shared, workers: Mutex::new(workers) }))
+    }
+}
