@@ -15,6 +15,7 @@ mod deployment;
 mod descriptors;
 mod exactly_once;
 mod filters;
+mod formats;
 mod fuzzing;
 mod hostile;
 mod inspecting;

@@ -1,0 +1,239 @@
+#!/usr/bin/env python3
+"""Records what a Landline binary stores, as fixtures that every later version must open.
+
+    tests/formats/record.py BINARY DIRECTORY [STORE]...
+
+Each archive holds a store and `expected.json`, the responses that the binary gave while it wrote that store.
+tests/integration/formats.rs opens the archives with the clock set to the time of the recording.
+Never record over an existing archive: add a directory for the new format.
+"""
+
+import base64
+import json
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from collections.abc import Callable
+from contextlib import ExitStack
+from datetime import datetime, timezone
+from pathlib import Path
+from typing import Any
+
+Json = dict[str, Any]
+PROJECT = "projects/shop"
+STORES = ["embedded-stopped", "embedded-killed", "embedded-restarted", "redis", "keys"]
+
+
+def free_port() -> int:
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        return listener.getsockname()[1]
+
+
+def wait_for(condition: Callable[[], Any]) -> Any:
+    deadline = time.monotonic() + 30
+    while time.monotonic() < deadline:
+        try:
+            if result := condition():
+                return result
+        except OSError:
+            pass
+        time.sleep(0.05)
+    raise TimeoutError("the server did not reach the expected state")
+
+
+class Node:
+    """A server process, and the record of what it confirmed."""
+
+    def __init__(self, binary: str, broker_url: str) -> None:
+        self.port = free_port()
+        settings = [f"BROKER_URL={broker_url}", f"PORT={self.port}", "ADMIN_ADDRESS=", "LOG=error"]
+        self.command = [binary, *(f"--set={setting}" for setting in settings)]
+        self.expected: Json = {"messages": {}, "ack_ids": {}, "resources": {}}
+
+    def start(self) -> None:
+        self.process = subprocess.Popen(self.command, stdout=subprocess.DEVNULL)
+        wait_for(lambda: self.call("GET", "topics") is not None)
+
+    def stop(self, how: signal.Signals) -> None:
+        self.process.send_signal(how)
+        self.process.wait()
+
+    def call(self, method: str, path: str, body: Json | None = None) -> Json:
+        url = f"http://127.0.0.1:{self.port}" + (path if path.startswith("/") else f"/v1/{PROJECT}/{path}")
+        data = None if body is None else json.dumps(body).encode()
+        request = urllib.request.Request(url, data, {"content-type": "application/json"}, method=method)
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=30) as response:
+            return json.load(response)
+
+    def subscribe(self, name: str, topic: str, **fields: Any) -> None:
+        self.call("PUT", f"subscriptions/{name}", {"topic": f"{PROJECT}/topics/{topic}", "ackDeadlineSeconds": 300, **fields})
+
+    def publish(self, topic: str, texts: list[str]) -> None:
+        """A message's first letter is its ordering key."""
+        messages = [
+            {"data": base64.b64encode(text.encode()).decode(), "attributes": {"text": text}, "orderingKey": text[0]}
+            for text in texts
+        ]
+        self.call("POST", f"topics/{topic}:publish", {"messages": messages})
+
+    def pull(self, subscription: str, count: int) -> list[Json]:
+        body = {"maxMessages": count, "returnImmediately": True}
+        received = wait_for(lambda: self.call("POST", f"subscriptions/{subscription}:pull", body).get("receivedMessages"))
+        assert len(received) == count, (subscription, received)
+        return received
+
+    def lease(self, subscription: str, count: int) -> None:
+        for received in self.pull(subscription, count):
+            self.expected["ack_ids"][f"{subscription}/{received['message']['attributes']['text']}"] = received["ackId"]
+
+    def settle(self, subscription: str, texts: str, deadline: int | None = None) -> None:
+        """Acks messages, or modifies their deadline."""
+        body = {"ackIds": [self.expected["ack_ids"][f"{subscription}/{text}"] for text in texts.split()]}
+        if deadline is None:
+            self.call("POST", f"subscriptions/{subscription}:acknowledge", body)
+        else:
+            self.call("POST", f"subscriptions/{subscription}:modifyAckDeadline", {**body, "ackDeadlineSeconds": deadline})
+
+
+def create_resources(node: Node) -> None:
+    fields = [{"name": "id", "type": "long"}]
+    revisions = [fields, [*fields, {"name": "note", "type": "string", "default": ""}]]
+    first, second = ({"type": "AVRO", "definition": json.dumps({"type": "record", "name": "R", "fields": f})} for f in revisions)
+    node.call("POST", "schemas?schemaId=avro", first)
+    node.call("POST", "schemas/avro:commit", {"schema": {"name": f"{PROJECT}/schemas/avro", **second}})
+    proto = 'syntax = "proto3"; message R { int64 id = 1; }'
+    node.call("POST", "schemas?schemaId=proto", {"type": "PROTOCOL_BUFFER", "definition": proto})
+    for schema in ("avro", "proto"):
+        node.call("PUT", f"topics/{schema}", {"schemaSettings": {"schema": f"{PROJECT}/schemas/{schema}", "encoding": "JSON"}})
+    transforms = [{"javascriptUdf": {"functionName": "f", "code": "function f(message) { return message; }"}}]
+    regions = {"allowedPersistenceRegions": ["europe-west1"]}
+    node.call("PUT", "topics/idle", {"labels": {"team": "a"}, "messageTransforms": transforms, "messageStoragePolicy": regions})
+    node.call("PUT", "topics/history", {"messageRetentionDuration": "86400s"})
+    for topic in ("orders", "dead", "bulk", "deleted"):
+        node.call("PUT", f"topics/{topic}", {})
+    for name in ("witness", "backlog", "leased", "replayed", "purged", "detached"):
+        node.subscribe(name, "orders")
+    node.subscribe("once", "orders", enableExactlyOnceDelivery=True)
+    node.subscribe("ordered", "orders", enableMessageOrdering=True)
+    node.subscribe("backoff", "orders", retryPolicy={"minimumBackoff": "200s", "maximumBackoff": "600s"})
+    node.subscribe("filtered", "orders", filter='hasPrefix(attributes.text, "b")')
+    node.subscribe("retained", "orders", retainAckedMessages=True, messageRetentionDuration="7200s")
+    node.subscribe("failing", "orders", deadLetterPolicy={"deadLetterTopic": f"{PROJECT}/topics/dead", "maxDeliveryAttempts": 5})
+    node.subscribe("dead", "dead", expirationPolicy={})
+    node.subscribe("bulk", "bulk")
+    node.subscribe("orphan", "deleted")
+    token = {"serviceAccountEmail": "push@example.com", "audience": "shop"}
+    push = {"pushEndpoint": "https://push.example.com/", "oidcToken": token, "noWrapper": {"writeMetadata": True}}
+    node.subscribe("push", "idle", pushConfig=push, labels={"team": "b"}, messageTransforms=transforms)
+    for resource, role in (("topics/orders", "publisher"), ("subscriptions/backlog", "subscriber")):
+        binding = {"role": f"roles/pubsub.{role}", "members": ["serviceAccount:app@example.com"]}
+        node.call("POST", f"{resource}:setIamPolicy", {"policy": {"bindings": [binding]}})
+    node.expected["jwks"] = node.call("GET", "/.well-known/jwks.json")
+
+
+def publish_messages(node: Node) -> None:
+    node.publish("orders", ["a1", "b1", "a2", "b2"])
+    node.lease("replayed", 4)
+    node.settle("replayed", "a1 b2")
+    node.call("PUT", "snapshots/before", {"subscription": f"{PROJECT}/subscriptions/replayed", "labels": {"why": "deploy"}})
+    time.sleep(0.05)
+    node.call("POST", "subscriptions/purged:seek", {"time": datetime.now(timezone.utc).isoformat()})
+    time.sleep(0.05)
+    node.publish("orders", ["a3", "c1"])
+    node.publish("history", ["h1", "h2"])
+    node.publish("deleted", ["o1"])
+    # More than one block of the embedded index.
+    for start in (0, 550):
+        node.publish("bulk", [f"n{number:04}" for number in range(start, start + 550)])
+    for received in node.pull("witness", 6):
+        node.expected["messages"][received["message"]["attributes"]["text"]] = received["message"]
+    node.lease("leased", 4)
+
+
+def consume_messages(node: Node) -> None:
+    node.settle("leased", "a1")
+    node.settle("leased", "b2", 600)
+    node.lease("once", 3)
+    node.expected["ack_ids"]["once/superseded"] = node.expected["ack_ids"]["once/a2"]
+    node.settle("once", "a2", 0)
+    node.lease("once", 4)
+    node.settle("once", "a1 a2 a3 c1")
+    node.lease("ordered", 1)
+    node.lease("ordered", 3)
+    node.settle("ordered", "c1")
+    node.settle("ordered", "b1", 0)
+    node.lease("backoff", 2)
+    node.settle("backoff", "a1 b1", 0)
+    node.lease("retained", 6)
+    node.settle("retained", "a1 b1 a2 b2 a3")
+    node.lease("replayed", 2)
+    node.settle("replayed", "b1 a2 a3 c1")
+    # a1 becomes a dead letter, b1 is on its last attempt, and a2 has failed twice.
+    node.lease("failing", 6)
+    node.settle("failing", "b2 a3 c1")
+    for texts in ("a1 b1 a2", "a1 b1", "a1 b1", "a1 b1"):
+        node.settle("failing", texts, 0)
+        node.lease("failing", len(texts.split()))
+    node.settle("failing", "a1 a2", 0)
+    node.lease("dead", 1)
+    node.settle("dead", "a1", 0)
+    received = [message["ackId"] for message in node.pull("bulk", 1000)]
+    node.call("POST", "subscriptions/bulk:acknowledge", {"ackIds": [ack for n, ack in enumerate(received) if n % 400]})
+    node.call("POST", "subscriptions/detached:detach", {})
+    node.call("DELETE", "subscriptions/witness")
+    node.call("DELETE", "topics/deleted")
+    lists = ["topics", "subscriptions", "snapshots", "schemas?view=FULL", "schemas/avro:listRevisions?view=FULL"]
+    for path in (*lists, "topics/orders/subscriptions", "topics/orders:getIamPolicy", "subscriptions/backlog:getIamPolicy"):
+        node.expected["resources"][path] = node.call("GET", path)
+
+
+def record_broker(binary: str, store: str, work: Path) -> None:
+    with ExitStack() as cleanup:
+        port = str(free_port())
+        if store == "redis":
+            options = ["--bind", "127.0.0.1", "--port", port, "--dir", str(work), "--rdbcompression", "no"]
+            redis = cleanup.enter_context(subprocess.Popen(["redis-server", *options], stdout=subprocess.DEVNULL))
+            cleanup.callback(redis.terminate)  # saves dump.rdb
+        node = Node(binary, f"redis://127.0.0.1:{port}" if store == "redis" else f"embedded:{work / 'data'}")
+        cleanup.callback(node.stop, signal.SIGTERM if store == "embedded-stopped" else signal.SIGKILL)
+        node.start()
+        create_resources(node)
+        publish_messages(node)
+        if store == "embedded-restarted":
+            node.stop(signal.SIGTERM)
+            node.start()
+        consume_messages(node)
+    (work / "expected.json").write_text(json.dumps({**node.expected, "now_ms": time.time_ns() // 1_000_000}, indent=1))
+
+
+def main() -> None:
+    if len(sys.argv) < 3 or not set(sys.argv[3:]) <= set(STORES):
+        sys.exit(f"{__doc__}\nStores: {', '.join(STORES)}")
+    binary, directory = sys.argv[1], Path(sys.argv[2])
+    directory.mkdir(exist_ok=True)
+    for store in sys.argv[3:] or STORES:
+        archive = directory / f"{store}.tar.gz"
+        if archive.exists():
+            sys.exit(f"{archive} exists")
+        with tempfile.TemporaryDirectory() as work:
+            if store == "keys":
+                options = [f"--set=AUTH_KEYS_FILE={work}/public.json", f"--out={work}/client.json", "--email=app@example.com"]
+                subprocess.run([binary, "keys", "create", *options], check=True)
+            else:
+                record_broker(binary, store, Path(work))
+            # Log segments are preallocated and almost empty.
+            options = ["--sparse", "--hole-detection=raw", "--owner=0", "--group=0", "--numeric-owner"]
+            for file in Path(work).rglob("*"):
+                if file.stat().st_size > 1 << 20:
+                    subprocess.run(["cp", "--sparse=always", file, f"{file}.sparse"], check=True)
+                    Path(f"{file}.sparse").replace(file)
+            subprocess.run(["tar", *options, "-czf", archive, "-C", work, "."], check=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,269 @@
+//! Stores written by earlier builds open whole. `tests/formats/record.py` wrote the archives and describes their contents.
+//!
+//! The brokers run in this process, because their clock must be set to the time of the recording.
+
+use std::{
+    path::Path,
+    process::Command,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full};
+use landline::{
+    api::{grpc, rest},
+    auth::{Guard, KeyFile},
+    broker::{
+        Broker,
+        embedded::{Clock, Durability, Embedded, log::LogOptions},
+        redis,
+    },
+    connector::{Connector, Options},
+    push::Issuer,
+};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tonic::service::Routes;
+use tower::ServiceExt;
+
+use crate::fixture::{self, Backend, Fixture, eventually, redis::Redis, wait::SOON};
+
+const EVERYTHING: &str = "a1 a2 a3 b1 b2 c1";
+
+/// Unpacks the archive of this name from every recording that has one.
+fn recordings(store: &str) -> Vec<TempDir> {
+    let directories = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats").read_dir().unwrap();
+    let archives = directories.map(|entry| entry.unwrap().path().join(format!("{store}.tar.gz"))).filter(|path| path.exists());
+    let unpacked = archives.map(|archive| {
+        let name = archive.parent().unwrap().file_name().unwrap();
+        let directory = tempfile::Builder::new().prefix(name).tempdir().unwrap();
+        assert!(Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(directory.path()).status().unwrap().success());
+        directory
+    });
+    let unpacked: Vec<_> = unpacked.collect();
+    assert!(!unpacked.is_empty(), "no recording of {store}");
+    unpacked
+}
+
+/// Whether `actual` has everything in `expected`. Later versions may add fields to a response.
+fn includes(actual: &Value, expected: &Value) -> bool {
+    match (actual, expected) {
+        (Value::Object(_), Value::Object(fields)) => fields.iter().all(|(name, value)| includes(&actual[name], value)),
+        (Value::Array(a), Value::Array(b)) => a.len() == b.len() && a.iter().zip(b).all(|(a, b)| includes(a, b)),
+        _ => actual == expected,
+    }
+}
+
+fn text(received: &Value) -> &str {
+    received["message"]["attributes"]["text"].as_str().unwrap()
+}
+
+/// An opened recording.
+struct Store {
+    expected: Value,
+    clock: Arc<AtomicU64>,
+    connector: Arc<Connector>,
+    rest: rest::Rest<Routes>,
+}
+
+impl Store {
+    async fn open(directory: &Path, redis: Option<&Redis>) -> Self {
+        eprintln!("opening {}", directory.display());
+        let expected: Value = serde_json::from_slice(&std::fs::read(directory.join("expected.json")).unwrap()).unwrap();
+        let clock = Arc::new(AtomicU64::new(expected["now_ms"].as_u64().unwrap()));
+        let broker: Arc<dyn Broker> = match redis {
+            Some(server) => {
+                let options = redis::Options { set_clock: Some(clock.clone()), ..Default::default() };
+                redis::Redis::open(&server.url(), options).await.unwrap()
+            }
+            None => {
+                let data = directory.join("data");
+                Embedded::start(LogOptions::on_disk(data.as_path(), Durability::None), Clock::Manual(clock.clone())).unwrap()
+            }
+        };
+        let connector = Connector::open(broker, Options::default()).await.unwrap();
+        let gate = grpc::Gate::new(Guard::off(connector.clone()).unwrap());
+        let routes = Routes::new(grpc::publisher(connector.clone(), gate.clone()))
+            .add_service(grpc::subscriber(connector.clone(), gate.clone()))
+            .add_service(grpc::schemas(connector.clone(), gate.clone()))
+            .add_service(grpc::iam(connector.clone(), gate));
+        Self { expected, clock, connector, rest: rest::service(routes).unwrap() }
+    }
+
+    async fn close(self) {
+        self.connector.drain().await;
+        self.connector.broker().close().await;
+        let broker = Arc::downgrade(self.connector.broker());
+        drop(self);
+        eventually("the store is released", SOON, async || broker.strong_count() == 0).await;
+    }
+
+    async fn call(&self, method: &str, path: &str, body: Value) -> Result<Value, Value> {
+        let request = http::Request::builder().method(method).uri(format!("/v1/projects/shop/{path}"));
+        let body = Full::new(if body.is_null() { Bytes::new() } else { body.to_string().into() });
+        let request = request.header("content-type", "application/json").body(body).unwrap();
+        let (head, body) = self.rest.clone().oneshot(request).await.unwrap().into_parts();
+        let body = serde_json::from_slice(&body.collect().await.unwrap().to_bytes()).unwrap();
+        if head.status.is_success() { Ok(body) } else { Err(body) }
+    }
+
+    async fn post(&self, subscription: &str, verb: &str, body: Value) -> Result<Value, Value> {
+        self.call("POST", &format!("subscriptions/{subscription}:{verb}"), body).await
+    }
+
+    /// Acks with an ack ID that the recorded build issued.
+    async fn ack(&self, subscription: &str, text: &str) -> Result<Value, Value> {
+        let ack_id = self.expected["ack_ids"][format!("{subscription}/{text}")].as_str().unwrap();
+        self.post(subscription, "acknowledge", json!({"ackIds": [ack_id]})).await
+    }
+
+    /// Pulls and acks until nothing is available.
+    async fn drain(&self, subscription: &str) -> Vec<Value> {
+        let mut all = Vec::new();
+        loop {
+            let pulled = self.post(subscription, "pull", json!({"maxMessages": 1000, "returnImmediately": true})).await.unwrap();
+            let Some(received) = pulled["receivedMessages"].as_array() else { return all };
+            let ack_ids: Vec<_> = received.iter().map(|received| &received["ackId"]).collect();
+            self.post(subscription, "acknowledge", json!({"ackIds": ack_ids})).await.unwrap();
+            all.extend(received.iter().cloned());
+        }
+    }
+
+    /// Exactly these messages are available, with their original ID, publish time and content.
+    async fn delivers(&self, subscription: &str, texts: &str) -> Vec<Value> {
+        let received = self.drain(subscription).await;
+        let mut found: Vec<_> = received.iter().map(text).collect();
+        if subscription != "ordered" {
+            found.sort_unstable();
+        }
+        assert_eq!(found.join(" "), texts, "{subscription}");
+        for received in received.iter().filter(|_| subscription != "dead") {
+            if let Some(published) = self.expected["messages"].get(text(received)) {
+                assert_eq!(&received["message"], published, "{subscription}");
+            }
+        }
+        received
+    }
+
+    fn pass(&self, seconds: u64) {
+        self.clock.fetch_add(seconds * 1000, Ordering::AcqRel);
+    }
+
+    async fn check_resources(&self) {
+        for (path, expected) in self.expected["resources"].as_object().unwrap() {
+            let actual = self.call("GET", path, Value::Null).await.unwrap();
+            assert!(includes(&actual, expected), "{path}: {actual:#}\nexpected {expected:#}");
+        }
+        for path in ["topics/avro:publish", "topics/proto:publish"] {
+            // {"id":1} and [1]
+            self.call("POST", path, json!({"messages": [{"data": "eyJpZCI6MX0="}]})).await.unwrap();
+            self.call("POST", path, json!({"messages": [{"data": "WzFd"}]})).await.unwrap_err();
+        }
+        let jwks = Issuer::new(self.connector.clone(), String::new()).page("/.well-known/jwks.json").await.unwrap().body;
+        assert!(includes(&serde_json::from_str(&jwks).unwrap(), &self.expected["jwks"]), "{jwks}");
+    }
+
+    async fn check_backlogs(&self) {
+        self.delivers("backlog", EVERYTHING).await;
+        self.delivers("filtered", "b1 b2").await;
+        self.delivers("purged", "a3 c1").await;
+        self.delivers("orphan", "o1").await;
+        self.delivers("bulk", &(1000..1100).map(|n| format!("n{n}")).collect::<Vec<_>>().join(" ")).await;
+        self.delivers("ordered", "b1 b2").await;
+        self.ack("ordered", "a1").await.unwrap();
+        self.delivers("ordered", "a2 a3").await;
+    }
+
+    async fn check_leases(&self) {
+        self.delivers("leased", "a3 c1").await;
+        self.ack("leased", "b1").await.unwrap();
+        self.delivers("once", "").await;
+        self.ack("once", "superseded").await.unwrap_err();
+        self.ack("once", "a2").await.expect("a retried ack");
+        self.ack("once", "b1").await.unwrap();
+        self.delivers("backoff", "a2 a3 b2 c1").await;
+        assert_eq!(self.delivers("failing", "a2").await[0]["deliveryAttempt"], 3);
+        let dead = self.delivers("dead", "a1").await;
+        assert_eq!(dead[0]["message"]["attributes"]["CloudPubSubDeadLetterSourceDeliveryCount"], "5");
+
+        self.pass(201);
+        self.delivers("backoff", "a1 b1").await;
+        self.delivers("leased", "").await;
+        self.pass(100);
+        self.delivers("leased", "a2").await;
+        self.delivers("once", "b2").await;
+        self.delivers("bulk", "n0000 n0400 n0800").await;
+        self.delivers("failing", "").await;
+        eventually("the last attempt is dead-lettered", SOON, async || self.drain("dead").await.iter().map(text).eq(["b1"]))
+            .await;
+        self.pass(300);
+        self.delivers("leased", "b2").await;
+    }
+
+    async fn check_seeks(&self) {
+        self.delivers("retained", "c1").await;
+        self.call("PUT", "subscriptions/late", json!({"topic": "projects/shop/topics/history"})).await.unwrap();
+        for (subscription, texts) in [("retained", EVERYTHING), ("late", "h1 h2")] {
+            self.post(subscription, "seek", json!({"time": "2020-01-01T00:00:00Z"})).await.unwrap();
+            self.delivers(subscription, texts).await;
+        }
+        self.delivers("replayed", "").await;
+        let message = json!({"attributes": {"text": "new"}});
+        self.call("POST", "topics/orders:publish", json!({"messages": [message]})).await.unwrap();
+        self.post("replayed", "seek", json!({"snapshot": "projects/shop/snapshots/before"})).await.unwrap();
+        self.delivers("replayed", "a2 a3 b1 c1 new").await;
+    }
+
+    async fn check(self) {
+        self.check_resources().await;
+        self.check_backlogs().await;
+        self.check_leases().await;
+        self.check_seeks().await;
+        self.close().await;
+    }
+}
+
+#[tokio::test]
+async fn data_directories_open_whole() {
+    for directory in ["embedded-stopped", "embedded-killed", "embedded-restarted"].into_iter().flat_map(recordings) {
+        Store::open(directory.path(), None).await.check().await;
+    }
+}
+
+#[tokio::test]
+async fn data_directories_stay_whole_after_this_version_wrote_to_them() {
+    for directory in ["embedded-stopped", "embedded-killed"].into_iter().flat_map(recordings) {
+        let store = Store::open(directory.path(), None).await;
+        store.call("PUT", "topics/temporary", json!({})).await.unwrap();
+        store.call("DELETE", "topics/temporary", Value::Null).await.unwrap();
+        store.close().await;
+        Store::open(directory.path(), None).await.check().await;
+    }
+}
+
+#[tokio::test]
+async fn redis_dumps_open_whole() {
+    for directory in recordings("redis") {
+        let server = Redis::start_with(directory.path(), &["--appendonly", "no", "--dir", directory.path().to_str().unwrap()]);
+        Store::open(directory.path(), Some(&server)).await.check().await;
+    }
+}
+
+#[tokio::test]
+async fn issued_keys_still_authenticate() {
+    for directory in recordings("keys") {
+        let path = |name: &str| directory.path().join(name).display().to_string();
+        let binding = json!({"role": "roles/pubsub.viewer", "members": ["serviceAccount:app@example.com"]});
+        let (keys, policy) = (path("public.json"), path("policy.json"));
+        std::fs::write(&policy, json!({"projects": {"shop": [binding]}}).to_string()).unwrap();
+        let settings = [("AUTH", "enforce"), ("AUTH_KEYS_FILE", &keys), ("AUTH_POLICY_FILE", &policy)];
+        let server = Fixture::start_with(Backend::Embedded, &settings).await;
+        let token = KeyFile::read(Path::new(&path("client.json"))).unwrap().sign("https://pubsub.googleapis.com/").unwrap();
+        let (address, topics) = (server.nodes[0].address, "/v1/projects/shop/topics");
+        assert_eq!(fixture::rest::get(address, topics).await.status, 401);
+        fixture::rest::send(address, "GET", topics, &[("authorization", &format!("Bearer {token}"))], "").await.success();
+    }
+}
