@@ -5,13 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 
 use super::*;
-use crate::broker::SeekTarget;
+use crate::broker::{Filter, SeekTarget};
 
 /// An expiry is noticed this much late at most.
 const NOTICE_MS: u64 = 50;
 
 /// Shares of a step by the weights of [`step`], for engines that add steps of their own.
-pub const WEIGHT: u32 = 23;
+pub const WEIGHT: u32 = 25;
+
+/// Lower than the API allows, so that short histories reach it.
+pub(super) const MAX_ATTEMPTS: u32 = 2;
+/// The payload of messages that the filter rejects.
+const REJECTED: &str = "rejected";
 
 #[derive(Debug, Clone)]
 pub enum Step {
@@ -25,6 +30,7 @@ pub enum Step {
     SeekBack,
     Snapshot,
     SeekSnapshot,
+    DeadLetters { forwarded: bool },
 }
 
 pub fn step() -> impl Strategy<Value = Step> {
@@ -39,6 +45,7 @@ pub fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::SeekBack),
         1 => Just(Step::Snapshot),
         1 => Just(Step::SeekSnapshot),
+        2 => any::<bool>().prop_map(|forwarded| Step::DeadLetters { forwarded }),
     ]
 }
 
@@ -48,15 +55,19 @@ pub struct Kinds {
     pub exactly_once: bool,
     pub backoff: bool,
     pub retain: bool,
+    pub filtered: bool,
+    pub dead_letters: bool,
 }
 
 /// Every combination of them.
 pub fn kinds() -> impl Strategy<Value = Kinds> {
-    any::<(bool, bool, bool, bool)>().prop_map(|(ordered, exactly_once, backoff, retain)| Kinds {
+    any::<[bool; 6]>().prop_map(|[ordered, exactly_once, backoff, retain, filtered, dead_letters]| Kinds {
         ordered,
         exactly_once,
         backoff,
         retain,
+        filtered,
+        dead_letters,
     })
 }
 
@@ -78,6 +89,16 @@ pub struct Account {
     owner: BTreeMap<u64, u64>,
     snapshot: Option<(BTreeSet<u64>, usize)>,
     held: Vec<(u64, Leased)>,
+    attempts: BTreeMap<u64, Attempts>,
+}
+
+/// What bounds a message's delivery attempt. A seek resets it.
+#[derive(Debug, Default)]
+struct Attempts {
+    deliveries: u32,
+    nacks: u32,
+    /// It was a dead letter that could not be forwarded.
+    returned: bool,
 }
 
 /// Sessions of a queue.
@@ -92,6 +113,7 @@ impl Account {
             c.ordered = kinds.ordered;
             c.exactly_once = kinds.exactly_once;
             c.retain_acked = kinds.retain;
+            c.max_delivery_attempts = kinds.dead_letters.then_some(MAX_ATTEMPTS);
             c.retry = kinds.backoff.then(|| retry(500, 4000).unwrap());
         };
         let queue = rig.queue(1, config).await;
@@ -108,6 +130,7 @@ impl Account {
             owner: BTreeMap::new(),
             snapshot: None,
             held: Vec::new(),
+            attempts: BTreeMap::new(),
         }
     }
 
@@ -148,11 +171,11 @@ impl Account {
                 self.expire_keys(rig.now_ms());
             }
             Step::SeekBack if self.kinds.retain => {
-                rig.broker.seek(&self.queue, SeekTarget::Time(0)).await.unwrap();
                 self.unacked = self.published.iter().copied().collect();
-                self.leased_until.clear();
+                self.seek(rig, SeekTarget::Time(0)).await;
             }
             Step::SeekBack => {}
+            Step::DeadLetters { forwarded } => self.settle_dead_letters(rig, forwarded).await,
             Step::Snapshot if self.snapshot.is_none() => {
                 rig.snapshot(9, &self.queue).await;
                 self.snapshot = Some((self.unacked.clone(), self.published.len()));
@@ -160,18 +183,52 @@ impl Account {
             Step::Snapshot => {}
             Step::SeekSnapshot => {
                 if let Some((unacked, count)) = &self.snapshot {
-                    rig.broker.seek(&self.queue, SeekTarget::Snapshot(9)).await.unwrap();
                     self.unacked = unacked.iter().chain(&self.published[*count..]).copied().collect();
-                    self.leased_until.clear();
+                    self.seek(rig, SeekTarget::Snapshot(9)).await;
                 }
             }
         }
     }
 
+    async fn seek<B: Broker>(&mut self, rig: &Rig<B>, target: SeekTarget) {
+        let filter = self.kinds.filtered.then(|| -> Filter { Arc::new(|message| message.data() != REJECTED.as_bytes()) });
+        rig.broker.seek_filtered(&self.queue, target, filter).await.unwrap();
+        self.leased_until.clear();
+        self.attempts.clear();
+    }
+
+    async fn settle_dead_letters<B: Broker>(&mut self, rig: &Rig<B>, forwarded: bool) {
+        let letters = rig.broker.take_dead_letters(&self.queue, 1000, std::time::Duration::from_secs(60)).await.unwrap();
+        for letter in &letters {
+            let id = id(&letter.message);
+            assert!(self.kinds.dead_letters && self.unacked.contains(&id), "{id} must not be a dead letter");
+            let attempts = self.attempts.entry(id).or_default();
+            assert!((MAX_ATTEMPTS..=attempts.deliveries).contains(&letter.attempts), "{id}: {} of {attempts:?}", letter.attempts);
+            attempts.returned = true;
+            if forwarded {
+                self.unacked.remove(&id);
+            }
+        }
+        let tokens: Vec<_> = letters.iter().map(|letter| letter.token).collect();
+        rig.broker.settle_dead_letters(&self.queue, &tokens, forwarded).await.unwrap();
+    }
+
+    fn check_attempt(&mut self, id: u64, attempt: u32) {
+        let attempts = self.attempts.entry(id).or_default();
+        attempts.deliveries += 1;
+        let most = if attempts.returned { attempts.deliveries } else { attempts.deliveries.min(MAX_ATTEMPTS) };
+        let allowed = if self.kinds.dead_letters { attempts.nacks + 1..=most } else { 0..=0 };
+        assert!(allowed.contains(&attempt), "{id} has delivery attempt {attempt} after {attempts:?}");
+    }
+
     async fn publish<B: Broker>(&mut self, rig: &Rig<B>, keys: &[u8]) {
         let names: Vec<String> = keys.iter().map(|k| if *k == 0 { String::new() } else { k.to_string() }).collect();
-        let messages: Vec<_> = names.iter().map(|name| (self.text.as_str(), name.as_str())).collect();
-        for (id, key) in rig.publish_keyed(&messages).await.into_iter().zip(keys) {
+        let filtered: Vec<u32> =
+            (0..keys.len() as u32).filter(|n| self.kinds.filtered && (n + u32::from(keys[0])).is_multiple_of(3)).collect();
+        let text = |n| if filtered.contains(&n) { REJECTED } else { self.text.as_str() };
+        let messages: Vec<_> = (0..).zip(&names).map(|(n, name)| (text(n), name.as_str())).collect();
+        let ids = rig.publish_filtered(&messages, vec![Target { queue: self.queue.clone(), filtered: filtered.clone() }]).await;
+        for (_, (id, key)) in (0..).zip(ids.into_iter().zip(keys)).filter(|(n, _)| !filtered.contains(n)) {
             self.published.push(id);
             self.key.insert(id, *key);
             self.unacked.insert(id);
@@ -203,12 +260,17 @@ impl Account {
     fn receive<B: Broker>(&mut self, rig: &Rig<B>, session: u64, leased: Vec<Leased>) {
         self.expire_keys(rig.now_ms());
         for leased in leased {
-            let id = id(&leased);
-            assert!(self.unacked.contains(&id), "{id} was delivered after its acknowledgement");
+            let id = id(&leased.message);
+            assert!(self.unacked.contains(&id), "{id} was delivered after its acknowledgement, or against the filter");
+            self.check_attempt(id, leased.delivery_attempt);
             let until = self.leased_until.get(&id).copied().unwrap_or(0);
             assert!(until <= rig.now_ms() || self.cut.contains_key(&id), "{id} was delivered while leased until {until}");
             let key = self.key[&id];
-            if self.kinds.ordered && key != 0 {
+            if self.kinds.ordered && key != 0 && self.kinds.dead_letters {
+                // A dead letter no longer blocks its key, so only first deliveries have a fixed order.
+                let skipped = self.unacked.range(..id).find(|m| self.key[m] == key && !self.attempts.contains_key(m));
+                assert!(skipped.is_none(), "{id} of key {key} overtook {skipped:?}");
+            } else if self.kinds.ordered && key != 0 {
                 let earlier = self.unacked.range(..id).filter(|m| self.key[m] == key);
                 let (leased, skipped): (Vec<u64>, Vec<u64>) =
                     earlier.partition(|m| self.leased_until.get(m).is_some_and(|until| *until + NOTICE_MS > rig.now_ms()));
@@ -257,6 +319,7 @@ impl Account {
             rig.broker.release(&self.queue, &[leased.token]).await.unwrap();
         }
         if rig.broker.stats(&self.queue).await.unwrap().outstanding_messages < before {
+            self.attempts.entry(id).or_default().nacks += u32::from(failed);
             let key = if self.takes_back() { self.key[&id] } else { 0 };
             self.leased_until.retain(|m, _| *m < id || (*m > id && (key == 0 || self.key[m] != key)));
         }
@@ -275,9 +338,12 @@ impl Account {
             }
             self.receive(rig, session.id, leased.clone());
             for leased in &leased {
-                self.unacked.remove(&id(leased));
+                self.unacked.remove(&id(&leased.message));
             }
             rig.ack(&self.queue, &leased).await;
+            if self.kinds.dead_letters {
+                self.settle_dead_letters(rig, true).await;
+            }
         }
         assert!(self.unacked.is_empty(), "lost: {:?}", self.unacked);
         assert_eq!(rig.broker.stats(&self.queue).await.unwrap().undelivered_messages, 0);
@@ -285,9 +351,8 @@ impl Account {
     }
 }
 
-fn id(leased: &Leased) -> u64 {
+fn id(wire: &[u8]) -> u64 {
     // Field 3, a string: the last but one field of the stored encoding.
-    let wire = &leased.message;
     let at = wire.windows(2).rposition(|w| w == [0x1a, 16]).unwrap();
     std::str::from_utf8(&wire[at + 2..at + 18]).unwrap().parse().unwrap()
 }

@@ -8,13 +8,16 @@
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     sync::atomic::AtomicBool,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use parking_lot::Mutex;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-use super::*;
+use super::{account::MAX_ATTEMPTS, *};
+
+/// How long a dead letter stays with the caller that took it.
+const HOLD_MS: u64 = 15_000;
 
 /// What kind of queue, and what happens meanwhile.
 #[derive(Debug, Clone, Copy)]
@@ -22,6 +25,8 @@ pub struct Plan {
     pub ordered: bool,
     pub exactly_once: bool,
     pub backoff: bool,
+    pub filtered: bool,
+    pub dead_letters: bool,
     /// Time passes, so that leases run out.
     pub expires: bool,
     pub callers: usize,
@@ -32,7 +37,9 @@ impl Plan {
     /// One of all combinations of kinds.
     pub fn of(seed: u64, callers: usize, steps: usize) -> Self {
         let bit = |n: u32| seed >> n & 1 == 1;
-        Self { ordered: bit(0), exactly_once: bit(1), backoff: bit(2), expires: bit(3), callers, steps }
+        // Derived so that 16 consecutive seeds combine them with both values of each other setting.
+        let (filtered, dead_letters) = (bit(0) ^ bit(1) ^ bit(3) ^ bit(4), bit(0) ^ bit(1) ^ bit(2) ^ bit(5));
+        Self { ordered: bit(0), exactly_once: bit(1), backoff: bit(2), filtered, dead_letters, expires: bit(3), callers, steps }
     }
 }
 
@@ -51,6 +58,8 @@ struct Delivery {
 
 struct Message {
     key: u8,
+    /// The filter keeps it out of the queue.
+    rejected: bool,
     confirmed: bool,
     /// When an acknowledgement was confirmed.
     acked: Option<u64>,
@@ -106,6 +115,7 @@ impl<B: Broker> Ledger<B> {
         let config = |c: &mut QueueConfig| {
             c.ordered = plan.ordered;
             c.exactly_once = plan.exactly_once;
+            c.max_delivery_attempts = plan.dead_letters.then_some(MAX_ATTEMPTS);
             c.retry = plan.backoff.then(|| retry(500, 4000).unwrap());
         };
         let queue = rig.queue(1, config).await;
@@ -125,7 +135,7 @@ impl<B: Broker> Ledger<B> {
         let session = Session::new(next_session_id());
         broker.attach(&self.queue, &session);
         for step in 0..self.plan.steps {
-            match random.random_range(0..20) {
+            match random.random_range(0..20 + u32::from(self.plan.dead_letters)) {
                 0..4 => self.publish(&broker, &mut random, &format!("{caller}-{step}")).await,
                 4..10 => {
                     let max = random.random_range(1..20);
@@ -135,6 +145,7 @@ impl<B: Broker> Ledger<B> {
                 15..17 => self.give_back(&broker, &mut random, true).await,
                 17 => self.give_back(&broker, &mut random, false).await,
                 18 => self.extend(&broker, &mut random).await,
+                20 => self.forward_dead_letters(&broker).await,
                 _ if self.plan.expires => {
                     self.clock.fetch_add(random.random_range(1..5000), Ordering::AcqRel);
                 }
@@ -148,8 +159,16 @@ impl<B: Broker> Ledger<B> {
     async fn publish(&self, broker: &Arc<B>, random: &mut StdRng, name: &str) {
         let messages: Vec<(String, u8)> =
             (0..random.random_range(1..8)).map(|n| (format!("{name}-{n}"), random.random_range(0..4))).collect();
-        for (text, key) in &messages {
-            let message = Message { key: *key, confirmed: false, acked: None, ack_begun: false, deliveries: Vec::new() };
+        let filtered: Vec<u32> = (0..messages.len() as u32).filter(|_| self.plan.filtered && random.random_bool(0.3)).collect();
+        for (n, (text, key)) in (0..).zip(&messages) {
+            let message = Message {
+                key: *key,
+                rejected: filtered.contains(&n),
+                confirmed: false,
+                acked: None,
+                ack_begun: false,
+                deliveries: Vec::new(),
+            };
             self.book.lock().messages.insert(text.clone(), message);
         }
         let encode = |(text, key): &(String, u8)| {
@@ -161,7 +180,7 @@ impl<B: Broker> Ledger<B> {
             let append = Append {
                 topic: self.topic.clone(),
                 messages: messages.iter().map(encode).collect(),
-                targets: vec![Target { queue: self.queue.clone(), filtered: Vec::new() }],
+                targets: vec![Target { queue: self.queue.clone(), filtered: filtered.clone() }],
                 route_version: route.version,
             };
             match broker.append(append).await {
@@ -222,6 +241,9 @@ impl<B: Broker> Ledger<B> {
         };
         let message = book.messages.get(&text).unwrap_or_else(|| panic!("{text} was never published"));
         let key = message.key;
+        assert!(!message.rejected, "{text} was delivered against the filter");
+        let attempts = if plan.dead_letters { 1..=MAX_ATTEMPTS } else { 0..=0 };
+        assert!(attempts.contains(&leased.delivery_attempt), "{text} has delivery attempt {}", leased.delivery_attempt);
         assert!(
             message.acked.is_none_or(|at| at > begun),
             "{text} was delivered after its acknowledgement was confirmed: {token:?}"
@@ -350,6 +372,34 @@ impl<B: Broker> Ledger<B> {
         }
     }
 
+    async fn forward_dead_letters(&self, broker: &Arc<B>) {
+        let (begun, held_until_ms) = (self.book.lock().now(), self.now_ms() + HOLD_MS);
+        let letters = match broker.take_dead_letters(&self.queue, 1000, Duration::from_millis(HOLD_MS)).await {
+            Err(BrokerError::Unavailable(_)) => return,
+            letters => letters.unwrap(),
+        };
+        let expires = self.plan.expires || self.draining.load(Ordering::Acquire);
+        let mut texts = Vec::new();
+        for letter in &letters {
+            let text = String::from_utf8(EncodedMessage::scan(letter.message.clone()).unwrap().data().to_vec()).unwrap();
+            let Book { messages, deliveries, .. } = &mut *self.book.lock();
+            let message = messages.get_mut(&text).unwrap();
+            let nacks = message.deliveries.iter().filter(|at| deliveries[**at].nacked).count() as u32;
+            assert!(!message.rejected && message.acked.is_none_or(|at| at > begun), "{text} must not be a dead letter");
+            assert!(letter.attempts == MAX_ATTEMPTS && (expires || nacks >= MAX_ATTEMPTS), "{text}, {nacks} nacks: {letter:?}");
+            message.ack_begun = true;
+            texts.push(text);
+        }
+        let tokens: Vec<_> = letters.iter().map(|letter| letter.token).collect();
+        let done = broker.settle_dead_letters(&self.queue, &tokens, true).await;
+        assert!(matches!(done, Ok(()) | Err(BrokerError::Unavailable(_))), "{done:?}");
+        if done.is_ok() && self.now_ms() < held_until_ms {
+            let mut book = self.book.lock();
+            let ended = book.now();
+            texts.iter().for_each(|text| _ = book.messages.get_mut(text).unwrap().acked.get_or_insert(ended));
+        }
+    }
+
     async fn extend(&self, broker: &Arc<B>, random: &mut StdRng) {
         let tokens = self.tokens(&self.pick(random));
         let extend = |token| DeadlineChange { token, deadline_ms: 12_000, backoff: Backoff::Policy, max_life_ms: 0 };
@@ -372,12 +422,15 @@ impl<B: Broker> Ledger<B> {
             let to = self.book.lock().deliveries.len();
             self.settle(broker, &(from..to).collect::<Vec<_>>()).await;
             from = to;
+            if self.plan.dead_letters {
+                self.forward_dead_letters(broker).await;
+            }
         }
         let book = self.book.lock();
         let lost: Vec<_> = book
             .messages
             .iter()
-            .filter(|(_, m)| m.confirmed && m.acked.is_none() && !m.ack_begun)
+            .filter(|(_, m)| m.confirmed && !m.rejected && m.acked.is_none() && !m.ack_begun)
             .map(|(text, _)| text)
             .collect();
         assert!(lost.is_empty(), "confirmed and lost: {lost:?}");
@@ -385,15 +438,11 @@ impl<B: Broker> Ledger<B> {
     }
 }
 
-/// How long new runs are begun in one test.
-const BUDGET: Duration = Duration::from_secs(20);
-
-/// Seeds of the runs of one test, one for every kind of queue for which there is time, in any order: from
-/// `LANDLINE_TEST_SEED` on, or from a new one.
+/// Seeds of the 16 runs of one test: from `LANDLINE_TEST_SEED` on, or from a new one.
 pub fn seeds() -> impl Iterator<Item = u64> {
     let given = std::env::var("LANDLINE_TEST_SEED").ok().and_then(|seed| seed.parse::<u64>().ok());
-    let (first, until) = (given.unwrap_or_else(rand::random), Instant::now() + BUDGET);
-    (0..16).map(move |n| first.wrapping_add(n)).take_while(move |_| Instant::now() < until)
+    let first = given.unwrap_or_else(rand::random);
+    (0..16).map(move |n| first.wrapping_add(n))
 }
 
 /// Runs a plan on the rig's broker and further nodes of the same store. `disturb` is told when the callers begin, and that
