@@ -26,9 +26,9 @@ pub enum Scenario {
     Publish,
     /// Receive and acknowledge a backlog that was published before.
     Drain,
-    /// Publish and receive at the same time, as fast as both go.
+    /// Publish and receive at the same time, as fast as possible.
     EndToEnd,
-    /// Publish at a steady rate, a message a request unless --batch is given; time from publish to receipt.
+    /// Publish at a steady rate, one message per request by default, and measure the time from publish to receipt.
     Latency,
     /// As `end-to-end`, over ordering keys; checks the order.
     Ordered,
@@ -38,7 +38,7 @@ pub enum Scenario {
     FanOut,
     /// Publish, then take a snapshot, seek to the future, the past and the snapshot, with another subscription in use.
     Seek,
-    /// Publish over ordering keys, a key a message, receive and keep everything: memory of what is outstanding.
+    /// Receive ordered messages without acknowledging them, to measure the memory used by outstanding messages.
     Hold,
     /// Open the streams of all subscriptions and wait, with another subscription in use.
     Idle,
@@ -61,55 +61,55 @@ pub struct Options {
     /// What to measure.
     #[arg(value_enum)]
     pub scenario: Scenario,
-    /// Where the server is.
+    /// URL of the Pub/Sub endpoint.
     #[arg(long, default_value = "http://127.0.0.1:8085")]
     pub endpoint: String,
-    /// Roots of the server's certificate, PEM, for an `https://` endpoint; by default those of the machine.
+    /// CA certificates (PEM) for an `https://` endpoint; defaults to the system's.
     #[arg(long)]
     pub ca_file: Option<PathBuf>,
-    /// Key file of a service account whose calls these are, as `landline keys create` makes it. Good for an hour.
+    /// Service account key from `landline keys create`. Its token is valid for one hour.
     #[arg(long)]
     pub key_file: Option<PathBuf>,
-    /// Messages in all.
+    /// Total number of messages.
     #[arg(long, default_value_t = 100_000)]
     pub messages: u64,
-    /// Messages a Publish request; by default 100, and 1 for `latency`.
+    /// Messages per Publish request; defaults to 100, or 1 for `latency`.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=1000))]
     pub batch: Option<u64>,
-    /// Bytes a payload, at least 16.
+    /// Bytes per message, at least 16.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(16..=9_000_000))]
     pub bytes: u64,
-    /// Publish requests under way at once.
+    /// Concurrent Publish requests.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     pub publishers: u64,
-    /// Connections that carry them.
+    /// Number of connections.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=1000))]
     pub connections: u64,
-    /// StreamingPull streams a subscription.
+    /// StreamingPull streams per subscription.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     pub streams: u64,
-    /// Subscriptions of `fan-out` and `idle`.
+    /// Number of subscriptions for `fan-out` and `idle`.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     pub subscriptions: u64,
-    /// Ordering keys of `ordered` and `hold`.
+    /// Number of ordering keys for `ordered` and `hold`.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
     pub keys: u64,
-    /// Messages a second of `latency`.
+    /// Messages per second for `latency`.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     pub rate: u64,
-    /// What the topic of `publish` checks or changes. With another value than none, payloads are JSON texts.
+    /// Add a schema or transform to the topic in `publish`; payloads are then JSON.
     #[arg(long, value_enum, default_value_t = Shaping::None)]
     pub shaping: Shaping,
-    /// The topic of `publish`, one that is there and stays: `projects/P/topics/T`. By default every run makes its own.
+    /// Existing topic for `publish`, as `projects/P/topics/T`. By default each run creates its own.
     #[arg(long)]
     pub topic: Option<String>,
     /// Project of the topic and the subscriptions.
     #[arg(long, default_value = "bench")]
     pub project: String,
-    /// Process id of the server on this machine: adds its CPU time and memory to the report.
+    /// Process ID of a local node; adds its CPU time and memory use to the report.
     #[arg(long)]
     pub pid: Option<u32>,
-    /// Seconds without any message after which what is missing counts as lost.
+    /// Idle timeout after which missing messages count as lost.
     #[arg(long, default_value_t = 30)]
     pub patience_seconds: u64,
 }
@@ -127,10 +127,10 @@ impl Options {
 /// A text that says which call failed and why.
 pub async fn run(options: &Options) -> Result<Report, String> {
     if options.shaping != Shaping::None && options.scenario != Scenario::Publish {
-        return Err("--shaping goes with the scenario publish alone".into());
+        return Err("--shaping applies only to the publish scenario".into());
     }
     if options.topic.is_some() && options.scenario != Scenario::Publish {
-        return Err("--topic goes with the scenario publish alone".into());
+        return Err("--topic applies only to the publish scenario".into());
     }
     let client = Client::open(options).await?;
     let report = match options.scenario {

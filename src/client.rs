@@ -41,19 +41,19 @@ const LOCAL: &str = "http://127.0.0.1:8085";
 /// Where a server is and how to speak to it.
 #[derive(Debug, Clone, Args)]
 pub struct Target {
-    /// Where the server is: a URL or HOST:PORT. Without a scheme it is spoken to without TLS, unless it is Google's
+    /// Pub/Sub endpoint: a URL or HOST:PORT. Without a scheme, TLS is used only for Google's hosts
     #[arg(long, value_name = "URL", default_value = LOCAL)]
     pub endpoint: String,
 
-    /// Roots of the server's certificate, PEM, for an https endpoint; by default those of the machine
+    /// CA certificates (PEM) for an https endpoint; defaults to the system's
     #[arg(long, value_name = "FILE")]
     pub ca_file: Option<PathBuf>,
 
-    /// Key file of the service account whose calls these are, of Google or as `landline keys create` makes it
+    /// Service account key, from Google or `landline keys create`
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
 
-    /// Client certificate, PEM, for a server that asks for one
+    /// Client certificate (PEM) for mutual TLS
     #[arg(long, value_name = "FILE", requires = "client_key_file")]
     pub client_cert_file: Option<PathBuf>,
 

@@ -112,7 +112,7 @@ pub(super) fn release(broker: &Arc<dyn Broker>, tasks: &TaskTracker, queue: &Que
     tasks.spawn_on(
         async move {
             if let Err(error) = broker.release(&queue, &tokens).await {
-                tracing::debug!(channel = %queue.channel, %error, "undelivered messages not given back, their leases run out");
+                tracing::debug!(channel = %queue.channel, %error, "cannot release unsent messages; they will be redelivered after their ack deadline");
             }
         },
         &runtime,

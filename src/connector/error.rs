@@ -137,7 +137,7 @@ pub enum Error {
     #[error("The service is currently unavailable. Please try again.")]
     Unavailable(String),
     /// The broker has no room. Holds the internal text.
-    #[error("The service has no room for more messages. Please try again later.")]
+    #[error("The service has no storage capacity for more messages. Please try again later.")]
     Full(String),
     /// A fault of the server or its data. Holds the internal text.
     #[error("An internal error occurred.")]

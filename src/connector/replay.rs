@@ -75,7 +75,10 @@ impl Connector {
         if let Some(to) = &to {
             self.topic(to).await?;
             if *to == entry.subscription.topic {
-                return Err(Error::argument("topic", "the subscription is of this topic and would get its messages again"));
+                return Err(Error::argument(
+                    "topic",
+                    "the subscription is attached to this topic and would receive its messages again",
+                ));
             }
         }
         let connector = self.clone();
@@ -172,7 +175,7 @@ impl Connector {
         let found = self.subscription(source).await;
         let topic = found.map(|found| found.subscription.topic.clone()).map_err(|error| format!("{source}: {error}"))?;
         match topic == entry.subscription.topic {
-            true => Err(format!("{source} is of the same topic and would get its messages here again")),
+            true => Err(format!("{source} has the same topic, so this subscription would receive its messages again")),
             false => Ok(topic),
         }
     }

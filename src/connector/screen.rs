@@ -37,6 +37,6 @@ impl Connector {
 /// A fault of the broker is as good as a lost answer: the leases run out.
 pub fn note_settled<T>(entry: &SubscriptionEntry, settled: Result<T, BrokerError>) {
     if let Err(error) = settled {
-        tracing::warn!(%error, subscription = %entry.subscription.name, "messages can't be settled; their leases run out");
+        tracing::warn!(%error, subscription = %entry.subscription.name, "cannot ack or nack messages; they will be redelivered after their ack deadline");
     }
 }

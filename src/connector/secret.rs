@@ -34,7 +34,7 @@ impl Secret {
             Ok(_) => Ok(Self(bytes)),
             Err(BrokerError::Conflict(_)) => match broker.get(Kind::System, RECORD).await? {
                 Some(found) => Self::read(&found),
-                None => Err(Error::Internal("the record secret was deleted while it was read".into())),
+                None => Err(Error::Internal("the cluster secret was deleted while it was read".into())),
             },
             Err(error) => Err(error.into()),
         }
@@ -43,7 +43,7 @@ impl Secret {
     fn read(found: &Record) -> Result<Self, Error> {
         let text: String = record::decode(found)?;
         let bytes = STANDARD.decode(text).ok().and_then(|bytes| bytes.try_into().ok());
-        bytes.map(Self).ok_or_else(|| Error::Internal(format!("the record secret does not hold {SECRET_BYTES} bytes")))
+        bytes.map(Self).ok_or_else(|| Error::Internal(format!("the cluster secret is not {SECRET_BYTES} bytes long")))
     }
 
     /// The bytes.

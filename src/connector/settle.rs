@@ -217,7 +217,7 @@ fn failure(outcome: Outcome) -> Option<AckFailure> {
 
 /// The broker could not tell what became of some ids.
 pub(super) fn undecided() -> Error {
-    Error::Unavailable("the broker could not tell what became of some ack ids".into())
+    Error::Unavailable("the broker could not determine the outcome of some ack IDs".into())
 }
 
 #[cfg(test)]

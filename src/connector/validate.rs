@@ -89,7 +89,7 @@ fn is_label_char(c: char) -> bool {
 }
 
 fn legal(field: &'static str, span: Span) -> Result<Span, Error> {
-    if span.is_legal() { Ok(span) } else { Err(Error::argument(field, "not a legal duration")) }
+    if span.is_legal() { Ok(span) } else { Err(Error::argument(field, "not a valid duration")) }
 }
 
 fn bounded(field: &'static str, given: Span, low: i64, high: i64, show: fn(Span) -> String) -> Result<u64, Error> {
@@ -191,7 +191,7 @@ pub fn dead_letter(given: Option<&DeadLetterDraft>) -> Result<Option<DeadLetterP
 pub fn timestamp(field: &'static str, given: Span) -> Result<Span, Error> {
     const YEARS_1_TO_9999: std::ops::RangeInclusive<i64> = -62_135_596_800..=253_402_300_799;
     let legal = YEARS_1_TO_9999.contains(&given.seconds) && (0..1_000_000_000).contains(&given.nanos);
-    if legal { Ok(given) } else { Err(Error::argument(field, "not a legal timestamp")) }
+    if legal { Ok(given) } else { Err(Error::argument(field, "not a valid timestamp")) }
 }
 
 /// The end of a snapshot's life, set by an update: in the future, and as for new ones at most 7 days away.

@@ -63,7 +63,7 @@ impl Destination {
                     fates[range.start] = Fate::Refused;
                     progress.refused.fetch_add(1, Relaxed);
                     let id = &batch.items[range.start].id;
-                    progress.tell(&format!("message {id} is refused and given back: {}", text(&status)));
+                    progress.tell(&format!("message {id} was rejected and is nacked: {}", text(&status)));
                     if batch.key.is_some() {
                         break;
                     }
@@ -93,10 +93,10 @@ impl Destination {
                     progress.bytes.fetch_add(bytes as u64, Relaxed);
                     return Some(Ok(()));
                 }
-                Ok(Ok(_)) => Status::internal("the answer has not as many ids as there are messages"),
+                Ok(Ok(_)) => Status::internal("the response has the wrong number of message IDs"),
                 Ok(Err(status)) if is_refusal(&status) => return Some(Err(status)),
                 Ok(Err(status)) => status,
-                Err(_) => Status::deadline_exceeded("there was no answer within a minute"),
+                Err(_) => Status::deadline_exceeded("no response within a minute"),
             };
             progress.tell(&format!("Publish: {}", text(&status)));
             if !pause.wait_unless(stop).await {

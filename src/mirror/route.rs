@@ -111,15 +111,17 @@ async fn check(
         let name = destination.topic.clone();
         let there = destination.client.get_topic(routed(GetTopicRequest { topic: name.clone() }, "topic", &name)).await;
         let found = match there.map(drop).or_else(unless_denied) {
-            Ok(()) => match source.get().await {
-                Ok(subscription) => {
-                    if !subscription.enable_message_ordering {
-                        progress.tell("the subscription has no message ordering: messages with keys come in any order");
+            Ok(()) => {
+                match source.get().await {
+                    Ok(subscription) => {
+                        if !subscription.enable_message_ordering {
+                            progress.tell("the subscription has no message ordering: messages with ordering keys may be copied out of order");
+                        }
+                        Ok(Some(subscription.topic))
                     }
-                    Ok(Some(subscription.topic))
+                    Err(status) => unless_denied(status).map(|()| None).map_err(|e| (source.subscription.clone(), e)),
                 }
-                Err(status) => unless_denied(status).map(|()| None).map_err(|e| (source.subscription.clone(), e)),
-            },
+            }
             Err(status) => Err((name, status)),
         };
         match found {
@@ -204,7 +206,7 @@ impl Running {
                 }
                 (Verdict::Copy(_) | Verdict::Malformed, _) => {
                     self.progress.refused.fetch_add(1, Relaxed);
-                    self.progress.tell("a message can't be read and is given back");
+                    self.progress.tell("a message cannot be decoded and is nacked");
                     self.held_back.push(ack_id);
                 }
             }
@@ -215,7 +217,7 @@ impl Running {
     fn settled(&mut self, done: Option<(Batch, Vec<Fate>)>) {
         let Some((batch, fates)) = done else {
             // Its messages are given back at the end, which is now.
-            self.progress.tell("a request ended without an answer");
+            self.progress.tell("a request ended without a response");
             return self.stop.cancel();
         };
         let (acks, nacks) = self.lanes.settle(batch, &fates);
@@ -257,7 +259,9 @@ impl Running {
         drop(self.settle);
         let limit = limit.max(tokio::time::Instant::now() + Duration::from_secs(5));
         if tokio::time::timeout_at(limit, settling).await.is_err() {
-            self.progress.tell("the source could not be told of everything; its leases will end by themselves");
+            self.progress.tell(
+                "some acks and nacks did not reach the source; those messages will be redelivered after their ack deadline",
+            );
         }
     }
 }

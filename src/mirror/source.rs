@@ -143,7 +143,7 @@ impl Source {
             let status = match tokio::time::timeout(TIMEOUT, answer).await {
                 Ok(Ok(_)) => return,
                 Ok(Err(status)) => status,
-                Err(_) => Status::deadline_exceeded("there was no answer within a minute"),
+                Err(_) => Status::deadline_exceeded("no response within a minute"),
             };
             progress.tell(&format!("Acknowledge: {}", text(&status)));
             if matches!(status.code(), Code::InvalidArgument | Code::FailedPrecondition | Code::NotFound) {

@@ -20,7 +20,7 @@ pub struct Guard {
 
 /// Why an endpoint is not asked.
 #[derive(Debug, thiserror::Error)]
-#[error("{0} has no address that pushes may go to")]
+#[error("{0} has no address that is allowed for push")]
 pub struct Refused(String);
 
 /// Whom an address belongs to.

@@ -83,7 +83,7 @@ impl Nodes {
         if let Some(version) = self.version.take()
             && let Err(error) = self.write(&self.own, Expect::Version(version), None).await
         {
-            tracing::debug!(%error, "other nodes take over after some seconds only");
+            tracing::debug!(%error, "cannot hand over push subscriptions; other nodes will take over after a delay");
         }
     }
 

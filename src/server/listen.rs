@@ -65,7 +65,7 @@ fn open_all(bind: &Bind, mut port: u16) -> Result<Vec<TcpListener>, ListenError>
             }
             // Containers are often without IPv6; localhost then is 127.0.0.1 alone.
             Err(error) if bind.is_localhost && !listeners.is_empty() && error.kind() != io::ErrorKind::AddrInUse => {
-                tracing::debug!(target: LOG_TARGET, %address, %error, "not listening there");
+                tracing::debug!(target: LOG_TARGET, %address, %error, "cannot listen on this address");
             }
             Err(error) => return Err(ListenError(address, error)),
         }
@@ -114,14 +114,14 @@ pub async fn accept(listener: TcpListener, workers: Arc<Workers>, max_connection
         match accepted {
             Ok((stream, _)) if workers.connections() < max_connections => {
                 if let Err(error) = hand_over(stream, &workers) {
-                    tracing::debug!(target: LOG_TARGET, %error, "connection lost before it began");
+                    tracing::debug!(target: LOG_TARGET, %error, "connection lost before it was accepted");
                 }
             }
             // Closing it tells the client at once, where leaving it in the backlog would let it hang.
             Ok(_) => complaint.say("CONNECTORS_GCP_MAX_CONNECTIONS is reached, new connections are closed"),
             Err(error) if is_about_one_connection(&error) => {}
             Err(error) => {
-                complaint.say(&format!("can't take connections: {error}"));
+                complaint.say(&format!("can't accept connections: {error}"));
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }

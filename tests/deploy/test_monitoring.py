@@ -158,8 +158,8 @@ class Monitoring(unittest.TestCase):
                                 {
                                     "exp_labels": {"severity": "critical", "instance": "a"},
                                     "exp_annotations": {
-                                        "summary": "a does not serve",
-                                        "description": "The broker is away or the node is draining. The log of the node says which.",
+                                        "summary": "a is not ready",
+                                        "description": "The broker is unreachable or the node is draining. Check the node's log.",
                                     },
                                 }
                             ],
@@ -172,8 +172,8 @@ class Monitoring(unittest.TestCase):
                                 {
                                     "exp_labels": {"severity": "warning", "project_id": "p", "subscription_id": "s"},
                                     "exp_annotations": {
-                                        "summary": "Messages of s wait for more than ten minutes",
-                                        "description": "Its consumers are too few, too slow or gone: see open_streaming_pulls "
+                                        "summary": "Messages of s have been unacknowledged for over ten minutes",
+                                        "description": "Subscribers are missing or cannot keep up: see open_streaming_pulls "
                                         "and sent_messages.",
                                     },
                                 }

@@ -204,7 +204,7 @@ async fn what_the_destination_refuses_is_given_back_and_holds_up_only_its_key(ba
     let keys: BTreeSet<_> = received.iter().map(|r| (r.text().to_owned(), r.message.ordering_key.clone())).collect();
     let expected = [("1", ""), ("2", ""), ("3", "a"), ("5", "b")];
     assert_eq!(keys, BTreeSet::from(expected.map(|(n, key)| (format!("{{\"n\": {n}}}"), key.to_owned()))));
-    eventually("the refusal is told", SOON, async || mirror.log().contains("is refused and given back: InvalidArgument")).await;
+    eventually("the refusal is told", SOON, async || mirror.log().contains("was rejected and is nacked: InvalidArgument")).await;
     let (status, log) = mirror.stop();
     assert!(status.success(), "{log}");
     let mut back = BTreeSet::new();

@@ -219,7 +219,7 @@ async fn a_server_out_of_file_descriptors_recovers(backend: Backend) {
     for _ in 0..20 {
         held.push(TcpStream::connect(node.address).await.unwrap());
     }
-    crate::fixture::eventually("it says so", SOON, async || node.log_tail().contains("can't take connections")).await;
+    crate::fixture::eventually("it says so", SOON, async || node.log_tail().contains("can't accept connections")).await;
     drop(held);
     crate::fixture::eventually("it serves again", SOON, async || is_answered(node.address).await).await;
 }

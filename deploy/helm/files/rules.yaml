@@ -64,22 +64,22 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} does not serve"
-          description: "The broker is away or the node is draining. The log of the node says which."
+          summary: "{{ $labels.instance }} is not ready"
+          description: "The broker is unreachable or the node is draining. Check the node's log."
       - alert: LandlineBacklogOld
         expr: max by (project_id, subscription_id) (landline_subscription_oldest_unacked_message_age_seconds) > 600
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Messages of {{ $labels.subscription_id }} wait for more than ten minutes"
-          description: "Its consumers are too few, too slow or gone: see open_streaming_pulls and sent_messages."
+          summary: "Messages of {{ $labels.subscription_id }} have been unacknowledged for over ten minutes"
+          description: "Subscribers are missing or cannot keep up: see open_streaming_pulls and sent_messages."
       - alert: LandlineLeasesExpire
         expr: sum by (project_id, subscription_id) (rate(landline_subscription_expired_ack_deadlines_total[10m])) > 0.1 * sum by (project_id, subscription_id) (rate(landline_subscription_sent_messages_total[10m])) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "A tenth of what {{ $labels.subscription_id }} delivers runs out"
-          description: "Its consumers take longer than the ack deadline, or end without a nack."
+          summary: "Ack deadlines expire for over 10% of deliveries on {{ $labels.subscription_id }}"
+          description: "Its consumers take longer than the ack deadline, or exit without a nack."
       - alert: LandlineDeadLettersStuck
         expr: max by (project_id, subscription_id) (landline_subscription_num_dead_letters) > 0
         for: 15m
@@ -93,21 +93,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Most pushes of {{ $labels.subscription_id }} fail"
-          description: "response_class says how its endpoint answers."
+          description: "response_class shows how the endpoint responds."
       - alert: LandlineErrors
         expr: sum by (instance) (rate(landline_requests_total{code=~"INTERNAL|UNAVAILABLE|UNKNOWN|DATA_LOSS"}[5m])) > 0.01 * sum by (instance) (rate(landline_requests_total[5m]))
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} fails more than one call in a hundred"
-          description: "The log of the node says why."
+          summary: "{{ $labels.instance }} fails more than 1% of requests"
+          description: "Check the node's log."
       - alert: LandlineShortOfSpace
         expr: max by (instance) (landline_broker_short_of_space) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has no room for another segment"
-          description: "Publishes are refused when this one is full. Enlarge the volume, or seek or delete what holds the backlog."
+          summary: "{{ $labels.instance }} has no disk space for another segment"
+          description: "Publishes are rejected when the current segment is full. Enlarge the volume, or seek or delete what holds the backlog."
       - alert: LandlineSlowSyncs
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(landline_broker_sync_duration_seconds_bucket[10m]))) > 0.5
         for: 10m
@@ -120,5 +120,5 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has four fifths of its files open"
-          description: "Each connection takes one: raise the limit, or MAX_CONNECTIONS decides."
+          summary: "{{ $labels.instance }} uses over 80% of its file descriptors"
+          description: "Each connection uses one. Raise the limit or lower MAX_CONNECTIONS."

@@ -103,8 +103,8 @@ fn unframe(body: Bytes) -> Result<Bytes, Status> {
             Ok(body.slice(FRAME_HEADER_BYTES..))
         }
         _ => {
-            tracing::error!("a method answered with a malformed body of {} bytes", body.len());
-            Err(Status::internal("The answer could not be read."))
+            tracing::error!("a method returned a malformed body of {} bytes", body.len());
+            Err(Status::internal("The response could not be read."))
         }
     }
 }

@@ -93,7 +93,7 @@ fn set(
     let Some((last, outer)) = fields.split_last() else { return Ok(()) };
     let path = fields.iter().map(FieldDescriptor::name).collect::<Vec<_>>().join(".");
     if !last.is_list() && !single.insert(path.clone()) {
-        return Err("is not repeated, but there twice.");
+        return Err("is not repeated, but appears twice.");
     }
     let Some(value) = reader.value_at(&path, &last.kind(), &Json::String(value)) else { return Ok(()) };
     let mut message = target;

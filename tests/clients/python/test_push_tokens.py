@@ -193,7 +193,7 @@ def test_private_networks_can_be_denied(start, authority, endpoint):
     push_to(publisher, subscriber, endpoint.url)
     log = server.folder / "server.log"
     for _ in range(WAIT_SECONDS * 20):
-        if log.read_text(encoding="utf-8").count("no address that pushes may go to") >= 2:
+        if log.read_text(encoding="utf-8").count("no address that is allowed for push") >= 2:
             break
         threading.Event().wait(0.05)
     else:

@@ -109,14 +109,11 @@ impl Trigger {
         let metadata = Metadata(metadata);
         for key in ["aggregation", "timeHorizon"] {
             if metadata.get(key).is_some() {
-                return Err(wrong(key, "is not supported: the value is that of this moment, leave it out"));
+                return Err(wrong(key, "is not supported: only the current value is available; remove this key"));
             }
         }
         if metadata.get_or_from_env("topicName").is_some() {
-            return Err(wrong(
-                "topicName",
-                "is not supported: topics only count, and each node for itself; give subscriptionName",
-            ));
+            return Err(wrong("topicName", "is not supported: topic metrics are per-node counters; use subscriptionName"));
         }
         let size = metadata.number("subscriptionSize", 0.0)?.filter(|size| *size > 0.0);
         let mode = match metadata.get("mode") {
@@ -161,7 +158,7 @@ fn subscription(metadata: &Metadata<'_>) -> Result<SubscriptionName, Error> {
         return Ok(SubscriptionName::parse(given)?);
     }
     let Some(project) = metadata.get_or_from_env("projectId") else {
-        return Err(wrong("projectId", "is missing: it goes with a subscriptionName that is only an id"));
+        return Err(wrong("projectId", "is missing: it is required when subscriptionName is only an ID"));
     };
     Ok(SubscriptionName::new(project, given)?)
 }

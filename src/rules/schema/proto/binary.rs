@@ -154,7 +154,7 @@ impl<'a> Input<'a> {
     fn varint(&mut self) -> Result<u64> {
         let mut value = 0u64;
         for index in 0..10 {
-            let byte = *self.rest().first().ok_or_else(|| self.error("a number is cut off"))?;
+            let byte = *self.rest().first().ok_or_else(|| self.error("a number is truncated"))?;
             // The tenth byte has room for one bit.
             if index == 9 && byte > 1 {
                 break;
