@@ -1,0 +1,85 @@
+"""Runs the manual's examples from their own text. Only port numbers are replaced, so that a running node is not affected."""
+
+import contextlib
+import json
+import os
+import pathlib
+import re
+import signal
+import socket
+import subprocess
+import tempfile
+import unittest
+
+from pages import ROOT, code_blocks
+
+BINARY = pathlib.Path(os.environ.get("LANDLINE_BINARY", ROOT / "target/debug/landline")).resolve()
+PORTS = ["8085", "8086", "9090", "9091", "6380"]
+TIMEOUT_SECONDS = 180
+
+
+def free_ports() -> dict[str, str]:
+    with contextlib.ExitStack() as stack:
+        return {port: str(stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]) for port in PORTS}
+
+
+def in_another_terminal(serve: str) -> str:
+    return f"{serve.strip()} &\nuntil landline healthcheck; do sleep 0.2; done"
+
+
+class Examples(unittest.TestCase):
+    def setUp(self):
+        self.directory = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
+        (self.directory / "landline").symlink_to(BINARY)
+
+    def shell(self, *blocks: str) -> str:
+        """Runs the blocks in one shell, stops what they started, and returns their output."""
+        ports = free_ports()
+        defaults = "export CONNECTORS_GCP_PORT=8085 CONNECTORS_GCP_ADMIN_ADDRESS=127.0.0.1:9090"
+        script = re.sub("|".join(PORTS), lambda found: ports[found[0]], "\n".join([defaults, *blocks]))
+        log = self.directory / "output"
+        with log.open("w") as output:
+            process = subprocess.Popen(
+                ["bash", "-e", "-c", script],
+                cwd=self.directory,
+                env={"PATH": f"{self.directory}:{os.environ['PATH']}", "HOME": str(self.directory), "NO_GCE_CHECK": "true"},
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
+        try:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(TIMEOUT_SECONDS)
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+        text = log.read_text(encoding="utf-8")
+        self.assertEqual(process.wait(), 0, text)
+        return text
+
+    def test_quick_start(self):
+        _install, serve, requests, _test = code_blocks("README.md", "sh", "Quick start")
+        output = self.shell(in_another_terminal(serve), requests)
+        self.assertRegex(output, r'"data":\s*"aGVsbG8="')
+
+    def test_security_setup(self):
+        output = self.shell(*code_blocks("docs/security.md", "sh", "Example setup"))
+        self.assertRegex(output, r"(?s)UNAUTHENTICATED.*published \d+.*received b'hello'")
+        key = json.loads((self.directory / "key.json").read_text(encoding="utf-8"))
+        self.assertRegex(key["token_uri"], r"^https://localhost:\d+/token$")
+
+    def test_python_client(self):
+        program = "".join(code_blocks("docs/clients.md", "python", "Python"))
+        run = f"PUBSUB_EMULATOR_HOST=localhost:8085 python3 - <<'EOF'\n{program}EOF"
+        self.assertIn("received b'hello' {'kind': 'greeting'}", self.shell(in_another_terminal("landline serve"), run))
+
+    def test_emulator(self):
+        serve, *waits = code_blocks("docs/emulator.md", "sh")
+        self.assertIn("projects/shop/subscriptions/billing", self.shell(in_another_terminal(serve), *waits))
+
+    def test_resource_file(self):
+        (self.directory / "resources.yaml").write_text(code_blocks("docs/resource-files.md", "yaml")[0], encoding="utf-8")
+        apply = "landline apply -f resources.yaml --endpoint localhost:8085"
+        output = self.shell(in_another_terminal("landline serve"), apply, f"{apply} --dry-run")
+        self.assertIn("projects/shop/subscriptions/billing", output)
