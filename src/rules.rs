@@ -8,3 +8,4 @@ pub mod lease;
 pub mod schema;
 #[cfg(feature = "transforms")]
 pub mod transform;
+pub(crate) mod wire;

@@ -3,8 +3,10 @@
 //! Everything here works on hostile input: depth, work and memory are bounded by the size of what was sent.
 
 mod avro;
+mod limits;
 mod proto;
 
+use self::limits::Origin;
 use crate::model::{Definition, Encoding, limits::MAX_SCHEMA_BYTES, text::clipped};
 
 /// A definition ready for use.
@@ -45,16 +47,25 @@ impl CompiledSchema {
     /// # Errors
     /// [`SchemaError`] naming the place.
     pub fn compile(definition: &Definition) -> Result<Self, SchemaError> {
+        Self::compile_from(definition, Origin::Request)
+    }
+
+    /// Prepares a stored definition. Limits that were introduced after it was accepted do not apply.
+    pub(crate) fn compile_stored(definition: &Definition) -> Result<Self, SchemaError> {
+        Self::compile_from(definition, Origin::Store)
+    }
+
+    fn compile_from(definition: &Definition, origin: Origin) -> Result<Self, SchemaError> {
         match definition.len() {
             0 => return Err(SchemaError::Empty),
             bytes if bytes > MAX_SCHEMA_BYTES => return Err(SchemaError::TooLong { bytes }),
             _ => {}
         }
         let language = match definition {
-            Definition::Avro(text) => avro::Schema::parse(text).map(Language::Avro),
-            Definition::Proto(source) => proto::Schema::from_source(source).map(Language::Proto),
+            Definition::Avro(text) => avro::parse(text, origin).map(Language::Avro),
+            Definition::Proto(source) => proto::from_source(source, origin).map(Language::Proto),
             Definition::CompiledProto { root_message, files } => {
-                proto::Schema::from_descriptors(files, root_message).map(Language::Proto)
+                proto::from_descriptors(files, root_message, origin).map(Language::Proto)
             }
         };
         language.map(Self).map_err(|e| SchemaError::Invalid(clipped(&e).into_owned()))

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{aside, compile, definition, entry::reason, parse_revision_name, position};
+use super::{
+    CompiledSchema, check_definition, compiling, definition, entry::reason, invalid_schema, parse_revision_name, position,
+};
 use crate::{
     connector::{Connector, Error, SchemaViolation, draft::DefinitionDraft, listing::check_project},
     model::{Definition, Encoding},
@@ -25,7 +27,7 @@ impl Connector {
     /// A bad project, or what is wrong with the definition.
     pub async fn validate_schema(&self, project: &str, draft: DefinitionDraft) -> Result<(), Error> {
         check_project(project)?;
-        compile(&Arc::new(definition(draft)?)).await.map(drop)
+        check_definition(&Arc::new(definition(draft)?)).await
     }
 
     /// Checks a message.
@@ -41,16 +43,16 @@ impl Connector {
     ) -> Result<(), Error> {
         check_project(project)?;
         let encoding = encoding.ok_or(Error::SchemaEncoding)?;
+        let compile =
+            if matches!(spec, Some(SchemaSpec::Name(_))) { CompiledSchema::compile_stored } else { CompiledSchema::compile };
         let definition = match spec {
             None => return Err(Error::argument("schema", "a name or a schema must be given")),
             Some(SchemaSpec::Definition(draft)) => definition(draft)?,
             Some(SchemaSpec::Name(name)) => self.definition_of(&name).await?,
         };
-        let definition = Arc::new(definition);
-        let compiled = compile(&definition).await?;
         let kind = definition.kind();
-        aside(move || {
-            compiled.validate(&message, encoding).map_err(|why| {
+        compiling(move || {
+            compile(&definition).map_err(invalid_schema)?.validate(&message, encoding).map_err(|why| {
                 let revision_info = format!("Could not validate message: {why}");
                 Error::SchemaViolation(Box::new(SchemaViolation { reason: reason(kind, encoding), revision_info }))
             })

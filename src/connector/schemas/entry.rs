@@ -49,7 +49,12 @@ impl SchemaEntry {
     }
 
     fn compiled(&self, at: usize) -> &Result<CompiledSchema, SchemaError> {
-        self.compiled[at].get_or_init(|| CompiledSchema::compile(&self.schema.revisions[at].definition))
+        self.compiled[at].get_or_init(|| CompiledSchema::compile_stored(&self.schema.revisions[at].definition))
+    }
+
+    /// Compiles the revisions that a topic allows.
+    pub(super) fn warm(&self, settings: &SchemaSettings) {
+        self.allowed(settings).for_each(|at| _ = self.compiled(at));
     }
 
     /// True when no revision that a topic allows is still to be compiled.

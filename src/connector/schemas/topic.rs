@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{SchemaEntry, aside};
+use super::{SchemaEntry, aside, compiling};
 use crate::{
     broker::Kind,
     connector::{Connector, Error, draft::SchemaDraft, record},
@@ -98,13 +98,18 @@ impl Connector {
         let Some(settings) = &topic.schema_settings else { return Ok(messages) };
         let entry = named.clone().filter(|entry| is_meant(entry, settings)).ok_or(Error::SchemaDeleted)?;
         let bytes: usize = messages.iter().map(|message| message.data().len()).sum();
-        let quick = bytes <= QUICK_BYTES && entry.is_warm(settings);
+        let warm = entry.is_warm(settings);
         let settings = settings.clone();
         let work = move || {
+            entry.warm(&settings);
             let checked = messages.iter().map(|message| entry.apply(&settings, message));
             checked.collect::<Result<_, _>>().map_err(|violation| Error::SchemaViolation(Box::new(violation)))
         };
-        if quick { work() } else { aside(work).await }
+        match warm {
+            true if bytes <= QUICK_BYTES => work(),
+            true => aside(work).await,
+            false => compiling(work).await,
+        }
     }
 
     /// After a change of a schema: makes every node look its topics up again before it takes their next message.

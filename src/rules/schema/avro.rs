@@ -4,8 +4,10 @@
 
 mod binary;
 mod compatibility;
+mod default;
 mod json;
 mod parser;
+mod text;
 
 #[cfg(test)]
 mod reference;
@@ -15,6 +17,7 @@ mod tests;
 use std::collections::{HashMap, HashSet};
 
 pub(super) use compatibility::check_mutual;
+pub(super) use parser::parse;
 
 /// A parsed schema.
 #[derive(Debug)]
@@ -91,12 +94,9 @@ struct Enum {
 }
 
 impl Schema {
-    /// Parses a definition.
-    ///
-    /// # Errors
-    /// What is wrong and where.
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
-        parser::parse(text)
+    #[cfg(test)]
+    fn parse(text: &str) -> Result<Self, String> {
+        parse(text, super::limits::Origin::Request)
     }
 
     pub(super) fn validate_json(&self, data: &[u8]) -> Result<(), String> {

@@ -3,8 +3,11 @@
 mod binary;
 mod compatibility;
 mod compile;
+mod complexity;
+mod edition;
+mod features;
 mod json;
-mod nesting;
+mod tokens;
 
 #[cfg(test)]
 mod reference;
@@ -14,10 +17,12 @@ mod tests;
 use std::collections::{HashMap, HashSet};
 
 pub(super) use compatibility::check_change;
+pub(super) use compile::{from_descriptors, from_source};
 
 /// A compiled schema.
 #[derive(Debug)]
 pub(super) struct Schema {
+    /// Sorted by name.
     messages: Vec<Message>,
     enums: Vec<Enum>,
     root: MessageId,
@@ -80,7 +85,7 @@ enum Kind {
     Sfixed32,
     Sfixed64,
     Bool,
-    /// Only proto3 asks for UTF-8 on the wire.
+    /// proto2 does not require UTF-8 on the wire, and editions can opt out.
     String {
         utf8: bool,
     },
@@ -114,20 +119,14 @@ enum WellKnown {
 }
 
 impl Schema {
-    /// Compiles the source of one `.proto` file without imports and with exactly one message at its top level.
-    ///
-    /// # Errors
-    /// What is wrong and where.
-    pub(super) fn from_source(source: &str) -> Result<Self, String> {
-        compile::from_source(source)
+    #[cfg(test)]
+    fn from_source(source: &str) -> Result<Self, String> {
+        from_source(source, super::limits::Origin::Request)
     }
 
-    /// Takes an encoded `FileDescriptorSet` and the full name of a message in it.
-    ///
-    /// # Errors
-    /// What is wrong and where.
-    pub(super) fn from_descriptors(files: &[u8], root_message: &str) -> Result<Self, String> {
-        compile::from_descriptors(files, root_message)
+    #[cfg(test)]
+    fn from_descriptors(files: &[u8], root_message: &str) -> Result<Self, String> {
+        from_descriptors(files, root_message, super::limits::Origin::Request)
     }
 
     pub(super) fn validate_json(&self, data: &[u8]) -> Result<(), String> {
@@ -140,6 +139,10 @@ impl Schema {
 
     fn message(&self, id: MessageId) -> &Message {
         &self.messages[id.0]
+    }
+
+    fn message_named(&self, name: &str) -> Option<MessageId> {
+        self.messages.binary_search_by(|message| message.name.as_str().cmp(name)).ok().map(MessageId)
     }
 
     fn enumeration(&self, id: EnumId) -> &Enum {

@@ -6,21 +6,15 @@
 use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Unexpected, Visitor};
-use serde_json::Value;
 
 use super::{Record, Schema, Type, TypeId, Union};
+use crate::model::text::clipped;
 
 /// Checks one message. Nesting is bounded by the JSON parser, which gives up after 128 levels.
 pub(super) fn validate(schema: &Schema, data: &[u8]) -> Result<(), String> {
     let mut json = serde_json::Deserializer::from_slice(data);
-    let root = Expected { schema, id: schema.root, as_default: false };
+    let root = Expected { schema, id: schema.root };
     root.deserialize(&mut json).and_then(|()| json.end()).map_err(|e| e.to_string())
-}
-
-/// Checks the default value of a field. It is written like a message, except that a union's value has no branch name and
-/// that fields of a record may be missing if they have a default themselves.
-pub(super) fn check_default(schema: &Schema, id: TypeId, value: &Value) -> Result<(), String> {
-    Expected { schema, id, as_default: true }.deserialize(value).map_err(|e| e.to_string())
 }
 
 /// What must come next.
@@ -28,7 +22,6 @@ pub(super) fn check_default(schema: &Schema, id: TypeId, value: &Value) -> Resul
 struct Expected<'s> {
     schema: &'s Schema,
     id: TypeId,
-    as_default: bool,
 }
 
 impl<'s> Expected<'s> {
@@ -40,21 +33,9 @@ impl<'s> Expected<'s> {
         Self { id, ..*self }
     }
 
-    /// Chooses the branch of a union in a default value, which does not name it: the first that takes the value itself,
-    /// whatever may be inside it. To try them all with their parts would take exponential time.
-    fn settle(self, takes: impl Fn(&Type) -> bool) -> Self {
-        match self.kind() {
-            Type::Union(union) if self.as_default => {
-                union.branches.iter().map(|id| self.at(*id)).find(|branch| takes(branch.kind())).unwrap_or(self)
-            }
-            _ => self,
-        }
-    }
-
     /// Decides about a value without parts.
     fn simple<E: Error>(self, takes: impl Fn(&Type) -> bool, found: Unexpected<'_>) -> Result<(), E> {
-        let settled = self.settle(&takes);
-        if takes(settled.kind()) { Ok(()) } else { Err(E::invalid_value(found, &settled)) }
+        if takes(self.kind()) { Ok(()) } else { Err(E::invalid_value(found, &self)) }
     }
 
     /// Reads an object as a record.
@@ -67,7 +48,7 @@ impl<'s> Expected<'s> {
             }
             object.next_value_seed(self.at(field.schema))?;
         }
-        let missing = |(field, seen): &(&super::Field, bool)| !(*seen || self.as_default && field.has_default);
+        let missing = |(_, seen): &(&super::Field, bool)| !*seen;
         match record.fields.iter().zip(seen).find(missing) {
             None => Ok(()),
             Some((field, _)) => Err(A::Error::custom(format_args!("field {} of {} is missing", field.name, record.name.full))),
@@ -137,28 +118,26 @@ impl<'de> Visitor<'de> for Expected<'_> {
     }
 
     fn visit_str<E: Error>(self, value: &str) -> Result<(), E> {
-        self.simple(|kind| takes_text(kind, value), Unexpected::Str(value))
+        self.simple(|kind| takes_text(kind, value), Unexpected::Str(&clipped(value)))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut array: A) -> Result<(), A::Error> {
-        let settled = self.settle(|kind| matches!(kind, Type::Array(_)));
-        let Type::Array(items) = settled.kind() else { return Err(A::Error::invalid_type(Unexpected::Seq, &settled)) };
-        while array.next_element_seed(settled.at(*items))?.is_some() {}
+        let Type::Array(items) = self.kind() else { return Err(A::Error::invalid_type(Unexpected::Seq, &self)) };
+        while array.next_element_seed(self.at(*items))?.is_some() {}
         Ok(())
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<(), A::Error> {
-        let settled = self.settle(|kind| matches!(kind, Type::Record(_) | Type::Map(_)));
-        match settled.kind() {
-            Type::Record(record) => settled.record(record, object),
-            Type::Union(union) if !self.as_default => settled.branch(union, object),
+        match self.kind() {
+            Type::Record(record) => self.record(record, object),
+            Type::Union(union) => self.branch(union, object),
             Type::Map(values) => {
                 while object.next_key::<serde::de::IgnoredAny>()?.is_some() {
-                    object.next_value_seed(settled.at(*values))?;
+                    object.next_value_seed(self.at(*values))?;
                 }
                 Ok(())
             }
-            _ => Err(A::Error::invalid_type(Unexpected::Map, &settled)),
+            _ => Err(A::Error::invalid_type(Unexpected::Map, &self)),
         }
     }
 }
@@ -204,7 +183,11 @@ impl Visitor<'_> for FieldName<'_> {
     }
 
     fn visit_str<E: Error>(self, name: &str) -> Result<usize, E> {
-        self.0.positions.get(name).copied().ok_or_else(|| E::custom(format_args!("{} has no field {name:?}", self.0.name.full)))
+        self.0
+            .positions
+            .get(name)
+            .copied()
+            .ok_or_else(|| E::custom(format_args!("{} has no field {:?}", self.0.name.full, clipped(name))))
     }
 }
 
@@ -234,6 +217,6 @@ impl Visitor<'_> for BranchName<'_> {
             .get(name)
             .copied()
             .filter(|_| name != "null")
-            .ok_or_else(|| E::custom(format_args!("the union has no branch {name:?}")))
+            .ok_or_else(|| E::custom(format_args!("the union has no branch {:?}", clipped(name))))
     }
 }

@@ -4,7 +4,11 @@ use std::collections::{HashMap, HashSet};
 
 use serde_json::{Map, Value};
 
-use super::{Decimal, Enum, Field, Name, Record, Schema, Type, TypeId, Union, json};
+use super::{Decimal, Enum, Field, Name, Record, Schema, Type, TypeId, Union, default::Defaults};
+use crate::{
+    model::text::clipped,
+    rules::schema::limits::{Complexity, Origin},
+};
 
 /// A type's name and how it is made.
 type Primitive = (&'static str, fn() -> Type);
@@ -25,18 +29,25 @@ const MAX_FIXED_BYTES: u64 = i32::MAX as u64;
 type Result<T> = std::result::Result<T, String>;
 type Object = Map<String, Value>;
 
-pub(super) fn parse(text: &str) -> Result<Schema> {
-    let json: Value = serde_json::from_str(text).map_err(|e| format!("not a JSON text: {e}"))?;
-    let mut parser =
-        Parser { types: PRIMITIVES.iter().map(|(_, make)| make()).collect(), names: HashMap::new(), defaults: Vec::new() };
+pub(in crate::rules::schema) fn parse(definition: &str, origin: Origin) -> Result<Schema> {
+    let json = super::text::parse(definition).map_err(|e| format!("not a JSON text: {e}"))?;
+    let mut parser = Parser {
+        types: PRIMITIVES.iter().map(|(_, make)| make()).collect(),
+        names: HashMap::new(),
+        defaults: Vec::new(),
+        complexity: (origin == Origin::Request).then(Complexity::default),
+    };
     let root = parser.schema(&json, "")?;
     let Parser { types, defaults, .. } = parser;
     let schema = Schema { types, root };
     if !matches!(schema.get(root), Type::Record(_)) {
         return Err(format!("the outermost type must be a record, not {}", schema.get(root).branch_name()));
     }
-    for default in defaults {
-        json::check_default(&schema, default.schema, default.value).map_err(|e| format!("default of {}: {e}", default.place))?;
+    if origin == Origin::Request {
+        let mut checker = Defaults::new(&schema);
+        for default in defaults {
+            checker.check(default.schema, default.value).map_err(|e| format!("default of {}: {e}", default.place))?;
+        }
     }
     Ok(schema)
 }
@@ -47,6 +58,8 @@ struct Parser<'a> {
     names: HashMap<String, TypeId>,
     /// Checked at the end, when every type is known.
     defaults: Vec<Default<'a>>,
+    /// `None` when no limits apply.
+    complexity: Option<Complexity>,
 }
 
 struct Default<'a> {
@@ -74,6 +87,8 @@ impl<'a> Parser<'a> {
     fn complex(&mut self, kind: &str, object: &'a Object, space: &str) -> Result<TypeId> {
         match kind {
             "record" => self.record(object, space),
+            // Without fields it refers to a type that is named "error".
+            "error" if object.contains_key("fields") => self.record(object, space),
             "enum" => self.enumeration(object, space),
             "fixed" => self.fixed(object, space),
             "array" => {
@@ -108,12 +123,11 @@ impl<'a> Parser<'a> {
     }
 
     fn union(&mut self, branches: &'a [Value], space: &str) -> Result<TypeId> {
-        if branches.is_empty() {
-            return Err("a union needs at least one branch".into());
-        }
         let mut union = Union { branches: Vec::with_capacity(branches.len()), by_name: HashMap::new() };
         for branch in branches {
             let id = self.schema(branch, space)?;
+            // The union keeps a copy of the full name.
+            self.count(usize::from(id.0 as usize >= PRIMITIVES.len()), 0)?;
             let schema = &self.types[id.0 as usize];
             if matches!(schema, Type::Union(_)) {
                 return Err("a union can't be a branch of a union".into());
@@ -128,9 +142,9 @@ impl<'a> Parser<'a> {
     }
 
     fn record(&mut self, object: &'a Object, space: &str) -> Result<TypeId> {
-        let (name, space) = name_of(object, space)?;
+        let (name, space) = self.name_of(object, space)?;
         let id = self.define(&name, Type::Record(Record { name: name.clone(), ..Record::default() }))?;
-        let in_record = |e: String| format!("record {}: {e}", name.full);
+        let in_record = |e: String| within(format_args!("record {}", name.full), e);
         let list = object.get("fields").and_then(Value::as_array).ok_or("no array 'fields'").map_err(|e| in_record(e.into()))?;
         let mut fields = Vec::with_capacity(list.len());
         let mut positions = HashMap::with_capacity(list.len());
@@ -149,16 +163,16 @@ impl<'a> Parser<'a> {
         let object = json.as_object().ok_or_else(|| format!("{json} is not a field"))?;
         let name = text(object, "name")?.ok_or("a field needs a 'name'")?;
         check_word(name)?;
-        let in_field = |e: String| format!("field {name}: {e}");
+        self.count(1, record.len() + name.len())?;
+        let in_field = |e: String| within(format_args!("field {name}"), e);
         let schema = object.get("type").ok_or("no 'type'").map_err(|e| in_field(e.into()))?;
         let schema = self.schema(schema, space).map_err(in_field)?;
         if let Some(order) = text(object, "order").map_err(in_field)?
-            && !["ascending", "descending", "ignore"].contains(&order)
+            && !["ascending", "descending", "ignore"].iter().any(|known| known.eq_ignore_ascii_case(order))
         {
             return Err(in_field(format!("{order:?} is not an order")));
         }
         let aliases = words(object, "aliases").map_err(in_field)?;
-        aliases.iter().try_for_each(|alias| check_word(alias)).map_err(in_field)?;
         if let Some(value) = object.get("default") {
             self.defaults.push(Default { schema, value, place: format!("{record}.{name}") });
         }
@@ -166,7 +180,7 @@ impl<'a> Parser<'a> {
     }
 
     fn enumeration(&mut self, object: &Object, space: &str) -> Result<TypeId> {
-        let (name, _) = name_of(object, space)?;
+        let (name, _) = self.name_of(object, space)?;
         let in_enum = |e: String| format!("enum {}: {e}", name.full);
         if !object.contains_key("symbols") {
             return Err(in_enum("no array 'symbols'".into()));
@@ -188,7 +202,7 @@ impl<'a> Parser<'a> {
     }
 
     fn fixed(&mut self, object: &Object, space: &str) -> Result<TypeId> {
-        let (name, _) = name_of(object, space)?;
+        let (name, _) = self.name_of(object, space)?;
         let size = object.get("size").and_then(Value::as_u64).filter(|size| *size <= MAX_FIXED_BYTES);
         let size = size.ok_or_else(|| format!("fixed {}: 'size' must be a number from 0 to {MAX_FIXED_BYTES}", name.full))?;
         self.define(&name, Type::Fixed { name: name.clone(), size: size as usize, decimal: decimal(object) })
@@ -196,7 +210,7 @@ impl<'a> Parser<'a> {
 
     /// Adds a named type; its own parts may refer to it.
     fn define(&mut self, name: &Name, schema: Type) -> Result<TypeId> {
-        if PRIMITIVES.iter().any(|(primitive, _)| *primitive == name.short()) {
+        if PRIMITIVES.iter().any(|(primitive, _)| *primitive == name.full) {
             return Err(format!("the name {:?} is that of a primitive type", name.full));
         }
         let id = self.add(schema)?;
@@ -205,36 +219,55 @@ impl<'a> Parser<'a> {
             Some(_) => Err(format!("the type {:?} is defined twice", name.full)),
         }
     }
+
+    fn count(&mut self, declarations: usize, name_bytes: usize) -> Result<()> {
+        self.complexity.as_mut().map_or(Ok(()), |complexity| complexity.add(declarations, name_bytes))
+    }
+
+    /// The full name and the aliases of a definition, and the namespace for what is inside it.
+    fn name_of(&mut self, object: &Object, space: &str) -> Result<(Name, String)> {
+        let name = text(object, "name")?.ok_or("a named type needs a 'name'")?;
+        let full = qualify(name, text(object, "namespace")?.unwrap_or(space));
+        check_full_name(&full)?;
+        let space = full.rsplit_once('.').map_or("", |(space, _)| space).to_owned();
+        // An alias may be any string: it is the way to correct a name that was not valid.
+        let aliases = words(object, "aliases")?;
+        self.count(1 + aliases.len(), full.len())?;
+        let aliases = aliases.iter().map(|alias| qualify(alias, &space)).collect();
+        Ok((Name { full, aliases }, space))
+    }
 }
 
-/// The full name and the aliases of a definition, and the namespace for what is inside it.
-fn name_of(object: &Object, space: &str) -> Result<(Name, String)> {
-    let name = text(object, "name")?.ok_or("a named type needs a 'name'")?;
-    let own_space = text(object, "namespace")?.unwrap_or(space);
-    let full = qualify(name, own_space);
-    check_full_name(&full)?;
-    let space = full.rsplit_once('.').map_or("", |(space, _)| space).to_owned();
-    let aliases = words(object, "aliases")?.iter().map(|alias| qualify(alias, &space)).collect::<Vec<_>>();
-    aliases.iter().try_for_each(|alias| check_full_name(alias))?;
-    Ok((Name { full, aliases }, space))
+/// Adds the enclosing place to an error, unless that would push the cause out of the part that callers see.
+fn within(place: std::fmt::Arguments<'_>, error: String) -> String {
+    let located = format!("{place}: {error}");
+    if clipped(&located) == located { located } else { error }
 }
 
+/// A leading dot stands for the null namespace.
 fn qualify(name: &str, space: &str) -> String {
-    if name.contains('.') || space.is_empty() { name.to_owned() } else { format!("{space}.{name}") }
+    match name.rsplit_once('.') {
+        Some(("", name)) => name.to_owned(),
+        None if !space.is_empty() => format!("{space}.{name}"),
+        _ => name.to_owned(),
+    }
 }
 
+/// Apache's Java library did not check namespaces before 1.12, so hyphens and leading digits occur in schemas in use.
 fn check_full_name(name: &str) -> Result<()> {
-    name.split('.').try_for_each(check_word).map_err(|_| format!("{name:?} is not a legal name"))
+    let mut parts = name.rsplit('.');
+    let valid = parts.next().is_some_and(|short| check_word(short).is_ok()) && parts.all(|part| !part.is_empty());
+    if valid { Ok(()) } else { Err(format!("{name:?} is not a legal name")) }
 }
 
 fn check_word(word: &str) -> Result<()> {
-    let legal = word.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_') && !word.starts_with(|c: char| c.is_ascii_digit());
+    let legal = word.chars().all(|c| c.is_alphanumeric() || c == '_') && !word.starts_with(char::is_numeric);
     if legal && !word.is_empty() { Ok(()) } else { Err(format!("{word:?} is not a legal name")) }
 }
 
 fn text<'v>(object: &'v Object, key: &str) -> Result<Option<&'v str>> {
     match object.get(key) {
-        None => Ok(None),
+        None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) => Ok(Some(text)),
         Some(other) => Err(format!("'{key}' must be a string, not {other}")),
     }

@@ -54,7 +54,6 @@ fn illegal_definitions_are_refused_with_the_place() {
         (r#"{"type":"record","name":"int","fields":[]}"#.into(), "primitive"),
         (r#"{"type":"record","name":"a-b","fields":[]}"#.into(), "not a legal name"),
         (r#"{"type":"record","name":"a..b","fields":[]}"#.into(), "not a legal name"),
-        (r#"{"type":"record","name":"R","aliases":["1"],"fields":[]}"#.into(), "not a legal name"),
         (r#"{"type":"record","name":"R","fields":[]} x"#.into(), "not a JSON text"),
         (record(json!([{"name": "a", "type": "S"}])), "record R: field a: the type \"S\" is not defined"),
         (record(json!([{"name": "a"}])), "field a: no 'type'"),
@@ -62,7 +61,6 @@ fn illegal_definitions_are_refused_with_the_place() {
         (record(json!([{"name": "a b", "type": "int"}])), "not a legal name"),
         (record(json!([{"name": "a", "type": "int", "order": "up"}])), "not an order"),
         (record(json!([{"name": "a", "type": {"type": "record", "name": "R", "fields": []}}])), "\"R\" is defined twice"),
-        (record(json!([{"name": "a", "type": []}])), "at least one branch"),
         (record(json!([{"name": "a", "type": ["int", "int"]}])), "branch \"int\" twice"),
         (record(json!([{"name": "a", "type": ["int", ["null"]]}])), "a branch of a union"),
         (record(json!([{"name": "a", "type": {"type": "array"}}])), "needs 'items'"),
@@ -78,10 +76,7 @@ fn illegal_definitions_are_refused_with_the_place() {
         (record(json!([{"name": "a", "type": "int", "default": "x"}])), "default of R.a"),
         (record(json!([{"name": "a", "type": "int", "default": 2_147_483_648u64}])), "default of R.a"),
         (record(json!([{"name": "a", "type": ["null", "int"], "default": "x"}])), "default of R.a"),
-        (
-            record(json!([{"name": "a", "type": "int"}, {"name": "b", "type": ["R", "null"], "default": {}}])),
-            "field a of R is missing",
-        ),
+        (record(json!([{"name": "a", "type": "int"}, {"name": "b", "type": ["R", "null"], "default": {}}])), "default of R.b"),
     ] {
         let error = Schema::parse(&text).map(drop).unwrap_err();
         assert!(error.contains(expected), "{text}\n{error}");
@@ -338,4 +333,26 @@ fn recursive_definitions_of_different_length_are_compared_in_bounded_time() {
     let outcome = check_mutual(&ring(30), &ring(31));
     assert!(outcome.is_err(), "names differ");
     assert_eq!(check_mutual(&ring(30), &ring(30)), Ok(()));
+}
+
+#[test]
+fn definitions_that_apache_libraries_accept_are_accepted() {
+    for (field, message) in [
+        (r#""name": "f", "type": {"type": "array", "items": []}"#, r#"{"f": []}"#),
+        (r#""name": "f", "type": {"type": "error", "name": "E", "fields": []}"#, r#"{"f": {}}"#),
+        (r#""name": "f", "type": "double", "default": "0.0", "order": "IGNORE", "aliases": ["a-b"]"#, r#"{"f": 1}"#),
+        (r#""name": "f", "type": "float", "default": -Infinity, "doc": "\" // NaN""#, r#"{"f": 1}"#),
+        ("\"name\": \"größe\", /* é */ \"type\": // \"\n \"int\"", r#"{"größe": 1}"#),
+        (
+            r#""name": "f", "type": [{"type": "fixed", "name": "a-1.int", "size": 1}], "default": """#,
+            r#"{"f": {"a-1.int": "x"}}"#,
+        ),
+        (r#""name": "f", "type": ["null", ".R"]"#, r#"{"f": {"R": {"f": null}}}"#),
+        (r#""name": "f", "type": ["null", "R", {"type": "map", "values": "int"}], "default": {"f": 1}"#, r#"{"f": null}"#),
+    ] {
+        let text = format!("\u{feff}{{\"type\": \"record\", \"name\": \"R\", \"namespace\": null, \"fields\": [{{{field}}}]}}");
+        let schema = Schema::parse(&text).unwrap_or_else(|e| panic!("{field}: {e}"));
+        assert_eq!(schema.validate_json(message.as_bytes()), Ok(()), "{field}");
+    }
+    assert!(schema(field(json!([]))).validate_binary(b"\0").is_err());
 }

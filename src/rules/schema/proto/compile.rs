@@ -1,57 +1,103 @@
 //! Definitions: source text or compiled files to tables.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use prost::Message as _;
 use prost_reflect::{
-    Cardinality as ReflectCardinality, DescriptorPool, EnumDescriptor, ExtensionDescriptor, FieldDescriptor, Kind as ReflectKind,
-    MessageDescriptor, Syntax,
+    Cardinality as ReflectCardinality, DescriptorPool, EnumDescriptor, ExtensionDescriptor, FieldDescriptor, FileDescriptor,
+    Kind as ReflectKind, MessageDescriptor, Syntax,
 };
 use prost_types::{
     DescriptorProto, EnumDescriptorProto, EnumOptions, FieldDescriptorProto, FieldOptions, FileDescriptorProto,
     FileDescriptorSet, MessageOptions,
 };
-use protox::file::{File, FileResolver};
+use protox::file::File;
 
-use super::{Cardinality, Enum, EnumId, Field, Kind, Message, MessageId, Schema, WellKnown, nesting};
+use super::{
+    Cardinality, Enum, EnumId, Field, Kind, Message, MessageId, Schema, WellKnown, complexity, edition,
+    features::{Features, Resolved, full_name},
+    tokens,
+};
+use crate::rules::schema::limits::Origin;
 
 /// What errors call the source.
 const FILE: &str = "schema.proto";
+/// The linker searches all source locations for each error and option. Beyond this many, its errors have no line numbers.
+const MAX_LOCATIONS: usize = 10_000;
 
 type Result<T> = std::result::Result<T, String>;
 
-pub(super) fn from_source(source: &str) -> Result<Schema> {
-    nesting::check(source)?;
+/// Compiles the source of one `.proto` file without imports and with exactly one message at its top level.
+pub(in crate::rules::schema) fn from_source(source: &str, origin: Origin) -> Result<Schema> {
+    let source = source.strip_prefix('\u{feff}').unwrap_or(source);
+    let tokens = tokens::split(source)?;
+    if origin == Origin::Request {
+        complexity::check_source(&tokens)?;
+    }
+    let rewritten = edition::to_proto2(source, &tokens)?;
+    drop(tokens);
     // The debug form is the one that names line and column.
-    let file = File::from_source(FILE, source).map_err(|e| format!("{e:?}"))?;
-    if !file.file_descriptor_proto().dependency.is_empty() {
+    let parsed = File::from_source(FILE, rewritten.as_deref().unwrap_or(source)).map_err(|e| format!("{e:?}"))?;
+    let mut file = FileDescriptorProto::from(parsed);
+    file.source_code_info.take_if(|info| info.location.len() > MAX_LOCATIONS);
+    if !file.dependency.is_empty() {
         return Err("imports are not supported, not even of google/protobuf".into());
     }
-    let root = match file.file_descriptor_proto().message_type.as_slice() {
-        [message] => message.name().to_owned(),
+    let root = match file.message_type.as_slice() {
+        [message] => full_name(file.package(), message.name()),
         messages => return Err(format!("there must be exactly one message at the top level, not {}", messages.len())),
     };
-    let package = file.file_descriptor_proto().package().to_owned();
-    let mut compiler = protox::Compiler::with_file_resolver(Only(file));
-    compiler.open_file(FILE).map_err(|e| format!("{e:?}"))?;
-    let root = if package.is_empty() { root } else { format!("{package}.{root}") };
-    tabulate(&compiler.descriptor_pool(), &root)
+    if origin == Origin::Request {
+        complexity::check_files(std::slice::from_ref(&file))?;
+    }
+    let features = if rewritten.is_some() { Resolved::of_source(&mut file)? } else { Resolved::default() };
+    link(vec![file], features, &root)
 }
 
-/// Knows one file and nothing else.
-struct Only(File);
+/// Compiles an encoded `FileDescriptorSet`, given the full name of a message in it.
+pub(in crate::rules::schema) fn from_descriptors(encoded: &[u8], root_message: &str, origin: Origin) -> Result<Schema> {
+    if origin == Origin::Request {
+        complexity::check_encoded(encoded)?;
+    }
+    let mut files =
+        FileDescriptorSet::decode(encoded).map_err(|e| format!("compiled_bytes is not a FileDescriptorSet: {e}"))?.file;
+    files.iter_mut().for_each(strip_file);
+    if origin == Origin::Request {
+        complexity::check_files(&files)?;
+    }
+    let features = Resolved::of_compiled(&mut files, encoded)?;
+    flatten_imports(&mut files);
+    link(files, features, root_message.trim_start_matches('.'))
+}
 
-impl FileResolver for Only {
-    fn open_file(&self, name: &str) -> std::result::Result<File, protox::Error> {
-        if name == FILE { Ok(self.0.clone()) } else { Err(protox::Error::file_not_found(name)) }
+/// Replaces public imports with direct ones. prost-reflect 0.16 does not follow a chain of them, and overflows the stack on
+/// a cycle.
+fn flatten_imports(files: &mut [FileDescriptorProto]) {
+    let names: HashSet<String> = files.iter().map(|file| file.name().to_owned()).collect();
+    let mut public = HashMap::new();
+    for file in files.iter_mut() {
+        file.weak_dependency.clear();
+        let indexes = std::mem::take(&mut file.public_dependency).into_iter();
+        let imports = indexes.filter_map(|index| names.get(file.dependency.get(index as usize)?));
+        public.insert(file.name().to_owned(), imports.collect::<HashSet<_>>());
+    }
+    for file in files {
+        let mut seen: HashSet<&String> = file.dependency.iter().filter_map(|name| names.get(name)).collect();
+        let mut pending: Vec<&String> = seen.iter().copied().collect();
+        while let Some(name) = pending.pop() {
+            for &import in public.get(name).into_iter().flatten() {
+                if seen.insert(import) {
+                    pending.push(import);
+                    file.dependency.push(import.clone());
+                }
+            }
+        }
     }
 }
 
-pub(super) fn from_descriptors(files: &[u8], root_message: &str) -> Result<Schema> {
-    let mut set = FileDescriptorSet::decode(files).map_err(|e| format!("compiled_bytes is not a FileDescriptorSet: {e}"))?;
-    set.file.iter_mut().for_each(strip_file);
-    let pool = DescriptorPool::from_file_descriptor_set(set).map_err(|e| format!("{e:?}"))?;
-    tabulate(&pool, root_message.trim_start_matches('.'))
+fn link(file: Vec<FileDescriptorProto>, features: Resolved, root: &str) -> Result<Schema> {
+    let pool = DescriptorPool::from_file_descriptor_set(FileDescriptorSet { file }).map_err(|e| format!("{e:?}"))?;
+    tabulate(&pool, features, root)
 }
 
 /// Keeps what a message check needs. Source locations and custom options are often large and never needed.
@@ -88,15 +134,19 @@ fn strip_enum(symbols: &mut EnumDescriptorProto) {
     symbols.value.iter_mut().for_each(|value| value.options = None);
 }
 
-fn tabulate(pool: &DescriptorPool, root: &str) -> Result<Schema> {
-    let messages: HashMap<_, _> =
-        pool.all_messages().enumerate().map(|(i, m)| (m.full_name().to_owned(), MessageId(i))).collect();
+fn tabulate(pool: &DescriptorPool, features: Resolved, root: &str) -> Result<Schema> {
+    let mut sorted: Vec<_> = pool.all_messages().collect();
+    sorted.sort_unstable_by(|a, b| a.full_name().cmp(b.full_name()));
+    let messages: HashMap<_, _> = sorted.iter().enumerate().map(|(i, m)| (m.full_name().to_owned(), MessageId(i))).collect();
     let enums: HashMap<_, _> = pool.all_enums().enumerate().map(|(i, e)| (e.full_name().to_owned(), EnumId(i))).collect();
     let root = *messages.get(root).ok_or_else(|| format!("there is no message {root:?}"))?;
-    let index = Index { messages, enums };
+    let index = Index { messages, enums, features };
     let schema = Schema {
-        messages: pool.all_messages().map(|message| index.message(&message)).collect::<Result<_>>()?,
-        enums: pool.all_enums().map(|symbols| enumeration(&symbols)).collect(),
+        messages: sorted.iter().map(|message| index.message(message)).collect::<Result<_>>()?,
+        enums: pool
+            .all_enums()
+            .map(|symbols| enumeration(&symbols, index.features(symbols.full_name(), &symbols.parent_file())))
+            .collect(),
         root,
     };
     pool.all_messages().filter(|message| message.is_map_entry()).try_for_each(|entry| check_map_entry(&entry))?;
@@ -107,9 +157,15 @@ fn tabulate(pool: &DescriptorPool, root: &str) -> Result<Schema> {
 struct Index {
     messages: HashMap<String, MessageId>,
     enums: HashMap<String, EnumId>,
+    features: Resolved,
 }
 
 impl Index {
+    fn features(&self, full_name: &str, file: &FileDescriptor) -> Features {
+        let implied = if file.syntax() == Syntax::Proto2 { Features::PROTO2 } else { Features::default() };
+        self.features.get(full_name).unwrap_or(implied)
+    }
+
     fn message(&self, message: &MessageDescriptor) -> Result<Message> {
         let name = message.full_name();
         if message.descriptor_proto().options.as_ref().is_some_and(|o| o.message_set_wire_format()) {
@@ -117,7 +173,7 @@ impl Index {
         }
         let mut table = Message {
             name: name.to_owned(),
-            fields: Vec::new(),
+            fields: Vec::with_capacity(message.fields().len()),
             by_number: HashMap::new(),
             by_name: HashMap::new(),
             required: 0,
@@ -137,19 +193,20 @@ impl Index {
     fn field(&self, field: &FieldDescriptor) -> Result<Field> {
         let cardinality = if field.is_map() { Cardinality::Map } else { cardinality(field.cardinality()) };
         let oneof = field.containing_oneof().filter(|oneof| !oneof.is_synthetic()).map(|oneof| oneof.name().to_owned());
-        let utf8 = field.parent_file().syntax() == Syntax::Proto3;
-        let kind = self.kind(&field.kind(), field.is_group(), utf8)?;
+        let features = self.features(field.full_name(), &field.parent_file());
+        let kind = self.kind(&field.kind(), field.is_group(), features)?;
+        let cardinality = if features.required { Cardinality::Required } else { cardinality };
         Ok(Field { name: field.name().to_owned(), number: field.number(), kind, cardinality, oneof })
     }
 
     fn extension(&self, field: &ExtensionDescriptor) -> Result<Field> {
         let cardinality = if field.is_map() { Cardinality::Map } else { cardinality(field.cardinality()) };
-        let utf8 = field.parent_file().syntax() == Syntax::Proto3;
-        let kind = self.kind(&field.kind(), field.is_group(), utf8)?;
+        let features = self.features(field.full_name(), &field.parent_file());
+        let kind = self.kind(&field.kind(), field.is_group(), features)?;
         Ok(Field { name: field.full_name().to_owned(), number: field.number(), kind, cardinality, oneof: None })
     }
 
-    fn kind(&self, kind: &ReflectKind, is_group: bool, utf8: bool) -> Result<Kind> {
+    fn kind(&self, kind: &ReflectKind, is_group: bool, features: Features) -> Result<Kind> {
         Ok(match kind {
             ReflectKind::Double => Kind::Double,
             ReflectKind::Float => Kind::Float,
@@ -164,11 +221,11 @@ impl Index {
             ReflectKind::Sfixed32 => Kind::Sfixed32,
             ReflectKind::Sfixed64 => Kind::Sfixed64,
             ReflectKind::Bool => Kind::Bool,
-            ReflectKind::String => Kind::String { utf8 },
+            ReflectKind::String => Kind::String { utf8: !features.unchecked_utf8 },
             ReflectKind::Bytes => Kind::Bytes,
             ReflectKind::Message(message) => {
                 let id = *self.messages.get(message.full_name()).ok_or_else(|| unknown(message.full_name()))?;
-                if is_group { Kind::Group(id) } else { Kind::Message(id) }
+                if is_group || features.delimited && !message.is_map_entry() { Kind::Group(id) } else { Kind::Message(id) }
             }
             ReflectKind::Enum(symbols) => {
                 Kind::Enum(*self.enums.get(symbols.full_name()).ok_or_else(|| unknown(symbols.full_name()))?)
@@ -197,12 +254,12 @@ fn cardinality(cardinality: ReflectCardinality) -> Cardinality {
     }
 }
 
-fn enumeration(symbols: &EnumDescriptor) -> Enum {
+fn enumeration(symbols: &EnumDescriptor, features: Features) -> Enum {
     Enum {
         name: symbols.full_name().to_owned(),
         values: symbols.values().map(|value| (value.name().to_owned(), value.number())).collect(),
         numbers: symbols.values().map(|value| value.number()).collect(),
-        closed: symbols.parent_file().syntax() == Syntax::Proto2,
+        closed: features.closed_enum,
     }
 }
 

@@ -1,7 +1,10 @@
 //! Messages in the JSON mapping of protocol buffers, checked while they are read: nothing of them is kept.
 //!
 //! Fields have their name in JSON or in the source; unknown ones, a field given twice, two fields of one oneof and missing
-//! required fields are refused. `google.protobuf.Any` is refused: its content could be of any size and type.
+//! required fields are refused.
+
+mod any;
+mod time;
 
 use std::{collections::HashSet, fmt};
 
@@ -13,11 +16,17 @@ use base64::{
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor};
 
 use super::{Cardinality, Kind, Message, MessageId, Schema, WellKnown};
+use crate::model::text::clipped;
 
-/// Checks one message. Nesting is bounded by the JSON parser, which gives up after 128 levels.
+/// The JSON parser has the same limit, but starts over inside each `Any`.
+const MAX_DEPTH: usize = 128;
+
+/// Checks one message.
 pub(super) fn validate(schema: &Schema, data: &[u8]) -> Result<(), String> {
-    let mut json = serde_json::Deserializer::from_slice(data);
-    let root = Slot { schema, kind: Kind::Message(schema.root), shape: Shape::Single, nullable: false };
+    // The parser does not check the strings that it skips, such as those in a Struct.
+    let text = std::str::from_utf8(data).map_err(|e| e.to_string())?;
+    let mut json = serde_json::Deserializer::from_str(text);
+    let root = Slot { schema, kind: Kind::Message(schema.root), shape: Shape::Single, nullable: false, depth: 0 };
     root.deserialize(&mut json).and_then(|_| json.end()).map_err(|e| e.to_string())
 }
 
@@ -29,6 +38,7 @@ struct Slot<'s> {
     shape: Shape,
     /// Null leaves the field out.
     nullable: bool,
+    depth: usize,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -75,15 +85,14 @@ impl<'s> Slot<'s> {
         let within = |low: i128, high: i128| number.whole().is_some_and(|n| (low..=high).contains(&n));
         match self.kind {
             Kind::Double => true,
-            Kind::Float => number.approximate().abs() <= f64::from(f32::MAX),
+            Kind::Float => (number.approximate() as f32).is_finite(),
             Kind::Int32 | Kind::Sint32 | Kind::Sfixed32 => within(i32::MIN.into(), i32::MAX.into()),
             Kind::Int64 | Kind::Sint64 | Kind::Sfixed64 => within(i64::MIN.into(), i64::MAX.into()),
             Kind::Uint32 | Kind::Fixed32 => within(0, u32::MAX.into()),
             Kind::Uint64 | Kind::Fixed64 => within(0, u64::MAX.into()),
-            Kind::Enum(id) => match number {
-                Number::Whole(n) => i32::try_from(n).is_ok_and(|n| self.schema.enumeration(id).has(n)),
-                Number::Real(_) => false,
-            },
+            Kind::Enum(id) => {
+                number.whole().and_then(|n| i32::try_from(n).ok()).is_some_and(|n| self.schema.enumeration(id).has(n))
+            }
             Kind::Bool | Kind::String { .. } | Kind::Bytes | Kind::Message(_) | Kind::Group(_) => false,
         }
     }
@@ -92,12 +101,12 @@ impl<'s> Slot<'s> {
         match self.kind {
             Kind::String { .. } => true,
             Kind::Bytes => is_base64(text),
-            Kind::Enum(id) => self.schema.enumeration(id).values.contains_key(text),
+            Kind::Enum(id) if self.schema.enumeration(id).values.contains_key(text) => true,
             Kind::Double | Kind::Float if matches!(text, "NaN" | "Infinity" | "-Infinity") => true,
             Kind::Bool => false,
             Kind::Message(_) | Kind::Group(_) => match self.well_known() {
-                Some(WellKnown::Timestamp) => text.parse::<prost_types::Timestamp>().is_ok(),
-                Some(WellKnown::Duration) => text.parse::<prost_types::Duration>().is_ok(),
+                Some(WellKnown::Timestamp) => time::is_timestamp(text),
+                Some(WellKnown::Duration) => time::is_duration(text),
                 Some(WellKnown::FieldMask) => !text.contains('_'),
                 Some(WellKnown::Value) => true,
                 _ => false,
@@ -160,7 +169,13 @@ impl<'de> DeserializeSeed<'de> for Slot<'_> {
     type Value = bool;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<bool, D::Error> {
-        deserializer.deserialize_any(self)
+        if self.depth > MAX_DEPTH {
+            return Err(D::Error::custom("messages are nested too deeply"));
+        }
+        match self.well_known() {
+            Some(WellKnown::Any) => any::check(self, deserializer),
+            _ => deserializer.deserialize_any(Self { depth: self.depth + 1, ..self }),
+        }
     }
 }
 
@@ -209,7 +224,7 @@ impl<'de> Visitor<'de> for Slot<'_> {
     fn visit_str<E: Error>(self, value: &str) -> Result<bool, E> {
         let slot = self.unwrapped();
         let fits = slot.shape == Shape::Single && slot.takes_text(value);
-        if fits { Ok(true) } else { Err(E::invalid_value(Unexpected::Str(value), &self)) }
+        if fits { Ok(true) } else { Err(E::invalid_value(Unexpected::Str(&clipped(value)), &self)) }
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut array: A) -> Result<bool, A::Error> {
@@ -232,7 +247,6 @@ impl<'de> Visitor<'de> for Slot<'_> {
             (_, _, Some(WellKnown::Value | WellKnown::Struct)) => {
                 while object.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {}
             }
-            (_, _, Some(WellKnown::Any)) => return Err(A::Error::custom("google.protobuf.Any is not supported")),
             (Shape::Single, Kind::Message(id) | Kind::Group(id), None) => self.message(id, object)?,
             _ => return Err(A::Error::invalid_type(Unexpected::Map, &self)),
         }
@@ -262,7 +276,10 @@ impl Number {
     fn whole(self) -> Option<i128> {
         match self {
             Self::Whole(value) => Some(value),
-            Self::Real(value) => (value.fract() == 0.0 && value.abs() < 2f64.powi(64)).then_some(value as i128),
+            // An integer just below the range of int64 is rounded to its lower bound by the parser.
+            Self::Real(value) => {
+                (value.fract() == 0.0 && value > i64::MIN as f64 && value < 2f64.powi(64)).then_some(value as i128)
+            }
         }
     }
 
@@ -301,7 +318,11 @@ impl Visitor<'_> for FieldName<'_> {
     }
 
     fn visit_str<E: Error>(self, name: &str) -> Result<usize, E> {
-        self.0.by_name.get(name).copied().ok_or_else(|| E::custom(format_args!("{} has no field {name:?}", self.0.name)))
+        self.0
+            .by_name
+            .get(name)
+            .copied()
+            .ok_or_else(|| E::custom(format_args!("{} has no field {:?}", self.0.name, clipped(name))))
     }
 }
 
@@ -328,6 +349,6 @@ impl Visitor<'_> for MapKey<'_> {
             Kind::Bool => matches!(key, "true" | "false"),
             _ => self.0.takes_text(key),
         };
-        if fits { Ok(()) } else { Err(E::invalid_value(Unexpected::Str(key), &self)) }
+        if fits { Ok(()) } else { Err(E::invalid_value(Unexpected::Str(&clipped(key)), &self)) }
     }
 }

@@ -69,7 +69,13 @@ fn illegal_definitions_are_refused_with_the_place() {
         ("message M { optional int32 a = 19500; }", "19500"),
         ("message M { optional int32 a = 1 [nonsense = 1]; }", "nonsense"),
         ("syntax = \"proto4\"; message M {}", "proto4"),
-        ("edition = \"2023\"; message M {}", "schema.proto"),
+        ("edition = '2099'; message M {}", "edition '2099' is not supported"),
+        ("edition = '2023'; message M {\n optional int32 a = 1; }", "line 2: editions have no 'optional'"),
+        ("edition = '2023'; message M {\n\n strin g = 1; }", "schema.proto:3:"),
+        ("edition = '2023'; export message M {}", "export"),
+        ("edition = '2023'; option features.enum_type = AJAR; message M {}", "AJAR"),
+        ("edition = '2023'; message M { option features.enum_type = OPEN; }", "cannot be set"),
+        ("edition = '2024'; message M { enum E { A = 1; } }", "must be 0"),
         ("{\"type\":\"record\"}", "schema.proto:1:"),
         ("message M {", "reached end of file"),
     ] {
@@ -101,6 +107,8 @@ fn json_messages_follow_the_mapping() {
         (r#"{"d":"NaN","f":"-Infinity"}"#, true),
         (r#"{"d":"nan"}"#, false),
         (r#"{"f":1e39}"#, false),
+        (r#"{"f":3.4028235e38,"color":"5"}"#, true),
+        (r#"{"i64":-9223372036854775809}"#, false),
         (r#"{"i32":2147483648}"#, false),
         (r#"{"i32":1.5}"#, false),
         (r#"{"i32":"x"}"#, false),
@@ -299,6 +307,23 @@ fn types_of_google_protobuf_have_their_own_json() {
         (r#"{"flag":1}"#, false),
         (r#"{"null":null}"#, true),
         (r#"{"any":{"@type":"x"}}"#, false),
+        (r#"{"any":{ }}"#, true),
+        (r#"{"any":null}"#, true),
+        (r#"{"any":["t/M"]}"#, false),
+        (r#"{"any":{"flag":true}}"#, false),
+        (r#"{"any":{"flag":true,"@type":"type.googleapis.com/M"}}"#, true),
+        (r#"{"any":{"flag":1,"@type":"type.googleapis.com/M"}}"#, false),
+        (r#"{"any":{"@type":"t/google.protobuf.Duration","value":"1s"}}"#, true),
+        (r#"{"any":{"@type":"t/google.protobuf.Duration","seconds":1}}"#, false),
+        (r#"{"any":{"@type":"t/google.protobuf.Any","value":{"@type":"t/M"}}}"#, true),
+        (&format!("{{{}\"flag\":true{}}}", r#""any":{"@type":"t/M","#.repeat(5000), "}".repeat(5000)), false),
+        (r#"{"time":"2024-01-02"}"#, false),
+        (r#"{"time":"2024-01-02T03:04:05"}"#, false),
+        (r#"{"time":"2024-01-02 03:04:05Z"}"#, false),
+        (r#"{"time":"2024-01-02T03:04:05-08:00"}"#, true),
+        (r#"{"time":"0000-01-01T00:00:00Z"}"#, false),
+        (r#"{"duration":"-315576000000.5s"}"#, true),
+        (r#"{"duration":"315576000001s"}"#, false),
     ] {
         let outcome = schema.validate_json(message.as_bytes());
         assert_eq!(outcome.is_ok(), legal, "{message}: {outcome:?}");
@@ -356,4 +381,67 @@ pub(super) fn compiled_entries_of_maps_must_be_entries() {
     assert!(change(&|fields| drop(fields.pop())).is_err());
     assert!(change(&|fields| fields[0].set_type(Type::Double)).is_err());
     assert!(change(&|fields| fields[0].number = Some(3)).is_err());
+}
+
+const EDITION: &str = r#"edition = "2024";
+    option features = { message_encoding: DELIMITED };
+    export message M {
+        int32 id = 1 [features.field_presence = LEGACY_REQUIRED, default = 3];
+        string text = 2;
+        map<string, Part> parts = 3 [features.utf8_validation = NONE];
+        .M.Part part = 4;
+        oneof choice { Open open = 5; Closed closed = 6; }
+        reserved old, older;
+        local message Part {}
+        enum Open { ZERO = 0; }
+        enum Closed { option features.enum_type = CLOSED; ONE = 1; }
+    }"#;
+
+/// [`EDITION`] as `protoc --descriptor_set_out` writes it.
+const COMPILED_EDITION: &str = "\
+    CvwCCgdtLnByb3RvItwCCgFNEhgKAmlkGAEgASgFOgEzQgWqAQIIA1ICaWQSEgoEdGV4dBgCIAEoCVIEdGV4dBIqCgVwYXJ0cxgDIAMoCzINLk0uUGFydHNF\
+    bnRyeUIFqgECIANSBXBhcnRzEhsKBHBhcnQYBCABKAsyBy5NLlBhcnRSBHBhcnQSHQoEb3BlbhgFIAEoDjIHLk0uT3BlbkgAUgRvcGVuEiMKBmNsb3NlZBgG\
+    IAEoDjIJLk0uQ2xvc2VkSABSBmNsb3NlZBpPCgpQYXJ0c0VudHJ5EhcKA2tleRgBIAEoCUIFqgECIANSA2tleRIkCgV2YWx1ZRgCIAEoCzIHLk0uUGFydEIF\
+    qgECIANSBXZhbHVlOgI4ARoICgRQYXJ0WAEiEAoET3BlbhIICgRaRVJPEAAiFwoGQ2xvc2VkEgcKA09ORRABGgQ6AhACQggKBmNob2ljZVIDb2xkUgVvbGRl\
+    clgCQgWSAwIoAmIIZWRpdGlvbnNw6Qc=";
+
+#[test]
+fn the_features_of_an_edition_decide_which_messages_are_valid() {
+    use base64::{Engine, engine::general_purpose::STANDARD};
+    let compiled = Schema::from_descriptors(&STANDARD.decode(COMPILED_EDITION).unwrap(), "M").unwrap();
+    for schema in [schema(EDITION), compiled] {
+        assert!(schema.validate_binary(b"").unwrap_err().contains("required field id"));
+        let table: [(&[u8], bool); 8] = [
+            (b"\x12\x01a", true),
+            (b"\x12\x01\xff", false),
+            (b"\x1a\x05\x0a\x01\xff\x12\x00", true),
+            (b"\x23\x24", true),
+            (b"\x22\x00", false),
+            (b"\x28\x07", true),
+            (b"\x30\x01", true),
+            (b"\x30\x07", false),
+        ];
+        for (field, valid) in table {
+            let outcome = schema.validate_binary(&[b"\x08\x01", field].concat());
+            assert_eq!(outcome.is_ok(), valid, "{field:x?}: {outcome:?}");
+        }
+        assert_eq!(schema.validate_json(br#"{"id":1,"part":{},"parts":{"a":{}}}"#), Ok(()));
+    }
+    let revision = |head: &str| schema(&format!("{head}; message M {{ string a = 1; }}"));
+    assert_eq!(check_change(&revision("edition = '2023'"), &revision("syntax = 'proto3'")), Ok(()));
+}
+
+#[test]
+fn public_imports_are_followed_through_chains_and_cycles() {
+    let sources = [
+        ("d", "import public 'b'; message D {}"),
+        ("c", "import public 'd';"),
+        ("b", "import public 'c'; import public 'b';"),
+        ("a", "import 'b'; message M { optional D d = 1; }"),
+    ];
+    let file = sources.map(|(name, source)| protox::file::File::from_source(name, source).unwrap().into()).to_vec();
+    let mut set = prost_types::FileDescriptorSet { file };
+    assert_eq!(Schema::from_descriptors(&set.encode_to_vec(), "M").unwrap().validate_json(br#"{"d":{}}"#), Ok(()));
+    set.file[0].syntax = Some("proto4".into());
+    assert!(Schema::from_descriptors(&set.encode_to_vec(), "M").unwrap_err().contains("d is not proto2"));
 }

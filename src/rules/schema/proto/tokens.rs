@@ -1,14 +1,34 @@
-//! A look at a `.proto` source before it is parsed: the parser calls itself for every level of braces.
+//! Splits a `.proto` source into tokens before it is parsed. The parser recurses for every level of braces, has no limits of
+//! its own and does not know editions.
 
 /// Levels of braces and brackets. Google's own compiler gives up at 32 nested messages.
 const MAX_NESTING: usize = 32;
 
-/// Checks that nothing is nested too deeply. Reads comments and strings as the parser does, and refuses those that the
+/// A word, a string with its quotes, or one other character.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Token<'s> {
+    pub text: &'s str,
+    /// Byte offset in the source.
+    pub at: usize,
+}
+
+impl Token<'_> {
+    pub fn is_identifier(&self) -> bool {
+        self.text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
+    }
+}
+
+fn is_word(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '_'
+}
+
+/// Also checks that nothing is nested too deeply. Reads comments and strings as the parser does, and refuses those that the
 /// parser would refuse, so that both agree on what is inside them.
 ///
 /// # Errors
 /// What is wrong, and in which line.
-pub(super) fn check(source: &str) -> Result<(), String> {
+pub(super) fn split(source: &str) -> Result<Vec<Token<'_>>, String> {
+    let mut tokens = Vec::new();
     let mut rest = source;
     let mut depth = 0usize;
     while let Some(next) = rest.chars().next() {
@@ -33,11 +53,16 @@ pub(super) fn check(source: &str) -> Result<(), String> {
                 Some(found) => length = found,
                 None => return error("a string without an end, or with an unknown escape"),
             },
+            _ if is_word(next) => length = rest.find(|c| !is_word(c)).unwrap_or(rest.len()),
             _ => {}
+        }
+        let is_comment = next == '/' && length > 1;
+        if !is_comment && !next.is_whitespace() {
+            tokens.push(Token { text: &rest[..length], at: source.len() - rest.len() });
         }
         rest = &rest[length..];
     }
-    Ok(())
+    Ok(tokens)
 }
 
 /// The length of the string literal at the start of `text`, quotes included.
@@ -72,6 +97,10 @@ fn escape_length(text: &str) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn check(source: &str) -> Result<(), String> {
+        split(source).map(drop)
+    }
 
     #[test]
     fn nesting_is_counted_outside_comments_and_strings() {
