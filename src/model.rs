@@ -1,6 +1,7 @@
 //! The vocabulary every other layer speaks. Values are checked where they are made, so the rest can trust them.
 
 pub mod access;
+pub(crate) mod budget;
 pub mod limits;
 pub mod message;
 pub mod meter;

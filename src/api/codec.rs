@@ -2,13 +2,14 @@
 
 use std::marker::PhantomData;
 
+use bytes::Buf;
 use prost::Message;
 use tonic::{
     Code, Status,
     codec::{BufferSettings, DecodeBuf, EncodeBuf},
 };
 
-use super::status::with_details;
+use super::{admission::Admission, status::with_details};
 
 /// First size of a call's buffers. Most requests and responses are smaller, larger ones grow theirs, and an idle stream
 /// keeps two of these.
@@ -46,7 +47,7 @@ where
     }
 
     fn decoder(&mut self) -> Decoder<U> {
-        Decoder(PhantomData)
+        Decoder(Admission::current(), PhantomData)
     }
 }
 
@@ -70,13 +71,17 @@ impl<T: Message> tonic::codec::Encoder for Encoder<T> {
 
 /// Decodes what is legal. Everything else is the sender's fault: INTERNAL would have clients send it again.
 #[derive(Debug, Clone)]
-pub struct Decoder<U>(PhantomData<U>);
+pub struct Decoder<U>(Option<Admission>, PhantomData<U>);
 
 impl<U: Message + Default> tonic::codec::Decoder for Decoder<U> {
     type Item = U;
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
+        if let Some(admission) = &self.0 {
+            // tonic's buffer is contiguous: the chunk is the whole message.
+            admission.check(buffer.chunk())?;
+        }
         let decoded = U::decode(buffer).map(Some);
         decoded.map_err(|error| with_details(Code::InvalidArgument, format!("The message can't be read: {error}.")))
     }

@@ -63,3 +63,6 @@ pub const MAX_UDF_BYTES: usize = 20 * 1024;
 pub const MAX_SCHEMA_BYTES: usize = 300 * 1024;
 /// Revisions of one schema.
 pub const MAX_SCHEMA_REVISIONS: usize = 20;
+/// List elements, map entries and nested messages of one request; over REST, JSON values. Landline's own limit: the most that
+/// a valid request needs is about 106,000, for 1,000 messages with 100 attributes each.
+pub(crate) const MAX_REQUEST_ELEMENTS: usize = 120_000;

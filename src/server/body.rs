@@ -5,10 +5,7 @@
 
 use std::{
     pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
@@ -18,20 +15,18 @@ use http_body::{Body, Frame, SizeHint};
 use tokio::time::{Instant, Sleep};
 use tonic::Status;
 
-/// Bytes of unfinished requests in the whole process: fifty of the largest, which other limits let through slowly.
-const MAX_UNFINISHED_BYTES: usize = 512 * 1024 * 1024;
+use crate::{api::admission::exhausted, model::budget::Reservation};
+
 /// Time a body has to begin and, beyond it, the least rate it must keep up. The largest request takes ten minutes at it.
 const GRACE: Duration = Duration::from_secs(30);
 const LEAST_BYTES_PER_SECOND: usize = 16 * 1024;
 
-/// What all unfinished bodies of the process hold; cheap to clone.
-#[derive(Clone, Default)]
-pub struct Budget(Arc<AtomicUsize>);
-
 /// A body that counts.
 pub struct Counted<B> {
     inner: B,
-    budget: Budget,
+    reservation: Arc<Reservation>,
+    /// A stream of requests may be idle for any time. Its decoder releases the reservation after each request.
+    is_stream: bool,
     /// Bytes that came so far, all of them taken from the budget.
     held: usize,
     /// Since when it has been waited for, and until when it will be.
@@ -39,17 +34,13 @@ pub struct Counted<B> {
 }
 
 impl<B> Counted<B> {
-    pub fn new(inner: B, budget: &Budget) -> Self {
-        Self { inner, budget: budget.clone(), held: 0, waiting: None }
+    pub fn new(inner: B, reservation: Arc<Reservation>, is_stream: bool) -> Self {
+        Self { inner, reservation, is_stream, held: 0, waiting: None }
     }
 
     fn hold(&mut self, bytes: usize) -> Result<(), Status> {
-        self.held += bytes;
-        let all = self.budget.0.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        if all > MAX_UNFINISHED_BYTES {
-            return Err(Status::resource_exhausted("The server is reading too many large requests. Please try again."));
-        }
-        Ok(())
+        self.held = self.held.saturating_add(bytes);
+        self.reservation.grow(bytes).map_err(|error| exhausted(&error, self.is_stream))
     }
 
     /// Resolves when the body has been too slow.
@@ -64,12 +55,6 @@ impl<B> Counted<B> {
             sleep.as_mut().reset(until);
         }
         sleep.as_mut().poll(cx).map(|()| Status::deadline_exceeded("The request did not arrive in time."))
-    }
-}
-
-impl<B> Drop for Counted<B> {
-    fn drop(&mut self) {
-        self.budget.0.fetch_sub(self.held, Ordering::Relaxed);
     }
 }
 
@@ -89,6 +74,7 @@ where
             }
             Poll::Ready(Some(Err(error))) => Poll::Ready(Some(Err(error.into()))),
             Poll::Ready(None) => Poll::Ready(None),
+            Poll::Pending if self.is_stream => Poll::Pending,
             Poll::Pending => self.poll_late(cx).map(|status| Some(Err(status.into()))),
         }
     }
@@ -110,6 +96,7 @@ mod tests {
     use tonic::Code;
 
     use super::*;
+    use crate::model::budget::Budget;
 
     /// A body of chunks of some size, one at a time.
     fn body(chunk_bytes: usize, every: Duration, chunks: usize) -> impl Body<Data = Bytes, Error = tower::BoxError> + Unpin {
@@ -122,7 +109,7 @@ mod tests {
     }
 
     async fn read(body: impl Body<Data = Bytes, Error = tower::BoxError> + Unpin, budget: &Budget) -> Result<usize, Code> {
-        let whole = Counted::new(body, budget).collect().await;
+        let whole = Counted::new(body, budget.reservation(), false).collect().await;
         whole.map(|body| body.to_bytes().len()).map_err(|error| error.downcast::<Status>().unwrap().code())
     }
 
@@ -133,15 +120,16 @@ mod tests {
         assert_eq!(read(body(1, Duration::from_secs(1), 10_000), &budget).await, Err(Code::DeadlineExceeded));
         assert!(began.elapsed() <= GRACE + Duration::from_secs(1));
         assert_eq!(read(body(40 * 1024, Duration::from_secs(2), 200), &budget).await, Ok(200 * 40 * 1024));
-        assert_eq!(budget.0.load(Ordering::Relaxed), 0, "what is read is given back");
+        let mut stream = Counted::new(body(1, GRACE * 100, 1), budget.reservation(), true);
+        assert!(stream.frame().await.unwrap().is_ok());
     }
 
     #[tokio::test(start_paused = true)]
     async fn unfinished_bodies_share_a_budget() {
         let budget = Budget::default();
         let chunk = 64 * 1024 * 1024;
-        let mut first = Counted::new(body(chunk, Duration::ZERO, 7), &budget);
-        for _ in 0..7 {
+        let mut first = Counted::new(body(chunk, Duration::ZERO, 6), budget.reservation(), false);
+        for _ in 0..6 {
             first.frame().await.unwrap().unwrap();
         }
         assert_eq!(read(body(chunk, Duration::ZERO, 2), &budget).await, Err(Code::ResourceExhausted));

@@ -21,12 +21,8 @@ use crate::{
         status,
     },
     auth::{Authenticator, CallerRef, Invalid, Mode, Peer},
-    model::text::clipped,
-    server::{
-        body::{Budget, Counted},
-        connection::HEADER_LIST_BYTES,
-        exchange,
-    },
+    model::{budget::Budget, text::clipped},
+    server::{body::Counted, connection::HEADER_LIST_BYTES, exchange},
     telemetry,
 };
 
@@ -267,7 +263,13 @@ impl Dispatch {
         }
         // What a stream sends is taken as it comes, for as long as the stream lives; all other requests are collected.
         let streams = grpc && request.uri().path() == STREAMING_PULL;
-        let mut request = request.map(|body| if streams { Body::new(body) } else { Body::new(Counted::new(body, &self.budget)) });
+        let reservation = self.budget.reservation();
+        let request = request.map(|body| Body::new(Counted::new(body, reservation.clone(), streams)));
+        Box::pin(reservation.scope(self.admit(grpc, request)))
+    }
+
+    /// Forwards a request once its caller is known.
+    fn admit(&self, grpc: bool, mut request: Request<Body>) -> Answer {
         if self.authenticator.mode() == Mode::Off || self.is_for_everyone(grpc, &request) {
             return self.forward(grpc, request);
         }

@@ -11,7 +11,11 @@ use tonic::{body::Body, server::NamedService};
 use tower::Service;
 
 use super::delivery;
-use crate::{api::status::to_status, connector::Error, model::limits::MAX_REQUEST_BYTES};
+use crate::{
+    api::{admission::Method, status::to_status},
+    connector::Error,
+    model::limits::MAX_REQUEST_BYTES,
+};
 
 const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
 const ENCODINGS: HeaderValue = HeaderValue::from_static("identity,deflate,gzip");
@@ -51,12 +55,13 @@ where
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        FrontFuture { inner: self.service.call(request) }
+        FrontFuture { method: Method::at(request.uri().path()), inner: self.service.call(request) }
     }
 }
 
 /// The answer of the service inside, adjusted.
 pub struct FrontFuture<F> {
+    method: Method,
     inner: F,
 }
 
@@ -67,7 +72,7 @@ where
     type Output = Result<Response<Body>, E>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let mut response = delivery::track(ready!(Pin::new(&mut self.inner).poll(cx))?);
+        let mut response = delivery::track(ready!(self.method.scope(|| Pin::new(&mut self.inner).poll(cx)))?);
         if is_too_large(response.headers()) {
             response = to_status(Error::PayloadTooLarge(MAX_REQUEST_BYTES)).into_http();
         }
