@@ -14,6 +14,7 @@ mod query;
 mod routes;
 mod selection;
 mod shape;
+mod syntax;
 mod template;
 
 use std::{
@@ -47,6 +48,10 @@ const GRPC_CONTENT_TYPE: &[u8] = b"application/grpc";
 const ROOT_ANSWER: &str = "Ok";
 /// Lets a POST stand for another verb where only POST can be sent, or where a query is too long for a GET.
 const METHOD_OVERRIDE: &str = "x-http-method-override";
+/// A query in a body may be as long as one in a URI.
+const MAX_FORM_BYTES: usize = 64 * 1024;
+/// The `fields` parameter, which is parsed into a tree of up to 300 times its size.
+const MAX_SELECTION_BYTES: usize = 2048;
 
 /// A service that answers with an HTTP response and does not fail.
 type Answer = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
@@ -179,19 +184,29 @@ where
     let mut query = parts.uri.query().unwrap_or_default().to_owned();
     if verb == Method::GET && parts.method == Method::POST && is_form(&parts.headers) {
         // A GET in the clothes of a POST has its query in the body.
-        query = format!("{query}&{}", String::from_utf8_lossy(&body::decode(std::mem::take(&mut body), encoding)?));
+        let form = body::decode(std::mem::take(&mut body), encoding)?;
+        if form.len() > MAX_FORM_BYTES {
+            return Err(Status::invalid_argument(format!("The query has more than {MAX_FORM_BYTES} bytes.")));
+        }
+        query = format!("{query}&{}", String::from_utf8_lossy(&form));
     }
 
-    let selection = Selection::parse(&query::fields(&query)).map_err(|at| {
+    let fields = query::fields(&query);
+    if fields.len() > MAX_SELECTION_BYTES {
+        return Err(Status::invalid_argument(format!("Invalid field selection: it has more than {MAX_SELECTION_BYTES} bytes.")));
+    }
+    let selection = Selection::parse(&fields).map_err(|at| {
         Status::invalid_argument(format!("Invalid field selection: it is not understood from '{}' on.", clipped(&at)))
     })?;
     if let Some(path) = selection.unknown_in(&route.output) {
         return Err(Status::invalid_argument(format!("Invalid field selection: the answer has no '{}'.", clipped(&path))));
     }
     let (binding, input, output) = (Arc::clone(&route.binding), route.input.clone(), route.output.clone());
-    let framed = body::offload(body.len(), move || {
-        let body = body::decode(body, encoding)?;
-        call::frame(&read_request(&input, &binding, values, &query, &body)?)
+    // A compressed body may be of any size.
+    let bytes = if encoding == body::Encoding::Identity { body.len() } else { usize::MAX };
+    let framed = body::offload(bytes, move || {
+        let request = read_request(&input, &binding, values, &query, &body::decode(body, encoding)?)?;
+        call::frame(&request)
     })
     .await?;
     let answer = call::unary(grpc, route.grpc_path.clone(), parts, framed).await?;

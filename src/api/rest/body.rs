@@ -10,6 +10,7 @@ use flate2::{
 };
 use http::{HeaderMap, header};
 use http_body_util::BodyExt;
+use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 use tower::BoxError;
 
@@ -22,6 +23,9 @@ const MAX_DISCARDED_BYTES: usize = 4 * MAX_REQUEST_BYTES;
 const MIN_GZIP_BYTES: usize = 1024;
 /// Bodies from this size on are converted on a thread for blocking work. At some 100 MB/s less takes under a millisecond.
 const MIN_OFFLOADED_BYTES: usize = 64 * 1024;
+
+/// Converting a body briefly takes several times its size, outside the request's reservation. Only this many do it at a time.
+static CONVERTERS: Semaphore = Semaphore::const_new(4);
 
 /// How a request body is encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -132,6 +136,11 @@ pub async fn offload<T: Send + 'static>(
     if bytes < MIN_OFFLOADED_BYTES {
         return work();
     }
+    let permit = CONVERTERS.acquire().await;
+    let work = move || {
+        let _permit = permit;
+        work()
+    };
     match tokio::task::spawn_blocking(work).await {
         Ok(result) => result,
         Err(error) => {

@@ -20,6 +20,8 @@ use crate::{api::proto::rpc::bad_request::FieldViolation, model::text::clipped};
 const MAX_VIOLATIONS: usize = 20;
 /// Bytes of their descriptions after which no more are listed.
 const MAX_VIOLATION_BYTES: usize = 2000;
+/// Paths of a field mask, which JSON writes as one string. No resource has a tenth as many fields.
+const MAX_MASK_PATHS: usize = 1000;
 /// Start of the texts about the form of a request.
 const PREFIX: &str = "Invalid JSON payload received.";
 
@@ -28,8 +30,7 @@ pub fn read_body(target: &mut DynamicMessage, body: &[u8]) -> Result<(), Vec<Fie
     if body.iter().all(u8::is_ascii_whitespace) {
         return Ok(());
     }
-    let root = serde_json::from_slice::<Json>(body.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(body))
-        .map_err(|error| vec![violation("", format!("{PREFIX} {}", capitalized(&error.to_string())))])?;
+    let root = super::syntax::parse(body).map_err(|error| vec![violation("", format!("{PREFIX} {error}"))])?;
     let mut reader = Reader::default();
     match root {
         Json::Object(fields) => reader.message(target, &fields),
@@ -131,10 +132,8 @@ impl Reader {
         if !field.is_list() {
             return self.value(&field.kind(), value);
         }
-        let Some(items) = value.as_array() else {
-            self.refuse_value(&field.kind(), &format!("an array was expected, not {}", shown(value)));
-            return None;
-        };
+        // Google's front end reads a single value as a list of one.
+        let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
         let kind = field.kind();
         let mut list = Vec::with_capacity(items.len());
         for (index, item) in items.iter().enumerate() {
@@ -220,6 +219,9 @@ impl Reader {
     /// Messages with a JSON form of their own.
     fn well_known(&mut self, descriptor: &MessageDescriptor, json: &Json) -> Option<Value> {
         let result = match (descriptor.name(), json) {
+            ("FieldMask", Json::String(mask)) if mask.split(',').nth(MAX_MASK_PATHS).is_some() => {
+                Err(format!("the mask has more than {MAX_MASK_PATHS} paths"))
+            }
             ("FieldMask", Json::String(mask)) => return Some(field_mask(descriptor, mask)),
             ("Timestamp", Json::String(text)) if !is_rfc3339(text) => {
                 Err("RFC 3339 was expected, as in 2026-01-31T12:00:00Z".into())
@@ -344,11 +346,6 @@ fn shown(json: &Json) -> String {
         Json::String(text) => Json::from(clipped(text)).to_string(),
         scalar => scalar.to_string(),
     }
-}
-
-fn capitalized(text: &str) -> String {
-    let mut letters = text.chars();
-    letters.next().map(|first| first.to_uppercase().chain(letters).collect()).unwrap_or_default()
 }
 
 fn violation(field: &str, description: String) -> FieldViolation {

@@ -156,7 +156,7 @@ fn a_body_that_is_no_object_is_refused() {
 
 #[test]
 fn wrong_containers_are_refused() {
-    assert!(read("PublishRequest", json!({"messages": {}})).unwrap_err().contains("an array was expected"));
+    assert!(read("PublishRequest", json!({"messages": "x"})).unwrap_err().starts_with("Invalid value at 'messages[0]'"));
     assert!(read("Topic", json!({"labels": []})).unwrap_err().contains("an object was expected"));
     assert_eq!(
         read("Subscription", json!({"pushConfig": "x"})).unwrap_err(),
