@@ -26,3 +26,4 @@ mod text_file;
 pub mod tls;
 
 pub use cli::run;
+pub use connector::transforms::use_worker_processes;

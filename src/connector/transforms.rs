@@ -23,18 +23,24 @@ use crate::{
     broker::{Backoff, DeadLetter, DeadlineChange, Leased},
     model::{
         EncodedMessage, MessageError, MessageTransform, Seal, SubscriptionName, TopicName,
-        limits::{MAX_TRANSFORMS, MAX_UDF_BYTES},
+        budget::Reservation,
+        limits::{MAX_PULL_BYTES, MAX_TRANSFORMS, MAX_UDF_BYTES},
     },
-    rules::transform::{Metadata, TransformError},
+    rules::transform::{MAX_OUTPUT_BYTES, Metadata, TransformError},
 };
 
+mod job;
 mod pool;
+mod process;
+mod runner;
 
 #[cfg(test)]
 mod tests;
 
-use pool::{Input, Outcome, Undone};
+use job::{Input, Outcome};
+use pool::Busy;
 pub(super) use pool::{Pipeline, Pool};
+pub use process::use_worker_processes;
 
 /// Longest time for the messages of one publish. Clients give up after 60 s.
 const PUBLISH_TIME: Duration = Duration::from_secs(30);
@@ -42,8 +48,6 @@ const PUBLISH_TIME: Duration = Duration::from_secs(30);
 const LEASED_TIME: Duration = Duration::from_secs(5);
 /// Longest time for a check or a trial.
 const CHECK_TIME: Duration = Duration::from_secs(20);
-/// Messages of one job, so that a large request does not keep a thread from the others.
-const BATCH: usize = 64;
 /// Messages leased at once for a subscription with transforms: what can't be done in time is leased in vain.
 pub(super) const MAX_LEASED: usize = 100;
 /// Without a retry policy a message that failed is delivered again after a pause that doubles from this one, up to the other,
@@ -82,13 +86,22 @@ fn failed(function: &str, error: &TransformError) -> String {
     format!("message transform {function}: {error}")
 }
 
-impl From<Undone> for Error {
-    fn from(undone: Undone) -> Self {
-        match undone {
-            Undone::Busy => busy(),
-            Undone::Wedged => Self::Transform("a message transform did not come to an end".into()),
-        }
+impl From<Busy> for Error {
+    fn from(_: Busy) -> Self {
+        busy()
     }
+}
+
+/// Adds an outcome to the `total` output of a request, and to the request's share of the memory budget.
+fn count_output(total: &mut usize, outcome: &Outcome) -> Result<(), Error> {
+    *total += outcome.bytes();
+    if *total > MAX_OUTPUT_BYTES {
+        return Err(Error::Transform(format!(
+            "the transformed messages of the request are larger than {MAX_OUTPUT_BYTES} bytes"
+        )));
+    }
+    let reserved = Reservation::current().map_or(Ok(()), |reservation| reservation.grow(outcome.bytes()));
+    reserved.map_err(|error| Error::Unavailable(error.to_string()))
 }
 
 impl Connector {
@@ -131,11 +144,21 @@ impl Connector {
         if function_name.is_empty() {
             return Err(Error::argument(&format!("{field}.javascript_udf.function_name"), "must not be empty"));
         }
+        if function_name.len() > MAX_UDF_BYTES {
+            return Err(Error::argument(
+                &format!("{field}.javascript_udf.function_name"),
+                format!("is longer than {MAX_UDF_BYTES} bytes"),
+            ));
+        }
         if code.is_empty() || code.len() > MAX_UDF_BYTES {
             let why = format!("there are {} bytes, but there must be 1 to {MAX_UDF_BYTES}", code.len());
             return Err(Error::argument(&format!("{field}.javascript_udf.code"), why));
         }
         let transform = MessageTransform { function_name, code, disabled: draft.disabled, enabled: draft.enabled };
+        // As at Google, the code of a disabled transform may be a placeholder. The update that enables it checks it.
+        if transform.disabled {
+            return Ok(transform);
+        }
         match self.transforms.check(transform.clone(), Instant::now() + CHECK_TIME).await? {
             Ok(()) => Ok(transform),
             Err(error) => Err(Error::argument(&format!("{field}.javascript_udf.code"), error)),
@@ -148,7 +171,7 @@ impl Connector {
     /// A bad project, or what is wrong with the transform.
     pub async fn validate_transform(&self, project: &str, draft: &TransformDraft) -> Result<(), Error> {
         check_project(project)?;
-        self.message_transform("message_transform", draft).await.map(drop)
+        self.message_transform("message_transform", &TransformDraft { disabled: false, ..draft.clone() }).await.map(drop)
     }
 
     /// Tries transforms on a message, one after the other, and answers what each did; the first that drops the message or
@@ -171,17 +194,18 @@ impl Connector {
             TrialOf::Transforms(drafts) => pipeline(&self.message_transforms(&drafts).await?),
         };
         let metadata = Metadata { message_id, publish_time_ms: self.broker().now_ms() };
-        let mut tried = Vec::new();
+        let (mut tried, mut bytes) = (Vec::new(), 0);
         let mut message = message;
         for transform in transforms.iter() {
             let input = Input { message, metadata: metadata.clone() };
             let pipeline: Pipeline = [transform.clone()].into();
-            let outcomes = self.transforms.run(pipeline.clone(), vec![input], Instant::now() + CHECK_TIME).await?;
+            let outcomes = self.transforms.run(&pipeline, &[input], Instant::now() + CHECK_TIME).await?;
             let mut outcome = outcomes.into_iter().next().ok_or_else(busy)?;
             // What one function makes, the next may put right.
             if tried.len() + 1 == transforms.len() {
                 outcome = self.legal(&pipeline, outcome, &Bytes::new());
             }
+            count_output(&mut bytes, &outcome)?;
             match outcome {
                 Outcome::Passed(changed) => {
                     message = changed.clone();
@@ -214,14 +238,11 @@ impl Connector {
         }
         let until = Instant::now() + PUBLISH_TIME;
         let metadata = Metadata { message_id: None, publish_time_ms: self.broker().now_ms() };
-        let mut transformed = Vec::with_capacity(messages.len());
-        for batch in messages.chunks(BATCH) {
-            let input = |message: &EncodedMessage| Input { message: message.clone(), metadata: metadata.clone() };
-            let outcomes = self.transforms.run(transforms.clone(), batch.iter().map(input).collect(), until).await?;
-            if outcomes.len() < batch.len() {
-                return Err(busy());
-            }
-            for outcome in outcomes {
+        let inputs: Vec<_> = messages.into_iter().map(|message| Input { message, metadata: metadata.clone() }).collect();
+        let (mut transformed, mut bytes) = (Vec::with_capacity(inputs.len()), 0);
+        while transformed.len() < inputs.len() {
+            for outcome in self.transforms.run(transforms, &inputs[transformed.len()..], until).await? {
+                count_output(&mut bytes, &outcome)?;
                 transformed.push(match outcome {
                     Outcome::Passed(message) => Some(
                         self.scan(message.wire().clone())
@@ -251,28 +272,24 @@ impl Connector {
         let until = Instant::now() + half.min(LEASED_TIME);
         let (mut ready, mut dropped, mut failures) = (Vec::new(), Vec::new(), Vec::new());
         let mut failed_keys = HashSet::new();
-        for batch in leased.chunks(BATCH) {
-            for (leased, outcome) in batch.iter().zip(self.transform_stored(entry, batch, until).await) {
-                let key = if entry.subscription.enable_message_ordering { key_of(&leased.message) } else { 0 };
-                if failed_keys.contains(&key) {
-                    continue; // given back below, behind the one that failed
-                }
-                match self.legal(&entry.transforms, outcome, &leased.message) {
-                    Outcome::Passed(message) => {
-                        ready.push(Leased { message: resealed(&message, &leased.message), ..leased.clone() })
-                    }
-                    Outcome::Dropped => dropped.push(leased.token),
-                    Outcome::Failed { function, error } => {
-                        tracing::debug!(subscription = %entry.subscription.name, "{}", failed(&function, &error));
-                        let nack = DeadlineChange {
-                            token: leased.token,
-                            deadline_ms: 0,
-                            backoff: backoff(entry, leased.token.attempt),
-                            max_life_ms: 0,
-                        };
-                        failures.push(nack);
-                        failed_keys.extend((key != 0).then_some(key));
-                    }
+        for (leased, outcome) in leased.iter().zip(self.transform_stored(entry, &leased, until).await) {
+            let key = if entry.subscription.enable_message_ordering { key_of(&leased.message) } else { 0 };
+            if failed_keys.contains(&key) {
+                continue; // given back below, behind the one that failed
+            }
+            match self.legal(&entry.transforms, outcome, &leased.message) {
+                Outcome::Passed(message) => ready.push(Leased { message: resealed(&message, &leased.message), ..leased.clone() }),
+                Outcome::Dropped => dropped.push(leased.token),
+                Outcome::Failed { function, error } => {
+                    tracing::debug!(subscription = %entry.subscription.name, "{}", failed(&function, &error));
+                    let nack = DeadlineChange {
+                        token: leased.token,
+                        deadline_ms: 0,
+                        backoff: backoff(entry, leased.token.attempt),
+                        max_life_ms: 0,
+                    };
+                    failures.push(nack);
+                    failed_keys.extend((key != 0).then_some(key));
                 }
             }
         }
@@ -302,7 +319,7 @@ impl Connector {
         Outcome::Failed { function, error: TransformError::Shape(format!("the returned message is not legal: {error}")) }
     }
 
-    /// One outcome a message that there was time for; none when the functions don't get to run.
+    /// The outcomes of the first messages: as many as there is time for and as fit one response.
     async fn transform_stored(&self, entry: &SubscriptionEntry, batch: &[Leased], until: Instant) -> Vec<Outcome> {
         let mut inputs = Vec::with_capacity(batch.len());
         for leased in batch {
@@ -314,14 +331,17 @@ impl Connector {
                 }
             }
         }
-        match self.transforms.run(entry.transforms.clone(), inputs, until).await {
-            Ok(outcomes) => outcomes,
-            Err(Undone::Busy) => Vec::new(),
-            Err(Undone::Wedged) => {
-                let error = TransformError::Thrown("did not come to an end".into());
-                vec![Outcome::Failed { function: String::new(), error }; batch.len()]
+        let (mut outcomes, mut bytes) = (Vec::with_capacity(inputs.len()), 0);
+        while outcomes.len() < inputs.len() && bytes < MAX_PULL_BYTES {
+            let Ok(more) = self.transforms.run(&entry.transforms, &inputs[outcomes.len()..], until).await else { break };
+            for outcome in more {
+                bytes += outcome.bytes();
+                if bytes <= MAX_PULL_BYTES || outcomes.is_empty() {
+                    outcomes.push(outcome);
+                }
             }
         }
+        outcomes
     }
 
     /// What a subscription's transforms say of dead letters: the error of each that they fail on. Nothing of it is stored with
@@ -339,14 +359,13 @@ impl Connector {
         let until = Instant::now() + time;
         for (letter, error) in letters.iter().zip(&mut errors) {
             let Some(input) = input(&letter.message) else { continue };
-            let run = self.transforms.run(entry.transforms.clone(), vec![input], until);
+            let run = self.transforms.run(&entry.transforms, std::slice::from_ref(&input), until);
             // The pool itself waits longer for a function that does not end.
             let Ok(outcomes) = tokio::time::timeout_at(until.into(), run).await else { break };
             let outcome = outcomes.map(|outcomes| outcomes.into_iter().next());
             *error = match outcome.map(|outcome| outcome.map(|outcome| self.legal(&entry.transforms, outcome, &letter.message))) {
                 Ok(Some(Outcome::Failed { function, error })) => Some(failed(&function, &error)),
-                Ok(_) | Err(Undone::Busy) => None,
-                Err(Undone::Wedged) => Some("a message transform did not come to an end".into()),
+                Ok(_) | Err(Busy) => None,
             };
         }
         errors

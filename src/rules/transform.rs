@@ -29,13 +29,18 @@ const MAX_STACK: usize = 512 * 1024;
 pub const THREAD_STACK: usize = 4 * 1024 * 1024;
 /// Memory that an interpreter may keep from one message to the next.
 const MAX_KEPT: i64 = 8 * 1024 * 1024;
+/// Bytes that a function may return for one message, and that a topic's functions may return for one publish: twice the largest
+/// request.
+pub(crate) const MAX_OUTPUT_BYTES: usize = 20 * 1024 * 1024;
+/// What an attribute counts toward that limit in addition to its text.
+const ATTRIBUTE_BYTES: usize = 64;
 /// Name of the code in error positions.
 const FILE: &str = "code";
 /// Runs before the code: takes away what makes code from text.
 const PRELUDE: &str = include_str!("transform/prelude.js");
 
 /// Why there is no message to go on with.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
 pub enum TransformError {
     /// The code can't be used at all.
     #[error("{0}")]
@@ -53,7 +58,7 @@ pub enum TransformError {
 }
 
 /// What a function may know of a message beside its content.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, serde::Serialize, serde::Deserialize)]
 pub struct Metadata {
     /// None before the message has one.
     pub message_id: Option<String>,
@@ -250,6 +255,12 @@ fn read(returned: Value<'_>, ordering_key: &str) -> rquickjs::Result<Result<Opti
     let Some(data) = data.as_string() else {
         return shape(format!("the data of the returned message is of the type {}, not a string", data.type_name()));
     };
+    // Counted before it is copied: many attributes can share one large string inside the interpreter.
+    let too_large = || shape(format!("the returned message is larger than {MAX_OUTPUT_BYTES} bytes"));
+    let mut bytes = data.clone().to_cstring()?.len();
+    if bytes > MAX_OUTPUT_BYTES {
+        return too_large();
+    }
     let data = match data.to_string() {
         Ok(data) => data,
         Err(rquickjs::Error::Utf8(_)) => return shape("the data of the returned message is not legal Unicode".into()),
@@ -267,6 +278,10 @@ fn read(returned: Value<'_>, ordering_key: &str) -> rquickjs::Result<Result<Opti
                     clipped(&key)
                 ));
             };
+            bytes += ATTRIBUTE_BYTES + key.len() + value.clone().to_cstring()?.len();
+            if bytes > MAX_OUTPUT_BYTES {
+                return too_large();
+            }
             match value.to_string() {
                 Ok(value) => pairs.push((key, value)),
                 Err(rquickjs::Error::Utf8(_)) => return shape(format!("the attribute '{}' is not legal Unicode", clipped(&key))),

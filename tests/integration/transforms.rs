@@ -23,9 +23,12 @@ for_every_backend!(
     a_key_waits_for_its_message_that_no_transform_lets_pass,
     pushes_are_transformed,
     exactly_once_holds_with_a_transform,
+    a_disabled_transform_is_compiled_only_when_it_is_enabled,
+    enlarged_messages_are_spread_over_several_responses,
 );
 for_one_backend!(
     hostile_functions_leave_the_server_well,
+    workers_are_stopped_replaced_and_end_with_the_node,
     transforms_are_checked_when_they_are_set,
     transforms_can_be_checked_and_tried_over_rest,
 );
@@ -280,4 +283,65 @@ async fn transforms_can_be_checked_and_tried_over_rest(backend: Backend) {
     assert_eq!(tried(("topic", topic.clone().into()), "ZHJvcA==").await, json!([{ "filteredMessage": {} }]));
     let subscription = api.create_subscription("plain", &topic).await;
     assert_eq!(tried(("subscription", subscription.into()), "YQ==").await, Value::Null);
+}
+
+async fn a_disabled_transform_is_compiled_only_when_it_is_enabled(backend: Backend) {
+    let fixture = Fixture::start(backend).await;
+    for api in fixture.apis().await {
+        let placeholder = vec![MessageTransform { disabled: true, ..udf("later", "...") }];
+        let name = shaped_topic(&api, "shaped", placeholder.clone()).await;
+        let subscription = api.create_subscription_with("one", &name, |s| s.message_transforms = placeholder).await;
+        api.publish_texts(&name, &["a"]).await;
+        assert_eq!(api.take(&subscription).await.text(), "a");
+        let topic = Some(Topic { name, message_transforms: vec![udf("later", "...")], ..Default::default() });
+        let failure = api.failure(UpdateTopicRequest { topic, update_mask: Some(mask(&["message_transforms"])) }).await;
+        assert!(failure.message.contains("SyntaxError"), "{failure:?}");
+    }
+}
+
+async fn enlarged_messages_are_spread_over_several_responses(backend: Backend) {
+    let fixture = Fixture::start(backend).await;
+    let api = fixture.api().await;
+    let enlarge = udf("f", "function f(m) { return { data: m.data.repeat(1.5e6) }; }");
+    let (topic, subscription) = api.pair_with(|s| s.message_transforms = vec![enlarge]).await;
+    let mut missing = api.publish_texts(&topic, &["a", "b", "c", "d", "e"]).await;
+    crate::fixture::eventually("every message", SOON, async || {
+        let pulled = api.pull_once(&subscription, 100).await;
+        assert!(pulled.len() <= 2, "{} messages of 1.5 MB", pulled.len());
+        missing.retain(|id| pulled.iter().all(|received| received.id() != id));
+        missing.is_empty()
+    })
+    .await;
+}
+
+/// The parent of a process that is running.
+fn parent_of(process: u32) -> Option<u32> {
+    let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
+    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
+    fields.next().filter(|state| *state != "Z").and(fields.next())?.parse().ok()
+}
+
+async fn workers_are_stopped_replaced_and_end_with_the_node(backend: Backend) {
+    use rustix::process::{Pid, Signal, kill_process};
+    let mut fixture = Fixture::start(backend).await;
+    let (api, node) = (fixture.api().await, fixture.nodes[0].id());
+    let worker = || {
+        let mut processes =
+            std::fs::read_dir("/proc").unwrap().filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+        processes.find(|process| parent_of(*process) == Some(node))
+    };
+    let code = "function f(m) { if (m.data === 'spin') Array.prototype.reverse.call({ length: 2 ** 53 - 1 }); return m; }";
+    let topic = shaped_topic(&api, "shaped", vec![udf("f", code)]).await;
+    assert!(worker().is_some());
+    let failure = api.failure(publish_request(&topic, [message("a"), message("spin")])).await;
+    assert!(failure.message.contains("message transform f: the function took longer than"), "{failure:?}");
+    assert_eq!(worker(), None);
+
+    api.publish_texts(&topic, &["the function still serves other messages"]).await;
+    kill_process(Pid::from_raw(worker().unwrap() as i32).unwrap(), Signal::KILL).unwrap();
+    api.publish_texts(&topic, &["a killed worker fails no message"]).await;
+
+    let last = worker().unwrap();
+    fixture.nodes[0].kill();
+    crate::fixture::eventually("the end of the worker", SOON, async || parent_of(last).is_none()).await;
 }

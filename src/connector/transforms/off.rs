@@ -12,6 +12,9 @@ const REFUSED: Error = Error::Unsupported("message_transforms");
 /// Messages leased at once for a subscription with transforms.
 pub(super) const MAX_LEASED: usize = 1;
 
+/// Does nothing in a build without message transforms.
+pub fn use_worker_processes() {}
+
 /// The functions of one topic or subscription, in order.
 pub(super) type Pipeline = Arc<[MessageTransform]>;
 

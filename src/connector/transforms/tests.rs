@@ -320,7 +320,7 @@ async fn transforms_are_checked_when_they_are_set() {
     for (transforms, part) in [
         (six(), "Maximum enabled transforms: 5. Enabled transforms: 6"),
         (vec![draft("f", "function f(m) { return m +; }", false)], "message_transforms[0].javascript_udf.code: SyntaxError"),
-        (vec![draft("f", "function f(m) { return m +; }", true)], "(line 1, column "),
+        (vec![draft("f", "function f(m) { return m +; }", false)], "(line 1, column "),
         (
             vec![draft("f", MIXED, false), draft("f", MIXED, true)],
             "message_transforms[1].javascript_udf.function_name: the function name 'f' is used twice",

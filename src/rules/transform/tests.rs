@@ -64,6 +64,8 @@ fn what_is_no_message_is_an_error_that_says_so() {
     for (code, part) in [
         ("function f() { return 5; }", "returned int"),
         ("function f() { return 'x'; }", "returned string"),
+        ("function f() { return { data: 'x'.repeat(3e7) }; }", "larger than"),
+        ("function f() { return { data: 'x', attributes: Array(5000).fill('x'.repeat(1e6)) }; }", "larger than"),
         ("function f() { return f; }", "not a message"),
         ("async function f(m) { return m; }", "promise"),
         ("function f() { return {}; }", "data of the returned message is of the type undefined"),

@@ -1,0 +1,78 @@
+//! What the pool sends to a worker and what it gets back. Both sides run the same executable, so the encoding has no version.
+
+use serde::{Deserialize, Serialize};
+
+use super::Pipeline;
+use crate::{
+    model::{EncodedMessage, MessageTransform},
+    rules::transform::{Metadata, TransformError},
+};
+
+#[derive(Clone, Serialize, Deserialize)]
+pub enum Job {
+    /// Has one outcome for each of the first inputs, and at least one.
+    Run { pipeline: Pipeline, inputs: Vec<Input> },
+    /// Loads a function without calling it. Has an outcome only if that fails.
+    Check(MessageTransform),
+}
+
+/// A message for a pipeline.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Input {
+    #[serde(with = "encoded")]
+    pub message: EncodedMessage,
+    pub metadata: Metadata,
+}
+
+/// What became of a message.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Outcome {
+    Passed(#[serde(with = "encoded")] EncodedMessage),
+    Dropped,
+    /// Which function failed, and why.
+    Failed {
+        function: String,
+        error: TransformError,
+    },
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Report {
+    pub outcomes: Vec<Outcome>,
+    /// The function that could not be interrupted, if any. The worker takes no further jobs.
+    pub stuck: Option<MessageTransform>,
+}
+
+impl Job {
+    pub fn functions(&self) -> &[MessageTransform] {
+        match self {
+            Self::Run { pipeline, .. } => pipeline,
+            Self::Check(transform) => std::slice::from_ref(transform),
+        }
+    }
+}
+
+impl Outcome {
+    pub fn failed(transform: &MessageTransform, error: TransformError) -> Self {
+        Self::Failed { function: transform.function_name.clone(), error }
+    }
+
+    /// The size of the resulting message.
+    pub fn bytes(&self) -> usize {
+        if let Self::Passed(message) = self { message.wire().len() } else { 0 }
+    }
+}
+
+mod encoded {
+    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+
+    use super::EncodedMessage;
+
+    pub fn serialize<S: Serializer>(message: &EncodedMessage, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(message.wire())
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<EncodedMessage, D::Error> {
+        EncodedMessage::scan_system(<&[u8]>::deserialize(deserializer)?.to_vec().into()).map_err(D::Error::custom)
+    }
+}
