@@ -1,5 +1,6 @@
 //! The HTTP server: listeners, connections, worker threads, request dispatch and health.
 
+mod authority;
 mod body;
 mod coalesce;
 pub(crate) mod connection;

@@ -20,6 +20,8 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::io::poll_read_buf;
 
+use super::authority::AuthorityRepair;
+
 /// Bytes read ahead, and bytes collected before a write goes out. Larger ones gained nothing when measured; half of it
 /// cost a third more processor time for deliveries of 1 KiB messages.
 pub const BUFFER_BYTES: usize = 128 * 1024;
@@ -64,6 +66,7 @@ pub enum Protocol {
 
 /// The protocol's end: what it reads is read ahead, what it writes is collected.
 pub struct Coalesce<S> {
+    authority: Option<AuthorityRepair>,
     shared: Arc<Mutex<Shared<S>>>,
 }
 
@@ -87,10 +90,15 @@ struct Shared<S> {
 pub fn coalesce<S>(stream: S) -> (Coalesce<S>, Flusher<S>) {
     let shared = Shared { stream, ahead: Vec::new(), ahead_at: 0, collected: Vec::new(), sent: 0, dirty: false };
     let shared = Arc::new(Mutex::new(shared));
-    (Coalesce { shared: shared.clone() }, Flusher { shared })
+    (Coalesce { authority: None, shared: shared.clone() }, Flusher { shared })
 }
 
 impl<S: AsyncRead + Unpin> Coalesce<S> {
+    /// Applies [`AuthorityRepair`] to what is read. For HTTP/2, before the first read.
+    pub fn repairing_authority(self) -> Self {
+        Self { authority: Some(AuthorityRepair::default()), ..self }
+    }
+
     /// Looks at the first bytes, which stay to be read.
     ///
     /// # Errors
@@ -230,8 +238,11 @@ impl<S: AsyncWrite + Unpin> Flusher<S> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Coalesce<S> {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        self.shared.lock().poll_read(cx, into)
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let start = into.filled().len();
+        ready!(self.shared.lock().poll_read(cx, into))?;
+        self.authority.take_if(|repair| !repair.apply(&mut into.filled_mut()[start..]));
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -131,7 +131,7 @@ impl Server {
             protocol = tokio::time::timeout(FIRST_BYTES_TIMEOUT, io.protocol()) => protocol.unwrap_or(Err(io::ErrorKind::TimedOut.into()))?,
             () = drain.cancelled() => return Ok(()),
         };
-        let io: TokioIo<Coalesce<S>> = TokioIo::new(io);
+        let io: TokioIo<Coalesce<S>> = TokioIo::new(if protocol == Protocol::Http2 { io.repairing_authority() } else { io });
         let dispatch = dispatch.for_peer(peer);
         match protocol {
             Protocol::Http1 => drive(http1.serve_connection(io, dispatch), &flusher, drain).await,
