@@ -172,6 +172,17 @@ pub fn some_ack_ids(failed: &[(String, AckFailure)]) -> Status {
     with_error_info(Code::Aborted, message, ack_id_info(failed))
 }
 
+/// Names only as many failed IDs as fit the `ErrorInfo` trailer, for a client that reads nothing else. Retryable IDs come first.
+pub(crate) fn ack_ids_in_trailer(mut failed: Vec<(String, AckFailure)>) -> Status {
+    failed.sort_by_key(|(_, failure)| *failure == AckFailure::Permanent);
+    let fitting =
+        (1..=failed.len()).take_while(|count| ack_id_info(&failed[..*count]).encoded_len() <= MAX_REPEATED_BYTES).count();
+    let (info, omitted) = (ack_id_info(&failed[..fitting]), failed.len() - fitting);
+    let error = Error::AckIds(failed);
+    let message = if omitted == 0 { error.to_string() } else { format!("{error} {omitted} more failed IDs are not listed.") };
+    with_error_info(code(&error), message, info)
+}
+
 fn violation_info(violation: &SchemaViolation) -> rpc::ErrorInfo {
     let metadata = [("message", "Message failed schema validation"), ("revisionInfo", &violation.revision_info)];
     rpc::ErrorInfo {

@@ -8,7 +8,7 @@ use tonic::{Request, Response, Status, metadata::MetadataMap};
 use crate::{
     api::{
         proto::pubsub::{AcknowledgeRequest, ModifyAckDeadlineRequest},
-        status::{some_ack_ids, to_status},
+        status::{ack_ids_in_trailer, some_ack_ids, to_status},
     },
     connector::{AckFailure, Connector, Error},
     model::{SubscriptionName, limits::MAX_ACK_REQUEST_BYTES},
@@ -86,6 +86,7 @@ fn answer(outcome: Result<(), Error>, metadata: &MetadataMap, ack_ids: &[String]
             Named::Some(ids) if repeats => some_ack_ids(&ids),
             Named::All(ids) | Named::Some(ids) => to_status(Error::AckIds(ids)),
         }),
+        Err(Error::AckIds(failed)) if is_php_over_grpc(metadata) => Err(ack_ids_in_trailer(failed)),
         Err(error) => Err(to_status(error)),
     }
 }
@@ -116,6 +117,12 @@ fn for_a_judge(failed: Vec<(String, AckFailure)>, ack_ids: &[String]) -> Named {
 /// Whether the caller is a client that reports the ids which an error does not list as failed too.
 fn judges_by_code(metadata: &MetadataMap) -> bool {
     is(metadata, &CLIENTS_THAT_JUDGE_BY_CODE)
+}
+
+/// Over REST the list is in the body and has no limit.
+fn is_php_over_grpc(metadata: &MetadataMap) -> bool {
+    let agent = metadata.get("user-agent").and_then(|value| value.to_str().ok()).unwrap_or_default();
+    is(metadata, &["gl-php/"]) && agent.contains("grpc-c/")
 }
 
 fn is(metadata: &MetadataMap, clients: &[&str]) -> bool {
@@ -151,6 +158,24 @@ mod tests {
         assert!(!judges_by_code(&metadata("gl-java/17 gapic/1.130 gax/2.60 grpc/1.70")));
         assert!(!judges_by_code(&metadata("x-gl-go/1")));
         assert!(!judges_by_code(&MetadataMap::new()));
+    }
+
+    #[test]
+    fn php_gets_its_trailer_within_8_kib_however_many_ids_failed() {
+        let mut failed: Vec<_> = (0..1000).map(|n| (format!("{n:0140}"), AckFailure::Permanent)).collect();
+        failed[999].1 = AckFailure::Transient;
+        let mut client = metadata("gl-php/8.3 gccl/2.9 gax/1.36 grpc/1.70 rest/1.36");
+        let status = |client: &MetadataMap| answer(Err(Error::AckIds(failed.clone())), client, &[], true).unwrap_err();
+        assert!(status(&client).details().len() > 140_000, "REST lists every ID");
+
+        client.insert("user-agent", "grpc-php/1.70.0 grpc-c/45.0.0 (linux; chttp2)".parse().unwrap());
+        let status = status(&client);
+        let trailer = status.metadata().get_bin("google.rpc.errorinfo-bin").unwrap().to_bytes().unwrap();
+        let listed = crate::api::proto::rpc::ErrorInfo::decode(trailer).unwrap().metadata;
+        assert!(listed[&failed[999].0].starts_with("TRANSIENT_FAILURE"));
+        assert!(status.message().ends_with(&format!(" {} more failed IDs are not listed.", 1000 - listed.len())));
+        let response = status.into_http::<()>();
+        assert!(response.headers().iter().map(|(name, value)| name.as_str().len() + value.len() + 32).sum::<usize>() < 8 << 10);
     }
 
     #[test]
