@@ -5,7 +5,10 @@ use std::sync::Arc;
 use prost::Message;
 use tonic::{Request, Response, Status, async_trait};
 
-use super::gate::{Detach, Gate};
+use super::{
+    gate::{Detach, Gate},
+    publish_order::PUBLISHES,
+};
 use crate::{
     api::{
         convert,
@@ -50,7 +53,9 @@ impl Publisher for PublisherService {
         let request = request.into_inner();
         let topic = convert::name(&request.topic)?;
         check_request_size(request.encoded_len()).map_err(to_status)?;
+        let in_flight = PUBLISHES.begin(&request.messages);
         let ids = self.connector.publish(&topic, request.messages).await.map_err(to_status)?;
+        in_flight.confirm(&ids);
         Ok(Response::new(pb::PublishResponse { message_ids: ids.iter().map(u64::to_string).collect() }))
     }
 

@@ -7,7 +7,10 @@ use prost::Message;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::{
-    super::gate::{self, Gate},
+    super::{
+        gate::{self, Gate},
+        publish_order::PUBLISHES,
+    },
     received,
     tracked::Tracking,
 };
@@ -53,7 +56,13 @@ pub async fn streaming_pull(
     let opening = opening(first).map_err(to_status)?;
     let requests = requests.map(|request| request.map_err(broken).and_then(later));
     let responses = connector.stream(opening, requests).await.map_err(ended)?;
-    let responses = responses.map(|response| response.map(encode).map_err(ended));
+    let responses = responses.then(|response| async {
+        let response = response.map_err(ended)?;
+        if let Some(first) = response.messages.first() {
+            PUBLISHES.before_delivery(&first.message).await;
+        }
+        Ok::<_, Status>(encode(response))
+    });
     let responses: StreamingPullStream = match refused {
         None => Box::pin(responses),
         Some(refused) => ended_by(Box::pin(responses), refused),
