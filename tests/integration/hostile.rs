@@ -1,5 +1,8 @@
 //! Clients that mean harm: they may lose their connection, and nobody else loses anything.
 
+mod frames;
+mod memory;
+
 use std::{
     net::SocketAddr,
     time::{Duration, Instant},

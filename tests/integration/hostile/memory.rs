@@ -1,0 +1,92 @@
+//! No request adds more than 100 MiB to a node's peak memory. Each case has a node of its own, because the allocator keeps
+//! freed memory for a while.
+
+use landline::api::proto::FILE_DESCRIPTOR_SET;
+use prost_reflect::{DescriptorPool, MessageDescriptor};
+use serde_json::{Map, Value, json};
+
+use crate::{
+    fixture::{Backend, Fixture, rest},
+    for_one_backend,
+};
+
+for_one_backend!(no_list_of_any_method_is_decoded_past_the_limit, costly_rest_requests_take_bounded_memory);
+
+const MAX_GROWTH_MIB: u64 = 100;
+
+fn peak_mib(fixture: &Fixture) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", fixture.nodes[0].id())).unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+    line.trim_end_matches("kB").trim().parse::<u64>().unwrap() / 1024
+}
+
+fn field(number: u32, content: &Vec<u8>) -> Vec<u8> {
+    let mut encoded = Vec::new();
+    prost::encoding::bytes::encode(number, content, &mut encoded);
+    encoded
+}
+
+/// For each list or map of strings or messages within `message`, a request in which it has `count` empty elements.
+fn floods(message: &MessageDescriptor, count: usize, depth: usize) -> Vec<Vec<u8>> {
+    let mut requests = Vec::new();
+    for declared in message.fields() {
+        if declared.is_map() || declared.is_list() && !declared.is_packed() {
+            requests.push(field(declared.number(), &Vec::new()).repeat(count));
+        }
+        if let Some(inner) = declared.kind().as_message().filter(|_| depth > 0) {
+            requests.extend(floods(inner, count, depth - 1).iter().map(|content| field(declared.number(), content)));
+        }
+    }
+    requests
+}
+
+async fn no_list_of_any_method_is_decoded_past_the_limit(backend: Backend) {
+    let fixture = Fixture::start(backend).await;
+    let before = peak_mib(&fixture);
+    let client = reqwest::Client::builder().http2_prior_knowledge().build().unwrap();
+    let mut cases = 0;
+    for service in DescriptorPool::decode(FILE_DESCRIPTOR_SET).unwrap().services() {
+        for method in service.methods() {
+            let url = format!("http://{}/{}/{}", fixture.nodes[0].address, service.full_name(), method.name());
+            for request in floods(&method.input(), 1_000_000, 4) {
+                let body = [&[0][..], &(request.len() as u32).to_be_bytes(), &request].concat();
+                let response = client.post(&url).header("content-type", "application/grpc").body(body).send().await.unwrap();
+                let status = tonic::Status::from_header_map(response.headers()).unwrap();
+                assert_eq!(status.code(), tonic::Code::InvalidArgument, "{url}: {status}");
+                assert!(status.message().contains("more than 120000 list elements"), "{url}: {status}");
+                cases += 1;
+            }
+        }
+    }
+    assert!(cases > 30, "{cases}");
+    assert!(peak_mib(&fixture) - before <= MAX_GROWTH_MIB);
+}
+
+async fn costly_rest_requests_take_bounded_memory(backend: Backend) {
+    let messages = |message: Value, count| format!("{{messages: [{}]}}", format!("{message},").repeat(count));
+    let attributes: Map<_, _> = (0..100).map(|n| (format!("k{n}"), "v".repeat(80).into())).collect();
+    let schema = |text: String| json!({"schema": {"type": "PROTOCOL_BUFFER", "definition": text}}).to_string();
+    let fields: String = (1..19_000).map(|n| format!("M f{n}={n};")).collect();
+    for (verb, path, body, status, expected) in [
+        ("POST", "topics/plain:publish", messages(json!({"data": ""}), 745_000), 400, "more than 10000 objects"),
+        ("POST", "topics/plain:publish", messages(json!({"attributes": attributes}), 1000), 200, "messageIds"),
+        ("POST", "topics/plain:publish", "{'messages': {data: 'aG\nk=',}}".into(), 200, "messageIds"),
+        ("POST", "topics/enlarging:publish", messages(json!({"data": "eA=="}), 1000), 400, "larger than 20971520 bytes"),
+        ("PATCH", "topics/plain", format!("{{updateMask: '{}'}}", "a,".repeat(5_000_000)), 400, "more than 1000 paths"),
+        ("POST", "schemas:validate", schema(format!("package {}a; message M {{}}", "a.".repeat(60_000))), 400, "components"),
+        ("POST", "schemas:validate", schema(format!("edition='2023'; message M {{{fields}}}")), 200, "{}"),
+    ] {
+        let fixture = Fixture::start(backend).await;
+        let address = fixture.nodes[0].address;
+        let enlarge = json!({"functionName": "f", "code": "function f(m) { return { data: m.data.repeat(9e6) }; }"});
+        for (id, topic) in [("plain", json!({})), ("enlarging", json!({"messageTransforms": [{"javascriptUdf": enlarge}]}))] {
+            rest::json(address, "PUT", &format!("/v1/projects/demo/topics/{id}"), topic).await.success();
+        }
+        let before = peak_mib(&fixture);
+        let answer = rest::send(address, verb, &format!("/v1/projects/demo/{path}"), &[], body).await;
+        let text = String::from_utf8_lossy(&answer.body);
+        assert!(answer.status == status && text.contains(expected), "{path}: {text}");
+        let growth = peak_mib(&fixture) - before;
+        assert!(growth <= MAX_GROWTH_MIB, "{path} ({expected}): {growth} MiB");
+    }
+}
