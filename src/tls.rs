@@ -8,6 +8,7 @@ mod peer;
 mod server;
 
 pub use client::{Client, PROBES, Trust};
+pub(crate) use client::{client_config, pinned_config};
 pub use files::Watched;
 pub use peer::PeerName;
 pub use server::{Acceptor, ClientAuth, ServerFiles};

@@ -11,7 +11,10 @@ use http::Uri;
 use hyper_util::rt::TokioIo;
 use rustls::{
     ClientConfig, DigitallySignedStruct, SignatureScheme,
-    client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    client::{
+        WantsClientCert,
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    },
     crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature},
     pki_types::{CertificateDer, ServerName, UnixTime},
 };
@@ -51,25 +54,7 @@ impl Client {
     /// # Errors
     /// Which file is missing or wrong.
     pub fn new(trust: &Trust, identity: Option<(&Path, &Path)>) -> Result<Self, TlsError> {
-        let setup = |e: rustls::Error| TlsError::Setup(e.to_string());
-        let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().map_err(setup)?;
-        let builder = match trust {
-            Trust::System => builder.with_platform_verifier().map_err(setup)?,
-            Trust::Roots(path) => builder.with_root_certificates(roots(path, &read(path)?)?),
-            Trust::Exactly(path) => {
-                let expected = certificates(path, &read(path)?)?.swap_remove(0);
-                builder.dangerous().with_custom_certificate_verifier(Arc::new(Exactly { expected, provider: provider() }))
-            }
-        };
-        let mut config = match identity {
-            None => builder.with_no_client_auth(),
-            Some((certificate, key)) => {
-                let chain = certificates(certificate, &read(certificate)?)?;
-                let key = private_key(key, &read(key)?)?;
-                let refused = |e: rustls::Error| TlsError::Refused(certificate.to_owned(), e.to_string());
-                builder.with_client_auth_cert(chain, key).map_err(refused)?
-            }
-        };
+        let mut config = client_config(trust, identity)?;
         config.alpn_protocols = vec![b"h2".to_vec()];
         Ok(Self { connector: Arc::new(config).into() })
     }
@@ -92,10 +77,44 @@ impl Client {
     }
 }
 
-/// Trusts one certificate: that of a server whose files are at hand.
+/// A client configuration for any protocol. `identity` is the client's certificate and private key.
+pub(crate) fn client_config(trust: &Trust, identity: Option<(&Path, &Path)>) -> Result<ClientConfig, TlsError> {
+    let builder = match trust {
+        Trust::System => builder()?.with_platform_verifier().map_err(|e| TlsError::Setup(e.to_string()))?,
+        Trust::Roots(path) => builder()?.with_root_certificates(roots(path, &read(path)?)?),
+        Trust::Exactly(path) => pinned(vec![certificates(path, &read(path)?)?.swap_remove(0)])?,
+    };
+    with_identity(builder, identity)
+}
+
+/// A configuration that trusts any of the certificates in a file, regardless of name, issuer and expiry.
+pub(crate) fn pinned_config(path: &Path, identity: Option<(&Path, &Path)>) -> Result<ClientConfig, TlsError> {
+    with_identity(pinned(certificates(path, &read(path)?)?)?, identity)
+}
+
+type Builder<State> = rustls::ConfigBuilder<ClientConfig, State>;
+
+fn builder() -> Result<Builder<rustls::WantsVerifier>, TlsError> {
+    ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .map_err(|e| TlsError::Setup(e.to_string()))
+}
+
+fn pinned(expected: Vec<CertificateDer<'static>>) -> Result<Builder<WantsClientCert>, TlsError> {
+    Ok(builder()?.dangerous().with_custom_certificate_verifier(Arc::new(Exactly { expected, provider: provider() })))
+}
+
+fn with_identity(builder: Builder<WantsClientCert>, identity: Option<(&Path, &Path)>) -> Result<ClientConfig, TlsError> {
+    let Some((certificate, key)) = identity else { return Ok(builder.with_no_client_auth()) };
+    let chain = certificates(certificate, &read(certificate)?)?;
+    let key = private_key(key, &read(key)?)?;
+    builder.with_client_auth_cert(chain, key).map_err(|e| TlsError::Refused(certificate.to_owned(), e.to_string()))
+}
+
+/// Trusts only the listed certificates.
 #[derive(Debug)]
 struct Exactly {
-    expected: CertificateDer<'static>,
+    expected: Vec<CertificateDer<'static>>,
     provider: Arc<CryptoProvider>,
 }
 
@@ -108,7 +127,7 @@ impl ServerCertVerifier for Exactly {
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        if *presented == self.expected {
+        if self.expected.iter().any(|expected| expected == presented) {
             Ok(ServerCertVerified::assertion())
         } else {
             Err(rustls::Error::General("the server has another certificate than the file".into()))
