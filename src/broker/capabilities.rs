@@ -35,3 +35,35 @@ pub struct Guarantee {
     /// Ways in which confirmed messages can still be lost, each with its remedy.
     pub risks: Vec<String>,
 }
+
+impl Guarantee {
+    /// The guarantee of an engine in this process: `fsync` is `None` if it has no disk.
+    pub(crate) fn local(fsync: Option<bool>) -> Self {
+        let risk = match fsync {
+            None => Some("a restart loses all messages: set BROKER_URL to a persistent broker"),
+            Some(false) => Some("a crash loses recent writes: set DURABILITY=fsync"),
+            Some(true) => None,
+        };
+        Self { fsync: risk.is_none(), replicas: 0, risks: risk.into_iter().map(str::to_owned).collect() }
+    }
+
+    /// What holds for a write that may go to either of two servers.
+    pub(crate) fn weakest(self, other: Self) -> Self {
+        let mut risks = [self.risks, other.risks].concat();
+        risks.sort();
+        risks.dedup();
+        Self { fsync: self.fsync && other.fsync, replicas: self.replicas.min(other.replicas), risks }
+    }
+}
+
+/// In the terms of the `DURABILITY` setting, without the risks.
+impl std::fmt::Display for Guarantee {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match (self.fsync, self.replicas) {
+            (false, 0) => f.write_str("none"),
+            (true, 0) => f.write_str("fsync"),
+            (false, count) => write!(f, "replicas:{count}"),
+            (true, count) => write!(f, "fsync, replicas:{count}"),
+        }
+    }
+}

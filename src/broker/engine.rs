@@ -3,13 +3,16 @@
 use std::{path::Path, sync::Arc};
 
 use super::{
-    Broker, BrokerError,
+    Broker, BrokerError, Guarantee,
     embedded::{self, Embedded},
     redis,
 };
 
 /// Schemes of Redis URLs: plain or TLS; one server, a cluster, or found through Sentinel.
-const REDIS_SCHEMES: [&str; 6] = ["redis", "rediss", "redis+cluster", "rediss+cluster", "redis+sentinel", "rediss+sentinel"];
+fn is_redis_scheme(scheme: &str) -> bool {
+    let base = scheme.strip_suffix("+cluster").or_else(|| scheme.strip_suffix("+sentinel")).unwrap_or(scheme);
+    matches!(base, "redis" | "rediss" | "valkey" | "valkeys")
+}
 
 /// What must hold a message before its publish is confirmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,7 +51,7 @@ impl<'u> Engine<'u> {
         }
         let (scheme, rest) = url.split_once("://")?;
         let host = rest.split(['/', '?']).next().unwrap_or_default();
-        (REDIS_SCHEMES.contains(&scheme) && !host.is_empty() && !rest.contains(' ')).then_some(Self::Redis(url))
+        (is_redis_scheme(scheme) && !host.is_empty() && !rest.contains(' ')).then_some(Self::Redis(url))
     }
 
     /// Whether the data is in another process, which may have replicas and may be unreachable for a while.
@@ -66,6 +69,15 @@ impl<'u> Engine<'u> {
         match self {
             Self::Embedded(_) | Self::Memory => Ok(()),
             Self::Redis(url) => redis::check_url(url),
+        }
+    }
+
+    /// Finds out which guarantee a node would give, without changing anything in the broker.
+    pub(crate) async fn probe(self, options: &Options) -> Result<Guarantee, BrokerError> {
+        match self {
+            Self::Embedded(_) => Ok(Guarantee::local(Some(options.durability != Some(Durability::None)))),
+            Self::Memory => Ok(Guarantee::local(None)),
+            Self::Redis(url) => redis::probe(url, redis_options(options).durability).await,
         }
     }
 

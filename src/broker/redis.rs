@@ -77,12 +77,12 @@ pub use inspect::inspect;
 /// # Errors
 /// What is wrong with it, without its password.
 pub fn check_url(url: &str) -> Result<(), String> {
-    let address = Address::parse(url)?;
-    let client = address.endpoints.first().map(|endpoint| address.client(endpoint)).transpose();
-    client.map(drop).map_err(|e| match e {
-        BrokerError::Unavailable(text) => text,
-        other => other.to_string(),
-    })
+    Address::parse(url)?.tls.filter(address::Tls::names_files).map_or(Ok(()), |tls| tls.config().map(drop))
+}
+
+/// Reads the guarantee that a node would give on these servers, without writing to them.
+pub(crate) async fn probe(url: &str, durability: Durability) -> Result<super::Guarantee, BrokerError> {
+    Shards::probe(Address::parse(url).map_err(BrokerError::Unavailable)?, durability).await
 }
 
 /// Settings of the engine.
@@ -112,7 +112,7 @@ impl Redis {
     async fn start(url: &str, options: Options) -> Result<Arc<Self>, BrokerError> {
         let (told, happened) = mpsc::unbounded_channel();
         let shards = Shards::open(Address::parse(url).map_err(BrokerError::Unavailable)?, options.durability, told).await?;
-        let engine = Engine::new(shards, options.durability, options.set_clock);
+        let engine = Engine::new(shards, options.set_clock);
         engine.learn_time().await?;
         engine.check_format().await?;
         engine.check_catalog().await?;
@@ -229,6 +229,10 @@ impl Broker for Redis {
 
     fn capabilities(&self) -> Capabilities {
         Capabilities::shared("Redis")
+    }
+
+    fn guarantee(&self) -> Option<super::Guarantee> {
+        self.engine.shards.guarantee()
     }
 
     fn is_shared(&self) -> bool {

@@ -45,7 +45,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("engine", &["embedded", "redis", "broker", "model"]),
     ("embedded", &["queue", "broker", "model"]),
     ("queue", &["broker", "model"]),
-    ("redis", &["broker", "model"]),
+    ("redis", &["tls", "broker", "model"]),
     ("broker", &["model"]),
     ("model", &[]),
     // Spans and metrics on their way out: what they are of is said by others.

@@ -26,6 +26,7 @@ for_redis!(
     leases_stay_valid_across_a_restart_of_redis,
     a_server_that_starts_first_waits_for_its_redis,
     a_redis_behind_tls_needs_the_right_certificates,
+    a_redis_reached_by_ip_is_verified_by_server_name_or_pin,
     a_cluster_behind_tls_is_used_like_any_other,
     a_redis_that_lost_everything_is_filled_anew,
 );
@@ -155,6 +156,43 @@ async fn a_redis_behind_tls_needs_the_right_certificates(backend: Backend) {
     // One that trusts only the system's authorities starts, says why it can't serve, and goes on trying.
     let stranger = start(format!("rediss://localhost:{port}"), "stranger.log");
     eventually("the reason is logged", SOON, async || stranger.log_tail().to_lowercase().contains("certificate")).await;
+}
+
+/// The certificate is self-signed and names neither the URL's host nor the addresses that the Cluster announces.
+async fn a_redis_reached_by_ip_is_verified_by_server_name_or_pin(_: Backend) {
+    use landline::broker::redis;
+    let directory = tempfile::tempdir().unwrap();
+    let write = |name: &str, pem: String| {
+        let path = directory.path().join(name);
+        std::fs::write(&path, pem).unwrap();
+        path.to_str().unwrap().to_owned()
+    };
+    let [own, other] = [(); 2].map(|()| rcgen::generate_simple_self_signed(["redis.test".to_owned()]).unwrap());
+    let (certificate, key) = (write("own.crt", own.cert.pem()), write("own.key", own.signing_key.serialize_pem()));
+    let (wrong, both) = (write("other.crt", other.cert.pem()), write("both.crt", other.cert.pem() + &own.cert.pem()));
+    let options = [
+        ["--tls-port", "0"],
+        ["--tls-cluster", "yes"],
+        ["--tls-cert-file", &certificate],
+        ["--tls-key-file", &key],
+        ["--tls-ca-cert-file", &certificate],
+        ["--tls-auth-clients", "no"],
+    ];
+    let cluster = RedisCluster::start_with(directory.path(), options.as_flattened(), &["--tls", "--cacert", &certificate]);
+    for (parameters, expected) in [
+        (format!("tls_ca={certificate}&tls_server_name=redis.test"), None),
+        (format!("tls_pin={both}"), None),
+        (format!("tls_ca={certificate}"), Some("set tls_server_name")),
+        (format!("tls_ca={certificate}&tls_server_name=other.test"), Some("other.test")),
+        (format!("tls_pin={wrong}"), Some("certificate")),
+    ] {
+        let url = format!("valkeys+cluster://{}?{parameters}", cluster.addresses[0]);
+        match (redis::Redis::open(&url, redis::Options::default()).await, expected) {
+            (Ok(broker), None) => broker.ready().await.unwrap(),
+            (Err(error), Some(expected)) if error.to_string().contains(expected) => {}
+            (opened, _) => panic!("{parameters}: {:?}", opened.err()),
+        }
+    }
 }
 
 /// Every server of a Cluster is spoken to over TLS, also those that the Cluster names.

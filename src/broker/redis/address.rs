@@ -3,12 +3,15 @@
 //! `redis://user:password@host:port/database`, `rediss://…` for TLS, `redis+cluster://h1:p1,h2:p2`,
 //! `redis+sentinel://h1:p1,h2:p2/master?db=0&sentinel_user=…&sentinel_password=…`. The last two take `rediss+…` for TLS. With TLS,
 //! `tls_ca=FILE` names the certificates to trust in place of the system's, `tls_cert=FILE&tls_key=FILE` the client's own.
+//! `tls_pin=FILE` trusts exactly the certificates in a file, and `tls_server_name=NAME` is verified in place of each host.
+//! `valkey` and `valkeys` are synonyms of `redis` and `rediss`.
 
 use std::{fmt, path::PathBuf};
 
-use redis::{Client, ClientTlsConfig, ConnectionAddr, ConnectionInfo, IntoConnectionInfo, RedisConnectionInfo, TlsCertificates};
+use redis::RedisConnectionInfo;
+use rustls::{ClientConfig, pki_types::ServerName};
 
-use crate::broker::BrokerError;
+use crate::tls::{self, Trust};
 
 const DEFAULT_PORT: u16 = 6379;
 const DEFAULT_SENTINEL_PORT: u16 = 26379;
@@ -45,31 +48,50 @@ pub struct Address {
     pub arrangement: Arrangement,
     pub endpoints: Vec<Endpoint>,
     pub database: i64,
-    pub tls: bool,
+    pub tls: Option<Tls>,
     username: Option<String>,
     password: Option<String>,
     sentinel_user: Option<String>,
     sentinel_password: Option<String>,
-    files: Files,
 }
 
-/// PEM files for TLS, read at each connection.
+/// TLS parameters. The PEM files are read for each new connection.
 #[derive(Clone, Default)]
-struct Files {
+pub struct Tls {
     ca: Option<PathBuf>,
+    pin: Option<PathBuf>,
     cert: Option<PathBuf>,
     key: Option<PathBuf>,
+    server_name: Option<ServerName<'static>>,
 }
 
-impl Files {
-    fn read(&self) -> Result<TlsCertificates, String> {
-        let read = |path: &PathBuf| std::fs::read(path).map_err(|e| format!("{}: {e}", path.display()));
-        let client_tls = match (&self.cert, &self.key) {
-            (Some(cert), Some(key)) => Some(ClientTlsConfig { client_cert: read(cert)?, client_key: read(key)? }),
-            _ => None,
+impl Tls {
+    /// # Errors
+    /// Which file is missing or invalid.
+    pub fn config(&self) -> Result<ClientConfig, String> {
+        let identity = self.cert.as_deref().zip(self.key.as_deref());
+        let config = match &self.pin {
+            Some(pin) => tls::pinned_config(pin, identity),
+            None => tls::client_config(&self.ca.clone().map_or(Trust::System, Trust::Roots), identity),
         };
-        Ok(TlsCertificates { client_tls, root_cert: self.ca.as_ref().map(read).transpose()? })
+        config.map_err(|error| error.to_string())
     }
+
+    pub fn names_files(&self) -> bool {
+        self.ca.is_some() || self.pin.is_some() || self.cert.is_some()
+    }
+
+    /// The name that is sent to a server and expected in its certificate.
+    ///
+    /// # Errors
+    /// If the host is neither a DNS name nor an IP address.
+    pub fn server_name(&self, server: &Endpoint) -> Result<ServerName<'static>, String> {
+        self.server_name.clone().map_or_else(|| server_name(&server.host), Ok)
+    }
+}
+
+fn server_name(name: &str) -> Result<ServerName<'static>, String> {
+    ServerName::try_from(name.to_owned()).map_err(|_| format!("'{name}' is not a valid TLS server name"))
 }
 
 impl fmt::Debug for Address {
@@ -77,10 +99,6 @@ impl fmt::Debug for Address {
         // Without the password: this is printed.
         write!(f, "{:?} {:?} database {}", self.arrangement, self.endpoints, self.database)
     }
-}
-
-fn refuse(what: impl fmt::Display) -> BrokerError {
-    BrokerError::Unavailable(what.to_string())
 }
 
 fn decode(text: &str) -> Result<String, String> {
@@ -133,13 +151,15 @@ impl Address {
             username = Some(decode(user)?).filter(|u| !u.is_empty());
             password = Some(decode(secret)?).filter(|p| !p.is_empty());
         }
-        let (mut database, mut sentinel_user, mut sentinel_password, mut files) = (0u32, None, None, Files::default());
+        let (mut database, mut sentinel_user, mut sentinel_password, mut files) = (0u32, None, None, Tls::default());
         for (name, value) in query.split('&').filter(|p| !p.is_empty()).map(|p| p.split_once('=').unwrap_or((p, ""))) {
             match name {
                 "db" => database = value.parse().map_err(|_| format!("db '{value}' is not a number"))?,
                 "sentinel_user" => sentinel_user = Some(decode(value)?),
                 "sentinel_password" => sentinel_password = Some(decode(value)?),
-                "tls_ca" | "tls_cert" | "tls_key" if !tls => return Err(format!("{name} needs a scheme with TLS, rediss")),
+                _ if name.starts_with("tls_") && !tls => return Err(format!("{name} needs a scheme with TLS, {base}s")),
+                "tls_pin" => files.pin = Some(decode(value)?.into()),
+                "tls_server_name" => files.server_name = Some(server_name(&decode(value)?)?),
                 "tls_ca" => files.ca = Some(decode(value)?.into()),
                 "tls_cert" => files.cert = Some(decode(value)?.into()),
                 "tls_key" => files.key = Some(decode(value)?.into()),
@@ -148,6 +168,9 @@ impl Address {
         }
         if files.cert.is_some() != files.key.is_some() {
             return Err("tls_cert and tls_key go together".to_owned());
+        }
+        if files.ca.is_some() && files.pin.is_some() {
+            return Err("tls_ca and tls_pin cannot be combined".to_owned());
         }
         let arrangement = match kind {
             "" => Arrangement::Single,
@@ -174,74 +197,34 @@ impl Address {
             arrangement,
             endpoints,
             database: database.into(),
-            tls,
+            tls: tls.then_some(files),
             username,
             password,
             sentinel_user,
             sentinel_password,
-            files,
         })
     }
 
-    /// Makes ready to connect to one of the data servers.
-    ///
-    /// # Errors
-    /// [`BrokerError::Unavailable`] when the files for TLS can't be used.
-    pub fn client(&self, endpoint: &Endpoint) -> Result<Client, BrokerError> {
-        self.client_of(endpoint, self.connection_info(endpoint)?)
+    /// The credentials and database for data servers.
+    pub fn login(&self) -> RedisConnectionInfo {
+        login(self.username.as_deref(), self.password.as_deref()).set_db(self.database)
     }
 
-    /// Makes ready to connect to one of the sentinels; their user and password are their own, given as the
-    /// parameters `sentinel_user` and `sentinel_password`.
-    ///
-    /// # Errors
-    /// As [`client`](Self::client).
-    pub fn sentinel(&self, endpoint: &Endpoint) -> Result<Client, BrokerError> {
-        self.client_of(endpoint, self.sentinel_info(endpoint)?)
+    /// Sentinels have credentials of their own.
+    pub fn sentinel_login(&self) -> RedisConnectionInfo {
+        login(self.sentinel_user.as_deref(), self.sentinel_password.as_deref())
     }
+}
 
-    fn client_of(&self, endpoint: &Endpoint, info: ConnectionInfo) -> Result<Client, BrokerError> {
-        let files = self.files.read().map_err(refuse)?;
-        let client = if self.tls { Client::build_with_tls(info, files) } else { Client::open(info) };
-        client.map_err(|e| refuse(format!("{endpoint}: {e}")))
+fn login(username: Option<&str>, password: Option<&str>) -> RedisConnectionInfo {
+    let mut login = RedisConnectionInfo::default().set_skip_set_lib_name();
+    if let Some(username) = username {
+        login = login.set_username(username);
     }
-
-    fn connection_info(&self, endpoint: &Endpoint) -> Result<ConnectionInfo, BrokerError> {
-        let mut settings = RedisConnectionInfo::default().set_db(self.database).set_skip_set_lib_name();
-        if let Some(username) = &self.username {
-            settings = settings.set_username(username);
-        }
-        if let Some(password) = &self.password {
-            settings = settings.set_password(password);
-        }
-        self.to(endpoint, settings)
+    if let Some(password) = password {
+        login = login.set_password(password);
     }
-
-    fn sentinel_info(&self, endpoint: &Endpoint) -> Result<ConnectionInfo, BrokerError> {
-        let mut settings = RedisConnectionInfo::default().set_skip_set_lib_name();
-        if let Some(username) = &self.sentinel_user {
-            settings = settings.set_username(username);
-        }
-        if let Some(password) = &self.sentinel_password {
-            settings = settings.set_password(password);
-        }
-        self.to(endpoint, settings)
-    }
-
-    fn to(&self, endpoint: &Endpoint, settings: RedisConnectionInfo) -> Result<ConnectionInfo, BrokerError> {
-        let (host, port) = (endpoint.host.clone(), endpoint.port);
-        let addr = if self.tls {
-            ConnectionAddr::TcpTls { host, port, insecure: false, tls_params: None }
-        } else {
-            ConnectionAddr::Tcp(host, port)
-        };
-        if !addr.is_supported() {
-            return Err(refuse("TLS to Redis is not built in"));
-        }
-        let info = addr.into_connection_info().map_err(refuse)?;
-        let tcp = redis::io::tcp::TcpSettings::default().set_nodelay(true);
-        Ok(info.set_redis_settings(settings).set_tcp_settings(tcp))
-    }
+    login
 }
 
 #[cfg(test)]
@@ -252,11 +235,11 @@ mod tests {
     fn every_form_of_url_is_understood() {
         let plain = Address::parse("redis://u%40x:p%3A1@[::1]:7000/3").unwrap();
         assert_eq!(plain.endpoints, [Endpoint { host: "::1".into(), port: 7000 }]);
-        assert_eq!((plain.database, plain.tls), (3, false));
+        assert_eq!((plain.database, plain.tls.is_some()), (3, false));
         assert_eq!((plain.username.as_deref(), plain.password.as_deref()), (Some("u@x"), Some("p:1")));
         let cluster = Address::parse("rediss+cluster://a,b:1").unwrap();
         assert_eq!(cluster.endpoints.iter().map(|e| e.port).collect::<Vec<_>>(), [6379, 1]);
-        assert!(cluster.tls && cluster.arrangement == Arrangement::Cluster);
+        assert!(cluster.tls.is_some() && cluster.arrangement == Arrangement::Cluster);
         let sentinel = Address::parse("redis+sentinel://a,b/main?db=2").unwrap();
         assert_eq!(sentinel.arrangement, Arrangement::Sentinel("main".into()));
         assert_eq!((sentinel.endpoints[0].port, sentinel.database), (26379, 2));
@@ -274,6 +257,9 @@ mod tests {
             ("redis://h?x=1", "unknown parameter 'x'"),
             ("redis://h/1?db=2", "given twice"),
             ("redis://h?tls_ca=/x", "tls_ca needs a scheme with TLS"),
+            ("valkey://h?tls_pin=/x", "tls_pin needs a scheme with TLS, valkeys"),
+            ("rediss://h?tls_pin=/x&tls_ca=/y", "cannot be combined"),
+            ("rediss://h?tls_server_name=a%20b", "'a b' is not a valid TLS server name"),
             ("rediss://h?tls_cert=/x", "tls_cert and tls_key go together"),
         ] {
             let text = Address::parse(url).unwrap_err();

@@ -124,8 +124,7 @@ impl Engine {
 
     async fn follow(self: &Arc<Self>, first: bool) -> Result<(), BrokerError> {
         let unavailable = |e: redis::RedisError| BrokerError::Unavailable(e.to_string());
-        let client = self.shards.client().await?;
-        let mut channel = client.get_async_pubsub().await.map_err(unavailable)?;
+        let mut channel = self.shards.pubsub().await?;
         let events = events_channel(self.shards.database());
         channel.subscribe(&events).await.map_err(unavailable)?;
         channel.subscribe(node_channel(&self.node_hex())).await.map_err(unavailable)?;

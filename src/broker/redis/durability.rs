@@ -1,101 +1,140 @@
 //! What a confirmed write survives, and whether the servers are set up for it.
 
-use std::{collections::HashMap, time::Duration};
+use std::collections::HashMap;
 
-use redis::{aio::MultiplexedConnection, cmd};
+use redis::{RedisResult, aio::MultiplexedConnection, cmd};
 
-use super::replicas::connected;
-use crate::broker::BrokerError;
+use super::replicas::Replication;
+use crate::broker::Guarantee;
 
 /// What must have happened to a write before it is confirmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Durability {
-    /// Redis has done with it what it is set up for; less than its disk is warned about.
+    /// Redis has persisted it as configured, and every connected replica has it.
     #[default]
     AsConfigured,
-    /// Redis has it in memory.
+    /// The primary has it in memory. Replicas are not awaited.
     None,
-    /// Redis has written it to its disk. Needs `appendonly yes` and `appendfsync always`.
+    /// The primary has synced it to disk, and every connected replica has it. Needs `appendonly yes` and `appendfsync always`.
     Fsync,
     /// All replicas that are connected have it too, and at least this many.
     Replicas(u32),
 }
 
-/// Longest wait for replicas. Beyond it the write is not confirmed, though it may have been made.
-pub const REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
-
-fn settings(answer: redis::RedisResult<HashMap<String, String>>) -> HashMap<String, String> {
-    answer.unwrap_or_default()
+impl Durability {
+    pub(super) fn minimum_replicas(self) -> u32 {
+        if let Self::Replicas(count) = self { count } else { 0 }
+    }
 }
 
-/// Names the run of a server: another one after a restart.
-///
-/// # Errors
-/// The connection's.
-pub async fn run_id(connection: &mut MultiplexedConnection) -> redis::RedisResult<String> {
-    let info: String = cmd("INFO").arg("server").query_async(connection).await?;
-    Ok(info.lines().find_map(|line| line.strip_prefix("run_id:")).unwrap_or_default().trim().to_owned())
+/// When a server syncs its append-only file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Persistence {
+    Off,
+    /// The file is enabled, but only `CONFIG` tells when it is synced.
+    Unverified,
+    /// After the response, because of this setting.
+    Deferred(String),
+    Always,
 }
 
-/// Looks at a server before it is used, and now and then after. `first`: what is no fault is said in the log.
+/// A server's role and the settings that can lose messages.
 ///
-/// # Errors
-/// [`BrokerError::Unavailable`] when it is no master or can't give the durability that was asked for.
-pub async fn check(
-    connection: &mut MultiplexedConnection,
-    server: &str,
-    durability: Durability,
-    first: bool,
-) -> Result<(), BrokerError> {
-    let role: redis::RedisResult<redis::Value> = cmd("ROLE").query_async(connection).await;
-    if let Ok(redis::Value::Array(parts)) = &role
-        && let Some(redis::Value::BulkString(role)) = parts.first()
-        && role != b"master"
-    {
-        return Err(BrokerError::Unavailable(format!("{server} is a {}, not a master", String::from_utf8_lossy(role))));
+/// Managed services and the documented ACL deny `CONFIG`, so everything that `INFO` reports is taken from there.
+#[derive(Debug, Clone)]
+pub struct Status {
+    pub run: String,
+    pub replication: Replication,
+    /// The eviction policy, if the server can evict keys.
+    eviction: Option<String>,
+    persistence: Persistence,
+}
+
+impl Status {
+    /// # Errors
+    /// If the connection fails or `INFO` is denied.
+    pub async fn read(connection: &mut MultiplexedConnection, with_config: bool) -> RedisResult<Self> {
+        let info: String = cmd("INFO").query_async(connection).await?;
+        let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        let persistence = match field("aof_enabled") {
+            Some("0") => Persistence::Off,
+            _ if with_config => read_sync_policy(connection).await?,
+            _ => Persistence::Unverified,
+        };
+        let eviction = field("maxmemory_policy").filter(|policy| *policy != "noeviction" && field("maxmemory") != Some("0"));
+        Ok(Self {
+            run: field("run_id").unwrap_or_default().to_owned(),
+            replication: Replication::parse(&info),
+            eviction: eviction.map(str::to_owned),
+            persistence,
+        })
     }
-    let policy = settings(cmd("CONFIG").arg("GET").arg("maxmemory-policy").query_async(connection).await);
-    if let Some(policy) = policy.get("maxmemory-policy").filter(|p| *p != "noeviction") {
-        let memory = settings(cmd("CONFIG").arg("GET").arg("maxmemory").query_async(connection).await);
-        let limited = memory.get("maxmemory").is_some_and(|m| m != "0");
-        if limited {
-            return Err(BrokerError::Unavailable(format!(
-                "{server}: maxmemory-policy is {policy}, which deletes messages; it must be noeviction"
-            )));
-        }
+
+    /// False if `CONFIG` was needed and denied.
+    pub fn has_config(&self) -> bool {
+        self.persistence != Persistence::Unverified
     }
-    // A managed service may forbid CONFIG; then nothing is known and nothing is claimed.
-    let config = settings(cmd("CONFIG").arg("GET").arg("append*").query_async(connection).await);
-    let appendonly = config.get("appendonly").map(String::as_str);
-    let appendfsync = config.get("appendfsync").map(String::as_str);
-    match (durability, appendonly, appendfsync) {
-        (Durability::Fsync, Some(only), Some(sync)) if only != "yes" || sync != "always" => {
-            return Err(BrokerError::Unavailable(format!(
-                "{server}: durability fsync needs appendonly yes and appendfsync always, found {only} and {sync}"
-            )));
+
+    /// # Errors
+    /// Why the server must not be used.
+    pub fn check(&self, durability: Durability) -> Result<(), String> {
+        if !self.replication.is_primary {
+            return Err("this server is a replica, not a master".into());
         }
-        _ if !first => {}
-        (Durability::Fsync, None, _) => tracing::warn!(server, "CONFIG can't be read: durability fsync is not verified"),
-        (Durability::AsConfigured, Some("no"), _) => {
-            tracing::warn!(server, "appendonly is no: messages are lost when this Redis stops");
+        if let Some(policy) = &self.eviction {
+            return Err(format!("maxmemory-policy is {policy}, which deletes messages; it must be noeviction"));
         }
-        (Durability::AsConfigured, Some(_), Some(sync)) if sync != "always" => {
-            tracing::warn!(
-                server,
-                appendfsync = sync,
-                "confirmed messages of the last moments are lost when this Redis's machine fails"
+        let (wanted, online) = (durability.minimum_replicas(), self.replication.online);
+        if online < wanted {
+            return Err(format!("durability replicas:{wanted} needs as many replicas, {online} are connected"));
+        }
+        let found = match (durability, &self.persistence) {
+            (Durability::Fsync, Persistence::Off) => "appendonly no",
+            (Durability::Fsync, Persistence::Deferred(setting)) => setting,
+            _ => return Ok(()),
+        };
+        Err(format!("durability fsync needs {SYNC_SETTINGS}; found {found}"))
+    }
+
+    /// The guarantee on this server if it has `replicas` replicas to wait for.
+    pub fn guarantee(&self, durability: Durability, replicas: u32) -> Guarantee {
+        let mut risks = Vec::new();
+        let awaited = if durability == Durability::None { 0 } else { replicas.max(durability.minimum_replicas()) };
+        if awaited < replicas {
+            risks.push(
+                "a Redis failover loses recent writes, because DURABILITY=none does not wait for replicas: unset it".into(),
             );
         }
-        _ => {}
+        if let Some(policy) = &self.eviction {
+            risks.push(format!("Redis evicts messages (maxmemory-policy {policy}): set noeviction"));
+        }
+        risks.extend(match &self.persistence {
+            Persistence::Off => Some("a restart of Redis loses messages (appendonly no): set appendonly yes".to_owned()),
+            Persistence::Unverified => Some(format!(
+                "fsync cannot be verified, because Redis denies CONFIG GET: allow it, or make sure of {SYNC_SETTINGS}"
+            )),
+            Persistence::Deferred(setting) => {
+                Some(format!("a power failure of Redis loses recent writes ({setting}): set {SYNC_SETTINGS}"))
+            }
+            Persistence::Always => None,
+        });
+        Guarantee { fsync: self.persistence == Persistence::Always, replicas: awaited, risks }
     }
-    if let Durability::Replicas(wanted) = durability {
-        let info: String = cmd("INFO").arg("replication").query_async(connection).await.unwrap_or_default();
-        let online = connected(&info);
-        if online < wanted {
-            return Err(BrokerError::Unavailable(format!(
-                "{server}: durability replicas:{wanted} needs as many replicas, {online} are connected"
-            )));
+}
+
+const SYNC_SETTINGS: &str = "appendonly yes and appendfsync always, with no-appendfsync-on-rewrite no";
+
+async fn read_sync_policy(connection: &mut MultiplexedConnection) -> RedisResult<Persistence> {
+    let config: HashMap<String, String> = match cmd("CONFIG").arg("GET").arg("*appendfsync*").query_async(connection).await {
+        Err(error) if error.code().is_some() => HashMap::new(),
+        response => response?,
+    };
+    for (name, safe) in [("appendfsync", "always"), ("no-appendfsync-on-rewrite", "no")] {
+        match config.get(name) {
+            None => return Ok(Persistence::Unverified),
+            Some(value) if value != safe => return Ok(Persistence::Deferred(format!("{name} {value}"))),
+            Some(_) => {}
         }
     }
-    Ok(())
+    Ok(Persistence::Always)
 }

@@ -15,7 +15,6 @@ use tokio::sync::{Notify, broadcast};
 
 use super::{
     connection::{Failure, Mark, Request, Shards},
-    durability::Durability,
     kept::Kept,
     library::function,
     publish::Publisher,
@@ -73,7 +72,6 @@ impl Timers {
 /// The parts of the engine share this.
 pub struct Engine {
     pub shards: Arc<Shards>,
-    pub durability: Durability,
     /// This process among those of the service; random.
     pub node: [u8; 4],
     /// A test's own time in place of the servers'.
@@ -127,12 +125,11 @@ pub fn array(mut values: Vec<Value>) -> Result<Vec<Value>, BrokerError> {
 }
 
 impl Engine {
-    pub fn new(shards: Arc<Shards>, durability: Durability, set_clock: Option<Arc<AtomicU64>>) -> Arc<Self> {
+    pub fn new(shards: Arc<Shards>, set_clock: Option<Arc<AtomicU64>>) -> Arc<Self> {
         // The first half of a payload id is this process's own, so that ids of two nodes differ.
         let prefix = u64::from(rand::random::<u32>()) << 32;
         Arc::new_cyclic(|this| Self {
             shards,
-            durability,
             node: rand::random::<u32>().max(1).to_le_bytes(),
             set_clock,
             events: broadcast::channel(EVENTS).0,
@@ -345,8 +342,7 @@ impl Engine {
     /// # Errors
     /// [`BrokerError::Unavailable`] when there is no connection.
     pub async fn mark(&self, slot: u16) -> Result<Option<Mark>, BrokerError> {
-        let Durability::Replicas(_) = self.durability else { return Ok(None) };
-        self.shards.mark(slot).await.map(Some)
+        self.shards.mark(slot).await
     }
 
     /// Answers once what was written since the mark is as durable as was asked for.
@@ -354,9 +350,9 @@ impl Engine {
     /// # Errors
     /// [`BrokerError::Unavailable`] when too few replicas have it in time.
     pub async fn barrier(&self, slot: u16, key: &str, mark: Option<Mark>) -> Result<(), BrokerError> {
-        match (self.durability, mark) {
-            (Durability::Replicas(count), Some(mark)) => self.shards.wait_for_replicas(slot, key, &mark, count).await,
-            _ => Ok(()),
+        match mark {
+            Some(mark) => self.shards.wait_for_replicas(slot, key, &mark).await,
+            None => Ok(()),
         }
     }
 }

@@ -44,7 +44,7 @@ pub async fn inspect(url: &str, subscription: &str) -> Result<String, BrokerErro
     let (told, _happened) = mpsc::unbounded_channel();
     let address = Address::parse(url).map_err(BrokerError::Unavailable)?;
     let shards = Shards::open(address, Durability::None, told).await?;
-    let engine = Engine::new(shards, Durability::None, None);
+    let engine = Engine::new(shards, None);
     engine.learn_time().await?;
     engine.check_format().await?;
     let mut out = String::new();

@@ -140,13 +140,18 @@ impl Engine {
     /// What the port says.
     pub async fn lease(self: &Arc<Self>, request: LeaseRequest) -> Result<Vec<Leased>, BrokerError> {
         let queue = self.queue(&request.queue);
+        let mark = self.mark(queue.slot).await?;
         let (answer, answered) = oneshot::channel();
         queue.wants(&request.session);
         if queue.leases.enter(Ask { request, answer }) {
-            let engine = self.clone();
+            let (engine, queue) = (self.clone(), queue.clone());
             tokio::spawn(async move { engine.work_off(&queue).await });
         }
         let delivery = answered.await.map_err(|_| BrokerError::Unavailable("the broker is closed".into()))??;
+        // After a failover, the sequence of an unreplicated message is reused, and its ack would remove another message.
+        if !delivery.leased.is_empty() {
+            self.barrier(queue.slot, &queue.key, mark).await?;
+        }
         Ok(delivery.take())
     }
 
@@ -290,6 +295,7 @@ impl Engine {
         let call = |call: &mut Cmd| {
             call.arg(max).arg(hold_ms);
         };
+        let mark = self.mark(queue.slot).await?;
         let answer = self.on_queue(&queue, "landline_take_dead", call).await?;
         let mut taken = Vec::new();
         for value in answer.iter().skip(3) {
@@ -300,6 +306,9 @@ impl Engine {
             let sequence = stored.chunk + u64::from(index);
             let token = LeaseToken { transaction: stored.chunk, sequence, lease, attempt: u32::from(failures) };
             taken.push((stored, set, token, u32::from(counted)));
+        }
+        if !taken.is_empty() {
+            self.barrier(queue.slot, &queue.key, mark).await?;
         }
         let wanted: Vec<_> = taken.iter().map(|(stored, set, _, _)| (stored, set)).collect();
         let messages = self.read(&queue, &wanted, Vec::new()).await?;

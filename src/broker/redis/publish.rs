@@ -141,7 +141,7 @@ impl Engine {
     /// All keys are on one server: one transaction writes the payload and takes it into every queue.
     async fn publish_at_once(&self, publisher: &Publisher, batch: &Batch) -> Result<(u64, u64), BrokerError> {
         let append = &batch.append;
-        let mark = self.mark(publisher.slot).await?;
+        let mark = self.shards.mark_publish(publisher.slot, &publisher.key).await?;
         let id = self.payload_id();
         let whole = encode_chunk(id, &append.messages, &[]).ok_or_else(|| BrokerError::Damaged("an empty publish".into()))?;
         let mut commands = vec![set(&publisher.key, id, &whole)];
@@ -229,7 +229,7 @@ impl Engine {
     /// second copy under new ids.
     async fn publish_in_steps(&self, publisher: &Publisher, batch: &Batch) -> Result<(u64, u64), BrokerError> {
         let append = &batch.append;
-        let mark = self.mark(publisher.slot).await?;
+        let mark = self.shards.mark_publish(publisher.slot, &publisher.key).await?;
         let mut begin = function("landline_begin_publish", &[&publisher.key]);
         begin.arg(self.header(0)).arg(append.route_version).arg(append.messages.len()).arg(self.node_hex()).arg(batch.number);
         let (answer, _) = self.send_once(publisher, batch.number, &Request::One(begin)).await?;
@@ -272,7 +272,7 @@ impl Engine {
         given: (u64, u64),
     ) -> Result<(), BrokerError> {
         let queue = self.queue(&target.queue);
-        let mark = self.mark(queue.slot).await?;
+        let mark = self.shards.mark_publish(queue.slot, &queue.key).await?;
         let lane = self.node_hex();
         let mut call = function("landline_put", &[&queue.key]);
         call.arg(self.header(queue.seen())).arg(&lane).arg(number).arg(given.0).arg(given.1).arg(part.description.as_slice());

@@ -1,76 +1,114 @@
-//! Which replicas must have a write before it is confirmed.
+//! How many replicas must have a write before it is confirmed.
 //!
-//! Redis promotes any replica, also one that is behind the others: Sentinel compares them by what they said some seconds ago.
-//! So it is not enough that the asked number has the write. Everyone who may be promoted must have it: all that are connected
-//! to the master, and for a while nothing is confirmed without one that left, because it may have left to be promoted itself.
+//! Redis may promote any replica, including one that is behind the others, so every connected replica must have the write. A
+//! replica that disconnects still counts for a while, because it may have disconnected to be promoted.
 
 use std::time::{Duration, Instant};
 
-/// How long nothing is confirmed after a replica has left. A Sentinel that promotes one, because it takes a living master for
-/// dead, points the others to it within some seconds; then no replica is left for the old master to confirm with.
-const FAREWELL: Duration = Duration::from_secs(10);
+/// How long a disconnected replica counts. If it was promoted, the other replicas follow it within this time.
+const GRACE: Duration = Duration::from_secs(10);
+/// How long the last replica counts while it is disconnected but running. With their default timeouts, Sentinel promotes a
+/// replica that has been disconnected for up to 300 seconds, and a Cluster up to 160 seconds.
+const PROMOTABLE_FOR: Duration = Duration::from_secs(300);
 
-/// The replicas that a master had lately.
+/// The replication section of `INFO`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Replication {
+    pub is_primary: bool,
+    pub online: u32,
+    /// A replica is receiving its initial copy and may come online at any moment.
+    pub syncing: bool,
+}
+
+impl Replication {
+    pub fn parse(info: &str) -> Self {
+        let replicas = || info.lines().filter(|line| line.starts_with("slave") && line.contains("state="));
+        let online = replicas().filter(|line| line.contains("state=online")).count();
+        let is_primary = info.lines().any(|line| line == "role:master");
+        Self { is_primary, online: online as u32, syncing: replicas().count() > online }
+    }
+}
+
+/// The number of replicas to wait for on one primary.
 #[derive(Debug, Default)]
-pub struct Attached {
-    now: u32,
-    most: u32,
-    /// Since when there are as few as now.
-    fewer_since: Option<Instant>,
+pub struct Quorum {
+    /// `None` until a replica was seen or the primary is known to have none.
+    required: Option<u32>,
+    /// The number of replicas online, and since when.
+    online: Option<(u32, Instant)>,
+    seen_standalone: Option<Instant>,
 }
 
-impl Attached {
-    /// How many are connected, as far as is known.
-    pub fn now(&self) -> u32 {
-        self.now
+impl Quorum {
+    pub fn required(&self) -> u32 {
+        self.required.unwrap_or(1)
     }
 
-    /// Takes note of how many are connected, and answers how many must have a write.
-    pub fn note(&mut self, connected: u32, at: Instant) -> u32 {
-        if connected >= self.most {
-            (self.most, self.fewer_since) = (connected, None);
-        } else if connected != self.now {
-            self.fewer_since = Some(at);
-        } else if self.fewer_since.is_none_or(|since| at - since >= FAREWELL) {
-            (self.most, self.fewer_since) = (connected, None);
+    /// The time of the latest observation, if it showed no replica in any state.
+    pub fn seen_standalone(&self) -> Option<Instant> {
+        self.seen_standalone
+    }
+
+    /// Returns true if no replica is left, so that [`release_last`](Self::release_last) should decide.
+    pub fn observe(&mut self, seen: Replication, now: Instant) -> bool {
+        let since = self.online.filter(|(count, _)| *count == seen.online).map_or(now, |(_, since)| since);
+        self.online = Some((seen.online, since));
+        self.seen_standalone = (seen.online == 0 && !seen.syncing).then_some(now);
+        let settled = self.required.is_none_or(|required| seen.online >= required || now - since >= GRACE);
+        if settled && seen.online > 0 {
+            self.required = Some(seen.online);
         }
-        self.now = connected;
-        self.most
+        settled && seen.online == 0 && self.required() > 0
     }
-}
 
-/// How many replicas follow a master, from its `INFO replication`. Those that are still being filled don't count.
-pub fn connected(info: &str) -> u32 {
-    info.lines().filter(|line| line.starts_with("slave") && line.contains("state=online")).count() as u32
+    /// Lets the primary confirm writes alone, unless a disconnected replica could still be promoted without them.
+    pub fn release_last(&mut self, promotable: bool, now: Instant) {
+        if let Some((0, since)) = self.online
+            && (!promotable || now - since >= PROMOTABLE_FOR)
+        {
+            self.required = Some(0);
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn everyone_who_is_connected_must_have_a_write() {
-        let (mut attached, start) = (Attached::default(), Instant::now());
-        assert_eq!([1, 3, 3].map(|n| attached.note(n, start)), [1, 3, 3]);
-        assert_eq!(attached.now(), 3);
+    /// The replicas required after each observation of (second, replicas online).
+    fn required<const N: usize>(promotable: bool, observations: [(u64, u32); N]) -> [u32; N] {
+        let (mut quorum, start) = (Quorum::default(), Instant::now());
+        observations.map(|(second, online)| {
+            let now = start + Duration::from_secs(second);
+            if quorum.observe(Replication { is_primary: true, online, syncing: false }, now) {
+                quorum.release_last(promotable, now);
+            }
+            quorum.required()
+        })
     }
 
     #[test]
-    fn one_that_left_is_missed_for_a_while() {
-        let (mut attached, start) = (Attached::default(), Instant::now());
-        attached.note(3, start);
-        let mut note = |connected, ms| attached.note(connected, start + Duration::from_millis(ms));
-        assert_eq!([note(2, 60_000), note(2, 69_999), note(2, 70_000)], [3, 3, 2]);
-        // Each that leaves is missed for as long, and who comes back is not missed.
-        assert_eq!([note(1, 71_000), note(2, 72_000), note(1, 73_000)], [2, 2, 2]);
-        assert_eq!([note(0, 80_000), note(0, 89_999), note(0, 90_000)], [2, 2, 0]);
+    fn every_connected_replica_is_required() {
+        assert_eq!(required(false, [(0, 0), (0, 1), (0, 3)]), [0, 1, 3]);
     }
 
     #[test]
-    fn replicas_that_are_being_filled_do_not_count() {
+    fn a_disconnected_replica_counts_for_the_grace_period() {
+        assert_eq!(required(false, [(0, 3), (60, 2), (69, 2), (70, 2)]), [3, 3, 3, 2]);
+        assert_eq!(required(false, [(0, 2), (1, 1), (2, 2), (3, 1), (10, 0), (19, 0), (20, 0)]), [2, 2, 2, 2, 2, 2, 0]);
+    }
+
+    #[test]
+    fn the_last_replica_counts_while_it_could_be_promoted() {
+        assert_eq!(required(true, [(0, 1), (1, 0), (300, 0), (301, 0)]), [1, 1, 1, 0]);
+        assert_eq!(required(true, [(0, 0), (20, 0)]), [1, 1], "on a node that never saw it connected");
+    }
+
+    #[test]
+    fn a_replica_in_its_initial_sync_is_not_online() {
         let info = "role:master\r\nconnected_slaves:2\r\n\
                     slave0:ip=127.0.0.1,port=1,state=online,offset=5,lag=0\r\n\
                     slave1:ip=127.0.0.1,port=2,state=wait_bgsave,offset=0,lag=0\r\n";
-        assert_eq!(connected(info), 1);
+        assert_eq!(Replication::parse(info), Replication { is_primary: true, online: 1, syncing: true });
     }
 }

@@ -33,26 +33,77 @@ fn text(value: &Value) -> Option<String> {
     }
 }
 
-/// Reads the answer of `CLUSTER SLOTS`: the master of each slot, in order. Slots without a server make the answer shorter.
-///
-/// # Errors
-/// [`BrokerError::Unavailable`] when the answer has another form.
-pub fn read_slots(answer: &Value, from: &Endpoint) -> Result<Vec<Endpoint>, BrokerError> {
-    let wrong = || BrokerError::Unavailable(format!("{from}: CLUSTER SLOTS was answered in an unknown form"));
-    let Value::Array(ranges) = answer else { return Err(wrong()) };
-    let mut by_slot: Vec<Option<Endpoint>> = vec![None; usize::from(SLOTS)];
-    for range in ranges {
-        let Value::Array(parts) = range else { return Err(wrong()) };
-        let [first, last, Value::Array(master), ..] = parts.as_slice() else { return Err(wrong()) };
-        let (Some(first), Some(last)) = (number(first), number(last)) else { return Err(wrong()) };
-        let [host, port, ..] = master.as_slice() else { return Err(wrong()) };
-        let host = text(host).filter(|h| !h.is_empty()).unwrap_or_else(|| from.host.clone());
-        let endpoint = Endpoint { host, port: number(port).ok_or_else(wrong)? };
-        for slot in by_slot.get_mut(usize::from(first)..=usize::from(last)).ok_or_else(wrong)? {
-            *slot = Some(endpoint.clone());
+#[derive(Debug)]
+struct Shard {
+    primary: Endpoint,
+    /// Redis lists those that have replicated something and are not marked as failed.
+    replicas: Vec<Endpoint>,
+}
+
+/// Which server has which slot.
+#[derive(Debug, Default)]
+pub struct SlotMap {
+    shards: Vec<Shard>,
+    /// For each slot, an index into `shards`.
+    owners: Vec<usize>,
+}
+
+impl SlotMap {
+    /// Parses the response to `CLUSTER SLOTS`.
+    ///
+    /// # Errors
+    /// [`BrokerError::Unavailable`] if it is malformed or a slot has no server.
+    pub fn parse(response: &Value, from: &Endpoint) -> Result<Self, BrokerError> {
+        let malformed = || BrokerError::Unavailable(format!("{from}: malformed response to CLUSTER SLOTS"));
+        let server = |entry: &Value| {
+            let [host, port, ..] = entry.as_sequence()? else { return None };
+            let host = text(host).filter(|host| !host.is_empty()).unwrap_or_else(|| from.host.clone());
+            Some(Endpoint { host, port: number(port)? })
+        };
+        let mut map = Self { shards: Vec::new(), owners: vec![usize::MAX; usize::from(SLOTS)] };
+        for range in response.as_sequence().ok_or_else(malformed)? {
+            let Some([first, last, primary, replicas @ ..]) = range.as_sequence() else { return Err(malformed()) };
+            let (first, last) = number(first).zip(number(last)).ok_or_else(malformed)?;
+            let shard = map.shard(&server(primary).ok_or_else(malformed)?);
+            map.shards[shard].replicas = replicas.iter().filter_map(server).collect();
+            map.owners.get_mut(usize::from(first)..=usize::from(last)).ok_or_else(malformed)?.fill(shard);
+        }
+        if map.owners.contains(&usize::MAX) {
+            return Err(BrokerError::Unavailable(format!("{from}: some slots have no server")));
+        }
+        Ok(map)
+    }
+
+    fn shard(&mut self, primary: &Endpoint) -> usize {
+        self.shards.iter().position(|shard| shard.primary == *primary).unwrap_or_else(|| {
+            self.shards.push(Shard { primary: primary.clone(), replicas: Vec::new() });
+            self.shards.len() - 1
+        })
+    }
+
+    pub fn assign(&mut self, slot: u16, primary: &Endpoint) {
+        let shard = self.shard(primary);
+        if let Some(owner) = self.owners.get_mut(usize::from(slot)) {
+            *owner = shard;
         }
     }
-    Ok(by_slot.into_iter().flatten().collect())
+
+    pub fn owner(&self, slot: u16) -> Option<&Endpoint> {
+        self.owners.get(usize::from(slot)).map(|shard| &self.shards[*shard].primary)
+    }
+
+    pub fn primaries(&self) -> Vec<Endpoint> {
+        self.shards.iter().map(|shard| shard.primary.clone()).collect()
+    }
+
+    /// Primaries and replicas.
+    pub fn servers(&self) -> impl Iterator<Item = &Endpoint> {
+        self.shards.iter().flat_map(|shard| std::iter::once(&shard.primary).chain(&shard.replicas))
+    }
+
+    pub fn has_replica(&self, primary: &Endpoint) -> bool {
+        self.shards.iter().any(|shard| shard.primary == *primary && !shard.replicas.is_empty())
+    }
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ mod cluster;
 mod model;
 mod nodes;
 mod proxy;
+mod replication;
 mod rounds;
 pub mod server;
 mod trouble;

@@ -28,8 +28,6 @@ const ROUND: Duration = Duration::from_secs(10);
 /// Rounds in which every queue is looked at once, half an hour: the node that uses a queue is told of what happens there,
 /// and notes the use, which counts in days, this often.
 const ROUNDS_OF_ALL: usize = 180;
-/// Rounds between two looks at the servers' settings: a minute.
-const ROUNDS_OF_SETTINGS: u64 = 6;
 /// Queues looked at together.
 const BATCH: usize = 50;
 
@@ -53,7 +51,6 @@ pub struct Watch {
     /// Keys of queues and topics that are still to be looked at.
     left: Vec<String>,
     per_round: usize,
-    rounds: u64,
     pings: u64,
     /// Over which notice channel, in the order they were opened, the last ping was sent.
     pinged: Option<u64>,
@@ -68,10 +65,6 @@ impl Engine {
         self.complete_left_behind(STALE_NOTE_SECONDS).await?;
         self.check_catalog().await?;
         self.forget_idle_publishers();
-        watch.rounds += 1;
-        if watch.rounds.is_multiple_of(ROUNDS_OF_SETTINGS) {
-            self.shards.check_again().await;
-        }
         self.test_channel(watch).await?;
         let somebody_died = match self.find_dead(watch).await {
             Ok(died) => died,

@@ -1,96 +1,200 @@
-//! Sentinels: who is the master, and that another one is.
+//! Finds the primary through Sentinel and follows failovers. All Sentinels are asked, because any one may be out of date.
 
-use std::sync::Weak;
+use std::{cmp::Reverse, collections::HashMap, sync::atomic::Ordering, time::Duration};
 
-use futures::StreamExt;
+use futures::{StreamExt, stream::FuturesUnordered};
+use redis::{RedisResult, cmd};
+use tokio::sync::Notify;
 
-use super::*;
+use super::{
+    Shards,
+    dial::{self, unavailable},
+};
+use crate::{
+    broker::{
+        BrokerError,
+        redis::{
+            address::{Address, Endpoint},
+            durability::Status,
+        },
+    },
+    retry::Backoff,
+};
 
-/// Pause before the next Sentinel is followed.
-const REFOLLOW: Duration = Duration::from_secs(1);
-/// How often a Sentinel is asked although it says nothing, because a link that is cut in silence looks the same.
-const ASK_AGAIN: Duration = Duration::from_secs(10);
+const RESUBSCRIBE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(5));
+/// Sentinels are also polled, because a connection that was cut silently delivers no events.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a slow Sentinel is awaited once a majority agrees.
+const STRAGGLER_WAIT: Duration = Duration::from_millis(100);
+
+type Fields = HashMap<String, String>;
+
+/// What one Sentinel believes.
+#[derive(Debug, Clone)]
+pub(super) struct View {
+    pub primary: Endpoint,
+    pub has_promotable_replica: bool,
+    /// Grows with each failover.
+    epoch: u64,
+}
+
+/// Whether a replica has replicated before and could be promoted, from its entry in `SENTINEL REPLICAS`.
+fn is_promotable(replica: &Fields) -> bool {
+    let text = |name: &str| replica.get(name).map_or("", String::as_str);
+    let number = |name: &str| text(name).parse::<i64>().unwrap_or(0);
+    let has_synced =
+        text("master-link-status") == "ok" || (number("slave-repl-offset") > 0 && number("master-link-down-time") >= 0);
+    has_synced && !text("flags").contains("s_down") && text("slave-priority") != "0"
+}
+
+/// A Sentinel's ACL may allow nothing but the address lookup.
+fn unless_denied<T: Default>(response: RedisResult<T>) -> RedisResult<T> {
+    response.or_else(|error| if error.code().is_some() { Ok(T::default()) } else { Err(error) })
+}
+
+async fn ask(address: &Address, sentinel: &Endpoint, name: &str) -> Result<View, BrokerError> {
+    let mut connection = dial::connect(address, sentinel, &address.sentinel_login()).await?;
+    let connection = &mut *connection;
+    let read = async {
+        // The address is read last, so that an old primary is never paired with the state after a failover.
+        let state: Fields = unless_denied(cmd("SENTINEL").arg("MASTER").arg(name).query_async(connection).await)?;
+        let replicas: Vec<Fields> = unless_denied(cmd("SENTINEL").arg("REPLICAS").arg(name).query_async(connection).await)?;
+        let found: Option<(String, u16)> =
+            cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(name).query_async(connection).await?;
+        RedisResult::Ok(found.map(|(host, port)| View {
+            primary: Endpoint { host, port },
+            has_promotable_replica: replicas.iter().any(is_promotable),
+            epoch: state.get("config-epoch").and_then(|epoch| epoch.parse().ok()).unwrap_or(0),
+        }))
+    };
+    let view = dial::bounded(address, sentinel, async { read.await.map_err(|e| unavailable(sentinel, e)) }).await?;
+    view.ok_or_else(|| BrokerError::Unavailable(format!("{sentinel} knows no master '{name}'")))
+}
+
+fn votes(views: &[View], view: &View) -> usize {
+    views.iter().filter(|other| other.primary == view.primary).count()
+}
+
+/// The credible views, best first, one for each primary.
+///
+/// As among the Sentinels themselves, the highest epoch wins. A lower one counts only with a majority of the listed Sentinels,
+/// as after a redeployment: a single stale Sentinel may name a former primary that still accepts writes.
+fn candidates(views: &[View], listed: usize, known_epoch: u64) -> Vec<View> {
+    let newest = views.iter().map(|view| view.epoch).fold(known_epoch, u64::max);
+    let mut ranked: Vec<&View> = views.iter().filter(|view| view.epoch == newest || votes(views, view) > listed / 2).collect();
+    ranked.sort_by_key(|view| (Reverse((view.epoch, votes(views, view), view.has_promotable_replica)), view.primary.to_string()));
+    let mut distinct = Vec::new();
+    for view in ranked {
+        if votes(&distinct, view) == 0 {
+            distinct.push(view.clone());
+        }
+    }
+    distinct
+}
 
 impl Shards {
-    /// The master by the first Sentinel that answers.
-    ///
-    /// # Errors
-    /// [`BrokerError::Unavailable`].
-    pub(super) async fn ask_sentinels(&self, master: &str) -> Result<Endpoint, BrokerError> {
-        let mut trouble = String::from("no sentinel answers");
-        for sentinel in &self.address.endpoints {
-            let asked = async {
-                let mut question = cmd("SENTINEL");
-                question.arg("GET-MASTER-ADDR-BY-NAME").arg(master);
-                let found: Option<(String, u16)> = self.ask(self.address.sentinel(sentinel)?, sentinel, &question).await?;
-                found
-                    .map(|(host, port)| Endpoint { host, port })
-                    .ok_or_else(|| BrokerError::Unavailable(format!("{sentinel} knows no master '{master}'")))
-            };
-            match asked.await {
-                Ok(endpoint) => return Ok(endpoint),
-                Err(e) => trouble = e.to_string(),
+    pub(super) async fn ask_sentinels(&self, name: &str) -> Result<View, BrokerError> {
+        let listed = self.address.endpoints.len();
+        let mut pending: FuturesUnordered<_> = self.address.endpoints.iter().map(|at| ask(&self.address, at, name)).collect();
+        let mut views = Vec::new();
+        let mut error = BrokerError::Unavailable(format!("the Sentinels disagree about the master '{name}'"));
+        loop {
+            let agreed = views.iter().any(|view| votes(&views, view) > listed / 2);
+            match tokio::time::timeout(if agreed { STRAGGLER_WAIT } else { Duration::MAX }, pending.next()).await {
+                Ok(Some(Ok(view))) => views.push(view),
+                Ok(Some(Err(failed))) => error = failed,
+                Ok(None) | Err(_) => break,
             }
         }
-        Err(BrokerError::Unavailable(trouble))
+        let mut candidates = candidates(&views, listed, self.sentinel_epoch.load(Ordering::Acquire)).into_iter();
+        while let Some(view) = candidates.next() {
+            if candidates.as_slice().is_empty() || self.is_primary(&view.primary).await {
+                self.sentinel_epoch.store(view.epoch, Ordering::Release);
+                return Ok(view);
+            }
+        }
+        Err(error)
     }
 
-    /// Gives up connections to a server that is not the master any more. It may live on and answer for seconds until it is told,
-    /// and whatever is written there is lost.
-    async fn leave_deposed(&self, master: &str) -> Result<(), BrokerError> {
-        let named = self.ask_sentinels(master).await?;
-        let links: Vec<Arc<Link>> = self.links.lock().values().cloned().collect();
-        let mut left = false;
-        for link in links {
-            let live = link.live.borrow().as_ref().filter(|live| live.server != named).map(|live| live.generation);
-            if let Some(generation) = live {
-                left = true;
-                self.broken(&link, generation);
+    async fn is_primary(&self, server: &Endpoint) -> bool {
+        let Ok(mut connection) = dial::connect(&self.address, server, &self.address.login()).await else { return false };
+        Status::read(&mut connection, false).await.is_ok_and(|status| status.replication.is_primary)
+    }
+
+    /// Disconnects from a deposed primary. It accepts writes for several more seconds, and all of them are discarded.
+    async fn leave_deposed(&self, name: &str) -> Result<(), BrokerError> {
+        for (link, live) in self.connected() {
+            let primary = self.ask_sentinels(name).await?.primary;
+            if *live.server != primary {
+                tracing::info!(master = name, server = %primary, "Sentinel has promoted another server");
+                self.broken(&link, live.generation);
             }
-        }
-        if left {
-            tracing::info!(master, server = %named, "another server is the master now");
-            let _ = self.happened.send(Happened::Moved);
         }
         Ok(())
     }
-}
 
-/// Follows one Sentinel after the other until the end.
-pub async fn follow(shards: Weak<Shards>, master: String, stop: CancellationToken) {
-    let mut turn = 0;
-    loop {
-        let Some(this) = shards.upgrade() else { return };
-        let sentinel = this.address.endpoints[turn % this.address.endpoints.len()].clone();
-        drop(this);
-        tokio::select! {
-            ended = follow_one(&shards, &sentinel, &master) => if let Err(error) = ended {
-                tracing::debug!(%sentinel, %error, "a sentinel can't be followed");
-            },
-            () = stop.cancelled() => return,
+    /// Starts a subscriber for each Sentinel, and the task that acts on their events.
+    pub(super) fn follow_sentinels(&self, name: &str) {
+        for sentinel in &self.address.endpoints {
+            let (address, sentinel, stale) = (self.address.clone(), sentinel.clone(), self.topology_stale.clone());
+            self.spawn(async move {
+                let mut backoff = RESUBSCRIBE_BACKOFF;
+                loop {
+                    match subscribe(&address, &sentinel, &stale).await {
+                        Ok(()) => backoff = RESUBSCRIBE_BACKOFF,
+                        Err(error) => tracing::debug!(%error, "cannot subscribe to a Sentinel"),
+                    }
+                    backoff.wait().await;
+                }
+            });
         }
-        tokio::select! {
-            () = tokio::time::sleep(REFOLLOW) => turn += 1,
-            () = stop.cancelled() => return,
-        }
+        let (shards, stale, name) = (self.this.clone(), self.topology_stale.clone(), name.to_owned());
+        self.spawn(async move {
+            loop {
+                let _ = tokio::time::timeout(POLL_INTERVAL, stale.notified()).await;
+                let Some(shards) = shards.upgrade() else { return };
+                if let Err(error) = shards.leave_deposed(&name).await {
+                    tracing::debug!(%error, "cannot ask the Sentinels for the primary");
+                }
+            }
+        });
     }
 }
 
-async fn follow_one(shards: &Weak<Shards>, sentinel: &Endpoint, master: &str) -> Result<(), BrokerError> {
-    let unavailable = |e: RedisError| BrokerError::Unavailable(format!("{sentinel}: {e}"));
-    let gone = || BrokerError::Unavailable("closed".into());
-    let (client, patience) = {
-        let shards = shards.upgrade().ok_or_else(gone)?;
-        (shards.address.sentinel(sentinel)?, shards.connect_timeout())
-    };
-    let late = |_| BrokerError::Unavailable(format!("{sentinel} does not answer"));
-    let mut channel = tokio::time::timeout(patience, client.get_async_pubsub()).await.map_err(late)?.map_err(unavailable)?;
-    channel.subscribe("+switch-master").await.map_err(unavailable)?;
-    let mut messages = channel.on_message();
-    loop {
-        shards.upgrade().ok_or_else(gone)?.leave_deposed(master).await?;
-        if let Ok(None) = tokio::time::timeout(ASK_AGAIN, messages.next()).await {
-            return Err(BrokerError::Unavailable(format!("{sentinel} closed the connection")));
-        }
+/// Signals failovers until the Sentinel closes the connection.
+async fn subscribe(address: &Address, sentinel: &Endpoint, stale: &Notify) -> Result<(), BrokerError> {
+    let mut channel = dial::pubsub(address, sentinel, &address.sentinel_login()).await?;
+    channel.subscribe("+switch-master").await.map_err(|e| unavailable(sentinel, e))?;
+    // The leader of a failover sends `+switch-master` only after it has reconfigured every replica.
+    unless_denied(channel.subscribe("+promoted-slave").await).map_err(|e| unavailable(sentinel, e))?;
+    let mut events = channel.on_message();
+    stale.notify_one();
+    while events.next().await.is_some() {
+        stale.notify_one();
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The ports of the candidates, given the port and epoch that each of three Sentinels reports.
+    fn ranked(reports: &[(u16, u64)], known_epoch: u64) -> Vec<u16> {
+        let view = |&(port, epoch)| View { primary: Endpoint { host: "h".into(), port }, has_promotable_replica: false, epoch };
+        candidates(&reports.iter().map(view).collect::<Vec<_>>(), 3, known_epoch).iter().map(|view| view.primary.port).collect()
+    }
+
+    #[test]
+    fn the_highest_epoch_wins_and_votes_break_ties() {
+        assert_eq!(ranked(&[(1, 0), (2, 1), (2, 1)], 0), [2]);
+        assert_eq!(ranked(&[(1, 0), (1, 0), (2, 1)], 0), [2, 1]);
+        assert_eq!(ranked(&[(1, 0), (2, 0), (2, 0)], 0), [2, 1]);
+    }
+
+    #[test]
+    fn going_back_to_an_earlier_epoch_takes_a_majority() {
+        assert!(ranked(&[(1, 0)], 5).is_empty());
+        assert_eq!(ranked(&[(1, 0), (1, 0)], 5), [1]);
     }
 }

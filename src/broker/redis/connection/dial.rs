@@ -1,0 +1,114 @@
+//! Opens sockets to Redis. TLS is set up here because the `redis` crate can neither override the server name nor pin a
+//! certificate.
+
+use std::{
+    fmt::Display,
+    ops::{Deref, DerefMut},
+    sync::Arc,
+    time::Duration,
+};
+
+use redis::{
+    AsyncConnectionConfig, RedisConnectionInfo,
+    aio::{MultiplexedConnection, PubSub},
+};
+use tokio::net::TcpStream;
+use tokio_rustls::{TlsConnector, client::TlsStream};
+use tokio_util::{either::Either, task::AbortOnDropHandle};
+
+use crate::broker::{
+    BrokerError,
+    redis::address::{Address, Endpoint},
+};
+
+/// Longest time for one attempt to connect.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same with TLS. Its handshake takes more round trips and some milliseconds of work on both sides, and a server that was
+/// started again does it one after the other with all its clients; an attempt that is given up makes that work anew.
+const TLS_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A server that has not answered for this long is given up. Longer than any function runs, and than a 10 MB publish takes.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A multiplexed connection. The socket closes with the last clone, even if responses are outstanding.
+#[derive(Clone)]
+pub(super) struct Connection {
+    inner: MultiplexedConnection,
+    driver: Arc<AbortOnDropHandle<()>>,
+}
+
+impl Connection {
+    pub(super) fn is_closed(&self) -> bool {
+        self.driver.is_finished()
+    }
+}
+
+impl Deref for Connection {
+    type Target = MultiplexedConnection;
+
+    fn deref(&self) -> &Self::Target {
+        &self.inner
+    }
+}
+
+impl DerefMut for Connection {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.inner
+    }
+}
+
+pub(super) fn unavailable(server: &Endpoint, error: impl Display) -> BrokerError {
+    BrokerError::Unavailable(format!("{server}: {error}"))
+}
+
+/// Applies the connection timeout to a step.
+pub(super) async fn bounded<T>(
+    address: &Address,
+    server: &Endpoint,
+    step: impl Future<Output = Result<T, BrokerError>>,
+) -> Result<T, BrokerError> {
+    let timeout = if address.tls.is_some() { TLS_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
+    tokio::time::timeout(timeout, step).await.map_err(|_| unavailable(server, "timed out"))?
+}
+
+async fn socket(address: &Address, server: &Endpoint) -> Result<Either<TcpStream, Box<TlsStream<TcpStream>>>, BrokerError> {
+    let tcp = TcpStream::connect((server.host.as_str(), server.port)).await.map_err(|e| unavailable(server, e))?;
+    tcp.set_nodelay(true).map_err(|e| unavailable(server, e))?;
+    let Some(tls) = &address.tls else { return Ok(Either::Left(tcp)) };
+    let connector = TlsConnector::from(Arc::new(tls.config().map_err(BrokerError::Unavailable)?));
+    let name = tls.server_name(server).map_err(BrokerError::Unavailable)?;
+    let stream = connector.connect(name, tcp).await.map_err(|e| unavailable(server, format!("{e}{}", tls_hint(&e))))?;
+    Ok(Either::Right(Box::new(stream)))
+}
+
+/// Names the URL parameter that resolves a certificate error.
+fn tls_hint(error: &std::io::Error) -> &'static str {
+    use rustls::CertificateError::{NotValidForName, NotValidForNameContext, Other, UnknownIssuer};
+    let Some(rustls::Error::InvalidCertificate(cause)) = error.get_ref().and_then(|cause| cause.downcast_ref()) else {
+        return "";
+    };
+    match cause {
+        NotValidForName | NotValidForNameContext { .. } => " (set tls_server_name to a name in the certificate)",
+        UnknownIssuer | Other(_) => " (set tls_ca for a private CA, or tls_pin for a self-signed certificate)",
+        _ => "",
+    }
+}
+
+pub(super) async fn connect(
+    address: &Address,
+    server: &Endpoint,
+    login: &RedisConnectionInfo,
+) -> Result<Connection, BrokerError> {
+    let open = async {
+        let config = AsyncConnectionConfig::new().set_response_timeout(Some(RESPONSE_TIMEOUT));
+        let opened = MultiplexedConnection::new_with_config(login, socket(address, server).await?, config).await;
+        let (inner, driver) = opened.map_err(|e| unavailable(server, e))?;
+        Ok(Connection { inner, driver: Arc::new(AbortOnDropHandle::new(tokio::spawn(driver))) })
+    };
+    // Boxed, so that the handshake's state does not enlarge the future of every call that might reconnect.
+    bounded(address, server, Box::pin(open)).await
+}
+
+pub(super) async fn pubsub(address: &Address, server: &Endpoint, login: &RedisConnectionInfo) -> Result<PubSub, BrokerError> {
+    let open = async { PubSub::new(login, socket(address, server).await?).await.map_err(|e| unavailable(server, e)) };
+    bounded(address, server, open).await
+}

@@ -1,0 +1,275 @@
+//! Waits until the replicas have a write. [`Quorum`] decides how many must have it.
+//!
+//! `WAIT` blocks its connection, so it has one of its own. Writers that arrive during a wait share the next one.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use redis::{Cmd, Value, cmd, from_redis_value_ref};
+
+use super::{
+    Failure, Request, Shards,
+    dial::{self, Connection, unavailable},
+    link::{Link, Live},
+    request::send,
+};
+use crate::{
+    broker::{
+        BrokerError,
+        redis::{
+            address::Arrangement,
+            durability::{Durability, Status},
+            replicas::{Quorum, Replication},
+        },
+    },
+    model::meter::add,
+};
+
+/// After this long a write is reported as failed, although the primary has it.
+const WAIT_TIMEOUT_MS: u64 = 2000;
+/// How long "this primary has no replicas" is trusted. Until then a write costs no extra round trip.
+const STANDALONE_TTL: Duration = Duration::from_millis(250);
+/// `WAIT` covers the replication stream up to its own connection's last write. This script is that write; unlike a plain
+/// `SET`, it also runs when Redis is full, so that acks can free memory.
+const TOUCH: &str = "#!lua flags=allow-oom\nreturn redis.call('SET', KEYS[1], 1, 'EX', 60)";
+
+/// The connection that a write is about to use. A later connection may lead to a server that never received the write.
+pub struct Mark {
+    link: Arc<Link>,
+    live: Live,
+    standalone: bool,
+}
+
+/// What a link knows about its primary's replicas.
+#[derive(Default)]
+pub(super) struct Replicas {
+    /// With the run ID of the server that it describes.
+    quorum: Mutex<(Arc<str>, Quorum)>,
+    /// With the generation of the link's connection that it belongs to.
+    connection: Mutex<Option<(u64, Connection)>>,
+    /// The latest wait failed.
+    behind: AtomicBool,
+    tickets: AtomicU64,
+    latest: tokio::sync::Mutex<Option<Waited>>,
+}
+
+struct Waited {
+    /// The result holds for all lower tickets.
+    tickets: u64,
+    generation: u64,
+    result: Result<(), Failure>,
+}
+
+impl Replicas {
+    /// Replicas are remembered across connections to the same server, which may have been deposed in between.
+    pub(super) fn connected_to(&self, live: &Live) {
+        let mut quorum = self.quorum.lock();
+        if quorum.0 != live.run {
+            *quorum = (live.run.clone(), Quorum::default());
+        }
+        self.disconnect();
+    }
+
+    pub(super) fn expected(&self) -> u32 {
+        self.quorum.lock().1.required()
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        self.connection.lock().is_some()
+    }
+
+    pub(super) fn disconnect(&self) {
+        *self.connection.lock() = None;
+    }
+
+    fn update<T>(&self, live: &Live, change: impl FnOnce(&mut Quorum) -> T) -> Option<T> {
+        let (run, quorum) = &mut *self.quorum.lock();
+        (*run == live.run).then(|| change(quorum))
+    }
+}
+
+fn info_replication() -> Cmd {
+    let mut info = cmd("INFO");
+    info.arg("replication");
+    info
+}
+
+fn replication(responses: &[Value]) -> Replication {
+    Replication::parse(&responses.last().and_then(|info| from_redis_value_ref::<String>(info).ok()).unwrap_or_default())
+}
+
+fn failed_over(live: &Live) -> Failure {
+    Failure::Lost(format!("{}: the primary changed or disconnected before the write was replicated", live.server))
+}
+
+impl Shards {
+    /// Call before a write that must be replicated. Returns `None` if the durability setting opts out.
+    ///
+    /// # Errors
+    /// [`BrokerError::Unavailable`] if there is no connection.
+    pub async fn mark(&self, slot: u16) -> Result<Option<Mark>, BrokerError> {
+        if self.durability == Durability::None {
+            return Ok(None);
+        }
+        let link = self.link(&self.owner(slot)?);
+        let live = link.live().await?;
+        Ok(Some(Mark { standalone: self.required(&link) == 0, link, live }))
+    }
+
+    /// Like [`mark`](Self::mark), but fails while the replicas are behind. Otherwise each retry of a publish that cannot be
+    /// confirmed would store another copy.
+    ///
+    /// # Errors
+    /// [`BrokerError::Unavailable`].
+    pub async fn mark_publish(&self, slot: u16, key: &str) -> Result<Option<Mark>, BrokerError> {
+        let mark = self.mark(slot).await?;
+        if let Some(mark) = mark.as_ref().filter(|mark| mark.link.replicas.behind.load(Ordering::Relaxed)) {
+            self.wait_for_replicas(slot, key, mark).await?;
+        }
+        Ok(mark)
+    }
+
+    /// Waits until the replicas of the slot's primary have everything written since the mark. `key` is any key of the slot.
+    ///
+    /// # Errors
+    /// [`BrokerError::Unavailable`] if too few have it in time, or the primary has changed.
+    pub async fn wait_for_replicas(&self, slot: u16, key: &str, mark: &Mark) -> Result<(), BrokerError> {
+        let owner = self.link(&self.owner(slot)?);
+        if mark.standalone && self.is_standalone(&owner).await {
+            return Ok(());
+        }
+        if !Arc::ptr_eq(&owner, &mark.link) {
+            return Err(failed_over(&mark.live).into());
+        }
+        tokio::select! {
+            biased;
+            () = owner.ended(mark.live.generation) => Err(failed_over(&mark.live).into()),
+            waited = Box::pin(self.shared_wait(&owner, &mark.live, key)) => Ok(waited?),
+        }
+    }
+
+    fn required(&self, link: &Link) -> u32 {
+        link.replicas.expected().max(self.durability.minimum_replicas())
+    }
+
+    async fn is_standalone(&self, link: &Link) -> bool {
+        let fresh = || link.replicas.quorum.lock().1.seen_standalone().is_some_and(|at| at.elapsed() < STANDALONE_TTL);
+        if !fresh() {
+            let _turn = link.replicas.latest.lock().await;
+            // If the server fails now, the last observation stands: it has the write and had no replica to wait for.
+            if !fresh() && link.current().is_some() {
+                let _ = Box::pin(self.count_replicas(link)).await;
+            }
+        }
+        self.required(link) == 0
+    }
+
+    /// Asks the primary how many replicas are online.
+    pub(super) async fn count_replicas(&self, link: &Link) -> Result<u32, Failure> {
+        let live = link.live().await?;
+        let seen = replication(&self.call_at(&link.endpoint, &Request::One(info_replication()), false).await?);
+        self.observe_replicas(link, &live, seen).await;
+        Ok(seen.online)
+    }
+
+    pub(super) async fn observe_replicas(&self, link: &Link, live: &Live, seen: Replication) {
+        if link.replicas.update(live, |quorum| quorum.observe(seen, Instant::now())) != Some(true) {
+            return;
+        }
+        match self.has_promotable_replica(live).await {
+            Ok(promotable) => _ = link.replicas.update(live, |quorum| quorum.release_last(promotable, Instant::now())),
+            Err(error) => tracing::debug!(%error, "cannot tell whether a disconnected replica may be promoted"),
+        }
+    }
+
+    /// Asks whoever performs failovers. Fails unless they still regard this server as the primary.
+    async fn has_promotable_replica(&self, live: &Live) -> Result<bool, BrokerError> {
+        match &self.address.arrangement {
+            Arrangement::Single => Ok(false),
+            Arrangement::Sentinel(name) => {
+                let view = self.ask_sentinels(name).await?;
+                if view.primary == *live.server { Ok(view.has_promotable_replica) } else { Err(failed_over(live).into()) }
+            }
+            Arrangement::Cluster => {
+                Ok(self.read_slots(&mut live.connection.clone(), &live.server).await?.has_replica(&live.server))
+            }
+        }
+    }
+
+    async fn shared_wait(&self, link: &Link, live: &Live, key: &str) -> Result<(), Failure> {
+        let replicas = &link.replicas;
+        let ticket = replicas.tickets.fetch_add(1, Ordering::AcqRel);
+        let mut latest = replicas.latest.lock().await;
+        if let Some(waited) = latest.as_ref().filter(|waited| ticket < waited.tickets && waited.generation == live.generation) {
+            return waited.result.clone();
+        }
+        let tickets = replicas.tickets.load(Ordering::Acquire);
+        let result = self.wait(link, live, key).await;
+        // A redirection concerns only this caller's slot.
+        if matches!(&result, Err(Failure::Refused(code, _)) if code == "MOVED" || code == "ASK") {
+            self.topology_stale.notify_one();
+            return result;
+        }
+        match (replicas.behind.swap(result.is_err(), Ordering::Relaxed), &result) {
+            (false, Err(failure)) => {
+                link.suspect();
+                tracing::warn!(error = %BrokerError::from(failure.clone()), "writes fail until the Redis replicas catch up");
+            }
+            (true, Ok(())) => tracing::info!(server = %live.server, "writes are confirmed again"),
+            _ => {}
+        }
+        *latest = Some(Waited { tickets, generation: live.generation, result: result.clone() });
+        result
+    }
+
+    async fn wait(&self, link: &Link, live: &Live, key: &str) -> Result<(), Failure> {
+        let mut connection = self.wait_connection(link, live).await.map_err(|error| Failure::Unsent(error.to_string()))?;
+        loop {
+            let asked = self.required(link);
+            let (mut touch, mut wait) = (cmd("EVAL"), cmd("WAIT"));
+            touch.arg(TOUCH).arg(1).arg(format!("{key}:wait"));
+            wait.arg(asked).arg(WAIT_TIMEOUT_MS);
+            let responses = send(&mut connection, &Request::Many(vec![touch, wait, info_replication()]), false).await;
+            if let Err(Failure::Lost(_)) = responses {
+                link.replicas.disconnect();
+            }
+            let responses = responses?;
+            let seen = replication(&responses);
+            let (true, Some(&Value::Int(have))) = (seen.is_primary, responses.get(1)) else { return Err(failed_over(live)) };
+            self.observe_replicas(link, live, seen).await;
+            let required = self.required(link);
+            if link.current().is_none_or(|current| current.generation != live.generation) {
+                return Err(failed_over(live));
+            }
+            if have >= i64::from(required) {
+                return Ok(());
+            }
+            // Otherwise a replica has come online meanwhile, and the next round includes it.
+            if have < i64::from(asked) {
+                return Err(Failure::Lost(format!("{}: {have} of {required} replicas have the write", live.server)));
+            }
+        }
+    }
+
+    async fn wait_connection(&self, link: &Link, live: &Live) -> Result<Connection, BrokerError> {
+        let open = link.replicas.connection.lock().clone();
+        if let Some((_, connection)) = open.filter(|(generation, open)| *generation == live.generation && !open.is_closed()) {
+            return Ok(connection);
+        }
+        let mut connection = dial::connect(&self.address, &live.server, &self.address.login()).await?;
+        add(&self.traffic.connects, 1);
+        // Behind a DNS name or a proxy, the same address may now lead to another server.
+        if Status::read(&mut connection, false).await.map_err(|e| unavailable(&live.server, e))?.run != *live.run {
+            self.broken(link, live.generation);
+            return Err(failed_over(live).into());
+        }
+        *link.replicas.connection.lock() = Some((live.generation, connection.clone()));
+        Ok(connection)
+    }
+}

@@ -1,0 +1,181 @@
+//! Durability with default settings: replicas, unsafe server settings, and Sentinels that disagree.
+
+use super::{server::Server, *};
+use crate::broker::Guarantee;
+
+const SYNCED: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "always"];
+
+fn run(server: &Server, command: &str) {
+    server.command::<()>(0, &command.split(' ').collect::<Vec<_>>());
+}
+
+async fn replica_of(primary: &Server) -> Server {
+    let replica = Server::start(&["--replicaof", "127.0.0.1", &primary.port.to_string()]);
+    eventually("the initial sync", async || {
+        let mut connection = redis::Client::open(primary.url(0)).unwrap().get_connection().unwrap();
+        redis::pipe().set("probe", 1).ignore().cmd("WAIT").arg(1).arg(200).query::<(u32,)>(&mut connection).unwrap() == (1,)
+    })
+    .await;
+    replica
+}
+
+async fn publish(rig: &Rig, text: &str) -> Result<Appended, BrokerError> {
+    rig.append(vec![EncodedMessage::encode(text.as_bytes(), [], "")], Vec::new()).await
+}
+
+fn url_without_config(server: &Server) -> String {
+    run(server, "ACL SETUSER app on >pw ~gcp.* &gcp.* +@all -config");
+    server.url(0).replace("redis://", "redis://app:pw@")
+}
+
+async fn guarantee(url: &str, durability: Durability) -> Result<Guarantee, String> {
+    let probed = probe(url, durability).await;
+    let started = Redis::start(url, Options { durability, ..Options::default() }).await.map(|node| node.guarantee().unwrap());
+    assert_eq!(probed, started);
+    started.map_err(|error| error.to_string())
+}
+
+#[tokio::test]
+async fn only_durability_none_confirms_what_a_replica_lacks() {
+    for durability in [Durability::AsConfigured, Durability::Fsync, Durability::None] {
+        let primary = Server::start(&SYNCED);
+        let replica = replica_of(&primary).await;
+        let mut rig = Rig::with(&primary.url(0), None, durability).await;
+        rig.queue(1, |_| {}).await;
+        replica.pause(true);
+        let opted_out = durability == Durability::None;
+        assert_eq!(publish(&rig, "m").await.is_ok(), opted_out, "{durability:?}");
+        let guarantee = rig.broker.guarantee().unwrap();
+        assert_eq!(guarantee.to_string(), if opted_out { "fsync" } else { "fsync, replicas:1" });
+        assert_eq!(guarantee.risks.len(), usize::from(opted_out));
+    }
+}
+
+#[tokio::test]
+async fn an_unreplicated_message_is_neither_delivered_nor_stored_again_by_retries() {
+    let primary = Server::start(&[]);
+    let replica = replica_of(&primary).await;
+    let mut rig = Rig::on(&primary.url(0), None).await;
+    let queue = rig.queue(1, |_| {}).await;
+    replica.pause(true);
+    for _ in 0..2 {
+        assert!(publish(&rig, "m").await.unwrap_err().to_string().contains("0 of 1 replicas"));
+    }
+    assert!(rig.broker.lease(lease_request(&queue, &rig.session(&queue), 5)).await.is_err());
+    replica.pause(false);
+    eventually("the release", async || rig.broker.stats(&queue).await.unwrap().outstanding_messages == 0).await;
+    assert_eq!(rig.texts(&queue, 5).await, ["m"]);
+}
+
+#[tokio::test]
+async fn a_replica_added_later_is_awaited_until_it_is_removed() {
+    let primary = Server::start(&[]);
+    let mut rig = Rig::on(&primary.url(0), None).await;
+    rig.queue(1, |_| {}).await;
+    let replicas = || rig.broker.guarantee().unwrap().replicas;
+    assert_eq!(replicas(), 0);
+    let mut replica = replica_of(&primary).await;
+    eventually("the replica counts", async || publish(&rig, "m").await.is_ok() && replicas() == 1).await;
+    replica.kill();
+    // A new connection must not forget it: a promotion closes connections too.
+    run(&primary, "CLIENT KILL TYPE normal");
+    eventually("the reconnection", async || rig.broker.ready().await.is_ok()).await;
+    assert!(publish(&rig, "m").await.is_err());
+    eventually("the primary serves alone", async || publish(&rig, "m").await.is_ok()).await;
+    assert_eq!(replicas(), 0);
+}
+
+#[tokio::test]
+async fn a_disconnected_replica_is_awaited_while_sentinel_could_promote_it() {
+    let primary = Server::start(&[]);
+    let mut replica = replica_of(&primary).await;
+    let sentinel = Server::sentinel(primary.port);
+    run(&sentinel, "SENTINEL SET main down-after-milliseconds 5000");
+    eventually("the Sentinel knows the replica", async || {
+        sentinel.command::<Vec<Vec<String>>>(0, &["SENTINEL", "REPLICAS", "main"]).concat().contains(&"ok".to_owned())
+    })
+    .await;
+    let mut rig = Rig::on(&primary.url(0), None).await;
+    rig.queue(1, |_| {}).await;
+    run(&replica, "CONFIG SET masteruser nobody masterauth wrong");
+    run(&primary, "CLIENT KILL TYPE replica");
+    let options = Options { set_clock: Some(rig.clock.clone()), ..Options::default() };
+    rig.broker = Redis::start(&format!("redis+sentinel://127.0.0.1:{}/main", sentinel.port), options).await.unwrap();
+    assert!(publish(&rig, "m").await.unwrap_err().to_string().contains("0 of 1 replicas"));
+    replica.kill();
+    eventually("the primary serves alone", async || publish(&rig, "m").await.is_ok()).await;
+}
+
+#[tokio::test]
+async fn a_full_primary_replicates_leases_and_acks() {
+    let primary = Server::start(&[]);
+    let _replica = replica_of(&primary).await;
+    let mut rig = Rig::with(&primary.url(0), None, Durability::Replicas(1)).await;
+    let queue = rig.queue(1, |_| {}).await;
+    rig.publish(&["m"]).await;
+    run(&primary, "CONFIG SET maxmemory 1");
+    assert!(matches!(publish(&rig, "more").await, Err(BrokerError::Full(_))));
+    let leased = rig.pull(&queue, 1).await;
+    assert_eq!(rig.ack(&queue, &leased).await, [Outcome::Done]);
+}
+
+#[tokio::test]
+async fn eviction_is_detected_without_config_at_the_start_and_later() {
+    let server = Server::start(&["--maxmemory", "64mb"]);
+    let url = url_without_config(&server);
+    let rig = Rig::on(&url, None).await;
+    run(&server, "CONFIG SET maxmemory-policy allkeys-lru");
+    assert!(guarantee(&url, Durability::AsConfigured).await.unwrap_err().contains("allkeys-lru"));
+    eventually("the recheck", async || rig.broker.ready().await.is_err_and(|e| e.to_string().contains("allkeys-lru"))).await;
+    run(&server, "CONFIG SET maxmemory-policy noeviction");
+    eventually("the recovery", async || rig.broker.ready().await.is_ok()).await;
+}
+
+#[tokio::test]
+async fn fsync_is_reported_only_if_it_is_verified() {
+    let server = Server::start(&SYNCED);
+    let (full, restricted) = (server.url(0), url_without_config(&server));
+    assert_eq!(guarantee(&full, Durability::AsConfigured).await, Ok(Guarantee { fsync: true, ..Guarantee::default() }));
+    let unverified = guarantee(&restricted, Durability::Fsync).await.unwrap();
+    assert!(!unverified.fsync && unverified.risks[0].contains("cannot be verified"), "{unverified:?}");
+    for (setting, url) in
+        [("no-appendfsync-on-rewrite yes", &full), ("appendfsync everysec", &full), ("appendonly no", &restricted)]
+    {
+        run(&server, &format!("CONFIG SET {setting}"));
+        assert!(guarantee(url, Durability::Fsync).await.unwrap_err().ends_with(setting));
+        let weaker = guarantee(url, Durability::AsConfigured).await.unwrap();
+        assert!(!weaker.fsync && weaker.risks[0].contains(setting), "{weaker:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_stale_sentinel_listed_first_is_outvoted() {
+    let (mut former, current) = (Server::start(&[]), Server::start(&SYNCED));
+    let sentinels = [former.port, current.port, current.port].map(Server::sentinel);
+    let hosts = sentinels.each_ref().map(|sentinel| format!("127.0.0.1:{}", sentinel.port));
+    let url = format!("valkey+sentinel://{}/main", hosts.join(","));
+    // Only the current primary passes the check for fsync.
+    guarantee(&url, Durability::Fsync).await.unwrap();
+    former.kill();
+    guarantee(&url, Durability::Fsync).await.unwrap();
+    sentinels[0].pause(true);
+    guarantee(&url, Durability::Fsync).await.unwrap();
+}
+
+#[tokio::test]
+async fn calls_to_a_cluster_that_is_down_open_no_connections() {
+    let server = Server::start(&["--cluster-enabled", "yes", "--cluster-port", &server::free_port().to_string()]);
+    run(&server, "CLUSTER ADDSLOTSRANGE 0 16383");
+    let is_up = || server.command::<String>(0, &["CLUSTER", "INFO"]).contains("cluster_state:ok");
+    eventually("the Cluster is up", async || is_up()).await;
+    let mut rig = Rig::on(&format!("valkey+cluster://127.0.0.1:{}", server.port), None).await;
+    let queue = rig.queue(1, |_| {}).await;
+    run(&server, "CLUSTER DELSLOTS 0");
+    eventually("the Cluster is down", async || !is_up()).await;
+    run(&server, "CONFIG RESETSTAT");
+    let calls = futures::future::join_all((0..50).map(|_| rig.broker.stats(&queue))).await;
+    assert!(calls.iter().all(Result::is_err));
+    let opened: u32 = server.command::<redis::InfoDict>(0, &["INFO", "stats"]).get("total_connections_received").unwrap();
+    // This INFO, and the notification channel if it was late.
+    assert!(opened <= 2, "{opened} connections");
+}
