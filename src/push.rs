@@ -4,6 +4,7 @@
 //! 200, 201, 202 and 204 acknowledge, everything else, also a time-out or a broken connection, is a failed delivery.
 //! Source: the push page of the public Pub/Sub documentation.
 
+mod delivery;
 mod guard;
 mod issuer;
 mod keys;
@@ -33,9 +34,9 @@ const PAGE: usize = 500;
 
 pub use issuer::{Issuer, Page, has_page};
 
+use delivery::Outside;
 use guard::Guard;
 use nodes::Nodes;
-use worker::Outside;
 
 /// How pushes are sent.
 #[derive(Debug, Clone)]

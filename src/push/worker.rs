@@ -1,24 +1,36 @@
 //! The worker of one push subscription.
+//!
+//! Leases, HTTP requests and acks run concurrently, and leases and acks are batched, so the broker's latency does not limit the
+//! rate.
 
 use std::{sync::Arc, time::Duration};
 
-use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use http::{HeaderValue, header};
+use futures::{
+    FutureExt, StreamExt,
+    future::{BoxFuture, OptionFuture, join_all},
+    stream::FuturesUnordered,
+};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::{guard::Guard, issuer::Issuer, request, window::Window};
+use super::{
+    delivery::{self, Outside, Pushed},
+    window::Window,
+};
 use crate::{
     broker::{Broker, BrokerError, DeadlineChange, LeaseRequest, LeaseToken, Leased, QueueRef, Session, next_session_id},
-    connector::{
-        Connector, SubscriptionEntry,
-        meters::{Delivery, PushAnswer, SubscriptionMeter},
-        note_settled,
-        traces::{created, facts},
-    },
-    telemetry::{Context, Operation},
+    connector::{Connector, SubscriptionEntry, meters::SubscriptionMeter, note_settled},
+    model::limits::MAX_PULL_BYTES,
+    retry::Backoff,
 };
 
+/// Leasing stops while this many responses wait for their ack or nack.
+const MAX_UNSETTLED: usize = 2000;
+/// Concurrent single-message leases of an ordered subscription. Remote brokers combine them into one call.
+const MAX_ORDERED_LEASES: usize = 256;
+/// A lost ack causes a duplicate, so acks are retried for about as long as a failover takes.
+const ACK_RETRY_FOR: Duration = Duration::from_secs(10);
+const ACK_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 /// The lease outlasts the request's time-out, so that the answer settles it.
 const LEASE_MARGIN: Duration = Duration::from_secs(5);
 /// Failing pushes of one subscription are reported this often.
@@ -31,8 +43,8 @@ pub fn wants_push(entry: &SubscriptionEntry) -> bool {
     !entry.subscription.detached && !entry.subscription.push_config.endpoint.is_empty()
 }
 
-/// A consumer in the engine's eyes. Each request under way has its own, so that messages of one ordering key, which stay
-/// with the session that has one outstanding, are never under way at the same time.
+/// A broker session. An ordering key stays with the session that has one of its messages outstanding. On an ordered
+/// subscription each message therefore keeps a slot to itself until it is acked, so that a key has one request in flight.
 struct Slot {
     broker: Arc<dyn Broker>,
     queue: QueueRef,
@@ -53,24 +65,63 @@ impl Drop for Slot {
     }
 }
 
-/// What came of one push.
-type Pushed = Result<(), Failed>;
+/// The result of one slot's lease call.
+type Lease = (Slot, Result<Vec<Leased>, BrokerError>);
 
-/// Why a push was no success.
-struct Failed {
-    /// For the meters.
-    answer: PushAnswer,
-    /// For the log.
-    why: String,
-    /// The message to give back; none when it was given back.
-    token: Option<LeaseToken>,
+/// A finished piece of work.
+enum Event {
+    /// With the version of the subscription that the messages were leased for.
+    Leased(Arc<SubscriptionEntry>, Vec<Lease>),
+    Responded(LeaseToken, Option<Slot>, Option<Pushed>),
+    Settled(Vec<Slot>),
 }
 
-/// How this node reaches endpoints.
-pub struct Outside {
-    pub client: reqwest::Client,
-    pub guard: Guard,
-    pub issuer: Arc<Issuer>,
+/// The next batch of outcomes for the broker.
+#[derive(Default)]
+struct Outcomes {
+    acks: Vec<LeaseToken>,
+    nacks: Vec<DeadlineChange>,
+    /// Leased but not pushed.
+    releases: Vec<LeaseToken>,
+    /// Free once the batch is written.
+    slots: Vec<Slot>,
+}
+
+impl Outcomes {
+    fn count(&self) -> usize {
+        self.acks.len() + self.nacks.len() + self.releases.len()
+    }
+
+    async fn write(self, broker: Arc<dyn Broker>, entry: Arc<SubscriptionEntry>) -> Event {
+        let (until, mut backoff) = (Instant::now() + ACK_RETRY_FOR, ACK_BACKOFF);
+        if !self.acks.is_empty() {
+            let acked = loop {
+                match broker.acknowledge(&entry.queue, &self.acks).await {
+                    Err(BrokerError::Unavailable(_)) if Instant::now() < until => backoff.wait().await,
+                    acked => break acked,
+                }
+            };
+            note_settled(&entry, acked);
+        }
+        if !self.nacks.is_empty() {
+            note_settled(&entry, broker.modify_deadlines(&entry.queue, &self.nacks).await);
+        }
+        if !self.releases.is_empty() {
+            note_settled(&entry, broker.release(&entry.queue, &self.releases).await);
+        }
+        Event::Settled(self.slots)
+    }
+}
+
+enum Leasing {
+    Ready,
+    /// `outdated` is set if a batch of acks finishes meanwhile, which may unblock messages that the call did not see.
+    InFlight {
+        outdated: bool,
+    },
+    /// This slot found nothing, and the broker wakes it when that changes.
+    Waiting(Slot),
+    Stopped,
 }
 
 struct Worker {
@@ -80,7 +131,14 @@ struct Worker {
     meter: Arc<SubscriptionMeter>,
     window: Window,
     idle: Vec<Slot>,
-    under_way: FuturesUnordered<BoxFuture<'static, (Slot, Option<Pushed>)>>,
+    work: FuturesUnordered<BoxFuture<'static, Event>>,
+    leasing: Leasing,
+    /// An estimate of how many ordering keys have a message ready.
+    ready_keys: usize,
+    /// HTTP requests in flight.
+    requests: usize,
+    outcomes: Outcomes,
+    settling: bool,
     not_before: Instant,
     complained: Option<Instant>,
 }
@@ -94,143 +152,196 @@ pub async fn run(connector: Arc<Connector>, outside: Arc<Outside>, entry: Arc<Su
         entry,
         window: Window::default(),
         idle: Vec::new(),
-        under_way: FuturesUnordered::new(),
+        work: FuturesUnordered::new(),
+        leasing: Leasing::Ready,
+        ready_keys: 0,
+        requests: 0,
+        outcomes: Outcomes::default(),
+        settling: false,
         not_before: Instant::now(),
         complained: None,
     };
     worker.push(&stop).await;
-    while let Some((slot, pushed)) = worker.under_way.next().await {
-        worker.answered(slot, pushed);
+    worker.leasing = Leasing::Stopped;
+    while let Some(event) = worker.work.next().await {
+        worker.handle(event);
     }
 }
 
 impl Worker {
     async fn push(&mut self, stop: &CancellationToken) {
-        loop {
-            // Looked at before `fill` does: if the pause ends in between, there is one look too many and not one too few.
-            let mut paused = self.not_before > Instant::now();
-            let drained = match self.fill().await {
-                Ok(drained) => drained,
-                Err(BrokerError::Gone) => return,
-                Err(error) => {
-                    tracing::warn!(%error, subscription = %self.entry.subscription.name, "push can't lease");
-                    self.not_before = Instant::now() + BROKER_PAUSE;
-                    paused = true;
-                    None
-                }
-            };
-            let waiting = drained.as_ref().map(|slot| slot.session.clone());
+        while !matches!(self.leasing, Leasing::Stopped) {
+            // Read before `lease` does, so that a pause that ends in between still wakes the loop.
+            let paused = self.not_before > Instant::now();
+            self.lease();
+            let waiting = if let Leasing::Waiting(slot) = &self.leasing { Some(slot.session.clone()) } else { None };
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = self.entry.retired() => {
                     if !self.reload().await {
                         return;
                     }
+                    self.lease_again();
                 }
-                Some((slot, pushed)) = self.under_way.next() => self.answered(slot, pushed),
+                Some(event) = self.work.next() => self.handle(event),
                 () = tokio::time::sleep_until(self.not_before), if paused => {}
-                () = async { match &waiting { Some(session) => session.woken().await, None => std::future::pending().await } } => {}
-            }
-            if let Some(slot) = drained {
-                // Another may wait the next time, and a wake that this one was still in line for would be heard by nobody.
-                slot.broker.rest(&slot.queue, &slot.session);
-                self.idle.push(slot);
+                Some(()) = OptionFuture::from(waiting.as_deref().map(Session::woken)) => self.lease_again(),
             }
         }
     }
 
-    /// Starts requests while the window and the endpoint's pause let it. Answers the slot that found nothing to lease.
-    async fn fill(&mut self) -> Result<Option<Slot>, BrokerError> {
-        // What is leased after a change would still go to where the subscription pushed before.
-        while self.under_way.len() < self.window.size() && self.not_before <= Instant::now() && !self.entry.is_retired() {
-            let slot = self.idle.pop().unwrap_or_else(|| Slot::new(self.connector.broker(), &self.entry.queue));
-            let request = LeaseRequest {
-                queue: self.entry.queue.clone(),
-                session: slot.session.clone(),
-                max_messages: 1,
-                max_bytes: u64::MAX,
-                deadline_ms: (self.timeout() + LEASE_MARGIN).as_millis() as u64,
-                max_inflight: self.connector.options().max_inflight_per_subscription,
-                record_version: self.entry.lease_version(),
-            };
-            match slot.broker.lease(request).await.map(|leased| leased.into_iter().next()) {
-                Ok(Some(leased)) => self.start(slot, leased),
-                Ok(None) => return Ok(Some(slot)),
-                Err(BrokerError::Stale) => {
-                    self.idle.push(slot);
-                    let outdated = self.connector.outdated(&self.entry).await;
-                    outdated.map_err(|error| BrokerError::Unavailable(error.to_string()))?;
+    /// Handles this event and all others that are ready, so that they share the next broker calls.
+    fn handle(&mut self, first: Event) {
+        let mut next = Some(first);
+        while let Some(event) = next {
+            match event {
+                Event::Leased(entry, leases) => self.leased(&entry, leases),
+                Event::Responded(token, slot, pushed) => self.responded(token, slot, pushed),
+                Event::Settled(slots) => {
+                    self.settling = false;
+                    self.free(slots);
                 }
-                Err(error) => return Err(error),
             }
+            next = self.work.next().now_or_never().flatten();
         }
-        Ok(None)
+        if !self.settling && self.outcomes.count() > 0 {
+            self.settling = true;
+            self.work.push(std::mem::take(&mut self.outcomes).write(self.connector.broker().clone(), self.entry.clone()).boxed());
+        }
     }
 
-    fn timeout(&self) -> Duration {
-        Duration::from_secs(u64::from(self.entry.subscription.ack_deadline_seconds))
+    /// How many more requests may start now.
+    fn capacity(&self) -> usize {
+        // After a change, a request would still go to the previous endpoint.
+        let blocked = self.not_before > Instant::now() || self.entry.is_retired() || matches!(self.leasing, Leasing::Stopped);
+        if blocked { 0 } else { self.window.size().saturating_sub(self.requests) }
     }
 
-    fn start(&mut self, slot: Slot, leased: Leased) {
-        let (outside, entry, timeout) = (self.outside.clone(), self.entry.clone(), self.timeout());
-        let (connector, meter) = (self.connector.clone(), self.meter.clone());
-        self.under_way.push(Box::pin(async move {
-            let internal = |error: String| Failed { answer: PushAnswer::Internal, why: error, token: None };
-            let leased = match connector.deliverable(&entry, vec![leased]).await {
-                Ok(leased) => leased.into_iter().next(),
-                Err(error) => return (slot, Some(Err(internal(error.to_string())))),
+    /// Leases enough messages to fill the window.
+    fn lease(&mut self) {
+        let capacity = self.capacity();
+        if capacity == 0 || !matches!(self.leasing, Leasing::Ready) || self.outcomes.count() >= MAX_UNSETTLED {
+            return;
+        }
+        self.leasing = Leasing::InFlight { outdated: false };
+        let (connector, entry) = (self.connector.clone(), self.entry.clone());
+        let keys = std::mem::take(&mut self.ready_keys).clamp(1, capacity.min(MAX_ORDERED_LEASES));
+        let (slots, max_messages) = if entry.subscription.enable_message_ordering { (keys, 1) } else { (1, capacity) };
+        let calls = join_all((0..slots).map(|_| {
+            let slot = self.idle.pop().unwrap_or_else(|| Slot::new(connector.broker(), &entry.queue));
+            let request = LeaseRequest {
+                queue: entry.queue.clone(),
+                session: slot.session.clone(),
+                max_messages,
+                max_bytes: MAX_PULL_BYTES as u64,
+                deadline_ms: (delivery::timeout(&entry) + LEASE_MARGIN).as_millis() as u64,
+                max_inflight: connector.options().max_inflight_per_subscription,
+                record_version: entry.lease_version(),
             };
-            // Dropped or failed, and settled as such.
-            let Some(leased) = leased else { return (slot, None) };
-            meter.sent(Delivery::Push, 1, leased.message.len() as u64);
-            let name = &entry.subscription.name;
-            let created = [created(&leased.message)];
-            let trace = connector.tracer().and_then(|tracer| tracer.begin(Operation::PUSH, name.project(), name.id(), created));
-            let began = Instant::now();
-            let pushed = post(&outside, &entry, &leased, timeout, trace.as_ref().and_then(|trace| trace.context())).await;
-            if let Some(trace) = trace {
-                let failed = pushed.as_ref().err().map(|failed| (failed.answer.label(), failed.why.as_str()));
-                trace.end(|_| facts(&leased.message, leased.delivery_attempt), failed);
+            async move {
+                let leased = slot.broker.lease(request).await;
+                (slot, leased)
             }
-            meter.push_latency.observe(began.elapsed());
-            meter.pushed(pushed.as_ref().map_or_else(|failed| failed.answer, |()| PushAnswer::Acknowledged));
-            if pushed.is_ok() {
-                let settled = slot.broker.acknowledge(&slot.queue, &[leased.token]).await;
-                note_settled(&entry, settled);
+        }));
+        self.work.push(Box::pin(async move {
+            let mut leases = calls.await;
+            if let Some((_, stale)) = leases.iter_mut().find(|(_, leased)| matches!(leased, Err(BrokerError::Stale)))
+                && let Err(error) = connector.outdated(&entry).await
+            {
+                *stale = Err(BrokerError::Unavailable(error.to_string()));
             }
-            (slot, Some(pushed))
+            Event::Leased(entry, leases)
         }));
     }
 
-    /// `pushed` is none when there was nothing to push.
-    fn answered(&mut self, slot: Slot, pushed: Option<Pushed>) {
-        if let Some(pushed) = pushed {
-            let pausing = self.not_before > Instant::now();
-            self.window.answered(pushed.is_ok(), pausing);
-            if pushed.is_ok() || !pausing {
-                self.not_before = Instant::now() + self.window.pause();
-            }
-            if let Err(failed) = pushed {
-                self.complain(&failed.why);
-                if let Some(token) = failed.token {
-                    return self.give_back(slot, token);
+    fn leased(&mut self, entry: &SubscriptionEntry, mut leases: Vec<Lease>) {
+        if let Leasing::InFlight { outdated } = self.leasing {
+            let drained = !outdated && leases.iter().all(|(_, leased)| leased.as_ref().is_ok_and(Vec::is_empty));
+            self.leasing = leases.pop_if(|_| drained).map_or(Leasing::Ready, |(slot, _)| Leasing::Waiting(slot));
+        }
+        if leases.iter().all(|(_, leased)| leased.as_ref().is_ok_and(|messages| !messages.is_empty())) {
+            self.ready_keys += 2 * leases.len();
+        }
+        let mut failure = None;
+        for (slot, leased) in leases {
+            let messages = leased.unwrap_or_else(|error| {
+                failure.get_or_insert(error);
+                Vec::new()
+            });
+            let mut slot = Some(slot);
+            for message in messages {
+                let held = slot.take_if(|_| entry.subscription.enable_message_ordering);
+                // The window may have shrunk, or a pause begun, during the call.
+                if self.capacity() > 0 && !entry.is_retired() {
+                    self.start(held, message);
+                } else {
+                    self.outcomes.releases.push(message.token);
+                    self.outcomes.slots.extend(held);
                 }
             }
+            if let Some(slot) = slot {
+                self.rest(slot);
+            }
         }
-        // Asked first the next time: an ordering key may wait for it.
+        match failure {
+            None | Some(BrokerError::Stale) => {}
+            Some(BrokerError::Gone) => self.leasing = Leasing::Stopped,
+            Some(error) => {
+                tracing::warn!(%error, subscription = %entry.subscription.name, "push can't lease");
+                self.not_before = self.not_before.max(Instant::now() + BROKER_PAUSE);
+            }
+        }
+    }
+
+    /// Nobody listens to an idle slot, so the broker must send its wake-ups elsewhere.
+    fn rest(&mut self, slot: Slot) {
+        slot.broker.rest(&slot.queue, &slot.session);
         self.idle.push(slot);
     }
 
-    /// Gives a failed message back: only when the pause is set, because it may be leased again at once.
-    fn give_back(&mut self, slot: Slot, token: LeaseToken) {
-        let entry = self.entry.clone();
-        let backoff = self.connector.options().nack_backoff();
-        self.under_way.push(Box::pin(async move {
-            let nack = DeadlineChange { token, deadline_ms: 0, backoff, max_life_ms: 0 };
-            let settled = slot.broker.modify_deadlines(&slot.queue, &[nack]).await;
-            note_settled(&entry, settled);
-            (slot, None)
+    /// Notes that messages may have become available.
+    fn lease_again(&mut self) {
+        match std::mem::replace(&mut self.leasing, Leasing::Ready) {
+            Leasing::Ready => {}
+            Leasing::Waiting(slot) => self.rest(slot),
+            Leasing::InFlight { .. } => self.leasing = Leasing::InFlight { outdated: true },
+            Leasing::Stopped => self.leasing = Leasing::Stopped,
+        }
+    }
+
+    /// Takes back the slots of messages that are no longer outstanding.
+    fn free(&mut self, slots: Vec<Slot>) {
+        self.lease_again();
+        self.ready_keys += slots.len();
+        self.idle.extend(slots);
+    }
+
+    fn start(&mut self, slot: Option<Slot>, leased: Leased) {
+        let (outside, entry) = (self.outside.clone(), self.entry.clone());
+        let (connector, meter, token) = (self.connector.clone(), self.meter.clone(), leased.token);
+        self.requests += 1;
+        self.work.push(Box::pin(async move {
+            Event::Responded(token, slot, delivery::deliver(&connector, &outside, &entry, &meter, leased).await)
         }));
+    }
+
+    fn responded(&mut self, token: LeaseToken, slot: Option<Slot>, pushed: Option<Pushed>) {
+        self.requests -= 1;
+        let Some(pushed) = pushed else { return self.free(Vec::from_iter(slot)) };
+        let pausing = self.not_before > Instant::now();
+        self.window.answered(pushed.is_ok(), pausing);
+        if pushed.is_ok() || !pausing {
+            self.not_before = Instant::now() + self.window.pause();
+        }
+        if let Err(failed) = pushed {
+            self.complain(&failed.why);
+            let Some(token) = failed.token else { return self.free(Vec::from_iter(slot)) };
+            let backoff = self.connector.options().nack_backoff();
+            self.outcomes.nacks.push(DeadlineChange { token, deadline_ms: 0, backoff, max_life_ms: 0 });
+        } else {
+            self.outcomes.acks.push(token);
+        }
+        self.outcomes.slots.extend(slot);
     }
 
     fn complain(&mut self, why: &str) {
@@ -258,60 +369,4 @@ impl Worker {
             _ => false,
         }
     }
-}
-
-/// Posts a message. Whatever keeps the endpoint from being asked is as bad as a refusal.
-async fn post(
-    outside: &Outside,
-    entry: &SubscriptionEntry,
-    leased: &Leased,
-    timeout: Duration,
-    trace: Option<Context>,
-) -> Pushed {
-    let subscription = &entry.subscription;
-    let failed = |answer: PushAnswer, why: String| Failed { answer, why, token: Some(leased.token) };
-    let internal = |why: String| failed(PushAnswer::Internal, why);
-    let unreadable = || internal(format!("the stored message {} can't be read", leased.token.sequence));
-    let (mut headers, body) = request::build(subscription, leased).ok_or_else(unreadable)?;
-    match outside.issuer.authorization(subscription).await {
-        Ok(Some(token)) => _ = headers.insert(header::AUTHORIZATION, token),
-        Ok(None) => {}
-        Err(error) => return Err(internal(format!("no token: {}", error.internal().unwrap_or("the broker is busy")))),
-    }
-    // An attribute of that name is the publisher's own affair.
-    if let Some(value) = trace.and_then(|context| HeaderValue::try_from(context.traceparent()).ok()) {
-        headers.entry("traceparent").or_insert(value);
-    }
-    let url = reqwest::Url::parse(&subscription.push_config.endpoint);
-    let url = url.map_err(|error| internal(format!("the endpoint is no URL: {error}")))?;
-    outside.guard.check(&url).map_err(|refused| internal(refused.to_string()))?;
-    match outside.client.post(url).headers(headers).body(body).timeout(timeout).send().await {
-        // The status alone decides; the body is not read.
-        Ok(response) if request::acknowledges(response.status().as_u16()) => Ok(()),
-        Ok(response) => {
-            let status = response.status();
-            Err(failed(PushAnswer::of_status(status.as_u16()), format!("the endpoint answered {status}")))
-        }
-        Err(error) => {
-            let answer = if error.is_timeout() {
-                PushAnswer::DeadlineExceeded
-            } else if error.is_builder() {
-                PushAnswer::Internal
-            } else {
-                PushAnswer::Unreachable
-            };
-            Err(failed(answer, causes(&error.without_url())))
-        }
-    }
-}
-
-/// An error with what caused it. Endpoints may hold secrets, so that the URL is left out.
-fn causes(error: &reqwest::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = std::error::Error::source(error);
-    while let Some(next) = cause {
-        text += &format!(": {next}");
-        cause = next.source();
-    }
-    text
 }

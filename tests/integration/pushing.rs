@@ -33,6 +33,7 @@ for_every_backend!(
     the_answer_decides_whether_a_push_is_an_ack,
     pushes_of_a_key_come_one_by_one_in_order,
     a_push_backlog_survives_an_outage_of_the_endpoint,
+    a_backlog_is_pushed_once_with_batched_broker_calls,
     exhausted_pushes_become_dead_letters,
 );
 // Each server pauses for itself, and another may try meanwhile.
@@ -59,6 +60,29 @@ async fn pushing(api: &Api, endpoint: &str, set: impl FnOnce(&mut Subscription))
         set(s);
     })
     .await
+}
+
+async fn a_backlog_is_pushed_once_with_batched_broker_calls(backend: Backend) {
+    const COUNT: usize = 500;
+    const KEYS: usize = 50;
+    let fixture = Fixture::start(backend).await;
+    for ordered in [false, true] {
+        let (api, sink) = (fixture.api().await, Sink::start().await);
+        let (topic, _) = pushing(&api, &sink.url("/"), |s| s.enable_message_ordering = ordered).await;
+        api.publish(&topic, (0..COUNT).map(|n| message(n.to_string()).key(&(n % KEYS).to_string()))).await;
+        let mut seen = BTreeSet::new();
+        while seen.len() < COUNT {
+            let n: usize = sink.next().await.text().parse().unwrap();
+            assert!(seen.insert(n), "{n} was pushed twice");
+            assert!(!ordered || n < KEYS || seen.contains(&(n - KEYS)), "{n} overtook a message of its key");
+        }
+        if let Some(redis) = fixture.redis.as_ref().filter(|_| !ordered) {
+            let stats = redis.command(&["INFO", "commandstats"]).unwrap();
+            let calls: usize = stats.split("cmdstat_fcall:calls=").nth(1).unwrap().split(',').next().unwrap().parse().unwrap();
+            // Without batches, each message takes a lease and an ack.
+            assert!(calls < COUNT, "{calls} function calls");
+        }
+    }
 }
 
 /// C140
