@@ -3,6 +3,7 @@
 //! A run lasts some seconds on each kind of store; `LANDLINE_CRASH_SECONDS` asks for more, as `tests/crash` does.
 
 mod audit;
+mod failovers;
 mod faults;
 mod load;
 
@@ -39,7 +40,7 @@ fn duration() -> Duration {
 
 /// No confirmed publish is lost, no confirmed ack comes back, leases, backoffs, attempts and order hold, ids are unique.
 async fn faults_break_no_promise(backend: Backend) {
-    let mut fixture = Fixture::start_with(backend, backend.durability()).await;
+    let mut fixture = Fixture::start(backend).await;
     let api = Arc::new(fixture.api().await);
     // A server with a sentinel starts before it has found the master.
     eventually("the store is there", Duration::from_secs(60), async || {

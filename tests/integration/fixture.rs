@@ -9,6 +9,7 @@ pub mod message;
 pub mod node;
 pub mod ports;
 pub mod redis;
+pub mod replicated;
 pub mod rest;
 pub mod sink;
 pub mod stream;
@@ -50,13 +51,6 @@ pub enum Backend {
     TwoNodes,
     /// Two servers on a Redis with a replica and a sentinel that lets it take over.
     Sentinel,
-}
-
-impl Backend {
-    /// The settings with which a fault of this store loses nothing that was confirmed.
-    pub fn durability(self) -> &'static [(&'static str, &'static str)] {
-        if self == Self::Sentinel { &[("DURABILITY", "replicas:1")] } else { &[] }
-    }
 }
 
 /// Makes one test a broker out of each `async fn name(backend: Backend)` of the module.

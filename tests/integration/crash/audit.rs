@@ -306,6 +306,11 @@ impl Audit {
         books.violations.retain(|violation| !violation.of_lease);
     }
 
+    /// The number of confirmed messages.
+    pub fn confirmed(&self) -> usize {
+        self.books().published.len()
+    }
+
     /// Messages that were published and wait for the slowest subscription.
     pub fn behind(&self) -> usize {
         let books = self.books();

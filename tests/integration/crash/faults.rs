@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use crate::fixture::{Backend, Fixture};
+use crate::fixture::{
+    Backend, Fixture,
+    replicated::{Failover, Replicated},
+};
 
 /// What was done. It is over when [`strike`](Self::strike) returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,7 +82,7 @@ impl Fault {
                 moment().await;
                 redis.resume();
             }
-            Fault::FailedOver => fixture.sentinel.as_mut().expect("a sentinel").fail_over(),
+            Fault::FailedOver => fixture.sentinel.as_mut().expect("a sentinel").fail_over(Failover::Killed),
         }
     }
 }

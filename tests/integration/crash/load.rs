@@ -160,12 +160,17 @@ pub struct Load {
 
 impl Load {
     pub fn start(api: &Arc<Api>, target: &Arc<Target>, audit: &Arc<Audit>) -> Self {
+        Self::paced(api, target, audit, Duration::ZERO)
+    }
+
+    /// A lighter load: publishers send small batches, and they and idle consumers wait for `pace` between requests.
+    pub fn paced(api: &Arc<Api>, target: &Arc<Target>, audit: &Arc<Audit>, pace: Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let held = Arc::default();
         let mut tasks = Vec::new();
         for first_key in 0..PUBLISHERS {
             let keys = first_key * KEYS..(first_key + 1) * KEYS;
-            tasks.push(tokio::spawn(publish(api.clone(), target.topic.clone(), audit.clone(), stop.clone(), keys)));
+            tasks.push(tokio::spawn(publish(api.clone(), target.topic.clone(), audit.clone(), stop.clone(), keys, pace)));
         }
         for (number, rules) in SUBSCRIPTIONS.iter().enumerate() {
             let consumer = Consumer {
@@ -175,6 +180,7 @@ impl Load {
                 held: Arc::clone(&held),
                 target: target.clone(),
                 number,
+                pace,
             };
             // Unary pulls and a stream, or two streams.
             if number % 2 == 0 {
@@ -230,14 +236,25 @@ fn passes(code: tonic::Code) -> bool {
 }
 
 /// Publishes, one request after the other, so that each key's messages have an order.
-async fn publish(api: Arc<Api>, topic: String, audit: Arc<Audit>, stop: Arc<AtomicBool>, keys: std::ops::Range<u64>) {
+async fn publish(
+    api: Arc<Api>,
+    topic: String,
+    audit: Arc<Audit>,
+    stop: Arc<AtomicBool>,
+    keys: std::ops::Range<u64>,
+    pace: Duration,
+) {
     static NUMBER: AtomicU64 = AtomicU64::new(1);
     while !stop.load(Ordering::Relaxed) {
+        if !pace.is_zero() {
+            tokio::time::sleep(pace.mul_f64(rand::random_range(0.0..2.0))).await;
+        }
         if audit.behind() > BACKLOG {
             tokio::time::sleep(PAUSE).await;
             continue;
         }
-        let numbers: Vec<_> = (0..rand::random_range(1..20)).map(|_| NUMBER.fetch_add(1, Ordering::Relaxed)).collect();
+        let count = rand::random_range(1..if pace.is_zero() { 20 } else { 3 });
+        let numbers: Vec<_> = (0..count).map(|_| NUMBER.fetch_add(1, Ordering::Relaxed)).collect();
         let messages = numbers.iter().map(|number| {
             let key = rand::random_range(keys.start..keys.end + KEYS);
             let key = if keys.contains(&key) { format!("key-{key}") } else { String::new() };
@@ -261,6 +278,7 @@ struct Consumer {
     held: Arc<std::sync::Mutex<Vec<Held>>>,
     target: Arc<Target>,
     number: usize,
+    pace: Duration,
 }
 
 /// Acks that went through a stream and are not confirmed, by ack id.
@@ -281,7 +299,7 @@ impl Consumer {
             let dead = pull_some(&self.api, &self.target.graveyard).await;
             dead.iter().for_each(|received| self.audit.buried(received));
             if dead.is_empty() || self.api.call(acknowledge(&self.target.graveyard, &dead)).await.is_err() {
-                tokio::time::sleep(PAUSE * 4).await;
+                tokio::time::sleep(self.pace + PAUSE * 4).await;
             }
         }
     }
@@ -290,7 +308,7 @@ impl Consumer {
         while self.running() {
             let received = pull_some(&self.api, self.subscription()).await;
             if received.is_empty() {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(self.pace + PAUSE).await;
             }
             let since = Instant::now();
             // All are booked before the first is settled: the client had them together.
@@ -306,7 +324,7 @@ impl Consumer {
             let request = StreamingPullRequest { max_outstanding_messages: 20, ..stream::first(self.subscription()) };
             let opening = stream::Stream::open(self.api.channel(), request);
             let Ok(Ok(mut stream)) = tokio::time::timeout(FRESH, opening).await else {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(self.pace + PAUSE).await;
                 continue;
             };
             let (mut sent, mut waiting) = (Sent::new(), VecDeque::new());

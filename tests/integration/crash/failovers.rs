@@ -1,0 +1,77 @@
+//! Failovers under the auditor, on two nodes with default settings.
+//!
+//! Each store fails over once in each way. `LANDLINE_FAILOVERS` sets another count, as `tests/failovers` does.
+
+use std::{path::Path, sync::Arc, time::Duration};
+
+use landline::api::proto::pubsub::ListTopicsRequest;
+
+use super::{
+    audit::Audit,
+    load::{Load, SUBSCRIPTIONS, Target},
+};
+use crate::fixture::{
+    Api, Transport, eventually,
+    node::{Node, NodeSpec},
+    ports,
+    redis::{RedisCluster, Sentinel},
+    replicated::{Failover, Replicated},
+};
+
+const KINDS: [Failover; 3] = [Failover::Planned, Failover::Killed, Failover::Lagging];
+/// About 25 messages per second: enough for every failover to interrupt publishes and acks.
+const PACE: Duration = Duration::from_millis(200);
+const RECOVERY_DEADLINE: Duration = Duration::from_secs(90);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sentinel() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut store = Sentinel::start(directory.path());
+    audit_failovers(&store.url(), &mut store, directory.path()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn redis_cluster() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut store = RedisCluster::with_replicas(directory.path());
+    audit_failovers(&store.url(), &mut store, directory.path()).await;
+}
+
+/// No confirmed publish is lost, no confirmed exactly-once ack is undone, keys stay in order, and service resumes each time.
+async fn audit_failovers(url: &str, store: &mut impl Replicated, directory: &Path) {
+    let count = std::env::var("LANDLINE_FAILOVERS").map_or(KINDS.len(), |count| count.parse().expect("a number of failovers"));
+    let nodes = [start_node(url, directory).await, start_node(url, directory).await];
+    let api = Arc::new(Api::connect(&nodes.each_ref().map(|node| node.address), "failovers".into(), Transport::Grpc).await);
+    let (audit, target) = (Arc::new(Audit::new(&SUBSCRIPTIONS)), Arc::new(Target::create(&api).await));
+    // A failover may end leases early.
+    audit.forgetting(true);
+    for (number, kind) in (1..=count).zip(KINDS.into_iter().cycle()) {
+        let load = Load::paced(&api, &target, &audit, PACE);
+        publishes_are_confirmed(&audit).await;
+        store.fail_over(kind);
+        publishes_are_confirmed(&audit).await;
+        load.stop().await;
+        audit.check();
+        eprintln!("failover {number}: {kind:?}, {}", audit.progress());
+    }
+    target.drain(&api, &audit).await;
+    audit.check();
+    audit.check_complete();
+    eprintln!("{count} failovers, nothing lost: {}", audit.progress());
+}
+
+async fn start_node(url: &str, directory: &Path) -> Node {
+    let port = ports::reserve().to_string();
+    let env = [("BROKER_URL", url), ("PORT", &port), ("ADMIN_ADDRESS", "")];
+    let env = env.map(|(key, value)| (format!("CONNECTORS_GCP_{key}"), value.to_owned())).into();
+    let node = Node::start(NodeSpec { wrapper: Vec::new(), env, log: directory.join(format!("node-{port}.log")) }).unwrap();
+    let api = Api::connect(&[node.address], "failovers".into(), Transport::Grpc).await;
+    let list = ListTopicsRequest { project: api.parent(), ..Default::default() };
+    eventually("the node is ready", RECOVERY_DEADLINE, async || api.call(list.clone()).await.is_ok()).await;
+    node
+}
+
+async fn publishes_are_confirmed(audit: &Audit) {
+    let goal = audit.confirmed() + 20;
+    eventually("publishes are confirmed", RECOVERY_DEADLINE, async || audit.confirmed() >= goal).await;
+}
