@@ -20,7 +20,7 @@ fullnameOverride: ""
 replicas: 2
 
 redis:
-  # redis://, rediss://, redis+cluster://, rediss+cluster://, redis+sentinel:// or rediss+sentinel://
+  # redis://, rediss://, redis+cluster://, rediss+cluster://, redis+sentinel:// or rediss+sentinel://; or the same with valkey
   # An address with a password does not belong here: name a Secret's key that holds the whole address instead.
   url: ""
   urlSecret:
