@@ -173,10 +173,7 @@ class RedisCrash(OnRedis):
 
 
 class Failover(OnRedis):
-    """Two servers on a master with two replicas, watched by a Sentinel; a change counts once a replica has it."""
-
-    def __init__(self, folder: pathlib.Path, settings: dict[str, str]):
-        super().__init__(folder, {**settings, "CONNECTORS_GCP_DURABILITY": "replicas:1"})
+    """Two servers on a master with two replicas, watched by a Sentinel."""
 
     def start_redis(self, folder: pathlib.Path) -> str:
         self.master = RedisProcess(folder, [])
