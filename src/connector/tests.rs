@@ -18,6 +18,7 @@ use crate::{
     model::{EncodedMessage, Subscription, SubscriptionName, Topic, TopicName},
 };
 
+mod deadlines;
 mod nodes;
 mod publish;
 mod snapshots;

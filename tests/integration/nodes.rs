@@ -271,7 +271,9 @@ async fn clocks_that_differ_make_no_difference(backend: Backend) {
         assert!((before - 1..=timestamp(0).seconds + 1).contains(&published), "{published} is not about {before}");
         right.ack(&subscription, &received).await;
     }
-    for (giver, taker) in [(&fast, &right), (&right, &slow), (&slow, &fast)] {
+    let expires_on_time = async |id: &str, giver: &Api, taker: &Api| {
+        let topic = right.create_topic(id).await;
+        let subscription = right.create_subscription(id, &topic).await;
         right.publish(&topic, [message("leased")]).await;
         let since = Instant::now();
         giver.pull(&subscription, 1).await;
@@ -283,7 +285,13 @@ async fn clocks_that_differ_make_no_difference(backend: Backend) {
         .await;
         assert_took(since, 9.5, 3.0, "the lease");
         taker.ack(&subscription, &again).await;
-    }
+        api.assert_drained(&topic, &subscription).await;
+    };
+    tokio::join!(
+        expires_on_time("fast", &fast, &right),
+        expires_on_time("right", &right, &slow),
+        expires_on_time("slow", &slow, &fast)
+    );
     api.assert_drained(&topic, &subscription).await;
 }
 

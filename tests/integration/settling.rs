@@ -72,36 +72,19 @@ async fn a_lower_floor_allows_short_extensions(backend: Backend) {
     }
 }
 
-/// C077
+/// C077. Checks each broker's timer in real time; `connector::tests::deadlines` has the other cases on the manual clock.
 async fn a_modified_deadline_counts_from_its_receipt(backend: Backend) {
-    let fixture = Fixture::start(backend).await;
+    let fixture = Fixture::start_with(backend, &[("MIN_ACK_EXTENSION_SECONDS", "0")]).await;
     let api = fixture.api().await;
-    let shortened = async {
-        let topic = api.create_topic("topic1").await;
-        let subscription = api.create_subscription_with("sub1", &topic, |s| s.ack_deadline_seconds = 600).await;
-        api.publish_texts(&topic, &["m1"]).await;
-        let received = api.pull(&subscription, 1).await;
-        let since = Instant::now();
-        api.extend(&subscription, &received, 10).await;
-        let again = within(SOON, "m1 again", api.pull(&subscription, 1)).await;
-        assert_took(since, 9.9, 2.0, "a lease of 600 s shortened to 10 s");
-        assert_eq!(again[0].id(), received[0].id());
-        assert_eq!(api.get_subscription(&subscription).await.unwrap().ack_deadline_seconds, 600);
-    };
-    let lengthened = async {
-        let topic = api.create_topic("topic2").await;
-        let subscription = api.create_subscription("sub2", &topic).await;
-        let given = Instant::now();
-        api.publish_texts(&topic, &["m2"]).await;
-        let received = api.pull(&subscription, 1).await;
-        tokio::time::sleep_until((given + Duration::from_secs(3)).into()).await;
-        let since = Instant::now();
-        api.extend(&subscription, &received, 12).await;
-        let again = within(SOON, "m2 again", api.pull(&subscription, 1)).await;
-        assert_took(since, 11.9, 2.0, "a lease of 10 s extended after 3 s by 12 s");
-        assert_eq!(again[0].id(), received[0].id());
-    };
-    tokio::join!(shortened, lengthened);
+    let (topic, subscription) = api.pair_with(|s| s.ack_deadline_seconds = 600).await;
+    api.publish_texts(&topic, &["m1"]).await;
+    let received = api.pull(&subscription, 1).await;
+    let since = Instant::now();
+    api.extend(&subscription, &received, 2).await;
+    let again = within(SOON, "m1 again", api.pull(&subscription, 1)).await;
+    assert_took(since, 1.9, 2.0, "a lease of 600 s shortened to 2 s");
+    assert_eq!(again[0].id(), received[0].id());
+    assert_eq!(api.get_subscription(&subscription).await.unwrap().ack_deadline_seconds, 600);
 }
 
 /// C079

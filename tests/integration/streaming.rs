@@ -11,7 +11,7 @@ use crate::{
     fixture::{
         Backend, Fixture, Stream,
         stream::{acks, deadlines, first},
-        wait::{SOON, assert_took},
+        wait::SOON,
     },
     for_every_backend, for_one_backend,
 };
@@ -28,7 +28,6 @@ for_one_backend!(
     streams_of_one_client_id_live_side_by_side,
 );
 for_every_backend!(
-    the_stream_deadline_is_the_lease_of_its_messages,
     an_ack_before_a_modify_is_final,
     a_message_is_delivered_until_it_is_acked,
     acks_sent_before_a_half_close_count,
@@ -192,42 +191,6 @@ async fn bad_deadline_lists_end_the_stream(backend: Backend) {
     stream.send(deadlines(&[(id, 20), (id, 0)]));
     api.publish_texts(&topic, &["m2"]).await;
     assert_eq!(stream.message().await.text(), "m2");
-}
-
-/// C058: neither the subscription's own deadline nor a later change of the stream's touches a lease that was given.
-async fn the_stream_deadline_is_the_lease_of_its_messages(backend: Backend) {
-    let fixture = Fixture::start(backend).await;
-    let api = fixture.api().await;
-    let (topic, subscription) = api.pair_with(|s| s.ack_deadline_seconds = 600).await;
-    let mut stream = api.stream(&subscription).await;
-    let since_first = Instant::now();
-    api.publish_texts(&topic, &["m1"]).await;
-    let first = stream.message().await;
-    stream.send(StreamingPullRequest { stream_ack_deadline_seconds: 17, ..EMPTY });
-    // The change is in force once a request after it has had its effect.
-    stream.nack(&first);
-    let first = stream.message().await;
-    assert_eq!(first.text(), "m1");
-    let since = Instant::now();
-    api.publish_texts(&topic, &["m2"]).await;
-    let second = stream.message().await;
-    assert_eq!(second.text(), "m2");
-    stream.ack(&first);
-    let again = stream.message_within(Duration::from_secs(25)).await;
-    assert_eq!(again.id(), second.id());
-    assert_took(since, 16.9, 2.0, "the lease of a stream with 17 s");
-    assert!(since_first.elapsed() > Duration::from_secs(16));
-    stream.ack(&again);
-    drop(stream);
-
-    let mut stream = api.stream(&subscription).await;
-    let since = Instant::now();
-    api.publish_texts(&topic, &["m3"]).await;
-    let third = stream.message().await;
-    stream.send(StreamingPullRequest { stream_ack_deadline_seconds: 600, ..EMPTY });
-    let again = stream.message_within(Duration::from_secs(20)).await;
-    assert_eq!(again.id(), third.id());
-    assert_took(since, 9.9, 2.0, "the lease of a stream with 10 s");
 }
 
 /// C073
