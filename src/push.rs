@@ -103,7 +103,7 @@ impl Pusher {
                         // The first beat makes the first review.
                         Ok(changed) if changed || !std::mem::replace(&mut began, true) => self.review().await,
                         Ok(_) => {}
-                        Err(error) => tracing::debug!(%error, "can't tell other nodes what this one pushes"),
+                        Err(error) => tracing::debug!(%error, "cannot announce this node's push subscriptions to other nodes"),
                     }
                     continue;
                 }

@@ -195,11 +195,10 @@ where
     if fields.len() > MAX_SELECTION_BYTES {
         return Err(Status::invalid_argument(format!("Invalid field selection: it has more than {MAX_SELECTION_BYTES} bytes.")));
     }
-    let selection = Selection::parse(&fields).map_err(|at| {
-        Status::invalid_argument(format!("Invalid field selection: it is not understood from '{}' on.", clipped(&at)))
-    })?;
+    let selection = Selection::parse(&fields)
+        .map_err(|at| Status::invalid_argument(format!("Invalid field selection: syntax error at '{}'.", clipped(&at))))?;
     if let Some(path) = selection.unknown_in(&route.output) {
-        return Err(Status::invalid_argument(format!("Invalid field selection: the answer has no '{}'.", clipped(&path))));
+        return Err(Status::invalid_argument(format!("Invalid field selection: the response has no '{}'.", clipped(&path))));
     }
     let (binding, input, output) = (Arc::clone(&route.binding), route.input.clone(), route.output.clone());
     // A compressed body may be of any size.
@@ -254,8 +253,8 @@ fn read_request(
 /// The answer of a method as JSON. Fields with their default are left out, 64-bit integers are strings.
 fn write_response(output: MessageDescriptor, answer: Bytes, format: Format, selection: &Selection) -> Result<Vec<u8>, Status> {
     let fault = |text: String| {
-        tracing::error!("an answer can't be shown as JSON: {text}");
-        Status::internal("The answer could not be read.")
+        tracing::error!("cannot convert a response to JSON: {text}");
+        Status::internal("The response could not be read.")
     };
     let message = DynamicMessage::decode(output, answer).map_err(|error| fault(error.to_string()))?;
     let options = SerializeOptions::new().use_enum_numbers(format.enum_numbers);

@@ -94,14 +94,14 @@ async fn post(
         headers.entry("traceparent").or_insert(value);
     }
     let url = reqwest::Url::parse(&subscription.push_config.endpoint);
-    let url = url.map_err(|error| internal(format!("the endpoint is no URL: {error}")))?;
+    let url = url.map_err(|error| internal(format!("the endpoint is not a valid URL: {error}")))?;
     outside.guard.check(&url).map_err(|refused| internal(refused.to_string()))?;
     match outside.client.post(url).headers(headers).body(body).timeout(timeout).send().await {
         // The status alone decides; the body is not read.
         Ok(response) if request::acknowledges(response.status().as_u16()) => Ok(()),
         Ok(response) => {
             let status = response.status();
-            Err(failed(PushAnswer::of_status(status.as_u16()), format!("the endpoint answered {status}")))
+            Err(failed(PushAnswer::of_status(status.as_u16()), format!("the endpoint returned {status}")))
         }
         Err(error) => {
             let answer = if error.is_timeout() {

@@ -263,7 +263,7 @@ fn read(returned: Value<'_>, ordering_key: &str) -> rquickjs::Result<Result<Opti
     }
     let data = match data.to_string() {
         Ok(data) => data,
-        Err(rquickjs::Error::Utf8(_)) => return shape("the data of the returned message is not legal Unicode".into()),
+        Err(rquickjs::Error::Utf8(_)) => return shape("the data of the returned message is not valid Unicode".into()),
         Err(error) => return Err(error),
     };
     let attributes: Value<'_> = object.get("attributes")?;
@@ -284,7 +284,7 @@ fn read(returned: Value<'_>, ordering_key: &str) -> rquickjs::Result<Result<Opti
             }
             match value.to_string() {
                 Ok(value) => pairs.push((key, value)),
-                Err(rquickjs::Error::Utf8(_)) => return shape(format!("the attribute '{}' is not legal Unicode", clipped(&key))),
+                Err(rquickjs::Error::Utf8(_)) => return shape(format!("the attribute '{}' is not valid Unicode", clipped(&key))),
                 Err(error) => return Err(error),
             }
         }

@@ -167,7 +167,7 @@ impl Address {
             }
         }
         if files.cert.is_some() != files.key.is_some() {
-            return Err("tls_cert and tls_key go together".to_owned());
+            return Err("tls_cert and tls_key must be set together".to_owned());
         }
         if files.ca.is_some() && files.pin.is_some() {
             return Err("tls_ca and tls_pin cannot be combined".to_owned());
@@ -260,7 +260,7 @@ mod tests {
             ("valkey://h?tls_pin=/x", "tls_pin needs a scheme with TLS, valkeys"),
             ("rediss://h?tls_pin=/x&tls_ca=/y", "cannot be combined"),
             ("rediss://h?tls_server_name=a%20b", "'a b' is not a valid TLS server name"),
-            ("rediss://h?tls_cert=/x", "tls_cert and tls_key go together"),
+            ("rediss://h?tls_cert=/x", "tls_cert and tls_key must be set together"),
         ] {
             let text = Address::parse(url).unwrap_err();
             assert!(text.contains(fault) && !text.contains("secret"), "{text}");

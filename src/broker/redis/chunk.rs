@@ -32,7 +32,7 @@ impl Entry {
     /// # Errors
     /// [`BrokerError::Damaged`].
     pub fn read(row: &Value, of_queue: bool) -> Result<(String, Self), BrokerError> {
-        let unknown = || BrokerError::Damaged("an index has an entry of an unknown form".into());
+        let unknown = || BrokerError::Damaged("an index has a malformed entry".into());
         let Value::Array(parts) = row else { return Err(unknown()) };
         let [id, Value::Array(fields)] = parts.as_slice() else { return Err(unknown()) };
         let [_, description] = fields.as_slice() else { return Err(unknown()) };

@@ -224,7 +224,7 @@ impl Engine {
             let mut answer = array(values)?;
             let shares = answer.split_off(answer.len().min(3)).into_iter().map(Share::read).collect::<Result<Vec<_>, _>>()?;
             if shares.len() != sessions.len() {
-                return Err(BrokerError::Damaged("the function library answered for other sessions".into()));
+                return Err(BrokerError::Damaged("the function library returned results for other sessions".into()));
             }
             for (session, share) in sessions.iter().zip(&shares) {
                 if !share.picked.is_empty() {
@@ -324,7 +324,7 @@ impl Engine {
 }
 
 fn report_gone(queue: &QueueView, stored: &Stored) {
-    tracing::warn!(queue = %queue.key, chunk = stored.chunk, "leased messages were gone before they were read: acknowledged meanwhile, or lost");
+    tracing::warn!(queue = %queue.key, chunk = stored.chunk, "leased messages were acknowledged or lost before their payloads were read");
 }
 
 fn deliver(

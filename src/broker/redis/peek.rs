@@ -58,7 +58,7 @@ impl Engine {
         let answer = array(self.shards.call(queue.slot, &Request::One(call)).await?)?;
         let next = match answer.first() {
             Some(Value::Int(next)) => u64::try_from(*next).ok().filter(|next| *next > 0),
-            _ => return Err(BrokerError::Damaged("a look at messages was answered in an unknown form".into())),
+            _ => return Err(BrokerError::Damaged("unexpected response to a peek request".into())),
         };
         let found = answer.iter().skip(1).map(|value| Found::read(bytes(value)?)).collect::<Result<Vec<_>, _>>()?;
         let wanted: Vec<_> = found.iter().map(|found| (&found.stored, &found.set)).collect();

@@ -140,7 +140,7 @@ impl Engine {
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
                 if let Err(e) = engine.release(&queue, &tokens).await {
-                    tracing::debug!(queue = %queue.channel, error = %e, "leases could not be given back; they run out");
+                    tracing::debug!(queue = %queue.channel, error = %e, "cannot release messages; they will be redelivered after their ack deadline");
                 }
             });
         }

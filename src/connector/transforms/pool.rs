@@ -96,7 +96,7 @@ impl Workers {
     fn run(&self, mut job: Job) -> Result<Vec<Outcome>, Busy> {
         let is_used = |stuck: &&MessageTransform| job.functions().iter().any(|function| function.same_code(stuck));
         if let Some(stuck) = self.abandoned.lock().iter().find(is_used) {
-            let text = "the function did not end and could not be ended; it is not run again until it is changed";
+            let text = "the function hung and could not be interrupted; it is not run again until it is changed";
             return Ok(vec![Outcome::failed(stuck, TransformError::Code(text.into()))]);
         }
         let idle = self.idle.lock().pop();

@@ -73,7 +73,7 @@ fn what_is_no_message_is_an_error_that_says_so() {
         ("function f() { return { data: '', attributes: {} }; }", "neither data nor attributes"),
         ("function f() { return { data: 'x', attributes: { n: 1 } }; }", "the attribute 'n'"),
         ("function f() { return { data: 'x', attributes: 'y' }; }", "attributes of the returned message"),
-        ("function f() { return { data: '\\ud800' }; }", "not legal Unicode"),
+        ("function f() { return { data: '\\ud800' }; }", "not valid Unicode"),
     ] {
         let TransformError::Shape(text) = error(code) else { panic!("{code}: {:?}", error(code)) };
         assert!(text.contains(part), "{code}: {text}");

@@ -159,7 +159,7 @@ impl Wait<'_> {
         if failure.is_none() && self.waiters.failures.load(Ordering::SeqCst) == self.failures {
             return None;
         }
-        let passed = || LogError::Unavailable("writing the log failed; it goes on again".into());
+        let passed = || LogError::Unavailable("a log write failed; the log has since recovered".into());
         Some(Err(failure.unwrap_or_else(passed)))
     }
 }

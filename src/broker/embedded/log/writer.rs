@@ -284,7 +284,7 @@ impl Shared {
                 return;
             }
             if head.health == Health::Good {
-                tracing::warn!("{reason}; it is repeated until it succeeds");
+                tracing::warn!("{reason}; retrying until it succeeds");
             }
             head.health = Health::Failing(reason.clone());
         }
