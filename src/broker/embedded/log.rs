@@ -19,6 +19,7 @@ mod head;
 mod memory;
 mod read;
 mod recovery;
+mod reserve;
 mod segment;
 mod stepping;
 mod stock;
@@ -43,6 +44,7 @@ pub(crate) use self::{
     directory::{lock, segment_path},
     fs::{File, FileSystem, Lock, Os},
     read::read_body,
+    segment::allocate,
     volume::{Damage, Volume},
 };
 use self::{directory::Directory, disk::Disk, memory::Memory};

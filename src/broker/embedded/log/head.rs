@@ -4,6 +4,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use super::{
     frame::{BODY_OVERHEAD, FIRST_FRAME, FRAME_HEADER, push_record, record_bytes},
+    reserve::Reserve,
     segment::Segment,
     types::{AppendKind, Appended, Body, Location, LogError, body_bytes},
 };
@@ -32,6 +33,8 @@ const FULL_BATCH_BYTES: usize = 1 << 20;
 const KEPT_BUFFER_BYTES: usize = 2 * FULL_BATCH_BYTES;
 /// Those of a write, and as many that are filled meanwhile.
 const KEPT_BUFFERS: usize = 8;
+
+const NOT_READY: &str = "the next log segment is not ready yet";
 
 /// Records that are written together, as one frame.
 pub(super) struct Batch {
@@ -106,10 +109,15 @@ pub(super) struct Head {
     pub spare: Spare,
     /// The first segment of all: it is filled with zeros once it is clear that more than a little will be written.
     pub unfilled: Option<Arc<Segment>>,
-    /// It is time to fill this segment.
-    pub to_fill: Option<Arc<Segment>>,
+    /// It is time to fill these segments.
+    pub to_fill: VecDeque<Arc<Segment>>,
     /// Segments whose records are no longer needed.
     pub freed: Vec<Arc<Segment>>,
+    /// One of them is being turned into the spare.
+    pub recycling: bool,
+    pub reserve: Option<Reserve>,
+    /// The next record goes into the spare.
+    pub close_segment: bool,
     /// Full segments for the stock thread to sync, without durability.
     pub to_sync: VecDeque<Arc<Segment>>,
     pub health: Health,
@@ -138,8 +146,11 @@ impl Head {
             position,
             spare,
             unfilled: None,
-            to_fill: None,
+            to_fill: VecDeque::new(),
             freed: Vec::new(),
+            recycling: false,
+            reserve: None,
+            close_segment: false,
             to_sync: VecDeque::new(),
             health: Health::Good,
             closing: false,
@@ -155,15 +166,19 @@ impl Head {
         self.open.as_ref().map_or(self.end, Batch::end)
     }
 
-    fn room(&self) -> u32 {
+    pub fn room(&self) -> u32 {
         self.segment.capacity - self.used()
     }
 
-    fn no_room(&self) -> LogError {
-        match &self.spare {
-            Spare::Failed(reason) => LogError::Full(format!("no room for another log segment: {reason}")),
-            _ => LogError::Unavailable("the next log segment is not ready yet".into()),
+    pub fn no_room(&self) -> LogError {
+        match self.shortage() {
+            Some(reason) => LogError::Full(format!("no room for another log segment: {reason}")),
+            None => LogError::Unavailable(NOT_READY.into()),
         }
+    }
+
+    fn no_spare(&self) -> LogError {
+        if self.recycling || !self.freed.is_empty() { LogError::Unavailable(NOT_READY.into()) } else { self.no_room() }
     }
 
     /// Whether an operation may begin whose records will be appended under the same lock of the caller's.
@@ -187,6 +202,9 @@ impl Head {
 
     /// Keeps the shares of the current segment free that are not for this kind.
     fn check_share(&self, kind: AppendKind, size: u32) -> Result<(), LogError> {
+        if kind == AppendKind::Data {
+            self.check_reserve(size)?;
+        }
         let share = match (&self.spare, kind) {
             (Spare::Ready(_), _) => return Ok(()),
             (_, AppendKind::Control) => ADMIT_SHARE,
@@ -194,17 +212,17 @@ impl Head {
             (Spare::Failed(_), AppendKind::Data) => RESERVE_SHARE,
         };
         let room = self.room();
-        if size > room || room - size < self.segment.capacity / share { Err(self.no_room()) } else { Ok(()) }
+        if size > room || room - size < self.segment.capacity / share { Err(self.no_spare()) } else { Ok(()) }
     }
 
     /// Whether the log is well and there is room on the disk.
     pub fn is_behind(&self) -> bool {
-        self.health == Health::Good && !self.closing && !self.short_of_space()
+        self.health == Health::Good && !self.closing && (self.reserve.is_some() || !self.short_of_space())
     }
 
     /// Whether messages are refused for want of space, or soon will be.
     pub fn short_of_space(&self) -> bool {
-        matches!(self.spare, Spare::Failed(_))
+        self.shortage().is_some()
     }
 
     /// Adds a record. A control record is refused only when it can't fit at all, so that what
@@ -214,7 +232,8 @@ impl Head {
         let size = record_bytes(header.len(), bodies.iter().map(body_bytes).sum(), bodies.len());
         let needed = u32::try_from(size + FRAME_HEADER).unwrap_or(u32::MAX);
         // A record that does not fit into a fresh segment fits nowhere.
-        let largest = self.segment.capacity - FIRST_FRAME;
+        let next = if let Spare::Ready(spare) = &self.spare { spare.capacity } else { 0 };
+        let largest = self.segment.capacity.max(next) - FIRST_FRAME;
         if needed > largest {
             return Err(LogError::Full(format!("a record of {size} bytes does not fit into a log segment")));
         }
@@ -225,7 +244,7 @@ impl Head {
             }
             self.check_share(kind, needed)?;
         }
-        if needed > self.room() {
+        if std::mem::take(&mut self.close_segment) || needed > self.room() {
             self.change_segment(needed)?;
         }
         let batch = match &mut self.open {
@@ -247,7 +266,7 @@ impl Head {
 
     /// Goes on in the spare segment.
     fn change_segment(&mut self, needed: u32) -> Result<(), LogError> {
-        let Spare::Ready(next) = &self.spare else { return Err(self.no_room()) };
+        let Spare::Ready(next) = &self.spare else { return Err(self.no_spare()) };
         if needed > next.capacity - FIRST_FRAME {
             return Err(LogError::Full(format!("a record of {needed} bytes does not fit into a log segment")));
         }
@@ -266,14 +285,15 @@ impl Head {
     /// was `refused` without it, or it is time to fill the first.
     pub fn has_errand(&mut self, refused: bool) -> bool {
         let used = self.used();
-        let spare_due =
-            (refused || used > self.segment.capacity / SPARE_SHARE) && matches!(self.spare, Spare::Wanted { asked: false });
+        let reserving = self.reserve.is_some() && self.segment.number > 1;
+        let spare_due = (refused || reserving || used > self.segment.capacity / SPARE_SHARE)
+            && matches!(self.spare, Spare::Wanted { asked: false });
         if spare_due {
             self.spare = Spare::Wanted { asked: true };
         }
         let fill_due = self.unfilled.is_some() && used > UNFILLED_BYTES;
         if fill_due {
-            self.to_fill = self.unfilled.take();
+            self.to_fill.extend(self.unfilled.take());
         }
         spare_due || fill_due
     }

@@ -155,6 +155,10 @@ impl Memory {
         self.state.read().segments.keys().copied().collect()
     }
 
+    pub fn segment_sizes(&self) -> BTreeMap<u32, u64> {
+        self.state.read().segments.iter().map(|(number, segment)| (*number, segment.data.len() as u64)).collect()
+    }
+
     pub fn usage(&self) -> Usage {
         let state = self.state.read();
         Usage { bytes: state.bytes, segments: state.segments.len(), pending_bytes: 0 }

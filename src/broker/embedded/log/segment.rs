@@ -49,7 +49,7 @@ impl Segment {
         let path = directory.temporary_path(number);
         let made = (|| {
             let file = directory.volume.fs.create(&path)?;
-            let filled = reserve(&*file, 0, capacity)?;
+            let filled = allocate(&*file, 0, capacity.into())?;
             let mut segment = Self::assemble(directory, file, path.clone(), number, capacity, filled);
             segment.fill_step()?;
             segment.publish()?;
@@ -60,6 +60,21 @@ impl Segment {
             let _ = directory.volume.fs.remove(&path);
         }
         made
+    }
+
+    /// Allocates a file, or adopts an existing one, that [`recycle`](Self::recycle) can turn into a segment.
+    pub fn blank(directory: &Arc<Directory>, path: PathBuf, capacity: u32) -> io::Result<Self> {
+        let fs = &directory.volume.fs;
+        let made = fs.open(&path).or_else(|_| fs.create(&path)).and_then(|file| {
+            let size = file.size()?;
+            // A failing allocation fills the disk for a moment, which could fail a checkpoint.
+            if fs.free_bytes(directory.path()).is_some_and(|free| free.saturating_add(size) < capacity.into()) {
+                return Err(io::Error::from_raw_os_error(libc::ENOSPC));
+            }
+            let filled = allocate(&*file, size, capacity.into())?;
+            Ok(Self::assemble(directory, file, path.clone(), 0, capacity, filled))
+        });
+        made.inspect_err(|_| drop(fs.remove(&path)))
     }
 
     /// Makes a new segment out of one whose records are no longer needed: its blocks are there, and nobody reads it.
@@ -195,7 +210,7 @@ impl Segment {
     pub fn extend(&self) -> io::Result<()> {
         let length = self.file.size()?;
         if length < u64::from(self.capacity) {
-            reserve(&*self.file, length, self.capacity)?;
+            allocate(&*self.file, length, self.capacity.into())?;
             self.file.sync_all()?;
         }
         Ok(())
@@ -240,8 +255,7 @@ impl Segment {
 }
 
 /// Reserves the file's space, of which the first `length` bytes are there. Answers from where on to fill it with zeros.
-fn reserve(file: &dyn File, length: u64, capacity: u32) -> io::Result<Option<u64>> {
-    let capacity = u64::from(capacity);
+pub(crate) fn allocate(file: &dyn File, length: u64, capacity: u64) -> io::Result<Option<u64>> {
     match file.allocate(capacity) {
         Ok(()) => Ok(Some(u64::from(FIRST_FRAME))),
         // The file system can reserve space only by having it written.

@@ -5,8 +5,9 @@ use std::{io, sync::Arc, time::Duration};
 use super::{
     disk::Shared,
     head::{Head, Spare},
+    reserve::Reserve,
     segment::Segment,
-    types::Durability,
+    types::{Durability, MIN_SEGMENT_BYTES},
 };
 
 /// Freed segments that are kept for recycling; more come only after a burst.
@@ -17,6 +18,7 @@ const RETRY: Duration = Duration::from_secs(1);
 enum Errand {
     Sync(Arc<Segment>),
     Prepare { number: u32, old: Option<Arc<Segment>> },
+    Grow,
     Fill(Arc<Segment>),
     Remove(Arc<Segment>),
     Done,
@@ -41,6 +43,7 @@ impl Shared {
         match errand {
             Errand::Sync(segment) => self.sync_full(&segment),
             Errand::Prepare { number, old } => self.prepare(number, old),
+            Errand::Grow => self.grow_pool(),
             Errand::Fill(segment) => self.fill(&segment),
             Errand::Remove(segment) => remove(&segment),
             Errand::Done => return false,
@@ -56,7 +59,7 @@ impl Shared {
             if let Some(errand) = choose(&mut head, due) {
                 return errand;
             }
-            if matches!(head.spare, Spare::Failed(_)) {
+            if head.short_of_space() {
                 due = self.errands.wait_for(&mut head, RETRY).timed_out();
             } else {
                 self.errands.wait(&mut head);
@@ -91,15 +94,16 @@ impl Shared {
         };
         match made.map(Arc::new) {
             Ok(segment) => {
-                self.head.lock().spare = Spare::Ready(segment.clone());
-                self.fill(&segment);
+                let mut head = self.head.lock();
+                (head.spare, head.recycling) = (Spare::Ready(segment.clone()), false);
+                head.to_fill.push_back(segment);
             }
             Err(error) => {
                 let mut head = self.head.lock();
                 if matches!(head.spare, Spare::Wanted { .. }) {
                     tracing::warn!("no room for another log segment in {}: {error}", self.directory.path().display());
                 }
-                head.spare = Spare::Failed(error.to_string());
+                (head.spare, head.recycling) = (Spare::Failed(error.to_string()), false);
             }
         }
     }
@@ -116,13 +120,31 @@ impl Shared {
     }
 
     fn create(&self, number: u32) -> io::Result<Segment> {
+        let create =
+            |bytes: u32| self.check_max_bytes(bytes.into()).and_then(|()| Segment::create(&self.directory, number, bytes));
+        create(self.segment_bytes).or_else(|error| {
+            // The disk filled up before there was a reserve. A small segment lets consumers continue and free space.
+            let head = self.head.lock();
+            let urgent = head.reserve.is_some() && head.room() < head.segment.capacity / 8;
+            drop(head);
+            let sizes = [8, 64].map(|share| self.segment_bytes / share);
+            sizes
+                .into_iter()
+                .filter(|bytes| urgent && *bytes >= MIN_SEGMENT_BYTES)
+                .find_map(|bytes| create(bytes).ok())
+                .ok_or(error)
+        })
+    }
+
+    /// Whether the segments with records and `more` bytes stay within the log's bound.
+    pub fn check_max_bytes(&self, more: u64) -> io::Result<()> {
         if let Some(max) = self.max_bytes {
             let held: u64 = self.segments.read().values().map(|s| u64::from(s.capacity)).sum();
-            if held + u64::from(self.segment_bytes) > max {
+            if held + more > max {
                 return Err(io::Error::other(format!("the log may take {max} bytes, and its segments take {held} of them")));
             }
         }
-        Segment::create(&self.directory, number, self.segment_bytes)
+        Ok(())
     }
 }
 
@@ -131,7 +153,9 @@ fn choose(head: &mut Head, due: bool) -> Option<Errand> {
         return Some(Errand::Sync(segment));
     }
     if head.stock_done {
-        return Some(head.freed.pop().map_or(Errand::Done, Errand::Remove));
+        // On a full disk the reserve could not be allocated again.
+        let keep = head.reserve.is_some() && head.short_of_space();
+        return Some(head.freed.pop_if(|_| !keep).map_or(Errand::Done, Errand::Remove));
     }
     let wanted = match head.spare {
         Spare::Ready(_) => false,
@@ -139,12 +163,21 @@ fn choose(head: &mut Head, due: bool) -> Option<Errand> {
         Spare::Failed(_) => due || !head.freed.is_empty(),
     };
     if wanted {
+        head.recycling = !head.freed.is_empty();
         return Some(Errand::Prepare { number: head.segment.number + 1, old: head.freed.pop() });
     }
-    if let Some(segment) = head.to_fill.take() {
-        return Some(Errand::Fill(segment));
+    let target = head.pool_target().unwrap_or(KEPT_SEGMENTS);
+    if head.freed.len() > target {
+        return Some(Errand::Remove(head.freed.remove(0)));
     }
-    (head.freed.len() > KEPT_SEGMENTS).then(|| head.freed.pop()).flatten().map(Errand::Remove)
+    if let (Spare::Ready(_), Some(reserve @ Reserve { yielding: false, .. })) = (&head.spare, &mut head.reserve) {
+        if head.freed.len() == target {
+            reserve.failure = None;
+        } else if reserve.failure.is_none() || (due && head.to_fill.is_empty()) {
+            return Some(Errand::Grow);
+        }
+    }
+    head.to_fill.pop_front().map(Errand::Fill)
 }
 
 fn remove(segment: &Segment) {
