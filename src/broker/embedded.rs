@@ -2,20 +2,26 @@
 //!
 //! Every call takes the lock, lets the queue decide, appends the outcome to the log and leaves the lock; then it waits until
 //! the log has written it (leases, extensions) or synced it (publishes, acknowledgements, resources). The log's committer
-//! thread gathers whatever arrives meanwhile into one write, so waiting is shared. Payloads stay in the log; memory holds an
-//! index entry a message and a few bits a queue. The log of appended fjall- or LMDB-like stores was measured at a third to a
-//! seventh of the throughput of the plain segmented log used here.
+//! thread gathers whatever arrives meanwhile into one write, so waiting is shared. Payloads and most of their index stay
+//! in the log; memory holds a summary per block of messages, and the state of deliveries. Stores like fjall or LMDB were measured
+//! at a third to a seventh of the throughput of the plain segmented log used here.
 
 mod checkpoint;
 mod checkpoint_file;
 mod clock;
-mod gather;
+mod compaction;
+mod headroom;
+mod index;
+mod limits;
 pub mod log;
+mod maintenance;
 mod op;
 mod open;
+mod page;
 mod reading;
 mod state;
 mod timer;
+mod unwanted;
 
 use std::{
     sync::{
@@ -38,11 +44,11 @@ use self::{
     timer::Timer,
 };
 use super::{
-    Append, Appended, Attached, Broker, BrokerError, Change, DeadLetter, DeadlineChange, Effect, Event, Filter, Kind,
+    Append, Appended, Attached, Broker, BrokerError, Change, DeadLetter, DeadlineChange, Effect, Event, Expect, Filter, Kind,
     LeaseRequest, LeaseToken, Leased, Measure, MeasureValue, Outcome, Peek, PeekRequest, Peeked, QueueRef, QueueStats, Record,
     Route, SeekTarget, Session, TopicRef,
     queue::{
-        self, Budget, Effects, Picked, Seen,
+        self, Budget, Effects, Need, Picked, Seen,
         bits::{self, BLOCK},
         topic_log,
     },
@@ -71,6 +77,7 @@ struct Shared {
     clock: Clock,
     events: broadcast::Sender<Event>,
     timer: Timer,
+    maintenance: futures::lock::Mutex<maintenance::Maintenance>,
     next_message_id: AtomicU64,
     closed: AtomicBool,
     /// The end was asked for, so that a last checkpoint is worth its time.
@@ -127,7 +134,8 @@ impl Shared {
         let by_ms = (state.now_ms + passed.as_millis() as u64).saturating_sub(clock_ms);
         if by_ms > SET_BACK_MS {
             let op = Op::SetBack { now_ms: clock_ms, by_ms };
-            match self.log.admit(AppendKind::Control).map_err(BrokerError::from).and_then(|()| self.record(&op, false)) {
+            let ready = self.log.admit(AppendKind::Control).and_then(|()| state.catch_up_all(clock_ms + by_ms));
+            match ready.map_err(BrokerError::from).and_then(|()| self.record(&op, false)) {
                 Ok(_) => {
                     tracing::warn!(by_ms, "the clock was set back");
                     state.set_back(clock_ms, by_ms);
@@ -142,8 +150,8 @@ impl Shared {
 
     /// Takes those of a queue's messages out that its filter does not let pass.
     async fn sift(&self, queue: &QueueRef, sequences: Vec<u64>, filter: &Filter) -> Result<(), BrokerError> {
-        let (found, _) = self.on_queue(queue, |q, log, _, _| {
-            let there = sequences.into_iter().filter(|sequence| q.is_unacked(*sequence));
+        let (found, _) = self.on_queue(queue, Need::Entries(&sequences), |q, log, _, _| {
+            let there = sequences.iter().copied().filter(|sequence| q.is_unacked(*sequence));
             let found: Vec<(u64, Location)> = there.filter_map(|s| Some((s, log.entry(s)?.location))).collect();
             (found, Vec::new())
         })?;
@@ -153,9 +161,9 @@ impl Shared {
         if refused.is_empty() {
             return Ok(());
         }
-        self.on_queue(queue, |q, log, now_ms, fx| {
+        self.on_queue(queue, Need::Settle(&refused), |q, log, now_ms, fx| {
             let sequences = Ranges::new(refused.clone());
-            q.leave_out(log, refused, fx);
+            q.leave_out(log, refused.clone(), fx);
             ((), vec![(Op::LeaveOut { now_ms, queue: queue.incarnation, sequences }, true)])
         })
         .map(drop)
@@ -166,14 +174,15 @@ impl Shared {
     fn on_queue<T>(
         &self,
         queue: &QueueRef,
-        decide: impl FnOnce(&mut queue::Queue, &mut topic_log::TopicLog, u64, &mut Effects) -> (T, Vec<(Op, bool)>),
+        need: Need<'_>,
+        decide: impl FnOnce(&mut queue::Queue, &topic_log::TopicLog, u64, &mut Effects) -> (T, Vec<(Op, bool)>),
     ) -> Result<(T, u64), BrokerError> {
         self.open()?;
         let mut state = self.state.lock();
         self.log.admit(AppendKind::Control)?;
         let now_ms = self.tick(&mut state);
         let mut fx = Effects::default();
-        let (target, log) = state.used(queue.incarnation, now_ms, &mut fx)?;
+        let (target, log) = state.used(queue.incarnation, need, now_ms, &mut fx)?;
         let (result, mut ops) = decide(target, log, now_ms, &mut fx);
         if target.is_use_to_log(now_ms) && ops.is_empty() {
             ops.push((Op::Use { now_ms, queue: queue.incarnation }, false));
@@ -209,9 +218,6 @@ impl Shared {
         if log.route_version != route_version {
             return Err(BrokerError::Stale);
         }
-        if !log.is_wanted() {
-            return Ok(Placed::Nowhere);
-        }
         if publish_time_ms < log.earliest_publish_ms() {
             return Ok(Placed::Before(log.earliest_publish_ms()));
         }
@@ -219,6 +225,12 @@ impl Shared {
         *published_ms = publish_time_ms;
         *first_sequence = log.next_sequence();
         *now_ms = time_ms;
+        let wanted = unwanted::remove(&state, op, bodies);
+        let (op, bodies) = wanted.as_ref().map_or((&*op, bodies), |(op, bodies)| (op, &bodies[..]));
+        if bodies.is_empty() {
+            return Ok(Placed::Nowhere);
+        }
+        state.limits.admit_publish()?;
         let placed = self.log.append(AppendKind::Data, true, &encode(op)?, bodies)?;
         let Op::Append { keys, filtered, .. } = op else { unreachable!("see above") };
         let end = state.append(topic, keys, filtered, publish_time_ms, &placed.bodies);
@@ -237,7 +249,7 @@ impl Shared {
 
     /// Gives messages back uncounted, without waiting.
     fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<u64, BrokerError> {
-        let ((), position) = self.on_queue(queue, |q, _, now_ms, fx| {
+        let ((), position) = self.on_queue(queue, Need::Nothing, |q, _, now_ms, fx| {
             let leases: Vec<_> = tokens.iter().filter(|t| q.release(**t, fx)).map(|t| (t.sequence, t.lease)).collect();
             let op = Op::Release { now_ms, queue: queue.incarnation, leases };
             ((), vec![(op, false)])
@@ -301,9 +313,17 @@ impl Broker for Embedded {
         shared.open()?;
         let (version, position) = {
             let mut state = shared.state.lock();
-            shared.log.admit(AppendKind::Control)?;
+            match shared.log.admit(AppendKind::Control) {
+                // A deletion frees space, so it may use the very last bytes. Its record is appended before the state changes.
+                Err(LogError::Full(_)) if change.body.is_none() => {}
+                admitted => admitted?,
+            }
             let version = state.check(&change)?;
+            if change.expect == Expect::Absent && change.kind != Kind::System {
+                state.limits.admit_resource()?;
+            }
             let now_ms = shared.tick(&mut state);
+            state.prepare_change(&change.effect)?;
             let body: Option<Arc<[u8]>> = change.body.as_deref().map(Arc::from);
             let (kind, name, effect) = (change.kind, change.name.clone(), change.effect.clone());
             let op = Op::Change { now_ms, kind, name, version, body: body.clone(), effect };
@@ -398,7 +418,7 @@ impl Broker for Embedded {
     }
 
     async fn touch(&self, queue: &QueueRef) -> Result<(), BrokerError> {
-        self.shared.on_queue(queue, |_, _, _, _| ((), Vec::new())).map(drop)
+        self.shared.on_queue(queue, Need::Nothing, |_, _, _, _| ((), Vec::new())).map(drop)
     }
 
     fn rest(&self, queue: &QueueRef, session: &Arc<Session>) {
@@ -409,7 +429,10 @@ impl Broker for Embedded {
         let shared = &self.shared;
         let queue = &request.queue;
         loop {
-            let (picked, deadline_at_ms, position) = shared.pick(&request)?;
+            let Some((picked, deadline_at_ms, position)) = shared.pick(&request)? else {
+                tokio::task::coop::consume_budget().await;
+                continue;
+            };
             if picked.is_empty() {
                 return Ok(Vec::new());
             }
@@ -434,7 +457,8 @@ impl Broker for Embedded {
     }
 
     async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
-        let (outcomes, position) = self.shared.on_queue(queue, |q, log, now_ms, fx| {
+        let sequences: Vec<u64> = tokens.iter().map(|token| token.sequence).collect();
+        let (outcomes, position) = self.shared.on_queue(queue, Need::Settle(&sequences), |q, log, now_ms, fx| {
             let (mut removed, mut settled) = (Vec::new(), Vec::new());
             let outcomes = tokens.iter().map(|token| {
                 let done = q.acknowledge(log, *token, now_ms, fx);
@@ -455,7 +479,7 @@ impl Broker for Embedded {
     }
 
     async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, BrokerError> {
-        let (outcomes, position) = self.shared.on_queue(queue, |q, _, now_ms, fx| {
+        let (outcomes, position) = self.shared.on_queue(queue, Need::Nothing, |q, _, now_ms, fx| {
             let mut ops: Vec<Op> = Vec::new();
             let id = queue.incarnation;
             let ordered = q.config.ordered;
@@ -512,7 +536,7 @@ impl Broker for Embedded {
             shared.log.admit(AppendKind::Control)?;
             let now_ms = shared.tick(&mut state);
             let mut fx = Effects::default();
-            state.at(queue.incarnation, now_ms, &mut fx)?;
+            state.at(queue.incarnation, target.into(), now_ms, &mut fx)?;
             state.seek(queue.incarnation, target, now_ms, &mut fx)?;
             let op = Op::Seek { now_ms, queue: queue.incarnation, target };
             let position = shared.record(&op, true).inspect_err(|error| shared.fail(error))?;
@@ -521,7 +545,7 @@ impl Broker for Embedded {
             (position, adopted)
         };
         if let Some(filter) = filter {
-            for (block, bits) in adopted {
+            for (block, bits) in adopted.blocks() {
                 shared.sift(queue, bits.iter().map(|at| block * BLOCK + at as u64).collect(), &filter).await?;
             }
         }
@@ -530,15 +554,17 @@ impl Broker for Embedded {
 
     async fn take_dead_letters(&self, queue: &QueueRef, max: usize, hold: Duration) -> Result<Vec<DeadLetter>, BrokerError> {
         let hold_ms = hold.as_millis() as u64;
-        let (taken, _) =
-            self.shared.on_queue(queue, |q, log, now_ms, _| (q.take_dead(log, max, now_ms + hold_ms, now_ms), Vec::new()))?;
+        let (taken, _) = self.shared.on_queue(queue, Need::Dead { max }, |q, log, now_ms, _| {
+            (q.take_dead(log, max, now_ms + hold_ms, now_ms), Vec::new())
+        })?;
         let messages = self.shared.read_messages(queue, taken, |(token, _, location)| (token.sequence, *location)).await?;
         let dead = messages.map(|((token, attempts, _), message)| DeadLetter { token, attempts, message });
         Ok(dead.collect())
     }
 
     async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), BrokerError> {
-        let ((), position) = self.shared.on_queue(queue, |q, log, now_ms, fx| {
+        let sequences: Vec<u64> = tokens.iter().map(|token| token.sequence).collect();
+        let ((), position) = self.shared.on_queue(queue, Need::Settle(&sequences), |q, log, now_ms, fx| {
             let held = q.held_dead(tokens);
             let id = queue.incarnation;
             let sequences = Ranges::new(held.clone());
@@ -549,7 +575,7 @@ impl Broker for Embedded {
                 q.remove_all(log, held, fx);
                 Op::Acknowledge { now_ms, queue: id, sequences, settled }
             } else {
-                q.revive_dead(log, held, fx);
+                q.revive_dead(held, fx);
                 Op::Revive { now_ms, queue: id, sequences }
             };
             ((), vec![(op, forwarded)])
@@ -558,18 +584,12 @@ impl Broker for Embedded {
     }
 
     async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, BrokerError> {
-        let shared = &self.shared;
-        shared.open()?;
-        let mut state = shared.state.lock();
-        let now_ms = shared.tick(&mut state);
-        let mut fx = Effects::default();
-        let (target, log) = state.at(queue.incarnation, now_ms, &mut fx)?;
-        let mut stats = target.stats(log);
-        if target.has_sessions() {
-            stats.last_active_ms = now_ms;
+        loop {
+            if let Some(stats) = self.shared.stats(queue)? {
+                return Ok(stats);
+            }
+            tokio::task::coop::consume_budget().await;
         }
-        shared.finish(&mut state, queue, fx);
-        Ok(stats)
     }
 
     async fn peek(&self, request: PeekRequest) -> Result<Peek, BrokerError> {
@@ -586,20 +606,29 @@ impl Broker for Embedded {
     }
 
     fn measures(&self) -> Vec<Measure> {
-        measures(&self.shared.log)
+        measures(&self.shared)
     }
 
     async fn close(&self) {
         self.shared.orderly.store(true, Ordering::Release);
         self.shared.stop();
         let workers = std::mem::take(&mut *self.workers.lock());
-        // Joining waits for the last checkpoint, so it must not hold up a runtime thread.
-        let _ = tokio::task::spawn_blocking(move || workers.into_iter().for_each(|w| drop(w.join()))).await;
+        if self.shared.log.volume().stepped {
+            maintenance::finish(&self.shared).await;
+        } else {
+            // Joining waits for the last checkpoint, so it must not hold up a runtime thread.
+            let _ = tokio::task::spawn_blocking(move || workers.into_iter().for_each(|w| drop(w.join()))).await;
+        }
         self.shared.log.close().await;
     }
 }
 
-fn measures(log: &Log) -> Vec<Measure> {
+fn measures(shared: &Shared) -> Vec<Measure> {
+    let log = &shared.log;
+    let (backlog, delivery, limited) = {
+        let state = shared.state.lock();
+        (state.limits.backlog, state.limits.delivery, state.queues.values().filter(|slot| slot.queue.is_memory_limited()).count())
+    };
     let usage = log.usage();
     let gauge = |name, about, value: f64| Measure { name, about, value: MeasureValue::Gauge(value) };
     let mut measures = vec![
@@ -607,6 +636,9 @@ fn measures(log: &Log) -> Vec<Measure> {
         gauge("log_segments", "Segments of the log that hold records", usage.segments as f64),
         gauge("log_pending_bytes", "Bytes appended to the log and not yet written", usage.pending_bytes as f64),
         gauge("short_of_space", "1 while there is no room for another segment", f64::from(u8::from(log.short_of_space()))),
+        gauge("backlog_memory_bytes", "Estimated memory of the backlog's index, excluding its cache", backlog as f64),
+        gauge("delivery_memory_bytes", "Estimated memory of leases, redeliveries and ordering keys", delivery as f64),
+        gauge("throttled_subscriptions", "Subscriptions that get no new messages until earlier ones are acked", limited as f64),
     ];
     let about = "Bytes appended to the log since its beginning";
     measures.push(Measure { name: "log_appended_bytes_total", about, value: MeasureValue::Counter(log.position()) });
@@ -620,20 +652,40 @@ fn measures(log: &Log) -> Vec<Measure> {
 }
 
 impl Shared {
+    /// `None` if there are more index pages to read, as after a seek in a long filtered backlog.
+    fn stats(&self, queue: &QueueRef) -> Result<Option<QueueStats>, BrokerError> {
+        self.open()?;
+        let mut state = self.state.lock();
+        let now_ms = self.tick(&mut state);
+        let mut fx = Effects::default();
+        // The second round uses what the first loaded, before another call can evict it.
+        let mut prepare = || state.prepare(queue.incarnation, Need::Stats, now_ms, &mut fx);
+        let ready = prepare()? || prepare()?;
+        let (target, log) = state.queue(queue.incarnation)?;
+        let mut stats = target.stats(log);
+        if target.has_sessions() {
+            stats.last_active_ms = now_ms;
+        }
+        self.finish(&mut state, queue, fx);
+        Ok(ready.then_some(stats))
+    }
+
     /// Finds messages and changes nothing beyond what is due anyway.
     fn look(&self, request: &PeekRequest) -> Result<(Vec<Seen>, Option<u64>), BrokerError> {
         self.open()?;
         let mut state = self.state.lock();
         let now_ms = self.tick(&mut state);
         let mut fx = Effects::default();
-        let (queue, log) = state.at(request.queue.incarnation, now_ms, &mut fx)?;
+        let need = Need::Peek { from: request.from, max_messages: request.max_messages };
+        let (queue, log) = state.at(request.queue.incarnation, need, now_ms, &mut fx)?;
         let seen = queue.peek(log, request.from, request.max_messages, request.max_bytes);
         self.finish(&mut state, &request.queue, fx);
         Ok(seen)
     }
 
-    /// Leases in memory and in the log's buffer; the caller waits for the log.
-    fn pick(&self, request: &LeaseRequest) -> Result<(Vec<Picked>, u64, u64), BrokerError> {
+    /// Leases in memory and in the log's buffer; the caller waits for the log. `None` if the call only parked messages
+    /// behind their ordering keys and must be repeated for the next blocks.
+    fn pick(&self, request: &LeaseRequest) -> Result<Option<(Vec<Picked>, u64, u64)>, BrokerError> {
         self.open()?;
         let mut state = self.state.lock();
         self.log.admit(AppendKind::Control)?;
@@ -641,7 +693,8 @@ impl Shared {
         let (id, session) = (request.queue.incarnation, &request.session);
         let mut fx = Effects::default();
         let waiting = state.hungry_count(id);
-        let (queue, log) = state.used(id, now_ms, &mut fx)?;
+        let need = Need::Lease { session: session.id, max_messages: request.max_messages };
+        let (queue, log) = state.used(id, need, now_ms, &mut fx)?;
         // Others wait too: leave them their share.
         let share = if waiting == 0 { usize::MAX } else { queue.available(log).div_ceil(waiting as u64 + 1).max(1) as usize };
         let budget = Budget {
@@ -652,6 +705,10 @@ impl Shared {
             deadline_ms: request.deadline_ms,
         };
         let picked = queue.lease(log, budget, now_ms, &mut fx);
+        if picked.is_empty() && fx.stalled {
+            self.finish(&mut state, &request.queue, fx);
+            return Ok(None);
+        }
         let log_use = queue.is_use_to_log(now_ms);
         let deadline_at_ms = now_ms + request.deadline_ms;
         let mut position = 0;
@@ -674,7 +731,7 @@ impl Shared {
             state.hungry(id, session);
         }
         self.finish(&mut state, &request.queue, fx);
-        Ok((picked, deadline_at_ms, position))
+        Ok(Some((picked, deadline_at_ms, position)))
     }
 }
 

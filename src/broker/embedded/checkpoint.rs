@@ -1,87 +1,98 @@
 //! Checkpoints: the state written out, so that the log before it can go and a start need not repeat it.
 
-use std::{
-    path::{Path, PathBuf},
-    sync::{Arc, atomic::Ordering},
-    thread::JoinHandle,
-    time::{Duration, Instant},
-};
+use std::{path::Path, sync::atomic::Ordering};
 
 use super::{
-    Shared, checkpoint_file,
-    log::Volume,
+    Shared, checkpoint_file, encode,
+    headroom::Headroom,
+    log::{AppendKind, Body, Volume},
+    op::Op,
     state::{State, StoredState},
 };
 use crate::broker::BrokerError;
 
-const FORMAT: u32 = 1;
-/// How often the thread looks whether a checkpoint is worth its cost.
-const PERIOD: Duration = Duration::from_secs(5);
-/// Log bytes that always make one worth it; a start repeats this much in well under a second.
-const LOG_BYTES: u64 = 128 << 20;
-/// After this long any growth makes one worth it: the space of what was consumed comes back.
-const IDLE: Duration = Duration::from_secs(60);
+pub(super) const FORMAT: u32 = 2;
+/// Bytes of index pages in one record, not counting their copies.
+const PAGE_BATCH_BYTES: usize = 256 << 10;
+/// The two copies of a page are at least this far apart, so that one bad sector cannot destroy both.
+static SECTOR: [u8; 4096] = [0; 4096];
+
+/// A checkpoint that was written.
+#[derive(Clone, Copy)]
+pub(super) struct Written {
+    /// The log position that it covers.
+    pub position: u64,
+    pub bytes: u64,
+    /// The memory of the delivery state in it.
+    pub delivery_bytes: u64,
+}
 
 /// Reads a directory's checkpoint: the state, and the log position after it.
 pub(super) fn read(volume: &Volume, directory: &Path) -> Result<(State, Option<u64>), BrokerError> {
-    let Some(file) = checkpoint_file::read(volume, directory, FORMAT)? else { return Ok((State::default(), None)) };
     let undecodable = |error| BrokerError::Damaged(format!("the checkpoint in {}: {error}", directory.display()));
-    let stored: StoredState = postcard::from_bytes(&file.body).map_err(undecodable)?;
-    Ok((State::load(stored), Some(file.position)))
+    let (mut state, position) = match checkpoint_file::read(volume, directory, FORMAT)? {
+        Some(file) => (State::load(StoredState::decode(file.format, &file.body).map_err(undecodable)?), Some(file.position)),
+        None => (State::default(), None),
+    };
+    state.index.source = Some((volume.clone(), directory.into()));
+    Ok((state, position))
 }
 
-/// Writes the state out and lets go of the log before it. Answers the checkpoint's bytes.
-pub(super) fn write(shared: &Shared, directory: Option<&Path>) -> Result<u64, BrokerError> {
-    let (stored, position) = {
+/// Moves inline index pages to the log, as long as that leaves `keep_free` bytes for control records on a full disk.
+pub(super) async fn write_pages(shared: &Shared, keep_free: u64) -> Result<(), BrokerError> {
+    let (log, header) = (&shared.log, encode(&Op::Pages)?);
+    let pages = shared.state.lock().index.unwritten();
+    let (mut rest, limit) = (&pages[..], PAGE_BATCH_BYTES.min(log.segment_bytes() as usize / 16));
+    while !rest.is_empty() {
+        let (mut bodies, mut bytes, mut largest) = (Vec::<Body<'_>>::new(), 0, 0);
+        while let Some((_, page)) = rest.get(bodies.len()).filter(|_| bytes < limit) {
+            bodies.push([&page[..], &[]]);
+            (bytes, largest) = (bytes + page.len(), largest.max(page.len()));
+        }
+        let (batch, later) = rest.split_at(bodies.len());
+        bodies.push([&SECTOR[..SECTOR.len().saturating_sub(bytes - largest)], &[]]);
+        bodies.extend_from_within(..batch.len());
+        let appended = {
+            // Space that the log has promised to an operation is protected only by this lock.
+            let _state = shared.state.lock();
+            let fits = log.control_room() >= keep_free + (2 * bytes + SECTOR.len()) as u64;
+            let kind = if fits { AppendKind::Control } else { AppendKind::Data };
+            log.admit(kind).and_then(|()| log.append(kind, false, &header, &bodies))
+        };
+        // What the log does not accept goes into the checkpoint itself.
+        let Ok(appended) = appended else { break };
+        log.written(appended.position).await?;
         let mut state = shared.state.lock();
-        let now_ms = shared.tick(&mut state);
-        state.reclaim(now_ms);
+        for (at, (id, page)) in batch.iter().enumerate() {
+            state.index.written(*id, page, [appended.bodies[at], appended.bodies[batch.len() + 1 + at]]);
+        }
+        rest = later;
+    }
+    Ok(())
+}
+
+/// Writes the state to the directory of `headroom`, if there is one, and frees the segments that it does not refer to.
+pub(super) async fn write(shared: &Shared, headroom: Option<&mut Headroom>) -> Result<Written, BrokerError> {
+    let log = &shared.log;
+    let (stored, live, mut written) = {
+        let mut state = shared.state.lock();
         // Appends take their ids outside of the lock; only a replay counts them in the state.
         state.next_message_id = shared.next_message_id.load(Ordering::Relaxed);
-        (state.store(), shared.log.position())
+        let written = Written { position: log.position(), bytes: 0, delivery_bytes: state.limits.delivery };
+        (headroom.is_some().then(|| state.store()), state.live_bytes(), written)
     };
-    let used = stored.used_segments();
-    let mut size = 0;
-    if let Some(directory) = directory {
+    log.preempt().await;
+    if let Some((headroom, stored)) = headroom.zip(stored) {
         let body = postcard::to_allocvec(&stored).map_err(|e| BrokerError::Unavailable(e.to_string()))?;
         drop(stored);
-        shared.log.block_on(shared.log.durable(position))?;
+        log.durable(written.position).await?;
         // The checkpoint will be on the disk, and says how far the log goes.
-        shared.log.sync_files()?;
-        size = body.len() as u64;
-        checkpoint_file::replace(shared.log.volume(), directory, FORMAT, position, &body)
-            .map_err(|e| BrokerError::Full(format!("checkpoint: {e}")))?;
+        log.sync_files()?;
+        written.bytes = body.len() as u64;
+        let replace = |directory: &Path| checkpoint_file::replace(log.volume(), directory, FORMAT, written.position, &body);
+        headroom.with_space(log, written.bytes, replace).map_err(|e| BrokerError::Full(format!("checkpoint: {e}")))?;
+        log.preempt().await;
     }
-    shared.log.trim(position, &|segment| used.contains(&segment));
-    Ok(size)
-}
-
-pub(super) fn spawn(shared: &Arc<Shared>, directory: Option<PathBuf>) -> JoinHandle<()> {
-    let shared = shared.clone();
-    std::thread::spawn(move || {
-        let directory = directory.as_deref();
-        let (mut last, mut size, mut at) = (shared.log.position(), 0, Instant::now());
-        loop {
-            let go_on = shared.timer.pause(PERIOD);
-            let grown = shared.log.position().saturating_sub(last);
-            let worth = match go_on {
-                true => grown > LOG_BYTES.max(2 * size) || shared.log.short_of_space() || at.elapsed() > IDLE,
-                false => shared.orderly.load(Ordering::Acquire),
-            };
-            if worth && (grown > 0 || shared.log.short_of_space()) {
-                at = Instant::now();
-                let position = shared.log.position();
-                match write(&shared, directory) {
-                    Ok(written) => (last, size) = (position, written),
-                    Err(error) => tracing::warn!(%error, "checkpoint not written; the log before it stays"),
-                }
-                if go_on && let Err(error) = super::gather::gather(&shared) {
-                    tracing::debug!(%error, "sparse segments of the log stay for now");
-                }
-            }
-            if !go_on {
-                return;
-            }
-        }
-    })
+    log.trim(written.position, &|segment| live.contains_key(&segment));
+    Ok(written)
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::bits::Bits;
 use crate::broker::{Backoff, Effect, Kind, SeekTarget};
 
-/// One record of the log. Every variant carries the time it happened.
+/// One record of the log. Every operation carries the time it happened.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Op {
     /// Messages for a topic; their encodings are the record's bodies, in order.
@@ -16,9 +16,9 @@ pub enum Op {
         /// When the messages say that they were published.
         published_ms: u64,
         topic: u64,
-        /// Ids are consecutive from here.
+        /// The ids are below this plus the number of bodies.
         first_id: u64,
-        /// Sequences too. Between two appends some may be left out, where a checkpoint closed a block early.
+        /// Sequences are consecutive from here. Some are skipped between two appends if an unneeded block was closed early.
         first_sequence: u64,
         /// Ordering key hashes, one a message; empty when no message has a key.
         keys: Vec<u64>,
@@ -99,6 +99,8 @@ pub enum Op {
         now_ms: u64,
         by_ms: u64,
     },
+    /// The bodies, if any, are index pages, padding, and the pages again. Only checkpoints refer to them.
+    Pages,
 }
 
 /// Sequences, as (distance from the end of the range before, length).

@@ -14,11 +14,24 @@ use tokio::sync::broadcast;
 use super::{
     Clock, Durability, EVENT_BUFFER, Embedded, Shared, checkpoint,
     log::{self, Log, LogError, LogOptions, Volume},
+    maintenance::{self, Maintenance},
     op::Op,
     state::State,
     timer::{self, Timer},
 };
 use crate::broker::BrokerError;
+
+/// Below this volume size the reserve of default segments would be too large a share.
+const SMALL_VOLUME_BYTES: u64 = 2 << 30;
+/// Still holds the largest publish request.
+const SMALL_SEGMENT_BYTES: u32 = 16 << 20;
+
+/// The segment size for the volume of a directory that may not exist yet.
+fn segment_bytes(directory: &Path) -> u32 {
+    let volume = Path::new(".").join(directory).ancestors().find_map(|path| rustix::fs::statvfs(path).ok());
+    let small = volume.is_some_and(|volume| (1..SMALL_VOLUME_BYTES).contains(&volume.f_blocks.saturating_mul(volume.f_frsize)));
+    if small { SMALL_SEGMENT_BYTES } else { log::DEFAULT_SEGMENT_BYTES }
+}
 
 impl Embedded {
     /// Opens or creates the broker in a directory.
@@ -27,7 +40,10 @@ impl Embedded {
     /// [`BrokerError::Damaged`] when what is stored there is damaged or of a newer format, naming the file;
     /// [`BrokerError::Unavailable`] when the directory can't be used, for example because another process has it.
     pub fn open(directory: &Path, durability: Durability) -> Result<Arc<Self>, BrokerError> {
-        Self::start(LogOptions::on_disk(directory, durability), Clock::System)
+        Self::start(
+            LogOptions { segment_bytes: segment_bytes(directory), ..LogOptions::on_disk(directory, durability) },
+            Clock::System,
+        )
     }
 
     /// A broker that keeps everything in memory and forgets it at the end.
@@ -64,9 +80,11 @@ impl Embedded {
         };
         let log = Log::open_on(volume, options, from, |header, bodies| {
             let op: Op = postcard::from_bytes(header).map_err(|e| LogError::Damaged(format!("unreadable record: {e}")))?;
-            state.replay(op, bodies);
-            Ok(())
+            state.replay(op, bodies)
         })?;
+        if !volume.salvage {
+            log.keep_reserve();
+        }
         state.recovered();
         let now_ms = state.now_ms.max(clock.now_ms());
         // Ids go on from the clock, so that none is repeated, be it of an earlier store or of a message that nobody wanted and
@@ -79,6 +97,7 @@ impl Embedded {
             clock,
             events,
             timer: Timer::default(),
+            maintenance: Maintenance::new(volume, directory, from.unwrap_or(0)).into(),
             next_message_id: AtomicU64::new(next_message_id),
             closed: AtomicBool::new(false),
             orderly: AtomicBool::new(false),
@@ -98,8 +117,7 @@ impl Embedded {
             let now_ms = shared.tick(&mut state);
             state.count_from(now_ms);
         }
-        let workers =
-            if volume.stepped { Vec::new() } else { vec![timer::spawn(&shared), checkpoint::spawn(&shared, directory)] };
+        let workers = if volume.stepped { Vec::new() } else { vec![timer::spawn(&shared), maintenance::spawn(&shared)] };
         Ok(Arc::new(Self { shared, workers: Mutex::new(workers) }))
     }
 }

@@ -7,7 +7,7 @@ use super::{
     log::Location,
     op::{Op, Ranges},
 };
-use crate::broker::{BrokerError, QueueRef};
+use crate::broker::{BrokerError, QueueRef, queue::Need};
 
 impl Shared {
     /// Pairs each item with its message. Leaves out messages that are corrupt, or were acknowledged and deleted meanwhile.
@@ -42,7 +42,7 @@ impl Shared {
 
     /// Drops an unacknowledged message that is stored at `corrupt`. Returns its location if that is another one.
     fn drop_if_at(&self, queue: &QueueRef, sequence: u64, corrupt: Location) -> Result<Option<Location>, BrokerError> {
-        let (moved, _) = self.on_queue(queue, |q, topic, now_ms, fx| {
+        let (moved, _) = self.on_queue(queue, Need::Entries(&[sequence]), |q, topic, now_ms, fx| {
             let current = topic.entry(sequence).filter(|_| q.is_unacked(sequence)).map(|entry| entry.location);
             if current != Some(corrupt) {
                 return (current, Vec::new());

@@ -3,30 +3,32 @@
 //! [`State`] is changed by live calls (through `embedded.rs`, under its lock) and by [`State::replay`] with the records of
 //! the log. Both go through the same functions of [`Queue`] and [`TopicLog`].
 
+mod format1;
+mod replay;
+mod space;
+mod stored;
+
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
     sync::Arc,
     time::Instant,
 };
 
-use serde::{Deserialize, Serialize};
-
+pub use self::{space::Reclaimed, stored::StoredState};
 use super::{
-    bits::{Bits, block_of},
-    log::Location,
-    op::Op,
-    queue::{Effects, Queue, SnapshotState, StoredQueue},
-    topic_log::TopicLog,
+    index::Index,
+    limits::Limits,
+    log::{Location, LogError},
 };
 use crate::broker::{
-    BrokerError, Change, Effect, Expect, Kind, LeaseToken, QueueConfig, QueueRef, Record, SeekTarget, Session, TopicRef,
+    BrokerError, Change, Effect, Expect, Kind, QueueConfig, QueueRef, Record, SeekTarget, Session, TopicRef,
+    queue::{Effects, Need, Queue, SeqSet, SnapshotState, topic_log::TopicLog},
 };
 
 /// Messages one woken session is expected to take, so that a burst wakes few sessions and a trickle one at a time.
 const MESSAGES_PER_WAKE: u64 = 100;
-/// Lease numbers that are skipped after a restart, so that numbers whose records were lost with the power are not given out
-/// again: more than any broker hands out between two syncs.
-const LEASE_GAP: u64 = 1 << 20;
+/// Delay before the timer retries a queue whose index page could not be read.
+const READ_RETRY_MS: u64 = 1000;
 
 /// A queue and what belongs to this process only.
 pub struct QueueSlot {
@@ -34,6 +36,14 @@ pub struct QueueSlot {
     /// Sessions that found nothing, in the order in which they asked.
     hungry: VecDeque<Arc<Session>>,
     due_at_ms: u64,
+    /// The queue's part of [`Limits::delivery`].
+    memory_bytes: u64,
+}
+
+impl QueueSlot {
+    fn new(queue: Queue) -> Self {
+        Self { queue, hungry: VecDeque::new(), due_at_ms: u64::MAX, memory_bytes: 0 }
+    }
 }
 
 type StoredRecord = (u64, Arc<[u8]>);
@@ -46,9 +56,11 @@ pub struct State {
     version: u64,
     /// Version and body by kind and name.
     records: BTreeMap<(Kind, String), StoredRecord>,
-    pub topics: HashMap<u64, TopicLog>,
-    pub queues: HashMap<u64, QueueSlot>,
-    pub snapshots: HashMap<u64, SnapshotState>,
+    pub topics: BTreeMap<u64, TopicLog>,
+    pub queues: BTreeMap<u64, QueueSlot>,
+    pub snapshots: BTreeMap<u64, SnapshotState>,
+    pub index: Index,
+    pub limits: Limits,
     /// Attached sessions.
     sessions: HashMap<u64, Arc<Session>>,
     due: BTreeSet<(u64, u64)>,
@@ -56,18 +68,6 @@ pub struct State {
     pending: VecDeque<(u64, u64, u64)>,
     /// When the clock was last looked at, by a clock that nobody sets.
     pub looked_at: Option<Instant>,
-}
-
-/// The state as a checkpoint stores it.
-#[derive(Serialize, Deserialize)]
-pub struct StoredState {
-    now_ms: u64,
-    next_message_id: u64,
-    version: u64,
-    records: Vec<(Kind, String, u64, Arc<[u8]>)>,
-    topics: Vec<(u64, TopicLog)>,
-    queues: Vec<(QueueConfig, StoredQueue)>,
-    snapshots: Vec<(u64, SnapshotState)>,
 }
 
 impl State {
@@ -134,6 +134,17 @@ impl State {
         if possible { Ok(self.version + 1) } else { Err(BrokerError::Gone) }
     }
 
+    /// Carries out what is due under the settings before a change. It may read index pages, which the change itself does not.
+    pub fn prepare_change(&mut self, effect: &Effect) -> Result<(), LogError> {
+        match effect {
+            Effect::OpenTopic(config) => self.advance_topic(config.topic.incarnation, self.now_ms),
+            Effect::OpenQueue(QueueConfig { queue, .. }) | Effect::TakeSnapshot { queue, .. } => {
+                self.catch_up(queue.incarnation, self.now_ms)
+            }
+            _ => Ok(()),
+        }
+    }
+
     pub fn change(&mut self, kind: Kind, name: &str, version: u64, body: Option<Arc<[u8]>>, effect: &Effect, fx: &mut Effects) {
         self.version = self.version.max(version);
         match body {
@@ -152,10 +163,10 @@ impl State {
             Effect::DetachQueue(queue) => self.detach_queue(queue.incarnation, fx),
             Effect::CloseQueue(queue) => self.close_queue(queue.incarnation, fx),
             Effect::TakeSnapshot { snapshot, queue } => {
-                let _ = self.at(queue.incarnation, self.now_ms, fx);
                 if let Some(slot) = self.queues.get(&queue.incarnation) {
                     let topic = slot.queue.config.topic.incarnation;
                     if let Some(log) = self.topics.get_mut(&topic) {
+                        log.references += 1;
                         self.snapshots.insert(*snapshot, slot.queue.snapshot(topic, log));
                     }
                 }
@@ -164,7 +175,7 @@ impl State {
                 if let Some(state) = self.snapshots.remove(snapshot) {
                     let topic = state.topic;
                     if let Some(log) = self.topics.get_mut(&topic) {
-                        state.release(log);
+                        log.references = log.references.saturating_sub(1);
                     }
                     self.forget_topic(topic);
                 }
@@ -184,8 +195,10 @@ impl State {
 
     /// Drops the index of a deleted topic that nothing refers to.
     fn forget_topic(&mut self, topic: u64) {
-        if self.topics.get(&topic).is_some_and(|log| log.closed && log.references == 0) {
-            self.topics.remove(&topic);
+        if self.topics.get(&topic).is_some_and(|log| log.closed && log.references == 0)
+            && let Some(log) = self.topics.remove(&topic)
+        {
+            self.index.retain(topic, &log, &SeqSet::default());
         }
     }
 
@@ -195,17 +208,16 @@ impl State {
         let now_ms = self.now_ms;
         match self.queues.get_mut(&id) {
             Some(slot) => {
-                // What was due before goes by the settings before.
-                slot.queue.advance(log, now_ms, fx);
-                slot.queue.configure(config.clone(), log, fx);
+                slot.queue.configure(config.clone(), fx);
                 slot.queue.active_ms = now_ms;
             }
             None => {
                 let mut queue = Queue::new(config.clone(), log);
                 queue.active_ms = now_ms;
+                log.references += 1;
                 log.attached.insert(name.to_owned(), id);
                 log.route_version += 1;
-                self.queues.insert(id, QueueSlot { queue, hungry: VecDeque::new(), due_at_ms: u64::MAX });
+                self.queues.insert(id, QueueSlot::new(queue));
             }
         }
     }
@@ -226,6 +238,7 @@ impl State {
     fn close_queue(&mut self, queue: u64, fx: &mut Effects) {
         self.detach_queue(queue, fx);
         let Some(slot) = self.queues.remove(&queue) else { return };
+        self.limits.delivery -= slot.memory_bytes;
         self.due.remove(&(slot.due_at_ms, queue));
         let topic = slot.queue.config.topic.incarnation;
         if let Some(log) = self.topics.get_mut(&topic) {
@@ -249,15 +262,13 @@ impl State {
         // The index is in the order of time, whatever the clock does.
         let published_ms = published_ms.max(log.last_published_ms());
         let first = log.extend(published_ms, locations, keys);
-        let attached: Vec<u64> = log.attached.values().copied().collect();
-        for queue in attached {
+        for &queue in log.attached.values() {
             let skip = filtered.iter().find(|(id, _)| *id == queue).map_or(&[][..], |(_, skip)| skip);
             if let Some(slot) = self.queues.get_mut(&queue) {
                 slot.queue.append(log, first, locations.len() as u64, skip, published_ms);
             }
         }
-        // The one before may have been left open for this append.
-        log.free_full(block_of(first).saturating_sub(1));
+        self.index.evict(topic, log);
         log.next_sequence()
     }
 
@@ -271,44 +282,6 @@ impl State {
             }
             Some(log) => log.attached.values().copied().collect(),
             None => Vec::new(),
-        }
-    }
-
-    /// Which messages of a block anybody may still ask for.
-    pub fn needed(&self, topic: u64, index: u64) -> Bits {
-        let Some(log) = self.topics.get(&topic) else { return Bits::default() };
-        let Some(block) = log.block(index) else { return Bits::default() };
-        if log.retention_ms.is_some() {
-            return block.there();
-        }
-        let mut needed = Bits::default();
-        for slot in self.queues_of(topic).iter().filter_map(|id| self.queues.get(id)) {
-            needed = needed.or(&slot.queue.needed(index));
-        }
-        for snapshot in self.snapshots.values().filter(|s| s.topic == topic) {
-            needed = needed.or(&snapshot.wanted(index));
-        }
-        needed.and(&block.there())
-    }
-
-    /// The same of the messages in some segments; nothing when the block is gone.
-    pub fn needed_in(&self, topic: u64, index: u64, segments: &BTreeSet<u32>) -> Option<Bits> {
-        let block = self.topics.get(&topic)?.block(index)?;
-        let mut needed = self.needed(topic, index);
-        for (at, entry) in block.entries.iter().enumerate() {
-            if !segments.contains(&entry.location.segment) {
-                needed.clear(at);
-            }
-        }
-        Some(needed)
-    }
-
-    /// Notes that messages were written again at `places`.
-    pub fn gather(&mut self, topic: u64, segments: &[u32], blocks: &[(u64, Bits)], places: &[Location]) {
-        let Some(log) = self.topics.get_mut(&topic) else { return };
-        let mut places = places.iter().copied();
-        for (index, moved) in blocks {
-            log.relocate(*index, segments, moved, &mut places);
         }
     }
 
@@ -331,18 +304,75 @@ impl State {
     }
 
     /// As [`at`](Self::at), and counts as use of the queue.
-    pub fn used(&mut self, queue: u64, now_ms: u64, fx: &mut Effects) -> Result<(&mut Queue, &mut TopicLog), BrokerError> {
-        let (queue, log) = self.at(queue, now_ms, fx)?;
+    pub fn used(
+        &mut self,
+        queue: u64,
+        need: Need<'_>,
+        now_ms: u64,
+        fx: &mut Effects,
+    ) -> Result<(&mut Queue, &TopicLog), BrokerError> {
+        let (queue, log) = self.at(queue, need, now_ms, fx)?;
         queue.active_ms = now_ms;
         Ok((queue, log))
     }
 
-    /// The queue and its topic's index, after what is due by `now_ms` was carried out.
-    pub fn at(&mut self, queue: u64, now_ms: u64, fx: &mut Effects) -> Result<(&mut Queue, &mut TopicLog), BrokerError> {
+    /// The queue and its topic's index, prepared for an operation at `now_ms`.
+    pub fn at(
+        &mut self,
+        queue: u64,
+        need: Need<'_>,
+        now_ms: u64,
+        fx: &mut Effects,
+    ) -> Result<(&mut Queue, &TopicLog), BrokerError> {
+        while !self.prepare(queue, need, now_ms, fx)? {}
+        self.queue(queue)
+    }
+
+    pub fn queue(&mut self, queue: u64) -> Result<(&mut Queue, &TopicLog), BrokerError> {
         let slot = self.queues.get_mut(&queue).ok_or(BrokerError::Gone)?;
-        let log = self.topics.get_mut(&slot.queue.config.topic.incarnation).ok_or(BrokerError::Gone)?;
-        slot.queue.advance(log, now_ms, fx);
+        let log = self.topics.get(&slot.queue.config.topic.incarnation).ok_or(BrokerError::Gone)?;
         Ok((&mut slot.queue, log))
+    }
+
+    /// One round of [`Queue::prepare`] and loading. Returns whether the queue, if it exists, is ready for the operation.
+    pub fn prepare(&mut self, queue: u64, need: Need<'_>, now_ms: u64, fx: &mut Effects) -> Result<bool, LogError> {
+        let Some(slot) = self.queues.get_mut(&queue) else { return Ok(true) };
+        let topic = slot.queue.config.topic.incarnation;
+        let Some(log) = self.topics.get_mut(&topic) else { return Ok(true) };
+        slot.queue.limit_memory(self.limits.delivery_limit(slot.memory_bytes));
+        let missing = slot.queue.prepare(log, need, now_ms, fx);
+        if let Err(error) = self.index.load(topic, log, &missing) {
+            self.settle_in_background(queue, std::mem::take(fx));
+            return Err(error);
+        }
+        Ok(missing.is_empty())
+    }
+
+    /// Carries out what is due in one queue.
+    fn catch_up(&mut self, queue: u64, now_ms: u64) -> Result<(), LogError> {
+        let mut fx = Effects::default();
+        while !self.prepare(queue, Need::Nothing, now_ms, &mut fx)? {}
+        self.settle_in_background(queue, fx);
+        Ok(())
+    }
+
+    /// Carries out what is due in every queue and topic, before the clock is set back.
+    pub fn catch_up_all(&mut self, now_ms: u64) -> Result<(), LogError> {
+        self.queues.keys().copied().collect::<Vec<_>>().into_iter().try_for_each(|queue| self.catch_up(queue, now_ms))?;
+        self.topics.keys().copied().collect::<Vec<_>>().into_iter().try_for_each(|topic| self.advance_topic(topic, now_ms))
+    }
+
+    /// [`settle_effects`](Self::settle_effects), leaving it to the timer to announce dead letters.
+    fn settle_in_background(&mut self, queue: u64, fx: Effects) {
+        if let Some(slot) = self.queues.get_mut(&queue).filter(|_| fx.dead) {
+            slot.queue.announce_dead();
+        }
+        self.settle_effects(queue, fx);
+    }
+
+    /// Limits the loaded blocks of all topics together.
+    pub fn shrink_caches(&mut self) {
+        self.index.evict_all(&mut self.topics);
     }
 
     // ---- sessions and time
@@ -415,15 +445,18 @@ impl State {
         if fx.available {
             self.offer(queue);
         }
+        if let Some(slot) = self.queues.get_mut(&queue) {
+            let before = std::mem::replace(&mut slot.memory_bytes, slot.queue.memory_bytes());
+            self.limits.delivery = self.limits.delivery + slot.memory_bytes - before;
+        }
         self.reschedule(queue);
         fx.dead
     }
 
     fn reschedule(&mut self, queue: u64) {
         let Some(slot) = self.queues.get_mut(&queue) else { return };
-        let Some(log) = self.topics.get(&slot.queue.config.topic.incarnation) else { return };
         // A later time than the one noted is left alone: a spurious look is cheaper than moving the note at every call.
-        if let Some(at) = slot.queue.next_due_ms(log).filter(|at| *at < slot.due_at_ms) {
+        if let Some(at) = slot.queue.next_due_ms().filter(|at| *at < slot.due_at_ms) {
             self.due.remove(&(slot.due_at_ms, queue));
             slot.due_at_ms = at;
             self.due.insert((at, queue));
@@ -444,122 +477,30 @@ impl State {
                 slot.due_at_ms = u64::MAX;
             }
             let mut fx = Effects::default();
-            let Ok((state, _)) = self.at(queue, now_ms, &mut fx) else { continue };
-            let name = state.config.queue.clone();
-            if self.settle_effects(queue, fx) {
-                dead.push(name);
+            match self.prepare(queue, Need::Nothing, now_ms, &mut fx) {
+                Ok(ready) => {
+                    if self.settle_effects(queue, fx) {
+                        dead.extend(self.queues.get(&queue).map(|slot| slot.queue.config.queue.clone()));
+                    }
+                    if !ready {
+                        // The queue is still due. Other calls get the lock between two page reads.
+                        break;
+                    }
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "cannot read an index page to expire messages");
+                    if let Some(slot) = self.queues.get_mut(&queue) {
+                        self.due.remove(&(slot.due_at_ms, queue));
+                        slot.due_at_ms = now_ms + READ_RETRY_MS;
+                        self.due.insert((slot.due_at_ms, queue));
+                    }
+                }
             }
         }
         dead
     }
 
-    /// Gives back what idle topics and queues no longer need.
-    pub fn reclaim(&mut self, now_ms: u64) {
-        for slot in self.queues.values_mut() {
-            if let Some(log) = self.topics.get_mut(&slot.queue.config.topic.incarnation) {
-                slot.queue.reclaim(log);
-            }
-        }
-        for log in self.topics.values_mut() {
-            log.advance(now_ms);
-            log.reclaim(now_ms);
-        }
-    }
-
-    // ---- recovery
-
-    /// Repeats one record of the log. `bodies` are the places of an append's messages.
-    pub fn replay(&mut self, op: Op, bodies: &[Location]) {
-        let mut fx = Effects::default();
-        match op {
-            Op::Append { now_ms, published_ms, topic, first_id, first_sequence, keys, filtered } => {
-                self.tick(now_ms);
-                self.skip_to(topic, first_sequence, now_ms);
-                self.next_message_id = self.next_message_id.max(first_id + bodies.len() as u64);
-                let end = self.append(topic, &keys, &filtered, published_ms, bodies);
-                if let Some(log) = self.topics.get_mut(&topic) {
-                    log.visible_end = end;
-                }
-            }
-            Op::Change { now_ms, kind, name, version, body, effect } => {
-                self.tick(now_ms);
-                self.change(kind, &name, version, body, &effect, &mut fx);
-            }
-            Op::Lease { now_ms, queue, lease, session, deadline_at_ms, sequences } => {
-                self.replay_on(queue, now_ms, |q, log, _| {
-                    let sequences: Vec<u64> = sequences.iter().collect();
-                    q.lease_again(log, &sequences, lease, session, deadline_at_ms, now_ms);
-                });
-            }
-            Op::Acknowledge { now_ms, queue, sequences, settled } => self.replay_on(queue, now_ms, |q, log, fx| {
-                q.remove_all(log, sequences.iter(), fx);
-                for (sequence, lease) in settled {
-                    q.remember_settled(sequence, lease, now_ms);
-                }
-            }),
-            Op::Extend { now_ms, queue, leases, deadline_at_ms } => self.replay_on(queue, now_ms, |q, _, _| {
-                for (sequence, lease) in leases {
-                    q.extend(token(sequence, lease), deadline_at_ms, 0);
-                }
-            }),
-            Op::Nack { now_ms, queue, leases, backoff } => self.replay_on(queue, now_ms, |q, _, fx| {
-                for (sequence, lease) in leases {
-                    q.nack(token(sequence, lease), backoff, now_ms, fx);
-                }
-            }),
-            Op::Release { now_ms, queue, leases } => self.replay_on(queue, now_ms, |q, _, fx| {
-                for (sequence, lease) in leases {
-                    q.release(token(sequence, lease), fx);
-                }
-            }),
-            Op::Seek { now_ms, queue, target } => {
-                self.tick(now_ms);
-                let _ = self.seek(queue, target, now_ms, &mut fx);
-            }
-            Op::Gather { now_ms, topic, segments, blocks } => {
-                self.tick(now_ms);
-                self.gather(topic, &segments, &blocks, bodies);
-            }
-            Op::Revive { now_ms, queue, sequences } => self.replay_on(queue, now_ms, |q, log, fx| {
-                q.revive_dead(log, sequences.iter(), fx);
-            }),
-            Op::LeaveOut { now_ms, queue, sequences } => self.replay_on(queue, now_ms, |q, log, fx| {
-                q.leave_out(log, sequences.iter().collect(), fx);
-            }),
-            Op::Use { now_ms, queue } => self.replay_on(queue, now_ms, |_, _, _| {}),
-            Op::SetBack { now_ms, by_ms } => {
-                let queues: Vec<u64> = self.queues.keys().copied().collect();
-                for queue in queues {
-                    let _ = self.at(queue, now_ms + by_ms, &mut fx);
-                }
-                self.set_back(now_ms, by_ms);
-            }
-        }
-    }
-
-    /// A checkpoint that was begun and not finished may have closed the topic's last block early, see [`State::reclaim`].
-    fn skip_to(&mut self, topic: u64, sequence: u64, now_ms: u64) {
-        let Some(log) = self.topics.get(&topic).filter(|log| log.next_sequence() < sequence) else { return };
-        for queue in log.attached.values().copied().collect::<Vec<_>>() {
-            if let Ok((queue, log)) = self.at(queue, now_ms, &mut Effects::default()) {
-                queue.reclaim(log);
-            }
-        }
-        if let Some(log) = self.topics.get_mut(&topic) {
-            log.advance(now_ms);
-            log.reclaim(now_ms);
-            log.skip_to(sequence);
-        }
-    }
-
-    fn replay_on(&mut self, queue: u64, now_ms: u64, f: impl FnOnce(&mut Queue, &mut TopicLog, &mut Effects)) {
-        self.tick(now_ms);
-        let mut fx = Effects::default();
-        if let Ok((queue, log)) = self.used(queue, now_ms, &mut fx) {
-            f(queue, log, &mut fx);
-        }
-    }
-
+    /// Seeks a queue that was prepared for it.
     pub fn seek(&mut self, queue: u64, target: SeekTarget, now_ms: u64, fx: &mut Effects) -> Result<(), BrokerError> {
         let slot = self.queues.get_mut(&queue).ok_or(BrokerError::Gone)?;
         slot.queue.active_ms = now_ms;
@@ -575,73 +516,8 @@ impl State {
         Ok(())
     }
 
-    /// Ends recovery: leases keep their deadlines, and lease numbers go on well beyond those in the log.
-    pub fn recovered(&mut self) {
-        let queues: Vec<u64> = self.queues.keys().copied().collect();
-        for queue in queues {
-            if let Some(slot) = self.queues.get_mut(&queue) {
-                slot.queue.skip_leases(LEASE_GAP);
-                slot.due_at_ms = u64::MAX;
-            }
-            self.reschedule(queue);
-        }
-    }
-
     /// What ran out before this time was counted by an earlier process, if by any.
     pub fn count_from(&mut self, now_ms: u64) {
         self.queues.values_mut().for_each(|slot| slot.queue.count_from(now_ms));
     }
-
-    // ---- checkpoint
-
-    /// A copy to be stored, cheap where the state is large: blocks of the index are shared.
-    pub fn store(&self) -> StoredState {
-        StoredState {
-            now_ms: self.now_ms,
-            next_message_id: self.next_message_id,
-            version: self.version,
-            records: self.records.iter().map(|((k, n), (v, b))| (*k, n.clone(), *v, b.clone())).collect(),
-            topics: self.topics.iter().map(|(id, log)| (*id, log.clone())).collect(),
-            queues: self.queues.values().map(|s| (s.queue.config.clone(), s.queue.clone().store())).collect(),
-            snapshots: self.snapshots.iter().map(|(id, s)| (*id, s.clone())).collect(),
-        }
-    }
-
-    pub fn load(stored: StoredState) -> Self {
-        let queues = stored.queues.into_iter().map(|(config, queue)| {
-            let id = config.queue.incarnation;
-            (id, QueueSlot { queue: Queue::load(config, queue), hungry: VecDeque::new(), due_at_ms: u64::MAX })
-        });
-        Self {
-            now_ms: stored.now_ms,
-            next_message_id: stored.next_message_id,
-            version: stored.version,
-            records: stored.records.into_iter().map(|(k, n, v, b)| ((k, n), (v, b))).collect(),
-            // The checkpoint waited until all of it was durable.
-            topics: stored.topics.into_iter().map(|(id, log)| (id, log.visible())).collect(),
-            queues: queues.collect(),
-            snapshots: stored.snapshots.into_iter().collect(),
-            ..Self::default()
-        }
-    }
-}
-
-impl StoredState {
-    /// Segments of the log that hold messages somebody still needs.
-    pub fn used_segments(&self) -> BTreeSet<u32> {
-        let blocks = self.topics.iter().flat_map(|(_, log)| log.live_blocks());
-        let mut used = BTreeSet::new();
-        let mut last = None;
-        for entry in blocks.flat_map(|block| &block.entries).filter(|entry| entry.is_there()) {
-            if last != Some(entry.location.segment) {
-                last = Some(entry.location.segment);
-                used.insert(entry.location.segment);
-            }
-        }
-        used
-    }
-}
-
-fn token(sequence: u64, lease: u64) -> LeaseToken {
-    LeaseToken { transaction: 0, sequence, lease, attempt: 0 }
 }

@@ -1,7 +1,10 @@
 //! The engine through the port, on a clock that is set by hand, checked against what the port promises.
 
 mod clock;
+mod format;
+mod full_disk;
 mod model;
+mod paging;
 #[path = "../conformance/promises.rs"]
 mod promises;
 mod restarts;
@@ -26,6 +29,12 @@ pub const SEGMENT_BYTES: u32 = 256 << 10;
 
 pub type Rig = conformance::Rig<Embedded>;
 
+/// Unloads index blocks as early as possible, so that small tests exercise loading.
+fn uncached(broker: Arc<Embedded>) -> Arc<Embedded> {
+    broker.shared.state.lock().index.cache_blocks = 0;
+    broker
+}
+
 impl Rig {
     pub async fn new() -> Self {
         Self::with_topic_retention(None).await
@@ -33,7 +42,7 @@ impl Rig {
 
     pub async fn with_topic_retention(retention_ms: Option<u64>) -> Self {
         let clock = Arc::new(AtomicU64::new(START_MS));
-        let broker = Embedded::memory_with_clock(Clock::Manual(clock.clone()));
+        let broker = uncached(Embedded::memory_with_clock(Clock::Manual(clock.clone())));
         Self::with_topic(broker, clock, retention_ms).await
     }
 
@@ -48,7 +57,7 @@ impl Rig {
     fn open(directory: &Path, clock: &Arc<AtomicU64>) -> Arc<Embedded> {
         let segment_bytes = SEGMENT_BYTES;
         let options = LogOptions { segment_bytes, ..LogOptions::on_disk(directory, Durability::None) };
-        Embedded::start(options, Clock::Manual(clock.clone())).unwrap()
+        uncached(Embedded::start(options, Clock::Manual(clock.clone())).unwrap())
     }
 
     /// The broker again, from what is on disk.
@@ -61,13 +70,24 @@ impl Rig {
 
     /// Empties segments with at most `sparse` needed bytes, as a checkpoint does, and takes the checkpoint that lets go of
     /// them.
-    pub fn gather(&self, sparse: u64, directory: Option<&Path>) {
+    pub fn gather(&self, sparse: u64) {
         let shared = &self.broker.shared;
-        while let Err(error) = gather::gather_where(shared, sparse, u64::from(SEGMENT_BYTES) / 2) {
-            assert!(matches!(error, BrokerError::Unavailable(_)), "{error}");
-            std::thread::yield_now();
-        }
-        checkpoint::write(shared, directory).unwrap();
+        shared.log.block_on(async {
+            let _exclusive = shared.maintenance.lock().await;
+            let current = shared.log.current_segment();
+            let live = maintenance::survey(shared).await;
+            let segments: Vec<u32> =
+                live.range(..current).filter(|(_, used)| **used <= sparse).map(|(segment, _)| *segment).collect();
+            while let Err(error) = compaction::compact(shared, &segments).await {
+                assert!(matches!(error, BrokerError::Unavailable(_)), "{error}");
+            }
+        });
+        self.checkpoint();
+    }
+
+    pub fn checkpoint(&self) {
+        let shared = &self.broker.shared;
+        shared.log.block_on(maintenance::checkpoint(shared)).unwrap();
     }
 }
 

@@ -1,8 +1,10 @@
 //! A fixed set of bits, one for each message of a block.
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 
-/// Messages of one block. A block is the unit in which the index and the queues' state are allocated and freed.
+/// Messages of one block. A block is the unit in which the index is stored, loaded and freed.
 pub const BLOCK: u64 = 1024;
 const WORDS: usize = (BLOCK / 64) as usize;
 
@@ -19,6 +21,11 @@ impl Bits {
             *value = if have == 64 { u64::MAX } else { (1u64 << have) - 1 };
         }
         bits
+    }
+
+    /// The bits of a range of messages.
+    pub fn range(offsets: Range<usize>) -> Self {
+        Self::first(offsets.end).without(&Self::first(offsets.start))
     }
 
     pub fn get(&self, at: usize) -> bool {
@@ -95,6 +102,11 @@ impl Bits {
 /// The block a sequence lies in.
 pub fn block_of(sequence: u64) -> u64 {
     sequence / BLOCK
+}
+
+/// The sequences of a block.
+pub fn block_range(index: u64) -> Range<u64> {
+    index * BLOCK..(index + 1) * BLOCK
 }
 
 /// The place of a sequence inside its block.

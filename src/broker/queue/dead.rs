@@ -1,10 +1,7 @@
 //! Dead letters: messages at their last delivery attempt, waiting to be forwarded.
 
-use super::{Dead, Effects, Queue};
-use crate::broker::{
-    LeaseToken,
-    queue::{Location, topic_log::TopicLog},
-};
+use super::{Dead, Effects, Location, Queue, topic_log::TopicLog};
+use crate::broker::LeaseToken;
 
 impl Queue {
     /// Takes dead letters that nobody holds.
@@ -19,7 +16,7 @@ impl Queue {
         for (sequence, dead) in self.dead.iter_mut().filter(|(_, d)| d.held_until_ms <= now_ms).take(max) {
             let Some(entry) = topic.entry(*sequence) else { continue };
             let (failures, counted) = self.retries.get(sequence).map_or((0, 0), |r| (r.failures, r.counted));
-            *dead = Dead { lease: self.next_lease, held_until_ms };
+            *dead = Dead { lease: self.next_lease, held_until_ms, ..*dead };
             self.dead_due_ms = Some(self.dead_due_ms.unwrap_or(u64::MAX).min(held_until_ms));
             self.next_lease += 1;
             let token = LeaseToken { transaction: 0, sequence: *sequence, lease: dead.lease, attempt: failures };
@@ -35,11 +32,22 @@ impl Queue {
     }
 
     /// Puts dead letters back for another delivery.
-    pub fn revive_dead(&mut self, topic: &TopicLog, sequences: impl IntoIterator<Item = u64>, fx: &mut Effects) {
+    pub fn revive_dead(&mut self, sequences: impl IntoIterator<Item = u64>, fx: &mut Effects) {
         for sequence in sequences {
-            if self.dead.remove(&sequence).is_some() {
-                self.put_back(sequence, self.key_of(sequence, topic), false, fx);
+            if let Some(dead) = self.dead.remove(&sequence) {
+                self.put_back(sequence, dead.key, false, fx);
             }
         }
+    }
+
+    /// Makes the next [`advance`](Self::advance) report any dead letters again.
+    pub fn announce_dead(&mut self) {
+        self.dead_due_ms = (!self.dead.is_empty()).then_some(0);
+    }
+
+    /// Offers all dead letters again, after a restart of the only process that could have taken them.
+    pub fn release_dead(&mut self) {
+        self.dead.values_mut().for_each(|dead| *dead = Dead { key: dead.key, ..Dead::default() });
+        self.announce_dead();
     }
 }

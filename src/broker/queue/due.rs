@@ -1,29 +1,21 @@
 //! What a queue does when time passes: expired leases, ended backoffs, retention.
 
-use super::{Effects, Lease, MAX_SETTLED, Place, Queue, SETTLED_MS};
-use crate::broker::{
-    Backoff,
-    queue::{
-        bits::{BLOCK, block_of, offset_of},
-        topic_log::TopicLog,
-    },
-};
+use super::{Effects, Lease, MAX_SETTLED, Place, Queue, SETTLED_MS, topic_log::TopicLog};
+use crate::broker::Backoff;
 
 impl Queue {
-    /// Carries out what is due: expired leases, ended backoffs, retention.
-    pub fn advance(&mut self, topic: &mut TopicLog, now_ms: u64, fx: &mut Effects) {
+    /// Carries out what is due: expired leases, ended backoffs, retention. Returns the block that must be loaded to continue.
+    pub fn advance(&mut self, topic: &TopicLog, now_ms: u64, fx: &mut Effects) -> Option<u64> {
         while let Some(due) = self.leases.due(now_ms) {
             for lease in due {
                 self.expire(lease, fx);
             }
         }
-        while let Some((at, sequence)) = self.delayed.first().copied().filter(|(at, _)| *at <= now_ms) {
-            self.delayed.remove(&(at, sequence));
-            self.make_ready(sequence, false);
-            fx.available = true;
+        self.end_backoffs(now_ms, fx);
+        let missing = self.expire_messages(topic, now_ms, fx);
+        if missing.is_some() {
+            return missing;
         }
-        self.advance_keys(now_ms, fx);
-        self.expire_messages(topic, now_ms, fx);
         while let Some((at, sequence)) = self.settled_order.front().copied() {
             if at + SETTLED_MS > now_ms && self.settled_order.len() <= MAX_SETTLED {
                 break;
@@ -35,6 +27,17 @@ impl Queue {
             self.dead_due_ms = None;
             fx.dead |= !self.dead.is_empty();
         }
+        None
+    }
+
+    /// Ends the backoffs that last until `now_ms` at most.
+    pub(super) fn end_backoffs(&mut self, now_ms: u64, fx: &mut Effects) {
+        while let Some((at, sequence)) = self.delayed.first().copied().filter(|(at, _)| *at <= now_ms) {
+            self.delayed.remove(&(at, sequence));
+            self.make_ready(sequence, false);
+            fx.available = true;
+        }
+        self.advance_keys(now_ms, fx);
     }
 
     /// The clock was set back: what was to happen in so many milliseconds still does.
@@ -56,8 +59,8 @@ impl Queue {
     }
 
     /// When [`advance`](Self::advance) has something to do next.
-    pub fn next_due_ms(&self, topic: &TopicLog) -> Option<u64> {
-        let retention = self.next_expiry(topic).map(|(_, at)| at);
+    pub fn next_due_ms(&self) -> Option<u64> {
+        let retention = self.next_expiry_ms();
         let delayed = self.delayed.first().map(|(at, _)| *at);
         [self.leases.next_due_ms(), delayed, self.keys.next_due_ms(), retention, self.dead_due_ms].into_iter().flatten().min()
     }
@@ -68,39 +71,6 @@ impl Queue {
             self.expired_leases += u64::from(lease.deadline_at_ms >= self.counts_from_ms);
             self.take_lease(lease.sequence, fx);
             self.fail(lease, lease.deadline_at_ms, Backoff::Policy, fx);
-        }
-    }
-
-    /// The first message that retention has not looked at yet, and when it is due.
-    pub(super) fn next_expiry(&self, topic: &TopicLog) -> Option<(u64, u64)> {
-        let mut from = self.expire_from.max(topic.first_block() * BLOCK);
-        while from < topic.next_sequence() {
-            match topic.entry(from) {
-                Some(entry) => return Some((from, entry.published_ms + self.config.retention_ms)),
-                None => from = (block_of(from) + 1) * BLOCK,
-            }
-        }
-        None
-    }
-
-    pub(super) fn expire_messages(&mut self, topic: &mut TopicLog, now_ms: u64, fx: &mut Effects) {
-        while let Some((sequence, at)) = self.next_expiry(topic) {
-            let crossed = block_of(sequence) != block_of(self.expire_from);
-            let left = block_of(self.expire_from);
-            self.expire_from = sequence;
-            if crossed {
-                self.release_if_done(left, topic);
-            }
-            if at > now_ms {
-                return;
-            }
-            if self.is_unacked(sequence) {
-                self.remove(sequence, topic, fx);
-            }
-            self.expire_from = sequence + 1;
-            if offset_of(self.expire_from) == 0 {
-                self.release_if_done(block_of(sequence), topic);
-            }
         }
     }
 }

@@ -2,11 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use super::seq_map::SeqMap;
+
 /// Deadlines are grouped in spans of this many milliseconds; a lease is noticed to be over at most this much late.
 const SPAN_MS: u64 = 50;
 const NONE: u32 = u32::MAX;
 /// A slab up to this size is kept when it runs empty: 256 KiB, what a busy queue fills again at once.
 const KEEP: usize = 4096;
+/// Consecutive sequences that share an entry of the lookup table.
+const GROUP: u64 = 16;
 
 /// One outstanding delivery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -38,6 +42,8 @@ pub struct Leases {
     nodes: Vec<Node>,
     free: Vec<u32>,
     spans: BTreeMap<u64, u32>,
+    /// The slot of each leased sequence.
+    slots: SeqMap<[u32; GROUP as usize]>,
     count: usize,
 }
 
@@ -54,7 +60,12 @@ impl Leases {
         &self.nodes[slot as usize].lease
     }
 
-    pub fn insert(&mut self, lease: Lease) -> u32 {
+    /// The slot of a message's lease.
+    pub fn slot_of(&self, sequence: u64) -> Option<u32> {
+        Some(self.slots.get(&(sequence / GROUP))?[(sequence % GROUP) as usize]).filter(|slot| *slot != NONE)
+    }
+
+    pub fn insert(&mut self, lease: Lease) {
         let node = Node { lease, previous: NONE, next: NONE };
         let slot = match self.free.pop() {
             Some(slot) => {
@@ -68,18 +79,23 @@ impl Leases {
         };
         self.count += 1;
         self.link(slot);
-        slot
+        self.slots.entry(lease.sequence / GROUP).or_insert([NONE; GROUP as usize])[(lease.sequence % GROUP) as usize] = slot;
     }
 
     pub fn remove(&mut self, slot: u32) -> Lease {
         self.unlink(slot);
         let lease = self.nodes[slot as usize].lease;
+        if let Some(group) = self.slots.get_mut(&(lease.sequence / GROUP)) {
+            group[(lease.sequence % GROUP) as usize] = NONE;
+            if group.iter().rev().all(|slot| *slot == NONE) {
+                self.slots.remove(&(lease.sequence / GROUP));
+            }
+        }
         self.free.push(slot);
         self.count -= 1;
         if self.count == 0 && self.nodes.len() > KEEP {
             // Give the memory of a burst back.
-            self.nodes = Vec::new();
-            self.free = Vec::new();
+            *self = Self::default();
         }
         lease
     }

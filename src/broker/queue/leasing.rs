@@ -1,17 +1,12 @@
 //! Picking messages for a session.
 
-use super::{Budget, Effects, Lease, Picked, Place, Queue};
-use crate::broker::{
-    LeaseToken,
-    queue::{
-        bits::{BLOCK, block_of, offset_of},
-        topic_log::TopicLog,
-    },
-};
+use super::{Budget, Effects, Lease, Picked, Place, Queue, bits::block_of, topic_log::TopicLog};
+use crate::broker::LeaseToken;
 
 impl Queue {
-    /// Picks messages for a session and leases them. The answer is empty when there is nothing for this session.
-    pub fn lease(&mut self, topic: &mut TopicLog, budget: Budget, now_ms: u64, fx: &mut Effects) -> Vec<Picked> {
+    /// Picks messages for a session and leases them. The answer is empty when there is nothing for this session, or
+    /// when the call [stalled](Effects::stalled) and must be prepared and made again.
+    pub fn lease(&mut self, topic: &TopicLog, budget: Budget, now_ms: u64, fx: &mut Effects) -> Vec<Picked> {
         if self.detached {
             return Vec::new();
         }
@@ -24,6 +19,7 @@ impl Queue {
             left: (budget.max_messages as u64).min(room) as usize,
             bytes: 0,
             picked: Vec::new(),
+            stalled: false,
         };
         self.lease_keys(topic, &mut pick, fx);
         // Redelivered and fresh messages take turns, so that a message that fails again and again doesn't starve the rest.
@@ -41,7 +37,13 @@ impl Queue {
         if !pick.picked.is_empty() {
             self.next_lease += 1;
         }
+        fx.stalled = pick.stalled;
         pick.picked
+    }
+
+    /// An upper bound on the messages that the cursor has not reached; 0 only if there are none.
+    pub fn fresh(&self, topic: &TopicLog) -> u64 {
+        self.next_fresh(topic).map_or(0, |first| topic.visible_end - first)
     }
 
     pub(super) fn has_fresh(&self, topic: &TopicLog) -> bool {
@@ -50,28 +52,31 @@ impl Queue {
 
     /// The first fresh message that is visible.
     pub(super) fn next_fresh(&self, topic: &TopicLog) -> Option<u64> {
-        let mut from = self.cursor.max(self.first_block * BLOCK);
-        while from < topic.visible_end {
-            let index = block_of(from);
-            let at = (index - self.first_block) as usize;
-            if at >= self.blocks.len() {
-                return None;
+        self.unacked.next(self.cursor).filter(|sequence| *sequence < topic.visible_end)
+    }
+
+    /// Moves the cursor past a fresh message.
+    fn pass(&mut self, sequence: u64) {
+        self.cursor = sequence + 1;
+        self.passed += 1;
+    }
+
+    /// Sets aside the fresh messages before `end`. Returns the block that must be loaded to continue.
+    pub(super) fn pass_to(&mut self, end: u64, topic: &TopicLog) -> Option<u64> {
+        while let Some(sequence) = self.next_fresh(topic).filter(|sequence| *sequence < end) {
+            if topic.is_unloaded(block_of(sequence)) {
+                return Some(block_of(sequence));
             }
-            if let Some(block) = &self.blocks[at]
-                && block.unacked > 0
-                && let Some(offset) = block.member.without(&block.acked).next(offset_of(from))
-            {
-                let sequence = index * BLOCK + offset as u64;
-                return Some(sequence).filter(|s| *s < topic.visible_end);
-            }
-            from = (index + 1) * BLOCK;
+            self.pass(sequence);
+            self.set_aside(sequence, topic);
         }
         None
     }
 
     pub(super) fn lease_ready(&mut self, topic: &TopicLog, pick: &mut Pick, mut share: usize) {
         while share > 0 && pick.wants() {
-            let Some((_, sequence)) = self.ready.pop_first() else { return };
+            let Some(first) = self.ready.first_entry().filter(|first| pick.can_read(*first.get(), topic)) else { return };
+            let sequence = first.remove();
             self.give(sequence, 0, topic, pick);
             share -= 1;
         }
@@ -84,7 +89,14 @@ impl Queue {
                 self.cursor = self.cursor.max(topic.visible_end);
                 return;
             };
-            self.cursor = sequence + 1;
+            if self.is_memory_limited() {
+                self.capped = true;
+                return;
+            }
+            if !pick.can_read(sequence, topic) {
+                return;
+            }
+            self.pass(sequence);
             let key = self.key_of(sequence, topic);
             if key == 0 {
                 self.give(sequence, 0, topic, pick);
@@ -112,7 +124,7 @@ impl Queue {
             length: entry.location.length,
             attempt: failures + 1,
         };
-        self.put_lease(lease);
+        self.leases.insert(lease);
         pick.left -= 1;
         pick.bytes += u64::from(entry.location.length);
         let delivery_attempt = if self.config.max_delivery_attempts.is_some() { counted + 1 } else { 0 };
@@ -120,18 +132,10 @@ impl Queue {
         pick.picked.push(Picked { token, delivery_attempt, location: entry.location });
     }
 
-    pub(super) fn put_lease(&mut self, lease: Lease) {
-        let slot = self.leases.insert(lease);
-        if let Some(block) = self.block_mut(lease.sequence) {
-            block.leased += 1;
-            block.slots.get_or_insert_with(|| Box::new([0; BLOCK as usize]))[offset_of(lease.sequence)] = slot + 1;
-        }
-    }
-
     /// Leases exactly these messages, wherever they are now: recovery repeats what the log says.
     pub fn lease_again(
         &mut self,
-        topic: &mut TopicLog,
+        topic: &TopicLog,
         sequences: &[u64],
         lease: u64,
         session: u64,
@@ -144,12 +148,11 @@ impl Queue {
             if !self.is_unacked(sequence) {
                 continue;
             }
-            while self.cursor <= sequence {
-                let Some(next) = self.next_fresh(topic) else { break };
-                self.cursor = next + 1;
-                self.set_aside(next, topic);
+            if self.cursor <= sequence {
+                let missing = self.pass_to(sequence, topic);
+                debug_assert_eq!(missing, None, "the replay was not prepared");
+                self.pass(sequence);
             }
-            self.cursor = self.cursor.max(sequence + 1);
             self.withdraw(sequence, topic, &mut fx);
             let key = self.key_of(sequence, topic);
             self.keys.start(key, session, sequence);
@@ -161,7 +164,10 @@ impl Queue {
                 }
                 None => 1,
             };
-            self.put_lease(Lease { sequence, lease, session, key, deadline_at_ms, leased_at_ms: now_ms, length, attempt });
+            self.leases.insert(Lease { sequence, lease, session, key, deadline_at_ms, leased_at_ms: now_ms, length, attempt });
+            if key != 0 {
+                self.key_changed(key, &mut fx);
+            }
         }
     }
 }
@@ -174,9 +180,17 @@ pub(super) struct Pick {
     pub(super) left: usize,
     pub(super) bytes: u64,
     pub(super) picked: Vec<Picked>,
+    pub(super) stalled: bool,
 }
 
 impl Pick {
+    /// Whether a message's block is loaded. If not, the call has stalled.
+    pub(super) fn can_read(&mut self, sequence: u64, topic: &TopicLog) -> bool {
+        let unloaded = topic.is_unloaded(block_of(sequence));
+        self.stalled |= unloaded;
+        !unloaded
+    }
+
     pub(super) fn wants(&self) -> bool {
         self.left > 0 && (self.picked.is_empty() || self.bytes < self.budget.max_bytes)
     }

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Effects, Lease, Pick, Place, Queue};
 use crate::broker::queue::topic_log::TopicLog;
+use crate::broker::{LeaseToken, Outcome};
 
 /// The session number of a key that belongs to nobody.
 const NOBODY: u64 = 0;
@@ -59,10 +60,12 @@ impl Key {
 /// All keys of a queue that are in use.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Keys {
+    #[serde(serialize_with = "super::stored::sorted")]
     keys: HashMap<u64, Key>,
     /// Keys with a line that anybody may take, in turn. May name a key that was taken since.
     free: VecDeque<u64>,
     /// Keys with a line whose owner may go on. May name keys that changed since.
+    #[serde(serialize_with = "super::stored::sorted")]
     owned: HashMap<u64, VecDeque<u64>>,
     blocked: BTreeSet<(u64, u64)>,
     /// Sessions that are attached.
@@ -103,6 +106,20 @@ impl Keys {
             state.blocked_until_ms = earlier(state.blocked_until_ms, by_ms);
         }
         self.blocked = std::mem::take(&mut self.blocked).into_iter().map(|(at, key)| (earlier(at, by_ms), key)).collect();
+    }
+
+    /// How many keys are in use.
+    pub(super) fn len(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// The parked messages that are offered to a session, in the order in which it would lease them.
+    pub(super) fn offered(&self, session: u64) -> impl Iterator<Item = u64> + '_ {
+        let owned = self.owned.get(&session).into_iter().flatten().map(move |key| (key, session));
+        owned
+            .chain(self.free.iter().map(|key| (key, NOBODY)))
+            .filter_map(|(key, owner)| self.keys.get(key).filter(|state| state.offered_to == Some(owner)))
+            .flat_map(|state| state.line.iter().copied())
     }
 
     /// How many keys anybody could take.
@@ -172,6 +189,41 @@ impl Queue {
     /// Whether any session waits on the queue.
     pub fn has_sessions(&self) -> bool {
         !self.keys.sessions.is_empty()
+    }
+
+    /// Whether acknowledging each token would keep the order of its key: `Invalid` if it is not the current lease, `Retry` if an
+    /// earlier message of the key is unacknowledged and not among the tokens. Changes nothing.
+    pub fn ack_order(&self, tokens: &[LeaseToken]) -> Vec<Outcome> {
+        let included: HashSet<u64> = tokens.iter().filter(|t| self.current(**t).is_some()).map(|t| t.sequence).collect();
+        let mut first_left: HashMap<u64, Option<u64>> = HashMap::new();
+        let outcome = |token: &LeaseToken| {
+            let Some(slot) = self.current(*token) else { return Outcome::Invalid };
+            let key = self.leases.get(slot).key;
+            let first = first_left.entry(key).or_insert_with(|| {
+                let state = self.keys.keys.get(&key)?;
+                let out = state.out.iter().find(|sequence| !included.contains(sequence));
+                out.into_iter().chain(state.line.front()).min().copied()
+            });
+            if first.is_some_and(|first| first < token.sequence) { Outcome::Retry } else { Outcome::Done }
+        };
+        tokens.iter().map(outcome).collect()
+    }
+
+    /// Rebuilds the offers of keys for the sessions attached here. A queue that replays other nodes' leases accumulates stale ones.
+    pub fn renew_offers(&mut self, fx: &mut Effects) {
+        let mut keys: Vec<u64> = self.keys.keys.keys().copied().collect();
+        keys.sort_unstable();
+        self.keys.keys.values_mut().for_each(|state| state.offered_to = None);
+        self.keys.owned.clear();
+        // Free keys keep their turn.
+        for key in std::mem::take(&mut self.keys.free).into_iter().chain(keys) {
+            self.key_changed(key, fx);
+        }
+    }
+
+    /// Sessions that own a key with messages in its line.
+    pub fn sessions_with_offers(&self) -> impl Iterator<Item = u64> + '_ {
+        self.keys.owned.keys().copied()
     }
 
     /// Decides anew to whom a key's line is offered.
@@ -271,7 +323,7 @@ impl Queue {
     pub(super) fn lease_keys(&mut self, topic: &TopicLog, pick: &mut Pick, fx: &mut Effects) {
         let session = pick.budget.session;
         for owner in [session, NOBODY] {
-            while pick.wants() {
+            while pick.wants() && !pick.stalled {
                 let list = if owner == NOBODY { Some(&mut self.keys.free) } else { self.keys.owned.get_mut(&owner) };
                 let Some(key) = list.and_then(VecDeque::pop_front) else { break };
                 let Some(state) = self.keys.keys.get_mut(&key).filter(|s| s.offered_to == Some(owner)) else { continue };
@@ -288,9 +340,14 @@ impl Queue {
     fn lease_line(&mut self, key: u64, topic: &TopicLog, pick: &mut Pick) {
         while pick.wants() {
             let Some(state) = self.keys.keys.get_mut(&key) else { return };
-            let Some(sequence) = state.line.pop_front() else { return };
+            let Some(&sequence) = state.line.front() else { return };
+            let unacked = self.unacked.contains(sequence);
+            if unacked && !pick.can_read(sequence, topic) {
+                return;
+            }
+            state.line.pop_front();
             let alone = state.gap != Gap::None;
-            if self.is_unacked(sequence) {
+            if unacked {
                 self.keys.start(key, pick.budget.session, sequence);
                 self.give(sequence, key, topic, pick);
             }

@@ -1,14 +1,7 @@
 //! Looking at a queue's messages without touching them.
 
-use super::{Place, Queue};
-use crate::broker::{
-    Standing,
-    queue::{
-        Location,
-        bits::{BLOCK, block_of, offset_of},
-        topic_log::TopicLog,
-    },
-};
+use super::{Location, Place, Queue, bits::block_of, topic_log::TopicLog};
+use crate::broker::Standing;
 
 /// A message as it lies in its queue.
 #[derive(Debug, Clone, Copy)]
@@ -25,12 +18,10 @@ impl Queue {
     /// the last that was looked at if there may be more.
     pub fn peek(&self, topic: &TopicLog, from: u64, max_messages: usize, max_bytes: u64) -> (Vec<Seen>, Option<u64>) {
         let (mut seen, mut bytes) = (Vec::new(), 0);
-        let mut at = from.max(self.first_block * BLOCK);
-        while let Some(sequence) = self.next_unacked(at, topic) {
-            if seen.len() >= max_messages || (!seen.is_empty() && bytes >= max_bytes) {
+        for sequence in self.unacked.iter_from(from).take_while(|sequence| *sequence < topic.visible_end) {
+            if seen.len() >= max_messages || (!seen.is_empty() && bytes >= max_bytes) || topic.is_unloaded(block_of(sequence)) {
                 return (seen, Some(sequence));
             }
-            at = sequence + 1;
             let Some(entry) = topic.entry(sequence) else { continue };
             bytes += u64::from(entry.location.length);
             let retry = self.retries.get(&sequence);
@@ -53,21 +44,5 @@ impl Queue {
             None if sequence < self.cursor && self.key_of(sequence, topic) != 0 => Standing::InLine,
             _ => Standing::Waiting,
         }
-    }
-
-    /// The first unacknowledged message that is visible, from a sequence on.
-    fn next_unacked(&self, mut from: u64, topic: &TopicLog) -> Option<u64> {
-        while from < topic.visible_end {
-            let index = block_of(from);
-            let block = self.blocks.get(index.checked_sub(self.first_block)? as usize)?;
-            if let Some(block) = block
-                && block.unacked > 0
-                && let Some(offset) = block.member.without(&block.acked).next(offset_of(from))
-            {
-                return Some(index * BLOCK + offset as u64).filter(|sequence| *sequence < topic.visible_end);
-            }
-            from = (index + 1) * BLOCK;
-        }
-        None
     }
 }

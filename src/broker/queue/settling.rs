@@ -1,17 +1,13 @@
 //! What becomes of leased messages: acknowledged, extended, failed, given back.
 
-use super::{Acknowledged, Dead, Effects, Lease, Leases, Place, Queue, Retry};
-use crate::broker::{
-    Backoff, LeaseToken, Outcome,
-    queue::{
-        bits::{block_of, offset_of},
-        topic_log::TopicLog,
-    },
+use super::{
+    Acknowledged, Dead, Effects, Lease, Leases, Place, Queue, Retry, bits::block_of, seq_map::SeqMap, topic_log::TopicLog,
 };
+use crate::broker::{Backoff, LeaseToken, Outcome};
 
 impl Queue {
     /// Removes one message for good. `now_ms` is only remembered.
-    pub fn acknowledge(&mut self, topic: &mut TopicLog, token: LeaseToken, now_ms: u64, fx: &mut Effects) -> Acknowledged {
+    pub fn acknowledge(&mut self, topic: &TopicLog, token: LeaseToken, now_ms: u64, fx: &mut Effects) -> Acknowledged {
         let strict = self.config.exactly_once;
         let nothing = |outcome| Acknowledged { outcome, removed: false, remember: false };
         if token.lease < self.barrier || self.detached {
@@ -42,7 +38,7 @@ impl Queue {
     }
 
     /// Removes messages without asking for a token.
-    pub fn remove_all(&mut self, topic: &mut TopicLog, sequences: impl IntoIterator<Item = u64>, fx: &mut Effects) {
+    pub fn remove_all(&mut self, topic: &TopicLog, sequences: impl IntoIterator<Item = u64>, fx: &mut Effects) {
         for sequence in sequences {
             if self.is_unacked(sequence) {
                 self.remove(sequence, topic, fx);
@@ -51,13 +47,10 @@ impl Queue {
     }
 
     /// Removes messages as if the queue had never got them, so that the next seek brings them no more than this one.
-    pub fn leave_out(&mut self, topic: &mut TopicLog, sequences: Vec<u64>, fx: &mut Effects) {
+    pub fn leave_out(&mut self, topic: &TopicLog, sequences: Vec<u64>, fx: &mut Effects) {
         self.remove_all(topic, sequences.iter().copied(), fx);
         for sequence in sequences {
-            if let Some(block) = self.block_mut(sequence) {
-                block.member.clear(offset_of(sequence));
-                block.acked.clear(offset_of(sequence));
-            }
+            self.retained.remove(sequence);
         }
     }
 
@@ -149,14 +142,6 @@ impl Queue {
     pub(super) fn take_lease(&mut self, sequence: u64, fx: &mut Effects) -> Option<Lease> {
         let slot = self.slot(sequence)?;
         let lease = self.leases.remove(slot);
-        if let Some(block) = self.block_mut(sequence) {
-            block.leased -= 1;
-            if block.leased == 0 {
-                block.slots = None;
-            } else if let Some(slots) = &mut block.slots {
-                slots[offset_of(sequence)] = 0;
-            }
-        }
         fx.credit(lease.session, u64::from(lease.length));
         fx.available |= std::mem::take(&mut self.capped);
         Some(lease)
@@ -172,7 +157,7 @@ impl Queue {
         let failures = retry.failures;
         if policy.is_some_and(|max| retry.counted >= max) {
             retry.place = Place::Dead;
-            self.dead.insert(sequence, Dead::default());
+            self.dead.insert(sequence, Dead { key: lease.key, ..Dead::default() });
             self.key_settled(lease.key, sequence, fx);
             fx.dead = true;
             return;
@@ -210,10 +195,11 @@ impl Queue {
         self.set_place(sequence, Place::Ready(order));
     }
 
-    /// Takes a message out of the place it waits in or is leased from, so that it can go elsewhere.
-    pub(super) fn withdraw(&mut self, sequence: u64, topic: &TopicLog, fx: &mut Effects) {
+    /// Takes a message out of the place it waits in or is leased from, so that it can go elsewhere. Returns its lease.
+    pub(super) fn withdraw(&mut self, sequence: u64, topic: &TopicLog, fx: &mut Effects) -> Option<Lease> {
         if let Some(lease) = self.take_lease(sequence, fx) {
             self.key_settled(lease.key, sequence, fx);
+            return Some(lease);
         }
         match self.retries.get(&sequence).map(|r| r.place) {
             Some(Place::Ready(order)) => {
@@ -234,23 +220,20 @@ impl Queue {
             }
             Some(Place::Line) | None => {}
         }
+        None
     }
 
     /// Takes a message out for good, wherever it is.
-    pub(super) fn remove(&mut self, sequence: u64, topic: &mut TopicLog, fx: &mut Effects) {
-        self.withdraw(sequence, topic, fx);
+    pub(super) fn remove(&mut self, sequence: u64, topic: &TopicLog, fx: &mut Effects) {
+        let lease = self.withdraw(sequence, topic, fx);
         if !self.retries.is_empty() {
             self.retries.remove(&sequence);
         }
-        let length = u64::from(topic.entry(sequence).map_or(0, |e| e.location.length));
-        let Some(block) = self.block_mut(sequence) else { return };
-        block.acked.set(offset_of(sequence));
-        block.unacked -= 1;
-        let done = block.unacked == 0;
-        self.unacked -= 1;
-        self.unacked_bytes = self.unacked_bytes.saturating_sub(length);
-        if done {
-            self.release_if_done(block_of(sequence), topic);
+        if self.unacked.remove(sequence) {
+            let length = lease.map(|lease| lease.length).or_else(|| Some(topic.entry(sequence)?.location.length));
+            self.count_bytes(block_of(sequence), length.map(|length| -i64::from(length)), topic);
+            self.passed = self.passed.saturating_sub(u64::from(sequence < self.cursor));
+            fx.available |= std::mem::take(&mut self.capped);
         }
     }
 
@@ -260,14 +243,11 @@ impl Queue {
             fx.credits.push((lease.session, 1, u64::from(lease.length)));
         }
         self.leases = Leases::default();
-        for block in self.blocks.iter_mut().flatten() {
-            block.leased = 0;
-            block.slots = None;
-        }
-        self.retries.clear();
+        self.passed = 0;
+        self.retries = SeqMap::default();
+        self.dead.clear();
         self.ready.clear();
         self.delayed.clear();
-        self.dead.clear();
         self.settled.clear();
         self.settled_order.clear();
         self.keys.clear();

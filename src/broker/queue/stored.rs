@@ -1,99 +1,96 @@
 //! A queue in a checkpoint.
 
-use super::{Dead, Keys, Lease, Leases, Queue, QueueBlock, Retry};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    ops::Range,
+};
+
+use serde::{Deserialize, Serialize, Serializer};
+
+use super::{Dead, Keys, Lease, Queue, Retry, SeqSet};
 use crate::broker::QueueConfig;
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// A queue as it is stored in a checkpoint. The encoding is positional: any change needs a new format version.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct StoredQueue {
+    pub(super) detached: bool,
+    pub(super) unacked: SeqSet,
+    pub(super) retained: SeqSet,
+    pub(super) unacked_bytes: u64,
+    pub(super) unmeasured: Range<u64>,
+    pub(super) cursor: u64,
+    pub(super) leases: Vec<Lease>,
+    pub(super) retries: Vec<(u64, Retry)>,
+    pub(super) ready: Vec<u64>,
+    pub(super) delayed: BTreeSet<(u64, u64)>,
+    pub(super) dead: BTreeMap<u64, Dead>,
+    pub(super) keys: Keys,
+    pub(super) next_lease: u64,
+    pub(super) barrier: u64,
+    pub(super) active_ms: u64,
+    pub(super) settled: Vec<(u64, u64, u64)>,
+}
+
+/// Serializes a map in key order, so that equal states have equal bytes.
+pub(super) fn sorted<V: Serialize, S: Serializer>(map: &HashMap<u64, V>, serializer: S) -> Result<S::Ok, S::Error> {
+    map.iter().collect::<BTreeMap<_, _>>().serialize(serializer)
+}
 
 impl Queue {
-    pub fn store(self) -> StoredQueue {
-        let settled = self.settled_order.iter().filter_map(|(at, s)| Some((*at, *s, *self.settled.get(s)?))).collect();
+    pub fn store(&self) -> StoredQueue {
+        let mut retries: Vec<(u64, Retry)> = self.retries.iter().map(|(sequence, retry)| (*sequence, *retry)).collect();
+        retries.sort_unstable_by_key(|(sequence, _)| *sequence);
+        let mut leases: Vec<Lease> = self.leases.iter().copied().collect();
+        leases.sort_unstable_by_key(|lease| lease.sequence);
         StoredQueue {
             detached: self.detached,
-            first_block: self.first_block,
+            unacked: self.unacked.clone(),
+            retained: self.retained.clone(),
+            unacked_bytes: self.unacked_bytes,
+            unmeasured: self.unmeasured.clone(),
             cursor: self.cursor,
-            expire_from: self.expire_from,
-            leases: self.leases.iter().copied().collect(),
-            retries: self.retries.into_iter().collect(),
-            ready: self.ready.into_values().collect(),
-            delayed: self.delayed,
-            dead: self.dead.into_keys().collect(),
-            keys: self.keys,
+            leases,
+            retries,
+            ready: self.ready.values().copied().collect(),
+            delayed: self.delayed.clone(),
+            dead: self.dead.clone(),
+            keys: self.keys.clone(),
             next_lease: self.next_lease,
             barrier: self.barrier,
-            floor_ms: self.floor_ms,
-            unacked: self.unacked,
-            unacked_bytes: self.unacked_bytes,
             active_ms: self.active_ms,
-            settled,
-            blocks: self.blocks,
+            settled: self.settled_order.iter().filter_map(|(at, s)| Some((*at, *s, *self.settled.get(s)?))).collect(),
         }
     }
 
-    /// The queue of a checkpoint; the topic's index already counts its holds.
-    pub fn load(config: QueueConfig, mut stored: StoredQueue) -> Self {
-        for block in stored.blocks.iter_mut().flatten() {
-            block.leased = 0;
-        }
+    /// The queue of a checkpoint.
+    pub fn load(config: QueueConfig, stored: StoredQueue) -> Self {
+        let mut fresh = stored.unacked.clone();
+        fresh.remove_range(0..stored.cursor);
         let mut queue = Self {
-            config,
             detached: stored.detached,
-            blocks: stored.blocks,
-            first_block: stored.first_block,
-            cursor: stored.cursor,
-            expire_from: stored.expire_from,
-            leases: Leases::default(),
+            passed: stored.unacked.len() - fresh.len(),
+            unacked: stored.unacked,
+            retained: stored.retained,
+            unacked_bytes: stored.unacked_bytes,
+            unmeasured: stored.unmeasured,
             retries: stored.retries.into_iter().collect(),
-            ready: BTreeMap::new(),
-            ready_front: 0,
-            ready_back: 0,
             delayed: stored.delayed,
-            dead_due_ms: (!stored.dead.is_empty()).then_some(0),
-            dead: stored.dead.into_iter().map(|s| (s, Dead::default())).collect(),
+            dead_due_ms: stored.dead.values().map(|dead| dead.held_until_ms).min(),
+            dead: stored.dead,
             keys: stored.keys,
             next_lease: stored.next_lease,
             barrier: stored.barrier,
-            floor_ms: stored.floor_ms,
-            unacked: stored.unacked,
-            unacked_bytes: stored.unacked_bytes,
             active_ms: stored.active_ms,
-            use_logged_ms: 0,
             settled: stored.settled.iter().map(|(_, s, l)| (*s, *l)).collect(),
             settled_order: stored.settled.iter().map(|(at, s, _)| (*at, *s)).collect(),
-            expired_leases: 0,
-            counts_from_ms: 0,
-            capped: false,
-            redelivered_last: false,
+            ..Self::starting_at(config, stored.cursor)
         };
         for lease in stored.leases {
-            queue.put_lease(lease);
+            queue.leases.insert(lease);
         }
         for sequence in stored.ready {
             queue.make_ready(sequence, false);
         }
         queue
     }
-}
-
-/// A queue as it is stored in a checkpoint.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct StoredQueue {
-    detached: bool,
-    blocks: VecDeque<Option<Box<QueueBlock>>>,
-    first_block: u64,
-    cursor: u64,
-    expire_from: u64,
-    leases: Vec<Lease>,
-    retries: Vec<(u64, Retry)>,
-    ready: Vec<u64>,
-    delayed: BTreeSet<(u64, u64)>,
-    dead: Vec<u64>,
-    keys: Keys,
-    next_lease: u64,
-    barrier: u64,
-    floor_ms: u64,
-    unacked: u64,
-    unacked_bytes: u64,
-    active_ms: u64,
-    settled: Vec<(u64, u64, u64)>,
 }

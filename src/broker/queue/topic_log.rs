@@ -1,7 +1,7 @@
-//! The index of a topic's stored messages: where each one lies, shared by all queues and snapshots of the topic.
+//! The index of a topic's stored messages, shared by all queues and snapshots of the topic.
 //!
-//! A message is stored once however many queues take it. The index is cut into blocks of [`BLOCK`] sequences; a block goes
-//! when nobody holds it any more: no queue with messages in it, no snapshot, no topic retention.
+//! The index is divided into blocks of [`BLOCK`] sequences. Each block has a [`Summary`] in memory. Its entries are in memory
+//! only while it is loaded: the engine stores them, and loads the blocks that [`Queue::prepare`](super::Queue::prepare) asks for.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -11,8 +11,9 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Location,
-    bits::{BLOCK, Bits, block_of, offset_of},
+    Location, SeqSet,
+    bits::{BLOCK, block_of, offset_of},
+    seq_map::SeqMap,
 };
 
 /// One stored message.
@@ -22,59 +23,98 @@ pub struct Entry {
     pub location: Location,
 }
 
+impl Entry {
+    /// Placeholder for a message that is no longer stored. No segment has this number.
+    pub const ABSENT: Self = Self { published_ms: 0, location: Location { segment: u32::MAX, offset: 0, length: 0 } };
+
+    /// Whether the message is still stored.
+    pub fn is_there(&self) -> bool {
+        self.location.segment != Self::ABSENT.location.segment
+    }
+}
+
 /// The messages of up to [`BLOCK`] consecutive sequences.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Block {
     pub entries: Vec<Entry>,
     /// Ordering key hashes, one an entry; empty while no message of the block has a key.
     pub keys: Vec<u64>,
 }
 
-impl Entry {
-    /// False once the message was left behind in a segment that had to go, because nobody needed it.
-    pub fn is_there(&self) -> bool {
-        self.location.segment != NOWHERE
-    }
-}
-
-/// No segment has this number.
-const NOWHERE: u32 = u32::MAX;
-
 impl Block {
-    /// The messages that can still be read.
-    pub fn there(&self) -> Bits {
-        let mut there = Bits::first(self.entries.len());
-        for (at, _) in self.entries.iter().enumerate().filter(|(_, e)| !e.is_there()) {
-            there.clear(at);
-        }
-        there
-    }
-
-    /// Adds messages. `keys` has one of each, or nothing when none has a key.
-    fn extend(&mut self, published_ms: u64, locations: &[Location], keys: &[u64]) {
-        let before = self.entries.len();
+    /// Adds messages from `offset` on. `keys` has one of each, or nothing when none has a key.
+    fn extend(&mut self, offset: usize, published_ms: u64, locations: &[Location], keys: &[u64]) {
+        self.entries.resize(offset, Entry::ABSENT);
+        // Plain doubling could allocate almost twice what a block can hold.
+        self.entries.reserve_exact((offset + locations.len()).next_power_of_two() - offset);
         self.entries.extend(locations.iter().map(|location| Entry { published_ms, location: *location }));
         if !keys.is_empty() || !self.keys.is_empty() {
-            self.keys.resize(before, 0);
+            self.keys.resize(offset, 0);
             self.keys.extend_from_slice(keys);
             self.keys.resize(self.entries.len(), 0);
         }
     }
 
-    /// Publish time of the newest message.
-    pub fn last_published_ms(&self) -> u64 {
-        self.entries.last().map_or(0, |e| e.published_ms)
+    /// The offset of the first message published at or after a time, or the number of entries.
+    pub(super) fn first_at(&self, time_ms: u64) -> usize {
+        // Absent entries have no time, which rules out a binary search.
+        self.entries.iter().position(|entry| entry.published_ms >= time_ms).unwrap_or(self.entries.len())
+    }
+
+    pub fn summary(&self) -> Summary {
+        let times = || self.entries.iter().map(|entry| entry.published_ms).filter(|time_ms| *time_ms > 0);
+        Summary {
+            count: self.entries.len() as u32,
+            bytes: self.entries.iter().map(|entry| u64::from(entry.location.length)).sum(),
+            first_ms: times().next().unwrap_or(0),
+            last_ms: times().next_back().unwrap_or(0),
+        }
     }
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
-struct Slot {
-    block: Arc<Block>,
-    /// Queues, snapshots and the topic's own retention that still need the block.
-    holders: u32,
+/// What is known about a block without loading it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Summary {
+    /// Entries, counted from the start of the block.
+    pub count: u32,
+    /// Their encoded bytes.
+    pub bytes: u64,
+    /// Publish time of the oldest message.
+    pub first_ms: u64,
+    /// Publish time of the newest message.
+    pub last_ms: u64,
 }
 
-/// A topic's index.
+/// The loaded blocks other than the tail. A clone is empty, so that a checkpoint does not copy them.
+#[derive(Debug, Default)]
+struct Cache {
+    blocks: SeqMap<Block>,
+    /// Least recently loaded first.
+    order: VecDeque<u64>,
+    /// Blocks that the operation being prepared reads, ascending.
+    pinned: Vec<u64>,
+}
+
+impl Clone for Cache {
+    fn clone(&self) -> Self {
+        Self::default()
+    }
+}
+
+impl Cache {
+    fn insert(&mut self, index: u64, block: Block) {
+        if self.blocks.insert(index, block).is_none() {
+            self.order.push_back(index);
+        }
+    }
+
+    fn retain(&mut self, keep: impl Fn(u64) -> bool) {
+        self.order.retain(|index| keep(*index));
+        self.blocks.retain(|index, _| keep(*index));
+    }
+}
+
+/// A topic's index. In a clone or a stored copy only the tail is loaded.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct TopicLog {
     /// `project/id`.
@@ -87,17 +127,17 @@ pub struct TopicLog {
     pub route_version: u64,
     /// Queues, detached ones included, and snapshots that refer to this log.
     pub references: u32,
-    /// Snapshots alive; each holds every block opened after it was taken.
-    pub snapshots: u32,
     /// Sequences below are durable and may be delivered.
     pub visible_end: u64,
-    slots: VecDeque<Option<Slot>>,
-    first_block: u64,
+    /// The first sequence that topic retention covers. Earlier ones have expired or predate the setting.
+    pub retained_from: u64,
     next_sequence: u64,
-    /// First block the topic's own retention still holds.
-    retained_from: u64,
-    /// The next sequence when the topic began to retain messages: those before are no concern of its retention.
-    retains_since: u64,
+    /// Ascending by block, and therefore by time.
+    summaries: VecDeque<(u64, Summary)>,
+    /// The block that the next message goes into, once it has entries.
+    tail: Option<Block>,
+    #[serde(skip)]
+    cache: Cache,
     /// Publish time of the newest message as its subscribers see it; 0 when this process has seen none.
     #[serde(skip)]
     sealed_ms: u64,
@@ -112,13 +152,12 @@ impl TopicLog {
             attached: BTreeMap::new(),
             route_version: 1,
             references: 0,
-            snapshots: 0,
             visible_end: 0,
-            slots: VecDeque::new(),
-            first_block: 0,
-            next_sequence: 0,
             retained_from: 0,
-            retains_since: 0,
+            next_sequence: 0,
+            summaries: VecDeque::new(),
+            tail: None,
+            cache: Cache::default(),
             sealed_ms: 0,
         }
     }
@@ -131,7 +170,7 @@ impl TopicLog {
 
     /// Publish time of the newest message that is there.
     pub fn last_published_ms(&self) -> u64 {
-        self.slots.back().and_then(Option::as_ref).map_or(0, |slot| slot.block.last_published_ms())
+        self.summaries.back().map_or(0, |(_, summary)| summary.last_ms)
     }
 
     /// No message that comes now may say that it was published before this time.
@@ -144,291 +183,231 @@ impl TopicLog {
         self.sealed_ms = publish_time_ms;
     }
 
-    /// Whether the topic retains a message by itself.
-    pub fn retains(&self, sequence: u64, published_ms: u64, now_ms: u64) -> bool {
-        sequence >= self.retains_since && self.retention_ms.is_some_and(|retention| published_ms + retention > now_ms)
-    }
-
     /// The sequence the next message gets.
     pub fn next_sequence(&self) -> u64 {
         self.next_sequence
     }
 
-    /// The oldest block that may still be there.
-    pub fn first_block(&self) -> u64 {
-        self.first_block
+    /// The block that the next message goes into. Earlier blocks get no more entries.
+    pub fn tail_index(&self) -> u64 {
+        block_of(self.next_sequence)
     }
 
-    /// One past the newest block.
-    pub fn end_block(&self) -> u64 {
-        self.first_block + self.slots.len() as u64
-    }
-
-    /// Whether anyone would ever read a message appended now.
-    pub fn is_wanted(&self) -> bool {
-        !self.attached.is_empty() || self.base_holders() > 0
-    }
-
-    fn base_holders(&self) -> u32 {
-        self.snapshots + u32::from(self.retention_ms.is_some())
-    }
+    // ---- appending
 
     /// Adds messages and answers the sequence of the first. `keys` has one of each, or nothing when none has a key.
     pub fn extend(&mut self, published_ms: u64, mut locations: &[Location], mut keys: &[u64]) -> u64 {
         let first = self.next_sequence;
         while !locations.is_empty() {
-            let offset = offset_of(self.next_sequence);
-            if offset == 0 || self.slots.is_empty() {
-                self.open_block(block_of(self.next_sequence));
+            let (index, offset) = (self.tail_index(), offset_of(self.next_sequence));
+            if self.summaries.back().is_none_or(|(last, _)| *last != index) {
+                self.summaries.push_back((index, Summary { first_ms: published_ms, ..Summary::default() }));
+                self.tail = Some(Block::default());
             }
             let (fit, rest) = locations.split_at(locations.len().min(BLOCK as usize - offset));
             let (fit_keys, rest_keys) = keys.split_at(fit.len().min(keys.len()));
-            if let Some(Some(slot)) = self.slots.back_mut() {
-                Arc::make_mut(&mut slot.block).extend(published_ms, fit, fit_keys);
+            if let Some((_, summary)) = self.summaries.back_mut() {
+                summary.count = (offset + fit.len()) as u32;
+                summary.bytes += fit.iter().map(|location| u64::from(location.length)).sum::<u64>();
+                summary.last_ms = published_ms;
             }
-            self.next_sequence += fit.len() as u64;
+            if let Some(tail) = &mut self.tail {
+                tail.extend(offset, published_ms, fit, fit_keys);
+            }
+            self.move_end(self.next_sequence + fit.len() as u64);
             (locations, keys) = (rest, rest_keys);
         }
         first
     }
 
-    fn open_block(&mut self, index: u64) {
-        if self.slots.is_empty() {
-            self.first_block = index;
-            self.retained_from = self.retained_from.max(index);
+    fn move_end(&mut self, sequence: u64) {
+        let index = self.tail_index();
+        if block_of(sequence) > index
+            && let Some(block) = self.tail.take()
+        {
+            self.cache.insert(index, block);
         }
-        while self.end_block() < index {
-            self.slots.push_back(None);
-        }
-        let holders = self.base_holders();
-        self.slots.push_back(Some(Slot { block: Arc::default(), holders }));
+        self.next_sequence = self.next_sequence.max(sequence);
     }
 
-    /// Frees full blocks from `first` on that no queue has taken messages of. An append ends with it, not before its queues know.
-    pub fn free_full(&mut self, first: u64) {
-        for block in first.max(self.first_block)..self.end_block() {
-            self.free_if_unheld(block);
+    /// Lets the next message begin at `sequence`.
+    pub fn skip_to(&mut self, sequence: u64) {
+        if sequence > self.next_sequence {
+            self.move_end(sequence);
+            self.visible_end = self.visible_end.max(sequence);
         }
     }
 
-    fn slot(&self, block: u64) -> Option<&Slot> {
-        let at = block.checked_sub(self.first_block)?;
-        self.slots.get(at as usize)?.as_ref()
+    /// Adds or replaces a block without loading it. The next sequence moves past its entries.
+    pub fn push_summary(&mut self, index: u64, summary: Summary) {
+        match self.position(index) {
+            Ok(at) => {
+                self.summaries[at].1 = summary;
+                self.cache.retain(|loaded| loaded != index);
+                if index == self.tail_index() {
+                    self.tail = None;
+                }
+            }
+            Err(at) => self.summaries.insert(at, (index, summary)),
+        }
+        self.move_end(index * BLOCK + u64::from(summary.count));
     }
 
-    pub fn block(&self, block: u64) -> Option<&Arc<Block>> {
-        self.slot(block).map(|s| &s.block)
+    // ---- reading
+
+    fn position(&self, index: u64) -> Result<usize, usize> {
+        self.summaries.binary_search_by_key(&index, |(index, _)| *index)
     }
 
+    pub fn summary(&self, index: u64) -> Option<Summary> {
+        self.position(index).ok().map(|at| self.summaries[at].1)
+    }
+
+    /// A block, if it is loaded.
+    pub fn block(&self, index: u64) -> Option<&Block> {
+        if index == self.tail_index() { self.tail.as_ref() } else { self.cache.blocks.get(&index) }
+    }
+
+    /// A loaded block, for an engine that moves messages.
+    pub fn block_mut(&mut self, index: u64) -> Option<&mut Block> {
+        if index == self.tail_index() { self.tail.as_mut() } else { self.cache.blocks.get_mut(&index) }
+    }
+
+    /// A message's entry, if its block is loaded.
     pub fn entry(&self, sequence: u64) -> Option<&Entry> {
         self.block(block_of(sequence))?.entries.get(offset_of(sequence))
     }
 
-    /// The ordering key hash of a message, 0 without one.
+    /// The ordering key hash of a message in a loaded block, 0 without one.
     pub fn key(&self, sequence: u64) -> u64 {
         self.block(block_of(sequence)).and_then(|b| b.keys.get(offset_of(sequence))).copied().unwrap_or(0)
     }
 
-    /// Messages the index still has, for the list of used segments.
-    pub fn live_blocks(&self) -> impl Iterator<Item = &Arc<Block>> {
-        self.slots.iter().flatten().map(|s| &s.block)
+    /// The sequences in the index from `from` on.
+    pub(super) fn sequences_from(&self, from: u64) -> SeqSet {
+        let (mut set, mut run) = (SeqSet::default(), from..from);
+        let (Ok(first) | Err(first)) = self.position(block_of(from));
+        for (index, summary) in self.summaries.range(first..) {
+            if index * BLOCK > run.end {
+                set.insert_range(run.clone());
+                run.start = index * BLOCK;
+            }
+            run.end = index * BLOCK + u64::from(summary.count);
+        }
+        set.insert_range(run);
+        set
     }
 
-    /// Notes the new places of the `moved` messages of a block, and that its others in `segments` are gone.
-    pub fn relocate(&mut self, index: u64, segments: &[u32], moved: &Bits, places: &mut impl Iterator<Item = Location>) {
-        let at = index.wrapping_sub(self.first_block) as usize;
-        let Some(Some(slot)) = self.slots.get_mut(at) else {
-            places.take(moved.count()).for_each(drop);
-            return;
-        };
-        for (at, entry) in Arc::make_mut(&mut slot.block).entries.iter_mut().enumerate() {
-            if moved.get(at) {
-                entry.location = places.next().unwrap_or(entry.location);
-            } else if segments.contains(&entry.location.segment) {
-                entry.location.segment = NOWHERE;
+    fn first_block_at(&self, time_ms: u64) -> Option<&(u64, Summary)> {
+        self.summaries.get(self.summaries.partition_point(|(_, summary)| summary.last_ms < time_ms))
+    }
+
+    /// The block that has messages from both before a time and at or after it.
+    pub(super) fn boundary(&self, time_ms: u64) -> Option<u64> {
+        self.first_block_at(time_ms).filter(|(_, summary)| summary.first_ms < time_ms).map(|(index, _)| *index)
+    }
+
+    /// The first sequence published at or after a time; the start of the [`boundary`](Self::boundary) if that is not loaded.
+    pub(super) fn first_at(&self, time_ms: u64) -> u64 {
+        let Some((index, summary)) = self.first_block_at(time_ms) else { return self.next_sequence };
+        let boundary = self.block(*index).filter(|_| summary.first_ms < time_ms);
+        index * BLOCK + boundary.map_or(0, |block| block.first_at(time_ms)) as u64
+    }
+
+    // ---- loading
+
+    /// Whether a block exists and is not loaded.
+    pub fn is_unloaded(&self, index: u64) -> bool {
+        self.block(index).is_none() && self.position(index).is_ok()
+    }
+
+    pub(super) fn is_fully_loaded(&self) -> bool {
+        self.cache.order.len() + usize::from(self.tail.is_some()) == self.summaries.len()
+    }
+
+    /// The loaded blocks other than the tail.
+    pub fn loaded(&self) -> impl ExactSizeIterator<Item = u64> + '_ {
+        self.cache.order.iter().copied()
+    }
+
+    /// Loads a block. Returns false, and does nothing, if the block is unknown or has fewer entries than its summary.
+    pub fn install(&mut self, index: u64, mut block: Block) -> bool {
+        let Some(count) = self.summary(index).map(|summary| summary.count as usize) else { return false };
+        if block.entries.len() < count {
+            return false;
+        }
+        block.entries.truncate(count);
+        block.keys.truncate(count);
+        if index == self.tail_index() {
+            self.tail = Some(block);
+        } else {
+            self.cache.insert(index, block);
+        }
+        true
+    }
+
+    /// Returns those of the blocks that are not loaded. If there are any, none of the blocks is evicted before the next call.
+    pub(super) fn require(&mut self, mut blocks: Vec<u64>) -> Vec<u64> {
+        blocks.sort_unstable();
+        blocks.dedup();
+        let missing: Vec<u64> = blocks.iter().copied().filter(|index| self.is_unloaded(*index)).collect();
+        self.cache.pinned = if missing.is_empty() { Vec::new() } else { blocks };
+        missing
+    }
+
+    /// Unloads and returns all blocks except the tail, the `keep` loaded last, and those of an operation being prepared.
+    pub fn evict(&mut self, keep: usize) -> Vec<(u64, Block)> {
+        let Cache { blocks, order, pinned } = &mut self.cache;
+        let mut evicted = Vec::new();
+        for _ in keep..order.len() {
+            let Some(index) = order.pop_front() else { break };
+            if pinned.binary_search(&index).is_ok() {
+                order.push_back(index);
+            } else {
+                evicted.extend(blocks.remove(&index).map(|block| (index, block)));
             }
         }
+        evicted
     }
 
-    /// Lets the next message begin at `sequence`, the first of a block, as [`reclaim`](Self::reclaim) did in an earlier run.
-    pub fn skip_to(&mut self, sequence: u64) {
-        if sequence > self.next_sequence {
-            self.next_sequence = sequence;
-            self.visible_end = self.visible_end.max(sequence);
-            if self.slots.is_empty() {
-                self.first_block = block_of(sequence);
-            }
-        }
-    }
+    // ---- retention
 
-    /// Somebody new needs the block.
-    pub fn hold(&mut self, block: u64) {
-        let at = block.wrapping_sub(self.first_block) as usize;
-        if let Some(Some(slot)) = self.slots.get_mut(at) {
-            slot.holders += 1;
-        }
-    }
-
-    /// Somebody no longer needs the block.
-    pub fn release(&mut self, block: u64) {
-        let at = block.wrapping_sub(self.first_block) as usize;
-        if let Some(Some(slot)) = self.slots.get_mut(at) {
-            slot.holders = slot.holders.saturating_sub(1);
-            self.free_if_unheld(block);
-        }
-    }
-
-    fn free_if_unheld(&mut self, block: u64) {
-        if block + 1 == self.end_block() {
-            return; // still filling: see `reclaim`
-        }
-        let at = block.wrapping_sub(self.first_block) as usize;
-        if let Some(slot) = self.slots.get_mut(at)
-            && slot.as_ref().is_some_and(|s| s.holders == 0)
-        {
-            *slot = None;
-        }
-        self.pop_front();
-    }
-
-    fn pop_front(&mut self) {
-        while matches!(self.slots.front(), Some(None)) {
-            self.slots.pop_front();
-            self.first_block += 1;
-        }
-    }
-
-    /// Starts a snapshot: it holds the block being filled and every later one. Answers the first of them.
-    pub fn snapshot_from(&mut self) -> u64 {
-        let tail = block_of(self.next_sequence);
-        self.snapshots += 1;
-        self.references += 1;
-        self.hold(tail);
-        tail
-    }
-
-    /// Ends a snapshot's hold on `from` and everything after.
-    pub fn snapshot_release(&mut self, from: u64) {
-        self.snapshots = self.snapshots.saturating_sub(1);
-        self.references = self.references.saturating_sub(1);
-        for block in from.max(self.first_block)..self.end_block() {
-            self.release(block);
-        }
-    }
-
-    /// Changes the topic's own retention.
+    /// Changes the topic's own retention. Call [`advance`](Self::advance) first, so that expired messages stay expired.
     pub fn set_retention(&mut self, retention_ms: Option<u64>) {
-        match (self.retention_ms.is_some(), retention_ms.is_some()) {
-            (false, true) => {
-                self.retained_from = self.first_block;
-                self.retains_since = self.next_sequence;
-                for block in self.first_block..self.end_block() {
-                    self.hold(block);
-                }
-            }
-            (true, false) => {
-                let from = self.retained_from.max(self.first_block);
-                self.retention_ms = None;
-                for block in from..self.end_block() {
-                    self.release(block);
-                }
-            }
-            _ => {}
+        if self.retention_ms.is_none() {
+            self.retained_from = self.next_sequence;
         }
         self.retention_ms = retention_ms;
     }
 
-    /// Lets go of blocks beyond the topic's retention. Answers when there is more to let go.
-    pub fn advance(&mut self, now_ms: u64) -> Option<u64> {
-        let retention = self.retention_ms?;
-        self.retained_from = self.retained_from.max(self.first_block);
-        while self.retained_from < self.end_block() {
-            let last = self.block(self.retained_from).map_or(0, |b| b.last_published_ms());
-            let tail = self.retained_from + 1 == self.end_block();
-            if last + retention > now_ms || tail {
-                return Some((last + retention).max(now_ms + 1)).filter(|_| !tail);
-            }
-            self.retained_from += 1;
-            self.release(self.retained_from - 1);
-        }
-        None
+    /// The oldest publish time that topic retention covers.
+    fn retained_since_ms(&self, now_ms: u64) -> Option<u64> {
+        self.retention_ms.map(|retention_ms| (now_ms + 1).saturating_sub(retention_ms))
     }
 
-    /// Frees the block being filled once nobody needs what is in it, so that an idle topic keeps nothing. The next message
-    /// then opens the following block.
-    pub fn reclaim(&mut self, now_ms: u64) {
-        let Some(Some(tail)) = self.slots.back() else { return };
-        let own = u32::from(self.retention_ms.is_some_and(|r| tail.block.last_published_ms() + r <= now_ms));
-        if tail.block.entries.is_empty() || self.snapshots > 0 || self.visible_end < self.next_sequence || tail.holders > own {
-            return;
-        }
-        let index = self.end_block() - 1;
-        self.next_sequence = (index + 1) * BLOCK;
-        self.visible_end = self.next_sequence;
-        if let Some(slot) = self.slots.back_mut() {
-            *slot = None;
-        }
-        self.retained_from = self.retained_from.max(index + 1);
-        self.pop_front();
-        if self.slots.is_empty() {
-            self.first_block = index + 1;
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Adds a message of this publish time and key.
-    fn push(log: &mut TopicLog, published_ms: u64, key: u64) {
-        log.extend(published_ms, &[Location { segment: 0, offset: 0, length: 10 }], &[key]);
+    /// The block that must be loaded for [`advance`](Self::advance) to be exact.
+    pub fn retention_boundary(&self, now_ms: u64) -> Option<u64> {
+        self.boundary(self.retained_since_ms(now_ms)?)
     }
 
-    #[test]
-    fn a_block_goes_when_its_last_holder_does() {
-        let mut log = TopicLog::new("p/t".into(), None);
-        for n in 0..BLOCK {
-            push(&mut log, n, 0);
+    /// Expires messages from topic retention.
+    pub fn advance(&mut self, now_ms: u64) {
+        if let Some(time_ms) = self.retained_since_ms(now_ms) {
+            self.retained_from = self.retained_from.max(self.first_at(time_ms));
         }
-        log.hold(0);
-        push(&mut log, 5000, 7);
-        assert!(log.entry(3).is_some());
-        log.release(0);
-        assert!(log.entry(3).is_none());
-        assert_eq!(log.first_block(), 1);
-        assert_eq!(log.key(BLOCK), 7);
     }
 
-    #[test]
-    fn retention_holds_messages_for_their_time() {
-        let mut log = TopicLog::new("p/t".into(), Some(1000));
-        for n in 0..BLOCK + 1 {
-            push(&mut log, n, 0);
-        }
-        log.visible_end = log.next_sequence();
-        assert_eq!(log.advance(2022), Some(2023));
-        assert!(log.entry(0).is_some());
-        log.advance(2023);
-        assert!(log.entry(0).is_none());
-        assert!(log.entry(BLOCK).is_some());
-        log.reclaim(2023);
-        assert!(log.entry(BLOCK).is_some());
-        log.reclaim(2024);
-        assert!(log.entry(BLOCK).is_none());
-        assert_eq!(log.next_sequence(), 2 * BLOCK);
+    /// The messages that topic retention covers.
+    pub fn retained(&self) -> SeqSet {
+        if self.retention_ms.is_some() { self.sequences_from(self.retained_from) } else { SeqSet::default() }
     }
 
-    #[test]
-    fn a_snapshot_holds_what_comes_after_it() {
-        let mut log = TopicLog::new("p/t".into(), None);
-        push(&mut log, 0, 0);
-        let from = log.snapshot_from();
-        for n in 0..2 * BLOCK {
-            push(&mut log, n, 0);
-        }
-        assert!(log.entry(0).is_some() && log.entry(BLOCK).is_some());
-        log.snapshot_release(from);
-        assert!(log.entry(0).is_none() && log.entry(BLOCK).is_none());
+    /// Drops the blocks before the tail that have no `needed` message.
+    pub fn retain(&mut self, needed: &SeqSet) {
+        let keep = |index| needed.count_in(index) > 0;
+        let tail = self.tail_index();
+        self.summaries.retain(|(index, _)| *index == tail || keep(*index));
+        self.summaries.shrink_to(2 * self.summaries.len());
+        self.cache.retain(keep);
     }
 }

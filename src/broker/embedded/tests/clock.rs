@@ -118,7 +118,7 @@ async fn what_waits_for_a_time_does_not_wait_longer_after_a_restart_with_an_earl
     let rig = rig.restart(directory.path());
     rig.set_back(HOUR_MS).await;
     rig.broker.stats(&leased).await.unwrap();
-    checkpoint::write(&rig.broker.shared, Some(directory.path())).unwrap();
+    rig.checkpoint();
     rig.set_back(HOUR_MS).await;
     let rig = rig.restart(directory.path());
     for (ms, expected) in [(0, 0), (9_999, 0), (51, 1)] {

@@ -44,13 +44,13 @@ async fn run(steps: Vec<Step>, kinds: Kinds, directory: Option<&Path>) {
             Step::Restart { checkpoint } => {
                 if let Some(directory) = directory {
                     if checkpoint {
-                        checkpoint::write(&rig.broker.shared, Some(directory)).unwrap();
+                        rig.checkpoint();
                     }
                     rig = rig.restart(directory);
                     account.attach(&rig);
                 }
             }
-            Step::Gather => rig.gather(u64::from(SEGMENT_BYTES), directory),
+            Step::Gather => rig.gather(u64::from(SEGMENT_BYTES)),
             Step::Reclaim => {
                 let now_ms = rig.now_ms();
                 rig.broker.shared.state.lock().reclaim(now_ms);

@@ -15,7 +15,7 @@ async fn a_checkpoint_in_the_middle_of_a_publish_loses_nothing() {
     {
         let mut publish = Box::pin(rig.publish_keyed(&[("k2", "k"), ("j1", "j")]));
         assert!(publish.as_mut().now_or_never().is_none());
-        checkpoint::write(&rig.broker.shared, Some(folder.path())).unwrap();
+        rig.checkpoint();
         publish.await;
     }
     // This passes k2 by, which waits for k1.

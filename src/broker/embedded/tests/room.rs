@@ -4,7 +4,7 @@ use super::*;
 
 impl Rig {
     /// Changes the record of the first queue, or deletes it.
-    async fn end(&self, effect: Effect) {
+    pub async fn end(&self, effect: Effect) {
         let kept = matches!(effect, Effect::DetachQueue(_));
         let expect = Expect::Version(self.versions[&1]);
         self.broker.change(change(Kind::Subscription, "s1", expect, kept, effect)).await.unwrap();
@@ -27,9 +27,9 @@ async fn a_few_old_messages_do_not_hold_the_log() {
         old.push(name);
     }
     let segments = |rig: &Rig| rig.broker.shared.log.usage().segments;
-    checkpoint::write(&rig.broker.shared, Some(directory.path())).unwrap();
+    rig.checkpoint();
     assert!(segments(&rig) >= 8, "{}", segments(&rig));
-    rig.gather(u64::from(SEGMENT_BYTES) / 4, Some(directory.path()));
+    rig.gather(u64::from(SEGMENT_BYTES) / 4);
     assert!(segments(&rig) <= 2, "{}", segments(&rig));
     let rig = rig.restart(directory.path());
     rig.pass(600_050);
@@ -51,7 +51,7 @@ async fn what_nobody_needs_any_more_takes_no_room() {
             leased.extend(rig.pull(&queue, 10).await);
         }
         let bytes = |rig: &Rig| rig.broker.shared.log.usage().bytes;
-        checkpoint::write(&rig.broker.shared, Some(directory.path())).unwrap();
+        rig.checkpoint();
         let full = bytes(&rig);
         assert!(full >= 120 * 20_000, "{full}");
         match way {
@@ -63,7 +63,7 @@ async fn what_nobody_needs_any_more_takes_no_room() {
         if way == "expired" {
             assert_eq!(rig.broker.stats(&queue).await.unwrap().undelivered_messages, 0);
         }
-        checkpoint::write(&rig.broker.shared, Some(directory.path())).unwrap();
+        rig.checkpoint();
         // The segment being filled and those kept in stock; files are deleted on a thread of their own.
         let most = 4 * u64::from(SEGMENT_BYTES);
         let until = Instant::now() + Duration::from_secs(30);
@@ -103,7 +103,7 @@ async fn what_a_snapshot_holds_is_kept_when_the_log_is_tidied() {
     let leased = rig.pull(&queue, 2).await;
     rig.snapshot(9, &queue).await;
     rig.ack(&queue, &leased).await;
-    rig.gather(u64::from(SEGMENT_BYTES), None);
+    rig.gather(u64::from(SEGMENT_BYTES));
     rig.publish(&["c"]).await;
     rig.broker.seek(&queue, SeekTarget::Snapshot(9)).await.unwrap();
     assert_eq!(rig.texts(&queue, 10).await, ["a", "b", "c"]);

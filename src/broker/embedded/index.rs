@@ -1,0 +1,266 @@
+//! Storage for the blocks of the topics' indexes.
+//!
+//! A block that leaves the cache is encoded as a page. The next checkpoint appends the page to the log and keeps only its
+//! location. Until then, and permanently if it is tiny, the page is held inline. Recovery does not depend on pages written after
+//! the last checkpoint: it rebuilds them from the records.
+
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    log::{self, Damage, Location, LogError, Volume},
+    page,
+};
+use crate::broker::queue::{
+    SeqSet,
+    bits::{BLOCK, Bits},
+    topic_log::{Block, Entry, TopicLog},
+};
+
+/// Loaded blocks, of 24 to 32 KiB each, per topic. Maintenance reduces the total over all topics to the same number.
+const CACHE_BLOCKS: usize = 512;
+/// Pages up to this size stay inline.
+const INLINE_BYTES: usize = 48;
+/// Estimated heap bytes per block that is not loaded: its summary and its [`Page`].
+const BLOCK_BYTES: u64 = 256;
+/// Log bytes per body in addition to its content: length and checksum.
+const BODY_OVERHEAD: u32 = 8;
+/// Upper bound on the log bytes of a compaction record, apart from its bodies.
+const RECORD_OVERHEAD: u32 = 256;
+
+/// A topic's incarnation and the number of a block.
+pub type BlockId = (u64, u64);
+
+/// Log bytes in use, by segment.
+pub type LiveBytes = BTreeMap<u32, u64>;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+enum Content {
+    Inline(Arc<[u8]>),
+    /// Two copies, so that one corrupt record does not make a block of healthy messages unreachable.
+    Logged([Location; 2]),
+}
+
+/// A stored block.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Page {
+    content: Content,
+    /// How many messages `usage` covers. A block's needed messages only become fewer, so the count identifies them.
+    needed: u16,
+    /// The log bytes of those messages, by segment.
+    usage: Arc<[(u32, u32)]>,
+}
+
+impl Page {
+    fn new(block: &Block, needed: &Bits) -> Self {
+        let content = Content::Inline(page::encode(block, needed).into());
+        Self { content, needed: needed.count() as u16, usage: usage(block, needed).into() }
+    }
+
+    pub fn whole(block: &Block) -> Self {
+        Self::new(block, &Bits::first(block.entries.len()))
+    }
+
+    /// The encoded block, unless it is in the log.
+    pub fn inline(&self) -> Option<&Arc<[u8]>> {
+        match &self.content {
+            Content::Inline(bytes) => Some(bytes),
+            Content::Logged(_) => None,
+        }
+    }
+
+    /// The log bytes of the page and its messages.
+    fn live_bytes(&self) -> impl Iterator<Item = (u32, u32)> + '_ {
+        let own = match &self.content {
+            Content::Inline(_) => None,
+            Content::Logged([copy, _]) => Some((copy.segment, 2 * (copy.length + BODY_OVERHEAD))),
+        };
+        self.usage.iter().copied().chain(own)
+    }
+}
+
+/// The log bytes that a copy of the `needed` messages would take, by their current segment.
+fn usage(block: &Block, needed: &Bits) -> Vec<(u32, u32)> {
+    let mut usage: Vec<(u32, u32)> = Vec::new();
+    for (_, Entry { location, .. }) in page::entries(block, needed) {
+        match usage.iter_mut().rfind(|(segment, _)| *segment == location.segment) {
+            Some((_, bytes)) => *bytes += location.length + BODY_OVERHEAD,
+            None => usage.push((location.segment, location.length + BODY_OVERHEAD + RECORD_OVERHEAD)),
+        }
+    }
+    usage
+}
+
+/// The pages of all topics. Every block is loaded, or has a page, or both; a topic's tail never has one.
+pub struct Index {
+    pages: BTreeMap<BlockId, Page>,
+    /// The data directory. Pages are read from its files directly, because recovery needs them before the log is open.
+    pub source: Option<(Volume, PathBuf)>,
+    pub cache_blocks: usize,
+}
+
+impl Default for Index {
+    fn default() -> Self {
+        Self::new(Vec::new())
+    }
+}
+
+impl Index {
+    pub fn new(pages: Vec<(BlockId, Page)>) -> Self {
+        Self { pages: pages.into_iter().collect(), source: None, cache_blocks: CACHE_BLOCKS }
+    }
+
+    /// The number of pages.
+    pub(super) fn len(&self) -> usize {
+        self.pages.len()
+    }
+
+    /// The pages for a checkpoint.
+    pub fn store(&mut self, topics: &BTreeMap<u64, TopicLog>) -> Vec<(BlockId, Page)> {
+        for (topic, log) in topics {
+            for (index, block) in log.loaded().filter_map(|index| Some((index, log.block(index)?))) {
+                self.pages.entry((*topic, index)).or_insert_with(|| Page::whole(block));
+            }
+        }
+        self.pages.iter().map(|(id, page)| (*id, page.clone())).collect()
+    }
+
+    // ---- the cache
+
+    /// Shrinks a topic's cache to its limit.
+    pub fn evict(&mut self, topic: u64, log: &mut TopicLog) {
+        self.evict_to(topic, log, self.cache_blocks);
+    }
+
+    /// Shrinks the caches of all topics in proportion, to the limit in total.
+    pub fn evict_all(&mut self, topics: &mut BTreeMap<u64, TopicLog>) {
+        let total: usize = topics.values().map(|log| log.loaded().len()).sum();
+        if total > self.cache_blocks {
+            for (topic, log) in topics {
+                let keep = log.loaded().len() * self.cache_blocks / total;
+                self.evict_to(*topic, log, keep);
+            }
+        }
+    }
+
+    fn evict_to(&mut self, topic: u64, log: &mut TopicLog, keep: usize) {
+        for (index, block) in log.evict(keep) {
+            self.pages.entry((topic, index)).or_insert_with(|| Page::whole(&block));
+        }
+    }
+
+    /// Loads one block, or the blocks that `Queue::prepare` returned. Blocks the thread if a page is not in the page cache.
+    pub fn load(&mut self, topic: u64, log: &mut TopicLog, indexes: &[u64]) -> Result<(), LogError> {
+        if !indexes.iter().any(|index| log.is_unloaded(*index)) {
+            return Ok(());
+        }
+        self.evict(topic, log);
+        for &index in indexes {
+            let Some(summary) = log.summary(index) else { continue };
+            let block = self.read((topic, index))?.and_then(|bytes| page::decode(&bytes, summary.count));
+            // Without a readable page the messages cannot be found. Delivery drops and reports each of them.
+            let block = block.unwrap_or_else(|| {
+                let location = Location { length: (summary.bytes / u64::from(summary.count)) as u32, ..Entry::ABSENT.location };
+                let entries = vec![Entry { published_ms: summary.last_ms, location }; summary.count as usize];
+                self.pages.remove(&(topic, index));
+                Block { entries, keys: Vec::new() }
+            });
+            log.install(index, block);
+        }
+        Ok(())
+    }
+
+    /// The bytes of a page; `None` if both copies are corrupt.
+    fn read(&mut self, id: BlockId) -> Result<Option<Arc<[u8]>>, LogError> {
+        let Some(page) = self.pages.get_mut(&id) else { return Ok(None) };
+        let Content::Logged([first, second]) = page.content else { return Ok(page.inline().cloned()) };
+        let (volume, directory) = self.source.as_ref().ok_or_else(|| LogError::Unavailable("no data directory".into()))?;
+        let read = |location| match log::read_body(volume, directory, location) {
+            Err(LogError::Damaged(_)) => Ok(None),
+            other => other.map(|bytes| Some(Arc::<[u8]>::from(&bytes[..]))),
+        };
+        if let Some(bytes) = read(first)? {
+            return Ok(Some(bytes));
+        }
+        let (path, offset, length) = (log::segment_path(directory, first.segment), first.offset.into(), first.length.into());
+        let bytes = read(second)?;
+        match &bytes {
+            Some(bytes) => {
+                volume.report(Damage::recovered(path, offset, length, "one copy of an index page is unreadable"));
+                // The next checkpoint writes two new copies.
+                page.content = Content::Inline(bytes.clone());
+            }
+            None => volume.report(Damage::lost(path, offset, length, "both copies of an index page are unreadable")),
+        }
+        Ok(bytes)
+    }
+
+    // ---- writing pages to the log
+
+    /// The inline pages that belong in the log.
+    pub fn unwritten(&self) -> Vec<(BlockId, Arc<[u8]>)> {
+        let large = |page: &Page| page.inline().filter(|bytes| bytes.len() > INLINE_BYTES).cloned();
+        self.pages.iter().filter_map(|(id, page)| Some((*id, large(page)?))).collect()
+    }
+
+    /// Records where the `bytes` of a page were written, unless the page has changed since.
+    pub fn written(&mut self, id: BlockId, bytes: &Arc<[u8]>, copies: [Location; 2]) {
+        if let Some(page) = self.pages.get_mut(&id).filter(|page| page.inline().is_some_and(|own| Arc::ptr_eq(own, bytes))) {
+            page.content = Content::Logged(copies);
+        }
+    }
+
+    /// Discards the page of a loaded block, which will be encoded again.
+    pub fn invalidate(&mut self, id: BlockId) {
+        self.pages.remove(&id);
+    }
+
+    // ---- space
+
+    /// Drops the pages of a topic that have no `needed` message. Returns the blocks to [`prune`](Self::prune).
+    pub fn retain(&mut self, topic: u64, log: &TopicLog, needed: &SeqSet) -> Vec<u64> {
+        let mut stale: Vec<u64> = log.loaded().filter(|index| !self.pages.contains_key(&(topic, *index))).collect();
+        let mut unused = Vec::new();
+        for (id, page) in self.pages.range((topic, 0)..=(topic, u64::MAX)) {
+            match needed.count_in(id.1) {
+                0 => unused.push(*id),
+                count if count != usize::from(page.needed) => stale.push(id.1),
+                _ => {}
+            }
+        }
+        unused.into_iter().for_each(|id| self.invalidate(id));
+        stale
+    }
+
+    /// Reduces the page of a loaded block to its `needed` messages.
+    pub fn prune(&mut self, id: BlockId, block: &Block, needed: &Bits) {
+        let mut pruned = Page::new(block, needed);
+        // A page in the log may list messages that nobody reads. It is rewritten only if that halves it.
+        if let Some(Page { content: Content::Logged(copies), .. }) = self.pages.get(&id)
+            && pruned.inline().is_some_and(|bytes| 2 * bytes.len() > copies[0].length as usize)
+        {
+            pruned.content = Content::Logged(*copies);
+        }
+        self.pages.insert(id, pruned);
+    }
+
+    /// Calls `visit` with each block, each segment that it uses, and the bytes that it uses there.
+    pub fn visit_usage(&self, topics: &BTreeMap<u64, TopicLog>, mut visit: impl FnMut(BlockId, u32, u32)) {
+        for (id, page) in &self.pages {
+            page.live_bytes().for_each(|(segment, bytes)| visit(*id, segment, bytes));
+        }
+        let all = Bits::first(BLOCK as usize);
+        for (topic, log) in topics {
+            for index in log.loaded().chain([log.tail_index()]).filter(|index| !self.pages.contains_key(&(*topic, *index))) {
+                let usage = log.block(index).map(|block| usage(block, &all)).unwrap_or_default();
+                usage.into_iter().for_each(|(segment, bytes)| visit((*topic, index), segment, bytes));
+            }
+        }
+    }
+
+    /// Estimated heap bytes, apart from the cache.
+    pub fn memory_bytes(&self) -> u64 {
+        self.pages.values().map(|page| BLOCK_BYTES + page.inline().map_or(0, |bytes| bytes.len() as u64)).sum()
+    }
+}

@@ -1,0 +1,101 @@
+//! Golden bytes. If one of these tests fails, a stored layout has changed and needs a new format version.
+
+use super::*;
+use crate::broker::{
+    Backoff, QueueConfig, TopicConfig,
+    embedded::{log::Volume, state::StoredState},
+    queue::bits::Bits,
+};
+
+/// Every kind of record, with the number of its bodies. Together they fill every part of a checkpoint.
+fn records() -> Vec<(Op, u32)> {
+    let (now_ms, queue) = (5000, 2);
+    let topic = TopicRef { channel: "p/t".into(), incarnation: 1 };
+    let config = QueueConfig {
+        queue: QueueRef { channel: "p/s".into(), incarnation: queue },
+        topic: topic.clone(),
+        ordered: true,
+        exactly_once: true,
+        retry: retry(100, 200),
+        max_delivery_attempts: Some(2),
+        retention_ms: 600_000,
+        retain_acked: true,
+    };
+    let change = |kind, effect| Op::Change { now_ms, kind, name: "n".into(), version: 3, body: Some([7].into()), effect };
+    let append = |first_sequence, keys, filtered| Op::Append {
+        now_ms,
+        published_ms: 4999,
+        topic: 1,
+        first_id: 70,
+        first_sequence,
+        keys,
+        filtered,
+    };
+    let ranges = |sequences: &[u64]| Ranges::new(sequences.to_vec());
+    let lease = |lease, sequences| Op::Lease { now_ms, queue, lease, session: 8, deadline_at_ms: 9000, sequences };
+    vec![
+        (change(Kind::Topic, Effect::OpenTopic(TopicConfig { topic, retention_ms: Some(700_000) })), 0),
+        (change(Kind::Subscription, Effect::OpenQueue(config.clone())), 0),
+        (Op::Seek { now_ms, queue, target: SeekTarget::Time(1) }, 0),
+        (append(0, vec![0, 0, 0, 0, 0, 11, 12, 0, 0], vec![(queue, vec![7])]), 9),
+        (append(BLOCK, Vec::new(), Vec::new()), 2),
+        (append(2 * BLOCK, vec![13], Vec::new()), 1),
+        (change(Kind::Snapshot, Effect::TakeSnapshot { snapshot: 9, queue: config.queue }), 0),
+        (lease(1, ranges(&[0, 1, 2, 3, 4, 5, 6])), 0),
+        (Op::Acknowledge { now_ms, queue, sequences: ranges(&[0]), settled: vec![(0, 1)] }, 0),
+        (Op::Extend { now_ms, queue, leases: vec![(6, 1)], deadline_at_ms: 9500 }, 0),
+        (Op::Nack { now_ms, queue, leases: vec![(1, 1), (2, 1), (3, 1), (5, 1)], backoff: Backoff::AtLeast(900) }, 0),
+        (lease(2, ranges(&[2, 3])), 0),
+        (Op::Nack { now_ms, queue, leases: vec![(2, 2), (3, 2)], backoff: Backoff::Policy }, 0),
+        (Op::Revive { now_ms, queue, sequences: ranges(&[3]) }, 0),
+        (Op::Release { now_ms, queue, leases: vec![(4, 1)] }, 0),
+        (Op::LeaveOut { now_ms, queue, sequences: ranges(&[BLOCK]) }, 0),
+        (Op::Gather { now_ms, topic: 1, segments: vec![4], blocks: vec![(1, Bits::first(2))] }, 2),
+        (Op::Use { now_ms, queue }, 0),
+        (Op::SetBack { now_ms: 4800, by_ms: 200 }, 0),
+        (Op::Pages, 2),
+    ]
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat() + "\n"
+}
+
+#[test]
+fn records_and_checkpoints_have_the_bytes_of_format_2() {
+    let (mut state, mut lines) = (State::default(), String::new());
+    for (segment, (op, count)) in (0..).zip(records()) {
+        lines += &hex(&encode(&op).unwrap());
+        let bodies: Vec<_> = (0..count).map(|n| Location { segment, offset: 100 + 24 * n, length: 20 }).collect();
+        state.replay(op, &bodies).unwrap();
+    }
+    state.store();
+    let [(id, page)] = &state.index.unwritten()[..] else { panic!("one page is too large to stay inline") };
+    state.index.written(*id, page, [100, 200].map(|offset| Location { segment: 19, offset, length: 96 }));
+    let body = postcard::to_allocvec(&state.store()).unwrap();
+    lines.extend(body.chunks(48).map(hex));
+    assert_eq!((checkpoint::FORMAT, &lines[..]), (2, include_str!("format2.hex")));
+    assert_eq!(postcard::to_allocvec(&StoredState::decode(2, &body).unwrap()).unwrap(), body);
+}
+
+#[test]
+fn a_newer_checkpoint_is_an_unsupported_version_and_is_left_alone() {
+    let directory = tempfile::tempdir().unwrap();
+    checkpoint_file::replace(&Volume::os(), directory.path(), checkpoint::FORMAT + 1, 0, b"from the future").unwrap();
+    let before = std::fs::read(directory.path().join("checkpoint")).unwrap();
+    let error = Embedded::open(directory.path(), Durability::None).err().unwrap().to_string();
+    assert!(error.contains("unsupported") && !error.contains("damaged") && !error.contains("repair"), "{error}");
+    assert_eq!(std::fs::read(directory.path().join("checkpoint")).unwrap(), before);
+}
+
+/// Release 0.1.0 wrote this checkpoint after a seek to the year 2200, and would have dropped every message until then.
+#[test]
+fn a_subscription_stored_after_a_seek_to_the_future_receives_messages_again() {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("checkpoint"), include_bytes!("future_seek.format1")).unwrap();
+    let (mut state, _) = checkpoint::read(&Volume::os(), directory.path()).unwrap();
+    let config = state.queues.values().next().unwrap().queue.config.clone();
+    state.append(config.topic.incarnation, &[], &[], state.now_ms, &[Location { segment: 1, offset: 5000, length: 20 }]);
+    let (queue, log) = state.queue(config.queue.incarnation).unwrap();
+    assert_eq!(queue.stats(log).undelivered_messages, 1);
+}
