@@ -37,9 +37,9 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("client", &["tls", "auth"]),
     ("settings", &["engine", "tls", "auth", "connector", "telemetry", "model"]),
     ("api", &["auth", "connector", "rules", "broker", "model"]),
-    ("push", &["auth", "connector", "rules", "broker", "telemetry", "model"]),
-    ("admin", &["auth", "connector", "rules", "broker", "telemetry", "model"]),
-    ("auth", &["connector", "rules", "broker", "model"]),
+    ("push", &["tls", "auth", "connector", "rules", "broker", "telemetry", "model"]),
+    ("admin", &["tls", "auth", "connector", "rules", "broker", "telemetry", "model"]),
+    ("auth", &["tls", "connector", "rules", "broker", "model"]),
     ("connector", &["rules", "broker", "telemetry", "model"]),
     ("rules", &["model"]),
     ("engine", &["embedded", "redis", "broker", "model"]),
@@ -49,7 +49,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("broker", &["model"]),
     ("model", &[]),
     // Spans and metrics on their way out: what they are of is said by others.
-    ("telemetry", &["model"]),
+    ("telemetry", &["tls", "model"]),
     // The edge of the process: certificates, and nothing of Pub/Sub.
     ("tls", &[]),
     ("retry", &[]),
