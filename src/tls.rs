@@ -37,7 +37,29 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
-    std::fs::read(path).map_err(|e| TlsError::Read(path.to_owned(), e))
+    /// The largest file that is read although it is not valid text.
+    const MAX_RAW_BYTES: u64 = 4 << 20;
+    let is_small = || path.metadata().is_ok_and(|file| file.is_file() && file.len() <= MAX_RAW_BYTES);
+    let pem = match crate::text_file::read(path) {
+        // Comments between PEM blocks may be in any 8-bit encoding.
+        Err(error) if error.kind() == io::ErrorKind::InvalidData && is_small() => std::fs::read(path),
+        text => text.map(|text| text.lines().flat_map(|line| [line.trim(), "\n"]).collect::<String>().into_bytes()),
+    };
+    pem.map_err(|e| TlsError::Read(path.to_owned(), e))
+}
+
+/// The certificates of an optional CA file; an empty path gives none.
+fn extra_roots(ca_file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    if ca_file.as_os_str().is_empty() { Ok(Vec::new()) } else { certificates(ca_file, &read(ca_file)?) }
+}
+
+/// An HTTP client that follows no redirects and trusts the system's CAs and those in `ca_file`, which may be empty.
+pub(crate) fn http_client(ca_file: &Path) -> Result<reqwest::ClientBuilder, TlsError> {
+    let roots: Result<Vec<_>, _> = extra_roots(ca_file)?.iter().map(|der| reqwest::Certificate::from_der(der)).collect();
+    Ok(reqwest::Client::builder()
+        .tls_certs_merge(roots.map_err(|error| TlsError::Refused(ca_file.to_owned(), error.to_string()))?)
+        .redirect(reqwest::redirect::Policy::none())
+        .user_agent(concat!("landline/", env!("CARGO_PKG_VERSION"))))
 }
 
 /// The certificates of a PEM text, in order; at least one.

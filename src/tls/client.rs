@@ -18,12 +18,12 @@ use rustls::{
     crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature},
     pki_types::{CertificateDer, ServerName, UnixTime},
 };
-use rustls_platform_verifier::BuilderVerifierExt;
+use rustls_platform_verifier::{BuilderVerifierExt, Verifier};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use super::{TlsError, certificates, private_key, provider, read, roots};
+use super::{TlsError, certificates, extra_roots, private_key, provider, read, roots};
 
 /// When an idle connection is first probed, how often then, and how many probes go unanswered before it counts as broken.
 pub const PROBES: (Duration, Duration, u32) = (Duration::from_secs(30), Duration::from_secs(10), 3);
@@ -57,6 +57,23 @@ impl Client {
         let mut config = client_config(trust, identity)?;
         config.alpn_protocols = vec![b"h2".to_vec()];
         Ok(Self { connector: Arc::new(config).into() })
+    }
+
+    /// Trusts the system's CAs and those in `ca_file`, which may be empty.
+    pub(crate) fn with_extra_roots(ca_file: &Path) -> Result<Self, TlsError> {
+        let setup = |e: rustls::Error| TlsError::Setup(e.to_string());
+        let verifier = Verifier::new_with_extra_roots(extra_roots(ca_file)?, provider()).map_err(setup)?;
+        let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().map_err(setup)?;
+        let mut config = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth();
+        config.alpn_protocols = vec![b"h2".to_vec()];
+        Ok(Self { connector: Arc::new(config).into() })
+    }
+
+    /// An HTTP/1.1 client with the same trust and identity.
+    pub(crate) fn http1(&self) -> Result<reqwest::Client, TlsError> {
+        let mut config = ClientConfig::clone(self.connector.config());
+        config.alpn_protocols.clear();
+        reqwest::Client::builder().tls_backend_preconfigured(config).build().map_err(|e| TlsError::Setup(e.to_string()))
     }
 
     /// Connects to the host and port of an address; the port is 443 where it names none.

@@ -2,15 +2,10 @@
 
 use rustls::pki_types::CertificateDer;
 use webpki::EndEntityCert;
-
-/// DER tags of a certificate's subject.
-const SEQUENCE: u8 = 0x30;
-const SET: u8 = 0x31;
-const OBJECT_IDENTIFIER: u8 = 0x06;
-/// Kinds of text in ASCII or UTF-8: UTF8String, PrintableString and IA5String.
-const TEXTS: [u8; 3] = [0x0c, 0x13, 0x16];
-/// 2.5.4.3, the common name.
-const COMMON_NAME: &[u8] = &[0x55, 0x04, 0x03];
+use x509_cert::{
+    der::{Decode, Reader, SliceReader, Tag, Tagged, oid::db::rfc4519::COMMON_NAME},
+    name::RelativeDistinguishedName,
+};
 
 /// What a verified client certificate calls its holder: its first URI (as in SPIFFE), otherwise the common name of its
 /// subject.
@@ -28,39 +23,14 @@ impl PeerName {
 }
 
 /// The last common name of a subject, without the subject's own frame.
-fn common_name(mut subject: &[u8]) -> Option<String> {
-    let mut found = None;
-    while !subject.is_empty() {
-        let (mut set, rest) = value(subject, SET)?;
-        subject = rest;
-        while !set.is_empty() {
-            let (pair, rest) = value(set, SEQUENCE)?;
-            set = rest;
-            let (kind, text) = value(pair, OBJECT_IDENTIFIER)?;
-            if kind == COMMON_NAME {
-                let tag = *text.first()?;
-                let (text, _) = value(text, tag).filter(|_| TEXTS.contains(&tag))?;
-                found = Some(String::from_utf8(text.to_vec()).ok()?);
-            }
-        }
+fn common_name(subject: &[u8]) -> Option<String> {
+    let (mut reader, mut found) = (SliceReader::new(subject).ok()?, None);
+    while !reader.is_finished() {
+        let part = RelativeDistinguishedName::decode(&mut reader).ok()?;
+        found = part.0.into_vec().into_iter().rfind(|attribute| attribute.oid == COMMON_NAME).or(found);
     }
-    found
-}
-
-/// Splits off one DER value of a kind: its content and what follows.
-fn value(der: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
-    let (&found, rest) = der.split_first()?;
-    let (&first, rest) = rest.split_first()?;
-    let (length, rest) = match first {
-        0..=0x7f => (usize::from(first), rest),
-        // A subject is far smaller than lengths of more than two bytes can say.
-        0x81 | 0x82 => {
-            let (bytes, rest) = rest.split_at_checked(usize::from(first & 0x7f))?;
-            (bytes.iter().fold(0, |length, &byte| length << 8 | usize::from(byte)), rest)
-        }
-        _ => return None,
-    };
-    if found == tag { rest.split_at_checked(length) } else { None }
+    let name = found.filter(|name| matches!(name.value.tag(), Tag::Utf8String | Tag::PrintableString | Tag::Ia5String))?;
+    String::from_utf8(name.value.value().to_vec()).ok()
 }
 
 #[cfg(test)]
@@ -69,6 +39,9 @@ mod tests {
     use rcgen::{CertificateParams, DnType, KeyPair, SanType};
 
     use super::*;
+
+    const SEQUENCE: u8 = 0x30;
+    const SET: u8 = 0x31;
 
     fn name(common_name: Option<&str>, uri: Option<&str>) -> Option<String> {
         let mut params = CertificateParams::new(vec!["host.example".to_owned()]).unwrap();

@@ -1,16 +1,23 @@
 //! The server's end of TLS.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use parking_lot::RwLock;
 use rustls::{ServerConfig, server::WebPkiClientVerifier};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{Accept, TlsAcceptor};
+use x509_cert::{Certificate, der::Decode, time::Validity};
 
 use super::{TlsError, Watched, certificates, private_key, provider, read, roots};
 
 /// Protocols a client may choose by ALPN, ours first.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
+/// How often the files are loaded again while a certificate is outside its validity period.
+const RECHECK: Duration = Duration::from_secs(60);
 
 /// Whether clients are asked for certificates.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -46,8 +53,9 @@ impl ServerFiles {
         all.into_iter().filter(|path| !path.as_os_str().is_empty()).cloned().collect()
     }
 
-    fn load(&self) -> Result<Arc<ServerConfig>, TlsError> {
+    fn load(&self, protocols: &[&[u8]]) -> Result<Loaded, TlsError> {
         let chain = certificates(&self.certificate, &read(&self.certificate)?)?;
+        let leaf = chain.first().and_then(|der| Certificate::from_der(der).ok());
         let key = private_key(&self.key, &read(&self.key)?)?;
         let setup = |e: rustls::Error| TlsError::Setup(e.to_string());
         let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().map_err(setup)?;
@@ -64,8 +72,25 @@ impl ServerFiles {
         };
         let mut config =
             builder.with_single_cert(chain, key).map_err(|e| TlsError::Refused(self.certificate.clone(), e.to_string()))?;
-        config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).into();
-        Ok(Arc::new(config))
+        config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
+        Ok(Loaded { config: Arc::new(config), validity: leaf.map(|leaf| leaf.tbs_certificate.validity) })
+    }
+}
+
+struct Loaded {
+    config: Arc<ServerConfig>,
+    /// Unknown for a certificate that rustls accepts although it does not conform to RFC 5280.
+    validity: Option<Validity>,
+}
+
+impl Loaded {
+    /// Why clients reject the certificate at this moment, if they do.
+    fn validity_error(&self) -> Option<String> {
+        let (Validity { not_before, not_after }, now) = (self.validity?, SystemTime::now());
+        if now > not_after.to_system_time() {
+            return Some(format!("the certificate expired at {not_after}"));
+        }
+        (now < not_before.to_system_time()).then(|| format!("the certificate is not valid before {not_before}"))
     }
 }
 
@@ -73,7 +98,8 @@ impl ServerFiles {
 #[derive(Clone)]
 pub struct Acceptor {
     files: ServerFiles,
-    config: Arc<RwLock<Arc<ServerConfig>>>,
+    protocols: &'static [&'static [u8]],
+    current: Arc<RwLock<Loaded>>,
 }
 
 impl Acceptor {
@@ -82,28 +108,59 @@ impl Acceptor {
     /// # Errors
     /// Which file is missing or wrong.
     pub fn open(files: &ServerFiles) -> Result<Self, TlsError> {
-        Ok(Self { files: files.clone(), config: Arc::new(RwLock::new(files.load()?)) })
+        Self::with_protocols(files, &PROTOCOLS)
+    }
+
+    /// The same for a listener that only speaks HTTP/1.1.
+    pub(crate) fn open_http1(files: &ServerFiles) -> Result<Self, TlsError> {
+        Self::with_protocols(files, &[b"http/1.1"])
+    }
+
+    fn with_protocols(files: &ServerFiles, protocols: &'static [&'static [u8]]) -> Result<Self, TlsError> {
+        Ok(Self { files: files.clone(), protocols, current: Arc::new(RwLock::new(files.load(protocols)?)) })
+    }
+
+    /// When the certificate in use expires, as time since the epoch.
+    pub(crate) fn expiry(&self) -> Option<Duration> {
+        self.current.read().validity.map(|validity| validity.not_after.to_unix_duration())
     }
 
     /// Begins TLS on a connection.
     pub fn accept<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: S) -> Accept<S> {
-        let config = self.config.read().clone();
+        let config = self.current.read().config.clone();
         TlsAcceptor::from(config).accept(stream)
     }
 
     /// Reads the files again whenever they change, for ever. While they don't fit together, as between the writing of a
     /// certificate and that of its key, the last good ones stay in use. Open connections go on with what they began with.
+    /// A certificate outside its validity period never replaces a valid one.
+    #[tracing::instrument(name = "tls_reload", skip_all, fields(file = %self.files.certificate.display()))]
     pub async fn follow(self) {
         let mut watched = Watched::new(self.files.paths());
+        // A rejected certificate may become valid with time, without any change to its file.
+        let mut rejected = false;
         loop {
-            watched.changed().await;
-            match self.files.load() {
-                Ok(config) => {
-                    *self.config.write() = config;
-                    tracing::info!("the TLS files changed and are in use");
+            if let Some(error) = self.current.read().validity_error() {
+                tracing::warn!("clients cannot connect: {error}");
+            }
+            if tokio::time::timeout(RECHECK, watched.changed()).await.is_ok() || rejected {
+                let reloaded = self.reload();
+                rejected = reloaded.is_err();
+                match reloaded {
+                    Ok(()) => tracing::info!("reloaded the TLS files"),
+                    Err(error) => tracing::warn!(%error, "the new TLS files can't be used; keeping the previous ones"),
                 }
-                Err(error) => tracing::warn!(%error, "the TLS files changed but can't be used; the former ones stay in use"),
             }
         }
+    }
+
+    fn reload(&self) -> Result<(), TlsError> {
+        let next = self.files.load(self.protocols)?;
+        let mut current = self.current.write();
+        if let (Some(error), None) = (next.validity_error(), current.validity_error()) {
+            return Err(TlsError::Refused(self.files.certificate.clone(), error));
+        }
+        *current = next;
+        Ok(())
     }
 }
