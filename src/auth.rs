@@ -27,6 +27,7 @@ pub use guard::{Guard, Need, Refusal};
 pub use keys::{KeyFile, KeysError, Registry};
 pub use limits::{Cost, Creating, Exceeded, Limits, Refused};
 pub use oidc::IssuerSpec;
+pub(crate) use policy::ACT_AS;
 pub use policy::{MEMBERS, ProjectPolicies, is_member};
 pub use token::GRANT;
 
@@ -63,6 +64,8 @@ pub struct Options {
     pub audiences: Vec<String>,
     /// Roots of the identity providers' certificates, beside the machine's own; empty for none.
     pub issuer_roots: PathBuf,
+    /// Issuers that require a bearer token for discovery, each with the path of the file that holds it.
+    pub issuer_token_files: Vec<(String, String)>,
     pub limits: Limits,
 }
 
@@ -170,7 +173,6 @@ impl Authenticator {
     /// What is wrong with a file.
     pub fn open(options: &Options, advertised: &str) -> Result<Self, String> {
         let registry = load(&options.keys_file).map_err(|e| e.to_string())?;
-        let roots = (!options.issuer_roots.as_os_str().is_empty()).then_some(options.issuer_roots.as_path());
         let mut audiences = options.audiences.clone();
         if !advertised.is_empty() {
             audiences.push(advertised.to_owned());
@@ -179,7 +181,7 @@ impl Authenticator {
             mode: options.mode(),
             registry: RwLock::new(registry),
             generation: AtomicU64::new(0),
-            issuers: Issuers::new(&options.issuers, roots)?,
+            issuers: Issuers::new(options)?,
             audiences,
             tokens: OnceLock::new(),
             unauthenticated: AtomicU64::new(0),
@@ -320,7 +322,7 @@ impl Authenticator {
     /// A token of an identity provider.
     async fn check_provider(&self, unverified: Unverified<'_>) -> Result<Caller, Invalid> {
         let keys = self.issuers.keys(&unverified.claims.iss, unverified.header.kid.as_deref()).await?;
-        if !keys.iter().take(MAX_TRIED_KEYS).any(|key| unverified.is_signed_by(key)) {
+        if !keys.iter().take(MAX_TRIED_KEYS).any(|key| unverified.verify(key)) {
             return Err(Invalid::Signature);
         }
         let claims = unverified.claims;
@@ -364,9 +366,20 @@ impl Authenticator {
         let tokens = self.tokens.get().ok_or(Invalid::Provider)?;
         Ok((tokens.write(&Statement { key, expires: now + LIFE_SECONDS }), LIFE_SECONDS))
     }
+
+    /// Exchanges an identity provider's token (RFC 8693). Returns the access token and its lifetime in seconds.
+    ///
+    /// The access token is the verified subject token itself. Every node accepts it, and it cannot outlive either its own expiry
+    /// or the trust in its issuer.
+    pub(crate) async fn exchange_subject(&self, token: &str) -> Result<(String, u64), Invalid> {
+        let caller = self.check_provider(Unverified::parse(token)?).await?;
+        let remaining = caller.expires.unwrap_or_default().saturating_sub(jwt::now());
+        Ok((token.to_owned(), remaining.clamp(1, LIFE_SECONDS)))
+    }
 }
 
 /// Reads the registry again whenever its file changes, for ever.
+#[tracing::instrument(name = "key_reload", skip_all)]
 pub async fn follow_keys(authenticator: Arc<Authenticator>, path: PathBuf, changed: impl AsyncFnMut()) {
     let mut changed = changed;
     loop {

@@ -12,7 +12,7 @@ use tokio::sync::broadcast::{Receiver, error::RecvError};
 use super::{
     Authenticator, Caller, Mode, Options, ProjectPolicies,
     limits::{Exceeded, Meter},
-    policy::Grants,
+    policy::{ACT_AS, Grants},
 };
 use crate::{
     broker::Event,
@@ -157,9 +157,21 @@ impl Guard {
             if self.mode == Mode::Enforce {
                 return Err(Refusal::Denied(need.permission, need.resource));
             }
-            self.audit(caller, &need);
+            self.audit(caller, need.permission.name(), &need.resource);
         }
         Ok(())
+    }
+
+    /// Whether the caller may have push requests authenticated as this service account. Audit mode logs a denial and allows it.
+    pub(crate) fn allows_acting_as(&self, caller: &Caller, email: &str) -> bool {
+        if self.mode == Mode::Off || self.projects.read().may_act_as(caller, email) {
+            return true;
+        }
+        self.authenticator.count_denied();
+        if self.mode == Mode::Audit {
+            self.audit(caller, ACT_AS, &crate::model::text::clipped(email));
+        }
+        self.mode == Mode::Audit
     }
 
     /// True while the credentials that a long call began with have not been taken back.
@@ -217,14 +229,13 @@ impl Guard {
         Ok(grants)
     }
 
-    fn audit(&self, caller: &Caller, need: &Need) {
-        let text = format!("{caller} {} {}", need.permission.name(), need.resource);
+    fn audit(&self, caller: &Caller, permission: &str, resource: &str) {
+        let text = format!("{caller} {permission} {resource}");
         let mut audited = self.audited.lock();
         if audited.0.is_none_or(|since| since.elapsed() > AUDIT_INTERVAL) {
             *audited = (Some(Instant::now()), HashSet::new());
         }
         if audited.1.len() < AUDIT_LINES && audited.1.insert(text) {
-            let (permission, resource) = (need.permission.name(), &need.resource);
             tracing::warn!(%caller, permission, resource, "audit: enforce would deny this");
         }
     }

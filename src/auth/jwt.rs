@@ -6,12 +6,17 @@ use std::{
 };
 
 use aws_lc_rs::{
-    rand::SystemRandom,
-    rsa::{KeyPair, PublicKeyComponents},
-    signature::{self, UnparsedPublicKey, VerificationAlgorithm},
+    encoding::{AsDer, Pkcs8V1Der},
+    rsa::KeyPair,
+    signature::{ECDSA_P521_SHA512_FIXED, UnparsedPublicKey},
 };
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-use serde::Deserialize;
+use jsonwebtoken::{
+    Algorithm, AlgorithmFamily, DecodingKey, EncodingKey,
+    jwk::{AlgorithmParameters, Jwk, PublicKeyUse},
+};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::Value;
 
 use super::Invalid;
 
@@ -25,7 +30,7 @@ pub struct Unverified<'t> {
     pub header: Header,
     pub claims: Claims,
     signed: &'t str,
-    signature: Vec<u8>,
+    signature: &'t str,
 }
 
 /// What the token says about its signature.
@@ -47,10 +52,36 @@ pub struct Claims {
     pub iat: Option<f64>,
     pub nbf: Option<f64>,
     /// Scopes separated by spaces.
+    #[serde(deserialize_with = "scope")]
     pub scope: String,
+    #[serde(deserialize_with = "optional_string")]
     pub email: String,
+    #[serde(deserialize_with = "flag")]
     pub email_verified: bool,
+    #[serde(deserialize_with = "strings")]
     pub groups: Vec<String>,
+}
+
+// Providers disagree on the JSON types of the optional claims. A value of an unknown shape grants nothing, but does not
+// invalidate the token.
+
+fn strings<'de, D: Deserializer<'de>>(claim: D) -> Result<Vec<String>, D::Error> {
+    let value = Value::deserialize(claim)?;
+    let items = value.as_array().map_or(std::slice::from_ref(&value), Vec::as_slice);
+    Ok(items.iter().filter_map(Value::as_str).filter(|item| !item.is_empty()).map(str::to_owned).collect())
+}
+
+fn scope<'de, D: Deserializer<'de>>(claim: D) -> Result<String, D::Error> {
+    Ok(strings(claim)?.join(" "))
+}
+
+fn optional_string<'de, D: Deserializer<'de>>(claim: D) -> Result<String, D::Error> {
+    Ok(Value::deserialize(claim)?.as_str().unwrap_or_default().to_owned())
+}
+
+fn flag<'de, D: Deserializer<'de>>(claim: D) -> Result<bool, D::Error> {
+    let value = Value::deserialize(claim)?;
+    Ok(value.as_bool().unwrap_or_else(|| value.as_str().is_some_and(|text| text.eq_ignore_ascii_case("true"))))
 }
 
 /// Whom the token is for: one, several or nobody in particular.
@@ -86,18 +117,39 @@ impl<'t> Unverified<'t> {
         }
         let (signed, signature) = token.rsplit_once('.').ok_or(Invalid::Malformed)?;
         let (header, claims) = signed.split_once('.').ok_or(Invalid::Malformed)?;
-        let bytes = |text: &str| URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).map_err(|_| Invalid::Malformed);
+        // Not `jsonwebtoken::decode`, which rejects padded base64 and ES512.
+        let bytes = |text: &str| base64url(text).ok_or(Invalid::Malformed);
+        bytes(signature)?;
         Ok(Self {
             header: serde_json::from_slice(&bytes(header)?).map_err(|_| Invalid::Malformed)?,
             claims: serde_json::from_slice(&bytes(claims)?).map_err(|_| Invalid::Malformed)?,
             signed,
-            signature: bytes(signature)?,
+            signature: signature.trim_end_matches('='),
         })
     }
 
     /// Checks the signature; false also when the key is of another kind than the token says. Only then do the claims count.
     pub fn is_signed_by(&self, key: &PublicKey) -> bool {
-        key.verify(&self.header.alg, self.signed.as_bytes(), &self.signature)
+        self.verify(&match key {
+            PublicKey::Rsa { n, e } => DecodingKey::from_rsa_raw_components(n, e),
+            PublicKey::RsaInfo(der) => DecodingKey::from_rsa_der(der),
+            PublicKey::P256(point) | PublicKey::P384(point) => DecodingKey::from_ec_der(point),
+            PublicKey::Ed25519(key) => DecodingKey::from_ed_der(key),
+        })
+    }
+
+    /// Checks the signature. The key's type limits the algorithm, so a public key is never used as an HMAC secret.
+    pub(super) fn verify(&self, key: &DecodingKey) -> bool {
+        let message = self.signed.as_bytes();
+        // jsonwebtoken has no ES512.
+        if self.header.alg == "ES512" && key.family() == AlgorithmFamily::Ec {
+            let (Ok(point), Some(signature)) = (key.try_get_as_bytes(), base64url(self.signature)) else { return false };
+            return UnparsedPublicKey::new(&ECDSA_P521_SHA512_FIXED, point).verify(message, &signature).is_ok();
+        }
+        self.header.alg.parse::<Algorithm>().is_ok_and(|algorithm| {
+            algorithm.family() == key.family()
+                && jsonwebtoken::crypto::verify(self.signature, message, key, algorithm).unwrap_or(false)
+        })
     }
 }
 
@@ -149,26 +201,54 @@ impl fmt::Debug for PublicKey {
     }
 }
 
-impl PublicKey {
-    fn verify(&self, algorithm: &str, signed: &[u8], signature: &[u8]) -> bool {
-        let with = |algorithm: &'static dyn VerificationAlgorithm, key: &[u8]| {
-            UnparsedPublicKey::new(algorithm, key).verify(signed, signature).is_ok()
-        };
-        let rsa = match algorithm {
-            "RS256" => Some(&signature::RSA_PKCS1_2048_8192_SHA256),
-            "RS384" => Some(&signature::RSA_PKCS1_2048_8192_SHA384),
-            "RS512" => Some(&signature::RSA_PKCS1_2048_8192_SHA512),
-            "PS256" => Some(&signature::RSA_PSS_2048_8192_SHA256),
-            _ => None,
-        };
-        match (self, algorithm) {
-            (Self::Rsa { n, e }, _) => rsa.is_some_and(|rsa| PublicKeyComponents { n, e }.verify(rsa, signed, signature).is_ok()),
-            (Self::RsaInfo(info), _) => rsa.is_some_and(|rsa| with(rsa, info)),
-            (Self::P256(point), "ES256") => with(&signature::ECDSA_P256_SHA256_FIXED, point),
-            (Self::P384(point), "ES384") => with(&signature::ECDSA_P384_SHA384_FIXED, point),
-            (Self::Ed25519(key), "EdDSA") => with(&signature::ED25519, key),
-            _ => false,
+fn base64url(text: &str) -> Option<Vec<u8>> {
+    URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).ok()
+}
+
+/// The public key of a JWK; `None` for encryption keys, shared secrets and unknown key types.
+pub(super) fn verification_key(jwk: &Jwk) -> Option<DecodingKey> {
+    if jwk.common.public_key_use.as_ref().is_some_and(|usage| *usage != PublicKeyUse::Signature) {
+        return None;
+    }
+    // Unlike `DecodingKey::from_jwk`, this accepts base64 padding and the sign byte that Java puts before a modulus.
+    match &jwk.algorithm {
+        AlgorithmParameters::RSA(key) => {
+            let modulus = base64url(&key.n)?;
+            Some(DecodingKey::from_rsa_raw_components(modulus.strip_prefix(&[0]).unwrap_or(&modulus), &base64url(&key.e)?))
         }
+        AlgorithmParameters::EllipticCurve(key) => {
+            DecodingKey::from_ec_components(key.x.trim_end_matches('='), key.y.trim_end_matches('=')).ok()
+        }
+        AlgorithmParameters::OctetKeyPair(key) => DecodingKey::from_ed_components(key.x.trim_end_matches('=')).ok(),
+        _ => None,
+    }
+}
+
+/// An RSA private key that signs RS256 tokens.
+pub(crate) struct SigningKey {
+    id: Option<String>,
+    key: EncodingKey,
+}
+
+impl SigningKey {
+    /// With an empty `id`, tokens have no `kid` header.
+    pub(crate) fn from_pkcs8(id: &str, der: &[u8]) -> Option<Self> {
+        let key = EncodingKey::from_rsa_der(pkcs8::PrivateKeyInfo::try_from(der).ok()?.private_key);
+        Some(Self { id: (!id.is_empty()).then(|| id.to_owned()), key })
+    }
+
+    pub(crate) fn sign(&self, claims: &impl Serialize) -> jsonwebtoken::errors::Result<String> {
+        let mut header = jsonwebtoken::Header::new(Algorithm::RS256);
+        header.kid.clone_from(&self.id);
+        jsonwebtoken::encode(&header, claims, &self.key)
+    }
+
+    #[cfg(feature = "push")]
+    pub(crate) fn public_jwk(&self) -> Option<Jwk> {
+        let mut jwk = Jwk::from_encoding_key(&self.key, Algorithm::RS256).ok()?;
+        jwk.common.key_id.clone_from(&self.id);
+        jwk.common.public_key_use = Some(PublicKeyUse::Signature);
+        Some(jwk)
     }
 }
 
@@ -177,14 +257,7 @@ impl PublicKey {
 /// # Errors
 /// When the system has no random bytes, or the claims can't be written.
 pub fn sign(key: &KeyPair, key_id: &str, claims: &serde_json::Value) -> Result<String, String> {
-    let mut header = serde_json::json!({ "alg": "RS256", "typ": "JWT" });
-    if !key_id.is_empty() {
-        header["kid"] = key_id.into();
-    }
-    let part = |value: &serde_json::Value| URL_SAFE_NO_PAD.encode(value.to_string());
-    let signed = format!("{}.{}", part(&header), part(claims));
-    let mut signature = vec![0; key.public_modulus_len()];
-    key.sign(&signature::RSA_PKCS1_SHA256, &SystemRandom::new(), signed.as_bytes(), &mut signature)
-        .map_err(|_| "the token can't be signed".to_owned())?;
-    Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
+    let der: Option<Pkcs8V1Der<'_>> = key.as_der().ok();
+    let key = der.and_then(|der| SigningKey::from_pkcs8(key_id, der.as_ref())).ok_or("the private key is invalid")?;
+    key.sign(claims).map_err(|error| format!("cannot sign the token: {error}"))
 }

@@ -17,7 +17,8 @@ use aws_lc_rs::{
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Serialize};
 
-use super::jwt::PublicKey;
+use super::jwt::{PublicKey, SigningKey};
+use crate::text_file;
 
 /// Format of the file of public keys written by this version.
 const FORMAT: u32 = 1;
@@ -75,13 +76,13 @@ impl Registry {
     /// # Errors
     /// When there is one that can't be read.
     pub fn load(path: &Path) -> Result<Self, KeysError> {
-        let text = match fs::read(path) {
+        let text = match text_file::read(path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
             Err(error) => return Err(KeysError::File(path.to_owned(), error)),
         };
         let content = |text: String| KeysError::Content(path.to_owned(), text);
-        let stored: Stored = serde_json::from_slice(&text).map_err(|e| content(e.to_string()))?;
+        let stored: Stored = serde_json::from_str(&text).map_err(|e| content(e.to_string()))?;
         if stored.format > FORMAT {
             return Err(content(format!("has format {}; this version reads formats up to {FORMAT}", stored.format)));
         }
@@ -178,10 +179,10 @@ impl KeyFile {
     /// # Errors
     /// [`KeysError::File`] or [`KeysError::Content`].
     pub fn read(path: &Path) -> Result<Self, KeysError> {
-        let text = fs::read(path).map_err(|e| KeysError::File(path.to_owned(), e))?;
+        let text = text_file::read(path).map_err(|e| KeysError::File(path.to_owned(), e))?;
         // The parser's own text could quote the key.
         let content = |_| KeysError::Content(path.to_owned(), "is not a service-account key in JSON form".into());
-        serde_json::from_slice(&text).map_err(content)
+        serde_json::from_str(&text).map_err(content)
     }
 
     /// A token for an audience, signed with the key, good for an hour.
@@ -195,9 +196,8 @@ impl KeyFile {
 
     /// A token with any claims, signed with the key.
     pub(super) fn sign_claims(&self, claims: &serde_json::Value) -> Result<String, KeysError> {
-        let faulty = KeysError::Make("the private key is not an RSA key in PKCS #8 form");
-        let Some(pair) = unpem(&self.private_key).and_then(|der| KeyPair::from_pkcs8(&der).ok()) else { return Err(faulty) };
-        super::jwt::sign(&pair, &self.private_key_id, claims).map_err(|_| KeysError::Make("no random bytes"))
+        let key = unpem(&self.private_key).and_then(|der| SigningKey::from_pkcs8(&self.private_key_id, &der));
+        key.and_then(|key| key.sign(claims).ok()).ok_or(KeysError::Make("the private key is not an RSA key in PKCS #8 form"))
     }
 }
 

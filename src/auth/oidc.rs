@@ -2,17 +2,20 @@
 
 use std::{
     path::{Path, PathBuf},
-    time::{Duration, Instant},
+    sync::Arc,
+    time::Duration,
 };
 
-use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use jsonwebtoken::{DecodingKey, jwk::Jwk};
 use parking_lot::RwLock;
-use serde::Deserialize;
-
-use super::{
-    Invalid,
-    jwt::{self, PublicKey},
+use serde::{Deserialize, de::DeserializeOwned};
+use tokio::{
+    sync::{Mutex, OwnedMutexGuard},
+    time::Instant,
 };
+
+use super::{Invalid, Options, jwt};
+use crate::{model::text::with_causes, retry::Backoff, text_file, tls};
 
 /// Time a provider has to answer; a caller waits for it.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -20,6 +23,8 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_ANSWER_BYTES: usize = 1024 * 1024;
 /// Least time between two fetches: tokens with made-up key ids must not become load on the provider.
 const MIN_REFRESH: Duration = Duration::from_secs(10);
+/// Delays between fetches while a provider is failing.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), MIN_REFRESH);
 /// Keys older than this are fetched again; if that fails, they stay in use.
 const MAX_AGE: Duration = Duration::from_secs(3600);
 
@@ -61,43 +66,50 @@ impl std::fmt::Display for IssuerSpec {
 
 /// The providers that are trusted.
 pub struct Issuers {
-    issuers: Vec<Issuer>,
-    client: reqwest::Client,
+    issuers: Vec<Arc<Issuer>>,
 }
 
 struct Issuer {
     spec: IssuerSpec,
-    keys: RwLock<Vec<(Option<String>, PublicKey)>>,
-    /// When keys were last asked for and, if that went well, got. The lock makes one caller ask for all.
-    asked: tokio::sync::Mutex<Option<Instant>>,
-    got: RwLock<Option<Instant>>,
+    client: reqwest::Client,
+    /// Holds the bearer token for this provider. Read for every request, because Kubernetes rotates it.
+    token_file: Option<PathBuf>,
+    cache: RwLock<Option<(Instant, Keys)>>,
+    /// Locked during a fetch, so that concurrent callers share its outcome.
+    schedule: Arc<Mutex<Schedule>>,
+}
+
+/// Public keys with their IDs.
+type Keys = Vec<(Option<String>, DecodingKey)>;
+
+struct Schedule {
+    next_fetch: Instant,
+    /// Present if the last fetch failed.
+    outage: Option<Backoff>,
 }
 
 impl Issuers {
-    /// `roots` are certificates that vouch for the providers, beside the machine's own.
-    ///
-    /// # Errors
-    /// When the file holds no certificates.
-    pub fn new(specs: &[IssuerSpec], roots: Option<&Path>) -> Result<Self, String> {
-        let mut builder =
-            reqwest::Client::builder().timeout(FETCH_TIMEOUT).redirect(reqwest::redirect::Policy::none()).user_agent("landline");
-        if let Some(path) = roots {
-            let failed = |e: String| format!("{}: {e}", path.display());
-            let pem = std::fs::read(path).map_err(|e| failed(e.to_string()))?;
-            let certificates = reqwest::Certificate::from_pem_bundle(&pem).map_err(|e| failed(e.to_string()))?;
-            if certificates.is_empty() {
-                return Err(failed("there is no certificate in it".into()));
+    /// Fails if the CA file or a token file is unusable. Keys are fetched on first use.
+    pub fn new(options: &Options) -> Result<Self, String> {
+        let builder = tls::http_client(&options.issuer_roots).map_err(|error| error.to_string())?;
+        let client = builder.timeout(FETCH_TIMEOUT).build().map_err(|error| with_causes(&error))?;
+        for (issuer, path) in &options.issuer_token_files {
+            if !options.issuers.iter().any(|spec| spec.issuer == *issuer) {
+                return Err(format!("AUTH_OIDC_TOKEN_FILES: {issuer} is not listed in AUTH_OIDC_ISSUERS"));
             }
-            builder = builder.tls_certs_merge(certificates);
+            read_token(Path::new(path))?;
         }
-        let issuer = |spec: &IssuerSpec| Issuer {
-            spec: spec.clone(),
-            keys: RwLock::default(),
-            asked: tokio::sync::Mutex::default(),
-            got: RwLock::default(),
+        let issuer = |spec: &IssuerSpec| {
+            let token_file = options.issuer_token_files.iter().find(|(issuer, _)| *issuer == spec.issuer);
+            Arc::new(Issuer {
+                spec: spec.clone(),
+                client: client.clone(),
+                token_file: token_file.map(|(_, path)| path.into()),
+                cache: RwLock::default(),
+                schedule: Arc::new(Mutex::new(Schedule { next_fetch: Instant::now(), outage: None })),
+            })
         };
-        let client = builder.build().map_err(|e| e.to_string())?;
-        Ok(Self { issuers: specs.iter().map(issuer).collect(), client })
+        Ok(Self { issuers: options.issuers.iter().map(issuer).collect() })
     }
 
     /// True for a provider that is trusted.
@@ -108,61 +120,113 @@ impl Issuers {
     /// The keys of a provider that may have signed a token with this key id.
     ///
     /// # Errors
-    /// [`Invalid::Issuer`], [`Invalid::UnknownKey`], or [`Invalid::Provider`] when it does not answer.
-    pub async fn keys(&self, issuer: &str, key_id: Option<&str>) -> Result<Vec<PublicKey>, Invalid> {
+    /// [`Invalid::Issuer`], [`Invalid::UnknownKey`], or [`Invalid::Provider`] if the key is not cached and the last fetch failed.
+    pub async fn keys(&self, issuer: &str, key_id: Option<&str>) -> Result<Vec<DecodingKey>, Invalid> {
         let issuer = self.issuers.iter().find(|known| known.spec.issuer == issuer).ok_or(Invalid::Issuer)?;
-        let fresh = issuer.got.read().is_some_and(|got| got.elapsed() < MAX_AGE);
-        let known = issuer.find(key_id);
-        if fresh && !known.is_empty() {
-            return Ok(known);
+        let fresh = issuer.cache.read().as_ref().is_some_and(|(fetched, _)| fetched.elapsed() < MAX_AGE);
+        let cached = issuer.find(key_id);
+        if fresh && !cached.is_empty() {
+            return Ok(cached);
         }
-        let refreshed = issuer.refresh(&self.client).await;
-        let known = issuer.find(key_id);
-        match (known.is_empty(), refreshed) {
-            (false, _) => Ok(known),
-            (true, Ok(())) => Err(Invalid::UnknownKey),
-            (true, Err(error)) => {
-                tracing::warn!(issuer = issuer.spec.issuer, error, "the keys of an identity provider can't be fetched");
-                Err(Invalid::Provider)
-            }
+        let schedule = issuer.schedule.clone().lock_owned().await;
+        // In its own task, so that the fetch completes even if this caller's deadline is shorter.
+        let available = tokio::spawn(issuer.clone().refresh(schedule)).await.unwrap_or(false);
+        match issuer.find(key_id) {
+            keys if !keys.is_empty() => Ok(keys),
+            _ if available => Err(Invalid::UnknownKey),
+            _ => Err(Invalid::Provider),
         }
     }
 }
 
 impl Issuer {
-    fn find(&self, key_id: Option<&str>) -> Vec<PublicKey> {
-        let keys = self.keys.read();
-        let fits = |id: &Option<String>| match (id, key_id) {
-            (Some(id), Some(asked)) => id == asked,
-            _ => true,
-        };
-        keys.iter().filter(|(id, _)| fits(id)).map(|(_, key)| key.clone()).collect()
+    fn find(&self, key_id: Option<&str>) -> Vec<DecodingKey> {
+        let cache = self.cache.read();
+        let fits = |id: &Option<String>| id.as_deref().zip(key_id).is_none_or(|(id, wanted)| id == wanted);
+        cache.iter().flat_map(|(_, keys)| keys).filter(|(id, _)| fits(id)).map(|(_, key)| key.clone()).collect()
     }
 
-    async fn refresh(&self, client: &reqwest::Client) -> Result<(), String> {
-        let mut asked = self.asked.lock().await;
-        if asked.is_some_and(|asked| asked.elapsed() < MIN_REFRESH) {
-            return Ok(());
+    /// Fetches the keys if a fetch is due. Returns whether the latest fetch succeeded.
+    async fn refresh(self: Arc<Self>, mut schedule: OwnedMutexGuard<Schedule>) -> bool {
+        if Instant::now() >= schedule.next_fetch {
+            let delay = match self.fetch().await {
+                Ok(keys) => {
+                    *self.cache.write() = Some((Instant::now(), keys));
+                    schedule.outage = None;
+                    MIN_REFRESH
+                }
+                Err(error) => {
+                    tracing::warn!(issuer = self.spec.issuer, error, "cannot fetch the identity provider's keys");
+                    schedule.outage.get_or_insert(BACKOFF).next_delay()
+                }
+            };
+            schedule.next_fetch = Instant::now() + delay;
         }
-        *asked = Some(Instant::now());
-        let keys = self.fetch(client).await?;
-        *self.keys.write() = keys;
-        *self.got.write() = Some(Instant::now());
-        Ok(())
+        schedule.outage.is_none()
     }
 
-    async fn fetch(&self, client: &reqwest::Client) -> Result<Vec<(Option<String>, PublicKey)>, String> {
+    async fn fetch(&self) -> Result<Keys, String> {
         let location = match &self.spec.keys {
             Some(location) => location.clone(),
-            None => discover(client, &self.spec.issuer).await?,
+            None => self.discover().await?,
         };
+        let set: KeySet = self.read(&location).await?;
+        Ok(set.keys.into_iter().filter_map(read_key).collect())
+    }
+
+    async fn discover(&self) -> Result<String, String> {
+        let url = format!("{}/.well-known/openid-configuration", self.spec.issuer.trim_end_matches('/'));
+        let document: Discovery = self.read(&url).await?;
+        if document.issuer != self.spec.issuer {
+            return Err(format!("{url}: the document names a different issuer, {:?}", document.issuer));
+        }
+        let spec = IssuerSpec::parse(&format!("x={}", document.jwks_uri)).filter(|_| document.jwks_uri.contains("://"));
+        spec.map(|_| document.jwks_uri).ok_or_else(|| format!("{url}: jwks_uri must be an https URL"))
+    }
+
+    /// Reads JSON from a URL or a file.
+    async fn read<T: DeserializeOwned>(&self, location: &str) -> Result<T, String> {
         let text = if location.contains("://") {
-            get(client, &location).await?
+            self.get(location).await
         } else {
-            std::fs::read(PathBuf::from(&location)).map_err(|e| format!("{location}: {e}"))?
+            text_file::read(location).map_err(|e| e.to_string())
         };
-        let set: KeySet = serde_json::from_slice(&text).map_err(|e| format!("{location}: {e}"))?;
-        Ok(set.keys.into_iter().filter_map(|key| Some((key.kid.clone(), key.read()?))).collect())
+        text.and_then(|text| serde_json::from_str(&text).map_err(|e| e.to_string())).map_err(|e| format!("{location}: {e}"))
+    }
+
+    async fn get(&self, url: &str) -> Result<String, String> {
+        let failed = |error: reqwest::Error| with_causes(&error.without_url());
+        let mut request = self.client.get(url);
+        if let Some(path) = &self.token_file {
+            request = request.bearer_auth(read_token(path)?);
+        }
+        let mut response = request.send().await.map_err(failed)?;
+        match response.status().as_u16() {
+            200..=299 => {}
+            status @ (401 | 403) => {
+                return Err(format!(
+                    "HTTP status {status}; if the provider requires a bearer token, check AUTH_OIDC_TOKEN_FILES"
+                ));
+            }
+            status => return Err(format!("HTTP status {status}")),
+        }
+        let mut body = Vec::new();
+        while let Some(chunk) = response.chunk().await.map_err(failed)? {
+            body.extend_from_slice(&chunk);
+            if body.len() > MAX_ANSWER_BYTES {
+                return Err(format!("the response is larger than {MAX_ANSWER_BYTES} bytes"));
+            }
+        }
+        text_file::decode(&body).map_err(|error| error.to_string())
+    }
+}
+
+fn read_token(path: &Path) -> Result<String, String> {
+    let invalid = |reason: &str| format!("AUTH_OIDC_TOKEN_FILES: {}: {reason}", path.display());
+    let text = text_file::read(path).map_err(|error| invalid(&error.to_string()))?;
+    match text.trim() {
+        token if !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic()) => Ok(token.to_owned()),
+        _ => Err(invalid("the file must contain one bearer token")),
     }
 }
 
@@ -173,65 +237,16 @@ struct Discovery {
     jwks_uri: String,
 }
 
-async fn discover(client: &reqwest::Client, issuer: &str) -> Result<String, String> {
-    let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
-    let document: Discovery = serde_json::from_slice(&get(client, &url).await?).map_err(|e| format!("{url}: {e}"))?;
-    if document.issuer != issuer {
-        return Err(format!("{url}: is of another issuer, {:?}", document.issuer));
-    }
-    let spec = IssuerSpec::parse(&format!("x={}", document.jwks_uri)).filter(|_| document.jwks_uri.contains("://"));
-    spec.map(|_| document.jwks_uri).ok_or_else(|| format!("{url}: names keys that can't be fetched safely"))
-}
-
-async fn get(client: &reqwest::Client, url: &str) -> Result<Vec<u8>, String> {
-    let failed = |e: reqwest::Error| format!("{url}: {e}");
-    let mut answer = client.get(url).send().await.and_then(reqwest::Response::error_for_status).map_err(failed)?;
-    let mut body = Vec::new();
-    while let Some(chunk) = answer.chunk().await.map_err(failed)? {
-        body.extend_from_slice(&chunk);
-        if body.len() > MAX_ANSWER_BYTES {
-            return Err(format!("{url}: the answer is too large"));
-        }
-    }
-    Ok(body)
-}
-
-/// A set of keys (RFC 7517).
+/// A JWK set (RFC 7517). Keys are parsed one by one, so that an unusable key does not hide the others.
 #[derive(Deserialize)]
 struct KeySet {
-    keys: Vec<WebKey>,
+    keys: Vec<serde_json::Value>,
 }
 
-#[derive(Deserialize)]
-#[serde(default)]
-#[derive(Default)]
-struct WebKey {
-    kty: String,
-    kid: Option<String>,
-    r#use: Option<String>,
-    crv: String,
-    n: String,
-    e: String,
-    x: String,
-    y: String,
-}
-
-impl WebKey {
-    /// The key; none for kinds that are not understood and for keys that do not sign.
-    fn read(&self) -> Option<PublicKey> {
-        let bytes = |text: &str| URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).ok().filter(|bytes| !bytes.is_empty());
-        let point = || Some([vec![4], bytes(&self.x)?, bytes(&self.y)?].concat());
-        if self.r#use.as_deref().is_some_and(|r#use| r#use != "sig") {
-            return None;
-        }
-        match (self.kty.as_str(), self.crv.as_str()) {
-            ("RSA", _) => Some(jwt::PublicKey::Rsa { n: bytes(&self.n)?, e: bytes(&self.e)? }),
-            ("EC", "P-256") => point().map(PublicKey::P256),
-            ("EC", "P-384") => point().map(PublicKey::P384),
-            ("OKP", "Ed25519") => bytes(&self.x).map(PublicKey::Ed25519),
-            _ => None,
-        }
-    }
+fn read_key(json: serde_json::Value) -> Option<(Option<String>, DecodingKey)> {
+    let jwk: Jwk = serde_json::from_value(json).ok()?;
+    let key = jwt::verification_key(&jwk)?;
+    Some((jwk.common.key_id, key))
 }
 
 #[cfg(test)]
@@ -258,7 +273,7 @@ mod tests {
 
     #[test]
     fn keys_that_do_not_sign_are_left_out() {
-        let read = |text: &str| serde_json::from_str::<WebKey>(text).unwrap().read();
+        let read = |text: &str| read_key(serde_json::from_str(text).unwrap());
         assert!(read(r#"{"kty":"RSA","n":"AQAB","e":"AQAB","use":"sig","alg":"RS256"}"#).is_some());
         assert!(read(r#"{"kty":"EC","crv":"P-256","x":"AQAB","y":"AQAB"}"#).is_some());
         assert!(read(r#"{"kty":"RSA","n":"AQAB","e":"AQAB","use":"enc"}"#).is_none());

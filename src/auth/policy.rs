@@ -1,7 +1,7 @@
 //! Who may do what: compiled policies, and those of projects, which are part of the configuration.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     path::{Path, PathBuf},
 };
 
@@ -16,6 +16,9 @@ use crate::model::{
 
 /// Stands for every project.
 const EVERY_PROJECT: &str = "*";
+/// The permission to have push requests authenticated as a service account, and the role that grants it.
+pub(crate) const ACT_AS: &str = "iam.serviceAccounts.actAs";
+const SERVICE_ACCOUNT_USER: &str = "roles/iam.serviceAccountUser";
 
 /// Why project policies can't be read.
 #[derive(Debug, thiserror::Error)]
@@ -55,12 +58,17 @@ impl Grants {
 pub struct ProjectPolicies {
     every: Grants,
     projects: HashMap<String, Grants>,
+    /// Members that hold [`ACT_AS`], by service account email, by project ID, or under `*`.
+    account_users: HashMap<String, HashSet<String>>,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Written {
+    // Required, so that an empty, half-written file does not revoke every role on reload.
     projects: HashMap<String, Vec<WrittenBinding>>,
+    #[serde(default, rename = "serviceAccounts", alias = "service_accounts")]
+    service_accounts: HashMap<String, Vec<WrittenBinding>>,
 }
 
 #[derive(Deserialize)]
@@ -76,17 +84,34 @@ impl ProjectPolicies {
     /// # Errors
     /// What is wrong with the file.
     pub fn load(file: Option<&Path>, admins: &[String]) -> Result<Self, PolicyError> {
-        let admin = Binding { role: "roles/pubsub.admin".into(), members: admins.to_vec() };
-        let mut every = vec![admin];
-        let mut projects = HashMap::new();
-        for (project, bindings) in file.map(read).transpose()?.into_iter().flatten() {
-            if project == EVERY_PROJECT {
-                every.extend(bindings);
-            } else {
-                projects.insert(project, Grants::compile(&bindings));
-            }
+        let mut written = file.map(read).transpose()?.unwrap_or_default();
+        let admin = WrittenBinding { role: "roles/pubsub.admin".into(), members: admins.to_vec() };
+        written.projects.entry(EVERY_PROJECT.into()).or_default().push(admin);
+
+        let mut policies = Self::default();
+        for (scope, bindings) in written.projects.iter().chain(&written.service_accounts) {
+            let acts = |role: &str| role == SERVICE_ACCOUNT_USER || PermissionSet::of_role(role) == Some(PermissionSet::all());
+            let members = bindings.iter().filter(|binding| acts(&binding.role)).flat_map(|binding| binding.members.clone());
+            policies.account_users.insert(scope.clone(), members.collect());
         }
-        Ok(Self { every: Grants::compile(&every), projects })
+        for (project, bindings) in written.projects {
+            let bindings: Vec<_> = bindings.into_iter().map(|b| Binding { role: b.role, members: b.members }).collect();
+            policies.projects.insert(project, Grants::compile(&bindings));
+        }
+        policies.every = policies.projects.remove(EVERY_PROJECT).unwrap_or_default();
+        Ok(policies)
+    }
+
+    /// Whether the caller is this service account or holds [`ACT_AS`] on it. As at Google, a grant on a project covers the
+    /// accounts that belong to that project, wherever the subscription is.
+    pub(super) fn may_act_as(&self, caller: &Caller, email: &str) -> bool {
+        let domain = email.rsplit_once('@').map(|(_, domain)| domain);
+        let project = domain.and_then(|domain| domain.strip_suffix(".iam.gserviceaccount.com"));
+        let scopes = [domain.and(Some(email)), project, Some(EVERY_PROJECT)];
+        caller.members().iter().any(|member| {
+            ["serviceAccount:", "user:"].iter().any(|kind| member.strip_prefix(kind) == Some(email))
+                || scopes.iter().flatten().filter_map(|scope| self.account_users.get(*scope)).any(|users| users.contains(member))
+        })
     }
 
     /// What a caller may do in a project, and with everything in it.
@@ -96,11 +121,11 @@ impl ProjectPolicies {
     }
 }
 
-fn read(path: &Path) -> Result<HashMap<String, Vec<Binding>>, PolicyError> {
+fn read(path: &Path) -> Result<Written, PolicyError> {
     let wrong = |text: String| PolicyError(path.to_owned(), text);
-    let text = std::fs::read_to_string(path).map_err(|e| wrong(e.to_string()))?;
-    let extension = path.extension().and_then(|e| e.to_str()).unwrap_or_default();
-    let written: Written = match extension {
+    let text = crate::text_file::read(path).map_err(|e| wrong(e.to_string()))?;
+    let extension = path.extension().and_then(|e| e.to_str()).unwrap_or_default().to_ascii_lowercase();
+    let written: Written = match extension.as_str() {
         "json" => serde_json::from_str(&text).map_err(|e| wrong(e.to_string()))?,
         "yaml" | "yml" | "toml" => {
             let format = if extension == "toml" { FileFormat::Toml } else { FileFormat::Yaml };
@@ -109,25 +134,33 @@ fn read(path: &Path) -> Result<HashMap<String, Vec<Binding>>, PolicyError> {
         }
         _ => return Err(wrong("the name must end in .yaml, .yml, .toml or .json".into())),
     };
-    let mut projects = HashMap::new();
-    for (project, bindings) in written.projects {
-        if project != EVERY_PROJECT && !is_project_id(&project) {
+    for (project, bindings) in &written.projects {
+        if project != EVERY_PROJECT && !is_project_id(project) {
             return Err(wrong(format!("projects: {project:?} is neither a project id nor \"*\"")));
         }
-        for binding in &bindings {
-            // A misspelt name here would lock people out, or in.
-            if PermissionSet::of_role(&binding.role).is_none() {
-                let roles = "roles/pubsub.admin, .editor, .viewer, .publisher or .subscriber";
-                return Err(wrong(format!("projects: {project}: role {:?}: must be {roles}", binding.role)));
-            }
-            if let Some(member) = binding.members.iter().find(|member| !is_member(member)) {
-                return Err(wrong(format!("projects: {project}: {member:?}: must be {MEMBERS}")));
-            }
-        }
-        let bindings = bindings.into_iter().map(|b| Binding { role: b.role, members: b.members }).collect();
-        projects.insert(project, bindings);
+        check(bindings, true).map_err(|error| wrong(format!("projects: {project}: {error}")))?;
     }
-    Ok(projects)
+    for (email, bindings) in &written.service_accounts {
+        if !email.contains('@') || email.contains([':', '*', ' ']) {
+            return Err(wrong(format!("serviceAccounts: {email:?} is not an email address")));
+        }
+        check(bindings, false).map_err(|error| wrong(format!("serviceAccounts: {email}: {error}")))?;
+    }
+    Ok(written)
+}
+
+/// Rejects unknown roles and members: a misspelling would silently change who has access.
+fn check(bindings: &[WrittenBinding], on_project: bool) -> Result<(), String> {
+    for WrittenBinding { role, members } in bindings {
+        if !(role == SERVICE_ACCOUNT_USER || on_project && PermissionSet::of_role(role).is_some()) {
+            let others = if on_project { "roles/pubsub.admin, .editor, .viewer, .publisher, .subscriber or " } else { "" };
+            return Err(format!("role {role:?}: must be {others}{SERVICE_ACCOUNT_USER}"));
+        }
+        if let Some(member) = members.iter().find(|member| !is_member(member)) {
+            return Err(format!("{member:?}: must be {MEMBERS}"));
+        }
+    }
+    Ok(())
 }
 
 /// The members a caller can be, as a text that follows "must be".
@@ -189,6 +222,33 @@ projects:
     }
 
     #[test]
+    fn act_as_is_granted_per_account_per_project_or_everywhere() {
+        let text = r#"
+projects:
+  shop:
+    - {role: roles/pubsub.editor, members: ["serviceAccount:editor@x"]}
+    - {role: roles/pubsub.admin, members: ["serviceAccount:owner@x"]}
+    - {role: roles/iam.serviceAccountUser, members: ["serviceAccount:project@x"]}
+  "*":
+    - {role: roles/iam.serviceAccountUser, members: ["serviceAccount:global@x"]}
+serviceAccounts:
+  push@bank.iam.gserviceaccount.com:
+    - {role: roles/iam.serviceAccountUser, members: ["serviceAccount:single@x"]}
+"#;
+        let policies = load("p.yaml", text, &["serviceAccount:root@x"]).unwrap();
+        for (email, expected) in [
+            ("push@shop.iam.gserviceaccount.com", "root global owner project"),
+            ("push@bank.iam.gserviceaccount.com", "root global single"),
+            ("editor@x", "root global editor"),
+            ("shop", "root global"),
+        ] {
+            let mut names = vec!["root", "global", "owner", "project", "single", "editor"];
+            names.retain(|name| policies.may_act_as(&Caller::service_account(&format!("{name}@x"), "k", 0), email));
+            assert_eq!(names.join(" "), expected, "{email}");
+        }
+    }
+
+    #[test]
     fn what_would_have_no_effect_is_refused_by_name() {
         for (text, named) in [
             ("projects: {shop: [{role: roles/pubsub.publihser, members: []}]}", "publihser"),
@@ -196,6 +256,8 @@ projects:
             ("projects: {a b: []}", "a b"),
             ("projects: {shop: [{role: roles/pubsub.viewer, members: [], condition: x}]}", "condition"),
             ("project: {}", "project"),
+            ("{projects: {}, serviceAccounts: {push: []}}", "push"),
+            ("{projects: {}, serviceAccounts: {a@b.c: [{role: roles/pubsub.admin, members: []}]}}", "serviceAccountUser"),
         ] {
             let error = load("p.yaml", text, &[]).unwrap_err().to_string();
             assert!(error.contains(named) && error.contains("p.yaml"), "{error}");

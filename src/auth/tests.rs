@@ -271,3 +271,96 @@ async fn each_project_has_its_own_limits() {
         assert_eq!((exceeded.limit, exceeded.value, exceeded.project.as_str()), ("LIMIT_REQUESTS_PER_SECOND", 2, project));
     }
 }
+
+#[tokio::test]
+async fn optional_claims_are_accepted_in_every_shape_that_providers_send() {
+    let provider = Provider::new();
+    let authenticator = provider.authenticator();
+    let (group, user) = ("group:dev", "user:ann@shop.example");
+    for (claims, expected) in [
+        (json!({"scope": ["openid", "email"]}), &[group, user][..]),
+        (json!({"scope": null, "nbf": null}), &[group, user]),
+        (json!({"groups": "dev"}), &[group, user]),
+        (json!({"groups": "dev ops"}), &["group:dev ops", user]),
+        (json!({"groups": ["dev", null, {"id": 1}]}), &[group, user]),
+        (json!({"groups": null}), &[user]),
+        (json!({"email": null}), &[group]),
+        (json!({"email_verified": "true"}), &[group, user]),
+        (json!({"email_verified": "false"}), &[group]),
+        (json!({"email_verified": null}), &[group]),
+    ] {
+        let mut found = members(&authenticator, &provider.sign("k1", claims.clone())).await.unwrap();
+        found.retain(|member| member.starts_with("group:") || member.starts_with("user:"));
+        assert_eq!(found, expected, "{claims}");
+    }
+    let rig = rig();
+    assert!(rig.check(&rig.sign(json!({"aud": null, "scope": ["openid", SCOPES[1]]}))).await.is_ok());
+}
+
+#[tokio::test]
+async fn every_asymmetric_algorithm_verifies_and_only_under_its_own_name() {
+    use aws_lc_rs::{rsa, signature as s};
+    // Padded on purpose: some signers pad.
+    let encode = |bytes: &[u8]| base64::engine::general_purpose::URL_SAFE.encode(bytes);
+    let check = async |algorithm: &str, jwk: Value, sign: &dyn Fn(&[u8]) -> Vec<u8>| {
+        let provider = Provider::new();
+        std::fs::write(provider.folder.path().join("keys.json"), json!({"keys": [{"kid": 7}, jwk]}).to_string()).unwrap();
+        let authenticator = provider.authenticator();
+        let claims = json!({"iss": ISSUER, "sub": "1", "aud": "landline", "exp": jwt::now() + 300}).to_string();
+        for named in [algorithm, "RS256", "PS512", "ES256", "ES512", "EdDSA", "HS256", "none"] {
+            let signed = format!("{}.{}", encode(json!({"alg": named}).to_string().as_bytes()), encode(claims.as_bytes()));
+            let error = members(&authenticator, &format!("{signed}.{}", encode(&sign(signed.as_bytes())))).await.err();
+            assert_eq!(error, (named != algorithm).then_some(Invalid::Signature), "{algorithm} as {named}");
+            let forged = format!("{signed}.{}", encode(&sign(b"other")));
+            assert_eq!(members(&authenticator, &forged).await, Err(Invalid::Signature), "{algorithm} as {named}");
+        }
+    };
+    let pair = rsa::KeyPair::generate(rsa::KeySize::Rsa2048).unwrap();
+    let public = s::RsaPublicKeyComponents::<Vec<u8>>::from(pair.public_key());
+    for (algorithm, padding) in [
+        ("RS256", &s::RSA_PKCS1_SHA256),
+        ("RS384", &s::RSA_PKCS1_SHA384),
+        ("RS512", &s::RSA_PKCS1_SHA512),
+        ("PS256", &s::RSA_PSS_SHA256),
+        ("PS384", &s::RSA_PSS_SHA384),
+        ("PS512", &s::RSA_PSS_SHA512),
+    ] {
+        let jwk = json!({"kty": "RSA", "n": encode(&[&[0][..], &public.n[..]].concat()), "e": encode(&public.e)});
+        let sign = |message: &[u8]| {
+            let mut signature = vec![0; 256];
+            pair.sign(padding, &SystemRandom::new(), message, &mut signature).unwrap();
+            signature
+        };
+        check(algorithm, jwk, &sign).await;
+    }
+    for (algorithm, curve, signing) in [
+        ("ES256", "P-256", &s::ECDSA_P256_SHA256_FIXED_SIGNING),
+        ("ES384", "P-384", &s::ECDSA_P384_SHA384_FIXED_SIGNING),
+        ("ES512", "P-521", &s::ECDSA_P521_SHA512_FIXED_SIGNING),
+    ] {
+        let pair = EcdsaKeyPair::generate(signing).unwrap();
+        let point = &pair.public_key().as_ref()[1..];
+        let (x, y) = point.split_at(point.len() / 2);
+        let jwk = json!({"kty": "EC", "alg": algorithm, "crv": curve, "x": encode(x), "y": encode(y)});
+        check(algorithm, jwk, &|message: &[u8]| pair.sign(&SystemRandom::new(), message).unwrap().as_ref().to_vec()).await;
+    }
+    let pair = s::Ed25519KeyPair::generate().unwrap();
+    let jwk = json!({"kty": "OKP", "crv": "Ed25519", "x": encode(pair.public_key().as_ref())});
+    check("EdDSA", jwk, &|message: &[u8]| pair.sign(message).as_ref().to_vec()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn cached_keys_outlast_an_outage_and_other_keys_are_retryable() {
+    let provider = Provider::new();
+    let authenticator = provider.authenticator();
+    let error = async |id: &str| members(&authenticator, &provider.sign(id, json!({}))).await.err();
+    assert_eq!(error("k1").await, None);
+    std::fs::remove_file(provider.folder.path().join("keys.json")).unwrap();
+    tokio::time::advance(std::time::Duration::from_secs(7200)).await;
+    for _ in 0..3 {
+        assert_eq!((error("k1").await, error("k2").await), (None, Some(Invalid::Provider)));
+    }
+    provider.show("k2");
+    tokio::time::advance(std::time::Duration::from_secs(1)).await;
+    assert_eq!((error("k1").await, error("k2").await), (Some(Invalid::UnknownKey), None));
+}

@@ -15,6 +15,12 @@ pub fn clipped(text: &str) -> Cow<'_, str> {
     format!("{}...", &text[..end]).into()
 }
 
+/// An error's message followed by those of its sources.
+pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
+    let sources = std::iter::successors(error.source(), |error| error.source());
+    sources.fold(error.to_string(), |text, source| format!("{text}: {source}"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,18 +8,15 @@ use std::{
 
 use aws_lc_rs::{
     encoding::{AsDer, Pkcs8V1Der},
-    rand::SystemRandom,
     rsa::{KeyPair, KeySize},
-    signature::{KeyPair as _, RSA_PKCS1_SHA256},
 };
-use base64::{
-    Engine,
-    engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
-};
+use base64::{Engine, engine::general_purpose::STANDARD};
+use jsonwebtoken::jwk::Jwk;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
 use crate::{
+    auth::jwt::SigningKey,
     broker::{BrokerError, Change, Effect, Expect, Kind},
     connector::{Connector, Error, record},
 };
@@ -50,27 +47,15 @@ struct Stored {
 
 /// A key that can sign.
 struct Key {
-    id: String,
     created_ms: u64,
-    pair: KeyPair,
-    modulus: String,
-    exponent: String,
+    private: SigningKey,
+    public: Jwk,
 }
 
 /// Public halves, as RFC 7517 writes them.
 #[derive(Serialize)]
 pub struct Jwks<'a> {
-    keys: Vec<Jwk<'a>>,
-}
-
-#[derive(Serialize)]
-struct Jwk<'a> {
-    kty: &'static str,
-    alg: &'static str,
-    r#use: &'static str,
-    kid: &'a str,
-    n: &'a str,
-    e: &'a str,
+    keys: Vec<&'a Jwk>,
 }
 
 /// All keys at a time.
@@ -161,10 +146,7 @@ impl KeySet {
 
     /// The public halves.
     pub fn jwks(&self) -> Jwks<'_> {
-        fn jwk(key: &Key) -> Jwk<'_> {
-            Jwk { kty: "RSA", alg: "RS256", r#use: "sig", kid: &key.id, n: &key.modulus, e: &key.exponent }
-        }
-        Jwks { keys: self.keys.iter().map(jwk).collect() }
+        Jwks { keys: self.keys.iter().map(|key| &key.public).collect() }
     }
 
     /// Signs claims: a compact JWT of RFC 7519.
@@ -175,58 +157,23 @@ impl KeySet {
         let fault = |what: &str| Error::Internal(format!("a push token can't be signed: {what}"));
         let known = |key: &&Key| now_ms >= key.created_ms + LEAD_MS;
         let key = self.keys.iter().rev().find(known).or(self.keys.first()).ok_or_else(|| fault("there is no key"))?;
-        let header = serde_json::json!({ "alg": "RS256", "kid": key.id, "typ": "JWT" });
-        let part = |json: Result<Vec<u8>, serde_json::Error>| json.map(|json| URL_SAFE_NO_PAD.encode(json));
-        let (header, claims) = (part(serde_json::to_vec(&header)), part(serde_json::to_vec(claims)));
-        let (Ok(header), Ok(claims)) = (header, claims) else { return Err(fault("its claims")) };
-        let text = format!("{header}.{claims}");
-        let mut signature = vec![0; key.pair.public_modulus_len()];
-        let signed = key.pair.sign(&RSA_PKCS1_SHA256, &SystemRandom::new(), text.as_bytes(), &mut signature);
-        signed.map_err(|_| fault("the key refuses"))?;
-        Ok(format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature)))
+        key.private.sign(claims).map_err(|error| fault(&error.to_string()))
     }
 }
 
 impl Key {
     fn read(stored: &Stored) -> Result<Self, Error> {
-        let damaged = || Error::Internal(format!("the signing key {} can't be read", stored.id));
-        let pkcs8 = STANDARD.decode(&stored.pkcs8).map_err(|_| damaged())?;
-        let pair = KeyPair::from_pkcs8(&pkcs8).map_err(|_| damaged())?;
-        let (modulus, exponent) = numbers(pair.public_key().as_ref()).ok_or_else(damaged)?;
-        let (modulus, exponent) = (URL_SAFE_NO_PAD.encode(modulus), URL_SAFE_NO_PAD.encode(exponent));
-        Ok(Self { id: stored.id.clone(), created_ms: stored.created_ms, pair, modulus, exponent })
+        let corrupt = || Error::Internal(format!("the signing key {} is corrupt", stored.id));
+        let pkcs8 = STANDARD.decode(&stored.pkcs8).map_err(|_| corrupt())?;
+        let private = SigningKey::from_pkcs8(&stored.id, &pkcs8).ok_or_else(corrupt)?;
+        Ok(Self { created_ms: stored.created_ms, public: private.public_jwk().ok_or_else(corrupt)?, private })
     }
-}
-
-/// Modulus and exponent of an `RSAPublicKey` (RFC 8017), which is a sequence of two integers in DER; without leading zeros.
-fn numbers(der: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (sequence, _) = element(der, 0x30)?;
-    let (modulus, rest) = element(sequence, 0x02)?;
-    let (exponent, _) = element(rest, 0x02)?;
-    Some((without_zeros(modulus), without_zeros(exponent)))
-}
-
-fn without_zeros(number: &[u8]) -> &[u8] {
-    &number[number.iter().take_while(|byte| **byte == 0).count()..]
-}
-
-/// The content of one DER element and what follows it.
-fn element(der: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
-    let (found, rest) = der.split_first()?;
-    let (first, rest) = rest.split_first()?;
-    let (length, rest) = match first {
-        short if *short < 0x80 => (usize::from(*short), rest),
-        long => {
-            let (bytes, rest) = rest.split_at_checked(usize::from(long & 0x7f))?;
-            (bytes.iter().try_fold(0usize, |sum, byte| sum.checked_mul(256)?.checked_add(usize::from(*byte)))?, rest)
-        }
-    };
-    if *found == tag { rest.split_at_checked(length) } else { None }
 }
 
 #[cfg(test)]
 mod tests {
-    use aws_lc_rs::signature::{RSA_PKCS1_2048_8192_SHA256, UnparsedPublicKey};
+    use aws_lc_rs::signature::{RSA_PKCS1_2048_8192_SHA256, RsaPublicKeyComponents};
+    use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
     use super::*;
 
@@ -259,10 +206,12 @@ mod tests {
         let token = keys.sign(&serde_json::json!({ "aud": "x" }), 1000).unwrap();
         let (text, signature) = token.rsplit_once('.').unwrap();
         let signature = URL_SAFE_NO_PAD.decode(signature).unwrap();
-        let key = UnparsedPublicKey::new(&RSA_PKCS1_2048_8192_SHA256, keys.keys[0].pair.public_key().as_ref());
-        assert!(key.verify(text.as_bytes(), &signature).is_ok());
-        assert!(key.verify(b"another text", &signature).is_err());
         let jwks = serde_json::to_value(keys.jwks()).unwrap();
+        let number = |name: &str| URL_SAFE_NO_PAD.decode(jwks["keys"][0][name].as_str().unwrap()).unwrap();
+        let key = RsaPublicKeyComponents { n: number("n"), e: number("e") };
+        assert!(key.verify(&RSA_PKCS1_2048_8192_SHA256, text.as_bytes(), &signature).is_ok());
+        assert!(key.verify(&RSA_PKCS1_2048_8192_SHA256, b"another text", &signature).is_err());
+        assert_eq!(["kty", "alg", "use"].map(|name| jwks["keys"][0][name].as_str().unwrap()), ["RSA", "RS256", "sig"]);
         assert_eq!((&jwks["keys"][0]["kid"], &jwks["keys"][0]["e"]), (&stored[0].id.as_str().into(), &"AQAB".into()));
         assert_eq!(URL_SAFE_NO_PAD.decode(jwks["keys"][0]["n"].as_str().unwrap()).unwrap().len(), 256);
     }

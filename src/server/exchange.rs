@@ -1,5 +1,5 @@
 //! The token endpoint: Google's client libraries exchange a signed assertion for an access token (RFC 7523) at the
-//! `token_uri` of their key file.
+//! `token_uri` of their key file, or an identity provider's token (RFC 8693) at the `token_url` of `external_account` credentials.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -7,7 +7,6 @@ use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
-use percent_encoding::percent_decode_str;
 use serde_json::json;
 use tonic::body::Body;
 
@@ -20,10 +19,18 @@ const MAX_BODY_BYTES: usize = 4 * MAX_TOKEN_BYTES;
 /// Time to send it in.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
+const TOKEN_EXCHANGE: &str = "urn:ietf:params:oauth:grant-type:token-exchange";
+const ACCESS_TOKEN: &str = "urn:ietf:params:oauth:token-type:access_token";
+const SUBJECT_TYPES: [&str; 3] =
+    ["urn:ietf:params:oauth:token-type:jwt", "urn:ietf:params:oauth:token-type:id_token", ACCESS_TOKEN];
+
 /// Answers a request.
 pub async fn answer(authenticator: Arc<Authenticator>, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
     let (status, text) = match exchange(&authenticator, request).await {
-        Ok((token, life)) => (StatusCode::OK, json!({ "access_token": token, "expires_in": life, "token_type": "Bearer" })),
+        Ok((token, life)) => (
+            StatusCode::OK,
+            json!({ "access_token": token, "expires_in": life, "token_type": "Bearer", "issued_token_type": ACCESS_TOKEN }),
+        ),
         Err((status, error, why)) => (status, json!({ "error": error, "error_description": why })),
     };
     let mut answer = Response::new(Body::new(http_body_util::Full::new(Bytes::from(text.to_string()))));
@@ -38,22 +45,36 @@ type Refused = (StatusCode, &'static str, String);
 async fn exchange(authenticator: &Authenticator, request: Request<Incoming>) -> Result<(String, u64), Refused> {
     let refused = |error, why: &str| (StatusCode::BAD_REQUEST, error, why.to_owned());
     if request.method() != Method::POST {
-        return Err((StatusCode::METHOD_NOT_ALLOWED, "invalid_request", "it must be a POST".into()));
+        return Err((StatusCode::METHOD_NOT_ALLOWED, "invalid_request", "the method must be POST".into()));
     }
     let body = Limited::new(request.into_body(), MAX_BODY_BYTES).collect();
-    let body = tokio::time::timeout(BODY_TIMEOUT, body).await.map_err(|_| refused("invalid_request", "the body is late"))?;
+    let body =
+        tokio::time::timeout(BODY_TIMEOUT, body).await.map_err(|_| refused("invalid_request", "timed out reading the body"))?;
     let body = body.map_err(|_| refused("invalid_request", "the body can't be read"))?.to_bytes();
-    let body = String::from_utf8_lossy(&body);
     let field = |name: &str| {
-        let values = body.split('&').filter_map(|pair| pair.split_once('='));
-        let value = values.into_iter().find(|(key, _)| *key == name).map(|(_, value)| value.replace('+', " "));
-        value.map(|value| percent_decode_str(&value).decode_utf8_lossy().into_owned()).unwrap_or_default()
+        form_urlencoded::parse(&body).find(|(key, _)| key == name).map(|(_, value)| value.trim().to_owned()).unwrap_or_default()
     };
-    if field("grant_type") != GRANT {
-        return Err(refused("unsupported_grant_type", &format!("grant_type must be {GRANT}")));
-    }
-    authenticator.exchange(&field("assertion")).map_err(|reason| match reason {
-        Invalid::Provider => (StatusCode::SERVICE_UNAVAILABLE, "temporarily_unavailable", "the broker is not ready".into()),
+    let (granted, dependency) = match field("grant_type").as_str() {
+        GRANT => (authenticator.exchange(&field("assertion")), "broker"),
+        TOKEN_EXCHANGE => {
+            if !SUBJECT_TYPES.contains(&field("subject_token_type").as_str()) {
+                return Err(refused("invalid_request", &format!("subject_token_type must be {}", SUBJECT_TYPES.join(" or "))));
+            }
+            if !["", ACCESS_TOKEN].contains(&field("requested_token_type").as_str()) {
+                return Err(refused("invalid_request", &format!("requested_token_type must be {ACCESS_TOKEN}")));
+            }
+            // Ignoring these would return a token with other permissions than the client asked for.
+            if !field("actor_token").is_empty() || field("options").contains("accessBoundary") {
+                return Err(refused("invalid_request", "delegation and access boundaries are not supported"));
+            }
+            (authenticator.exchange_subject(&field("subject_token")).await, "identity provider")
+        }
+        _ => return Err(refused("unsupported_grant_type", &format!("grant_type must be {GRANT} or {TOKEN_EXCHANGE}"))),
+    };
+    granted.map_err(|reason| match reason {
+        Invalid::Provider => {
+            (StatusCode::SERVICE_UNAVAILABLE, "temporarily_unavailable", format!("the {dependency} is unavailable"))
+        }
         reason => refused("invalid_grant", &reason.to_string()),
     })
 }
