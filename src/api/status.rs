@@ -117,21 +117,9 @@ const IAM_DOMAIN: &str = "iam.googleapis.com";
 
 /// What a caller gets to see of a call that was not let in. A resource that does not exist is refused as one that does.
 pub fn refused(refusal: Refusal) -> Status {
-    let info = |reason: &str, domain: &str, metadata: &[(&str, &str)]| rpc::ErrorInfo {
-        reason: reason.into(),
-        domain: domain.into(),
-        metadata: metadata.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect(),
-    };
     match refusal {
         Refusal::Unauthenticated => unauthenticated(Invalid::Missing),
-        Refusal::Denied(permission, resource) => {
-            let (permission, resource) = (permission.name(), clipped(&resource));
-            let text = format!(
-                "User not authorized to perform this action. Permission '{permission}' denied on resource '{resource}' (or it may not exist)."
-            );
-            let metadata = [("permission", permission), ("resource", &resource)];
-            with_error_info(Code::PermissionDenied, text, info("IAM_PERMISSION_DENIED", IAM_DOMAIN, &metadata))
-        }
+        Refusal::Denied(permission, resource) => permission_denied(permission.name(), &resource),
         Refusal::Name(error) => to_status(error.into()),
         Refusal::Exceeded(exceeded) => {
             let (limit, value) = (exceeded.limit, exceeded.value.to_string());
@@ -143,10 +131,26 @@ pub fn refused(refusal: Refusal) -> Status {
     }
 }
 
+pub(crate) fn permission_denied(permission: &str, resource: &str) -> Status {
+    let resource = clipped(resource);
+    let text = format!(
+        "User not authorized to perform this action. Permission '{permission}' denied on resource '{resource}' (or it may not exist)."
+    );
+    let metadata = [("permission", permission), ("resource", &resource)];
+    with_error_info(Code::PermissionDenied, text, info("IAM_PERMISSION_DENIED", IAM_DOMAIN, &metadata))
+}
+
+fn info(reason: &str, domain: &str, metadata: &[(&str, &str)]) -> rpc::ErrorInfo {
+    let metadata = metadata.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+    rpc::ErrorInfo { reason: reason.into(), domain: domain.into(), metadata }
+}
+
 /// UNAUTHENTICATED, with what is wrong with the credentials; UNAVAILABLE when that could not be found out.
 pub fn unauthenticated(reason: Invalid) -> Status {
-    let code = if reason == Invalid::Provider { Code::Unavailable } else { Code::Unauthenticated };
-    with_details(code, format!("Request had invalid authentication credentials: {reason}."))
+    if reason == Invalid::Provider {
+        return with_details(Code::Unavailable, format!("The credentials could not be verified: {reason}."));
+    }
+    with_details(Code::Unauthenticated, format!("Request had invalid authentication credentials: {reason}."))
 }
 
 /// A status whose details are present but empty.

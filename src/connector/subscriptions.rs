@@ -180,6 +180,17 @@ impl Connector {
     /// [`Error::NotFound`] of the subscription or a newly named dead-letter topic, a bad mask, or a named field that is not
     /// legal.
     pub async fn update_subscription(&self, draft: SubscriptionDraft, mask: &[String]) -> Result<SubscriptionView, Error> {
+        self.update_subscription_if(draft, mask, |_| Ok(())).await?
+    }
+
+    /// Updates a subscription, unless its push configuration changes and `authorize` rejects the merged result. The request alone
+    /// is not enough to decide: a mask can change the endpoint or audience and keep the stored service account.
+    pub(crate) async fn update_subscription_if<E>(
+        &self,
+        draft: SubscriptionDraft,
+        mask: &[String],
+        authorize: impl Fn(&PushConfig) -> Result<(), E>,
+    ) -> Result<Result<SubscriptionView, E>, Error> {
         let name = SubscriptionName::parse(&draft.name)?;
         let paths = PATHS.resolve(mask)?;
         let names_dead_letter_topic = paths.iter().any(|p| matches!(p.path, fields::DEAD_LETTER | fields::DEAD_LETTER_TOPIC));
@@ -187,15 +198,21 @@ impl Connector {
         loop {
             let (mut next, version) = self.read_subscription(&name).await?;
             let mut merged = fields::to_draft(&next);
+            let push_before = next.push_config.clone();
             for field in merge(&paths, &mut merged, &draft) {
                 self.set_field(&mut next, field, &merged).await?;
             }
             check_combination(&next)?;
+            if next.push_config != push_before
+                && let Err(denied) = authorize(&next.push_config)
+            {
+                return Ok(Err(denied));
+            }
             if names_dead_letter_topic {
                 self.check_dead_letter_topic(&next).await?;
             }
             if self.write(&next, version).await? {
-                return self.view(next).await;
+                return self.view(next).await.map(Ok);
             }
             tries.next().await?;
         }

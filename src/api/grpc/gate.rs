@@ -8,10 +8,10 @@ use tonic::{Request, Status};
 use crate::{
     api::{
         proto::{iam as iampb, landline as llpb, pubsub as pb},
-        status::{refused, to_status},
+        status::{permission_denied, refused, to_status},
     },
-    auth::{Caller, CallerRef, Cost, Creating, Guard, Mode, Refusal, Refused},
-    model::access::Permission as P,
+    auth::{ACT_AS, Caller, CallerRef, Cost, Creating, Guard, Mode, Refusal, Refused},
+    model::{PushConfig, access::Permission as P},
 };
 
 /// How often a stream's caller is looked at again: it may have lost the permission, or its key.
@@ -87,6 +87,16 @@ impl Gate {
         }
         let missing = self.guard.missing(caller, needs).map_err(refused)?;
         self.guard.settle(caller, missing).await.map_err(refused)
+    }
+
+    /// Checks that the caller may act as the service account of a push configuration, if it has one.
+    pub(crate) fn check_push(&self, caller: &Caller, config: &PushConfig) -> Result<(), Status> {
+        match config.oidc_token.as_ref().map(|token| &token.service_account_email) {
+            Some(email) if !email.is_empty() && !self.guard.allows_acting_as(caller, email) => {
+                Err(permission_denied(ACT_AS, &format!("projects/-/serviceAccounts/{email}")))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Resolves when a stream's caller may no longer do what the stream does; with nobody to check it never does.

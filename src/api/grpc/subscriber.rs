@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
-use super::{delivery, gate::Gate};
+use super::{
+    delivery,
+    gate::{Gate, caller},
+};
 use crate::{
     api::{
         convert,
@@ -30,7 +33,9 @@ impl SubscriberService {
 impl Subscriber for SubscriberService {
     async fn create_subscription(&self, request: Request<pb::Subscription>) -> Result<Response<pb::Subscription>, Status> {
         let (request, _creating) = self.gate.admit(request).await?;
+        let caller = caller(&request);
         let draft = convert::subscription_draft(request.into_inner());
+        self.gate.check_push(&caller, &draft.push_config)?;
         let view = self.connector.create_subscription(draft).await.map_err(to_status)?;
         Ok(Response::new(convert::subscription(view)))
     }
@@ -47,9 +52,12 @@ impl Subscriber for SubscriberService {
         request: Request<pb::UpdateSubscriptionRequest>,
     ) -> Result<Response<pb::Subscription>, Status> {
         let request = self.gate.admit(request).await?.0;
+        let caller = caller(&request);
         let pb::UpdateSubscriptionRequest { subscription, update_mask } = request.into_inner();
         let draft = convert::subscription_draft(subscription.unwrap_or_default());
-        let view = self.connector.update_subscription(draft, &convert::paths(update_mask)).await.map_err(to_status)?;
+        let mask = convert::paths(update_mask);
+        let update = self.connector.update_subscription_if(draft, &mask, |config| self.gate.check_push(&caller, config));
+        let view = update.await.map_err(to_status)??;
         Ok(Response::new(convert::subscription(view)))
     }
 
@@ -98,8 +106,10 @@ impl Subscriber for SubscriberService {
 
     async fn modify_push_config(&self, request: Request<pb::ModifyPushConfigRequest>) -> Result<Response<()>, Status> {
         let request = self.gate.admit(request).await?.0;
+        let caller = caller(&request);
         let pb::ModifyPushConfigRequest { subscription, push_config } = request.into_inner();
         let (name, config) = (convert::name(&subscription)?, convert::push_config(push_config));
+        self.gate.check_push(&caller, &config)?;
         self.connector.modify_push_config(&name, &config).await.map_err(to_status)?;
         Ok(Response::new(()))
     }
