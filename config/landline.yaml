@@ -22,6 +22,14 @@ admin_password_file: ""
 # Values: host names separated by commas, or empty
 admin_hosts: ""
 
+# Certificate chain for HTTPS on ADMIN_ADDRESS; empty for plain HTTP. Reloaded automatically.
+# Range: the path of a PEM file, or empty
+admin_tls_cert_file: ""
+
+# Private key for ADMIN_TLS_CERT_FILE.
+# Range: the path of a PEM file, or empty
+admin_tls_key_file: ""
+
 # OpenTelemetry collector that receives metrics and traces.
 # Values: an http or https URL without a trailing slash, such as http://localhost:4317, or empty
 otlp_endpoint: ""
@@ -101,6 +109,10 @@ auth_audiences: ""
 # CA certificates for the OpenID Connect providers, in addition to the system's.
 # Values: the path of a PEM file, or empty
 auth_oidc_ca_file: ""
+
+# Bearer token files for identity providers that require one to fetch their keys, such as a Kubernetes API server.
+# Range: ISSUER=PATH pairs separated by commas, or empty
+auth_oidc_token_files: ""
 
 # Maximum requests per second per project, on each node. A stream counts as one request.
 # Values: 0..4294967295 (0 means no limit)

@@ -1,4 +1,4 @@
-//! What operators see: metrics, readiness, liveness and the console, over plain HTTP on an address of their own.
+//! What operators see: metrics, readiness, liveness and the console, on an address of their own.
 
 mod collect;
 mod console;
@@ -26,10 +26,17 @@ use crate::{
     auth::Authenticator,
     connector::Connector,
     telemetry::{Counts, wire},
+    tls::Acceptor,
 };
 
 /// Asks whether the server serves, as its health service answers it.
 pub type Ready = Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
+
+/// The TLS configuration of each listener that has one.
+pub(crate) struct ListenerTls {
+    pub api: Option<Acceptor>,
+    pub admin: Option<Acceptor>,
+}
 
 /// Everything the admin address answers from. One per process.
 pub struct Admin {
@@ -41,6 +48,7 @@ pub struct Admin {
     connections: OnceLock<Arc<AtomicUsize>>,
     authenticator: OnceLock<Arc<Authenticator>>,
     exports: OnceLock<Arc<Counts>>,
+    tls: OnceLock<ListenerTls>,
     /// Scrapes go one by one: the second would only do the same work at the same time.
     turn: tokio::sync::Mutex<()>,
 }
@@ -51,12 +59,17 @@ impl Admin {
         let turn = tokio::sync::Mutex::new(());
         let (connector, connections, authenticator, exports) =
             (OnceLock::new(), OnceLock::new(), OnceLock::new(), OnceLock::new());
-        Arc::new(Self { ready, requests, console, connector, connections, authenticator, exports, turn })
+        Arc::new(Self { ready, requests, console, connector, connections, authenticator, exports, tls: OnceLock::new(), turn })
     }
 
     /// From now on topics and subscriptions are shown.
     pub fn open(&self, connector: Arc<Connector>) {
         let _ = self.connector.set(connector);
+    }
+
+    /// Enables TLS on the admin listener and reports when the certificates expire. Call it before [`serve`](Self::serve).
+    pub(crate) fn use_tls(&self, tls: ListenerTls) {
+        let _ = self.tls.set(tls);
     }
 
     /// The counter of open connections.

@@ -28,7 +28,7 @@ use tonic_health::pb::health_server::HealthServer;
 pub use self::released::*;
 use self::{exporting::Exporting, security::Security, signals::Signals, start::Core};
 use crate::{
-    admin::{Admin, Requests},
+    admin::{Admin, ListenerTls, Requests},
     api::proto::FILE_DESCRIPTOR_SET,
     auth::KeysError,
     broker::BrokerError,
@@ -137,6 +137,11 @@ async fn run(mut settings: Settings) -> Result<(), Error> {
     let dispatch = Dispatch::new(early, security.authenticator.clone(), requests.clone(), &settings.cors_origins, traced)
         .map_err(|e| Error::Descriptors(e.to_string()))?;
     let admin = Admin::new(readiness.probe(), requests, security::console(&settings)?);
+    let admin_tls = settings.admin_tls.is_set().then(|| Acceptor::open_http1(&settings.admin_tls)).transpose()?;
+    for acceptor in tls.iter().chain(&admin_tls) {
+        tokio::spawn(acceptor.clone().follow());
+    }
+    admin.use_tls(ListenerTls { api: tls.clone(), admin: admin_tls });
     let admin_address = serve_admin(&admin, admin_listener);
 
     let mut core = tokio::select! {
@@ -155,9 +160,6 @@ async fn run(mut settings: Settings) -> Result<(), Error> {
     }
 
     let drain = CancellationToken::new();
-    if let Some(tls) = &tls {
-        tokio::spawn(tls.clone().follow());
-    }
     let server = Server::new(&settings, tls, dispatch.clone(), drain.clone());
     let serving = Serving::start(&settings, listeners, &server, drain).map_err(Error::System)?;
     admin.watch_connections(serving.workers.counter());

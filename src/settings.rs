@@ -38,6 +38,8 @@ pub struct Settings {
     pub admin_password_file: PathBuf,
     /// Names the console is reached by, lower case.
     pub admin_hosts: Vec<String>,
+    /// Certificate and key of the admin listener; unset for plain HTTP.
+    pub admin_tls: tls::ServerFiles,
     pub broker: BrokerUrl,
     pub durability: Durability,
     /// The durability was set, and is not just the default.
@@ -88,6 +90,7 @@ impl Default for Settings {
             admin: Some(DEFAULT_ADMIN),
             admin_password_file: PathBuf::new(),
             admin_hosts: Vec::new(),
+            admin_tls: tls::ServerFiles::default(),
             broker: BrokerUrl::Embedded("./data".into()),
             durability: Durability::Fsync,
             durability_given: false,
@@ -205,6 +208,9 @@ impl Settings {
         let tls = &self.tls;
         if tls.is_set() == tls.key.as_os_str().is_empty() {
             wrong.push(Wrong("TLS_CERT_FILE and TLS_KEY_FILE: must be given together".into()));
+        }
+        if self.admin_tls.is_set() == self.admin_tls.key.as_os_str().is_empty() {
+            wrong.push(Wrong("ADMIN_TLS_CERT_FILE and ADMIN_TLS_KEY_FILE: must be given together".into()));
         }
         let asks = tls.client_auth != tls::ClientAuth::Off;
         if asks == tls.client_roots.as_os_str().is_empty() || asks && !tls.is_set() {

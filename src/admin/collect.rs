@@ -88,6 +88,7 @@ impl Admin {
         }
         self.requests(text);
         self.exports(text);
+        self.certificates(text);
         if let Some(connector) = self.connector.get() {
             broker_measures(text, &connector.broker().measures());
             // A broker that is away shows in `landline_ready`; the rest is still worth having.
@@ -105,6 +106,16 @@ impl Admin {
                 own.started_at,
             ];
             families::PROCESS.iter().zip(values).for_each(|(family, value)| one(text, family, &[], value));
+        }
+    }
+
+    fn certificates(&self, text: &mut dyn Sink) {
+        head(text, &families::CERTIFICATE_EXPIRY);
+        let Some(tls) = self.tls.get() else { return };
+        for (listener, acceptor) in [("api", &tls.api), ("admin", &tls.admin)] {
+            if let Some(expiry) = acceptor.as_ref().and_then(|acceptor| acceptor.expiry()) {
+                text.sample(families::CERTIFICATE_EXPIRY.name, &[("listener", listener)], expiry.as_secs_f64());
+            }
         }
     }
 

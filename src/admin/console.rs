@@ -18,27 +18,25 @@ mod snapshots;
 mod subscriptions;
 mod topics;
 
-use std::{net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{path::PathBuf, sync::Arc};
 
-use bytes::Bytes;
-use http::{HeaderValue, Method, StatusCode, header, request::Parts};
-use http_body_util::{BodyExt, Limited};
-use hyper::body::Incoming;
+use axum::{
+    Router,
+    extract::{DefaultBodyLimit, FromRequest, Path, Request},
+    middleware::from_fn_with_state,
+    routing::{MethodRouter, get, post},
+};
+use http::{HeaderValue, Method, StatusCode, header};
 
 pub use self::exchange::{Answer, TEXT, answer};
 use self::{
-    exchange::{Ask, Failure, Frame},
+    exchange::{Ask, Failure, Frame, MAX_FORM_BYTES},
     operators::{Operator, Operators},
     overview::Totals,
     rates::Rates,
 };
 use super::Admin;
 use crate::connector::Connector;
-
-/// Bytes of a form: a test message of some size.
-const MAX_FORM_BYTES: usize = 1024 * 1024;
-/// Time for a form to arrive.
-const FORM_TIMEOUT: Duration = Duration::from_secs(30);
 
 const SCRIPT: &str = include_str!("console/assets/htmx.min.js");
 const STYLE: &str = include_str!("console/assets/style.css");
@@ -86,135 +84,88 @@ impl Console {
 }
 
 /// A request that was let in, and what it is about.
-struct Visit<'a> {
-    admin: &'a Admin,
-    console: &'a Console,
-    connector: &'a Arc<Connector>,
-    ask: &'a Ask,
+struct Visit {
+    admin: Arc<Admin>,
+    console: Arc<Console>,
+    connector: Arc<Connector>,
+    ask: Ask,
     operator: Option<Operator>,
 }
 
-impl Visit<'_> {
+/// The project and the ID in a resource's URL.
+type ResourcePath = Path<(String, String)>;
+
+impl Visit {
     fn frame(&self, section: &'static str, title: impl Into<String>) -> Frame {
         self.console.frame(section, title, self.operator.clone())
     }
 }
 
-impl Admin {
-    /// Answers everything that is not for probes or scrapers.
-    pub(super) async fn visit(&self, parts: Parts, body: Incoming, peer: IpAddr) -> Answer {
-        let console = &self.console;
-        if !gate::is_own_host(&parts.headers, &console.hosts) {
-            return gate::other_host();
-        }
-        if let Some(asset) = asset(parts.uri.path()) {
-            return asset;
-        }
-        let form = match form(&parts, body).await {
-            Ok(form) => form,
-            Err(failure) => return answer(failure.status, TEXT, failure.text + "\n"),
-        };
-        let Some(ask) = Ask::new(&parts, &form, peer.to_canonical()) else {
-            return answer(StatusCode::BAD_REQUEST, TEXT, "The path is not UTF-8.\n");
-        };
-        if ask.path[0] == "login" {
-            return login::answer(console, &ask);
-        }
-        let operator = match &console.operators {
-            None => None,
-            Some(operators) => match gate::identify(operators, &ask.headers, ask.peer) {
-                Ok(Some(operator)) => Some(operator),
-                Ok(None) => return gate::ask_to_sign_in(&ask),
-                Err(refusal) => return plain(&gate::refused(refusal)),
-            },
-        };
-        self.visited(&ask, operator).await
-    }
+/// Rejects a POST unless it comes from an operator and passes the CSRF check, so no handler can forget either.
+impl FromRequest<Arc<Admin>> for Visit {
+    type Rejection = Failure;
 
-    async fn visited(&self, ask: &Ask, operator: Option<Operator>) -> Answer {
-        let console = &self.console;
-        let frame = console.frame("", "", operator.clone());
-        let Some(connector) = self.connector.get() else {
-            return Failure::new(StatusCode::SERVICE_UNAVAILABLE, "The broker is not ready yet.").page(frame);
+    async fn from_request(mut request: Request, admin: &Arc<Admin>) -> Result<Self, Failure> {
+        let operator = request.extensions_mut().remove::<Operator>();
+        let ask = Ask::from_request(request, admin).await?;
+        let Some(connector) = admin.connector.get().cloned() else {
+            return Err(Failure::new(StatusCode::SERVICE_UNAVAILABLE, "The broker is not ready yet."));
         };
-        let is_script = operator.as_ref().is_some_and(|operator| operator.csrf.is_none());
-        let visit = Visit { admin: self, console, connector, ask, operator };
-        let done = if ask.method == Method::POST { post(&visit).await } else { get(&visit).await };
-        done.unwrap_or_else(|failure| if is_script { plain(&failure) } else { failure.page(frame) })
+        if ask.method == Method::POST {
+            let text = "The console is read-only. Set CONNECTORS_GCP_ADMIN_PASSWORD_FILE to allow changes.";
+            gate::check_form(&ask, operator.as_ref().ok_or_else(|| Failure::new(StatusCode::FORBIDDEN, text))?)?;
+        }
+        Ok(Self { admin: admin.clone(), console: admin.console.clone(), connector, ask, operator })
     }
 }
 
-async fn get(visit: &Visit<'_>) -> Result<Answer, Failure> {
-    let path: Vec<&str> = visit.ask.path.iter().map(String::as_str).collect();
-    match path[..] {
-        [""] => overview::page(visit).await,
-        ["topics"] => topics::list(visit).await,
-        ["topics", project, id] => topics::page(visit, project, id).await,
-        ["subscriptions"] => subscriptions::list(visit).await,
-        ["subscriptions", project, id] => subscriptions::page(visit, project, id).await,
-        ["subscriptions", project, id, "messages"] => messages::page(visit, project, id).await,
-        ["snapshots"] => snapshots::list(visit).await,
-        ["schemas"] => schemas::list(visit).await,
-        ["schemas", project, id] => schemas::page(visit, project, id).await,
-        _ => Err(Failure::nothing()),
-    }
+/// The console's routes. Each layer applies to the routes above it.
+pub(super) fn routes(admin: &Admin) -> Router<Arc<Admin>> {
+    let assets = Router::new()
+        .route("/htmx.js", asset("text/javascript; charset=utf-8", SCRIPT))
+        .route("/style.css", asset("text/css; charset=utf-8", STYLE))
+        .route("/icon.svg", asset("image/svg+xml", ICON));
+    Router::new()
+        .route("/", get(overview::page))
+        .route("/topics", get(topics::list))
+        .route("/topics/{project}/{id}", get(topics::page))
+        .route("/topics/{project}/{id}/publish", post(changes::publish))
+        .route("/subscriptions", get(subscriptions::list))
+        .route("/subscriptions/{project}/{id}", get(subscriptions::page))
+        .route("/subscriptions/{project}/{id}/messages", get(messages::page))
+        .route("/subscriptions/{project}/{id}/replay", post(changes::replay))
+        .route("/subscriptions/{project}/{id}/seek", post(changes::seek))
+        .route("/subscriptions/{project}/{id}/purge", post(changes::purge))
+        .route("/subscriptions/{project}/{id}/snapshot", post(changes::snapshot))
+        .route("/snapshots", get(snapshots::list))
+        .route("/snapshots/{project}/{id}/delete", post(changes::delete_snapshot))
+        .route("/schemas", get(schemas::list))
+        .route("/schemas/{project}/{id}", get(schemas::page))
+        .route("/logout", post(login::leave))
+        .method_not_allowed_fallback(not_found)
+        .fallback(not_found)
+        .layer(from_fn_with_state(admin.console.clone(), gate::authenticate))
+        .route("/login", get(login::answer).post(login::answer))
+        .nest(concat!("/assets/", env!("CARGO_PKG_VERSION")), assets)
+        .layer(DefaultBodyLimit::max(MAX_FORM_BYTES))
+        .layer(from_fn_with_state(admin.console.clone(), gate::check_request))
 }
 
-async fn post(visit: &Visit<'_>) -> Result<Answer, Failure> {
-    let Some(operator) = &visit.operator else {
-        let text = "The console only shows things: CONNECTORS_GCP_ADMIN_PASSWORD_FILE lets it change them.";
-        return Err(Failure::new(StatusCode::FORBIDDEN, text));
-    };
-    gate::check_form(visit.ask, operator)?;
-    let path: Vec<&str> = visit.ask.path.iter().map(String::as_str).collect();
-    match path[..] {
-        ["logout"] => Ok(login::leave(visit)),
-        ["topics", project, id, "publish"] => changes::publish(visit, project, id).await,
-        ["subscriptions", project, id, "replay"] => changes::replay(visit, project, id).await,
-        ["subscriptions", project, id, "seek"] => changes::seek(visit, project, id).await,
-        ["subscriptions", project, id, "purge"] => changes::purge(visit, project, id).await,
-        ["subscriptions", project, id, "snapshot"] => changes::snapshot(visit, project, id).await,
-        ["snapshots", project, id, "delete"] => changes::delete_snapshot(visit, project, id).await,
-        _ => Err(Failure::nothing()),
-    }
+async fn not_found(_: Visit) -> Failure {
+    Failure::nothing()
 }
 
 /// Notes in the log what an operator did, and to what.
-fn audit(visit: &Visit<'_>, action: &str, name: &str, outcome: &str) {
+fn audit(visit: &Visit, action: &str, name: &str, outcome: &str) {
     let operator = visit.operator.as_ref().map_or("", |operator| operator.name.as_str());
     tracing::info!(operator, peer = %visit.ask.peer, action, resource = name, outcome, "console");
 }
 
-/// A failure for something that is not a browser.
-fn plain(failure: &Failure) -> Answer {
-    answer(failure.status, TEXT, format!("{}\n", failure.text))
-}
-
-/// The files that pages refer to. They may be kept: their addresses change with the version.
-fn asset(path: &str) -> Option<Answer> {
-    let (content_type, content) =
-        match path.strip_prefix("/assets/")?.strip_prefix(env!("CARGO_PKG_VERSION"))?.strip_prefix('/')? {
-            "htmx.js" => ("text/javascript; charset=utf-8", SCRIPT),
-            "style.css" => ("text/css; charset=utf-8", STYLE),
-            "icon.svg" => ("image/svg+xml", ICON),
-            _ => return None,
-        };
-    let mut asset = answer(StatusCode::OK, content_type, content);
-    asset.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("private, max-age=86400"));
-    Some(asset)
-}
-
-/// The form a request carries; nothing for one that only asks.
-async fn form(parts: &Parts, body: Incoming) -> Result<Bytes, Failure> {
-    if parts.method != Method::POST {
-        return Ok(Bytes::new());
-    }
-    match tokio::time::timeout(FORM_TIMEOUT, Limited::new(body, MAX_FORM_BYTES).collect()).await {
-        Ok(Ok(collected)) => Ok(collected.to_bytes()),
-        Ok(Err(_)) => {
-            let text = format!("A form may have {MAX_FORM_BYTES} bytes.");
-            Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, text))
-        }
-        Err(_) => Err(Failure::new(StatusCode::REQUEST_TIMEOUT, "The form took too long to arrive.")),
-    }
+/// A static file. Browsers may cache it, because its URL contains the version.
+fn asset(content_type: &'static str, content: &'static str) -> MethodRouter<Arc<Admin>> {
+    get(move || async move {
+        let mut asset = answer(StatusCode::OK, content_type, content);
+        asset.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("private, max-age=86400"));
+        asset
+    })
 }

@@ -12,12 +12,13 @@ use crate::{
     broker::QueueStats,
     connector::{Connector, Error},
     model::SubscriptionName,
+    retry::Backoff,
 };
 
 /// How long is waited where the request does not say it, and the longest.
 const TIMEOUT: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(600));
 /// Pauses between two looks at the counts: the first, and the longest.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 /// Requests that wait at a time: half of the connections, so that probes and scrapes always have some.
 static PLACES: Semaphore = Semaphore::const_new(32);
 
@@ -34,7 +35,7 @@ impl Admin {
             return (StatusCode::SERVICE_UNAVAILABLE, json!({"error": "too many requests wait already"}).to_string());
         };
         let limit = Instant::now() + timeout;
-        let mut pause = PAUSES.0;
+        let mut backoff = BACKOFF;
         loop {
             let looked = match self.connector.get() {
                 Some(connector) => look(connector, &names).await,
@@ -54,8 +55,7 @@ impl Admin {
                 }
                 Err(_) => {}
             }
-            tokio::time::sleep_until((Instant::now() + pause).min(limit)).await;
-            pause = (pause * 2).min(PAUSES.1);
+            tokio::time::sleep_until((Instant::now() + backoff.next_delay()).min(limit)).await;
         }
     }
 }

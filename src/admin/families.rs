@@ -272,6 +272,12 @@ pub static EXPORTS: Fixed = fixed(
     "signal, outcome",
     "Requests to the OTLP collector, of traces and metrics: taken, refused; no samples without a collector",
 );
+pub static CERTIFICATE_EXPIRY: Fixed = fixed(
+    "landline_tls_certificate_expiry_timestamp_seconds",
+    Kind::Gauge,
+    "listener",
+    "Expiry time of the certificate in use by the api or admin listener, in seconds since the epoch; no samples without TLS",
+);
 pub static RESOURCES: Fixed = fixed("landline_resources", Kind::Gauge, "kind", "Topics and subscriptions of the whole broker");
 pub static UNLISTED: Fixed = fixed(
     "landline_metered_out",
@@ -302,8 +308,20 @@ pub fn markdown() -> String {
     for family in SUBSCRIPTIONS {
         row(family.name, family.kind, &joined("project_id, subscription_id", family.label), family.google, family.about);
     }
-    let server =
-        [&PUSH_LATENCY, &REQUESTS, &LATENCY, &CONNECTIONS, &REFUSALS, &READY, &BUILD, &SPANS, &EXPORTS, &RESOURCES, &UNLISTED];
+    let server = [
+        &PUSH_LATENCY,
+        &REQUESTS,
+        &LATENCY,
+        &CONNECTIONS,
+        &REFUSALS,
+        &READY,
+        &BUILD,
+        &SPANS,
+        &EXPORTS,
+        &CERTIFICATE_EXPIRY,
+        &RESOURCES,
+        &UNLISTED,
+    ];
     for fixed in server.into_iter().chain(&PROCESS) {
         row(fixed.name, fixed.kind, fixed.labels, fixed.google, fixed.about);
     }

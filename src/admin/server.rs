@@ -1,30 +1,56 @@
 //! The HTTP server of the admin address.
 
-use std::{convert::Infallible, net::IpAddr, sync::Arc, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use http::{Method, Request, StatusCode};
+use axum::{
+    Router,
+    extract::{RawQuery, State},
+    routing::get,
+};
+use http::{Request, StatusCode};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::{net::TcpListener, sync::Semaphore};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    sync::Semaphore,
+};
+use tokio_util::either::Either;
+use tower::{BoxError, ServiceExt};
 
 use super::{
     Admin,
-    console::{Answer, TEXT, answer as text},
+    console::{self, Answer, TEXT, answer},
     exposition,
 };
+use crate::tls::Acceptor;
 
 /// Connections at a time: some scrapers, some probes, some people.
 const MAX_CONNECTIONS: usize = 64;
 /// Time for a request's head, also between two requests of a connection.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause after a connection could not be taken, as when files run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 const JSON: &str = "application/json";
 
+/// The connection that a request arrived on; an extension of every request.
+#[derive(Clone, Copy)]
+pub struct Peer {
+    pub address: IpAddr,
+    pub tls: bool,
+}
+
 impl Admin {
     /// Answers on the listener for as long as this is polled.
     pub async fn serve(self: Arc<Self>, listener: TcpListener) {
+        let router = Router::new()
+            .route("/metrics", get(metrics))
+            .route("/drained", get(drained))
+            .route("/livez", get(|| async { answer(StatusCode::OK, TEXT, "Ok\n") }))
+            .route("/readyz", get(readiness))
+            .merge(console::routes(&self))
+            .with_state(self.clone());
         let room = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         loop {
             // The semaphore is never closed.
@@ -33,39 +59,47 @@ impl Admin {
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             };
-            let admin = self.clone();
+            let tls = self.tls.get().and_then(|tls| tls.admin.clone());
+            let connection = serve_connection(stream, peer.ip(), tls, router.clone());
             tokio::spawn(async move {
-                let service = service_fn(move |request| {
-                    let admin = admin.clone();
-                    async move { Ok::<_, Infallible>(admin.answer(request, peer.ip()).await) }
-                });
-                let mut protocol = http1::Builder::new();
-                protocol.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
-                if let Err(error) = protocol.serve_connection(TokioIo::new(stream), service).await {
-                    tracing::debug!(%error, "connection to the admin address ended");
+                if let Err(error) = connection.await {
+                    tracing::debug!(%error, "admin connection failed");
                 }
                 drop(place);
             });
         }
     }
+}
 
-    async fn answer(&self, request: Request<Incoming>, peer: IpAddr) -> Answer {
-        let is_read = request.method() == Method::GET || request.method() == Method::HEAD;
-        let is_probe = ["/metrics", "/drained", "/livez", "/readyz"].contains(&request.uri().path());
-        match request.uri().path() {
-            "/metrics" if is_read => text(StatusCode::OK, exposition::CONTENT_TYPE, self.metrics().await),
-            "/drained" if is_read => {
-                let (status, body) = self.drained(request.uri().query().unwrap_or_default()).await;
-                text(status, JSON, body + "\n")
-            }
-            "/livez" if is_read => text(StatusCode::OK, TEXT, "Ok\n"),
-            "/readyz" if is_read && (self.ready)().await => text(StatusCode::OK, TEXT, "Ok\n"),
-            "/readyz" if is_read => text(StatusCode::SERVICE_UNAVAILABLE, TEXT, "Not serving.\n"),
-            _ if is_read || !is_probe && request.method() == Method::POST => {
-                let (parts, body) = request.into_parts();
-                self.visit(parts, body, peer).await
-            }
-            _ => text(StatusCode::METHOD_NOT_ALLOWED, TEXT, "Only GET, HEAD and POST.\n"),
-        }
+/// Not `axum::serve`, which has neither TLS nor a timeout for request headers.
+async fn serve_connection(stream: TcpStream, address: IpAddr, tls: Option<Acceptor>, router: Router) -> Result<(), BoxError> {
+    let peer = Peer { address: address.to_canonical(), tls: tls.is_some() };
+    let stream = match tls {
+        Some(tls) => Either::Left(tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await??),
+        None => Either::Right(stream),
+    };
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        request.extensions_mut().insert(peer);
+        router.clone().oneshot(request)
+    });
+    let mut protocol = http1::Builder::new();
+    protocol.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
+    Ok(protocol.serve_connection(TokioIo::new(stream), service).await?)
+}
+
+async fn metrics(State(admin): State<Arc<Admin>>) -> Answer {
+    answer(StatusCode::OK, exposition::CONTENT_TYPE, admin.metrics().await)
+}
+
+async fn drained(State(admin): State<Arc<Admin>>, RawQuery(query): RawQuery) -> Answer {
+    let (status, body) = admin.drained(&query.unwrap_or_default()).await;
+    answer(status, JSON, body + "\n")
+}
+
+async fn readiness(State(admin): State<Arc<Admin>>) -> Answer {
+    if (admin.ready)().await {
+        answer(StatusCode::OK, TEXT, "Ok\n")
+    } else {
+        answer(StatusCode::SERVICE_UNAVAILABLE, TEXT, "Not serving.\n")
     }
 }

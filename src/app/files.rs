@@ -18,7 +18,7 @@ pub fn blame(settings: &Settings, error: Error) -> Error {
     let named = files(settings).filter(|(_, path)| text.contains(path.as_str()));
     // A certificate and its key may be in one file.
     let is_key = text.contains("private key");
-    let Some((key, path)) = named.max_by_key(|(key, path)| (path.len(), is_key == (key.name == "TLS_KEY_FILE"))) else {
+    let Some((key, path)) = named.max_by_key(|(key, path)| (path.len(), is_key == key.name.ends_with("TLS_KEY_FILE"))) else {
         return error;
     };
     let why = text.split_once(&format!("{path}: ")).map_or(text.as_str(), |(_, why)| why);

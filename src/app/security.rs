@@ -62,8 +62,10 @@ pub fn console(settings: &Settings) -> Result<Arc<Console>, Error> {
     let options = ConsoleOptions { password_file: settings.admin_password_file.clone(), hosts: settings.admin_hosts.clone() };
     let console = Arc::new(Console::open(&options).map_err(Error::Console)?);
     if !options.password_file.as_os_str().is_empty() {
-        if let Some(address) = settings.admin.filter(|address| !address.ip().to_canonical().is_loopback()) {
-            tracing::warn!(%address, "the admin address does not speak TLS: the console's password can be read on the way unless something in front of it does");
+        if let Some(address) =
+            settings.admin.filter(|address| !settings.admin_tls.is_set() && !address.ip().to_canonical().is_loopback())
+        {
+            tracing::warn!(%address, "the console password is sent in plaintext: set ADMIN_TLS_CERT_FILE or terminate TLS at a proxy");
         }
         tokio::spawn(follow_password(options.password_file, console.clone()));
     }

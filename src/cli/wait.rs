@@ -6,7 +6,10 @@ use clap::Args;
 use serde_json::Value;
 
 use super::Error;
-use crate::settings::Settings;
+use crate::{
+    settings::Settings,
+    tls::{Client, Trust},
+};
 
 /// Time one request waits at most; proxies and clients give up on longer ones.
 const SLICE: Duration = Duration::from_secs(20);
@@ -24,6 +27,10 @@ pub struct Wait {
     #[arg(long, value_name = "URL")]
     admin: Option<String>,
 
+    /// CA certificates (PEM) for an admin endpoint that uses TLS
+    #[arg(long, value_name = "FILE")]
+    ca_file: Option<std::path::PathBuf>,
+
     /// Longest time to wait
     #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u64).range(0..=86_400))]
     timeout_seconds: u64,
@@ -34,10 +41,19 @@ pub struct Wait {
 /// # Errors
 /// When that does not happen in time, there is no such subscription, or there is no admin address to ask.
 pub fn run(wait: &Wait, settings: &Settings) -> Result<(), Error> {
+    let scheme = if settings.admin_tls.is_set() || wait.ca_file.is_some() { "https" } else { "http" };
+    let client = match (&wait.ca_file, &wait.admin) {
+        (Some(path), _) => Client::new(&Trust::Roots(path.clone()), None)?.http1()?,
+        // The listen address is rarely a name in the certificate.
+        (None, None) if settings.admin_tls.is_set() => {
+            Client::new(&Trust::Exactly(settings.admin_tls.certificate.clone()), None)?.http1()?
+        }
+        (None, _) => reqwest::Client::new(),
+    };
     let admin = match (&wait.admin, settings.admin) {
         (Some(url), _) if url.contains("://") => url.trim_end_matches('/').to_owned(),
-        (Some(address), _) => format!("http://{address}"),
-        (None, Some(address)) => format!("http://{address}"),
+        (Some(address), _) => format!("{scheme}://{address}"),
+        (None, Some(address)) => format!("{scheme}://{address}"),
         (None, None) => return Err(Error::Wait("ADMIN_ADDRESS is empty; --admin must be given".into())),
     };
     let full = |name: &String| match name.split_once('/') {
@@ -48,11 +64,10 @@ pub fn run(wait: &Wait, settings: &Settings) -> Result<(), Error> {
     let names: Vec<_> = wait.subscriptions.iter().map(full).map(escaped).collect();
     let url = format!("{admin}/drained?subscription={}", names.join("&subscription="));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)?;
-    runtime.block_on(ask(&url, Instant::now() + Duration::from_secs(wait.timeout_seconds))).map_err(Error::Wait)
+    runtime.block_on(ask(&client, &url, Instant::now() + Duration::from_secs(wait.timeout_seconds))).map_err(Error::Wait)
 }
 
-async fn ask(url: &str, limit: Instant) -> Result<(), String> {
-    let client = reqwest::Client::new();
+async fn ask(client: &reqwest::Client, url: &str, limit: Instant) -> Result<(), String> {
     loop {
         let left = limit.saturating_duration_since(Instant::now());
         let slice = left.min(SLICE);

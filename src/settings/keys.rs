@@ -79,6 +79,20 @@ pub static KEYS: &[Key] = &[
         get: |s| s.admin_hosts.join(","),
     },
     Key {
+        name: "ADMIN_TLS_CERT_FILE",
+        range: "the path of a PEM file, or empty",
+        about: "Certificate chain for HTTPS on ADMIN_ADDRESS; empty for plain HTTP. Reloaded automatically.",
+        set: |s, v| store(&mut s.admin_tls.certificate, text(v).map(Into::into)),
+        get: |s| s.admin_tls.certificate.display().to_string(),
+    },
+    Key {
+        name: "ADMIN_TLS_KEY_FILE",
+        range: "the path of a PEM file, or empty",
+        about: "Private key for ADMIN_TLS_CERT_FILE.",
+        set: |s, v| store(&mut s.admin_tls.key, text(v).map(Into::into)),
+        get: |s| s.admin_tls.key.display().to_string(),
+    },
+    Key {
         name: "OTLP_ENDPOINT",
         range: "an http or https URL without a trailing slash, such as http://localhost:4317, or empty",
         about: "OpenTelemetry collector that receives metrics and traces.",
@@ -223,6 +237,13 @@ pub static KEYS: &[Key] = &[
         about: "CA certificates for the OpenID Connect providers, in addition to the system's.",
         set: |s, v| store(&mut s.auth.issuer_roots, text(v).map(Into::into)),
         get: |s| s.auth.issuer_roots.display().to_string(),
+    },
+    Key {
+        name: "AUTH_OIDC_TOKEN_FILES",
+        range: "ISSUER=PATH pairs separated by commas, or empty",
+        about: "Bearer token files for identity providers that require one to fetch their keys, such as a Kubernetes API server.",
+        set: |s, v| store(&mut s.auth.issuer_token_files, value::pairs(v)),
+        get: |s| s.auth.issuer_token_files.iter().map(|(issuer, path)| format!("{issuer}={path}")).collect::<Vec<_>>().join(","),
     },
     Key {
         name: "LIMIT_REQUESTS_PER_SECOND",

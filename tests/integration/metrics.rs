@@ -234,7 +234,10 @@ async fn every_sample_has_the_labels_of_the_table(backend: Backend) {
     }
     // Those without a sample here: no calls were refused, there is no collector, and leases have not run out.
     let unseen: Vec<_> = labels.keys().filter(|name| !seen.contains(*name)).map(String::as_str).collect();
-    assert_eq!(unseen, ["landline_otlp_requests_total", "landline_otlp_spans_total"]);
+    assert_eq!(
+        unseen,
+        ["landline_otlp_requests_total", "landline_otlp_spans_total", "landline_tls_certificate_expiry_timestamp_seconds"]
+    );
 }
 
 async fn calls_are_counted_by_their_answer(backend: Backend) {

@@ -1,5 +1,6 @@
 //! Authentication and authorization against real servers.
 
+mod identity;
 mod rest;
 
 use std::{collections::BTreeSet, fs, path::PathBuf, process::Command};
@@ -62,7 +63,9 @@ impl Security {
             .iter()
             .map(|name| json!({"role": format!("roles/pubsub.{name}"), "members": [format!("serviceAccount:{name}@p1.example")]}))
             .collect();
-        security.write_policy(&json!({"projects": {"p1": bindings, "p2": [bindings[0]]}}));
+        let accounts =
+            json!({"push@p1.example": [{"role": "roles/iam.serviceAccountUser", "members": ["allAuthenticatedUsers"]}]});
+        security.write_policy(&json!({"projects": {"p1": bindings, "p2": [bindings[0]]}, "serviceAccounts": accounts}));
         CALLERS.iter().fold(security, |security, name| security.with_key(name))
     }
 

@@ -23,7 +23,7 @@ use tonic::{
 
 use crate::{
     fixture::{
-        Backend, Fixture, Received,
+        Backend, Fixture, OWN_ADDRESS, Received,
         api::publish_request,
         certificates::{Authority, Files},
         message,
@@ -35,6 +35,8 @@ use crate::{
 };
 
 for_one_backend!(
+    a_certificate_outside_its_validity_never_replaces_a_valid_one,
+    the_admin_port_offers_tls,
     grpc_and_rest_share_the_port_over_tls,
     a_changed_certificate_is_used_without_a_restart,
     a_client_without_a_certificate_is_let_in_only_where_it_is_optional,
@@ -303,4 +305,54 @@ async fn a_mirror_between_https_endpoints_shows_its_keys(backend: Backend) {
     let (status, log) = mirror.stop();
     assert!(status.success() && log.contains(" copied=3"), "{log}");
     assert!(!log.contains("PRIVATE") && !log.contains("eyJ"), "{log}");
+}
+
+async fn a_certificate_outside_its_validity_never_replaces_a_valid_one(backend: Backend) {
+    let setup = Setup::new();
+    setup.authority.issue_for_years(setup.path(), "server", 2000..2001);
+    let fixture = setup.start(backend, &[("ADMIN_ADDRESS", OWN_ADDRESS)]).await;
+    let logged = async |text: &str| eventually(text, SOON, async || fixture.nodes[0].log_tail().contains(text)).await;
+    let expires_in_2100 = async || {
+        let page = reqwest::get(format!("http://{}/metrics", fixture.admins[0])).await.unwrap().text().await.unwrap();
+        page.contains("landline_tls_certificate_expiry_timestamp_seconds{listener=\"api\"} 4102444800\n")
+    };
+    logged("expired at 2001-01-01").await;
+    setup.authority.issue_for_years(setup.path(), "server", 2000..2100);
+    eventually("the renewal", SOON, async || expires_in_2100().await).await;
+    for (years, warning) in [(2000..2002, "expired at 2002-01-01"), (2200..2300, "not valid before 2200-01-01")] {
+        setup.authority.issue_for_years(setup.path(), "server", years);
+        logged(warning).await;
+        channel(&setup.client(None), fixture.nodes[0].address).await.unwrap();
+        assert!(expires_in_2100().await);
+    }
+}
+
+async fn the_admin_port_offers_tls(backend: Backend) {
+    let setup = Setup::new();
+    let password = setup.path().join("password");
+    std::fs::write(&password, "a-long-password").unwrap();
+    let settings = [
+        ("ADMIN_TLS_CERT_FILE", setup.server.certificate.to_str().unwrap()),
+        ("ADMIN_TLS_KEY_FILE", setup.server.key.to_str().unwrap()),
+        ("ADMIN_PASSWORD_FILE", password.to_str().unwrap()),
+        ("ADMIN_ADDRESS", OWN_ADDRESS),
+    ];
+    let fixture = Fixture::start_with(backend, &settings).await;
+    let admin = &fixture.admins[0];
+    let client = rest(&setup).redirect(reqwest::redirect::Policy::none()).build().unwrap();
+    assert!(client.get(format!("http://{admin}/livez")).send().await.is_err());
+    let login = client.post(format!("https://{admin}/login")).body("password=a-long-password").send().await.unwrap();
+    assert!(login.headers()["set-cookie"].to_str().unwrap().ends_with("; Secure"));
+    let metrics = client.get(format!("https://{admin}/metrics")).send().await.unwrap().text().await.unwrap();
+    assert!(metrics.contains("expiry_timestamp_seconds{listener=\"admin\"}"));
+
+    let (_, subscription) = fixture.api().await.pair().await;
+    let [mut by_settings, mut by_flags] = [(); 2].map(|()| Command::new(binary()));
+    by_settings.arg("wait").envs(settings.map(|(key, value)| (format!("CONNECTORS_GCP_{key}"), value)));
+    by_settings.env("CONNECTORS_GCP_ADMIN_ADDRESS", admin);
+    by_flags.args(["wait", "--admin", admin, "--ca-file"]).arg(setup.path().join("ca.pem"));
+    for mut command in [by_settings, by_flags] {
+        let output = command.arg(&subscription).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
 }

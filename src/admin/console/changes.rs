@@ -1,9 +1,10 @@
 //! What forms change. Every change is a line of the log: who, what, and how it ended.
 
+use axum::extract::Path;
 use http::StatusCode;
 
 use super::{
-    Visit, audit,
+    ResourcePath, Visit, audit,
     exchange::{Answer, Failure, TEXT, answer, see_other},
     gate, names,
 };
@@ -18,7 +19,7 @@ use crate::{
 
 /// Carries a change out, notes it, and shows the page it was made on.
 async fn change(
-    visit: &Visit<'_>,
+    visit: &Visit,
     action: &str,
     name: &str,
     back: String,
@@ -41,7 +42,7 @@ async fn change(
 }
 
 /// What can't be undone is asked for twice.
-fn check_sure(visit: &Visit<'_>) -> Result<(), Failure> {
+fn check_sure(visit: &Visit) -> Result<(), Failure> {
     if visit.ask.field("sure") == "yes" { Ok(()) } else { Err(Failure::bad("Tick the box to say that you are sure.")) }
 }
 
@@ -51,11 +52,11 @@ fn full(text: &str, project: &str, collection: &str) -> String {
 }
 
 /// Publishes one message.
-pub async fn publish(visit: &Visit<'_>, project: &str, id: &str) -> Result<Answer, Failure> {
-    let name = TopicName::new(project, id)?;
+pub async fn publish(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
+    let name = TopicName::new(&project, &id)?;
     let back = names::path_of("topics", name.as_str());
-    change(visit, "publish", name.as_str(), back, async {
-        let ask = visit.ask;
+    change(&visit, "publish", name.as_str(), back, async {
+        let ask = &visit.ask;
         let attributes = attributes(ask.field("attributes"))?;
         let pairs = attributes.iter().map(|(key, value)| (key.as_str(), value.as_str()));
         let message = EncodedMessage::encode(ask.field("data").as_bytes(), pairs, ask.field("ordering_key"));
@@ -76,13 +77,13 @@ fn attributes(text: &str) -> Result<Vec<(String, String)>, Failure> {
 }
 
 /// Moves dead letters back.
-pub async fn replay(visit: &Visit<'_>, project: &str, id: &str) -> Result<Answer, Failure> {
-    let name = SubscriptionName::new(project, id)?;
+pub async fn replay(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
+    let name = SubscriptionName::new(&project, &id)?;
     let back = names::path_of("subscriptions", name.as_str());
-    change(visit, "replay", name.as_str(), back, async {
+    change(&visit, "replay", name.as_str(), back, async {
         let to = match visit.ask.field("topic").trim() {
             "" => None,
-            topic => Some(TopicName::parse(&full(topic, project, "topics"))?),
+            topic => Some(TopicName::parse(&full(topic, &project, "topics"))?),
         };
         let max = match visit.ask.field("max") {
             "" => MAX_REPLAY,
@@ -114,15 +115,15 @@ fn counted(messages: usize) -> String {
 }
 
 /// Moves the subscription to a time or a snapshot.
-pub async fn seek(visit: &Visit<'_>, project: &str, id: &str) -> Result<Answer, Failure> {
-    let name = SubscriptionName::new(project, id)?;
+pub async fn seek(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
+    let name = SubscriptionName::new(&project, &id)?;
     let back = names::path_of("subscriptions", name.as_str());
-    change(visit, "seek", name.as_str(), back, async {
-        check_sure(visit)?;
+    change(&visit, "seek", name.as_str(), back, async {
+        check_sure(&visit)?;
         let (time, snapshot) = (visit.ask.field("time").trim(), visit.ask.field("snapshot").trim());
         let target = match (time, snapshot) {
             ("", "") => None,
-            ("", snapshot) => Some(SeekTo::Snapshot(full(snapshot, project, "snapshots"))),
+            ("", snapshot) => Some(SeekTo::Snapshot(full(snapshot, &project, "snapshots"))),
             (time, "") => Some(SeekTo::Time(point(time)?)),
             _ => return Err(Failure::bad("Give a time or a snapshot, not both.")),
         };
@@ -140,11 +141,11 @@ fn point(text: &str) -> Result<Span, Failure> {
 }
 
 /// Acknowledges everything published until now.
-pub async fn purge(visit: &Visit<'_>, project: &str, id: &str) -> Result<Answer, Failure> {
-    let name = SubscriptionName::new(project, id)?;
+pub async fn purge(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
+    let name = SubscriptionName::new(&project, &id)?;
     let back = names::path_of("subscriptions", name.as_str());
-    change(visit, "purge", name.as_str(), back, async {
-        check_sure(visit)?;
+    change(&visit, "purge", name.as_str(), back, async {
+        check_sure(&visit)?;
         let now = Span::from_ms(visit.connector.broker().now_ms());
         visit.connector.seek(&name, Some(SeekTo::Time(now))).await?;
         Ok("Everything published before now counts as acknowledged.".into())
@@ -153,12 +154,12 @@ pub async fn purge(visit: &Visit<'_>, project: &str, id: &str) -> Result<Answer,
 }
 
 /// Takes a snapshot of the subscription.
-pub async fn snapshot(visit: &Visit<'_>, project: &str, id: &str) -> Result<Answer, Failure> {
-    let name = SubscriptionName::new(project, id)?;
+pub async fn snapshot(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
+    let name = SubscriptionName::new(&project, &id)?;
     let back = names::path_of("subscriptions", name.as_str());
-    change(visit, "create snapshot", name.as_str(), back, async {
+    change(&visit, "create snapshot", name.as_str(), back, async {
         let given = visit.ask.field("snapshot").trim();
-        let full = if given.is_empty() { String::new() } else { full(given, project, "snapshots") };
+        let full = if given.is_empty() { String::new() } else { full(given, &project, "snapshots") };
         let view = visit.connector.create_snapshot(SnapshotDraft { name: full, ..SnapshotDraft::default() }, &name).await?;
         Ok(format!("The snapshot {} was created.", view.snapshot.name))
     })
@@ -166,10 +167,10 @@ pub async fn snapshot(visit: &Visit<'_>, project: &str, id: &str) -> Result<Answ
 }
 
 /// Deletes a snapshot.
-pub async fn delete_snapshot(visit: &Visit<'_>, project: &str, id: &str) -> Result<Answer, Failure> {
-    let name = SnapshotName::new(project, id)?;
-    change(visit, "delete snapshot", name.as_str(), "/snapshots".into(), async {
-        check_sure(visit)?;
+pub async fn delete_snapshot(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
+    let name = SnapshotName::new(&project, &id)?;
+    change(&visit, "delete snapshot", name.as_str(), "/snapshots".into(), async {
+        check_sure(&visit)?;
         visit.connector.delete_snapshot(&name).await.map_err(|error| match error {
             Error::NotFound(_) => Failure::new(StatusCode::NOT_FOUND, format!("There is no snapshot {name}.")),
             error => error.into(),

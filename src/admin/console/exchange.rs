@@ -1,17 +1,26 @@
 //! Requests to the console and answers of it.
 
-use std::{collections::HashMap, net::IpAddr};
+use std::{collections::HashMap, net::IpAddr, time::Duration};
 
 use askama::Template;
+use axum::{
+    body::Body,
+    extract::{FromRequest, Request},
+    response::IntoResponse,
+};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
-use http_body_util::Full;
 
-use super::{names, operators::Operator};
-use crate::connector::Error;
+use super::operators::Operator;
+use crate::{admin::server::Peer, connector::Error};
 
 /// What the console answers.
-pub type Answer = Response<Full<Bytes>>;
+pub type Answer = Response<Body>;
+
+/// Bytes of a form: a test message of some size.
+pub const MAX_FORM_BYTES: usize = 1024 * 1024;
+/// Time for a form to arrive.
+const FORM_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub const HTML: &str = "text/html; charset=utf-8";
 pub const TEXT: &str = "text/plain; charset=utf-8";
@@ -23,31 +32,35 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
 /// A request, taken apart.
 pub struct Ask {
     pub method: Method,
-    /// The path as it came, for the way back.
-    pub uri: String,
-    pub path: Vec<String>,
     pub query: HashMap<String, String>,
     /// The fields of a form; empty for a request without one.
     pub form: HashMap<String, String>,
     pub headers: HeaderMap,
     pub peer: IpAddr,
+    /// Whether the browser uses HTTPS, to this node or to a proxy in front of it.
+    pub secure: bool,
+}
+
+impl<S: Send + Sync> FromRequest<S> for Ask {
+    type Rejection = Failure;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, Failure> {
+        let pairs = |bytes: &[u8]| form_urlencoded::parse(bytes).into_owned().collect();
+        let peer = request.extensions().get::<Peer>().copied();
+        let peer = peer.ok_or_else(|| Failure::new(StatusCode::INTERNAL_SERVER_ERROR, "The client address is unknown."))?;
+        let (method, headers) = (request.method().clone(), request.headers().clone());
+        let query = pairs(request.uri().query().unwrap_or_default().as_bytes());
+        let secure = peer.tls || headers.get("x-forwarded-proto").is_some_and(|scheme| scheme == "https");
+        // Not `axum::Form`: scripts may post without a Content-Type.
+        let body = tokio::time::timeout(FORM_TIMEOUT, Bytes::from_request(request, state))
+            .await
+            .map_err(|_| Failure::new(StatusCode::REQUEST_TIMEOUT, "Timed out reading the form."))?
+            .map_err(|error| Failure::new(error.status(), format!("Cannot read the form (limit: {MAX_FORM_BYTES} bytes).")))?;
+        Ok(Self { method, query, form: pairs(&body), headers, peer: peer.address, secure })
+    }
 }
 
 impl Ask {
-    /// Takes a request apart. `None` when its path is not UTF-8.
-    pub fn new(parts: &http::request::Parts, body: &[u8], peer: IpAddr) -> Option<Self> {
-        let pairs = |bytes: &[u8]| form_urlencoded::parse(bytes).into_owned().collect();
-        Some(Self {
-            method: parts.method.clone(),
-            uri: parts.uri.path_and_query().map_or("/", |uri| uri.as_str()).to_owned(),
-            path: names::segments(parts.uri.path())?,
-            query: pairs(parts.uri.query().unwrap_or_default().as_bytes()),
-            form: pairs(body),
-            headers: parts.headers.clone(),
-            peer,
-        })
-    }
-
     /// A header's text; empty when it is not there.
     pub fn header(&self, name: header::HeaderName) -> &str {
         self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
@@ -107,7 +120,7 @@ struct Problem<'a> {
 }
 
 /// Why there is no page.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Failure {
     pub status: StatusCode,
     pub text: String,
@@ -130,6 +143,15 @@ impl Failure {
     pub fn page(&self, mut frame: Frame) -> Answer {
         frame.title = self.status.canonical_reason().unwrap_or("Problem").to_owned();
         render(self.status, &Problem { frame, what: &self.text })
+    }
+}
+
+/// Plain text. The failure is attached as an extension, so that middleware can render it as a page for browsers.
+impl IntoResponse for Failure {
+    fn into_response(self) -> Answer {
+        let mut response = answer(self.status, TEXT, format!("{}\n", self.text));
+        response.extensions_mut().insert(self);
+        response
     }
 }
 
@@ -158,7 +180,7 @@ impl From<crate::model::NameError> for Failure {
 
 /// An answer with headers that keep browsers from guessing and from remembering.
 pub fn answer(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Answer {
-    let mut answer = Response::new(Full::new(body.into()));
+    let mut answer = Response::new(Body::from(Into::<Bytes>::into(body)));
     *answer.status_mut() = status;
     let headers = answer.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));

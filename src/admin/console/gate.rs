@@ -1,20 +1,26 @@
 //! Which requests the console takes: by the host they name, by who asks, and by what their forms carry.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, sync::Arc};
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use axum::{
+    Extension,
+    extract::{Request, State},
+    middleware::Next,
+    response::IntoResponse,
+};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
 use super::{
+    Console,
     exchange::{Answer, Ask, Failure, TEXT, answer, see_other},
     names::segment,
     operators::{Operator, Operators, Refusal},
 };
+use crate::admin::server::Peer;
 
 /// The cookie of a session.
 const COOKIE: &str = "landline_console";
-/// Told by proxies that speak TLS to the browser.
-const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 /// The field of forms that must hold the session's token.
 const CSRF_FIELD: &str = "csrf";
 
@@ -30,10 +36,37 @@ pub fn is_own_host(headers: &HeaderMap, names: &[String]) -> bool {
     name == "localhost" || name.parse::<IpAddr>().is_ok() || names.contains(&name)
 }
 
-/// What a host that is not the console's gets.
-pub fn other_host() -> Answer {
-    let text = "The console answers to addresses, localhost and the names in CONNECTORS_GCP_ADMIN_HOSTS.\n";
-    answer(StatusCode::MISDIRECTED_REQUEST, TEXT, text)
+/// Middleware that rejects unknown methods and host names.
+pub async fn check_request(State(console): State<Arc<Console>>, request: Request, next: Next) -> Answer {
+    if ![Method::GET, Method::HEAD, Method::POST].contains(request.method()) {
+        return answer(StatusCode::METHOD_NOT_ALLOWED, TEXT, "Only GET, HEAD and POST.\n");
+    }
+    if !is_own_host(request.headers(), &console.hosts) {
+        let text = "The console accepts only IP addresses, localhost and the host names in CONNECTORS_GCP_ADMIN_HOSTS.\n";
+        return answer(StatusCode::MISDIRECTED_REQUEST, TEXT, text);
+    }
+    next.run(request).await
+}
+
+/// Middleware that requires a session or the password, if one is set, and renders failures as pages for browsers.
+pub async fn authenticate(
+    State(console): State<Arc<Console>>,
+    Extension(peer): Extension<Peer>,
+    mut request: Request,
+    next: Next,
+) -> Answer {
+    let operator = match console.operators.as_ref().map(|operators| identify(operators, request.headers(), peer.address)) {
+        None => None,
+        Some(Ok(Some(operator))) => Some(request.extensions_mut().get_or_insert(operator).clone()),
+        Some(Ok(None)) => return ask_to_sign_in(&request),
+        Some(Err(refusal)) => return refused(refusal).into_response(),
+    };
+    let is_script = operator.as_ref().is_some_and(|operator| operator.csrf.is_none());
+    let mut response = next.run(request).await;
+    match response.extensions_mut().remove::<Failure>() {
+        Some(failure) if !is_script => failure.page(console.frame("", "", operator)),
+        _ => response,
+    }
 }
 
 /// What the cookie of a session holds.
@@ -44,8 +77,8 @@ pub fn session(headers: &HeaderMap) -> Option<&str> {
 }
 
 /// Sets the cookie of a session, or with an empty one takes it away.
-pub fn set_session(to: &mut Answer, token: &str, headers: &HeaderMap) {
-    let secure = if headers.get(FORWARDED_PROTO).is_some_and(|proto| proto == "https") { "; Secure" } else { "" };
+pub fn set_session(to: &mut Answer, token: &str, secure: bool) {
+    let secure = if secure { "; Secure" } else { "" };
     let age = if token.is_empty() { "; Max-Age=0" } else { "" };
     let cookie = format!("{COOKIE}={token}; Path=/; HttpOnly; SameSite=Strict{secure}{age}");
     if let Ok(value) = HeaderValue::from_str(&cookie) {
@@ -80,9 +113,10 @@ pub fn refused(refusal: Refusal) -> Failure {
 }
 
 /// Somebody unknown: a browser goes to sign in, anything else is told how.
-pub fn ask_to_sign_in(ask: &Ask) -> Answer {
-    if ask.method != http::Method::POST && ask.header(header::ACCEPT).contains("text/html") {
-        return see_other(&format!("/login?next={}", segment(&ask.uri)));
+fn ask_to_sign_in(request: &Request) -> Answer {
+    let accept = request.headers().get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    if request.method() != Method::POST && accept.contains("text/html") {
+        return see_other(&format!("/login?next={}", segment(request.uri().path_and_query().map_or("/", |uri| uri.as_str()))));
     }
     let mut refused =
         answer(StatusCode::UNAUTHORIZED, TEXT, "Send the console's password as Authorization: Bearer, or sign in.\n");
@@ -127,7 +161,7 @@ pub fn next_page(next: &str) -> &str {
 mod tests {
     use super::*;
 
-    fn headers(name: HeaderName, value: &'static str) -> HeaderMap {
+    fn headers(name: header::HeaderName, value: &'static str) -> HeaderMap {
         HeaderMap::from_iter([(name, HeaderValue::from_static(value))])
     }
 

@@ -1,10 +1,13 @@
 //! Signing in and out.
 
+use std::sync::Arc;
+
 use askama::Template;
+use axum::extract::State;
 use http::{Method, StatusCode};
 
 use super::{
-    Console, Visit,
+    Admin, Visit,
     exchange::{Answer, Ask, Failure, Frame, render, see_other},
     gate,
 };
@@ -18,7 +21,8 @@ struct Login<'a> {
 }
 
 /// The form, or what becomes of it.
-pub fn answer(console: &Console, ask: &Ask) -> Answer {
+pub async fn answer(State(admin): State<Arc<Admin>>, ask: Ask) -> Answer {
+    let console = &admin.console;
     let Some(operators) = &console.operators else { return see_other("/") };
     let form = |status, next, problem| {
         let frame = console.frame("", "Sign in", None);
@@ -28,7 +32,7 @@ pub fn answer(console: &Console, ask: &Ask) -> Answer {
         return form(StatusCode::OK, ask.query.get("next").map_or("/", String::as_str), None);
     }
     let next = ask.field("next");
-    if let Err(failure) = gate::check_origin(ask) {
+    if let Err(failure) = gate::check_origin(&ask) {
         return form(failure.status, next, Some(failure.text));
     }
     if let Err(refusal) = operators.check(ask.field("password"), ask.peer) {
@@ -40,16 +44,16 @@ pub fn answer(console: &Console, ask: &Ask) -> Answer {
     let name = operators.of_session(&token).map(|operator| operator.name).unwrap_or_default();
     tracing::info!(operator = name, peer = %ask.peer, "signed in to the console");
     let mut answer = see_other(gate::next_page(next));
-    gate::set_session(&mut answer, &token, &ask.headers);
+    gate::set_session(&mut answer, &token, ask.secure);
     answer
 }
 
 /// Ends the session.
-pub fn leave(visit: &Visit<'_>) -> Answer {
+pub async fn leave(visit: Visit) -> Answer {
     if let (Some(operators), Some(token)) = (&visit.console.operators, gate::session(&visit.ask.headers)) {
         operators.sign_out(token);
     }
     let mut answer = see_other("/login");
-    gate::set_session(&mut answer, "", &visit.ask.headers);
+    gate::set_session(&mut answer, "", visit.ask.secure);
     answer
 }

@@ -1,10 +1,11 @@
 //! The messages of a subscription, looked at without leasing them.
 
 use askama::Template;
+use axum::extract::Path;
 use http::StatusCode;
 
 use super::{
-    Visit,
+    ResourcePath, Visit,
     exchange::{Answer, Failure, Frame, render},
     format, names,
 };
@@ -54,12 +55,12 @@ struct Messages {
 }
 
 /// The page. Only for operators: what messages say is nobody else's.
-pub async fn page(visit: &Visit<'_>, project: &str, id: &str) -> Result<Answer, Failure> {
+pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
     if visit.operator.is_none() {
         let text = "Messages are shown to operators only: CONNECTORS_GCP_ADMIN_PASSWORD_FILE lets them sign in.";
         return Err(Failure::new(StatusCode::FORBIDDEN, text));
     }
-    let name = SubscriptionName::new(project, id)?;
+    let name = SubscriptionName::new(&project, &id)?;
     let wanted = match visit.ask.query.get("as").map(String::as_str) {
         Some("text") => Some(Form::Text),
         Some("json") => Some(Form::Json),
@@ -70,7 +71,7 @@ pub async fn page(visit: &Visit<'_>, project: &str, id: &str) -> Result<Answer, 
     let is_alone = visit.ask.query.contains_key("alone");
     let count = if is_alone { 1 } else { PAGE };
     let (found, next) = visit.connector.peek(&name, from, count).await?;
-    super::audit(visit, "look at messages", name.as_str(), &format!("{} from {from}", found.len()));
+    super::audit(&visit, "look at messages", name.as_str(), &format!("{} from {from}", found.len()));
     let path = names::path_of("subscriptions", name.as_str());
     let form = match wanted {
         None => "",

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 
 use crate::{
@@ -22,12 +22,6 @@ const MAX_LOOKED_AT: usize = 20_000;
 /// A text as one segment of a path, or as a value of a query.
 pub fn segment(text: &str) -> String {
     utf8_percent_encode(text, SEGMENT).to_string()
-}
-
-/// The segments of a path, or nothing where they are not UTF-8.
-pub fn segments(path: &str) -> Option<Vec<String>> {
-    let decoded = |part: &str| percent_decode_str(part).decode_utf8().ok().map(|text| text.into_owned());
-    path.trim_start_matches('/').split('/').map(decoded).collect()
 }
 
 /// The path of a resource's page, such as `/topics/project/id`.
@@ -130,7 +124,5 @@ mod tests {
     fn a_name_survives_its_path() {
         let path = path("topics", "example.com:shop", "a%b+c~d.e");
         assert_eq!(path, "/topics/example.com%3Ashop/a%25b%2Bc~d.e");
-        assert_eq!(segments(&path).unwrap(), ["topics", "example.com:shop", "a%b+c~d.e"]);
-        assert_eq!(segments("/a/%ff"), None);
     }
 }

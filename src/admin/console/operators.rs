@@ -190,9 +190,8 @@ impl Operators {
 
 fn read(file: &Path) -> Result<Digest, String> {
     let wrong = |what: &str| format!("{}: {what}", file.display());
-    let content = std::fs::read(file).map_err(|error: io::Error| wrong(&error.to_string()))?;
-    let line_end = content.iter().rposition(|byte| !b"\r\n".contains(byte)).map_or(0, |last| last + 1);
-    let password = &content[..line_end];
+    let content = crate::text_file::read(file).map_err(|error: io::Error| wrong(&error.to_string()))?;
+    let password = content.trim_matches('\n').as_bytes();
     if !(MIN_PASSWORD_BYTES..=MAX_PASSWORD_BYTES).contains(&password.len()) {
         return Err(wrong(&format!("a password must have {MIN_PASSWORD_BYTES} to {MAX_PASSWORD_BYTES} bytes")));
     }

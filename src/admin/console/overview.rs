@@ -99,8 +99,8 @@ struct Sums {
 }
 
 /// The page.
-pub async fn page(visit: &Visit<'_>) -> Result<Answer, Failure> {
-    let (admin, connector) = (visit.admin, visit.connector);
+pub async fn page(visit: Visit) -> Result<Answer, Failure> {
+    let (admin, connector) = (&visit.admin, &visit.connector);
     let ready = (admin.ready)().await;
     let process = process::read();
     let since = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |now| now.as_secs_f64());

@@ -1,10 +1,11 @@
 //! Schemas: the list, and one with its revisions and a definition.
 
 use askama::Template;
+use axum::extract::Path;
 use http::StatusCode;
 
 use super::{
-    Visit,
+    ResourcePath, Visit,
     exchange::{Answer, Failure, Frame, render},
     format,
     names::{self, Found, Search},
@@ -44,9 +45,9 @@ struct List {
 }
 
 /// The list.
-pub async fn list(visit: &Visit<'_>) -> Result<Answer, Failure> {
+pub async fn list(visit: Visit) -> Result<Answer, Failure> {
     let search = Search::new(&visit.ask.query);
-    let found: Found<Schema> = names::find(visit.connector, Kind::Schema, "schemas", &search).await?;
+    let found: Found<Schema> = names::find(&visit.connector, Kind::Schema, "schemas", &search).await?;
     let row = |schema: &Schema| Row {
         path: names::path_of("schemas", schema.name.as_str()),
         project: schema.name.project().to_owned(),
@@ -80,8 +81,8 @@ struct Page {
 }
 
 /// One schema: the newest revision, or the one that the query names.
-pub async fn page(visit: &Visit<'_>, project: &str, id: &str) -> Result<Answer, Failure> {
-    let name = SchemaName::new(project, id)?;
+pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
+    let name = SchemaName::new(&project, &id)?;
     let found = visit.connector.broker().get(Kind::Schema, name.as_str()).await.map_err(crate::connector::Error::from)?;
     let schema: Schema = record::decode(&found.ok_or_else(Failure::nothing)?)?;
     let wanted = visit.ask.query.get("revision");

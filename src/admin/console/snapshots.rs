@@ -30,9 +30,9 @@ struct List {
 }
 
 /// The list.
-pub async fn list(visit: &Visit<'_>) -> Result<Answer, Failure> {
+pub async fn list(visit: Visit) -> Result<Answer, Failure> {
     let search = Search::new(&visit.ask.query);
-    let found: Found<Snapshot> = names::find(visit.connector, Kind::Snapshot, "snapshots", &search).await?;
+    let found: Found<Snapshot> = names::find(&visit.connector, Kind::Snapshot, "snapshots", &search).await?;
     let now_ms = visit.connector.broker().now_ms();
     let row = |snapshot: &Snapshot| Row {
         path: names::path_of("snapshots", snapshot.name.as_str()),

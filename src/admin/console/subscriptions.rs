@@ -3,11 +3,12 @@
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use askama::Template;
+use axum::extract::Path;
 use futures::{StreamExt, stream};
 use http::StatusCode;
 
 use super::{
-    Visit,
+    ResourcePath, Visit,
     exchange::{Answer, Failure, Frame, render},
     format,
     names::{self, Found, Search},
@@ -131,10 +132,10 @@ struct List {
 }
 
 /// The list.
-pub async fn list(visit: &Visit<'_>) -> Result<Answer, Failure> {
+pub async fn list(visit: Visit) -> Result<Answer, Failure> {
     let search = Search::new(&visit.ask.query);
-    let found: Found<Subscription> = names::find(visit.connector, Kind::Subscription, "subscriptions", &search).await?;
-    let rows = rows(visit.connector, &found.items).await;
+    let found: Found<Subscription> = names::find(&visit.connector, Kind::Subscription, "subscriptions", &search).await?;
+    let rows = rows(&visit.connector, &found.items).await;
     let next = found.next.map(|after| search.next("subscriptions", &after));
     let frame = visit.frame("subscriptions", "Subscriptions");
     Ok(render(StatusCode::OK, &List { frame, search, rows, next }))
@@ -158,9 +159,9 @@ struct Page {
 }
 
 /// One subscription.
-pub async fn page(visit: &Visit<'_>, project: &str, id: &str) -> Result<Answer, Failure> {
-    let connector = visit.connector;
-    let name = SubscriptionName::new(project, id)?;
+pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
+    let connector = &visit.connector;
+    let name = SubscriptionName::new(&project, &id)?;
     let view = connector.get_subscription(&name).await?;
     let subscription = &view.subscription;
     let row = rows(connector, std::slice::from_ref(subscription)).await.pop().ok_or_else(Failure::nothing)?;

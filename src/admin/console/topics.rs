@@ -3,10 +3,11 @@
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use askama::Template;
+use axum::extract::Path;
 use http::StatusCode;
 
 use super::{
-    Visit,
+    ResourcePath, Visit,
     exchange::{Answer, Failure, Frame, render},
     format,
     names::{self, Found, Search},
@@ -57,10 +58,10 @@ struct List {
 }
 
 /// The list.
-pub async fn list(visit: &Visit<'_>) -> Result<Answer, Failure> {
+pub async fn list(visit: Visit) -> Result<Answer, Failure> {
     let search = Search::new(&visit.ask.query);
-    let found: Found<Topic> = names::find(visit.connector, Kind::Topic, "topics", &search).await?;
-    let rows = found.items.iter().map(|topic| Row::new(visit.connector, &topic.name)).collect();
+    let found: Found<Topic> = names::find(&visit.connector, Kind::Topic, "topics", &search).await?;
+    let rows = found.items.iter().map(|topic| Row::new(&visit.connector, &topic.name)).collect();
     let next = found.next.map(|after| search.next("topics", &after));
     Ok(render(StatusCode::OK, &List { frame: visit.frame("topics", "Topics"), search, rows, next }))
 }
@@ -81,9 +82,9 @@ struct Page {
 }
 
 /// One topic.
-pub async fn page(visit: &Visit<'_>, project: &str, id: &str) -> Result<Answer, Failure> {
-    let connector = visit.connector;
-    let name = TopicName::new(project, id)?;
+pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
+    let connector = &visit.connector;
+    let name = TopicName::new(&project, &id)?;
     let view = connector.get_topic(&name).await?;
     let token = visit.ask.query.get("page").cloned().unwrap_or_default();
     let attached = connector.list_topic_subscriptions(&name, &PageRequest { size: names::PAGE as i32, token }).await?;
