@@ -16,6 +16,7 @@ use std::sync::{
 };
 
 use futures::future::BoxFuture;
+use opentelemetry_proto::tonic::metrics::v1::Metric;
 
 pub use self::{
     console::{Console, ConsoleOptions},
@@ -25,7 +26,7 @@ pub use self::{
 use crate::{
     auth::Authenticator,
     connector::Connector,
-    telemetry::{Counts, wire},
+    telemetry::{Counts, transcode, wire},
     tls::Acceptor,
 };
 
@@ -89,6 +90,10 @@ impl Admin {
 
     /// All metrics now, as OTLP has them.
     pub async fn report(&self) -> Vec<wire::Metric> {
+        self.otlp_metrics().await.iter().map(transcode).collect()
+    }
+
+    pub(crate) async fn otlp_metrics(&self) -> Vec<Metric> {
         let mut report = otlp::Report::default();
         self.collect(&mut report).await;
         report.into_metrics()

@@ -127,7 +127,7 @@ async fn run(mut settings: Settings) -> Result<(), Error> {
     let tls = settings.tls.is_set().then(|| Acceptor::open(&settings.tls)).transpose()?;
     let security = Security::open(&settings)?;
     let admin_listener = listen::open_admin(&settings)?;
-    let exporting = Exporting::open(&settings.telemetry).map_err(Error::Telemetry)?;
+    let exporting = Exporting::open(&settings).map_err(Error::Telemetry)?;
     settings.connector.tracer = exporting.tracer().cloned();
     let readiness = Readiness::default();
     let port = listeners.first().and_then(|listener| listener.local_addr().ok()).map_or(settings.port, |address| address.port());

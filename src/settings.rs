@@ -154,7 +154,8 @@ pub fn load(
     if let Some(path) = file {
         source::file(path, &mut given, &mut wrong);
     }
-    source::environment(environment, &mut given);
+    let environment: Vec<_> = environment.into_iter().collect();
+    source::environment(environment.clone(), &mut given);
     source::command_line(overrides, &mut given, &mut wrong);
 
     let mut loaded = Loaded { settings: Settings::default(), origins: vec![Origin::Default; keys::KEYS.len()] };
@@ -164,6 +165,8 @@ pub fn load(
             Err(error) => wrong.push(error),
         }
     }
+    let explicit = keys::KEYS.iter().zip(&loaded.origins).filter(|(_, origin)| **origin != Origin::Default);
+    loaded.settings.telemetry.environment = telemetry::Environment::new(environment, explicit.map(|(key, _)| key.name).collect());
     wrong.extend(loaded.settings.contradictions());
     if wrong.is_empty() { Ok(loaded) } else { Err(wrong) }
 }
@@ -219,7 +222,7 @@ impl Settings {
                 value::client_auth_name(tls.client_auth)
             )));
         }
-        if self.telemetry.traces.is_some() && self.telemetry.endpoint.is_empty() {
+        if self.telemetry.traces.is_some() && !self.telemetry.has_trace_endpoint() {
             wrong.push(Wrong("OTLP_TRACES: needs OTLP_ENDPOINT, the collector that takes them".into()));
         }
         self.contradictions_of_auth(&mut wrong);

@@ -2,8 +2,12 @@
 //!
 //! Calls only put finished spans into a bounded queue; a task sends them. Nothing here makes a call wait or fail.
 
+mod collector;
 mod context;
-mod export;
+mod environment;
+mod metrics;
+mod pipeline;
+mod released;
 mod tracer;
 pub mod wire;
 
@@ -13,10 +17,20 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
+use opentelemetry::InstrumentationScope;
+
+pub(crate) use self::{
+    collector::Collector,
+    context::{caller, extract, inject, with_caller},
+    pipeline::SpanPipeline,
+    released::transcode,
+    tracer::Origin,
+};
 pub use self::{
-    context::{CREATED_BY, Context, parent, under},
-    export::{Outlet, resource},
-    tracer::{Batch, Facts, Operation, Spans, Tracer},
+    context::CREATED_BY,
+    environment::Environment,
+    released::{Context, Outlet, Spans, parent, resource, under},
+    tracer::{Batch, Facts, Operation, Tracer},
 };
 
 /// Where telemetry goes, and what of it.
@@ -35,6 +49,8 @@ pub struct Options {
     pub traces: Option<f64>,
     /// Attributes of the resource that the telemetry is of, beside the server's own.
     pub attributes: Vec<(String, String)>,
+    /// The standard variables, which apply where no setting was given.
+    pub environment: Environment,
 }
 
 /// How OTLP travels.
@@ -55,6 +71,7 @@ impl Default for Options {
             metrics_seconds: 60,
             traces: None,
             attributes: Vec::new(),
+            environment: Environment::default(),
         }
     }
 }
@@ -76,6 +93,10 @@ pub enum Signal {
 impl Signal {
     /// Every kind, with its label.
     pub const ALL: [(Self, &'static str); 2] = [(Self::Traces, "traces"), (Self::Metrics, "metrics")];
+
+    fn label(self) -> &'static str {
+        Self::ALL[self as usize].1
+    }
 }
 
 /// What became of telemetry.
@@ -94,4 +115,8 @@ pub struct Counts {
 /// Nanoseconds since the epoch.
 pub fn now_nanos() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as u64)
+}
+
+fn scope() -> InstrumentationScope {
+    InstrumentationScope::builder("landline").with_version(env!("CARGO_PKG_VERSION")).build()
 }

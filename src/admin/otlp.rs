@@ -2,13 +2,21 @@
 
 use std::sync::OnceLock;
 
+use opentelemetry_proto::{
+    tonic::{
+        common::v1::KeyValue,
+        metrics::v1::{
+            AggregationTemporality, Gauge, Histogram, HistogramDataPoint, Metric, NumberDataPoint, Sum, metric::Data,
+            number_data_point::Value,
+        },
+    },
+    transform::common::tonic::Attributes,
+};
+
 use super::exposition::{Kind, Labels, Sink};
 use crate::{
     model::meter::{BOUNDS_MICROS, HistogramView},
-    telemetry::{
-        now_nanos,
-        wire::{self, Data, Gauge, Histogram, HistogramPoint, Metric, NumberPoint, Sum},
-    },
+    telemetry::now_nanos,
 };
 
 /// Parts of names that are namespaces, after the first.
@@ -47,10 +55,10 @@ impl Report {
     /// Everything that has a value.
     pub fn into_metrics(mut self) -> Vec<Metric> {
         self.metrics.retain(|metric| match &metric.data {
-            Some(Data::Gauge(gauge)) => !gauge.points.is_empty(),
-            Some(Data::Sum(sum)) => !sum.points.is_empty(),
-            Some(Data::Histogram(histogram)) => !histogram.points.is_empty(),
-            None => false,
+            Some(Data::Gauge(gauge)) => !gauge.data_points.is_empty(),
+            Some(Data::Sum(sum)) => !sum.data_points.is_empty(),
+            Some(Data::Histogram(histogram)) => !histogram.data_points.is_empty(),
+            _ => false,
         });
         self.metrics
     }
@@ -75,39 +83,49 @@ fn named(prometheus: &str) -> (String, &'static str) {
     (format!("{first}.{rest}"), unit)
 }
 
+fn attributes(labels: Labels) -> Vec<KeyValue> {
+    Attributes::from(labels.iter().map(|&(key, value)| opentelemetry::KeyValue::new(key.to_owned(), value.to_owned()))).0
+}
+
 impl Sink for Report {
     fn head(&mut self, name: &str, kind: Kind, about: &str) {
         let (name, unit) = named(name);
+        let aggregation_temporality = AggregationTemporality::Cumulative.into();
         let data = match kind {
             Kind::Gauge => Data::Gauge(Gauge::default()),
-            Kind::Counter => Data::Sum(Sum { temporality: wire::CUMULATIVE, monotonic: true, ..Sum::default() }),
-            Kind::Histogram => Data::Histogram(Histogram { temporality: wire::CUMULATIVE, ..Histogram::default() }),
+            Kind::Counter => Data::Sum(Sum { aggregation_temporality, is_monotonic: true, ..Sum::default() }),
+            Kind::Histogram => Data::Histogram(Histogram { aggregation_temporality, ..Histogram::default() }),
         };
-        self.metrics.push(Metric { name, description: about.to_owned(), unit: unit.to_owned(), data: Some(data) });
+        self.metrics.push(Metric {
+            name,
+            description: about.to_owned(),
+            unit: unit.to_owned(),
+            data: Some(data),
+            ..Metric::default()
+        });
     }
 
     fn sample(&mut self, _: &str, labels: Labels, value: f64) {
-        let (start_nanos, nanos) = (self.start_nanos, self.nanos);
-        let attributes = labels.iter().map(|(key, value)| wire::text(key, *value)).collect();
+        let value = Some(Value::AsDouble(value));
+        let point = NumberDataPoint { time_unix_nano: self.nanos, value, attributes: attributes(labels), ..Default::default() };
         match self.metrics.last_mut().and_then(|metric| metric.data.as_mut()) {
-            Some(Data::Gauge(gauge)) => {
-                gauge.points.push(NumberPoint { start_nanos: 0, nanos, value: Some(value), attributes });
-            }
-            Some(Data::Sum(sum)) => sum.points.push(NumberPoint { start_nanos, nanos, value: Some(value), attributes }),
+            Some(Data::Gauge(gauge)) => gauge.data_points.push(point),
+            Some(Data::Sum(sum)) => sum.data_points.push(NumberDataPoint { start_time_unix_nano: self.start_nanos, ..point }),
             _ => {}
         }
     }
 
     fn histogram(&mut self, _: &str, labels: Labels, view: &HistogramView) {
         let Some(Data::Histogram(histogram)) = self.metrics.last_mut().and_then(|metric| metric.data.as_mut()) else { return };
-        histogram.points.push(HistogramPoint {
-            start_nanos: self.start_nanos,
-            nanos: self.nanos,
+        histogram.data_points.push(HistogramDataPoint {
+            start_time_unix_nano: self.start_nanos,
+            time_unix_nano: self.nanos,
             count: view.buckets.iter().sum(),
             sum: Some(view.sum.as_secs_f64()),
-            buckets: view.buckets.to_vec(),
-            bounds: BOUNDS_MICROS.iter().map(|micros| *micros as f64 / 1e6).collect(),
-            attributes: labels.iter().map(|(key, value)| wire::text(key, *value)).collect(),
+            bucket_counts: view.buckets.to_vec(),
+            explicit_bounds: BOUNDS_MICROS.iter().map(|micros| *micros as f64 / 1e6).collect(),
+            attributes: attributes(labels),
+            ..Default::default()
         });
     }
 }
@@ -160,13 +178,19 @@ mod tests {
         let metrics = report.into_metrics();
         assert_eq!(metrics.len(), 2);
         let Some(Data::Sum(sum)) = &metrics[0].data else { panic!("{metrics:?}") };
-        assert_eq!((sum.monotonic, sum.temporality, sum.points[0].value), (true, 2, Some(3.0)));
-        assert_eq!(sum.points[0].attributes, [wire::text("b", "x")]);
-        assert!(sum.points[0].start_nanos > 0 && sum.points[0].start_nanos <= sum.points[0].nanos);
+        assert_eq!(
+            (sum.is_monotonic, sum.aggregation_temporality, sum.data_points[0].value),
+            (true, 2, Some(Value::AsDouble(3.0)))
+        );
+        assert_eq!(sum.data_points[0].attributes[0].key, "b");
+        assert!(
+            sum.data_points[0].start_time_unix_nano > 0
+                && sum.data_points[0].start_time_unix_nano <= sum.data_points[0].time_unix_nano
+        );
         let Some(Data::Histogram(histogram)) = &metrics[1].data else { panic!("{metrics:?}") };
-        let point = &histogram.points[0];
-        assert_eq!((point.count, point.buckets.len(), point.bounds.len()), (3, 17, 16));
-        assert_eq!((point.buckets[0], point.buckets[1], point.buckets[16]), (1, 1, 1));
-        assert_eq!((point.bounds[0], point.sum), (0.0001, Some(200.00025)));
+        let point = &histogram.data_points[0];
+        assert_eq!((point.count, point.bucket_counts.len(), point.explicit_bounds.len()), (3, 17, 16));
+        assert_eq!((point.bucket_counts[0], point.bucket_counts[1], point.bucket_counts[16]), (1, 1, 1));
+        assert_eq!((point.explicit_bounds[0], point.sum), (0.0001, Some(200.00025)));
     }
 }

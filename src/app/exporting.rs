@@ -2,13 +2,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use parking_lot::Mutex;
+use opentelemetry_proto::{tonic::resource::v1::Resource, transform::common::tonic::ResourceAttributesWithSchema};
 use tokio::time::MissedTickBehavior;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     admin::Admin,
-    telemetry::{Counts, Options, Outlet, Spans, Tracer, resource, wire::Resource},
+    settings::Settings,
+    telemetry::{Collector, Counts, Options, Signal, SpanPipeline, Tracer},
 };
 
 /// Time that the last spans and metrics get at the end of a drain.
@@ -17,31 +18,33 @@ const FLUSH: Duration = Duration::from_secs(5);
 /// The way out of telemetry; one per process, with or without a collector.
 pub struct Exporting {
     options: Options,
-    outlet: Option<Arc<Outlet>>,
+    metrics: Option<Arc<Collector>>,
     counts: Arc<Counts>,
     tracer: Option<Arc<Tracer>>,
-    spans: Mutex<Option<Spans>>,
+    spans: Option<Arc<SpanPipeline>>,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
 
 impl Exporting {
-    /// Prepares everything; [`begin`](Self::begin) sends.
+    /// Prepares everything; [`begin`](Self::begin) sends. Must be called on a tokio runtime.
     ///
     /// # Errors
     /// What is wrong with the settings' files or headers.
-    pub fn open(options: &Options) -> Result<Self, String> {
-        let counts = Arc::<Counts>::default();
-        let outlet = (!options.endpoint.is_empty()).then(|| Outlet::new(options, counts.clone())).transpose()?.map(Arc::new);
-        let (tracer, spans) = match options.traces.filter(|_| outlet.is_some()) {
-            Some(ratio) => {
-                let (tracer, spans) = Tracer::new(ratio, counts.clone());
-                (Some(tracer), Some(spans))
-            }
-            None => (None, None),
-        };
+    pub fn open(settings: &Settings) -> Result<Self, String> {
+        let (options, counts) = (&settings.telemetry, Arc::<Counts>::default());
+        let collector = |signal| options.target(signal).map(|target| Collector::new(&target, counts.clone())).transpose();
+        let metrics = collector(Signal::Metrics)?.map(Arc::new);
+        let (mut tracer, mut spans) = (None, None);
+        if let Some(collector) = collector(Signal::Traces)?
+            && let Some(sampler) = options.sampler()
+        {
+            let pipeline = Arc::new(SpanPipeline::new(collector, options)?);
+            spans = Some(pipeline.clone());
+            tracer = Some(Tracer::with_sampler(sampler, &settings.advertised_endpoint, move |span| pipeline.record(span)));
+        }
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
-        Ok(Self { options: options.clone(), outlet, counts, tracer, spans: Mutex::new(spans), stop, tasks })
+        Ok(Self { options: options.clone(), metrics, counts, tracer, spans, stop, tasks })
     }
 
     /// What records spans, if they are recorded.
@@ -51,36 +54,43 @@ impl Exporting {
 
     /// Sends from now on, in this node's name.
     pub fn begin(&self, node_id: &str, admin: &Arc<Admin>) {
-        let Some(outlet) = &self.outlet else { return };
-        admin.watch_exports(self.counts.clone());
-        let resource = resource(node_id, &self.options.attributes);
-        if let Some(spans) = self.spans.lock().take() {
-            self.tasks.spawn(send_spans(outlet.clone(), resource.clone(), spans, self.stop.clone()));
+        if self.metrics.is_none() && self.spans.is_none() {
+            return;
         }
-        if self.options.metrics_seconds > 0 {
-            let every = Duration::from_secs(self.options.metrics_seconds);
-            self.tasks.spawn(send_metrics(outlet.clone(), resource, admin.clone(), every, self.stop.clone()));
+        admin.watch_exports(self.counts.clone());
+        let resource = self.options.resource(node_id);
+        if let Some(spans) = &self.spans {
+            spans.set_resource(&resource);
+        }
+        if let Some((collector, every)) = self.metrics.clone().zip(self.options.metrics_interval()) {
+            let resource =
+                Resource { attributes: ResourceAttributesWithSchema::from(&resource).attributes.0, ..Resource::default() };
+            self.tasks.spawn(send_metrics(collector, resource, admin.clone(), every, self.stop.clone()));
         }
     }
 
     /// Sends what is left, for a while. The broker must still be there.
     pub async fn end(&self) {
         self.stop.cancel();
+        if let Some(spans) = self.spans.clone() {
+            self.tasks.spawn_blocking(move || spans.shut_down(2 * FLUSH));
+        }
         self.tasks.close();
         if tokio::time::timeout(FLUSH, self.tasks.wait()).await.is_err() {
-            tracing::warn!("the OTLP collector did not take the last telemetry in time");
+            tracing::warn!("timed out flushing telemetry to the OTLP collector");
         }
     }
 }
 
-async fn send_spans(outlet: Arc<Outlet>, resource: Resource, mut spans: Spans, stop: CancellationToken) {
-    while let Some(batch) = spans.next(&stop).await {
-        outlet.send_spans(&resource, batch).await;
-    }
-}
-
 /// The first report goes out at once, the last when the process stops.
-async fn send_metrics(outlet: Arc<Outlet>, resource: Resource, admin: Arc<Admin>, every: Duration, stop: CancellationToken) {
+#[tracing::instrument(name = "metrics_export", skip_all)]
+async fn send_metrics(
+    collector: Arc<Collector>,
+    resource: Resource,
+    admin: Arc<Admin>,
+    every: Duration,
+    stop: CancellationToken,
+) {
     let mut ticks = tokio::time::interval(every);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -88,7 +98,10 @@ async fn send_metrics(outlet: Arc<Outlet>, resource: Resource, admin: Arc<Admin>
             _ = ticks.tick() => false,
             () = stop.cancelled() => true,
         };
-        outlet.send_metrics(&resource, admin.report().await).await;
+        let sent = collector.send_metrics(&resource, admin.otlp_metrics().await).await;
+        if let Some(delay) = sent.err().and_then(|failed| failed.retry_after) {
+            ticks.reset_after(delay.max(every));
+        }
         if last {
             return;
         }

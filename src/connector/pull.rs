@@ -150,7 +150,7 @@ impl Connector {
             match self.pull_from(&entry, &channel, max_messages, until, search_until).await {
                 Ok(Some(leased)) => {
                     let pulled = self.pulled(&channel, leased);
-                    self.trace_receiving(name, telemetry::parent(), began, &pulled.messages);
+                    self.trace_receiving(name, telemetry::caller(), began, &pulled.messages);
                     return Ok(pulled);
                 }
                 // The subscription changed, which may happen any number of times in a long wait.

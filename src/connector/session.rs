@@ -120,9 +120,9 @@ impl Connector {
             answers_pings: opening.protocol_version > 0,
             closes_at: Instant::now() + self.stream_life(),
         };
-        let parent = telemetry::parent();
+        let parent = telemetry::caller();
         let incoming = incoming.run(opening.request, Box::pin(requests), gone);
-        self.delivery.tasks.spawn(telemetry::under(parent, incoming));
+        self.delivery.tasks.spawn(telemetry::with_caller(parent.clone(), incoming));
         Ok(Outgoing::new(self.clone(), channel, shared, limits, alive, parent).into_stream())
     }
 

@@ -1,12 +1,13 @@
 //! What the use cases tell the tracer, where there is one.
 
 use bytes::Bytes;
+use opentelemetry::trace::SpanContext;
 
 use super::{Connector, Error, SubscriptionEntry, pull::Delivered};
 use crate::{
     broker::Outcome,
     model::{EncodedMessage, SubscriptionName, TopicName},
-    telemetry::{Batch, CREATED_BY, Context, Facts, Operation, Tracer, now_nanos},
+    telemetry::{Batch, CREATED_BY, Context, Facts, Operation, Origin, Tracer, caller, now_nanos},
 };
 
 /// Settling under way: one batch a kind, with what is known of its messages.
@@ -40,22 +41,22 @@ impl Connector {
     }
 
     pub(super) fn trace_sending(&self, topic: &TopicName, messages: &[Bytes]) -> Option<Box<Batch<'_>>> {
-        let created = messages.iter().map(|wire| created(wire));
-        self.tracer()?.begin(Operation::SEND, topic.project(), topic.id(), created)
+        let created = messages.iter().map(|wire| Origin::of(wire));
+        self.tracer()?.start(caller(), Operation::SEND, topic.project(), topic.id(), created)
     }
 
     /// Messages are on their way to a client, below `parent`, since `began`.
     pub(super) fn trace_receiving(
         &self,
         subscription: &SubscriptionName,
-        parent: Option<Context>,
+        parent: Option<SpanContext>,
         began: Option<u64>,
         messages: &[Delivered],
     ) {
         let Some(tracer) = self.tracer().filter(|_| !messages.is_empty()) else { return };
-        let created = messages.iter().map(|delivered| created(&delivered.message));
+        let created = messages.iter().map(|delivered| Origin::of(&delivered.message));
         let (project, id) = (subscription.project(), subscription.id());
-        let Some(batch) = tracer.begin_below(parent, Operation::RECEIVE, project, id, created) else { return };
+        let Some(batch) = tracer.start(parent, Operation::RECEIVE, project, id, created) else { return };
         let batch = match began {
             Some(began) => batch.since(began),
             None => batch,
@@ -100,7 +101,7 @@ pub(super) fn end_settling(settling: Settling<'_>, outcomes: &Result<Vec<Outcome
         let facts = |index: usize| known.get(index).cloned().unwrap_or_default();
         match outcomes {
             Ok(outcomes) if outcomes.iter().all(|outcome| *outcome == Outcome::Done) => batch.end(facts, None),
-            Ok(_) => batch.end(facts, Some(("AckIds", "Not every ack id of the request could be carried out."))),
+            Ok(_) => batch.end(facts, Some(("AckIds", "Some ack IDs in the request failed."))),
             Err(error) => batch.end(facts, Some((&kind(error), &error.to_string()))),
         }
     }

@@ -275,6 +275,12 @@ impl EncodedMessage {
         entries.filter_map(|field| entry(field.value).ok()).filter(|(found, _)| *found == key).map(|(_, value)| value).last()
     }
 
+    /// The ordering key of an unchecked encoding; empty if it has none or one that is too long.
+    pub(crate) fn ordering_key_of(wire: &[u8]) -> &str {
+        let field = fields(wire).filter_map(Result::ok).filter(|field| field.number == 5).last();
+        field.and_then(|field| text(&field).ok()).filter(|key| key.len() <= MAX_ORDERING_KEY_BYTES).unwrap_or_default()
+    }
+
     /// The id and the publish time (milliseconds since the epoch) that [`seal`](Self::seal) put into a stored encoding.
     pub fn sealed(wire: &[u8]) -> Option<(&str, u64)> {
         let (mut id, mut time) = (None, None);

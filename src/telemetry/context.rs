@@ -1,147 +1,73 @@
-//! Which span a call or a message belongs to, as the W3C's Trace Context writes it.
+//! W3C Trace Context in request headers and message attributes.
+
+use std::collections::HashMap;
+
+use http::HeaderMap;
+use opentelemetry::{
+    Context,
+    propagation::TextMapPropagator,
+    trace::{SpanContext, TraceContextExt},
+};
+use opentelemetry_http::HeaderInjector;
+use opentelemetry_sdk::propagation::TraceContextPropagator;
 
 /// The attribute in which Google's clients write the context that a message was created in.
 pub const CREATED_BY: &str = "googclient_traceparent";
-
-/// Length of `00-{trace id}-{span id}-{flags}`.
-const LENGTH: usize = 55;
-
-/// A place in a trace.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Context {
-    pub trace_id: [u8; 16],
-    pub span_id: [u8; 8],
-    /// The trace is being recorded.
-    pub sampled: bool,
-}
+/// The attribute with the `tracestate` of that context.
+pub(super) const CREATED_BY_STATE: &str = "googclient_tracestate";
+/// The longest `tracestate` that is kept; the standard asks for at least this much.
+const MAX_STATE_BYTES: usize = 512;
 
 tokio::task_local! {
-    static PARENT: Context;
+    static CALLER: SpanContext;
 }
 
-/// Runs a future as a part of what its caller does.
-pub async fn under<F: Future>(parent: Option<Context>, future: F) -> F::Output {
-    match parent {
-        Some(parent) => PARENT.scope(parent, future).await,
+/// Runs a future as part of the caller's trace.
+pub(crate) async fn with_caller<F: Future>(caller: Option<SpanContext>, future: F) -> F::Output {
+    match caller {
+        Some(caller) => CALLER.scope(caller, future).await,
         None => future.await,
     }
 }
 
-/// What the caller said this is a part of.
-pub fn parent() -> Option<Context> {
-    PARENT.try_with(|parent| *parent).ok()
+/// The span that the current request named in its headers.
+pub(crate) fn caller() -> Option<SpanContext> {
+    CALLER.try_with(SpanContext::clone).ok()
 }
 
-impl Context {
-    /// Reads a `traceparent`. What is none is passed over, as the standard asks.
-    pub fn parse(text: &str) -> Option<Self> {
-        let (known, rest) = text.as_bytes().split_at_checked(LENGTH)?;
-        let [version, trace_id, span_id, flags] =
-            <[&[u8]; 4]>::try_from(known.split(|byte| *byte == b'-').collect::<Vec<_>>()).ok()?;
-        let version = hex::<1>(version)?[0];
-        // Later versions may go on after a hyphen; 255 is forbidden.
-        let whole = if version == 0 { rest.is_empty() } else { rest.is_empty() || rest[0] == b'-' };
-        let (trace_id, span_id, flags) = (hex::<16>(trace_id)?, hex::<8>(span_id)?, hex::<1>(flags)?[0]);
-        (whole && version != 255 && trace_id != [0; 16] && span_id != [0; 8]).then_some(Self {
-            trace_id,
-            span_id,
-            sampled: flags & 1 == 1,
-        })
-    }
-
-    /// A trace that begins here.
-    pub(super) fn root(sampled: bool) -> Self {
-        Self { trace_id: random(), span_id: random(), sampled }
-    }
-
-    /// A span below this one.
-    pub(super) fn child(&self) -> Self {
-        Self { span_id: random(), ..*self }
-    }
-
-    /// The text of a `traceparent`.
-    pub fn traceparent(&self) -> String {
-        let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-        format!("00-{}-{}-{:02x}", hex(&self.trace_id), hex(&self.span_id), u8::from(self.sampled))
-    }
-}
-
-/// Random bytes that are not all zero, which would be no id.
-fn random<const N: usize>() -> [u8; N]
-where
-    [u8; N]: Default,
-    rand::distr::StandardUniform: rand::distr::Distribution<[u8; N]>,
-{
-    loop {
-        let id: [u8; N] = rand::random();
-        if id.iter().any(|byte| *byte != 0) {
-            return id;
-        }
-    }
-}
-
-/// Lower-case hexadecimal digits.
-fn hex<const N: usize>(digits: &[u8]) -> Option<[u8; N]> {
-    let value = |digit: u8| match digit {
-        b'0'..=b'9' => Some(digit - b'0'),
-        b'a'..=b'f' => Some(digit - b'a' + 10),
-        _ => None,
-    };
-    let mut bytes = [0; N];
-    if digits.len() != 2 * N {
+/// An invalid `traceparent` gives `None`, and an invalid `tracestate` is left out.
+pub(super) fn parse<'s>(traceparent: &str, tracestate: impl IntoIterator<Item = &'s str>) -> Option<SpanContext> {
+    // The propagator does not check the lengths of the fields.
+    if !traceparent.split('-').take(4).map(str::len).eq([2, 32, 16, 2]) {
         return None;
     }
-    for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
-        *byte = value(pair[0])? * 16 + value(pair[1])?;
-    }
-    Some(bytes)
+    let mut bytes = 0;
+    let members = tracestate.into_iter().flat_map(|list| list.split(',')).map(str::trim).filter(|member| !member.is_empty());
+    let members = members.take_while(|member| {
+        bytes += member.len() + 1;
+        bytes <= MAX_STATE_BYTES + 1
+    });
+    let state = members.collect::<Vec<_>>().join(",");
+    let fields = HashMap::from([("traceparent".to_owned(), traceparent.to_owned()), ("tracestate".to_owned(), state)]);
+    let context = TraceContextPropagator::new().extract_with_context(&Context::new(), &fields);
+    Some(context.span().span_context().clone()).filter(SpanContext::is_valid)
 }
 
-#[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use super::*;
+pub(crate) fn extract(headers: &HeaderMap) -> Option<SpanContext> {
+    parse(
+        headers.get("traceparent")?.to_str().ok()?,
+        headers.get_all("tracestate").iter().filter_map(|value| value.to_str().ok()),
+    )
+}
 
-    const GOOD: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
-
-    #[test]
-    fn a_traceparent_is_read_and_written() {
-        let context = Context::parse(GOOD).unwrap();
-        assert!(context.sampled);
-        assert_eq!((context.trace_id[0], context.span_id[7]), (0x0a, 0x31));
-        assert_eq!(context.traceparent(), GOOD);
-        assert!(!Context::parse(&GOOD.replace("-01", "-00")).unwrap().sampled);
-        // A later version with more at its end, and flags that are not known yet.
-        assert!(Context::parse(&format!("{}-more", GOOD.replacen("00", "01", 1).replace("-01", "-ff"))).unwrap().sampled);
-    }
-
-    #[test]
-    fn what_is_no_traceparent_is_passed_over() {
-        let zeros = |count| "0".repeat(count);
-        for text in [
-            "",
-            "x",
-            &GOOD[..54],
-            &format!("{GOOD}-more"),
-            &format!("{GOOD}0"),
-            &GOOD.replacen("00", "ff", 1),
-            &GOOD.to_uppercase(),
-            &GOOD.replace('-', "_"),
-            &format!("00-{}-b7ad6b7169203331-01", zeros(32)),
-            &format!("00-0af7651916cd43dd8448eb211c80319c-{}-01", zeros(16)),
-            &format!("é{}", &GOOD[2..]),
-        ] {
-            assert_eq!(Context::parse(text), None, "{text}");
+/// Adds the trace headers, unless there is a `traceparent` already.
+pub(crate) fn inject(span: SpanContext, headers: &mut HeaderMap) {
+    if !headers.contains_key("traceparent") {
+        let mut own = HeaderMap::new();
+        TraceContextPropagator::new()
+            .inject_context(&Context::new().with_remote_span_context(span), &mut HeaderInjector(&mut own));
+        for (name, value) in own.iter().filter(|(_, value)| !value.is_empty()) {
+            headers.entry(name).or_insert_with(|| value.clone());
         }
-    }
-
-    #[tokio::test]
-    async fn a_future_knows_what_it_is_a_part_of() {
-        let context = Context::parse(GOOD).unwrap();
-        assert_eq!(under(Some(context), async { parent() }).await, Some(context));
-        assert_eq!(under(None, async { parent() }).await, None);
-        let child = context.child();
-        assert_eq!((child.trace_id, child.sampled), (context.trace_id, true));
-        assert_ne!(child.span_id, context.span_id);
     }
 }

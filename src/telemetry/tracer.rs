@@ -2,35 +2,33 @@
 //!
 //! An operation has a span of its own, below what its caller says, if the caller's trace is recorded or, where the caller
 //! says nothing, by chance. Beside it, each message whose creator's trace is recorded has a span in that trace.
+//!
+//! The SDK's sampler decides first, and span data is only built when an operation ends. `SdkTracer` needs the name and the
+//! attributes before it samples, and exports the spans of cancelled operations.
 
 use std::{
     collections::{HashMap, VecDeque},
     hash::{DefaultHasher, Hash, Hasher},
     sync::Arc,
-    time::Duration,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use bytes::Bytes;
+use opentelemetry::{
+    KeyValue,
+    trace::{Link, SpanContext, SpanId, SpanKind, Status, TraceContextExt, TraceFlags},
+};
+use opentelemetry_sdk::trace::{IdGenerator, RandomIdGenerator, SamplingDecision, ShouldSample, SpanData};
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
 
-use super::{
-    Counts,
-    context::{Context, parent},
-    now_nanos,
-    wire::{self, Link, Span, Status, number, text},
-};
-use crate::model::meter::add;
+use super::context::{self, CREATED_BY, CREATED_BY_STATE};
+use crate::model::EncodedMessage;
 
-/// Finished spans that wait to be sent; a span takes about 1 KiB.
-const QUEUE_SPANS: usize = 8192;
-/// Spans of one request to the collector, and how long the first of them waits for others.
-const BATCH_SPANS: usize = 512;
-const BATCH_WAIT: Duration = Duration::from_millis(500);
 /// Links of one span, as OpenTelemetry bounds them.
 const MAX_LINKS: usize = 128;
 /// Deliveries whose spans are remembered for the settling to come; the oldest is forgotten first. One takes about 150 bytes.
 const REMEMBERED: usize = 65_536;
+/// A delivery counts once more for each this many bytes of ordering key and `tracestate`.
+const REMEMBERED_BYTES: usize = 256;
 
 /// What is done with messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,16 +36,19 @@ pub struct Operation {
     name: &'static str,
     /// One of the conventions' types.
     kind: &'static str,
-    span_kind: i32,
 }
 
 impl Operation {
-    pub const SEND: Self = Self { name: "send", kind: "send", span_kind: wire::SPAN_SERVER };
-    pub const RECEIVE: Self = Self { name: "receive", kind: "receive", span_kind: wire::SPAN_SERVER };
-    pub const PUSH: Self = Self { name: "push", kind: "send", span_kind: wire::SPAN_CLIENT };
-    pub const ACK: Self = Self { name: "ack", kind: "settle", span_kind: wire::SPAN_SERVER };
-    pub const NACK: Self = Self { name: "nack", kind: "settle", span_kind: wire::SPAN_SERVER };
-    pub const MODACK: Self = Self { name: "modack", kind: "settle", span_kind: wire::SPAN_SERVER };
+    pub const SEND: Self = Self { name: "send", kind: "send" };
+    pub const RECEIVE: Self = Self { name: "receive", kind: "receive" };
+    pub const PUSH: Self = Self { name: "push", kind: "send" };
+    pub const ACK: Self = Self { name: "ack", kind: "settle" };
+    pub const NACK: Self = Self { name: "nack", kind: "settle" };
+    pub const MODACK: Self = Self { name: "modack", kind: "settle" };
+
+    fn span_kind(self) -> SpanKind {
+        if self == Self::PUSH { SpanKind::Client } else { SpanKind::Server }
+    }
 }
 
 /// What is known of one message at the end of an operation.
@@ -59,33 +60,52 @@ pub struct Facts {
     pub delivery_attempt: u32,
 }
 
+/// A traced message as it enters an operation.
+#[derive(Debug, Clone)]
+pub(crate) struct Origin {
+    /// The parent of the message's span.
+    pub(super) span: SpanContext,
+    pub(super) ordering_key: String,
+}
+
+impl Origin {
+    /// Reads the creation context from the attributes of an encoded message.
+    pub(crate) fn of(wire: &[u8]) -> Option<Self> {
+        let attribute = |key| EncodedMessage::attribute_of(wire, key);
+        let span = context::parse(attribute(CREATED_BY)?, attribute(CREATED_BY_STATE))?;
+        Some(Self { span, ordering_key: EncodedMessage::ordering_key_of(wire).to_owned() })
+    }
+}
+
 /// Records spans. One per process that traces.
-#[derive(Debug)]
 pub struct Tracer {
-    /// A trace that begins here is recorded when a random number is not above this; none records none of them.
-    threshold: Option<u64>,
-    queue: mpsc::Sender<Span>,
-    counts: Arc<Counts>,
+    sampler: Box<dyn ShouldSample>,
+    record: Box<dyn Fn(SpanData) + Send + Sync>,
+    /// Attributes of every span.
+    attributes: Vec<KeyValue>,
     remembered: Mutex<Remembered>,
 }
 
-/// Finished spans on their way out.
-pub struct Spans {
-    queue: mpsc::Receiver<Span>,
+impl std::fmt::Debug for Tracer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Tracer").field("sampler", &self.sampler).finish_non_exhaustive()
+    }
 }
 
 /// Deliveries by the hash of their ack ids.
 #[derive(Debug, Default)]
 struct Remembered {
-    deliveries: HashMap<u64, (Context, Facts)>,
+    deliveries: HashMap<u64, (Origin, Facts)>,
     order: VecDeque<u64>,
 }
 
 impl Remembered {
-    fn keep(&mut self, ack_id: &str, context: Context, facts: Facts) {
+    fn keep(&mut self, ack_id: &str, origin: Origin, facts: Facts) {
         let key = hash(ack_id);
-        if self.deliveries.insert(key, (context, facts)).is_none() {
-            self.order.push_back(key);
+        let state = origin.span.trace_state().into_iter().map(|(key, value)| key.len() + value.len() + size_of::<[String; 2]>());
+        let weight = 1 + (origin.ordering_key.len() + state.sum::<usize>()) / REMEMBERED_BYTES;
+        if self.deliveries.insert(key, (origin, facts)).is_none() {
+            self.order.extend(std::iter::repeat_n(key, weight));
         }
         // What was settled is still in the order, so that this also bounds it.
         while self.order.len() > REMEMBERED {
@@ -103,50 +123,53 @@ fn hash(ack_id: &str) -> u64 {
 }
 
 impl Tracer {
-    /// `ratio` is the part of the traces begun here that are recorded, 0 to 1.
-    pub fn new(ratio: f64, counts: Arc<Counts>) -> (Arc<Self>, Spans) {
-        let (sender, receiver) = mpsc::channel(QUEUE_SPANS);
-        // A float beyond the range becomes the largest number.
-        let threshold = (ratio > 0.0).then_some((ratio * u64::MAX as f64) as u64);
-        (Arc::new(Self { threshold, queue: sender, counts, remembered: Mutex::default() }), Spans { queue: receiver })
+    /// `server` is the `host:port` that clients connect to, or empty. `record` receives the finished spans.
+    pub(crate) fn with_sampler(
+        sampler: Box<dyn ShouldSample>,
+        server: &str,
+        record: impl Fn(SpanData) + Send + Sync + 'static,
+    ) -> Arc<Self> {
+        let mut attributes = vec![KeyValue::new("messaging.system", "gcp_pubsub")];
+        if let Some((host, Ok(port))) = server.rsplit_once(':').map(|(host, port)| (host, port.parse::<i64>())) {
+            attributes.push(KeyValue::new("server.address", host.trim_matches(['[', ']']).to_owned()));
+            attributes.push(KeyValue::new("server.port", port));
+        }
+        Arc::new(Self { sampler, record: Box::new(record), attributes, remembered: Mutex::default() })
     }
 
-    /// An operation on messages of a topic or a subscription begins. `created` has the creator's context of each message. None
-    /// when nothing of it is recorded.
-    pub fn begin(
+    /// The context of a new span, if it is sampled.
+    fn sample(&self, parent: Option<&SpanContext>, operation: Operation) -> Option<SpanContext> {
+        let ids = RandomIdGenerator::default();
+        let trace_id = parent.map_or_else(|| ids.new_trace_id(), SpanContext::trace_id);
+        let parent = parent.map(|parent| opentelemetry::Context::new().with_remote_span_context(parent.clone()));
+        let result = self.sampler.should_sample(parent.as_ref(), trace_id, operation.name, &operation.span_kind(), &[], &[]);
+        (result.decision == SamplingDecision::RecordAndSample)
+            .then(|| SpanContext::new(trace_id, ids.new_span_id(), TraceFlags::SAMPLED, false, result.trace_state))
+    }
+
+    /// Starts an operation on a topic or a subscription, with one origin per message. Returns `None` if nothing is sampled.
+    pub(crate) fn start(
         &self,
+        parent: Option<SpanContext>,
         operation: Operation,
         project: &str,
         destination: &str,
-        created: impl IntoIterator<Item = Option<Context>>,
-    ) -> Option<Box<Batch<'_>>> {
-        self.begin_below(parent(), operation, project, destination, created)
-    }
-
-    /// The same where the caller's context was kept.
-    pub fn begin_below(
-        &self,
-        parent: Option<Context>,
-        operation: Operation,
-        project: &str,
-        destination: &str,
-        created: impl IntoIterator<Item = Option<Context>>,
+        origins: impl IntoIterator<Item = Option<Origin>>,
     ) -> Option<Box<Batch<'_>>> {
         let (mut count, mut messages) = (0, Vec::new());
-        for created in created {
-            if let Some(created) = created.filter(|created| created.sampled) {
-                messages.push(Traced { index: count, created, own: created.child() });
+        for origin in origins {
+            if let Some(origin) = origin
+                && let Some(own) = self.sample(Some(&origin.span), operation)
+            {
+                messages.push(Traced { index: count, origin, own });
             }
             count += 1;
         }
-        let call = match parent {
-            Some(parent) => parent.sampled.then(|| parent.child()),
-            None => self.threshold.filter(|threshold| rand::random::<u64>() <= *threshold).map(|_| Context::root(true)),
-        };
+        let call = self.sample(parent.as_ref(), operation);
         if call.is_none() && messages.is_empty() {
             return None;
         }
-        let began = now_nanos();
+        let began = SystemTime::now();
         Some(Box::new(Batch {
             tracer: self,
             operation,
@@ -185,13 +208,10 @@ impl Tracer {
             });
             found.collect()
         };
-        (!created.is_empty()).then(|| self.begin(operation, project, subscription, created)).flatten().map(|batch| (batch, facts))
-    }
-
-    fn finish(&self, span: Span) {
-        if self.queue.try_send(span).is_err() {
-            add(&self.counts.dropped, 1);
-        }
+        (!created.is_empty())
+            .then(|| self.start(context::caller(), operation, project, subscription, created))
+            .flatten()
+            .map(|batch| (batch, facts))
     }
 }
 
@@ -199,8 +219,8 @@ impl Tracer {
 struct Traced {
     /// Its place in the operation.
     index: usize,
-    created: Context,
-    own: Context,
+    origin: Origin,
+    own: SpanContext,
 }
 
 /// An operation under way. Dropped without an [`end`](Self::end) it leaves no spans.
@@ -209,10 +229,10 @@ pub struct Batch<'t> {
     operation: Operation,
     project: String,
     destination: String,
-    began: u64,
-    call_began: u64,
-    parent: Option<Context>,
-    call: Option<Context>,
+    began: SystemTime,
+    call_began: SystemTime,
+    parent: Option<SpanContext>,
+    call: Option<SpanContext>,
     messages: Vec<Traced>,
     count: usize,
 }
@@ -220,20 +240,21 @@ pub struct Batch<'t> {
 impl Batch<'_> {
     /// The call began earlier than its messages were there.
     pub fn since(mut self: Box<Self>, began: u64) -> Box<Self> {
-        self.call_began = began;
+        self.call_began = UNIX_EPOCH + Duration::from_nanos(began);
         self
     }
 
     /// What another process that takes part should take for its parent.
-    pub fn context(&self) -> Option<Context> {
-        self.messages.first().map(|message| message.own).or(self.call)
+    pub(crate) fn span_context(&self) -> Option<SpanContext> {
+        self.messages.first().map(|message| &message.own).or(self.call.as_ref()).cloned()
     }
 
     /// Remembers deliveries until they are settled; `ack_id` is that of the message at an index.
     pub fn remember<'i>(&self, ack_id: impl Fn(usize) -> &'i str, facts: impl Fn(usize) -> Facts) {
         let mut remembered = self.tracer.remembered.lock();
         for message in &self.messages {
-            remembered.keep(ack_id(message.index), message.own, facts(message.index));
+            let origin = Origin { span: message.own.clone(), ordering_key: message.origin.ordering_key.clone() };
+            remembered.keep(ack_id(message.index), origin, facts(message.index));
         }
     }
 
@@ -241,93 +262,66 @@ impl Batch<'_> {
     // Boxed from its beginning, so that calls of which nothing is recorded carry no more than a pointer.
     #[allow(clippy::boxed_local)]
     pub fn end(self: Box<Self>, facts: impl Fn(usize) -> Facts, error: Option<(&str, &str)>) {
-        let end = now_nanos();
+        let end = SystemTime::now();
         for message in &self.messages {
             let facts = facts(message.index);
-            let mut span = self.span(&message.own, Some(&message.created), end, error);
+            let mut span = self.span(&message.own, Some(&message.origin.span), end, error);
             if !facts.message_id.is_empty() {
-                span.attributes.push(text("messaging.message.id", facts.message_id));
+                span.attributes.push(KeyValue::new("messaging.message.id", facts.message_id));
             }
             if facts.delivery_attempt > 0 {
                 let key = "messaging.gcp_pubsub.message.delivery_attempt";
-                span.attributes.push(number(key, i64::from(facts.delivery_attempt)));
+                span.attributes.push(KeyValue::new(key, i64::from(facts.delivery_attempt)));
             }
-            span.links.extend(self.call.as_ref().map(link));
-            self.tracer.finish(span);
+            if !message.origin.ordering_key.is_empty() {
+                span.attributes
+                    .push(KeyValue::new("messaging.gcp_pubsub.message.ordering_key", message.origin.ordering_key.clone()));
+            }
+            span.links.links.extend(self.call.clone().map(Link::with_context));
+            (self.tracer.record)(span);
         }
         if let Some(call) = &self.call {
             let mut span = self.span(call, self.parent.as_ref(), end, error);
-            span.start_nanos = self.call_began;
-            span.attributes.push(number("messaging.batch.message_count", self.count as i64));
-            span.links = self.messages.iter().take(MAX_LINKS).map(|message| link(&message.created)).collect();
-            span.dropped_links = self.messages.len().saturating_sub(MAX_LINKS) as u32;
-            self.tracer.finish(span);
+            span.start_time = self.call_began;
+            // The conventions reserve the count for operations that can carry several messages.
+            if self.operation != Operation::PUSH {
+                span.attributes.push(KeyValue::new("messaging.batch.message_count", self.count as i64));
+            }
+            span.links.links =
+                self.messages.iter().take(MAX_LINKS).map(|message| Link::with_context(message.origin.span.clone())).collect();
+            span.links.dropped_count = self.messages.len().saturating_sub(MAX_LINKS) as u32;
+            (self.tracer.record)(span);
         }
     }
 
-    fn span(&self, own: &Context, parent: Option<&Context>, end: u64, error: Option<(&str, &str)>) -> Span {
-        let Operation { name, kind, span_kind } = self.operation;
+    fn span(&self, own: &SpanContext, parent: Option<&SpanContext>, end: SystemTime, error: Option<(&str, &str)>) -> SpanData {
+        let Operation { name, kind } = self.operation;
         let mut attributes = vec![
-            text("messaging.system", "gcp_pubsub"),
-            text("messaging.operation.name", name),
-            text("messaging.operation.type", kind),
-            text("messaging.destination.name", self.destination.as_str()),
-            text("gcp.project_id", self.project.as_str()),
+            KeyValue::new("messaging.operation.name", name),
+            KeyValue::new("messaging.operation.type", kind),
+            KeyValue::new("messaging.destination.name", self.destination.clone()),
+            KeyValue::new("gcp.project_id", self.project.clone()),
         ];
         if self.operation != Operation::SEND {
-            attributes.push(text("messaging.destination.subscription.name", self.destination.as_str()));
+            attributes.push(KeyValue::new("messaging.destination.subscription.name", self.destination.clone()));
         }
-        attributes.extend(error.map(|(kind, _)| text("error.type", kind)));
-        let remote = if parent.is_some() { wire::FLAG_REMOTE } else { 0 };
-        Span {
-            trace_id: Bytes::copy_from_slice(&own.trace_id),
-            span_id: Bytes::copy_from_slice(&own.span_id),
-            parent_span_id: parent.map_or_else(Bytes::new, |parent| Bytes::copy_from_slice(&parent.span_id)),
-            name: format!("{name} {}", self.destination),
-            kind: span_kind,
-            start_nanos: self.began,
-            end_nanos: end.max(self.began),
+        attributes.extend(error.map(|(kind, _)| KeyValue::new("error.type", kind.to_owned())));
+        attributes.extend_from_slice(&self.tracer.attributes);
+        SpanData {
+            span_context: own.clone(),
+            parent_span_id: parent.map_or(SpanId::INVALID, SpanContext::span_id),
+            parent_span_is_remote: parent.is_some_and(SpanContext::is_remote),
+            span_kind: self.operation.span_kind(),
+            name: format!("{name} {}", self.destination).into(),
+            start_time: self.began,
+            end_time: end.max(self.began),
             attributes,
-            links: Vec::new(),
-            dropped_links: 0,
-            status: error.map(|(_, message)| Status { message: message.to_owned(), code: wire::STATUS_ERROR }),
-            flags: wire::FLAG_SAMPLED | wire::FLAG_REMOTE_IS_KNOWN | remote,
+            dropped_attributes_count: 0,
+            events: Default::default(),
+            links: Default::default(),
+            status: error.map_or(Status::Unset, |(_, message)| Status::error(message.to_owned())),
+            instrumentation_scope: super::scope(),
         }
-    }
-}
-
-fn link(context: &Context) -> Link {
-    Link {
-        trace_id: Bytes::copy_from_slice(&context.trace_id),
-        span_id: Bytes::copy_from_slice(&context.span_id),
-        flags: u32::from(context.sampled),
-    }
-}
-
-impl Spans {
-    /// The next spans to send together; none once there are no more and `ended` is set.
-    pub async fn next(&mut self, ended: &tokio_util::sync::CancellationToken) -> Option<Vec<Span>> {
-        let mut batch = Vec::new();
-        let first = tokio::select! {
-            biased;
-            first = self.queue.recv() => first?,
-            () = ended.cancelled() => return None,
-        };
-        batch.push(first);
-        let until = tokio::time::sleep(BATCH_WAIT);
-        tokio::pin!(until);
-        while batch.len() < BATCH_SPANS {
-            tokio::select! {
-                biased;
-                more = self.queue.recv() => match more {
-                    Some(span) => batch.push(span),
-                    None => break,
-                },
-                () = &mut until => break,
-                () = ended.cancelled() => break,
-            }
-        }
-        Some(batch)
     }
 }
 
@@ -336,9 +330,20 @@ impl Spans {
 mod tests {
     use std::sync::atomic::Ordering::Relaxed;
 
+    use bytes::Bytes;
     use tokio_util::sync::CancellationToken;
 
-    use super::{super::under, *};
+    use super::*;
+    use crate::telemetry::{
+        Context, Counts, Spans,
+        pipeline::QUEUE_SPANS,
+        under,
+        wire::{self, Span, Status, number, text},
+    };
+
+    fn root(sampled: bool) -> Context {
+        Context { trace_id: rand::random(), span_id: rand::random(), sampled }
+    }
 
     async fn spans(mut spans: Spans) -> Vec<Span> {
         let ended = CancellationToken::new();
@@ -358,8 +363,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_caller_decides_whether_its_call_is_recorded_and_chance_only_where_it_does_not() {
-        for (ratio, parent, expected) in
-            [(0.0, None, 0), (1.0, None, 1), (0.0, Some(Context::root(true)), 1), (1.0, Some(Context::root(false)), 0)]
+        for (ratio, parent, expected) in [(0.0, None, 0), (1.0, None, 1), (0.0, Some(root(true)), 1), (1.0, Some(root(false)), 0)]
         {
             let (tracer, queue, _) = tracer(ratio);
             under(parent, async {
@@ -381,10 +385,9 @@ mod tests {
     #[tokio::test]
     async fn a_message_of_a_recorded_trace_has_a_span_in_it_from_delivery_to_settling() {
         let (tracer, queue, _) = tracer(0.0);
-        let created = Context::root(true);
+        let created = root(true);
         let facts = |_| Facts { message_id: "7".into(), delivery_attempt: 2 };
-        let batch =
-            tracer.begin(Operation::RECEIVE, "shop", "billing", [None, Some(created), Some(Context::root(false))]).unwrap();
+        let batch = tracer.begin(Operation::RECEIVE, "shop", "billing", [None, Some(created), Some(root(false))]).unwrap();
         batch.remember(|index| ["a", "b", "c"][index], facts);
         batch.end(facts, None);
         for (operation, expected) in [(Operation::MODACK, true), (Operation::ACK, true), (Operation::ACK, false)] {
@@ -418,7 +421,11 @@ mod tests {
     fn what_is_remembered_is_bounded() {
         let mut remembered = Remembered::default();
         for number in 0..REMEMBERED + 10 {
-            remembered.keep(&number.to_string(), Context::root(true), Facts::default());
+            remembered.keep(
+                &number.to_string(),
+                Origin { span: SpanContext::NONE, ordering_key: String::new() },
+                Facts::default(),
+            );
         }
         assert_eq!((remembered.deliveries.len(), remembered.order.len()), (REMEMBERED, REMEMBERED));
         assert!(!remembered.deliveries.contains_key(&hash("9")) && remembered.deliveries.contains_key(&hash("10")));

@@ -1,5 +1,4 @@
-//! The messages of OTLP 1.x that are sent, with the fields that are used. Source: the public protocol definition; a test
-//! has the official bindings read them.
+//! The OTLP message types that release 0.1.0 made public. The server itself uses those of opentelemetry-proto.
 
 use bytes::Bytes;
 use prost::{Message, Oneof};

@@ -34,6 +34,11 @@ tests_on! { [embedded Embedded, redis Redis, redis_cluster RedisCluster]
     metrics_are_those_of_the_metrics_page
 }
 for_one_backend!(
+    the_standard_variables_work_without_settings,
+    settings_override_the_standard_variables,
+    tracestate_and_the_conventional_attributes_are_kept,
+    a_throttling_collector_gets_its_delay,
+    spans_beyond_the_queue_are_counted_as_dropped,
     a_call_is_a_part_of_what_its_header_says,
     a_call_that_fails_has_a_span_that_says_why,
     a_push_is_followed_into_the_endpoint,
@@ -93,7 +98,7 @@ async fn a_message_is_followed_in_its_creator_s_trace_from_publish_to_ack(backen
         assert_eq!(text(span, "messaging.message.id").unwrap(), ids[2]);
         assert_eq!(text(span, "gcp.project_id").unwrap(), api.project);
         assert_eq!(span.kind(), SpanKind::Server);
-        assert!(span.start_time_unix_nano <= span.end_time_unix_nano && span.status.is_none(), "{span:?}");
+        assert!(span.start_time_unix_nano <= span.end_time_unix_nano && span.status.as_ref().unwrap().code == 0, "{span:?}");
     }
     let operations: Vec<_> = spans.iter().map(|span| text(span, "messaging.operation.type").unwrap()).collect();
     assert_eq!(operations, ["send", "receive", "settle", "settle", "receive", "settle"]);
@@ -194,7 +199,7 @@ async fn a_push_is_followed_into_the_endpoint(backend: Backend) {
         assert_eq!((span.kind(), hex(&span.parent_span_id).as_str()), (SpanKind::Client, "b7ad6b7169203331"));
     }
     assert_eq!(text(&spans[1], "error.type").unwrap(), "remote_server_5xx");
-    assert!(spans[2].status.is_none());
+    assert_eq!(spans[2].status.as_ref().unwrap().code, 0);
 }
 
 async fn chance_decides_where_no_client_does(backend: Backend) {
@@ -253,7 +258,7 @@ async fn a_collector_that_is_away_costs_no_call(backend: Backend) {
     fixture.nodes[0].terminate();
     assert!(fixture.nodes[0].wait(SOON).is_some_and(|status| status.success()));
     assert!(since.elapsed() < Duration::from_secs(12), "{:?}", since.elapsed());
-    assert!(fixture.nodes[0].log_tail().contains("the OTLP collector does not take telemetry"));
+    assert!(fixture.nodes[0].log_tail().contains("OTLP export failed"));
 }
 
 async fn a_refusal_that_passes_loses_no_span(backend: Backend) {
@@ -407,4 +412,143 @@ async fn a_collector_with_tls_and_a_password_is_spoken_to(backend: Backend) {
         assert_eq!(collector.header("x-tenant").unwrap(), "a");
         assert!(!fixture.nodes[0].log_tail().contains("aGk6aGk="));
     }
+}
+
+const PROTOCOLS: [(Protocol, &str, &str); 2] = [(Protocol::Grpc, "grpc", "grpc"), (Protocol::Http, "http", "http/protobuf")];
+
+/// `variables` are `NAME=value` items separated by spaces.
+fn start_with_variables(backend: Backend, settings: &[(&str, &str)], variables: &str) -> Fixture {
+    Fixture::try_start_in(backend, settings, |_| format!("env {variables}").split(' ').map(str::to_owned).collect()).unwrap()
+}
+
+fn traced() -> landline::api::proto::pubsub::PubsubMessage {
+    message("traced").attribute("googclient_traceparent", CREATED)
+}
+
+async fn the_standard_variables_work_without_settings(backend: Backend) {
+    for (protocol, _, name) in PROTOCOLS {
+        let collector = Collector::start(protocol).await;
+        let variables = format!(
+            "OTEL_EXPORTER_OTLP_ENDPOINT={}/ OTEL_EXPORTER_OTLP_PROTOCOL={name} OTEL_EXPORTER_OTLP_HEADERS=x-key=a%20b \
+             OTEL_SERVICE_NAME=bus OTEL_RESOURCE_ATTRIBUTES=service.name=other,team=a%2Cb OTEL_METRIC_EXPORT_INTERVAL=200 \
+             OTEL_TRACES_SAMPLER=parentbased_traceidratio OTEL_TRACES_SAMPLER_ARG=0",
+            collector.url()
+        );
+        let fixture = start_with_variables(backend, &[], &variables);
+        let api = fixture.api().await;
+        api.publish(&api.create_topic("unsampled").await, [message("m")]).await;
+        api.publish(&api.create_topic("orders").await, [traced()]).await;
+        spans(&collector, &["send orders"]).await;
+        eventually("several metric exports", SOON, async || collector.reports() >= 3).await;
+        assert_eq!(collector.header("x-key").unwrap(), "a b");
+        assert_eq!(["service.name", "team"].map(|key| collector.resource(key).unwrap()), ["bus", "a,b"]);
+    }
+}
+
+async fn settings_override_the_standard_variables(backend: Backend) {
+    for (protocol, name, _) in PROTOCOLS {
+        let (collector, other) = (Collector::start(protocol).await, Collector::start(protocol).await);
+        let variables = format!(
+            "OTEL_EXPORTER_OTLP_ENDPOINT={} OTEL_EXPORTER_OTLP_HEADERS=x-key=other,x-secret=other OTEL_SERVICE_NAME=other \
+             OTEL_TRACES_SAMPLER=always_off OTEL_METRIC_EXPORT_INTERVAL=200",
+            other.url()
+        );
+        let url = collector.url();
+        let settings = [
+            ("OTLP_ENDPOINT", url.as_str()),
+            ("OTLP_PROTOCOL", name),
+            ("OTLP_HEADERS", "x-key=100%25"),
+            ("OTLP_TRACES", "1"),
+            ("OTLP_METRICS_SECONDS", "0"),
+            ("OTLP_RESOURCE_ATTRIBUTES", "service.name=own"),
+        ];
+        let fixture = start_with_variables(backend, &settings, &variables);
+        let api = fixture.api().await;
+        api.publish(&api.create_topic("orders").await, [message("m")]).await;
+        spans(&collector, &["send orders"]).await;
+        assert_eq!((collector.header("x-key").as_deref(), collector.header("x-secret")), (Some("100%25"), None));
+        assert_eq!(collector.resource("service.name").unwrap(), "own");
+        assert_eq!((collector.reports(), other.arrivals().len()), (0, 0));
+    }
+}
+
+async fn tracestate_and_the_conventional_attributes_are_kept(backend: Backend) {
+    let (collector, sink) = (Collector::start(Protocol::Grpc).await, Sink::start().await);
+    let fixture = start(backend, &collector, &[("OTLP_TRACES", "0"), ("ADVERTISED_ENDPOINT", "pubsub.example:443")]).await;
+    let api = fixture.api().await;
+    let (topic, subscription) = api.pair().await;
+    let push = PushConfig { push_endpoint: sink.url("/"), ..Default::default() };
+    api.create_subscription_with("pushed", &topic, |s| s.push_config = Some(push)).await;
+    let mut ordered = traced().attribute("googclient_tracestate", "a=1, b=2");
+    ordered.ordering_key = "key".into();
+    let mut request = tonic::Request::new(publish_request(&topic, [ordered]));
+    for (name, value) in [("traceparent", CREATED), ("tracestate", "c=3"), ("tracestate", "d=4")] {
+        request.metadata_mut().append(name, value.parse().unwrap());
+    }
+    PublisherClient::new(channel(fixture.nodes[0].address)).publish(request).await.unwrap();
+    assert_eq!(sink.next().await.header("tracestate"), Some("a=1,b=2"));
+    api.ack(&subscription, &api.pull(&subscription, 1).await).await;
+    eventually("the request span and four message spans", SOON, async || collector.spans().len() == 5).await;
+    for span in collector.spans() {
+        let expected = if text(&span, "messaging.message.id").is_some() { ("a=1,b=2", Some("key")) } else { ("c=3,d=4", None) };
+        assert_eq!((span.trace_state.as_str(), text(&span, "messaging.gcp_pubsub.message.ordering_key").as_deref()), expected);
+        assert_eq!(
+            span.name,
+            ["messaging.operation.name", "messaging.destination.name"].map(|key| text(&span, key).unwrap()).join(" ")
+        );
+        assert_eq!(text(&span, "server.address").unwrap(), "pubsub.example");
+    }
+}
+
+async fn a_throttling_collector_gets_its_delay(backend: Backend) {
+    let delay = Duration::from_secs(3);
+    let mut running = Vec::new();
+    for (protocol, name, _) in PROTOCOLS {
+        for signal in ["OTLP_TRACES", "OTLP_METRICS_SECONDS"] {
+            let collector = Collector::start(protocol).await;
+            collector.throttle(delay);
+            let fixture = start(backend, &collector, &[("OTLP_PROTOCOL", name), (signal, "1")]).await;
+            let api = fixture.api().await;
+            api.publish(&api.create_topic("orders").await, [message("m")]).await;
+            running.push((collector, fixture, format!("{signal} over {name}")));
+        }
+    }
+    for (collector, _fixture, case) in running {
+        eventually(&case, SOON, async || collector.spans().len() + collector.reports() > 0).await;
+        let arrivals = collector.arrivals();
+        assert!(arrivals[1] - arrivals[0] >= delay, "{case}: {arrivals:?}");
+    }
+}
+
+async fn spans_beyond_the_queue_are_counted_as_dropped(backend: Backend) {
+    let collector = Collector::start(Protocol::Http).await;
+    collector.throttle(Duration::from_secs(2));
+    let variables = format!("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT={}/v1/traces OTEL_BSP_MAX_QUEUE_SIZE=4", collector.url());
+    let fixture = start_with_variables(backend, &[("ADMIN_ADDRESS", crate::fixture::OWN_ADDRESS)], &variables);
+    let api = fixture.api().await;
+    api.publish(&api.create_topic("orders").await, vec![traced(); 99]).await;
+    eventually("every span to be counted", SOON, async || {
+        let page = reqwest::get(format!("http://{}/metrics", fixture.admins[0])).await.unwrap().text().await.unwrap();
+        let has =
+            |outcome: &str, count: usize| page.contains(&format!("landline_otlp_spans_total{{outcome=\"{outcome}\"}} {count}\n"));
+        let exported = collector.spans().len();
+        (4..100).contains(&exported) && has("exported", exported) && has("dropped", 100 - exported)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_released_tracer_and_outlet_still_export() {
+    use landline::telemetry::{Facts, Operation, Options, Outlet, Tracer, resource, wire};
+    let collector = Collector::start(Protocol::Grpc).await;
+    collector.refuse(1);
+    let outlet = Outlet::new(&Options { endpoint: collector.url(), ..Options::default() }, Default::default()).unwrap();
+    let (tracer, mut queue) = Tracer::new(1.0, Default::default());
+    tracer.begin(Operation::SEND, "shop", "orders", [None]).unwrap().end(|_| Facts::default(), None);
+    outlet.send_spans(&resource("n1", &[]), queue.next(&Default::default()).await.unwrap()).await;
+    spans(&collector, &["send orders"]).await;
+    let data =
+        Some(wire::Data::Gauge(wire::Gauge { points: vec![wire::NumberPoint { value: Some(2.0), ..Default::default() }] }));
+    outlet.send_metrics(&resource("n1", &[]), vec![wire::Metric { name: "up".into(), data, ..Default::default() }]).await;
+    assert_eq!(points(&collector.metrics().unwrap())["up"][""], 2.0);
 }

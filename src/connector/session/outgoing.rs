@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::Stream;
+use opentelemetry::trace::SpanContext;
 use tokio::{sync::oneshot, time::Instant};
 
 use super::{
@@ -22,7 +23,6 @@ use crate::{
         flow_control::{self, Limits, MAX_RESPONSE_BYTES},
         lease,
     },
-    telemetry::Context,
 };
 
 /// How often a stream looks up a subscription whose queue is said to be gone, before it ends.
@@ -40,7 +40,7 @@ pub(super) struct Outgoing {
     gone: u32,
     ended: bool,
     /// What the client said this stream is a part of.
-    parent: Option<Context>,
+    parent: Option<SpanContext>,
     /// Tells the incoming half by its end.
     _alive: oneshot::Sender<()>,
 }
@@ -52,7 +52,7 @@ impl Outgoing {
         shared: Arc<Shared>,
         limits: Limits,
         alive: oneshot::Sender<()>,
-        parent: Option<Context>,
+        parent: Option<SpanContext>,
     ) -> Self {
         let attached = connector.delivery.attach(&channel.queue);
         let gauge = StreamGauge::open(channel.meter.clone());
@@ -179,7 +179,7 @@ impl Outgoing {
         self.channel.meter.sent(Delivery::StreamingPull, leased.len(), bytes);
         let messages: Vec<_> = leased.into_iter().map(|l| self.channel.deliver(l)).collect();
         if self.connector.tracer().is_some() {
-            self.connector.trace_receiving(&self.shared.entry().subscription.name, self.parent, None, &messages);
+            self.connector.trace_receiving(&self.shared.entry().subscription.name, self.parent.clone(), None, &messages);
         }
         StreamResponse { messages, ..self.shared.response() }
     }
