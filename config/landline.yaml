@@ -10,7 +10,7 @@ port: 8085
 # Values: IP addresses separated by commas, or localhost
 bind: "localhost"
 
-# Address for the console, metrics, `/readyz` and `/livez`, over plain HTTP. Empty disables it.
+# Address for the console, metrics, `/readyz` and `/livez`. Empty disables it.
 # Values: an IP address with a port, such as 127.0.0.1:9090 or [::]:9090, or empty
 admin_address: "127.0.0.1:9090"
 
@@ -23,11 +23,11 @@ admin_password_file: ""
 admin_hosts: ""
 
 # Certificate chain for HTTPS on ADMIN_ADDRESS; empty for plain HTTP. Reloaded automatically.
-# Range: the path of a PEM file, or empty
+# Values: the path of a PEM file, or empty
 admin_tls_cert_file: ""
 
 # Private key for ADMIN_TLS_CERT_FILE.
-# Range: the path of a PEM file, or empty
+# Values: the path of a PEM file, or empty
 admin_tls_key_file: ""
 
 # OpenTelemetry collector that receives metrics and traces.
@@ -111,7 +111,7 @@ auth_audiences: ""
 auth_oidc_ca_file: ""
 
 # Bearer token files for identity providers that require one to fetch their keys, such as a Kubernetes API server.
-# Range: ISSUER=PATH pairs separated by commas, or empty
+# Values: ISSUER=PATH pairs separated by commas, or empty
 auth_oidc_token_files: ""
 
 # Maximum requests per second per project, on each node. A stream counts as one request.

@@ -80,21 +80,21 @@ impl Options {
 pub enum Invalid {
     #[error("the request has no credentials")]
     Missing,
-    #[error("the token can't be read")]
+    #[error("the token is malformed")]
     Malformed,
     #[error("the token's signature is not valid")]
     Signature,
     #[error("the token has expired")]
     Expired,
-    #[error("the token is not valid yet; do the clocks differ?")]
+    #[error("the token is not valid yet; check for clock skew")]
     NotYet,
-    #[error("the token's key is not known")]
+    #[error("the token's signing key is unknown")]
     UnknownKey,
     #[error("the token's issuer is not trusted")]
     Issuer,
     #[error("the token is for another audience")]
     Audience,
-    #[error("the identity provider does not answer")]
+    #[error("the identity provider is unavailable")]
     Provider,
 }
 
@@ -254,7 +254,7 @@ impl Authenticator {
             (Err(reason), _) => {
                 self.unauthenticated.fetch_add(1, Ordering::Relaxed);
                 if self.mode == Mode::Audit {
-                    tracing::debug!(%reason, "audit: a call without valid credentials");
+                    tracing::debug!(%reason, "audit: request without valid credentials");
                     return Ok(Arc::new(Caller::anonymous()));
                 }
                 Err(reason)
@@ -386,10 +386,10 @@ pub async fn follow_keys(authenticator: Arc<Authenticator>, path: PathBuf, chang
         changed().await;
         match load(&path) {
             Ok(registry) => {
-                tracing::info!(keys = registry.keys.len(), "the keys file changed and is in use");
+                tracing::info!(keys = registry.keys.len(), "reloaded the keys file");
                 authenticator.replace_keys(registry);
             }
-            Err(error) => tracing::warn!(%error, "the keys file changed but can't be used; the former keys stay in use"),
+            Err(error) => tracing::warn!(%error, "the new keys file can't be used; keeping the previous keys"),
         }
     }
 }

@@ -32,7 +32,7 @@ impl Admin {
             Err(text) => return fault(text),
         };
         let Ok(_place) = PLACES.try_acquire() else {
-            return (StatusCode::SERVICE_UNAVAILABLE, json!({"error": "too many requests wait already"}).to_string());
+            return (StatusCode::SERVICE_UNAVAILABLE, json!({"error": "too many concurrent wait requests"}).to_string());
         };
         let limit = Instant::now() + timeout;
         let mut backoff = BACKOFF;

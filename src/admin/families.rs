@@ -83,7 +83,7 @@ pub static TOPICS: &[Family<TopicRow>] = &[
         "landline_topic_send_requests_total",
         "response_class",
         "topic/send_request_count",
-        "Publish requests: success, invalid (the caller's fault), internal (ours)",
+        "Publish requests: success, invalid (client error), internal (server error)",
         |row| {
             let meter = &row.meter;
             let classes =
@@ -98,34 +98,34 @@ pub static SUBSCRIPTIONS: &[Family<SubscriptionRow>] = &[
     gauge(
         "landline_subscription_num_undelivered_messages",
         "subscription/num_undelivered_messages",
-        "Messages not acknowledged, outstanding ones included",
+        "Unacknowledged messages, including those in flight",
         |row| Values::One(row.stats.undelivered_messages as f64),
     ),
     gauge(
         "landline_subscription_oldest_unacked_message_age_seconds",
         "subscription/oldest_unacked_message_age",
-        "Age of the oldest message not acknowledged; 0 without one",
+        "Age of the oldest unacknowledged message; 0 if there is none",
         |row| Values::One(row.oldest_age_seconds),
     ),
     gauge(
         "landline_subscription_num_outstanding_messages",
         "subscription/num_outstanding_messages",
-        "Messages under a lease",
+        "Messages in flight: delivered and not yet acknowledged",
         |row| Values::One(row.stats.outstanding_messages as f64),
     ),
-    gauge("landline_subscription_backlog_bytes", "subscription/backlog_bytes", "Bytes of the messages not acknowledged", |row| {
+    gauge("landline_subscription_backlog_bytes", "subscription/backlog_bytes", "Bytes of unacknowledged messages", |row| {
         Values::One(row.stats.backlog_bytes as f64)
     }),
-    gauge("landline_subscription_num_delayed_messages", "", "Messages that wait for the end of their backoff", |row| {
+    gauge("landline_subscription_num_delayed_messages", "", "Messages in retry backoff", |row| {
         Values::One(row.stats.delayed_messages as f64)
     }),
-    gauge("landline_subscription_num_dead_letters", "", "Messages that wait to be forwarded to the dead-letter topic", |row| {
+    gauge("landline_subscription_num_dead_letters", "", "Messages waiting to be forwarded to the dead-letter topic", |row| {
         Values::One(row.stats.dead_letters as f64)
     }),
     gauge(
         "landline_subscription_num_retained_acked_messages",
         "subscription/num_retained_acked_messages",
-        "Acknowledged messages kept for seeking",
+        "Acknowledged messages retained for seeking",
         |row| Values::One(row.stats.retained_acked_messages as f64),
     ),
     Family {
@@ -133,7 +133,7 @@ pub static SUBSCRIPTIONS: &[Family<SubscriptionRow>] = &[
         kind: Kind::Gauge,
         label: "state",
         google: "subscription/open_streaming_pulls",
-        about: "Open streams of this node: sending (the client has not taken the last response), waiting (for messages), \
+        about: "Open streams of this node: sending (the client has not read the last response), waiting (for messages), \
                 limited (by flow control)",
         values: |row| Values::Each(StreamState::ALL.map(|(state, label)| (label, row.meter.streams(state) as f64)).to_vec()),
     },
@@ -155,31 +155,27 @@ pub static SUBSCRIPTIONS: &[Family<SubscriptionRow>] = &[
         "landline_subscription_ack_messages_total",
         "",
         "subscription/ack_message_count",
-        "Acknowledgements carried out for clients that pull",
+        "Messages acknowledged by pull subscribers",
         |row| counted(&row.meter.acknowledged),
     ),
-    counter("landline_subscription_nack_messages_total", "", "", "Nacks carried out for clients that pull", |row| {
+    counter("landline_subscription_nack_messages_total", "", "", "Messages nacked by pull subscribers", |row| {
         counted(&row.meter.nacked)
     }),
     counter(
         "landline_subscription_mod_ack_deadline_messages_total",
         "",
         "subscription/mod_ack_deadline_message_count",
-        "Deadlines moved, nacks left out",
+        "Ack deadline modifications, excluding nacks",
         |row| counted(&row.meter.extended),
     ),
-    counter(
-        "landline_subscription_refused_ack_ids_total",
-        "",
-        "",
-        "Ack ids of exactly-once subscriptions that were refused",
-        |row| counted(&row.meter.refused),
-    ),
+    counter("landline_subscription_refused_ack_ids_total", "", "", "Rejected ack IDs on exactly-once subscriptions", |row| {
+        counted(&row.meter.refused)
+    }),
     counter(
         "landline_subscription_expired_ack_deadlines_total",
         "",
         "subscription/expired_ack_deadlines_count",
-        "Leases that ran out, each counted by the node that noticed it",
+        "Expired ack deadlines, each counted by the node that noticed it",
         |row| row.stats.expired_leases.map_or(Values::None, |count| Values::One(count as f64)),
     ),
     counter(
@@ -210,7 +206,7 @@ pub static SUBSCRIPTIONS: &[Family<SubscriptionRow>] = &[
         "landline_subscription_push_requests_total",
         "response_class",
         "subscription/push_request_count",
-        "Push requests by answer",
+        "Push requests by response class",
         |row| Values::Each(PushAnswer::ALL.map(|(answer, label)| (label, row.meter.pushed_so_far(answer) as f64)).to_vec()),
     ),
 ];
@@ -236,41 +232,41 @@ pub static PUSH_LATENCY: Fixed = Fixed {
     kind: Kind::Histogram,
     labels: "project_id, subscription_id",
     google: "subscription/push_request_latencies",
-    about: "Time from a push request to its answer, for subscriptions that pushed",
+    about: "Push request latency, for subscriptions that have pushed",
 };
 pub static REQUESTS: Fixed = fixed(
     "landline_requests_total",
     Kind::Counter,
     "service, method, code",
-    "Calls by their gRPC status code, over gRPC and REST; of streams the opening",
+    "gRPC and REST requests by gRPC status code; a stream counts once, when it opens",
 );
 pub static LATENCY: Fixed = fixed(
     "landline_request_duration_seconds",
     Kind::Histogram,
     "service, method",
-    "Time from a call to its answer, streams left out; a Pull may wait for messages",
+    "Request latency, excluding streams; includes the time a Pull waits for messages",
 );
-pub static CONNECTIONS: Fixed = fixed("landline_connections", Kind::Gauge, "", "Open connections of the API's port");
+pub static CONNECTIONS: Fixed = fixed("landline_connections", Kind::Gauge, "", "Open connections on the API port");
 pub static REFUSALS: Fixed = fixed(
     "landline_refusals_total",
     Kind::Counter,
     "reason",
-    "Calls without valid credentials or without a permission; carried out in audit mode",
+    "Requests without valid credentials or a required permission; audit mode allows them",
 );
 pub static READY: Fixed =
-    fixed("landline_ready", Kind::Gauge, "", "1 while the server serves, 0 while the broker is away and while it drains");
-pub static BUILD: Fixed = fixed("landline_build_info", Kind::Gauge, "version", "1, labelled with the program's version");
+    fixed("landline_ready", Kind::Gauge, "", "1 while the node is ready, 0 while it is draining or the broker is unreachable");
+pub static BUILD: Fixed = fixed("landline_build_info", Kind::Gauge, "version", "1, labelled with the Landline version");
 pub static SPANS: Fixed = fixed(
     "landline_otlp_spans_total",
     Kind::Counter,
     "outcome",
-    "Spans for the OTLP collector: exported, dropped (no room to wait), failed (not taken); no samples without a collector",
+    "Spans for the OTLP collector: exported, dropped (queue full), failed (not accepted); no samples without a collector",
 );
 pub static EXPORTS: Fixed = fixed(
     "landline_otlp_requests_total",
     Kind::Counter,
     "signal, outcome",
-    "Requests to the OTLP collector, of traces and metrics: taken, refused; no samples without a collector",
+    "Requests to the OTLP collector for traces and metrics: taken (succeeded), refused (failed); no samples without a collector",
 );
 pub static CERTIFICATE_EXPIRY: Fixed = fixed(
     "landline_tls_certificate_expiry_timestamp_seconds",
@@ -286,11 +282,11 @@ pub static UNLISTED: Fixed = fixed(
     "Topics and subscriptions beyond the first 1,000 of each, which share the samples with the id _other",
 );
 pub static PROCESS: [Fixed; 6] = [
-    fixed("process_cpu_seconds_total", Kind::Counter, "", "Processor time used"),
+    fixed("process_cpu_seconds_total", Kind::Counter, "", "CPU time used"),
     fixed("process_resident_memory_bytes", Kind::Gauge, "", "Resident memory"),
     fixed("process_threads", Kind::Gauge, "", "Threads"),
     fixed("process_open_fds", Kind::Gauge, "", "Open file descriptors"),
-    fixed("process_max_fds", Kind::Gauge, "", "File descriptors that may be open"),
+    fixed("process_max_fds", Kind::Gauge, "", "Limit on open file descriptors"),
     fixed("process_start_time_seconds", Kind::Gauge, "", "Start of the process, seconds since the epoch"),
 ];
 

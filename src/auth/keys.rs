@@ -32,9 +32,9 @@ pub enum KeysError {
     File(PathBuf, #[source] io::Error),
     #[error("{path}: {text}", path = .0.display(), text = .1)]
     Content(PathBuf, String),
-    #[error("the key can't be made: {0}")]
+    #[error("key operation failed: {0}")]
     Make(&'static str),
-    #[error("there is no key {0}")]
+    #[error("key {0} not found")]
     Unknown(String),
 }
 
@@ -84,7 +84,7 @@ impl Registry {
         let content = |text: String| KeysError::Content(path.to_owned(), text);
         let stored: Stored = serde_json::from_str(&text).map_err(|e| content(e.to_string()))?;
         if stored.format > FORMAT {
-            return Err(content(format!("has format {}; this version reads formats up to {FORMAT}", stored.format)));
+            return Err(content(format!("unsupported format {}; this version reads formats up to {FORMAT}", stored.format)));
         }
         if let Some(key) = stored.keys.iter().find(|key| key.public_key().is_none()) {
             return Err(content(format!("the key {} has no public key in PEM form", key.id)));
@@ -143,9 +143,10 @@ impl KeyFile {
     /// # Errors
     /// [`KeysError::Make`].
     pub fn create(email: &str, project: &str, token_uri: &str) -> Result<(Self, IssuedKey), KeysError> {
-        let pair = KeyPair::generate(KeySize::Rsa2048).map_err(|_| KeysError::Make("no random bytes"))?;
-        let private: Pkcs8V1Der<'_> = pair.as_der().map_err(|_| KeysError::Make("no PKCS #8 form"))?;
-        let public: PublicKeyX509Der<'_> = pair.public_key().as_der().map_err(|_| KeysError::Make("no public form"))?;
+        let pair = KeyPair::generate(KeySize::Rsa2048).map_err(|_| KeysError::Make("cannot generate an RSA key"))?;
+        let private: Pkcs8V1Der<'_> = pair.as_der().map_err(|_| KeysError::Make("cannot encode the private key"))?;
+        let public: PublicKeyX509Der<'_> =
+            pair.public_key().as_der().map_err(|_| KeysError::Make("cannot encode the public key"))?;
         let id = format!("{:032x}", rand::random::<u128>());
         let file = Self {
             r#type: "service_account".into(),

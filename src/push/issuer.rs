@@ -89,7 +89,7 @@ impl Issuer {
                 "claims_supported": ["aud", "azp", "email", "email_verified", "exp", "iat", "iss", "sub"],
             }))
         };
-        let body = json.map_err(|e| Error::Internal(format!("a document of the issuer can't be written: {e}")))?;
+        let body = json.map_err(|e| Error::Internal(format!("cannot serialize the issuer metadata: {e}")))?;
         Ok(Page { body, max_age_seconds: JWKS_SECONDS })
     }
 
@@ -123,7 +123,7 @@ impl Issuer {
         };
         let token = self.keys.current().await?.sign(&claims, now_ms)?;
         let mut header = HeaderValue::try_from(format!("Bearer {token}"))
-            .map_err(|_| Error::Internal("a push token is no legal header".into()))?;
+            .map_err(|_| Error::Internal("the push token is not a valid header value".into()))?;
         header.set_sensitive(true);
         let mut tokens = self.tokens.lock();
         if tokens.len() >= MAX_TOKENS {

@@ -133,7 +133,7 @@ async fn draw(now_ms: u64) -> Result<Stored, Error> {
     .await;
     let pkcs8 = match drawn {
         Ok(Ok(pkcs8)) => pkcs8,
-        _ => return Err(Error::Internal("a signing key could not be drawn".into())),
+        _ => return Err(Error::Internal("cannot generate a signing key".into())),
     };
     let id: [u8; 20] = rand::random();
     Ok(Stored { id: id.iter().map(|byte| format!("{byte:02x}")).collect(), pkcs8, created_ms: now_ms })

@@ -57,7 +57,7 @@ pub static KEYS: &[Key] = &[
     Key {
         name: "ADMIN_ADDRESS",
         range: "an IP address with a port, such as 127.0.0.1:9090 or [::]:9090, or empty",
-        about: "Address for the console, metrics, `/readyz` and `/livez`, over plain HTTP. Empty disables it.",
+        about: "Address for the console, metrics, `/readyz` and `/livez`. Empty disables it.",
         set: |s, v| store(&mut s.admin, value::admin(v)),
         get: |s| s.admin.map(|address| address.to_string()).unwrap_or_default(),
     },

@@ -147,7 +147,7 @@ impl ServerCertVerifier for Exactly {
         if self.expected.iter().any(|expected| expected == presented) {
             Ok(ServerCertVerified::assertion())
         } else {
-            Err(rustls::Error::General("the server has another certificate than the file".into()))
+            Err(rustls::Error::General("the server's certificate does not match the certificate file".into()))
         }
     }
 

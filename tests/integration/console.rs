@@ -170,7 +170,7 @@ async fn the_page_shows_what_there_is(backend: Backend) {
     let policy = answer.headers()["content-security-policy"].to_str().unwrap();
     assert!(policy.starts_with("default-src 'none'; script-src 'self'") && !policy.contains("unsafe"), "{policy}");
     assert_eq!(answer.headers()["content-type"], "text/html; charset=utf-8");
-    assert!(console.page("/topics").await.contains("There are none."));
+    assert!(console.page("/topics").await.contains("None found."));
     let api = console.fixture.api().await;
     let (topic, subscription) = api.pair().await;
     api.publish(&topic, ["a", "b"].map(message)).await;
@@ -342,7 +342,11 @@ async fn looking_at_messages_leases_nothing(backend: Backend) {
         for id in &ids {
             assert!(html.contains(&format!("<b>{id}</b>")), "{html}");
         }
-        assert_eq!((html.matches("<span>waiting</span>").count(), html.matches("<span>leased for").count()), (2, 1), "{html}");
+        assert_eq!(
+            (html.matches("<span>waiting</span>").count(), html.matches("<span>in flight, ack").count()),
+            (2, 1),
+            "{html}"
+        );
         assert_eq!(html.matches("<span>attempt 1</span>").count(), 3, "{html}");
         assert_eq!(html.matches("<dt>colour</dt><dd>blue</dd>").count(), 3, "{html}");
     }
@@ -373,9 +377,9 @@ async fn pages_of_messages_show_each_one_once(backend: Backend) {
     assert!(seen.is_sorted(), "{seen:?}");
     // From a place in the middle of a publish.
     let html = console.page(&format!("{}/messages", path(&subscription))).await;
-    let places: Vec<&str> = html.split("place ").skip(1).map(|rest| rest.split('<').next().unwrap()).collect();
+    let places: Vec<&str> = html.split("offset ").skip(1).map(|rest| rest.split('<').next().unwrap()).collect();
     let html = console.page(&format!("{}/messages?from={}&alone", path(&subscription), places[7])).await;
-    assert!(html.contains(&format!("place {}<", places[7])) && html.contains(&seen[7]) && !html.contains(&seen[8]), "{html}");
+    assert!(html.contains(&format!("offset {}<", places[7])) && html.contains(&seen[7]) && !html.contains(&seen[8]), "{html}");
 }
 
 async fn a_message_says_where_it_stands(backend: Backend) {
@@ -396,15 +400,15 @@ async fn a_message_says_where_it_stands(backend: Backend) {
     let received = api.pull(&subscription, 3).await;
     api.nack(&subscription, &received[..1]).await;
     let html = console.page(&format!("{}/messages", path(&subscription))).await;
-    assert_eq!(html.matches("waiting for its backoff").count(), 1, "{html}");
-    assert_eq!(html.matches("leased for").count(), 2, "{html}");
+    assert_eq!(html.matches("in retry backoff").count(), 1, "{html}");
+    assert_eq!(html.matches("in flight, ack").count(), 2, "{html}");
     assert!(html.contains("<span>attempt 2</span>") && html.contains("ordering key key"), "{html}");
     // The first of a key is out, and another consumer meets the rest.
     let first = api.pull_now(&ordered, 1).await;
     assert_eq!(first.len(), 1);
     assert_eq!(api.pull_now(&ordered, 10).await.len(), 0);
     let html = console.page(&format!("{}/messages", path(&ordered))).await;
-    assert_eq!((html.matches("leased for").count(), html.matches("<span>waiting").count()), (1, 2), "{html}");
+    assert_eq!((html.matches("in flight, ack").count(), html.matches("<span>waiting").count()), (1, 2), "{html}");
     assert_eq!(console.peeked(&ordered).await, ["k1", "k2", "k3"]);
 }
 
@@ -535,7 +539,7 @@ async fn a_console_goes_on_when_another_node_is_gone(backend: Backend) {
     let url = console.urls.remove(0);
     assert!(console.http.get(format!("{url}/readyz")).send().await.is_err());
     let html = console.page(&format!("{}/messages", path(&subscription))).await;
-    assert_eq!((html.matches("<span>waiting</span>").count(), html.matches("<span>leased for").count()), (3, 1), "{html}");
+    assert_eq!((html.matches("<span>waiting</span>").count(), html.matches("<span>in flight, ack").count()), (3, 1), "{html}");
     let (status, text) = console.post(&format!("{}/purge", path(&subscription)), &[("sure", "yes")]).await;
     assert_eq!(status, StatusCode::OK, "{text}");
     console.fixture.nodes[0].restart();
@@ -585,7 +589,7 @@ async fn forms_change_what_they_say(backend: Backend) {
     let snapshot = path(&api.snapshot("before"));
     assert_eq!(console.post(&format!("{snapshot}/delete"), &[sure]).await.0, StatusCode::OK);
     assert_eq!(console.post(&format!("{snapshot}/delete"), &[sure]).await.0, StatusCode::NOT_FOUND);
-    assert!(console.page("/snapshots").await.contains("There are none."));
+    assert!(console.page("/snapshots").await.contains("None found."));
 }
 
 async fn ten_thousand_subscriptions_stay_usable(backend: Backend) {

@@ -43,7 +43,7 @@ async fn change(
 
 /// What can't be undone is asked for twice.
 fn check_sure(visit: &Visit) -> Result<(), Failure> {
-    if visit.ask.field("sure") == "yes" { Ok(()) } else { Err(Failure::bad("Tick the box to say that you are sure.")) }
+    if visit.ask.field("sure") == "yes" { Ok(()) } else { Err(Failure::bad("Select the checkbox to confirm.")) }
 }
 
 /// A full name, or an id in the project.
@@ -125,7 +125,7 @@ pub async fn seek(Path((project, id)): ResourcePath, visit: Visit) -> Result<Ans
             ("", "") => None,
             ("", snapshot) => Some(SeekTo::Snapshot(full(snapshot, &project, "snapshots"))),
             (time, "") => Some(SeekTo::Time(point(time)?)),
-            _ => return Err(Failure::bad("Give a time or a snapshot, not both.")),
+            _ => return Err(Failure::bad("Specify a time or a snapshot, not both.")),
         };
         visit.connector.seek(&name, target).await?;
         let to = if time.is_empty() { format!("the snapshot {snapshot}") } else { time.to_owned() };

@@ -136,7 +136,7 @@ impl Failure {
     }
 
     pub fn nothing() -> Self {
-        Self::new(StatusCode::NOT_FOUND, "There is nothing here.")
+        Self::new(StatusCode::NOT_FOUND, "Page not found.")
     }
 
     /// As a page.
@@ -165,7 +165,7 @@ impl From<Error> for Failure {
             _ => StatusCode::BAD_REQUEST,
         };
         if let Some(internal) = error.internal() {
-            tracing::warn!(error = internal, "the console could not carry out a request");
+            tracing::warn!(error = internal, "console request failed");
         }
         Self::new(status, error.to_string())
     }
@@ -194,8 +194,8 @@ pub fn render(status: StatusCode, page: &impl Template) -> Answer {
     let html = match page.render() {
         Ok(html) => html,
         Err(error) => {
-            tracing::error!(%error, "a page of the console can't be made");
-            return answer(StatusCode::INTERNAL_SERVER_ERROR, TEXT, "This page can't be made.\n");
+            tracing::error!(%error, "cannot render a console page");
+            return answer(StatusCode::INTERNAL_SERVER_ERROR, TEXT, "Cannot render this page.\n");
         }
     };
     let mut answer = answer(status, HTML, html);

@@ -104,9 +104,9 @@ pub fn identify(operators: &Operators, headers: &HeaderMap, peer: IpAddr) -> Res
 /// What a refused password gets.
 pub fn refused(refusal: Refusal) -> Failure {
     match refusal {
-        Refusal::Wrong => Failure::new(StatusCode::UNAUTHORIZED, "That is not the password."),
+        Refusal::Wrong => Failure::new(StatusCode::UNAUTHORIZED, "Incorrect password."),
         Refusal::Wait(seconds) => {
-            let text = format!("Too many wrong passwords came from this address. Try again in {seconds} seconds.");
+            let text = format!("Too many failed sign-in attempts from this address. Try again in {seconds} seconds.");
             Failure::new(StatusCode::TOO_MANY_REQUESTS, text)
         }
     }
@@ -135,7 +135,7 @@ pub fn check_form(ask: &Ask, operator: &Operator) -> Result<(), Failure> {
     if verify_slices_are_equal(given.as_bytes(), expected.as_bytes()).is_ok() {
         return Ok(());
     }
-    let text = "The form does not belong to this session: load its page again and repeat.";
+    let text = "Invalid CSRF token. Reload the page and try again.";
     Err(Failure::new(StatusCode::FORBIDDEN, text))
 }
 
@@ -148,7 +148,7 @@ pub fn check_origin(ask: &Ask) -> Result<(), Failure> {
     if origin.is_empty() || origin.split_once("://").is_some_and(|(_, authority)| authority.eq_ignore_ascii_case(host)) {
         return Ok(());
     }
-    Err(Failure::new(StatusCode::FORBIDDEN, "The form is on a page of another server."))
+    Err(Failure::new(StatusCode::FORBIDDEN, "Cross-origin form submissions are not allowed."))
 }
 
 /// Where to go after signing in: a page of the console, whatever the address says.

@@ -36,7 +36,7 @@ pub async fn answer(State(admin): State<Arc<Admin>>, ask: Ask) -> Answer {
         return form(failure.status, next, Some(failure.text));
     }
     if let Err(refusal) = operators.check(ask.field("password"), ask.peer) {
-        tracing::warn!(peer = %ask.peer, "a wrong password was given to the console");
+        tracing::warn!(peer = %ask.peer, "console sign-in failed");
         let Failure { status, text } = gate::refused(refusal);
         return form(status, next, Some(text));
     }

@@ -57,7 +57,7 @@ struct Messages {
 /// The page. Only for operators: what messages say is nobody else's.
 pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
     if visit.operator.is_none() {
-        let text = "Messages are shown to operators only: CONNECTORS_GCP_ADMIN_PASSWORD_FILE lets them sign in.";
+        let text = "Viewing messages requires signing in. Set CONNECTORS_GCP_ADMIN_PASSWORD_FILE to enable it.";
         return Err(Failure::new(StatusCode::FORBIDDEN, text));
     }
     let name = SubscriptionName::new(&project, &id)?;
@@ -82,9 +82,9 @@ pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Ans
     let now_ms = visit.connector.broker().now_ms();
     let most = if is_alone { MANY_BYTES } else { FEW_BYTES };
     let at = |from: u64| format!("{path}/messages?from={from}{}", if is_alone { "&alone" } else { "" });
-    let forms = [("as it looks", ""), ("text", "&as=text"), ("JSON", "&as=json"), ("hex", "&as=hex")];
+    let forms = [("auto", ""), ("text", "&as=text"), ("JSON", "&as=json"), ("hex", "&as=hex")];
     let page = Messages {
-        frame: visit.frame("subscriptions", format!("Messages of {}", name.id())),
+        frame: visit.frame("subscriptions", format!("Messages in {}", name.id())),
         name: name.to_string(),
         messages: found.iter().map(|peeked| show(peeked, wanted, most, now_ms, &path)).collect(),
         forms: forms.into_iter().map(|(label, query)| (label, at(from) + query)).collect(),
@@ -120,9 +120,9 @@ fn standing(standing: Standing, now_ms: u64) -> String {
     match standing {
         Standing::Waiting => "waiting".into(),
         Standing::InLine => "waiting for its ordering key".into(),
-        Standing::Delayed { until_ms } => format!("waiting for its backoff, {}", until(until_ms)),
-        Standing::Leased { deadline_at_ms } => format!("leased for {}", until(deadline_at_ms)),
-        Standing::Dead => "on its way to the dead-letter topic".into(),
+        Standing::Delayed { until_ms } => format!("in retry backoff for {}", until(until_ms)),
+        Standing::Leased { deadline_at_ms } => format!("in flight, ack deadline in {}", until(deadline_at_ms)),
+        Standing::Dead => "being forwarded to the dead-letter topic".into(),
     }
 }
 

@@ -193,7 +193,7 @@ fn read(file: &Path) -> Result<Digest, String> {
     let content = crate::text_file::read(file).map_err(|error: io::Error| wrong(&error.to_string()))?;
     let password = content.trim_matches('\n').as_bytes();
     if !(MIN_PASSWORD_BYTES..=MAX_PASSWORD_BYTES).contains(&password.len()) {
-        return Err(wrong(&format!("a password must have {MIN_PASSWORD_BYTES} to {MAX_PASSWORD_BYTES} bytes")));
+        return Err(wrong(&format!("the password must be {MIN_PASSWORD_BYTES} to {MAX_PASSWORD_BYTES} bytes long")));
     }
     Ok(digest_of(password))
 }

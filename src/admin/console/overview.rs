@@ -165,7 +165,7 @@ impl Totals {
         });
         match tokio::time::timeout(TOTALS_PATIENCE, task).await {
             Ok(Ok(summed)) => summed.map(Some),
-            Ok(Err(error)) => Err(Error::Internal(format!("the totals were not summed up: {error}"))),
+            Ok(Err(error)) => Err(Error::Internal(format!("cannot compute the totals: {error}"))),
             Err(_) => Ok(self.known.lock().as_ref().map(|(_, totals)| totals.clone())),
         }
     }

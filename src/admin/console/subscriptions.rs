@@ -197,9 +197,9 @@ fn counters(meter: &SubscriptionMeter) -> Vec<(&'static str, u64)> {
         ("Sent", sent(meter)),
         ("Acknowledged", acknowledged(meter)),
         ("Nacked", meter.nacked.load(Relaxed)),
-        ("Deadlines moved", meter.extended.load(Relaxed)),
-        ("Ack ids refused", meter.refused.load(Relaxed)),
-        ("Pull calls", meter.pulls.load(Relaxed)),
+        ("Ack deadlines modified", meter.extended.load(Relaxed)),
+        ("Ack IDs rejected", meter.refused.load(Relaxed)),
+        ("Pull requests", meter.pulls.load(Relaxed)),
         ("Dead-lettered", meter.dead_lettered.load(Relaxed)),
     ]
 }
@@ -219,7 +219,7 @@ fn settings(subscription: &Subscription, in_full: bool) -> Vec<(&'static str, St
     let mut settings = vec![
         ("Ack deadline", format!("{} s", subscription.ack_deadline_seconds)),
         ("Message retention", ms(subscription.message_retention_ms)),
-        ("Keeps acknowledged messages", yes(subscription.retain_acked_messages)),
+        ("Retain acknowledged messages", yes(subscription.retain_acked_messages)),
         ("Message ordering", yes(subscription.enable_message_ordering)),
         ("Exactly-once delivery", yes(subscription.enable_exactly_once_delivery)),
         ("Expires", expiration(&subscription.expiration_policy)),
@@ -233,7 +233,7 @@ fn settings(subscription: &Subscription, in_full: bool) -> Vec<(&'static str, St
     if let Some(policy) = &subscription.dead_letter_policy {
         let topic = policy.dead_letter_topic.as_ref().map_or_else(|| "no topic".to_owned(), ToString::to_string);
         settings.push(("Dead-letter topic", topic));
-        settings.push(("Delivery attempts", policy.max_delivery_attempts.to_string()));
+        settings.push(("Maximum delivery attempts", policy.max_delivery_attempts.to_string()));
     }
     if !push.endpoint.is_empty() {
         settings.push(("Push endpoint", endpoint(&push.endpoint, in_full)));
@@ -243,7 +243,7 @@ fn settings(subscription: &Subscription, in_full: bool) -> Vec<(&'static str, St
             _ => "Pub/Sub",
         };
         settings.push(("Push wrapper", wrapper.to_owned()));
-        settings.extend(push.oidc_token.iter().map(|token| ("Push identity", token.service_account_email.clone())));
+        settings.extend(push.oidc_token.iter().map(|token| ("Push service account", token.service_account_email.clone())));
     }
     settings
 }
@@ -251,7 +251,7 @@ fn settings(subscription: &Subscription, in_full: bool) -> Vec<(&'static str, St
 fn expiration(policy: &ExpirationPolicy) -> String {
     match policy {
         ExpirationPolicy::Never => "never".into(),
-        ExpirationPolicy::After { seconds, .. } => format!("after {} without use", format::duration(*seconds as f64)),
+        ExpirationPolicy::After { seconds, .. } => format!("after {} of inactivity", format::duration(*seconds as f64)),
     }
 }
 

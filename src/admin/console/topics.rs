@@ -112,7 +112,7 @@ pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Ans
 
 fn settings(topic: &Topic) -> Vec<(&'static str, String)> {
     let retention = topic.message_retention_ms.map(|ms| format::duration(ms as f64 / 1000.0));
-    let mut settings = vec![("Message retention", retention.unwrap_or_else(|| "as the subscriptions need".into()))];
+    let mut settings = vec![("Message retention", retention.unwrap_or_else(|| "not set".into()))];
     if !topic.kms_key_name.is_empty() {
         settings.push(("KMS key", topic.kms_key_name.clone()));
     }
