@@ -2,7 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use http::{HeaderValue, header};
+use http::header;
+use opentelemetry::trace::SpanContext;
 use tokio::time::Instant;
 
 use super::{guard::Guard, issuer::Issuer, request};
@@ -11,9 +12,9 @@ use crate::{
     connector::{
         Connector, SubscriptionEntry,
         meters::{Delivery, PushAnswer, SubscriptionMeter},
-        traces::{created, facts},
+        traces::facts,
     },
-    telemetry::{Context, Operation},
+    telemetry::{self, Operation, Origin},
 };
 
 /// What came of one push.
@@ -58,10 +59,10 @@ pub(super) async fn deliver(
     let leased = leased?;
     meter.sent(Delivery::Push, 1, leased.message.len() as u64);
     let name = &entry.subscription.name;
-    let created = [created(&leased.message)];
-    let trace = connector.tracer().and_then(|tracer| tracer.begin(Operation::PUSH, name.project(), name.id(), created));
+    let created = [Origin::of(&leased.message)];
+    let trace = connector.tracer().and_then(|tracer| tracer.start(None, Operation::PUSH, name.project(), name.id(), created));
     let began = Instant::now();
-    let pushed = post(outside, entry, &leased, timeout(entry), trace.as_ref().and_then(|trace| trace.context())).await;
+    let pushed = post(outside, entry, &leased, timeout(entry), trace.as_ref().and_then(|trace| trace.span_context())).await;
     if let Some(trace) = trace {
         let failed = pushed.as_ref().err().map(|failed| (failed.answer.label(), failed.why.as_str()));
         trace.end(|_| facts(&leased.message, leased.delivery_attempt), failed);
@@ -77,7 +78,7 @@ async fn post(
     entry: &SubscriptionEntry,
     leased: &Leased,
     timeout: Duration,
-    trace: Option<Context>,
+    trace: Option<SpanContext>,
 ) -> Pushed {
     let subscription = &entry.subscription;
     let failed = |answer: PushAnswer, why: String| Failed { answer, why, token: Some(leased.token) };
@@ -90,8 +91,8 @@ async fn post(
         Err(error) => return Err(internal(format!("no token: {}", error.internal().unwrap_or("the broker is busy")))),
     }
     // An attribute of that name is the publisher's own affair.
-    if let Some(value) = trace.and_then(|context| HeaderValue::try_from(context.traceparent()).ok()) {
-        headers.entry("traceparent").or_insert(value);
+    if let Some(span) = trace {
+        telemetry::inject(span, &mut headers);
     }
     let url = reqwest::Url::parse(&subscription.push_config.endpoint);
     let url = url.map_err(|error| internal(format!("the endpoint is not a valid URL: {error}")))?;

@@ -104,18 +104,13 @@ impl Service<Request<Body>> for Grpc {
     }
 
     fn call(&mut self, request: Request<Body>) -> Answer {
-        let parent = if self.shared.traced { trace_parent(&request) } else { None };
+        let parent = if self.shared.traced { telemetry::extract(request.headers()) } else { None };
         let answer = self.route(request);
         match parent {
             None => answer,
-            parent => Box::pin(telemetry::under(parent, answer)),
+            parent => Box::pin(telemetry::with_caller(parent, answer)),
         }
     }
-}
-
-/// What the caller says its call is a part of.
-fn trace_parent(request: &Request<Body>) -> Option<telemetry::Context> {
-    telemetry::Context::parse(request.headers().get("traceparent")?.to_str().ok()?)
 }
 
 impl Grpc {
