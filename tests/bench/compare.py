@@ -615,7 +615,7 @@ class Proxy:
     """Passes bytes on to a port of this machine after a delay, each way."""
 
     def __init__(self, to, delay):
-        self.to, self.delay = to, delay
+        self.to, self.delay, self.port = to, delay, 0
         self.loop = asyncio.new_event_loop()
         started = threading.Event()
         threading.Thread(target=self._run, args=(started,), daemon=True).start()

@@ -78,7 +78,7 @@ async def measure(redis: Redis, url: str, count: int, keys: int) -> Result:
         config = {"pushEndpoint": f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/", "noWrapper": {}}
         await asyncio.to_thread(call, node.port, "POST", "subscriptions/pushed:modifyPushConfig", {"pushConfig": config})
         # Duplicates can arrive until the last message is acked.
-        while len(endpoint.arrivals) < count or await asyncio.to_thread(backlog, admin):
+        while len(endpoint.arrivals) < count or await asyncio.to_thread(backlog, admin) > 0:
             await asyncio.sleep(0.1)
         times = list(endpoint.arrivals.values())
         return Result(
