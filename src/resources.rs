@@ -9,7 +9,6 @@ mod document;
 pub(crate) mod import;
 mod plan;
 mod text;
-mod yaml;
 
 pub use self::{
     caller::{Caller, Failure},

@@ -2,6 +2,8 @@
 //!
 //! Editors and shells on Windows write byte order marks, UTF-16 and CRLF line endings. Parsers get UTF-8 with `\n` only.
 
+pub(crate) mod yaml;
+
 use std::{
     fs::File,
     io::{self, Read},

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, path::Path};
 
 use serde_json::{Map, Value, json};
 
-use super::yaml::{Node, Place};
 use crate::api::{proto::rpc::bad_request::FieldViolation, rest::Shape};
+use crate::text_file::yaml::{Node, Place};
 
 /// Fields that the service sets and shows; a file made from what it shows may have them, and they mean nothing.
 const SHOWN_ONLY: [&str; 7] = [
