@@ -538,6 +538,13 @@ pub trait Broker: Send + Sync + 'static {
     /// message, unless a seek came between.
     async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError>;
 
+    /// Tells whether acknowledging these tokens together would overtake an unacknowledged message of the same ordering key.
+    /// Changes nothing. Each outcome is [`Outcome::Done`] if not, [`Outcome::Retry`] if so, and [`Outcome::Invalid`] if the
+    /// token's lease is over.
+    async fn ack_order(&self, _queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
+        Ok(vec![Outcome::Done; tokens.len()])
+    }
+
     /// Moves deadlines. One outcome a change, in order. Extending or shortening a lease that is over does nothing.
     async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, BrokerError>;
 
