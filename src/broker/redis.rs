@@ -31,6 +31,7 @@
 
 mod address;
 mod background;
+mod builds;
 mod chunk;
 mod codec;
 mod connection;

@@ -10,6 +10,7 @@ use redis::Cmd;
 use tokio::sync::mpsc;
 
 use super::{
+    builds::{build_channel, run_library_removal},
     codec::Reader,
     connection::{Happened, Request},
     engine::{Engine, NEVER},
@@ -126,6 +127,8 @@ impl Engine {
         let unavailable = |e: redis::RedisError| BrokerError::Unavailable(e.to_string());
         let mut channel = self.shards.pubsub().await?;
         let events = events_channel(self.shards.database());
+        // Before the node's own channel, or others would take this node for release 0.1.0.
+        channel.subscribe(build_channel(&self.node_hex())).await.map_err(unavailable)?;
         channel.subscribe(&events).await.map_err(unavailable)?;
         channel.subscribe(node_channel(&self.node_hex())).await.map_err(unavailable)?;
         self.opened.fetch_add(1, Ordering::AcqRel);
@@ -176,7 +179,8 @@ impl Engine {
 /// Starts everything that runs beside the calls.
 pub fn start(engine: &Arc<Engine>, happened: mpsc::UnboundedReceiver<Happened>) {
     let stop = engine.shards.stopped().clone();
-    let tasks: [std::pin::Pin<Box<dyn Future<Output = ()> + Send>>; 4] = [
+    let tasks: [std::pin::Pin<Box<dyn Future<Output = ()> + Send>>; 5] = [
+        Box::pin(run_library_removal(Arc::downgrade(engine))),
         Box::pin(run_timers(Arc::downgrade(engine))),
         Box::pin(run_notices(Arc::downgrade(engine))),
         Box::pin(run_recovery(Arc::downgrade(engine), happened)),

@@ -5,6 +5,7 @@
 
 mod cluster;
 mod dial;
+mod functions;
 mod link;
 mod replication;
 mod request;
@@ -24,7 +25,7 @@ use redis::{Value, aio::PubSub};
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
-use self::{link::Link, request::send};
+use self::{functions::send, link::Link};
 pub use self::{
     replication::Mark,
     request::{Failure, Request},
@@ -198,14 +199,7 @@ impl Shards {
     async fn exchange(&self, endpoint: &Endpoint, request: &Request, asking: bool) -> Result<Vec<Value>, Failure> {
         let link = self.link(endpoint);
         let mut live = link.live().await?;
-        let mut answer = send(&mut live.connection, request, asking).await;
-        if answer_lacks_function(&answer) {
-            // Somebody removed the library, or this server has never had it. Nothing was done.
-            tracing::warn!(server = %endpoint, "the function library is missing and is loaded again");
-            if library::ensure(&mut live.connection).await.is_ok() {
-                answer = send(&mut live.connection, request, asking).await;
-            }
-        }
+        let answer = send(&mut live.connection, request, asking).await;
         match &answer {
             Err(Failure::Lost(_)) => self.broken(&link, live.generation),
             Err(Failure::Refused(code, _)) => match code.as_str() {
@@ -278,8 +272,4 @@ impl Drop for Shards {
     fn drop(&mut self) {
         self.close();
     }
-}
-
-fn answer_lacks_function(answer: &Result<Vec<Value>, Failure>) -> bool {
-    matches!(answer, Err(Failure::Refused(_, text)) if text.contains("Function not found"))
 }

@@ -1,16 +1,12 @@
-//! The function library and how it gets into a server.
+//! The Lua function library. Its names contain a hash of its text, so builds with different Lua never replace each other's.
 
-use redis::{Cmd, aio::MultiplexedConnection, cmd};
+use std::sync::LazyLock;
 
-use crate::broker::BrokerError;
-
-/// Version of the library's functions: raised with every change of what they take or answer. It is part of their names, so
-/// that nodes of two versions work on the same data side by side, each with its own functions. What is stored has a version
-/// of its own (`FORMAT` in `lua/library.lua`), which every function checks.
-pub const VERSION: u32 = 1;
+use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use redis::{Cmd, cmd};
 
 /// The library's text; the order matters, later parts use the local functions of earlier ones.
-const PARTS: [&str; 12] = [
+const PARTS: &[&str] = &[
     include_str!("lua/library.lua"),
     include_str!("lua/queue.lua"),
     include_str!("lua/ordering.lua"),
@@ -25,24 +21,60 @@ const PARTS: [&str; 12] = [
     include_str!("lua/peek.lua"),
 ];
 
-/// The whole library. It names its own content, so that a change of its text is noticed without a change of the version.
-fn text() -> String {
-    text_of(VERSION)
+/// The library of release 0.1.0, which has no hash in its name.
+pub const UNHASHED: &str = "landline1";
+const HASH_DIGITS: usize = 16;
+
+/// Identifies this build's Lua.
+pub static HASH: LazyLock<String> = LazyLock::new(|| sha1(&text(""))[..HASH_DIGITS].to_owned());
+
+/// Redis identifies scripts by SHA-1.
+pub fn sha1(text: &str) -> String {
+    digest(&SHA1_FOR_LEGACY_USE_ONLY, text.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The same under another version's names.
-pub fn text_of(version: u32) -> String {
-    let body = PARTS.concat();
-    let body = body.replace("register('landline_", &format!("register('landline{version}_"));
-    format!("#!lua name=landline{version}\n{}", body.replace("LANDLINE_VERSION", &own_version()))
+/// The name of this build's library.
+pub fn name() -> String {
+    format!("landline_{}", *HASH)
 }
 
-/// The version, and a sum of the text: builds of one version may differ in it while they are developed.
-pub fn own_version() -> String {
-    format!("{VERSION}.{:08x}", crc32c::crc32c(PARTS.concat().as_bytes()))
+/// Whether some build of Landline loaded the library of this name.
+pub fn is_ours(name: &str) -> bool {
+    let is_hash = |hash: &str| hash.len() == HASH_DIGITS && hash.bytes().all(|digit| digit.is_ascii_hexdigit());
+    name == UNHASHED || name.strip_prefix("landline_").is_some_and(is_hash)
 }
 
-/// A call of one of the library's functions, named without its version.
+/// The library for `FUNCTION LOAD`.
+pub fn text(hash: &str) -> String {
+    format!(
+        "#!lua name=landline_{hash}
+        local function export(name, callback, flag)
+            redis.register_function {{ function_name = name .. '_{hash}', callback = callback, flags = {{ flag }} }}
+        end
+        {}",
+        PARTS.concat()
+    )
+}
+
+/// The same code for `EVAL`, on a Redis that is too full to load a library. It takes a function's keys and arguments, then the
+/// function's name, then `1` to run even a function that is not allowed on a full Redis.
+pub fn script() -> String {
+    format!(
+        "#!lua flags=allow-oom
+        local call = {{ forced = table.remove(ARGV) == '1' }}
+        call.name = table.remove(ARGV)
+        local function export(name, callback, flag)
+            if name .. '_{}' == call.name and (flag or call.forced) then call.run = callback end
+        end
+        {}
+        if not call.run then return redis.error_reply('OOM maxmemory is reached') end
+        return call.run(KEYS, ARGV)",
+        *HASH,
+        PARTS.concat()
+    )
+}
+
+/// A call of one of the library's functions, named without its hash.
 ///
 /// A function uses more keys than the one it is given, all of the same slot. While a cluster moves that slot, some of them
 /// are on one server and some on the other, and the function would take those that are elsewhere for empty. So a second key
@@ -57,37 +89,9 @@ pub fn function(name: &str, keys: &[&str]) -> Cmd {
 /// A call with these keys and no other, for a function that looks at how many there are.
 pub fn function_over(name: &str, keys: &[&str]) -> Cmd {
     let mut call = cmd("FCALL");
-    call.arg(format!("landline{VERSION}{}", name.strip_prefix("landline").unwrap_or(name))).arg(keys.len());
+    call.arg([name, HASH.as_str()].join("_")).arg(keys.len());
     for key in keys {
         call.arg(*key);
     }
     call
-}
-
-/// Makes sure that the server has this library. Replacing it is atomic, and calls under way finish with the old one.
-///
-/// # Errors
-/// [`BrokerError::Unavailable`] when it can't be loaded.
-pub async fn ensure(connection: &mut MultiplexedConnection) -> Result<(), BrokerError> {
-    let found: Option<String> = function("landline_version", &[]).query_async(connection).await.ok();
-    if found.is_some_and(|found| found == own_version()) {
-        return Ok(());
-    }
-    let mut load = cmd("FUNCTION");
-    load.arg("LOAD").arg("REPLACE").arg(text());
-    let loaded: redis::RedisResult<String> = load.query_async(connection).await;
-    loaded.map(drop).map_err(|e| {
-        let old = matches!(e.code(), Some("ERR")) && e.to_string().contains("unknown command");
-        let why = if old { " (Redis 7 or newer is needed)" } else { "" };
-        BrokerError::Unavailable(format!("the function library can't be loaded{why}: {e}"))
-    })
-}
-
-/// Calls a function that does nothing, which a server refuses that takes no writes, or does not let this user call any.
-///
-/// # Errors
-/// [`BrokerError::Unavailable`] with what it says.
-pub async fn try_out(connection: &mut MultiplexedConnection, server: &str) -> Result<(), BrokerError> {
-    let tried: redis::RedisResult<String> = function_over("landline_writable", &[]).query_async(connection).await;
-    tried.map(drop).map_err(|e| BrokerError::Unavailable(format!("{server}: {e}")))
 }

@@ -9,6 +9,7 @@ mod replication;
 mod rounds;
 pub mod server;
 mod trouble;
+mod upgrades;
 
 // Every engine compiles the conformance suite against its own `Rig`.
 #[allow(clippy::duplicate_mod)]
@@ -57,4 +58,13 @@ pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
         assert!(tokio::time::Instant::now() < until, "{what} did not happen");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
+}
+
+/// Subscribes to channels, as a node of another build does, until the connection is dropped.
+async fn listen(url: &str, channels: &[&str]) -> redis::aio::PubSub {
+    let mut connection = redis::Client::open(url).unwrap().get_async_pubsub().await.unwrap();
+    for channel in channels {
+        connection.subscribe(*channel).await.unwrap();
+    }
+    connection
 }

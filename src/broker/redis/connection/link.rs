@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Failure, Happened, Shards,
     dial::{self, Connection, unavailable},
+    functions,
     replication::Replicas,
 };
 use crate::{
@@ -20,7 +21,6 @@ use crate::{
         redis::{
             address::{Arrangement, Endpoint},
             durability::Status,
-            library,
         },
     },
     model::meter::add,
@@ -166,8 +166,7 @@ impl Shards {
 
     async fn connect(&self, link: &Link, generation: u64) -> Result<Live, BrokerError> {
         let (server, mut connection, status) = self.dial_primary(&link.endpoint).await?;
-        library::ensure(&mut connection).await?;
-        library::try_out(&mut connection, &server.to_string()).await?;
+        functions::verify(&mut connection, &server.to_string()).await?;
         let live = Live { connection, generation, server: Arc::new(server), run: status.run.as_str().into() };
         link.replicas.connected_to(&live);
         self.observe_replicas(link, &live, status.replication).await;

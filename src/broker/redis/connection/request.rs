@@ -15,17 +15,23 @@ pub enum Failure {
     Refused(String, String),
 }
 
+impl Failure {
+    /// Whether Redis rejected the request because it has reached `maxmemory`.
+    pub fn is_full(&self) -> bool {
+        matches!(self, Self::Refused(code, text) if code == "OOM" || (!code.starts_with("LL") && text.contains("OOM ")))
+    }
+}
+
 impl From<Failure> for BrokerError {
     fn from(failure: Failure) -> Self {
         match failure {
+            _ if failure.is_full() => Self::Full("Redis has reached its maxmemory".into()),
             Failure::Unsent(text) | Failure::Lost(text) => Self::Unavailable(text),
             Failure::Refused(code, text) => match code.as_str() {
                 "LLGONE" => Self::Gone,
                 "LLSTALE" => Self::Stale,
                 "LLCONFLICT" => Self::Conflict(text.trim().parse().unwrap_or(0)),
                 "LLFORMAT" => Self::Damaged(format!("{text}, this server knows 1")),
-                "OOM" => Self::Full("Redis has reached its maxmemory".into()),
-                _ if text.contains("OOM ") => Self::Full("Redis has reached its maxmemory".into()),
                 _ => Self::Unavailable(format!("Redis: {code} {text}")),
             },
         }

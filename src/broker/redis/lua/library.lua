@@ -52,14 +52,10 @@ end
 
 -- Registers a function: `flags` says whether it writes, and whether it may where memory has run out.
 local function register(name, callback, flag)
-    redis.register_function {
-        function_name = name,
-        callback = function(keys, args)
-            if not floor then set_up() end
-            return callback(keys, args)
-        end,
-        flags = flag and { flag } or {},
-    }
+    export(name, function(keys, args)
+        if not floor then set_up() end
+        return callback(keys, args)
+    end, flag)
 end
 
 local function bulk(command, key, list)

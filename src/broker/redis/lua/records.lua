@@ -91,7 +91,6 @@ register('landline_begin_change', begin_change)
 register('landline_begin_removal', begin_change, 'allow-oom')
 register('landline_end_change', end_change, 'allow-oom')
 register('landline_list', list, 'no-writes')
-register('landline_version', function() return 'LANDLINE_VERSION' end, 'no-writes')
 -- Commands that the Redis user must be allowed to run. Each is a complete call: Redis 8.6 and later check the arity.
 local NEEDED = {
     { 'TIME' }, { 'MULTI' }, { 'PUBLISH', 'gcp.a', '' }, { 'SUBSCRIBE', 'gcp.a' }, { 'SET', 'gcp.a', '' }, { 'DEL', 'gcp.a' },

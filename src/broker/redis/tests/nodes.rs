@@ -201,12 +201,12 @@ async fn a_backlog_of_anothers_key_is_not_put_into_its_line_in_one_call() {
 /// While servers are replaced one by one, some have the library of the next version. Here one is called by its names.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn nodes_with_libraries_of_two_versions_break_no_promise() {
-    let (names, next) = (|version: u32| format!("landline{version}_"), library::VERSION + 1);
-    let text = library::text_of(next);
+    let next = "0123456789abcdef";
+    let text = library::text(next);
     for seed in ledger::seeds() {
         let server = Server::start(&[]);
         let _: String = server.command(0, &["FUNCTION", "LOAD", &text]);
-        let proxy = Proxy::renaming(server.port, names(library::VERSION), names(next));
+        let proxy = Proxy::renaming(server.port, library::HASH.clone(), next.to_owned());
         let mut rig = Rig::on(&server.url(0), None).await;
         let later = second(&rig, &proxy.url()).await;
         ledger::run(&mut rig, std::slice::from_ref(&later.broker), Plan::of(seed, 4, 50), seed, |_| {}).await;

@@ -295,21 +295,6 @@ async fn a_removed_function_library_is_loaded_again() {
 }
 
 #[tokio::test]
-async fn a_library_of_another_build_is_replaced_at_the_start() {
-    let server = Server::start(&[]);
-    let mut rig = Rig::on(&server.url(0), None).await;
-    let queue = rig.queue(1, |_| {}).await;
-    let broken = library::text_of(library::VERSION)
-        .replace(&format!("return '{}.", library::VERSION), "return '0.")
-        .replace("_publish', publish)", "_publish', function() return redis.error_reply('ERR another build') end)");
-    let _: String = server.command(0, &["FUNCTION", "LOAD", "REPLACE", &broken]);
-    assert!(rig.append(vec![EncodedMessage::encode(b"lost", [], "")], Vec::new()).await.is_err());
-    start(&server.url(0)).await.unwrap();
-    rig.publish(&["m"]).await;
-    assert_eq!(rig.texts(&queue, 5).await, ["m"]);
-}
-
-#[tokio::test]
 async fn a_slow_server_is_waited_for() {
     let server = Server::start(&[]);
     let mut rig = Rig::on(&server.url(0), None).await;
@@ -342,7 +327,7 @@ async fn the_library_has_room_for_more_names() {
     let server = Server::start(&[]);
     let load = |spare: u32| {
         let names: String = (0..spare).map(|n| format!("local spare{n}\n")).collect();
-        let text = library::text_of(library::VERSION) + &names;
+        let text = library::text(&library::HASH) + &names;
         server.try_command::<String>(0, &["FUNCTION", "LOAD", "REPLACE", &text]).map_err(|e| e.to_string())
     };
     assert!(load(40).is_ok(), "make parts of the library blocks: {:?}", load(40));

@@ -1,0 +1,105 @@
+//! Which builds of Landline are running on this Redis.
+//!
+//! Besides its notification channel, each node subscribes to `gcp.build:NODE:REVISION:LIBRARY`. A subscription ends with its
+//! process, needs no free memory, and is visible from every database, as libraries are. A node without one is release 0.1.0.
+
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Weak,
+    time::Duration,
+};
+
+use redis::{Value, cmd};
+
+use super::{
+    connection::Request,
+    engine::{Engine, array},
+    library,
+    records::{CATALOG, text},
+    watch::node_channel,
+};
+use crate::broker::BrokerError;
+
+/// The newest revision of the stored layout that this build reads. See docs/storage-formats.md.
+const REVISION: u32 = 1;
+const BUILD_CHANNELS: &str = "gcp.build:";
+/// A library is removed when two checks this far apart find it unused, so a node that reconnects keeps its library.
+const LIBRARY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// What a running node uses.
+pub struct Build {
+    pub revision: u32,
+    pub library: String,
+}
+
+/// The channel by which a node of this build identifies itself.
+pub fn build_channel(node: &str) -> String {
+    format!("{BUILD_CHANNELS}{node}:{REVISION}:{}", library::name())
+}
+
+fn parse_build(channel: &str) -> Option<(String, Build)> {
+    let mut parts = channel.strip_prefix(BUILD_CHANNELS)?.split(':');
+    Some((parts.next()?.to_owned(), Build { revision: parts.next()?.parse().ok()?, library: parts.next()?.to_owned() }))
+}
+
+fn library_name(description: &Value) -> Option<String> {
+    let (_, name) = description.as_map_iter()?.find(|(field, _)| text(field).is_ok_and(|field| field == "library_name"))?;
+    text(name).ok()
+}
+
+impl Engine {
+    /// The build of each live node. A registered node that is disconnected counts as the oldest build.
+    pub async fn live_builds(&self) -> Result<Vec<Build>, BrokerError> {
+        let mut members = cmd("SMEMBERS");
+        members.arg(format!("{CATALOG}:nodes"));
+        let mut nodes: Vec<String> = array(self.catalog(members).await?)?.iter().filter_map(|node| text(node).ok()).collect();
+        let mut builds = HashMap::new();
+        for server in self.shards.masters() {
+            let mut list = cmd("PUBSUB");
+            list.arg("CHANNELS").arg("gcp.*");
+            let channels = array(self.shards.call_at(&server, &Request::One(list), false).await?)?;
+            for channel in channels.iter().filter_map(|channel| text(channel).ok()) {
+                builds.extend(parse_build(&channel));
+                nodes.extend(channel.strip_prefix(&node_channel("")).map(str::to_owned));
+            }
+        }
+        for node in nodes {
+            builds.entry(node).or_insert_with(|| Build { revision: 1, library: library::UNHASHED.to_owned() });
+        }
+        Ok(builds.into_values().collect())
+    }
+
+    /// Returns the libraries that no live node uses, after removing those of them that are also in `unused_before`.
+    pub async fn remove_unused_libraries(&self, unused_before: &HashSet<String>) -> Result<HashSet<String>, BrokerError> {
+        let builds = self.live_builds().await?;
+        let used: HashSet<String> = builds.into_iter().map(|build| build.library).chain([library::name()]).collect();
+        let mut unused = HashSet::new();
+        for server in self.shards.masters() {
+            let mut list = cmd("FUNCTION");
+            list.arg("LIST").arg("LIBRARYNAME").arg("landline*");
+            for description in array(self.shards.call_at(&server, &Request::One(list), false).await?)? {
+                let name = library_name(&description).filter(|name| library::is_ours(name) && !used.contains(name));
+                let Some(name) = name else { continue };
+                if unused_before.contains(&name) {
+                    let mut delete = cmd("FUNCTION");
+                    delete.arg("DELETE").arg(&name);
+                    self.shards.call_at(&server, &Request::One(delete), false).await?;
+                    tracing::info!(%server, library = name, "removed an unused function library");
+                }
+                unused.insert(name);
+            }
+        }
+        Ok(unused)
+    }
+}
+
+/// Removes the libraries of builds that no longer run.
+pub async fn run_library_removal(engine: Weak<Engine>) {
+    let mut unused = HashSet::new();
+    loop {
+        tokio::time::sleep(LIBRARY_CHECK_INTERVAL).await;
+        let Some(engine) = engine.upgrade() else { return };
+        let checked = engine.remove_unused_libraries(&unused).await;
+        unused = checked.inspect_err(|error| tracing::debug!(%error, "cannot remove unused libraries")).unwrap_or_default();
+    }
+}

@@ -1,0 +1,94 @@
+//! Sends requests that may call the function library, and loads the library where it is missing.
+//!
+//! A full Redis rejects `FUNCTION LOAD`, but still runs scripts. A new build must be able to drain it, so there the same Lua
+//! runs through `EVALSHA` until the library fits.
+
+use std::sync::LazyLock;
+
+use redis::{Arg, Cmd, Value, aio::MultiplexedConnection, cmd};
+
+use super::request::{self, Failure, Request};
+use crate::broker::{BrokerError, redis::library};
+
+type Response = Result<Vec<Value>, Failure>;
+
+static SCRIPT_SHA1: LazyLock<String> = LazyLock::new(|| library::sha1(&library::script()));
+
+fn arguments(command: &Cmd) -> impl Iterator<Item = &[u8]> {
+    command.args_iter().filter_map(|argument| if let Arg::Simple(bytes) = argument { Some(bytes) } else { None })
+}
+
+fn commands(request: &Request) -> &[Cmd] {
+    match request {
+        Request::One(one) => std::slice::from_ref(one),
+        Request::Many(many) | Request::Atomic(many) => many,
+    }
+}
+
+/// Sends a request. Only its last command may be a function call, and those before that must be safe to repeat.
+pub(super) async fn send(connection: &mut MultiplexedConnection, request: &Request, asking: bool) -> Response {
+    match request::send(connection, request, asking).await {
+        Err(Failure::Refused(_, text)) if text.contains("Function not found") => {
+            Box::pin(send_without_library(connection, request, asking)).await
+        }
+        response => response,
+    }
+}
+
+async fn send_without_library(connection: &mut MultiplexedConnection, request: &Request, asking: bool) -> Response {
+    match (load(connection).await, commands(request)) {
+        (Ok(()), _) => request::send(connection, request, asking).await,
+        (Err(failure), [before @ .., call]) if failure.is_full() => {
+            // Earlier commands have stored payloads, which would leak if the function did not run.
+            let mut values = vec![Value::Okay; before.len()];
+            values.extend(run_as_script(connection, call, !before.is_empty(), asking).await?);
+            Ok(values)
+        }
+        (Err(failure), _) => Err(failure),
+    }
+}
+
+async fn load(connection: &mut MultiplexedConnection) -> Result<(), Failure> {
+    let (mut probe, mut load) = (cmd("EVAL"), cmd("FUNCTION"));
+    // A full Redis rejects this too, which saves sending it the whole library with every call.
+    probe.arg("#!lua\nreturn 1").arg(0);
+    if let Err(failure) = request::send(connection, &Request::One(probe), false).await
+        && failure.is_full()
+    {
+        return Err(failure);
+    }
+    load.arg("LOAD").arg("REPLACE").arg(library::text(&library::HASH));
+    request::send(connection, &Request::One(load), false).await?;
+    tracing::info!(library = library::name(), "loaded the function library into Redis");
+    Ok(())
+}
+
+async fn run_as_script(connection: &mut MultiplexedConnection, call: &Cmd, forced: bool, asking: bool) -> Response {
+    let eval = |verb: &str, script: &str| {
+        let mut eval = cmd(verb);
+        eval.arg(script);
+        for argument in arguments(call).skip(2).chain(arguments(call).nth(1)) {
+            eval.arg(argument);
+        }
+        eval.arg(u8::from(forced));
+        Request::One(eval)
+    };
+    match request::send(connection, &eval("EVALSHA", &SCRIPT_SHA1), asking).await {
+        Err(Failure::Refused(code, _)) if code == "NOSCRIPT" => {
+            tracing::warn!("Redis is too full to load the function library; using a slower script until there is memory");
+            request::send(connection, &eval("EVAL", &library::script()), asking).await
+        }
+        response => response,
+    }
+}
+
+/// Checks that a new connection can call the library, and that its user has the required ACL permissions.
+pub(super) async fn verify(connection: &mut MultiplexedConnection, server: &str) -> Result<(), BrokerError> {
+    let reason = match send(connection, &Request::One(library::function_over("landline_writable", &[])), false).await {
+        Ok(_) => return Ok(()),
+        Err(Failure::Refused(_, text)) if text.contains("unknown command") => format!("Redis 7 or newer is required: {text}"),
+        Err(Failure::Refused(code, text)) => format!("{code} {text}"),
+        Err(Failure::Lost(text) | Failure::Unsent(text)) => text,
+    };
+    Err(BrokerError::Unavailable(format!("{server}: {reason}")))
+}

@@ -1,0 +1,36 @@
+//! Several builds on one Redis.
+
+use std::collections::{HashMap, HashSet};
+
+use super::{server::Server, *};
+
+fn libraries(server: &Server) -> HashSet<String> {
+    let list: Vec<HashMap<String, redis::Value>> = server.command(0, &["FUNCTION", "LIST"]);
+    list.iter().map(|library| records::text(&library["library_name"]).unwrap()).collect()
+}
+
+#[tokio::test]
+async fn a_library_is_removed_once_no_node_of_any_database_uses_it() {
+    let server = Server::start(&[]);
+    let rig = Rig::on(&server.url(0), None).await;
+    for name in ["landline1", "landline_0123456789abcdef", "landline_reports"] {
+        let text = format!("#!lua name={name}\nredis.register_function('{name}_publish', function() return 1 end)");
+        let _: String = server.command(0, &["FUNCTION", "LOAD", &text]);
+    }
+    let (engine, mut expected) = (&rig.broker.engine, libraries(&server));
+    let released = listen(&server.url(1), &["gcp.node:aa"]).await;
+    let later = listen(&server.url(1), &["gcp.build:bb:9:landline_0123456789abcdef:more", "gcp.node:bb"]).await;
+    assert_eq!(engine.remove_unused_libraries(&expected).await, Ok(HashSet::new()));
+    for (node, name) in [(released, "landline1"), (later, "landline_0123456789abcdef")] {
+        drop(node);
+        eventually("the library is unused", async || {
+            engine.remove_unused_libraries(&HashSet::new()).await.unwrap().contains(name)
+        })
+        .await;
+        assert_eq!(libraries(&server), expected, "one check is not enough");
+        engine.remove_unused_libraries(&expected).await.unwrap();
+        expected.remove(name);
+        assert_eq!(libraries(&server), expected);
+    }
+    assert_eq!(expected, [library::name(), "landline_reports".to_owned()].into());
+}
