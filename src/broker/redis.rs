@@ -37,6 +37,7 @@ mod codec;
 mod connection;
 mod durability;
 mod engine;
+mod full;
 mod inspect;
 mod kept;
 mod lease;
@@ -163,7 +164,10 @@ impl Broker for Redis {
     }
 
     async fn append(&self, append: Append) -> Result<Appended, BrokerError> {
-        self.engine.append(append).await
+        match self.engine.append(append).await {
+            Err(BrokerError::Full(reason)) => Err(Box::pin(self.engine.explain_full(reason)).await),
+            appended => appended,
+        }
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {
@@ -241,7 +245,7 @@ impl Broker for Redis {
     }
 
     fn measures(&self) -> Vec<Measure> {
-        self.engine.shards.measures()
+        self.engine.shards.measures().into_iter().chain([self.engine.fullness.measure()]).collect()
     }
 
     async fn close(&self) {

@@ -160,6 +160,11 @@ impl Error {
         Self::Argument(format!("{field}: {why}"))
     }
 
+    /// If the broker is full, the subscription with the largest backlog. It can be in any project.
+    pub(crate) fn largest_backlog(&self) -> Option<&str> {
+        if let Self::Full(text) = self { BrokerError::largest_backlog(text) } else { None }
+    }
+
     /// What happened inside, for the log only.
     pub fn internal(&self) -> Option<&str> {
         match self {

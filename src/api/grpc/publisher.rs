@@ -13,9 +13,9 @@ use crate::{
     api::{
         convert,
         proto::pubsub::{self as pb, publisher_server::Publisher},
-        status::to_status,
+        status::{to_status, with_details},
     },
-    connector::{Connector, publish::check_request_size},
+    connector::{Connector, Error, publish::check_request_size},
     model::access::Permission,
 };
 
@@ -28,6 +28,16 @@ pub struct PublisherService {
 impl PublisherService {
     pub fn new(connector: Arc<Connector>, gate: Gate) -> Self {
         Self { connector, gate }
+    }
+
+    /// The status of a failed publish. On a full broker it names the largest backlog, if the caller may see that name.
+    async fn publish_failure(&self, request: &Request<()>, topic: &str, error: Error) -> Status {
+        let names = Vec::from_iter(error.largest_backlog().map(str::to_owned));
+        let status = to_status(error);
+        match self.gate.visible(request, topic, Permission::SubscriptionsGet, names).await.first() {
+            Some(name) => with_details(status.code(), format!("{} The largest backlog is in {name}.", status.message())),
+            None => status,
+        }
     }
 }
 
@@ -50,11 +60,17 @@ impl Publisher for PublisherService {
 
     async fn publish(&self, request: Request<pb::PublishRequest>) -> Result<Response<pb::PublishResponse>, Status> {
         let request = self.gate.admit(request).await?.0;
-        let request = request.into_inner();
+        let (metadata, extensions, request) = request.into_parts();
         let topic = convert::name(&request.topic)?;
         check_request_size(request.encoded_len()).map_err(to_status)?;
         let in_flight = PUBLISHES.begin(&request.messages);
-        let ids = self.connector.publish(&topic, request.messages).await.map_err(to_status)?;
+        let ids = match self.connector.publish(&topic, request.messages).await {
+            Ok(ids) => ids,
+            Err(error) => {
+                let caller = Request::from_parts(metadata, extensions, ());
+                return Err(Box::pin(self.publish_failure(&caller, &request.topic, error)).await);
+            }
+        };
         in_flight.confirm(&ids);
         Ok(Response::new(pb::PublishResponse { message_ids: ids.iter().map(u64::to_string).collect() }))
     }

@@ -15,6 +15,7 @@ use tokio::sync::{Notify, broadcast};
 
 use super::{
     connection::{Failure, Mark, Request, Shards},
+    full::Fullness,
     kept::Kept,
     library::function,
     publish::Publisher,
@@ -82,6 +83,7 @@ pub struct Engine {
     pub queues: Mutex<HashMap<Arc<str>, Arc<QueueView>>>,
     pub publishers: Mutex<HashMap<Arc<str>, Arc<Publisher>>>,
     pub kept: Kept,
+    pub fullness: Fullness,
     /// Servers' clock less this machine's, milliseconds.
     offset_ms: AtomicI64,
     latest_ms: AtomicU64,
@@ -138,6 +140,7 @@ impl Engine {
             queues: Mutex::default(),
             publishers: Mutex::default(),
             kept: Kept::default(),
+            fullness: Fullness::default(),
             offset_ms: AtomicI64::new(0),
             latest_ms: AtomicU64::new(0),
             next_payload: AtomicU64::new(prefix),

@@ -10,6 +10,7 @@ use redis::{Value, cmd};
 use super::{
     connection::Request,
     engine::Engine,
+    library::essential_write,
     queue::topic_key,
     records::{CATALOG, Note, text},
     slots::slot_of,
@@ -97,11 +98,16 @@ impl Engine {
     /// # Errors
     /// What the port says.
     pub async fn check_catalog(&self) -> Result<(), BrokerError> {
-        let (mut name, mut read) = (cmd("HSETNX"), cmd("HGET"));
-        name.arg(CATALOG).arg("id").arg(format!("{:016x}", rand::random::<u64>()));
+        let mut read = cmd("HGET");
         read.arg(CATALOG).arg("id");
-        let answer = self.shards.call(slot_of(CATALOG), &Request::Many(vec![name, read])).await?;
-        let [_, found] = answer.as_slice() else { return Ok(()) };
+        let mut answer = self.catalog(read.clone()).await?;
+        if answer == [Value::Nil] {
+            let mut name = essential_write("HSETNX", CATALOG);
+            name.arg("id").arg(format!("{:016x}", rand::random::<u64>()));
+            self.catalog(name).await?;
+            answer = self.catalog(read).await?;
+        }
+        let [found @ Value::BulkString(_)] = answer.as_slice() else { return Ok(()) };
         let found = text(found)?;
         let before = self.catalog_name.lock().replace(found.clone());
         if before.is_some_and(|before| before != found) {

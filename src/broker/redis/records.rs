@@ -165,9 +165,11 @@ impl Engine {
             effect => postcard::to_allocvec(&Note { effect: effect.clone(), creates })
                 .map_err(|e| BrokerError::Damaged(format!("an effect can't be encoded: {e}")))?,
         };
+        // A full Redis rejects only new resources. Anything else may be needed to free memory or to keep a node running.
+        let essential = !creates || matches!(change.kind, Kind::Policy | Kind::System);
         for _ in 0..MAX_LOOKS {
-            let removes = change.body.is_none() || matches!(change.effect, Effect::DetachQueue(_));
-            let mut begin = function(if removes { "landline_begin_removal" } else { "landline_begin_change" }, &[CATALOG]);
+            let mut begin =
+                function(if essential { "landline_begin_essential_change" } else { "landline_begin_change" }, &[CATALOG]);
             begin.arg(kind).arg(&change.name);
             match change.expect {
                 Expect::Absent => begin.arg(""),
@@ -175,7 +177,14 @@ impl Engine {
             };
             begin.arg(u8::from(change.body.is_some())).arg(change.body.as_deref().unwrap_or_default()).arg(&note[..]);
             begin.arg(events_channel(self.shards.database()));
-            let answer = array(self.catalog(begin).await?)?;
+            let begun = self.catalog(begin).await;
+            // Many consumers create their subscription at startup, and go on if it exists.
+            if let Err(BrokerError::Full(_)) = begun
+                && let Some(existing) = self.get(change.kind, &change.name).await?
+            {
+                return Err(BrokerError::Conflict(existing.version));
+            }
+            let answer = array(begun?)?;
             match answer.as_slice() {
                 [Value::Int(0), Value::Int(version)] => {
                     let version = *version as u64;
@@ -251,7 +260,7 @@ impl Engine {
     ) -> Result<(), BrokerError> {
         let done = self.carry_out(name, effect, creates).await;
         let (registered, given_up) = match (&done, effect) {
-            (Err(BrokerError::Gone), _) => (String::new(), true),
+            (Err(BrokerError::Gone), _) | (Err(BrokerError::Full(_)), Effect::TakeSnapshot { .. }) => (String::new(), true),
             (Err(e), _) => return Err(e.clone()),
             (Ok(()), Effect::OpenQueue(config)) => (format!("+{}", queue_key(&config.queue)), false),
             (Ok(()), Effect::DetachQueue(queue)) => (format!("={}", queue_key(queue)), false),
@@ -262,7 +271,10 @@ impl Engine {
         };
         let mut end = function("landline_end_change", &[CATALOG]);
         end.arg(kind).arg(name).arg(version).arg(registered).arg(events_channel(self.shards.database())).arg(u8::from(given_up));
-        self.catalog(end).await?;
+        let ended = self.catalog(end).await? == [Value::Int(1)];
+        if ended && let (Err(BrokerError::Full(_)), Effect::TakeSnapshot { snapshot, queue }) = (&done, effect) {
+            self.abandon_snapshot(*snapshot, queue).await?;
+        }
         if done.is_ok() && !creates {
             self.renew(version, effect).await?;
         }

@@ -632,6 +632,14 @@ impl Engine {
         Ok(())
     }
 
+    /// Removes what was stored for a snapshot that could not be completed.
+    pub async fn abandon_snapshot(self: &Arc<Self>, snapshot: u64, queue: &QueueRef) -> Result<(), BrokerError> {
+        let (topic, _) = self.topic_of(queue).await?.ok_or(BrokerError::Gone)?;
+        self.remove_snapshot(&topic, &format!("{snapshot:x}"), false).await?;
+        self.purge_later(topic);
+        Ok(())
+    }
+
     /// Removes a snapshot, or only what was copied for it.
     async fn remove_snapshot(&self, topic: &str, snapshot: &str, only_copies: bool) -> Result<(), BrokerError> {
         let call = |call: &mut Cmd| {

@@ -2,6 +2,7 @@
 //! connections and lost data add.
 
 mod cluster;
+mod full;
 mod model;
 mod nodes;
 mod proxy;

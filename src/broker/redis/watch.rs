@@ -15,6 +15,7 @@ use redis::{Cmd, Value, cmd};
 use super::{
     connection::Request,
     engine::{Engine, array, bytes},
+    library::essential_write,
     queue::queue_of,
     records::{CATALOG, STALE_NOTE_SECONDS},
 };
@@ -109,7 +110,7 @@ impl Engine {
 
     /// Tells the others that this node is there. Its channel has to be open: without it they would take it for dead.
     pub(super) async fn join(&self) -> Result<(), BrokerError> {
-        let mut join = on_nodes("SADD");
+        let mut join = essential_write("SADD", &format!("{CATALOG}:nodes"));
         join.arg(self.node_hex());
         self.catalog(join).await.map(drop)
     }

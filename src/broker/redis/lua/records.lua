@@ -87,9 +87,11 @@ local function list(keys, args)
 end
 
 register('landline_begin_change', begin_change)
--- The same for a change that makes room.
-register('landline_begin_removal', begin_change, 'allow-oom')
+-- The same for a change that must work on a full Redis.
+register('landline_begin_essential_change', begin_change, 'allow-oom')
 register('landline_end_change', end_change, 'allow-oom')
+-- Runs a small write that a full Redis would reject. args: the command's name, then its arguments after the key
+register('landline_write', function(keys, args) return redis.call(args[1], keys[1], unpack(args, 2)) end, 'allow-oom')
 register('landline_list', list, 'no-writes')
 -- Commands that the Redis user must be allowed to run. Each is a complete call: Redis 8.6 and later check the arity.
 local NEEDED = {

@@ -1,0 +1,85 @@
+//! Tells the operator what has filled Redis.
+
+use std::{sync::Arc, time::Duration};
+
+use futures::future::join_all;
+use parking_lot::Mutex;
+use redis::{Value, cmd};
+use tokio::time::Instant;
+
+use super::{codec::Reader, connection::Request, engine::Engine, queue::queue_of, slots::slot_of};
+use crate::broker::{BrokerError, Measure, MeasureValue};
+
+/// Rejected publishers retry at a high rate, so they share one search for this long.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
+/// The metric stays set for this long after a rejection: longer than client libraries back off.
+const REPORTED_FOR: Duration = Duration::from_secs(90);
+/// Subscriptions read concurrently.
+const BATCH: usize = 100;
+/// Offset of the backlog's size in a queue's state, `QUEUE` in `lua/queue.lua`.
+const BACKLOG_BYTES_AT: usize = 52;
+
+/// A backlog's size in bytes, and its subscription.
+type Backlog = (u64, String);
+
+/// What this node knows about Redis being full.
+#[derive(Default)]
+pub struct Fullness {
+    rejected_at: Mutex<Option<Instant>>,
+    largest: tokio::sync::Mutex<Option<(Instant, Option<Backlog>)>>,
+}
+
+impl Fullness {
+    pub fn measure(&self) -> Measure {
+        let full = self.rejected_at.lock().is_some_and(|at| at.elapsed() < REPORTED_FOR);
+        let about = "1 if Redis rejected a publish in the last 90 seconds because it was full";
+        Measure { name: "short_of_space", about, value: MeasureValue::Gauge(f64::from(u8::from(full))) }
+    }
+}
+
+impl Engine {
+    /// The error for a publish that Redis had no memory for.
+    pub async fn explain_full(self: &Arc<Self>, reason: String) -> BrokerError {
+        *self.fullness.rejected_at.lock() = Some(Instant::now());
+        let mut largest = self.fullness.largest.lock().await;
+        if largest.as_ref().is_none_or(|(at, _)| at.elapsed() >= SEARCH_INTERVAL) {
+            let resources = self.catalog_hash("q").await.unwrap_or_default();
+            let (queues, topics): (Vec<_>, Vec<_>) = resources.into_iter().partition(|(key, _)| queue_of(key).is_some());
+            // Publishes normally remove a topic's expired messages, and now there are none.
+            topics.into_iter().for_each(|(key, _)| self.purge_later(key));
+            let mut found = None;
+            for batch in queues.chunks(BATCH) {
+                let backlogs = join_all(batch.iter().map(|(key, name)| self.backlog(key, name))).await;
+                found = backlogs.into_iter().flatten().chain(found).max();
+            }
+            *largest = Some((Instant::now(), found));
+        }
+        match &*largest {
+            Some((_, Some((bytes, subscription)))) => BrokerError::full_with_backlog(&reason, subscription, *bytes),
+            _ => BrokerError::Full(reason),
+        }
+    }
+
+    /// `None` if the backlog is empty or cannot be read.
+    async fn backlog(&self, key: &str, name: &[u8]) -> Option<Backlog> {
+        let mut get = cmd("HGET");
+        get.arg(key).arg("s");
+        let Value::BulkString(state) = self.shards.call(slot_of(key), &Request::One(get)).await.ok()?.pop()? else { return None };
+        let bytes = Reader(state.get(BACKLOG_BYTES_AT..)?).u64().ok()?;
+        (bytes > 0).then(|| (bytes, String::from_utf8_lossy(name).into_owned()))
+    }
+}
+
+impl BrokerError {
+    const LARGEST_BACKLOG: &str = "; the largest backlog is in ";
+
+    /// The store is full, and this subscription holds more of it than any other.
+    pub(crate) fn full_with_backlog(reason: &str, subscription: &str, bytes: u64) -> Self {
+        Self::Full(format!("{reason}{}{subscription} ({bytes} bytes)", Self::LARGEST_BACKLOG))
+    }
+
+    /// The subscription that the text of such an error names.
+    pub(crate) fn largest_backlog(text: &str) -> Option<&str> {
+        text.split_once(Self::LARGEST_BACKLOG)?.1.split(' ').next()
+    }
+}
