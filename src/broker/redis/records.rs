@@ -360,7 +360,7 @@ impl Engine {
         let (queue, topic) = (self.queue(&config.queue), topic_key(&config.topic));
         let known = if creates { false } else { self.topic_of(&config.queue).await?.is_some() };
         if !known {
-            self.route(&config.topic).await?;
+            self.read_route(&topic, false).await?;
         }
         let retry = config.retry.map_or((NEVER, NEVER), |r| (r.minimum_backoff_ms, r.maximum_backoff_ms));
         let call = |call: &mut redis::Cmd| {
@@ -408,15 +408,20 @@ impl Engine {
         self.on_queue(&view, "landline_detach_queue", |_| {}).await.map(drop)
     }
 
+    /// Fails unless the topic is open. Listing its subscriptions takes time proportional to their number.
+    async fn read_route(self: &Arc<Self>, key: &str, list: bool) -> Result<Vec<Value>, BrokerError> {
+        let call = |call: &mut redis::Cmd| {
+            call.arg(u8::from(list));
+        };
+        match self.on_topic(key, "landline_route", call).await {
+            Err(BrokerError::Gone) if self.reopen(key).await? => self.on_topic(key, "landline_route", call).await,
+            values => values,
+        }
+    }
+
     pub async fn route(self: &Arc<Self>, topic: &TopicRef) -> Result<Route, BrokerError> {
         let key = topic_key(topic);
-        let mut values = self.on_topic(&key, "landline_route", |_| {}).await;
-        if let Err(BrokerError::Gone) = values
-            && self.reopen(&key).await?
-        {
-            values = self.on_topic(&key, "landline_route", |_| {}).await;
-        }
-        let answer = array(values?)?;
+        let answer = array(self.read_route(&key, true).await?)?;
         let [Value::Int(version), Value::Array(pairs)] = answer.as_slice() else {
             return Err(BrokerError::Damaged("a route was answered in an unknown form".into()));
         };

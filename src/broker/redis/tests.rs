@@ -2,6 +2,7 @@
 //! connections and lost data add.
 
 mod cluster;
+mod cost;
 mod full;
 mod model;
 mod nodes;
@@ -68,4 +69,11 @@ async fn listen(url: &str, channels: &[&str]) -> redis::aio::PubSub {
         connection.subscribe(*channel).await.unwrap();
     }
     connection
+}
+
+/// A node without background tasks, so that Redis sees only the test's own calls.
+async fn quiet_rig(server: &server::Server, retention_ms: Option<u64>) -> Rig {
+    let (clock, address) = (Arc::new(AtomicU64::new(START_MS)), Address::parse(&server.url(0)).unwrap());
+    let shards = Shards::open(address, Durability::None, mpsc::unbounded_channel().0).await.unwrap();
+    Rig::with_topic(Arc::new(Redis { engine: Engine::new(shards, Some(clock.clone())) }), clock, retention_ms).await
 }

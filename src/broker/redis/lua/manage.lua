@@ -50,11 +50,12 @@ local function attach(keys, args)
     return 'OK'
 end
 
+-- args: header, '1' to list the subscriptions or '0' only to check that the topic is open
 local function route(keys, args)
     local t, err = read_topic(keys[1], args[1])
     if not t then return err end
     if t.closed then return redis.error_reply('LLGONE the topic is closed') end
-    return { t.version, redis.call('HGETALL', t.key .. ':rt') }
+    return { t.version, args[2] == '1' and redis.call('HGETALL', t.key .. ':rt') or {} }
 end
 
 register('landline_open_topic', open_topic, 'allow-oom')
