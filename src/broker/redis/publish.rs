@@ -13,6 +13,7 @@ use super::{
     library::{function, function_over},
     line::Line,
     queue::{queue_key, topic_key},
+    records::CATALOG,
     slots::slot_of,
 };
 use crate::broker::{Append, Appended, BrokerError, Target};
@@ -22,6 +23,10 @@ use crate::broker::{Append, Appended, BrokerError, Target};
 const MAX_GATHERED: usize = 1000;
 /// Bytes gathered into one chunk.
 const MAX_GATHERED_BYTES: usize = 1 << 20;
+/// In a Cluster, a topic reserves IDs for this many publishes like the current one, and at least `MIN_BLOCK`.
+const PUBLISHES_PER_BLOCK: usize = 64;
+const MIN_BLOCK: usize = 4096;
+const RESERVATION_ATTEMPTS: usize = 8;
 const RETRY_FOR: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
@@ -187,8 +192,9 @@ impl Engine {
     }
 
     /// Sends a publish; when its answer is lost, asks whether it happened before it is sent again.
-    async fn send_once(&self, publisher: &Publisher, number: u64, request: &Request) -> Result<(Bytes, Vec<Value>), BrokerError> {
+    async fn send_once(&self, publisher: &Publisher, number: u64, request: &Request) -> Result<(Bytes, Vec<Value>), Failure> {
         let started = tokio::time::Instant::now();
+        let malformed = |error: BrokerError| Failure::Lost(error.to_string());
         let mut lost = false;
         loop {
             if lost {
@@ -196,32 +202,63 @@ impl Engine {
                 asked.arg(self.header(0)).arg(self.node_hex()).arg(number);
                 match self.shards.call(publisher.slot, &Request::One(asked)).await {
                     Ok(values) => {
-                        let found = values.first().map(bytes).transpose()?.unwrap_or_default();
+                        let found = values.first().map(bytes).transpose().map_err(malformed)?.unwrap_or_default();
                         if !found.is_empty() {
                             return Ok((Bytes::copy_from_slice(found), Vec::new()));
                         }
                     }
                     Err(Failure::Lost(text) | Failure::Unsent(text)) if started.elapsed() >= RETRY_FOR => {
-                        return Err(BrokerError::Unavailable(text));
+                        return Err(Failure::Lost(text));
                     }
                     Err(Failure::Lost(_) | Failure::Unsent(_)) => {
                         tokio::time::sleep(RETRY_PAUSE).await;
                         continue;
                     }
-                    Err(failure) => return Err(failure.into()),
+                    Err(failure) => return Err(failure),
                 }
             }
             match self.shards.call(publisher.slot, request).await {
                 Ok(values) => {
-                    let list = array(values)?;
-                    let head = list.first().map(bytes).transpose()?.unwrap_or_default();
+                    let list = array(values).map_err(malformed)?;
+                    let head = list.first().map(bytes).transpose().map_err(malformed)?.unwrap_or_default();
                     return Ok((Bytes::copy_from_slice(head), list.into_iter().skip(1).collect()));
                 }
-                Err(Failure::Lost(text)) if started.elapsed() >= RETRY_FOR => return Err(BrokerError::Unavailable(text)),
+                Err(Failure::Lost(text)) if started.elapsed() >= RETRY_FOR => return Err(Failure::Lost(text)),
                 Err(Failure::Lost(_)) => lost = true,
-                Err(failure) => return Err(failure.into()),
+                Err(failure) => return Err(failure),
             }
         }
+    }
+
+    /// Gets IDs and a publish time from the topic, reserving a new block of IDs if it needs one. See `lua/ids.lua`.
+    async fn begin_publish(&self, publisher: &Publisher, batch: &Batch) -> Result<Bytes, BrokerError> {
+        let count = batch.append.messages.len();
+        let (mut first, mut size) = (0, 0);
+        for _ in 0..RESERVATION_ATTEMPTS {
+            let mut call = function("landline_begin_publish", &[&publisher.key]);
+            call.arg(self.header(0)).arg(batch.append.route_version).arg(count).arg(self.node_hex()).arg(batch.number);
+            call.arg(first).arg(size);
+            match self.send_once(publisher, batch.number, &Request::One(call)).await {
+                Err(Failure::Refused(code, last_id)) if code == "LLIDS" => {
+                    // Nodes of release 0.1.0 take IDs from the clock, and can overtake a small block before it arrives.
+                    size = (count * PUBLISHES_PER_BLOCK).max(MIN_BLOCK).max(size * 4);
+                    first = self.reserve_ids(&last_id, size).await?;
+                }
+                response => return Ok(response?.0),
+            }
+        }
+        Err(BrokerError::Unavailable(format!("cannot reserve message IDs for {}", publisher.key)))
+    }
+
+    async fn reserve_ids(&self, last_id: &str, size: usize) -> Result<i64, BrokerError> {
+        let mark = self.mark(slot_of(CATALOG)).await?;
+        let mut call = function("landline_reserve_ids", &[CATALOG]);
+        call.arg(self.header(0)).arg(last_id).arg(size);
+        let Some(Value::Int(first)) = self.catalog(call).await?.pop() else {
+            return Err(BrokerError::Damaged("unexpected response to a reservation of message IDs".into()));
+        };
+        self.barrier(slot_of(CATALOG), CATALOG, mark).await?;
+        Ok(first)
     }
 
     /// Topic and queues are on several servers: the topic gives ids and time, then each queue gets its copy. The publish is
@@ -230,9 +267,7 @@ impl Engine {
     async fn publish_in_steps(&self, publisher: &Publisher, batch: &Batch) -> Result<(u64, u64), BrokerError> {
         let append = &batch.append;
         let mark = self.shards.mark_publish(publisher.slot, &publisher.key).await?;
-        let mut begin = function("landline_begin_publish", &[&publisher.key]);
-        begin.arg(self.header(0)).arg(append.route_version).arg(append.messages.len()).arg(self.node_hex()).arg(batch.number);
-        let (answer, _) = self.send_once(publisher, batch.number, &Request::One(begin)).await?;
+        let answer = self.begin_publish(publisher, batch).await?;
         let mut from = Reader(&answer);
         let (first_id, ms, now) = (from.u64()?, from.u64()?, from.u64()?);
         self.observe(now);

@@ -98,7 +98,8 @@ local function forget_lanes(t)
 end
 
 -- Gives ids and a publish time. Answers nil and an error, or the topic and what an earlier call of the same number got.
-local function start_publish(key, header, version, count, lane, number)
+-- `take_ids` is a function of `message_ids`, followed by its further arguments.
+local function start_publish(key, header, version, count, lane, number, take_ids, ...)
     local t, err = read_topic(key, header, lane)
     if not t then return nil, err end
     if t.closed then return nil, redis.error_reply('LLGONE the topic is closed') end
@@ -112,8 +113,8 @@ local function start_publish(key, header, version, count, lane, number)
         forget_lanes(t)
     end
     if t.version ~= version then return nil, redis.error_reply('LLSTALE route') end
-    local micros = t.now * 1000
-    t.id = max(t.last_id + 1, micros)
+    t.id = take_ids(t, count, ...)
+    if not t.id then return nil, redis.error_reply('LLIDS ' .. text_of(t.last_id)) end
     t.last_id = t.id + count - 1
     t.ms = t.now
     t.last_ms = t.now
@@ -134,7 +135,7 @@ local function publish(keys, args)
     local whole = read_part(args[6])
     local source = keys[1] .. ':p:' .. hex(whole.payload)
     local count = tonumber(args[3])
-    local t, err = start_publish(keys[1], args[1], tonumber(args[2]), count, args[4], tonumber(args[5]))
+    local t, err = start_publish(keys[1], args[1], tonumber(args[2]), count, args[4], tonumber(args[5]), message_ids.from_counter)
     local function discard()
         redis.call('UNLINK', source)
         for at = 2, #keys do
@@ -196,9 +197,10 @@ local function published(keys, args)
 end
 register('landline_published', published, 'no-writes')
 
--- The first step of a publish over several slots. args: header, route version, count, lane, number
+-- The first step of a publish over several slots. args: header, route version, count, lane, number, start and size of a block of IDs
 local function begin_publish(keys, args)
-    local t, err = start_publish(keys[1], args[1], tonumber(args[2]), tonumber(args[3]), args[4], tonumber(args[5]))
+    local t, err = start_publish(keys[1], args[1], tonumber(args[2]), tonumber(args[3]), args[4], tonumber(args[5]),
+        message_ids.from_block, tonumber(args[6]), tonumber(args[7]))
     if not t then return err end
     if not t.repeated then end_publish(t, args[4], tonumber(args[5])) end
     return { struct.pack('<I8I8I8I1', t.id, t.ms, t.now, t.logged and 1 or 0) }

@@ -362,3 +362,47 @@ async fn a_write_is_confirmed_when_every_connected_replica_has_it() {
     let texts = rig.texts(&queue, 100).await;
     assert!(["a", "c", "d"].iter().all(|sent| texts.iter().any(|text| text == sent)), "{texts:?}");
 }
+
+#[tokio::test]
+async fn message_ids_are_unique_across_topics_and_increase_within_one() {
+    let (cluster, standalone) = (Cluster::start(false).await, Server::start(&[]));
+    for url in [cluster.url(), standalone.url(0)] {
+        let rig = Rig::on(&url, None).await;
+        let other = Redis::start(&url, Options { set_clock: Some(rig.clock.clone()), ..Options::default() }).await.unwrap();
+        let publish_to = async |number: u64| {
+            let topic = TopicRef { channel: format!("p/t{number}").into(), incarnation: number };
+            let open = Effect::OpenTopic(TopicConfig { topic: topic.clone(), retention_ms: None });
+            rig.broker.change(change(Kind::Topic, &topic.channel, Expect::Absent, true, open)).await.unwrap();
+            let (route_version, mut ids) = (rig.broker.route(&topic).await.unwrap().version, Vec::new());
+            // These sizes use up the first block exactly.
+            for (count, node) in
+                [1, 1000, 1000, 1000, 1000, 95, 1, 1000].into_iter().zip([&rig.broker, &other].into_iter().cycle())
+            {
+                let messages = vec![EncodedMessage::encode(b"m", [], ""); count];
+                let append = Append { topic: topic.clone(), messages, targets: Vec::new(), route_version };
+                ids.extend(node.append(append).await.unwrap().message_ids);
+            }
+            assert!(ids.is_sorted());
+            ids
+        };
+        let ids = futures::future::join_all((2..6).map(&publish_to)).await.concat();
+        assert_eq!(ids.iter().collect::<BTreeSet<_>>().len(), ids.len(), "{url}");
+    }
+}
+
+#[tokio::test]
+async fn a_shard_that_lost_its_latest_writes_does_not_repeat_message_ids() {
+    let mut cluster = Cluster::start(false).await;
+    let rig = Rig::on(&cluster.url(), None).await;
+    rig.publish(&["saved"]).await;
+    let server = &mut cluster.servers[Cluster::home(slot_of(&queue::topic_key(&rig.topic)))];
+    let _: String = server.command(0, &["SAVE"]);
+    let lost = rig.publish(&["lost"]).await;
+    server.kill();
+    server.start_again();
+    eventually("a publish succeeds", async || {
+        let appended = rig.append(vec![EncodedMessage::encode(b"new", [], "")], Vec::new()).await;
+        appended.inspect(|appended| assert!(appended.message_ids > lost)).is_ok()
+    })
+    .await;
+}
