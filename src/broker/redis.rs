@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | `gcp.sub.{p/id}:inc` = Q | hash | format version `v`, settings `c`, counters and cursor `s` |
 //! | `Q:cx` | stream | the index: one entry a chunk (one append), its id the chunk's first sequence |
-//! | `Q:p:id` | string | a chunk's messages back to back after a table of offsets; written natively, never by a function |
+//! | `Q:p:id` | string | a chunk's messages back to back after a table of offsets; rewritten only by compaction |
 //! | `Q:ch` | hash | chunks the cursor has passed and that are not done: counts and leases, each a set of messages |
 //! | `Q:ls` | zset | those with leases, by the first deadline |
 //! | `Q:rt` | hash | messages that failed or were given back: counts, where they wait |
@@ -34,6 +34,7 @@ mod background;
 mod builds;
 mod chunk;
 mod codec;
+mod compaction;
 mod connection;
 mod durability;
 mod engine;
@@ -201,6 +202,7 @@ impl Broker for Redis {
     }
 
     async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
+        self.engine.acknowledged.note(queue, tokens);
         self.engine.acknowledge(queue, tokens).await
     }
 
@@ -221,6 +223,7 @@ impl Broker for Redis {
     }
 
     async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), BrokerError> {
+        self.engine.acknowledged.note(queue, tokens);
         self.engine.settle_dead_letters(queue, tokens, forwarded).await
     }
 

@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use super::{
     builds::{build_channel, run_library_removal},
     codec::Reader,
+    compaction::run_compaction,
     connection::{Happened, Request},
     engine::{Engine, NEVER},
     library::function,
@@ -179,7 +180,8 @@ impl Engine {
 /// Starts everything that runs beside the calls.
 pub fn start(engine: &Arc<Engine>, happened: mpsc::UnboundedReceiver<Happened>) {
     let stop = engine.shards.stopped().clone();
-    let tasks: [std::pin::Pin<Box<dyn Future<Output = ()> + Send>>; 5] = [
+    let tasks: [std::pin::Pin<Box<dyn Future<Output = ()> + Send>>; 6] = [
+        Box::pin(run_compaction(Arc::downgrade(engine))),
         Box::pin(run_library_removal(Arc::downgrade(engine))),
         Box::pin(run_timers(Arc::downgrade(engine))),
         Box::pin(run_notices(Arc::downgrade(engine))),

@@ -21,7 +21,7 @@ use super::{
 use crate::broker::BrokerError;
 
 /// The newest revision of the stored layout that this build reads. See docs/storage-formats.md.
-const REVISION: u32 = 1;
+const REVISION: u32 = 2;
 const BUILD_CHANNELS: &str = "gcp.build:";
 /// A library is removed when two checks this far apart find it unused, so a node that reconnects keeps its library.
 const LIBRARY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -67,6 +67,11 @@ impl Engine {
             builds.entry(node).or_insert_with(|| Build { revision: 1, library: library::UNHASHED.to_owned() });
         }
         Ok(builds.into_values().collect())
+    }
+
+    /// Whether data of this revision may be written.
+    pub async fn every_node_reads(&self, revision: u32) -> Result<bool, BrokerError> {
+        Ok(self.live_builds().await?.iter().all(|build| build.revision >= revision))
     }
 
     /// Returns the libraries that no live node uses, after removing those of them that are also in `unused_before`.

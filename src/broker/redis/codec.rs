@@ -236,7 +236,7 @@ impl Part {
 }
 
 /// What the library answers of a chunk whose messages are to be read.
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy)]
 pub struct Stored {
     pub chunk: u64,
     pub payload: u64,

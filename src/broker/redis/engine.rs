@@ -14,6 +14,7 @@ use redis::{Cmd, Value};
 use tokio::sync::{Notify, broadcast};
 
 use super::{
+    compaction::Acknowledged,
     connection::{Failure, Mark, Request, Shards},
     full::Fullness,
     kept::Kept,
@@ -83,6 +84,7 @@ pub struct Engine {
     pub queues: Mutex<HashMap<Arc<str>, Arc<QueueView>>>,
     pub publishers: Mutex<HashMap<Arc<str>, Arc<Publisher>>>,
     pub kept: Kept,
+    pub acknowledged: Acknowledged,
     pub fullness: Fullness,
     /// Servers' clock less this machine's, milliseconds.
     offset_ms: AtomicI64,
@@ -140,6 +142,7 @@ impl Engine {
             queues: Mutex::default(),
             publishers: Mutex::default(),
             kept: Kept::default(),
+            acknowledged: Acknowledged::default(),
             fullness: Fullness::default(),
             offset_ms: AtomicI64::new(0),
             latest_ms: AtomicU64::new(0),

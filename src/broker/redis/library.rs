@@ -20,6 +20,7 @@ const PARTS: &[&str] = &[
     include_str!("lua/manage.lua"),
     include_str!("lua/records.lua"),
     include_str!("lua/peek.lua"),
+    include_str!("lua/compact.lua"),
 ];
 
 /// The library of release 0.1.0, which has no hash in its name.

@@ -22,21 +22,22 @@ fn reads(key: &str, stored: &Stored, set: &Set, into: &mut Vec<Cmd>) {
         into.push(get);
         return;
     }
+    // The data first: if the offsets are unchanged afterwards, no compaction has moved it.
+    let header = stored.header_bytes();
+    let mut data = cmd("GETRANGE");
+    data.arg(&name).arg(header + stored.from as usize).arg(header + stored.to as usize - 1);
+    into.push(data);
     // Of the tables only the entries that are needed: the end of the message before, and those of the messages themselves.
     let first = usize::from(set.lo.saturating_sub(1));
     let mut ends = cmd("GETRANGE");
     ends.arg(&name).arg(first * 4).arg(usize::from(set.hi) * 4 + 3);
     into.push(ends);
-    let header = stored.header_bytes();
     let mut gaps = cmd("GETRANGE");
     let count = usize::from(stored.count);
     if header > count * 4 {
         gaps.arg(&name).arg(count * 4 + usize::from(set.lo) * 2).arg(count * 4 + usize::from(set.hi) * 2 + 1);
         into.push(gaps);
     }
-    let mut data = cmd("GETRANGE");
-    data.arg(&name).arg(header + stored.from as usize).arg(header + stored.to as usize - 1);
-    into.push(data);
 }
 
 /// How many commands read what is wanted of a chunk.
@@ -48,6 +49,23 @@ fn values_of(stored: &Stored) -> usize {
     }
 }
 
+/// An entry of an offset table.
+fn end_of(ends: &[u8], index: usize) -> Option<u32> {
+    ends.as_chunks().0.get(index).map(|end| u32::from_le_bytes(*end))
+}
+
+/// Whether compaction moved the messages after the library reported their byte range. `ends` is what [`reads`] asks for.
+fn has_moved(stored: &Stored, set: &Set, ends: &[u8]) -> bool {
+    end_of(ends, usize::from(set.hi - set.lo.saturating_sub(1))).is_some_and(|end| end != stored.to)
+}
+
+/// Whether one of the messages was acknowledged and compacted away since it was leased.
+fn lacks_messages(stored: &Stored, set: &Set, ends: &[u8], data: &[u8]) -> bool {
+    let start_of = |index: u16| index.checked_sub(1).map_or(Some(0), |before| end_of(ends, usize::from(before)));
+    let has_trailer = start_of(stored.count).is_some_and(|end| (end as usize) < data.len());
+    has_trailer && set.iter().any(|index| start_of(index) == end_of(ends, usize::from(index)))
+}
+
 /// Puts what was read together; nothing when the payload is gone.
 fn assemble(stored: &Stored, set: &Set, values: Vec<Option<Bytes>>) -> Result<Option<Vec<Bytes>>, BrokerError> {
     let mut values = values.into_iter();
@@ -57,6 +75,9 @@ fn assemble(stored: &Stored, set: &Set, values: Vec<Option<Bytes>>) -> Result<Op
         let header = stored.header_bytes();
         let (header, data) =
             payload.split_at_checked(header).ok_or_else(|| BrokerError::Damaged("a payload is cut off".into()))?;
+        if lacks_messages(stored, set, header, data) {
+            return Ok(None);
+        }
         return stored.seal(header, data, set).map(Some);
     }
     let (ends, gaps) = (next(), (stored.header_bytes() > usize::from(stored.count) * 4).then(&mut next));
@@ -137,13 +158,24 @@ impl Engine {
                 self.kept.put(&queue.key, stored.payload, payload.clone(), usize::from(stored.count).saturating_sub(leased));
             }
         }
-        let all = chunks.iter().zip(places).map(|((stored, set), place)| {
+        let mut all = Vec::with_capacity(chunks.len());
+        for ((stored, set), place) in chunks.iter().zip(places) {
+            let mut stored = **stored;
             let values = match place {
                 Place::There(values) => values,
-                Place::Read(at) => read.get(at..at + values_of(stored)).map(<[_]>::to_vec).unwrap_or_default(),
+                Place::Read(at) => match read.get(at..at + values_of(&stored)).unwrap_or_default() {
+                    [_, Some(ends), ..] if has_moved(&stored, set, ends) => {
+                        (stored.from, stored.to) = (0, 0);
+                        let mut whole = Vec::new();
+                        reads(&queue.key, &stored, set, &mut whole);
+                        self.shards.call(queue.slot, &Request::Many(whole)).await?.into_iter().map(text).collect()
+                    }
+                    [data, tables @ ..] => tables.iter().chain([data]).cloned().collect(),
+                    [] => Vec::new(),
+                },
             };
-            assemble(stored, set, values)
-        });
-        all.collect()
+            all.push(assemble(&stored, set, values)?);
+        }
+        Ok(all)
     }
 }

@@ -379,7 +379,9 @@ impl Engine {
                     entry.publish_ms >= *time_ms && eligible
                 }
                 Target::Snapshot { held, boundary } => {
-                    id > *boundary || held.contains(&id) || survey.late.contains(&entry.first_id)
+                    // Compaction may have removed the others, so they are copied from the snapshot or the topic's log.
+                    let stored = is_kept(index) || survey.is_unacked(entry.sequence, index);
+                    stored && (id > *boundary || held.contains(&id) || survey.late.contains(&entry.first_id))
                 }
             };
             let (brought, rest): (Vec<_>, Vec<_>) = (0..entry.count).zip(&ids).partition(|(index, id)| wants(*index, **id));

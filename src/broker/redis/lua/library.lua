@@ -4,7 +4,7 @@
 --   * every function touches the keys of one slot only, and takes the time from this server;
 --   * a function reads what it needs, changes tables in memory, and writes everything back in `flush`, so the number of
 --     commands grows with the chunks touched, not with the messages;
---   * message payloads never pass through here;
+--   * message payloads pass through here only in small deliveries and in compaction;
 --   * numbers are doubles: everything stays below 2^53; opaque ids are strings of 8 bytes;
 --   * a function of Lua has room for 200 local names, and the library is one: a part whose names the later ones don't need
 --     is a block, and names what they do need before it.

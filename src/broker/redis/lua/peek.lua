@@ -2,6 +2,7 @@
 -- Shows messages as they lie. Nothing is carried out that is due, and nothing is written: what a lease's end would change
 -- shows once it was swept.
 
+local standings
 do -- see library.lua
 
 -- Entries of the index that one call looks at: about 1 ms of server time.
@@ -19,7 +20,7 @@ local function passed_chunks(q, from)
 end
 
 -- What is known of a chunk's messages: index -> a standing and its time.
-local function standings(q, c, chunk)
+function standings(q, c, chunk)
     local known = {}
     local fields = {}
     for index = 0, chunk.n - 1 do fields[index + 1] = c + index end

@@ -11,9 +11,10 @@ const BREAKS_OF_THOUSAND: u32 = 15;
 
 async fn run(steps: Vec<Step>, kinds: Kinds) {
     let mut rig = Rig::new().await;
-    let mut account = Account::open(&mut rig, kinds, "x".into()).await;
+    let mut account = Account::open(&mut rig, kinds, "x".repeat(1100)).await;
     for step in steps {
         account.take(&rig, step).await;
+        rig.broker.engine.compact_queue(&rig.config(1).queue).await.unwrap();
         account.check(&rig).await;
     }
     account.drain(&rig).await;

@@ -1,0 +1,160 @@
+//! Finds chunks that a few unacknowledged messages keep in memory, and has `lua/compact.lua` shrink them.
+//!
+//! A node checks the chunks in which it acknowledged messages, once those acks have stopped. Most are gone by then. A slow
+//! scan of all subscriptions finds the rest, such as those left by a node that failed.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Weak,
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use redis::{Cmd, Value, cmd};
+use tokio::time::Instant;
+
+use super::{
+    connection::Request,
+    engine::{Engine, array},
+    library::function,
+    queue::{queue_key, queue_of},
+    records::text,
+    slots::slot_of,
+};
+use crate::broker::{BrokerError, LeaseToken, QueueRef};
+
+/// The layout revision that introduced compacted payloads.
+const REVISION: u32 = 2;
+/// A chunk is checked after one whole interval without an ack.
+const INTERVAL: Duration = Duration::from_secs(3);
+/// Time to the next scan after startup and after work was skipped, and the time between scans otherwise.
+const EARLY_SCAN: Duration = Duration::from_secs(60);
+const SCAN_INTERVAL: Duration = Duration::from_secs(1800);
+/// Chunks noted per subscription and interval. The scan finds any others.
+const MAX_NOTED: usize = 10_000;
+/// Chunks per request.
+const BATCH: usize = 200;
+
+type Chunks = HashMap<QueueRef, BTreeSet<u64>>;
+
+/// Chunks in which this node acknowledged messages during the current interval.
+#[derive(Default)]
+pub struct Acknowledged(Mutex<Chunks>);
+
+impl Acknowledged {
+    pub fn note(&self, queue: &QueueRef, tokens: &[LeaseToken]) {
+        let mut queues = self.0.lock();
+        let chunks = queues.entry(queue.clone()).or_default();
+        if chunks.len() < MAX_NOTED {
+            chunks.extend(tokens.chunk_by(|a, b| a.transaction == b.transaction).map(|run| run[0].transaction));
+        }
+    }
+}
+
+/// Compares the total and unacknowledged counts of a `CHUNK` in `lua/queue.lua`.
+fn is_partly_acknowledged(chunk: &Value) -> bool {
+    matches!(chunk, Value::BulkString(chunk) if chunk.get(8..10) != chunk.get(10..12))
+}
+
+impl Engine {
+    async fn query(&self, key: &str, command: Cmd) -> Result<Vec<Value>, BrokerError> {
+        Ok(self.shards.call(slot_of(key), &Request::One(command)).await?)
+    }
+
+    async fn compact_noted(&self, queue: &QueueRef, noted: &[u64]) -> Result<(), BrokerError> {
+        let (key, mut partial) = (queue_key(queue), Vec::new());
+        for batch in noted.chunks(BATCH) {
+            let mut get = cmd("HMGET");
+            get.arg(format!("{key}:ch")).arg(batch);
+            let states = array(self.query(&key, get).await?)?;
+            partial.extend(batch.iter().zip(&states).filter(|(_, state)| is_partly_acknowledged(state)).map(|(chunk, _)| *chunk));
+        }
+        self.compact(queue, &partial).await
+    }
+
+    /// Compacts every sparse chunk of a subscription.
+    pub async fn compact_queue(&self, queue: &QueueRef) -> Result<(), BrokerError> {
+        let (key, mut cursor) = (queue_key(queue), String::from("0"));
+        loop {
+            let mut scan = cmd("HSCAN");
+            scan.arg(format!("{key}:ch")).arg(&cursor).arg("COUNT").arg(BATCH);
+            let page = array(self.query(&key, scan).await?)?;
+            let [next, Value::Array(pairs)] = page.as_slice() else {
+                return Err(BrokerError::Damaged("unexpected response to HSCAN".into()));
+            };
+            let partial: Vec<u64> = pairs
+                .chunks_exact(2)
+                .filter(|pair| is_partly_acknowledged(&pair[1]))
+                .filter_map(|pair| text(&pair[0]).ok()?.parse().ok())
+                .collect();
+            self.compact(queue, &partial).await?;
+            cursor = text(next)?;
+            if cursor == "0" {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn compact(&self, queue: &QueueRef, mut chunks: &[u64]) -> Result<(), BrokerError> {
+        // After a rollback, release 0.1.0 would replay a snapshot from the subscription's own chunks.
+        if chunks.is_empty() || self.topic_has_snapshots(queue).await? {
+            return Ok(());
+        }
+        if !self.every_node_reads(REVISION).await? {
+            return Err(BrokerError::Unavailable("an older node is running".into()));
+        }
+        let key = queue_key(queue);
+        while !chunks.is_empty() {
+            let mut call = function("landline_compact", &[&key]);
+            call.arg(self.header(0)).arg(&chunks[..chunks.len().min(BATCH)]);
+            let Some(Value::Int(handled @ 1..)) = self.query(&key, call).await?.pop() else {
+                return Err(BrokerError::Damaged("unexpected response to a compaction".into()));
+            };
+            chunks = chunks.get(handled as usize..).unwrap_or_default();
+        }
+        Ok(())
+    }
+
+    async fn topic_has_snapshots(&self, queue: &QueueRef) -> Result<bool, BrokerError> {
+        let (topic, _) = self.topic_of(queue).await?.ok_or(BrokerError::Gone)?;
+        let mut exists = cmd("EXISTS");
+        exists.arg(format!("{topic}:sns"));
+        Ok(self.query(&topic, exists).await? != [Value::Int(0)])
+    }
+
+    async fn compact_all(&self) -> Result<(), BrokerError> {
+        let mut result = Ok(());
+        for key in self.registered().await? {
+            if let Some(queue) = queue_of(&key) {
+                result = result.and(self.compact_queue(&queue).await);
+            }
+        }
+        result
+    }
+}
+
+/// Compacts until the engine is dropped.
+pub async fn run_compaction(engine: Weak<Engine>) {
+    let (mut previous, mut scan_at) = (Chunks::new(), Instant::now() + EARLY_SCAN);
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let Some(engine) = engine.upgrade() else { return };
+        let current = std::mem::take(&mut *engine.acknowledged.0.lock());
+        let mut result = Ok(());
+        for (queue, mut chunks) in previous {
+            if let Some(active) = current.get(&queue) {
+                chunks = &chunks - active;
+            }
+            result = result.and(engine.compact_noted(&queue, &Vec::from_iter(chunks)).await);
+        }
+        previous = current;
+        if Instant::now() >= scan_at {
+            result = engine.compact_all().await;
+            scan_at = Instant::now() + SCAN_INTERVAL;
+        }
+        if let Err(error) = result {
+            tracing::debug!(%error, "compaction is postponed");
+            scan_at = scan_at.min(Instant::now() + EARLY_SCAN);
+        }
+    }
+}

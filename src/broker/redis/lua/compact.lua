@@ -1,0 +1,66 @@
+-- -------------------------------------------------------------------------------------------------------------- compaction
+-- Rewrites a payload without its acknowledged messages. They keep their place in the offset table with a length of zero, so the
+-- index, leases and ack IDs are unaffected. A trailer marks the payload as compacted and says how many messages it kept.
+do -- see library.lua
+
+local TRAILER = '<I2'
+-- A rewrite must free half of the payload, and at least this many bytes.
+local MIN_SAVING = 1024
+-- Limits one call to a few milliseconds. A unit of work is one message examined, or `BYTES_PER_UNIT` copied.
+local WORK_PER_CALL, BYTES_PER_UNIT = 1000, 1024
+
+-- Returns the new offset table, the byte ranges to keep as start, end, start, end..., their size, and the messages in them.
+local function plan(chunk, ends, unacked)
+    local new_ends, ranges, size, count = {}, {}, 0, 0
+    for index = 0, chunk.n - 1 do
+        local start, stop = ends[index - 1], ends[index]
+        if unacked[index] and stop > start then
+            if ranges[#ranges] == start then
+                ranges[#ranges] = stop
+            else
+                ranges[#ranges + 1] = start
+                ranges[#ranges + 1] = stop
+            end
+            size, count = size + stop - start, count + 1
+        end
+        new_ends[index + 1] = struct.pack('<I4', size)
+    end
+    return concat(new_ends), ranges, size, count
+end
+
+-- Returns the work done.
+local function compact_chunk(q, c)
+    local chunk = c < q.cur and get_chunk(q, c)
+    local last = chunk and offsets(q, chunk, chunk.n - 1, chunk.n - 1)
+    if not last then return 1 end
+    local key, old_size, trailer = payload_key(q, chunk.payload), last[chunk.n - 1], struct.pack(TRAILER, chunk.unacked)
+    local has_id_table = chunk.flags % 2 == 1
+    local data = chunk.n * (has_id_table and 6 or 4)
+    if old_size <= MIN_SAVING or redis.call('GETRANGE', key, data + old_size, data + old_size + 1) == trailer then return 5 end
+
+    local new_ends, ranges, size, count = plan(chunk, offsets(q, chunk, 0, chunk.n - 1), standings(q, c, chunk))
+    -- Discard nothing unless every unacknowledged message is accounted for.
+    if count ~= chunk.unacked or old_size - size < max(size, MIN_SAVING) then return chunk.n end
+    local parts = { new_ends, has_id_table and redis.call('GETRANGE', key, chunk.n * 4, data - 1) or '' }
+    for at = 1, #ranges, 2 do parts[#parts + 1] = redis.call('GETRANGE', key, data + ranges[at], data + ranges[at + 1] - 1) end
+    parts[#parts + 1] = trailer
+    redis.call('SET', key, concat(parts))
+    return chunk.n + size / BYTES_PER_UNIT
+end
+
+-- keys: the queue; args: header, then chunks. Returns how many of the chunks were handled.
+local function compact(keys, args)
+    local q, err = open_at(keys[1], args[1])
+    if not q then return err end
+    -- Acknowledged messages are still needed if they are retained, and during a seek or snapshot.
+    if q.retain or q.pinned > 0 then return #args - 1 end
+    local work, handled = 0, 0
+    while handled < #args - 1 and work < WORK_PER_CALL do
+        handled = handled + 1
+        work = work + compact_chunk(q, tonumber(args[handled + 1]))
+    end
+    return handled
+end
+register('landline_compact', compact, 'allow-oom')
+
+end
