@@ -23,6 +23,11 @@ fn damaged() -> BrokerError {
     BrokerError::Damaged("an answer of the function library is too short".into())
 }
 
+/// The error for a key whose contents cannot be decoded.
+pub fn foreign_data(key: &str) -> BrokerError {
+    BrokerError::Damaged(format!("Redis key {key} holds data that Landline did not write"))
+}
+
 impl<'a> Reader<'a> {
     pub fn bytes(&mut self, count: usize) -> Result<&'a [u8], BrokerError> {
         let (head, rest) = self.0.split_at_checked(count).ok_or_else(damaged)?;

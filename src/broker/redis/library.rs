@@ -21,6 +21,7 @@ const PARTS: &[&str] = &[
     include_str!("lua/records.lua"),
     include_str!("lua/peek.lua"),
     include_str!("lua/compact.lua"),
+    include_str!("lua/diagnose.lua"),
 ];
 
 /// The library of release 0.1.0, which has no hash in its name.

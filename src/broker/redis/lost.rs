@@ -8,6 +8,7 @@ use futures::{FutureExt, future::BoxFuture};
 use redis::{Value, cmd};
 
 use super::{
+    codec::foreign_data,
     connection::Request,
     engine::Engine,
     library::essential_write,
@@ -16,6 +17,10 @@ use super::{
     slots::slot_of,
 };
 use crate::broker::{BrokerError, Change, Effect, Expect, Kind};
+
+fn opening_effect(note: &[u8]) -> Result<Effect, BrokerError> {
+    Note::read(note).map(|note| note.effect).map_err(|_| foreign_data(&format!("{CATALOG}:e")))
+}
 
 impl Engine {
     /// Opens a topic or a queue again if its server has lost it. Answers whether to try again what found it missing.
@@ -33,7 +38,7 @@ impl Engine {
             if self.exists(key).await? {
                 return Ok(true);
             }
-            let (name, effect) = (text(name)?, Note::read(note)?.effect);
+            let (name, effect) = (text(name)?, opening_effect(note)?);
             let kind = match &effect {
                 Effect::OpenQueue(config) => {
                     let topic = topic_key(&config.topic);
@@ -83,7 +88,7 @@ impl Engine {
         let names: HashMap<String, Bytes> = self.catalog_hash("q").await?.into_iter().collect();
         let mut subscriptions = Vec::new();
         for (queue, note) in self.catalog_hash("e").await? {
-            if let Effect::OpenQueue(config) = Note::read(&note)?.effect
+            if let Effect::OpenQueue(config) = opening_effect(&note)?
                 && topic_key(&config.topic) == topic
                 && let Some(name) = names.get(&queue)
             {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use redis::{Cmd, Value, cmd};
 
 use super::{
-    codec::{FLAG_GAPS, FLAG_GIVEN, FLAG_PICKED, Set, Stored},
+    codec::{FLAG_GAPS, FLAG_GIVEN, FLAG_PICKED, Set, Stored, foreign_data},
     connection::Request,
     engine::Engine,
     queue::QueueView,
@@ -174,7 +174,8 @@ impl Engine {
                     [] => Vec::new(),
                 },
             };
-            all.push(assemble(&stored, set, values)?);
+            let foreign = |_| foreign_data(&format!("{}:p:{:016x}", queue.key, stored.payload));
+            all.push(assemble(&stored, set, values).map_err(foreign)?);
         }
         Ok(all)
     }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use redis::Value;
 
 use super::{
-    codec::Reader,
+    codec::{Reader, foreign_data},
     connection::Request,
     engine::{Engine, NEVER, array, bytes},
     library::function,
@@ -70,6 +70,15 @@ impl Note {
     }
 }
 
+/// Decodes a change in progress: its record version, when it began in seconds, and its effect.
+fn read_pending(name: &str, pending: &[u8]) -> Result<(u64, u64, Note), BrokerError> {
+    let read = |mut from: Reader| {
+        let (version, seconds, _has_body, length) = (from.u64()?, from.u64()?, from.u8()?, from.u32()?);
+        Ok((version, seconds, Note::read(from.bytes(length as usize)?)?))
+    };
+    read(Reader(pending)).map_err(|_: BrokerError| foreign_data(&format!("{CATALOG}:i (for {name})")))
+}
+
 /// The keys a change leaves something at, one a slot that may be on a server of its own.
 fn touched(effect: &Effect) -> Vec<String> {
     let mut keys = vec![CATALOG.to_owned()];
@@ -85,9 +94,9 @@ fn touched(effect: &Effect) -> Vec<String> {
     keys
 }
 
-fn record(name: String, stored: &[u8]) -> Result<Record, BrokerError> {
+fn record(kind: Kind, name: String, stored: &[u8]) -> Result<Record, BrokerError> {
     let mut from = Reader(stored);
-    let version = from.u64()?;
+    let version = from.u64().map_err(|_| foreign_data(&format!("{CATALOG}:b:{} (field {name})", code(kind))))?;
     Ok(Record { name, version, body: Bytes::copy_from_slice(from.0) })
 }
 
@@ -127,7 +136,7 @@ impl Engine {
         let mut get = redis::cmd("HGET");
         get.arg(format!("{CATALOG}:b:{}", code(kind))).arg(name);
         match self.catalog(get).await?.pop() {
-            Some(Value::BulkString(stored)) => record(name.to_owned(), &stored).map(Some),
+            Some(Value::BulkString(stored)) => record(kind, name.to_owned(), &stored).map(Some),
             _ => Ok(None),
         }
     }
@@ -140,7 +149,7 @@ impl Engine {
             return Err(BrokerError::Damaged("a list of records was answered in an unknown form".into()));
         };
         let found = names.iter().zip(bodies).filter(|(_, body)| matches!(body, Value::BulkString(_)));
-        found.map(|(name, body)| record(text(name)?, bytes(body)?)).collect()
+        found.map(|(name, body)| record(kind, text(name)?, bytes(body)?)).collect()
     }
 
     /// Carries out a change, and answers once it is as durable as was asked for wherever it left something.
@@ -211,10 +220,7 @@ impl Engine {
     }
 
     async fn complete_note(self: &Arc<Self>, kind: &str, name: &str, pending: &[u8]) -> Result<(), BrokerError> {
-        let mut from = Reader(pending);
-        let (version, _, _) = (from.u64()?, from.u64()?, from.u8()?);
-        let length = from.u32()? as usize;
-        let note = Note::read(from.bytes(length)?)?;
+        let (version, _, note) = read_pending(name, pending)?;
         match self.complete(kind, name, version, &note.effect, note.creates).await {
             Ok(()) | Err(BrokerError::Gone) => Ok(()),
             Err(e) => Err(e),
@@ -224,9 +230,9 @@ impl Engine {
     /// Completes the changes that nodes left behind when they died, or when a server was away: those that are so old.
     pub async fn complete_left_behind(self: &Arc<Self>, seconds: u64) -> Result<(), BrokerError> {
         for (name, pending) in self.catalog_hash("i").await? {
-            let mut from = Reader(&pending);
-            let (_, noted_seconds) = (from.u64()?, from.u64()?);
-            let (kind, name) = name.split_at(1);
+            // One foreign entry must not stop the node's other periodic work.
+            let read = read_pending(&name, &pending).inspect_err(|error| tracing::error!(%error, "cannot complete a change"));
+            let (Ok((_, noted_seconds, _)), Some((kind, name))) = (read, name.split_at_checked(1)) else { continue };
             if noted_seconds + seconds <= self.now_ms() / 1000 {
                 tracing::info!(name, "completing a change that was left behind");
                 self.complete_note(kind, name, &pending).await?;
@@ -427,8 +433,7 @@ impl Engine {
         };
         let mut subscriptions = Vec::new();
         for pair in pairs.chunks_exact(2) {
-            let queue =
-                super::queue::queue_of(&text(&pair[1])?).ok_or_else(|| BrokerError::Damaged("a route names no queue".into()))?;
+            let queue = super::queue::queue_of(&text(&pair[1])?).ok_or_else(|| foreign_data(&format!("{key}:rt")))?;
             subscriptions.push(Attached { name: text(&pair[0])?, incarnation: queue.incarnation });
         }
         subscriptions.sort_by(|a, b| a.name.cmp(&b.name));

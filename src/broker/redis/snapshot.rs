@@ -16,7 +16,7 @@ use redis::{Cmd, Value, cmd};
 
 use super::{
     chunk::{Chunk, Entry},
-    codec::{Reader, Set},
+    codec::{Reader, Set, foreign_data},
     connection::Request,
     engine::{Engine, NEVER, array, bytes},
     queue::{QueueView, topic_key},
@@ -236,7 +236,7 @@ impl Engine {
             range.arg(name).arg(&from).arg("+").arg("COUNT").arg(PAGE);
             let rows = array(self.shards.call(slot_of(key), &Request::One(range)).await?)?;
             for row in &rows {
-                let (id, entry) = Entry::read(row, of_queue)?;
+                let (id, entry) = Entry::read(row, of_queue).map_err(|_| foreign_data(name))?;
                 if entry.sequence >= end {
                     return Ok(entries);
                 }
@@ -302,7 +302,7 @@ impl Engine {
 
     /// Reads masks. What is acknowledged while they are read counts as either.
     async fn masks(&self, queue: &QueueView, name: &str) -> Result<HashMap<u64, Set>, BrokerError> {
-        let unknown = || BrokerError::Damaged("masks were answered in an unknown form".into());
+        let unknown = || foreign_data(&format!("{}:{name}", queue.key));
         let (mut masks, mut cursor) = (HashMap::new(), String::from("0"));
         loop {
             let mut scan = cmd("HSCAN");
@@ -312,7 +312,10 @@ impl Engine {
             for pair in pairs.chunks_exact(2) {
                 let chunk = std::str::from_utf8(bytes(&pair[0])?).ok().and_then(|c| c.parse().ok()).ok_or_else(unknown)?;
                 let mask = bytes(&pair[1])?;
-                masks.insert(chunk, if mask == b"*" { Set::everything() } else { Set::read(&mut Reader(mask))? });
+                masks.insert(
+                    chunk,
+                    if mask == b"*" { Set::everything() } else { Set::read(&mut Reader(mask)).map_err(|_| unknown())? },
+                );
             }
             cursor = String::from_utf8(bytes(next)?.to_vec()).map_err(|_| unknown())?;
             if cursor == "0" {
@@ -554,7 +557,9 @@ impl Engine {
         }
         let values = self.shards.call(slot_of(key), &Request::Many(gets)).await?;
         let read = values.into_iter().zip(entries).map(|(value, entry)| match value {
-            Value::BulkString(payload) => Chunk::read(entry, Bytes::from(payload)).map(Some),
+            Value::BulkString(payload) => {
+                Chunk::read(entry, Bytes::from(payload)).map(Some).map_err(|_| foreign_data(&entry.payload_key(key)))
+            }
             _ => Ok(None),
         });
         read.collect()

@@ -3,6 +3,7 @@
 
 mod cluster;
 mod cost;
+mod foreign;
 mod full;
 mod model;
 mod nodes;

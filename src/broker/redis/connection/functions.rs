@@ -31,6 +31,12 @@ pub(super) async fn send(connection: &mut MultiplexedConnection, request: &Reque
         Err(Failure::Refused(_, text)) if text.contains("Function not found") => {
             Box::pin(send_without_library(connection, request, asking)).await
         }
+        Err(Failure::Refused(code, _)) if code == "WRONGTYPE" => {
+            let keys = commands(request).iter().filter_map(|command| arguments(command).nth(1));
+            let mut keys: Vec<_> = keys.map(String::from_utf8_lossy).collect();
+            keys.dedup();
+            Err(Failure::Refused("LLCORRUPT".into(), format!("Redis key {} has the wrong type", keys.join(" or "))))
+        }
         response => response,
     }
 }

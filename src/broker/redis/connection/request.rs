@@ -29,6 +29,7 @@ impl From<Failure> for BrokerError {
             Failure::Unsent(text) | Failure::Lost(text) => Self::Unavailable(text),
             Failure::Refused(code, text) => match code.as_str() {
                 "LLGONE" => Self::Gone,
+                "LLCORRUPT" => Self::Damaged(text),
                 "LLSTALE" => Self::Stale,
                 "LLCONFLICT" => Self::Conflict(text.trim().parse().unwrap_or(0)),
                 "LLFORMAT" => Self::Damaged(format!("{text}, this server knows 1")),

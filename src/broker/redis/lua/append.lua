@@ -135,15 +135,17 @@ local function publish(keys, args)
     local whole = read_part(args[6])
     local source = keys[1] .. ':p:' .. hex(whole.payload)
     local count = tonumber(args[3])
-    local t, err = start_publish(keys[1], args[1], tonumber(args[2]), count, args[4], tonumber(args[5]), message_ids.from_counter)
+    -- Removes the payloads that no queue has taken.
+    local pending, copied_to = 2, nil
     local function discard()
         redis.call('UNLINK', source)
-        for at = 2, #keys do
-            if #args[7 + at] > 1 then
-                redis.call('UNLINK', keys[at] .. ':p:' .. hex(read_part(args[7 + at]).payload))
-            end
+        for at = pending, #keys do
+            local part = #args[7 + at] > 1 and read_part(args[7 + at]) or whole
+            if part ~= whole or copied_to == at then redis.call('UNLINK', keys[at] .. ':p:' .. hex(part.payload)) end
         end
     end
+    on_error.undo = discard
+    local t, err = start_publish(keys[1], args[1], tonumber(args[2]), count, args[4], tonumber(args[5]), message_ids.from_counter)
     if not t then
         discard()
         return err
@@ -166,7 +168,7 @@ local function publish(keys, args)
             local e = part == '' and { payload = whole.payload, n = whole.n, bytes = whole.bytes, flags = whole.flags,
                 keys = whole.keys, id = t.id, ms = t.ms, before = 0 } or read_part(part)
             if part == '' then
-                copied = copied + 1
+                copied, copied_to = copied + 1, at
                 local last = copied == wholes and not t.logged
                 redis.call(last and 'RENAME' or 'COPY', source, payload_key(q, e.payload))
             else
@@ -174,11 +176,13 @@ local function publish(keys, args)
             end
             if e.keys ~= '' and not q.ordered then e.keys = '' end
             enqueue(q, e)
+            pending = at + 1
             answer[#answer + 1] = (finish(q, false))
         else
             answer[#answer + 1] = ''
         end
     end
+    on_error.undo = nil
     if t.logged then
         log_chunk(t, whole, args[7])
     else
@@ -236,8 +240,10 @@ local function put(keys, args)
         complete(e, tonumber(args[4]), tonumber(args[5]))
         if not q.ordered then e.keys = '' end
         known = args[3] .. note_late(q, e)
-        redis.call('HSET', q.key .. ':w', args[2], known)
+        on_error.undo = function() redis.call('UNLINK', payload_key(q, e.payload)) end
         enqueue(q, e)
+        on_error.undo = nil
+        redis.call('HSET', q.key .. ':w', args[2], known)
     end
     local head, ended, owners = finish(q, false)
     return { head, ended, owners, known }

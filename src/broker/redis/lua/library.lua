@@ -50,11 +50,18 @@ local function set_up()
     end
 end
 
+-- What happens when a call raises an error: `undo`, if the call has set it, and then `explain` from diagnose.lua.
+local on_error = {}
+
 -- Registers a function: `flags` says whether it writes, and whether it may where memory has run out.
 local function register(name, callback, flag)
     export(name, function(keys, args)
         if not floor then set_up() end
-        return callback(keys, args)
+        on_error.undo = nil
+        local ok, result = pcall(callback, keys, args)
+        if ok then return result end
+        if on_error.undo then pcall(on_error.undo) end
+        return redis.error_reply(on_error.explain(keys, type(result) == 'table' and result.err or tostring(result)))
     end, flag)
 end
 

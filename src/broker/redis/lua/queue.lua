@@ -160,6 +160,7 @@ end
 local function read_entry(row)
     local text = row[2][2]
     local payload, n, bytes, ms, id, flags, before, length, at = struct.unpack(ENTRY, text)
+    if row[2][1] ~= 'd' or #text ~= at + length - 1 then error('invalid index entry') end
     -- The id is the sequence and '-0'.
     return { c = tonumber(sub(row[1], 1, -3)), payload = payload, n = n, bytes = bytes, ms = ms, id = id, flags = flags,
         before = before, keys = length > 0 and sub(text, at, at + length - 1) or '' }

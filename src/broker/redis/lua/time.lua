@@ -68,7 +68,7 @@ local function expire_leases(q, left)
     while left > 0 do
         local due = redis.call('ZRANGEBYSCORE', q.key .. ':ls', '-inf', q.now, 'LIMIT', 0, 16)
         if #due == 0 then return left end
-        for at, text in ipairs(due) do due[at] = tonumber(text) end
+        for at, text in ipairs(due) do due[at] = tonumber(text) or error('invalid chunk number') end
         load_chunks(q, due)
         for _, c in ipairs(due) do
             local chunk = get_chunk(q, c)

@@ -1,0 +1,90 @@
+-- --------------------------------------------------------------------------------------------------------------- diagnosis
+-- After a call has raised an error, looks for the key that holds something Landline did not write. Successful calls pay nothing.
+do -- see library.lua
+
+-- Entries examined per key, and from each end of a list, sorted set or stream.
+local SAMPLE = 200
+
+-- Each check takes a value and its field or stream ID. It returns false or raises an error if they are invalid.
+local function any() return true end
+local function sized(size) return function(value) return #value == size end end
+local function numbered(read) return function(value, field) return tonumber(field) and read(value) end end
+local function number(value) return tonumber(value) end
+local function log_entry(value) return #value >= 33 end
+local function index_entry(value, id) return read_entry({ id, { 'd', value } }) end
+local function queue_field(value, field)
+    return (field ~= 's' or #value == struct.size(QUEUE)) and (field ~= 'c' or #value == struct.size(CONFIG))
+end
+local place = sized(10)
+
+-- By key prefix: the suffix, type and check of each key.
+local LAYOUTS = {
+    sub = {
+        { '', 'hash', queue_field }, { ':cx', 'stream', index_entry }, { ':ch', 'hash', numbered(read_chunk) },
+        { ':ls', 'zset', number }, { ':rt', 'hash', numbered(read_retry) }, { ':rd', 'list', place }, { ':dl', 'zset', place },
+        { ':dd', 'zset', place }, { ':ky', 'hash', read_key }, { ':kf', 'list', sized(8) }, { ':kb', 'zset', sized(8) },
+        { ':gm', 'hash', numbered(read_mask) }, { ':mk', 'hash', numbered(read_mask) }, { ':sd', 'hash', numbered(number) },
+        { ':so', 'zset', number }, { ':wt', 'zset', sized(4) }, { ':pn', 'zset', any }, { ':sb', 'hash', any },
+        { ':w', 'hash', any },
+    },
+    topic = { { '', 'hash', any }, { ':rt', 'hash', any }, { ':cx', 'stream', log_entry }, { ':sns', 'hash', number } },
+    catalog = { { '', 'hash', any }, { ':i', 'hash', any }, { ':q', 'hash', any }, { ':e', 'hash', any } },
+}
+
+local function is_valid(key, kind, check)
+    local found = redis.call('TYPE', key).ok
+    if found ~= kind then return found == 'none' end
+    if kind == 'hash' then
+        local fields = redis.call('HSCAN', key, 0, 'COUNT', SAMPLE)[2]
+        for at = 1, #fields, 2 do
+            if not check(fields[at + 1], fields[at]) then return false end
+        end
+    elseif kind == 'stream' then
+        for _, range in ipairs({ { 'XRANGE', '-', '+' }, { 'XREVRANGE', '+', '-' } }) do
+            for _, row in ipairs(redis.call(range[1], key, range[2], range[3], 'COUNT', SAMPLE)) do
+                if row[2][1] ~= 'd' or not check(row[2][2], row[1]) then return false end
+            end
+        end
+    else
+        for _, range in ipairs({ { 0, SAMPLE }, { -SAMPLE, -1 } }) do
+            for _, value in ipairs(redis.call(kind == 'list' and 'LRANGE' or 'ZRANGE', key, unpack(range))) do
+                if not check(value) then return false end
+            end
+        end
+    end
+    return true
+end
+
+local function find_invalid(base)
+    for _, layout in ipairs(LAYOUTS[string.match(base, '^gcp%.(%a+)') or ''] or {}) do
+        local ok, valid = pcall(is_valid, base .. layout[1], layout[2], layout[3])
+        if not (ok and valid) then return base .. layout[1] end
+    end
+end
+
+-- Errors that stored data can cause, unlike those about ACL permissions or the server's state.
+local DATA_ERRORS = { '^@?user_%a+:%d', 'WRONGTYPE', 'XADD is equal or smaller', 'not an integer', 'must be strings or integers' }
+
+local function is_data_error(message)
+    for _, pattern in ipairs(DATA_ERRORS) do
+        if string.find(message, pattern) then return true end
+    end
+    return false
+end
+
+-- Returns the error reply for a call on `keys` that raised `message`.
+function on_error.explain(keys, message)
+    if not keys[1] or not is_data_error(message) then return message end
+    -- A publish names many queues. Only the last one it opened and the next one can be the cause.
+    local suspects = { keys[1], keys[2] }
+    for at = 2, #keys do
+        if keys[at] == current.key then suspects[3], suspects[4] = keys[at], keys[at + 1] end
+    end
+    for _, base in ipairs(suspects) do
+        local key = find_invalid(base)
+        if key then return 'LLCORRUPT Redis key ' .. key .. ' holds data that Landline did not write: ' .. message end
+    end
+    return 'LLCORRUPT cannot use Redis key ' .. keys[1] .. ' or a key with that prefix: ' .. message
+end
+
+end
