@@ -38,6 +38,7 @@ mod compaction;
 mod connection;
 mod durability;
 mod engine;
+mod format;
 mod full;
 mod inspect;
 mod kept;
@@ -156,7 +157,7 @@ impl Broker for Redis {
     }
 
     async fn ready(&self) -> Result<(), BrokerError> {
-        self.engine.learn_time().await?;
+        futures::future::try_join(self.engine.learn_time(), self.engine.check_format()).await?;
         self.engine.shards.are_writable().await
     }
 

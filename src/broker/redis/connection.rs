@@ -63,6 +63,8 @@ struct Traffic {
 
 /// All connections of one broker.
 pub struct Shards {
+    /// The last key that a function rejected for its format.
+    pub unsupported_key: Mutex<Option<String>>,
     traffic: Traffic,
     address: Address,
     durability: Durability,
@@ -80,6 +82,7 @@ pub struct Shards {
 impl Shards {
     fn new(address: Address, durability: Durability, happened: mpsc::UnboundedSender<Happened>) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
+            unsupported_key: Mutex::default(),
             traffic: Traffic::default(),
             address,
             durability,
@@ -202,7 +205,8 @@ impl Shards {
         let answer = send(&mut live.connection, request, asking).await;
         match &answer {
             Err(Failure::Lost(_)) => self.broken(&link, live.generation),
-            Err(Failure::Refused(code, _)) => match code.as_str() {
+            Err(Failure::Refused(code, text)) => match code.as_str() {
+                "LLFORMAT" => *self.unsupported_key.lock() = text.split(' ').next().map(str::to_owned),
                 // This server is no master any more: another one is.
                 "READONLY" | "MASTERDOWN" | "LOADING" => self.broken(&link, live.generation),
                 _ => {}

@@ -23,8 +23,6 @@ use crate::broker::{
 
 /// Where all records lie.
 pub const CATALOG: &str = "gcp.catalog.{landline}";
-/// Version of what is stored; the same as in `lua/library.lua`.
-const FORMAT: u32 = 1;
 /// How often a change looks again after it met another one under way: each look completes that one.
 const MAX_LOOKS: usize = 20;
 /// Notes of changes older than this are taken for left behind: far longer than a change takes.
@@ -111,21 +109,6 @@ pub fn text(value: &Value) -> Result<String, BrokerError> {
 impl Engine {
     pub async fn catalog(&self, request: redis::Cmd) -> Result<Vec<Value>, BrokerError> {
         Ok(self.shards.call(slot_of(CATALOG), &Request::One(request)).await?)
-    }
-
-    /// Looks at the version of what is stored.
-    ///
-    /// # Errors
-    /// [`BrokerError::Damaged`] when it is newer than this server's.
-    pub async fn check_format(&self) -> Result<(), BrokerError> {
-        let mut get = redis::cmd("HGET");
-        get.arg(CATALOG).arg("v");
-        let Some(Value::BulkString(found)) = self.catalog(get).await?.pop() else { return Ok(()) };
-        if found == FORMAT.to_string().into_bytes() {
-            return Ok(());
-        }
-        let found = String::from_utf8_lossy(&found);
-        Err(BrokerError::Damaged(format!("the data in Redis have format {found}, this server knows {FORMAT}")))
     }
 
     /// Reads one record.

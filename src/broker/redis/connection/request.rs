@@ -2,7 +2,7 @@
 
 use redis::{Cmd, Pipeline, RedisError, Value, aio::MultiplexedConnection};
 
-use crate::broker::BrokerError;
+use crate::broker::{BrokerError, redis::format::unsupported};
 
 /// Why a call failed.
 #[derive(Debug, Clone)]
@@ -32,7 +32,10 @@ impl From<Failure> for BrokerError {
                 "LLCORRUPT" => Self::Damaged(text),
                 "LLSTALE" => Self::Stale,
                 "LLCONFLICT" => Self::Conflict(text.trim().parse().unwrap_or(0)),
-                "LLFORMAT" => Self::Damaged(format!("{text}, this server knows 1")),
+                "LLFORMAT" => {
+                    let (key, found) = text.split_once(' ').unwrap_or_default();
+                    unsupported(key, found)
+                }
                 _ => Self::Unavailable(format!("Redis: {code} {text}")),
             },
         }

@@ -8,8 +8,8 @@ local TOPIC = '<I8I8I8I1I8I4I8I8'
 function read_topic(key, header, lane)
     local set_ms, node = struct.unpack('<i8c4', header)
     local stored = redis.call('HMGET', key, 'v', 's', lane and 'w:' .. lane or 'v')
+    if stored[1] and stored[1] ~= FORMAT then return nil, unsupported(key, stored[1]) end
     if not stored[2] then return nil, redis.error_reply('LLGONE no such topic') end
-    if stored[1] ~= FORMAT then return nil, redis.error_reply('LLFORMAT stored format ' .. stored[1]) end
     local last_id, last_ms, version, closed, retention, snapshots, next_seq, since = struct.unpack(TOPIC, stored[2])
     return { key = key, node = node, last_id = last_id, last_ms = last_ms, version = version, closed = closed == 1,
         retention = retention, snapshots = snapshots, next_seq = next_seq, since = since, now = clock(set_ms, last_ms), id = 0, ms = 0,
@@ -158,7 +158,12 @@ local function publish(keys, args)
     complete(whole, t.id, t.ms)
     local copied, wholes = 0, struct.unpack('<I4', args[8])
     for at = 2, #keys do
-        local q = open_at(keys[at], args[1], t.now)
+        local q, failure = open_at(keys[at], args[1], t.now)
+        -- Only a deleted queue may be skipped.
+        if not q and sub(failure.err, 1, 6) ~= 'LLGONE' then
+            discard()
+            return failure
+        end
         if q then
             q.seen = struct.unpack('<I8', args[8], at * 8 - 11)
             if q.seen > q.op then advance(q) end

@@ -65,6 +65,10 @@ local function register(name, callback, flag)
     end, flag)
 end
 
+local function unsupported(key, format)
+    return redis.error_reply('LLFORMAT ' .. key .. ' ' .. format)
+end
+
 local function bulk(command, key, list)
     local count, at = #list, 1
     while at <= count do

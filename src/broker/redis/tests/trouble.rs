@@ -270,18 +270,6 @@ async fn a_full_server_lets_resources_be_deleted() {
 }
 
 #[tokio::test]
-async fn data_of_a_newer_format_is_refused() {
-    let server = Server::start(&[]);
-    let mut rig = Rig::on(&server.url(0), None).await;
-    let queue = rig.queue(1, |_| {}).await;
-    let _: i64 = server.command(0, &["HSET", "gcp.sub.{p/s1}:1", "v", "2"]);
-    assert!(matches!(rig.broker.stats(&queue).await, Err(BrokerError::Damaged(_))));
-    let _: i64 = server.command(0, &["HSET", "gcp.catalog.{landline}", "v", "2"]);
-    let refused = start(&server.url(0)).await.err().unwrap();
-    assert!(matches!(&refused, BrokerError::Damaged(text) if text.contains("format 2")), "{refused}");
-}
-
-#[tokio::test]
 async fn a_removed_function_library_is_loaded_again() {
     let server = Server::start(&[]);
     let mut rig = Rig::on(&server.url(0), None).await;

@@ -1,0 +1,45 @@
+//! The format version in the catalog, in each topic and in each subscription.
+
+use redis::{Value, cmd};
+
+use super::{codec::foreign_data, connection::Request, engine::Engine, records::CATALOG, slots::slot_of};
+use crate::broker::BrokerError;
+
+/// The same as `FORMAT` in `lua/library.lua`.
+const FORMAT: &str = "1";
+
+/// The error for a key whose `v` field is not [`FORMAT`].
+pub fn unsupported(key: &str, format: &str) -> BrokerError {
+    match format.parse::<u32>() {
+        Ok(_) => BrokerError::unsupported_version(format!(
+            "Redis key {key} has format {format}, and this release reads format {FORMAT}; upgrade Landline"
+        )),
+        Err(_) => foreign_data(key),
+    }
+}
+
+impl Engine {
+    /// Checks the catalog, and the key that a function last rejected.
+    ///
+    /// # Errors
+    /// An unsupported version for as long as one of them has a newer format.
+    pub async fn check_format(&self) -> Result<(), BrokerError> {
+        let rejected = self.shards.unsupported_key.lock().clone();
+        if let Some(key) = rejected {
+            self.check_format_of(&key).await?;
+            self.shards.unsupported_key.lock().take_if(|latest| *latest == key);
+        }
+        self.check_format_of(CATALOG).await
+    }
+
+    async fn check_format_of(&self, key: &str) -> Result<(), BrokerError> {
+        let mut get = cmd("HGET");
+        get.arg(key).arg("v");
+        match self.shards.call(slot_of(key), &Request::One(get)).await?.pop() {
+            Some(Value::BulkString(found)) if found != FORMAT.as_bytes() => {
+                Err(unsupported(key, &String::from_utf8_lossy(&found)))
+            }
+            _ => Ok(()),
+        }
+    }
+}
