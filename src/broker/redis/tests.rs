@@ -5,6 +5,7 @@ mod cluster;
 mod cost;
 mod foreign;
 mod full;
+mod golden;
 mod model;
 mod nodes;
 mod proxy;

@@ -1,0 +1,106 @@
+//! The exact bytes that a fixed series of calls leaves in Redis. `UPDATE_GOLDEN=1` rewrites the file.
+
+use std::{collections::BTreeMap, fmt::Write};
+
+use super::{server::Server, *};
+
+const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/redis-revision-2.txt");
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn show(bytes: &[u8]) -> String {
+    if bytes.iter().all(u8::is_ascii_graphic) { String::from_utf8_lossy(bytes).into_owned() } else { format!("0x{}", hex(bytes)) }
+}
+
+fn entries(server: &Server, key: &str, kind: &str) -> Vec<String> {
+    let values =
+        |command: &[&str]| server.command::<Vec<Vec<u8>>>(0, command).iter().map(|value| show(value)).collect::<Vec<_>>();
+    let pairs = |command: &[&str]| values(command).chunks(2).map(|pair| pair.join(" = ")).collect::<Vec<_>>();
+    match kind {
+        "string" => values(&["MGET", key]),
+        "list" => values(&["LRANGE", key, "0", "-1"]),
+        "hash" => pairs(&["HGETALL", key]),
+        "zset" => {
+            let members: Vec<(Vec<u8>, f64)> = server.command(0, &["ZRANGE", key, "0", "-1", "WITHSCORES"]);
+            members.iter().map(|(member, score)| format!("{} = {score}", show(member))).collect()
+        }
+        _ => {
+            let row = |row| {
+                let (id, fields): (String, BTreeMap<String, Vec<u8>>) = redis::from_redis_value(row).unwrap();
+                // Redis numbers a snapshot's entries by its own clock.
+                format!("{} = {}", if key.contains(":sn:") { "*" } else { &id }, show(&fields["d"]))
+            };
+            server.command::<Vec<redis::Value>>(0, &["XRANGE", key, "-", "+"]).into_iter().map(row).collect()
+        }
+    }
+}
+
+async fn write_every_structure(rig: &mut Rig) {
+    let (session, waiting) = (Session::new(1), Session::new(2));
+    let sparse = rig.queue(1, |_| {}).await;
+    rig.publish(&[&"x".repeat(2000), "kept"]).await;
+    rig.ack(&sparse, &rig.lease(&sparse, &session, 2).await[..1]).await;
+    rig.broker.engine.compact_queue(&sparse).await.unwrap();
+
+    let once = rig.queue(2, |c| (c.exactly_once, c.max_delivery_attempts) = (true, Some(2))).await;
+    let ordered = rig.queue(3, |c| (c.ordered, c.retry, c.retain_acked) = (true, retry(5000, 9000), true)).await;
+    rig.retain_by_topic(600_000).await;
+    let messages = [("a", "k"), ("b", "l"), ("c", "k"), ("d", ""), ("e", "")];
+    rig.publish_filtered(&messages, vec![Target { queue: sparse.clone(), filtered: vec![1] }]).await;
+    rig.pass(1000);
+    let leased = rig.lease(&once, &session, 5).await;
+    rig.modify(&once, &leased[1..4], 0).await;
+    let leased = rig.lease(&once, &session, 2).await;
+    rig.ack(&once, &leased[..1]).await;
+    rig.modify(&once, &leased[1..], 0).await;
+    let leased = rig.lease(&ordered, &session, 5).await;
+    rig.modify(&ordered, &[leased[0].clone(), leased[3].clone()], 0).await;
+    rig.broker.attach(&ordered, &waiting);
+    rig.lease(&ordered, &waiting, 1).await;
+    rig.snapshot(9, &once).await;
+    rig.broker.seek(&sparse, SeekTarget::Time(0)).await.unwrap();
+}
+
+#[tokio::test]
+async fn stored_bytes_match_the_golden_file() {
+    let server = Server::start(&[]);
+    let mut rig = quiet_rig(&server, None).await;
+    write_every_structure(&mut rig).await;
+    let mut dump = String::new();
+    let mut keys: Vec<String> = server.command(0, &["KEYS", "*"]);
+    keys.sort();
+    for key in keys {
+        let kind: String = server.command(0, &["TYPE", &key]);
+        let mut entries = entries(&server, &key, &kind);
+        // `sp` is the random name of the last seek.
+        entries.retain(|entry| !entry.starts_with("sp = "));
+        entries.sort();
+        writeln!(dump, "{key} ({kind})\n  {}", entries.join("\n  ")).unwrap();
+    }
+    // Effects that are stored only while their change is in progress.
+    let (queue, topic) = (rig.config(1).queue, rig.topic.clone());
+    for effect in [
+        Effect::CloseTopic(topic.clone()),
+        Effect::DetachQueue(queue.clone()),
+        Effect::CloseQueue(queue.clone()),
+        Effect::TakeSnapshot { snapshot: 9, queue },
+        Effect::DropSnapshot { snapshot: 9, topic },
+    ] {
+        writeln!(dump, "effect {}", show(&postcard::to_allocvec(&effect).unwrap())).unwrap();
+    }
+    let engine = &rig.broker.engine;
+    let lane: Vec<u8> = server.command(0, &["HGET", &queue::topic_key(&rig.topic), &format!("w:{}", engine.node_hex())]);
+    let dump = dump
+        .replace(&format!("  {} = ", show(&engine.node)), "  0x<node> = ")
+        .replace(&engine.node_hex(), "<node>")
+        .replace(&hex(&engine.payload_id().to_be_bytes()[..4]), "<random>")
+        .replace(&hex(&lane[..8]), "<publish number>");
+    if std::env::var_os("UPDATE_GOLDEN").is_some() {
+        std::fs::write(GOLDEN, &dump).unwrap();
+    }
+    let golden = std::fs::read_to_string(GOLDEN).unwrap();
+    let difference = golden.lines().zip(dump.lines()).find(|(expected, actual)| expected != actual);
+    assert!(golden == dump, "a layout change needs a new revision (docs/storage-formats.md); first difference: {difference:#?}");
+}
