@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     broker::{Broker, BrokerError, Change, Event, Kind, QueueRef, Record, TopicRef},
-    model::{Subscription, SubscriptionName, Topic, TopicName},
+    model::{Schema, Snapshot, Subscription, SubscriptionName, Topic, TopicName},
     rules::filter::Filter,
 };
 
@@ -369,6 +369,14 @@ impl Catalog {
     /// Carries out a change and forgets the resource. The change goes on if the caller stops waiting, so that a remembered
     /// entry can't outlive it.
     pub async fn change(self: &Arc<Self>, change: Change) -> Result<u64, BrokerError> {
+        let broker = self.broker.as_ref();
+        let change = match change.kind {
+            Kind::Topic => record::preserve_unknown_fields::<Topic>(broker, change).await?,
+            Kind::Subscription => record::preserve_unknown_fields::<Subscription>(broker, change).await?,
+            Kind::Snapshot => record::preserve_unknown_fields::<Snapshot>(broker, change).await?,
+            Kind::Schema => record::preserve_unknown_fields::<Schema>(broker, change).await?,
+            Kind::Policy | Kind::System => change,
+        };
         let catalog = self.clone();
         let task = tokio::spawn(async move {
             let (kind, name) = (change.kind, change.name.clone());

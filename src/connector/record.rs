@@ -1,8 +1,11 @@
 //! Resource records: JSON of the model's structs, wrapped with a format version.
 
+mod unknown_fields;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+pub(crate) use self::unknown_fields::preserve_unknown_fields;
 use super::Error;
 use crate::broker::Record;
 

@@ -101,7 +101,8 @@ impl Keys {
             };
             let Some(next) = rotated(&stored, now_ms).await? else { return KeySet::read(&stored) };
             let (kind, name, body) = (Kind::System, RECORD.to_owned(), Some(record::encode(&next)?));
-            match broker.change(Change { kind, name, expect, body, effect: Effect::None }).await {
+            let change = Change { kind, name, expect, body, effect: Effect::None };
+            match broker.change(record::preserve_unknown_fields::<Vec<Stored>>(broker.as_ref(), change).await?).await {
                 Ok(_) => return KeySet::read(&next),
                 // Another node was first.
                 Err(BrokerError::Conflict(_)) => {}

@@ -17,7 +17,7 @@ use landline::{
     api::{grpc, rest},
     auth::{Guard, KeyFile},
     broker::{
-        Broker,
+        Broker, Change, Effect, Expect, Kind,
         embedded::{Clock, Durability, Embedded, log::LogOptions},
         redis,
     },
@@ -265,5 +265,65 @@ async fn issued_keys_still_authenticate() {
         let (address, topics) = (server.nodes[0].address, "/v1/projects/shop/topics");
         assert_eq!(fixture::rest::get(address, topics).await.status, 401);
         fixture::rest::send(address, "GET", topics, &[("authorization", &format!("Bearer {token}"))], "").await.success();
+    }
+}
+
+async fn read_record(broker: &dyn Broker, kind: Kind, name: &str) -> (Value, u64) {
+    let record = broker.get(kind, name).await.unwrap().unwrap();
+    (serde_json::from_slice(&record.body).unwrap(), record.version)
+}
+
+/// Rewrites a record as a later release might, and returns it.
+async fn edit_record(broker: &dyn Broker, kind: Kind, name: &str, edit: impl FnOnce(&mut Value)) -> Value {
+    let (mut record, version) = read_record(broker, kind, name).await;
+    edit(&mut record);
+    let (expect, body) = (Expect::Version(version), Some(record.to_string().into()));
+    broker.change(Change { kind, name: name.into(), expect, body, effect: Effect::None }).await.unwrap();
+    record
+}
+
+#[tokio::test]
+async fn an_update_keeps_the_fields_of_later_releases() {
+    let directory = recordings("embedded-stopped").remove(0);
+    let store = Store::open(directory.path(), None).await;
+    let broker = store.connector.broker().as_ref();
+    let relabel = |resource: &str| json!({resource: {"labels": {"new": "label"}}, "updateMask": "labels"});
+    let revision = &store.expected["resources"]["schemas/avro:listRevisions?view=FULL"]["schemas"][0]["revisionId"];
+    for (kind, method, path, body, changed) in [
+        (Kind::Topic, "PATCH", "topics/idle", relabel("topic"), "labels"),
+        (Kind::Subscription, "PATCH", "subscriptions/push", relabel("subscription"), "labels"),
+        (Kind::Snapshot, "PATCH", "snapshots/before", relabel("snapshot"), "labels"),
+        (Kind::Schema, "POST", "schemas/avro:rollback", json!({"revisionId": revision}), "revisions"),
+        (Kind::Policy, "POST", "topics/orders:setIamPolicy", json!({"policy": {}}), "policy"),
+    ] {
+        let name = format!("projects/shop/{}", path.split(':').next().unwrap());
+        let before = edit_record(broker, kind, &name, |record| record["resource"]["later"] = json!([u64::MAX])).await;
+        store.call(method, path, body).await.unwrap();
+        let (after, _) = read_record(broker, kind, &name).await;
+        assert_ne!(after["resource"][changed], before["resource"][changed], "{path}");
+        assert_eq!(after["resource"]["later"], json!([u64::MAX]), "{path}");
+    }
+}
+
+/// An earlier release can read what this one writes only if no field was renamed, removed or given another type.
+#[tokio::test]
+async fn records_are_written_as_they_were_recorded() {
+    use landline::{connector::record, model};
+
+    async fn check<T: serde::Serialize + serde::de::DeserializeOwned>(store: &Store, kind: Kind) {
+        let records = store.connector.broker().list(kind, "", "", 100).await.unwrap();
+        assert!(!records.is_empty());
+        for stored in records {
+            let written = record::encode(&record::decode::<T>(&stored).unwrap()).unwrap();
+            let [written, recorded] = [written, stored.body].map(|json| serde_json::from_slice::<Value>(&json).unwrap());
+            assert!(includes(&written, &recorded), "{written}\nrecorded {recorded}");
+        }
+    }
+    for directory in recordings("embedded-stopped") {
+        let store = Store::open(directory.path(), None).await;
+        check::<model::Topic>(&store, Kind::Topic).await;
+        check::<model::Subscription>(&store, Kind::Subscription).await;
+        check::<model::Snapshot>(&store, Kind::Snapshot).await;
+        check::<model::Schema>(&store, Kind::Schema).await;
     }
 }
