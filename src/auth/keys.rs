@@ -84,7 +84,10 @@ impl Registry {
         let content = |text: String| KeysError::Content(path.to_owned(), text);
         let stored: Stored = serde_json::from_str(&text).map_err(|e| content(e.to_string()))?;
         if stored.format > FORMAT {
-            return Err(content(format!("unsupported format {}; this version reads formats up to {FORMAT}", stored.format)));
+            return Err(content(format!(
+                "unsupported version: the file has format {}, and this release reads formats up to {FORMAT}",
+                stored.format
+            )));
         }
         if let Some(key) = stored.keys.iter().find(|key| key.public_key().is_none()) {
             return Err(content(format!("the key {} has no public key in PEM form", key.id)));

@@ -1,11 +1,12 @@
 //! Resource records: JSON of the model's structs, wrapped with a format version.
 
+mod newer;
 mod unknown_fields;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-pub(crate) use self::unknown_fields::preserve_unknown_fields;
+pub(crate) use self::{newer::NewerRecords, unknown_fields::preserve_unknown_fields};
 use super::Error;
 use crate::broker::Record;
 
@@ -43,10 +44,8 @@ pub fn decode<T: DeserializeOwned>(record: &Record) -> Result<T, Error> {
     let damaged = |e: serde_json::Error| Error::Internal(format!("the record {} can't be read: {e}", record.name));
     let Format { format } = serde_json::from_slice(&record.body).map_err(damaged)?;
     if format > FORMAT {
-        return Err(Error::Internal(format!(
-            "the record {} has format {format}, written by a newer version; this one reads formats up to {FORMAT}",
-            record.name
-        )));
+        newer::SEEN.notify_waiters();
+        return Err(newer::unsupported(record, format).into());
     }
     serde_json::from_slice::<Read<T>>(&record.body).map(|read| read.resource).map_err(damaged)
 }
@@ -69,7 +68,7 @@ mod tests {
     #[test]
     fn a_newer_format_is_refused_by_name_even_if_its_content_has_another_shape() {
         let Err(Error::Internal(text)) = decode::<u32>(&record(r#"{"format":2,"thing":{}}"#)) else { panic!("not refused") };
-        assert!(text.contains("projects/p/topics/t1") && text.contains("format 2"), "{text}");
+        assert!(text.starts_with("unsupported version: record projects/p/topics/t1 has format 2"), "{text}");
     }
 
     #[test]

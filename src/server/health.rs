@@ -2,7 +2,10 @@
 
 use std::{
     pin::Pin,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -11,7 +14,11 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus, health_server};
 
-use crate::{broker::Broker, model::text::clipped};
+use crate::{
+    broker::{Broker, BrokerError},
+    connector::record::NewerRecords,
+    model::text::clipped,
+};
 
 /// The services a client may ask about, beside the server as a whole (the empty name). All share one health.
 const SERVICES: [&str; 5] = [
@@ -31,17 +38,26 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Readiness {
     broker: Arc<OnceLock<Arc<dyn Broker>>>,
     draining: Arc<watch::Sender<bool>>,
+    newer_records: NewerRecords,
+    /// Whether the last check found an unsupported version, which is logged only once.
+    outdated: Arc<AtomicBool>,
 }
 
 impl Default for Readiness {
     fn default() -> Self {
-        Self { broker: Arc::default(), draining: Arc::new(watch::channel(false).0) }
+        Self {
+            broker: Arc::default(),
+            draining: Arc::new(watch::channel(false).0),
+            newer_records: NewerRecords::default(),
+            outdated: Arc::default(),
+        }
     }
 }
 
 impl Readiness {
     /// From now on the broker decides.
     pub fn open(&self, broker: Arc<dyn Broker>) {
+        tokio::spawn(self.newer_records.clone().watch(Arc::downgrade(&broker)));
         let _ = self.broker.set(broker);
     }
 
@@ -53,7 +69,19 @@ impl Readiness {
     /// Asks the broker.
     pub async fn is_serving(&self) -> bool {
         let Some(broker) = self.broker.get() else { return false };
-        !*self.draining.borrow() && matches!(tokio::time::timeout(READY_TIMEOUT, broker.ready()).await, Ok(Ok(())))
+        if *self.draining.borrow() {
+            return false;
+        }
+        let Ok(ready) = tokio::time::timeout(READY_TIMEOUT, broker.ready()).await else { return false };
+        let ready = ready.and(self.newer_records.check());
+        let outdated = ready.as_ref().is_err_and(BrokerError::is_unsupported_version);
+        if !self.outdated.swap(outdated, Ordering::Relaxed)
+            && outdated
+            && let Err(error) = &ready
+        {
+            tracing::error!(%error, "not ready");
+        }
+        ready.is_ok()
     }
 
     /// The same question for the admin address.

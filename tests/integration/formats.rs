@@ -327,3 +327,23 @@ async fn records_are_written_as_they_were_recorded() {
         check::<model::Schema>(&store, Kind::Schema).await;
     }
 }
+
+#[tokio::test]
+async fn a_node_is_not_ready_while_a_record_has_a_newer_format() {
+    let mut server = Fixture::start_with(Backend::Redis, &[("ADMIN_ADDRESS", fixture::OWN_ADDRESS)]).await;
+    let (api, admin) = (server.api().await, server.admins[0].parse().unwrap());
+    let topic = api.create_topic("orders").await;
+    let broker = redis::Redis::open(&server.redis.as_ref().unwrap().url(), redis::Options::default()).await.unwrap();
+    let becomes = async |status: u16| {
+        eventually("readiness changes", SOON, async || fixture::rest::get(admin, "/readyz").await.status == status).await;
+    };
+    becomes(200).await;
+    edit_record(broker.as_ref(), Kind::Topic, &topic, |record| record["format"] = json!(2)).await;
+    api.get_topic(&topic).await.unwrap_err();
+    becomes(503).await;
+    assert!(server.nodes[0].log_tail().contains(&format!("unsupported version: record {topic} has format 2")));
+    server.crash_and_restart();
+    becomes(503).await;
+    edit_record(broker.as_ref(), Kind::Topic, &topic, |record| record["format"] = json!(1)).await;
+    becomes(200).await;
+}

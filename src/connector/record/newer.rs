@@ -1,0 +1,83 @@
+//! Detects records that only a later release can read, so that the node can report that it is not ready.
+
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::{FORMAT, Format};
+use crate::broker::{Broker, BrokerError, Kind, Record};
+
+/// Notified when any code in this process fails to decode a newer record.
+pub(super) static SEEN: Notify = Notify::const_new();
+
+/// Time between checks while there is a newer record or the broker is unreachable.
+const RECHECK: Duration = Duration::from_secs(2);
+
+pub(super) fn unsupported(record: &Record, format: u32) -> BrokerError {
+    BrokerError::unsupported_version(format!(
+        "record {} has format {format}, and this release reads formats up to {FORMAT}; upgrade Landline",
+        record.name
+    ))
+}
+
+fn check(record: &Record) -> Option<BrokerError> {
+    let Format { format } = serde_json::from_slice(&record.body).ok()?;
+    (format > FORMAT).then(|| unsupported(record, format))
+}
+
+/// Finds a newer record, trying the one that was found last before reading them all.
+async fn find(broker: &dyn Broker, last: Option<&(Kind, Record)>) -> Result<Option<(Kind, Record)>, BrokerError> {
+    if let Some((kind, last)) = last
+        && let Some(record) = broker.get(*kind, &last.name).await?.filter(|record| check(record).is_some())
+    {
+        return Ok(Some((*kind, record)));
+    }
+    for kind in [Kind::System, Kind::Topic, Kind::Subscription, Kind::Snapshot, Kind::Policy, Kind::Schema] {
+        // A schema's record can have several megabytes.
+        let (mut after, limit) = (String::new(), if kind == Kind::Schema { 4 } else { 200 });
+        loop {
+            let page = broker.list(kind, "", &after, limit).await?;
+            if let Some(record) = page.iter().find(|record| check(record).is_some()) {
+                return Ok(Some((kind, record.clone())));
+            }
+            let Some(last) = page.get(limit - 1) else { break };
+            after.clone_from(&last.name);
+            tokio::task::yield_now().await;
+        }
+    }
+    Ok(None)
+}
+
+/// Whether a broker holds a record of a newer format.
+#[derive(Clone, Default)]
+pub(crate) struct NewerRecords(Arc<Mutex<Option<BrokerError>>>);
+
+impl NewerRecords {
+    /// Fails with an unsupported version while there is one.
+    pub(crate) fn check(&self) -> Result<(), BrokerError> {
+        self.0.lock().clone().map_or(Ok(()), Err)
+    }
+
+    /// Searches now, and again whenever a newer record is encountered.
+    pub(crate) async fn watch(self, broker: Weak<dyn Broker>) {
+        let mut found = None;
+        while let Some(broker) = broker.upgrade() {
+            let seen = SEEN.notified();
+            let result = find(broker.as_ref(), found.as_ref()).await;
+            drop(broker);
+            if let Ok(result) = result {
+                found = result;
+                *self.0.lock() = found.as_ref().and_then(|(_, record)| check(record));
+                if found.is_none() {
+                    seen.await;
+                    continue;
+                }
+            }
+            tokio::time::sleep(RECHECK).await;
+        }
+    }
+}
