@@ -14,6 +14,8 @@
 //! | `d` | when the lease ended by the time of delivery, tenths of a second since the epoch; the broker's own deadline rules |
 //! | `m` | 96 bits of a keyed MAC |
 //!
+//! This is version 1, which has no version field. Later versions add `v`, a number; see `is_of_later_version`.
+//!
 //! Values are numbers in base 85, so that the largest ones still fit [`MAX_BYTES`]. The MAC's key is derived from the
 //! cluster's secret, the whole channel name, the whole incarnation and the node's hash: the short hashes are only hints
 //! for a precise error, and a collision of them settles nothing.
@@ -242,6 +244,16 @@ impl Minter {
     }
 }
 
+/// Whether a later release issued the ID. This one cannot verify it, but a retry may reach a node that can.
+pub(super) fn is_of_later_version(text: &str) -> bool {
+    #[derive(Deserialize)]
+    struct Versioned {
+        v: u32,
+    }
+    let json = (text.len() <= MAX_BYTES).then(|| URL_SAFE_NO_PAD.decode(text).ok()).flatten();
+    json.and_then(|json| serde_json::from_slice::<Versioned>(&json).ok()).is_some_and(|id| id.v > 1)
+}
+
 /// The JSON text of an ack id.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -412,6 +424,13 @@ mod tests {
         assert_eq!(value.keys().map(String::as_str).collect::<Vec<_>>(), ["c", "d", "l", "m", "n", "q", "r", "s", "t"]);
         assert!(value.values().all(serde_json::Value::is_string));
         assert!(!json.contains(&b' '));
+    }
+
+    #[test]
+    fn version_1_never_changes() {
+        let golden = "GOLDEN";
+        assert_eq!(minter("n1").mint(&TOKEN, 1_700_000_000_000), golden);
+        assert!(!is_of_later_version(golden));
     }
 
     #[test]

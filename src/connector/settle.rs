@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::{
     AckFailure, Connector, Error, Scope, SubscriptionEntry,
-    ack_id::{AckId, AckIdError},
+    ack_id::{AckId, AckIdError, is_of_later_version},
     channel::Channel,
     traces::end_settling,
 };
@@ -74,7 +74,7 @@ impl Connector {
         ack_ids: &[String],
     ) -> Result<Vec<Outcome>, Error> {
         let read = self.read(entry, channel, ack_ids)?;
-        let outcomes = merge(self.known(entry, channel.acks.run(read.tokens).await)?, &read.invalid);
+        let outcomes = merge(self.known(entry, channel.acks.run(read.tokens).await)?, &read.invalid, ack_ids);
         channel.meter.settled(&channel.meter.acknowledged, &outcomes);
         Ok(outcomes)
     }
@@ -120,7 +120,7 @@ impl Connector {
         channel.meter.settled(&channel.meter.nacked, &nacked);
         channel.meter.settled(&channel.meter.extended, &extended);
         add(&channel.meter.refused, read.invalid.len() as u64);
-        Ok(merge(outcomes, &read.invalid))
+        Ok(merge(outcomes, &read.invalid, ack_ids))
     }
 
     /// The longest life of one lease, milliseconds; 0 is without bound.
@@ -136,7 +136,7 @@ impl Connector {
             match channel.minter.read(ack_id) {
                 Ok(AckId { own_node: false, .. }) if own_only => read.invalid.push(index),
                 Ok(AckId { token, .. }) => read.tokens.push(token),
-                Err(_) if exactly_once => read.invalid.push(index),
+                Err(_) if exactly_once || is_of_later_version(ack_id) => read.invalid.push(index),
                 // As late as any id of a lease that is over: it has nothing to settle, and keeps nothing from being settled.
                 Err(AckIdError::Former) => read.invalid.push(index),
                 Err(AckIdError::Malformed) => return Err(Error::AckId(clipped(ack_id).into_owned())),
@@ -190,7 +190,7 @@ struct Read {
 }
 
 /// Puts the invalid ids' outcomes back in their places.
-fn merge(outcomes: Vec<Outcome>, invalid: &[usize]) -> Vec<Outcome> {
+fn merge(outcomes: Vec<Outcome>, invalid: &[usize], ack_ids: &[String]) -> Vec<Outcome> {
     if invalid.is_empty() {
         return outcomes;
     }
@@ -198,7 +198,8 @@ fn merge(outcomes: Vec<Outcome>, invalid: &[usize]) -> Vec<Outcome> {
     let mut merged = Vec::new();
     loop {
         if invalid.next_if(|index| **index == merged.len()).is_some() {
-            merged.push(Outcome::Invalid);
+            let later = ack_ids.get(merged.len()).is_some_and(|id| is_of_later_version(id));
+            merged.push(if later { Outcome::Retry } else { Outcome::Invalid });
         } else if let Some(outcome) = outcomes.next() {
             merged.push(outcome);
         } else {

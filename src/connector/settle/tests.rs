@@ -18,6 +18,21 @@ async fn an_acknowledged_message_does_not_come_back() {
 }
 
 #[tokio::test]
+async fn an_ack_id_of_a_later_version_is_retryable_and_does_not_fail_the_others() {
+    let later = "eyJ2IjoyLCJ4IjoiIn0".to_owned(); // {"v":2,"x":""}
+    for (exactly_once, expected) in [(false, undecided()), (true, Error::AckIds(vec![(later.clone(), AckFailure::Transient)]))] {
+        let rig = Rig::new().await;
+        let sub = rig.subscription("sub", |s| s.enable_exactly_once_delivery = exactly_once).await;
+        rig.publish(&["a"]).await;
+        let ack_ids = [later.clone(), ids(&rig.pull(&sub, 1).await).remove(0)];
+        assert_eq!(rig.connector.modify_ack_deadline(&sub, &ack_ids, 10).await, Err(expected.clone()));
+        assert_eq!(rig.connector.acknowledge(&sub, &ack_ids).await, Err(expected));
+        rig.pass(Duration::from_secs(11));
+        assert!(rig.texts(&sub).await.is_empty());
+    }
+}
+
+#[tokio::test]
 async fn a_nack_brings_the_message_back_at_once() {
     let rig = Rig::new().await;
     let sub = rig.subscription("sub", |_| {}).await;
@@ -206,7 +221,7 @@ async fn an_unknown_subscription_is_not_found() {
 #[test]
 fn outcomes_of_invalid_ids_take_their_places() {
     use Outcome::{Done, Invalid, Retry};
-    assert_eq!(merge(vec![Done, Retry], &[0, 2, 4]), [Invalid, Done, Invalid, Retry, Invalid]);
-    assert_eq!(merge(vec![], &[0, 1]), [Invalid, Invalid]);
-    assert_eq!(merge(vec![Done], &[]), [Done]);
+    assert_eq!(merge(vec![Done, Retry], &[0, 2, 4], &[]), [Invalid, Done, Invalid, Retry, Invalid]);
+    assert_eq!(merge(vec![], &[0, 1], &[]), [Invalid, Invalid]);
+    assert_eq!(merge(vec![Done], &[], &[]), [Done]);
 }
