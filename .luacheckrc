@@ -1,0 +1,11 @@
+-- The files in src/broker/redis/lua are concatenated, so each can use the top-level locals of the files before it.
+std = 'lua51'
+max_line_length = 130
+read_globals = {
+    -- Provided by Redis.
+    'redis', 'struct', 'bit',
+    -- Defined in other files.
+    'CONFIG', 'QUEUE', 'clock', 'concat', 'current', 'get_chunk', 'max', 'offsets', 'open_at', 'payload_key', 'read_chunk',
+    'read_entry', 'read_key', 'read_mask', 'read_retry', 'register', 'standings', 'text_of',
+}
+globals = { 'on_error' }
