@@ -6,6 +6,7 @@ mod audit;
 mod failovers;
 mod faults;
 mod load;
+mod upgrade;
 
 use std::{
     sync::Arc,

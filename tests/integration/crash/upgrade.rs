@@ -1,0 +1,114 @@
+//! A rolling upgrade from a released binary and a rollback to it, under the auditor. `tests/upgrade` runs these tests.
+
+use std::{path::Path, sync::Arc, time::Duration};
+
+use landline::api::proto::pubsub::ListTopicsRequest;
+
+use super::{
+    audit::Audit,
+    load::{Load, SUBSCRIPTIONS, Target},
+};
+use crate::fixture::{
+    Api, Received, Transport, eventually, message,
+    node::{Node, NodeSpec, binary},
+    ports,
+    redis::{Redis, RedisCluster},
+};
+
+/// Removing an unused library takes up to three minutes.
+const DEADLINE: Duration = Duration::from_secs(240);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a released binary; run tests/upgrade"]
+async fn redis() {
+    let directory = tempfile::tempdir().unwrap();
+    let server = Redis::start(directory.path());
+    upgrade_and_roll_back(&server.url(), &[server], directory.path()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a released binary; run tests/upgrade"]
+async fn redis_cluster() {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = RedisCluster::start(directory.path());
+    upgrade_and_roll_back(&cluster.url(), &cluster.nodes, directory.path()).await;
+}
+
+async fn upgrade_and_roll_back(url: &str, servers: &[Redis], directory: &Path) {
+    let (released, current) = (std::env::var("LANDLINE_RELEASED_BINARY").expect("LANDLINE_RELEASED_BINARY"), binary());
+    let start = async |binary: &str, port: u16| start_node(binary, url, port, directory).await;
+    let mut nodes = [start(&released, ports::reserve()).await, start(&released, ports::reserve()).await];
+    let api = Arc::new(Api::connect(&nodes.each_ref().map(|node| node.address), "upgrade".into(), Transport::Grpc).await);
+    let (audit, target) = (Arc::new(Audit::new(&SUBSCRIPTIONS)), Arc::new(Target::create(&api).await));
+    let (sparse, straggler) = leave_one_unacknowledged(&api).await;
+
+    for (direction, binary) in [("upgrade", &current), ("rollback", &released)] {
+        let load = Load::start(&api, &target, &audit);
+        publishes_are_confirmed(&audit).await;
+        for (number, node) in nodes.iter_mut().enumerate() {
+            node.terminate();
+            assert!(node.wait(DEADLINE).is_some_and(|status| status.success()));
+            *node = start(binary, node.address.port()).await;
+            publishes_are_confirmed(&audit).await;
+            audit.check();
+            eprintln!("{direction} of node {number}: {}", audit.progress());
+        }
+        load.stop().await;
+        api.extend(&sparse, [&straggler], 600).await;
+        if direction == "upgrade" {
+            old_data_is_cleaned_up(servers).await;
+        }
+    }
+    target.drain(&api, &audit).await;
+    audit.check();
+    audit.check_complete();
+    api.nack(&sparse, [&straggler]).await;
+    assert_eq!(api.take(&sparse).await.message, straggler.message, "the released binary reads a compacted chunk");
+    eprintln!("upgraded and rolled back, nothing lost: {}", audit.progress());
+}
+
+async fn start_node(binary: &str, url: &str, port: u16, directory: &Path) -> Node {
+    let env = [("BROKER_URL", url), ("PORT", &port.to_string()), ("ADMIN_ADDRESS", "")];
+    let env = env.map(|(key, value)| (format!("CONNECTORS_GCP_{key}"), value.to_owned())).into();
+    // Runs `binary` in place of the one that the fixture appends.
+    let wrapper = ["sh", "-c", r#"exec "$0""#, binary].map(str::to_owned).into();
+    let node = Node::start(NodeSpec { wrapper, env, log: directory.join(format!("node-{port}.log")) }).unwrap();
+    let api = Api::connect(&[node.address], "upgrade".into(), Transport::Grpc).await;
+    let list = ListTopicsRequest { project: api.parent(), ..Default::default() };
+    eventually("the node is ready", DEADLINE, async || api.call(list.clone()).await.is_ok()).await;
+    node
+}
+
+async fn publishes_are_confirmed(audit: &Audit) {
+    let count: usize = std::env::var("LANDLINE_UPGRADE_MESSAGES").map_or(500, |count| count.parse().expect("a number"));
+    for _ in 0..count.div_ceil(100) {
+        let goal = audit.confirmed() + 100;
+        eventually("publishes are confirmed", DEADLINE, async || audit.confirmed() >= goal).await;
+    }
+}
+
+/// Returns a subscription with a sparse chunk, and the one message left in it.
+async fn leave_one_unacknowledged(api: &Api) -> (String, Received) {
+    let topic = api.create_topic("sparse").await;
+    let subscription = api.create_subscription_with("sparse", &topic, |s| s.ack_deadline_seconds = 600).await;
+    api.publish(&topic, (0..300).map(|number| message(format!("{number:04}").repeat(250)))).await;
+    let mut received = api.pull(&subscription, 300).await;
+    let straggler = received.remove(150);
+    api.ack(&subscription, &received).await;
+    (subscription, straggler)
+}
+
+/// Waits until the new nodes have removed the old library and compacted the sparse chunk, so that the rollback meets both.
+async fn old_data_is_cleaned_up(servers: &[Redis]) {
+    let is_clean = |server: &Redis| {
+        let keys = server.command(&["KEYS", "gcp.sub.{upgrade/sparse}:*:p:*"]).unwrap();
+        let size = |key: &str| server.command(&["STRLEN", key]).unwrap()[1..].trim().parse::<usize>().unwrap();
+        server.command(&["FUNCTION", "LIST"]).unwrap().starts_with("*1\r")
+            && keys.lines().filter(|line| line.starts_with("gcp.")).all(|key| size(key) < 3000)
+    };
+    eventually("the old library and the acknowledged messages are removed", DEADLINE, async || {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        servers.iter().all(is_clean)
+    })
+    .await;
+}
