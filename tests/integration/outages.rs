@@ -1,5 +1,7 @@
 //! The store goes away and comes back.
 
+mod full_redis;
+
 use std::time::Duration;
 
 use tonic::Code;

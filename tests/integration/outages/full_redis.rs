@@ -1,0 +1,78 @@
+//! What clients see when Redis has reached `maxmemory`.
+
+use landline::{
+    api::proto::pubsub::Topic,
+    auth::{KeyFile, Registry},
+};
+use serde_json::{Value, json};
+use tonic::Code;
+
+use crate::{
+    fixture::{Backend, Fixture, api::publish_request, message, rest},
+    for_redis, tests_on,
+};
+
+tests_on! { [redis_cluster RedisCluster, two_nodes TwoNodes] a_new_build_starts_and_drains_the_backlog }
+for_redis!(the_largest_backlog_is_named_only_to_callers_who_may_see_it);
+
+fn on_every_server(fixture: &Fixture, command: &[&str]) {
+    for server in fixture.redis.iter().chain(fixture.cluster.iter().flat_map(|cluster| &cluster.nodes)) {
+        assert!(server.command(command).unwrap().starts_with("+OK"));
+    }
+}
+
+async fn a_new_build_starts_and_drains_the_backlog(backend: Backend) {
+    let mut fixture = Fixture::start(backend).await;
+    let api = fixture.api().await;
+    let (topic, subscription) = api.pair().await;
+    api.publish_texts(&topic, &["first", "second"]).await;
+    on_every_server(&fixture, &["CONFIG", "SET", "maxmemory", "1"]);
+    on_every_server(&fixture, &["FUNCTION", "FLUSH"]);
+    fixture.crash_and_restart();
+    let apis = fixture.apis().await;
+    for api in &apis {
+        let failure = api.failure(publish_request(&topic, [message("third")])).await;
+        assert_eq!(failure.code, Code::ResourceExhausted);
+        assert!(failure.message.ends_with(&format!("The largest backlog is in {subscription}.")), "{failure:?}");
+        assert_eq!(api.fails(Topic { name: topic.clone(), ..Default::default() }).await, Code::AlreadyExists);
+        api.take(&subscription).await;
+    }
+    on_every_server(&fixture, &["CONFIG", "SET", "maxmemory", "0"]);
+    apis[0].assert_drained(&topic, &subscription).await;
+}
+
+async fn the_largest_backlog_is_named_only_to_callers_who_may_see_it(backend: Backend) {
+    let directory = tempfile::tempdir().unwrap();
+    let (keys, policy) = (directory.path().join("keys.json"), directory.path().join("policy.json"));
+    let editor =
+        |project: &str| json!([{"role": "roles/pubsub.editor", "members": [format!("serviceAccount:{project}@example.com")]}]);
+    std::fs::write(&policy, json!({"projects": {"shop": editor("shop"), "bank": editor("bank")}}).to_string()).unwrap();
+    let [shop, bank] = ["shop", "bank"].map(|project| {
+        let (file, key) = KeyFile::create(&format!("{project}@example.com"), project, "https://localhost/token").unwrap();
+        let add = |registry: &mut Registry| {
+            registry.keys.push(key);
+            Ok(())
+        };
+        Registry::change(&keys, add).unwrap();
+        (project, format!("Bearer {}", file.sign("https://pubsub.googleapis.com/").unwrap()))
+    });
+    let settings =
+        [("AUTH", "enforce"), ("AUTH_KEYS_FILE", keys.to_str().unwrap()), ("AUTH_POLICY_FILE", policy.to_str().unwrap())];
+    let fixture = Fixture::start_with(backend, &settings).await;
+    let call = async |caller: &(&str, String), method: &str, path: &str, body: Value| {
+        let headers = [("authorization", caller.1.as_str()), ("content-type", "application/json")];
+        rest::send(fixture.nodes[0].address, method, &format!("/v1/projects/{}/{path}", caller.0), &headers, body.to_string())
+            .await
+    };
+    let messages = json!({"messages": [{"data": "bQ=="}]});
+    call(&shop, "PUT", "topics/events", json!({})).await.success();
+    call(&bank, "PUT", "topics/events", json!({})).await.success();
+    call(&bank, "PUT", "subscriptions/merger", json!({"topic": "projects/bank/topics/events"})).await.success();
+    call(&bank, "POST", "topics/events:publish", messages.clone()).await.success();
+    on_every_server(&fixture, &["CONFIG", "SET", "maxmemory", "1"]);
+    for (caller, named) in [(&bank, true), (&shop, false)] {
+        let response = call(caller, "POST", "topics/events:publish", messages.clone()).await;
+        assert_eq!(response.error_status(), "RESOURCE_EXHAUSTED");
+        assert_eq!(response.json().to_string().contains("merger"), named, "{}", caller.0);
+    }
+}
