@@ -172,7 +172,7 @@ pub fn with_error_info(code: Code, message: String, info: rpc::ErrorInfo) -> Sta
 
 /// Names some of the ids that failed, under a code that makes clients repeat the others.
 pub fn some_ack_ids(failed: &[(String, AckFailure)]) -> Status {
-    let message = "Some ack ids failed: those that are named for good, the others are to be repeated.".to_owned();
+    let message = "Some ack IDs failed. The listed IDs failed permanently; retry the others.".to_owned();
     with_error_info(Code::Aborted, message, ack_id_info(failed))
 }
 

@@ -145,7 +145,7 @@ impl Broker for Redis {
         // In a task of its own: a caller who goes away leaves no change half done.
         let engine = self.engine.clone();
         let changed = tokio::spawn(async move { engine.change(change).await }).await;
-        changed.map_err(|_| BrokerError::Unavailable("the change was broken off".into()))?
+        changed.map_err(|_| BrokerError::Unavailable("the change was interrupted".into()))?
     }
 
     fn events(&self) -> broadcast::Receiver<Event> {

@@ -148,7 +148,7 @@ impl Connector {
     async fn touch(&self, subscription: &Subscription) {
         // A failure leaves the older time, which the next use corrects; it must not fail what the caller asked for.
         if let Err(error) = self.broker().touch(&queue_ref(subscription)).await {
-            tracing::debug!("the use of {} was not noted: {error}", subscription.name);
+            tracing::debug!("cannot record activity on {}: {error}", subscription.name);
         }
     }
 

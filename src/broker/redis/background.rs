@@ -51,7 +51,7 @@ impl Engine {
                 self.queues.lock().remove(&queue.key);
             }
             Err(e) => {
-                tracing::debug!(queue = %queue.key, error = %e, "could not look at a queue");
+                tracing::debug!(queue = %queue.key, error = %e, "cannot check a queue for expired deadlines");
                 self.arm(&queue.key, self.now_ms() + SWEEP_RETRY_MS);
             }
         }
@@ -85,7 +85,7 @@ impl Engine {
                     Ok(values) if matches!(values.first(), Some(redis::Value::Int(1))) => {}
                     Ok(_) => return,
                     Err(e) => {
-                        tracing::warn!(key, error = ?e, "what a deleted queue left could not be removed");
+                        tracing::warn!(key, error = ?e, "cannot remove the keys of a deleted queue");
                         return;
                     }
                 }
@@ -119,7 +119,7 @@ impl Engine {
             b'T' => self.arm(&queue.key, number),
             b'S' => queue.wake_session((number >> 32) as u32),
             b'E' => queue.ended(from.0)?,
-            _ => tracing::debug!(key, "an unknown notice, perhaps of a newer node"),
+            _ => tracing::debug!(key, "unknown notification, possibly from a newer node"),
         }
         Ok(())
     }
@@ -143,7 +143,7 @@ impl Engine {
         loop {
             let message = tokio::select! {
                 message = messages.next() => message,
-                () = self.deaf.notified() => return Err(BrokerError::Unavailable("notices do not arrive any more".into())),
+                () = self.deaf.notified() => return Err(BrokerError::Unavailable("notifications have stopped arriving".into())),
             };
             let Some(message) = message else { break };
             let payload = message.get_payload_bytes();
@@ -155,10 +155,10 @@ impl Engine {
                     let _ = self.events.send(Event::RecordChanged { kind, name });
                 }
             } else if let Err(e) = self.notice(payload) {
-                tracing::warn!(error = %e, "a notice could not be read");
+                tracing::warn!(error = %e, "cannot decode a notification");
             }
         }
-        Err(BrokerError::Unavailable("the notice channel was closed".into()))
+        Err(BrokerError::Unavailable("the notification channel was closed".into()))
     }
 
     /// Looks at every queue this node has something to do with.
@@ -227,7 +227,7 @@ async fn run_notices(engine: Weak<Engine>) {
     loop {
         let Some(engine) = engine.upgrade() else { return };
         if let Err(e) = engine.follow(first).await {
-            tracing::debug!(error = %e, "the notice channel is down");
+            tracing::debug!(error = %e, "the notification channel is down");
         }
         first = false;
         drop(engine);
@@ -249,7 +249,7 @@ async fn run_recovery(engine: Weak<Engine>, mut happened: mpsc::UnboundedReceive
                 tokio::spawn(async move {
                     let _ = engine.check_catalog().await;
                     if let Err(error) = engine.complete_left_behind(0).await {
-                        tracing::debug!(%error, "changes that were left behind are completed later");
+                        tracing::debug!(%error, "interrupted changes will be completed later");
                     }
                 });
             }

@@ -20,7 +20,7 @@ pub const FLAG_GIVEN: u8 = 64;
 pub struct Reader<'a>(pub &'a [u8]);
 
 fn damaged() -> BrokerError {
-    BrokerError::Damaged("an answer of the function library is too short".into())
+    BrokerError::Damaged("a response from the function library is too short".into())
 }
 
 /// The error for a key whose contents cannot be decoded.

@@ -258,9 +258,9 @@ impl Shards {
         let (took, failed) = (MeasureValue::Histogram(self.traffic.took.view()), counter(&self.traffic.failed));
         [
             ("connections", "Open connections to Redis", MeasureValue::Gauge(open as f64)),
-            ("connects_total", "Connections to Redis that were opened, the first ones included", counter(&self.traffic.connects)),
-            ("request_failures_total", "Requests to Redis that were not sent, or whose answer was lost", failed),
-            ("request_duration_seconds", "Time from a request to Redis to its answer", took),
+            ("connects_total", "Connections opened to Redis, including the initial ones", counter(&self.traffic.connects)),
+            ("request_failures_total", "Redis requests that were not sent or whose response was lost", failed),
+            ("request_duration_seconds", "Latency of Redis requests", took),
         ]
         .map(|(name, about, value)| Measure { name, about, value })
         .into()

@@ -113,7 +113,7 @@ fn local_ms() -> i64 {
 pub fn bytes(value: &Value) -> Result<&[u8], BrokerError> {
     match value {
         Value::BulkString(bytes) => Ok(bytes),
-        other => Err(BrokerError::Damaged(format!("the function library answered {other:?}"))),
+        other => Err(BrokerError::Damaged(format!("the function library returned {other:?}"))),
     }
 }
 
@@ -124,7 +124,7 @@ pub fn bytes(value: &Value) -> Result<&[u8], BrokerError> {
 pub fn array(mut values: Vec<Value>) -> Result<Vec<Value>, BrokerError> {
     match values.pop() {
         Some(Value::Array(list)) => Ok(list),
-        other => Err(BrokerError::Damaged(format!("the function library answered {other:?}"))),
+        other => Err(BrokerError::Damaged(format!("the function library returned {other:?}"))),
     }
 }
 
@@ -214,12 +214,12 @@ impl Engine {
         match array(values)?.as_slice() {
             [seconds, micros] => {
                 let (Some(s), Some(us)) = (number(seconds), number(micros)) else {
-                    return Err(BrokerError::Damaged("TIME was answered in an unknown form".into()));
+                    return Err(BrokerError::Damaged("unexpected response to TIME".into()));
                 };
                 self.observe(s * 1000 + us / 1000);
                 Ok(())
             }
-            other => Err(BrokerError::Damaged(format!("TIME was answered with {other:?}"))),
+            other => Err(BrokerError::Damaged(format!("TIME returned {other:?}"))),
         }
     }
 
@@ -250,7 +250,7 @@ impl Engine {
     /// [`BrokerError::Damaged`] when it can't be read.
     pub fn take_head(&self, queue: &QueueView, answer: &[Value]) -> Result<(), BrokerError> {
         let [head, ended, owners, ..] = answer else {
-            return Err(BrokerError::Damaged("the function library answered too little".into()));
+            return Err(BrokerError::Damaged("the function library returned too few values".into()));
         };
         self.take_short_head(queue, bytes(head)?)?;
         queue.ended(bytes(ended)?)?;
@@ -327,7 +327,7 @@ impl Engine {
         let queue = self.queue(queue);
         let answer = self.on_queue(&queue, "landline_stats", |_| {}).await?;
         let Some(Value::Array(numbers)) = answer.get(3) else {
-            return Err(BrokerError::Damaged("stats were answered in an unknown form".into()));
+            return Err(BrokerError::Damaged("unexpected response to a statistics request".into()));
         };
         let number = |at: usize| if let Some(Value::Int(n)) = numbers.get(at) { (*n).max(0) as u64 } else { 0 };
         Ok(QueueStats {

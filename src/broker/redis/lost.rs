@@ -54,7 +54,7 @@ impl Engine {
             let name = change.name.clone();
             match self.change(change).await {
                 Ok(_) => {
-                    tracing::warn!(name, "Redis has lost what it held of this; it goes on empty");
+                    tracing::warn!(name, "Redis lost this resource's data; it is reopened empty");
                     Ok(true)
                 }
                 // Somebody else was faster, or it was deleted.

@@ -74,7 +74,7 @@ fn assemble(stored: &Stored, set: &Set, values: Vec<Option<Bytes>>) -> Result<Op
         let Some(payload) = next() else { return Ok(None) };
         let header = stored.header_bytes();
         let (header, data) =
-            payload.split_at_checked(header).ok_or_else(|| BrokerError::Damaged("a payload is cut off".into()))?;
+            payload.split_at_checked(header).ok_or_else(|| BrokerError::Damaged("a payload is truncated".into()))?;
         if lacks_messages(stored, set, header, data) {
             return Ok(None);
         }
@@ -91,7 +91,7 @@ fn assemble(stored: &Stored, set: &Set, values: Vec<Option<Bytes>>) -> Result<Op
     // The tables as if they had been read whole, so that sealing finds each entry at its place.
     let mut header = vec![0; stored.header_bytes()];
     let first = usize::from(set.lo.saturating_sub(1)) * 4;
-    let damaged = || BrokerError::Damaged("a payload's tables are cut off".into());
+    let damaged = || BrokerError::Damaged("a payload's tables are truncated".into());
     header.get_mut(first..first + ends.len()).ok_or_else(damaged)?.copy_from_slice(&ends);
     if let Some(Some(gaps)) = gaps {
         let at = usize::from(stored.count) * 4 + usize::from(set.lo) * 2;

@@ -328,7 +328,7 @@ impl Engine {
                 Ok(values) => {
                     let list = array(values)?;
                     self.take_head(&queue, &list)?;
-                    let unknown = || BrokerError::Damaged("a put was answered in an unknown form".into());
+                    let unknown = || BrokerError::Damaged("unexpected response to a put request".into());
                     break list.get(3).and_then(|last| late_for(last, number)).ok_or_else(unknown)?;
                 }
                 // A queue that was deleted meanwhile takes nothing.

@@ -64,7 +64,8 @@ impl Note {
     /// # Errors
     /// [`BrokerError::Damaged`].
     pub fn read(stored: &[u8]) -> Result<Self, BrokerError> {
-        postcard::from_bytes(stored).map_err(|e| BrokerError::Damaged(format!("the note of a change can't be read: {e}")))
+        postcard::from_bytes(stored)
+            .map_err(|e| BrokerError::Damaged(format!("cannot decode the intent record of a change: {e}")))
     }
 }
 
@@ -129,7 +130,7 @@ impl Engine {
         call.arg(code(kind)).arg(prefix).arg(after).arg(limit);
         let answer = array(self.catalog(call).await?)?;
         let [Value::Array(names), Value::Array(bodies)] = answer.as_slice() else {
-            return Err(BrokerError::Damaged("a list of records was answered in an unknown form".into()));
+            return Err(BrokerError::Damaged("unexpected response to a list request".into()));
         };
         let found = names.iter().zip(bodies).filter(|(_, body)| matches!(body, Value::BulkString(_)));
         found.map(|(name, body)| record(kind, text(name)?, bytes(body)?)).collect()
@@ -187,7 +188,7 @@ impl Engine {
                 }
                 // Another change of this record is under way, or was left behind: it comes first.
                 [Value::Int(1), pending] => self.complete_note(kind, &change.name, bytes(pending)?).await?,
-                _ => return Err(BrokerError::Damaged("a change was answered in an unknown form".into())),
+                _ => return Err(BrokerError::Damaged("unexpected response to a change request".into())),
             }
         }
         Err(BrokerError::Unavailable(format!("too many changes of {} at once", change.name)))
@@ -217,7 +218,7 @@ impl Engine {
             let read = read_pending(&name, &pending).inspect_err(|error| tracing::error!(%error, "cannot complete a change"));
             let (Ok((_, noted_seconds, _)), Some((kind, name))) = (read, name.split_at_checked(1)) else { continue };
             if noted_seconds + seconds <= self.now_ms() / 1000 {
-                tracing::info!(name, "completing a change that was left behind");
+                tracing::info!(name, "completing an interrupted change");
                 self.complete_note(kind, name, &pending).await?;
             }
         }
@@ -412,7 +413,7 @@ impl Engine {
         let key = topic_key(topic);
         let answer = array(self.read_route(&key, true).await?)?;
         let [Value::Int(version), Value::Array(pairs)] = answer.as_slice() else {
-            return Err(BrokerError::Damaged("a route was answered in an unknown form".into()));
+            return Err(BrokerError::Damaged("unexpected response to a route request".into()));
         };
         let mut subscriptions = Vec::new();
         for pair in pairs.chunks_exact(2) {

@@ -70,7 +70,7 @@ impl Engine {
         let somebody_died = match self.find_dead(watch).await {
             Ok(died) => died,
             Err(BrokerError::Unavailable(reason)) => {
-                tracing::debug!(reason, "could not find out which nodes are there");
+                tracing::debug!(reason, "cannot list the live nodes");
                 true
             }
             Err(e) => return Err(e),
@@ -127,7 +127,7 @@ impl Engine {
         }
         let dead = self.without_listener(&others).await?;
         for node in &dead {
-            tracing::info!(node, "a node is gone; what it left is taken over");
+            tracing::info!(node, "a node has failed; taking over its work");
             let mut leave = on_nodes("SREM");
             leave.arg(node);
             self.catalog(leave).await?;
@@ -192,7 +192,7 @@ pub async fn run_rounds(engine: Weak<Engine>) {
         {
             let Some(engine) = engine.upgrade() else { return };
             if let Err(e) = engine.round(&mut watch).await {
-                tracing::debug!(error = %e, "a round could not be finished");
+                tracing::debug!(error = %e, "the periodic queue check did not finish");
             }
         }
         tokio::time::sleep(ROUND).await;

@@ -172,7 +172,7 @@ impl Head {
 
     pub fn no_room(&self) -> LogError {
         match self.shortage() {
-            Some(reason) => LogError::Full(format!("no room for another log segment: {reason}")),
+            Some(reason) => LogError::Full(format!("no disk space for another log segment: {reason}")),
             None => LogError::Unavailable(NOT_READY.into()),
         }
     }

@@ -86,7 +86,7 @@ impl Memory {
     fn check_room(&self, kind: AppendKind, size: usize, state: &State) -> Result<(), LogError> {
         match self.max_bytes {
             Some(max) if kind == AppendKind::Data && state.bytes + size as u64 > max => {
-                Err(LogError::Full(format!("messages take {} of the {max} bytes of memory they may take", state.bytes)))
+                Err(LogError::Full(format!("messages use {} bytes of the memory limit of {max}", state.bytes)))
             }
             _ => Ok(()),
         }

@@ -76,7 +76,7 @@ impl Shared {
         let failure = made.map(|segment| head.freed.insert(0, Arc::new(segment))).err().map(|error| error.to_string());
         if let Some(reserve) = &mut head.reserve {
             if let (None, Some(error)) = (&reserve.failure, &failure) {
-                tracing::warn!("no room for another log segment in {}: {error}", self.directory.path().display());
+                tracing::warn!("no disk space for another log segment in {}: {error}", self.directory.path().display());
             }
             reserve.failure = failure;
         }

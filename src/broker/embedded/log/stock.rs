@@ -101,7 +101,7 @@ impl Shared {
             Err(error) => {
                 let mut head = self.head.lock();
                 if matches!(head.spare, Spare::Wanted { .. }) {
-                    tracing::warn!("no room for another log segment in {}: {error}", self.directory.path().display());
+                    tracing::warn!("no disk space for another log segment in {}: {error}", self.directory.path().display());
                 }
                 (head.spare, head.recycling) = (Spare::Failed(error.to_string()), false);
             }
@@ -141,7 +141,7 @@ impl Shared {
         if let Some(max) = self.max_bytes {
             let held: u64 = self.segments.read().values().map(|s| u64::from(s.capacity)).sum();
             if held + more > max {
-                return Err(io::Error::other(format!("the log may take {max} bytes, and its segments take {held} of them")));
+                return Err(io::Error::other(format!("the log is limited to {max} bytes, and its segments use {held}")));
             }
         }
         Ok(())

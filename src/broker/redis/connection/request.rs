@@ -106,7 +106,7 @@ pub(super) async fn send(connection: &mut MultiplexedConnection, request: &Reque
     match request {
         Request::Atomic(commands) => match values.into_iter().next_back() {
             Some(Value::Array(values)) if values.len() == commands.len() => check(values),
-            _ => Err(Failure::Lost("a transaction was answered without its results".into())),
+            _ => Err(Failure::Lost("a transaction returned no results".into())),
         },
         _ => Ok(values),
     }
