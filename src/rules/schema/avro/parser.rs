@@ -192,7 +192,7 @@ impl<'a> Parser<'a> {
                 return Err(in_enum(format!("the symbol {twice:?} is there twice")));
             }
         }
-        let default = text(object, "default").map_err(in_enum)?;
+        let default = object.get("default").and_then(Value::as_str);
         if let Some(default) = default
             && !symbols.contains(default)
         {
@@ -227,7 +227,7 @@ impl<'a> Parser<'a> {
     /// The full name and the aliases of a definition, and the namespace for what is inside it.
     fn name_of(&mut self, object: &Object, space: &str) -> Result<(Name, String)> {
         let name = text(object, "name")?.ok_or("a named type needs a 'name'")?;
-        let full = qualify(name, text(object, "namespace")?.unwrap_or(space));
+        let full = qualify(name, object.get("namespace").and_then(Value::as_str).unwrap_or(space));
         check_full_name(&full)?;
         let space = full.rsplit_once('.').map_or("", |(space, _)| space).to_owned();
         // An alias may be any string: it is the way to correct a name that was not valid.

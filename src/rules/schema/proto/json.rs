@@ -263,9 +263,9 @@ enum Number {
 
 impl Number {
     fn parse(text: &str) -> Option<Self> {
-        // What Rust reads as a number beyond the digits, such as "inf" and "+1", is none here.
+        // What Rust reads as a number beyond the digits, such as "inf", is none here.
         let plain = |b: u8| b.is_ascii_digit() || matches!(b, b'-' | b'+' | b'.' | b'e' | b'E');
-        if !text.bytes().all(plain) || text.starts_with(['+', '.']) {
+        if !text.bytes().all(plain) {
             return None;
         }
         let real = || text.parse().ok().filter(|real: &f64| real.is_finite()).map(Self::Real);

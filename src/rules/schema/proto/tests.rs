@@ -107,7 +107,7 @@ fn json_messages_follow_the_mapping() {
         (r#"{"d":"NaN","f":"-Infinity"}"#, true),
         (r#"{"d":"nan"}"#, false),
         (r#"{"f":1e39}"#, false),
-        (r#"{"f":3.4028235e38,"color":"5"}"#, true),
+        (r#"{"f":3.4028235e38,"color":"5","d":".5","i32":"+1"}"#, true),
         (r#"{"i64":-9223372036854775809}"#, false),
         (r#"{"i32":2147483648}"#, false),
         (r#"{"i32":1.5}"#, false),
