@@ -17,9 +17,9 @@ use crate::{
 const MAX_PAGE_BYTES: usize = 1024 * 1024;
 const MAC_BYTES: usize = 16;
 
-/// Records read at a time. A schema's may have 6 MB, others are small.
+/// Records read at a time. A schema's may have 6 MB, and one with transforms 400 KB.
 fn batch(kind: Kind) -> usize {
-    if kind == Kind::Schema { 8 } else { usize::MAX }
+    if kind == Kind::Schema { 4 } else { 100 }
 }
 
 /// The page a caller asks for.

@@ -48,6 +48,8 @@ const PUBLISH_TIME: Duration = Duration::from_secs(30);
 const LEASED_TIME: Duration = Duration::from_secs(5);
 /// Longest time for a check or a trial.
 const CHECK_TIME: Duration = Duration::from_secs(20);
+/// Attributes of an intermediate result that a trial returns: twice those of a valid message. JSON can enlarge them sixfold.
+const MAX_TRIAL_ATTRIBUTE_BYTES: usize = 256 * 1024;
 /// Messages leased at once for a subscription with transforms: what can't be done in time is leased in vain.
 pub(super) const MAX_LEASED: usize = 100;
 /// Without a retry policy a message that failed is delivered again after a pause that doubles from this one, up to the other,
@@ -202,7 +204,9 @@ impl Connector {
             let outcomes = self.transforms.run(&pipeline, &[input], Instant::now() + CHECK_TIME).await?;
             let mut outcome = outcomes.into_iter().next().ok_or_else(busy)?;
             // What one function makes, the next may put right.
-            if tried.len() + 1 == transforms.len() {
+            let attribute_bytes =
+                if let Outcome::Passed(message) = &outcome { outcome.bytes() - message.data().len() } else { 0 };
+            if tried.len() + 1 == transforms.len() || attribute_bytes > MAX_TRIAL_ATTRIBUTE_BYTES {
                 outcome = self.legal(&pipeline, outcome, &Bytes::new());
             }
             count_output(&mut bytes, &outcome)?;

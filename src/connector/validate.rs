@@ -207,7 +207,7 @@ pub fn expire_time_ms(given: Option<Span>, now_ms: u64) -> Result<u64, Error> {
 /// The name of a KMS key: empty, or `projects/*/locations/*/keyRings/*/cryptoKeys/*`. Stored and echoed, not applied.
 pub fn kms_key_name(name: &str) -> Result<String, Error> {
     const COLLECTIONS: [&str; 4] = ["projects", "locations", "keyRings", "cryptoKeys"];
-    let parts: Vec<_> = name.split('/').collect();
+    let parts: Vec<_> = name.splitn(2 * COLLECTIONS.len() + 1, '/').collect();
     let shaped = parts.len() == 2 * COLLECTIONS.len()
         && parts.chunks(2).zip(COLLECTIONS).all(|(part, collection)| part[0] == collection && !part[1].is_empty());
     if name.is_empty() || shaped && name.len() <= MAX_KMS_KEY_BYTES {

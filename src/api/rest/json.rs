@@ -22,6 +22,9 @@ const MAX_VIOLATIONS: usize = 20;
 const MAX_VIOLATION_BYTES: usize = 2000;
 /// Paths of a field mask, which JSON writes as one string. No resource has a tenth as many fields.
 const MAX_MASK_PATHS: usize = 1000;
+/// Total [`weight`] of the `Struct` values of a request, which take kilobytes per value to convert. Only AI inference
+/// transforms have them, and those are not supported.
+const MAX_STRUCT_WEIGHT: usize = 64 * 1024;
 /// Start of the texts about the form of a request.
 const PREFIX: &str = "Invalid JSON payload received.";
 
@@ -45,6 +48,7 @@ pub struct Reader {
     violations: Vec<FieldViolation>,
     /// Where the walk is: `messages[0].data`.
     path: String,
+    struct_weight: usize,
 }
 
 impl Reader {
@@ -218,7 +222,11 @@ impl Reader {
 
     /// Messages with a JSON form of their own.
     fn well_known(&mut self, descriptor: &MessageDescriptor, json: &Json) -> Option<Value> {
+        if descriptor.name() == "Struct" {
+            self.struct_weight += weight(json);
+        }
         let result = match (descriptor.name(), json) {
+            ("Struct", _) if self.struct_weight > MAX_STRUCT_WEIGHT => Err("the value is too large".to_owned()),
             ("FieldMask", Json::String(mask)) if mask.split(',').nth(MAX_MASK_PATHS).is_some() => {
                 Err(format!("the mask has more than {MAX_MASK_PATHS} paths"))
             }
@@ -240,6 +248,16 @@ impl Reader {
                 None
             }
         }
+    }
+}
+
+/// The bytes of all strings, and 64 more for each value.
+fn weight(json: &Json) -> usize {
+    64 + match json {
+        Json::String(text) => text.len(),
+        Json::Array(items) => items.iter().map(weight).sum(),
+        Json::Object(entries) => entries.iter().map(|(key, value)| key.len() + weight(value)).sum(),
+        _ => 0,
     }
 }
 

@@ -73,6 +73,7 @@ mod tests {
             (proto(format!("message M {{ reserved {}1; }}", "1,".repeat(100_000))), "declarations"),
             (proto(format!("message M {{ extensions {}1 [a = '{long}']; }}", "1,".repeat(9000))), "declarations"),
             (proto(format!("message M {{ reserved {}1; {} }}", "1 to max,".repeat(3000), fields(3000))), "overlap"),
+            (proto(format!("option {}a = 1;", "a.".repeat(99)).repeat(1400)), "declarations"),
             (compiled(vec![Default::default(); 150_000]), "elements"),
             (compiled(vec![FileDescriptorProto { package: Some("a.".repeat(9000)), ..Default::default() }]), "bytes for names"),
             (Definition::Avro(aliased.to_string()), "bytes for names"),

@@ -67,11 +67,14 @@ async fn costly_rest_requests_take_bounded_memory(backend: Backend) {
     let attributes: Map<_, _> = (0..100).map(|n| (format!("k{n}"), "v".repeat(80).into())).collect();
     let schema = |text: String| json!({"schema": {"type": "PROTOCOL_BUFFER", "definition": text}}).to_string();
     let fields: String = (1..19_000).map(|n| format!("M f{n}={n};")).collect();
+    let parameters = format!("{{unstructuredInference: {{parameters: {{a: [{}]}}}}}}", "[[0]],".repeat(39_000));
     for (verb, path, body, status, expected) in [
         ("POST", "topics/plain:publish", messages(json!({"data": ""}), 745_000), 400, "more than 10000 objects"),
         ("POST", "topics/plain:publish", messages(json!({"attributes": attributes}), 1000), 200, "messageIds"),
         ("POST", "topics/plain:publish", "{'messages': {data: 'aG\nk=',}}".into(), 200, "messageIds"),
         ("POST", "topics/enlarging:publish", messages(json!({"data": "eA=="}), 1000), 400, "larger than 20971520 bytes"),
+        ("PUT", "topics/new", format!("{{messageTransforms: [{{aiInference: {parameters}}}]}}"), 400, "too large"),
+        ("PUT", "topics/new", format!("{{kmsKeyName: '{}'}}", "/".repeat(10_000_000)), 400, "kms_key_name"),
         ("PATCH", "topics/plain", format!("{{updateMask: '{}'}}", "a,".repeat(5_000_000)), 400, "more than 1000 paths"),
         ("POST", "schemas:validate", schema(format!("package {}a; message M {{}}", "a.".repeat(60_000))), 400, "components"),
         ("POST", "schemas:validate", schema(format!("edition='2023'; message M {{{fields}}}")), 200, "{}"),

@@ -25,11 +25,16 @@ type Result = std::result::Result<(), String>;
 
 pub(super) fn check_source(tokens: &[Token<'_>]) -> Result {
     let mut complexity = Complexity::default();
+    let mut dots = 0;
     for name in tokens.chunk_by(|a, b| a.text == "." || b.text == "." || a.text == "(" || b.text == ")") {
-        if name.iter().filter(|token| token.text == ".").count() >= MAX_NAME_PARTS {
+        // A dotted name before `=` is that of an option, whose components are stored one by one.
+        let declarations = if name[0].text == "=" { dots } else { 0 };
+        dots = name.iter().filter(|token| token.text == ".").count();
+        if dots >= MAX_NAME_PARTS {
             return Err(format!("a name has more than {MAX_NAME_PARTS} components"));
         }
-        complexity.add(0, name.iter().filter(|token| token.is_identifier()).map(|token| token.text.len() + 1).sum())?;
+        complexity
+            .add(declarations, name.iter().filter(|token| token.is_identifier()).map(|token| token.text.len() + 1).sum())?;
     }
     let mut depth = 0usize;
     // Ranges of the current `extensions` statement; the parser copies the statement's options into each.
