@@ -252,7 +252,8 @@ impl Disk {
         }
         let segments: Vec<_> = self.shared.segments.read().values().cloned().collect();
         let failed = |segment: &Segment, e| LogError::Unavailable(format!("syncing {} failed: {e}", segment.display()));
-        segments.iter().try_for_each(|segment| segment.sync().map_err(|e| failed(segment, e)))
+        let synced = segments.iter().try_for_each(|segment| segment.sync().map_err(|e| failed(segment, e)));
+        synced.inspect_err(|error| self.shared.die(error.to_string()))
     }
 
     pub fn trim(&self, before: u64, keep: &dyn Fn(u32) -> bool) {

@@ -40,6 +40,8 @@ pub(super) struct Segment {
     filling: Mutex<Option<u64>>,
     /// The same for writers, who don't wait behind it: before this place no zeros will be written.
     filled: AtomicU64,
+    /// Linux reports a failed write-back to one sync only, which may be another thread's. Held during a sync.
+    sync_failed: Mutex<bool>,
 }
 
 impl Segment {
@@ -106,6 +108,7 @@ impl Segment {
             start: AtomicU64::new(0),
             end: AtomicU64::new(u64::MAX),
             filling: Mutex::new(filled),
+            sync_failed: Mutex::new(false),
             filled: AtomicU64::new(filled.unwrap_or(u64::MAX)),
         }
     }
@@ -203,7 +206,15 @@ impl Segment {
     pub fn sync(&self) -> io::Result<()> {
         #[cfg(test)]
         self.directory.faults.sync()?;
-        self.file.sync_data()
+        self.sync_data()
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        let mut failed = self.sync_failed.lock();
+        if *failed {
+            return Err(io::Error::other("an earlier sync failed"));
+        }
+        self.file.sync_data().inspect_err(|_| *failed = true)
     }
 
     /// Gives a file that lost its end its full size again.
@@ -231,7 +242,7 @@ impl Segment {
     /// Records may be written meanwhile; should they catch up, this ends, and when `go_on` says no.
     pub fn fill(&self, go_on: &dyn Fn() -> bool) -> io::Result<()> {
         while go_on() && self.fill_step()? {
-            self.file.sync_data()?;
+            self.sync_data()?;
         }
         Ok(())
     }
