@@ -355,6 +355,19 @@ mod tests {
     }
 
     #[test]
+    fn the_encoding_is_that_of_format_2() {
+        let mut frame = vec![0; FRAME_HEADER];
+        push_record(&mut frame, b"op", &[[b"bo", b"dy"]], record_bytes(2, 4, 1));
+        finish(&mut frame, FrameHeader { records: 1, ..header() });
+        let hex: String = frame.iter().map(|byte| format!("{byte:02x}")).collect();
+        assert_eq!(
+            &hex[..96],
+            "4c4c6672010000004d0000000000000000100000000000000c000000000000002000000081b20e260200000042a73337"
+        );
+        assert_eq!(&hex[96..], "0600000001000000040000006f70b0894ae41a6ebadd626f6479000000000000");
+    }
+
+    #[test]
     fn a_body_checksum_depends_on_the_stamp() {
         assert_ne!(body_checksum(1, b"body"), body_checksum(2, b"body"));
     }

@@ -1,28 +1,37 @@
-use std::process::Command;
+use std::{
+    path::PathBuf,
+    process::{Child, Command, Stdio},
+};
 
 use super::*;
 
-/// A small file system of its own.
-struct SmallDisk(tempfile::TempDir);
+/// A small file system, mounted in a user namespace of a child process so that it needs no privileges.
+struct SmallDisk {
+    child: Child,
+    path: PathBuf,
+    _mount_point: tempfile::TempDir,
+}
 
 impl SmallDisk {
     fn mount(bytes: u32) -> Self {
-        let directory = tempfile::tempdir().unwrap();
-        let size = format!("size={bytes}");
-        let status = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(directory.path()).status();
-        let mounted = status.is_ok_and(|status| status.success());
-        assert!(mounted, "this test mounts a small tmpfs and must be run by a user who may do that (root)");
-        Self(directory)
+        let mount_point = tempfile::tempdir().unwrap();
+        let script = format!("mount -t tmpfs -o size={bytes} tmpfs \"$0\" && cd \"$0\" && echo && read -r line");
+        let mut command = Command::new("unshare");
+        command.args(["--map-root-user", "--mount", "sh", "-c", &script]).arg(mount_point.path());
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut [0]).expect("this test needs unprivileged user namespaces");
+        Self { path: format!("/proc/{}/cwd", child.id()).into(), child, _mount_point: mount_point }
     }
 
     fn path(&self) -> &Path {
-        self.0.path()
+        &self.path
     }
 }
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        let _ = Command::new("umount").arg("-l").arg(self.0.path()).status();
+        // Waiting closes the child's input, which ends it.
+        let _ = self.child.wait();
     }
 }
 
