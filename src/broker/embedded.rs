@@ -19,6 +19,7 @@ mod op;
 mod open;
 mod page;
 mod reading;
+pub(crate) mod repair;
 mod state;
 mod timer;
 mod unwanted;
@@ -642,6 +643,8 @@ fn measures(shared: &Shared) -> Vec<Measure> {
     ];
     let about = "Bytes appended to the log since its beginning";
     measures.push(Measure { name: "log_appended_bytes_total", about, value: MeasureValue::Counter(log.position()) });
+    let (about, value) = ("Corrupt records and files found in the data directory", log.volume().corrupt_records());
+    measures.push(Measure { name: "corrupt_records_total", about, value: MeasureValue::Counter(value) });
     measures.extend(log.free_bytes().map(|bytes| gauge("free_bytes", "Space the file system has left", bytes as f64)));
     measures.extend(log.syncs().map(|view| Measure {
         name: "sync_duration_seconds",

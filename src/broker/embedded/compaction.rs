@@ -104,10 +104,12 @@ async fn move_messages(shared: &Shared, id: BlockId, places: &[(usize, Location)
     let log = &shared.log;
     let messages = log.read_each(&places.iter().map(|(_, place)| *place).collect::<Vec<_>>()).await?;
     let (mut moved, mut bodies) = (Bits::default(), Vec::<Body<'_>>::new());
-    for ((at, _), message) in places.iter().zip(&messages) {
+    for ((at, place), message) in places.iter().zip(&messages) {
         if let Some(message) = message {
             moved.set(*at);
             bodies.push([&message[..], &[]]);
+        } else if let Some(topic) = shared.state.lock().topics.get(&id.0) {
+            log.report_lost(*place, &topic.channel);
         }
     }
     let ((topic, index), mut waits) = (id, 0..MAX_WAITS);

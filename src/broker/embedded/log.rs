@@ -21,6 +21,8 @@ mod read;
 mod recovery;
 mod reserve;
 mod segment;
+#[cfg(test)]
+pub(super) mod simulated;
 mod stepping;
 mod stock;
 mod types;
@@ -184,14 +186,6 @@ impl Log {
         }
     }
 
-    /// [`read_each`](Self::read_each) for one body that is already written, on the calling thread.
-    pub(crate) fn read_blocking(&self, location: Location) -> Result<Option<Bytes>, LogError> {
-        match &self.backend {
-            Backend::Memory(memory) => Ok(memory.read_each(&[location]).pop().flatten()),
-            Backend::Disk(disk) => disk.read_blocking(location),
-        }
-    }
-
     /// The file of a segment, for reports.
     pub(crate) fn segment_path(&self, segment: u32) -> PathBuf {
         match &self.backend {
@@ -203,7 +197,11 @@ impl Log {
     /// Reports that a message was dropped because it is unreadable.
     pub(crate) fn report_lost(&self, location: Location, topic: &str) {
         let (path, what) = (self.segment_path(location.segment), format!("unreadable message of topic {topic}"));
-        self.volume.report(Damage::lost(path, location.offset.into(), location.length.into(), what));
+        self.volume.report(match path.parent() {
+            // The index no longer knows where the message was.
+            Some(directory) if location.segment == u32::MAX => Damage::lost(directory, 0, 0, what),
+            _ => Damage::lost(&path, location.offset.into(), location.length.into(), what),
+        });
     }
 
     /// Forgets segments that end at or before `before` and that `keep` does not hold on to. Whoever opens the log later

@@ -16,6 +16,7 @@ use super::{
     log::{self, Log, LogError, LogOptions, Volume},
     maintenance::{self, Maintenance},
     op::Op,
+    repair::scrub,
     state::State,
     timer::{self, Timer},
 };
@@ -27,7 +28,7 @@ const SMALL_VOLUME_BYTES: u64 = 2 << 30;
 const SMALL_SEGMENT_BYTES: u32 = 16 << 20;
 
 /// The segment size for the volume of a directory that may not exist yet.
-fn segment_bytes(directory: &Path) -> u32 {
+pub(super) fn segment_bytes(directory: &Path) -> u32 {
     let volume = Path::new(".").join(directory).ancestors().find_map(|path| rustix::fs::statvfs(path).ok());
     let small = volume.is_some_and(|volume| (1..SMALL_VOLUME_BYTES).contains(&volume.f_blocks.saturating_mul(volume.f_frsize)));
     if small { SMALL_SEGMENT_BYTES } else { log::DEFAULT_SEGMENT_BYTES }
@@ -80,8 +81,14 @@ impl Embedded {
         };
         let log = Log::open_on(volume, options, from, |header, bodies| {
             let op: Op = postcard::from_bytes(header).map_err(|e| LogError::Damaged(format!("unreadable record: {e}")))?;
+            if volume.salvage
+                && let Some(directory) = &directory
+            {
+                scrub::report_orphans(volume, directory, &state, &op, bodies);
+            }
             state.replay(op, bodies)
         })?;
+        scrub::check_segments(&log, &mut state)?;
         if !volume.salvage {
             log.keep_reserve();
         }

@@ -39,6 +39,10 @@ pub(crate) trait FileSystem: Send + Sync {
     /// Space available to this process, if known.
     fn free_bytes(&self, directory: &Path) -> Option<u64>;
 
+    fn open_read_only(&self, path: &Path) -> io::Result<Box<dyn File>> {
+        self.open(path)
+    }
+
     /// An unpredictable number that distinguishes a file's content from its earlier content.
     fn new_stamp(&self) -> u64 {
         rand::random()
@@ -83,6 +87,18 @@ pub(crate) struct Os;
 
 struct OsFile(fs::File);
 
+impl Os {
+    /// Keeps a server from using the directory, without writing to it.
+    pub fn lock_shared(&self, directory: &Path) -> io::Result<Lock> {
+        let mut file = match fs::File::open(directory.join(LOCK)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Box::new(())),
+            other => other?,
+        };
+        acquire(&mut file, FlockOperation::NonBlockingLockShared)?;
+        Ok(Box::new(file))
+    }
+}
+
 impl FileSystem for Os {
     fn lock(&self, directory: &Path) -> io::Result<Lock> {
         let created = !directory.exists();
@@ -99,6 +115,10 @@ impl FileSystem for Os {
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn File>> {
         Ok(Box::new(OsFile(OpenOptions::new().read(true).write(true).open(path)?)))
+    }
+
+    fn open_read_only(&self, path: &Path) -> io::Result<Box<dyn File>> {
+        Ok(Box::new(OsFile(fs::File::open(path)?)))
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn File>> {

@@ -77,14 +77,6 @@ impl Disk {
         Ok(bodies)
     }
 
-    pub fn read_blocking(&self, location: Location) -> Result<Option<Bytes>, LogError> {
-        let Ok(segment) = self.segment_of(location) else { return Ok(None) };
-        let from = location.offset - BODY_OVERHEAD as u32;
-        let mut bytes = vec![0; BODY_OVERHEAD + location.length as usize];
-        segment.read_at(&mut bytes, from)?;
-        Ok(checked(&segment, &bytes.into(), &location, from).ok())
-    }
-
     async fn fetch(&self, segment: &Arc<Segment>, group: &Group) -> Result<Vec<u8>, LogError> {
         let mut bytes = vec![0; (group.to - group.from) as usize];
         let filled = segment.file().read_cached_at(&mut bytes, group.from.into());

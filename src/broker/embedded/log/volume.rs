@@ -65,6 +65,9 @@ impl Damage {
 
 impl fmt::Display for Damage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if (self.offset, self.bytes) == (0, 0) {
+            return write!(f, "{}: {}", self.path.display(), self.what);
+        }
         write!(f, "{} is corrupt at offset {}: {}", self.path.display(), self.offset, self.what)
     }
 }
@@ -83,7 +86,7 @@ impl Volume {
     /// Records corruption that the engine continues after.
     pub fn report(&self, damage: Damage) {
         let mut findings = self.findings.lock();
-        if findings.list.iter().rev().take(RECENT).any(|known| *known == damage) {
+        if damage.bytes > 0 && findings.list.iter().rev().take(RECENT).any(|known| *known == damage) {
             return;
         }
         findings.total += 1;

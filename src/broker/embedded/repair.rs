@@ -1,0 +1,81 @@
+//! Offline verification and repair of a data directory.
+//!
+//! A repair is a normal start that continues past corruption, reads every message that is still needed, and writes a checkpoint
+//! after the corrupt records. Verification is the same repair on a copy-on-write view, so it predicts the result exactly.
+
+mod overlay;
+mod quarantine;
+pub(super) mod scrub;
+
+use std::{path::Path, sync::Arc};
+
+use self::overlay::Overlay;
+pub(crate) use self::quarantine::quarantine;
+use super::{
+    Clock, Durability, Embedded, checkpoint_file,
+    log::{Damage, FileSystem, LogOptions, Os, Volume},
+    maintenance, open,
+};
+use crate::broker::{Broker, BrokerError};
+
+/// The result of a repair, real or previewed.
+#[derive(Debug)]
+pub(crate) struct Report {
+    pub findings: Vec<Damage>,
+    pub intact_messages: u64,
+    /// Not included are those of lost log records, whose number is unknown.
+    pub corrupt_messages: u64,
+    /// Each remaining subscription, as `project/id`, and its backlog.
+    pub backlogs: Vec<(Arc<str>, u64)>,
+}
+
+/// Reports what [`repair`] would do. Needs only read access.
+pub(crate) fn verify(directory: &Path) -> Result<Report, BrokerError> {
+    let failed = |error| BrokerError::Unavailable(format!("data directory {}: {error}", directory.display()));
+    let names = Os.list(directory).map_err(failed)?;
+    if !names.iter().any(|name| is_segment(name) || name == "watermark" || checkpoint_file::NAMES.contains(&name.as_str())) {
+        return Err(failed(std::io::Error::other("it contains no data of the embedded broker")));
+    }
+    let _lock = Os.lock_shared(directory).map_err(failed)?;
+    preview(Arc::new(Os), options(directory), Clock::System)
+}
+
+/// Drops what is corrupt, so that the directory starts.
+pub(crate) fn repair(directory: &Path) -> Result<Report, BrokerError> {
+    apply(Volume::stepped(Arc::new(Os)), options(directory), Clock::System)
+}
+
+fn is_segment(name: &str) -> bool {
+    name.strip_suffix(".log").is_some_and(|number| number.parse::<u32>().is_ok())
+}
+
+fn options(directory: &Path) -> LogOptions {
+    LogOptions { segment_bytes: open::segment_bytes(directory), ..LogOptions::on_disk(directory, Durability::Fsync) }
+}
+
+pub(super) fn preview(fs: Arc<dyn FileSystem>, options: LogOptions, clock: Clock) -> Result<Report, BrokerError> {
+    salvage(Volume::stepped(Arc::new(Overlay::new(fs))), options, clock).map(|(_, report)| report)
+}
+
+pub(super) fn apply(volume: Volume, options: LogOptions, clock: Clock) -> Result<Report, BrokerError> {
+    let (broker, report) = salvage(volume, options, clock)?;
+    let log = &broker.shared.log;
+    log.block_on(maintenance::checkpoint(&broker.shared))?;
+    log.block_on(log.close());
+    Ok(report)
+}
+
+fn salvage(mut volume: Volume, options: LogOptions, clock: Clock) -> Result<(Arc<Embedded>, Report), BrokerError> {
+    volume.salvage = true;
+    let broker = Embedded::start_on(&volume, options, clock)?;
+    let log = &broker.shared.log;
+    let (intact_messages, corrupt_messages) = log.block_on(scrub::scrub(&broker.shared))?;
+    let queues: Vec<_> = broker.shared.state.lock().queues.values().map(|slot| slot.queue.config.queue.clone()).collect();
+    let mut backlogs = Vec::new();
+    for queue in queues {
+        let stats = log.block_on(broker.stats(&queue))?;
+        backlogs.push((queue.channel, stats.undelivered_messages));
+    }
+    backlogs.sort();
+    Ok((broker, Report { findings: volume.findings(), intact_messages, corrupt_messages, backlogs }))
+}
