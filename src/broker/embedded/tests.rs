@@ -9,6 +9,7 @@ mod paging;
 mod promises;
 mod restarts;
 mod room;
+mod simulation;
 
 use std::{
     path::Path,
