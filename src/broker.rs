@@ -1,10 +1,11 @@
 //! The broker port: what the connector needs from a store of resources and message queues.
 //!
-//! Two engines stand behind it. The port knows neither gRPC, HTTP nor JSON. Calls are batch-shaped, times are
+//! Three engines stand behind it. The port knows neither gRPC, HTTP nor JSON. Calls are batch-shaped, times are
 //! milliseconds since the epoch by the broker's own clock, and every answer that confirms something holds after a crash
 //! within the configured durability.
 
 use std::{
+    collections::HashMap,
     sync::{
         Arc, LazyLock,
         atomic::{AtomicI64, AtomicU64, Ordering},
@@ -25,6 +26,8 @@ mod capabilities;
 pub mod conformance;
 pub mod embedded;
 pub(crate) mod engine;
+pub(crate) mod outbox;
+mod postgres;
 mod queue;
 pub mod redis;
 
@@ -572,6 +575,12 @@ pub trait Broker: Send + Sync + 'static {
     /// The queue's state now.
     async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, BrokerError>;
 
+    /// The statistics of those queues, by incarnation, that the engine can report in bulk. The others need
+    /// [`stats`](Self::stats). The time of last use may lag by some minutes.
+    async fn quiet_stats(&self, _queues: &[QueueRef]) -> Result<HashMap<u64, QueueStats>, BrokerError> {
+        Ok(HashMap::new())
+    }
+
     /// Looks at the unacknowledged messages of a queue, leased ones included, as they lie there now. No lease, count or time of
     /// the queue changes by it. Between two calls messages come, go and, by a seek, take other places.
     async fn peek(&self, request: PeekRequest) -> Result<Peek, BrokerError>;
@@ -594,6 +603,12 @@ pub trait Broker: Send + Sync + 'static {
     /// The engine's own state on this node. Takes no time.
     fn measures(&self) -> Vec<Measure> {
         Vec::new()
+    }
+
+    /// The messages that applications write directly into the store, if the engine offers that. Internal to this crate.
+    #[doc(hidden)]
+    fn outbox(&self) -> Option<Arc<dyn outbox::Outbox>> {
+        None
     }
 
     /// Writes what is pending and stops background work. Calls after it answer [`BrokerError::Unavailable`].

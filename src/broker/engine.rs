@@ -5,6 +5,7 @@ use std::{path::Path, sync::Arc};
 use super::{
     Broker, BrokerError, Guarantee,
     embedded::{self, Embedded},
+    postgres::{self, Postgres},
     redis,
 };
 
@@ -38,6 +39,7 @@ pub(crate) enum Engine<'u> {
     Embedded(&'u Path),
     Memory,
     Redis(&'u str),
+    Postgres(&'u str),
 }
 
 impl<'u> Engine<'u> {
@@ -50,6 +52,9 @@ impl<'u> Engine<'u> {
             return (!path.is_empty()).then(|| Self::Embedded(Path::new(path)));
         }
         let (scheme, rest) = url.split_once("://")?;
+        if matches!(scheme, "postgres" | "postgresql") {
+            return Some(Self::Postgres(url));
+        }
         let host = rest.split(['/', '?']).next().unwrap_or_default();
         (is_redis_scheme(scheme) && !host.is_empty() && !rest.contains(' ')).then_some(Self::Redis(url))
     }
@@ -69,6 +74,7 @@ impl<'u> Engine<'u> {
         match self {
             Self::Embedded(_) | Self::Memory => Ok(()),
             Self::Redis(url) => redis::check_url(url),
+            Self::Postgres(url) => postgres::check_url(url),
         }
     }
 
@@ -77,6 +83,7 @@ impl<'u> Engine<'u> {
         match self {
             Self::Embedded(_) => Ok(Guarantee::local(Some(options.durability != Some(Durability::None)))),
             Self::Memory => Ok(Guarantee::local(None)),
+            Self::Postgres(url) => postgres::probe(url, postgres_options(options).durability).await,
             Self::Redis(url) => redis::probe(url, redis_options(options).durability).await,
         }
     }
@@ -85,6 +92,7 @@ impl<'u> Engine<'u> {
         match self {
             Self::Embedded(path) => open_embedded(path, options).await,
             Self::Memory => Ok(Embedded::memory()),
+            Self::Postgres(url) => Ok(Postgres::open(url, postgres_options(options)).await?),
             Self::Redis(url) => redis::Redis::open(url, redis_options(options)).await,
         }
     }
@@ -99,6 +107,16 @@ async fn open_embedded(path: &Path, options: &Options) -> Result<Arc<dyn Broker>
     let path = path.to_owned();
     let opened = tokio::task::spawn_blocking(move || Embedded::open(&path, durability)).await;
     Ok(opened.map_err(|error| BrokerError::Damaged(error.to_string()))??)
+}
+
+fn postgres_options(options: &Options) -> postgres::Options {
+    let durability = match options.durability {
+        None => postgres::Durability::AsConfigured,
+        Some(Durability::None) => postgres::Durability::None,
+        Some(Durability::Fsync) => postgres::Durability::Fsync,
+        Some(Durability::Replicas(count)) => postgres::Durability::Replicas(count),
+    };
+    postgres::Options { durability, ..postgres::Options::default() }
 }
 
 fn redis_options(options: &Options) -> redis::Options {

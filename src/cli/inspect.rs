@@ -6,9 +6,9 @@ use clap::Args;
 
 use super::Error;
 use crate::{
-    broker::{BrokerError, redis},
+    broker::{BrokerError, engine::Engine, redis},
     model::SubscriptionName,
-    settings::{BrokerUrl, Settings},
+    settings::Settings,
 };
 
 /// Arguments of `landline inspect`.
@@ -30,7 +30,7 @@ pub fn inspect(asked: &Inspect, settings: &Settings) -> Result<(), Error> {
         _ => SubscriptionName::parse(&asked.subscription),
     };
     let name = parsed.map_err(|e| wrong(e.to_string()))?.to_string();
-    let BrokerUrl::Redis(url) = &settings.broker else {
+    let Engine::Redis(url) = settings.broker.engine() else {
         return Err(wrong(format!("only Redis can be inspected, and the broker is {}", settings.broker)));
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)?;

@@ -42,8 +42,9 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("auth", &["tls", "connector", "rules", "broker", "model"]),
     ("connector", &["rules", "broker", "telemetry", "model"]),
     ("rules", &["model"]),
-    ("engine", &["embedded", "redis", "broker", "model"]),
+    ("engine", &["embedded", "postgres", "redis", "broker", "model"]),
     ("embedded", &["queue", "broker", "model"]),
+    ("postgres", &["queue", "broker", "model"]),
     ("queue", &["broker", "model"]),
     ("redis", &["tls", "broker", "model"]),
     ("broker", &["model"]),
@@ -147,7 +148,7 @@ fn violations(file: &str, text: &str) -> Vec<String> {
 /// The layer of a module: its first part, but each engine is one of its own.
 fn layer<'p>(module: &[&'p str]) -> &'p str {
     match module {
-        ["broker", engine @ ("embedded" | "redis" | "queue" | "engine"), ..] => engine,
+        ["broker", engine @ ("embedded" | "postgres" | "redis" | "queue" | "engine"), ..] => engine,
         [first, ..] => first,
         [] => "",
     }

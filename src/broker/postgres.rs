@@ -1,0 +1,266 @@
+//! The PostgreSQL broker.
+//!
+//! Each topic is a [`log`] of immutable chunks that all its subscriptions share. A subscription's state is a [`replica`] in the
+//! memory of every node that serves it, kept identical by a [`journal`] in the database. It has two parts: the [`backlog`], a
+//! set of log positions that no node has loaded, and the [`window`], which runs the shared delivery state machine on the
+//! messages that were loaded. One [`worker`] per subscription turns all waiting calls into one [`step`] and one commit.
+//!
+//! Locking, ordering and replication are PostgreSQL's. [`notifications`] only shorten the wait for the next poll.
+
+mod append;
+mod backlog;
+mod cache;
+mod calls;
+mod catalog;
+mod clock;
+mod connection;
+mod database;
+mod durability;
+mod journal;
+mod log;
+mod maintenance;
+mod migrations;
+mod monitor;
+mod node;
+mod notifications;
+mod outbox;
+mod registry;
+mod replica;
+mod sessions;
+mod statistics;
+mod step;
+mod tls;
+mod url;
+mod window;
+mod worker;
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use tokio::{
+    runtime::{self, Handle, Runtime},
+    sync::broadcast,
+};
+
+pub use self::durability::Durability;
+use self::{
+    calls::{Call, Message, Reply, Settlement},
+    database::{Database, closed},
+    node::Node,
+    url::Url,
+};
+use super::{
+    Append, Appended, Broker, BrokerError, Capabilities, Change, DeadLetter, DeadlineChange, Event, Filter, Guarantee, Kind,
+    LeaseRequest, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, Peeked, QueueRef, QueueStats, Record, Route,
+    SeekTarget, Session, TopicRef, outbox::Outbox,
+};
+
+const MAX_THREADS: usize = 8;
+/// How long closing waits for calls in flight.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Clone, Default)]
+pub struct Options {
+    pub durability: Durability,
+    /// Replaces the database's clock, for tests.
+    pub manual_clock: Option<Arc<AtomicU64>>,
+}
+
+/// Validates a URL and reads the files that it names.
+pub fn check_url(url: &str) -> Result<(), String> {
+    let url = Url::parse(url)?;
+    url.tls.connector()?;
+    url.hosts.iter().try_for_each(|host| url.config(host).map(drop))
+}
+
+/// Connects and reports the durability in effect, without writing anything.
+pub async fn probe(url: &str, durability: Durability) -> Result<Guarantee, BrokerError> {
+    let database = Database::new(Url::parse(url).map_err(BrokerError::Unavailable)?, durability, Handle::current())?;
+    durability.check(&*database.get().await?).await
+}
+
+pub struct Postgres {
+    node: Arc<Node>,
+    /// Callers come from single-threaded runtimes that end before the broker is closed, so its tasks have their own.
+    runtime: Option<Runtime>,
+}
+
+impl Postgres {
+    /// Connects, checks the durability settings and migrates the schema.
+    pub async fn open(url: &str, options: Options) -> Result<Arc<Self>, BrokerError> {
+        let url = Url::parse(url).map_err(BrokerError::Unavailable)?;
+        let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get() / 2).clamp(1, MAX_THREADS);
+        let runtime = runtime::Builder::new_multi_thread().worker_threads(threads).thread_name("postgres").enable_all().build();
+        let runtime = runtime.map_err(|error| BrokerError::Unavailable(format!("cannot start threads: {error}")))?;
+        let broker = Self { node: Node::new(url, options, runtime.handle())?, runtime: Some(runtime) };
+        broker.node.start().await?;
+        Ok(Arc::new(broker))
+    }
+
+    /// Passes a call to the queue's worker and waits for the commit.
+    async fn call<T>(&self, queue: &QueueRef, call: impl FnOnce(Reply<T>) -> Call) -> Result<T, BrokerError> {
+        let (reply, response) = Reply::new();
+        self.node.send(queue, Message::Call(Box::new(call(reply))));
+        response.await.map_err(|_| closed())?
+    }
+
+    async fn settle(&self, queue: &QueueRef, settlement: Settlement) -> Result<Vec<Outcome>, BrokerError> {
+        self.call(queue, |reply| Call::Settle(settlement, reply)).await
+    }
+}
+
+impl Drop for Postgres {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+#[async_trait]
+impl Broker for Postgres {
+    async fn get(&self, kind: Kind, name: &str) -> Result<Option<Record>, BrokerError> {
+        catalog::get(&*self.node.database.get().await?, kind, name).await
+    }
+
+    async fn list(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, BrokerError> {
+        catalog::list(&*self.node.database.get().await?, kind, prefix, after, limit).await
+    }
+
+    async fn change(&self, change: Change) -> Result<u64, BrokerError> {
+        let (kind, name) = (change.kind, change.name.clone());
+        let version = match catalog::journaled_queue(&change.effect).cloned() {
+            Some(queue) => self.call(&queue, |reply| Call::Change(change, reply)).await?,
+            // A busy caller must not keep the catalog locked.
+            None => self.node.runtime.spawn(catalog::change(self.node.clone(), change)).await.map_err(|_| closed())??,
+        };
+        self.node.record_changed(kind, name, version);
+        Ok(version)
+    }
+
+    fn events(&self) -> broadcast::Receiver<Event> {
+        self.node.events.subscribe()
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.node.clock.now_ms()
+    }
+
+    async fn ready(&self) -> Result<(), BrokerError> {
+        self.node.ready().await
+    }
+
+    async fn route(&self, topic: &TopicRef) -> Result<Route, BrokerError> {
+        catalog::route(&*self.node.database.get().await?, topic).await
+    }
+
+    async fn append(&self, append: Append) -> Result<Appended, BrokerError> {
+        append::submit(&self.node, append).await
+    }
+
+    fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {
+        self.node.send(queue, Message::Attach(session.clone()));
+        session.wake();
+    }
+
+    fn detach(&self, queue: &QueueRef, session: &Arc<Session>) {
+        self.node.send(queue, Message::Detach { session: session.id, at_ms: self.now_ms() });
+    }
+
+    async fn touch(&self, queue: &QueueRef) -> Result<(), BrokerError> {
+        self.call(queue, Call::Touch).await
+    }
+
+    fn rest(&self, queue: &QueueRef, session: &Arc<Session>) {
+        self.node.send(queue, Message::Rest(session.id));
+    }
+
+    async fn lease(&self, request: LeaseRequest) -> Result<Vec<Leased>, BrokerError> {
+        let queue = request.queue.clone();
+        let grant = self.call(&queue, |reply| Call::Lease(request, reply)).await?;
+        let messages = self.node.read(&grant.selection).await?;
+        let deadline_at_ms = grant.deadline_at_ms;
+        grant.accept();
+        let leased = |((token, delivery_attempt), message)| Leased { token, deadline_at_ms, delivery_attempt, message };
+        Ok(messages.into_iter().map(leased).collect())
+    }
+
+    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
+        self.settle(queue, Settlement::Acknowledge(tokens.to_vec())).await
+    }
+
+    async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
+        self.call(queue, |reply| Call::AckOrder(tokens.to_vec(), reply)).await
+    }
+
+    async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, BrokerError> {
+        self.settle(queue, Settlement::Modify(changes.to_vec())).await
+    }
+
+    async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), BrokerError> {
+        self.settle(queue, Settlement::Release(tokens.to_vec())).await.map(drop)
+    }
+
+    async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), BrokerError> {
+        self.call(queue, |reply| Call::Seek(target, filter, reply)).await
+    }
+
+    async fn take_dead_letters(&self, queue: &QueueRef, max: usize, hold: Duration) -> Result<Vec<DeadLetter>, BrokerError> {
+        let taken = self.call(queue, |reply| Call::TakeDead(max, hold, reply)).await?;
+        let letter = |((token, attempts), message)| DeadLetter { token, attempts, message };
+        Ok(self.node.read(&taken).await?.into_iter().map(letter).collect())
+    }
+
+    async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), BrokerError> {
+        self.settle(queue, Settlement::Dead { tokens: tokens.to_vec(), forwarded }).await.map(drop)
+    }
+
+    async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, BrokerError> {
+        self.call(queue, Call::Stats).await
+    }
+
+    async fn quiet_stats(&self, queues: &[QueueRef]) -> Result<HashMap<u64, QueueStats>, BrokerError> {
+        statistics::of_quiet_queues(&self.node, queues).await
+    }
+
+    async fn peek(&self, request: PeekRequest) -> Result<Peek, BrokerError> {
+        let queue = request.queue.clone();
+        let (seen, next) = self.call(&queue, |reply| Call::Peek(request, reply)).await?;
+        let peeked = |((sequence, standing, failures), message)| Peeked { sequence, standing, failures, message };
+        Ok(Peek { messages: self.node.read(&seen).await?.into_iter().map(peeked).collect(), next })
+    }
+
+    fn is_shared(&self) -> bool {
+        true
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::shared("PostgreSQL")
+    }
+
+    fn guarantee(&self) -> Option<Guarantee> {
+        Some(self.node.guarantee.lock().clone())
+    }
+
+    fn measures(&self) -> Vec<Measure> {
+        self.node.measures()
+    }
+
+    fn outbox(&self) -> Option<Arc<dyn Outbox>> {
+        Some(self.node.clone())
+    }
+
+    async fn close(&self) {
+        self.node.stop.cancel();
+        self.node.tasks.close();
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.node.tasks.wait()).await;
+        self.node.database.close();
+    }
+}
+
+#[cfg(test)]
+mod tests;

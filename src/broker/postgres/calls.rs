@@ -1,0 +1,130 @@
+//! What a queue's worker receives, and how it responds.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::sync::{mpsc, oneshot};
+
+use super::log::Selection;
+use crate::broker::{
+    BrokerError, Change, DeadlineChange, Filter, LeaseRequest, LeaseToken, Outcome, PeekRequest, QueueStats, SeekTarget, Session,
+    Standing,
+};
+
+/// Holds at most one call per waiting caller, and the hints of one step's duration.
+pub type Mailbox = mpsc::UnboundedSender<Message>;
+
+/// A token and the delivery attempt to report.
+pub type Attempt = (LeaseToken, u32);
+
+/// The position, state and failed deliveries of some messages, and the position to continue from.
+pub type Page = (Selection<(u64, Standing, u32)>, Option<u64>);
+
+pub enum Message {
+    Call(Box<Call>),
+    Attach(Arc<Session>),
+    Detach {
+        session: u64,
+        at_ms: u64,
+    },
+    Rest(u64),
+    /// The caller did not receive this lease, which may or may not have been committed.
+    Undelivered {
+        session: u64,
+        lease: u64,
+    },
+    /// A hint that the topic's log ends here.
+    Head(u64),
+    /// A hint that the journal's last entry has this stamp, or that the queue does not exist.
+    Journal(Option<u64>),
+}
+
+pub enum Settlement {
+    Acknowledge(Vec<LeaseToken>),
+    Modify(Vec<DeadlineChange>),
+    Release(Vec<LeaseToken>),
+    Dead { tokens: Vec<LeaseToken>, forwarded: bool },
+}
+
+pub enum Call {
+    Settle(Settlement, Reply<Vec<Outcome>>),
+    AckOrder(Vec<LeaseToken>, Reply<Vec<Outcome>>),
+    Lease(LeaseRequest, Reply<Grant>),
+    TakeDead(usize, Duration, Reply<Selection<Attempt>>),
+    Touch(Reply<()>),
+    Stats(Reply<QueueStats>),
+    Peek(PeekRequest, Reply<Page>),
+    Seek(SeekTarget, Option<Filter>, Reply<()>),
+    Change(Change, Reply<u64>),
+}
+
+impl Call {
+    /// Whether the call takes further locks, and therefore a step of its own.
+    pub fn is_exclusive(&self) -> bool {
+        matches!(self, Self::Seek(..) | Self::Change(..))
+    }
+
+    /// Whether the call keeps the subscription from expiring.
+    pub fn is_use(&self) -> bool {
+        matches!(self, Self::Settle(..) | Self::Lease(..) | Self::Touch(..)) || self.is_exclusive()
+    }
+
+    /// Responds with what was decided, or with the error of the step.
+    pub fn finish(self, step: Result<(), BrokerError>) {
+        match self {
+            Self::Settle(_, reply) | Self::AckOrder(_, reply) => reply.send(step),
+            Self::Lease(_, reply) => reply.send(step),
+            Self::TakeDead(.., reply) => reply.send(step),
+            Self::Touch(reply) | Self::Seek(.., reply) => reply.send(step),
+            Self::Stats(reply) => reply.send(step),
+            Self::Peek(_, reply) => reply.send(step),
+            Self::Change(_, reply) => reply.send(step),
+        }
+    }
+}
+
+/// A response that is held back until its step has committed.
+pub struct Reply<T> {
+    sender: oneshot::Sender<Result<T, BrokerError>>,
+    pub value: Result<T, BrokerError>,
+}
+
+impl<T> Reply<T> {
+    pub fn new() -> (Self, oneshot::Receiver<Result<T, BrokerError>>) {
+        let (sender, receiver) = oneshot::channel();
+        (Self { sender, value: Err(BrokerError::Gone) }, receiver)
+    }
+
+    pub fn is_abandoned(&self) -> bool {
+        self.sender.is_closed()
+    }
+
+    fn send(self, step: Result<(), BrokerError>) {
+        let _ = self.sender.send(step.and(self.value));
+    }
+}
+
+/// Leased messages. Once it has a mailbox, dropping it without [`accept`](Self::accept) releases them.
+pub struct Grant {
+    pub selection: Selection<Attempt>,
+    pub session: u64,
+    pub bytes: u64,
+    pub deadline_at_ms: u64,
+    /// The search ended before the end of the backlog, so the session should ask again.
+    pub incomplete: bool,
+    pub mailbox: Option<Mailbox>,
+}
+
+impl Grant {
+    pub fn accept(mut self) {
+        self.mailbox = None;
+    }
+}
+
+impl Drop for Grant {
+    fn drop(&mut self) {
+        if let (Some(mailbox), Some((_, (token, _)))) = (&self.mailbox, self.selection.messages.first()) {
+            // If the worker has stopped, the leases expire.
+            let _ = mailbox.send(Message::Undelivered { session: self.session, lease: token.lease });
+        }
+    }
+}

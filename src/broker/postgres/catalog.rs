@@ -1,0 +1,142 @@
+//! Resource records, and the rows of topics, queues and snapshots that change with them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio_postgres::Row;
+
+use super::{
+    calls::Message,
+    connection::{Connection, Param, unsigned},
+    log::Tally,
+    node::Node,
+};
+use crate::broker::{Attached, BrokerError, Change, Effect, Expect, Kind, QueueRef, Record, Route, TopicRef};
+
+fn kind_name(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Topic => "topic",
+        Kind::Subscription => "subscription",
+        Kind::Snapshot => "snapshot",
+        Kind::Schema => "schema",
+        Kind::Policy => "policy",
+        Kind::System => "system",
+    }
+}
+
+pub fn parse_kind(name: &str) -> Option<Kind> {
+    let kinds = [Kind::Topic, Kind::Subscription, Kind::Snapshot, Kind::Schema, Kind::Policy, Kind::System];
+    kinds.into_iter().find(|kind| kind_name(*kind) == name)
+}
+
+fn record(row: &Row) -> Result<Record, BrokerError> {
+    let name = String::from_utf8_lossy(row.try_get("name")?).into();
+    Ok(Record { name, version: unsigned(row, "version")?, body: Bytes::copy_from_slice(row.try_get("body")?) })
+}
+
+pub async fn get(connection: &Connection, kind: Kind, name: &str) -> Result<Option<Record>, BrokerError> {
+    let sql = "SELECT name, version, body FROM landline.records WHERE kind = $1 AND name = $2";
+    connection.query(sql, &[&kind_name(kind), &name.as_bytes()]).await?.first().map(record).transpose()
+}
+
+pub async fn list(
+    connection: &Connection,
+    kind: Kind,
+    prefix: &str,
+    after: &str,
+    limit: usize,
+) -> Result<Vec<Record>, BrokerError> {
+    let sql = "SELECT name, version, body FROM landline.records
+               WHERE kind = $1 AND name >= $2 AND name < $3 AND name > $4 ORDER BY name LIMIT $5";
+    // UTF-8 never contains this byte.
+    let end = [prefix.as_bytes(), &[0xff]].concat();
+    let limit = i64::try_from(limit).ok();
+    connection
+        .query(sql, &[&kind_name(kind), &prefix.as_bytes(), &end, &after.as_bytes(), &limit])
+        .await?
+        .iter()
+        .map(record)
+        .collect()
+}
+
+pub async fn route(connection: &Connection, topic: &TopicRef) -> Result<Route, BrokerError> {
+    let sql =
+        "SELECT route_version, q.id, q.name FROM landline.topics t LEFT JOIN landline.queues q ON q.topic = t.id AND attached
+               WHERE t.id = $1 AND NOT deleted ORDER BY q.name";
+    let rows = connection.query(sql, &[&topic.incarnation.cast_signed()]).await?;
+    let mut route = Route { version: unsigned(rows.first().ok_or(BrokerError::Gone)?, "route_version")?, ..Route::default() };
+    for row in &rows {
+        if let Some(name) = row.try_get("name")? {
+            route.subscriptions.push(Attached { name, incarnation: unsigned(row, "id")? });
+        }
+    }
+    Ok(route)
+}
+
+/// The queue whose delivery state an effect reads or changes. Its worker carries out such a change.
+pub fn journaled_queue(effect: &Effect) -> Option<&QueueRef> {
+    match effect {
+        Effect::OpenQueue(config) => Some(&config.queue),
+        Effect::DetachQueue(queue) | Effect::TakeSnapshot { queue, .. } => Some(queue),
+        _ => None,
+    }
+}
+
+/// Carries out a change that has no [`journaled_queue`].
+pub async fn change(node: Arc<Node>, change: Change) -> Result<u64, BrokerError> {
+    let connection = node.database.get().await?;
+    let written = begin_change(&connection, &change).await?;
+    connection.commit().await?;
+    if let Effect::CloseQueue(queue) = &change.effect {
+        node.workers.hint(queue.incarnation, Message::Journal(None));
+    }
+    Ok(written.version)
+}
+
+pub struct Written {
+    pub version: u64,
+    /// The log's totals, if the change created a queue.
+    pub queue_start: Option<Tally>,
+}
+
+/// Writes a record and its effect on the catalog, and leaves the transaction open.
+pub async fn begin_change(connection: &Connection, change: &Change) -> Result<Written, BrokerError> {
+    let expected = if let Expect::Version(version) = change.expect { Some(version.cast_signed()) } else { None };
+    let params: [&dyn Param; 5] =
+        [&connection.durability(), &kind_name(change.kind), &change.name.as_bytes(), &expected, &change.body.as_deref()];
+    connection.begin("").await?;
+    let row = connection.row("SELECT * FROM landline.write_record($1, $2, $3, $4, $5)", &params).await?;
+    let version = unsigned(&row, "result")?;
+    if !row.try_get::<_, bool>("written")? {
+        connection.commit().await?;
+        return Err(BrokerError::Conflict(version));
+    }
+    Ok(Written { version, queue_start: apply(connection, &change.name, &change.effect).await? })
+}
+
+/// Each statement returns no row if its target does not exist.
+async fn apply(connection: &Connection, name: &str, effect: &Effect) -> Result<Option<Tally>, BrokerError> {
+    let (sql, id) = match effect {
+        Effect::None | Effect::TakeSnapshot { .. } => return Ok(None),
+        Effect::OpenTopic(config) => {
+            let (id, retention_ms) = (config.topic.incarnation.cast_signed(), config.retention_ms.map(u64::cast_signed));
+            return connection
+                .row("SELECT WHERE landline.open_topic($1, $2, $3)", &[&id, &name, &retention_ms])
+                .await
+                .map(|_| None);
+        }
+        Effect::OpenQueue(config) => {
+            let [id, topic, retention_ms] =
+                [config.queue.incarnation, config.topic.incarnation, config.retention_ms].map(u64::cast_signed);
+            let row =
+                connection.row("SELECT * FROM landline.open_queue($1, $2, $3, $4)", &[&id, &topic, &name, &retention_ms]).await?;
+            let start = row.try_get::<_, Option<i64>>("pos")?.zip(row.try_get("bytes")?);
+            return Ok(start.map(|(messages, bytes)| Tally { messages, bytes }));
+        }
+        Effect::CloseTopic(topic) => ("SELECT WHERE landline.close_topic($1)", topic.incarnation),
+        Effect::DetachQueue(queue) => ("SELECT WHERE landline.detach_queue($1)", queue.incarnation),
+        Effect::CloseQueue(queue) => ("SELECT WHERE landline.close_queue($1)", queue.incarnation),
+        Effect::DropSnapshot { snapshot, .. } => ("DELETE FROM landline.snapshots WHERE id = $1 RETURNING id", *snapshot),
+    };
+    connection.row(sql, &[&id.cast_signed()]).await.map(|_| None)
+}

@@ -1,0 +1,181 @@
+//! One connection to the primary. It keeps no session state and names no statement, so it works through a transaction pooler.
+
+use std::{
+    borrow::Cow,
+    future::poll_fn,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use tokio_postgres::{
+    AsyncMessage, Client, Row,
+    types::{ToSql, Type},
+};
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+
+use super::{
+    database::{Server, describe},
+    url::Host,
+};
+use crate::{broker::BrokerError, model::meter::add};
+
+/// Longer than the server's `lock_timeout`, whose error is more informative.
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(15);
+const OLDEST_SERVER_VERSION: i32 = 14;
+
+/// A node that freezes inside a transaction loses its connection, and with it its locks.
+const BEGIN: &str = "BEGIN; SET LOCAL idle_in_transaction_session_timeout = '5s'; SET LOCAL tcp_user_timeout = '5s'; \
+                     SET LOCAL lock_timeout = '10s';";
+
+/// A statement parameter that knows its SQL type, which saves the round trip of preparing the statement.
+pub trait Param: Sync {
+    fn typed(&self) -> (&(dyn ToSql + Sync), Type);
+}
+
+macro_rules! params {
+    ($($sql:ident: $($rust:ty),+;)+) => {$($(
+        impl Param for $rust {
+            fn typed(&self) -> (&(dyn ToSql + Sync), Type) {
+                (self, Type::$sql)
+            }
+        }
+    )+)+};
+}
+
+params! {
+    BOOL: bool;
+    INT4: Option<i32>;
+    INT8: i64, Option<i64>;
+    TEXT: &str, String;
+    BYTEA: &[u8], Option<&[u8]>, Vec<u8>;
+    INT8_ARRAY: Vec<i64>;
+    TEXT_ARRAY: &[String], Vec<Option<String>>;
+    BYTEA_ARRAY: Vec<&[u8]>, Vec<Vec<u8>>;
+}
+
+/// Reads a `bigint` column that holds an unsigned number.
+pub fn unsigned(row: &Row, column: &str) -> Result<u64, BrokerError> {
+    Ok(row.try_get::<_, i64>(column)?.cast_unsigned())
+}
+
+/// Receives the payloads of notifications.
+pub type Listener = Arc<dyn Fn(&str) + Send + Sync>;
+
+pub struct Connection {
+    client: Client,
+    server: Arc<Server>,
+    /// Cancelling it closes the socket. Statements are never cancelled on the server: see [`Connection::open`].
+    closed: CancellationToken,
+    in_transaction: AtomicBool,
+    _driver: AbortOnDropHandle<()>,
+}
+
+impl Connection {
+    /// Connects to one host and verifies that it is a supported primary.
+    pub async fn open(server: Arc<Server>, host: &Host, listener: Option<Listener>) -> Result<Self, String> {
+        let closed = server.connection_token();
+        let (config, tls) = (server.url.config(host)?, server.url.tls.connector()?);
+        let (client, mut driver) = config.connect(tls).await.map_err(|error| describe(&error))?;
+        let drive = async move {
+            while let Some(Ok(message)) = poll_fn(|context| driver.poll_message(context)).await {
+                match (message, &listener) {
+                    (AsyncMessage::Notification(notification), Some(listener)) => listener(notification.payload()),
+                    // The server is about to report success for a commit that no standby has. Closing the connection
+                    // first turns that into an error.
+                    (AsyncMessage::Notice(notice), _) if notice.routine() == Some("SyncRepWaitForLSN") => {
+                        return tracing::warn!("a commit was not confirmed: {}", notice.message());
+                    }
+                    _ => {}
+                }
+            }
+        };
+        let drive = closed.clone().run_until_cancelled_owned(drive);
+        let driver = AbortOnDropHandle::new(tokio::spawn(async { drive.await.unwrap_or_default() }));
+        let check = "SELECT current_setting('server_version_num')::int / 10000, current_setting('transaction_read_only')::bool";
+        for row in client.query_typed(check, &[]).await.map_err(|error| describe(&error))? {
+            if let Ok(version @ ..OLDEST_SERVER_VERSION) = row.try_get(0) {
+                return Err(format!("version {version} is too old; {OLDEST_SERVER_VERSION} or later is required"));
+            }
+            if let Ok(true) = row.try_get(1) {
+                return Err("the server is a standby or read-only; BROKER_URL must include the primary".into());
+            }
+        }
+        Ok(Self { client, server, closed, in_transaction: AtomicBool::new(false), _driver: driver })
+    }
+
+    /// The `durability` argument of the functions that write.
+    pub fn durability(&self) -> Option<i32> {
+        self.server.durability.argument()
+    }
+
+    pub fn in_transaction(&self) -> bool {
+        self.in_transaction.load(Relaxed)
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.closed.is_cancelled() || self.client.is_closed()
+    }
+
+    pub fn close(&self) {
+        self.closed.cancel();
+    }
+
+    pub async fn query(&self, sql: &str, params: &[&dyn Param]) -> Result<Vec<Row>, BrokerError> {
+        let params: Vec<_> = params.iter().map(|param| param.typed()).collect();
+        self.complete(self.client.query_typed(&self.in_schema(sql), &params)).await
+    }
+
+    /// Returns the only row, or [`BrokerError::Gone`] if there is none.
+    pub async fn row(&self, sql: &str, params: &[&dyn Param]) -> Result<Row, BrokerError> {
+        self.query(sql, params).await?.pop().ok_or(BrokerError::Gone)
+    }
+
+    /// Runs statements without parameters or results.
+    pub async fn script(&self, sql: &str) -> Result<(), BrokerError> {
+        self.complete(self.client.batch_execute(&self.in_schema(sql))).await
+    }
+
+    /// Starts a transaction, unless one is open, and runs `statements` in the same round trip.
+    pub async fn begin(&self, statements: &str) -> Result<(), BrokerError> {
+        let begin = if self.in_transaction.swap(true, Relaxed) { "" } else { BEGIN };
+        self.script(&format!("{begin}{statements}")).await
+    }
+
+    /// Commits the open transaction, if any.
+    pub async fn commit(&self) -> Result<(), BrokerError> {
+        self.end("COMMIT").await
+    }
+
+    pub async fn rollback(&self) -> Result<(), BrokerError> {
+        self.end("ROLLBACK").await
+    }
+
+    async fn end(&self, statement: &str) -> Result<(), BrokerError> {
+        if self.in_transaction() {
+            self.script(statement).await?;
+            self.in_transaction.store(false, Relaxed);
+        }
+        Ok(())
+    }
+
+    async fn complete<T>(&self, request: impl Future<Output = Result<T, tokio_postgres::Error>>) -> Result<T, BrokerError> {
+        add(&self.server.queries, 1);
+        let result = match tokio::time::timeout(STATEMENT_TIMEOUT, request).await {
+            Ok(result) => result.map_err(BrokerError::from),
+            Err(_) => Err(BrokerError::Unavailable(format!("PostgreSQL did not respond within {STATEMENT_TIMEOUT:?}"))),
+        };
+        // The server may have been demoted, so the next attempt looks for the primary again.
+        result.inspect_err(|_| self.close())
+    }
+
+    /// Statements are written for the default schema.
+    fn in_schema<'s>(&self, sql: &'s str) -> Cow<'s, str> {
+        match self.server.url.schema.as_str() {
+            "landline" => sql.into(),
+            schema => sql.replace("landline.", &format!("\"{schema}\".")).into(),
+        }
+    }
+}

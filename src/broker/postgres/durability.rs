@@ -1,0 +1,77 @@
+//! What a confirmed write survives, given the server's settings. The schema's `begin_write` enforces it at each write.
+
+use super::connection::{Connection, unsigned};
+use crate::broker::{BrokerError, Guarantee};
+
+/// Uses only what an unprivileged role can see.
+const SETTINGS: &str = "
+    SELECT current_setting('fsync')::bool AS fsync, current_setting('synchronous_standby_names') AS names, count(*) AS senders,
+           greatest(count(*) FILTER (WHERE application_name <> 'pg_basebackup' AND NOT EXISTS
+                        (SELECT FROM pg_replication_slots WHERE active_pid = pid AND slot_type = 'logical')),
+                    (SELECT count(*) FROM pg_replication_slots WHERE slot_type = 'physical' AND NOT temporary)) AS standbys
+    FROM pg_stat_replication";
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Durability {
+    /// Commits wait for the disk and for the server's synchronous standbys. Weaker settings are reported as risks.
+    #[default]
+    AsConfigured,
+    /// Commits do not wait.
+    None,
+    /// As the default, and `fsync` must be on.
+    Fsync,
+    /// As `Fsync`, and at least this many standbys must be synchronous.
+    Replicas(u8),
+}
+
+impl Durability {
+    /// The argument of `begin_write`.
+    pub(super) fn argument(self) -> Option<i32> {
+        match self {
+            Self::AsConfigured => None,
+            Self::None => Some(-1),
+            Self::Fsync => Some(0),
+            Self::Replicas(count) => Some(count.into()),
+        }
+    }
+
+    /// Fails if the server cannot confirm writes at this level now.
+    pub(super) async fn check(self, connection: &Connection) -> Result<Guarantee, BrokerError> {
+        if self == Self::None {
+            let risk = "DURABILITY is none, so a crash or failover of PostgreSQL can lose confirmed messages; unset DURABILITY";
+            return Ok(Guarantee { risks: vec![risk.into()], ..Guarantee::default() });
+        }
+        let row = connection.row(SETTINGS, &[]).await?;
+        let fsync: bool = row.try_get("fsync")?;
+        let (replicas, senders) = (synchronous_standbys(row.try_get("names")?), unsigned(&row, "senders")?);
+        let problem = match self {
+            Self::Fsync | Self::Replicas(_) if !fsync => {
+                "DURABILITY requires fsync = on, but the server runs with fsync = off".into()
+            }
+            Self::Replicas(wanted) if replicas < u32::from(wanted) => {
+                format!("DURABILITY is replicas:{wanted}, but synchronous_standby_names waits for {replicas} standbys")
+            }
+            // Each further commit would occupy a server process until a standby returns.
+            _ if senders < u64::from(replicas) => {
+                format!("synchronous_standby_names waits for {replicas} standbys, but {senders} are connected")
+            }
+            _ => return Ok(Guarantee { fsync, replicas, risks: risks(fsync, replicas == 0 && unsigned(&row, "standbys")? > 0) }),
+        };
+        Err(BrokerError::Unavailable(format!("PostgreSQL: {problem}")))
+    }
+}
+
+fn risks(fsync: bool, asynchronous: bool) -> Vec<String> {
+    let power = "PostgreSQL runs with fsync = off, so a power failure can lose confirmed messages; set fsync = on";
+    let failover = "PostgreSQL replicates asynchronously, so a failover can lose confirmed messages; \
+                    set synchronous_standby_names, for example to 'ANY 1 (*)'";
+    [(!fsync, power), (asynchronous, failover)].into_iter().filter(|(applies, _)| *applies).map(|(_, risk)| risk.into()).collect()
+}
+
+/// The number of standbys that a value of `synchronous_standby_names` waits for.
+pub fn synchronous_standbys(names: &str) -> u32 {
+    let count = names
+        .split_once('(')
+        .and_then(|(method, _)| method.split_whitespace().last()?.parse().ok().filter(|_| !method.contains('"')));
+    count.unwrap_or(u32::from(!names.trim().is_empty()))
+}

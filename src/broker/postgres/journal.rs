@@ -1,0 +1,223 @@
+//! The stored form of a queue's decisions, and the statements that read and write them.
+//!
+//! Encodings are positional. Expiry and backoff are derived during replay, so [`FORMAT`] covers the delivery rules as well.
+
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use super::{
+    backlog::Backlog,
+    connection::{Connection, Param, unsigned},
+    log::{Header, Tally},
+};
+use crate::broker::{Backoff, BrokerError, QueueConfig};
+
+/// The first byte of every encoded value.
+const FORMAT: u8 = 1;
+
+pub fn encode(value: &impl Serialize) -> Result<Vec<u8>, BrokerError> {
+    postcard::to_extend(value, vec![FORMAT]).map_err(|error| BrokerError::Unavailable(format!("encoding failed: {error}")))
+}
+
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BrokerError> {
+    let corrupt = || BrokerError::Damaged("a value stored in PostgreSQL cannot be decoded".into());
+    match bytes {
+        [FORMAT, rest @ ..] => postcard::from_bytes(rest).map_err(|_| corrupt()),
+        [] | [0, ..] => Err(corrupt()),
+        [format, ..] => Err(BrokerError::unsupported_version(format_args!(
+            "PostgreSQL holds data of format {format}, and this release supports up to {FORMAT}; upgrade Landline"
+        ))),
+    }
+}
+
+/// A list of numbers, stored as runs of consecutive ones.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Runs(Vec<(u64, u32)>);
+
+impl Runs {
+    pub fn push(&mut self, number: u64) {
+        match self.0.last_mut() {
+            Some((start, length)) if *start + u64::from(*length) == number => *length += 1,
+            _ => self.0.push((number, 1)),
+        }
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = u64> + '_ {
+        self.0.iter().flat_map(|(start, length)| *start..start.saturating_add((*length).into()))
+    }
+}
+
+impl FromIterator<u64> for Runs {
+    fn from_iter<I: IntoIterator<Item = u64>>(numbers: I) -> Self {
+        let mut runs = Self::default();
+        numbers.into_iter().for_each(|number| runs.push(number));
+        runs
+    }
+}
+
+/// Messages of one chunk that enter the window. Replay needs nothing else, so it works after the chunk is trimmed.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Loaded {
+    pub published_ms: u64,
+    pub positions: Runs,
+    pub lengths: Vec<u32>,
+    /// Empty unless the queue is ordered.
+    pub keys: Vec<u64>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LeaseChange {
+    Extend { deadline_at_ms: u64 },
+    Nack(Backoff),
+    Release,
+}
+
+/// A decision about messages in the window.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Delivery {
+    Lease {
+        lease: u64,
+        session: u64,
+        deadline_at_ms: u64,
+        sequences: Runs,
+    },
+    /// `settled` has the leases to remember for repeated exactly-once acks.
+    Remove {
+        sequences: Runs,
+        settled: Vec<(u64, u64)>,
+    },
+    /// Changes by lease number.
+    Modify(Vec<(u64, LeaseChange, Runs)>),
+    TakeDead {
+        count: u64,
+        held_until_ms: u64,
+    },
+    Revive(Runs),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Op {
+    Delivery(Delivery),
+    /// The backlog before `end` moves into the window.
+    Load {
+        end: u64,
+        chunks: Vec<Loaded>,
+    },
+    /// The backlog before `end` has expired.
+    Expire {
+        end: u64,
+        passed: Tally,
+    },
+    /// The window is emptied and the backlog replaced.
+    Reset(Backlog),
+    Configure {
+        config: QueueConfig,
+        record_version: u64,
+    },
+    /// The database's clock was set back by this many milliseconds.
+    SetBack(u64),
+}
+
+/// One row of the journal.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Entry {
+    pub now_ms: u64,
+    pub active_ms: u64,
+    /// The size of the checkpoint in the same row, if there is one.
+    pub checkpoint_bytes: Option<u64>,
+    pub ops: Vec<Op>,
+}
+
+/// Identifies an entry.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Revision {
+    pub version: u64,
+    pub stamp: u64,
+}
+
+/// What a node had not seen of a queue.
+pub struct Update {
+    pub revision: Revision,
+    pub head: u64,
+    pub streaming_ms: u64,
+    pub checkpoint: Option<Vec<u8>>,
+    pub entries: Vec<Vec<u8>>,
+    /// The chunks at the start of the backlog.
+    pub headers: Vec<Header>,
+}
+
+/// Reads what came after `seen`, and the headers of about `wanted` messages. `lock` first opens a transaction that keeps
+/// other nodes from writing.
+pub async fn read(
+    connection: &Connection,
+    queue: u64,
+    seen: Revision,
+    cursor: u64,
+    wanted: u64,
+    lock: bool,
+) -> Result<Update, BrokerError> {
+    let numbers = [queue, seen.version, seen.stamp, cursor, wanted].map(u64::cast_signed);
+    let params = numbers.each_ref().map(|number| number as &dyn Param);
+    let read = connection.row("SELECT * FROM landline.read_queue($1, $2, $3, $4, $5)", &params);
+    let row = if lock {
+        let lock = format!("SELECT pg_advisory_xact_lock(landline.lock_key('queue', '{}'))", queue.cast_signed());
+        futures::future::try_join(connection.begin(&lock), read).await?.1
+    } else {
+        read.await?
+    };
+    let mut headers = Vec::new();
+    if let Some(ends) = row.try_get::<_, Option<Vec<i64>>>("ends")? {
+        let (times, directories): (Vec<i64>, Vec<&[u8]>) = (row.try_get("times")?, row.try_get("directories")?);
+        let exclusions: Vec<Option<Vec<u8>>> = row.try_get("exclusions")?;
+        for (((end, time), directory), excluded) in ends.into_iter().zip(times).zip(directories).zip(exclusions) {
+            headers.push(Header::new(end, time, directory, excluded)?);
+        }
+    }
+    Ok(Update {
+        revision: Revision { version: unsigned(&row, "version")?, stamp: unsigned(&row, "stamp")? },
+        head: unsigned(&row, "head")?,
+        streaming_ms: unsigned(&row, "streaming_ms")?,
+        checkpoint: row.try_get("checkpoint")?,
+        entries: row.try_get::<_, Option<_>>("entries")?.unwrap_or_default(),
+        headers,
+    })
+}
+
+/// A row to be written. The plain columns serve trimming and the backlog view.
+pub struct NewRow {
+    pub cursor: u64,
+    pub first_unacked: u64,
+    pub first_needed: u64,
+    pub settled: Tally,
+    pub in_flight: u64,
+    pub active_ms: u64,
+    pub quiet: bool,
+    pub entry: Vec<u8>,
+    pub checkpoint: Option<Vec<u8>>,
+}
+
+/// Writes the entry after `seen` and commits. Fails with [`BrokerError::Stale`] if another node wrote first.
+pub async fn write(connection: &Connection, queue: u64, seen: Revision, row: &NewRow) -> Result<Revision, BrokerError> {
+    let next = Revision { version: seen.version + 1, stamp: rand::random() };
+    let params: [&dyn Param; 15] = [
+        &connection.durability(),
+        &queue.cast_signed(),
+        &seen.version.cast_signed(),
+        &seen.stamp.cast_signed(),
+        &next.stamp.cast_signed(),
+        &row.cursor.cast_signed(),
+        &row.first_unacked.cast_signed(),
+        &row.first_needed.cast_signed(),
+        &row.settled.messages,
+        &row.settled.bytes,
+        &row.in_flight.cast_signed(),
+        &row.active_ms.cast_signed(),
+        &row.quiet,
+        &row.entry,
+        &row.checkpoint.as_deref(),
+    ];
+    let write =
+        connection.row("SELECT landline.write_queue($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15)", &params);
+    // `try_join` polls in order, so both statements go out in that order and share a round trip.
+    let (written, ()) = futures::future::try_join(write, connection.commit()).await?;
+    if written.try_get(0)? { Ok(next) } else { Err(BrokerError::Stale) }
+}

@@ -1,0 +1,95 @@
+//! Periodic work: deleting messages that are no longer needed, and measuring the space that the others take.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use super::{
+    connection::{Connection, unsigned},
+    node::Node,
+};
+use crate::broker::BrokerError;
+
+const MIN_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_INTERVAL: Duration = Duration::from_secs(10);
+/// Rounds are this many times the duration of one pass over all topics apart.
+const IDLE_FACTOR: u32 = 50;
+/// Bytes deleted per transaction.
+const TRIM_BYTES: i64 = 32 << 20;
+/// Expired messages are deleted this much later, so that no node still considers them live.
+pub const EXPIRY_GRACE_MS: u64 = 60_000;
+/// How often idle streams are recorded as use. A subscription's shortest time to live is a day.
+const STREAM_REPORT_MS: u64 = 600_000;
+
+/// Space used in the database, as last measured plus this node's publishes since.
+#[derive(Default)]
+pub struct Usage {
+    pub limit: Option<u64>,
+    pub stored_bytes: AtomicU64,
+    pub pinned_bytes: AtomicU64,
+    pub horizon_age: AtomicU64,
+}
+
+impl Usage {
+    pub fn new(limit: Option<u64>) -> Self {
+        Self { limit, ..Self::default() }
+    }
+
+    pub async fn refresh(&self, connection: &Connection) -> Result<(), BrokerError> {
+        let before = self.stored_bytes.load(Relaxed);
+        let row = connection.row("SELECT * FROM landline.usage()", &[]).await?;
+        let published_meanwhile = self.stored_bytes.load(Relaxed).saturating_sub(before);
+        self.pinned_bytes.store(unsigned(&row, "pinned_bytes")?, Relaxed);
+        self.stored_bytes.store(unsigned(&row, "stored_bytes")? + published_meanwhile, Relaxed);
+        self.horizon_age.store(unsigned(&row, "horizon_age")?, Relaxed);
+        Ok(())
+    }
+
+    pub fn check_limit(&self) -> Result<(), BrokerError> {
+        let (stored, pinned) = (self.stored_bytes.load(Relaxed), self.pinned_bytes.load(Relaxed));
+        match self.limit {
+            Some(limit) if stored + pinned >= limit => Err(BrokerError::Full(format!(
+                "max_size is {limit} bytes; messages take {stored}, and open transactions keep {pinned} from being reused"
+            ))),
+            _ => Ok(()),
+        }
+    }
+}
+
+pub async fn run(node: Arc<Node>) {
+    let (mut pause, mut reported_ms, mut failing) = (MIN_INTERVAL, node.clock.now_ms(), false);
+    loop {
+        tokio::time::sleep(pause).await;
+        let result = round(&node).await;
+        if let (Err(error), false) = (&result, failing) {
+            tracing::warn!(%error, "old messages could not be deleted; retrying");
+        }
+        (failing, pause) = (result.is_err(), result.unwrap_or(MIN_INTERVAL));
+        let now_ms = node.clock.now_ms();
+        if now_ms.abs_diff(reported_ms) >= STREAM_REPORT_MS && report_streams(&node, now_ms).await.is_ok() {
+            reported_ms = now_ms;
+        }
+    }
+}
+
+/// Returns the pause before the next round.
+pub async fn round(node: &Node) -> Result<Duration, BrokerError> {
+    let connection = node.database.get().await?;
+    let at_ms = node.clock.manual_ms();
+    let sql = "SELECT landline.trim(coalesce($1, landline.now_ms()) - $2, $3)";
+    let more: bool = connection.row(sql, &[&at_ms, &EXPIRY_GRACE_MS.cast_signed(), &TRIM_BYTES]).await?.try_get(0)?;
+    connection.script("SELECT landline.raise_outbox_floor()").await?;
+    let started = Instant::now();
+    node.usage.refresh(&connection).await?;
+    Ok(if more { Duration::ZERO } else { (started.elapsed() * IDLE_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL) })
+}
+
+async fn report_streams(node: &Node, now_ms: u64) -> Result<(), BrokerError> {
+    let sql = "UPDATE landline.queues SET streaming_ms = $2
+               WHERE id IN (SELECT id FROM landline.queues WHERE id = ANY ($1) FOR UPDATE SKIP LOCKED)";
+    node.database.get().await?.query(sql, &[&node.workers.with_sessions(), &now_ms.cast_signed()]).await.map(drop)
+}

@@ -1,0 +1,62 @@
+//! Creates and upgrades the schema at start.
+
+use super::connection::{Connection, unsigned};
+use crate::broker::BrokerError;
+
+/// Migration N is at index N - 1.
+pub const MIGRATIONS: [&str; 2] = [include_str!("migrations/0001_broker.sql"), include_str!("migrations/0002_sql_interface.sql")];
+
+/// The key's name tells this table from an application's table of the same name.
+pub const CREATE_TABLE: &str = "CREATE TABLE landline.migrations (
+    version bigint CONSTRAINT landline_migrations_pkey PRIMARY KEY, applied_at timestamptz NOT NULL DEFAULT now())";
+
+/// Applies the missing migrations in one transaction. Nodes that start together take turns.
+pub async fn run(connection: &Connection, schema: &str) -> Result<(), BrokerError> {
+    connection.begin("SELECT pg_advisory_xact_lock(hashtextextended('landline.migrations', 0))").await?;
+    let applied = applied_version(connection, schema).await?;
+    let Some(missing) = MIGRATIONS.get(applied..) else {
+        return Err(BrokerError::unsupported_version(format_args!(
+            "the PostgreSQL schema {schema} has version {applied}, and this release supports up to {}; upgrade Landline",
+            MIGRATIONS.len()
+        )));
+    };
+    for (version, migration) in (applied + 1..).zip(missing) {
+        let record = format!(
+            "REVOKE ALL ON ALL FUNCTIONS IN SCHEMA \"{schema}\" FROM PUBLIC; INSERT INTO landline.migrations VALUES ({version})"
+        );
+        connection.script(&format!("{migration}{record}")).await?;
+        tracing::info!(schema, version, "applying a PostgreSQL migration");
+    }
+    connection.commit().await
+}
+
+/// Creates the schema and the table of migrations where they are missing.
+async fn applied_version(connection: &Connection, schema: &str) -> Result<usize, BrokerError> {
+    let sql = "SELECT n.oid IS NOT NULL AS has_schema,
+                      EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname = 'landline_migrations_pkey') AS has_table,
+                      EXISTS (SELECT FROM pg_depend WHERE refclassid = n.tableoid AND refobjid = n.oid AND deptype = 'n') AS in_use,
+                      has_database_privilege(current_database(), 'CREATE') AS may_create, quote_ident(current_user) AS role
+               FROM (SELECT) one LEFT JOIN pg_namespace n ON nspname = $1";
+    let found = connection.row(sql, &[&schema]).await?;
+    let is = |column: &str| found.try_get::<_, bool>(column);
+    if is("has_table")? {
+        let row = connection.row("SELECT coalesce(max(version), 0) AS version FROM landline.migrations", &[]).await?;
+        return Ok(unsigned(&row, "version")? as usize);
+    }
+    if is("in_use")? {
+        return Err(BrokerError::Unavailable(format!(
+            "PostgreSQL: the schema {schema} contains other objects; name an empty or new one with ?schema= in BROKER_URL"
+        )));
+    }
+    if !is("has_schema")? {
+        if !is("may_create")? {
+            let role: &str = found.try_get("role")?;
+            return Err(BrokerError::Unavailable(format!(
+                "PostgreSQL: {role} may not create a schema; as the database owner, run CREATE SCHEMA {schema} AUTHORIZATION {role}"
+            )));
+        }
+        connection.script(&format!("CREATE SCHEMA \"{schema}\"")).await?;
+    }
+    connection.script(CREATE_TABLE).await?;
+    Ok(0)
+}

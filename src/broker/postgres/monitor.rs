@@ -1,0 +1,138 @@
+//! A node's one connection outside the pool. It listens, polls for what notifications missed, and detects outages.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use tokio::time::timeout;
+use tokio_postgres::Row;
+
+use super::{
+    calls::Message,
+    catalog,
+    clock::local_ms,
+    connection::{Connection, unsigned},
+    node::Node,
+    notifications,
+};
+use crate::{
+    broker::{BrokerError, Event},
+    retry::Backoff,
+};
+
+/// The time between polls, and the queues checked by each.
+const WITH_NOTIFICATIONS: (Duration, usize) = (Duration::from_millis(250), 250);
+const WITHOUT_NOTIFICATIONS: (Duration, usize) = (Duration::from_millis(150), 1000);
+const POLL_TIMEOUT: Duration = Duration::from_secs(5);
+const DURABILITY_INTERVAL: Duration = Duration::from_secs(1);
+const RECONNECT: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
+
+pub struct Monitor {
+    node: Arc<Node>,
+    connection: Connection,
+    /// The last record change that was announced; `None` before the first poll.
+    seen: Option<u64>,
+    /// Polls take the queues in turn, continuing after this one.
+    last_queue: u64,
+    durability_due: Instant,
+}
+
+impl Monitor {
+    pub async fn connect(node: Arc<Node>) -> Result<Self, BrokerError> {
+        let (server, receiver) = (node.database.server.clone(), node.clone());
+        let connection = server.connect(Some(Arc::new(move |payload: &str| notifications::receive(&receiver, payload)))).await?;
+        // Two connections with one server process go through a pooler, where LISTEN would stay behind on a shared session.
+        let other = server.connect(None).await?;
+        if process_id(&connection).await? != process_id(&other).await? {
+            connection.script(&format!("LISTEN \"{}\"", server.url.schema)).await?;
+        }
+        let mut monitor = Self { node, connection, seen: None, last_queue: 0, durability_due: Instant::now() };
+        monitor.poll(0).await?;
+        Ok(monitor)
+    }
+
+    pub async fn run(mut self) {
+        loop {
+            let (interval, queues) = if self.node.notifications.arrive() { WITH_NOTIFICATIONS } else { WITHOUT_NOTIFICATIONS };
+            let interval = self.node.database.server.url.poll_interval.unwrap_or(interval);
+            let _ = timeout(interval, self.node.poll_now.notified()).await;
+            match timeout(POLL_TIMEOUT, self.poll(queues)).await {
+                Ok(Ok(())) => continue,
+                Ok(Err(error)) => tracing::debug!(%error, "a poll failed"),
+                Err(_) => self.report(BrokerError::Unavailable(format!("PostgreSQL did not respond within {POLL_TIMEOUT:?}"))),
+            }
+            self.reconnect().await;
+        }
+    }
+
+    async fn reconnect(&mut self) {
+        self.connection.close();
+        let mut backoff = RECONNECT;
+        *self = loop {
+            match Self::connect(self.node.clone()).await {
+                Ok(monitor) => break monitor,
+                Err(error) => self.report(error),
+            }
+            backoff.wait().await;
+        };
+        if self.node.database.set_outage(None).is_some() {
+            tracing::info!("PostgreSQL is available again");
+        }
+        // This may be another server, with an older state.
+        self.node.announced.lock().clear();
+        self.node.emit(Event::Reset);
+    }
+
+    fn report(&self, error: BrokerError) {
+        if self.node.database.set_outage(Some(error.clone())).as_ref() != Some(&error) {
+            tracing::warn!("{error}");
+        }
+        self.node.database.disconnect();
+    }
+
+    async fn poll(&mut self, max_queues: usize) -> Result<(), BrokerError> {
+        let node = self.node.clone();
+        if self.durability_due <= Instant::now() {
+            let guarantee = node.database.server.durability.check(&self.connection).await?;
+            *node.guarantee.lock() = guarantee;
+            self.durability_due = Instant::now() + DURABILITY_INTERVAL;
+        }
+        let queues = node.workers.next_watched(&mut self.last_queue, max_queues);
+        let sql = "SELECT *, EXISTS (SELECT FROM landline.read_outbox(1, 1, '{}')) AS outbox FROM landline.poll($1, $2)";
+        let sent_ms = local_ms();
+        let row = self.connection.row(sql, &[&self.seen.map(u64::cast_signed), &queues]).await?;
+        node.clock.observe(row.try_get("clock_ms")?, sent_ms);
+        self.announce_changes(&row)?;
+        let (stamps, heads): (Vec<Option<i64>>, Vec<Option<i64>>) = (row.try_get("stamps")?, row.try_get("heads")?);
+        for ((queue, stamp), head) in queues.into_iter().map(i64::cast_unsigned).zip(stamps).zip(heads) {
+            node.workers.hint(queue, Message::Journal(stamp.map(i64::cast_unsigned)));
+            node.workers.hint(queue, Message::Head(head.unwrap_or_default().cast_unsigned()));
+        }
+        if row.try_get("outbox")? {
+            node.outbox_filled.notify_one();
+        }
+        Ok(())
+    }
+
+    fn announce_changes(&mut self, row: &Row) -> Result<(), BrokerError> {
+        let (kinds, names): (Vec<&str>, Vec<&[u8]>) = (row.try_get("kinds")?, row.try_get("names")?);
+        let latest = unsigned(row, "latest")?;
+        let seen = self.seen.replace(latest).unwrap_or(latest);
+        if seen + kinds.len() as u64 != latest {
+            self.node.emit(Event::Reset);
+        }
+        let mut announced = self.node.announced.lock();
+        for (version, (kind, name)) in (seen + 1..).zip(kinds.into_iter().zip(names)) {
+            if let Some(kind) = catalog::parse_kind(kind).filter(|_| !announced.contains(&version)) {
+                self.node.emit(Event::RecordChanged { kind, name: String::from_utf8_lossy(name).into() });
+            }
+        }
+        announced.retain(|version| *version > latest);
+        Ok(())
+    }
+}
+
+async fn process_id(connection: &Connection) -> Result<i32, BrokerError> {
+    Ok(connection.row("SELECT pg_backend_pid()", &[]).await?.try_get(0)?)
+}

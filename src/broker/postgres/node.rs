@@ -1,0 +1,162 @@
+//! The state that all tasks of one node share.
+
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Instant,
+};
+
+use parking_lot::Mutex;
+use tokio::{
+    runtime::Handle,
+    sync::{Notify, broadcast},
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use super::{
+    Options,
+    append::Batches,
+    cache::Cache,
+    clock::Clock,
+    database::Database,
+    maintenance::{self, Usage},
+    migrations,
+    monitor::Monitor,
+    notifications::{self, Notifications, Subject},
+    registry::Registry,
+    url::Url,
+};
+use crate::{
+    broker::{BrokerError, Event, Guarantee, Kind, Measure, MeasureValue},
+    model::meter::{Histogram, add},
+};
+
+const EVENT_BUFFER: usize = 1024;
+
+#[derive(Default)]
+pub struct Counters {
+    pub publish_commits: AtomicU64,
+    pub journal_commits: AtomicU64,
+    pub conflicts: AtomicU64,
+    commit_time: Histogram,
+}
+
+impl Counters {
+    pub fn committed(&self, counter: &AtomicU64, started: Instant) {
+        add(counter, 1);
+        self.commit_time.observe(started.elapsed());
+    }
+}
+
+pub struct Node {
+    pub database: Database,
+    pub clock: Clock,
+    pub events: broadcast::Sender<Event>,
+    pub batches: Batches,
+    pub cache: Cache,
+    pub workers: Registry,
+    pub notifications: Notifications,
+    /// Versions of this node's own record changes, which the next poll need not announce again.
+    pub announced: Mutex<BTreeSet<u64>>,
+    pub poll_now: Notify,
+    pub outbox_filled: Notify,
+    pub guarantee: Mutex<Guarantee>,
+    pub usage: Usage,
+    pub counters: Counters,
+    pub runtime: Handle,
+    pub tasks: TaskTracker,
+    pub stop: CancellationToken,
+}
+
+impl Node {
+    pub fn new(url: Url, options: Options, runtime: &Handle) -> Result<Arc<Self>, BrokerError> {
+        Ok(Arc::new(Self {
+            usage: Usage::new(url.max_size),
+            database: Database::new(url, options.durability, runtime.clone())?,
+            clock: Clock::new(options.manual_clock),
+            events: broadcast::Sender::new(EVENT_BUFFER),
+            batches: Batches::default(),
+            cache: Cache::default(),
+            workers: Registry::default(),
+            notifications: Notifications::new(),
+            announced: Mutex::default(),
+            poll_now: Notify::new(),
+            outbox_filled: Notify::new(),
+            guarantee: Mutex::default(),
+            counters: Counters::default(),
+            runtime: runtime.clone(),
+            tasks: TaskTracker::new(),
+            stop: CancellationToken::new(),
+        }))
+    }
+
+    pub async fn start(self: &Arc<Self>) -> Result<(), BrokerError> {
+        let (server, connection) = (&self.database.server, self.database.get().await?);
+        // Before the first commit, which would hang without its standby.
+        server.durability.check(&connection).await?;
+        migrations::run(&connection, &server.url.schema).await?;
+        self.usage.refresh(&connection).await?;
+        drop(connection);
+        self.ready().await?;
+        let monitor = Monitor::connect(self.clone()).await?;
+        self.spawn_until_stopped(monitor.run());
+        self.spawn_until_stopped(notifications::run(self.clone()));
+        self.spawn_until_stopped(maintenance::run(self.clone()));
+        Ok(())
+    }
+
+    pub async fn ready(&self) -> Result<(), BrokerError> {
+        let connection = self.database.get().await?;
+        connection.query("SELECT FROM landline.begin_write($1)", &[&connection.durability()]).await.map(drop)
+    }
+
+    /// Runs a task that closing waits for.
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.spawn_on(task, &self.runtime);
+    }
+
+    fn spawn_until_stopped(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.runtime.spawn(self.stop.clone().run_until_cancelled_owned(task));
+    }
+
+    pub fn emit(&self, event: Event) {
+        // Sending fails only when there are no receivers.
+        let _ = self.events.send(event);
+    }
+
+    pub fn record_changed(&self, kind: Kind, name: String, version: u64) {
+        self.announced.lock().insert(version);
+        self.emit(Event::RecordChanged { kind, name });
+        self.notifications.post(Subject::Records, version);
+    }
+
+    pub fn measures(&self) -> Vec<Measure> {
+        let counter = |name, about, count: &AtomicU64| Measure { name, about, value: MeasureValue::Counter(count.load(Relaxed)) };
+        let gauge = |name, about, value: u64| Measure { name, about, value: MeasureValue::Gauge(value as f64) };
+        let Self { counters, usage, database, .. } = self;
+        vec![
+            counter("postgres_queries_total", "Statements sent to PostgreSQL", &database.server.queries),
+            counter("postgres_publish_commits_total", "Commits of published messages", &counters.publish_commits),
+            counter("postgres_journal_commits_total", "Commits of leases, acks and seeks", &counters.journal_commits),
+            counter("postgres_conflicts_total", "Journal writes retried because another node wrote first", &counters.conflicts),
+            gauge("postgres_connections_in_use", "Pooled connections in use", database.connections_in_use() as u64),
+            gauge("postgres_listening", "1 if notifications arrive, 0 if the node polls", self.notifications.arrive().into()),
+            gauge("postgres_stored_bytes", "Estimated space of the stored messages", usage.stored_bytes.load(Relaxed)),
+            gauge(
+                "postgres_pinned_bytes",
+                "Deleted messages that an open snapshot keeps on disk",
+                usage.pinned_bytes.load(Relaxed),
+            ),
+            gauge("postgres_snapshot_age_transactions", "Age of the oldest open snapshot", usage.horizon_age.load(Relaxed)),
+            Measure {
+                name: "postgres_commit_duration_seconds",
+                about: "Duration of a write, including its commit",
+                value: MeasureValue::Histogram(counters.commit_time.view()),
+            },
+            gauge("postgres_max_size_bytes", "Size at which publishes are rejected; 0 for none", usage.limit.unwrap_or(0)),
+        ]
+    }
+}

@@ -1,0 +1,123 @@
+//! Hints to other nodes through `NOTIFY`. Correctness never depends on them: the monitor's poll finds the same changes.
+//!
+//! They are sent in transactions of their own, because `NOTIFY` holds a server-wide lock until its transaction has committed.
+//! A payload is the sender's id followed by `kind:id:value` items. One without items is a heartbeat.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::{calls::Message, node::Node};
+use crate::broker::BrokerError;
+
+const HEARTBEAT: Duration = Duration::from_secs(3);
+/// A node that has not been heard for this long is taken to be absent.
+const SILENCE: Duration = Duration::from_secs(10);
+/// The shortest time between two notifications.
+const SPACING: Duration = Duration::from_millis(1);
+/// Keeps a payload under PostgreSQL's limit of 8000 bytes.
+const ITEMS_PER_PAYLOAD: usize = 150;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Subject {
+    Records,
+    /// The value is the head of the topic's log.
+    Topic(u64),
+    /// The value is the stamp of the queue's last journal entry.
+    Queue(u64),
+}
+
+pub struct Notifications {
+    sender: String,
+    pending: Mutex<BTreeMap<Subject, u64>>,
+    posted: Notify,
+    heard_self: Mutex<Option<Instant>>,
+    heard_peer: Mutex<Option<Instant>>,
+}
+
+fn is_recent(heard: Option<Instant>) -> bool {
+    heard.is_some_and(|at| at.elapsed() < SILENCE)
+}
+
+impl Notifications {
+    pub fn new() -> Self {
+        let (pending, posted, heard_self, heard_peer) = Default::default();
+        Self { sender: rand::random::<u64>().to_string(), pending, posted, heard_self, heard_peer }
+    }
+
+    /// Whether `LISTEN` works. Behind a transaction pooler it succeeds and receives nothing.
+    pub fn arrive(&self) -> bool {
+        is_recent(*self.heard_self.lock())
+    }
+
+    pub fn has_peers(&self) -> bool {
+        is_recent(*self.heard_peer.lock())
+    }
+
+    pub fn post(&self, subject: Subject, value: u64) {
+        if self.has_peers() {
+            self.pending.lock().insert(subject, value);
+            self.posted.notify_one();
+        }
+    }
+
+    fn take_payload(&self) -> String {
+        let (mut payload, mut pending) = (self.sender.clone(), self.pending.lock());
+        payload.extend(std::iter::from_fn(|| pending.pop_first()).take(ITEMS_PER_PAYLOAD).map(
+            |(subject, value)| match subject {
+                Subject::Records => format!(" r:0:{value}"),
+                Subject::Topic(id) => format!(" t:{id}:{value}"),
+                Subject::Queue(id) => format!(" q:{id}:{value}"),
+            },
+        ));
+        if !pending.is_empty() {
+            self.posted.notify_one();
+        }
+        payload
+    }
+}
+
+pub async fn run(node: Arc<Node>) {
+    loop {
+        if let Err(error) = send(&node).await {
+            tracing::debug!(%error, "a notification was not sent");
+        }
+        tokio::time::sleep(SPACING).await;
+        let _ = tokio::time::timeout(HEARTBEAT, node.notifications.posted.notified()).await;
+    }
+}
+
+async fn send(node: &Node) -> Result<(), BrokerError> {
+    let payload = node.notifications.take_payload();
+    let sql = "SELECT FROM set_config('synchronous_commit', 'off', true), pg_notify($1, $2)";
+    node.database.get().await?.query(sql, &[&node.database.server.url.schema, &payload]).await.map(drop)
+}
+
+pub fn receive(node: &Node, payload: &str) {
+    let (notifications, mut words) = (&node.notifications, payload.split(' '));
+    if words.next() == Some(&notifications.sender) {
+        *notifications.heard_self.lock() = Some(Instant::now());
+        return;
+    }
+    if !is_recent(notifications.heard_peer.lock().replace(Instant::now())) {
+        // The new node posts nothing until it has heard of another.
+        notifications.posted.notify_one();
+    }
+    for item in words.filter_map(parse_item) {
+        match item {
+            ("t", topic, head) => node.workers.appended(topic, head),
+            ("q", queue, stamp) => node.workers.hint(queue, Message::Journal(Some(stamp))),
+            _ => node.poll_now.notify_one(),
+        }
+    }
+}
+
+fn parse_item(item: &str) -> Option<(&str, u64, u64)> {
+    let mut parts = item.split(':');
+    Some((parts.next()?, parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
+}

@@ -1,0 +1,230 @@
+//! One transaction of a queue: deciding a batch of calls on an up-to-date replica, and writing the decisions as one entry.
+
+mod inspect;
+mod seek;
+
+use super::{
+    calls::{Call, Grant},
+    connection::Connection,
+    journal::{self, Delivery, Op, Revision},
+    log::{Header, Log, Selection},
+    replica::Replica,
+};
+use crate::broker::{BrokerError, LeaseRequest, queue::Budget};
+
+/// Messages loaded for the lease calls of one step.
+const MAX_DEMAND: u64 = 10_000;
+/// Messages loaded at a time when all fresh ones belong to other sessions' ordering keys.
+const SEARCH_MESSAGES: u64 = 2000;
+/// Bounds the time for which a step holds the queue's lock.
+const MAX_SCANS: u32 = 16;
+/// Fewer chunks than this, all excluded by the filter, are scanned again instead of causing a write.
+const MIN_SKIPPED_CHUNKS: usize = 16;
+/// Use that changes nothing else is written at most this often.
+const ACTIVITY_RESOLUTION_MS: u64 = 600_000;
+/// A clock that is behind the journal by less than this is waited for.
+const SET_BACK_MS: u64 = 5000;
+
+/// How many fresh messages some calls can use.
+pub fn demand(calls: &[Call]) -> u64 {
+    let wanted = |call: &Call| if let Call::Lease(request, _) = call { MAX_DEMAND.min(request.max_messages as u64) } else { 0 };
+    calls.iter().map(wanted).sum::<u64>().min(MAX_DEMAND)
+}
+
+pub struct Step<'a> {
+    replica: &'a mut Replica,
+    log: Log<'a>,
+    /// Chunks at the start of the backlog that came with the journal.
+    headers: Vec<Header>,
+    scans: u32,
+    /// The rest of the log has nothing for this queue.
+    exhausted: bool,
+    ops: Vec<Op>,
+    /// An entry is needed even without operations.
+    must_write: bool,
+    pub expired_leases: u64,
+}
+
+impl<'a> Step<'a> {
+    /// Advances the replica to the present. Whatever that expires is journaled, so that no node can still extend it.
+    pub fn new(replica: &'a mut Replica, connection: &'a Connection, head: u64, headers: Vec<Header>, clock_ms: u64) -> Self {
+        let lag_ms = replica.window.now_ms.saturating_sub(clock_ms);
+        let now_ms = if lag_ms > SET_BACK_MS { clock_ms } else { clock_ms + lag_ms };
+        let must_write = replica.is_due(now_ms);
+        replica.window.queue.count_from(0);
+        replica.window.advance(now_ms);
+        let (expired_leases, config) = (replica.window.stats().expired_leases.unwrap_or_default(), &replica.state.config);
+        let log = Log {
+            connection,
+            topic: config.topic.incarnation.cast_signed(),
+            queue: config.queue.incarnation.cast_signed(),
+            head,
+        };
+        let mut step = Self { replica, log, headers, scans: 0, exhausted: false, ops: Vec::new(), must_write, expired_leases };
+        if lag_ms > SET_BACK_MS {
+            step.apply(Op::SetBack(lag_ms));
+        }
+        step
+    }
+
+    pub fn head(&self) -> u64 {
+        self.log.head
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.replica.window.now_ms
+    }
+
+    fn apply(&mut self, op: Op) {
+        self.replica.apply(&op);
+        self.ops.push(op);
+    }
+
+    pub fn release(&mut self, leases: &[(u64, u64)]) {
+        if !leases.is_empty() {
+            self.ops.push(Op::Delivery(self.replica.window.release_leases(leases)));
+        }
+    }
+
+    /// Sets the reply of every call. `waiting` sessions are left a share of the messages.
+    pub async fn decide(
+        &mut self,
+        calls: &mut [Call],
+        waiting: usize,
+        active_ms: u64,
+        expired_before: u64,
+    ) -> Result<(), BrokerError> {
+        self.must_write |= calls.iter().any(Call::is_use) && active_ms >= self.replica.state.active_ms + ACTIVITY_RESOLUTION_MS;
+        self.fill(demand(calls)).await?;
+        let mut consumers = waiting + calls.iter().filter(|call| matches!(call, Call::Lease(..))).count();
+        for call in calls {
+            match call {
+                // Written even if it changed nothing: "already acknowledged" may rest on a commit that no standby has yet.
+                Call::Settle(settlement, reply) => {
+                    let (outcomes, decision) = self.replica.window.settle(settlement);
+                    self.ops.push(Op::Delivery(decision));
+                    reply.value = Ok(outcomes);
+                }
+                Call::Lease(request, reply) => {
+                    let outdated = (1..self.replica.state.record_version).contains(&request.record_version);
+                    reply.value = if outdated { Err(BrokerError::Stale) } else { Ok(self.lease(request, consumers).await?) };
+                    consumers -= 1;
+                }
+                Call::TakeDead(max, hold, reply) => {
+                    let held_until_ms = self.now_ms() + hold.as_millis() as u64;
+                    let messages = self.replica.window.take_dead(*max, held_until_ms);
+                    if !messages.is_empty() {
+                        self.ops.push(Op::Delivery(Delivery::TakeDead { count: messages.len() as u64, held_until_ms }));
+                    }
+                    reply.value = Ok(Selection { topic: self.log.topic.cast_unsigned(), messages });
+                }
+                Call::AckOrder(tokens, reply) => reply.value = Ok(self.replica.window.queue.ack_order(tokens)),
+                Call::Touch(reply) => reply.value = Ok(()),
+                Call::Stats(reply) => reply.value = Ok(self.stats(active_ms, expired_before).await?),
+                Call::Peek(request, reply) => reply.value = Ok(self.peek(request).await?),
+                Call::Seek(target, filter, reply) => {
+                    reply.value = self.seek(*target, filter.as_ref()).await?.then_some(()).ok_or(BrokerError::Gone);
+                }
+                Call::Change(change, reply) => self.change(&change.effect, reply.value.clone()?).await?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn lease(&mut self, request: &LeaseRequest, consumers: usize) -> Result<Grant, BrokerError> {
+        // One entry among the free keys may stand for many messages, so a lone consumer gets no estimated share.
+        let share =
+            if consumers > 1 { self.replica.available(self.log.head).div_ceil(consumers as u64).max(1) } else { u64::MAX };
+        let budget = Budget {
+            session: request.session.id,
+            max_messages: share.min(request.max_messages as u64) as usize,
+            max_bytes: request.max_bytes,
+            max_inflight: request.max_inflight,
+            deadline_ms: request.deadline_ms,
+        };
+        let mut grant = Grant {
+            selection: Selection { topic: self.log.topic.cast_unsigned(), messages: Vec::new() },
+            session: budget.session,
+            bytes: 0,
+            deadline_at_ms: self.now_ms() + budget.deadline_ms,
+            incomplete: false,
+            mailbox: None,
+        };
+        loop {
+            if let Some((messages, bytes, decision)) = self.replica.window.lease(budget) {
+                self.ops.push(Op::Delivery(decision));
+                (grant.selection.messages, grant.bytes) = (messages, bytes);
+                return Ok(grant);
+            }
+            // Fresh messages remain only at the in-flight limit.
+            grant.incomplete = self.replica.window.fresh() == 0 && self.can_load();
+            if !grant.incomplete || self.scans >= MAX_SCANS {
+                return Ok(grant);
+            }
+            self.fill(SEARCH_MESSAGES).await?;
+        }
+    }
+
+    fn can_load(&self) -> bool {
+        !self.exhausted && self.replica.state.backlog.cursor() < self.log.head && !self.replica.window.is_full()
+    }
+
+    /// Moves messages from the backlog into the window until that has `wanted` fresh ones.
+    async fn fill(&mut self, wanted: u64) -> Result<(), BrokerError> {
+        while self.replica.window.fresh() < wanted && self.can_load() && self.scans < MAX_SCANS {
+            self.scans += 1;
+            let cursor = self.replica.state.backlog.cursor();
+            let mut headers = std::mem::take(&mut self.headers);
+            if headers.is_empty() {
+                headers = self.log.scan(cursor, wanted - self.replica.window.fresh()).await?;
+            }
+            match headers.first() {
+                Some(first) if first.positions.contains(&cursor) && first.published_ms >= self.live_since_ms() => {
+                    self.load(&headers)
+                }
+                _ => self.expire().await?,
+            }
+        }
+        Ok(())
+    }
+
+    fn load(&mut self, headers: &[Header]) {
+        let (state, end) = (&self.replica.state, headers.last().map_or(0, |last| last.positions.end));
+        let chunks: Vec<_> = headers.iter().filter_map(|header| state.backlog.select(header, state.config.ordered)).collect();
+        self.exhausted = end >= self.log.head;
+        if !chunks.is_empty() || !self.exhausted || headers.len() >= MIN_SKIPPED_CHUNKS {
+            self.apply(Op::Load { end, chunks });
+        }
+    }
+
+    /// The oldest publish time within the queue's retention period.
+    fn live_since_ms(&self) -> u64 {
+        (self.now_ms() + 1).saturating_sub(self.replica.state.config.retention_ms)
+    }
+
+    /// Drops the expired part of the backlog.
+    async fn expire(&mut self) -> Result<(), BrokerError> {
+        let end = self.log.locate(self.live_since_ms()).await?;
+        let backlog = &self.replica.state.backlog;
+        let mut passed = backlog.passed;
+        if backlog.cursor() < end {
+            let mut pending = backlog.pending.clone();
+            pending.remove_range(0..end);
+            passed = self.log.total().await? - self.log.count(&pending).await?;
+        }
+        self.apply(Op::Expire { end, passed });
+        Ok(())
+    }
+
+    /// Ends the transaction. Returns the new revision if an entry was written.
+    pub async fn commit(self, active_ms: u64) -> Result<Option<Revision>, BrokerError> {
+        let Self { replica, log, ops, must_write, .. } = self;
+        if ops.is_empty() && !must_write {
+            return log.connection.commit().await.map(|()| None);
+        }
+        replica.state.active_ms = replica.state.active_ms.max(active_ms).min(replica.window.now_ms);
+        let row = replica.row(ops)?;
+        replica.revision = journal::write(log.connection, log.queue.cast_unsigned(), replica.revision, &row).await?;
+        Ok(Some(replica.revision))
+    }
+}

@@ -1,0 +1,70 @@
+//! Statistics and peeking, over the window and the backlog together.
+
+use super::{MAX_SCANS, Step};
+use crate::broker::{
+    BrokerError, PeekRequest, QueueStats, Standing,
+    postgres::{
+        calls::Page,
+        log::{Address, Selection},
+    },
+};
+
+impl Step<'_> {
+    /// Makes sure that the oldest message is in the window. Nothing in the backlog has expired then.
+    async fn load_oldest(&mut self) -> Result<(), BrokerError> {
+        if self.replica.window.stats().undelivered_messages == 0 { self.fill(1).await } else { Ok(()) }
+    }
+
+    pub(super) async fn stats(&mut self, active_ms: u64, expired_before: u64) -> Result<QueueStats, BrokerError> {
+        self.load_oldest().await?;
+        let (window, state) = (&self.replica.window, &self.replica.state);
+        let mut stats = QueueStats {
+            oldest_unacked_ms: window.addresses().next().map(|oldest| oldest.published_ms),
+            expired_leases: Some(expired_before + self.expired_leases),
+            last_active_ms: state.active_ms.max(active_ms),
+            ..window.stats()
+        };
+        if state.backlog.cursor() < self.log.head {
+            let pending = self.log.total().await? - state.backlog.passed;
+            stats.undelivered_messages = stats.undelivered_messages.saturating_add_signed(pending.messages);
+            stats.backlog_bytes = stats.backlog_bytes.saturating_add_signed(pending.bytes);
+        }
+        if state.config.retain_acked {
+            let mut acked = state.backlog.retained.clone();
+            acked.remove_all(&state.backlog.pending);
+            let loaded = window.stats().undelivered_messages;
+            acked.remove_range(0..self.log.locate(self.live_since_ms()).await?);
+            stats.retained_acked_messages = self.log.count(&acked).await?.messages.cast_unsigned().saturating_sub(loaded);
+        }
+        Ok(stats)
+    }
+
+    pub(super) async fn peek(&mut self, request: &PeekRequest) -> Result<Page, BrokerError> {
+        self.load_oldest().await?;
+        // One more than requested shows where the next page begins.
+        let count = request.max_messages.saturating_add(1);
+        let mut found = self.replica.window.peek(request.from, count);
+        let backlog = &self.replica.state.backlog;
+        let mut next = backlog.pending.next(request.from.min(self.log.head));
+        for _ in 0..MAX_SCANS {
+            let Some(from) = next.filter(|from| *from < self.log.head && found.len() < count) else { break };
+            for header in self.log.scan(from, (count - found.len()) as u64).await? {
+                for member in backlog.members(&header).filter(|member| member.position >= from) {
+                    let address = Address { position: member.position, published_ms: header.published_ms };
+                    found.push((address, member.length, Standing::Waiting, 0));
+                }
+                next = backlog.pending.next(header.positions.end);
+            }
+        }
+        let (mut messages, mut bytes) = (Vec::new(), 0);
+        for (address, length, standing, failures) in found {
+            if messages.len() >= request.max_messages || (!messages.is_empty() && bytes >= request.max_bytes) {
+                next = Some(address.position);
+                break;
+            }
+            bytes += u64::from(length);
+            messages.push((address, (address.position, standing, failures)));
+        }
+        Ok((Selection { topic: self.log.topic.cast_unsigned(), messages }, next.filter(|next| *next < self.log.head)))
+    }
+}

@@ -1,0 +1,125 @@
+//! Seeks, snapshots and changes of settings. They hold the trim lock, so no message is deleted while they run.
+
+use bytes::Bytes;
+
+use super::Step;
+use crate::{
+    broker::{
+        BrokerError, Effect, Filter, SeekTarget,
+        postgres::{
+            backlog::{Backlog, END},
+            cache,
+            connection::unsigned,
+            journal::{Op, decode, encode},
+            log::is_set,
+        },
+        queue::SeqSet,
+    },
+    model::EncodedMessage,
+};
+
+/// A seek applies the filter to this many batches of messages that predate the subscription. The connector filters any
+/// others at delivery, and until then they count as backlog.
+const MAX_SIFT_QUERIES: usize = 100;
+const SIFT_MESSAGES: usize = 1000;
+/// A snapshot leaves out the filtered messages of this many chunks. Only a seek by another subscription can see the rest.
+const MAX_SNAPSHOT_EXCLUSIONS: i64 = 2000;
+
+impl Step<'_> {
+    pub(super) async fn change(&mut self, effect: &Effect, record_version: u64) -> Result<(), BrokerError> {
+        self.must_write = true;
+        match effect {
+            Effect::OpenQueue(config) if record_version != self.replica.state.record_version => {
+                // A longer retention period must not bring expired messages back.
+                self.expire().await?;
+                self.apply(Op::Configure { config: config.clone(), record_version });
+            }
+            Effect::DetachQueue(_) => {
+                self.apply(Op::Reset(Backlog::default()));
+                self.apply(Op::Configure { config: self.replica.state.config.clone(), record_version });
+            }
+            Effect::TakeSnapshot { snapshot, .. } => self.take_snapshot(*snapshot).await?,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    async fn take_snapshot(&mut self, snapshot: u64) -> Result<(), BrokerError> {
+        self.expire().await?;
+        let (log, mut unacked) = (&self.log, self.replica.unacked());
+        unacked.insert_range(log.head..END);
+        let sql = "SELECT x.end_pos, x.bitmap, x.end_pos - c.messages AS start_pos
+                   FROM landline.exclusions x, landline.chunk_at($1, x.end_pos - 1) c
+                   WHERE x.queue = $2 AND x.end_pos > $3 AND x.end_pos <= $4 ORDER BY x.end_pos LIMIT $5";
+        let [cursor, head] = [self.replica.state.backlog.cursor(), log.head].map(u64::cast_signed);
+        for row in log.connection.query(sql, &[&log.topic, &log.queue, &cursor, &head, &MAX_SNAPSHOT_EXCLUSIONS]).await? {
+            let (positions, bitmap) = (unsigned(&row, "start_pos")?..unsigned(&row, "end_pos")?, row.try_get("bitmap")?);
+            for (_, position) in positions.enumerate().filter(|(index, _)| is_set(bitmap, *index)) {
+                unacked.remove(position);
+            }
+        }
+        let [id, first] = [snapshot, unacked.next(0).unwrap_or(END)].map(u64::cast_signed);
+        let sql = "INSERT INTO landline.snapshots VALUES ($1, $2, $3, $4)";
+        log.connection.query(sql, &[&id, &log.topic, &first, &encode(&unacked)?]).await.map(drop)
+    }
+
+    /// Returns false if the snapshot does not exist.
+    pub(super) async fn seek(&mut self, target: SeekTarget, filter: Option<&Filter>) -> Result<bool, BrokerError> {
+        if self.replica.state.backlog.pending.is_empty() {
+            return Ok(true);
+        }
+        let (mut pending, time_ms) = match target {
+            SeekTarget::Time(time_ms) => (self.reachable().await?, time_ms),
+            SeekTarget::Snapshot(id) => {
+                let sql = "SELECT unacked FROM landline.snapshots WHERE id = $1 AND topic = $2";
+                let rows = self.log.connection.query(sql, &[&id.cast_signed(), &self.log.topic]).await?;
+                let Some(row) = rows.first() else { return Ok(false) };
+                (decode(row.try_get(0)?)?, 0)
+            }
+        };
+        pending.remove_range(0..self.log.locate(time_ms.max(self.live_since_ms())).await?);
+        if let Some(filter) = filter {
+            self.sift(&mut pending, filter).await?;
+        }
+        let passed = self.log.total().await? - self.log.count(&pending).await?;
+        let mut retained = self.replica.state.backlog.retained.clone();
+        if self.replica.state.config.retain_acked {
+            retained.insert_all(&pending);
+        }
+        self.apply(Op::Reset(Backlog { pending, passed, retained }));
+        Ok(true)
+    }
+
+    /// What the subscription has not acknowledged, what it retains, and what its topic retains.
+    async fn reachable(&self) -> Result<SeqSet, BrokerError> {
+        let mut reachable = self.replica.unacked();
+        reachable.insert_all(&self.replica.state.backlog.retained);
+        let sql = "SELECT landline.locate(id, retained_from, $2 + 1 - retention_ms) AS pos
+                   FROM landline.topics WHERE id = $1 AND retention_ms IS NOT NULL";
+        for row in self.log.connection.query(sql, &[&self.log.topic, &self.now_ms().cast_signed()]).await? {
+            reachable.insert_range(unsigned(&row, "pos")?..END);
+        }
+        Ok(reachable)
+    }
+
+    /// Removes the messages from before the subscription's creation that its filter rejects.
+    async fn sift(&self, set: &mut SeqSet, filter: &Filter) -> Result<(), BrokerError> {
+        let rejects =
+            |wire: &[u8]| EncodedMessage::scan_system(Bytes::copy_from_slice(wire)).is_ok_and(|message| !filter(&message));
+        let (mut from, end) = (0, self.replica.state.filtered_from);
+        for _ in 0..MAX_SIFT_QUERIES {
+            let positions: Vec<_> =
+                set.iter_from(from).take_while(|at| *at < end).take(SIFT_MESSAGES).map(u64::cast_signed).collect();
+            if positions.is_empty() {
+                break;
+            }
+            for chunk in cache::fetch(self.log.connection, self.log.topic, positions).await? {
+                for position in chunk.positions.clone().filter(|position| chunk.message(*position).is_some_and(rejects)) {
+                    set.remove(position);
+                }
+                from = chunk.positions.end;
+            }
+        }
+        Ok(())
+    }
+}

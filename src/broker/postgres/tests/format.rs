@@ -1,0 +1,135 @@
+//! Format 1 as it was released: a dump with every kind of journal operation, which every later release must open.
+//!
+//! `UPDATE_FIXTURES=1` writes a fixture that does not exist yet. An existing one is never rewritten.
+
+use std::path::Path;
+
+use super::*;
+
+const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/postgres-1.sql");
+/// The checksums of the migrations that the fixture was written with.
+const MIGRATIONS: [u32; 2] = [0x80c0_06e8, 0x1c3c_e0ae];
+const TABLES: [&str; 8] = ["records", "changes", "topics", "floors", "chunks", "queues", "exclusions", "snapshots"];
+/// The ack that the fixture's consumer has not sent yet.
+const OPEN_LEASE: LeaseToken = LeaseToken { transaction: 2_782_541_827, sequence: 3, lease: 7, attempt: 1 };
+const HOLD: Duration = Duration::from_secs(20);
+
+/// Leaves a message in every state, and returns the token of the one in flight.
+async fn fill(rig: &mut Rig) -> LeaseToken {
+    rig.retain_by_topic(3_600_000).await;
+    let settings = |config: &mut crate::broker::QueueConfig| {
+        (config.ordered, config.exactly_once, config.retain_acked) = (true, true, true);
+        (config.retry, config.max_delivery_attempts) = (retry(1000, 1000), Some(2));
+    };
+    rig.queue(1, |config| config.ordered = true).await;
+    let (queue, session) = (rig.queue(1, settings).await, Session::new(7));
+    rig.broker.seek(&queue, SeekTarget::Time(0)).await.unwrap();
+    rig.publish(&["acked", "dead"]).await;
+    let leased = rig.lease(&queue, &session, 2).await;
+    rig.broker.release(&queue, &[leased[0].token]).await.unwrap();
+    rig.ack(&queue, &rig.lease(&queue, &session, 1).await).await;
+    let nack = |leased: &Leased| DeadlineChange {
+        token: leased.token,
+        deadline_ms: 0,
+        backoff: crate::broker::Backoff::None,
+        max_life_ms: 0,
+    };
+    rig.broker.modify_deadlines(&queue, &[nack(&leased[1])]).await.unwrap();
+    for revive in [true, false] {
+        rig.modify(&queue, &rig.lease(&queue, &session, 1).await, 0).await;
+        let dead = rig.broker.take_dead_letters(&queue, 1, HOLD).await.unwrap();
+        if revive {
+            rig.broker.settle_dead_letters(&queue, &[dead[0].token], false).await.unwrap();
+        }
+    }
+    let filtered = vec![Target { queue: queue.clone(), filtered: vec![2] }];
+    rig.publish_filtered(&[("delayed", ""), ("leased", "k"), ("filtered", ""), ("behind its key", "k")], filtered).await;
+    let leased = rig.lease(&queue, &session, 2).await;
+    rig.modify(&queue, &leased[..1], 0).await;
+    rig.modify(&queue, &leased[1..], 60_000).await;
+    rig.publish(&["not loaded"]).await;
+    rig.snapshot(9, &queue).await;
+    leased[1].token
+}
+
+/// Adds a checkpoint to the last entry, so that the fixture has one that is not empty.
+async fn add_checkpoint(rig: &Rig) {
+    let connection = rig.broker.node.database.get().await.unwrap();
+    let update = journal::read(&connection, 1, journal::Revision::default(), 0, 0, false).await.unwrap();
+    let mut replica = replica::Replica::restore(&update.checkpoint.unwrap()).unwrap();
+    update.entries.iter().for_each(|entry| replica.replay(entry).unwrap());
+    let sql = "UPDATE landline.journal SET checkpoint = $1 WHERE version = $2";
+    connection.query(sql, &[&replica.checkpoint().unwrap(), &update.revision.version.cast_signed()]).await.unwrap();
+}
+
+/// The rows as INSERT statements, with fixed values in place of the random and clock-based ones.
+fn dump(server: &Server) -> String {
+    server.sql("UPDATE landline.journal SET stamp = version; UPDATE landline.topics SET route_version = 1");
+    let table = |table| {
+        let insert = format!(
+            "format('INSERT INTO landline.{table} SELECT (json_populate_record(NULL::landline.{table}, $$%s$$)).*;', to_json(t))"
+        );
+        server.sql(&format!("SELECT {insert} FROM landline.{table} t ORDER BY t")) + "\n"
+    };
+    TABLES.into_iter().chain(["journal"]).map(table).collect()
+}
+
+#[test]
+fn released_migrations_are_unchanged() {
+    let checksums = migrations::MIGRATIONS.map(|migration| crc32c::crc32c(migration.as_bytes()));
+    assert_eq!(checksums[..MIGRATIONS.len()], MIGRATIONS, "add a migration instead");
+}
+
+#[tokio::test]
+async fn the_same_calls_write_the_same_bytes() {
+    let server = Server::start("");
+    let mut rig = Rig::on(&server.url()).await;
+    let token = fill(&mut rig).await;
+    add_checkpoint(&rig).await;
+    rig.broker.close().await;
+    if std::env::var_os("UPDATE_FIXTURES").is_some() && !Path::new(FIXTURE).exists() {
+        std::fs::write(FIXTURE, dump(&server)).unwrap();
+    }
+    assert_eq!(dump(&server), std::fs::read_to_string(FIXTURE).unwrap(), "a changed layout needs a new format and fixture");
+    assert_eq!(token, OPEN_LEASE);
+}
+
+/// A node on the fixture, after `edit` has been applied to it.
+async fn open_fixture(server: &Server, edit: &str) -> (Rig, QueueRef) {
+    let schema = migrations::MIGRATIONS[..MIGRATIONS.len()].concat();
+    let (table, rows) = (migrations::CREATE_TABLE, std::fs::read_to_string(FIXTURE).unwrap());
+    let sql = format!("CREATE SCHEMA landline; {table}; INSERT INTO landline.migrations VALUES (1), (2); {schema}{rows}{edit}");
+    server.connect("landline").await.batch_execute(&sql).await.unwrap();
+    let (clock, topic) = (Arc::new(AtomicU64::new(START_MS)), TopicRef { channel: "p/topic".into(), incarnation: 1 });
+    let rig = Rig { broker: open(&server.url(), &clock).await, clock, topic, versions: HashMap::new() };
+    let queue = rig.config(1).queue;
+    (rig, queue)
+}
+
+#[tokio::test]
+async fn format_1_opens_whole_from_its_entries_and_from_its_checkpoint() {
+    for edit in ["", "UPDATE landline.journal SET checkpoint_version = version WHERE checkpoint IS NOT NULL"] {
+        let server = Server::start("");
+        let (rig, queue) = open_fixture(&server, edit).await;
+        assert_eq!(rig.backlog(&queue).await, 5);
+        assert_eq!(rig.consume(&queue).await, ["not loaded"]);
+        assert!(rig.broker.take_dead_letters(&queue, 5, HOLD).await.unwrap().is_empty());
+        rig.pass(30_000);
+        assert_eq!(rig.consume(&queue).await, ["delayed"]);
+        assert_eq!(rig.broker.take_dead_letters(&queue, 5, HOLD).await.unwrap()[0].attempts, 3);
+        assert_eq!(rig.broker.acknowledge(&queue, &[OPEN_LEASE]).await.unwrap(), [Outcome::Done]);
+        assert_eq!(rig.consume(&queue).await, ["behind its key"]);
+        let all = ["acked", "dead", "delayed", "leased", "behind its key", "not loaded"];
+        for (target, expected) in [(SeekTarget::Snapshot(9), &all[1..]), (SeekTarget::Time(0), &all[..])] {
+            rig.broker.seek(&queue, target).await.unwrap();
+            assert_eq!(rig.consume(&queue).await, expected);
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_entry_of_a_later_format_is_an_unsupported_version() {
+    let server = Server::start("");
+    let (rig, queue) = open_fixture(&server, "UPDATE landline.journal SET entry = set_byte(entry, 0, 200)").await;
+    assert!(rig.broker.stats(&queue).await.unwrap_err().is_unsupported_version());
+}

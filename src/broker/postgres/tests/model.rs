@@ -1,0 +1,90 @@
+//! Random operations against the reference model, and concurrent callers against the history checker.
+
+use conformance::{
+    account::{self, Account, Kinds, kinds},
+    ledger::{self, Plan},
+};
+use proptest::{prelude::*, test_runner::RngSeed};
+
+use super::{pair::Pair, *};
+
+/// Chance per packet, in thousandths, that a connection breaks.
+const BREAKS: u32 = 8;
+
+#[derive(Debug, Clone)]
+enum Step {
+    Call(account::Step),
+    Trim,
+    Restart,
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    prop_oneof![2 * account::WEIGHT => account::step().prop_map(Step::Call), 3 => Just(Step::Trim), 1 => Just(Step::Restart)]
+}
+
+async fn run(steps: Vec<Step>, kinds: Kinds) {
+    let mut rig = pair::Rig::new().await;
+    let mut account = Account::open(&mut rig, kinds, "x".into()).await;
+    for step in steps {
+        match step {
+            Step::Call(step) => account.take(&rig, step).await,
+            Step::Trim => _ = maintenance::round(&rig.broker.nodes[0].node).await.unwrap(),
+            Step::Restart => {
+                rig.broker = Pair::open(rig.broker.url.clone(), &rig.clock).await;
+                account.attach(&rig);
+            }
+        }
+        account.check(&rig).await;
+    }
+    account.drain(&rig).await;
+}
+
+fn config() -> ProptestConfig {
+    let rng_seed = RngSeed::Fixed(std::env::var("LANDLINE_TEST_SEED").map_or(1, |seed| seed.parse().unwrap()));
+    ProptestConfig { cases: 16, rng_seed, max_shrink_time: 30_000, failure_persistence: None, ..ProptestConfig::default() }
+}
+
+proptest! {
+    #![proptest_config(config())]
+
+    #[test]
+    fn two_nodes_follow_the_reference_model(steps in prop::collection::vec(step(), 1..120), kinds in kinds()) {
+        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(run(steps, kinds));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn competing_nodes_produce_a_valid_history() {
+    for seed in ledger::seeds() {
+        let url = empty_schema();
+        let mut rig = Rig::on(&url).await;
+        let other = rig.peer(&url).await.broker;
+        ledger::run(&mut rig, &[other], Plan::of(seed, 4, 100), seed, |_| {}).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn broken_connections_produce_a_valid_history() {
+    let server = Server::start("");
+    for seed in ledger::seeds() {
+        let proxies = [Proxy::start(server.port), Proxy::start(server.port)];
+        let [here, there] = proxies.each_ref().map(|proxy| format!("{}?schema=s{seed}", server::url(&[proxy.port])));
+        let mut rig = Rig::on(&here).await;
+        let other = rig.peer(&there).await.broker;
+        let disturb =
+            |on: bool| (0..).zip(&proxies).for_each(|(n, proxy)| proxy.break_at_random(seed ^ n, BREAKS * u32::from(on)));
+        ledger::run(&mut rig, &[other], Plan::of(seed, 4, 50), seed, disturb).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_behind_pgbouncer_produce_a_valid_history() {
+    let server = Server::start("");
+    let pooler = server.pgbouncer();
+    for seed in ledger::seeds().take(4) {
+        let url = format!("{}?schema=s{seed}", server::url(&[pooler.port]));
+        let mut rig = Rig::on(&url).await;
+        let other = rig.peer(&url).await.broker;
+        ledger::run(&mut rig, &[other], Plan::of(seed, 4, 50), seed, |_| {}).await;
+    }
+}

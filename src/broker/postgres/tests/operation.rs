@@ -1,0 +1,133 @@
+//! Starting, connecting, and reporting what is wrong with the server.
+
+use super::{certificates::Authority, *};
+
+const SUPERUSER: &str = "host all postgres 127.0.0.1/32 trust\n";
+
+async fn assert_refused(url: &str, reason: &str) {
+    assert_mentions(&refusal(url, Durability::default()).await, reason);
+}
+
+async fn assert_starts(url: &str) {
+    Postgres::open(url, Options::default()).await.unwrap();
+}
+
+#[tokio::test]
+async fn nodes_that_start_together_migrate_once() {
+    let server = Server::start("");
+    let url = server.url();
+    futures::future::join_all((0..6).map(|_| assert_starts(&url))).await;
+    assert_eq!(server.sql("SELECT count(*) FROM landline.migrations"), migrations::MIGRATIONS.len().to_string());
+}
+
+#[tokio::test]
+async fn a_newer_schema_is_an_unsupported_version() {
+    let server = Server::start("");
+    assert_starts(&server.url()).await;
+    server.sql("INSERT INTO landline.migrations VALUES (99)");
+    assert_refused(&server.url(), "unsupported version: the PostgreSQL schema landline has version 99").await;
+}
+
+#[tokio::test]
+async fn a_missing_privilege_is_reported_with_a_fix_that_works() {
+    let server = Server::start("");
+    server.sql("REVOKE CREATE ON DATABASE postgres FROM landline");
+    server.sql(refusal(&server.url(), Durability::default()).await.split_once("run ").unwrap().1);
+    assert_starts(&server.url()).await;
+}
+
+#[tokio::test]
+async fn another_isolation_level_is_reported_with_a_fix_that_works() {
+    let server = Server::start("default_transaction_isolation = 'repeatable read'");
+    server.sql(refusal(&server.url(), Durability::default()).await.split_once("run ").unwrap().1);
+    assert_starts(&server.url()).await;
+}
+
+#[tokio::test]
+async fn an_applications_schema_is_left_alone() {
+    let server = Server::start("");
+    server.sql("CREATE SCHEMA shop AUTHORIZATION landline CREATE TABLE migrations (version bigint)");
+    assert_refused(&format!("{}?schema=shop", server.url()), "contains other objects").await;
+}
+
+#[tokio::test]
+async fn a_password_file_is_read_again_for_new_connections() {
+    let mut server = Server::start("");
+    server.write("pg_hba.conf", format!("{SUPERUSER}host all all 127.0.0.1/32 scram-sha-256\n"));
+    server.restart();
+    assert_refused(&server.url().replace("secret", "secret2"), "password authentication failed for user \"landline\"").await;
+    let url =
+        format!("{}?password_file={}", server.url().replace(":secret", ""), server.write("password", "secret\r\n").display());
+    let rig = Rig::on(&url).await;
+    server.sql("ALTER ROLE landline PASSWORD 'rotated'");
+    server.write("password", "rotated\n");
+    rig.recovers_from(async || server.restart()).await;
+    rig.publish(&["m"]).await;
+}
+
+#[tokio::test]
+async fn each_sslmode_verifies_what_libpq_verifies() {
+    let (mut server, directory, authority) = (Server::start(""), tempfile::tempdir().unwrap(), Authority::new());
+    assert_refused(&format!("{}?sslmode=require", server.url()), "does not support TLS").await;
+    let files = authority.issue(directory.path(), "landline");
+    let (ca, other_ca) = (server.write("ca.pem", authority.pem()), server.write("other.pem", Authority::new().pem()));
+    server.write("server.crt", std::fs::read(&files.certificate).unwrap());
+    server.write("server.key", std::fs::read(&files.key).unwrap());
+    server.write("postgresql.auto.conf", "ssl = on\nssl_ca_file = 'ca.pem'\n");
+    server.write("pg_hba.conf", format!("{SUPERUSER}hostssl all all 127.0.0.1/32 cert\n"));
+    server.restart();
+
+    assert_refused(&server.url(), "requires a valid client certificate").await;
+    let url = format!("{}?sslcert={}&sslkey={}", server.url(), files.certificate.display(), files.key.display());
+    assert_starts(&url).await;
+    assert_refused(&format!("{url}&sslmode=disable"), "no encryption").await;
+    for mode in ["require", "verify-ca", "verify-full"] {
+        assert_starts(&format!("{url}&sslmode={mode}&sslrootcert={}", ca.display())).await;
+        assert_refused(&format!("{url}&sslmode={mode}&sslrootcert={}", other_ca.display()), "invalid peer certificate").await;
+    }
+    let renamed = format!("{url}&sslrootcert={}&host=other.invalid&hostaddr=127.0.0.1", ca.display());
+    assert_starts(&format!("{renamed}&sslmode=verify-ca")).await;
+    assert_refused(&format!("{renamed}&sslmode=verify-full"), "not valid for name").await;
+}
+
+#[tokio::test]
+async fn a_server_without_fsync_is_a_risk_or_an_error() {
+    let server = Server::start("");
+    let guarantee = probe(&server.url(), Durability::default()).await.unwrap();
+    assert!(!guarantee.fsync);
+    assert_mentions(&guarantee.risks.concat(), "set fsync = on");
+    assert_mentions(&refusal(&server.url(), Durability::Fsync).await, "fsync = off");
+    assert_eq!(server.sql("SELECT to_regnamespace('landline') IS NULL"), "t");
+}
+
+#[tokio::test]
+async fn confirmed_writes_survive_a_crash_although_the_server_commits_asynchronously() {
+    let mut server = Server::start("synchronous_commit = off\nwal_writer_delay = 10s");
+    let mut rig = Rig::on(&server.url()).await;
+    let queue = rig.queue(1, |config| config.exactly_once = true).await;
+    rig.publish(&["acked", "leased", "waiting"]).await;
+    let leased = rig.pull(&queue, 2).await;
+    rig.ack(&queue, &leased[..1]).await;
+    server.kill();
+    assert!(matches!(rig.try_publish("lost").await, Err(BrokerError::Unavailable(_))));
+    assert!(rig.broker.ready().await.is_err() && rig.broker.stats(&queue).await.is_err());
+    rig.recovers_from(async || server.restart()).await;
+    assert_eq!(rig.consume(&queue).await, ["waiting"]);
+    assert_eq!(rig.ack(&queue, &leased[1..]).await, [Outcome::Done]);
+    assert_eq!(rig.backlog(&queue).await, 0);
+}
+
+#[tokio::test]
+async fn a_server_that_stops_responding_fails_calls_and_is_used_again_later() {
+    let server = Server::start("");
+    let proxy = Proxy::start(server.port);
+    let rig = Rig::on(&server::url(&[proxy.port])).await;
+    proxy.swallow_answers(true);
+    assert!(matches!(soon(rig.try_publish("m")).await, Err(BrokerError::Unavailable(_))));
+    rig.recovers_from(async || {
+        proxy.swallow_answers(false);
+        proxy.cut();
+    })
+    .await;
+    rig.publish(&["m"]).await;
+}

@@ -1,0 +1,166 @@
+//! Two nodes behind one `Broker`, which take calls in turn. Each call is thus decided on state that was replayed.
+
+#[allow(clippy::duplicate_mod)]
+#[path = "../../conformance/promises.rs"]
+mod promises;
+
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+
+use super::*;
+
+pub type Rig = conformance::Rig<Pair>;
+
+impl Rig {
+    pub async fn new() -> Self {
+        Self::with_topic_retention(None).await
+    }
+
+    async fn with_topic_retention(retention_ms: Option<u64>) -> Self {
+        let clock = Arc::new(AtomicU64::new(START_MS));
+        Self::with_topic(Pair::open(empty_schema(), &clock).await, clock, retention_ms).await
+    }
+}
+
+pub struct Pair {
+    pub url: String,
+    pub nodes: [Arc<Postgres>; 2],
+    turn: AtomicUsize,
+    has_sessions: AtomicBool,
+}
+
+impl Pair {
+    pub async fn open(url: String, clock: &Arc<AtomicU64>) -> Arc<Self> {
+        let nodes = [open(&url, clock).await, open(&url, clock).await];
+        Arc::new(Self { url, nodes, turn: AtomicUsize::new(0), has_sessions: AtomicBool::new(false) })
+    }
+
+    fn next(&self) -> &Postgres {
+        &self.nodes[self.turn.fetch_add(1, Relaxed) % 2]
+    }
+
+    fn of(&self, session: &Session) -> &Postgres {
+        &self.nodes[session.id as usize % 2]
+    }
+
+    /// The suite expects flow control to be updated on return; another node updates it on its next read.
+    async fn synced<T>(&self, queue: &QueueRef, result: T) -> T {
+        if self.has_sessions.load(Relaxed) {
+            let _ = self.stats(queue).await;
+        }
+        result
+    }
+}
+
+#[async_trait]
+impl Broker for Pair {
+    async fn get(&self, kind: Kind, name: &str) -> Result<Option<Record>, BrokerError> {
+        self.next().get(kind, name).await
+    }
+
+    async fn list(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, BrokerError> {
+        self.next().list(kind, prefix, after, limit).await
+    }
+
+    async fn change(&self, change: Change) -> Result<u64, BrokerError> {
+        self.next().change(change).await
+    }
+
+    fn events(&self) -> broadcast::Receiver<Event> {
+        let merged = broadcast::Sender::new(1024);
+        for node in &self.nodes {
+            let (mut events, merged) = (node.events(), merged.clone());
+            tokio::spawn(async move {
+                while let Ok(event) = events.recv().await {
+                    let _ = merged.send(event);
+                }
+            });
+        }
+        merged.subscribe()
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.nodes[0].now_ms()
+    }
+
+    async fn ready(&self) -> Result<(), BrokerError> {
+        self.next().ready().await
+    }
+
+    async fn route(&self, topic: &TopicRef) -> Result<Route, BrokerError> {
+        self.nodes[0].route(topic).await
+    }
+
+    async fn append(&self, append: Append) -> Result<Appended, BrokerError> {
+        self.next().append(append).await
+    }
+
+    fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {
+        self.has_sessions.store(true, Relaxed);
+        self.of(session).attach(queue, session);
+    }
+
+    fn detach(&self, queue: &QueueRef, session: &Arc<Session>) {
+        self.of(session).detach(queue, session);
+    }
+
+    fn rest(&self, queue: &QueueRef, session: &Arc<Session>) {
+        self.of(session).rest(queue, session);
+    }
+
+    async fn touch(&self, queue: &QueueRef) -> Result<(), BrokerError> {
+        self.next().touch(queue).await
+    }
+
+    async fn lease(&self, request: LeaseRequest) -> Result<Vec<Leased>, BrokerError> {
+        self.of(&request.session).lease(request).await
+    }
+
+    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
+        self.synced(queue, self.next().acknowledge(queue, tokens).await).await
+    }
+
+    async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
+        self.next().ack_order(queue, tokens).await
+    }
+
+    async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, BrokerError> {
+        self.synced(queue, self.next().modify_deadlines(queue, changes).await).await
+    }
+
+    async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), BrokerError> {
+        self.synced(queue, self.next().release(queue, tokens).await).await
+    }
+
+    async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), BrokerError> {
+        self.next().seek_filtered(queue, target, filter).await
+    }
+
+    async fn take_dead_letters(&self, queue: &QueueRef, max: usize, hold: Duration) -> Result<Vec<DeadLetter>, BrokerError> {
+        self.next().take_dead_letters(queue, max, hold).await
+    }
+
+    async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), BrokerError> {
+        self.next().settle_dead_letters(queue, tokens, forwarded).await
+    }
+
+    /// Also checks that the replicas agree with each other and with the plain columns.
+    async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, BrokerError> {
+        let (one, other) = (self.nodes[0].stats(queue).await?, self.nodes[1].stats(queue).await?);
+        let expired_leases = Some(one.expired_leases.unwrap() + other.expired_leases.unwrap());
+        let last_active_ms = one.last_active_ms.max(other.last_active_ms);
+        let [one, other] = [one, other].map(|stats| QueueStats { expired_leases, last_active_ms, ..stats });
+        assert_eq!(one, other);
+        for quiet in self.nodes[0].quiet_stats(std::slice::from_ref(queue)).await?.into_values() {
+            assert_eq!(one, QueueStats { expired_leases, last_active_ms, ..quiet });
+        }
+        Ok(one)
+    }
+
+    async fn peek(&self, request: PeekRequest) -> Result<Peek, BrokerError> {
+        self.next().peek(request).await
+    }
+
+    async fn close(&self) {
+        tokio::join!(self.nodes[0].close(), self.nodes[1].close());
+    }
+}

@@ -1,0 +1,150 @@
+//! A primary with a real standby.
+
+use super::*;
+use crate::broker::{TopicConfig, conformance::tokens};
+
+const WAITING: &str = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+
+struct Cluster {
+    primary: Server,
+    standby: Server,
+    /// Carries the replication stream.
+    link: Proxy,
+}
+
+impl Cluster {
+    async fn start(synchronous: bool) -> Self {
+        // A server may be set up to hide warnings from clients.
+        let primary = Server::start("client_min_messages = error");
+        let (mut standby, link) = (primary.standby(), Proxy::start(primary.port));
+        standby.write(
+            "postgresql.auto.conf",
+            format!("primary_conninfo = 'host=127.0.0.1 port={} user=postgres application_name=b'", link.port),
+        );
+        standby.restart();
+        primary.set("fsync", "on");
+        primary.set("synchronous_standby_names", if synchronous { "ANY 1 (*)" } else { "" });
+        let streams = "SELECT state FROM pg_stat_replication WHERE application_name = 'b'";
+        eventually("the standby streams", async || primary.sql(streams) == "streaming").await;
+        Self { primary, standby, link }
+    }
+
+    fn url(&self) -> String {
+        server::url(&[self.standby.port, self.primary.port])
+    }
+
+    fn fail_over(&mut self) {
+        self.primary.kill();
+        self.standby.promote();
+    }
+
+    async fn waiting_commits(&self, count: usize) {
+        eventually("commits wait", async || self.primary.sql(&format!("SELECT count(*) {WAITING}")) == count.to_string()).await;
+    }
+
+    /// Cancels a call's commit while it waits for the standby.
+    async fn assert_unconfirmed<T: std::fmt::Debug>(&self, call: impl Future<Output = Result<T, BrokerError>>) {
+        let (result, _) = tokio::join!(call, async {
+            self.waiting_commits(1).await;
+            self.primary.sql(&format!("SELECT pg_cancel_backend(pid) {WAITING}"))
+        });
+        assert!(matches!(result, Err(BrokerError::Unavailable(_))), "{result:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_failover_to_a_synchronous_standby_loses_nothing() {
+    let mut cluster = Cluster::start(true).await;
+    assert_mentions(&refusal(&cluster.standby.url(), Durability::default()).await, "is a standby");
+    let mut rig = Rig::on(&cluster.url()).await;
+    assert_eq!(rig.broker.guarantee(), Some(Guarantee { fsync: true, replicas: 1, risks: Vec::new() }));
+    let queue = rig.queue(1, |config| config.exactly_once = true).await;
+    let before = rig.publish(&["acked", "leased", "waiting"]).await;
+    let leased = rig.pull(&queue, 2).await;
+    rig.ack(&queue, &leased[..1]).await;
+    rig.recovers_from(async || cluster.fail_over()).await;
+    assert!(rig.publish(&["later"]).await[0] > before[2]);
+    assert_eq!(rig.consume(&queue).await, ["waiting", "later"]);
+    assert_eq!(rig.ack(&queue, &leased[1..]).await, [Outcome::Done]);
+    assert_eq!(rig.backlog(&queue).await, 0);
+}
+
+#[tokio::test]
+async fn a_cancelled_commit_is_not_confirmed_and_neither_is_its_retry() {
+    let cluster = Cluster::start(true).await;
+    let mut rig = Rig::on(&cluster.url()).await;
+    let queue = rig.queue(1, |config| config.exactly_once = true).await;
+    rig.publish(&["m"]).await;
+    let tokens = tokens(&rig.pull(&queue, 1).await);
+    cluster.link.swallow_answers(true);
+    cluster.assert_unconfirmed(rig.try_publish("m")).await;
+    for _ in 0..2 {
+        cluster.assert_unconfirmed(rig.broker.acknowledge(&queue, &tokens)).await;
+        cluster.assert_unconfirmed(rig.broker.change(change(Kind::Schema, "s", Expect::Absent, true, Effect::None))).await;
+    }
+}
+
+/// A `NOTIFY`, or a lock on the message ids, in the publishing transaction would let only one of them wait.
+#[tokio::test]
+async fn commits_of_different_topics_wait_for_the_standby_concurrently() {
+    let cluster = Cluster::start(true).await;
+    let one = Rig::on(&cluster.url()).await;
+    let other = Rig { topic: TopicRef { channel: "p/other".into(), incarnation: 2 }, ..one.peer(&cluster.url()).await };
+    let effect = Effect::OpenTopic(TopicConfig { topic: other.topic.clone(), retention_ms: None });
+    other.broker.change(change(Kind::Topic, "other", Expect::Absent, true, effect)).await.unwrap();
+    cluster.link.swallow_answers(true);
+    let (first, second, ()) = tokio::join!(one.publish(&["a"]), other.publish(&["b"]), async {
+        cluster.waiting_commits(2).await;
+        cluster.primary.set("synchronous_standby_names", "");
+    });
+    assert_ne!(first, second);
+}
+
+#[tokio::test]
+async fn required_standbys_are_checked_at_every_write() {
+    let cluster = Cluster::start(true).await;
+    assert_mentions(&refusal(&cluster.url(), Durability::Replicas(2)).await, "waits for 1 standbys");
+    let rig = Rig::with_durability(&format!("{}?poll_ms=65000", cluster.url()), Durability::Replicas(1)).await;
+    rig.publish(&["m"]).await;
+    cluster.primary.set("synchronous_standby_names", "");
+    assert_mentions(&rig.try_publish("m").await.unwrap_err().to_string(), "waits for 0 standbys");
+    for (names, count) in [("a, b", 1), ("2 (a,b)", 2), ("first 3(a,b,c)", 3), ("ANY 2 (*)", 2), ("\"x 5 (y\"", 1)] {
+        cluster.primary.set("synchronous_standby_names", names);
+        assert_eq!(cluster.primary.sql("SELECT landline.synchronous_standbys()"), count.to_string());
+        assert_eq!(durability::synchronous_standbys(names), count);
+    }
+}
+
+#[tokio::test]
+async fn a_node_is_unavailable_while_its_synchronous_standby_is_missing() {
+    let mut cluster = Cluster::start(true).await;
+    let rig = Rig::on(&cluster.url()).await;
+    cluster.standby.kill();
+    eventually("the node notices", async || rig.broker.ready().await.is_err()).await;
+    assert_mentions(&rig.try_publish("m").await.unwrap_err().to_string(), "but 0 are connected");
+    rig.recovers_from(async || cluster.standby.restart()).await;
+    rig.publish(&["m"]).await;
+}
+
+#[tokio::test]
+async fn an_asynchronous_standby_is_reported_and_its_promotion_harms_no_later_message() {
+    let mut cluster = Cluster::start(false).await;
+    let mut rig = Rig::on(&cluster.url()).await;
+    assert_mentions(&rig.broker.guarantee().unwrap().risks.concat(), "a failover can lose confirmed messages");
+    let queue = rig.queue(1, |_| {}).await;
+    let replayed = format!("SELECT pg_last_wal_replay_lsn() >= '{}'", cluster.primary.sql("SELECT pg_current_wal_flush_lsn()"));
+    eventually("the standby has the queue", async || cluster.standby.sql(&replayed) == "t").await;
+    cluster.link.swallow_answers(true);
+    let lost_id = rig.publish(&["lost"]).await;
+    let lost = rig.pull(&queue, 1).await;
+    rig.recovers_from(async || cluster.fail_over()).await;
+
+    // Another node reuses the position, the journal version and the lease number that the first one has in memory.
+    rig.pass(1000);
+    let other = rig.peer(&cluster.url()).await;
+    assert_ne!(other.publish(&["kept"]).await, lost_id);
+    assert_eq!(other.texts(&queue, 1).await, ["kept"]);
+    rig.ack(&queue, &lost).await;
+    rig.pass(10_050);
+    assert_eq!(rig.consume(&queue).await, ["kept"]);
+}

@@ -1,0 +1,201 @@
+//! What is stored and for how long, and what reading it costs.
+
+use super::*;
+use crate::broker::Standing;
+
+const OLD_SNAPSHOT: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM landline.chunks, landline.journal";
+
+fn number(server: &Server, sql: &str) -> u64 {
+    server.sql(sql).parse().unwrap()
+}
+
+async fn assert_stored(rig: &Rig, server: &Server, chunks: u64) {
+    // The node's own round may hold the trim lock.
+    eventually(&format!("{chunks} chunks are stored"), async || {
+        rig.trim().await;
+        number(server, "SELECT count(*) FROM landline.chunks WHERE length(body) > 0") == chunks
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_chunk_is_kept_exactly_as_long_as_something_needs_it() {
+    let server = Server::start("");
+    let mut rig = Rig::on(&server.url()).await;
+    let (active, idle) = (rig.queue(1, |_| {}).await, rig.queue(2, |config| config.retention_ms = 600_000).await);
+    rig.publish(&["held by the idle queue"]).await;
+    rig.consume(&active).await;
+    rig.snapshot(9, &active).await;
+    rig.publish(&["held by the snapshot"]).await;
+    rig.retain_by_topic(3_600_000).await;
+    rig.publish(&["held by the topic"]).await;
+    rig.consume(&active).await;
+    assert_stored(&rig, &server, 3).await;
+    rig.pass(600_001 + maintenance::EXPIRY_GRACE_MS);
+    assert_stored(&rig, &server, 2).await;
+    remove(&rig, Kind::Snapshot, "snapshot9", Effect::DropSnapshot { snapshot: 9, topic: rig.topic.clone() }).await;
+    assert_stored(&rig, &server, 1).await;
+    rig.pass(3_000_000);
+    assert_stored(&rig, &server, 0).await;
+    rig.publish_filtered(&[("new", "")], vec![Target { queue: active.clone(), filtered: vec![0] }]).await;
+    assert_eq!(rig.backlog(&idle).await, 1);
+    assert_eq!(rig.texts(&idle, 5).await, ["new"]);
+
+    remove(&rig, Kind::Subscription, "s1", Effect::CloseQueue(active)).await;
+    remove(&rig, Kind::Subscription, "s2", Effect::CloseQueue(idle)).await;
+    remove(&rig, Kind::Topic, "topic", Effect::CloseTopic(rig.topic.clone())).await;
+    let tables = ["chunks", "exclusions", "journal", "queues", "retired_queues", "topics", "floors", "snapshots", "records"];
+    let rows = tables.map(|table| format!("(SELECT count(*) FROM landline.{table})")).join(" + ");
+    eventually("nothing is left", async || {
+        rig.trim().await;
+        number(&server, &format!("SELECT {rows}")) == 0
+    })
+    .await;
+}
+
+async fn remove(rig: &Rig, kind: Kind, name: &str, effect: Effect) {
+    let version = rig.broker.get(kind, name).await.unwrap().unwrap().version;
+    rig.broker.change(change(kind, name, Expect::Version(version), false, effect)).await.unwrap();
+}
+
+#[tokio::test]
+async fn disk_use_is_close_to_the_payload_for_ten_subscriptions() {
+    let server = Server::start("");
+    let mut rig = Rig::on(&server.url()).await;
+    for incarnation in 1..=10 {
+        rig.queue(incarnation, |_| {}).await;
+    }
+    let size =
+        "SELECT sum(pg_total_relation_size(oid)) FROM pg_class WHERE relnamespace = 'landline'::regnamespace AND relkind = 'r'";
+    let (before, payload) = (number(&server, size), "x".repeat(1000));
+    for _ in 0..50 {
+        rig.publish(&[payload.as_str(); 100]).await;
+    }
+    let (used, estimated) = (number(&server, size) - before, number(&server, "SELECT stored_bytes FROM landline.usage()"));
+    assert!(used < 6_000_000 && used.abs_diff(estimated) < used / 10, "{used} bytes used, {estimated} estimated");
+}
+
+#[tokio::test]
+async fn the_size_limit_stops_publishers_and_counts_what_an_old_snapshot_pins() {
+    let server = Server::start("");
+    let mut rig = Rig::on(&format!("{}?max_size=1MB", server.url())).await;
+    let queue = rig.queue(1, |_| {}).await;
+    let report = server.connect("landline").await;
+    report.batch_execute(OLD_SNAPSHOT).await.unwrap();
+    rig.publish(&["x".repeat(100_000).as_str(); 11]).await;
+    assert!(matches!(rig.try_publish("m").await, Err(BrokerError::Full(_))));
+    assert_eq!(rig.consume(&queue).await.len(), 11);
+    // Deleting does not wait for the reader, as dropping a partition would.
+    assert_stored(&rig, &server, 0).await;
+    assert!(matches!(rig.try_publish("m").await, Err(BrokerError::Full(_))));
+    assert!(rig.broker.node.usage.horizon_age.load(Relaxed) > 0);
+    drop(report);
+    eventually("publishing resumes", async || rig.try_publish("m").await.is_ok()).await;
+}
+
+/// Counts buffer accesses, which unlike time do not depend on the machine's load.
+#[tokio::test]
+async fn neither_an_old_snapshot_nor_plans_for_empty_tables_make_later_calls_costlier() {
+    let server = Server::start("autovacuum = off\nshared_preload_libraries = pg_stat_statements");
+    let mut rig = Rig::on(&server.url()).await;
+    let queue = rig.queue(1, |_| {}).await;
+    server.sql("CREATE EXTENSION pg_stat_statements; ANALYZE");
+    let report = server.connect("landline").await;
+    report.batch_execute(OLD_SNAPSHOT).await.unwrap();
+    let (payload, mut costs) = ("x".repeat(1000), Vec::new());
+    for _ in 0..8 {
+        server.sql("SELECT pg_stat_statements_reset()");
+        for _ in 0..100 {
+            rig.publish(&[&payload]).await;
+            rig.ack(&queue, &rig.pull(&queue, 1).await).await;
+        }
+        rig.trim().await;
+        let calls = "query ~ 'landline.(append|read_queue|write_queue|bodies)'";
+        costs.push(number(
+            &server,
+            &format!("SELECT sum(shared_blks_hit + shared_blks_read) FROM pg_stat_statements WHERE {calls}"),
+        ));
+    }
+    // The indexes gain a level during the first rounds. A new connection also reads the catalog, hence the minimum.
+    assert!(costs[6].min(costs[7]) * 10 < costs[3].max(costs[4]) * 12, "{costs:?}");
+    assert!(number(&server, "SELECT count(*) FROM landline.journal") < 800, "checkpoints bound the journal");
+}
+
+#[tokio::test]
+async fn a_backlog_is_counted_sought_and_snapshotted_without_being_loaded() {
+    let server = Server::start("");
+    let mut rig = Rig::on(&server.url()).await;
+    let (all, some) = (rig.queue(1, |_| {}).await, rig.queue(2, |_| {}).await);
+    for batch in 0..50 {
+        let target = Target { queue: some.clone(), filtered: (1..1000).collect() };
+        rig.publish_filtered(&[(format!("{batch:02}").as_str(), ""); 1000], vec![target]).await;
+        rig.pass(1);
+    }
+    rig.snapshot(8, &all).await;
+    rig.snapshot(9, &some).await;
+    for (queue, target, count, first) in [
+        (&all, SeekTarget::Time(START_MS + 30), 20_000, "30"),
+        (&some, SeekTarget::Time(START_MS + 30), 20, "30"),
+        (&some, SeekTarget::Snapshot(8), 50, "00"),
+        (&all, SeekTarget::Snapshot(9), 50, "00"),
+        (&all, SeekTarget::Snapshot(8), 50_000, "00"),
+    ] {
+        rig.broker.seek(queue, target).await.unwrap();
+        assert_eq!(rig.texts(queue, 1).await, [first]);
+        let stats = rig.broker.stats(queue).await.unwrap();
+        assert_eq!((stats.undelivered_messages, stats.backlog_bytes), (count, count * 36));
+        let view =
+            format!("SELECT messages, bytes, in_flight FROM landline.backlog WHERE subscription = 's{}'", queue.incarnation);
+        assert_eq!(server.sql(&view), format!("{count}|{}|1", count * 36));
+    }
+    assert!(number(&server, "SELECT sum(length(entry)) + sum(length(checkpoint)) FROM landline.journal") < 10_000);
+    let page = rig.broker.peek(PeekRequest { queue: all, from: 998, max_messages: 4, max_bytes: u64::MAX }).await.unwrap();
+    assert!(page.messages.iter().map(|seen| (seen.sequence, seen.standing)).eq((998..1002).map(|at| (at, Standing::Waiting))));
+    assert_eq!(page.next, Some(1002));
+}
+
+#[tokio::test]
+async fn stragglers_keep_checkpoints_small_and_are_redelivered_by_another_node() {
+    let server = Server::start("");
+    let mut rig = Rig::on(&server.url()).await;
+    let queue = rig.queue(1, |config| config.ordered = true).await;
+    let names: Vec<String> = (0..40).map(|batch| batch.to_string()).collect();
+    for name in &names {
+        rig.publish_keyed(&[(name.as_str(), name.as_str()); 1000]).await;
+        rig.ack(&queue, &rig.pull(&queue, 1000).await[..999]).await;
+    }
+    assert!(number(&server, "SELECT max(length(checkpoint)) FROM landline.journal") < 100_000);
+    rig.trim().await;
+    rig.pass(10_050);
+    assert_eq!(rig.peer(&server.url()).await.consume(&queue).await, names);
+    assert_eq!(rig.backlog(&queue).await, 0);
+}
+
+#[tokio::test]
+async fn the_outbox_floor_never_passes_an_open_transaction() {
+    let server = Server::start("");
+    let rig = Rig::on(&server.url()).await;
+    let publish = "SELECT landline.publish('projects/p/topics/t', 'm')";
+    let slow = server.connect("landline").await;
+    slow.batch_execute(&format!("BEGIN; {publish}")).await.unwrap();
+    server.sql(&format!("{publish} FROM generate_series(1, 9); DELETE FROM landline.outbox"));
+    for _ in 0..3 {
+        rig.trim().await;
+    }
+    slow.batch_execute("COMMIT").await.unwrap();
+    rig.trim().await;
+    assert_eq!(rig.broker.node.rows(&[]).await.unwrap().len(), 1);
+    server.sql("DELETE FROM landline.outbox");
+    eventually("the floor rises", async || number(&server, "SELECT id FROM landline.outbox_floor") == 10).await;
+}
+
+#[tokio::test]
+async fn idle_queues_report_statistics_without_their_replicas() {
+    let mut rig = Rig::new().await;
+    let (waiting, busy) = (rig.queue(1, |_| {}).await, rig.queue(2, |_| {}).await);
+    rig.publish(&["m"]).await;
+    let empty = rig.queue(3, |config| config.retain_acked = true).await;
+    rig.pull(&busy, 1).await;
+    let expected = HashMap::from([(1, rig.broker.stats(&waiting).await.unwrap()), (3, rig.broker.stats(&empty).await.unwrap())]);
+    assert_eq!(rig.broker.quiet_stats(&[waiting, busy, empty]).await.unwrap(), expected);
+}

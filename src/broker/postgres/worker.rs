@@ -1,0 +1,360 @@
+//! The task that serves one queue on one node. It keeps one transaction in flight; calls that arrive meanwhile share the next.
+//!
+//! A node that is alone on a queue decides first and writes on the condition that the journal has not moved. Once it sees
+//! another node's entry it takes the queue's lock before deciding, so competing nodes take turns instead of retrying. A replica
+//! whose write failed or has an unknown outcome is discarded and loaded again.
+
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+
+use tokio::{sync::mpsc::UnboundedReceiver, time::Instant};
+
+use super::{
+    calls::{Call, Mailbox, Message},
+    catalog,
+    connection::Connection,
+    journal,
+    log::Header,
+    node::Node,
+    notifications::Subject,
+    replica::Replica,
+    sessions::Sessions,
+    step::{self, Step},
+};
+use crate::{
+    broker::{BrokerError, Effect, Event, QueueRef},
+    model::meter::add,
+};
+
+const MAX_CALLS_PER_STEP: usize = 256;
+/// How long a queue counts as contended after another node has written to it.
+const CONTENTION: Duration = Duration::from_secs(2);
+/// For this long after a step, the replica is assumed to be current.
+const FRESHNESS: Duration = Duration::from_millis(250);
+/// The pause before work that no caller waits for is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// A worker without sessions, leases or calls ends after this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+
+pub struct Worker {
+    node: Arc<Node>,
+    queue: QueueRef,
+    mailbox: Mailbox,
+    replica: Option<Box<Replica>>,
+    sessions: Sessions,
+    calls: VecDeque<Call>,
+    /// Leases to release, as (session, lease number).
+    undelivered: Vec<(u64, u64)>,
+    /// The topic that hints are requested for.
+    watching: Option<u64>,
+    /// The end of the topic's log at the last read.
+    head: u64,
+    /// The same according to hints since then.
+    hinted_head: u64,
+    /// The journal probably has entries that the replica lacks.
+    behind: bool,
+    /// The replica was loaded from a checkpoint during this step.
+    reloaded: bool,
+    /// Waiting sessions may find messages once this step is over.
+    offer: bool,
+    active_ms: u64,
+    expired_leases: u64,
+    contended_until: Instant,
+    last_step: Instant,
+    last_call: Instant,
+}
+
+impl Worker {
+    pub fn new(node: Arc<Node>, queue: QueueRef, mailbox: Mailbox) -> Self {
+        let now = Instant::now();
+        Self {
+            node,
+            queue,
+            mailbox,
+            replica: None,
+            sessions: Sessions::default(),
+            calls: VecDeque::new(),
+            undelivered: Vec::new(),
+            watching: None,
+            head: 0,
+            hinted_head: 0,
+            behind: false,
+            reloaded: false,
+            offer: false,
+            active_ms: 0,
+            expired_leases: 0,
+            contended_until: now,
+            last_step: now,
+            last_call: now,
+        }
+    }
+
+    pub async fn run(mut self, mut inbox: UnboundedReceiver<Message>) {
+        let (node, id) = (self.node.clone(), self.queue.incarnation);
+        self.expired_leases = node.workers.expired_leases(id);
+        loop {
+            while let Ok(message) = inbox.try_recv() {
+                self.receive(message);
+            }
+            let wait = self.time_to_next_step();
+            if wait.is_zero() {
+                // Boxed, so that an idle worker stays small.
+                Box::pin(self.step()).await;
+            } else if node.stop.is_cancelled() || (self.is_idle() && node.workers.retire(id, &inbox)) {
+                return;
+            } else {
+                tokio::select! {
+                    Some(message) = inbox.recv() => self.receive(message),
+                    () = tokio::time::sleep(wait.min(IDLE_TIMEOUT)) => {}
+                    () = node.stop.cancelled() => {}
+                }
+            }
+        }
+    }
+
+    fn time_to_next_step(&self) -> Duration {
+        let has_work = !self.undelivered.is_empty() || (self.behind && !self.sessions.is_empty());
+        match &self.replica {
+            _ if !self.calls.is_empty() => Duration::ZERO,
+            Some(_) if has_work => Duration::ZERO,
+            Some(replica) => replica.window.queue.next_due_ms().map_or(Duration::MAX, |due_ms| self.node.clock.until(due_ms)),
+            None if has_work => RETRY_DELAY.saturating_sub(self.last_step.elapsed()),
+            None => Duration::MAX,
+        }
+    }
+
+    fn is_idle(&self) -> bool {
+        // An expiring lease may produce a dead letter, which some node has to notice.
+        let has_leases = || self.replica.as_ref().is_some_and(|replica| replica.window.stats().outstanding_messages > 0);
+        self.sessions.is_empty() && self.last_call.elapsed() >= IDLE_TIMEOUT && !has_leases()
+    }
+
+    fn receive(&mut self, message: Message) {
+        match message {
+            Message::Call(call) => {
+                self.last_call = Instant::now();
+                self.calls.push_back(*call);
+            }
+            Message::Attach(session) => {
+                let id = session.id;
+                self.sessions.attach(session);
+                self.session_changed(id, true);
+            }
+            Message::Detach { session, at_ms } => {
+                self.active_ms = at_ms;
+                self.sessions.detach(session);
+                self.session_changed(session, false);
+                // It may have been woken for messages that it will not fetch.
+                self.wake_sessions();
+            }
+            Message::Rest(session) => {
+                self.sessions.stop_waiting(session);
+                self.wake_sessions();
+            }
+            Message::Undelivered { session, lease } => self.undelivered.push((session, lease)),
+            Message::Head(head) if head != self.head => {
+                self.hinted_head = head;
+                self.wake_sessions();
+            }
+            Message::Head(_) => {}
+            Message::Journal(stamp) => self.behind |= stamp != self.replica.as_ref().map(|replica| replica.revision.stamp),
+        }
+    }
+
+    fn session_changed(&mut self, session: u64, attached: bool) {
+        if let Some(replica) = &mut self.replica {
+            replica.window.queue.session(session, attached);
+        }
+        self.update_watch();
+    }
+
+    fn update_watch(&mut self) {
+        let topic = self.replica.as_ref().map(|replica| replica.state.config.topic.incarnation);
+        let topic = topic.filter(|_| !self.sessions.is_empty());
+        if std::mem::replace(&mut self.watching, topic) != topic {
+            self.node.workers.watch(self.queue.incarnation, topic);
+        }
+    }
+
+    fn wake_sessions(&mut self) {
+        if let Some(replica) = &self.replica {
+            self.sessions.offer(replica.available(self.head.max(self.hinted_head)));
+        }
+    }
+
+    fn next_calls(&mut self) -> Vec<Call> {
+        let shared = self.calls.iter().take(MAX_CALLS_PER_STEP).take_while(|call| !call.is_exclusive()).count();
+        let mut calls: Vec<Call> = self.calls.drain(..shared.max(1).min(self.calls.len())).collect();
+        calls.retain(|call| !matches!(call, Call::Lease(_, reply) if reply.is_abandoned()));
+        // Acks make room for leases, and statistics reflect both.
+        calls.sort_by_key(|call| (!matches!(call, Call::Settle(..)), matches!(call, Call::Stats(_))));
+        calls
+    }
+
+    async fn step(&mut self) {
+        let mut calls = self.next_calls();
+        let mut result = self.attempt(&mut calls).await;
+        if result == Err(BrokerError::Stale) {
+            add(&self.node.counters.conflicts, 1);
+            (self.replica, self.contended_until) = (None, Instant::now() + CONTENTION);
+            result = self.attempt(&mut calls).await;
+        }
+        self.last_step = Instant::now();
+        match &result {
+            Ok(()) => self.committed(&calls),
+            Err(error) => self.failed(error),
+        }
+        for mut call in calls {
+            if let Call::Lease(_, reply) = &mut call
+                && let Ok(grant) = &mut reply.value
+            {
+                grant.mailbox = Some(self.mailbox.clone());
+            }
+            call.finish(result.clone());
+        }
+    }
+
+    /// Fails with [`BrokerError::Stale`] if another node wrote first.
+    async fn attempt(&mut self, calls: &mut [Call]) -> Result<(), BrokerError> {
+        let node = self.node.clone();
+        let contended = self.contended_until > Instant::now();
+        let connection = node.database.get().await?;
+        let headers = match calls {
+            [Call::Change(change, reply)] => {
+                let written = catalog::begin_change(&connection, change).await;
+                reply.value = written.as_ref().map(|written| written.version).map_err(Clone::clone);
+                let Ok(written) = written else { return Ok(()) };
+                if let (Some(start), Effect::OpenQueue(config)) = (written.queue_start, &change.effect) {
+                    self.head = start.messages.cast_unsigned();
+                    self.install(Replica::new(config.clone(), written.version, start, node.clock.now_ms()));
+                    Vec::new()
+                } else {
+                    self.read(&connection, 0, true).await?
+                }
+            }
+            [Call::Seek(..)] => {
+                connection.begin("SELECT pg_advisory_xact_lock_shared(landline.lock_key('trim', 0))").await?;
+                self.read(&connection, 0, true).await?
+            }
+            _ => self.catch_up(&connection, calls, contended).await?,
+        };
+        let replica = self.replica.as_deref_mut().ok_or(BrokerError::Gone)?;
+        let now_ms = node.clock.now_ms();
+        if calls.iter().any(Call::is_use) || !self.sessions.is_empty() {
+            self.active_ms = now_ms;
+        }
+        let mut step = Step::new(replica, &connection, self.head, headers, now_ms);
+        step.release(&self.undelivered);
+        step.decide(calls, self.sessions.waiting(), self.active_ms, self.expired_leases).await?;
+        let (head, expired_leases, started) = (step.head(), step.expired_leases, Instant::now());
+        if let Some(revision) = step.commit(self.active_ms).await? {
+            node.counters.committed(&node.counters.journal_commits, started.into_std());
+            node.notifications.post(Subject::Queue(self.queue.incarnation), revision.stamp);
+        }
+        self.offer |= std::mem::replace(&mut self.head, head) != head;
+        if expired_leases > 0 {
+            self.expired_leases += expired_leases;
+            node.workers.set_expired_leases(self.queue.incarnation, self.expired_leases);
+        }
+        self.undelivered.clear();
+        Ok(())
+    }
+
+    /// Updates the replica as far as ordinary calls require, taking the lock if another node is likely to write.
+    async fn catch_up(&mut self, connection: &Connection, calls: &[Call], contended: bool) -> Result<Vec<Header>, BrokerError> {
+        let Some(replica) = &self.replica else { return self.read(connection, step::demand(calls), contended).await };
+        let (seen, wanted) = (replica.revision, step::demand(calls).saturating_sub(replica.window.fresh()));
+        self.offer |= replica.window.is_full() && calls.iter().all(|call| !matches!(call, Call::Lease(..)));
+        // Every node's timer fires at the same moment.
+        let timer = calls.is_empty() && replica.is_due(self.node.clock.now_ms());
+        let may_write = !calls.is_empty() || !self.undelivered.is_empty();
+        if timer || (contended && may_write) {
+            return self.read(connection, wanted, true).await;
+        }
+        // Settling always writes, and the write verifies that the replica was current.
+        let only_settles = may_write && calls.iter().all(|call| matches!(call, Call::Settle(..)));
+        if only_settles && !self.behind && self.last_step.elapsed() < FRESHNESS {
+            return Ok(Vec::new());
+        }
+        let headers = self.read(connection, wanted, false).await?;
+        let moved = self.replica.as_ref().is_some_and(|replica| replica.revision != seen);
+        if moved && may_write { self.read(connection, wanted, true).await } else { Ok(headers) }
+    }
+
+    /// Replays what other nodes wrote, and returns the headers of about `wanted` messages of the backlog.
+    async fn read(&mut self, connection: &Connection, wanted: u64, lock: bool) -> Result<Vec<Header>, BrokerError> {
+        let known = self.replica.as_ref().map(|replica| (replica.revision, replica.state.backlog.cursor()));
+        let (seen, cursor) = known.unwrap_or_default();
+        let update = journal::read(connection, self.queue.incarnation, seen, cursor, wanted, lock).await?;
+        (self.behind, self.hinted_head) = (false, 0);
+        if let Some(checkpoint) = &update.checkpoint {
+            self.install(Replica::restore(checkpoint)?);
+        }
+        let replica = self.replica.as_mut().ok_or(BrokerError::Gone)?;
+        update.entries.iter().try_for_each(|entry| replica.replay(entry))?;
+        replica.revision = update.revision;
+        if update.revision != seen {
+            replica.window.effects.wake.extend(replica.window.queue.sessions_with_offers());
+            if known.is_some() {
+                self.contended_until = Instant::now() + CONTENTION;
+            }
+        }
+        self.offer |= std::mem::replace(&mut self.head, update.head) != update.head;
+        self.active_ms = self.active_ms.max(update.streaming_ms);
+        Ok(update.headers)
+    }
+
+    fn install(&mut self, mut replica: Replica) {
+        self.sessions.ids().for_each(|session| replica.window.queue.session(session, true));
+        replica.window.queue.renew_offers(&mut replica.window.effects);
+        (self.replica, self.reloaded, self.offer) = (Some(Box::new(replica)), true, true);
+        // Hints start only now, so one more read covers what happened since this one.
+        self.behind = self.watching.is_none() && !self.sessions.is_empty();
+        self.update_watch();
+    }
+
+    /// Tells the sessions what the step changed for them.
+    fn committed(&mut self, calls: &[Call]) {
+        let Some(replica) = &mut self.replica else { return };
+        let mut effects = std::mem::take(&mut replica.window.effects);
+        for call in calls {
+            let Call::Lease(request, reply) = call else { continue };
+            let Ok(grant) = &reply.value else { continue };
+            match grant.selection.messages.len() {
+                0 if grant.incomplete => request.session.wake(),
+                0 => self.sessions.wait(grant.session),
+                count => {
+                    request.session.charge(count, grant.bytes);
+                    self.sessions.stop_waiting(grant.session);
+                    self.offer = true;
+                }
+            }
+        }
+        if std::mem::take(&mut self.reloaded) {
+            effects.credits.clear();
+            effects.dead = replica.window.stats().dead_letters > 0;
+            self.sessions.recount(Some(&replica.window.queue));
+        }
+        self.sessions.apply(&effects);
+        if std::mem::take(&mut self.offer) || effects.available {
+            self.wake_sessions();
+        }
+        if effects.dead {
+            self.node.emit(Event::DeadLetters(self.queue.clone()));
+        }
+    }
+
+    fn failed(&mut self, error: &BrokerError) {
+        self.replica = None;
+        self.behind = *error != BrokerError::Gone;
+        if self.behind {
+            tracing::debug!(queue = &*self.queue.channel, %error, "a step failed");
+            // Taking the lock makes the next read wait for a commit that is still in flight.
+            self.contended_until = Instant::now() + CONTENTION;
+        } else {
+            self.undelivered.clear();
+            self.node.workers.set_expired_leases(self.queue.incarnation, 0);
+            self.sessions.recount(None);
+            self.sessions.offer(u64::MAX);
+        }
+    }
+}
