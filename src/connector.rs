@@ -160,6 +160,11 @@ impl Connector {
         connector.tasks.lock().push(forwarder.abort_handle());
         let janitor = tokio::spawn(janitor::run(Arc::downgrade(&connector)));
         connector.tasks.lock().push(janitor.abort_handle());
+        if let Some(outbox) = connector.broker.outbox() {
+            let relay = publish::outbox::run(Arc::downgrade(&connector), outbox);
+            let relay = tokio::spawn(connector.delivery.draining.clone().run_until_cancelled_owned(relay));
+            connector.tasks.lock().push(relay.abort_handle());
+        }
         Ok(connector)
     }
 

@@ -1,5 +1,7 @@
 //! Publishing: check the messages, find the queues that take them, append once.
 
+pub(super) mod outbox;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
