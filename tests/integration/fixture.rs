@@ -8,6 +8,7 @@ pub mod failure;
 pub mod message;
 pub mod node;
 pub mod ports;
+pub mod postgres;
 pub mod redis;
 pub mod replicated;
 pub mod rest;
@@ -32,6 +33,7 @@ pub use self::{
 };
 use self::{
     node::{Node, NodeSpec},
+    postgres::Postgres,
     redis::{Redis, RedisCluster, Sentinel},
 };
 
@@ -51,13 +53,20 @@ pub enum Backend {
     TwoNodes,
     /// Two servers on a Redis with a replica and a sentinel that lets it take over.
     Sentinel,
+    /// One node on PostgreSQL.
+    Postgres,
+    /// Two nodes on one PostgreSQL server; calls go to them in turn.
+    PostgresTwoNodes,
 }
 
 /// Makes one test a broker out of each `async fn name(backend: Backend)` of the module.
 #[macro_export]
 macro_rules! for_every_backend {
     ($($name:ident),+ $(,)?) => {
-        $crate::tests_on! { [embedded Embedded, redis Redis, redis_cluster RedisCluster, two_nodes TwoNodes] $($name)+ }
+        $crate::tests_on! {
+            [embedded Embedded, redis Redis, redis_cluster RedisCluster, two_nodes TwoNodes, postgres_two_nodes PostgresTwoNodes]
+            $($name)+
+        }
     };
 }
 
@@ -65,7 +74,7 @@ macro_rules! for_every_backend {
 #[macro_export]
 macro_rules! for_durable_backends {
     ($($name:ident),+ $(,)?) => {
-        $crate::tests_on! { [embedded Embedded, redis Redis] $($name)+ }
+        $crate::tests_on! { [embedded Embedded, redis Redis, postgres Postgres] $($name)+ }
     };
 }
 
@@ -81,7 +90,7 @@ macro_rules! for_one_backend {
 #[macro_export]
 macro_rules! for_two_nodes {
     ($($name:ident),+ $(,)?) => {
-        $crate::tests_on! { [two_nodes TwoNodes] $($name)+ }
+        $crate::tests_on! { [two_nodes TwoNodes, postgres_two_nodes PostgresTwoNodes] $($name)+ }
     };
 }
 
@@ -116,6 +125,7 @@ pub struct Fixture {
     pub redis: Option<Redis>,
     pub cluster: Option<RedisCluster>,
     pub sentinel: Option<Sentinel>,
+    pub postgres: Option<Postgres>,
     pub backend: Backend,
     pub folder: TempDir,
     /// The admin address of each server, where the settings ask for [`OWN_ADDRESS`].
@@ -157,6 +167,7 @@ impl Fixture {
             redis: None,
             cluster: None,
             sentinel: None,
+            postgres: None,
             backend,
             folder,
             admins: Vec::new(),
@@ -166,10 +177,12 @@ impl Fixture {
         let url = match backend {
             Backend::Embedded => format!("embedded:{}", path.join("data").display()),
             Backend::Redis | Backend::TwoNodes => fixture.redis.insert(Redis::start(&path)).url(),
+            Backend::Postgres | Backend::PostgresTwoNodes => fixture.postgres.insert(Postgres::start("")).url(),
             Backend::RedisCluster => fixture.cluster.insert(RedisCluster::start(&path)).url(),
             Backend::Sentinel => fixture.sentinel.insert(Sentinel::start(&path)).url(),
         };
-        for number in 0..if matches!(backend, Backend::TwoNodes | Backend::Sentinel) { 2 } else { 1 } {
+        for number in 0..if matches!(backend, Backend::TwoNodes | Backend::Sentinel | Backend::PostgresTwoNodes) { 2 } else { 1 }
+        {
             let mut env = vec![
                 ("CONNECTORS_GCP_BROKER_URL".to_owned(), url.clone()),
                 ("CONNECTORS_GCP_PORT".to_owned(), ports::reserve().to_string()),

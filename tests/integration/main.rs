@@ -33,6 +33,7 @@ mod nodes;
 mod ordering;
 mod outages;
 mod paging;
+mod postgresql;
 mod publishing;
 mod pushing;
 mod reclaiming;

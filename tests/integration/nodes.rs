@@ -248,7 +248,7 @@ async fn a_dead_node_blocks_nobody(backend: Backend) {
 /// or late.
 async fn clocks_that_differ_make_no_difference(backend: Backend) {
     let mut fixture = Fixture::start(backend).await;
-    let url = fixture.redis.as_ref().unwrap().url();
+    let url = fixture.postgres.as_ref().map_or_else(|| fixture.redis.as_ref().unwrap().url(), |postgres| postgres.url());
     for skew in ["+30s", "-30s"] {
         let env = [("BROKER_URL", url.clone()), ("PORT", ports::reserve().to_string()), ("ADMIN_ADDRESS", String::new())];
         let env = env.map(|(key, value)| (format!("CONNECTORS_GCP_{key}"), value)).into();

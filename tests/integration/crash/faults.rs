@@ -38,6 +38,7 @@ impl Fault {
             Backend::Redis => &[ServerKilled, ServerKilled, ServerStopped, RedisKilled, RedisFrozen],
             Backend::TwoNodes => &[ServerKilled, ServerKilled, ServerKilled, ServerStopped, AllServersKilled, RedisKilled],
             Backend::RedisCluster => &[ServerKilled, RedisKilled, RedisKilled],
+            Backend::Postgres | Backend::PostgresTwoNodes => &[ServerKilled, ServerKilled, ServerStopped, AllServersKilled],
             Backend::Sentinel => &[FailedOver, FailedOver, ServerKilled],
         };
         faults[rand::random_range(0..faults.len())]
