@@ -11,7 +11,7 @@ use crate::{
 };
 
 // One node each: the address is one.
-tests_on! { [embedded Embedded, redis Redis, redis_cluster RedisCluster]
+tests_on! { [embedded Embedded, redis Redis, redis_cluster RedisCluster, postgres Postgres]
     a_backlog_is_told_as_it_is
     what_happens_to_messages_is_counted
     pushes_are_counted_by_their_answer
@@ -187,7 +187,11 @@ async fn every_metric_is_in_the_table(backend: Backend) {
     let file = crate::manual::read("docs/metrics.md");
     let of_broker = |line: &str, what: &str| line.strip_prefix(what).map(|rest| rest.replace([' ', '`'], ""));
     let mut told: Vec<_> = scrape.text.lines().filter_map(|line| of_broker(line, "# TYPE landline_broker_")).collect();
-    let heading = if backend == Backend::Embedded { "## Embedded broker" } else { "## Redis broker" };
+    let heading = match backend {
+        Backend::Embedded => "## Embedded broker",
+        Backend::Postgres => "## PostgreSQL broker",
+        _ => "## Redis broker",
+    };
     let section = file.split_once(heading).and_then(|(_, rest)| rest.split("\n\n").nth(1)).unwrap_or_default();
     let rows = section.lines().filter_map(|row| of_broker(row, "| `landline_broker_"));
     let mut listed: Vec<_> = rows.map(|row| row.split('|').take(2).collect::<String>()).collect();

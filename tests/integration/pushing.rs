@@ -38,7 +38,7 @@ for_every_backend!(
 );
 // Each server pauses for itself, and another may try meanwhile.
 tests_on! {
-    [embedded Embedded, redis Redis, redis_cluster RedisCluster]
+    [embedded Embedded, redis Redis, redis_cluster RedisCluster, postgres Postgres]
     a_failed_push_is_repeated_after_a_pause_that_grows
 }
 for_one_backend!(
