@@ -119,7 +119,7 @@ enum Target {
 }
 
 impl Wanted {
-    /// Publish time that messages to come must have to be delivered; 0 for any.
+    /// The time of a seek to the future, which also purges what arrives before the seek takes effect; otherwise 0.
     fn floor(&self, now_ms: u64) -> u64 {
         if let Target::Time(time_ms) = self.target { Some(time_ms).filter(|t| *t > now_ms).unwrap_or(0).min(NEVER) } else { 0 }
     }

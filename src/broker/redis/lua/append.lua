@@ -23,7 +23,7 @@ end
 
 -- Takes a chunk into a queue. Its payload was written before.
 local function enqueue(q, e)
-    if q.detached or (e.ms < q.floor and not q.retain) then
+    if q.detached then
         redis.call('UNLINK', payload_key(q, e.payload))
         return
     end
@@ -32,13 +32,9 @@ local function enqueue(q, e)
     q.next_seq = c + e.n
     q.total = q.total + e.bytes
     q.stored = q.stored + e.n
-    if e.ms < q.floor then
-        put_mask(q, ':mk', c, '*')
-    else
-        q.unacked = q.unacked + e.n
-        q.bytes = q.bytes + e.bytes
-        q.available = true
-    end
+    q.unacked = q.unacked + e.n
+    q.bytes = q.bytes + e.bytes
+    q.available = true
     write_entry(q, c, e)
     by(q, e.ms + q.retention)
 end

@@ -69,8 +69,9 @@ local function fresh_queue(key, node)
     return q
 end
 
+-- `floor` is always written as 0: nodes of the first release drop messages that are published before that time.
 local function pack_state(q)
-    return struct.pack(QUEUE, q.next_seq, q.cur, q.skip, q.lease, q.barrier, q.floor, q.unacked, q.bytes, q.stored, q.out,
+    return struct.pack(QUEUE, q.next_seq, q.cur, q.skip, q.lease, q.barrier, 0, q.unacked, q.bytes, q.stored, q.out,
         q.total, q.op, q.due, q.told, q.waiting, q.redelivered, q.holes, q.masked, q.pinned, q.trim, q.last, q.used)
 end
 

@@ -168,7 +168,6 @@ local function seek_time(keys, args)
     q.trim = q.retain and 0 or q.cur
     q.lease = q.lease + 1
     q.barrier = q.lease + 1
-    q.floor = ms > q.now and ms or 0
     q.available = true
     q.due = q.now
     local head, ended, owners = finish(q, true)
@@ -317,7 +316,7 @@ local function catch_up(q, p, count, floor_ms)
     return #rows < count
 end
 
--- Carries out some of a plan. args: header, end of the survey, time that messages to come must have or 0, the plan's list. Answers
+-- Carries out some of a plan. args: header, end of the survey, time of a seek to the future or 0, the plan's list. Answers
 -- 1 when all of it is done, 0 when there is more to do, -1 when another seek has begun since or this one took too long.
 local function seek_part(keys, args)
     local q, err = open_at(keys[1], args[1])
@@ -372,7 +371,7 @@ local function seek_switch(keys, args)
         redis.call('HSET', q.key, 'sp', args[4])
         q.next_seq, q.total, q.stored, q.unacked, q.bytes, q.masked = p.next_seq, p.total, p.stored, p.unacked, p.bytes, p.masked
         q.cur, q.skip, q.trim, q.holes, q.pinned = p.first, 0, p.first, p.first, 0
-        q.used, q.floor = q.now, tonumber(args[3])
+        q.used = q.now
         q.lease = q.lease + 1
         q.barrier = q.lease + 1
         q.available = true
