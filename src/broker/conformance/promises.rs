@@ -448,15 +448,46 @@ async fn retention_that_begins_later_brings_nothing_back_from_before() {
 }
 
 #[tokio::test]
-async fn a_seek_into_the_future_purges_what_comes_before() {
+async fn a_seek_to_the_future_purges_only_what_is_retained_at_that_moment() {
+    for retain_acked in [false, true] {
+        let mut rig = Rig::new().await;
+        let queue = rig.queue(1, |c| c.retain_acked = retain_acked).await;
+        rig.publish(&["old"]).await;
+        rig.broker.seek(&queue, SeekTarget::Time(START_MS + 5000)).await.unwrap();
+        rig.publish(&["early"]).await;
+        rig.pass(5000);
+        rig.publish(&["late"]).await;
+        assert_eq!(rig.texts(&queue, 5).await, ["early", "late"]);
+    }
+}
+
+#[tokio::test]
+async fn backoff_ends_when_the_retry_policy_is_removed() {
+    let mut rig = Rig::new().await;
+    let with_policy = |c: &mut crate::broker::QueueConfig| (c.ordered, c.retry) = (true, retry(600_000, 600_000));
+    let queue = rig.queue(1, with_policy).await;
+    rig.publish_keyed(&[("keyed", "k"), ("plain", "")]).await;
+    rig.modify(&queue, &rig.pull(&queue, 2).await, 0).await;
+    rig.queue(1, with_policy).await;
+    assert!(rig.pull(&queue, 2).await.is_empty(), "an update that keeps the policy keeps the backoff");
+    rig.queue(1, |c| c.ordered = true).await;
+    let mut texts = rig.texts(&queue, 2).await;
+    texts.sort();
+    assert_eq!(texts, ["keyed", "plain"]);
+}
+
+#[tokio::test]
+async fn a_detached_queue_reports_how_long_it_has_been_idle() {
     let mut rig = Rig::new().await;
     let queue = rig.queue(1, |_| {}).await;
-    rig.publish(&["old"]).await;
-    rig.broker.seek(&queue, SeekTarget::Time(START_MS + 5000)).await.unwrap();
-    rig.publish(&["early"]).await;
-    rig.pass(5000);
-    rig.publish(&["late"]).await;
-    assert_eq!(rig.texts(&queue, 5).await, ["late"]);
+    let record = rig.broker.list(Kind::Subscription, "", "", 1).await.unwrap().remove(0);
+    let detach =
+        change(Kind::Subscription, &record.name, Expect::Version(record.version), true, Effect::DetachQueue(queue.clone()));
+    rig.broker.change(detach).await.unwrap();
+    for _ in 0..2 {
+        rig.pass(86_400_000);
+        assert_eq!(rig.broker.stats(&queue).await.unwrap().last_active_ms, START_MS);
+    }
 }
 
 #[tokio::test]
@@ -658,16 +689,18 @@ async fn a_snapshot_misses_nothing_that_is_published_meanwhile() {
 }
 
 #[tokio::test]
-async fn a_seek_into_the_future_purges_what_comes_meanwhile() {
+async fn a_seek_to_the_future_takes_effect_at_one_point_among_concurrent_publishes() {
     let mut rig = Rig::with_topic_retention(Some(3_600_000)).await;
     for n in 1..=10 {
         let queue = rig.queue(n, |_| {}).await;
-        publish_during(&rig, "early", rig.broker.seek(&queue, SeekTarget::Time(START_MS + 5000))).await.0.unwrap();
-        assert_eq!(rig.texts(&queue, 5).await, [""; 0]);
+        rig.publish(&["before"]).await;
+        let (sought, during) = publish_during(&rig, "during", rig.broker.seek(&queue, SeekTarget::Time(START_MS + 5000))).await;
+        sought.unwrap();
+        rig.publish(&["after"]).await;
+        let mut delivered = drain(&rig, &queue).await;
+        assert_eq!(delivered.pop().as_deref(), Some("after"));
+        assert!(during.ends_with(&delivered), "{delivered:?} of {during:?}");
     }
-    rig.pass(5000);
-    rig.publish(&["late"]).await;
-    assert_eq!(rig.texts(&rig.config(1).queue, 5).await, ["late"]);
 }
 
 #[tokio::test]

@@ -83,13 +83,23 @@ local function put_back_dead(q, places)
     bulk('ZREM', q.key .. ':dd', places)
 end
 
+-- Makes every delayed message and blocked ordering key due now.
+local function cancel_backoffs(q)
+    for _, key in ipairs({ q.key .. ':dl', q.key .. ':kb' }) do
+        local scored = {}
+        for at, member in ipairs(redis.call('ZRANGE', key, 0, -1)) do scored[2 * at - 1], scored[2 * at] = q.now, member end
+        bulk('ZADD', key, scored)
+    end
+    q.due = q.now
+end
+
 -- args: header, ordered, exactly once, retry min, retry max, attempts, retention, retain acked, topic key, subscription name
 local function open_queue(keys, args)
     local set_ms, node = struct.unpack('<i8c4', args[1])
     local q, err = open_at(keys[1], args[1])
-    local retained = false
+    local retained, had_retry_policy = false, false
     if q then
-        retained = q.retain
+        retained, had_retry_policy = q.retain, q.retry_min ~= INFINITE
     else
         if redis.call('EXISTS', keys[1]) == 1 then return err end
         local now = clock(set_ms)
@@ -102,6 +112,7 @@ local function open_queue(keys, args)
     q.ordered, q.once, q.retry_min, q.retry_max = args[2] == '1', args[3] == '1', tonumber(args[4]), tonumber(args[5])
     q.max_attempts, q.retention, q.retain = tonumber(args[6]), tonumber(args[7]), args[8] == '1'
     write_config(q)
+    if had_retry_policy and q.retry_min == INFINITE then cancel_backoffs(q) end
     q.used = q.now
     advance(q)
     -- What was acknowledged and kept is kept no longer; what was not kept does not come back when the next one is.
