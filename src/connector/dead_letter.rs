@@ -21,6 +21,7 @@ use super::{Connector, Error, SubscriptionEntry, record};
 use crate::{
     broker::{BrokerError, DeadLetter, Event, Kind},
     model::{EncodedMessage, Subscription, SubscriptionName, TopicName},
+    retry::Backoff,
     rules::dead_letter,
 };
 
@@ -39,6 +40,9 @@ const REVIEW: Duration = Duration::from_secs(300);
 const PAGE: usize = 500;
 /// A subscription whose letters can't be forwarded is reported this often.
 const COMPLAINT: Duration = Duration::from_secs(60);
+/// The longest time that a seek waits for dead letters: longer than a failed node can hold them.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(HOLD.as_secs() + 5);
+const FLUSH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(500));
 
 /// Counts of dead letters since the start of this node.
 #[derive(Debug, Default)]
@@ -214,6 +218,31 @@ impl Connector {
                 Err(error) => return Ended::Later(error),
             }
         }
+    }
+
+    /// Forwards the pending dead letters before a seek, which would treat them as backlog.
+    pub(super) async fn flush_dead_letters(&self, name: &SubscriptionName) -> Result<(), Error> {
+        let (deadline, mut backoff) = (Instant::now() + FLUSH_TIMEOUT, FLUSH_BACKOFF);
+        // Each batch counts for at least one, so that consumers that keep failing cannot delay the seek indefinitely.
+        let mut pending = self.backlog(name).await?.dead_letters;
+        while pending > 0 {
+            if Instant::now() >= deadline {
+                return Err(Error::Unavailable(format!("{pending} dead letters of {name} must be forwarded before a seek")));
+            }
+            match self.forward_some(name).await {
+                Ok(Some(_)) => pending -= 1,
+                // Another task or node is forwarding them.
+                Ok(None) => backoff.wait().await,
+                // A seek is how operators free space, so it must not fail for lack of it.
+                Err(Error::Full(_)) => {
+                    tracing::warn!(subscription = %name, pending, "the broker is full: the seek treats pending dead letters as backlog");
+                    break;
+                }
+                Err(error) => return Err(error),
+            }
+            pending = pending.min(self.backlog(name).await?.dead_letters);
+        }
+        Ok(())
     }
 
     /// `None` when there was nothing to forward; otherwise why it went back to the subscription, if it did.

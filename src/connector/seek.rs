@@ -45,6 +45,9 @@ impl Connector {
             }
         };
         let filter = filter_of(&subscription)?.map(|filter| -> Filter { Arc::new(move |message| filter.matches(message)) });
+        if subscription.dead_letter_policy.is_some() {
+            self.flush_dead_letters(name).await?;
+        }
         let outcome = self.broker().seek_filtered(&queue_ref(&subscription), target, filter).await;
         match (outcome, target) {
             (Ok(()), _) => Ok(()),

@@ -1,6 +1,8 @@
 use super::*;
 use crate::{
     connector::{
+        SeekTo,
+        draft::Span,
         pull::Delivered,
         rig::{Rig, eventually, ids, texts},
     },
@@ -124,4 +126,28 @@ async fn dead_letters_left_by_another_node_are_found_at_the_start() {
     let other = rig.node("n2", |_| {}).await;
     let forwarded = other.pull(&watch, 1, Duration::from_secs(20)).await.unwrap().messages;
     assert_eq!(texts(&forwarded), ["poison"]);
+}
+
+#[tokio::test]
+async fn a_seek_first_forwards_pending_dead_letters_even_those_of_a_failed_node() {
+    let rig = Rig::new().await;
+    let dead = rig.topic("dead").await;
+    let sub = rig.subscription("sub", |s| s.dead_letter_policy = policy(&dead)).await;
+    let watch = rig.subscription_on("watch", "dead", |_| {}).await;
+    // Without the background forwarder, dead letters stay pending.
+    rig.connector.tasks.lock().iter().for_each(tokio::task::AbortHandle::abort);
+    for text in ["held", "pending"] {
+        rig.publish(&[text]).await;
+        exhaust(&rig, &sub).await;
+    }
+    let queue = rig.connector.subscription(&sub).await.unwrap().queue.clone();
+    assert_eq!(rig.connector.broker.take_dead_letters(&queue, 1, HOLD).await.unwrap().len(), 1);
+    let purge = rig.connector.seek(&sub, Some(SeekTo::Time(Span::seconds(4_000_000_000))));
+    let hold_expires = async {
+        eventually(|| async { rig.backlog(&watch).await == 1 }).await;
+        rig.pass(HOLD);
+    };
+    tokio::join!(purge, hold_expires).0.unwrap();
+    assert_eq!(rig.texts(&watch).await, ["pending", "held"]);
+    assert_eq!(rig.backlog(&sub).await, 0);
 }
