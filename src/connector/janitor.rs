@@ -113,7 +113,8 @@ impl Connector {
         let (queue, now_ms) = (queue_ref(subscription), self.broker().now_ms());
         let last_active_ms = match self.broker().stats(&queue).await {
             Ok(stats) => stats.last_active_ms,
-            Err(BrokerError::Gone) => return Ok(false),
+            // A broker that lost data reopens only attached queues. A detached subscription has no messages to lose.
+            Err(BrokerError::Gone) => return Ok(subscription.detached),
             Err(error) => return Err(error.into()),
         };
         if last_active_ms >= now_ms && !self.broker().capabilities().persists_idle_sessions {
