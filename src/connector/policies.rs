@@ -18,6 +18,7 @@ use crate::{
 const NO_POLICY: &[u8] = &[0x00, 0x20, 0x01];
 /// Members of one policy, as the public limits of access policies say.
 const MAX_MEMBERS: usize = 1500;
+const MAX_MEMBER_BYTES: usize = 1024;
 
 /// A policy and the resource it was set on.
 #[derive(Serialize, Deserialize)]
@@ -78,6 +79,10 @@ fn check_binding(binding: &Binding) -> Result<(), Error> {
         let roles = "roles/pubsub.admin, .editor, .viewer, .publisher or .subscriber; other roles are not known to this server";
         return Err(Error::argument("policy.bindings.role", format!("'{}'; it must be {roles}", clipped(&binding.role))));
     }
+    if let Some(member) = binding.members.iter().find(|member| member.len() > MAX_MEMBER_BYTES) {
+        let why = format!("'{}'; it must be at most {MAX_MEMBER_BYTES} bytes long", clipped(member));
+        return Err(Error::argument("policy.bindings.members", why));
+    }
     let known = |member: &str| {
         matches!(member, "allUsers" | "allAuthenticatedUsers")
             || ["user:", "serviceAccount:", "group:", "domain:", "principal://", "principalSet://", "deleted:"]
@@ -94,6 +99,21 @@ fn check_binding(binding: &Binding) -> Result<(), Error> {
         )),
         None => Ok(()),
     }
+}
+
+/// One binding for each role that has members, with each member once, in the order of first mention.
+fn without_duplicates(bindings: Vec<Binding>) -> Vec<Binding> {
+    let mut merged: Vec<Binding> = Vec::new();
+    for Binding { role, members } in bindings {
+        for member in members {
+            match merged.iter_mut().find(|binding| binding.role == role) {
+                Some(binding) if binding.members.contains(&member) => {}
+                Some(binding) => binding.members.push(member),
+                None => merged.push(Binding { role: role.clone(), members: vec![member] }),
+            }
+        }
+    }
+    merged
 }
 
 impl Connector {
@@ -143,8 +163,7 @@ impl Connector {
         let resource = Resource::parse(resource)?;
         if let Some(policy) = &mut policy {
             check(policy)?;
-            // A role that nobody has.
-            policy.bindings.retain(|binding| !binding.members.is_empty());
+            policy.bindings = without_duplicates(std::mem::take(&mut policy.bindings));
         }
         let incarnation = self.incarnation(&resource).await?.ok_or_else(|| Error::NotFound(resource.id.clone()))?;
         let mut tries = Tries::default();
@@ -176,5 +195,36 @@ impl Connector {
             return Err(Error::argument("permissions", format!("'{}' is not a permission of Pub/Sub", clipped(unknown))));
         }
         Ok(if self.incarnation(&resource).await?.is_some() { permissions } else { Vec::new() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::connector::rig::Rig;
+
+    #[test]
+    fn the_length_of_a_member_is_limited() {
+        let of_length = |bytes| Binding { role: "roles/pubsub.viewer".into(), members: vec![format!("{:a<bytes$}", "user:")] };
+        assert_eq!(check_binding(&of_length(1024)), Ok(()));
+        assert!(check_binding(&of_length(1025)).unwrap_err().to_string().contains("at most 1024 bytes"));
+    }
+
+    #[tokio::test]
+    async fn duplicate_roles_and_members_are_stored_once() {
+        let binding = |role: &str, members: &[&str]| Binding {
+            role: format!("roles/pubsub.{role}"),
+            members: members.iter().map(|name| format!("user:{name}@example.com")).collect(),
+        };
+        let (rig, topic) = (Rig::new().await, "projects/p1/topics/topic");
+        let bindings = vec![
+            binding("viewer", &["b", "a", "b"]),
+            binding("admin", &["a"]),
+            binding("editor", &[]),
+            binding("viewer", &["a", "c"]),
+        ];
+        let set = rig.connector.set_policy(topic, Some(AccessPolicy { version: 1, bindings }), &[]).await.unwrap();
+        assert_eq!(set.0.bindings, [binding("viewer", &["b", "a", "c"]), binding("admin", &["a"])]);
+        assert_eq!(rig.connector.get_policy(topic).await.unwrap(), set);
     }
 }
