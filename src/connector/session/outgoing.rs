@@ -8,13 +8,14 @@ use tokio::{sync::oneshot, time::Instant};
 
 use super::{
     StreamResponse,
+    grace::{self, Grace},
     shared::{Next, Shared, Unsent},
 };
 use crate::{
     broker::{BrokerError, LeaseRequest, Leased},
     connector::{
         Connector, Error,
-        channel::{Attached, Channel},
+        channel::{Attached, Channel, Held},
         meters::{Delivery, StreamGauge, StreamState},
         transforms::MAX_LEASED,
     },
@@ -37,6 +38,9 @@ pub(super) struct Outgoing {
     gauge: StreamGauge,
     /// The broker may wake this session for something to lease.
     hungry: bool,
+    grace: Grace,
+    /// Everything that was last leased is in its grace period.
+    yielding: bool,
     gone: u32,
     ended: bool,
     /// What the client said this stream is a part of.
@@ -56,7 +60,21 @@ impl Outgoing {
     ) -> Self {
         let attached = connector.delivery.attach(&channel.queue);
         let gauge = StreamGauge::open(channel.meter.clone());
-        Self { connector, channel, shared, limits, attached, gauge, hungry: false, gone: 0, ended: false, parent, _alive: alive }
+        Self {
+            connector,
+            channel,
+            shared,
+            limits,
+            attached,
+            gauge,
+            hungry: false,
+            grace: Grace::default(),
+            yielding: false,
+            gone: 0,
+            ended: false,
+            parent,
+            _alive: alive,
+        }
     }
 
     /// The responses. Asking for one says that the response before it is on its way.
@@ -89,6 +107,10 @@ impl Outgoing {
                     Err(error) => return self.end(Err(error)),
                 },
                 Next::Wait => {}
+            }
+            if std::mem::take(&mut self.yielding) {
+                let _ = tokio::time::timeout(grace::RETRY_INTERVAL, self.shared.changed.notified()).await;
+                continue;
             }
             tokio::select! {
                 () = self.attached.session.woken() => {}
@@ -132,10 +154,15 @@ impl Outgoing {
             max_inflight: self.connector.options.max_inflight_per_subscription,
             record_version: entry.lease_version(),
         };
+        let held_nothing = session.outstanding_messages() == 0;
         match self.connector.broker.lease(request).await {
             Ok(leased) => {
                 self.hungry |= leased.is_empty();
                 self.gauge.set(StreamState::Waiting);
+                if held_nothing && leased.is_empty() {
+                    self.grace = Grace::default();
+                }
+                let leased = self.release_own_redeliveries(leased, entry.subscription.enable_message_ordering).await?;
                 self.screen(leased).await
             }
             // Deleted, most likely: the incoming half looks it up and ends the stream.
@@ -156,6 +183,25 @@ impl Outgoing {
         }
     }
 
+    /// Leaves the messages in their grace period to other consumers, and returns the rest.
+    async fn release_own_redeliveries(&mut self, mut leased: Vec<Leased>, ordered: bool) -> Result<Vec<Leased>, Error> {
+        let withheld = self.grace.withhold(&mut leased, ordered);
+        if withheld.is_empty() {
+            return Ok(leased);
+        }
+        let (broker, queue) = (&self.connector.broker, &self.channel.queue);
+        let all: Vec<_> = withheld.iter().copied().chain(leased.iter().map(|leased| leased.token)).collect();
+        let mut held = Held::new(broker, self.connector.delivery.tasks.clone(), queue, all.iter().copied());
+        broker.rest(queue, &self.attached.session);
+        match broker.release(queue, &withheld).await {
+            // The next lease notices a deleted subscription.
+            Ok(()) | Err(BrokerError::Gone) => held.forget(&all),
+            Err(error) => return Err(error.into()),
+        }
+        self.yielding = leased.is_empty();
+        Ok(leased)
+    }
+
     /// What of leased messages is for the client.
     async fn screen(&self, leased: Vec<Leased>) -> Result<Vec<Leased>, Error> {
         let had_some = !leased.is_empty();
@@ -167,13 +213,14 @@ impl Outgoing {
         Ok(leased)
     }
 
-    fn respond(&self, mut leased: Vec<Leased>) -> StreamResponse {
+    fn respond(&mut self, mut leased: Vec<Leased>) -> StreamResponse {
         let mut surplus = leased.split_off(flow_control::fitting(leased.iter().map(|l| l.message.len()), MAX_RESPONSE_BYTES));
         let carried = (!surplus.is_empty()).then(|| surplus.swap_remove(0));
         self.connector.delivery.release(&self.channel.queue, surplus.iter().map(|l| l.token).collect());
         let first_end_ms = leased.iter().map(|l| l.deadline_at_ms).min().unwrap_or_default();
         let left = Duration::from_millis(first_end_ms.saturating_sub(self.connector.broker.now_ms()));
-        let handed = leased.iter().map(|l| l.token).collect();
+        let handed: Vec<_> = leased.iter().map(|l| l.token).collect();
+        self.grace.record_delivery(&handed);
         self.shared.hand(Unsent { handed, carried, expires: Some(Instant::now() + left) });
         let bytes = leased.iter().map(|l| l.message.len() as u64).sum();
         self.channel.meter.sent(Delivery::StreamingPull, leased.len(), bytes);

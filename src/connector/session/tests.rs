@@ -514,3 +514,15 @@ async fn streams_of_one_client_share_the_messages() {
         assert_eq!(count, 2);
     }
 }
+
+#[tokio::test]
+async fn a_nacked_message_goes_to_another_consumer_instead_of_a_closing_stream() {
+    let rig = Rig::new().await;
+    let sub = rig.subscription("sub", |_| {}).await;
+    let mut closing = rig.open(&sub, |_| {}).await;
+    rig.publish(&["job"]).await;
+    let held = closing.next().await.messages;
+    rig.connector.modify_ack_deadline(&sub, &ids(&held), 0).await.unwrap();
+    assert_eq!(closing.ready(), None);
+    assert_eq!(rig.texts(&sub).await, ["job"]);
+}
