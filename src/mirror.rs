@@ -21,13 +21,12 @@ use std::{
 };
 
 use clap::Args;
-use config::{File, FileFormat, Source};
 use serde::Deserialize;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::progress::Progress;
-use crate::client::Target;
+use crate::{client::Target, text_file};
 
 /// Connections to the source, and to the destination, of all routes.
 const CONNECTIONS: usize = 2;
@@ -160,10 +159,8 @@ fn is_name(text: &str, collection: &str) -> bool {
 }
 
 fn read(path: &Path) -> Result<Vec<Route>, String> {
-    let text = std::fs::read_to_string(path).map_err(|e| e.to_string())?;
-    let table = File::from_str(&text, FileFormat::Yaml).collect().map_err(|e| e.to_string())?;
-    let routes: Routes = config::Value::from(table).try_deserialize().map_err(|e| e.to_string())?;
-    Ok(routes.routes)
+    let text = text_file::read(path).map_err(|e| e.to_string())?;
+    Ok(text_file::yaml::deserialize::<Routes>(&text)?.routes)
 }
 
 /// Copies until `stop`, then settles what the destination has confirmed and gives the rest back.

@@ -2,6 +2,7 @@
 //!
 //! Editors and shells on Windows write byte order marks, UTF-16 and CRLF line endings. Parsers get UTF-8 with `\n` only.
 
+pub(crate) mod scalar;
 pub(crate) mod yaml;
 
 use std::{

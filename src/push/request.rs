@@ -44,8 +44,8 @@ pub fn client(guard: Guard, ca_file: &Path) -> Result<reqwest::Client, String> {
     let mut own = Vec::new();
     if !ca_file.as_os_str().is_empty() {
         let wrong = |what: String| format!("PUSH_CA_FILE {}: {what}", ca_file.display());
-        let pem = std::fs::read(ca_file).map_err(|e| wrong(e.to_string()))?;
-        own = reqwest::Certificate::from_pem_bundle(&pem).map_err(|e| wrong(e.to_string()))?;
+        let pem = crate::text_file::read(ca_file).map_err(|e| wrong(e.to_string()))?;
+        own = reqwest::Certificate::from_pem_bundle(pem.as_bytes()).map_err(|e| wrong(e.to_string()))?;
         if own.is_empty() {
             return Err(wrong("there is no certificate in it".into()));
         }

@@ -1,19 +1,34 @@
 //! YAML, and JSON as part of it, with the place of everything.
 
-use std::{collections::HashMap, fmt};
+mod builder;
 
-use serde_json::{Map, Value};
-use yaml_rust2::{
-    Yaml,
-    parser::{Event, MarkedEventReceiver, Parser},
-    scanner::{Marker, TScalarStyle},
-};
+use std::fmt;
+
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::scalar::same_name;
+
+/// Where a text is invalid, and why.
+pub type Error = (Place, String);
+
+/// The parser's error for a tab after a colon, which YAML allows.
+const TAB_ERROR: &str = "':' must be followed by a valid YAML whitespace";
+/// Each such tab costs another pass over the text. This bounds the bytes read for them.
+const MAX_REPARSED_BYTES: usize = 256 << 20;
 
 /// A place in a text; both count from 1.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
     pub line: usize,
     pub column: usize,
+}
+
+impl Place {
+    fn offset_in(self, text: &str) -> usize {
+        let line: usize = text.split_inclusive('\n').take(self.line - 1).map(str::len).sum();
+        line + text[line..].chars().take(self.column - 1).map(char::len_utf8).sum::<usize>()
+    }
 }
 
 impl fmt::Display for Place {
@@ -31,35 +46,71 @@ pub struct Node {
 
 #[derive(Debug, Clone)]
 pub enum Content {
-    Scalar(Value),
+    /// The value by YAML's rules, and the text as written.
+    Scalar {
+        value: Value,
+        text: String,
+    },
     List(Vec<Node>),
     /// In the order of the text; each key with its place.
     Map(Vec<(String, Place, Node)>),
 }
 
 impl Node {
-    /// Reads a text that holds one document; an empty one is an empty map.
-    ///
-    /// # Errors
-    /// Where the text is wrong, and why.
-    pub fn read(text: &str) -> Result<Self, (Place, String)> {
-        let mut reader = Reader::default();
-        let text = with_whole_characters(text);
-        Parser::new_from_str(&text).load(&mut reader, true).map_err(|e| (place(*e.marker()), e.info().to_owned()))?;
-        if let Some(wrong) = reader.wrong {
-            return Err(wrong);
+    /// Reads the documents of a text, except empty ones.
+    pub fn documents(text: &str) -> Result<Vec<Self>, Error> {
+        let mut text = with_whole_characters(text);
+        for _ in 0..MAX_REPARSED_BYTES / text.len().max(1) {
+            match builder::build(&text) {
+                Err((place, why)) if why == TAB_ERROR => text.insert(place.offset_in(&text), ' '),
+                built => return built,
+            }
         }
-        Ok(reader.root.unwrap_or(Self { place: Place { line: 1, column: 1 }, content: Content::Map(Vec::new()) }))
+        builder::build(&text)
+    }
+
+    /// Reads a text as one document: the maps of several documents are joined, and their lists concatenated. An empty text
+    /// is an empty map.
+    pub fn read(text: &str) -> Result<Self, Error> {
+        let mut documents = Self::documents(text)?.into_iter();
+        let mut root =
+            documents.next().unwrap_or(Self { place: Place { line: 1, column: 1 }, content: Content::Map(Vec::new()) });
+        documents.try_for_each(|document| root.join(document))?;
+        Ok(root)
+    }
+
+    fn join(&mut self, later: Self) -> Result<(), Error> {
+        match (&mut self.content, later.content) {
+            (_, Content::Scalar { value: Value::Null, .. }) => {}
+            (Content::Scalar { value: Value::Null, .. }, content) => *self = Self { place: later.place, content },
+            (Content::List(items), Content::List(more)) => items.extend(more),
+            (Content::Map(entries), Content::Map(more)) => {
+                for (key, place, node) in more {
+                    match entries.iter_mut().find(|(known, ..)| *known == key) {
+                        Some((.., earlier)) => earlier.join(node)?,
+                        None => entries.push((key, place, node)),
+                    }
+                }
+            }
+            _ => return Err((later.place, format!("an earlier document already sets this, on line {}", self.place.line))),
+        }
+        Ok(())
+    }
+
+    pub fn is_null(&self) -> bool {
+        matches!(self.content, Content::Scalar { value: Value::Null, .. })
     }
 
     /// The same without places.
     pub fn value(&self) -> Value {
+        self.convert(|value, _| value.clone())
+    }
+
+    fn convert(&self, scalar: fn(&Value, &str) -> Value) -> Value {
         match &self.content {
-            Content::Scalar(value) => value.clone(),
-            Content::List(items) => items.iter().map(Self::value).collect(),
-            Content::Map(entries) => {
-                Value::Object(entries.iter().map(|(key, _, node)| (key.clone(), node.value())).collect::<Map<_, _>>())
-            }
+            Content::Scalar { value, text } => scalar(value, text),
+            Content::List(items) => items.iter().map(|item| item.convert(scalar)).collect(),
+            Content::Map(entries) => entries.iter().map(|(key, _, node)| (key.clone(), node.convert(scalar))).collect(),
         }
     }
 
@@ -90,9 +141,9 @@ impl Node {
         let mut node = self;
         for part in path.split(['.', '[']).map(|part| part.trim_end_matches(']').trim_matches('"')) {
             let next = match &node.content {
-                Content::Map(entries) => entries.iter().find(|(key, ..)| plain(key) == plain(part)).map(|(.., node)| node),
+                Content::Map(entries) => entries.iter().find(|(key, ..)| same_name(key, part)).map(|(.., node)| node),
                 Content::List(items) => part.parse::<usize>().ok().and_then(|at| items.get(at)),
-                Content::Scalar(_) => None,
+                Content::Scalar { .. } => None,
             };
             let Some(next) = next else { break };
             node = next;
@@ -103,7 +154,7 @@ impl Node {
     /// The place of a key anywhere below.
     pub fn find_key(&self, key: &str) -> Option<Place> {
         match &self.content {
-            Content::Scalar(_) => None,
+            Content::Scalar { .. } => None,
             Content::List(items) => items.iter().find_map(|item| item.find_key(key)),
             Content::Map(entries) => {
                 let here = entries.iter().find(|(known, ..)| known == key).map(|(_, place, _)| *place);
@@ -113,12 +164,11 @@ impl Node {
     }
 }
 
-fn plain(name: &str) -> String {
-    name.replace('_', "").to_lowercase()
-}
-
-fn place(marker: Marker) -> Place {
-    Place { line: marker.line(), column: marker.col() + 1 }
+/// Reads YAML or JSON into a type whose scalars are all strings. Each keeps the text that was written.
+pub fn deserialize<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+    let root = Node::read(text).map_err(|(place, why)| format!("{place}: {why}"))?;
+    let strings = root.convert(|value, text| if value.is_null() { Value::Null } else { text.into() });
+    serde_json::from_value(strings).map_err(|error| error.to_string())
 }
 
 /// JSON writes characters beyond the first plane as two escapes, which YAML does not know.
@@ -146,110 +196,6 @@ fn with_whole_characters(text: &str) -> String {
     whole + rest
 }
 
-/// A list or a map whose end was not seen yet.
-struct Open {
-    node: Node,
-    anchor: usize,
-    /// The key that a map has read and whose value comes next.
-    key: Option<(String, Place)>,
-}
-
-/// Puts the tree together.
-#[derive(Default)]
-struct Reader {
-    root: Option<Node>,
-    open: Vec<Open>,
-    anchors: HashMap<usize, Node>,
-    wrong: Option<(Place, String)>,
-}
-
-impl Reader {
-    fn begin(&mut self, marker: Marker, content: Content, anchor: usize) {
-        self.open.push(Open { node: Node { place: place(marker), content }, anchor, key: None });
-    }
-
-    fn end(&mut self) {
-        if let Some(Open { mut node, anchor, .. }) = self.open.pop() {
-            // The parser says where a map's first value is; it begins with the key.
-            if let Content::Map(entries) = &node.content
-                && let Some((_, first, _)) = entries.first()
-                && (first.line, first.column) < (node.place.line, node.place.column)
-            {
-                node.place = *first;
-            }
-            self.add(node, anchor);
-        }
-    }
-
-    fn refuse(&mut self, place: Place, why: impl Into<String>) {
-        self.wrong.get_or_insert((place, why.into()));
-    }
-
-    fn add(&mut self, node: Node, anchor: usize) {
-        if anchor > 0 {
-            self.anchors.insert(anchor, node.clone());
-        }
-        let Some(Open { node: parent, key, .. }) = self.open.last_mut() else {
-            if self.root.is_some() {
-                self.refuse(node.place, "a second document begins here; there must be one");
-            }
-            self.root.get_or_insert(node);
-            return;
-        };
-        match &mut parent.content {
-            Content::Scalar(_) => {}
-            Content::List(items) => items.push(node),
-            Content::Map(entries) => match key.take() {
-                Some((key, place)) => entries.push((key, place, node)),
-                None => {
-                    let text = match &node.content {
-                        Content::Scalar(Value::String(text)) => text.clone(),
-                        Content::Scalar(other) => other.to_string(),
-                        _ => return self.refuse(node.place, "a list or a map can't be a key"),
-                    };
-                    if entries.iter().any(|(known, ..)| *known == text) {
-                        return self.refuse(node.place, format!("{text} is here for the second time"));
-                    }
-                    *key = Some((text, node.place));
-                }
-            },
-        }
-    }
-}
-
-impl MarkedEventReceiver for Reader {
-    fn on_event(&mut self, event: Event, marker: Marker) {
-        match event {
-            Event::Scalar(text, style, anchor, tag) => {
-                // A tag such as !!str, or quotes, make text of anything.
-                let plain = style == TScalarStyle::Plain && tag.is_none();
-                let content = Content::Scalar(if plain { scalar(&text) } else { Value::String(text) });
-                self.add(Node { place: place(marker), content }, anchor);
-            }
-            Event::SequenceStart(anchor, _) => self.begin(marker, Content::List(Vec::new()), anchor),
-            Event::MappingStart(anchor, _) => self.begin(marker, Content::Map(Vec::new()), anchor),
-            Event::SequenceEnd | Event::MappingEnd => self.end(),
-            Event::Alias(anchor) => match self.anchors.get(&anchor).cloned() {
-                Some(node) => self.add(Node { place: place(marker), ..node }, 0),
-                None => self.refuse(place(marker), "the alias is of nothing that came before"),
-            },
-            Event::Nothing | Event::StreamStart | Event::StreamEnd | Event::DocumentStart | Event::DocumentEnd => {}
-        }
-    }
-}
-
-fn scalar(text: &str) -> Value {
-    match Yaml::from_str(text) {
-        Yaml::Null => Value::Null,
-        Yaml::Boolean(value) => Value::Bool(value),
-        Yaml::Integer(value) => Value::from(value),
-        Yaml::Real(number) => {
-            number.parse::<f64>().ok().and_then(serde_json::Number::from_f64).map_or(text.into(), Value::Number)
-        }
-        _ => Value::String(text.to_owned()),
-    }
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
@@ -275,11 +221,34 @@ mod tests {
     }
 
     #[test]
+    fn merge_keys_documents_and_tabs_are_accepted() {
+        let value = |text| Node::read(text).unwrap().value();
+        assert_eq!(
+            value("a: &a {x: 1, y: 1}\nb: &b {y: 2, z: 2}\nc: {<<: [*a, *b], x: 3}")["c"],
+            json!({"x": 3, "y": 1, "z": 2})
+        );
+        assert_eq!(value("---\na: [1]\nb:\n---\n---\na: [2]\nb: [3]\n---\n"), json!({"a": [1, 2], "b": [3]}));
+        assert_eq!(value("é:\t1\nb: 'x:\ty'\nc:\t\tword"), json!({"é": 1, "b": "x:\ty", "c": "word"}));
+        assert_eq!(deserialize::<Vec<String>>("[1.10, 007, true]").unwrap(), ["1.10", "007", "true"]);
+    }
+
+    #[test]
+    fn aliases_cannot_expand_without_bound() {
+        let mut text = format!("a0: &a0 {}\n", "x".repeat(10_000));
+        for level in 1..40 {
+            text += &format!("a{level}: &a{level} [*a{0}, *a{0}]\n", level - 1);
+        }
+        assert_eq!(Node::read(&text).unwrap_err().1, "the file expands to more than 128 MiB");
+    }
+
+    #[test]
     fn what_is_wrong_is_placed() {
         for (text, line, why) in [
             ("a: 1\nb: [", 2, ""),
-            ("a: 1\nb: 2\na: 3", 3, "second time"),
-            ("a: 1\n---\nb: 1", 3, "second document"),
+            ("a: 1\nb: 2\na: 3", 3, "duplicate key"),
+            ("a: 1\n---\na: 2", 3, "already sets this, on line 1"),
+            ("a:\n  <<: 1", 2, "must be followed by a map"),
+            (&"- ".repeat(100_000), 1, "more than 64 levels"),
             ("? [x]\n: 1", 1, "can't be a key"),
         ] {
             let (place, text) = Node::read(text).unwrap_err();
