@@ -6,6 +6,7 @@
 pub mod keys;
 mod preload;
 mod source;
+mod spelling;
 mod value;
 
 use std::{
@@ -149,18 +150,19 @@ pub fn load(
     environment: impl IntoIterator<Item = (String, String)>,
     overrides: &[String],
 ) -> Result<Loaded, Vec<Wrong>> {
+    let environment: Vec<_> = environment.into_iter().collect();
+    let home = environment.iter().find(|(name, value)| name == "HOME" && !value.is_empty()).map(|(_, value)| value.clone());
     let mut given = Vec::new();
     let mut wrong = Vec::new();
     if let Some(path) = file {
         source::file(path, &mut given, &mut wrong);
     }
-    let environment: Vec<_> = environment.into_iter().collect();
     source::environment(environment.clone(), &mut given);
     source::command_line(overrides, &mut given, &mut wrong);
 
     let mut loaded = Loaded { settings: Settings::default(), origins: vec![Origin::Default; keys::KEYS.len()] };
     for item in &given {
-        match loaded.take(item) {
+        match loaded.take(item, home.as_deref()) {
             Ok(()) => {}
             Err(error) => wrong.push(error),
         }
@@ -173,7 +175,7 @@ pub fn load(
 
 impl Loaded {
     /// Applies one given value.
-    fn take(&mut self, given: &Given) -> Result<(), Wrong> {
+    fn take(&mut self, given: &Given, home: Option<&str>) -> Result<(), Wrong> {
         let Some(index) = keys::KEYS.iter().position(|key| key.name == given.key) else {
             return Err(Wrong(source::unknown(given)));
         };
@@ -181,8 +183,17 @@ impl Loaded {
         if given.origin == Origin::File && self.origins[index] == Origin::File {
             return Err(Wrong(format!("{}: given twice", given.place)));
         }
-        if !(key.set)(&mut self.settings, &given.value) {
-            return Err(Wrong(format!("{}={:?}: must be {}", given.place, shown(&given.key, &given.value), key.range)));
+        let wrong = |why: &str| Wrong(format!("{}={:?}: {why}", given.place, shown(&given.key, &given.value)));
+        let readings = spelling::readings(given, home).map_err(wrong)?;
+        let accepted = readings.iter().find_map(|reading| {
+            let mut settings = self.settings.clone();
+            (key.set)(&mut settings, reading).then_some(settings)
+        });
+        match accepted {
+            Some(settings) => self.settings = settings,
+            // Templates render an unset variable as an empty one.
+            None if readings[0].is_empty() && given.origin != Origin::CommandLine => return Ok(()),
+            None => return Err(wrong(&format!("must be {}", key.range))),
         }
         self.origins[index] = given.origin;
         Ok(())

@@ -2,12 +2,18 @@
 
 use std::path::Path;
 
-use config::{File, FileFormat, Map, Source, Value, ValueKind};
+use config::{File, FileFormat, Source, ValueKind};
+use serde_json::Value;
 
 use super::{
     Origin, Wrong,
     keys::{ENVIRONMENT_PREFIX, KEYS},
     shown,
+};
+use crate::text_file::{
+    self,
+    scalar::same_name,
+    yaml::{Content, Node, Place},
 };
 
 /// One value as it was given.
@@ -16,6 +22,8 @@ pub struct Given {
     /// The key as the table names it, if the table knows it.
     pub(super) key: String,
     pub(super) value: String,
+    /// How the file format reads an unquoted scalar, such as 1000000 for `1e6`.
+    pub(super) typed: Option<String>,
     pub(super) origin: Origin,
     /// Where it was given, and by what name, for errors.
     pub(super) place: String,
@@ -32,7 +40,7 @@ pub(super) fn environment(variables: impl IntoIterator<Item = (String, String)>,
     variables.sort();
     for (name, value) in variables {
         if let Some(key) = name.strip_prefix(ENVIRONMENT_PREFIX) {
-            given.push(Given { key: key.to_owned(), value, origin: Origin::Environment, place: name.clone() });
+            given.push(Given { key: canonical(key), value, typed: None, origin: Origin::Environment, place: name.clone() });
         } else if let Some(number) = name.strip_prefix(PRELOAD_ALIAS).and_then(|number| number.parse().ok()) {
             projects.push((number, name, value));
         }
@@ -48,7 +56,7 @@ pub(super) fn environment(variables: impl IntoIterator<Item = (String, String)>,
         values.push(value);
     }
     let (value, place) = (values.join(";"), places.join("+"));
-    given.push(Given { key: "PRELOAD".into(), value, origin: Origin::Environment, place });
+    given.push(Given { key: "PRELOAD".into(), value, typed: None, origin: Origin::Environment, place });
 }
 
 /// `KEY=VALUE` texts; the key may carry the environment's prefix and be in any case.
@@ -59,35 +67,56 @@ pub(super) fn command_line(overrides: &[String], given: &mut Vec<Given>, wrong: 
             continue;
         };
         let place = format!("--set {key}");
-        given.push(Given { key: canonical(key), value: value.to_owned(), origin: Origin::CommandLine, place });
+        given.push(Given { key: canonical(key), value: value.to_owned(), typed: None, origin: Origin::CommandLine, place });
     }
 }
 
 /// Values of a YAML or TOML file.
 pub(super) fn file(path: &Path, given: &mut Vec<Given>, wrong: &mut Vec<Wrong>) {
-    let shown_path = path.display();
-    let extension = path.extension().and_then(|e| e.to_str()).unwrap_or_default().to_ascii_lowercase();
-    let format = match extension.as_str() {
-        "yaml" | "yml" => FileFormat::Yaml,
-        "toml" => FileFormat::Toml,
-        _ => {
-            wrong.push(Wrong(format!("{shown_path}: the name must end in .yaml, .yml or .toml")));
-            return;
-        }
-    };
-    let table = crate::text_file::read(path).map_err(|e| e.to_string());
-    match table.and_then(|text| parse(&text, format)) {
-        Ok(table) => flatten(&shown_path.to_string(), "", table, given, wrong),
-        Err(error) => wrong.push(Wrong(format!("{shown_path}: {}", one_line(&error)))),
+    let shown_path = path.display().to_string();
+    match parse(path).as_ref().map(Node::entries) {
+        Ok(Some(entries)) => flatten(&shown_path, "", entries, given, wrong),
+        Ok(None) => wrong.push(Wrong(format!("{shown_path}: must be a map of settings, such as `port: 8085`"))),
+        Err(error) => wrong.push(Wrong(format!("{shown_path}: {}", one_line(error)))),
     }
 }
 
-fn parse(text: &str, format: FileFormat) -> Result<Map<String, Value>, String> {
-    // A file of comments alone is empty, and the YAML reader wants a mapping.
-    if text.lines().all(|line| line.trim().is_empty() || line.trim_start().starts_with('#')) {
-        return Ok(Map::new());
+fn parse(path: &Path) -> Result<Node, String> {
+    let yaml = |text: &str| Node::read(text).map_err(|(place, why)| format!("{place}: {why}"));
+    let toml = |text: &str| {
+        let table = File::from_str(text, FileFormat::Toml).collect().map_err(|error| error.to_string());
+        table.map(|table| toml_node(text, "", ValueKind::Table(table)))
+    };
+    let text = text_file::read(path).map_err(|error| error.to_string())?;
+    match path.extension().map(|extension| extension.to_string_lossy().to_lowercase()).as_deref() {
+        Some("yaml" | "yml") => yaml(&text),
+        Some("toml") => toml(&text),
+        // Standard input, or a pipe such as /dev/fd/63.
+        None => toml(&text).or_else(|_| yaml(&text)),
+        Some(_) => Err("the name must end in .yaml, .yml or .toml".into()),
     }
-    File::from_str(text, format).collect().map_err(|e| e.to_string())
+}
+
+/// Converts the value of the key `name` in a TOML file.
+fn toml_node(source: &str, name: &str, kind: ValueKind) -> Node {
+    let place = Place::default();
+    let content = match kind {
+        ValueKind::Table(table) => {
+            let mut entries: Vec<_> =
+                table.into_iter().map(|(key, value)| (key.clone(), place, toml_node(source, &key, value.kind))).collect();
+            entries.sort_by(|a, b| a.0.cmp(&b.0));
+            Content::Map(entries)
+        }
+        ValueKind::Array(items) => Content::List(items.into_iter().map(|item| toml_node(source, name, item.kind)).collect()),
+        ValueKind::Float(number) => {
+            // The parser drops the spelling, which matters where the setting is a string: `1.10` is not `1.1`.
+            let lines = source.lines().filter_map(|line| line.split('#').next()).filter(|line| line.contains(name));
+            let written = lines.flat_map(|line| line.split(['=', ' ', '\t', ',', '}'])).find(|word| word.parse() == Ok(number));
+            Content::Scalar { value: number.to_string().into(), text: written.map_or_else(|| number.to_string(), str::to_owned) }
+        }
+        scalar => Content::Scalar { value: scalar.to_string().into(), text: scalar.to_string() },
+    };
+    Node { place, content }
 }
 
 fn one_line(text: &str) -> String {
@@ -95,41 +124,38 @@ fn one_line(text: &str) -> String {
 }
 
 /// Nested tables join their names with `_`, so `connectors.gcp.port` is `CONNECTORS_GCP_PORT` and thus `PORT`.
-fn flatten(file: &str, outer: &str, table: Map<String, Value>, given: &mut Vec<Given>, wrong: &mut Vec<Wrong>) {
-    let mut items: Vec<_> = table.into_iter().collect();
-    items.sort_by(|a, b| a.0.cmp(&b.0));
-    for (name, value) in items {
-        let name = if outer.is_empty() { name } else { format!("{outer}_{name}") };
-        match value.kind {
-            ValueKind::Table(inner) => flatten(file, &name, inner, given, wrong),
-            kind => match plain(kind) {
-                Some(value) => {
-                    let place = format!("{file}: {name}");
-                    given.push(Given { key: canonical(&name), value, origin: Origin::File, place });
-                }
-                None => wrong.push(Wrong(format!("{file}: {name}: must be a number, a text, a flag or a list of them"))),
-            },
+fn flatten(file: &str, outer: &str, entries: &[(String, Place, Node)], given: &mut Vec<Given>, wrong: &mut Vec<Wrong>) {
+    for (name, _, node) in entries {
+        let name = if outer.is_empty() { name.clone() } else { format!("{outer}_{name}") };
+        if let Some(inner) = node.entries() {
+            flatten(file, &name, inner, given, wrong);
+        } else if let Some(value) = plain(node) {
+            let typed = match node.value() {
+                Value::String(text) => Some(text),
+                other => other.as_f64().map(|number| number.to_string()),
+            };
+            given.push(Given { key: canonical(&name), value, typed, origin: Origin::File, place: format!("{file}: {name}") });
+        } else {
+            wrong.push(Wrong(format!("{file}: {name}: must be a number, a string, a boolean or a list of them")));
         }
     }
 }
 
 /// A scalar as text; a list joined with semicolons.
-fn plain(kind: ValueKind) -> Option<String> {
-    match kind {
-        ValueKind::Nil => Some(String::new()),
-        ValueKind::Table(_) => None,
-        ValueKind::Array(items) => {
-            let items: Option<Vec<_>> = items.into_iter().map(|item| plain(item.kind)).collect();
-            items.map(|items| items.join(";"))
-        }
-        scalar => Some(scalar.to_string()),
+fn plain(node: &Node) -> Option<String> {
+    match &node.content {
+        Content::Scalar { value: Value::Null, .. } => Some(String::new()),
+        Content::Scalar { text, .. } => Some(text.clone()),
+        Content::List(items) => Some(items.iter().map(plain).collect::<Option<Vec<_>>>()?.join(";")),
+        Content::Map(_) => None,
     }
 }
 
 /// The table's spelling of a key.
 fn canonical(name: &str) -> String {
-    let name = name.to_ascii_uppercase().replace('-', "_");
-    name.strip_prefix(ENVIRONMENT_PREFIX).map_or(name.clone(), str::to_owned)
+    let name = name.trim().to_ascii_uppercase().replace(['-', '.'], "_");
+    let name = name.strip_prefix(ENVIRONMENT_PREFIX).unwrap_or(&name);
+    KEYS.iter().map(|key| key.name).find(|known| same_name(known, name)).unwrap_or(name).to_owned()
 }
 
 /// The error for a key that the table does not know.

@@ -66,16 +66,16 @@ fn each_range_ends_where_it_says() {
         ("MAX_CONNECTIONS", &["1"], &["0"]),
         ("MAX_ACK_EXTENSION_SECONDS", &["0", "3600"], &["3601"]),
         ("MIN_ACK_EXTENSION_SECONDS", &["0", "10"], &["11"]),
-        ("NACK_BYPASSES_BACKOFF", &["true", "FALSE"], &["yes", "1", ""]),
-        ("EXACTLY_ONCE_SCOPE", &["cluster", "node"], &["both", "Node"]),
-        ("PUSH_INTERNAL_NETWORKS", &["allow", "deny"], &["", "true", "Allow"]),
+        ("NACK_BYPASSES_BACKOFF", &["true", "FALSE", "yes", "1"], &["maybe", "2", ""]),
+        ("EXACTLY_ONCE_SCOPE", &["cluster", "node", "Node"], &["both"]),
+        ("PUSH_INTERNAL_NETWORKS", &["allow", "deny", "Allow"], &["", "true"]),
         (
             "PUSH_ISSUER",
             &["", "http://landline:8085", "https://id.example/landline"],
             &["id.example", "https://", "https://id.example/", "ftp://x", "https:///x", "https://x?y"],
         ),
         ("LIMIT_TOPICS", &["0", "1000000"], &["-1", "1000001"]),
-        ("AUTH", &["", "off", "audit"], &["on", "Enforce"]),
+        ("AUTH", &["", "off", "audit", "Audit"], &["on", "true"]),
         ("AUTH_ADMINS", &["", "serviceAccount:a@b, user:c@d", "allAuthenticatedUsers"], &["a@b", "serviceAccount:"]),
         ("AUTH_OIDC_ISSUERS", &[""], &["example.com", "http://example.com"]),
         ("NODE_ID", &["", "node-1.a_b"], &["a b", "a/b", &"x".repeat(65)]),
@@ -236,7 +236,7 @@ fn headers_of_the_collector_are_pairs_that_are_never_shown() {
     let shown = set(&["OTLP_HEADERS=authorization=Basic aGk=, x-tenant=a", "OTLP_ENDPOINT=http://h:1"]).unwrap();
     assert_eq!(shown.settings.telemetry.headers[0], ("authorization".into(), "Basic aGk=".into()));
     assert!(shown.to_string().contains("authorization=***,x-tenant=***"), "{shown}");
-    for bad in ["authorization", "=word", "a b=word", "a=word\n"] {
+    for bad in ["authorization", "=word", "a b=word", "a=word\nb"] {
         let text = error(set(&[&format!("OTLP_HEADERS={bad}")]));
         assert!(text.contains("OTLP_HEADERS") && text.contains("must be") && !text.contains("word"), "{text}");
     }
