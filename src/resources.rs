@@ -4,10 +4,12 @@
 //! (`PRELOAD_FILE`). Everything goes through the API's own JSON shape, so that every check of the API applies.
 
 mod caller;
+mod coerce;
 mod compare;
 mod document;
 pub(crate) mod import;
 mod plan;
+mod rehearsal;
 mod text;
 
 pub use self::{

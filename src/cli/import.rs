@@ -5,28 +5,31 @@ use std::{io::Write, path::PathBuf};
 use clap::Args;
 
 use super::Error;
-use crate::resources::import::{Lists, convert, parse_policy, parse_rename, read_all, read_policy};
+use crate::resources::{
+    Kind,
+    import::{Lists, convert, parse_policy, parse_rename, read_all, read_policy},
+};
 
 /// Arguments of `landline import`.
 #[derive(Debug, Clone, Args)]
 pub struct Import {
-    /// Output of `gcloud pubsub topics list --format=json`; may be repeated
+    /// Output of `gcloud pubsub topics list` as YAML or JSON; may be repeated
     #[arg(long, value_name = "FILE", required = true)]
     topics: Vec<PathBuf>,
 
-    /// Output of `gcloud pubsub subscriptions list --format=json`; may be repeated
+    /// Output of `gcloud pubsub subscriptions list` as YAML or JSON; may be repeated
     #[arg(long, value_name = "FILE")]
     subscriptions: Vec<PathBuf>,
 
-    /// Output of `gcloud pubsub schemas list --view=full --format=json`, or `list-revisions` of one schema; may be repeated
+    /// Output of `gcloud pubsub schemas list --view=full` as YAML or JSON, or `list-revisions` of one schema; may be repeated
     #[arg(long, value_name = "FILE")]
     schemas: Vec<PathBuf>,
 
-    /// A resource's full name, and the output of its `get-iam-policy --format=json`; may be repeated
+    /// A resource's full name, and the output of its `get-iam-policy` as YAML or JSON; may be repeated
     #[arg(long, value_name = "RESOURCE=FILE", value_parser = parse_policy)]
     policy: Vec<(String, PathBuf)>,
 
-    /// Another name for a project; may be repeated
+    /// Rename a project; may be repeated
     #[arg(long, value_name = "OLD=NEW", value_parser = parse_rename)]
     project: Vec<(String, String)>,
 }
@@ -37,9 +40,9 @@ pub struct Import {
 /// When a list can't be read or the output can't be written.
 pub fn run(import: &Import) -> Result<(), Error> {
     let mut lists = Lists {
-        topics: read_all(&import.topics).map_err(Error::Import)?,
-        subscriptions: read_all(&import.subscriptions).map_err(Error::Import)?,
-        schemas: read_all(&import.schemas).map_err(Error::Import)?,
+        topics: read_all(Kind::Topic, &import.topics).map_err(Error::Import)?,
+        subscriptions: read_all(Kind::Subscription, &import.subscriptions).map_err(Error::Import)?,
+        schemas: read_all(Kind::Schema, &import.schemas).map_err(Error::Import)?,
         policies: Vec::new(),
     };
     for (resource, path) in &import.policy {

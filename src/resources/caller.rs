@@ -114,7 +114,7 @@ where
         let body = Body::new(body.map(Value::to_string).unwrap_or_default());
         let request = Request::builder().method(method).uri(uri).body(body).map_err(|e| local(e.to_string()))?;
         let Ok(answer) = tokio::time::timeout(TIMEOUT, self.rest.clone().call(request)).await else {
-            return Err(Failure { status: "UNAVAILABLE".into(), message: "there was no answer within a minute".into() });
+            return Err(Failure { status: "UNAVAILABLE".into(), message: "no response within 60 seconds".into() });
         };
         let Ok(answer) = answer;
         let code = answer.status();

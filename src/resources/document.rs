@@ -4,8 +4,12 @@ use std::{collections::BTreeMap, path::Path};
 
 use serde_json::{Map, Value, json};
 
+use super::coerce::coerce;
 use crate::api::{proto::rpc::bad_request::FieldViolation, rest::Shape};
-use crate::text_file::yaml::{Node, Place};
+use crate::text_file::{
+    self,
+    yaml::{Node, Place},
+};
 
 /// Fields that the service sets and shows; a file made from what it shows may have them, and they mean nothing.
 const SHOWN_ONLY: [&str; 7] = [
@@ -54,12 +58,22 @@ impl Kind {
         }
     }
 
+    /// The API's message for one of them.
+    pub(super) fn message_name(self) -> &'static str {
+        match self {
+            Self::Schema => "google.pubsub.v1.Schema",
+            Self::Topic => "google.pubsub.v1.Topic",
+            Self::Subscription => "google.pubsub.v1.Subscription",
+            Self::Policy => "google.iam.v1.Policy",
+        }
+    }
+
     /// The field that has the name.
     fn name_field(self) -> &'static str {
         if self == Self::Policy { "resource" } else { "name" }
     }
 
-    fn is_name(self, name: &str) -> bool {
+    pub(super) fn is_name(self, name: &str) -> bool {
         let parts: Vec<_> = name.split('/').collect();
         let collection = match self {
             Self::Policy => parts.get(2).is_some_and(|c| ["topics", "subscriptions", "snapshots", "schemas"].contains(c)),
@@ -105,7 +119,7 @@ impl Document {
     /// Everything that is wrong with it, each with its place, resource, field and value.
     pub fn read(path: &Path) -> Result<Self, Vec<String>> {
         let source = path.display().to_string();
-        let text = std::fs::read_to_string(path).map_err(|e| vec![format!("{source}: {e}")])?;
+        let text = text_file::read(path).map_err(|e| vec![format!("{source}: {e}")])?;
         Self::parse(&source, &text)
     }
 
@@ -115,25 +129,22 @@ impl Document {
     /// As [`read`](Self::read).
     pub fn parse(source: &str, text: &str) -> Result<Self, Vec<String>> {
         let root = Node::read(text).map_err(|(place, why)| vec![format!("{source}:{place}: {why}")])?;
-        let shapes = Shape::of([
-            "google.pubsub.v1.Schema",
-            "google.pubsub.v1.Topic",
-            "google.pubsub.v1.Subscription",
-            "google.iam.v1.Policy",
-        ]);
-        let shapes = shapes.map_err(|e| vec![e.to_string()])?;
+        let shapes = Shape::of(Kind::ALL.map(Kind::message_name)).map_err(|e| vec![e.to_string()])?;
         let mut reader = Reader { source, shapes, wrong: Vec::new(), seen: BTreeMap::new() };
         let mut document = Self::default();
         match root.entries() {
             None => reader.refuse(root.place, "must be a map with the lists schemas, topics, subscriptions and policies"),
             Some(lists) => {
-                for (key, place, _) in lists.iter().filter(|(key, ..)| Kind::ALL.iter().all(|kind| kind.list() != key)) {
-                    reader.refuse(*place, &format!("{key} is none of schemas, topics, subscriptions and policies"));
+                for (key, place, list) in lists {
+                    match Kind::ALL.into_iter().find(|kind| key.eq_ignore_ascii_case(kind.list())) {
+                        Some(kind) => document.resources.extend(reader.list(kind, list)),
+                        // As in a Compose file, such a key only holds anchors.
+                        None if key.starts_with("x-") => {}
+                        None => reader
+                            .refuse(*place, &format!("unknown key {key:?}; expected schemas, topics, subscriptions or policies")),
+                    }
                 }
-                for kind in Kind::ALL {
-                    let list = root.get(kind.list());
-                    document.resources.extend(list.into_iter().flat_map(|list| reader.list(kind, list)));
-                }
+                document.resources.sort_by_key(|resource| resource.kind);
             }
         }
         if reader.wrong.is_empty() { Ok(document) } else { Err(reader.wrong) }
@@ -163,7 +174,7 @@ impl Reader<'_> {
     }
 
     fn list(&mut self, kind: Kind, list: &Node) -> Vec<Resource> {
-        if list.value().is_null() {
+        if list.is_null() {
             return Vec::new();
         }
         match list.items() {
@@ -176,6 +187,9 @@ impl Reader<'_> {
     }
 
     fn resource(&mut self, kind: Kind, node: &Node) -> Option<Resource> {
+        let mut coerced = node.clone();
+        coerce(kind, &mut coerced);
+        let node = &coerced;
         let field = kind.name_field();
         let Some(name) = node.get(field).map(|name| name.value()) else {
             let why = format!("an item of {} has no {field}: {}", kind.list(), clipped(&node.value()));
@@ -185,11 +199,11 @@ impl Reader<'_> {
         let at = node.find(field);
         let Some(name) = name.as_str().filter(|name| kind.is_name(name)).map(str::to_owned) else {
             let like = if kind == Kind::Policy { "topics" } else { kind.list() };
-            self.refuse(at, &format!("{field}: {name} is no name like projects/PROJECT/{like}/ID"));
+            self.refuse(at, &format!("{field}: {name} is not a valid name; expected projects/PROJECT/{like}/ID"));
             return None;
         };
         if let Some(first) = self.seen.insert((kind, name.clone()), at) {
-            self.refuse(at, &format!("{name} is here for the second time, after line {}", first.line));
+            self.refuse(at, &format!("{name} is already defined on line {}", first.line));
             return None;
         }
         let place = format!("{}:{at}", self.source);
@@ -213,7 +227,10 @@ impl Reader<'_> {
                 continue;
             }
             if name == "detached" {
-                self.refuse(*place, &format!("{}: detached: a subscription can't be made detached", resource.name));
+                self.refuse(
+                    *place,
+                    &format!("{}: detached: a subscription cannot be detached by a resource file", resource.name),
+                );
             }
             let content = value.value();
             if content.is_null() && !CLEARABLE.contains(&name.as_str()) {
@@ -245,8 +262,10 @@ impl Reader<'_> {
         };
         let items = revisions.items().unwrap_or_default();
         if items.is_empty() || common.contains_key("definition") {
-            let why =
-                format!("{}: revisions must be a list of definitions, the oldest first, and stand for definition", resource.name);
+            let why = format!(
+                "{}: revisions must be a list of definitions, oldest first, and cannot be combined with definition",
+                resource.name
+            );
             self.refuse(revisions.place, &why);
         }
         for item in items {

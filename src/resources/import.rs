@@ -3,13 +3,16 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
     path::{Path, PathBuf},
 };
 
 use serde_json::{Map, Value, json};
 
-use crate::model::access::PermissionSet;
+use super::{Kind, coerce::coerce};
+use crate::{
+    model::access::PermissionSet,
+    text_file::{self, yaml::Node},
+};
 
 /// Fields of a topic that the server keeps.
 const TOPIC_FIELDS: [&str; 7] =
@@ -64,37 +67,48 @@ pub struct Lists {
     pub policies: Vec<(String, Map<String, Value>)>,
 }
 
-pub fn read_all(paths: &[PathBuf]) -> Result<Vec<Map<String, Value>>, String> {
+pub fn read_all(kind: Kind, paths: &[PathBuf]) -> Result<Vec<Map<String, Value>>, String> {
     let mut resources = Vec::new();
     for path in paths {
-        resources.extend(read(path).map_err(|why| format!("{}: {why}", path.display()))?);
+        resources.extend(read(kind, path).map_err(|why| format!("{}: {why}", path.display()))?);
     }
     Ok(resources)
 }
 
-fn read(path: &Path) -> Result<Vec<Map<String, Value>>, String> {
-    let text = fs::read_to_string(path).map_err(|e| e.to_string())?;
-    match serde_json::from_str(&text).map_err(|e| e.to_string())? {
-        Value::Array(items) => items
-            .into_iter()
-            .map(|item| match item {
-                Value::Object(resource) if resource.get("name").is_some_and(Value::is_string) => Ok(resource),
-                other => Err(format!("an item is no resource with a name: {other}")),
-            })
-            .collect(),
-        _ => Err("must be a list, as gcloud prints it with --format=json".into()),
+/// Reads gcloud's JSON list or YAML documents, a single resource, or the response of a REST list call.
+fn read(kind: Kind, path: &Path) -> Result<Vec<Map<String, Value>>, String> {
+    let text = text_file::read(path).map_err(|e| e.to_string())?;
+    let mut resources = Vec::new();
+    for document in Node::documents(&text).map_err(|(place, why)| format!("{place}: {why}"))? {
+        // REST returns `{}` for an empty list.
+        if document.entries().is_some_and(<[_]>::is_empty) {
+            continue;
+        }
+        if document.get("nextPageToken").is_some_and(|token| !token.is_null() && token.value() != "") {
+            eprintln!("warning: {}: this is one page of a longer list; pass the other pages too", path.display());
+        }
+        let list = document.get(kind.list()).unwrap_or(&document);
+        for mut item in list.items().unwrap_or(std::slice::from_ref(list)).iter().cloned() {
+            coerce(kind, &mut item);
+            match item.value() {
+                Value::Object(resource) if kind.is_name(self::text(&resource, "name")) => resources.push(resource),
+                _ => return Err(format!("{}: expected a resource named projects/PROJECT/{}/ID", item.place, kind.list())),
+            }
+        }
     }
+    Ok(resources)
 }
 
 pub fn read_policy(path: &Path) -> Result<Map<String, Value>, String> {
-    let text = fs::read_to_string(path).map_err(|e| e.to_string())?;
-    match serde_json::from_str(&text).map_err(|e| e.to_string())? {
+    let text = text_file::read(path).map_err(|e| e.to_string())?;
+    match Node::read(&text).map_err(|(place, why)| format!("{place}: {why}"))?.value() {
         Value::Object(policy)
-            if policy.keys().all(|key| ["bindings", "etag", "version", "auditConfigs"].contains(&key.as_str())) =>
+            if !text.trim().is_empty()
+                && policy.keys().all(|key| ["bindings", "etag", "version", "auditConfigs"].contains(&key.as_str())) =>
         {
             Ok(policy)
         }
-        _ => Err("must be a policy, as gcloud prints it with --format=json".into()),
+        _ => Err("must be a policy, as gcloud get-iam-policy prints it".into()),
     }
 }
 
@@ -277,6 +291,8 @@ fn text<'a>(resource: &'a Map<String, Value>, field: &str) -> &'a str {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn resources(list: Value) -> Vec<Map<String, Value>> {
@@ -341,12 +357,32 @@ mod tests {
     }
 
     #[test]
+    fn lists_are_read_as_gcloud_and_the_rest_api_print_them() {
+        let directory = tempfile::tempdir().unwrap();
+        let topics = json!([{"name": "projects/p/topics/one"}, {"name": "projects/p/topics/two"}]);
+        for (content, expected) in [
+            (topics.to_string(), &topics),
+            (json!({"topics": topics}).to_string(), &topics),
+            ("---\nname: projects/p/topics/one\n---\nname: projects/p/topics/two\n".into(), &topics),
+            ("{}".into(), &json!([])),
+        ] {
+            let path = directory.path().join("list");
+            fs::write(&path, &content).unwrap();
+            assert_eq!(json!(read_all(Kind::Topic, &[path]).unwrap()), *expected, "{content}");
+        }
+    }
+
+    #[test]
     fn a_file_that_is_no_list_of_resources_is_refused() {
         let folder = tempfile::tempdir().unwrap();
-        for (content, why) in [("{}", "must be a list"), ("[1]", "no resource with a name"), ("[", "EOF")] {
+        for (content, why) in [
+            ("name: projects/p/subscriptions/s", "1:1: expected a resource"),
+            ("[1]", "1:2: expected a resource"),
+            ("[", "while parsing"),
+        ] {
             let path = folder.path().join("list.json");
             fs::write(&path, content).unwrap();
-            let error = read_all(&[path]).unwrap_err().to_string();
+            let error = read_all(Kind::Topic, &[path]).unwrap_err();
             assert!(error.contains(why) && error.contains("list.json"), "{error}");
         }
     }

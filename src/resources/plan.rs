@@ -15,7 +15,7 @@ use super::{
 };
 
 /// Resources that are read, or changed, at a time.
-const CONCURRENCY: usize = 16;
+pub(super) const CONCURRENCY: usize = 16;
 
 /// What happens to a resource.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub struct Step {
     pub place: String,
     pub action: Action,
     pub changes: Vec<Change>,
-    calls: Vec<(Method, String, Option<Value>)>,
+    pub(super) calls: Vec<(Method, String, Option<Value>)>,
 }
 
 /// Everything there is to do, in order.
@@ -130,7 +130,7 @@ where
     };
     match resource.kind {
         Kind::Schema => {
-            let have = revisions(resource, caller).await?;
+            let have = revisions(&resource.name, caller).await?;
             Ok(schema(resource, &have).map(|(action, changes, calls)| step(action, changes, calls)))
         }
         Kind::Policy => {
@@ -182,11 +182,11 @@ fn policy(resource: &Resource, have: &Value) -> Value {
 }
 
 /// The definitions that a schema has, the oldest first.
-async fn revisions<S>(resource: &Resource, caller: &Caller<S>) -> Result<Vec<Value>, Failure>
+pub(super) async fn revisions<S>(schema: &str, caller: &Caller<S>) -> Result<Vec<Value>, Failure>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone,
 {
-    let mut found = match caller.list(&format!("{}:listRevisions?view=FULL", resource.name), "schemas").await {
+    let mut found = match caller.list(&format!("{schema}:listRevisions?view=FULL"), "schemas").await {
         Err(failure) if failure.is_not_found() => return Ok(Vec::new()),
         found => found?,
     };

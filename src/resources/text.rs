@@ -48,7 +48,11 @@ impl fmt::Display for Step {
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {} -> {}", self.field, shown(&self.old, &self.new), shown(&self.new, &self.old))?;
-        if self.fixed { write!(f, " (can't be changed: delete it and make it anew, or keep the old value)") } else { Ok(()) }
+        if self.fixed {
+            write!(f, " (can't be changed: delete and recreate the resource, or keep the old value)")
+        } else {
+            Ok(())
+        }
     }
 }
 

@@ -1,0 +1,124 @@
+//! Validates a plan by applying it to an empty server in this process.
+//!
+//! The API has no validate-only mode. The sandbox gets a copy of each existing resource that the plan changes or refers to, and
+//! then the plan's own requests, so that it reports the errors that the target would.
+
+use std::{collections::BTreeSet, convert::Infallible};
+
+use futures::{StreamExt, stream};
+use http::{Method, Request, Response};
+use serde_json::{Value, json};
+use tonic::body::Body;
+use tower::Service;
+
+use super::{
+    Action, Caller, Failure, Kind, Plan, Step,
+    plan::{CONCURRENCY, revisions},
+};
+
+/// Copies are attached to these, so that they need nothing else from the target.
+const PLACEHOLDER_TOPIC: &str = "projects/landline-rehearsal/topics/placeholder";
+const PLACEHOLDER_SUBSCRIPTION: &str = "projects/landline-rehearsal/subscriptions/placeholder";
+/// The fields in which a resource names another.
+const REFERENCES: [&str; 3] = ["/topic", "/deadLetterPolicy/deadLetterTopic", "/schemaSettings/schema"];
+
+impl Plan {
+    /// Returns the steps that would fail. Only reads from `target`.
+    pub(crate) async fn rehearse<T, S>(&self, target: &Caller<T>, sandbox: &Caller<S>) -> Result<(), Vec<(Step, Failure)>>
+    where
+        T: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone,
+        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone,
+    {
+        let mut plan = self.clone();
+        plan.steps.retain(|step| matches!(step.action, Action::Create | Action::Update));
+        let mut existing = BTreeSet::new();
+        for step in &mut plan.steps {
+            if step.action == Action::Update || step.kind == Kind::Policy {
+                existing.insert(step.name.clone());
+            }
+            let Some(resource) = resource_of(step) else { continue };
+            existing.extend(REFERENCES.iter().filter_map(|path| Some(resource.pointer(path)?.as_str()?.to_owned())));
+            remove(resource, "etag");
+            if let Some(settings) = resource.get_mut("schemaSettings") {
+                remove_existing_revision_ids(settings, target).await;
+            }
+        }
+        for name in [PLACEHOLDER_TOPIC, PLACEHOLDER_SUBSCRIPTION] {
+            create(name, &[], sandbox).await;
+        }
+        stream::iter(&existing).for_each_concurrent(CONCURRENCY, |name| copy(name, target, sandbox)).await;
+        plan.carry_out(sandbox).await
+    }
+}
+
+/// The resource in the body of a step's first request.
+fn resource_of(step: &mut Step) -> Option<&mut Value> {
+    let body = step.calls.first_mut()?.2.as_mut()?;
+    match (step.kind, step.action) {
+        (Kind::Policy, _) => body.get_mut("policy"),
+        (kind, Action::Update) => body.get_mut(kind.noun()),
+        _ => Some(body),
+    }
+}
+
+fn remove(object: &mut Value, field: &str) {
+    if let Some(fields) = object.as_object_mut() {
+        fields.remove(field);
+    }
+}
+
+/// Revision IDs differ between servers. One that the target lacks stays in the request, which then fails in the sandbox too.
+async fn remove_existing_revision_ids<T>(settings: &mut Value, target: &Caller<T>)
+where
+    T: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone,
+{
+    for field in ["firstRevisionId", "lastRevisionId"] {
+        if let (Some(schema), Some(id)) = (settings["schema"].as_str(), settings[field].as_str())
+            && target.read(&format!("{schema}@{id}")).await != Ok(None)
+        {
+            remove(settings, field);
+        }
+    }
+}
+
+async fn copy<T, S>(name: &str, target: &Caller<T>, sandbox: &Caller<S>)
+where
+    T: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone,
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone,
+{
+    let versions =
+        if Kind::Schema.is_name(name) { revisions(name, target).await } else { target.read(name).await.map(Vec::from_iter) };
+    match versions {
+        Ok(versions) if versions.is_empty() => {}
+        // A caller may attach to a resource without permission to read it, so one that cannot be read is assumed to exist.
+        versions => create(name, &versions.unwrap_or_default(), sandbox).await,
+    }
+}
+
+/// Creates a resource from its versions, oldest first, or a minimal one if the sandbox does not accept them. Failures are left
+/// to the step that needs the resource, which reports them with its place in the file.
+async fn create<S>(name: &str, versions: &[Value], sandbox: &Caller<S>)
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone,
+{
+    let (method, path, minimal) = match name.split('/').collect::<Vec<_>>()[..] {
+        [_, project, "schemas", id] => {
+            let schema = json!({"type": "AVRO", "definition": r#"{"type": "record", "name": "Empty", "fields": []}"#});
+            (Method::POST, format!("projects/{project}/schemas?schemaId={id}"), schema)
+        }
+        [_, _, "subscriptions", _] => (Method::PUT, name.to_owned(), json!({"topic": PLACEHOLDER_TOPIC})),
+        [_, _, "snapshots", _] => (Method::PUT, name.to_owned(), json!({"subscription": PLACEHOLDER_SUBSCRIPTION})),
+        _ => (Method::PUT, name.to_owned(), json!({})),
+    };
+    let mut first = versions.first().unwrap_or(&minimal).clone();
+    ["schemaSettings", "deadLetterPolicy"].iter().for_each(|field| remove(&mut first, field));
+    if let Some(topic) = first.get_mut("topic") {
+        *topic = PLACEHOLDER_TOPIC.into();
+    }
+    if sandbox.call(&method, &path, Some(&first)).await.is_err() {
+        let _ = sandbox.call(&method, &path, Some(&minimal)).await;
+    }
+    for revision in versions.iter().skip(1) {
+        let _ = sandbox.call(&Method::POST, &format!("{name}:commit"), Some(&json!({"schema": revision}))).await;
+    }
+}
