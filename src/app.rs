@@ -1,5 +1,6 @@
 //! Puts the parts together: the process from start to drain.
 
+pub(crate) mod check;
 mod exporting;
 mod files;
 pub mod floor;
@@ -224,6 +225,9 @@ impl Front<'_> {
                 }
                 Err(error) => return error,
             }
+        }
+        if let Some(core) = core {
+            preload::restore_after_data_loss(settings, &core.connector).await;
         }
         std::future::pending().await
     }

@@ -2,8 +2,9 @@
 //!
 //! The planner of `landline apply` does it, by REST within the process, so that every check of the API applies.
 
-use std::{convert::Infallible, sync::Arc};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use http::{Request, Response};
 use serde_json::{Map, json};
 use tonic::body::Body;
@@ -13,12 +14,16 @@ use super::{Error, start};
 use crate::{
     api::grpc::Gate,
     auth::Guard,
-    broker::BrokerError,
-    connector::Connector,
+    broker::{self, BrokerError, Change, Effect, Expect},
+    connector::{Connector, record},
     resources::{Action, Caller, Document, Failure, Kind, Plan},
     server::dispatch,
     settings::{PreloadExisting, Settings},
 };
+
+/// A system record with a random value. It disappears only with the rest of the broker's data.
+const MARKER: &str = "preload";
+const MARKER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Creates what is missing; what exists is left as it is or changed, as the settings say.
 ///
@@ -30,10 +35,65 @@ pub async fn create(settings: &Settings, connector: &Arc<Connector>) -> Result<(
     if document.resources.is_empty() {
         return Ok(());
     }
+    bring(&document, &caller(connector)?, settings.preload_existing).await
+}
+
+/// Calls the API of this process.
+pub(super) fn caller(
+    connector: &Arc<Connector>,
+) -> Result<Caller<impl Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + use<>>, Error> {
     // Whoever writes the settings may do everything.
     let gate = Gate::new(Guard::off(connector.clone()).map_err(Error::Auth)?);
     let rest = dispatch::within(start::services(connector, &gate)).map_err(|e| Error::Descriptors(e.to_string()))?;
-    bring(&document, &Caller::within(rest), settings.preload_existing).await
+    Ok(Caller::within(rest))
+}
+
+/// Creates the resources again whenever an external broker has lost all its data. Resources that were deleted through the API
+/// stay deleted. Returns at once if there is nothing to watch.
+pub async fn restore_after_data_loss(settings: &Settings, connector: &Arc<Connector>) {
+    let is_empty = settings.preload.topics.is_empty() && settings.preload_file.as_os_str().is_empty();
+    if is_empty || !settings.broker.engine().is_external() {
+        return;
+    }
+    let (mut known, mut reported) = (None, String::new());
+    loop {
+        match restore(settings, connector, known.as_ref()).await {
+            Ok(marker) => known = Some(marker),
+            // The engine logs outages, and a conflict means that another node wrote the marker first.
+            Err(Error::Broker(_)) => {}
+            Err(error) => {
+                if std::mem::replace(&mut reported, error.to_string()) != reported {
+                    tracing::warn!(%error, "cannot restore the preloaded resources");
+                }
+            }
+        }
+        tokio::time::sleep(MARKER_POLL_INTERVAL).await;
+    }
+}
+
+/// Creates the resources if the marker is missing or has changed, and returns the current marker.
+async fn restore(settings: &Settings, connector: &Arc<Connector>, known: Option<&Bytes>) -> Result<Bytes, Error> {
+    let kind = broker::Kind::System;
+    let found = connector.broker().get(kind, MARKER).await?.map(|record| record.body);
+    if found.is_none() || known.is_some_and(|known| Some(known) != found.as_ref()) {
+        create(settings, connector).await?;
+    }
+    if let Some(marker) = found {
+        return Ok(marker);
+    }
+    let marker = record::encode(&rand::random::<u64>()).map_err(|error| Error::Preload(MARKER.into(), error.to_string()))?;
+    let change = Change { kind, name: MARKER.into(), expect: Expect::Absent, body: Some(marker.clone()), effect: Effect::None };
+    connector.broker().change(change).await?;
+    Ok(marker)
+}
+
+/// Applies the resources to a sandbox. A reference to a resource outside the file is no error: the broker may have it.
+pub(super) async fn validate(settings: &Settings, sandbox: &Arc<Connector>) -> Result<(), Error> {
+    let caller = caller(sandbox)?;
+    let plan = Plan::make(&document(settings)?, &caller, &[]).await.map_err(|(at, failure)| failed(at, failure))?;
+    let failures = plan.carry_out(&caller).await.err().unwrap_or_default();
+    let first = failures.into_iter().find(|(_, failure)| !failure.is_not_found());
+    first.map_or(Ok(()), |(step, failure)| Err(failed(format!("{} ({})", step.name, step.place), failure)))
 }
 
 /// The file, and the short list.
@@ -82,6 +142,7 @@ where
 
 fn failed(at: String, failure: Failure) -> Error {
     match failure.status.as_str() {
+        "RESOURCE_EXHAUSTED" => BrokerError::Full(failure.message).into(),
         "UNAVAILABLE" => BrokerError::Unavailable(failure.message).into(),
         _ => Error::Preload(at, failure.message),
     }

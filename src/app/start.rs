@@ -34,7 +34,11 @@ pub async fn open(settings: &Settings, port: u16) -> Result<Core, Error> {
     let node_id = node::id(&settings.connector.node_id, engine.data_directory()).map_err(Error::NodeId)?;
     let connector = Connector::open(broker.clone(), Options { node_id, ..settings.connector.clone() }).await;
     let connector = connector.map_err(|error| Error::Broker(broker_error(error)))?;
-    preload::create(settings, &connector).await?;
+    match preload::create(settings, &connector).await {
+        // The node must start, or consumers could not free space.
+        Err(error @ Error::Broker(BrokerError::Full(_))) => tracing::warn!(%error, "some preloaded resources were not created"),
+        created => created?,
+    }
     let push = Pushing::start(settings, &connector, port)?;
     Ok(Core { broker, connector, push })
 }
@@ -54,7 +58,7 @@ pub fn services(connector: &Arc<Connector>, gate: &Gate) -> Services {
 }
 
 /// What kept the use cases from starting was the broker, told in their words.
-fn broker_error(error: connector::Error) -> BrokerError {
+pub(crate) fn broker_error(error: connector::Error) -> BrokerError {
     let text = error.internal().map_or_else(|| error.to_string(), str::to_owned);
     match error {
         connector::Error::Internal(_) => BrokerError::Damaged(text),

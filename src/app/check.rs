@@ -1,0 +1,51 @@
+//! Validation without side effects: the steps of start-up, run against a broker in memory.
+
+use std::convert::Infallible;
+
+use http::{Request, Response};
+use tonic::body::Body;
+use tower::Service;
+
+use super::{
+    Error, files, preload,
+    security::{self, Security},
+    start::{self, Core},
+};
+use crate::{
+    connector::Connector,
+    resources::Caller,
+    settings::{BrokerUrl, Settings},
+    telemetry::Outlet,
+    tls::Acceptor,
+};
+
+/// Reads every file that `serve` would, and reports the first error in the same words. Opens no port and no broker.
+pub(crate) fn files(settings: &Settings) -> Result<(), Error> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)?;
+    let checked = runtime.block_on(async {
+        settings.broker.engine().check_url().map_err(Error::BrokerUrl)?;
+        for files in [&settings.tls, &settings.admin_tls].into_iter().filter(|files| files.is_set()) {
+            Acceptor::open(files)?;
+        }
+        preload::validate(settings, &empty_node(settings).await?.connector).await?;
+        // Last, with no await after them, so that the background tasks that they spawn never run.
+        Security::open(settings)?;
+        security::console(settings)?;
+        Outlet::new(&settings.telemetry, Default::default()).map(drop).map_err(Error::Telemetry)
+    });
+    runtime.shutdown_background();
+    checked.map_err(|error| files::blame(settings, error))
+}
+
+/// The API of an empty server with default settings.
+pub(crate) async fn sandbox()
+-> Result<Caller<impl Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone>, Error> {
+    let broker = BrokerUrl::Memory.engine().open(&Default::default()).await?;
+    preload::caller(&Connector::open(broker, Default::default()).await.map_err(start::broker_error)?)
+}
+
+async fn empty_node(settings: &Settings) -> Result<Core, Error> {
+    let empty =
+        Settings { broker: BrokerUrl::Memory, preload: Default::default(), preload_file: Default::default(), ..settings.clone() };
+    start::open(&empty, settings.port).await
+}
