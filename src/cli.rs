@@ -4,6 +4,7 @@ pub mod apply;
 pub mod arguments;
 pub mod bench;
 pub mod check_config;
+mod destination;
 pub mod healthcheck;
 pub mod import;
 pub mod inspect;

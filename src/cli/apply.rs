@@ -3,31 +3,35 @@
 use std::{io::Write, path::PathBuf};
 
 use clap::Args;
+use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
-use super::Error;
+use super::{Error, destination::Destination};
 use crate::{
-    client::Target,
-    resources::{Action, Caller, Document, Plan},
+    app::check,
+    client::Connection,
+    resources::{Action, Caller, Document, Failure, Kind, Plan, Step},
 };
 
 /// Exit code of a dry run that found differences.
 const DIFFERENCES: u8 = 2;
+/// Separates the lines of an error.
+const NEXT_LINE: &str = "\nlandline: apply: ";
 
 /// Arguments of `landline apply`.
 #[derive(Debug, Clone, Args)]
 pub struct Apply {
-    /// YAML or JSON file of schemas, topics, subscriptions and policies, as PRELOAD_FILE takes it
+    /// YAML or JSON file of schemas, topics, subscriptions and policies, in the format of PRELOAD_FILE; - reads standard input
     #[arg(short, long, value_name = "FILE")]
     file: PathBuf,
 
     #[command(flatten)]
-    target: Target,
+    destination: Destination,
 
-    /// Show what differs and change nothing; exits with 2 when something does
+    /// Validate the file and show the differences without applying them; exits with 2 if there are any
     #[arg(long)]
     dry_run: bool,
 
-    /// Delete the subscriptions, topics and schemas of this project that the file does not have; may be repeated
+    /// Delete the subscriptions, topics and schemas of this project that are not in the file; may be repeated
     #[arg(long, value_name = "PROJECT")]
     prune: Vec<String>,
 }
@@ -37,27 +41,58 @@ pub struct Apply {
 /// # Errors
 /// A mistake in the file, or what the API says against it.
 pub fn run(apply: &Apply) -> Result<u8, Error> {
-    let document = Document::read(&apply.file).map_err(|wrong| Error::Apply(wrong.join("\nlandline: apply: ")))?;
+    let document = Document::read(&apply.file).map_err(|wrong| Error::Apply(wrong.join(NEXT_LINE)))?;
+    check_scope(apply, &document).map_err(|why| Error::Apply(format!("nothing was changed: {why}")))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)?;
     runtime.block_on(async {
-        let connection = apply.target.connections(1).map_err(Error::Apply)?.remove(0);
-        let caller = Caller::remote(connection).map_err(|e| Error::Descriptors(e.to_string()))?;
+        let connection = apply.destination.target.connections(1).map_err(Error::Apply)?.remove(0);
+        let caller = Caller::remote(connection.clone()).map_err(|e| Error::Descriptors(e.to_string()))?;
         let plan = Plan::make(&document, &caller, &apply.prune).await;
         let plan = plan.map_err(|(at, failure)| Error::Apply(format!("{at}: {}: {}", failure.status, failure.message)))?;
         let mut out = std::io::stdout().lock();
         write!(out, "{plan}").and_then(|()| out.flush()).map_err(Error::Output)?;
+        if let Err(failures) = plan.rehearse(&caller, &check::sandbox().await?).await {
+            if is_landline(connection).await {
+                return Err(Error::Apply(format!("{}{NEXT_LINE}nothing was changed", describe(&failures))));
+            }
+            // Google accepts settings that Landline does not, such as BigQuery subscriptions.
+            eprintln!("landline: apply: warning: a Landline server would reject this:{NEXT_LINE}{}", describe(&failures));
+        }
         if apply.dry_run {
             return Ok(if plan.steps.is_empty() { 0 } else { DIFFERENCES });
         }
         if plan.count(Action::Impossible) > 0 {
-            return Err(Error::Apply("nothing was changed, because the file wants what can't be (the lines with !)".into()));
+            return Err(Error::Apply("nothing was changed: the file changes immutable fields (the lines with !)".into()));
         }
-        plan.carry_out(&caller).await.map_err(|failures| {
-            let lines = failures.iter().map(|(step, failure)| {
-                format!("{}: {} {}: {}: {}", step.place, step.kind.noun(), step.name, failure.status, failure.message)
-            });
-            Error::Apply(lines.collect::<Vec<_>>().join("\nlandline: apply: "))
-        })?;
+        plan.carry_out(&caller).await.map_err(|failures| Error::Apply(describe(&failures)))?;
         Ok(0)
     })
+}
+
+/// Keeps `--prune` from emptying a project by accident, or from deleting on the wrong server.
+fn check_scope(apply: &Apply, document: &Document) -> Result<(), String> {
+    let has_resources = |project: &str| document.resources.iter().any(|r| r.kind != Kind::Policy && r.project() == project);
+    if let Some(project) = apply.prune.iter().find(|project| !has_resources(project)) {
+        return Err(format!(
+            "{} is empty or has no resources of project {project:?}, so --prune would delete them all; use `landline reset` for that",
+            apply.file.display()
+        ));
+    }
+    match apply.destination.check() {
+        Err(why) if apply.prune.is_empty() => eprintln!("landline: apply: warning: {why}"),
+        checked => checked?,
+    }
+    Ok(())
+}
+
+/// Landline reports the health of each Pub/Sub service, which is not part of Google's API.
+async fn is_landline(connection: Connection) -> bool {
+    HealthClient::new(connection).check(HealthCheckRequest { service: "google.pubsub.v1.Publisher".into() }).await.is_ok()
+}
+
+fn describe(failures: &[(Step, Failure)]) -> String {
+    let lines = failures.iter().map(|(step, failure)| {
+        format!("{}: {} {}: {}: {}", step.place, step.kind.noun(), step.name, failure.status, failure.message)
+    });
+    lines.collect::<Vec<_>>().join(NEXT_LINE)
 }

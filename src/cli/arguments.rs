@@ -77,9 +77,12 @@ impl Arguments {
     /// # Errors
     /// Everything that is wrong with them.
     pub fn load_settings(&self) -> Result<Loaded, Vec<Wrong>> {
-        let environment = std::env::vars_os().map(|(name, value)| (lossy(name), lossy(value)));
-        settings::load(self.config.as_deref(), environment, &self.set)
+        settings::load(self.config.as_deref(), environment(), &self.set)
     }
+}
+
+pub(super) fn environment() -> impl Iterator<Item = (String, String)> {
+    std::env::vars_os().map(|(name, value)| (lossy(name), lossy(value)))
 }
 
 fn lossy(text: std::ffi::OsString) -> String {

@@ -5,11 +5,8 @@ use std::io::Write;
 use clap::Args;
 use http::Method;
 
-use super::Error;
-use crate::{
-    client::Target,
-    resources::{Caller, Document, Failure, Plan},
-};
+use super::{Error, destination::Destination};
+use crate::resources::{Caller, Document, Failure, Plan};
 
 /// Exit code when nothing was deleted because nobody said that it should be.
 const NOT_SAID: u8 = 2;
@@ -17,14 +14,14 @@ const NOT_SAID: u8 = 2;
 /// Arguments of `landline reset`.
 #[derive(Debug, Clone, Args)]
 pub struct Reset {
-    /// The project's id
+    /// The project ID
     #[arg(value_name = "PROJECT")]
     project: String,
 
     #[command(flatten)]
-    target: Target,
+    destination: Destination,
 
-    /// Really delete; without it the command shows what it would delete, and exits with 2
+    /// Delete the resources; without this flag the command lists them and exits with 2
     #[arg(long)]
     yes: bool,
 }
@@ -36,11 +33,13 @@ pub struct Reset {
 pub fn run(reset: &Reset) -> Result<u8, Error> {
     let wrong = |failure: Failure| Error::Reset(format!("projects/{}: {}: {}", reset.project, failure.status, failure.message));
     if reset.project.is_empty() || reset.project.contains(['/', '?', '#', ' ']) {
-        return Err(Error::Reset(format!("{:?} is no id of a project", reset.project)));
+        return Err(Error::Reset(format!("{:?} is not a valid project ID", reset.project)));
     }
+    reset.destination.check().map_err(|why| Error::Reset(format!("nothing was deleted: {why}")))?;
+    eprintln!("landline: reset: project {} at {}", reset.project, reset.destination.target.endpoint);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)?;
     runtime.block_on(async {
-        let connection = reset.target.connections(1).map_err(Error::Reset)?.remove(0);
+        let connection = reset.destination.target.connections(1).map_err(Error::Reset)?.remove(0);
         let caller = Caller::remote(connection).map_err(|e| Error::Descriptors(e.to_string()))?;
         let snapshots = caller.list(&format!("projects/{}/snapshots", reset.project), "snapshots").await.map_err(wrong)?;
         let snapshots: Vec<_> = snapshots.iter().filter_map(|item| item["name"].as_str()).collect();

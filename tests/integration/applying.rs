@@ -10,12 +10,17 @@ use landline::api::proto::pubsub::{DeleteTopicRequest, GetSchemaRequest, SchemaV
 use serde_json::{Value, json};
 
 use crate::{
-    fixture::{Api, Backend, Fixture, node::binary},
+    fixture::{Api, Backend, Fixture, eventually, node::binary, wait::SOON},
     for_every_backend, for_one_backend,
 };
 
-for_every_backend!(a_file_is_applied_once_and_changes_are_shown_field_by_field);
+for_every_backend!(
+    an_invalid_file_changes_nothing_and_a_dry_run_reports_the_same_error,
+    a_file_is_applied_once_and_changes_are_shown_field_by_field
+);
 for_one_backend!(
+    prune_rejects_a_file_without_resources_of_the_project,
+    a_file_is_read_from_standard_input,
     what_the_file_does_not_have_is_deleted_only_on_demand,
     mistakes_in_the_file_are_named_with_their_place,
     a_wish_that_cannot_be_fulfilled_changes_nothing,
@@ -138,9 +143,9 @@ async fn mistakes_in_the_file_are_named_with_their_place(backend: Backend) {
     let api = server.api().await;
     for (text, told) in [
         ("topics:\n  - name: projects/P/topics/abc\n    colour: red", "3:5: projects/P/topics/abc: Unknown name \"colour\""),
-        ("tropics: []", "1:1: tropics is none of schemas, topics, subscriptions and policies"),
+        ("tropics: []", "1:1: unknown key \"tropics\"; expected schemas, topics, subscriptions or policies"),
         ("topics:\n  - labels: {}", "2:5: an item of topics has no name: {\"labels\":{}}"),
-        ("topics:\n  - name: orders", "2:11: name: \"orders\" is no name like projects/PROJECT/topics/ID"),
+        ("topics:\n  - name: orders", "2:11: name: \"orders\" is not a valid name; expected projects/PROJECT/topics/ID"),
         ("topics: [", "resources.yaml:"),
         (
             "subscriptions:\n  - name: projects/P/subscriptions/abc\n    topic: projects/P/topics/abc\n    ackDeadlineSeconds: soon",
@@ -149,7 +154,7 @@ async fn mistakes_in_the_file_are_named_with_their_place(backend: Backend) {
         ("topics:\n  - name: projects/P/topics/abc\n    labels:", "3:5: projects/P/topics/abc: labels has no value"),
         (
             "topics:\n  - name: projects/P/topics/abc\n  - name: projects/P/topics/abc",
-            "3:11: projects/P/topics/abc is here for the second time, after line 2",
+            "3:11: projects/P/topics/abc is already defined on line 2",
         ),
         // What only the server can say.
         ("topics:\n  - name: projects/P/topics/x", "resources.yaml:2:11: projects/P/topics/x: INVALID_ARGUMENT"),
@@ -172,7 +177,8 @@ async fn a_wish_that_cannot_be_fulfilled_changes_nothing(backend: Backend) {
     let text = FILE.replace("enableMessageOrdering: true", "filter: attributes:x").replace("team: shop", "team: other");
     let (code, shown, told) = apply(&server, &api, &text, &[]);
     assert_eq!(code, Some(1));
-    let filter = "    filter: (none) -> \"attributes:x\" (can't be changed: delete it and make it anew, or keep the old value)\n";
+    let filter =
+        "    filter: (none) -> \"attributes:x\" (can't be changed: delete and recreate the resource, or keep the old value)\n";
     assert!(shown.contains(&format!("! subscription projects/P/subscriptions/billing\n{filter}")), "{shown}");
     assert!(told.contains("nothing was changed"), "{told}");
     assert_eq!(api.get_topic(&api.topic("orders")).await.unwrap().labels["team"], "shop");
@@ -198,4 +204,93 @@ async fn the_file_at_the_start_updates_what_exists_only_where_that_is_asked_for(
         let policy: Value = serde_json::from_str(&reqwest::get(url).await.unwrap().text().await.unwrap()).unwrap();
         assert_eq!(policy["bindings"][0]["role"], json!("roles/pubsub.publisher"));
     }
+}
+
+async fn an_invalid_file_changes_nothing_and_a_dry_run_reports_the_same_error(backend: Backend) {
+    let server = Fixture::start(backend).await;
+    let api = server.api().await;
+    assert_eq!(apply(&server, &api, FILE, &[]).0, Some(0));
+    let new = "subscriptions:\n  - name: projects/P/subscriptions/new\n    topic: projects/P/topics";
+    for (invalid, cause) in [
+        (format!("{new}/orders\n    ackDeadlineSeconds: 5000"), "5000"),
+        (format!("{new}/first\n    filter: attributes.a == \"b\""), "filter"),
+        (format!("{new}/missing"), "NOT_FOUND"),
+        // Invalid only together with the push endpoint that the subscription already has.
+        ("subscriptions: [{name: projects/P/subscriptions/push, enableExactlyOnceDelivery: yes}]".into(), "INVALID_ARGUMENT"),
+        ("policies: [{resource: projects/P/topics/orders, bindings: [{role: roles/x, members: [allUsers]}]}]".into(), "roles/x"),
+    ] {
+        let text = format!("topics: [{{name: projects/P/topics/first}}]\n---\n{invalid}");
+        let applied = apply(&server, &api, &text, &[]);
+        assert!(applied.0 == Some(1) && applied.2.contains(cause), "{applied:?}");
+        assert_eq!(apply(&server, &api, &text, &["--dry-run"]), applied);
+        assert!(api.get_topic(&api.topic("first")).await.is_err(), "{invalid}");
+    }
+
+    let revision = api.ok(GetSchemaRequest { name: api.schema("order"), view: SchemaView::Full as i32 }).await.revision_id;
+    let settings = format!("{{schema: projects/P/schemas/order, encoding: JSON, firstRevisionId: {revision}}}");
+    let valid = format!("topics: [{{name: projects/P/topics/first, schemaSettings: {settings}}}]\n{new}/orders");
+    let (code, _, error) = apply(&server, &api, &valid, &[]);
+    assert_eq!((code, error.as_str()), (Some(0), ""), "a file may refer to resources that only the server has");
+}
+
+async fn prune_rejects_a_file_without_resources_of_the_project(backend: Backend) {
+    let server = Fixture::start(backend).await;
+    let api = server.api().await;
+    let topic = api.create_topic("kept").await;
+    for text in ["", "# nothing\n---\n", "topics: []", "topics: [{name: projects/another/topics/orders}]"] {
+        let (code, _, error) = apply(&server, &api, text, &["--prune", &api.project]);
+        assert!(code == Some(1) && error.contains("has no resources of project \"P\""), "{text}: {error}");
+        api.get_topic(&topic).await.unwrap();
+    }
+}
+
+async fn a_file_is_read_from_standard_input(backend: Backend) {
+    let server = Fixture::start(backend).await;
+    let api = server.api().await;
+    let path = server.folder.path().join("utf-16.yaml");
+    let text = format!("\u{FEFF}topics:\r\n  - name: {}\r\n", api.topic("piped"));
+    fs::write(&path, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()).unwrap();
+    let mut command = Command::new(binary());
+    command.args(["apply", "-f", "-", "--endpoint", &api.address().to_string()]).stdin(fs::File::open(path).unwrap());
+    assert!(command.output().unwrap().status.success());
+    api.get_topic(&api.topic("piped")).await.unwrap();
+}
+
+#[test]
+fn check_config_reads_every_file_that_serve_would() {
+    let directory = tempfile::tempdir().unwrap();
+    let check = |settings: &[&str]| {
+        let arguments = settings.iter().flat_map(|setting| ["--set", setting]);
+        let output = Command::new(binary()).current_dir(&directory).args(arguments).arg("check-config").output().unwrap();
+        (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
+    };
+    for settings in [
+        &["PRELOAD_FILE=missing.yaml"][..],
+        &["ADMIN_PASSWORD_FILE=missing.yaml"],
+        &["PUSH_CA_FILE=missing.yaml"],
+        &["OTLP_CA_FILE=missing.yaml", "OTLP_ENDPOINT=https://127.0.0.1:1"],
+        &["AUTH_POLICY_FILE=missing.yaml", "AUTH=enforce"],
+        &["AUTH_OIDC_CA_FILE=missing.yaml", "AUTH=audit", "AUTH_OIDC_ISSUERS=https://127.0.0.1:1", "AUTH_AUDIENCES=a"],
+        &["TLS_CERT_FILE=missing.yaml", "TLS_KEY_FILE=missing.yaml"],
+    ] {
+        let (code, error) = check(settings);
+        assert!(code == Some(1) && error.contains("missing.yaml"), "{settings:?}: {error}");
+    }
+    for (seconds, expected) in [("seconds: 30", 0), ("seconds: 5000", 1)] {
+        fs::write(directory.path().join("a.yaml"), FILE.replace("/P/", "/shop/").replace("seconds: 30", seconds)).unwrap();
+        let (code, error) = check(&["PRELOAD_FILE=a.yaml"]);
+        assert_eq!(code, Some(expected), "{error}");
+    }
+    assert!(!directory.path().join("data").exists());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn preloaded_resources_return_after_the_broker_is_emptied() {
+    let server = Fixture::start_with(Backend::TwoNodes, &[("PRELOAD", "shop,orders:billing")]).await;
+    let api = Api::connect(&[server.nodes[0].address], "shop".into(), crate::fixture::Transport::Grpc).await;
+    let subscription = api.subscription("billing");
+    server.redis.as_ref().unwrap().command(&["FLUSHALL"]).unwrap();
+    eventually("the subscription returns", SOON, async || api.get_subscription(&subscription).await.is_ok()).await;
+    api.publish_texts(&api.topic("orders"), &["after"]).await;
+    assert_eq!(api.take(&subscription).await.text(), "after");
 }

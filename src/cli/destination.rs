@@ -1,0 +1,113 @@
+//! The server that a command changes, and the check that it is the one that the user means.
+
+use std::path::PathBuf;
+
+use clap::{ArgMatches, Args, Command, FromArgMatches, parser::ValueSource};
+use http::Uri;
+
+use super::arguments::environment;
+use crate::{client::Target, settings};
+
+/// The variable from which Google's client libraries take the server's address.
+const EMULATOR_HOST: &str = "PUBSUB_EMULATOR_HOST";
+
+/// A [`Target`], with the other arguments that say where the server is.
+#[derive(Debug, Clone)]
+pub(super) struct Destination {
+    pub target: Target,
+    is_default: bool,
+    config: Option<PathBuf>,
+    overrides: Vec<String>,
+}
+
+impl Destination {
+    /// Fails if `--endpoint` is absent and the settings or `PUBSUB_EMULATOR_HOST` name a server other than the default.
+    pub fn check(&self) -> Result<(), String> {
+        match self.disagreement(environment().collect()) {
+            None => Ok(()),
+            Some(other) => {
+                Err(format!("the default endpoint is {}, but {other}; name the server with --endpoint", self.target.endpoint))
+            }
+        }
+    }
+
+    fn disagreement(&self, variables: Vec<(String, String)>) -> Option<String> {
+        if !self.is_default {
+            return None;
+        }
+        let port = local_port(&self.target.endpoint);
+        if let Some((_, host)) = variables.iter().find(|(name, value)| name == EMULATOR_HOST && !value.trim().is_empty())
+            && local_port(host) != port
+        {
+            return Some(format!("{EMULATOR_HOST} is {host:?}"));
+        }
+        match settings::load(self.config.as_deref(), variables, &self.overrides) {
+            Ok(loaded) => (Some(loaded.settings.port) != port).then(|| format!("the PORT setting is {}", loaded.settings.port)),
+            Err(errors) => errors.first().map(|error| format!("the settings cannot be compared with it ({error})")),
+        }
+    }
+}
+
+/// The port of an address on this host.
+fn local_port(address: &str) -> Option<u16> {
+    let uri: Uri = address.trim().to_ascii_lowercase().parse().ok()?;
+    ["localhost", "127.0.0.1", "[::1]", "0.0.0.0", "[::]"].contains(&uri.host()?).then_some(uri.port_u16()?)
+}
+
+impl FromArgMatches for Destination {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        Ok(Self {
+            target: Target::from_arg_matches(matches)?,
+            is_default: matches.value_source("endpoint") == Some(ValueSource::DefaultValue),
+            config: matches.try_get_one("config").ok().flatten().cloned(),
+            overrides: matches.try_get_many("set").ok().flatten().into_iter().flatten().cloned().collect(),
+        })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(matches).map(|parsed| *self = parsed)
+    }
+}
+
+impl Args for Destination {
+    fn augment_args(command: Command) -> Command {
+        Target::augment_args(command)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Target::augment_args_for_update(command)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+    use crate::cli::arguments::Arguments;
+
+    fn disagreement(line: &str, name: &str, value: &str) -> Option<String> {
+        let matches = <Arguments as CommandFactory>::command().get_matches_from(line.split(' '));
+        Destination::from_arg_matches(matches.subcommand().unwrap().1).unwrap().disagreement(vec![(name.into(), value.into())])
+    }
+
+    #[test]
+    fn the_default_endpoint_is_not_used_when_anything_names_another_server() {
+        for (line, name, value, expected) in [
+            ("landline reset p", "CONNECTORS_GCP_PORT", "9000", "the PORT setting is 9000"),
+            ("landline --set port=9000 reset p", "PATH", "", "the PORT setting is 9000"),
+            ("landline reset p", EMULATOR_HOST, "localhost:9000", "PUBSUB_EMULATOR_HOST is \"localhost:9000\""),
+            ("landline apply -f x --prune p", EMULATOR_HOST, "pubsub:8085", "PUBSUB_EMULATOR_HOST is \"pubsub:8085\""),
+        ] {
+            assert_eq!(disagreement(line, name, value).as_deref(), Some(expected), "{line}");
+        }
+    }
+
+    #[test]
+    fn an_explicit_or_matching_endpoint_is_used() {
+        assert_eq!(disagreement("landline reset p --endpoint http://127.0.0.1:8085", EMULATOR_HOST, "localhost:9000"), None);
+        for host in ["", "localhost:8085", "[::1]:8085", "http://127.0.0.1:8085/"] {
+            assert_eq!(disagreement("landline reset p", EMULATOR_HOST, host), None, "{host}");
+        }
+    }
+}
