@@ -19,6 +19,7 @@ use super::{
     codec::{Reader, Set, foreign_data},
     connection::Request,
     engine::{Engine, NEVER, array, bytes},
+    library::function,
     queue::{QueueView, topic_key},
     slots::slot_of,
 };
@@ -464,14 +465,12 @@ impl Engine {
     /// Appends to a list of the plan.
     async fn push(&self, queue: &QueueView, name: &str, values: &[Vec<u8>]) -> Result<(), BrokerError> {
         for part in values.chunks(PAGE) {
-            let mut push = cmd("RPUSH");
+            let mut push = function("landline_seek_push", &[&queue.key]);
             push.arg(name);
             for value in part {
                 push.arg(value.as_slice());
             }
-            let mut expire = cmd("PEXPIRE");
-            expire.arg(name).arg(PLAN_LIFE_MS);
-            self.shards.call(queue.slot, &Request::Atomic(vec![push, expire])).await?;
+            self.shards.call(queue.slot, &Request::One(push)).await?;
         }
         Ok(())
     }

@@ -340,7 +340,14 @@ local function seek_part(keys, args)
     local head, ended, owners = finish(q, false)
     return { head, ended, owners, done }
 end
-register('landline_seek_part', seek_part)
+register('landline_seek_part', seek_part, 'allow-oom')
+
+-- Appends to a list of a plan. A seek can free memory, so this works on a full Redis. args: the list's key, then the values
+local function seek_push(_, args)
+    redis.call('RPUSH', unpack(args))
+    return redis.call('PEXPIRE', args[1], PLAN_LIFE_MS)
+end
+register('landline_seek_push', seek_push, 'allow-oom')
 
 local function take_over(from, to)
     redis.call('UNLINK', to)
@@ -382,7 +389,7 @@ local function seek_switch(keys, args)
     local head, ended, owners = finish(q, p and true or false)
     return { head, ended, owners, done }
 end
-register('landline_seek_switch', seek_switch)
+register('landline_seek_switch', seek_switch, 'allow-oom')
 
 -- Removes payloads that the last switch left without an entry. args: header. Answers whether there are more.
 local function seek_tidy(keys, args)
