@@ -175,6 +175,7 @@ impl Connector {
             let Some(policy) = policy.clone() else { return Ok((stored, etag(version))) };
             let body = Some(record::encode(&Stored { incarnation, policy: policy.clone() })?);
             let change = Change { kind: Kind::Policy, name: resource.name.clone(), expect, body, effect: Effect::None };
+            let change = record::preserve_unknown_fields::<Stored>(self.broker().as_ref(), change).await?;
             match self.broker().change(change).await {
                 Ok(version) => return Ok((policy, etag(version))),
                 Err(BrokerError::Conflict(_)) => {}
