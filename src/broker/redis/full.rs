@@ -69,17 +69,3 @@ impl Engine {
         (bytes > 0).then(|| (bytes, String::from_utf8_lossy(name).into_owned()))
     }
 }
-
-impl BrokerError {
-    const LARGEST_BACKLOG: &str = "; the largest backlog is in ";
-
-    /// The store is full, and this subscription holds more of it than any other.
-    pub(crate) fn full_with_backlog(reason: &str, subscription: &str, bytes: u64) -> Self {
-        Self::Full(format!("{reason}{}{subscription} ({bytes} bytes)", Self::LARGEST_BACKLOG))
-    }
-
-    /// The subscription that the text of such an error names.
-    pub(crate) fn largest_backlog(text: &str) -> Option<&str> {
-        text.split_once(Self::LARGEST_BACKLOG)?.1.split(' ').next()
-    }
-}
