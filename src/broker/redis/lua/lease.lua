@@ -142,6 +142,11 @@ local function lease_ready(q, pick, share)
     while share > 0 and wants(pick) do
         local places = redis.call('LPOP', q.key .. ':rd', min(share, pick.left, 100))
         if not places then return end
+        local undo_earlier = on_error.undo
+        on_error.undo = function()
+            for at = #places, 1, -1 do redis.call('LPUSH', q.key .. ':rd', places[at]) end
+            if undo_earlier then undo_earlier() end
+        end
         for at, place in ipairs(places) do
             if not wants(pick) then
                 -- The byte budget ended first: the rest goes back to where it was.
