@@ -428,7 +428,8 @@ mod tests {
 
     #[test]
     fn version_1_never_changes() {
-        let golden = "GOLDEN";
+        let golden = "eyJjIjoiajFXJiIsInMiOiJFdG0hIiwibiI6IkNyT1kiLCJ0IjoiYyIsInEiOiI0IVYiLCJs\
+                      IjoiMTQiLCJyIjoiMSIsImQiOiIzJ1VVZjAiLCJtIjoiWntqZFZJdEVvJlctXV0uIn0";
         assert_eq!(minter("n1").mint(&TOKEN, 1_700_000_000_000), golden);
         assert!(!is_of_later_version(golden));
     }

@@ -208,6 +208,8 @@ def record_broker(binary: str, store: str, work: Path) -> None:
             node.stop(signal.SIGTERM)
             node.start()
         consume_messages(node)
+        if store == "redis":
+            time.sleep(8)  # for compaction
     (work / "expected.json").write_text(json.dumps({**node.expected, "now_ms": time.time_ns() // 1_000_000}, indent=1))
 
 
