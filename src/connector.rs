@@ -77,6 +77,8 @@ pub struct Options {
     pub nack_bypasses_backoff: bool,
     /// Which nodes may settle a lease of an exactly-once subscription.
     pub exactly_once_scope: Scope,
+    /// Redelivering an ordered message also redelivers the acknowledged later messages of its key (`ORDERED_REDELIVERY=all`).
+    pub redeliver_acked_successors: bool,
     /// Names this node in ack ids.
     pub node_id: String,
     /// Records spans; none where nothing is traced.
@@ -111,6 +113,7 @@ impl Default for Options {
             min_ack_extension_seconds: 10,
             nack_bypasses_backoff: false,
             exactly_once_scope: Scope::Cluster,
+            redeliver_acked_successors: false,
             node_id: String::new(),
             tracer: None,
         }

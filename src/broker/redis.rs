@@ -207,6 +207,10 @@ impl Broker for Redis {
         self.engine.acknowledge(queue, tokens).await
     }
 
+    async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
+        self.engine.ack_order(queue, tokens).await
+    }
+
     async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, BrokerError> {
         self.engine.modify_deadlines(queue, changes).await
     }

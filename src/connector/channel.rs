@@ -11,7 +11,10 @@ use super::{
     ack_id::{AckIds, Minter},
     dead_letter::DeadLetterCounts,
     meters::{Meters, SubscriptionMeter},
-    settle::lane::{Acks, Changes, Lane},
+    settle::{
+        in_order::InOrder,
+        lane::{Acks, Changes, Lane},
+    },
 };
 use crate::broker::{Broker, LeaseToken, QueueRef, Session};
 
@@ -23,6 +26,7 @@ pub(super) struct Channel {
     pub queue: QueueRef,
     pub minter: Minter,
     pub acks: Arc<Lane<Acks>>,
+    pub in_order: Arc<InOrder>,
     pub changes: Arc<Lane<Changes>>,
     pub meter: Arc<SubscriptionMeter>,
 }
@@ -75,6 +79,7 @@ impl Delivery {
             minter: self.ids.minter(queue),
             meter: self.meters.subscriptions.get(&queue.channel),
             acks: Lane::new(self.broker.clone(), queue.clone(), self.tasks.clone()),
+            in_order: InOrder::new(self.broker.clone(), queue.clone(), self.tasks.clone(), self.draining.clone()),
             changes: Lane::new(self.broker.clone(), queue.clone(), self.tasks.clone()),
         });
         channels.known.insert(queue.incarnation, channel.clone());

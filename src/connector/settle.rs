@@ -1,5 +1,6 @@
 //! Acknowledge and ModifyAckDeadline, by unary calls and on streams.
 
+pub(super) mod in_order;
 pub(super) mod lane;
 
 use std::sync::Arc;
@@ -74,7 +75,12 @@ impl Connector {
         ack_ids: &[String],
     ) -> Result<Vec<Outcome>, Error> {
         let read = self.read(entry, channel, ack_ids)?;
-        let outcomes = merge(self.known(entry, channel.acks.run(read.tokens).await)?, &read.invalid, ack_ids);
+        let in_order = self.options.redeliver_acked_successors
+            && entry.subscription.enable_message_ordering
+            && !entry.subscription.enable_exactly_once_delivery;
+        let outcomes =
+            if in_order { channel.in_order.acknowledge(read.tokens).await } else { channel.acks.run(read.tokens).await };
+        let outcomes = merge(self.known(entry, outcomes)?, &read.invalid, ack_ids);
         channel.meter.settled(&channel.meter.acknowledged, &outcomes);
         Ok(outcomes)
     }

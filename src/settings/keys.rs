@@ -362,6 +362,13 @@ pub static KEYS: &[Key] = &[
         },
     },
     Key {
+        name: "ORDERED_REDELIVERY",
+        range: "unacked or all",
+        about: "Which later messages of an ordering key are redelivered with a failed one. `all` includes acknowledged ones, as at Google.",
+        set: |s, v| store(&mut s.connector.redeliver_acked_successors, matches!(v, "unacked" | "all").then_some(v == "all")),
+        get: |s| if s.connector.redeliver_acked_successors { "all" } else { "unacked" }.into(),
+    },
+    Key {
         name: "NODE_ID",
         range: "up to 64 of A-Z a-z 0-9 . _ - (empty: random, stored in the embedded broker's directory)",
         about: "Identifies this node in ack IDs.",

@@ -17,6 +17,7 @@ mod exactly_once;
 mod filters;
 mod formats;
 mod fuzzing;
+mod handover;
 mod hostile;
 mod inspecting;
 mod layers;

@@ -860,3 +860,22 @@ async fn what_was_acknowledged_does_not_come_back_once_it_is_retained_no_longer(
     rig.broker.seek(&queue, SeekTarget::Time(1)).await.unwrap();
     assert_eq!(rig.texts(&queue, 2000).await, ["b", "m500", "m1099"]);
 }
+
+#[tokio::test]
+async fn ack_order_tells_which_acks_would_overtake_their_key() {
+    use Outcome::{Done, Invalid, Retry};
+    let mut rig = Rig::new().await;
+    let queue = rig.queue(1, |c| c.ordered = true).await;
+    rig.publish_keyed(&[("a1", "a"), ("a2", "a"), ("b1", "b")]).await;
+    rig.publish_keyed(&[("a3", "a"), ("plain", "")]).await;
+    let leased = rig.pull(&queue, 5).await;
+    let order = async |indexes: &[usize]| {
+        let tokens: Vec<_> = indexes.iter().map(|&at| leased[at].token).collect();
+        rig.broker.ack_order(&queue, &tokens).await.unwrap()
+    };
+    assert_eq!(order(&[1, 2, 3, 4]).await, [Retry, Done, Retry, Done]);
+    assert_eq!(order(&[0, 3]).await, [Done, Retry]);
+    assert_eq!(order(&[3, 1, 0]).await, [Done; 3]);
+    rig.modify(&queue, &leased[1..2], 0).await;
+    assert_eq!(order(&[0, 1, 3]).await, [Done, Invalid, Invalid]);
+}

@@ -14,6 +14,7 @@ const PARTS: &[&str] = &[
     include_str!("lua/lease.lua"),
     include_str!("lua/deliver.lua"),
     include_str!("lua/settle.lua"),
+    include_str!("lua/ack_order.lua"),
     include_str!("lua/ids.lua"),
     include_str!("lua/append.lua"),
     include_str!("lua/seek.lua"),

@@ -39,6 +39,14 @@ fn outcomes<'a>(places: &'a [Place], late: &'a Late, missing: Outcome) -> impl I
     })
 }
 
+/// The chunk, lease and index of one token.
+fn pack_token(token: &LeaseToken) -> Vec<u8> {
+    let mut text = token.transaction.to_le_bytes().to_vec();
+    text.extend_from_slice(&token.lease.to_le_bytes());
+    text.extend_from_slice(&(token.sequence.saturating_sub(token.transaction) as u16).to_le_bytes());
+    text
+}
+
 impl Engine {
     async fn settle(&self, queue: &QueueView, name: &str, options: &[u8], groups: &[Group]) -> Result<Late, BrokerError> {
         let mut late = Vec::with_capacity(groups.len());
@@ -66,6 +74,18 @@ impl Engine {
         let late = self.settle(&queue, "landline_acknowledge", b"", &groups).await?;
         self.barrier(queue.slot, &queue.key, mark).await?;
         Ok(outcomes(&places, &late, Outcome::Invalid).collect())
+    }
+
+    /// Tells which acks would overtake an earlier message of their ordering key.
+    pub async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
+        let call = |call: &mut Cmd| tokens.iter().for_each(|token| _ = call.arg(pack_token(token)));
+        let reply = self.on_queue(&self.queue(queue), "landline_ack_order", call).await?;
+        let outcome = |letter: &u8| match letter {
+            b'D' => Outcome::Done,
+            b'R' => Outcome::Retry,
+            _ => Outcome::Invalid,
+        };
+        Ok(bytes(reply.get(3).unwrap_or(&Value::Nil))?.iter().map(outcome).collect())
     }
 
     /// Moves deadlines: nacks and extensions, in runs of the same kind, in the order of the changes.
@@ -189,10 +209,7 @@ impl Engine {
             let call = |call: &mut Cmd| {
                 call.arg(if forwarded { "1" } else { "0" });
                 for token in part {
-                    let mut text = token.transaction.to_le_bytes().to_vec();
-                    text.extend_from_slice(&token.lease.to_le_bytes());
-                    text.extend_from_slice(&(token.sequence.saturating_sub(token.transaction) as u16).to_le_bytes());
-                    call.arg(text);
+                    call.arg(pack_token(token));
                 }
             };
             self.on_queue(&queue, "landline_settle_dead", call).await?;

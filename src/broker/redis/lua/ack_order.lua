@@ -1,0 +1,62 @@
+-- Tells which acks would overtake an earlier message of their ordering key.
+-- luacheck: read globals redis struct register open_at advance finish get_chunk get_key key_of has each hex min concat
+-- luacheck: read globals INFINITE PLACE
+do
+
+local function is_leased(chunk, number, index)
+    for _, lease in ipairs(chunk and chunk.leases or {}) do
+        if lease.lease == number and has(lease.set, index) then return true end
+    end
+    return false
+end
+
+-- Returns, for each of the ordering keys, the first sequence that is in flight or queued and is not in `acked`.
+local function first_unacked(q, ordering_keys, acked)
+    local first, chunks = {}, {}
+    for k in pairs(ordering_keys) do
+        local key = get_key(q, k)
+        local head = key.line > 0 and redis.call('ZRANGE', q.key .. ':kl:' .. hex(k), 0, 0)[1]
+        first[k] = INFINITE
+        if head then
+            local c, index = struct.unpack(PLACE, head)
+            first[k] = c + index
+        end
+        for at = 1, #key.out, 2 do chunks[key.out[at]] = get_chunk(q, key.out[at]) end
+    end
+    for c, chunk in pairs(chunks) do
+        for _, lease in ipairs(chunk.leases) do
+            each(lease.set, function(index)
+                local k = key_of(q, chunk, index)
+                if first[k] and not acked[c + index] then first[k] = min(first[k], c + index) end
+            end)
+        end
+    end
+    return first
+end
+
+-- keys: the queue
+-- args: header, then the packed chunk, lease and index of each token
+-- Returns one letter per token: D if it is in order, R if an earlier message is unacknowledged, I if its lease is over.
+local function ack_order(keys, args)
+    local q, err = open_at(keys[1], args[1])
+    if not q then return err end
+    advance(q)
+    local letters, keyed, ordering_keys, acked = {}, {}, {}, {}
+    for at = 1, #args - 1 do
+        local c, number, index = struct.unpack('<I8I8I2', args[at + 1])
+        local chunk = get_chunk(q, c)
+        local is_valid = is_leased(chunk, number, index)
+        local k = is_valid and key_of(q, chunk, index)
+        letters[at] = is_valid and 'D' or 'I'
+        if k then keyed[at], ordering_keys[k], acked[c + index] = { key = k, sequence = c + index }, true, true end
+    end
+    local first = first_unacked(q, ordering_keys, acked)
+    for at, message in pairs(keyed) do
+        if first[message.key] < message.sequence then letters[at] = 'R' end
+    end
+    local head, ended, owners = finish(q, false)
+    return { head, ended, owners, concat(letters) }
+end
+register('landline_ack_order', ack_order, 'allow-oom')
+
+end

@@ -1,0 +1,85 @@
+//! Which consumer gets a message after a nack, a purge or a change of policy.
+
+use std::time::{Duration, Instant};
+
+use landline::api::proto::pubsub::{DeadLetterPolicy, SeekRequest, seek_request::Target};
+
+use crate::{
+    fixture::{
+        Backend, Fixture, message,
+        message::{Build, texts},
+        timestamp,
+    },
+    for_every_backend,
+};
+
+for_every_backend!(
+    a_purge_spares_later_messages,
+    a_nacked_message_returns_to_its_stream_after_a_grace_period_and_loses_no_attempt,
+    ordered_redelivery_all_redelivers_acknowledged_successors,
+    ordered_redelivery_all_does_not_undo_exactly_once_acks,
+);
+
+async fn a_purge_spares_later_messages(backend: Backend) {
+    let server = Fixture::start(backend).await;
+    for api in server.apis().await {
+        let (topic, subscription) = api.pair().await;
+        for ahead in [3600, 900 * 365 * 86_400] {
+            api.publish_texts(&topic, &["before"]).await;
+            api.ok(SeekRequest { subscription: subscription.clone(), target: Some(Target::Time(timestamp(ahead))) }).await;
+            api.publish_texts(&topic, &["after"]).await;
+            assert_eq!(texts(&api.pull_once(&subscription, 10).await), ["after"]);
+        }
+    }
+}
+
+async fn a_nacked_message_returns_to_its_stream_after_a_grace_period_and_loses_no_attempt(backend: Backend) {
+    let server = Fixture::start(backend).await;
+    let api = server.api().await;
+    let policy = DeadLetterPolicy { dead_letter_topic: api.create_topic("dead").await, max_delivery_attempts: 5 };
+    let (topic, subscription) = api.pair_with(|s| s.dead_letter_policy = Some(policy)).await;
+    let mut stream = api.stream(&subscription).await;
+    api.publish_texts(&topic, &["job"]).await;
+    let mut held = stream.message().await;
+    // With two nodes, one of the nacks goes to the node that does not serve the stream.
+    for attempt in [2, 3] {
+        let nacked_at = Instant::now();
+        api.nack(&subscription, [&held]).await;
+        held = stream.message().await;
+        assert!(nacked_at.elapsed() >= Duration::from_millis(100), "redelivered after {:?}", nacked_at.elapsed());
+        assert_eq!(held.delivery_attempt, attempt);
+    }
+}
+
+async fn ordered_redelivery_all_redelivers_acknowledged_successors(backend: Backend) {
+    let server = Fixture::start_with(backend, &[("ORDERED_REDELIVERY", "all")]).await;
+    for api in server.apis().await {
+        let (topic, subscription) = api.pair_with(|s| (s.enable_message_ordering, s.ack_deadline_seconds) = (true, 600)).await;
+        api.publish(&topic, ["1", "2", "3", "4"].map(|text| message(text).key("k"))).await;
+        let first = api.pull(&subscription, 4).await;
+        api.ack(&subscription, [&first[0], &first[2]]).await;
+        api.nack(&subscription, [&first[1]]).await;
+        api.ack(&subscription, [&first[3]]).await;
+        let second = api.pull(&subscription, 3).await;
+        assert_eq!(texts(&second), ["2", "3", "4"]);
+
+        for received in second.iter().rev() {
+            api.ack(&subscription, [received]).await;
+        }
+        api.publish(&topic, [message("5").key("k")]).await;
+        assert_eq!(api.take(&subscription).await.text(), "5", "acks out of order take effect with the first");
+    }
+}
+
+async fn ordered_redelivery_all_does_not_undo_exactly_once_acks(backend: Backend) {
+    let server = Fixture::start_with(backend, &[("ORDERED_REDELIVERY", "all")]).await;
+    let api = server.api().await;
+    let (topic, subscription) =
+        api.pair_with(|s| (s.enable_message_ordering, s.enable_exactly_once_delivery) = (true, true)).await;
+    api.publish(&topic, ["1", "2"].map(|text| message(text).key("k"))).await;
+    let first = api.pull(&subscription, 2).await;
+    api.ack(&subscription, [&first[1]]).await;
+    api.nack(&subscription, [&first[0]]).await;
+    api.publish(&topic, [message("3").key("k")]).await;
+    assert_eq!(texts(&api.pull_once(&subscription, 10).await), ["1", "3"]);
+}
