@@ -127,9 +127,10 @@ fn read(path: &Path) -> Result<Written, PolicyError> {
     let extension = path.extension().and_then(|e| e.to_str()).unwrap_or_default().to_ascii_lowercase();
     let written: Written = match extension.as_str() {
         "json" => serde_json::from_str(&text).map_err(|e| wrong(e.to_string()))?,
-        "yaml" | "yml" | "toml" => {
-            let format = if extension == "toml" { FileFormat::Toml } else { FileFormat::Yaml };
-            let values = config::Config::builder().add_source(File::from_str(&text, format)).build();
+        // Standard input has no extension, and JSON is valid YAML.
+        "yaml" | "yml" | "" => crate::text_file::yaml::deserialize(&text).map_err(wrong)?,
+        "toml" => {
+            let values = config::Config::builder().add_source(File::from_str(&text, FileFormat::Toml)).build();
             values.and_then(config::Config::try_deserialize).map_err(|e| wrong(e.to_string()))?
         }
         _ => return Err(wrong("the name must end in .yaml, .yml, .toml or .json".into())),
