@@ -88,6 +88,11 @@ impl<'u> Engine<'u> {
         }
     }
 
+    /// Describes a subscription down to its stored keys, if the engine can say more than [`Broker::stats`] does.
+    pub(crate) async fn describe(self, subscription: &str) -> Option<Result<String, BrokerError>> {
+        if let Self::Redis(url) = self { Some(redis::inspect(url, subscription).await) } else { None }
+    }
+
     pub(crate) async fn open(self, options: &Options) -> Result<Arc<dyn Broker>, BrokerError> {
         match self {
             Self::Embedded(path) => open_embedded(path, options).await,

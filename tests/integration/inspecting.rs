@@ -3,16 +3,16 @@
 use std::process::Command;
 
 use crate::{
-    fixture::{Backend, Fixture, message, node::binary},
-    for_redis,
+    fixture::{Backend, Fixture, OWN_ADDRESS, message, node::binary},
+    for_durable_backends, for_redis,
 };
 
+for_durable_backends!(the_backlog_is_shown_whether_or_not_the_node_runs);
 for_redis!(a_subscription_shows_its_counts_keys_and_leases);
 
 fn inspect(fixture: &Fixture, subscription: &str) -> Result<String, String> {
-    let url = fixture.redis.as_ref().unwrap().url();
     let mut command = Command::new(binary());
-    let output = command.args(["inspect", subscription]).env("CONNECTORS_GCP_BROKER_URL", url).output().unwrap();
+    let output = command.args(["inspect", subscription]).envs(fixture.nodes[0].spec.env.clone()).output().unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
@@ -41,4 +41,20 @@ async fn a_subscription_shows_its_counts_keys_and_leases(backend: Backend) {
     assert!(inspect(&fixture, &format!("{}/{id}", api.project)).is_ok());
     let missing = inspect(&fixture, "p/none").unwrap_err();
     assert!(missing.contains("there is no such subscription"), "{missing}");
+}
+
+async fn the_backlog_is_shown_whether_or_not_the_node_runs(backend: Backend) {
+    let mut fixture = Fixture::start_with(backend, &[("ADMIN_ADDRESS", OWN_ADDRESS)]).await;
+    let api = fixture.api().await;
+    let (topic, subscription) = api.pair_with(|s| s.ack_deadline_seconds = 600).await;
+    api.publish_texts(&topic, &["a", "b", "c"]).await;
+    api.pull(&subscription, 2).await;
+    let check = |fixture: &Fixture| {
+        let text = inspect(fixture, &subscription).unwrap().split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(text.contains("unacknowledged 3 messages") && text.contains("leased 2"), "{text}");
+        assert!(inspect(fixture, "p/none").unwrap_err().contains("there is no such subscription"));
+    };
+    check(&fixture);
+    fixture.nodes[0].kill();
+    check(&fixture);
 }

@@ -5,7 +5,10 @@ use std::{fs, path::Path};
 /// The layers and what each may name, beside itself.
 const LAYERS: &[(&str, &[&str])] = &[
     ("main", &[]),
-    ("cli", &["app", "settings", "tls", "auth", "bench", "client", "mirror", "resources", "broker", "engine", "redis", "model"]),
+    (
+        "cli",
+        &["app", "settings", "tls", "auth", "bench", "client", "mirror", "resources", "connector", "broker", "engine", "model"],
+    ),
     (
         "app",
         &[

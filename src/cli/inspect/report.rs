@@ -1,0 +1,106 @@
+//! Describes a subscription's backlog, on any broker.
+
+use std::{net::SocketAddr, time::Duration};
+
+use serde_json::Value;
+
+use crate::{
+    broker::{Broker, BrokerError, Kind, PeekRequest, Standing},
+    connector::{catalog::queue_ref, record},
+    model::{EncodedMessage, Subscription},
+    settings::Settings,
+    tls::{Client, Trust},
+};
+
+const NOT_FOUND: &str = "there is no such subscription";
+/// How many of the oldest messages are listed.
+const MAX_MESSAGES: usize = 10;
+const MAX_PEEKED_BYTES: u64 = 16 << 20;
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Reads the broker, or asks the node's admin endpoint where only that node can open the data.
+pub(super) async fn describe(settings: &Settings, name: &str) -> Result<String, String> {
+    let explain = |error: BrokerError| if error == BrokerError::Gone { NOT_FOUND.to_owned() } else { error.to_string() };
+    let engine = settings.broker.engine();
+    if let Some(described) = engine.describe(name).await {
+        return described.map_err(explain);
+    }
+    let opened = match engine.data_directory() {
+        Some(directory) if !directory.is_dir() => return Err(format!("{} is not a data directory", directory.display())),
+        None if !engine.is_external() => Err(BrokerError::Unavailable("its data is in the node's memory".into())),
+        _ => engine.open(&settings.engine_options()).await,
+    };
+    match (opened, settings.admin) {
+        (Ok(broker), _) => {
+            let described = from_broker(broker.as_ref(), name).await;
+            broker.close().await;
+            described.map_err(explain)
+        }
+        (Err(error @ BrokerError::Unavailable(_)), Some(admin)) if !engine.is_external() => from_node(settings, admin, name)
+            .await
+            .map_err(|why| format!("{error}; admin endpoint {admin}: {why}"))?
+            .ok_or(NOT_FOUND.into()),
+        (Err(error), _) => Err(explain(error)),
+    }
+}
+
+fn row(label: &str, value: impl std::fmt::Display) -> String {
+    format!("{label:<42} {value}\n")
+}
+
+async fn from_broker(broker: &dyn Broker, name: &str) -> Result<String, BrokerError> {
+    let found = broker.get(Kind::Subscription, name).await?.ok_or(BrokerError::Gone)?;
+    let subscription: Subscription =
+        record::decode(&found).map_err(|error| BrokerError::Damaged(error.internal().unwrap_or_default().to_owned()))?;
+    let queue = queue_ref(&subscription);
+    let (stats, now_ms) = (broker.stats(&queue).await?, broker.now_ms());
+    let oldest = stats.oldest_unacked_ms.map(|ms| format!("published {} s ago", now_ms.saturating_sub(ms) / 1000));
+    let mut rows = vec![
+        row("subscription", name),
+        row("unacknowledged", format!("{} messages, {} bytes", stats.undelivered_messages, stats.backlog_bytes)),
+        row("leased", stats.outstanding_messages),
+        row("oldest unacknowledged message", oldest.as_deref().unwrap_or("none")),
+        row("acknowledged and retained", stats.retained_acked_messages),
+        row("in retry backoff", stats.delayed_messages),
+        row("dead letters", stats.dead_letters),
+    ];
+    let request = PeekRequest { queue, from: 0, max_messages: MAX_MESSAGES, max_bytes: MAX_PEEKED_BYTES };
+    for peeked in broker.peek(request).await?.messages {
+        let state = match peeked.standing {
+            Standing::Waiting => "available".to_owned(),
+            Standing::InLine => "queued behind its ordering key".to_owned(),
+            Standing::Delayed { until_ms } => format!("in backoff, {} s left", until_ms.saturating_sub(now_ms) / 1000),
+            Standing::Leased { deadline_at_ms } => format!("in flight, {} s left", deadline_at_ms.saturating_sub(now_ms) / 1000),
+            Standing::Dead => "waiting for the dead-letter topic".to_owned(),
+        };
+        let id = EncodedMessage::sealed(&peeked.message).map_or("", |(id, _)| id);
+        rows.push(row(&format!("message {id}"), format!("{state}; {} failed attempts", peeked.failures)));
+    }
+    Ok(rows.concat())
+}
+
+/// Returns `None` if the node has no such subscription.
+async fn from_node(settings: &Settings, admin: SocketAddr, name: &str) -> Result<Option<String>, Box<dyn std::error::Error>> {
+    let (scheme, client) = if settings.admin_tls.is_set() {
+        ("https", Client::new(&Trust::Exactly(settings.admin_tls.certificate.clone()), None)?.http1()?)
+    } else {
+        ("http", reqwest::Client::builder().no_proxy().build()?)
+    };
+    let escaped = percent_encoding::utf8_percent_encode(name, percent_encoding::NON_ALPHANUMERIC);
+    let response =
+        client.get(format!("{scheme}://{admin}/drained?timeout=0s&subscription={escaped}")).timeout(ADMIN_TIMEOUT).send().await?;
+    let status = response.status();
+    if status == http::StatusCode::NOT_FOUND {
+        return Ok(None);
+    }
+    let body: Value = serde_json::from_slice(&response.bytes().await?).unwrap_or_default();
+    let count = |field: &str| body["subscriptions"][0][field].as_u64().ok_or_else(|| format!("unexpected response ({status})"));
+    let (waiting, leased) = (count("waiting")?, count("leased")?);
+    let rows = [
+        row("subscription", name),
+        row("reported by", admin),
+        row("unacknowledged", format!("{} messages", waiting + leased)),
+        row("leased", leased),
+    ];
+    Ok(Some(rows.concat()))
+}
