@@ -64,13 +64,13 @@ pub enum Error {
     File(String),
     #[error(transparent)]
     Keys(#[from] KeysError),
-    #[error("can't keep the node id in the data folder: {0}")]
+    #[error("can't store the node ID in the data directory: {0}")]
     NodeId(#[source] io::Error),
     #[error("can't create {0}: {1}")]
     Preload(String, String),
-    #[error("the API's own descriptors are faulty: {0}")]
+    #[error("the built-in API descriptors are invalid: {0}")]
     Descriptors(String),
-    #[error("the system refused a thread, a signal handler or an event queue: {0}")]
+    #[error("can't create a thread, a signal handler or an event queue: {0}")]
     System(#[source] io::Error),
     #[error("can't write to standard output: {0}")]
     Output(#[source] io::Error),
@@ -148,7 +148,7 @@ async fn run(mut settings: Settings) -> Result<(), Error> {
     let mut core = tokio::select! {
         opened = start::open(&settings, port) => match opened {
             Err(error) if start::may_pass(&error, &settings) => {
-                tracing::warn!(%error, "the broker is not ready: health is NOT_SERVING, calls answer UNAVAILABLE");
+                tracing::warn!(%error, "the broker is not ready: health is NOT_SERVING, requests return UNAVAILABLE");
                 None
             }
             opened => Some(opened?),
@@ -303,7 +303,7 @@ impl Serving {
         };
         tokio::select! {
             () = calls => {}
-            () = limit => tracing::warn!(connections = self.workers.connections(), "the drain took too long, ending the rest"),
+            () = limit => tracing::warn!(connections = self.workers.connections(), "the drain timed out; cancelling the remaining requests"),
         }
         self.workers.abort();
         self.workers.ended().await;
@@ -311,7 +311,7 @@ impl Serving {
         if let Some(core) = core
             && tokio::time::timeout(BROKER_CLOSE_TIMEOUT, core.broker.close()).await.is_err()
         {
-            tracing::error!("the broker did not close in time; what was confirmed is safe");
+            tracing::error!("the broker did not close in time; confirmed writes are preserved");
         }
     }
 }
@@ -350,7 +350,7 @@ fn durability(settings: &Settings) -> String {
 /// pages, with which the first byte of a buffer takes 2 MiB.
 fn keep_small_pages() {
     if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
-        tracing::debug!(%error, "can't do without huge pages");
+        tracing::debug!(%error, "can't disable transparent huge pages");
     }
 }
 

@@ -34,27 +34,27 @@ const CONNECTIONS: usize = 2;
 /// Arguments of `landline mirror`.
 #[derive(Debug, Clone, Args)]
 pub struct Options {
-    /// Where messages come from: a URL or HOST:PORT
+    /// Source endpoint: a URL or HOST:PORT
     #[arg(long, value_name = "URL")]
     from: String,
 
-    /// Where they go
+    /// Destination endpoint: a URL or HOST:PORT
     #[arg(long, value_name = "URL")]
     to: String,
 
-    /// Roots of the source's certificate, PEM
+    /// CA certificates for the source (PEM)
     #[arg(long, value_name = "FILE")]
     from_ca_file: Option<PathBuf>,
 
-    /// Key file of the service account that reads, of Google or as `landline keys create` makes it
+    /// Service account key for the source, from Google or `landline keys create`
     #[arg(long, value_name = "FILE")]
     from_key_file: Option<PathBuf>,
 
-    /// Roots of the destination's certificate, PEM
+    /// CA certificates for the destination (PEM)
     #[arg(long, value_name = "FILE")]
     to_ca_file: Option<PathBuf>,
 
-    /// Key file of the service account that publishes
+    /// Service account key for the destination
     #[arg(long, value_name = "FILE")]
     to_key_file: Option<PathBuf>,
 
@@ -66,35 +66,35 @@ pub struct Options {
     #[arg(long, value_name = "NAME")]
     topic: Vec<String>,
 
-    /// YAML or JSON file of further pairs: `routes: [{subscription: ..., topic: ...}]`
+    /// YAML or JSON file with additional routes: `routes: [{subscription: ..., topic: ...}]`
     #[arg(long, value_name = "FILE")]
     routes: Option<PathBuf>,
 
-    /// StreamingPull streams a subscription
+    /// StreamingPull streams per subscription
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=64))]
     streams: u64,
 
-    /// Publish requests of a pair under way at once
+    /// Maximum concurrent Publish requests per route
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u64).range(1..=1000))]
     publishers: u64,
 
-    /// Messages of a pair that were received and are not yet confirmed by the destination
+    /// Maximum messages per route that are received but not yet confirmed by the destination
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     outstanding: u64,
 
-    /// Their bytes
+    /// Maximum total size of those messages
     #[arg(long, default_value_t = 100 << 20, value_parser = clap::value_parser!(u64).range(1..=1 << 34))]
     outstanding_bytes: u64,
 
-    /// Ack deadline of received messages; it is extended while they wait, and says how soon they come again after a crash
+    /// Ack deadline at the source, extended automatically; after a crash, messages are redelivered when it expires
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(10..=600))]
     ack_deadline_seconds: u64,
 
-    /// Seconds between two lines of progress on standard error
+    /// Interval between progress lines on standard error
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     report_seconds: u64,
 
-    /// Longest time that a stop waits for publishes under way
+    /// How long shutdown waits for publishes in flight
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(0..=3600))]
     drain_seconds: u64,
 }
@@ -118,7 +118,7 @@ impl Options {
     fn pairs(&self) -> Result<Vec<Route>, String> {
         let (subscriptions, topics) = (self.subscription.len(), self.topic.len());
         if subscriptions != topics {
-            return Err(format!("each --subscription goes with one --topic; there are {subscriptions} and {topics}"));
+            return Err(format!("each --subscription requires one --topic; there are {subscriptions} and {topics}"));
         }
         let pairs = self.subscription.iter().zip(&self.topic);
         let mut routes: Vec<_> = pairs.map(|(s, t)| Route { subscription: s.clone(), topic: t.clone() }).collect();
@@ -130,13 +130,13 @@ impl Options {
         }
         for (at, Route { subscription, topic }) in routes.iter().enumerate() {
             if !is_name(subscription, "subscriptions") {
-                return Err(format!("{subscription:?} is no name like projects/PROJECT/subscriptions/ID"));
+                return Err(format!("{subscription:?} is not a valid name; expected projects/PROJECT/subscriptions/ID"));
             }
             if !is_name(topic, "topics") {
-                return Err(format!("{topic:?} is no name like projects/PROJECT/topics/ID"));
+                return Err(format!("{topic:?} is not a valid name; expected projects/PROJECT/topics/ID"));
             }
             if routes[..at].iter().any(|route| route.subscription == *subscription) {
-                return Err(format!("{subscription} is there twice: its messages can go to one topic only"));
+                return Err(format!("{subscription} is listed twice: a subscription can be mirrored to only one topic"));
             }
         }
         Ok(routes)
@@ -240,8 +240,14 @@ mod tests {
         for (line, why) in [
             (&[][..], "nothing to copy"),
             (&["--subscription", subscription][..], "there are 1 and 0"),
-            (&["--subscription", "s", "--topic", topic][..], "\"s\" is no name like projects/PROJECT/subscriptions/ID"),
-            (&["--subscription", subscription, "--topic", subscription][..], "is no name like projects/PROJECT/topics/ID"),
+            (
+                &["--subscription", "s", "--topic", topic][..],
+                "\"s\" is not a valid name; expected projects/PROJECT/subscriptions/ID",
+            ),
+            (
+                &["--subscription", subscription, "--topic", subscription][..],
+                "is not a valid name; expected projects/PROJECT/topics/ID",
+            ),
             (&["--subscription", subscription, "--topic", topic, "--subscription", subscription, "--topic", topic][..], "twice"),
             (&["--routes", "/nowhere"][..], "/nowhere: "),
         ] {

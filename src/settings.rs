@@ -234,7 +234,7 @@ impl Settings {
             )));
         }
         if self.telemetry.traces.is_some() && !self.telemetry.has_trace_endpoint() {
-            wrong.push(Wrong("OTLP_TRACES: needs OTLP_ENDPOINT, the collector that takes them".into()));
+            wrong.push(Wrong("OTLP_TRACES: requires OTLP_ENDPOINT".into()));
         }
         self.contradictions_of_auth(&mut wrong);
         wrong
@@ -244,16 +244,16 @@ impl Settings {
         let public = self.bind.addresses.iter().find(|address| !address.to_canonical().is_loopback());
         if let (Some(address), None) = (public, self.auth.mode) {
             wrong.push(Wrong(format!(
-                "BIND={:?}: {address} is open to others, so AUTH must be given: enforce, audit, or off if everyone who reaches the port may do everything",
+                "BIND={:?}: {address} is not a loopback address, so AUTH must be given: enforce, audit, or off to allow unauthenticated access",
                 self.bind.to_string()
             )));
         }
         let nobody = self.auth.admins.is_empty() && self.auth.policy_file.as_os_str().is_empty();
         if self.auth.mode == Some(auth::Mode::Enforce) && nobody {
-            wrong.push(Wrong("AUTH=enforce: needs AUTH_ADMINS or AUTH_POLICY_FILE, or nobody may do anything".into()));
+            wrong.push(Wrong("AUTH=enforce: requires AUTH_ADMINS or AUTH_POLICY_FILE; otherwise every request is denied".into()));
         }
         if !self.auth.issuers.is_empty() && self.auth.audiences.is_empty() {
-            wrong.push(Wrong("AUTH_OIDC_ISSUERS: needs AUTH_AUDIENCES, whom the providers' tokens must be for".into()));
+            wrong.push(Wrong("AUTH_OIDC_ISSUERS: requires AUTH_AUDIENCES, the accepted token audiences".into()));
         }
         if let Some(own) = self.auth.issuers.iter().find(|issuer| self.is_own_issuer(&issuer.issuer)) {
             let text = "must not be this server, which signs push tokens for any email a subscription asks for";

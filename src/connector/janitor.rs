@@ -101,7 +101,7 @@ impl Connector {
         while let Some(found) = records.next(self.broker().as_ref()).await? {
             let Some(subscription) = readable::<Subscription>(&found) else { continue };
             if self.is_idle(&subscription).await? {
-                tracing::info!("removing the subscription {}, unused for its time to live", subscription.name);
+                tracing::info!("removing the subscription {}, which expired after inactivity", subscription.name);
                 self.delete_at(&subscription, found.version).await?;
             }
         }

@@ -81,7 +81,7 @@ pub(super) fn pipeline(transforms: &[MessageTransform]) -> Pipeline {
 }
 
 fn busy() -> Error {
-    Error::Unavailable("message transforms did not get their turn in time".into())
+    Error::Unavailable("timed out waiting for a message transform worker".into())
 }
 
 fn failed(function: &str, error: &TransformError) -> String {
@@ -320,7 +320,7 @@ impl Connector {
             Err(error) => error,
         };
         let function = transforms.last().map(|transform| transform.function_name.clone()).unwrap_or_default();
-        Outcome::Failed { function, error: TransformError::Shape(format!("the returned message is not legal: {error}")) }
+        Outcome::Failed { function, error: TransformError::Shape(format!("the returned message is not valid: {error}")) }
     }
 
     /// The outcomes of the first messages: as many as there is time for and as fit one response.

@@ -60,7 +60,7 @@ struct Survey {
 
 impl Survey {
     fn read(answer: &[Value]) -> Result<Self, BrokerError> {
-        let unknown = || BrokerError::Damaged("a survey was answered in an unknown form".into());
+        let unknown = || BrokerError::Damaged("unexpected response to a snapshot scan".into());
         let [_, _, _, state, Value::Array(started), late] = answer else { return Err(unknown()) };
         let mut from = Reader(bytes(state)?);
         let mut survey = Self {
@@ -590,7 +590,7 @@ impl Engine {
                 return self.barrier(slot_of(&topic), &topic, mark).await;
             }
         }
-        Err(BrokerError::Unavailable("seeks of the subscription came between again and again".into()))
+        Err(BrokerError::Unavailable("repeatedly interrupted by seeks of the subscription".into()))
     }
 
     async fn copy_out(

@@ -257,12 +257,12 @@ fn qualify(name: &str, space: &str) -> String {
 fn check_full_name(name: &str) -> Result<()> {
     let mut parts = name.rsplit('.');
     let valid = parts.next().is_some_and(|short| check_word(short).is_ok()) && parts.all(|part| !part.is_empty());
-    if valid { Ok(()) } else { Err(format!("{name:?} is not a legal name")) }
+    if valid { Ok(()) } else { Err(format!("{name:?} is not a valid name")) }
 }
 
 fn check_word(word: &str) -> Result<()> {
     let legal = word.chars().all(|c| c.is_alphanumeric() || c == '_') && !word.starts_with(char::is_numeric);
-    if legal && !word.is_empty() { Ok(()) } else { Err(format!("{word:?} is not a legal name")) }
+    if legal && !word.is_empty() { Ok(()) } else { Err(format!("{word:?} is not a valid name")) }
 }
 
 fn text<'v>(object: &'v Object, key: &str) -> Result<Option<&'v str>> {

@@ -136,7 +136,7 @@ impl<'s> Slot<'s> {
             if let Some(oneof) = &field.oneof
                 && !oneofs.insert(oneof)
             {
-                return Err(A::Error::custom(format_args!("two fields of the oneof {oneof} of {} are there", message.name)));
+                return Err(A::Error::custom(format_args!("two fields of the oneof {oneof} of {} are set", message.name)));
             }
             if field.cardinality == Cardinality::Required {
                 seen.insert(index);
