@@ -116,6 +116,8 @@ service:
 
 serviceAccount:
   create: true
+  # Mounts the pod's own token and the cluster's CA certificate, for AUTH_OIDC_TOKEN_FILES and AUTH_OIDC_CA_FILE.
+  automountToken: false
   # Empty: the release's full name, or "default" when none is created.
   name: ""
   annotations: {}
@@ -182,12 +184,16 @@ networkPolicy:
 metrics:
   enabled: true
   port: 9090
+  # Serves this port, including the console, over HTTPS with the certificate in tls.secretName.
+  tls: false
   # Who may scrape, with networkPolicy; empty: every pod of the namespace. Items as in a NetworkPolicy's `from`.
   from: []
   # These two need Prometheus' operator.
   serviceMonitor:
     enabled: false
     interval: 30s
+    # How Prometheus verifies the certificate when the port uses TLS, for example `ca` and `serverName`.
+    tlsConfig: {}
     labels: {}
   # Google's metric names, and alerts.
   prometheusRule:

@@ -177,6 +177,20 @@ class Chart(unittest.TestCase):
                 for probe in ("startupProbe", "livenessProbe"):
                     self.assertEqual(container[probe]["httpGet"], {"path": "/livez", "port": "metrics"})
 
+    def test_probes_and_scrapes_follow_the_admin_port_to_tls(self):
+        monitor = {"enabled": True, "tlsConfig": {"serverName": "landline"}}
+        values = {"tls": {"secretName": "tls", "clientAuth": "required"}, "metrics": {"tls": True, "serviceMonitor": monitor}}
+        settings, container = self.settings(values), self.container(values)
+        for name in ("TLS_CERT_FILE", "TLS_KEY_FILE"):
+            self.assertEqual(settings[f"ADMIN_{name}"], settings[name])
+        for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
+            self.assertEqual(container[probe]["httpGet"]["scheme"], "HTTPS")
+        [endpoint] = one(render(values), "ServiceMonitor")["spec"]["endpoints"]
+        self.assertEqual((endpoint["scheme"], endpoint["tlsConfig"]), ("https", monitor["tlsConfig"]))
+
+    def test_the_service_account_token_is_mounted_on_request(self):
+        self.assertIs(self.pod({"serviceAccount": {"automountToken": True}})["spec"]["automountServiceAccountToken"], True)
+
     def test_certificates_are_where_the_settings_say(self):
         def mounted(values, path):
             """The Secret behind a file in the container."""

@@ -122,3 +122,10 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses over 80% of its file descriptors"
           description: "Each connection uses one. Raise the limit or lower MAX_CONNECTIONS."
+      - alert: LandlineCertificateExpiresSoon
+        expr: min by (instance, listener) (landline_tls_certificate_expiry_timestamp_seconds) - time() < 7 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.listener }} certificate of {{ $labels.instance }} expires within a week"
+          description: "Renew it. If the file has already been replaced, the node's log says why it was rejected."

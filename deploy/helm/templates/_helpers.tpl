@@ -62,7 +62,7 @@ true
 {{- /* Who asks how it is, and where. */ -}}
 {{- define "landline.alive" -}}
 {{- if eq (include "landline.clientAuth" .) "required" -}}
-httpGet: {path: /livez, port: metrics}
+httpGet: {path: /livez, port: metrics{{ if include "landline.adminTls" . }}, scheme: HTTPS{{ end }}}
 {{- else if include "landline.tls" . -}}
 httpGet: {path: /, port: pubsub, scheme: HTTPS}
 {{- else -}}
@@ -72,12 +72,16 @@ httpGet: {path: /, port: pubsub}
 
 {{- define "landline.ready" -}}
 {{- if eq (include "landline.clientAuth" .) "required" -}}
-httpGet: {path: /readyz, port: metrics}
+httpGet: {path: /readyz, port: metrics{{ if include "landline.adminTls" . }}, scheme: HTTPS{{ end }}}
 {{- else if include "landline.tls" . -}}
 exec: {command: [/usr/local/bin/landline, healthcheck]}
 {{- else -}}
 grpc: {port: 8085}
 {{- end -}}
+{{- end -}}
+
+{{- define "landline.adminTls" -}}
+{{- if or .Values.metrics.tls .Values.settings.ADMIN_TLS_CERT_FILE -}}true{{- end -}}
 {{- end -}}
 
 {{- /* Name and value pairs as the settings write them. */ -}}
@@ -131,6 +135,9 @@ grpc: {port: 8085}
 {{- if and (eq (include "landline.clientAuth" .) "required") (not .Values.metrics.enabled) -}}
 {{- fail "tls.clientAuth required needs metrics.enabled: the probes have no certificate and ask the metrics port" -}}
 {{- end -}}
+{{- if and .Values.metrics.tls (or (not .Values.tls.secretName) (hasKey .Values.settings "ADMIN_TLS_CERT_FILE")) -}}
+{{- fail "metrics.tls needs tls.secretName and cannot be combined with settings.ADMIN_TLS_CERT_FILE" -}}
+{{- end -}}
 {{- if .Values.otlp.endpoint -}}
 {{- range $key := concat (keys .Values.settings) (keys .Values.secretSettings) -}}
 {{- if hasPrefix "OTLP_" $key -}}
@@ -169,7 +176,7 @@ metadata:
     {{- end }}
 spec:
   serviceAccountName: {{ include "landline.serviceAccount" . }}
-  automountServiceAccountToken: false
+  automountServiceAccountToken: {{ .Values.serviceAccount.automountToken | default false }}
   enableServiceLinks: false
   {{- with .Values.image.pullSecrets }}
   imagePullSecrets:

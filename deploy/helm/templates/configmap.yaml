@@ -18,6 +18,10 @@ data:
   {{- if .Values.preload }}
   CONNECTORS_GCP_PRELOAD_FILE: /etc/landline/preload.json
   {{- end }}
+  {{- if .Values.metrics.tls }}
+  CONNECTORS_GCP_ADMIN_TLS_CERT_FILE: /etc/landline-tls/tls.crt
+  CONNECTORS_GCP_ADMIN_TLS_KEY_FILE: /etc/landline-tls/tls.key
+  {{- end }}
   {{- with .Values.tls }}
   {{- if .secretName }}
   CONNECTORS_GCP_TLS_CERT_FILE: /etc/landline-tls/tls.crt

@@ -17,6 +17,10 @@ spec:
     - port: metrics
       path: /metrics
       interval: {{ .Values.metrics.serviceMonitor.interval }}
+      {{- if include "landline.adminTls" . }}
+      scheme: https
+      tlsConfig: {{ .Values.metrics.serviceMonitor.tlsConfig | default dict | toJson }}
+      {{- end }}
 {{- end }}
 {{- if .Values.metrics.prometheusRule.enabled }}
 ---
