@@ -81,6 +81,7 @@ impl Pusher {
     }
 
     /// Keeps one worker for every push subscription until told to stop; then waits for the requests under way.
+    #[tracing::instrument(name = "push_supervisor", skip_all)]
     pub async fn run(mut self) {
         let mut events = self.connector.broker().events();
         let mut review_at = Instant::now() + REVIEW;

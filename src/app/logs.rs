@@ -1,12 +1,22 @@
 //! Log lines: standard error, as text or JSON.
 
-use tracing_subscriber::{Layer, filter::Targets, fmt, layer::SubscriberExt, util::SubscriberInitExt};
+use tracing::Level;
+use tracing_subscriber::{
+    Layer,
+    filter::{FilterExt, Targets, filter_fn},
+    fmt,
+    layer::SubscriberExt,
+    util::SubscriberInitExt,
+};
 
 use crate::settings::{LogFormat, Settings};
 
 /// Starts the logs of this process, and sends panics there too.
 pub fn start(settings: &Settings) {
     let filter: Targets = settings.log.parse().unwrap_or_default();
+    // Spans print nothing by themselves, and warnings need their context at every log level.
+    let spans = filter_fn(|item| item.is_span() && *item.level() <= Level::INFO && item.target().starts_with("landline"));
+    let filter = filter.or(spans.with_max_level_hint(Level::INFO));
     let lines = fmt::layer().with_writer(std::io::stderr).with_ansi(false);
     let lines = match settings.log_format {
         LogFormat::Text => lines.with_filter(filter).boxed(),

@@ -30,7 +30,7 @@ impl Security {
         projects(&options)?;
         let public = settings.bind.addresses.iter().any(|address| !address.to_canonical().is_loopback());
         if public && options.mode() != Mode::Off && !settings.tls.is_set() {
-            tracing::warn!("the port does not speak TLS: tokens can be read on the way unless something in front of it does");
+            tracing::warn!("tokens are sent in plaintext: set TLS_CERT_FILE or terminate TLS at a proxy");
         }
         if options.mode() != Mode::Off && !options.keys_file.as_os_str().is_empty() {
             let mut watched = Watched::new([options.keys_file.clone()]);
@@ -73,13 +73,14 @@ pub fn console(settings: &Settings) -> Result<Arc<Console>, Error> {
 }
 
 /// Reads the console's password again whenever its file changes, for ever.
+#[tracing::instrument(name = "password_reload", skip_all)]
 async fn follow_password(file: PathBuf, console: Arc<Console>) {
     let mut watched = Watched::new([file]);
     loop {
         watched.changed().await;
         match console.reread() {
             Ok(()) => tracing::info!("the console's password changed"),
-            Err(error) => tracing::warn!(error, "the console's password can't be used; the former one stays in use"),
+            Err(error) => tracing::warn!(error, "the console's password can't be used; keeping the previous one"),
         }
     }
 }
@@ -90,6 +91,7 @@ fn projects(options: &Options) -> Result<ProjectPolicies, Error> {
 }
 
 /// Reads the policies of projects again whenever their file changes, for ever.
+#[tracing::instrument(name = "policy_reload", skip_all)]
 async fn follow_policies(options: Options, guard: Arc<Guard>) {
     let mut watched = Watched::new([PathBuf::from(&options.policy_file)]);
     loop {
@@ -97,9 +99,9 @@ async fn follow_policies(options: Options, guard: Arc<Guard>) {
         match projects(&options) {
             Ok(policies) => {
                 guard.replace_projects(policies);
-                tracing::info!("the policy file changed and is in use");
+                tracing::info!("reloaded the policy file");
             }
-            Err(error) => tracing::warn!(%error, "the policy file changed but can't be used; the former one stays in use"),
+            Err(error) => tracing::warn!(%error, "the policy file changed but can't be used; keeping the previous one"),
         }
     }
 }

@@ -144,6 +144,7 @@ struct Worker {
 }
 
 /// Pushes until the subscription is gone, is no longer a push subscription or `stop` is cancelled.
+#[tracing::instrument(name = "push", skip_all, fields(subscription = %entry.subscription.name))]
 pub async fn run(connector: Arc<Connector>, outside: Arc<Outside>, entry: Arc<SubscriptionEntry>, stop: CancellationToken) {
     let mut worker = Worker {
         meter: connector.meters().subscriptions.get(&entry.queue.channel),

@@ -34,6 +34,7 @@ tests_on! { [embedded Embedded, redis Redis, redis_cluster RedisCluster]
     metrics_are_those_of_the_metrics_page
 }
 for_one_backend!(
+    log_lines_name_their_stream_or_push_worker,
     the_standard_variables_work_without_settings,
     settings_override_the_standard_variables,
     tracestate_and_the_conventional_attributes_are_kept,
@@ -551,4 +552,18 @@ async fn the_released_tracer_and_outlet_still_export() {
         Some(wire::Data::Gauge(wire::Gauge { points: vec![wire::NumberPoint { value: Some(2.0), ..Default::default() }] }));
     outlet.send_metrics(&resource("n1", &[]), vec![wire::Metric { name: "up".into(), data, ..Default::default() }]).await;
     assert_eq!(points(&collector.metrics().unwrap())["up"][""], 2.0);
+}
+
+async fn log_lines_name_their_stream_or_push_worker(backend: Backend) {
+    let fixture = Fixture::start_with(backend, &[("LOG", "warn,landline::connector::session=debug")]).await;
+    let (api, sink) = (fixture.api().await, Sink::start().await);
+    sink.answer_all(503);
+    let (topic, pulled) = api.pair().await;
+    let push = PushConfig { push_endpoint: sink.url("/"), ..Default::default() };
+    api.create_subscription_with("pushed", &topic, |s| s.push_config = Some(push)).await;
+    api.publish(&topic, [message("m")]).await;
+    api.stream(&pulled).await.message().await;
+    for span in [format!("stream{{subscription={pulled}}}"), format!("push{{subscription={}}}", api.subscription("pushed"))] {
+        eventually(&span, SOON, async || fixture.nodes[0].log_tail().contains(&span)).await;
+    }
 }

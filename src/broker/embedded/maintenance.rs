@@ -180,6 +180,7 @@ impl Maintenance {
 pub(super) fn spawn(shared: &Arc<Shared>) -> JoinHandle<()> {
     let shared = shared.clone();
     std::thread::spawn(move || {
+        let _span = tracing::info_span!("embedded_maintenance").entered();
         let (mut pause, mut failing) = (PERIOD, false);
         while shared.timer.pause(pause) {
             let result = shared.log.block_on(step(&shared));

@@ -92,6 +92,7 @@ impl Timer {
 pub(super) fn spawn(shared: &Arc<Shared>) -> JoinHandle<()> {
     let shared = shared.clone();
     std::thread::spawn(move || {
+        let _span = tracing::info_span!("embedded_timers").entered();
         while let Some(slept) = shared.timer.wait(&shared.clock) {
             // After a sleep the clock may have been set back, and something is due by the new time.
             if !slept && shared.timer.armed_ms.load(Ordering::Acquire) > shared.clock.now_ms() {

@@ -48,6 +48,7 @@ pub(super) struct Incoming {
 
 impl Incoming {
     /// Runs until the stream has to end, and tells the outgoing half. `gone` resolves when that half is no more.
+    #[tracing::instrument(name = "stream", skip_all, fields(subscription = %self.shared.entry().subscription.name))]
     pub async fn run<S>(self, first: StreamRequest, requests: Pin<Box<S>>, gone: oneshot::Receiver<()>)
     where
         S: Stream<Item = Result<StreamRequest, Error>>,
@@ -58,6 +59,7 @@ impl Incoming {
             Ok(()) => self.follow(&mut requests, gone).await,
             Err(error) => Err(error),
         };
+        tracing::debug!(result = ?end, "stream closed");
         self.shared.end(end);
         // A client that is gone has closed its side too.
         let _ = tokio::time::timeout(LINGER, self.linger(&mut requests)).await;

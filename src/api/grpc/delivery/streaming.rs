@@ -5,6 +5,7 @@ use std::{pin::Pin, sync::Arc, time::Duration};
 use futures::{Stream, StreamExt};
 use prost::Message;
 use tonic::{Code, Request, Response, Status, Streaming};
+use tracing::Instrument;
 
 use super::{
     super::{
@@ -55,7 +56,8 @@ pub async fn streaming_pull(
     let refused = gate.until_refused(caller, subscription);
     let opening = opening(first).map_err(to_status)?;
     let requests = requests.map(|request| request.map_err(broken).and_then(later));
-    let responses = connector.stream(opening, requests).await.map_err(ended)?;
+    let span = tracing::info_span!("stream", subscription = %opening.subscription);
+    let responses = connector.stream(opening, requests).instrument(span.clone()).await.map_err(ended)?;
     let responses = responses.then(|response| async {
         let response = response.map_err(ended)?;
         if let Some(first) = response.messages.first() {
@@ -63,10 +65,12 @@ pub async fn streaming_pull(
         }
         Ok::<_, Status>(encode(response))
     });
-    let responses: StreamingPullStream = match refused {
+    let mut responses: StreamingPullStream = match refused {
         None => Box::pin(responses),
         Some(refused) => ended_by(Box::pin(responses), refused),
     };
+    let responses: StreamingPullStream =
+        Box::pin(futures::stream::poll_fn(move |cx| span.in_scope(|| responses.poll_next_unpin(cx))));
     let mut response = Response::new(responses);
     response.extensions_mut().insert(Tracking::stream());
     Ok(response)
