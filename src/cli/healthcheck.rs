@@ -67,12 +67,12 @@ fn client(check: &Healthcheck, settings: &Settings) -> Result<Option<Client>, Er
     if !(check.tls || check.ca_file.is_some() || settings.tls.is_set()) {
         return Ok(None);
     }
+    let identity = check.cert_file.as_deref().zip(check.key_file.as_deref());
     let trust = match &check.ca_file {
         Some(path) => Trust::Roots(path.clone()),
-        None if settings.tls.is_set() => Trust::Exactly(settings.tls.certificate.clone()),
+        None if settings.tls.is_set() => return Ok(Some(Client::for_probe(&settings.tls.certificate, identity)?)),
         None => Trust::System,
     };
-    let identity = check.cert_file.as_deref().zip(check.key_file.as_deref());
     Ok(Some(Client::new(&trust, identity)?))
 }
 

@@ -45,9 +45,7 @@ pub fn run(wait: &Wait, settings: &Settings) -> Result<(), Error> {
     let client = match (&wait.ca_file, &wait.admin) {
         (Some(path), _) => Client::new(&Trust::Roots(path.clone()), None)?.http1()?,
         // The listen address is rarely a name in the certificate.
-        (None, None) if settings.admin_tls.is_set() => {
-            Client::new(&Trust::Exactly(settings.admin_tls.certificate.clone()), None)?.http1()?
-        }
+        (None, None) if settings.admin_tls.is_set() => Client::for_probe(&settings.admin_tls.certificate, None)?.http1()?,
         (None, _) => reqwest::Client::new(),
     };
     let admin = match (&wait.admin, settings.admin) {

@@ -23,7 +23,10 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use super::{TlsError, certificates, extra_roots, private_key, provider, read, roots};
+use super::{
+    TlsError, certificates, extra_roots, private_key, provider, read, roots,
+    server::{validity, validity_error},
+};
 
 /// When an idle connection is first probed, how often then, and how many probes go unanswered before it counts as broken.
 pub const PROBES: (Duration, Duration, u32) = (Duration::from_secs(30), Duration::from_secs(10), 3);
@@ -54,19 +57,30 @@ impl Client {
     /// # Errors
     /// Which file is missing or wrong.
     pub fn new(trust: &Trust, identity: Option<(&Path, &Path)>) -> Result<Self, TlsError> {
-        let mut config = client_config(trust, identity)?;
+        client_config(trust, identity).map(Self::http2)
+    }
+
+    fn http2(mut config: ClientConfig) -> Self {
         config.alpn_protocols = vec![b"h2".to_vec()];
-        Ok(Self { connector: Arc::new(config).into() })
+        Self { connector: Arc::new(config).into() }
+    }
+
+    /// For status probes, which send no secret, of the node that uses this certificate file.
+    ///
+    /// Pins the file's certificate, unless it is outside its validity period. The node then serves its previous certificate,
+    /// which is no longer on disk, and a failing readiness probe would take a working node out of service.
+    pub(crate) fn for_probe(file: &Path, identity: Option<(&Path, &Path)>) -> Result<Self, TlsError> {
+        let leaf = certificates(file, &read(file)?)?.swap_remove(0);
+        let expected = validity(&leaf).and_then(validity_error).is_none().then(|| vec![leaf]);
+        let verifier = Arc::new(Exactly { expected, provider: provider() });
+        with_identity(builder()?.dangerous().with_custom_certificate_verifier(verifier), identity).map(Self::http2)
     }
 
     /// Trusts the system's CAs and those in `ca_file`, which may be empty.
     pub(crate) fn with_extra_roots(ca_file: &Path) -> Result<Self, TlsError> {
-        let setup = |e: rustls::Error| TlsError::Setup(e.to_string());
-        let verifier = Verifier::new_with_extra_roots(extra_roots(ca_file)?, provider()).map_err(setup)?;
-        let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().map_err(setup)?;
-        let mut config = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth();
-        config.alpn_protocols = vec![b"h2".to_vec()];
-        Ok(Self { connector: Arc::new(config).into() })
+        let verifier =
+            Verifier::new_with_extra_roots(extra_roots(ca_file)?, provider()).map_err(|e| TlsError::Setup(e.to_string()))?;
+        Ok(Self::http2(builder()?.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth()))
     }
 
     /// An HTTP/1.1 client with the same trust and identity.
@@ -118,7 +132,9 @@ fn builder() -> Result<Builder<rustls::WantsVerifier>, TlsError> {
 }
 
 fn pinned(expected: Vec<CertificateDer<'static>>) -> Result<Builder<WantsClientCert>, TlsError> {
-    Ok(builder()?.dangerous().with_custom_certificate_verifier(Arc::new(Exactly { expected, provider: provider() })))
+    Ok(builder()?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(Exactly { expected: Some(expected), provider: provider() })))
 }
 
 fn with_identity(builder: Builder<WantsClientCert>, identity: Option<(&Path, &Path)>) -> Result<ClientConfig, TlsError> {
@@ -131,7 +147,8 @@ fn with_identity(builder: Builder<WantsClientCert>, identity: Option<(&Path, &Pa
 /// Trusts only the listed certificates.
 #[derive(Debug)]
 struct Exactly {
-    expected: Vec<CertificateDer<'static>>,
+    /// `None` accepts any certificate; see [`Client::for_probe`].
+    expected: Option<Vec<CertificateDer<'static>>>,
     provider: Arc<CryptoProvider>,
 }
 
@@ -144,7 +161,7 @@ impl ServerCertVerifier for Exactly {
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        if self.expected.iter().any(|expected| expected == presented) {
+        if self.expected.as_ref().is_none_or(|pins| pins.iter().any(|pin| pin == presented)) {
             Ok(ServerCertVerified::assertion())
         } else {
             Err(rustls::Error::General("the server's certificate does not match the certificate file".into()))

@@ -55,7 +55,7 @@ impl ServerFiles {
 
     fn load(&self, protocols: &[&[u8]]) -> Result<Loaded, TlsError> {
         let chain = certificates(&self.certificate, &read(&self.certificate)?)?;
-        let leaf = chain.first().and_then(|der| Certificate::from_der(der).ok());
+        let validity = chain.first().and_then(|leaf| validity(leaf));
         let key = private_key(&self.key, &read(&self.key)?)?;
         let setup = |e: rustls::Error| TlsError::Setup(e.to_string());
         let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().map_err(setup)?;
@@ -73,7 +73,7 @@ impl ServerFiles {
         let mut config =
             builder.with_single_cert(chain, key).map_err(|e| TlsError::Refused(self.certificate.clone(), e.to_string()))?;
         config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
-        Ok(Loaded { config: Arc::new(config), validity: leaf.map(|leaf| leaf.tbs_certificate.validity) })
+        Ok(Loaded { config: Arc::new(config), validity })
     }
 }
 
@@ -83,15 +83,17 @@ struct Loaded {
     validity: Option<Validity>,
 }
 
-impl Loaded {
-    /// Why clients reject the certificate at this moment, if they do.
-    fn validity_error(&self) -> Option<String> {
-        let (Validity { not_before, not_after }, now) = (self.validity?, SystemTime::now());
-        if now > not_after.to_system_time() {
-            return Some(format!("the certificate expired at {not_after}"));
-        }
-        (now < not_before.to_system_time()).then(|| format!("the certificate is not valid before {not_before}"))
+pub(super) fn validity(certificate: &[u8]) -> Option<Validity> {
+    Certificate::from_der(certificate).ok().map(|certificate| certificate.tbs_certificate.validity)
+}
+
+/// Why clients reject a certificate at this moment, if they do.
+pub(super) fn validity_error(Validity { not_before, not_after }: Validity) -> Option<String> {
+    let now = SystemTime::now();
+    if now > not_after.to_system_time() {
+        return Some(format!("the certificate expired at {not_after}"));
     }
+    (now < not_before.to_system_time()).then(|| format!("the certificate is not valid before {not_before}"))
 }
 
 /// Begins TLS on accepted connections, with the files as they are now; cheap to clone.
@@ -140,7 +142,7 @@ impl Acceptor {
         // A rejected certificate may become valid with time, without any change to its file.
         let mut rejected = false;
         loop {
-            if let Some(error) = self.current.read().validity_error() {
+            if let Some(error) = self.current.read().validity.and_then(validity_error) {
                 tracing::warn!("clients cannot connect: {error}");
             }
             if tokio::time::timeout(RECHECK, watched.changed()).await.is_ok() || rejected {
@@ -157,7 +159,7 @@ impl Acceptor {
     fn reload(&self) -> Result<(), TlsError> {
         let next = self.files.load(self.protocols)?;
         let mut current = self.current.write();
-        if let (Some(error), None) = (next.validity_error(), current.validity_error()) {
+        if let (Some(error), None) = (next.validity.and_then(validity_error), current.validity.and_then(validity_error)) {
             return Err(TlsError::Refused(self.files.certificate.clone(), error));
         }
         *current = next;

@@ -324,6 +324,12 @@ async fn a_certificate_outside_its_validity_never_replaces_a_valid_one(backend: 
         logged(warning).await;
         channel(&setup.client(None), fixture.nodes[0].address).await.unwrap();
         assert!(expires_in_2100().await);
+        let mut probe = Command::new(binary());
+        probe.arg("healthcheck").env("CONNECTORS_GCP_PORT", fixture.nodes[0].address.port().to_string());
+        probe
+            .env("CONNECTORS_GCP_TLS_CERT_FILE", &setup.server.certificate)
+            .env("CONNECTORS_GCP_TLS_KEY_FILE", &setup.server.key);
+        assert!(probe.status().unwrap().success(), "the node stays ready");
     }
 }
 
