@@ -8,6 +8,7 @@ use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus,
 
 use super::Error;
 use crate::{
+    model::text::with_causes,
     settings::Settings,
     tls::{Client, Trust},
 };
@@ -88,18 +89,13 @@ async fn connect(address: &str, client: Option<Client>) -> Result<Channel, Strin
             endpoint.connect_with_connector(connector).await
         }
     };
-    connected.map_err(|e| causes(&e))
+    connected.map_err(|e| with_causes(&e))
 }
 
 async fn ask(address: &str, client: Option<Client>) -> Result<ServingStatus, String> {
     let channel = connect(address, client).await?;
     let answer = HealthClient::new(channel).check(HealthCheckRequest::default()).await;
     answer.map(|answer| answer.into_inner().status()).map_err(|status| status.message().to_owned())
-}
-
-/// An error with what caused it, where the last one says most.
-fn causes(error: &dyn std::error::Error) -> String {
-    std::iter::successors(Some(error), |error| error.source()).map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
 /// Where a server with these settings is reached from the same machine.

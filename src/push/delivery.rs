@@ -14,6 +14,7 @@ use crate::{
         meters::{Delivery, PushAnswer, SubscriptionMeter},
         traces::facts,
     },
+    model::text::with_causes,
     telemetry::{self, Operation, Origin},
 };
 
@@ -112,18 +113,7 @@ async fn post(
             } else {
                 PushAnswer::Unreachable
             };
-            Err(failed(answer, causes(&error.without_url())))
+            Err(failed(answer, with_causes(&error.without_url())))
         }
     }
-}
-
-/// An error with what caused it. Endpoints may hold secrets, so that the URL is left out.
-fn causes(error: &reqwest::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = std::error::Error::source(error);
-    while let Some(next) = cause {
-        text += &format!(": {next}");
-        cause = next.source();
-    }
-    text
 }
