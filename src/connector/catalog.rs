@@ -420,6 +420,7 @@ impl Catalog {
 }
 
 /// Forgets what changed elsewhere, until the broker or the connector is gone.
+#[tracing::instrument(name = "catalog", skip_all)]
 pub(super) async fn follow(catalog: Weak<Catalog>, mut events: Receiver<Event>) {
     loop {
         let event = match events.recv().await {

@@ -74,6 +74,7 @@ enum Ended {
 }
 
 /// Forwards until the connector stops.
+#[tracing::instrument(name = "dead_letters", skip_all)]
 pub(super) async fn run(connector: Weak<Connector>, mut events: Receiver<Event>, stop: CancellationToken) {
     let mut work = Work::default();
     let mut review_at = Instant::now();

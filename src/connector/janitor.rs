@@ -24,6 +24,7 @@ const BATCH: usize = 500;
 const EVERYTHING: &str = "projects/";
 
 /// Cleans until the connector is gone.
+#[tracing::instrument(name = "cleanup", skip_all)]
 pub(super) async fn run(connector: Weak<Connector>) {
     for round in 0u32.. {
         let pause = if round == 0 { FIRST } else { PERIOD };

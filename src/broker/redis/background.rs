@@ -199,6 +199,7 @@ pub fn start(engine: &Arc<Engine>, happened: mpsc::UnboundedReceiver<Happened>) 
     }
 }
 
+#[tracing::instrument(name = "redis_timers", skip_all)]
 async fn run_timers(engine: Weak<Engine>) {
     loop {
         let Some(engine) = engine.upgrade() else { return };
@@ -222,6 +223,7 @@ async fn run_timers(engine: Weak<Engine>) {
     }
 }
 
+#[tracing::instrument(name = "redis_notifications", skip_all)]
 async fn run_notices(engine: Weak<Engine>) {
     let mut first = true;
     loop {
@@ -235,6 +237,7 @@ async fn run_notices(engine: Weak<Engine>) {
     }
 }
 
+#[tracing::instrument(name = "redis_recovery", skip_all)]
 async fn run_recovery(engine: Weak<Engine>, mut happened: mpsc::UnboundedReceiver<Happened>) {
     while let Some(what) = happened.recv().await {
         let Some(engine) = engine.upgrade() else { return };

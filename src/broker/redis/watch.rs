@@ -186,6 +186,7 @@ impl Engine {
 }
 
 /// One round after the other.
+#[tracing::instrument(name = "redis_maintenance", skip_all)]
 pub async fn run_rounds(engine: Weak<Engine>) {
     let mut watch = Watch::default();
     loop {
