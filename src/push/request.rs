@@ -41,19 +41,9 @@ const OWN_HEADERS: &[&str] = &[
 /// # Errors
 /// What is wrong with the certificates.
 pub fn client(guard: Guard, ca_file: &Path) -> Result<reqwest::Client, String> {
-    let mut own = Vec::new();
-    if !ca_file.as_os_str().is_empty() {
-        let wrong = |what: String| format!("PUSH_CA_FILE {}: {what}", ca_file.display());
-        let pem = crate::text_file::read(ca_file).map_err(|e| wrong(e.to_string()))?;
-        own = reqwest::Certificate::from_pem_bundle(pem.as_bytes()).map_err(|e| wrong(e.to_string()))?;
-        if own.is_empty() {
-            return Err(wrong("there is no certificate in it".into()));
-        }
-    }
-    reqwest::Client::builder()
+    crate::tls::http_client(ca_file)
+        .map_err(|error| format!("PUSH_CA_FILE {error}"))?
         .dns_resolver(Arc::new(guard))
-        .tls_certs_merge(own)
-        .redirect(reqwest::redirect::Policy::none())
         .user_agent(USER_AGENT)
         .connect_timeout(CONNECT)
         .pool_idle_timeout(IDLE)
