@@ -12,9 +12,9 @@ use crate::{
     settings::{self, Loaded, Wrong},
 };
 
-/// A server for the Google Cloud Pub/Sub API that keeps messages on your own disk, Redis or Valkey.
+/// A server for the Google Cloud Pub/Sub API that stores messages on local disk, Redis, Valkey or PostgreSQL.
 ///
-/// Settings come from --set, the environment (CONNECTORS_GCP_...) and the file, in this order.
+/// --set overrides environment variables (CONNECTORS_GCP_...), which override the settings file.
 #[derive(Debug, Parser)]
 #[command(name = "landline", version)]
 pub struct Arguments {
@@ -22,7 +22,7 @@ pub struct Arguments {
     #[arg(long, global = true, value_name = "FILE", env = "LANDLINE_CONFIG")]
     config: Option<PathBuf>,
 
-    /// One setting, stronger than file and environment; may be repeated
+    /// Override one setting; may be repeated
     #[arg(long, global = true, value_name = "KEY=VALUE")]
     set: Vec<String>,
 
@@ -33,30 +33,30 @@ pub struct Arguments {
 /// What the program is asked to do.
 #[derive(Debug, Clone, Subcommand)]
 pub enum Command {
-    /// Run the server (the default)
+    /// Run a node (the default)
     Serve,
-    /// Check the settings and print those in force, without secrets
+    /// Validate the settings and print their effective values, with secrets masked
     CheckConfig,
-    /// Ask a running server for its health; exits with 0 only when it serves
+    /// Check the health of a running node; exits with 0 if it is serving
     Healthcheck(Healthcheck),
-    /// Issue, list and take back service-account keys for clients
+    /// Create, list and revoke service account keys
     #[command(subcommand)]
     Keys(KeysCommand),
-    /// Show what Redis holds of a subscription: counts, keys, leases and the oldest message
+    /// Show the backlog of a subscription
     Inspect(Inspect),
-    /// Bring the resources of a server, this or another, to the state of a file; shows first what differs
+    /// Apply a resource file to a Pub/Sub endpoint, showing the differences first
     Apply(Apply),
-    /// Turn lists that gcloud printed as JSON into a file for apply and PRELOAD_FILE, and say what it can't carry
+    /// Convert gcloud output to a resource file for apply and PRELOAD_FILE, and report unsupported fields
     Import(Import),
-    /// Copy messages from subscriptions of one Pub/Sub endpoint to topics of another until it is stopped
+    /// Continuously copy messages from subscriptions on one Pub/Sub endpoint to topics on another
     Mirror(mirror::Options),
-    /// Wait until nothing of a subscription waits or is leased, by a server's admin address
+    /// Wait until a subscription has no unacknowledged messages (uses the admin endpoint)
     Wait(Wait),
-    /// Delete everything that a project has, between two tests
+    /// Delete all resources of a project, for example between tests
     Reset(Reset),
-    /// Put load on a server, this or another, and report what was measured as a line of JSON
+    /// Run a load test against a Pub/Sub endpoint and print the results as JSON
     Bench(bench::Options),
-    /// Answer as the server does and keep nothing, for `bench` to measure the rest of the server against
+    /// Run the transport baseline for `bench`: a server that stores nothing
     #[command(hide = true)]
     Floor,
 }
