@@ -147,13 +147,18 @@ impl SeqSet {
     /// Removes a sequence and returns whether it was a member.
     pub fn remove(&mut self, sequence: u64) -> bool {
         let (index, at) = (block_of(sequence), offset_of(sequence));
-        match self.parts.range_mut(index..).next() {
+        // Most acknowledgements are for the oldest part, which needs no search.
+        let part = match self.parts.first_entry() {
+            Some(first) if *first.key() >= index => Some((*first.key(), first.into_mut())),
+            _ => self.parts.range_mut(index..).next().map(|(last, part)| (*last, part)),
+        };
+        match part {
             Some((_, Part::Run(run))) if run.start == sequence && sequence + 1 < run.end => run.start += 1,
             Some((_, Part::Run(run))) if run.contains(&sequence) => {
                 self.remove_range(sequence..sequence + 1);
                 return true;
             }
-            Some((last, Part::Bitmap(bits))) if *last == index && bits.get(at) => {
+            Some((last, Part::Bitmap(bits))) if last == index && bits.get(at) => {
                 bits.clear(at);
                 if bits.is_empty() {
                     self.parts.remove(&index);
