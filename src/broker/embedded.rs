@@ -490,11 +490,8 @@ impl Broker for Embedded {
                     let done = q.nack(change.token, change.backoff, now_ms, fx);
                     match ops.last_mut() {
                         Some(Op::Nack { leases, backoff, .. }) if *backoff == change.backoff => leases.push(lease),
-                        _ if done => {
-                            let backoff = change.backoff;
-                            ops.push(Op::Nack { now_ms, queue: id, leases: vec![lease], backoff });
-                        }
-                        _ => {}
+                        // A late nack can count as a failed delivery even though its lease is over.
+                        _ => ops.push(Op::Nack { now_ms, queue: id, leases: vec![lease], backoff: change.backoff }),
                     }
                     done
                 } else {

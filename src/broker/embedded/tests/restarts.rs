@@ -58,3 +58,18 @@ async fn a_publish_that_ends_after_its_topic_wakes_who_waits() {
     tokio::time::timeout(Duration::from_secs(5), session.woken()).await.unwrap();
     assert_eq!(rig.lease(&queue, &session, 10).await.len(), 1);
 }
+
+#[tokio::test]
+async fn a_late_nack_of_a_revoked_lease_still_counts_after_a_restart() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut rig = Rig::on_disk(folder.path()).await;
+    let queue = rig.queue(1, |c| (c.ordered, c.max_delivery_attempts) = (true, Some(10))).await;
+    rig.publish_keyed(&[("a", "k"), ("b", "k")]).await;
+    let first = rig.pull(&queue, 2).await;
+    rig.modify(&queue, &first[..1], 0).await;
+    assert_eq!(rig.texts(&queue, 2).await, ["a", "b"]);
+    rig.modify(&queue, &first[1..], 0).await;
+    let rig = rig.restart(folder.path());
+    rig.pass(10_050);
+    assert_eq!(rig.pull(&queue, 2).await.iter().map(|leased| leased.delivery_attempt).collect::<Vec<_>>(), [3, 3]);
+}
