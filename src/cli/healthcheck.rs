@@ -16,16 +16,16 @@ use crate::{
 /// Arguments of `landline healthcheck`.
 #[derive(Debug, Clone, Args)]
 pub struct Healthcheck {
-    /// Address of the server; the settings' own by default
+    /// Address of the node; defaults to BIND and PORT
     #[arg(long, value_name = "HOST:PORT")]
     pub address: Option<String>,
 
-    /// Speak TLS; the default where the settings have a certificate
+    /// Use TLS; the default if TLS_CERT_FILE is set
     #[arg(long)]
     pub tls: bool,
 
-    /// Roots of the server's certificate, PEM. By default the server must have the certificate of the settings or, without
-    /// one, be trusted by the machine
+    /// CA certificates (PEM). By default the node must present TLS_CERT_FILE or, if that is not set, a certificate that the
+    /// system trusts
     #[arg(long, value_name = "FILE")]
     pub ca_file: Option<PathBuf>,
 
@@ -37,7 +37,7 @@ pub struct Healthcheck {
     #[arg(long, value_name = "FILE", requires = "cert_file")]
     pub key_file: Option<PathBuf>,
 
-    /// Longest time to wait for the answer
+    /// Request timeout
     #[arg(long, value_name = "SECONDS", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub timeout_seconds: u64,
 }
@@ -59,7 +59,7 @@ pub fn run(check: &Healthcheck, settings: &Settings) -> Result<(), Error> {
         }
         Ok(Ok(other)) => Err(Error::Unhealthy(address, other.as_str_name().into())),
         Ok(Err(error)) => Err(Error::Unhealthy(address, error)),
-        Err(_) => Err(Error::Unhealthy(address, format!("no answer within {} s", check.timeout_seconds))),
+        Err(_) => Err(Error::Unhealthy(address, format!("no response within {} s", check.timeout_seconds))),
     }
 }
 

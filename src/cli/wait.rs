@@ -23,7 +23,7 @@ pub struct Wait {
     #[arg(value_name = "SUBSCRIPTION", required = true)]
     subscriptions: Vec<String>,
 
-    /// Address of the server's ADMIN_ADDRESS: a URL or HOST:PORT; the settings' own by default
+    /// The node's admin endpoint, a URL or HOST:PORT; defaults to ADMIN_ADDRESS
     #[arg(long, value_name = "URL")]
     admin: Option<String>,
 
@@ -31,7 +31,7 @@ pub struct Wait {
     #[arg(long, value_name = "FILE")]
     ca_file: Option<std::path::PathBuf>,
 
-    /// Longest time to wait
+    /// Maximum time to wait
     #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u64).range(0..=86_400))]
     timeout_seconds: u64,
 }

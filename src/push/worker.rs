@@ -288,7 +288,7 @@ impl Worker {
             None | Some(BrokerError::Stale) => {}
             Some(BrokerError::Gone) => self.leasing = Leasing::Stopped,
             Some(error) => {
-                tracing::warn!(%error, subscription = %entry.subscription.name, "push can't lease");
+                tracing::warn!(%error, subscription = %entry.subscription.name, "cannot lease messages for push");
                 self.not_before = self.not_before.max(Instant::now() + BROKER_PAUSE);
             }
         }
