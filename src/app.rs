@@ -1,6 +1,7 @@
 //! Puts the parts together: the process from start to drain.
 
 pub(crate) mod check;
+mod durability;
 mod exporting;
 mod files;
 pub mod floor;
@@ -41,7 +42,7 @@ use crate::{
         reflection,
         workers::Workers,
     },
-    settings::{BrokerUrl, Settings},
+    settings::Settings,
     tls::{Acceptor, TlsError},
 };
 
@@ -206,6 +207,7 @@ impl Front<'_> {
         #[cfg(feature = "push")]
         self.dispatch.publish(core.push.issuer.clone());
         self.dispatch.open(services);
+        tokio::spawn(durability::log_changes(Arc::downgrade(&core.broker)));
         self.readiness.open(core.broker.clone());
         self.admin.open(core.connector.clone());
         self.exporting.begin(&core.connector.options().node_id, self.admin);
@@ -330,20 +332,11 @@ fn announce(settings: &Settings, addresses: &[SocketAddr], admin: Option<SocketA
         tls = settings.tls.is_set(),
         auth = ?settings.auth.mode(),
         broker = %settings.broker,
-        durability = durability(settings),
+        durability = core.and_then(|core| core.broker.guarantee()).map_or_else(|| "unknown".into(), |g| g.to_string()),
         node = core.map_or("", |core| core.connector.options().node_id.as_str()),
         "landline started"
     );
     Ok(())
-}
-
-/// What a confirmed message is safe from, for the log.
-fn durability(settings: &Settings) -> String {
-    match settings.broker {
-        BrokerUrl::Memory => "none".into(),
-        BrokerUrl::Redis(_) if !settings.durability_given => "as Redis is set up".into(),
-        _ => settings.durability.to_string(),
-    }
 }
 
 /// Buffers are made as large as a request says it is, and only what arrives is to take memory. The allocator asks for huge

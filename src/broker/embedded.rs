@@ -68,6 +68,7 @@ const SET_BACK_MS: u64 = 100;
 
 /// The embedded broker.
 pub struct Embedded {
+    guarantee: super::Guarantee,
     shared: Arc<Shared>,
     workers: Mutex<Vec<std::thread::JoinHandle<()>>>,
 }
@@ -601,6 +602,10 @@ impl Broker for Embedded {
             message,
         };
         Ok(Peek { messages: messages.map(peeked).collect(), next })
+    }
+
+    fn guarantee(&self) -> Option<super::Guarantee> {
+        Some(self.guarantee.clone())
     }
 
     fn measures(&self) -> Vec<Measure> {

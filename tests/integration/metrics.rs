@@ -1,5 +1,7 @@
 //! Metrics, readiness and liveness on the admin address.
 
+mod durability;
+
 use std::{collections::BTreeMap, net::TcpListener, time::Duration};
 
 use landline::api::proto::pubsub::DeadLetterPolicy;

@@ -270,10 +270,14 @@ async fn the_healthcheck_command_tells_by_its_exit_code(backend: Backend) {
 async fn settings_come_from_the_file_too(_: Backend) {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("landline.yaml");
-    std::fs::write(&file, "port: 1234\nbroker_url: redis://:s3cret@db:6379/1\n").unwrap();
+    let broker = format!("127.0.0.1:{}", crate::fixture::ports::reserve());
+    std::fs::write(&file, format!("port: 1234\nbroker_url: redis://:s3cret@{broker}/1\n")).unwrap();
     let (code, text) = command(&["--config", file.to_str().unwrap(), "check-config"]);
     assert_eq!(code, Some(0), "{text}");
-    assert!(text.contains("port: 1234") && text.contains("redis://:***@db:6379/1") && !text.contains("s3cret"), "{text}");
+    assert!(
+        text.contains("port: 1234") && text.contains(&format!("redis://:***@{broker}/1")) && !text.contains("s3cret"),
+        "{text}"
+    );
     std::fs::write(&file, "port: 1234567\n").unwrap();
     let (code, text) = command(&["--config", file.to_str().unwrap(), "check-config"]);
     assert_eq!(code, Some(2), "{text}");

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     admin::process,
-    broker::{Kind, MeasureValue},
+    broker::{Guarantee, Kind, MeasureValue},
     connector::{Connector, Error, record},
     model::Subscription,
 };
@@ -81,6 +81,7 @@ struct Overview {
     uptime: String,
     memory: String,
     broker: &'static str,
+    guarantee: Option<Guarantee>,
     measures: Vec<(&'static str, String)>,
     totals: Option<Sums>,
     is_away: bool,
@@ -132,6 +133,7 @@ pub async fn page(visit: Visit) -> Result<Answer, Failure> {
         uptime: process.map_or_else(String::new, |process| format::duration(since - process.started_at)),
         memory: process.map_or_else(String::new, |process| format::size(process.resident_bytes)),
         broker: connector.broker().capabilities().name,
+        guarantee: connector.broker().guarantee(),
         measures: measures.collect(),
         largest: largest.collect(),
         is_away,

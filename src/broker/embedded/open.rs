@@ -20,7 +20,7 @@ use super::{
     state::State,
     timer::{self, Timer},
 };
-use crate::broker::BrokerError;
+use crate::broker::{BrokerError, Guarantee};
 
 /// Below this volume size the reserve of default segments would be too large a share.
 const SMALL_VOLUME_BYTES: u64 = 2 << 30;
@@ -71,6 +71,7 @@ impl Embedded {
     /// [`start`](Self::start) on a given volume.
     pub(super) fn start_on(volume: &Volume, options: LogOptions, clock: Clock) -> Result<Arc<Self>, BrokerError> {
         let directory = options.directory.clone();
+        let guarantee = Guarantee::local(directory.is_some().then_some(options.durability == Durability::Fsync));
         let (mut state, from) = match &directory {
             Some(directory) => {
                 // A process that is shutting down may still be writing its last checkpoint.
@@ -125,6 +126,6 @@ impl Embedded {
             state.count_from(now_ms);
         }
         let workers = if volume.stepped { Vec::new() } else { vec![timer::spawn(&shared), maintenance::spawn(&shared)] };
-        Ok(Arc::new(Self { shared, workers: Mutex::new(workers) }))
+        Ok(Arc::new(Self { guarantee, shared, workers: Mutex::new(workers) }))
     }
 }

@@ -1,0 +1,53 @@
+//! The effective durability, as operators see it.
+
+use std::process::Command;
+
+use crate::{
+    fixture::{Backend, Fixture, OWN_ADDRESS, eventually, node::binary, ports, redis::Redis, wait::SOON},
+    tests_on,
+};
+
+tests_on! { [embedded Embedded, redis Redis, sentinel Sentinel] the_log_check_config_console_and_metrics_agree }
+
+fn check_config(url: &str) -> String {
+    let output = Command::new(binary()).arg("check-config").env("CONNECTORS_GCP_BROKER_URL", url).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+async fn the_log_check_config_console_and_metrics_agree(backend: Backend) {
+    let fixture = Fixture::start_with(backend, &[("ADMIN_ADDRESS", OWN_ADDRESS)]).await;
+    let (url, summary, [fsync, replicas, risks]) = match (&fixture.redis, &fixture.sentinel) {
+        (Some(redis), _) => (redis.url(), "none", [0, 0, 1]),
+        (_, Some(sentinel)) => (sentinel.url(), "replicas:2", [0, 2, 1]),
+        _ => (format!("embedded:{}", fixture.data().display()), "fsync", [1, 0, 0]),
+    };
+    let shows = |text: &str, summary: String| text.contains(&summary) && text.contains("(appendfsync no)") == (risks > 0);
+    eventually("the log", SOON, async || shows(&fixture.nodes[0].log_tail(), format!("durability=\"{summary}\""))).await;
+    let printed = check_config(&url);
+    assert!(shows(&printed, format!("# effective durability: {summary}\n")), "{printed}");
+    assert_eq!(printed.contains("durability: fsync"), fsync == 1, "{printed}");
+    let get = async |path: &str| reqwest::get(format!("http://{}{path}", fixture.admins[0])).await.unwrap().text().await.unwrap();
+    let (page, metrics) = (get("/").await, get("/metrics").await);
+    assert!(shows(&page, format!("Effective durability</dt><dd>{summary}<")), "{page}");
+    for (name, value) in [("fsync", fsync), ("replicas", replicas), ("risks", risks)] {
+        assert!(metrics.contains(&format!("\nlandline_durability_{name} {value}\n")), "{name}: {metrics}");
+    }
+}
+
+#[test]
+fn check_config_accepts_every_valkey_url_while_the_broker_is_unreachable() {
+    let port = ports::reserve();
+    for scheme in ["valkey", "valkeys", "valkey+cluster", "valkeys+cluster", "valkey+sentinel", "valkeys+sentinel"] {
+        let printed = check_config(&format!("{scheme}://:s3cret@127.0.0.1:{port}/0"));
+        assert!(printed.contains("# effective durability: unknown") && !printed.contains("s3cret"), "{printed}");
+    }
+}
+
+#[test]
+fn check_config_writes_nothing_to_redis() {
+    let directory = tempfile::tempdir().unwrap();
+    let redis = Redis::start_with(directory.path(), &["--appendfsync", "always"]);
+    assert!(check_config(&redis.url()).ends_with("# effective durability: fsync\n"));
+    assert!(redis.command(&["INFO", "persistence"]).unwrap().contains("rdb_changes_since_last_save:0\r"));
+}
