@@ -255,6 +255,16 @@ pub static REFUSALS: Fixed = fixed(
 );
 pub static READY: Fixed =
     fixed("landline_ready", Kind::Gauge, "", "1 while the node is ready, 0 while it is draining or the broker is unreachable");
+pub static DURABILITY_FSYNC: Fixed =
+    fixed("landline_durability_fsync", Kind::Gauge, "", "1 if confirmed writes are known to be synced to the broker's disk");
+pub static DURABILITY_REPLICAS: Fixed =
+    fixed("landline_durability_replicas", Kind::Gauge, "", "Replicas that have each write before it is confirmed");
+pub static DURABILITY_RISKS: Fixed = fixed(
+    "landline_durability_risks",
+    Kind::Gauge,
+    "",
+    "Known ways in which confirmed messages can be lost; the log and the console list them",
+);
 pub static BUILD: Fixed = fixed("landline_build_info", Kind::Gauge, "version", "1, labelled with the Landline version");
 pub static SPANS: Fixed = fixed(
     "landline_otlp_spans_total",
@@ -311,6 +321,9 @@ pub fn markdown() -> String {
         &CONNECTIONS,
         &REFUSALS,
         &READY,
+        &DURABILITY_FSYNC,
+        &DURABILITY_REPLICAS,
+        &DURABILITY_RISKS,
         &BUILD,
         &SPANS,
         &EXPORTS,
