@@ -59,10 +59,10 @@ otlp_traces: "off"
 otlp_resource_attributes: ""
 
 # Where messages and resources are stored.
-# Values: embedded:PATH, memory:, postgres://, redis://, rediss://, redis+cluster://, rediss+cluster://, redis+sentinel:// or rediss+sentinel://
+# Values: embedded:PATH, memory:, postgres://, redis://, rediss://, redis+cluster://, rediss+cluster://, redis+sentinel:// or rediss+sentinel:// (or valkey for redis)
 broker_url: "embedded:./data"
 
-# What a publish or ack waits for before it is confirmed: nothing, a disk sync, or N replicas (Redis and PostgreSQL).
+# What a publish or ack waits for before it is confirmed: nothing, a disk sync, or N replicas (Redis and PostgreSQL). Redis replicas are awaited unless this is none.
 # Values: none, fsync or replicas:N (N from 1 to 16)
 durability: "fsync"
 

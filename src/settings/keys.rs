@@ -145,7 +145,7 @@ pub static KEYS: &[Key] = &[
     },
     Key {
         name: "BROKER_URL",
-        range: "embedded:PATH, memory:, postgres://, redis://, rediss://, redis+cluster://, rediss+cluster://, redis+sentinel:// or rediss+sentinel://",
+        range: "embedded:PATH, memory:, postgres://, redis://, rediss://, redis+cluster://, rediss+cluster://, redis+sentinel:// or rediss+sentinel:// (or valkey for redis)",
         about: "Where messages and resources are stored.",
         set: |s, v| store(&mut s.broker, value::BrokerUrl::parse(v)),
         get: |s| s.broker.to_string(),
@@ -153,7 +153,7 @@ pub static KEYS: &[Key] = &[
     Key {
         name: "DURABILITY",
         range: "none, fsync or replicas:N (N from 1 to 16)",
-        about: "What a publish or ack waits for before it is confirmed: nothing, a disk sync, or N replicas (Redis and PostgreSQL).",
+        about: "What a publish or ack waits for before it is confirmed: nothing, a disk sync, or N replicas (Redis and PostgreSQL). Redis replicas are awaited unless this is none.",
         set: |s, v| {
             s.durability_given = true;
             store(&mut s.durability, value::Durability::parse(v))
