@@ -480,6 +480,10 @@ impl Broker for Embedded {
         Ok(outcomes)
     }
 
+    async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
+        Ok(self.shared.on_queue(queue, Need::Nothing, |target, _, _, _| (target.ack_order(tokens), Vec::new()))?.0)
+    }
+
     async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, BrokerError> {
         let (outcomes, position) = self.shared.on_queue(queue, Need::Nothing, |q, _, now_ms, fx| {
             let mut ops: Vec<Op> = Vec::new();
