@@ -214,7 +214,7 @@ impl Settings {
         let mut wrong = Vec::new();
         if !self.broker.engine().is_external() && matches!(self.durability, Durability::Replicas(_)) {
             wrong.push(Wrong(format!(
-                "DURABILITY={:?}: must be none or fsync with BROKER_URL={:?}; replicas needs a redis broker",
+                "DURABILITY={:?}: must be none or fsync with BROKER_URL={:?}; replicas needs Redis or PostgreSQL",
                 self.durability.to_string(),
                 self.broker.to_string()
             )));

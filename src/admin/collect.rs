@@ -15,7 +15,7 @@ use super::{
     requests::CODES,
 };
 use crate::{
-    broker::{self, MeasureValue, QueueStats},
+    broker::{self, MeasureValue, QueueRef, QueueStats},
     connector::{
         Connector, Error,
         catalog::queue_ref,
@@ -276,8 +276,7 @@ pub async fn subscription_rows(connector: &Connector) -> Result<(Vec<Subscriptio
     let channels = channels(connector, broker::Kind::Subscription, "/subscriptions/").await?;
     meters.retain(|channel| channels.contains(channel));
     let now_ms = connector.broker().now_ms();
-    let asked: Vec<_> = channels.iter().map(|channel| stats(connector, channel.clone())).collect();
-    let found: Vec<_> = stream::iter(asked).buffer_unordered(CONCURRENCY).collect().await;
+    let found = stats(connector, channels.iter().cloned().collect()).await;
     let mut rest = SubscriptionRow {
         project: String::new(),
         id: OTHER.into(),
@@ -325,10 +324,26 @@ impl SubscriptionRow {
     }
 }
 
-/// The state of one queue; none when the subscription has gone meanwhile, or its state can't be had.
-async fn stats(connector: &Connector, channel: String) -> Option<(String, QueueStats)> {
+/// The state of each queue; none for a subscription that was deleted meanwhile or whose state cannot be read.
+async fn stats(connector: &Connector, channels: Vec<String>) -> Vec<Option<(String, QueueStats)>> {
+    let lookups: Vec<_> = channels.into_iter().map(|channel| queue_of(connector, channel)).collect();
+    let queues: Vec<_> = stream::iter(lookups).buffer_unordered(CONCURRENCY).collect().await;
+    let queues: Vec<QueueRef> = queues.into_iter().flatten().collect();
+    let mut quiet = connector.broker().quiet_stats(&queues).await.unwrap_or_default();
+    let reads: Vec<_> = queues.into_iter().map(|queue| stats_of(connector, quiet.remove(&queue.incarnation), queue)).collect();
+    stream::iter(reads).buffer_unordered(CONCURRENCY).collect().await
+}
+
+async fn queue_of(connector: &Connector, channel: String) -> Option<QueueRef> {
     let (project, id) = channel.split_once('/')?;
     let name = crate::model::SubscriptionName::new(project, id).ok()?;
-    let entry = connector.subscription(&name).await.ok()?;
-    Some((channel, connector.broker().stats(&queue_ref(&entry.subscription)).await.ok()?))
+    Some(queue_ref(&connector.subscription(&name).await.ok()?.subscription))
+}
+
+async fn stats_of(connector: &Connector, known: Option<QueueStats>, queue: QueueRef) -> Option<(String, QueueStats)> {
+    let stats = match known {
+        Some(stats) => stats,
+        None => connector.broker().stats(&queue).await.ok()?,
+    };
+    Some((queue.channel.to_string(), stats))
 }

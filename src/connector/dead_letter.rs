@@ -17,7 +17,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{Connector, Error, SubscriptionEntry, record};
+use super::{Connector, Error, SubscriptionEntry, catalog::queue_ref, record};
 use crate::{
     broker::{BrokerError, DeadLetter, Event, Kind},
     model::{EncodedMessage, Subscription, SubscriptionName, TopicName},
@@ -133,13 +133,21 @@ impl Work {
                 Ok(page) => page,
                 Err(error) => return tracing::warn!(%error, "subscriptions with dead letters can't be listed"),
             };
+            let (mut names, mut queues) = (Vec::new(), Vec::new());
             for found in &page {
                 match record::decode::<Subscription>(found) {
                     Ok(subscription) if subscription.dead_letter_policy.is_some() => {
-                        self.due.insert(subscription.name, Instant::now());
+                        queues.push(queue_ref(&subscription));
+                        names.push(subscription.name);
                     }
                     Ok(_) => {}
                     Err(error) => tracing::error!("{}", error.internal().unwrap_or_default()),
+                }
+            }
+            let quiet = connector.broker.quiet_stats(&queues).await.unwrap_or_default();
+            for (name, queue) in names.into_iter().zip(queues) {
+                if quiet.get(&queue.incarnation).is_none_or(|stats| stats.dead_letters + stats.outstanding_messages > 0) {
+                    self.due.insert(name, Instant::now());
                 }
             }
             match page.last() {

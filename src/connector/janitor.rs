@@ -99,19 +99,32 @@ impl Connector {
     /// What the broker answers; what was not reached is tried again in the next round.
     pub(super) async fn remove_idle_subscriptions(&self) -> Result<(), Error> {
         let mut records = Records::of(Kind::Subscription);
-        while let Some(found) = records.next(self.broker().as_ref()).await? {
-            let Some(subscription) = readable::<Subscription>(&found) else { continue };
-            if self.is_idle(&subscription).await? {
-                tracing::info!("removing the subscription {}, which expired after inactivity", subscription.name);
-                self.delete_at(&subscription, found.version).await?;
+        while let Some(first) = records.next(self.broker().as_ref()).await? {
+            let mut batch: Vec<(Subscription, u64)> = Vec::new();
+            for found in std::iter::once(first).chain(&mut records.batch) {
+                batch.extend(readable(&found).map(|subscription| (subscription, found.version)));
+            }
+            let queues: Vec<_> = batch.iter().map(|(subscription, _)| queue_ref(subscription)).collect();
+            let quiet = self.broker().quiet_stats(&queues).await?;
+            for ((subscription, version), queue) in batch.into_iter().zip(queues) {
+                let used_ms = quiet.get(&queue.incarnation).map(|stats| stats.last_active_ms);
+                if self.is_idle(&subscription, used_ms).await? {
+                    tracing::info!("removing the subscription {}, which expired after inactivity", subscription.name);
+                    self.delete_at(&subscription, version).await?;
+                }
             }
         }
         Ok(())
     }
 
-    async fn is_idle(&self, subscription: &Subscription) -> Result<bool, Error> {
+    /// `used_ms` is a time at which the subscription is already known to have been in use.
+    async fn is_idle(&self, subscription: &Subscription, used_ms: Option<u64>) -> Result<bool, Error> {
         let ExpirationPolicy::After { seconds, .. } = subscription.expiration_policy else { return Ok(false) };
         let (queue, now_ms) = (queue_ref(subscription), self.broker().now_ms());
+        let is_expired = |since_ms: u64| i128::from(now_ms.saturating_sub(since_ms)) > i128::from(seconds) * 1000;
+        if used_ms.is_some_and(|used_ms| !is_expired(used_ms)) {
+            return Ok(false);
+        }
         let last_active_ms = match self.broker().stats(&queue).await {
             Ok(stats) => stats.last_active_ms,
             // A broker that lost data reopens only attached queues. A detached subscription has no messages to lose.
@@ -122,7 +135,6 @@ impl Connector {
             // A stream that waits is use, but leaves no trace in a store of this process alone: a crash would forget it.
             self.broker().touch(&queue).await?;
         }
-        let idle_ms = self.broker().now_ms().saturating_sub(last_active_ms);
-        Ok(i128::from(idle_ms) > i128::from(seconds) * 1000)
+        Ok(is_expired(last_active_ms))
     }
 }
