@@ -26,12 +26,12 @@ use crate::{
 };
 
 tests_on! {
-    [embedded Embedded, redis Redis, redis_cluster RedisCluster, two_nodes TwoNodes, sentinel Sentinel]
+    [embedded Embedded, redis Redis, redis_cluster RedisCluster, two_nodes TwoNodes, sentinel Sentinel, postgres PostgresTwoNodes]
     faults_break_no_promise
 }
 for_one_backend!(a_full_disk_refuses_publishes_and_loses_nothing);
 
-/// Two minutes over the five kinds of store.
+/// Per kind of store.
 const SECONDS: u64 = 24;
 
 fn duration() -> Duration {

@@ -5,6 +5,7 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use landline::api::proto::pubsub::ListTopicsRequest;
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::{
     audit::Audit,
@@ -14,6 +15,7 @@ use crate::fixture::{
     Api, Transport, eventually,
     node::{Node, NodeSpec},
     ports,
+    postgres::{self, Postgres},
     redis::{RedisCluster, Sentinel},
     replicated::{Failover, Replicated},
 };
@@ -35,6 +37,41 @@ async fn redis_cluster() {
     let directory = tempfile::tempdir().unwrap();
     let mut store = RedisCluster::with_replicas(directory.path());
     audit_failovers(&store.url(), &mut store, directory.path()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn postgresql() {
+    let directory = tempfile::tempdir().unwrap();
+    let primary = Postgres::start("synchronous_standby_names = '*'\nwal_keep_size = 32MB");
+    let mut store = SynchronousPair { standby: primary.standby(), primary };
+    audit_failovers(&postgres::url(&[store.primary.port, store.standby.port]), &mut store, directory.path()).await;
+}
+
+struct SynchronousPair {
+    primary: Postgres,
+    standby: Postgres,
+}
+
+impl Replicated for SynchronousPair {
+    fn fail_over(&mut self, kind: Failover) {
+        match kind {
+            Failover::Planned => self.primary.shut_down(),
+            Failover::Killed => {}
+            Failover::Lagging => {
+                let sender = Pid::from_raw(self.primary.sql("SELECT pid FROM pg_stat_replication").parse().unwrap()).unwrap();
+                kill_process(sender, Signal::STOP).unwrap();
+                std::thread::sleep(3 * PACE);
+                // Commits that are cancelled now are reported as successful, and the standby never gets them.
+                self.primary.sql("SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'");
+                std::thread::sleep(PACE);
+                kill_process(sender, Signal::KILL).unwrap();
+            }
+        }
+        self.primary.kill();
+        self.standby.promote();
+        std::mem::swap(&mut self.primary, &mut self.standby);
+        self.standby.follow(&self.primary);
+    }
 }
 
 /// No confirmed publish is lost, no confirmed exactly-once ack is undone, keys stay in order, and service resumes each time.

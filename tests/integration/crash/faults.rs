@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use rustix::process::Signal;
+
 use crate::fixture::{
     Backend, Fixture,
     replicated::{Failover, Replicated},
@@ -22,6 +24,10 @@ pub enum Fault {
     RedisFrozen,
     /// The master was killed, its replica took over, and it came back as the replica.
     FailedOver,
+    /// A node was suspended, perhaps while it held locks in PostgreSQL.
+    ServerFrozen,
+    /// PostgreSQL crashed and recovered.
+    PostgresKilled,
 }
 
 impl Fault {
@@ -38,7 +44,15 @@ impl Fault {
             Backend::Redis => &[ServerKilled, ServerKilled, ServerStopped, RedisKilled, RedisFrozen],
             Backend::TwoNodes => &[ServerKilled, ServerKilled, ServerKilled, ServerStopped, AllServersKilled, RedisKilled],
             Backend::RedisCluster => &[ServerKilled, RedisKilled, RedisKilled],
-            Backend::Postgres | Backend::PostgresTwoNodes => &[ServerKilled, ServerKilled, ServerStopped, AllServersKilled],
+            Backend::Postgres | Backend::PostgresTwoNodes => &[
+                ServerKilled,
+                ServerKilled,
+                ServerStopped,
+                AllServersKilled,
+                Self::ServerFrozen,
+                Self::ServerFrozen,
+                Self::PostgresKilled,
+            ],
             Backend::Sentinel => &[FailedOver, FailedOver, ServerKilled],
         };
         faults[rand::random_range(0..faults.len())]
@@ -83,6 +97,13 @@ impl Fault {
                 moment().await;
                 redis.resume();
             }
+            Fault::ServerFrozen => {
+                fixture.nodes[number].signal(Signal::STOP);
+                // Sometimes long enough for PostgreSQL to end the node's transactions.
+                tokio::time::sleep(Duration::from_millis(if rand::random_bool(0.2) { 6000 } else { 500 })).await;
+                fixture.nodes[number].signal(Signal::CONT);
+            }
+            Fault::PostgresKilled => fixture.postgres.as_mut().expect("PostgreSQL").restart(),
             Fault::FailedOver => fixture.sentinel.as_mut().expect("a sentinel").fail_over(Failover::Killed),
         }
     }

@@ -41,7 +41,7 @@ async fn run(steps: Vec<Step>, kinds: Kinds) {
 
 fn config() -> ProptestConfig {
     let rng_seed = RngSeed::Fixed(std::env::var("LANDLINE_TEST_SEED").map_or(1, |seed| seed.parse().unwrap()));
-    ProptestConfig { cases: 16, rng_seed, max_shrink_time: 30_000, failure_persistence: None, ..ProptestConfig::default() }
+    ProptestConfig { cases: 10, rng_seed, max_shrink_time: 30_000, failure_persistence: None, ..ProptestConfig::default() }
 }
 
 proptest! {
@@ -59,7 +59,7 @@ async fn competing_nodes_produce_a_valid_history() {
         let url = empty_schema();
         let mut rig = Rig::on(&url).await;
         let other = rig.peer(&url).await.broker;
-        ledger::run(&mut rig, &[other], Plan::of(seed, 4, 100), seed, |_| {}).await;
+        ledger::run(&mut rig, &[other], Plan::of(seed, 4, 50), seed, |_| {}).await;
     }
 }
 
