@@ -1,5 +1,6 @@
 # One server on its own disk:          docker compose -f deploy/compose.yaml up
 # Two servers that share one Valkey:   docker compose -f deploy/compose.yaml --profile redis up valkey node-a node-b
+# Two servers on PostgreSQL:           docker compose -f deploy/compose.yaml --profile postgres up postgres node-c node-d
 name: landline
 
 x-server: &server
@@ -55,6 +56,41 @@ services:
       timeout: 2s
       retries: 30
 
+  node-c: &postgres-node
+    <<: *server
+    profiles: [postgres]
+    ports: ["127.0.0.1:8088:8085"]
+    environment: &postgres-node-environment
+      CONNECTORS_GCP_BROKER_URL: postgres://landline:landline@postgres/landline
+      CONNECTORS_GCP_NODE_ID: node-c
+      CONNECTORS_GCP_AUTH: "off"
+    depends_on:
+      postgres:
+        condition: service_healthy
+
+  node-d:
+    <<: *postgres-node
+    ports: ["127.0.0.1:8089:8085"]
+    environment:
+      <<: *postgres-node-environment
+      CONNECTORS_GCP_NODE_ID: node-d
+
+  postgres:
+    profiles: [postgres]
+    image: postgres:17
+    # No port is published. Change the password before you publish one.
+    environment:
+      POSTGRES_USER: landline
+      POSTGRES_PASSWORD: landline
+    volumes: ["postgres:/var/lib/postgresql/data"]
+    restart: unless-stopped
+    healthcheck:
+      test: [CMD, pg_isready, --host, 127.0.0.1, --username, landline]
+      interval: 2s
+      timeout: 2s
+      retries: 30
+
 volumes:
+  postgres:
   data:
   valkey:

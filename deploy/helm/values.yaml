@@ -1,6 +1,7 @@
 # Where messages are kept.
 #   embedded   one pod (StatefulSet) with a volume of its own
 #   redis      any number of pods (Deployment) that share one Redis or Valkey
+#   postgres   any number of pods (Deployment) that share one PostgreSQL database
 mode: embedded
 
 image:
@@ -16,8 +17,18 @@ image:
 nameOverride: ""
 fullnameOverride: ""
 
-# Pods in redis mode, while autoscaling is off.
+# Pods in redis and postgres mode, while autoscaling is off.
 replicas: 2
+
+postgres:
+  # The Secret that holds the connection URL. CloudNativePG creates one named CLUSTER-app with this key.
+  urlSecret:
+    name: ""
+    key: uri
+  # URL parameters to append, such as {sslmode: require, max_size: 80GB}. The Secret's URL must then have none.
+  parameters: {}
+  # The port that the network policy allows.
+  port: 5432
 
 redis:
   # redis://, rediss://, redis+cluster://, rediss+cluster://, redis+sentinel:// or rediss+sentinel://; or the same with valkey
@@ -153,7 +164,7 @@ resources:
   limits:
     memory: 1Gi
 
-# Redis mode only.
+# Not in embedded mode.
 autoscaling:
   enabled: false
   minReplicas: 2
@@ -164,7 +175,7 @@ autoscaling:
   # Consumers must reconnect when a pod goes, so it goes slowly.
   scaleDownStabilizationSeconds: 600
 
-# Redis mode only: with one pod, a budget keeps nodes from being drained.
+# Not in embedded mode: with one pod, a budget keeps nodes from being drained.
 podDisruptionBudget:
   enabled: true
   maxUnavailable: 1
@@ -219,7 +230,7 @@ priorityClassName: ""
 nodeSelector: {}
 tolerations: []
 affinity: {}
-# Empty in redis mode: spread over nodes where possible.
+# Empty in redis and postgres mode: spread over nodes where possible.
 topologySpreadConstraints: []
 
 podSecurityContext:

@@ -59,7 +59,7 @@ def version(text):
 class Chart(unittest.TestCase):
     def pod(self, values):
         objects = render(values)
-        kind = "Deployment" if values.get("mode") == "redis" else "StatefulSet"
+        kind = "Deployment" if values.get("mode") in ("redis", "postgres") else "StatefulSet"
         return one(objects, kind)["spec"]["template"]
 
     def container(self, values):
@@ -108,6 +108,16 @@ class Chart(unittest.TestCase):
         mount = workload["spec"]["template"]["spec"]["containers"][0]["volumeMounts"][0]
         self.assertEqual((claim["metadata"]["name"], mount["mountPath"]), ("data", "/data"))
         self.assertEqual(self.settings({})["BROKER_URL"], "embedded:/data")
+
+    def test_postgres_mode_takes_its_url_from_a_secret(self):
+        values = cases()["postgres"]
+        objects, settings = render(values), self.settings(values)
+        self.assertLessEqual({"Deployment", "HorizontalPodAutoscaler", "PodDisruptionBudget"}, set(kinds(objects)))
+        self.assertEqual(settings["POSTGRES_URL"], {"secretKeyRef": {"name": "database-app", "key": "uri"}})
+        self.assertEqual(settings["BROKER_URL"], "$(POSTGRES_URL)?max_size=80GB&pool_size=8&sslmode=require")
+        # Kubernetes expands only variables that are defined earlier.
+        self.assertLess(list(settings).index("POSTGRES_URL"), list(settings).index("BROKER_URL"))
+        self.assertIn({"ports": [{"port": 5432, "protocol": "TCP"}]}, one(objects, "NetworkPolicy")["spec"]["egress"])
 
     def test_redis_mode_is_a_deployment_without_volumes(self):
         objects = render(cases()["redis-small"])
@@ -324,6 +334,7 @@ class Chart(unittest.TestCase):
         redis = {"mode": "redis", "redis": {"url": "redis://redis"}}
         for values, reason in [
             ({"mode": "redis"}, "redis.url"),
+            ({"mode": "postgres"}, "postgres.urlSecret.name"),
             ({"mode": "kafka"}, "mode"),
             ({"mode": "redis", "redis": {"url": "redis://r", "urlSecret": {"name": "s"}}}, "not both"),
             ({"mode": "redis", "redis": {"url": "redis://:word@redis:6379"}}, "password"),

@@ -106,12 +106,17 @@ grpc: {port: 8085}
 {{- if regexMatch "^[^/]*//[^/@]*:[^/@]+@" .Values.redis.url -}}
 {{- fail "redis.url holds a password: put the address into a Secret and name it in redis.urlSecret" -}}
 {{- end -}}
+{{- end -}}
+{{- if and (eq .Values.mode "postgres") (not .Values.postgres.urlSecret.name) -}}
+{{- fail "mode postgres needs postgres.urlSecret.name" -}}
+{{- end -}}
+{{- if ne .Values.mode "embedded" -}}
 {{- if and .Values.autoscaling.enabled (gt (int .Values.autoscaling.minReplicas) (int .Values.autoscaling.maxReplicas)) -}}
 {{- fail "autoscaling.minReplicas must not be larger than autoscaling.maxReplicas" -}}
 {{- end -}}
 {{- else -}}
 {{- if .Values.autoscaling.enabled -}}
-{{- fail "autoscaling needs mode redis: the embedded broker is one process" -}}
+{{- fail "autoscaling needs mode redis or postgres: the embedded broker is one process" -}}
 {{- end -}}
 {{- end -}}
 {{- if eq (int .Values.metrics.port) 8085 -}}
@@ -219,6 +224,19 @@ spec:
             secretKeyRef:
               name: {{ .Values.redis.urlSecret.name }}
               key: {{ .Values.redis.urlSecret.key }}
+        {{- end }}
+        {{- if eq .Values.mode "postgres" }}
+        {{- $url := "$(POSTGRES_URL)" }}
+        {{- range $name, $value := .Values.postgres.parameters }}
+        {{- $url = printf "%s%s%s=%s" $url (ternary "&" "?" (contains "?" $url)) $name (urlquery $value | replace "+" "%20") }}
+        {{- end }}
+        - name: POSTGRES_URL
+          valueFrom:
+            secretKeyRef:
+              name: {{ .Values.postgres.urlSecret.name }}
+              key: {{ .Values.postgres.urlSecret.key }}
+        - name: CONNECTORS_GCP_BROKER_URL
+          value: {{ $url | quote }}
         {{- end }}
         {{- if and .Values.otlp.endpoint .Values.otlp.headersSecret.name }}
         - name: CONNECTORS_GCP_OTLP_HEADERS
@@ -337,7 +355,7 @@ spec:
   {{- if .Values.topologySpreadConstraints }}
   topologySpreadConstraints:
     {{- toYaml .Values.topologySpreadConstraints | nindent 4 }}
-  {{- else if eq .Values.mode "redis" }}
+  {{- else if ne .Values.mode "embedded" }}
   topologySpreadConstraints:
     - maxSkew: 1
       topologyKey: kubernetes.io/hostname

@@ -1,4 +1,4 @@
-{{- if and (eq .Values.mode "redis") .Values.autoscaling.enabled -}}
+{{- if and (ne .Values.mode "embedded") .Values.autoscaling.enabled -}}
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
 metadata:

@@ -12,7 +12,7 @@ data:
   CONNECTORS_GCP_DRAIN_SECONDS: {{ .Values.drain.seconds | quote }}
   {{- if eq .Values.mode "embedded" }}
   CONNECTORS_GCP_BROKER_URL: embedded:/data
-  {{- else if .Values.redis.url }}
+  {{- else if and (eq .Values.mode "redis") .Values.redis.url }}
   CONNECTORS_GCP_BROKER_URL: {{ .Values.redis.url | quote }}
   {{- end }}
   {{- if .Values.preload }}

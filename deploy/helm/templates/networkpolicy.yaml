@@ -42,7 +42,10 @@ spec:
     - ports:
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}
-    {{- if eq .Values.mode "redis" }}
+    {{- if eq .Values.mode "postgres" }}
+    - ports:
+        - {port: {{ .Values.postgres.port }}, protocol: TCP}
+    {{- else if eq .Values.mode "redis" }}
     - ports:
         {{- range .Values.networkPolicy.brokerPorts }}
         - {port: {{ . }}, protocol: TCP}

@@ -1,4 +1,4 @@
-{{- if and (eq .Values.mode "redis") .Values.podDisruptionBudget.enabled -}}
+{{- if and (ne .Values.mode "embedded") .Values.podDisruptionBudget.enabled -}}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

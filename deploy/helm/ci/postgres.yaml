@@ -1,0 +1,6 @@
+mode: postgres
+postgres:
+  urlSecret: {name: database-app}
+  parameters: {sslmode: require, max_size: 80GB, pool_size: 8}
+autoscaling: {enabled: true}
+networkPolicy: {enabled: true}
