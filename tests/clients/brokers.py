@@ -9,6 +9,8 @@ import socket
 import subprocess
 import time
 
+from postgres_server import Postgres
+
 READY = "landline listening on "
 # Longest wait for a process to start, to take a role or to answer.
 LONGEST_START_SECONDS = 60
@@ -162,6 +164,14 @@ class OneNode(OnRedis):
     """One server on Redis."""
 
     COUNT = 1
+
+
+class OnPostgres(OnRedis):
+    """Two nodes behind the same load balancer, with PostgreSQL in place of Redis."""
+
+    def start_redis(self, folder: pathlib.Path) -> str:
+        self.redis = [Postgres(free_port(), folder / "postgres.log")]
+        return self.redis[0].url
 
 
 class RedisCrash(OnRedis):
