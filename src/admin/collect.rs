@@ -90,6 +90,11 @@ impl Admin {
         self.exports(text);
         self.certificates(text);
         if let Some(connector) = self.connector.get() {
+            if let Some(guarantee) = connector.broker().guarantee() {
+                one(text, &families::DURABILITY_FSYNC, &[], f64::from(u8::from(guarantee.fsync)));
+                one(text, &families::DURABILITY_REPLICAS, &[], f64::from(guarantee.replicas));
+                one(text, &families::DURABILITY_RISKS, &[], guarantee.risks.len() as f64);
+            }
             broker_measures(text, &connector.broker().measures());
             // A broker that is away shows in `landline_ready`; the rest is still worth having.
             if let Err(error) = resources(text, connector).await {
