@@ -144,7 +144,7 @@ impl Shared {
                     self.timer.arm(state.next_due_ms());
                 }
                 // There is a next time; until then the time stands still.
-                Err(error) => tracing::debug!(%error, "the clock was set back, and the log can't take it"),
+                Err(error) => tracing::debug!(%error, "the clock was set back, and the change could not be logged"),
             }
         }
         state.tick(clock_ms)
@@ -199,7 +199,7 @@ impl Shared {
 
     /// The state went ahead of the log, which had admitted the record before: nothing more may be confirmed on top of it.
     fn fail(&self, error: &BrokerError) {
-        tracing::error!(%error, "the log refused a record it had room for; restart to recover from the log");
+        tracing::error!(%error, "the log rejected a record although space was reserved; restart to recover from the log");
         self.stop();
     }
 
@@ -639,22 +639,22 @@ fn measures(shared: &Shared) -> Vec<Measure> {
     let usage = log.usage();
     let gauge = |name, about, value: f64| Measure { name, about, value: MeasureValue::Gauge(value) };
     let mut measures = vec![
-        gauge("log_bytes", "Space the log takes, prepared segments included", usage.bytes as f64),
+        gauge("log_bytes", "Disk space used by the log, including preallocated segments", usage.bytes as f64),
         gauge("log_segments", "Segments of the log that hold records", usage.segments as f64),
         gauge("log_pending_bytes", "Bytes appended to the log and not yet written", usage.pending_bytes as f64),
-        gauge("short_of_space", "1 while there is no room for another segment", f64::from(u8::from(log.short_of_space()))),
+        gauge("short_of_space", "1 if there is no disk space for another segment", f64::from(u8::from(log.short_of_space()))),
         gauge("backlog_memory_bytes", "Estimated memory of the backlog's index, excluding its cache", backlog as f64),
         gauge("delivery_memory_bytes", "Estimated memory of leases, redeliveries and ordering keys", delivery as f64),
         gauge("throttled_subscriptions", "Subscriptions that get no new messages until earlier ones are acked", limited as f64),
     ];
-    let about = "Bytes appended to the log since its beginning";
+    let about = "Bytes appended since the log was created";
     measures.push(Measure { name: "log_appended_bytes_total", about, value: MeasureValue::Counter(log.position()) });
     let (about, value) = ("Corrupt records and files found in the data directory", log.volume().corrupt_records());
     measures.push(Measure { name: "corrupt_records_total", about, value: MeasureValue::Counter(value) });
-    measures.extend(log.free_bytes().map(|bytes| gauge("free_bytes", "Space the file system has left", bytes as f64)));
+    measures.extend(log.free_bytes().map(|bytes| gauge("free_bytes", "Free space on the file system", bytes as f64)));
     measures.extend(log.syncs().map(|view| Measure {
         name: "sync_duration_seconds",
-        about: "Time of a sync of the log",
+        about: "Duration of log syncs",
         value: MeasureValue::Histogram(view),
     }));
     measures
