@@ -15,6 +15,7 @@ use tokio::{
     sync::{Notify, broadcast},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tracing::{Instrument, info_span};
 
 use super::{
     Options,
@@ -102,9 +103,9 @@ impl Node {
         drop(connection);
         self.ready().await?;
         let monitor = Monitor::connect(self.clone()).await?;
-        self.spawn_until_stopped(monitor.run());
-        self.spawn_until_stopped(notifications::run(self.clone()));
-        self.spawn_until_stopped(maintenance::run(self.clone()));
+        self.spawn_until_stopped(monitor.run().instrument(info_span!("postgres_monitor")));
+        self.spawn_until_stopped(notifications::run(self.clone()).instrument(info_span!("postgres_notifications")));
+        self.spawn_until_stopped(maintenance::run(self.clone()).instrument(info_span!("postgres_maintenance")));
         Ok(())
     }
 

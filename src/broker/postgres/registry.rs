@@ -8,6 +8,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
+use tracing::{Instrument, info_span};
 
 use super::{
     calls::{Mailbox, Message},
@@ -51,7 +52,8 @@ impl Node {
         let mut workers = self.workers.0.lock();
         if workers.mailboxes.get(&queue.incarnation).is_none_or(Mailbox::is_closed) {
             let (mailbox, inbox) = mpsc::unbounded_channel();
-            self.spawn(Worker::new(self.clone(), queue.clone(), mailbox.clone()).run(inbox));
+            let span = info_span!(parent: None, "postgres_queue", subscription = %queue.channel);
+            self.spawn(Worker::new(self.clone(), queue.clone(), mailbox.clone()).run(inbox).instrument(span));
             let replaced = workers.mailboxes.insert(queue.incarnation, mailbox);
             debug_assert!(replaced.is_none() || self.stop.is_cancelled(), "the worker of {queue:?} panicked");
         }
