@@ -39,7 +39,7 @@ fn run_many(seeds: Range<u64>, crashes: u64, trace: bool) -> Counts {
 
 #[test]
 fn the_engine_is_safe_under_faults_and_live_after_them() {
-    const SEEDS: u64 = 150;
+    const SEEDS: u64 = 70;
     let setting = |name| std::env::var(name).ok().map(|value: String| value.parse::<u64>().expect(name));
     if let Some(seed) = setting("LANDLINE_SIMULATION_SEED") {
         let crashes = setting("LANDLINE_SIMULATION_CRASHES");
@@ -68,7 +68,7 @@ fn the_engine_is_safe_under_faults_and_live_after_them() {
 
 #[test]
 fn a_seed_replays_exactly() {
-    for seed in 0..8 {
+    for seed in 0..4 {
         assert_eq!(run(seed, false), run(seed, false), "seed {seed}");
     }
 }

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::broker::{
     Broker, BrokerError,
-    embedded::{Durability, log::FileSystem},
+    embedded::{Durability, log::FileSystem, timer},
 };
 
 /// Rounds of pulling and acking without progress after which a backlog is stuck. Each takes longer than any lease.
@@ -44,6 +44,7 @@ impl World {
     async fn idle(&mut self, seconds: u32) {
         for _ in 0..seconds {
             self.pass(1000).await;
+            timer::step(&self.broker().shared);
             for _ in 0..10 {
                 self.background().await;
             }

@@ -135,8 +135,8 @@ impl Oracle {
     pub fn confirm_publish(&mut self, number: usize, message_id: u64, published_ms: u64, step: u64) {
         let message = &mut self.messages[number];
         (message.published_ms, message.confirmed) = (published_ms, step);
-        // A message that nobody subscribes to is not logged, and neither is its ID.
-        if self.subscriptions.values().any(|subscription| subscription.config.topic.incarnation == message.topic) {
+        // A message that no subscription accepts is not logged, and neither is its ID.
+        if self.subscriptions.values().any(|subscription| subscription.entries.contains_key(&number)) {
             assert!(self.message_ids.insert(message_id), "message ID {message_id} was assigned twice");
         }
         self.set_stored(number, Yes);
