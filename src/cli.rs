@@ -10,12 +10,13 @@ pub mod import;
 pub mod inspect;
 pub mod keys;
 pub mod mirror;
+pub mod repair;
 pub mod reset;
 pub mod wait;
 
 use std::process::ExitCode;
 
-use self::arguments::{Arguments, Command};
+use self::arguments::{AnyCommand, Arguments, Command};
 use crate::{
     app::{self, Error},
     settings::{Loaded, Wrong},
@@ -27,7 +28,16 @@ const USAGE: u8 = 2;
 /// Runs the `landline` command with the arguments of this process.
 pub fn run() -> ExitCode {
     let arguments = Arguments::read();
-    let done = match arguments.command() {
+    let command = match arguments.any_command() {
+        AnyCommand::Released(command) => *command,
+        AnyCommand::Verify(asked) => {
+            return exit_code(with_settings(&arguments, |loaded| repair::verify(&asked, &loaded.settings)));
+        }
+        AnyCommand::Repair(asked) => {
+            return exit_code(with_settings(&arguments, |loaded| repair::repair(&asked, &loaded.settings)));
+        }
+    };
+    let done = match command {
         Command::Serve => with_settings(&arguments, |loaded| {
             app::logs::start(&loaded.settings);
             app::serve(loaded.settings)
@@ -50,8 +60,12 @@ pub fn run() -> ExitCode {
         Command::Bench(options) => Ok(bench::run_bench(&options)),
         Command::Floor => with_settings(&arguments, |loaded| app::floor::serve(&loaded.settings)),
     };
+    exit_code(done.map(|done| done.map(|()| 0)))
+}
+
+fn exit_code(done: Result<Result<u8, Error>, Vec<Wrong>>) -> ExitCode {
     match done {
-        Ok(Ok(())) => ExitCode::SUCCESS,
+        Ok(Ok(code)) => ExitCode::from(code),
         Ok(Err(error)) => {
             eprintln!("landline: {error}");
             ExitCode::FAILURE

@@ -5,7 +5,14 @@ use std::path::PathBuf;
 use clap::{Parser, Subcommand};
 
 use super::{
-    apply::Apply, healthcheck::Healthcheck, import::Import, inspect::Inspect, keys::KeysCommand, reset::Reset, wait::Wait,
+    apply::Apply,
+    healthcheck::Healthcheck,
+    import::Import,
+    inspect::Inspect,
+    keys::KeysCommand,
+    repair::{Repair, Verify},
+    reset::Reset,
+    wait::Wait,
 };
 use crate::{
     bench, mirror,
@@ -27,7 +34,18 @@ pub struct Arguments {
     set: Vec<String>,
 
     #[command(subcommand)]
-    command: Option<Command>,
+    command: Option<AnyCommand>,
+}
+
+// Programs match on `Command`, so commands added since its release are listed here.
+#[derive(Debug, Clone, Subcommand)]
+pub(super) enum AnyCommand {
+    #[command(flatten)]
+    Released(Box<Command>),
+    /// Check the embedded broker's data directory for corruption; exits with 2 if there is any
+    Verify(Verify),
+    /// Show what a corrupt data directory has lost, and with --yes make it start again
+    Repair(Repair),
 }
 
 /// What the program is asked to do.
@@ -69,7 +87,15 @@ impl Arguments {
 
     /// The command; serving is what the program is for, so it is the default.
     pub fn command(&self) -> Command {
-        self.command.clone().unwrap_or(Command::Serve)
+        match self.any_command() {
+            AnyCommand::Released(command) => *command,
+            // The caller cannot run these, and rejected them before they existed.
+            _ => clap::Error::new(clap::error::ErrorKind::InvalidSubcommand).exit(),
+        }
+    }
+
+    pub(super) fn any_command(&self) -> AnyCommand {
+        self.command.clone().unwrap_or_else(|| AnyCommand::Released(Box::new(Command::Serve)))
     }
 
     /// Reads the settings from every source.

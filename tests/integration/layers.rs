@@ -7,7 +7,21 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("main", &[]),
     (
         "cli",
-        &["app", "settings", "tls", "auth", "bench", "client", "mirror", "resources", "connector", "broker", "engine", "model"],
+        &[
+            "app",
+            "settings",
+            "tls",
+            "auth",
+            "bench",
+            "client",
+            "mirror",
+            "resources",
+            "connector",
+            "broker",
+            "engine",
+            "embedded",
+            "model",
+        ],
     ),
     (
         "app",

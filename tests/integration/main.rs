@@ -8,6 +8,7 @@ mod access;
 mod aging;
 mod applying;
 mod console;
+mod corruption;
 mod crash;
 mod defaults;
 mod deletion;

@@ -108,6 +108,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no disk space for another segment"
           description: "Publishes are rejected when the current segment is full. Enlarge the volume, or seek or delete what holds the backlog."
+      - alert: LandlineCorruptData
+        expr: max by (instance) (landline_broker_corrupt_records_total) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has found corrupt data since it started"
+          description: "The node's log names the files and what was lost. Check the disk, stop the node and run landline verify."
       - alert: LandlineSlowSyncs
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(landline_broker_sync_duration_seconds_bucket[10m]))) > 0.5
         for: 10m

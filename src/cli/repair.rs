@@ -1,0 +1,101 @@
+//! `landline verify` and `landline repair`.
+
+use std::{
+    io::{self, Write},
+    path::{Path, PathBuf},
+};
+
+use clap::Args;
+
+use super::Error;
+use crate::{
+    broker::embedded::repair::{self, Report},
+    settings::Settings,
+};
+
+/// Exit code when corruption was found and not repaired.
+const CORRUPT: u8 = 2;
+
+/// Arguments of `landline verify`.
+#[derive(Debug, Clone, Args)]
+pub struct Verify {
+    /// The data directory; by default the one in BROKER_URL
+    directory: Option<PathBuf>,
+}
+
+/// Arguments of `landline repair`.
+#[derive(Debug, Clone, Args)]
+pub struct Repair {
+    #[command(flatten)]
+    target: Verify,
+
+    /// Make the changes; without it they are only shown
+    #[arg(long)]
+    yes: bool,
+
+    /// Where to keep copies of the corrupt files; by default `quarantine` in the data directory
+    #[arg(long, value_name = "DIRECTORY")]
+    quarantine: Option<PathBuf>,
+}
+
+impl Verify {
+    fn directory<'a>(&'a self, settings: &'a Settings) -> Result<&'a Path, Error> {
+        let directory = self.directory.as_deref().or(settings.broker.engine().data_directory());
+        directory.ok_or_else(|| Error::BrokerUrl("only the embedded broker's data directory can be verified or repaired".into()))
+    }
+}
+
+/// Returns the exit code.
+pub fn verify(arguments: &Verify, settings: &Settings) -> Result<u8, Error> {
+    let report = repair::verify(arguments.directory(settings)?)?;
+    print(&report, "Nothing was changed. Restore a backup, or run `landline repair --yes` to accept this result.")
+        .map_err(Error::Output)?;
+    Ok(if report.findings.is_empty() { 0 } else { CORRUPT })
+}
+
+/// Returns the exit code.
+pub fn repair(arguments: &Repair, settings: &Settings) -> Result<u8, Error> {
+    if !arguments.yes {
+        return verify(&arguments.target, settings);
+    }
+    let directory = arguments.target.directory(settings)?;
+    let (mut report, mut copies) =
+        (repair::verify(directory)?, arguments.quarantine.clone().unwrap_or_else(|| directory.join("quarantine")));
+    if !report.findings.is_empty() {
+        copies = repair::quarantine(directory, &report, &copies).map_err(|error| {
+            let advice = "Nothing was changed; --quarantine selects another directory";
+            Error::File(format!("cannot copy the corrupt files to {}: {error}. {advice}", copies.display()))
+        })?;
+        report = repair::repair(directory)?;
+    }
+    print(&report, &format!("Repaired. The original files are in {}.", copies.display())).map_err(Error::Output)?;
+    Ok(0)
+}
+
+/// `conclusion` is the last line if there is corruption.
+fn print(report: &Report, conclusion: &str) -> io::Result<()> {
+    let mut out = io::stdout().lock();
+    if report.findings.is_empty() {
+        return writeln!(out, "No corruption found. Messages checked: {}.", report.intact_messages);
+    }
+    for finding in &report.findings {
+        let extent = match (finding.count, finding.bytes) {
+            (1, 0 | 1) => String::new(),
+            (1, bytes) => format!(" ({bytes} bytes)"),
+            (count, bytes) => format!(" ({count} times in {bytes} bytes)"),
+        };
+        writeln!(out, "{:<12} {finding}{extent}", if finding.lost { "lost" } else { "recoverable" })?;
+    }
+    writeln!(out, "\nMessages: {} intact, {} corrupt.", report.intact_messages, report.corrupt_messages)?;
+    if report.findings.iter().filter(|finding| finding.lost).map(|finding| finding.count).sum::<u64>() > report.corrupt_messages {
+        writeln!(
+            out,
+            "The lost parts may have held more messages, or resource changes. Messages whose acks were lost are redelivered."
+        )?;
+    }
+    writeln!(out, "Subscriptions after the repair: {}", report.backlogs.len())?;
+    for (subscription, backlog) in &report.backlogs {
+        writeln!(out, "  {}: {backlog} unacknowledged", subscription.escape_debug())?;
+    }
+    writeln!(out, "\n{conclusion}")
+}
