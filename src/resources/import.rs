@@ -78,6 +78,9 @@ pub fn read_all(kind: Kind, paths: &[PathBuf]) -> Result<Vec<Map<String, Value>>
 /// Reads gcloud's JSON list or YAML documents, a single resource, or the response of a REST list call.
 fn read(kind: Kind, path: &Path) -> Result<Vec<Map<String, Value>>, String> {
     let text = text_file::read(path).map_err(|e| e.to_string())?;
+    if text.trim().is_empty() {
+        return Err("the file is empty, as after a failed export; an empty list is written as []".into());
+    }
     let mut resources = Vec::new();
     for document in Node::documents(&text).map_err(|(place, why)| format!("{place}: {why}"))? {
         // REST returns `{}` for an empty list.
@@ -379,6 +382,7 @@ mod tests {
             ("name: projects/p/subscriptions/s", "1:1: expected a resource"),
             ("[1]", "1:2: expected a resource"),
             ("[", "while parsing"),
+            ("", "the file is empty"),
         ] {
             let path = folder.path().join("list.json");
             fs::write(&path, content).unwrap();
