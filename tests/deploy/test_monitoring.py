@@ -130,6 +130,9 @@ class Monitoring(unittest.TestCase):
                         {"series": f'landline_subscription_ack_messages_total{{{labels},instance="b"}}', "values": "0+120x30"},
                         {"series": 'landline_ready{instance="a"}', "values": "1x10 0x20"},
                         {"series": 'landline_ready{instance="b"}', "values": "1x30"},
+                        {"series": 'landline_broker_short_of_space{instance="a"}', "values": "0x10 1x20"},
+                        {"series": f"landline_subscription_backlog_bytes{{{labels}}}", "values": "2048x30"},
+                        {"series": 'landline_subscription_backlog_bytes{project_id="p",subscription_id="t"}', "values": "9x30"},
                     ],
                     "promql_expr_test": [
                         {
@@ -150,6 +153,20 @@ class Monitoring(unittest.TestCase):
                         },
                     ],
                     "alert_rule_test": [
+                        {"eval_time": "9m", "alertname": "LandlineLargestBacklog", "exp_alerts": []},
+                        {
+                            "eval_time": "14m",
+                            "alertname": "LandlineLargestBacklog",
+                            "exp_alerts": [
+                                {
+                                    "exp_labels": {"severity": "warning", "project_id": "p", "subscription_id": "s"},
+                                    "exp_annotations": {
+                                        "summary": "The broker is out of space, and p/s has the largest backlog",
+                                        "description": "It holds 2kiB. Consume it, purge it, shorten its retention or delete it.",
+                                    },
+                                }
+                            ],
+                        },
                         {"eval_time": "9m", "alertname": "LandlineNotReady", "exp_alerts": []},
                         {
                             "eval_time": "14m",

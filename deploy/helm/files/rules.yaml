@@ -106,8 +106,14 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has no disk space for another segment"
-          description: "Publishes are rejected when the current segment is full. Enlarge the volume, or seek or delete what holds the backlog."
+          summary: "The broker of {{ $labels.instance }} is out of space"
+          description: "Publishes are rejected, or soon will be. Enlarge the volume or Redis's maxmemory, or reduce the backlog."
+      - alert: LandlineLargestBacklog
+        expr: topk by (namespace, job) (1, max by (namespace, job, project_id, subscription_id) (landline_subscription_backlog_bytes) > 0) and on (namespace, job) landline_broker_short_of_space == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "The broker is out of space, and {{ $labels.project_id }}/{{ $labels.subscription_id }} has the largest backlog"
+          description: "It holds {{ $value | humanize1024 }}B. Consume it, purge it, shorten its retention or delete it."
       - alert: LandlineCorruptData
         expr: max by (instance) (landline_broker_corrupt_records_total) > 0
         for: 1m
