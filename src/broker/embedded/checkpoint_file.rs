@@ -38,6 +38,10 @@ pub(super) fn read(volume: &Volume, directory: &Path, newest_format: u32) -> Res
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) if volume.salvage && error.raw_os_error() == Some(libc::EIO) => Vec::new(),
+            Err(error) if error.raw_os_error() == Some(libc::EIO) => {
+                let text = format!("cannot read {}: {error}; if this persists, run `landline repair`", path.display());
+                return Err(BrokerError::Unavailable(text));
+            }
             Err(error) => return Err(BrokerError::Unavailable(format!("{}: {error}", path.display()))),
         };
         check_format(volume, &path, &bytes, newest_format)?;
