@@ -106,6 +106,20 @@ async fn a_truncated_segment_prevents_the_start_until_it_is_repaired() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_ack_id_of_a_lost_message_does_not_ack_a_new_one() {
+    let mut store = Store::new().await;
+    let received = store.api.pull(&store.subscription, 4).await;
+    store.fixture.nodes[0].kill();
+    store.file(SEGMENT).set_len(store.offset_of("message-1")).unwrap();
+    store.run(&["repair", "--yes"], 0, "1 unacknowledged");
+    store.fixture.crash_and_restart();
+    let api = store.fixture.api_of_node(0, &store.api).await;
+    api.publish_texts(&store.topic, &["new"]).await;
+    api.ack(&store.subscription, &received).await;
+    store.restart_and_expect(&["new"], 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_corrupt_checkpoint_is_restored_from_its_copy() {
     let mut store = Store::new().await;
     store.stop();

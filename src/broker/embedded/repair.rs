@@ -18,6 +18,9 @@ use super::{
 };
 use crate::broker::{Broker, BrokerError};
 
+/// Sequence numbers that a repair skips: more than a topic assigns between two checkpoints, and a whole number of blocks.
+const SEQUENCE_GAP: u64 = 1 << 26;
+
 /// The result of a repair, real or previewed.
 #[derive(Debug)]
 pub(crate) struct Report {
@@ -60,6 +63,11 @@ pub(super) fn preview(fs: Arc<dyn FileSystem>, options: LogOptions, clock: Clock
 pub(super) fn apply(volume: Volume, options: LogOptions, clock: Clock) -> Result<Report, BrokerError> {
     let (broker, report) = salvage(volume, options, clock)?;
     let log = &broker.shared.log;
+    // Clients may hold ack IDs of lost messages, which must not match new ones.
+    for topic in broker.shared.state.lock().topics.values_mut() {
+        let next = (topic.next_sequence() + SEQUENCE_GAP).next_multiple_of(SEQUENCE_GAP);
+        topic.skip_to(next);
+    }
     log.block_on(maintenance::checkpoint(&broker.shared))?;
     log.block_on(log.close());
     Ok(report)
