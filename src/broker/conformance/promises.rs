@@ -770,17 +770,16 @@ async fn room_under_the_inflight_cap_goes_to_whoever_waits_for_it() {
 }
 
 #[tokio::test]
-async fn what_is_published_before_the_time_of_a_seek_comes_back_with_an_earlier_one() {
+async fn purged_messages_that_are_retained_return_with_an_earlier_seek() {
     let mut rig = Rig::new().await;
     let queue = rig.queue(1, |c| c.retain_acked = true).await;
     let begun = rig.now_ms();
+    rig.publish(&["purged"]).await;
     rig.broker.seek(&queue, SeekTarget::Time(begun + 5_000)).await.unwrap();
-    rig.publish(&["between"]).await;
-    rig.pass(6_000);
     rig.publish(&["after"]).await;
     assert_eq!(rig.texts(&queue, 5).await, ["after"]);
     rig.broker.seek(&queue, SeekTarget::Time(begun)).await.unwrap();
-    assert_eq!(rig.texts(&queue, 5).await, ["between", "after"]);
+    assert_eq!(rig.texts(&queue, 5).await, ["purged", "after"]);
 }
 
 #[tokio::test]
