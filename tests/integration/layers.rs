@@ -45,7 +45,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "model",
         ],
     ),
-    ("server", &["settings", "tls", "api", "push", "admin", "auth", "broker", "telemetry", "model"]),
+    ("server", &["settings", "tls", "api", "push", "admin", "auth", "connector", "broker", "telemetry", "model"]),
     // The load generator is a client: it knows the protocol and what a message is.
     ("bench", &["client", "server", "api", "model"]),
     // So is what copies messages, and what compares resources with a file.
