@@ -243,6 +243,8 @@ async fn a_file_that_can_not_be_used_is_told_by_its_setting(_: Backend) {
         let with: Vec<_> = match setting {
             "TLS_CERT_FILE" => vec![key],
             "TLS_KEY_FILE" => vec![cert],
+            "ADMIN_TLS_CERT_FILE" => vec![("ADMIN_TLS_KEY_FILE", key.1)],
+            "ADMIN_TLS_KEY_FILE" => vec![("ADMIN_TLS_CERT_FILE", cert.1)],
             "TLS_CLIENT_CA_FILE" => vec![cert, key, ("TLS_CLIENT_AUTH", "required")],
             "OTLP_CA_FILE" => vec![("OTLP_ENDPOINT", "https://127.0.0.1:1")],
             "AUTH_OIDC_CA_FILE" => [admins, issuer].concat(),
