@@ -79,9 +79,9 @@ async fn lists_of_one_server_become_resources_of_another(backend: Backend) {
 
 async fn a_list_that_is_none_is_refused(_: Backend) {
     let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join("topics.json"), json!({"topics": []}).to_string()).unwrap();
+    fs::write(folder.path().join("topics.json"), json!({"error": {"code": 403}}).to_string()).unwrap();
     let refused = Command::new(binary()).args(["import", "--topics", "topics.json"]).current_dir(folder.path()).output().unwrap();
     assert_eq!(refused.status.code(), Some(1));
     let told = String::from_utf8(refused.stderr).unwrap();
-    assert_eq!(told, "landline: import: topics.json: must be a list, as gcloud prints it with --format=json\n");
+    assert_eq!(told, "landline: import: topics.json: 1:1: expected a resource named projects/PROJECT/topics/ID\n");
 }
