@@ -83,3 +83,23 @@ async fn ordered_redelivery_all_does_not_undo_exactly_once_acks(backend: Backend
     api.publish(&topic, [message("3").key("k")]).await;
     assert_eq!(texts(&api.pull_once(&subscription, 10).await), ["1", "3"]);
 }
+
+/// Release 0.1.0 stored the time of a seek to the future in bytes 37 to 44 of the queue's state.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_redis_subscription_stored_after_a_seek_to_the_future_receives_messages_again() {
+    const STORE_SEEK_TIME: &str = "
+        for _, key in ipairs(redis.call('KEYS', 'gcp.sub.*')) do
+            local state = redis.pcall('HGET', key, 's')
+            if type(state) == 'string' then
+                redis.call('HSET', key, 's', state:sub(1, 36) .. struct.pack('<I8', 2 ^ 50) .. state:sub(45))
+                return redis.status_reply('stored')
+            end
+        end";
+    let server = Fixture::start(Backend::Redis).await;
+    let api = server.api().await;
+    let (topic, subscription) = api.pair().await;
+    let reply = server.redis.as_ref().unwrap().command(&["EVAL", STORE_SEEK_TIME, "0"]).unwrap();
+    assert!(reply.contains("stored"), "{reply}");
+    api.publish_texts(&topic, &["after"]).await;
+    assert_eq!(api.take(&subscription).await.text(), "after");
+}
