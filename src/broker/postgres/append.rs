@@ -31,6 +31,8 @@ const BATCH_BYTES: usize = 8 << 20;
 const ROW_OVERHEAD_BYTES: usize = 128;
 const TOAST_OVERHEAD_DIVISOR: usize = 20;
 
+/// Queue, end of the chunk, excluded bytes and bitmap.
+type ExclusionColumns<'a> = (Vec<i64>, Vec<i64>, Vec<i64>, Vec<&'a [u8]>);
 type Response = oneshot::Sender<Result<Appended, BrokerError>>;
 
 /// Waiting publishes by topic. A topic has an entry exactly while a task is writing for it.
@@ -189,7 +191,7 @@ pub async fn write(node: &Node, connection: &Connection, appends: &[Append]) -> 
     let column = |value: fn(&Draft) -> usize| drafts.iter().map(|draft| value(draft) as i64).collect::<Vec<_>>();
     let directories = drafts.iter().map(|draft| encode(&draft.directory)).collect::<Result<Vec<_>, _>>()?;
     let bodies: Vec<&[u8]> = drafts.iter().map(|draft| draft.body.as_slice()).collect();
-    let mut excluded: (Vec<i64>, Vec<i64>, Vec<i64>, Vec<&[u8]>) = Default::default();
+    let mut excluded = ExclusionColumns::default();
     for draft in &drafts {
         let end = draft.end() as i64;
         excluded.extend(

@@ -11,6 +11,8 @@ use crate::broker::{
     queue::{Budget, Need},
 };
 
+type Issued = Vec<(Address, Attempt)>;
+
 /// Goes into a token's `transaction`. A failover to an asynchronous standby, or a restore, reuses sequences and lease numbers;
 /// this keeps an old token from acknowledging a different message.
 fn fingerprint(address: Address) -> u64 {
@@ -36,7 +38,7 @@ impl Window {
     }
 
     /// Returns the leased messages and their bytes; `None` if there are none for the session.
-    pub fn lease(&mut self, budget: Budget) -> Option<(Vec<(Address, Attempt)>, u64, Delivery)> {
+    pub fn lease(&mut self, budget: Budget) -> Option<(Issued, u64, Delivery)> {
         let picked = loop {
             self.prepare(Need::Lease { session: budget.session, max_messages: budget.max_messages });
             let picked = self.queue.lease(&self.index, budget, self.now_ms, &mut self.effects);
@@ -55,7 +57,7 @@ impl Window {
         ))
     }
 
-    pub fn take_dead(&mut self, max: usize, held_until_ms: u64) -> Vec<(Address, Attempt)> {
+    pub fn take_dead(&mut self, max: usize, held_until_ms: u64) -> Issued {
         self.prepare(Need::Dead { max });
         let taken = self.queue.take_dead(&self.index, max, held_until_ms, self.now_ms);
         taken.into_iter().filter_map(|(token, attempts, _)| self.issue(token, attempts)).collect()
