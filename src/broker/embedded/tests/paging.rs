@@ -51,7 +51,7 @@ fn number(leased: &Leased) -> u64 {
 }
 
 pub fn multiples_of(every: u64) -> Option<Filter> {
-    Some(Arc::new(move |message| str::from_utf8(&message.data()).unwrap().parse::<u64>().unwrap().is_multiple_of(every)))
+    Some(Arc::new(move |message| str::from_utf8(message.data()).unwrap().parse::<u64>().unwrap().is_multiple_of(every)))
 }
 
 /// Runs random operations on one queue and compares it with plain sets of numbers.
