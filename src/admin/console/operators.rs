@@ -135,7 +135,7 @@ impl Operators {
             return Err(Refusal::Wait(left.as_secs() + 1));
         }
         // Of digests, so that neither the time nor the length of the answer depends on the password.
-        if verify_slices_are_equal(&digest_of(password.as_bytes()), &*self.password.read()).is_ok() {
+        if verify_slices_are_equal(&password_digest(password), &*self.password.read()).is_ok() {
             failures.remove(&peer);
             return Ok(());
         }
@@ -191,11 +191,17 @@ impl Operators {
 fn read(file: &Path) -> Result<Digest, String> {
     let wrong = |what: &str| format!("{}: {what}", file.display());
     let content = crate::text_file::read(file).map_err(|error: io::Error| wrong(&error.to_string()))?;
-    let password = content.trim_matches('\n').as_bytes();
+    let password = content.lines().filter(|line| !line.trim().is_empty()).collect::<Vec<_>>().join("\n");
     if !(MIN_PASSWORD_BYTES..=MAX_PASSWORD_BYTES).contains(&password.len()) {
         return Err(wrong(&format!("the password must be {MIN_PASSWORD_BYTES} to {MAX_PASSWORD_BYTES} bytes long")));
     }
-    Ok(digest_of(password))
+    Ok(password_digest(&password))
+}
+
+/// Ignores surrounding spaces, which are invisible in an editor, unless the password would be too short without them.
+fn password_digest(password: &str) -> Digest {
+    let trimmed = password.trim_matches([' ', '\t']);
+    digest_of(if trimmed.len() >= MIN_PASSWORD_BYTES { trimmed.as_bytes() } else { password.as_bytes() })
 }
 
 fn random() -> String {

@@ -193,7 +193,7 @@ async fn security_files_may_be_saved_on_windows(backend: Backend) {
     let (security, authority) = (Security::new(), crate::fixture::certificates::Authority::new());
     authority.issue(security.folder.path(), "admin");
     security.key("viewer").1.write(&security.path("key.json")).unwrap();
-    fs::write(security.path("password"), "a long password\n").unwrap();
+    fs::write(security.path("password"), "a long password \n \n").unwrap();
     let [certificate, key, password, ..] =
         ["admin.crt", "admin.key", "password", "key.json", "keys.json", "policy.json"].map(|name| {
             let text = format!("\u{FEFF}{}", fs::read_to_string(security.path(name)).unwrap().replace('\n', "\r\n"));
