@@ -2,12 +2,14 @@
 """Compares the server CPU time per publish of two binaries, with tracing off.
 
 The topic has no subscription and the broker is in memory, so the result is the cost of the request path, not of storage.
+Both binaries run at the same time, so that other load on the machine affects them equally.
 """
 
 import argparse
 import pathlib
 import statistics
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 from servers import Process
 
@@ -52,8 +54,9 @@ def main() -> None:
         turns = [(options.baseline, old), (options.candidate, new)]
         for _ in range(options.rounds):
             turns.reverse()
-            for binary, results in turns:
-                results.append(measure(binary, options.baseline, batch, requests))
+            with ThreadPoolExecutor() as pool:
+                for run, results in [(pool.submit(measure, path, options.baseline, batch, requests), to) for path, to in turns]:
+                    results.append(run.result())
         ratios = [after / before for before, after in zip(old, new, strict=True)]
         margin = 2 * statistics.stdev(ratios) / len(ratios) ** 0.5
         print(
