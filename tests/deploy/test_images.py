@@ -31,7 +31,7 @@ class Images(unittest.TestCase):
         # What the sources include at compile time lies in these folders as well.
         for folder, _, files in os.walk(os.path.join(ROOT, "src")):
             for name in files:
-                if name == "tests.rs":
+                if name == "tests.rs" or not name.endswith(".rs"):
                     continue
                 for included in re.findall(r'include_(?:str|bytes)!\(\s*"([^"]*)"', text(folder, name)):
                     path = os.path.relpath(os.path.normpath(os.path.join(folder, included)), os.path.normpath(ROOT))
