@@ -92,7 +92,7 @@ def wait_until(condition: Callable[[], object]) -> None:
 
 def bench(node: servers.Process, scenario: str, **options: object) -> dict:
     flags = [f"--{name}={value}" for name, value in {"bytes": 1000, "pid": node.pid, **options}.items()]
-    command = [servers.BINARY, "bench", scenario, f"--endpoint=http://127.0.0.1:{node.port}", *flags]
+    command = [str(servers.BINARY), "bench", scenario, f"--endpoint=http://127.0.0.1:{node.port}", *flags]
     result = json.loads(subprocess.check_output(command))
     if result["lost"] or result["out_of_order"]:
         raise servers.Failed(f"messages were lost or reordered: {result}")
@@ -195,7 +195,8 @@ def snapshot(setup: Setup, options: argparse.Namespace) -> None:
     """Load while an old snapshot is open, then half as much after it has been closed."""
     with subprocess.Popen([program("psql"), "-Xqo/dev/null", setup.database.url], stdin=subprocess.PIPE, text=True) as holder:
         print("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1;", file=holder.stdin, flush=True)
-        rates, end = [], time.monotonic() + options.seconds
+        rates: list[float] = []
+        end = time.monotonic() + options.seconds
         while time.monotonic() < end or len(rates) < 4:
             rates.append(rate(setup.node, "end-to-end", messages=options.messages, bytes=100))
     wait_until(lambda: setup.metric("stored_bytes") == 0)

@@ -50,7 +50,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=40)
     options = parser.parse_args()
     for batch, requests in WORKLOADS:
-        old, new = [], []
+        old: list[float] = []
+        new: list[float] = []
         turns = [(options.baseline, old), (options.candidate, new)]
         for _ in range(options.rounds):
             turns.reverse()

@@ -10,7 +10,7 @@ import time
 
 NOBODY = 65534
 # PostgreSQL does not run as root.
-AS_OWNER = {"user": NOBODY, "group": NOBODY, "cwd": "/"} if os.geteuid() == 0 else {}
+AS_OWNER: dict = {"user": NOBODY, "group": NOBODY, "cwd": "/"} if os.geteuid() == 0 else {}
 
 
 def program(name: str) -> str:

@@ -44,7 +44,9 @@ AVRO_TYPES = """
 {"type":"error","name":"I","fields":[{"name":"a","type":"int"}]}
 """.split()
 AVRO_ATTRIBUTES = "name namespace aliases doc order size symbols fields items default logicalType type".split()
-AVRO_ODDITIES = [None, 1, -1, "", "é", "a-b", "a.b", ".a", "a.", "1a", "int", "a.int", "record", "IGNORE", [], ["a-b"], [1], {}]
+AVRO_ODDITIES: list[object] = [
+    None, 1, -1, "", "é", "a-b", "a.b", ".a", "a.", "1a", "int", "a.int", "record", "IGNORE", [], ["a-b"], [1], {},
+]
 HEADS = ['syntax = "proto2";', 'syntax = "proto3";', 'edition = "2023";', 'edition = "2024";'] + [
     f'edition = "2023"; option features.{feature};'
     for feature in ["field_presence = IMPLICIT", "enum_type = CLOSED", "utf8_validation = NONE", "message_encoding = DELIMITED"]
