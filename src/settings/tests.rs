@@ -189,6 +189,8 @@ fn passwords_are_never_shown() {
         "redis+sentinel://u:p@s3cret@a:1,b:2/m",
         "redis+sentinel://a:1/m?sentinel_password=s3cret&db=1",
         "redis://s3cret@h",
+        "postgres://u:s3cret?x@h/d",
+        "postgres://u@h/d?password=s3cret",
     ];
     for url in urls {
         let loaded = set(&[&format!("BROKER_URL={url}")]).unwrap();

@@ -298,6 +298,10 @@ impl fmt::Debug for BrokerUrl {
 /// secrets.
 pub fn masked(text: &str) -> String {
     let Some((scheme, rest)) = text.split_once("://") else { return text.to_owned() };
+    // libpq accepts `?` in a password, so here it is not clear where the password ends.
+    if rest.split('/').next().and_then(|authority| authority.split_once('?')).is_some_and(|(_, after)| after.contains('@')) {
+        return format!("{scheme}://***");
+    }
     let (rest, query) = rest.split_once('?').map_or((rest, None), |(rest, query)| (rest, Some(query)));
     // The last `@`: a password that holds one unescaped is masked whole.
     let rest = match rest.rsplit_once('@') {
