@@ -136,13 +136,15 @@ def throughput(setup: Setup, options: argparse.Namespace) -> None:
         "row_queue": lambda: setup.row_queue_rate(messages),
         "plain": lambda: rate(setup.node, "end-to-end", messages=messages),
         "redis": lambda: rate(on_redis, "end-to-end", messages=messages),
+        # The ordered scenario has one request in flight, so that is its baseline.
+        "serial": lambda: rate(setup.node, "end-to-end", messages=messages, publishers=1),
         "ordered": lambda: rate(setup.node, "ordered", messages=messages),
         "one_node": lambda: rate(one, "end-to-end", messages=messages, streams=2),
         "two_nodes": lambda: rate(two, "end-to-end", messages=messages, streams=2),
     }
     rounds = [{name: case() for name, case in cases.items()} for _ in range(options.rounds)]
     report("messages per second", **{name: statistics.median(rates[name] for rates in rounds) for name in cases})
-    for case, base in (("plain", "row_queue"), ("plain", "redis"), ("ordered", "plain"), ("two_nodes", "one_node")):
+    for case, base in (("plain", "row_queue"), ("plain", "redis"), ("ordered", "serial"), ("two_nodes", "one_node")):
         ratios = [rates[case] / rates[base] for rates in rounds]
         report(f"{case} / {base}", median=statistics.median(ratios), lowest=min(ratios), highest=max(ratios))
 
