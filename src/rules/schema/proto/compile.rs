@@ -126,6 +126,8 @@ fn strip_message(message: &mut DescriptorProto) {
 }
 
 fn strip_field(field: &mut FieldDescriptorProto) {
+    // Validation does not use defaults, and prost-reflect overflows on an octal escape above 255 in one.
+    field.default_value = None;
     field.options = field.options.take().map(|o| FieldOptions { packed: o.packed, ..FieldOptions::default() });
 }
 

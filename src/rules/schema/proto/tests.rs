@@ -445,3 +445,10 @@ fn public_imports_are_followed_through_chains_and_cycles() {
     set.file[0].syntax = Some("proto4".into());
     assert!(Schema::from_descriptors(&set.encode_to_vec(), "M").unwrap_err().contains("d is not proto2"));
 }
+
+#[test]
+fn defaults_in_compiled_files_are_ignored() {
+    let mut set = prost_types::FileDescriptorSet::decode(&compiled("message M { optional bytes b = 1; }")[..]).unwrap();
+    set.file[0].message_type[0].field[0].default_value = Some("\\777".into());
+    assert_eq!(Schema::from_descriptors(&set.encode_to_vec(), "M").unwrap().validate_binary(b"\x0a\x01x"), Ok(()));
+}
