@@ -27,6 +27,8 @@ use crate::broker::{BrokerError, Event};
 const OVERDUE_MS: u64 = 1000;
 /// Pause before the notice channel is opened again.
 const RESUBSCRIBE: Duration = Duration::from_millis(200);
+/// How often a node that cannot subscribe rereads its queues and records.
+const POLL_WHILE_FULL: Duration = Duration::from_secs(1);
 /// A queue that can't be reached is tried again after this long.
 const SWEEP_RETRY_MS: u64 = 200;
 
@@ -230,6 +232,12 @@ async fn run_notices(engine: Weak<Engine>) {
         let Some(engine) = engine.upgrade() else { return };
         if let Err(e) = engine.follow(first).await {
             tracing::debug!(error = %e, "the notification channel is down");
+            // Redis 8.8 rejects SUBSCRIBE while it is full, so the node polls until consumers have freed memory.
+            if e.to_string().contains("maxmemory") {
+                let _ = engine.events.send(Event::Reset);
+                engine.look_again();
+                tokio::time::sleep(POLL_WHILE_FULL).await;
+            }
         }
         first = false;
         drop(engine);

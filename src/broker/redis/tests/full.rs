@@ -32,7 +32,10 @@ async fn a_node_starts_and_every_way_to_free_memory_works() {
             Redis::start(&server.url(0), Options { set_clock: Some(rig.clock.clone()), ..Options::default() }).await.unwrap();
         rig.broker.ready().await.unwrap();
         let is_member = ["SISMEMBER", "gcp.catalog.{landline}:nodes", &rig.broker.engine.node_hex()];
-        eventually("the node joins", async || server.command::<bool>(0, &is_member)).await;
+        // A node joins once it has subscribed, which newer versions of Redis reject while full.
+        if server.try_command::<()>(0, &["SUBSCRIBE", "probe"]).is_ok() {
+            eventually("the node joins", async || server.command::<bool>(0, &is_member)).await;
+        }
         rig.broker.change(change(Kind::System, "heartbeat", Expect::Absent, true, Effect::None)).await.unwrap();
         let create =
             |n: u64| change(Kind::Subscription, &format!("s{n}"), Expect::Absent, true, Effect::OpenQueue(rig.config(n)));
@@ -55,6 +58,7 @@ async fn a_node_starts_and_every_way_to_free_memory_works() {
         eventually("every copy is removed", async || payloads(&server) == 0).await;
 
         set_maxmemory(&server, 0);
+        eventually("the node joins", async || server.command::<bool>(0, &is_member)).await;
         rig.publish(&["after"]).await;
         assert_eq!(rig.texts(&acked, 5).await, ["after"]);
         assert_eq!(server.command::<Vec<redis::Value>>(0, &["FUNCTION", "LIST"]).len(), 1);
