@@ -5,7 +5,7 @@ use crate::model::{EncodedMessage, SchemaSettings, Topic};
 
 const REFUSED: Error = Error::Unsupported("schema_settings");
 
-pub(super) type Named = ();
+pub(super) type Named = Option<std::convert::Infallible>;
 
 pub(super) fn version(_named: &Named) -> Option<u64> {
     None
@@ -21,7 +21,7 @@ impl Connector {
     }
 
     pub(super) async fn named_schema(&self, _topic: &Topic) -> Result<Named, Error> {
-        Ok(())
+        Ok(None)
     }
 
     pub(super) async fn is_named_still(&self, _topic: &Topic, _named: &Named) -> Result<bool, Error> {
