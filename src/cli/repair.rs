@@ -47,8 +47,10 @@ impl Verify {
 
 /// Returns the exit code.
 pub fn verify(arguments: &Verify, settings: &Settings) -> Result<u8, Error> {
-    let report = repair::verify(arguments.directory(settings)?)?;
-    print(&report, "Nothing was changed. Restore a backup, or run `landline repair --yes` to accept this result.")
+    let directory = arguments.directory(settings)?;
+    let report = repair::verify(directory)?;
+    let command = format!("landline repair --yes {}", directory.display());
+    print(&report, &format!("Nothing was changed. Restore a backup, or run `{command}` to accept this result."))
         .map_err(Error::Output)?;
     Ok(if report.findings.is_empty() { 0 } else { CORRUPT })
 }
@@ -82,7 +84,7 @@ fn print(report: &Report, conclusion: &str) -> io::Result<()> {
         let extent = match (finding.count, finding.bytes) {
             (1, 0 | 1) => String::new(),
             (1, bytes) => format!(" ({bytes} bytes)"),
-            (count, bytes) => format!(" ({count} times in {bytes} bytes)"),
+            (count, bytes) => format!(" ({count} occurrences, {bytes} bytes)"),
         };
         writeln!(out, "{:<12} {finding}{extent}", if finding.lost { "lost" } else { "recoverable" })?;
     }
