@@ -86,7 +86,7 @@ impl Status {
         }
         let (wanted, online) = (durability.minimum_replicas(), self.replication.online);
         if online < wanted {
-            return Err(format!("durability replicas:{wanted} needs as many replicas, {online} are connected"));
+            return Err(format!("durability replicas:{wanted} needs {wanted} connected replicas; found {online}"));
         }
         let found = match (durability, &self.persistence) {
             (Durability::Fsync, Persistence::Off) => "appendonly no",

@@ -205,7 +205,7 @@ async fn an_unfit_server_is_refused_at_the_start_with_the_reason() {
     assert!(refused.contains("needs appendonly yes and appendfsync always"), "{refused}");
     let options = Options { durability: Durability::Replicas(2), ..Options::default() };
     let refused = Redis::start(&server.url(0), options).await.err().unwrap().to_string();
-    assert!(refused.contains("replicas:2 needs as many replicas, 0 are connected"), "{refused}");
+    assert!(refused.contains("replicas:2 needs 2 connected replicas; found 0"), "{refused}");
     let nobody = format!("redis://127.0.0.1:{}", server::free_port());
     assert!(matches!(start(&nobody).await, Err(BrokerError::Unavailable(_))));
 }
