@@ -556,6 +556,10 @@ impl Broker for Embedded {
     }
 
     async fn take_dead_letters(&self, queue: &QueueRef, max: usize, hold: Duration) -> Result<Vec<DeadLetter>, BrokerError> {
+        // The forwarder polls idle subscriptions too. That must not count as use, or they would never expire.
+        if self.stats(queue).await?.dead_letters == 0 {
+            return Ok(Vec::new());
+        }
         let hold_ms = hold.as_millis() as u64;
         let (taken, _) = self.shared.on_queue(queue, Need::Dead { max }, |q, log, now_ms, _| {
             (q.take_dead(log, max, now_ms + hold_ms, now_ms), Vec::new())

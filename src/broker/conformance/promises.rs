@@ -486,6 +486,7 @@ async fn a_detached_queue_reports_how_long_it_has_been_idle() {
     rig.broker.change(detach).await.unwrap();
     for _ in 0..2 {
         rig.pass(86_400_000);
+        assert!(rig.broker.take_dead_letters(&queue, 1, Duration::from_secs(20)).await.unwrap().is_empty());
         assert_eq!(rig.broker.stats(&queue).await.unwrap().last_active_ms, START_MS);
     }
 }
