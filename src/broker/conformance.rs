@@ -3,6 +3,8 @@
 
 pub mod account;
 pub mod ledger;
+#[path = "../../tests/integration/fixture/ports.rs"]
+pub mod ports;
 
 use std::{
     collections::HashMap,

@@ -11,8 +11,6 @@ mod storage;
 #[allow(dead_code)]
 #[path = "../../../tests/integration/fixture/certificates.rs"]
 mod certificates;
-#[path = "../../../tests/integration/fixture/ports.rs"]
-mod ports;
 #[allow(clippy::duplicate_mod)]
 #[path = "../conformance/promises.rs"]
 mod promises;
@@ -26,6 +24,7 @@ use std::{cell::RefCell, sync::atomic::Ordering::Relaxed};
 
 use self::{proxy::Proxy, server::Postgres as Server};
 use super::*;
+use crate::broker::conformance::ports;
 use crate::{
     broker::{
         Effect, Expect, Target,

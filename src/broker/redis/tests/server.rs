@@ -2,19 +2,16 @@
 
 use std::{
     cell::RefCell,
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     process::{Child, Command, Stdio},
     time::{Duration, Instant},
 };
 
 use rustix::process::{Pid, Signal, kill_process};
 
-const START_DEADLINE: Duration = Duration::from_secs(20);
+pub use crate::broker::conformance::ports::reserve as free_port;
 
-/// A port that nothing listens on.
-pub fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
-}
+const START_DEADLINE: Duration = Duration::from_secs(20);
 
 /// A server process.
 pub struct Server {
