@@ -1,7 +1,7 @@
 //! Which builds of Landline are running on this Redis.
 //!
 //! Besides its notification channel, each node subscribes to `gcp.build:NODE:REVISION:LIBRARY`. A subscription ends with its
-//! process, needs no free memory, and is visible from every database, as libraries are. A node without one is release 0.1.0.
+//! process and is visible from every database, as libraries are. A node without one is release 0.1.0.
 
 use std::{
     collections::{HashMap, HashSet},
