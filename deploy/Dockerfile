@@ -1,5 +1,5 @@
 # syntax=docker/dockerfile:1
-# From the root of the repository: docker build -f deploy/Dockerfile -t landline:0.1.0 .
+# From the root of the repository: docker build -f deploy/Dockerfile -t landline:0.2.0 .
 
 FROM rust:1-bookworm AS build
 WORKDIR /src

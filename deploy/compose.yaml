@@ -7,7 +7,7 @@ x-server: &server
   build:
     context: ..
     dockerfile: deploy/Dockerfile
-  image: landline:0.1.0
+  image: landline:0.2.0
   restart: unless-stopped
   # The drain, and the time the broker has to close.
   stop_grace_period: 60s

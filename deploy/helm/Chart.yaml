@@ -2,7 +2,7 @@ apiVersion: v2
 name: landline
 description: A server that speaks the Google Cloud Pub/Sub API and keeps the messages on your own Redis or disk
 type: application
-version: 0.1.0
+version: 0.2.0
 # The program's version; also the image's tag unless values say otherwise.
-appVersion: "0.1.0"
+appVersion: "0.2.0"
 kubeVersion: ">=1.25.0-0"
