@@ -5,6 +5,7 @@ pub(crate) mod budget;
 pub mod limits;
 pub mod message;
 pub mod meter;
+pub(crate) mod migration;
 pub mod names;
 pub mod policy;
 pub mod resource;

@@ -46,7 +46,7 @@ impl Connector {
             found => found?,
         };
         let mut messages = Vec::with_capacity(found.messages.len());
-        for peeked in found.messages {
+        for peeked in found.messages.into_iter().filter(|peeked| entry.is_recipient(&peeked.message)) {
             let sealed = EncodedMessage::sealed(&peeked.message).map(|(id, time_ms)| (id.to_owned(), time_ms));
             let (message_id, publish_time_ms) = sealed.unwrap_or_default();
             let message = EncodedMessage::scan_system(peeked.message)?;

@@ -1,5 +1,6 @@
 //! Publishing: check the messages, find the queues that take them, append once.
 
+mod copies;
 pub(super) mod outbox;
 
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use super::{
     tries::Tries,
 };
 use crate::{
-    broker::{Append, Appended, Attached, BrokerError, Kind, Target},
+    broker::{Append, Appended, Attached, BrokerError, Kind, QueueRef, Target},
     model::{
         EncodedMessage, SubscriptionName, TopicName,
         limits::{MAX_PUBLISH_BYTES, MAX_PUBLISH_MESSAGES, MAX_REQUEST_BYTES},
@@ -73,6 +74,10 @@ impl Connector {
         check_count(messages.len())?;
         let topic = self.topic(name).await?;
         let published = self.publish_to(topic.clone(), messages).await;
+        self.count_request(&topic, published)
+    }
+
+    fn count_request(&self, topic: &TopicEntry, published: Result<Vec<u64>, Error>) -> Result<Vec<u64>, Error> {
         let meter = topic.meter(&self.meters);
         match &published {
             Ok(_) => add(&meter.requests, 1),
@@ -102,7 +107,7 @@ impl Connector {
     ) -> Result<Option<Vec<u64>>, Error> {
         let named = self.named_schema(&topic.topic).await?;
         if topic.transforms.is_empty() && topic.topic.schema_settings.is_none() {
-            return Ok(self.append(topic, &named, messages, tries).await?.map(|appended| appended.message_ids));
+            return Ok(self.append(topic, &named, messages, None, tries).await?.map(|appended| appended.message_ids));
         }
         let prepared = self.prepare(topic, &named, messages.to_vec()).await;
         let nothing = prepared.as_ref().map_or(true, |(_, messages)| messages.is_empty());
@@ -114,7 +119,7 @@ impl Connector {
         let ids = if messages.is_empty() {
             Vec::new()
         } else {
-            let Some(appended) = self.append(topic, &named, &messages, tries).await? else { return Ok(None) };
+            let Some(appended) = self.append(topic, &named, &messages, None, tries).await? else { return Ok(None) };
             appended.message_ids
         };
         Ok(Some(match kept {
@@ -160,7 +165,7 @@ impl Connector {
         loop {
             let topic = self.topic(name).await?;
             let named = self.named_schema(&topic.topic).await?;
-            if let Some(appended) = self.append(&topic, &named, &messages, &mut tries).await? {
+            if let Some(appended) = self.append(&topic, &named, &messages, None, &mut tries).await? {
                 return Ok(appended.message_ids);
             }
             tries.next().await?;
@@ -177,22 +182,29 @@ impl Connector {
         Ok(message)
     }
 
-    /// Nothing when the entry is out of date, or the schema.
+    /// Nothing when the entry is out of date, or the schema, or when the `only` queue to append to is not attached.
     async fn append(
         &self,
         topic: &TopicEntry,
         named: &Named,
         messages: &[EncodedMessage],
+        only: Option<&QueueRef>,
         tries: &mut Tries,
     ) -> Result<Option<Appended>, Error> {
         loop {
             let Some(route) = self.route(topic, named).await? else { return Ok(None) };
-            let append = Append {
-                topic: topic.reference.clone(),
-                messages: messages.to_vec(),
-                targets: targets(&route, messages),
-                route_version: route.version,
-            };
+            let mut targets = targets(&route, messages);
+            if let Some(only) = only {
+                if !targets.iter().any(|target| target.queue == *only) {
+                    topic.forget_route(route.version);
+                    return Ok(None);
+                }
+                for other in targets.iter_mut().filter(|target| target.queue != *only) {
+                    other.filtered = (0..messages.len() as u32).collect();
+                }
+            }
+            let append =
+                Append { topic: topic.reference.clone(), messages: messages.to_vec(), targets, route_version: route.version };
             match self.broker().append(append).await {
                 Ok(appended) => {
                     let meter = topic.meter(&self.meters);
@@ -290,7 +302,6 @@ fn targets(route: &Route, messages: &[EncodedMessage]) -> Vec<Target> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::broker::QueueRef;
 
     #[test]
     fn request_sizes_are_bounded_twice() {

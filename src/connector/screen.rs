@@ -3,8 +3,20 @@
 use super::{Connector, Error, SubscriptionEntry, channel::Held};
 use crate::{
     broker::{BrokerError, Leased},
-    model::EncodedMessage,
+    model::{
+        EncodedMessage,
+        migration::{BACKLOG_LABEL, digest},
+    },
 };
+
+impl SubscriptionEntry {
+    /// False for a stored message that was published to another subscription only. A seek can bring one into this backlog.
+    pub(crate) fn is_recipient(&self, stored: &[u8]) -> bool {
+        EncodedMessage::recipient_of(stored).is_none_or(|name| {
+            name == self.subscription.name.as_str() || self.subscription.labels.get(BACKLOG_LABEL) == Some(&digest(name))
+        })
+    }
+}
 
 impl Connector {
     /// What is left of leased messages after the subscription's filter and its transforms; everything else is settled. The
@@ -18,10 +30,15 @@ impl Connector {
         self.transform_leased(entry, leased).await
     }
 
-    /// Acknowledges what the filter keeps out.
+    /// Acknowledges what the filter keeps out, and messages for other subscriptions.
     async fn filtered(&self, entry: &SubscriptionEntry, leased: Vec<Leased>) -> Vec<Leased> {
-        let Some(filter) = &entry.filter else { return leased };
-        let matches = |leased: &Leased| EncodedMessage::scan_system(leased.message.clone()).map_or(true, |m| filter.matches(&m));
+        let matches = |leased: &Leased| {
+            entry.is_recipient(&leased.message)
+                && entry
+                    .filter
+                    .as_ref()
+                    .is_none_or(|filter| EncodedMessage::scan_system(leased.message.clone()).map_or(true, |m| filter.matches(&m)))
+        };
         if leased.iter().all(matches) {
             return leased;
         }
