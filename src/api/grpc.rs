@@ -19,6 +19,7 @@ pub mod delivery;
 mod front;
 pub mod gate;
 pub mod iam;
+mod mirrored;
 mod publish_order;
 pub mod publisher;
 pub mod scaler;

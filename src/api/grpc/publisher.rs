@@ -7,6 +7,7 @@ use tonic::{Request, Response, Status, async_trait};
 
 use super::{
     gate::{Detach, Gate},
+    mirrored,
     publish_order::PUBLISHES,
 };
 use crate::{
@@ -59,6 +60,9 @@ impl Publisher for PublisherService {
     }
 
     async fn publish(&self, request: Request<pb::PublishRequest>) -> Result<Response<pb::PublishResponse>, Status> {
+        if mirrored::is_mirrored(&request) {
+            return Box::pin(mirrored::publish(&self.connector, &self.gate, request)).await;
+        }
         let request = self.gate.admit(request).await?.0;
         let (metadata, extensions, request) = request.into_parts();
         let topic = convert::name(&request.topic)?;
