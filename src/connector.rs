@@ -15,6 +15,7 @@ pub mod ack_id;
 pub mod catalog;
 mod channel;
 pub mod dead_letter;
+pub(crate) mod decode;
 pub mod draft;
 pub mod error;
 mod janitor;

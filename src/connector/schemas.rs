@@ -23,6 +23,7 @@ use crate::{
 };
 
 mod check;
+mod decode;
 mod entry;
 mod topic;
 

@@ -3,9 +3,11 @@
 //! Everything here works on hostile input: depth, work and memory are bounded by the size of what was sent.
 
 mod avro;
+mod decode;
 mod limits;
 mod proto;
 
+pub(crate) use self::decode::Decoder;
 use self::limits::Origin;
 use crate::model::{Definition, Encoding, limits::MAX_SCHEMA_BYTES, text::clipped};
 

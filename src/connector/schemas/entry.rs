@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use crate::{
     connector::{SchemaViolation, catalog},
     model::{EncodedMessage, Encoding, Schema, SchemaSettings, SchemaType},
-    rules::schema::{CompiledSchema, SchemaError},
+    rules::schema::{CompiledSchema, Decoder, SchemaError},
 };
 
 /// A schema as remembered.
@@ -16,6 +16,8 @@ pub struct SchemaEntry {
     pub version: u64,
     /// One for each revision.
     compiled: Vec<OnceLock<Result<CompiledSchema, SchemaError>>>,
+    /// One for each revision, prepared when an operator first views one of its messages.
+    decoders: Vec<OnceLock<Result<Decoder, String>>>,
 }
 
 impl catalog::Entry for SchemaEntry {
@@ -45,7 +47,14 @@ fn encoding_name(encoding: Encoding) -> &'static str {
 impl SchemaEntry {
     pub fn new(schema: Schema, version: u64) -> Self {
         let compiled = schema.revisions.iter().map(|_| OnceLock::new()).collect();
-        Self { schema, version, compiled }
+        let decoders = schema.revisions.iter().map(|_| OnceLock::new()).collect();
+        Self { schema, version, compiled, decoders }
+    }
+
+    /// Converts binary data to JSON with the revision at `index`.
+    pub(super) fn decode(&self, index: usize, data: &[u8]) -> Result<String, String> {
+        let decoder = self.decoders[index].get_or_init(|| Decoder::new(&self.schema.revisions[index].definition));
+        decoder.as_ref().map_err(String::clone)?.to_json(data)
     }
 
     fn compiled(&self, at: usize) -> &Result<CompiledSchema, SchemaError> {

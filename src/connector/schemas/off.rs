@@ -12,6 +12,15 @@ pub(super) fn version(_named: &Named) -> Option<u64> {
 }
 
 impl Connector {
+    pub(super) async fn decode_with(
+        &self,
+        _schema: &str,
+        _revision: &str,
+        _message: &EncodedMessage,
+    ) -> Result<(&'static str, Result<String, String>), Error> {
+        Err(REFUSED)
+    }
+
     pub(super) async fn schema_settings(&self, draft: Option<&SchemaDraft>) -> Result<Option<SchemaSettings>, Error> {
         if draft.is_none() { Ok(None) } else { Err(REFUSED) }
     }

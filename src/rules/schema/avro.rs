@@ -16,6 +16,7 @@ mod tests;
 
 use std::collections::{HashMap, HashSet};
 
+pub(super) use binary::display::write_json;
 pub(super) use compatibility::check_mutual;
 pub(super) use parser::parse;
 
@@ -90,6 +91,8 @@ struct Field {
 struct Enum {
     name: Name,
     symbols: HashSet<String>,
+    /// The symbols by their number in the binary encoding.
+    in_order: Vec<String>,
     has_default: bool,
 }
 

@@ -17,7 +17,7 @@ mod tests;
 use std::collections::{HashMap, HashSet};
 
 pub(super) use compatibility::check_change;
-pub(super) use compile::{from_descriptors, from_source};
+pub(super) use compile::{from_descriptors, from_source, parse_descriptors, parse_source};
 
 /// A compiled schema.
 #[derive(Debug)]

@@ -3,6 +3,8 @@
 //! Reading keeps its own stack, so that a message can't exhaust the thread's, and counts values, so that a few bytes can't
 //! stand for endless work (an array of a billion nulls takes eight bytes).
 
+pub(super) mod display;
+
 use std::str;
 
 use super::{Schema, Type, TypeId};

@@ -186,7 +186,8 @@ impl<'a> Parser<'a> {
             return Err(in_enum("no array 'symbols'".into()));
         }
         let mut symbols = HashSet::new();
-        for symbol in words(object, "symbols").map_err(in_enum)? {
+        let in_order = words(object, "symbols").map_err(in_enum)?;
+        for symbol in in_order.iter().cloned() {
             check_word(&symbol).map_err(in_enum)?;
             if let Some(twice) = symbols.replace(symbol) {
                 return Err(in_enum(format!("the symbol {twice:?} is there twice")));
@@ -198,7 +199,7 @@ impl<'a> Parser<'a> {
         {
             return Err(in_enum(format!("the default {default:?} is not among the symbols")));
         }
-        self.define(&name, Type::Enum(Enum { name: name.clone(), symbols, has_default: default.is_some() }))
+        self.define(&name, Type::Enum(Enum { name: name.clone(), symbols, in_order, has_default: default.is_some() }))
     }
 
     fn fixed(&mut self, object: &Object, space: &str) -> Result<TypeId> {

@@ -9,7 +9,7 @@ use prost_reflect::{
 };
 use prost_types::{
     DescriptorProto, EnumDescriptorProto, EnumOptions, FieldDescriptorProto, FieldOptions, FileDescriptorProto,
-    FileDescriptorSet, MessageOptions,
+    FileDescriptorSet, MessageOptions, field_descriptor_proto::Type,
 };
 use protox::file::File;
 
@@ -29,6 +29,10 @@ type Result<T> = std::result::Result<T, String>;
 
 /// Compiles the source of one `.proto` file without imports and with exactly one message at its top level.
 pub(in crate::rules::schema) fn from_source(source: &str, origin: Origin) -> Result<Schema> {
+    parse_source(source, origin)?.compile()
+}
+
+pub(in crate::rules::schema) fn parse_source(source: &str, origin: Origin) -> Result<Parsed> {
     let source = source.strip_prefix('\u{feff}').unwrap_or(source);
     let tokens = tokens::split(source)?;
     if origin == Origin::Request {
@@ -51,11 +55,15 @@ pub(in crate::rules::schema) fn from_source(source: &str, origin: Origin) -> Res
         complexity::check_files(std::slice::from_ref(&file))?;
     }
     let features = if rewritten.is_some() { Resolved::of_source(&mut file)? } else { Resolved::default() };
-    link(vec![file], features, &root)
+    Ok(Parsed { files: vec![file], features, root })
 }
 
 /// Compiles an encoded `FileDescriptorSet`, given the full name of a message in it.
 pub(in crate::rules::schema) fn from_descriptors(encoded: &[u8], root_message: &str, origin: Origin) -> Result<Schema> {
+    parse_descriptors(encoded, root_message, origin)?.compile()
+}
+
+pub(in crate::rules::schema) fn parse_descriptors(encoded: &[u8], root_message: &str, origin: Origin) -> Result<Parsed> {
     if origin == Origin::Request {
         complexity::check_encoded(encoded)?;
     }
@@ -67,7 +75,7 @@ pub(in crate::rules::schema) fn from_descriptors(encoded: &[u8], root_message: &
     }
     let features = Resolved::of_compiled(&mut files, encoded)?;
     flatten_imports(&mut files);
-    link(files, features, root_message.trim_start_matches('.'))
+    Ok(Parsed { files, features, root: root_message.trim_start_matches('.').to_owned() })
 }
 
 /// Replaces public imports with direct ones. prost-reflect 0.16 does not follow a chain of them, and overflows the stack on
@@ -95,9 +103,48 @@ fn flatten_imports(files: &mut [FileDescriptorProto]) {
     }
 }
 
-fn link(file: Vec<FileDescriptorProto>, features: Resolved, root: &str) -> Result<Schema> {
-    let pool = DescriptorPool::from_file_descriptor_set(FileDescriptorSet { file }).map_err(|e| format!("{e:?}"))?;
-    tabulate(&pool, features, root)
+/// The files of a definition, not yet linked.
+pub(in crate::rules::schema) struct Parsed {
+    files: Vec<FileDescriptorProto>,
+    features: Resolved,
+    root: String,
+}
+
+impl Parsed {
+    fn compile(self) -> Result<Schema> {
+        tabulate(&link(self.files)?, self.features, &self.root)
+    }
+
+    /// The root message type, for decoding with prost-reflect.
+    pub fn root_descriptor(self) -> Result<MessageDescriptor> {
+        let pool = link(self.files)?;
+        let schema = tabulate(&pool, self.features, &self.root)?;
+        let mut files: Vec<_> = pool.file_descriptor_protos().cloned().collect();
+        for file in &mut files {
+            strip_file(file);
+            mark_groups(&schema, file.package.as_deref().unwrap_or_default(), &mut file.message_type);
+        }
+        link(files)?.get_message_by_name(&self.root).ok_or_else(|| unknown(&self.root))
+    }
+}
+
+/// prost-reflect does not support editions, so it must see delimited fields as proto2 groups.
+fn mark_groups(schema: &Schema, scope: &str, messages: &mut [DescriptorProto]) {
+    for message in messages {
+        let name = full_name(scope, message.name());
+        let Some(table) = schema.message_named(&name).map(|id| schema.message(id)) else { continue };
+        for field in &mut message.field {
+            let index = table.by_number.get(&field.number().cast_unsigned());
+            if index.is_some_and(|index| matches!(table.fields[*index].kind, Kind::Group(_))) {
+                field.set_type(Type::Group);
+            }
+        }
+        mark_groups(schema, &name, &mut message.nested_type);
+    }
+}
+
+fn link(file: Vec<FileDescriptorProto>) -> Result<DescriptorPool> {
+    DescriptorPool::from_file_descriptor_set(FileDescriptorSet { file }).map_err(|e| format!("{e:?}"))
 }
 
 /// Keeps what a message check needs. Source locations and custom options are often large and never needed.

@@ -1,0 +1,27 @@
+//! Decodes a message with a stored revision.
+
+use super::{compiling, position};
+use crate::{
+    connector::{Connector, Error},
+    model::{EncodedMessage, SchemaName, SchemaType},
+};
+
+impl Connector {
+    /// Returns the name of the format and the outcome of decoding.
+    pub(in crate::connector) async fn decode_with(
+        &self,
+        schema: &str,
+        revision: &str,
+        message: &EncodedMessage,
+    ) -> Result<(&'static str, Result<String, String>), Error> {
+        let name = SchemaName::parse(schema)?;
+        let entry = self.catalog.schema(&name).await?.ok_or_else(|| Error::not_found(&name))?;
+        let index = position(&entry.schema, revision)?;
+        let format = match entry.schema.revisions[index].definition.kind() {
+            SchemaType::Avro => "avro",
+            SchemaType::ProtocolBuffer => "protobuf",
+        };
+        let message = message.clone();
+        compiling(move || Ok((format, entry.decode(index, message.data())))).await
+    }
+}
