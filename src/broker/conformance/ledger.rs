@@ -438,9 +438,9 @@ impl<B: Broker> Ledger<B> {
     }
 }
 
-/// Seeds of the 16 runs of one test: from `LANDLINE_TEST_SEED` on, or from a new one.
+/// Seeds of the 16 runs of one test: from `PROPTEST_RNG_SEED` on, or from a new one.
 pub fn seeds() -> impl Iterator<Item = u64> {
-    let given = std::env::var("LANDLINE_TEST_SEED").ok().and_then(|seed| seed.parse::<u64>().ok());
+    let given = std::env::var("PROPTEST_RNG_SEED").ok().and_then(|seed| seed.parse::<u64>().ok());
     let first = given.unwrap_or_else(rand::random);
     (0..16).map(move |n| first.wrapping_add(n))
 }
@@ -448,7 +448,7 @@ pub fn seeds() -> impl Iterator<Item = u64> {
 /// Runs a plan on the rig's broker and further nodes of the same store. `disturb` is told when the callers begin, and that
 /// they are done before the rest is counted.
 pub async fn run<B: Broker>(rig: &mut Rig<B>, more: &[Arc<B>], plan: Plan, seed: u64, disturb: impl Fn(bool)) {
-    println!("LANDLINE_TEST_SEED={seed}: {plan:?}");
+    println!("PROPTEST_RNG_SEED={seed}: {plan:?}");
     let ledger = Ledger::open(rig, more, plan).await;
     disturb(true);
     let callers: Vec<_> = (0..plan.callers).map(|caller| tokio::spawn(ledger.clone().call(caller, seed))).collect();

@@ -4,7 +4,7 @@ use conformance::{
     account::{self, Account, Kinds, kinds},
     ledger::{self, Plan},
 };
-use proptest::{prelude::*, test_runner::RngSeed};
+use proptest::prelude::*;
 
 use super::{pair::Pair, *};
 
@@ -40,8 +40,7 @@ async fn run(steps: Vec<Step>, kinds: Kinds) {
 }
 
 fn config() -> ProptestConfig {
-    let rng_seed = RngSeed::Fixed(std::env::var("LANDLINE_TEST_SEED").map_or(1, |seed| seed.parse().unwrap()));
-    ProptestConfig { cases: 10, rng_seed, max_shrink_time: 30_000, failure_persistence: None, ..ProptestConfig::default() }
+    ProptestConfig { cases: 10, max_shrink_time: 30_000, failure_persistence: None, ..ProptestConfig::default() }
 }
 
 proptest! {
