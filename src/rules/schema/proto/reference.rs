@@ -90,6 +90,13 @@ fn any_edit() -> impl Strategy<Value = (prop::sample::Index, u8)> {
     (any::<prop::sample::Index>(), any::<u8>())
 }
 
+#[test]
+fn an_enum_takes_every_spelling_of_a_whole_number() {
+    for (value, valid) in [("1.0", true), ("-0.0", true), ("\"1\"", true), ("1.5", false), ("\"1.5\"", false), ("3e9", false)] {
+        assert_eq!(both().0.validate_json(format!("{{\"e\":{value}}}").as_bytes()).is_ok(), valid, "{value}");
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
@@ -101,7 +108,13 @@ proptest! {
         let outcome = schema.validate_json(text.as_bytes());
         // The reference takes the last of a field that is there under both of its names.
         let twice = outcome.as_ref().is_err_and(|e| e.to_string().contains("is there twice"));
-        prop_assert!(twice || outcome.is_ok() == reference.is_ok(), "{}\n{:?}\n{:?}", text, outcome, reference.err());
+        // Google's parsers also take an enum's number as a string or with a zero fraction, and minus zero as zero.
+        let stricter = [".0`, expected a string or integer", "enum value '1'", "enum value '-0'"];
+        let lenient = reference.as_ref().is_err_and(|e| {
+            let error = e.to_string();
+            stricter.iter().any(|part| error.contains(part)) || (error.contains("invalid digit") && text.contains("\"-0\""))
+        });
+        prop_assert!(twice || lenient || outcome.is_ok() == reference.is_ok(), "{}\n{:?}\n{:?}", text, outcome, reference.err());
     }
 
     #[test]
