@@ -95,7 +95,7 @@ mod tests {
         let admission =
             |path: &'static str| budget.reservation().scope(async { Method::at(path).scope(Admission::current).unwrap() });
         let stream = admission("/google.pubsub.v1.Subscriber/StreamingPull").await;
-        stream.reservation.as_ref().unwrap().grow(440 << 20).unwrap();
+        stream.reservation.as_ref().unwrap().grow(312 << 20).unwrap();
         let publish = admission("/google.pubsub.v1.Publisher/Publish").await;
         let empty_messages = b"\x12\x00".repeat(50_000);
         assert_eq!(publish.check(&empty_messages).unwrap_err().code(), Code::ResourceExhausted);

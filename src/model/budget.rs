@@ -8,7 +8,7 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
-const BUDGET_BYTES: usize = 512 * 1024 * 1024;
+const BUDGET_BYTES: usize = 384 * 1024 * 1024;
 /// The last part of the budget is kept for small requests, so that acks and health checks succeed while large publishes fail.
 const HEADROOM_BYTES: usize = 64 * 1024 * 1024;
 /// Enough for the largest Acknowledge request, decoded.

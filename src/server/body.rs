@@ -128,8 +128,8 @@ mod tests {
     async fn unfinished_bodies_share_a_budget() {
         let budget = Budget::default();
         let chunk = 64 * 1024 * 1024;
-        let mut first = Counted::new(body(chunk, Duration::ZERO, 6), budget.reservation(), false);
-        for _ in 0..6 {
+        let mut first = Counted::new(body(chunk, Duration::ZERO, 4), budget.reservation(), false);
+        for _ in 0..4 {
             first.frame().await.unwrap().unwrap();
         }
         assert_eq!(read(body(chunk, Duration::ZERO, 2), &budget).await, Err(Code::ResourceExhausted));
