@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, broadcast};
 
 pub use self::capabilities::{Capabilities, Guarantee};
+use self::fair_share::FairShare;
 use crate::model::{EncodedMessage, RetryPolicy, meter::HistogramView};
 
 mod capabilities;
@@ -26,6 +27,7 @@ mod capabilities;
 pub mod conformance;
 pub mod embedded;
 pub(crate) mod engine;
+mod fair_share;
 pub(crate) mod outbox;
 mod postgres;
 mod queue;
@@ -263,12 +265,25 @@ pub struct Session {
     pub id: u64,
     outstanding_messages: AtomicI64,
     outstanding_bytes: AtomicI64,
+    /// The flow control window that ordering keys share, or 0.
+    shared_window: AtomicU64,
     wake: Notify,
 }
 
 impl Session {
     pub fn new(id: u64) -> Arc<Self> {
-        Arc::new(Self { id, outstanding_messages: AtomicI64::new(0), outstanding_bytes: AtomicI64::new(0), wake: Notify::new() })
+        let (outstanding_messages, outstanding_bytes, shared_window, wake) = Default::default();
+        Arc::new(Self { id, outstanding_messages, outstanding_bytes, shared_window, wake })
+    }
+
+    /// Makes ordering keys share a window of this many messages. With `None`, messages are leased oldest first.
+    pub(crate) fn share_window(&self, messages: Option<u64>) {
+        self.shared_window.store(messages.unwrap_or(0), Ordering::Release);
+    }
+
+    fn fair_share(&self) -> Option<FairShare> {
+        let window = self.shared_window.load(Ordering::Acquire);
+        (window > 0).then(|| FairShare::new(window, self.outstanding_messages()))
     }
 
     /// Messages leased to this session and not yet settled, returned or expired.

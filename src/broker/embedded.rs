@@ -716,6 +716,7 @@ impl Shared {
             max_bytes: request.max_bytes,
             max_inflight: request.max_inflight,
             deadline_ms: request.deadline_ms,
+            fair_share: session.fair_share(),
         };
         let picked = queue.lease(log, budget, now_ms, &mut fx);
         if picked.is_empty() && fx.stalled {

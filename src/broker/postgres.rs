@@ -180,8 +180,12 @@ impl Broker for Postgres {
     }
 
     async fn lease(&self, request: LeaseRequest) -> Result<Vec<Leased>, BrokerError> {
-        let queue = request.queue.clone();
-        let grant = self.call(&queue, |reply| Call::Lease(request, reply)).await?;
+        let grant = loop {
+            let grant = self.call(&request.queue, |reply| Call::Lease(request.clone(), reply)).await?;
+            if !grant.incomplete || !grant.selection.messages.is_empty() {
+                break grant;
+            }
+        };
         let messages = self.node.read(&grant.selection).await?;
         let deadline_at_ms = grant.deadline_at_ms;
         grant.accept();

@@ -38,7 +38,7 @@ use self::{
     seq_map::SeqMap,
     topic_log::TopicLog,
 };
-use crate::broker::{LeaseToken, Outcome, QueueConfig, QueueStats};
+use crate::broker::{FairShare, LeaseToken, Outcome, QueueConfig, QueueStats};
 use leasing::Pick;
 pub use location::Location;
 use ordering::Keys;
@@ -73,7 +73,7 @@ pub struct Effects {
     pub dead: bool,
     /// Messages that a seek added and the queue did not have. The engine must apply the queue's filter to them.
     pub adopted: SeqSet,
-    /// A lease call stopped at a block that is not loaded.
+    /// A lease call stopped at a block that is not loaded, or after parking many messages.
     pub stalled: bool,
 }
 
@@ -157,6 +157,7 @@ pub struct Budget {
     pub max_bytes: u64,
     pub max_inflight: u64,
     pub deadline_ms: u64,
+    pub fair_share: Option<FairShare>,
 }
 
 /// A queue.

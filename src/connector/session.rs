@@ -7,6 +7,7 @@
 mod grace;
 mod incoming;
 mod outgoing;
+mod pace;
 mod shared;
 
 use std::{sync::Arc, time::Duration};

@@ -35,6 +35,12 @@ impl Limits {
         }
     }
 
+    /// How many messages fit both limits, if they are as large as those outstanding.
+    pub(crate) fn window(&self, outstanding_messages: u64, outstanding_bytes: u64) -> u64 {
+        let mean_bytes = outstanding_bytes.checked_div(outstanding_messages).unwrap_or(0).max(1);
+        self.messages.min(self.bytes.div_ceil(mean_bytes))
+    }
+
     /// What one response may carry while so much is outstanding; `None` when a limit is reached. The limit of bytes is
     /// checked before sending, so one message may overshoot it, and a stream with nothing outstanding always gets one.
     pub fn budget(&self, outstanding_messages: u64, outstanding_bytes: u64) -> Option<Budget> {
@@ -65,6 +71,12 @@ pub fn fitting(sizes: impl IntoIterator<Item = usize>, max_bytes: u64) -> usize 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_window_follows_the_tighter_limit() {
+        let limits = Limits::new(100, 1000, 1);
+        assert_eq!([limits.window(0, 0), limits.window(2, 10), limits.window(2, 100), limits.window(1, 5000)], [100, 100, 20, 1]);
+    }
 
     #[test]
     fn a_stream_without_limits_gets_the_ceiling_of_messages_and_no_limit_of_bytes() {

@@ -24,6 +24,7 @@ for_every_backend!(
     an_expired_message_comes_before_its_successors,
     a_dead_letter_frees_its_key,
     a_backoff_holds_only_its_key,
+    a_busy_key_leaves_room_on_its_stream,
     a_key_moves_to_another_stream_in_order,
     a_seek_replays_in_order,
     an_exactly_once_delivery_outlives_the_nack_of_another_of_its_key,
@@ -34,6 +35,22 @@ for_durable_backends!(order_survives_a_crash, a_key_waits_for_what_a_dead_sessio
 
 fn ordered(s: &mut Subscription) {
     s.enable_message_ordering = true;
+}
+
+async fn a_busy_key_leaves_room_on_its_stream(backend: Backend) {
+    let fixture = Fixture::start(backend).await;
+    let api = fixture.api().await;
+    let (topic, subscription) = api.pair_with(ordered).await;
+    let mut stream =
+        api.stream_with(&subscription, |r| (r.max_outstanding_messages, r.stream_ack_deadline_seconds) = (40, 600)).await;
+    api.publish(&topic, (0..500).map(|n| message(n.to_string()).key("busy"))).await;
+    let held = stream.messages(35).await;
+    api.publish(&topic, [message("other").key("other")]).await;
+    let other = stream.message().await;
+    assert_eq!(other.text(), "other");
+    stream.ack(&other);
+    stream.ack(&held[0]);
+    assert_eq!(stream.message().await.text(), "35");
 }
 
 /// C094

@@ -1,6 +1,8 @@
 //! The engine through the port, on a clock that is set by hand, checked against what the port promises.
 
 mod clock;
+#[path = "../conformance/fairness.rs"]
+mod fairness;
 mod format;
 mod full_disk;
 mod model;

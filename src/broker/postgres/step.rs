@@ -14,7 +14,7 @@ use crate::broker::{BrokerError, LeaseRequest, queue::Budget};
 
 /// Messages loaded for the lease calls of one step.
 const MAX_DEMAND: u64 = 10_000;
-/// Messages loaded at a time when all fresh ones belong to other sessions' ordering keys.
+/// Messages loaded at a time to look past the backlog of busy ordering keys.
 const SEARCH_MESSAGES: u64 = 2000;
 /// Bounds the time for which a step holds the queue's lock.
 const MAX_SCANS: u32 = 16;
@@ -27,7 +27,11 @@ const SET_BACK_MS: u64 = 5000;
 
 /// How many fresh messages some calls can use.
 pub fn demand(calls: &[Call]) -> u64 {
-    let wanted = |call: &Call| if let Call::Lease(request, _) = call { MAX_DEMAND.min(request.max_messages as u64) } else { 0 };
+    let wanted = |call: &Call| match call {
+        Call::Lease(request, _) if request.session.fair_share().is_some() => SEARCH_MESSAGES,
+        Call::Lease(request, _) => MAX_DEMAND.min(request.max_messages as u64),
+        _ => 0,
+    };
     calls.iter().map(wanted).sum::<u64>().min(MAX_DEMAND)
 }
 
@@ -141,6 +145,7 @@ impl<'a> Step<'a> {
             max_bytes: request.max_bytes,
             max_inflight: request.max_inflight,
             deadline_ms: request.deadline_ms,
+            fair_share: request.session.fair_share(),
         };
         let mut grant = Grant {
             selection: Selection { topic: self.log.topic.cast_unsigned(), messages: Vec::new() },

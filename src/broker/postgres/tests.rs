@@ -12,6 +12,8 @@ mod storage;
 #[path = "../../../tests/integration/fixture/certificates.rs"]
 mod certificates;
 #[allow(clippy::duplicate_mod)]
+#[path = "../conformance/fairness.rs"]
+mod fairness;
 #[path = "../conformance/promises.rs"]
 mod promises;
 #[allow(dead_code, clippy::duplicate_mod)]

@@ -320,7 +320,8 @@ impl Worker {
             let Call::Lease(request, reply) = call else { continue };
             let Ok(grant) = &reply.value else { continue };
             match grant.selection.messages.len() {
-                0 if grant.incomplete => request.session.wake(),
+                // The caller continues its search.
+                0 if grant.incomplete => {}
                 0 => self.sessions.wait(grant.session),
                 count => {
                     request.session.charge(count, grant.bytes);

@@ -1,7 +1,10 @@
 //! Picking messages for a session.
 
-use super::{Budget, Effects, Lease, Picked, Place, Queue, bits::block_of, topic_log::TopicLog};
+use super::{Budget, Effects, Lease, Picked, Place, Queue, bits::block_of, ordering::NOBODY, topic_log::TopicLog};
 use crate::broker::LeaseToken;
+
+/// A call that has parked this many messages stalls, so that it does not hold the queue for long.
+const PARKED_PER_CALL: usize = 10_000;
 
 impl Queue {
     /// Picks messages for a session and leases them. The answer is empty when there is nothing for this session, or
@@ -19,9 +22,29 @@ impl Queue {
             left: (budget.max_messages as u64).min(room) as usize,
             bytes: 0,
             picked: Vec::new(),
+            parked: 0,
             stalled: false,
         };
-        self.lease_keys(topic, &mut pick, fx);
+        if let Some(fair) = budget.fair_share {
+            // Free keys and fresh messages get half each; an odd message goes to them in turn.
+            self.lease_keys(NOBODY, (pick.left + (pick.lease % 2) as usize) / 2, topic, &mut pick, fx);
+            self.lease_unparked(topic, &mut pick, fx);
+            self.lease_keys(NOBODY, usize::MAX, topic, &mut pick, fx);
+            self.lease_keys(budget.session, fair.unreserved, topic, &mut pick, fx);
+        } else {
+            self.lease_keys(budget.session, usize::MAX, topic, &mut pick, fx);
+            self.lease_keys(NOBODY, usize::MAX, topic, &mut pick, fx);
+            self.lease_unparked(topic, &mut pick, fx);
+        }
+        if !pick.picked.is_empty() {
+            self.next_lease += 1;
+        }
+        fx.stalled = pick.stalled;
+        pick.picked
+    }
+
+    /// Leases messages that are not in a key's line.
+    fn lease_unparked(&mut self, topic: &TopicLog, pick: &mut Pick, fx: &mut Effects) {
         // Redelivered and fresh messages take turns, so that a message that fails again and again doesn't starve the rest.
         let fresh_waits = self.has_fresh(topic);
         let share = match (fresh_waits, self.redelivered_last) {
@@ -30,15 +53,10 @@ impl Queue {
             (true, true) => pick.left / 2,
         };
         self.redelivered_last = fresh_waits && !self.redelivered_last && !self.ready.is_empty() && share > 0;
-        self.lease_ready(topic, &mut pick, share);
-        self.lease_fresh(topic, &mut pick, fx);
+        self.lease_ready(topic, pick, share);
+        self.lease_fresh(topic, pick, fx);
         let rest = pick.left;
-        self.lease_ready(topic, &mut pick, rest);
-        if !pick.picked.is_empty() {
-            self.next_lease += 1;
-        }
-        fx.stalled = pick.stalled;
-        pick.picked
+        self.lease_ready(topic, pick, rest);
     }
 
     /// An upper bound on the messages that the cursor has not reached; 0 only if there are none.
@@ -96,8 +114,15 @@ impl Queue {
             if !pick.can_read(sequence, topic) {
                 return;
             }
-            self.pass(sequence);
+            if pick.parked >= PARKED_PER_CALL {
+                pick.stalled = true;
+                return;
+            }
             let key = self.key_of(sequence, topic);
+            if pick.budget.fair_share.is_some() && self.keys.ends_lookahead(key, pick.budget.session) {
+                return;
+            }
+            self.pass(sequence);
             if key == 0 {
                 self.give(sequence, 0, topic, pick);
             } else {
@@ -180,6 +205,7 @@ pub(super) struct Pick {
     pub(super) left: usize,
     pub(super) bytes: u64,
     pub(super) picked: Vec<Picked>,
+    pub(super) parked: usize,
     pub(super) stalled: bool,
 }
 
@@ -189,6 +215,10 @@ impl Pick {
         let unloaded = topic.is_unloaded(block_of(sequence));
         self.stalled |= unloaded;
         !unloaded
+    }
+
+    pub(super) fn per_key(&self) -> usize {
+        self.budget.fair_share.map_or(usize::MAX, |fair| fair.per_key)
     }
 
     pub(super) fn wants(&self) -> bool {

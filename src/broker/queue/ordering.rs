@@ -16,7 +16,9 @@ use crate::broker::queue::topic_log::TopicLog;
 use crate::broker::{LeaseToken, Outcome};
 
 /// The session number of a key that belongs to nobody.
-const NOBODY: u64 = 0;
+pub(super) const NOBODY: u64 = 0;
+/// A session looks past this many messages of one of its own keys. Each takes memory while it is parked.
+const MAX_LOOKAHEAD: usize = 1_000_000;
 
 /// Whether a message failed while others of its key were outstanding, which exactly-once delivery leaves where they are.
 /// It lasts until nothing of the key is outstanding.
@@ -113,13 +115,18 @@ impl Keys {
         self.keys.len()
     }
 
-    /// The parked messages that are offered to a session, in the order in which it would lease them.
-    pub(super) fn offered(&self, session: u64) -> impl Iterator<Item = u64> + '_ {
-        let owned = self.owned.get(&session).into_iter().flatten().map(move |key| (key, session));
-        owned
-            .chain(self.free.iter().map(|key| (key, NOBODY)))
-            .filter_map(|(key, owner)| self.keys.get(key).filter(|state| state.offered_to == Some(owner)))
+    /// The parked messages that are offered to a session, or with [`NOBODY`] to all, key by key.
+    pub(super) fn offered(&self, owner: u64) -> impl Iterator<Item = u64> + '_ {
+        let list = if owner == NOBODY { Some(&self.free) } else { self.owned.get(&owner) };
+        list.into_iter()
+            .flatten()
+            .filter_map(move |key| self.keys.get(key).filter(|state| state.offered_to == Some(owner)))
             .flat_map(|state| state.line.iter().copied())
+    }
+
+    /// Whether the session must take from the key's line before it may park more there.
+    pub(super) fn ends_lookahead(&self, key: u64, session: u64) -> bool {
+        self.keys.get(&key).is_some_and(|state| state.owner == session && state.line.len() >= MAX_LOOKAHEAD)
     }
 
     /// How many keys anybody could take.
@@ -319,26 +326,25 @@ impl Queue {
         }
     }
 
-    /// Gives what waits in the lines of the session's own keys, then of free keys.
-    pub(super) fn lease_keys(&mut self, topic: &TopicLog, pick: &mut Pick, fx: &mut Effects) {
-        let session = pick.budget.session;
-        for owner in [session, NOBODY] {
-            while pick.wants() && !pick.stalled {
-                let list = if owner == NOBODY { Some(&mut self.keys.free) } else { self.keys.owned.get_mut(&owner) };
-                let Some(key) = list.and_then(VecDeque::pop_front) else { break };
-                let Some(state) = self.keys.keys.get_mut(&key).filter(|s| s.offered_to == Some(owner)) else { continue };
-                state.offered_to = None;
-                self.lease_line(key, topic, pick);
-                self.key_changed(key, fx);
-            }
+    /// Leases from the lines that are offered to `owner`, in turn, until the call has `total` messages.
+    pub(super) fn lease_keys(&mut self, owner: u64, total: usize, topic: &TopicLog, pick: &mut Pick, fx: &mut Effects) {
+        let stalled_before = std::mem::take(&mut pick.stalled);
+        while pick.wants() && pick.picked.len() < total && !pick.stalled {
+            let list = if owner == NOBODY { Some(&mut self.keys.free) } else { self.keys.owned.get_mut(&owner) };
+            let Some(key) = list.and_then(VecDeque::pop_front) else { break };
+            let Some(state) = self.keys.keys.get_mut(&key).filter(|s| s.offered_to == Some(owner)) else { continue };
+            state.offered_to = None;
+            self.lease_line(key, pick.picked.len().saturating_add(pick.per_key()).min(total), topic, pick);
+            self.key_changed(key, fx);
         }
-        if self.keys.owned.get(&session).is_some_and(VecDeque::is_empty) {
-            self.keys.owned.remove(&session);
+        pick.stalled |= stalled_before;
+        if self.keys.owned.get(&owner).is_some_and(VecDeque::is_empty) {
+            self.keys.owned.remove(&owner);
         }
     }
 
-    fn lease_line(&mut self, key: u64, topic: &TopicLog, pick: &mut Pick) {
-        while pick.wants() {
+    fn lease_line(&mut self, key: u64, total: usize, topic: &TopicLog, pick: &mut Pick) {
+        while pick.wants() && pick.picked.len() < total {
             let Some(state) = self.keys.keys.get_mut(&key) else { return };
             let Some(&sequence) = state.line.front() else { return };
             let unacked = self.unacked.contains(sequence);
@@ -363,11 +369,12 @@ impl Queue {
         let session = pick.budget.session;
         let state = self.keys.keys.get(&key);
         let is_open = |s: &Key| s.line.is_empty() && s.blocked_until_ms == 0 && s.owner == session && s.gap != Gap::Shared;
-        let open = state.is_none_or(is_open);
+        let open = state.is_none_or(|state| is_open(state) && state.out.len() < pick.per_key());
         if open {
             self.keys.start(key, session, sequence);
             self.give(sequence, key, topic, pick);
         } else {
+            pick.parked += 1;
             self.keys.park(key, sequence);
             self.key_changed(key, fx);
         }

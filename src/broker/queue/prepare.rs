@@ -7,6 +7,7 @@
 use super::{
     Effects, Queue,
     bits::{BLOCK, block_of},
+    ordering::NOBODY,
     topic_log::TopicLog,
 };
 use crate::broker::SeekTarget;
@@ -80,8 +81,9 @@ impl Queue {
             }
             _ if topic.is_fully_loaded() => Vec::new(),
             Need::Lease { session, max_messages } => {
-                let keyed = self.keys.offered(session).filter(|sequence| self.is_unacked(*sequence));
-                first_blocks_of(keyed.take(max_messages))
+                let keyed = |owner| self.keys.offered(owner).filter(|sequence| self.is_unacked(*sequence)).take(max_messages);
+                first_blocks_of(keyed(session))
+                    .chain(first_blocks_of(keyed(NOBODY)))
                     .chain(first_blocks_of(self.ready.values().copied().take(max_messages)))
                     .chain(self.next_fresh(topic).into_iter().flat_map(|from| self.blocks_ahead(from, max_messages)))
                     .collect()

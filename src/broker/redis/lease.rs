@@ -19,12 +19,15 @@ use crate::broker::{BrokerError, DeadLetter, LeaseRequest, LeaseToken, Leased, Q
 /// Messages asked for in one call by several sessions together: about 2 ms of the server's time where each is of another
 /// ordering key.
 const MESSAGES_PER_CALL: usize = 2000;
+/// Calls that one lease makes to look past busy ordering keys, at about a thousand messages each.
+const MAX_SEARCH_CALLS: usize = 1000;
 
 /// Leased messages on their way to the caller. Those that never arrive are given back.
 pub struct Delivery {
     engine: Arc<Engine>,
     queue: QueueRef,
     leased: Vec<Leased>,
+    incomplete: bool,
 }
 
 impl Delivery {
@@ -72,6 +75,8 @@ struct Share {
     deadline_at_ms: u64,
     /// Whether failed deliveries count towards a dead-letter policy.
     counts: bool,
+    /// The call stopped before it had looked at all fresh messages.
+    incomplete: bool,
     picked: Vec<Picked>,
     /// What the library read of the chunks already.
     values: Vec<Value>,
@@ -82,12 +87,11 @@ impl Share {
         let mut parts = array(vec![answer])?;
         let mut from = Reader(parts.first().map(bytes).transpose()?.unwrap_or_default());
         let (lease, deadline_at_ms, max_attempts) = (from.u64()?, from.u64()?, from.u32()?);
-        // Whether exactly-once and ordered.
-        from.bytes(2)?;
+        let incomplete = from.bytes(1)? == [1];
         let count = usize::from(from.u16()?);
         let picked = parts.iter().skip(1).take(count).map(|part| Picked::read(bytes(part)?)).collect::<Result<_, _>>()?;
         let values = parts.split_off(parts.len().min(1 + count));
-        Ok(Self { lease, deadline_at_ms, counts: max_attempts > 0, picked, values })
+        Ok(Self { lease, deadline_at_ms, counts: max_attempts > 0, incomplete, picked, values })
     }
 
     /// Whether all that is wanted of the chunks was given along.
@@ -129,6 +133,9 @@ impl Ask {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out.push(u8::from(waits));
+        for number in request.session.fair_share().map_or([0, 0], |fair| [fair.per_key, fair.unreserved]) {
+            out.extend_from_slice(&most(number as u64).to_le_bytes());
+        }
         out
     }
 }
@@ -141,18 +148,28 @@ impl Engine {
     pub async fn lease(self: &Arc<Self>, request: LeaseRequest) -> Result<Vec<Leased>, BrokerError> {
         let queue = self.queue(&request.queue);
         let mark = self.mark(queue.slot).await?;
+        for _ in 0..MAX_SEARCH_CALLS {
+            let delivery = self.ask(&queue, request.clone()).await?;
+            if !delivery.leased.is_empty() {
+                // After a failover, the sequence of an unreplicated message is reused, and its ack would remove another message.
+                self.barrier(queue.slot, &queue.key, mark).await?;
+                return Ok(delivery.take());
+            }
+            if !delivery.incomplete {
+                break;
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    async fn ask(self: &Arc<Self>, queue: &Arc<QueueView>, request: LeaseRequest) -> Result<Delivery, BrokerError> {
         let (answer, answered) = oneshot::channel();
         queue.wants(&request.session);
         if queue.leases.enter(Ask { request, answer }) {
             let (engine, queue) = (self.clone(), queue.clone());
             tokio::spawn(async move { engine.work_off(&queue).await });
         }
-        let delivery = answered.await.map_err(|_| BrokerError::Unavailable("the broker is closed".into()))??;
-        // After a failover, the sequence of an unreplicated message is reused, and its ack would remove another message.
-        if !delivery.leased.is_empty() {
-            self.barrier(queue.slot, &queue.key, mark).await?;
-        }
-        Ok(delivery.take())
+        answered.await.map_err(|_| BrokerError::Unavailable("the broker is closed".into()))?
     }
 
     async fn work_off(self: &Arc<Self>, queue: &Arc<QueueView>) {
@@ -258,7 +275,12 @@ impl Engine {
                     Err(e.clone())
                 }
             };
-            let delivery = leased.map(|leased| Delivery { engine: self.clone(), queue: ask.request.queue, leased });
+            let delivery = leased.map(|leased| Delivery {
+                engine: self.clone(),
+                queue: ask.request.queue,
+                leased,
+                incomplete: share.incomplete,
+            });
             let _ = ask.answer.send(delivery);
         }
     }

@@ -17,6 +17,8 @@ mod upgrades;
 
 // Every engine compiles the conformance suite against its own `Rig`.
 #[allow(clippy::duplicate_mod)]
+#[path = "../conformance/fairness.rs"]
+mod fairness;
 #[path = "../conformance/promises.rs"]
 mod promises;
 

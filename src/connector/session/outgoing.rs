@@ -9,6 +9,7 @@ use tokio::{sync::oneshot, time::Instant};
 use super::{
     StreamResponse,
     grace::{self, Grace},
+    pace::Pace,
     shared::{Next, Shared, Unsent},
 };
 use crate::{
@@ -39,6 +40,7 @@ pub(super) struct Outgoing {
     /// The broker may wake this session for something to lease.
     hungry: bool,
     grace: Grace,
+    pace: Pace,
     /// Everything that was last leased is in its grace period.
     yielding: bool,
     gone: u32,
@@ -69,6 +71,7 @@ impl Outgoing {
             gauge,
             hungry: false,
             grace: Grace::default(),
+            pace: Pace::default(),
             yielding: false,
             gone: 0,
             ended: false,
@@ -154,6 +157,11 @@ impl Outgoing {
             max_inflight: self.connector.options.max_inflight_per_subscription,
             record_version: entry.lease_version(),
         };
+        if entry.subscription.enable_message_ordering {
+            let window = self.limits.window(session.outstanding_messages(), session.outstanding_bytes());
+            let fast = self.pace.is_fast(self.connector.broker.now_ms());
+            session.share_window((!fast).then_some(window.min(request.max_inflight)));
+        }
         let held_nothing = session.outstanding_messages() == 0;
         match self.connector.broker.lease(request).await {
             Ok(leased) => {
@@ -221,6 +229,7 @@ impl Outgoing {
         let left = Duration::from_millis(first_end_ms.saturating_sub(self.connector.broker.now_ms()));
         let handed: Vec<_> = leased.iter().map(|l| l.token).collect();
         self.grace.record_delivery(&handed);
+        self.pace.record(handed.len());
         self.shared.hand(Unsent { handed, carried, expires: Some(Instant::now() + left) });
         let bytes = leased.iter().map(|l| l.message.len() as u64).sum();
         self.channel.meter.sent(Delivery::StreamingPull, leased.len(), bytes);

@@ -115,8 +115,8 @@ local function answer_to(q, pick, only)
     end
     local count = #pick.order
     for at = 1, #values do answer[count + 1 + at] = values[at] end
-    answer[1] = struct.pack('<I8I8I4I1I1I2', pick.lease or 0, pick.deadline, q.max_attempts, q.once and 1 or 0, q.ordered and 1 or 0,
-        count)
+    answer[1] = struct.pack('<I8I8I4I1I2', pick.lease or 0, pick.deadline, q.max_attempts,
+        pick.parked >= PARKED_PER_CALL and 1 or 0, count)
     return answer
 end
 
@@ -124,14 +124,16 @@ function register_waiting(q)
     q.waiting = q.waiting + redis.call('ZADD', q.key .. ':wt', 'NX', q.now, q.node)
 end
 
--- What a session asks for: its name, max messages, max bytes, deadline, max in flight, 1 when it waits if it gets nothing.
-local REQUEST = '<c8I4I8I8I8I1'
+-- What a session asks for: its name, max messages, max bytes, deadline, max in flight, 1 when it waits if it gets nothing,
+-- and the two numbers of its fair share, or zeros.
+local REQUEST = '<c8I4I8I8I8I1I8I8'
 
 -- Leases for one session, while so many takers want a share of what is there; `work` is what the call knows from those before.
 local function lease_for(q, text, takers, work)
-    local session, most, max_bytes, deadline, max_inflight, waits = struct.unpack(REQUEST, text)
+    local session, most, max_bytes, deadline, max_inflight, waits, per_key, unreserved = struct.unpack(REQUEST, text)
     local pick = { session = session, max_bytes = max_bytes, deadline = q.now + deadline, bytes = 0, count = 0, lease = 0,
-        parked = work.parked, takers = 1, waits = waits == 1, parts = {}, order = {} }
+        parked = work.parked, takers = 1, waits = waits == 1, parts = {}, order = {},
+        fair = per_key > 0, per_key = per_key > 0 and per_key or INFINITE, unreserved = unreserved }
     pick.left = q.detached and 0 or min(most, max(max_inflight - q.out, 0))
     flush_lists(q)
     if pick.left > 1 then pick.takers = takers end

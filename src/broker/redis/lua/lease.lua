@@ -5,6 +5,11 @@ local seal_bytes, offsets, lease_all
 local PARKED_PER_CALL = 1000
 do -- see library.lua
 
+-- A session looks past this many messages of one of its own keys. Each takes memory while it is parked.
+local MAX_LOOKAHEAD = 1000000
+-- Taking fewer messages than this from a line costs more for the key than for the messages.
+local MIN_TURN = 10
+
 -- Bytes that sealing adds to each message of a chunk: the id in decimal and the publish time.
 function seal_bytes(e)
     local nanos = e.ms % 1000 * 1000000
@@ -89,11 +94,11 @@ local function give(q, pick, c, chunk, index)
     end
 end
 
-local function lease_line(q, pick, k)
+local function lease_line(q, pick, k, most)
     local name = q.key .. ':kl:' .. hex(k)
-    local key, taken, seqs, chunks = get_key(q, k), {}, {}, {}
+    local key, taken, seqs, chunks = get_key(q, k), 0, {}, {}
     -- Behind a gap the next one may be for somebody else.
-    local places = redis.call('ZRANGE', name, 0, key.gap > 0 and 0 or pick.left - 1)
+    local places = redis.call('ZRANGE', name, 0, key.gap > 0 and 0 or min(most, pick.left) - 1)
     for at, place in ipairs(places) do
         local c, index = struct.unpack(PLACE, place)
         chunks[at], seqs[at] = c, c + index
@@ -101,7 +106,7 @@ local function lease_line(q, pick, k)
     load_retries(q, seqs)
     -- The line has the messages of one chunk after those of the other.
     local last, chunk, count = nil, nil, 0
-    for at, place in ipairs(places) do
+    for at = 1, #places do
         if not wants(pick) then break end
         local c = chunks[at]
         if c ~= last then
@@ -109,33 +114,43 @@ local function lease_line(q, pick, k)
             last, chunk, count = c, get_chunk(q, c), 0
             if chunk then chunk.touched = true end
         end
-        taken[at] = place
+        taken = at
         if chunk then
             count = count + 1
             give(q, pick, c, chunk, seqs[at] - c)
         end
     end
     if count > 0 then key_start(key, pick.session, last, count) end
-    bulk('ZREM', name, taken)
-    key.line = key.line - #taken
+    if taken > 0 then redis.call('ZREMRANGEBYRANK', name, 0, taken - 1) end
+    key.line = key.line - taken
 end
 
-local function lease_keys(q, pick)
-    for _, owner in ipairs({ pick.session, ZERO }) do
-        local name = owner == ZERO and q.key .. ':kf' or q.key .. ':kw:' .. hex(owner)
-        local count = owner == ZERO and pick.takers > 1 and ceil(redis.call('LLEN', name) / pick.takers) or INFINITE
-        while count > 0 and wants(pick) do
-            local k = redis.call('LPOP', name)
-            if not k then break end
-            local key = get_key(q, k)
-            if key.offered == owner then
-                key.offered = NONE
-                count = count - 1
-                lease_line(q, pick, k)
-                key_changed(q, k, key)
-            end
+-- Leases from the lines that are offered to `owner`, in turn, until the call has `total` messages.
+local function lease_keys(q, pick, owner, total)
+    if pick.count >= total or not wants(pick) then return end
+    flush_lists(q)
+    local name = owner == ZERO and q.key .. ':kf' or q.key .. ':kw:' .. hex(owner)
+    local count, turn = INFINITE, pick.per_key
+    if owner == ZERO and pick.takers > 1 then
+        pick.free_keys = pick.free_keys or ceil(redis.call('LLEN', name) / pick.takers)
+        count = pick.free_keys
+        -- Where keys are interleaved, a few messages of many keys lie in fewer chunks than many messages of one.
+        turn = min(turn, max(ceil(pick.left / max(count, 1)), MIN_TURN))
+    elseif owner ~= ZERO and pick.fair then
+        turn = max(turn, ceil((total - pick.count) / max(redis.call('LLEN', name), 1)))
+    end
+    while count > 0 and pick.count < total and wants(pick) do
+        local k = redis.call('LPOP', name)
+        if not k then break end
+        local key = get_key(q, k)
+        if key.offered == owner then
+            key.offered = NONE
+            count = count - 1
+            lease_line(q, pick, k, min(turn, total - pick.count))
+            key_changed(q, k, key)
         end
     end
+    if owner == ZERO then pick.free_keys = count end
 end
 
 local function lease_ready(q, pick, share)
@@ -185,7 +200,7 @@ end
 local function park(q, pick, k, key, c, index)
     pick.parked = pick.parked + 1
     local list = q.to_park[k] or {}
-    list[#list + 1] = c + index
+    list[#list + 1] = text_of(c + index)
     list[#list + 1] = struct.pack(PLACE, c, index)
     q.to_park[k] = list
     key.line = key.line + 1
@@ -193,8 +208,9 @@ local function park(q, pick, k, key, c, index)
 end
 
 -- Whether the session may have messages of the key that the cursor meets.
-local function is_open(key, session)
-    return key.line == 0 and key.blocked == 0 and key.gap ~= SHARED_GAP and (key.owner == session or key.owner == ZERO)
+local function is_open(key, pick)
+    return key.line == 0 and key.blocked == 0 and key.gap ~= SHARED_GAP and key.count < pick.per_key
+        and (key.owner == pick.session or key.owner == ZERO)
 end
 
 -- Whether the session may have this message; if its key is another's, it is parked.
@@ -203,7 +219,7 @@ local function admit(q, pick, c, chunk, index, mask)
     local k = key_of(q, chunk, index)
     if not k then return true end
     local key = q.keys[k] or get_key(q, k)
-    if is_open(key, pick.session) then
+    if is_open(key, pick) then
         key_starts(q, k, key, pick.session, c)
         return true
     end
@@ -225,8 +241,8 @@ local function lease_entry_keyed(q, pick, e, chunk, lo, mask)
     local share = chunk.bytes / chunk.n
     if not mask and q.ordered and #e.keys == 8 then
         local key = get_key(q, e.keys)
-        if is_open(key, pick.session) then
-            local count = min(pick.left, e.n - lo)
+        local count = min(pick.left, e.n - lo)
+        if is_open(key, pick) and key.count + count <= pick.per_key then
             key_start(key, pick.session, c, count)
             give_range(pick, c, chunk, lo, lo + count - 1, share * count)
             return lo + count
@@ -238,7 +254,7 @@ local function lease_entry_keyed(q, pick, e, chunk, lo, mask)
         -- Most messages are of keys that are read and free, or the session's.
         local k = names and sub(names, index * 8 + 1, index * 8 + 8)
         local key, open = k and keys[k], true
-        if key and is_open(key, session) then
+        if key and is_open(key, pick) then
             key_starts(q, k, key, session, c)
         else
             open = admit(q, pick, c, chunk, index, mask)
@@ -256,8 +272,16 @@ local function lease_entry_keyed(q, pick, e, chunk, lo, mask)
     return index
 end
 
+-- Whether the session must take from the line of the entry's first key before it may park more there.
+local function ends_lookahead(q, pick, e)
+    local k = q.unacked > MAX_LOOKAHEAD and key_of(q, e, 0)
+    local key = k and get_key(q, k)
+    return key and key.owner == pick.session and key.line >= MAX_LOOKAHEAD
+end
+
 local function lease_entry(q, pick, e)
     local lo = q.skip
+    if pick.fair and lo == 0 and ends_lookahead(q, pick, e) then return 0 end
     local chunk = lo > 0 and get_chunk(q, e.c)
     -- Everything before the cursor is acknowledged, and behind it set aside.
     if lo > 0 and not chunk then return e.n end
@@ -316,14 +340,7 @@ local function lease_fresh(q, pick)
 end
 
 -- Redelivered and fresh messages take turns, so that a message that fails again and again doesn't starve the rest.
-function lease_all(q, pick)
-    if q.ordered then
-        lease_keys(q, pick)
-        if pick.takers > 1 then
-            local share = ceil(unkeyed(q) / pick.takers)
-            pick.left = min(pick.left, pick.count == 0 and max(share, 1) or share)
-        end
-    end
+local function lease_unparked(q, pick)
     local ready = redis.call('LLEN', q.key .. ':rd') > 0
     if not ready then return lease_fresh(q, pick) end
     local share = pick.left
@@ -334,6 +351,25 @@ function lease_all(q, pick)
     lease_ready(q, pick, share)
     lease_fresh(q, pick)
     lease_ready(q, pick, pick.left)
+end
+
+-- The two passes of a fair share are described in broker/fair_share.rs.
+function lease_all(q, pick)
+    if not q.ordered then return lease_unparked(q, pick) end
+    if not pick.fair then lease_keys(q, pick, pick.session, INFINITE) end
+    -- Free keys and fresh messages get half each; an odd message goes to them in turn.
+    lease_keys(q, pick, ZERO, pick.fair and floor((pick.left + q.lease % 2) / 2) or INFINITE)
+    local for_others = 0
+    if pick.takers > 1 then
+        local share = ceil(unkeyed(q) / pick.takers)
+        for_others = max(pick.left - (pick.count == 0 and max(share, 1) or share), 0)
+    end
+    pick.left = pick.left - for_others
+    lease_unparked(q, pick)
+    if not pick.fair then return end
+    pick.left = pick.left + for_others
+    lease_keys(q, pick, ZERO, INFINITE)
+    lease_keys(q, pick, pick.session, pick.unreserved)
 end
 
 end

@@ -183,17 +183,11 @@ async fn a_backlog_of_anothers_key_is_not_put_into_its_line_in_one_call() {
     }
     rig.publish_keyed(&[("free", "other key")]).await;
     let first = rig.lease(&queue, &owner, 1).await;
-    let mut calls = 0;
-    let free = loop {
-        calls += 1;
-        let leased = rig.lease(&queue, &other, 10).await;
-        if !leased.is_empty() {
-            break leased;
-        }
-        let woken = tokio::time::timeout(Duration::from_secs(10), other.woken()).await;
-        woken.expect("a session that has not seen all is woken at once");
-    };
-    assert_eq!((text(&free[0]).as_str(), free.len(), calls), ("free", 1, 3));
+    let view = rig.broker.engine.queue(&queue);
+    let before = view.seen();
+    let free = rig.lease(&queue, &other, 10).await;
+    assert!(view.seen() - before >= 3, "one function call parked the whole backlog");
+    assert_eq!((text(&free[0]).as_str(), free.len()), ("free", 1));
     rig.ack(&queue, &first).await;
     assert_eq!(rig.lease(&queue, &owner, 5000).await.len(), 3499);
 }
