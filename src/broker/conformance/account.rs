@@ -101,9 +101,13 @@ struct Attempts {
     returned: bool,
 }
 
-/// Sessions of a queue.
+/// Sessions of a queue: one that leases oldest first and two that share their window among keys.
 pub fn sessions<B: Broker>(rig: &Rig<B>, queue: &QueueRef) -> [Arc<Session>; 3] {
-    std::array::from_fn(|_| rig.session(queue))
+    [None, Some(16), Some(64)].map(|window| {
+        let session = rig.session(queue);
+        session.share_window(window);
+        session
+    })
 }
 
 impl Account {
@@ -312,15 +316,17 @@ impl Account {
 
     async fn give_back<B: Broker>(&mut self, rig: &Rig<B>, n: usize, failed: bool) {
         let Some((id, leased)) = self.pick(n) else { return };
-        let before = rig.broker.stats(&self.queue).await.unwrap().outstanding_messages;
+        let before = rig.broker.stats(&self.queue).await.unwrap();
         if failed {
             rig.modify(&self.queue, &[leased], 0).await;
         } else {
             rig.broker.release(&self.queue, &[leased.token]).await.unwrap();
         }
-        if rig.broker.stats(&self.queue).await.unwrap().outstanding_messages < before {
+        let after = rig.broker.stats(&self.queue).await.unwrap();
+        if after.outstanding_messages < before.outstanding_messages {
             self.attempts.entry(id).or_default().nacks += u32::from(failed);
-            let key = if self.takes_back() { self.key[&id] } else { 0 };
+            // A message that becomes a dead letter leaves the later leases of its key in place.
+            let key = if self.takes_back() && after.dead_letters == before.dead_letters { self.key[&id] } else { 0 };
             self.leased_until.retain(|m, _| *m < id || (*m > id && (key == 0 || self.key[m] != key)));
         }
     }

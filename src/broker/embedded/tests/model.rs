@@ -61,8 +61,35 @@ async fn run(steps: Vec<Step>, kinds: Kinds, directory: Option<&Path>) {
     account.drain(&rig).await;
 }
 
+/// Narrows a step to a few messages of one key, so that their failures interact.
+fn on_one_key(step: account::Step) -> Step {
+    Step::Call(match step {
+        account::Step::Publish(_) => account::Step::Publish(vec![1]),
+        account::Step::Pull { max, .. } => account::Step::Pull { session: 1, max: 1 + max % 3 },
+        account::Step::Ack(n) if n > 300 => account::Step::Nack(n),
+        step => step,
+    })
+}
+
+#[tokio::test]
+async fn a_lease_that_outlives_a_dead_letter_takes_later_ones_back_when_it_expires() {
+    use account::Step::{Nack, Pass, Publish, Pull};
+    let pull = |max| Pull { session: 0, max };
+    let steps = [Publish(vec![1; 3]), pull(1), Nack(0), pull(2), Nack(1), Pass(5000), pull(1), Pass(6000), pull(5)];
+    let kinds = Kinds { ordered: true, exactly_once: false, backoff: false, retain: false, filtered: false, dead_letters: true };
+    run(steps.map(Step::Call).into(), kinds, None).await;
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
+
+    #[test]
+    fn random_failures_of_one_key_match_the_model(
+        steps in prop::collection::vec(account::step().prop_map(on_one_key), 1..80), kinds in kinds(),
+    ) {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        runtime.block_on(run(steps, Kinds { ordered: true, ..kinds }, None));
+    }
 
     #[test]
     fn random_operations_keep_the_promises(steps in steps(), kinds in kinds()) {
