@@ -1,5 +1,6 @@
 //! The command line: one module per command.
 
+mod admin_client;
 pub mod apply;
 pub mod arguments;
 pub mod bench;

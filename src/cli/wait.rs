@@ -3,13 +3,14 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use http::Method;
 use serde_json::Value;
 
-use super::Error;
-use crate::{
-    settings::Settings,
-    tls::{Client, Trust},
+use super::{
+    Error,
+    admin_client::{AdminClient, AdminEndpoint, escape, full_name},
 };
+use crate::settings::Settings;
 
 /// Time one request waits at most; proxies and clients give up on longer ones.
 const SLICE: Duration = Duration::from_secs(20);
@@ -23,13 +24,8 @@ pub struct Wait {
     #[arg(value_name = "SUBSCRIPTION", required = true)]
     subscriptions: Vec<String>,
 
-    /// The node's admin endpoint, a URL or HOST:PORT; defaults to ADMIN_ADDRESS
-    #[arg(long, value_name = "URL")]
-    admin: Option<String>,
-
-    /// CA certificates (PEM) for an admin endpoint that uses TLS
-    #[arg(long, value_name = "FILE")]
-    ca_file: Option<std::path::PathBuf>,
+    #[command(flatten)]
+    endpoint: AdminEndpoint,
 
     /// Maximum time to wait
     #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u64).range(0..=86_400))]
@@ -41,37 +37,20 @@ pub struct Wait {
 /// # Errors
 /// When that does not happen in time, there is no such subscription, or there is no admin address to ask.
 pub fn run(wait: &Wait, settings: &Settings) -> Result<(), Error> {
-    let scheme = if settings.admin_tls.is_set() || wait.ca_file.is_some() { "https" } else { "http" };
-    let client = match (&wait.ca_file, &wait.admin) {
-        (Some(path), _) => Client::new(&Trust::Roots(path.clone()), None)?.http1()?,
-        // The listen address is rarely a name in the certificate.
-        (None, None) if settings.admin_tls.is_set() => Client::for_probe(&settings.admin_tls.certificate, None)?.http1()?,
-        (None, _) => reqwest::Client::new(),
-    };
-    let admin = match (&wait.admin, settings.admin) {
-        (Some(url), _) if url.contains("://") => url.trim_end_matches('/').to_owned(),
-        (Some(address), _) => format!("{scheme}://{address}"),
-        (None, Some(address)) => format!("{scheme}://{address}"),
-        (None, None) => return Err(Error::Wait("ADMIN_ADDRESS is empty; --admin must be given".into())),
-    };
-    let full = |name: &String| match name.split_once('/') {
-        Some((project, id)) if !name.starts_with("projects/") => format!("projects/{project}/subscriptions/{id}"),
-        _ => name.clone(),
-    };
-    let escaped = |name: String| percent_encoding::utf8_percent_encode(&name, percent_encoding::NON_ALPHANUMERIC).to_string();
-    let names: Vec<_> = wait.subscriptions.iter().map(full).map(escaped).collect();
-    let url = format!("{admin}/drained?subscription={}", names.join("&subscription="));
+    let client = AdminClient::anonymous(&wait.endpoint, settings).map_err(Error::Wait)?;
+    let names: Vec<_> = wait.subscriptions.iter().map(|name| escape(&full_name(name, "subscriptions"))).collect();
+    let path = format!("/drained?subscription={}", names.join("&subscription="));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)?;
-    runtime.block_on(ask(&client, &url, Instant::now() + Duration::from_secs(wait.timeout_seconds))).map_err(Error::Wait)
+    runtime.block_on(ask(&client, &path, Instant::now() + Duration::from_secs(wait.timeout_seconds))).map_err(Error::Wait)
 }
 
-async fn ask(client: &reqwest::Client, url: &str, limit: Instant) -> Result<(), String> {
+async fn ask(client: &AdminClient, path: &str, limit: Instant) -> Result<(), String> {
     loop {
         let left = limit.saturating_duration_since(Instant::now());
         let slice = left.min(SLICE);
-        let request = client.get(format!("{url}&timeout={:.3}s", slice.as_secs_f64())).timeout(slice + SLICE);
+        let request = client.request(Method::GET, &format!("{path}&timeout={:.3}s", slice.as_secs_f64())).timeout(slice + SLICE);
         let told = match request.send().await {
-            Err(error) => Err(format!("{url}: {error}")),
+            Err(error) => Err(client.failure(&error.without_url()).message),
             Ok(answer) => {
                 let status = answer.status().as_u16();
                 let text = answer.text().await.unwrap_or_default();

@@ -6,10 +6,10 @@ use serde_json::Value;
 
 use crate::{
     broker::{Broker, BrokerError, Kind, PeekRequest, Standing},
+    cli::admin_client::{AdminClient, AdminEndpoint, escape},
     connector::{catalog::queue_ref, record},
     model::{EncodedMessage, Subscription},
     settings::Settings,
-    tls::{Client, Trust},
 };
 
 const NOT_FOUND: &str = "there is no such subscription";
@@ -81,14 +81,9 @@ async fn from_broker(broker: &dyn Broker, name: &str) -> Result<String, BrokerEr
 
 /// Returns `None` if the node has no such subscription.
 async fn from_node(settings: &Settings, admin: SocketAddr, name: &str) -> Result<Option<String>, Box<dyn std::error::Error>> {
-    let (scheme, client) = if settings.admin_tls.is_set() {
-        ("https", Client::new(&Trust::Exactly(settings.admin_tls.certificate.clone()), None)?.http1()?)
-    } else {
-        ("http", reqwest::Client::builder().no_proxy().build()?)
-    };
-    let escaped = percent_encoding::utf8_percent_encode(name, percent_encoding::NON_ALPHANUMERIC);
-    let response =
-        client.get(format!("{scheme}://{admin}/drained?timeout=0s&subscription={escaped}")).timeout(ADMIN_TIMEOUT).send().await?;
+    let client = AdminClient::anonymous(&AdminEndpoint::default(), settings)?;
+    let request = client.request(http::Method::GET, &format!("/drained?timeout=0s&subscription={}", escape(name)));
+    let response = request.timeout(ADMIN_TIMEOUT).send().await?;
     let status = response.status();
     if status == http::StatusCode::NOT_FOUND {
         return Ok(None);
