@@ -1,5 +1,6 @@
 //! What operators see: metrics, readiness, liveness and the console, on an address of their own.
 
+mod api;
 mod collect;
 mod console;
 mod drained;

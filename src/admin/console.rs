@@ -4,13 +4,13 @@
 //! needs it, messages can be looked at, and forms change things; every change is a line of the log.
 
 mod changes;
-mod exchange;
+pub(super) mod exchange;
 mod format;
-mod gate;
+pub(super) mod gate;
 mod login;
 mod messages;
 mod names;
-mod operators;
+pub(super) mod operators;
 mod overview;
 mod rates;
 mod schemas;
@@ -67,7 +67,16 @@ impl Console {
     pub fn open(options: &ConsoleOptions) -> Result<Self, String> {
         let has_password = !options.password_file.as_os_str().is_empty();
         let operators = has_password.then(|| Operators::open(&options.password_file)).transpose()?;
-        Ok(Self { operators, hosts: options.hosts.clone(), rates: Rates::default(), totals: Arc::default() })
+        Ok(Self::new(operators, options.hosts.clone()))
+    }
+
+    /// A console and admin API that give everyone full access, for the emulator.
+    pub(crate) fn unrestricted(hosts: Vec<String>) -> Self {
+        Self::new(Some(Operators::unrestricted()), hosts)
+    }
+
+    fn new(operators: Option<Operators>, hosts: Vec<String>) -> Self {
+        Self { operators, hosts, rates: Rates::default(), totals: Arc::default() }
     }
 
     /// Reads the password again, to be called when its file changed.
@@ -79,7 +88,12 @@ impl Console {
     }
 
     fn frame(&self, section: &'static str, title: impl Into<String>, operator: Option<Operator>) -> Frame {
-        Frame { title: title.into(), section, operator, has_password: self.operators.is_some() }
+        Frame {
+            title: title.into(),
+            section,
+            operator,
+            has_password: self.operators.as_ref().is_some_and(Operators::has_password),
+        }
     }
 }
 

@@ -18,7 +18,7 @@ use tokio_util::either::Either;
 use tower::{BoxError, ServiceExt};
 
 use super::{
-    Admin,
+    Admin, api,
     console::{self, Answer, TEXT, answer},
     exposition,
 };
@@ -49,6 +49,7 @@ impl Admin {
             .route("/drained", get(drained))
             .route("/livez", get(|| async { answer(StatusCode::OK, TEXT, "Ok\n") }))
             .route("/readyz", get(readiness))
+            .nest(api::PREFIX, api::routes(&self))
             .merge(console::routes(&self))
             .with_state(self.clone());
         let room = Arc::new(Semaphore::new(MAX_CONNECTIONS));

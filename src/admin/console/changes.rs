@@ -31,14 +31,11 @@ async fn change(
         Err(failure) => audit(visit, action, name, &format!("refused: {}", failure.text)),
     }
     let text = outcome?;
-    let session = gate::session(&visit.ask.headers).filter(|_| visit.operator.as_ref().is_some_and(|o| o.csrf.is_some()));
-    match (session, &visit.console.operators) {
-        (Some(session), Some(operators)) => {
-            operators.notify(session, &text);
-            Ok(see_other(&back))
-        }
-        _ => Ok(answer(StatusCode::OK, TEXT, text + "\n")),
+    if visit.operator.as_ref().is_none_or(|operator| operator.csrf.is_none()) {
+        return Ok(answer(StatusCode::OK, TEXT, text + "\n"));
     }
+    gate::notify(&visit.console, &visit.ask.headers, &text);
+    Ok(see_other(&back))
 }
 
 /// What can't be undone is asked for twice.

@@ -23,6 +23,7 @@ use crate::admin::server::Peer;
 const COOKIE: &str = "landline_console";
 /// The field of forms that must hold the session's token.
 const CSRF_FIELD: &str = "csrf";
+const SIGN_IN: &str = "Send the console's password as Authorization: Bearer, or sign in.";
 
 /// Whether the console answers for a host. Addresses and localhost always: a page of somebody else can have a name of its own
 /// resolve to this server, but then the browser names that. Other names have to be set.
@@ -41,11 +42,30 @@ pub async fn check_request(State(console): State<Arc<Console>>, request: Request
     if ![Method::GET, Method::HEAD, Method::POST].contains(request.method()) {
         return answer(StatusCode::METHOD_NOT_ALLOWED, TEXT, "Only GET, HEAD and POST.\n");
     }
-    if !is_own_host(request.headers(), &console.hosts) {
-        let text = "The console accepts only IP addresses, localhost and the host names in CONNECTORS_GCP_ADMIN_HOSTS.\n";
-        return answer(StatusCode::MISDIRECTED_REQUEST, TEXT, text);
+    match check_host(&console, request.headers()) {
+        Ok(()) => next.run(request).await,
+        Err(failure) => failure.into_response(),
     }
-    next.run(request).await
+}
+
+fn check_host(console: &Console, headers: &HeaderMap) -> Result<(), Failure> {
+    let text = "The console accepts only IP addresses, localhost and the host names in CONNECTORS_GCP_ADMIN_HOSTS.";
+    if is_own_host(headers, &console.hosts) { Ok(()) } else { Err(Failure::new(StatusCode::MISDIRECTED_REQUEST, text)) }
+}
+
+/// Checks the host name and credentials of an API request. Returns `None` if the console is read-only.
+pub fn admit(console: &Console, headers: &HeaderMap, peer: IpAddr) -> Result<Option<Operator>, Failure> {
+    check_host(console, headers)?;
+    let Some(operators) = &console.operators else { return Ok(None) };
+    let operator = identify(operators, headers, peer).map_err(refused)?;
+    operator.map(Some).ok_or_else(|| Failure::new(StatusCode::UNAUTHORIZED, SIGN_IN))
+}
+
+/// Shows `text` on the next page that this browser loads.
+pub fn notify(console: &Console, headers: &HeaderMap, text: &str) {
+    if let Some(operators) = &console.operators {
+        operators.notify(session(headers).unwrap_or_default(), text);
+    }
 }
 
 /// Middleware that requires a session or the password, if one is set, and renders failures as pages for browsers.
@@ -57,7 +77,11 @@ pub async fn authenticate(
 ) -> Answer {
     let operator = match console.operators.as_ref().map(|operators| identify(operators, request.headers(), peer.address)) {
         None => None,
-        Some(Ok(Some(operator))) => Some(request.extensions_mut().get_or_insert(operator).clone()),
+        Some(Ok(Some(mut operator))) => {
+            let token = session(request.headers()).unwrap_or_default();
+            operator.notice = console.operators.as_ref().and_then(|operators| operators.take_notice(token));
+            Some(request.extensions_mut().get_or_insert(operator).clone())
+        }
         Some(Ok(None)) => return ask_to_sign_in(&request),
         Some(Err(refusal)) => return refused(refusal).into_response(),
     };
@@ -91,8 +115,12 @@ pub fn set_session(to: &mut Answer, token: &str, secure: bool) {
 /// # Errors
 /// A password that is not accepted.
 pub fn identify(operators: &Operators, headers: &HeaderMap, peer: IpAddr) -> Result<Option<Operator>, Refusal> {
-    let bearer = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).and_then(|v| v.strip_prefix("Bearer "));
-    match bearer {
+    if !operators.has_password() {
+        // With an empty token, changes are still subject to the origin check.
+        return Ok(Some(Operator { name: "developer".into(), csrf: Some(String::new()), notice: None }));
+    }
+    let authorization = headers.get(header::AUTHORIZATION).and_then(|value| str::from_utf8(value.as_bytes()).ok());
+    match authorization.and_then(|value| value.strip_prefix("Bearer ")) {
         Some(password) => {
             operators.check(password.trim(), peer)?;
             Ok(Some(Operator { name: "script".into(), csrf: None, notice: None }))
@@ -118,8 +146,7 @@ fn ask_to_sign_in(request: &Request) -> Answer {
     if request.method() != Method::POST && accept.contains("text/html") {
         return see_other(&format!("/login?next={}", segment(request.uri().path_and_query().map_or("/", |uri| uri.as_str()))));
     }
-    let mut refused =
-        answer(StatusCode::UNAUTHORIZED, TEXT, "Send the console's password as Authorization: Bearer, or sign in.\n");
+    let mut refused = answer(StatusCode::UNAUTHORIZED, TEXT, format!("{SIGN_IN}\n"));
     refused.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     refused
 }
@@ -129,9 +156,13 @@ fn ask_to_sign_in(request: &Request) -> Answer {
 /// # Errors
 /// 403 with what is missing.
 pub fn check_form(ask: &Ask, operator: &Operator) -> Result<(), Failure> {
+    check_csrf(&ask.headers, ask.field(CSRF_FIELD), operator)
+}
+
+/// Checks the origin and the CSRF token of a change that a browser requests.
+pub fn check_csrf(headers: &HeaderMap, given: &str, operator: &Operator) -> Result<(), Failure> {
     let Some(expected) = &operator.csrf else { return Ok(()) };
-    check_origin(ask)?;
-    let given = ask.field(CSRF_FIELD);
+    check_origin(headers)?;
     if verify_slices_are_equal(given.as_bytes(), expected.as_bytes()).is_ok() {
         return Ok(());
     }
@@ -143,8 +174,9 @@ pub fn check_form(ask: &Ask, operator: &Operator) -> Result<(), Failure> {
 ///
 /// # Errors
 /// 403 for a page of somebody else.
-pub fn check_origin(ask: &Ask) -> Result<(), Failure> {
-    let (origin, host) = (ask.header(header::ORIGIN), ask.header(header::HOST));
+pub fn check_origin(headers: &HeaderMap) -> Result<(), Failure> {
+    let [origin, host] =
+        [header::ORIGIN, header::HOST].map(|name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default());
     if origin.is_empty() || origin.split_once("://").is_some_and(|(_, authority)| authority.eq_ignore_ascii_case(host)) {
         return Ok(());
     }

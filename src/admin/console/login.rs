@@ -23,7 +23,7 @@ struct Login<'a> {
 /// The form, or what becomes of it.
 pub async fn answer(State(admin): State<Arc<Admin>>, ask: Ask) -> Answer {
     let console = &admin.console;
-    let Some(operators) = &console.operators else { return see_other("/") };
+    let Some(operators) = console.operators.as_ref().filter(|operators| operators.has_password()) else { return see_other("/") };
     let form = |status, next, problem| {
         let frame = console.frame("", "Sign in", None);
         render(status, &Login { frame, next: gate::next_page(next), problem })
@@ -32,7 +32,7 @@ pub async fn answer(State(admin): State<Arc<Admin>>, ask: Ask) -> Answer {
         return form(StatusCode::OK, ask.query.get("next").map_or("/", String::as_str), None);
     }
     let next = ask.field("next");
-    if let Err(failure) = gate::check_origin(&ask) {
+    if let Err(failure) = gate::check_origin(&ask.headers) {
         return form(failure.status, next, Some(failure.text));
     }
     if let Err(refusal) = operators.check(ask.field("password"), ask.peer) {

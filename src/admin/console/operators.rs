@@ -91,7 +91,10 @@ impl Failures {
 
 /// The operators of the console.
 pub struct Operators {
-    file: PathBuf,
+    /// `None` if everyone is an operator.
+    file: Option<PathBuf>,
+    /// Takes the place of the sessions' notices if everyone is an operator.
+    shared_notice: Mutex<Option<String>>,
     password: RwLock<Digest>,
     /// By the digest of what the cookie holds.
     sessions: Mutex<HashMap<Digest, Session>>,
@@ -105,7 +108,22 @@ impl Operators {
     /// What is wrong with the file, without its content.
     pub fn open(file: &Path) -> Result<Self, String> {
         let password = RwLock::new(read(file)?);
-        Ok(Self { file: file.to_owned(), password, sessions: Mutex::default(), failures: Mutex::default() })
+        Ok(Self { file: Some(file.to_owned()), password, ..Self::unrestricted() })
+    }
+
+    /// Treats everyone as an operator.
+    pub fn unrestricted() -> Self {
+        Self {
+            file: None,
+            shared_notice: Mutex::default(),
+            password: RwLock::default(),
+            sessions: Mutex::default(),
+            failures: Mutex::default(),
+        }
+    }
+
+    pub fn has_password(&self) -> bool {
+        self.file.is_some()
     }
 
     /// Reads the password again. With another one every session ends.
@@ -113,7 +131,8 @@ impl Operators {
     /// # Errors
     /// As [`open`](Self::open); the former password stays then.
     pub fn reread(&self) -> Result<(), String> {
-        let password = read(&self.file)?;
+        let Some(file) = &self.file else { return Ok(()) };
+        let password = read(file)?;
         if std::mem::replace(&mut *self.password.write(), password) != password {
             self.sessions.lock().clear();
         }
@@ -166,18 +185,28 @@ impl Operators {
         token
     }
 
-    /// Whose session a cookie names. Takes the notice with it.
+    /// Whose session a cookie names.
     pub fn of_session(&self, token: &str) -> Option<Operator> {
         let now = Instant::now();
         let mut sessions = self.sessions.lock();
         let session = sessions.get_mut(&digest_of(token.as_bytes())).filter(|session| !session.is_over(now))?;
         session.used = now;
-        Some(Operator { name: session.name.clone(), csrf: Some(session.csrf.clone()), notice: session.notice.take() })
+        Some(Operator { name: session.name.clone(), csrf: Some(session.csrf.clone()), notice: None })
+    }
+
+    /// Removes and returns the session's notice.
+    pub fn take_notice(&self, token: &str) -> Option<String> {
+        if !self.has_password() {
+            return self.shared_notice.lock().take();
+        }
+        self.sessions.lock().get_mut(&digest_of(token.as_bytes()))?.notice.take()
     }
 
     /// Has the next page of the session say something.
     pub fn notify(&self, token: &str, notice: &str) {
-        if let Some(session) = self.sessions.lock().get_mut(&digest_of(token.as_bytes())) {
+        if !self.has_password() {
+            *self.shared_notice.lock() = Some(notice.to_owned());
+        } else if let Some(session) = self.sessions.lock().get_mut(&digest_of(token.as_bytes())) {
             session.notice = Some(notice.to_owned());
         }
     }
@@ -280,9 +309,9 @@ mod tests {
         let token = operators.sign_in("anna\n");
         operators.notify(&token, "done");
         let first = operators.of_session(&token).unwrap();
-        assert_eq!((first.name.as_str(), first.notice.as_deref()), ("anna", Some("done")));
+        assert_eq!((first.name.as_str(), operators.take_notice(&token).as_deref()), ("anna", Some("done")));
         operators.reread().unwrap();
-        assert_eq!(operators.of_session(&token).unwrap().notice, None);
+        assert!(operators.of_session(&token).is_some() && operators.take_notice(&token).is_none());
         std::fs::write(folder.path().join("password"), "short").unwrap();
         assert!(operators.reread().is_err() && operators.of_session(&token).is_some());
         std::fs::write(folder.path().join("password"), "another password").unwrap();

@@ -1,0 +1,50 @@
+//! The JSON API that the console and the command line share. `docs/admin-api.md` is its reference.
+//!
+//! A handler states the access it needs by taking [`Viewer`] or [`Authorized`], and fails with [`ApiError`].
+
+mod access;
+
+use std::sync::Arc;
+
+use axum::{
+    Json, Router,
+    body::to_bytes,
+    middleware::{from_fn_with_state, map_response},
+    response::{IntoResponse, Response},
+};
+use http::{HeaderValue, StatusCode, header};
+use serde_json::json;
+
+pub(crate) use self::access::{Authorized, Viewer};
+use super::Admin;
+pub(crate) use super::console::exchange::Failure as ApiError;
+
+pub(super) const PREFIX: &str = "/api/v1";
+const MAX_ERROR_BYTES: usize = 64 * 1024;
+
+/// The routes, relative to [`PREFIX`]. Each layer applies to the routes above it.
+pub(super) fn routes(admin: &Admin) -> Router<Arc<Admin>> {
+    Router::new()
+        .fallback(|| async { ApiError::new(StatusCode::NOT_FOUND, "The admin API has no such route.") })
+        .layer(from_fn_with_state(admin.console.clone(), access::authenticate))
+        .layer(map_response(finish))
+}
+
+/// Sets the common headers and gives every error, including axum's own rejections, the same JSON form.
+async fn finish(response: Response) -> Response {
+    let (mut head, body) = response.into_parts();
+    head.headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    head.headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    if !head.status.is_client_error() && !head.status.is_server_error() {
+        return Response::from_parts(head, body);
+    }
+    if head.status == StatusCode::UNAUTHORIZED {
+        head.headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+    }
+    head.headers.remove(header::CONTENT_TYPE);
+    head.headers.remove(header::CONTENT_LENGTH);
+    let body = to_bytes(body, MAX_ERROR_BYTES).await.unwrap_or_default();
+    let text = String::from_utf8_lossy(&body);
+    let text = if text.is_empty() { head.status.canonical_reason().unwrap_or_default() } else { text.trim() };
+    (head, Json(json!({"error": text}))).into_response()
+}

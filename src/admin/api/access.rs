@@ -1,0 +1,94 @@
+//! Authentication of admin API requests.
+
+use std::{net::IpAddr, ops::Deref, sync::Arc};
+
+use axum::{
+    Extension,
+    extract::{FromRequestParts, Request, State},
+    middleware::Next,
+    response::Response,
+};
+use http::{StatusCode, request::Parts};
+
+use super::ApiError;
+use crate::{
+    admin::{
+        Admin, Console,
+        console::{gate, operators::Operator},
+        server::Peer,
+    },
+    connector::Connector,
+};
+
+const CSRF_HEADER: &str = "x-csrf-token";
+
+fn no_password_configured() -> ApiError {
+    let text = "Reading messages and making changes require the admin password, and this node has none. \
+                Set CONNECTORS_GCP_ADMIN_PASSWORD_FILE on the node.";
+    ApiError::new(StatusCode::FORBIDDEN, text)
+}
+
+/// Middleware that applies the console's rules: the host name, the password, and the CSRF check for changes.
+pub(super) async fn authenticate(
+    State(console): State<Arc<Console>>,
+    Extension(peer): Extension<Peer>,
+    mut request: Request,
+    next: Next,
+) -> Result<Response, ApiError> {
+    let headers = request.headers();
+    let operator = gate::admit(&console, headers, peer.address)?;
+    if !request.method().is_safe() {
+        let token = headers.get(CSRF_HEADER).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        gate::check_csrf(headers, token, operator.as_ref().ok_or_else(no_password_configured)?)?;
+    }
+    if let Some(operator) = operator {
+        request.extensions_mut().insert(operator);
+    }
+    Ok(next.run(request).await)
+}
+
+/// A caller who may see names, settings and counts. If the node has no password, that is everyone.
+pub(crate) struct Viewer {
+    pub connector: Arc<Connector>,
+    pub operator: Option<Operator>,
+    pub peer: IpAddr,
+}
+
+impl FromRequestParts<Arc<Admin>> for Viewer {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, admin: &Arc<Admin>) -> Result<Self, ApiError> {
+        let (Some(connector), Some(peer)) = (admin.connector.get(), parts.extensions.get::<Peer>()) else {
+            return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "The broker is not ready yet."));
+        };
+        Ok(Self { connector: connector.clone(), operator: parts.extensions.get().cloned(), peer: peer.address })
+    }
+}
+
+/// A signed-in operator, who may also read messages and make changes.
+pub(crate) struct Authorized(Viewer);
+
+impl Authorized {
+    /// Writes an entry to the audit log.
+    pub fn audit(&self, action: &str, resource: &str, outcome: &str) {
+        let operator = self.operator.as_ref().map_or("", |operator| operator.name.as_str());
+        tracing::info!(operator, peer = %self.peer, action, resource, outcome, "admin API");
+    }
+}
+
+impl Deref for Authorized {
+    type Target = Viewer;
+
+    fn deref(&self) -> &Viewer {
+        &self.0
+    }
+}
+
+impl FromRequestParts<Arc<Admin>> for Authorized {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, admin: &Arc<Admin>) -> Result<Self, ApiError> {
+        let viewer = Viewer::from_request_parts(parts, admin).await?;
+        if viewer.operator.is_some() { Ok(Self(viewer)) } else { Err(no_password_configured()) }
+    }
+}
