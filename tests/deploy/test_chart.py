@@ -368,7 +368,7 @@ class Chart(unittest.TestCase):
             schema = json.load(file)
         with open(os.path.join(CHART, "values.yaml"), encoding="utf-8") as file:
             values = yaml.safe_load(file)
-        self.assertEqual(set(values) | {"global"}, set(schema["properties"]))
+        self.assertEqual(set(values) | {"global", "enabled"}, set(schema["properties"]))
 
     def test_every_setting_can_be_set_but_for_those_the_chart_decides(self):
         # The manual's table is held against the program's own list by another test.

@@ -55,7 +55,7 @@ true
 {{- if .Values.tls.secretName -}}
 {{- .Values.tls.clientAuth -}}
 {{- else -}}
-{{- get .Values.settings "TLS_CLIENT_AUTH" | default "off" -}}
+{{- include "landline.keyword" (list . "TLS_CLIENT_AUTH") | default "off" -}}
 {{- end -}}
 {{- end -}}
 
@@ -89,13 +89,21 @@ grpc: {port: 8085}
 {{- $given := merge (dict) .Values.otlp.resourceAttributes (dict "k8s.namespace.name" .Release.Namespace) -}}
 {{- $pairs := list -}}
 {{- range $name, $value := $given -}}
-{{- $pairs = append $pairs (printf "%s=%v" $name $value) -}}
+{{- $pairs = append $pairs (printf "%s=%s" $name (include "landline.scalar" $value)) -}}
 {{- end -}}
 {{- join "," $pairs -}}
 {{- end -}}
 
 {{- /* Mistakes that the schema can't see. */ -}}
 {{- define "landline.check" -}}
+{{- $known := .Files.Get "files/settings.yaml" | fromYaml | keys | sortAlpha -}}
+{{- range $section := list "settings" "secretSettings" -}}
+{{- range $key, $_ := index $.Values $section -}}
+{{- if not (has $key $known) -}}
+{{- fail (printf "%s.%s: unknown setting. Use extraEnv for a setting of a newer image. The settings are %s" $section $key (join ", " $known)) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
 {{- if eq .Values.mode "redis" -}}
 {{- if and .Values.redis.url .Values.redis.urlSecret.name -}}
 {{- fail "redis.url and redis.urlSecret.name: set one of them, not both" -}}
@@ -186,11 +194,11 @@ spec:
   {{- with .Values.image.pullSecrets }}
   imagePullSecrets:
     {{- range . }}
-    - name: {{ . }}
+    - name: {{ . | quote }}
     {{- end }}
   {{- end }}
   {{- with .Values.priorityClassName }}
-  priorityClassName: {{ . }}
+  priorityClassName: {{ . | quote }}
   {{- end }}
   securityContext:
     {{- toYaml .Values.podSecurityContext | nindent 4 }}
@@ -222,8 +230,8 @@ spec:
         - name: CONNECTORS_GCP_BROKER_URL
           valueFrom:
             secretKeyRef:
-              name: {{ .Values.redis.urlSecret.name }}
-              key: {{ .Values.redis.urlSecret.key }}
+              name: {{ .Values.redis.urlSecret.name | quote }}
+              key: {{ .Values.redis.urlSecret.key | quote }}
         {{- end }}
         {{- if eq .Values.mode "postgres" }}
         {{- $url := "$(POSTGRES_URL)" }}
@@ -233,8 +241,8 @@ spec:
         - name: POSTGRES_URL
           valueFrom:
             secretKeyRef:
-              name: {{ .Values.postgres.urlSecret.name }}
-              key: {{ .Values.postgres.urlSecret.key }}
+              name: {{ .Values.postgres.urlSecret.name | quote }}
+              key: {{ .Values.postgres.urlSecret.key | quote }}
         - name: CONNECTORS_GCP_BROKER_URL
           value: {{ $url | quote }}
         {{- end }}
@@ -242,15 +250,15 @@ spec:
         - name: CONNECTORS_GCP_OTLP_HEADERS
           valueFrom:
             secretKeyRef:
-              name: {{ .Values.otlp.headersSecret.name }}
-              key: {{ .Values.otlp.headersSecret.key }}
+              name: {{ .Values.otlp.headersSecret.name | quote }}
+              key: {{ .Values.otlp.headersSecret.key | quote }}
         {{- end }}
         {{- range $key, $from := .Values.secretSettings }}
         - name: CONNECTORS_GCP_{{ $key }}
           valueFrom:
             secretKeyRef:
-              name: {{ $from.name }}
-              key: {{ $from.key }}
+              name: {{ $from.name | quote }}
+              key: {{ $from.key | quote }}
         {{- end }}
         {{- with .Values.extraEnv }}
         {{- toYaml . | nindent 8 }}
@@ -306,22 +314,22 @@ spec:
     # Readable for the pod's group.
     - name: tls
       secret:
-        secretName: {{ .Values.tls.secretName }}
+        secretName: {{ .Values.tls.secretName | quote }}
         defaultMode: 288
     {{- end }}
     {{- if and .Values.tls.secretName .Values.tls.clientCaSecretName }}
     - name: tls-clients
       secret:
-        secretName: {{ .Values.tls.clientCaSecretName }}
+        secretName: {{ .Values.tls.clientCaSecretName | quote }}
         items:
           - {key: ca.crt, path: ca.crt}
     {{- end }}
     {{- if and .Values.otlp.endpoint .Values.otlp.caSecret.name }}
     - name: otlp-ca
       secret:
-        secretName: {{ .Values.otlp.caSecret.name }}
+        secretName: {{ .Values.otlp.caSecret.name | quote }}
         items:
-          - {key: {{ .Values.otlp.caSecret.key }}, path: ca.crt}
+          - {key: {{ .Values.otlp.caSecret.key | quote }}, path: ca.crt}
     {{- end }}
     {{- if .Values.preload }}
     - name: preload
@@ -331,10 +339,10 @@ spec:
     {{- if .Values.console.passwordSecret.name }}
     - name: console
       secret:
-        secretName: {{ .Values.console.passwordSecret.name }}
+        secretName: {{ .Values.console.passwordSecret.name | quote }}
         items:
-          - key: {{ .Values.console.passwordSecret.key }}
-            path: {{ .Values.console.passwordSecret.key }}
+          - key: {{ .Values.console.passwordSecret.key | quote }}
+            path: {{ .Values.console.passwordSecret.key | quote }}
     {{- end }}
     {{- with .Values.extraVolumes }}
     {{- toYaml . | nindent 4 }}

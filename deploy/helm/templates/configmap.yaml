@@ -1,3 +1,4 @@
+{{- include "landline.normalize" . -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -35,7 +36,7 @@ data:
   {{- if .Values.otlp.endpoint }}
   CONNECTORS_GCP_OTLP_ENDPOINT: {{ .Values.otlp.endpoint | quote }}
   CONNECTORS_GCP_OTLP_PROTOCOL: {{ .Values.otlp.protocol | quote }}
-  CONNECTORS_GCP_OTLP_TRACES: {{ .Values.otlp.traces | toString | quote }}
+  CONNECTORS_GCP_OTLP_TRACES: {{ include "landline.scalar" .Values.otlp.traces | quote }}
   CONNECTORS_GCP_OTLP_METRICS_SECONDS: {{ .Values.otlp.metricsSeconds | toString | quote }}
   CONNECTORS_GCP_OTLP_RESOURCE_ATTRIBUTES: {{ include "landline.resource" . | quote }}
   {{- if .Values.otlp.caSecret.name }}
@@ -49,8 +50,7 @@ data:
   CONNECTORS_GCP_ADMIN_HOSTS: {{ join "," . | quote }}
   {{- end }}
   {{- range $key, $value := .Values.settings }}
-  {{- /* Large numbers arrive as floats, which would be written with an exponent. */}}
-  CONNECTORS_GCP_{{ $key }}: {{ if kindIs "float64" $value }}{{ printf "%.0f" $value | quote }}{{ else }}{{ $value | toString | quote }}{{ end }}
+  CONNECTORS_GCP_{{ $key }}: {{ $value | quote }}
   {{- end }}
 {{- if .Values.preload }}
 ---

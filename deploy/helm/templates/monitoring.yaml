@@ -1,3 +1,4 @@
+{{- include "landline.normalize" . -}}
 {{- if .Values.metrics.serviceMonitor.enabled }}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor

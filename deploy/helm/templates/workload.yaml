@@ -1,3 +1,4 @@
+{{- include "landline.normalize" . -}}
 {{- include "landline.check" . -}}
 {{- if eq .Values.mode "embedded" -}}
 apiVersion: apps/v1
@@ -30,7 +31,7 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.persistence.storageClass }}
-        storageClassName: {{ . }}
+        storageClassName: {{ . | quote }}
         {{- end }}
         resources:
           requests:

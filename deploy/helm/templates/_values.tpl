@@ -1,0 +1,49 @@
+{{- /*
+Defaults of the values added since 0.1.0. `helm upgrade --reuse-values` replaces values.yaml with that of the installed chart,
+so a new value must be listed here too.
+*/ -}}
+{{- define "landline.defaults" -}}
+settings: {}
+postgres: {urlSecret: {name: "", key: uri}, parameters: {}, port: 5432}
+{{- end -}}
+
+{{- /* Takes (list VALUES DEFAULTS). Unlike `merge`, it keeps a value that is false, zero or empty. */ -}}
+{{- define "landline.fill" -}}
+{{- $values := first . -}}
+{{- range $key, $default := last . -}}
+  {{- if kindIs "invalid" (index $values $key) -}}
+    {{- $_ := set $values $key $default -}}
+  {{- else if kindIs "map" $default -}}
+    {{- include "landline.fill" (list (get $values $key) $default) -}}
+  {{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{- /* Helm reads every number as a float, and `toString` would print a large one with an exponent. */ -}}
+{{- define "landline.scalar" -}}
+{{- if kindIs "string" . }}{{ . }}{{ else }}{{ toJson . }}{{ end -}}
+{{- end -}}
+
+{{- /* Completes .Values in place and converts settings to strings. YAML 1.1 reads an unquoted `off` as false. */ -}}
+{{- define "landline.normalize" -}}
+{{- include "landline.fill" (list .Values (include "landline.defaults" . | fromYaml)) -}}
+{{- $allowed := .Files.Get "files/settings.yaml" | fromYaml -}}
+{{- range $key, $value := .Values.settings -}}
+  {{- $text := include "landline.scalar" $value -}}
+  {{- $off := and (eq $text "false") (hasPrefix "off," (get $allowed $key)) -}}
+  {{- $_ := set $.Values.settings $key (ternary "off" $text $off) -}}
+{{- end -}}
+{{- if kindIs "bool" .Values.tls.clientAuth }}{{ $_ := set .Values.tls "clientAuth" "off" }}{{ end -}}
+{{- if kindIs "bool" .Values.otlp.traces }}{{ $_ := set .Values.otlp "traces" "off" }}{{ end -}}
+{{- end -}}
+
+{{- /* Takes (list ROOT NAME). Returns a keyword setting in lowercase, or "unknown" if it comes from a Secret. */ -}}
+{{- define "landline.keyword" -}}
+{{- $values := (first .).Values -}}
+{{- $name := last . -}}
+{{- $value := ternary "unknown" (get $values.settings $name) (hasKey $values.secretSettings $name) -}}
+{{- range $values.extraEnv -}}
+  {{- if eq .name (print "CONNECTORS_GCP_" $name) }}{{ $value = .value | default "unknown" }}{{ end -}}
+{{- end -}}
+{{- $value | toString | trim | lower -}}
+{{- end -}}
