@@ -39,6 +39,8 @@ redis:
     key: url
 
 persistence:
+  # A PersistentVolumeClaim to use instead of creating one. The other values in this section then have no effect.
+  existingClaim: ""
   size: 10Gi
   # Empty: the cluster's default class. Take one on local or block storage, no shared file system.
   storageClass: ""
@@ -67,6 +69,24 @@ preload: {}
 
 # Settings whose values are kept in Secrets: KEY: {name: ..., key: ...}
 secretSettings: {}
+
+# Identities and roles. They are enforced with settings.AUTH: enforce.
+auth:
+  # Principals with full access, such as serviceAccount:admin@shop.example.
+  admins: []
+  # The content of AUTH_POLICY_FILE. Changes apply without a restart.
+  policy: {}
+  #  projects:
+  #    shop:
+  #      - role: roles/pubsub.publisher
+  #        members: ["serviceAccount:orders@shop.example"]
+  # The Secret with the public keys from `landline keys create`. Changes apply without a restart.
+  keysSecret:
+    name: ""
+    key: keys.json
+
+# Additional Kubernetes objects, as maps or strings. Each is rendered as a template.
+extraResources: []
 
 # Further environment variables and volumes, as in a pod.
 extraEnv: []

@@ -5,6 +5,7 @@ so a new value must be listed here too.
 {{- define "landline.defaults" -}}
 settings: {}
 postgres: {urlSecret: {name: "", key: uri}, parameters: {}, port: 5432}
+auth: {admins: [], policy: {}, keysSecret: {name: "", key: keys.json}}
 {{- end -}}
 
 {{- /* Takes (list VALUES DEFAULTS). Unlike `merge`, it keeps a value that is false, zero or empty. */ -}}

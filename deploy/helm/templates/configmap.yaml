@@ -19,6 +19,15 @@ data:
   {{- if .Values.preload }}
   CONNECTORS_GCP_PRELOAD_FILE: /etc/landline/preload.json
   {{- end }}
+  {{- with .Values.auth.admins }}
+  CONNECTORS_GCP_AUTH_ADMINS: {{ join "," . | quote }}
+  {{- end }}
+  {{- if .Values.auth.policy }}
+  CONNECTORS_GCP_AUTH_POLICY_FILE: /etc/landline-auth-policy/policy.json
+  {{- end }}
+  {{- if .Values.auth.keysSecret.name }}
+  CONNECTORS_GCP_AUTH_KEYS_FILE: /etc/landline-auth-keys/keys.json
+  {{- end }}
   {{- if .Values.metrics.tls }}
   CONNECTORS_GCP_ADMIN_TLS_CERT_FILE: /etc/landline-tls/tls.crt
   CONNECTORS_GCP_ADMIN_TLS_KEY_FILE: /etc/landline-tls/tls.key

@@ -21,6 +21,7 @@ spec:
       {{- include "landline.selector" . | nindent 6 }}
   template:
     {{- include "landline.pod" . | nindent 4 }}
+  {{- if not .Values.persistence.existingClaim }}
   volumeClaimTemplates:
     - metadata:
         name: data
@@ -36,6 +37,7 @@ spec:
         resources:
           requests:
             storage: {{ .Values.persistence.size }}
+  {{- end }}
 {{- else -}}
 apiVersion: apps/v1
 kind: Deployment

@@ -1,0 +1,230 @@
+{{- define "landline.pod" -}}
+metadata:
+  labels:
+    {{- include "landline.labels" . | nindent 4 }}
+    {{- with .Values.podLabels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+  annotations:
+    # Changed settings roll the pods.
+    checksum/settings: {{ include (print $.Template.BasePath "/configmap.yaml") . | sha256sum }}
+    {{- with .Values.podAnnotations }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+spec:
+  serviceAccountName: {{ include "landline.serviceAccount" . }}
+  automountServiceAccountToken: {{ .Values.serviceAccount.automountToken | default false }}
+  enableServiceLinks: false
+  {{- with .Values.image.pullSecrets }}
+  imagePullSecrets:
+    {{- range . }}
+    - name: {{ . | quote }}
+    {{- end }}
+  {{- end }}
+  {{- with .Values.priorityClassName }}
+  priorityClassName: {{ . | quote }}
+  {{- end }}
+  securityContext:
+    {{- toYaml .Values.podSecurityContext | nindent 4 }}
+  # The server drains by itself on SIGTERM: no preStop hook, which would hide that from the health check.
+  terminationGracePeriodSeconds: {{ add .Values.drain.delaySeconds .Values.drain.seconds .Values.drain.marginSeconds }}
+  containers:
+    - name: landline
+      image: {{ include "landline.image" . }}
+      imagePullPolicy: {{ .Values.image.pullPolicy }}
+      args: [serve]
+      securityContext:
+        {{- toYaml .Values.securityContext | nindent 8 }}
+      ports:
+        - name: pubsub
+          containerPort: 8085
+        {{- if .Values.metrics.enabled }}
+        - name: metrics
+          containerPort: {{ .Values.metrics.port }}
+        {{- end }}
+      envFrom:
+        - configMapRef:
+            name: {{ include "landline.fullname" . }}
+      env:
+        - name: CONNECTORS_GCP_NODE_ID
+          valueFrom:
+            fieldRef:
+              fieldPath: metadata.name
+        {{- if and (eq .Values.mode "redis") .Values.redis.urlSecret.name }}
+        - name: CONNECTORS_GCP_BROKER_URL
+          valueFrom:
+            secretKeyRef:
+              name: {{ .Values.redis.urlSecret.name | quote }}
+              key: {{ .Values.redis.urlSecret.key | quote }}
+        {{- end }}
+        {{- if eq .Values.mode "postgres" }}
+        {{- $url := "$(POSTGRES_URL)" }}
+        {{- range $name, $value := .Values.postgres.parameters }}
+        {{- $url = printf "%s%s%s=%s" $url (ternary "&" "?" (contains "?" $url)) $name (urlquery $value | replace "+" "%20") }}
+        {{- end }}
+        - name: POSTGRES_URL
+          valueFrom:
+            secretKeyRef:
+              name: {{ .Values.postgres.urlSecret.name | quote }}
+              key: {{ .Values.postgres.urlSecret.key | quote }}
+        - name: CONNECTORS_GCP_BROKER_URL
+          value: {{ $url | quote }}
+        {{- end }}
+        {{- if and .Values.otlp.endpoint .Values.otlp.headersSecret.name }}
+        - name: CONNECTORS_GCP_OTLP_HEADERS
+          valueFrom:
+            secretKeyRef:
+              name: {{ .Values.otlp.headersSecret.name | quote }}
+              key: {{ .Values.otlp.headersSecret.key | quote }}
+        {{- end }}
+        {{- range $key, $from := .Values.secretSettings }}
+        - name: CONNECTORS_GCP_{{ $key }}
+          valueFrom:
+            secretKeyRef:
+              name: {{ $from.name | quote }}
+              key: {{ $from.key | quote }}
+        {{- end }}
+        {{- with .Values.extraEnv }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      startupProbe:
+        {{- include "landline.alive" . | nindent 8 }}
+        {{- toYaml .Values.probes.startup | nindent 8 }}
+      readinessProbe:
+        {{- include "landline.ready" . | nindent 8 }}
+        {{- toYaml .Values.probes.readiness | nindent 8 }}
+      livenessProbe:
+        {{- include "landline.alive" . | nindent 8 }}
+        {{- toYaml .Values.probes.liveness | nindent 8 }}
+      resources:
+        {{- toYaml .Values.resources | nindent 8 }}
+      volumeMounts:
+        {{- if eq .Values.mode "embedded" }}
+        - name: data
+          mountPath: /data
+        {{- end }}
+        {{- if .Values.preload }}
+        - name: preload
+          mountPath: /etc/landline
+          readOnly: true
+        {{- end }}
+        {{- if .Values.tls.secretName }}
+        - name: tls
+          mountPath: /etc/landline-tls
+          readOnly: true
+        {{- end }}
+        {{- if and .Values.tls.secretName .Values.tls.clientCaSecretName }}
+        - name: tls-clients
+          mountPath: /etc/landline-tls-clients
+          readOnly: true
+        {{- end }}
+        {{- if and .Values.otlp.endpoint .Values.otlp.caSecret.name }}
+        - name: otlp-ca
+          mountPath: /etc/landline-otlp
+          readOnly: true
+        {{- end }}
+        {{- if .Values.console.passwordSecret.name }}
+        # A folder, not a file of it: only so a changed Secret arrives.
+        - name: console
+          mountPath: /etc/landline-console
+          readOnly: true
+        {{- end }}
+        {{- if .Values.auth.policy }}
+        - name: auth-policy
+          mountPath: /etc/landline-auth-policy
+          readOnly: true
+        {{- end }}
+        {{- if .Values.auth.keysSecret.name }}
+        - name: auth-keys
+          mountPath: /etc/landline-auth-keys
+          readOnly: true
+        {{- end }}
+        {{- with .Values.extraVolumeMounts }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+  {{- with include "landline.volumes" . | trim }}
+  volumes:
+    {{- . | nindent 4 }}
+  {{- end }}
+  {{- with .Values.nodeSelector }}
+  nodeSelector:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+  {{- with .Values.tolerations }}
+  tolerations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+  {{- with .Values.affinity }}
+  affinity:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+  {{- if .Values.topologySpreadConstraints }}
+  topologySpreadConstraints:
+    {{- toYaml .Values.topologySpreadConstraints | nindent 4 }}
+  {{- else if ne .Values.mode "embedded" }}
+  topologySpreadConstraints:
+    - maxSkew: 1
+      topologyKey: kubernetes.io/hostname
+      whenUnsatisfiable: ScheduleAnyway
+      labelSelector:
+        matchLabels:
+          {{- include "landline.selector" . | nindent 10 }}
+  {{- end }}
+{{- end -}}
+
+{{- define "landline.volumes" -}}
+{{- if and (eq .Values.mode "embedded") .Values.persistence.existingClaim }}
+- name: data
+  persistentVolumeClaim:
+    claimName: {{ .Values.persistence.existingClaim | quote }}
+{{- end }}
+{{- if .Values.auth.policy }}
+- name: auth-policy
+  configMap:
+    name: {{ include "landline.fullname" . }}-policy
+{{- end }}
+{{- if .Values.auth.keysSecret.name }}
+- name: auth-keys
+  secret:
+    secretName: {{ .Values.auth.keysSecret.name | quote }}
+    items:
+      - {key: {{ .Values.auth.keysSecret.key | quote }}, path: keys.json}
+{{- end }}
+{{- if .Values.tls.secretName }}
+# Readable for the pod's group.
+- name: tls
+  secret:
+    secretName: {{ .Values.tls.secretName | quote }}
+    defaultMode: 288
+{{- end }}
+{{- if and .Values.tls.secretName .Values.tls.clientCaSecretName }}
+- name: tls-clients
+  secret:
+    secretName: {{ .Values.tls.clientCaSecretName | quote }}
+    items:
+      - {key: ca.crt, path: ca.crt}
+{{- end }}
+{{- if and .Values.otlp.endpoint .Values.otlp.caSecret.name }}
+- name: otlp-ca
+  secret:
+    secretName: {{ .Values.otlp.caSecret.name | quote }}
+    items:
+      - {key: {{ .Values.otlp.caSecret.key | quote }}, path: ca.crt}
+{{- end }}
+{{- if .Values.preload }}
+- name: preload
+  configMap:
+    name: {{ include "landline.fullname" . }}-preload
+{{- end }}
+{{- if .Values.console.passwordSecret.name }}
+- name: console
+  secret:
+    secretName: {{ .Values.console.passwordSecret.name | quote }}
+    items:
+      - key: {{ .Values.console.passwordSecret.key | quote }}
+        path: {{ .Values.console.passwordSecret.key | quote }}
+{{- end }}
+{{- with .Values.extraVolumes }}
+{{- toYaml . | nindent 0 }}
+{{- end }}
+{{- end -}}

@@ -1,0 +1,5 @@
+{{- include "landline.normalize" . -}}
+{{- range .Values.extraResources }}
+---
+{{ tpl (ternary . (toYaml .) (kindIs "string" .)) $ }}
+{{- end }}
