@@ -145,6 +145,30 @@ service:
   # ClientIP keeps a client's connections on one pod. Not needed: any pod settles any lease unless EXACTLY_ONCE_SCOPE is node.
   sessionAffinity: None
 
+# An Ingress for the API port, with ingress-nginx annotations for gRPC, long streams and sticky routing.
+ingress:
+  enabled: false
+  className: ""
+  hosts: []
+  # The certificate for these hosts. Most controllers accept gRPC only over TLS.
+  tlsSecretName: ""
+  # Added to the chart's annotations, or overriding them.
+  annotations: {}
+
+# A Gateway API route for gRPC clients.
+grpcRoute:
+  enabled: false
+  # The Gateways to attach to, such as [{name: public, namespace: gateways}].
+  parentRefs: []
+  hostnames: []
+  # envoyGateway or istio: also creates that controller's policy for long streams and sticky routing.
+  controller: ""
+  annotations: {}
+
+# What the Ingress and the GRPCRoute hash to choose a pod: clientAddress, subscription or none.
+# auto means clientAddress with EXACTLY_ONCE_SCOPE: node, and otherwise none.
+stickyRouting: auto
+
 serviceAccount:
   create: true
   # Mounts the pod's own token and the cluster's CA certificate, for AUTH_OIDC_TOKEN_FILES and AUTH_OIDC_CA_FILE.

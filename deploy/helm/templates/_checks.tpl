@@ -76,6 +76,12 @@
 {{- fail (printf "auth and settings.%s: set one of them, not both" $key) -}}
 {{- end -}}
 {{- end -}}
+{{- if and .Values.ingress.enabled (not .Values.ingress.hosts) -}}
+{{- fail "ingress.enabled needs ingress.hosts" -}}
+{{- end -}}
+{{- if and .Values.grpcRoute.enabled (not .Values.grpcRoute.parentRefs) -}}
+{{- fail "grpcRoute.enabled needs grpcRoute.parentRefs" -}}
+{{- end -}}
 {{- range $key, $_ := .Values.secretSettings -}}
 {{- if hasKey $.Values.settings $key -}}
 {{- fail (printf "%s is in settings and in secretSettings" $key) -}}

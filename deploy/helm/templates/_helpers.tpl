@@ -93,3 +93,14 @@ grpc: {port: 8085}
 {{- end -}}
 {{- join "," $pairs -}}
 {{- end -}}
+
+{{- /* What the Ingress and the GRPCRoute hash to choose a pod: clientAddress, subscription or none. */ -}}
+{{- define "landline.sticky" -}}
+{{- if ne .Values.stickyRouting "auto" -}}
+{{- .Values.stickyRouting -}}
+{{- else if has (include "landline.keyword" (list . "EXACTLY_ONCE_SCOPE")) (list "node" "unknown") -}}
+clientAddress
+{{- else -}}
+none
+{{- end -}}
+{{- end -}}

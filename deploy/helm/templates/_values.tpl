@@ -6,6 +6,9 @@ so a new value must be listed here too.
 settings: {}
 postgres: {urlSecret: {name: "", key: uri}, parameters: {}, port: 5432}
 auth: {admins: [], policy: {}, keysSecret: {name: "", key: keys.json}}
+ingress: {enabled: false, className: "", hosts: [], tlsSecretName: "", annotations: {}}
+grpcRoute: {enabled: false, parentRefs: [], hostnames: [], controller: "", annotations: {}}
+stickyRouting: auto
 {{- end -}}
 
 {{- /* Takes (list VALUES DEFAULTS). Unlike `merge`, it keeps a value that is false, zero or empty. */ -}}

@@ -1,0 +1,63 @@
+{{- include "landline.normalize" . -}}
+{{- if .Values.grpcRoute.enabled -}}
+{{- $name := include "landline.fullname" . -}}
+{{- $sticky := include "landline.sticky" . -}}
+apiVersion: gateway.networking.k8s.io/v1
+kind: GRPCRoute
+metadata:
+  name: {{ $name }}
+  labels:
+    {{- include "landline.labels" . | nindent 4 }}
+  {{- with .Values.grpcRoute.annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  parentRefs:
+    {{- toYaml .Values.grpcRoute.parentRefs | nindent 4 }}
+  {{- with .Values.grpcRoute.hostnames }}
+  hostnames: {{ toJson . }}
+  {{- end }}
+  rules:
+    - backendRefs:
+        - name: {{ $name }}
+          port: {{ .Values.service.port }}
+{{- /* The Gateway API has no hashing, and its session persistence needs a token that Pub/Sub clients do not send back. */}}
+{{- if eq .Values.grpcRoute.controller "envoyGateway" }}
+---
+apiVersion: gateway.envoyproxy.io/v1alpha1
+kind: BackendTrafficPolicy
+metadata:
+  name: {{ $name }}
+  labels:
+    {{- include "landline.labels" . | nindent 4 }}
+spec:
+  targetRefs:
+    - {group: gateway.networking.k8s.io, kind: GRPCRoute, name: {{ $name }}}
+  # Envoy's default of 15 seconds would end streams and waiting pulls.
+  timeout:
+    http: {requestTimeout: 0s}
+  {{- if eq $sticky "clientAddress" }}
+  loadBalancer: {type: ConsistentHash, consistentHash: {type: SourceIP}}
+  {{- else if eq $sticky "subscription" }}
+  loadBalancer: {type: ConsistentHash, consistentHash: {type: Header, header: {name: x-goog-request-params}}}
+  {{- end }}
+{{- else if and (eq .Values.grpcRoute.controller "istio") (ne $sticky "none") }}
+---
+apiVersion: networking.istio.io/v1
+kind: DestinationRule
+metadata:
+  name: {{ $name }}
+  labels:
+    {{- include "landline.labels" . | nindent 4 }}
+spec:
+  host: {{ $name }}
+  trafficPolicy:
+    loadBalancer:
+      {{- if eq $sticky "clientAddress" }}
+      consistentHash: {useSourceIp: true}
+      {{- else }}
+      consistentHash: {httpHeaderName: x-goog-request-params}
+      {{- end }}
+{{- end }}
+{{- end }}
