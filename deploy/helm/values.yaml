@@ -268,6 +268,35 @@ console:
   # Names that browsers reach it by, beside addresses and localhost (kubectl port-forward).
   hosts: []
 
+# A CronJob that takes online backups through the admin port. Requires console.passwordSecret.
+backup:
+  enabled: false
+  schedule: "0 3 * * *"
+  # Empty: the time zone of the cluster's controller manager.
+  timeZone: ""
+  # Older archives are deleted after a successful backup.
+  keep: 7
+  # A job that takes longer fails, so that it cannot block the following ones.
+  activeDeadlineSeconds: 21600
+  # The volume for the archives. It is kept when the release is uninstalled.
+  persistence:
+    existingClaim: ""
+    size: 20Gi
+    storageClass: ""
+  # The CA certificates for an admin port that uses TLS. Empty name: tls.secretName.
+  caSecret:
+    name: ""
+    key: ca.crt
+  # Empty: the same as the nodes'.
+  resources: {}
+  podAnnotations: {}
+
+# The pod that `helm test` runs. It calls the health service through the Service.
+test:
+  enabled: true
+  # A kubernetes.io/tls Secret with a client certificate. With tls.clientAuth: required, there is no test without it.
+  clientCertSecretName: ""
+
 podAnnotations: {}
 podLabels: {}
 priorityClassName: ""

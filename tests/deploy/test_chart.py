@@ -34,7 +34,7 @@ def cases():
 
 def render(values, name="release"):
     """All objects of a release."""
-    text = helm.run("template", name, CHART, "--namespace", "somewhere", values=values)
+    text = helm.run("template", name, CHART, "--namespace", "somewhere", "--skip-tests", values=values)
     return [item for item in yaml.safe_load_all(text) if item]
 
 

@@ -82,6 +82,12 @@
 {{- if and .Values.grpcRoute.enabled (not .Values.grpcRoute.parentRefs) -}}
 {{- fail "grpcRoute.enabled needs grpcRoute.parentRefs" -}}
 {{- end -}}
+{{- if and .Values.backup.enabled (not .Values.console.passwordSecret.name) -}}
+{{- fail "backup.enabled needs console.passwordSecret.name: the job signs in to the admin port" -}}
+{{- end -}}
+{{- if and .Values.backup.enabled (eq (include "landline.keyword" (list . "ADMIN_HOSTS")) "unknown") -}}
+{{- fail "backup.enabled adds a name to ADMIN_HOSTS: use console.hosts instead of a Secret" -}}
+{{- end -}}
 {{- range $key, $_ := .Values.secretSettings -}}
 {{- if hasKey $.Values.settings $key -}}
 {{- fail (printf "%s is in settings and in secretSettings" $key) -}}

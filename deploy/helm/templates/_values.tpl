@@ -1,6 +1,6 @@
 {{- /*
 Defaults of the values added since 0.1.0. `helm upgrade --reuse-values` replaces values.yaml with that of the installed chart,
-so a new value must be listed here too.
+so a new section, or a new value whose default is not empty, must be listed here too.
 */ -}}
 {{- define "landline.defaults" -}}
 settings: {}
@@ -9,6 +9,15 @@ auth: {admins: [], policy: {}, keysSecret: {name: "", key: keys.json}}
 ingress: {enabled: false, className: "", hosts: [], tlsSecretName: "", annotations: {}}
 grpcRoute: {enabled: false, parentRefs: [], hostnames: [], controller: "", annotations: {}}
 stickyRouting: auto
+backup:
+  enabled: false
+  schedule: "0 3 * * *"
+  keep: 7
+  activeDeadlineSeconds: 21600
+  persistence: {existingClaim: "", size: 20Gi, storageClass: ""}
+  caSecret: {name: "", key: ca.crt}
+  podAnnotations: {}
+test: {enabled: true, clientCertSecretName: ""}
 {{- end -}}
 
 {{- /* Takes (list VALUES DEFAULTS). Unlike `merge`, it keeps a value that is false, zero or empty. */ -}}

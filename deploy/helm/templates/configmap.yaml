@@ -55,10 +55,12 @@ data:
   {{- if .Values.console.passwordSecret.name }}
   CONNECTORS_GCP_ADMIN_PASSWORD_FILE: /etc/landline-console/{{ .Values.console.passwordSecret.key }}
   {{- end }}
-  {{- with .Values.console.hosts }}
+  {{- $hosts := append (.Values.console.hosts | default list) .Values.settings.ADMIN_HOSTS }}
+  {{- if .Values.backup.enabled }}{{ $hosts = append $hosts (include "landline.adminHost" .) }}{{ end }}
+  {{- with compact $hosts }}
   CONNECTORS_GCP_ADMIN_HOSTS: {{ join "," . | quote }}
   {{- end }}
-  {{- range $key, $value := .Values.settings }}
+  {{- range $key, $value := omit .Values.settings "ADMIN_HOSTS" }}
   CONNECTORS_GCP_{{ $key }}: {{ $value | quote }}
   {{- end }}
 {{- if .Values.preload }}

@@ -39,6 +39,24 @@ spec:
         - port: metrics
           protocol: TCP
     {{- end }}
+    {{- if and .Values.networkPolicy.from (include "landline.testable" .) }}
+    - from:
+        - podSelector:
+            matchLabels:
+              {{- include "landline.jobLabels" (list . "test") | nindent 14 }}
+      ports:
+        - port: pubsub
+          protocol: TCP
+    {{- end }}
+    {{- if and .Values.metrics.from .Values.backup.enabled }}
+    - from:
+        - podSelector:
+            matchLabels:
+              {{- include "landline.jobLabels" (list . "backup") | nindent 14 }}
+      ports:
+        - port: metrics
+          protocol: TCP
+    {{- end }}
   egress:
     - ports:
         - {port: 53, protocol: UDP}

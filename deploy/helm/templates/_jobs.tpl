@@ -1,0 +1,48 @@
+{{- /* Takes (list ROOT COMPONENT). The name differs from the nodes', so that the Services do not select these pods. */ -}}
+{{- define "landline.jobLabels" -}}
+app.kubernetes.io/name: {{ include "landline.name" (first .) | trunc 56 }}-{{ last . }}
+app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
+{{- end -}}
+
+{{- /* The pod spec fields that the backup and test pods share. */ -}}
+{{- define "landline.jobPod" -}}
+restartPolicy: Never
+serviceAccountName: {{ include "landline.serviceAccount" . }}
+automountServiceAccountToken: false
+enableServiceLinks: false
+securityContext: {{ toJson .Values.podSecurityContext }}
+{{- with .Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ . | quote }}
+  {{- end }}
+{{- end }}
+{{- with .Values.nodeSelector }}
+nodeSelector: {{ toJson . }}
+{{- end }}
+{{- with .Values.tolerations }}
+tolerations: {{ toJson . }}
+{{- end }}
+{{- end -}}
+
+{{- /* Their container fields. `env` comes last so that callers can extend it. */ -}}
+{{- define "landline.jobContainer" -}}
+image: {{ include "landline.image" . }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+securityContext: {{ toJson .Values.securityContext }}
+env:
+  # The image's BIND is valid only together with AUTH, and every command validates the settings.
+  - {name: CONNECTORS_GCP_BIND, value: localhost}
+{{- end -}}
+
+{{- /* The host name at which the backup job reaches the admin port. */ -}}
+{{- define "landline.adminHost" -}}
+{{ include "landline.fullname" . }}-pods.{{ .Release.Namespace }}.svc
+{{- end -}}
+
+{{- /* Empty if there is no test pod. */ -}}
+{{- define "landline.testable" -}}
+{{- if and .Values.test.enabled (or (ne (include "landline.clientAuth" .) "required") .Values.test.clientCertSecretName) -}}
+true
+{{- end -}}
+{{- end -}}

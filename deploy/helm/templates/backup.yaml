@@ -1,0 +1,85 @@
+{{- include "landline.normalize" . -}}
+{{- if .Values.backup.enabled -}}
+{{- $backup := .Values.backup -}}
+{{- $claim := $backup.persistence.existingClaim | default (print (include "landline.fullname" .) "-backup") -}}
+{{- $tls := include "landline.adminTls" . -}}
+{{- $ca := and $tls (or $backup.caSecret.name .Values.tls.secretName) -}}
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  {{- /* A CronJob's name is limited to 52 characters. */}}
+  name: {{ include "landline.fullname" . | trunc 45 | trimSuffix "-" }}-backup
+  labels:
+    {{- include "landline.labels" . | nindent 4 }}
+spec:
+  schedule: {{ $backup.schedule | quote }}
+  {{- with $backup.timeZone }}
+  timeZone: {{ . | quote }}
+  {{- end }}
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      backoffLimit: 2
+      activeDeadlineSeconds: {{ int $backup.activeDeadlineSeconds }}
+      template:
+        metadata:
+          labels:
+            {{- include "landline.jobLabels" (list . "backup") | nindent 12 }}
+          annotations: {{ toJson $backup.podAnnotations }}
+        spec:
+          {{- include "landline.jobPod" . | nindent 10 }}
+          containers:
+            - name: backup
+              {{- include "landline.jobContainer" . | nindent 14 }}
+              args:
+                - backup
+                - --admin=http{{ if $tls }}s{{ end }}://{{ include "landline.adminHost" . }}:{{ .Values.metrics.port }}
+                - --password-file=/etc/landline-console/password
+                {{- if $ca }}
+                - --ca-file=/etc/landline-ca/ca.crt
+                {{- end }}
+                - --out-dir=/backups
+                - --keep={{ int $backup.keep }}
+              resources: {{ $backup.resources | default .Values.resources | toJson }}
+              volumeMounts:
+                - {name: backups, mountPath: /backups}
+                - {name: console, mountPath: /etc/landline-console, readOnly: true}
+                {{- if $ca }}
+                - {name: ca, mountPath: /etc/landline-ca, readOnly: true}
+                {{- end }}
+          volumes:
+            - name: backups
+              persistentVolumeClaim:
+                claimName: {{ $claim | quote }}
+            - name: console
+              secret:
+                secretName: {{ .Values.console.passwordSecret.name | quote }}
+                items:
+                  - {key: {{ .Values.console.passwordSecret.key | quote }}, path: password}
+            {{- if $ca }}
+            - name: ca
+              secret:
+                secretName: {{ $ca | quote }}
+                items:
+                  - {key: {{ $backup.caSecret.key | quote }}, path: ca.crt}
+            {{- end }}
+{{- if not $backup.persistence.existingClaim }}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: {{ $claim }}
+  labels:
+    {{- include "landline.labels" . | nindent 4 }}
+  annotations:
+    helm.sh/resource-policy: keep
+spec:
+  accessModes: [ReadWriteOnce]
+  {{- with $backup.persistence.storageClass }}
+  storageClassName: {{ . | quote }}
+  {{- end }}
+  resources:
+    requests:
+      storage: {{ $backup.persistence.size }}
+{{- end }}
+{{- end }}
