@@ -1,6 +1,6 @@
 apiVersion: v2
 name: landline
-description: A server that speaks the Google Cloud Pub/Sub API and keeps the messages on your own Redis or disk
+description: A server that speaks the Google Cloud Pub/Sub API and keeps the messages on your own Redis, PostgreSQL or disk
 type: application
 version: 0.2.0
 # The program's version; also the image's tag unless values say otherwise.

@@ -5,6 +5,12 @@ metadata:
   name: {{ include "landline.fullname" . }}
   labels:
     {{- include "landline.labels" . | nindent 4 }}
+  # The next upgrade reads these to detect a change of storage.
+  annotations:
+    landline/mode: {{ .Values.mode }}
+    {{- if eq .Values.mode "embedded" }}
+    landline/claim: {{ include "landline.claim" . | quote }}
+    {{- end }}
 data:
   CONNECTORS_GCP_PORT: "8085"
   CONNECTORS_GCP_BIND: {{ .Values.bind | quote }}

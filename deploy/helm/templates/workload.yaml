@@ -1,5 +1,9 @@
 {{- include "landline.normalize" . -}}
 {{- include "landline.check" . -}}
+{{- /* `helm template` does not print the notes. */ -}}
+{{- range include "landline.warnings" . | splitList "\n" | compact -}}
+# WARNING: {{ . }}
+{{ end -}}
 {{- if eq .Values.mode "embedded" -}}
 apiVersion: apps/v1
 kind: StatefulSet

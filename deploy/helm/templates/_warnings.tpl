@@ -1,0 +1,87 @@
+{{- define "landline.claim" -}}
+{{- .Values.persistence.existingClaim | default (printf "data-%s-0" (include "landline.fullname" .)) -}}
+{{- end -}}
+
+{{- /* Values that suggest a forgotten `mode`. An existing release that has them must remain upgradable. */ -}}
+{{- define "landline.modeWarnings" -}}
+{{- $ignored := list -}}
+{{- if (.Values.redis).url }}{{ $ignored = append $ignored "redis.url" }}{{ end -}}
+{{- if ((.Values.redis).urlSecret).name }}{{ $ignored = append $ignored "redis.urlSecret" }}{{ end -}}
+{{- if .Values.postgres.urlSecret.name }}{{ $ignored = append $ignored "postgres.urlSecret" }}{{ end -}}
+{{- /* Two is the default, so it says nothing about the intended mode. */ -}}
+{{- if gt (int .Values.replicas) 2 }}{{ $ignored = append $ignored "replicas" }}{{ end -}}
+{{- if and $ignored (eq .Values.mode "embedded") -}}
+{{- $text := printf "mode is embedded, which runs one pod on a local volume and ignores %s. Set mode to redis or postgres, or remove the ignored values." (join " and " $ignored) -}}
+{{- if .Release.IsInstall }}{{ fail $text }}{{ end }}
+{{ $text }}
+{{- end -}}
+{{- end -}}
+
+{{- /* Compares with the installed release. A denied lookup fails the upgrade, so only the release's own objects are read. */ -}}
+{{- define "landline.storageWarnings" -}}
+{{- $name := include "landline.fullname" . -}}
+{{- $mode := .Values.mode -}}
+{{- $remedy := "Nothing is copied. Use `landline backup` and `landline restore` to move the data, or `helm rollback` to return to it." -}}
+{{- $settings := lookup "v1" "ConfigMap" .Release.Namespace $name -}}
+{{- if eq (dig "data" "CONNECTORS_GCP_BROKER_URL" "" $settings) "embedded:/data" -}}
+  {{- $spec := (lookup "apps/v1" "StatefulSet" .Release.Namespace $name).spec | default dict -}}
+  {{- $claim := dig "metadata" "annotations" "landline/claim" (printf "data-%s-0" $name) $settings -}}
+  {{- if ne $mode "embedded" -}}
+    {{- if and $spec.volumeClaimTemplates (eq (dig "persistentVolumeClaimRetentionPolicy" "whenDeleted" "" $spec) "Delete") -}}
+      {{- fail (printf "changing mode to %s would delete the volume claim %s with all its messages. Upgrade with persistence.whenDeleted=Retain first." $mode $claim) -}}
+    {{- end }}
+mode changes from embedded to {{ $mode }}. Existing topics, subscriptions and messages remain in the volume claim {{ $claim }} and are no longer served. {{ $remedy }}
+  {{- else if and $spec (eq (empty $spec.volumeClaimTemplates) (empty .Values.persistence.existingClaim)) -}}
+    {{- fail (printf "persistence.existingClaim cannot be added to or removed from a StatefulSet. Run `kubectl delete statefulset %s --namespace %s --cascade=orphan` first." $name .Release.Namespace) -}}
+  {{- else if ne $claim (include "landline.claim" .) }}
+The data volume changes. Existing topics, subscriptions and messages remain in the volume claim {{ $claim }} and are no longer served. {{ $remedy }}
+  {{- end -}}
+{{- else if $settings -}}
+  {{- /* Release 0.1.0 has no annotation, and no other external broker. */ -}}
+  {{- $previous := dig "metadata" "annotations" "landline/mode" "redis" $settings -}}
+  {{- if ne $previous $mode }}
+mode changes from {{ $previous }} to {{ $mode }}. Existing topics, subscriptions and messages remain in the previous broker and are no longer served. {{ $remedy }}
+  {{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{- define "landline.accessWarnings" -}}
+{{- $enforced := has (include "landline.keyword" (list . "AUTH")) (list "enforce" "unknown") -}}
+{{- $open := list -}}
+{{- /* Client certificates protect only direct connections: a proxy presents its own. */ -}}
+{{- if and (ne .Values.service.type "ClusterIP") (ne (include "landline.clientAuth" .) "required") -}}
+  {{- $open = append $open (print .Values.service.type " Service") -}}
+{{- end -}}
+{{- if .Values.ingress.enabled }}{{ $open = append $open "Ingress" }}{{ end -}}
+{{- if .Values.grpcRoute.enabled }}{{ $open = append $open "GRPCRoute" }}{{ end -}}
+{{- if and $open (not $enforced) }}
+The API has no authentication. Anyone who can reach the {{ join " or the " $open }} can read, publish and delete everything. Set settings.AUTH to enforce.
+{{- else if and (not $enforced) (or .Values.auth.admins .Values.auth.policy .Values.auth.keysSecret.name) }}
+The auth values restrict nothing until settings.AUTH is enforce.
+{{- end -}}
+{{- end -}}
+
+{{- define "landline.routingWarnings" -}}
+{{- $proxied := or .Values.ingress.enabled .Values.grpcRoute.enabled -}}
+{{- if and (ne .Values.mode "embedded") (eq (include "landline.keyword" (list . "EXACTLY_ONCE_SCOPE")) "node") -}}
+  {{- $problem := "With EXACTLY_ONCE_SCOPE=node, acks fail unless they reach the pod that delivered the message." -}}
+  {{- if and $proxied (eq (include "landline.sticky" .) "none") }}
+{{ $problem }} Set stickyRouting to auto.
+  {{- else if and .Values.grpcRoute.enabled (not .Values.grpcRoute.controller) }}
+{{ $problem }} Set grpcRoute.controller, or configure consistent hashing in your gateway.
+  {{- else if and (not $proxied) (ne .Values.service.sessionAffinity "ClientIP") }}
+{{ $problem }} Set service.sessionAffinity to ClientIP.
+  {{- end -}}
+{{- end -}}
+{{- if and $proxied .Values.networkPolicy.enabled (not .Values.networkPolicy.from) }}
+The network policy admits only pods of this namespace. Add the ingress controller or gateway to networkPolicy.from.
+{{- end -}}
+{{- end -}}
+
+{{- /* One warning per line. Fails where a warning would come too late. */ -}}
+{{- define "landline.warnings" -}}
+{{- include "landline.modeWarnings" . -}}
+{{- if .Release.IsUpgrade }}{{ include "landline.storageWarnings" . }}{{ end -}}
+{{- include "landline.accessWarnings" . -}}
+{{- include "landline.routingWarnings" . -}}
+{{- end -}}
