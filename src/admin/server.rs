@@ -16,6 +16,7 @@ use tokio::{
 };
 use tokio_util::either::Either;
 use tower::{BoxError, ServiceExt};
+use tower_http::{CompressionLevel, compression::CompressionLayer};
 
 use super::{
     Admin, api,
@@ -45,7 +46,7 @@ impl Admin {
     /// Answers on the listener for as long as this is polled.
     pub async fn serve(self: Arc<Self>, listener: TcpListener) {
         let router = Router::new()
-            .route("/metrics", get(metrics))
+            .route("/metrics", get(metrics).layer(CompressionLayer::new().quality(CompressionLevel::Fastest)))
             .route("/drained", get(drained))
             .route("/livez", get(|| async { answer(StatusCode::OK, TEXT, "Ok\n") }))
             .route("/readyz", get(readiness))

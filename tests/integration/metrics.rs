@@ -2,8 +2,9 @@
 
 mod durability;
 
-use std::{collections::BTreeMap, net::TcpListener, time::Duration};
+use std::{collections::BTreeMap, io::read_to_string, net::TcpListener, time::Duration};
 
+use flate2::read::GzDecoder;
 use landline::api::proto::pubsub::DeadLetterPolicy;
 use tonic::Code;
 
@@ -23,6 +24,7 @@ for_one_backend!(
     every_sample_has_the_labels_of_the_table,
     calls_are_counted_by_their_answer,
     probes_are_answered,
+    metrics_are_compressed_if_the_scraper_accepts_gzip,
     a_taken_admin_address_stops_the_start,
     a_deleted_subscription_leaves_the_metrics,
 );
@@ -267,6 +269,18 @@ async fn calls_are_counted_by_their_answer(backend: Backend) {
         let latency = "landline_request_duration_seconds_count{service=\"google.pubsub.v1.Publisher\",method=\"Publish\"}";
         assert_eq!(scrape.get(latency), calls);
         assert!(scrape.get("landline_connections") >= 1.0);
+    }
+}
+
+async fn metrics_are_compressed_if_the_scraper_accepts_gzip(backend: Backend) {
+    let (_fixture, admin) = start(backend).await;
+    let client = reqwest::Client::builder().no_gzip().build().unwrap();
+    for (accepted, compressed) in [("gzip", true), ("zstd, gzip;q=0.5", true), ("gzip;q=0", false), ("identity", false)] {
+        let response = client.get(format!("{admin}/metrics")).header("accept-encoding", accepted).send().await.unwrap();
+        assert_eq!(response.headers().get("content-encoding").is_some_and(|value| value == "gzip"), compressed, "{accepted}");
+        let body = response.bytes().await.unwrap();
+        let text = if compressed { read_to_string(GzDecoder::new(&body[..])) } else { read_to_string(&body[..]) };
+        assert!(text.unwrap().contains("# TYPE landline_"), "{accepted}");
     }
 }
 
