@@ -168,7 +168,7 @@ async fn a_node_that_drains_ends_its_streams_so_that_keda_asks_another(backend: 
     let node = fixture.nodes.remove(0);
     node.terminate();
     let end = within(SOON, "the end of the stream", stream.message()).await;
-    assert_eq!(end.unwrap_err().code(), Code::Unavailable);
+    assert_eq!(end.unwrap(), None);
     assert_eq!(metric(&scalers(&fixture)[0], &trigger).await.unwrap(), 0.0);
 }
 

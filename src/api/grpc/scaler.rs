@@ -123,7 +123,7 @@ impl ExternalScaler for ExternalScalerService {
 }
 
 impl Watch {
-    /// Waits until there is something new to tell. The last item is why the stream ends.
+    /// Waits until there is something new to tell. An error is the last item.
     async fn next(mut self) -> Option<(Result<pb::IsActiveResponse, Status>, Self)> {
         if self.ended {
             return None;
@@ -132,7 +132,8 @@ impl Watch {
             tokio::select! {
                 () = tokio::time::sleep_until(self.look_at) => {}
                 status = &mut self.refused => return Some(self.end(status)),
-                () = self.connector.stopping() => return Some(self.end(to_status(Error::Closing))),
+                // KEDA resets its reconnect backoff only after a stream that ends with OK.
+                () = self.connector.stopping() => return None,
             }
             self.look_at = Instant::now() + LOOK;
             match value(&self.connector, &self.trigger).await {
