@@ -53,6 +53,13 @@ fn the_settings_table_is_current() {
 }
 
 #[test]
+fn the_settings_list_of_the_helm_chart_is_current() {
+    let header = "# Each setting and its allowed values. Generated from src/settings/keys.rs; see CONTRIBUTING.md.";
+    let lines: Vec<_> = keys::KEYS.iter().map(|key| format!("{}: {:?}", key.name, key.range)).collect();
+    check_file("deploy/helm/files/settings.yaml", &format!("{header}\n{}\n", lines.join("\n")));
+}
+
+#[test]
 fn the_metrics_table_is_current() {
     check_table("docs/metrics.md", &admin::markdown());
 }
