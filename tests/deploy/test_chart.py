@@ -18,7 +18,7 @@ VERSIONS = utils.all_versions()
 # Settings that the chart decides itself.
 OWN_SETTINGS = {"PORT", "BIND", "NODE_ID", "ADMIN_ADDRESS", "DRAIN_DELAY_SECONDS", "DRAIN_SECONDS", "BROKER_URL"}
 # Kinds that an operator brings; there are no schemas for them here.
-FOREIGN_KINDS = {"ServiceMonitor", "PrometheusRule"}
+FOREIGN_KINDS = {"ServiceMonitor", "PrometheusRule", "GRPCRoute", "BackendTrafficPolicy"}
 # Fields that came later than the oldest version; values that ask for them need a newer one.
 NEW_FIELDS = {"embedded-delete": "1.27"}
 

@@ -1,0 +1,188 @@
+"""How the chart reads its values, what it warns about, and its optional objects. tests/kubernetes/chart.py uses a cluster."""
+
+import re
+import shutil
+import tempfile
+import unittest
+from pathlib import Path
+
+import helm
+import yaml
+from test_chart import CHART, cases, one, render
+
+REDIS = {"mode": "redis", "redis": {"url": "redis://redis"}}
+NODE_SCOPE = {**REDIS, "settings": {"EXACTLY_ONCE_SCOPE": "Node"}}
+INGRESS = {"ingress": {"enabled": True, "hosts": ["pubsub.example"]}}
+BACKUP = {"backup": {"enabled": True}, "console": {"passwordSecret": {"name": "console"}}}
+NGINX = "nginx.ingress.kubernetes.io/"
+
+
+def route(controller=""):
+    return {"grpcRoute": {"enabled": True, "parentRefs": [{"name": "public"}], "controller": controller}}
+
+
+def settings(values):
+    return {key.removeprefix("CONNECTORS_GCP_"): value for key, value in one(render(values), "ConfigMap")["data"].items()}
+
+
+def notes(values):
+    return " ".join(helm.run("install", "x", CHART, "--dry-run=client", values=values).split("NOTES:")[1].split())
+
+
+class Values(unittest.TestCase):
+    def test_an_unquoted_off_means_off(self):
+        found = settings(yaml.safe_load("settings: {AUTH: off, LOG: off, OTLP_TRACES: off, ENABLE_REFLECTION: off}"))
+        self.assertEqual([found[key] for key in ("AUTH", "LOG", "OTLP_TRACES", "ENABLE_REFLECTION")], ["off"] * 3 + ["false"])
+        found = settings(yaml.safe_load("{tls: {secretName: a, clientAuth: off}, otlp: {endpoint: 'http://o:1', traces: off}}"))
+        self.assertEqual((found["OTLP_TRACES"], found.get("TLS_CLIENT_AUTH")), ("off", None))
+
+    def test_numbers_keep_their_digits(self):
+        found = settings({"settings": {"OTLP_TRACES": 0.00025, "LIMIT_BACKLOG_BYTES": 2**40}})
+        self.assertEqual((found["OTLP_TRACES"], found["LIMIT_BACKLOG_BYTES"]), ("0.00025", "1099511627776"))
+        # --set passes a fraction as a string.
+        found = settings({"otlp": {"endpoint": "http://o:1", "traces": "0.25", "resourceAttributes": {"build": 20260101}}})
+        self.assertEqual(found["OTLP_TRACES"], "0.25")
+        self.assertIn("build=20260101,", found["OTLP_RESOURCE_ATTRIBUTES"])
+
+    def test_names_that_look_like_other_types_remain_strings(self):
+        reference = {"name": "2026", "key": "on"}
+        pod = one(render({"secretSettings": {"LOG": reference}}), "StatefulSet")["spec"]["template"]["spec"]
+        self.assertEqual(pod["containers"][0]["env"][-1]["valueFrom"], {"secretKeyRef": reference})
+
+    def test_mistakes_are_rejected_with_their_cause(self):
+        for values, cause in [
+            ({"settings": {"LOG_LEVEL": "debug"}}, "settings.LOG_LEVEL: unknown setting"),
+            ({"secretSettings": {"OTLP_HEADER": {"name": "a", "key": "b"}}}, "secretSettings.OTLP_HEADER: unknown setting"),
+            ({"auth": {"admins": ["user:a@b"]}, "settings": {"AUTH_ADMINS": "user:c@d"}}, "AUTH_ADMINS: set one"),
+            ({"auth": {"policy": {"project": {}}}}, "'project' not allowed"),
+            ({"ingress": {"enabled": True}}, "needs ingress.hosts"),
+            ({"grpcRoute": {"enabled": True}}, "needs grpcRoute.parentRefs"),
+            ({"backup": {"enabled": True}}, "needs console.passwordSecret"),
+            ({"backup": {"keep": 0}}, "backup/keep"),
+        ]:
+            with self.subTest(values=values), self.assertRaisesRegex(helm.HelmError, re.escape(cause)):
+                render(values)
+
+    def test_a_forgotten_mode_fails_an_install_and_warns_on_upgrade(self):
+        secret = {"urlSecret": {"name": "url"}}
+        for values in [{"redis": REDIS["redis"]}, {"redis": secret}, {"postgres": secret}, {"replicas": 3}]:
+            with self.subTest(values=values):
+                text = f"mode is embedded.* ignores {next(iter(values))}"
+                self.assertRaisesRegex(helm.HelmError, text, render, values)
+                self.assertRegex(helm.run("template", CHART, "--is-upgrade", values=values), f"WARNING: {text}")
+
+    def test_a_parent_chart_can_switch_it_on_and_off(self):
+        parent = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        shutil.copytree(CHART, parent / "charts/landline")
+        dependency = "{name: landline, version: '*', condition: landline.enabled}"
+        (parent / "Chart.yaml").write_text(f"{{apiVersion: v2, name: shop, version: 1.0.0, dependencies: [{dependency}]}}")
+        for enabled in (True, False):
+            text = helm.run("template", str(parent), values={"landline": {"enabled": enabled, "settings": {"AUTH": False}}})
+            self.assertEqual('CONNECTORS_GCP_AUTH: "off"' in text, enabled)
+
+    def test_reusing_the_values_of_the_first_release_gives_the_same_objects(self):
+        copy = Path(self.enterContext(tempfile.TemporaryDirectory())) / "chart"
+        shutil.copytree(CHART, copy)
+        shutil.copy(Path(__file__).with_name("values-0.1.0.yaml"), copy / "values.yaml")
+        for name, values in {**cases(), "backup": {**BACKUP, "tls": {"secretName": "a"}, "metrics": {"tls": True}}}.items():
+            with self.subTest(values=name):
+                self.assertEqual(helm.run("template", str(copy), values=values), helm.run("template", CHART, values=values))
+
+    def test_the_readme_lists_every_value_with_its_default(self):
+        def leaves(path, value):
+            if isinstance(value, dict) and value and path not in rows:
+                for key, item in value.items():
+                    yield from leaves(f"{path}.{key}".lstrip("."), item)
+            else:
+                yield path, value
+
+        rows = dict(re.findall(r"^\| `([\w.]+)` \| (.*?) \|", Path(CHART, "README.md").read_text(), re.MULTILINE))
+        defaults = dict(leaves("", yaml.safe_load(Path(CHART, "values.yaml").read_text())))
+        self.assertEqual(set(rows), set(defaults))
+        for path, cell in rows.items():
+            if cell.startswith("`"):
+                self.assertEqual(yaml.safe_load(cell.strip("`")), defaults[path], path)
+
+
+class Notes(unittest.TestCase):
+    def test_the_emulator_variable_is_suggested_only_where_it_works(self):
+        self.assertIn("export PUBSUB_EMULATOR_HOST=x-landline.default:8085", notes({}))
+        for values, expected in [
+            ({"tls": {"secretName": "tls"}}, "https://x-landline.default:8085"),
+            ({"settings": {"TLS_CERT_FILE": "/a", "TLS_CLIENT_AUTH": "required"}}, "must present a certificate"),
+            ({"settings": {"AUTH": "enforce"}}, "need credentials"),
+        ]:
+            text = notes(values)
+            self.assertIn(expected, text)
+            self.assertNotIn("PUBSUB_EMULATOR_HOST", text)
+
+    def test_each_warning_goes_away_with_its_remedy(self):
+        enforce, balancer = {"settings": {"AUTH": "enforce"}}, {"service": {"type": "LoadBalancer"}}
+        for values, warning, remedy in [
+            (balancer, "no authentication", enforce),
+            ({**balancer, "settings": {"AUTH": "audit"}}, "no authentication", cases()["embedded-tls"]),
+            (INGRESS, "no authentication", {"extraEnv": [{"name": "CONNECTORS_GCP_AUTH", "value": "enforce"}]}),
+            (route(), "no authentication", enforce),
+            ({"auth": {"admins": ["user:a@b"]}}, "restrict nothing", enforce),
+            (NODE_SCOPE, "acks fail", {"service": {"sessionAffinity": "ClientIP"}}),
+            (NODE_SCOPE | route(), "acks fail", route("istio")),
+        ]:
+            with self.subTest(values=values):
+                self.assertIn(warning, notes(values))
+                self.assertNotIn(warning, notes(values | remedy))
+
+
+class Objects(unittest.TestCase):
+    def test_routes_are_sticky_for_node_scope_or_on_request(self):
+        header = "x-goog-request-params"
+        for values, nginx, envoy, istio in [
+            (NODE_SCOPE, "$remote_addr", {"type": "SourceIP"}, {"useSourceIp": True}),
+            (
+                {"stickyRouting": "subscription"},
+                "$http_x_goog_request_params",
+                {"type": "Header", "header": {"name": header}},
+                {"httpHeaderName": header},
+            ),
+        ]:
+            objects = render(values | INGRESS | route("envoyGateway"))
+            self.assertEqual(one(objects, "Ingress")["metadata"]["annotations"][NGINX + "upstream-hash-by"], nginx)
+            self.assertEqual(one(objects, "BackendTrafficPolicy")["spec"]["loadBalancer"]["consistentHash"], envoy)
+            rule = one(render(values | route("istio")), "DestinationRule")
+            self.assertEqual(rule["spec"]["trafficPolicy"]["loadBalancer"]["consistentHash"], istio)
+        self.assertNotIn("hash", str(render(REDIS | INGRESS | route("envoyGateway"))).lower())
+
+    def test_routes_follow_the_port_and_protocol_of_the_service(self):
+        ingress = INGRESS["ingress"] | {"annotations": {NGINX + "proxy-read-timeout": "99"}}
+        objects = render({**route(), "ingress": ingress, "service": {"port": 443}, "tls": {"secretName": "tls"}})
+        annotations = one(objects, "Ingress")["metadata"]["annotations"]
+        self.assertEqual((annotations[NGINX + "backend-protocol"], annotations[NGINX + "proxy-read-timeout"]), ("GRPCS", "99"))
+        backend = {"name": one(objects, "Service")["metadata"]["name"], "port": 443}
+        self.assertEqual(one(objects, "GRPCRoute")["spec"]["rules"], [{"backendRefs": [backend]}])
+
+    def test_an_existing_claim_replaces_the_claim_template(self):
+        spec = one(render({"persistence": {"existingClaim": "mine"}}), "StatefulSet")["spec"]
+        self.assertNotIn("volumeClaimTemplates", spec)
+        self.assertEqual(spec["template"]["spec"]["volumes"], [{"name": "data", "persistentVolumeClaim": {"claimName": "mine"}}])
+
+    def test_extra_resources_are_templates(self):
+        secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "{{ .Release.Name }}-extra"}}
+        for item in (secret, yaml.safe_dump(secret)):
+            self.assertEqual(one(render({"extraResources": [item]}), "Secret")["metadata"]["name"], "release-extra")
+
+    def test_a_policy_change_does_not_restart_the_pods(self):
+        first, second = (render({"auth": {"policy": {"projects": {name: []}}}}) for name in ("shop", "bank"))
+        self.assertNotEqual(one(first, "ConfigMap", "-policy"), one(second, "ConfigMap", "-policy"))
+        self.assertEqual(one(first, "StatefulSet"), one(second, "StatefulSet"))
+
+    def test_job_pods_pass_the_network_policy_and_receive_no_traffic(self):
+        objects = list(filter(None, yaml.safe_load_all(helm.run("template", CHART, values=cases()["postgres-exposed"]))))
+        pods = {"pubsub": one(objects, "Pod"), "metrics": one(objects, "CronJob")["spec"]["jobTemplate"]["spec"]["template"]}
+        for port, pod in pods.items():
+            labels = pod["metadata"]["labels"]
+            rule = {"from": [{"podSelector": {"matchLabels": labels}}], "ports": [{"port": port, "protocol": "TCP"}]}
+            self.assertIn(rule, one(objects, "NetworkPolicy")["spec"]["ingress"])
+            self.assertFalse(one(objects, "Service")["spec"]["selector"].items() <= labels.items())
+
+    def test_the_admin_port_accepts_the_host_name_of_the_backup_job(self):
+        found = settings({**BACKUP, "settings": {"ADMIN_HOSTS": "console.example"}})
+        self.assertEqual(found["ADMIN_HOSTS"], "console.example,release-landline-pods.somewhere.svc")
