@@ -22,6 +22,7 @@ pub use self::capabilities::{Capabilities, Guarantee};
 use self::fair_share::FairShare;
 use crate::model::{EncodedMessage, RetryPolicy, meter::HistogramView};
 
+pub(crate) mod bulk;
 mod capabilities;
 #[cfg(test)]
 pub mod conformance;
@@ -634,6 +635,12 @@ pub trait Broker: Send + Sync + 'static {
     /// The messages that applications write directly into the store, if the engine offers that. Internal to this crate.
     #[doc(hidden)]
     fn outbox(&self) -> Option<Arc<dyn outbox::Outbox>> {
+        None
+    }
+
+    /// Export and import for backups, if the engine offers them. Internal to this crate.
+    #[doc(hidden)]
+    fn bulk(&self) -> Option<&dyn bulk::Bulk> {
         None
     }
 

@@ -12,6 +12,7 @@ pub mod bits;
 mod dead;
 mod due;
 pub mod format1;
+mod holdings;
 pub mod leases;
 mod leasing;
 mod location;
@@ -39,6 +40,7 @@ use self::{
     topic_log::TopicLog,
 };
 use crate::broker::{FairShare, LeaseToken, Outcome, QueueConfig, QueueStats};
+pub use holdings::Holdings;
 use leasing::Pick;
 pub use location::Location;
 use ordering::Keys;

@@ -1,0 +1,153 @@
+//! Bulk export and import of a topic's messages, in a form that is the same for every engine.
+//!
+//! A topic is one sequence of messages, however many copies the engine stores. Each message has one or more [`Holder`]s.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use async_trait::async_trait;
+use serde::{Deserialize, Serialize};
+
+use super::{BrokerError, Filter, QueueConfig, TopicRef};
+use crate::model::{EncodedMessage, limits::MAX_PUBLISH_MESSAGES};
+
+/// An exported batch ends once it reaches one of these.
+pub const BATCH_MESSAGES: usize = 8192;
+pub const BATCH_BYTES: usize = 4 << 20;
+const RUN_BYTES: usize = 1 << 20;
+
+/// A topic, which may be deleted, and everything that can hold its messages.
+#[derive(Clone)]
+pub struct Scope {
+    pub topic: TopicRef,
+    /// Detached queues are left out.
+    pub queues: Vec<(QueueConfig, Option<Filter>)>,
+    pub snapshots: Vec<u64>,
+}
+
+/// Why a message is stored. The numbers are incarnations. Part of the archive format and of the embedded log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Holder {
+    /// Topic retention, which also covers every later message.
+    Topic,
+    /// A queue has not acknowledged it.
+    Unacked(u64),
+    /// A queue has acknowledged it and retains it.
+    Acked(u64),
+    Snapshot(u64),
+    /// A snapshot that also holds every later message.
+    SnapshotTail(u64),
+}
+
+/// The failed deliveries of an unacknowledged message. Part of the archive format and of the embedded log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attempts {
+    pub failures: u32,
+    /// Failures under a dead-letter policy.
+    pub counted: u32,
+    /// The message is waiting to be forwarded to the dead-letter topic.
+    pub dead: bool,
+}
+
+/// A set of indexes into a batch. Part of the archive format.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Members(Vec<u8>);
+
+impl Members {
+    pub fn insert(&mut self, index: usize) {
+        if self.0.len() <= index / 8 {
+            self.0.resize(index / 8 + 1, 0);
+        }
+        self.0[index / 8] |= 1 << (index % 8);
+    }
+
+    pub fn contains(&self, index: usize) -> bool {
+        self.0.get(index / 8).is_some_and(|byte| (byte >> (index % 8)) & 1 == 1)
+    }
+
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = usize> + '_ {
+        (0..self.0.len() * 8).filter(|index| self.contains(*index))
+    }
+}
+
+/// Consecutive messages of a topic, oldest first.
+#[derive(Debug, Default)]
+pub struct Batch {
+    pub messages: Vec<EncodedMessage>,
+    /// One per message.
+    pub ids: Vec<u64>,
+    /// One per message.
+    pub published_ms: Vec<u64>,
+    pub holders: BTreeMap<Holder, Members>,
+    /// By queue and index.
+    pub attempts: BTreeMap<(u64, usize), Attempts>,
+}
+
+impl Batch {
+    /// Adds a message in its wire encoding.
+    pub fn push(&mut self, id: u64, published_ms: u64, wire: bytes::Bytes) -> Result<(), BrokerError> {
+        let recipient = EncodedMessage::recipient_of(&wire).map(str::to_owned);
+        let message =
+            EncodedMessage::scan_system(wire).map_err(|error| BrokerError::Damaged(format!("message {id}: {error}")))?;
+        self.messages.push(if let Some(recipient) = recipient { message.addressed_to(&recipient) } else { message });
+        self.ids.push(id);
+        self.published_ms.push(published_ms);
+        Ok(())
+    }
+
+    pub fn held_by(&self, holder: Holder) -> &Members {
+        static NONE: Members = Members(Vec::new());
+        self.holders.get(&holder).unwrap_or(&NONE)
+    }
+
+    /// Splits the batch into ranges that could each have been one publish: consecutive IDs, one time and a bounded size.
+    pub fn runs(&self) -> Vec<Range<usize>> {
+        let (mut runs, mut bytes) = (Vec::<Range<usize>>::new(), 0);
+        for (at, message) in self.messages.iter().enumerate() {
+            let follows = at > 0 && self.ids[at - 1] + 1 == self.ids[at] && self.published_ms[at - 1] == self.published_ms[at];
+            match runs.last_mut() {
+                Some(run) if follows && run.len() < MAX_PUBLISH_MESSAGES && bytes < RUN_BYTES => run.end += 1,
+                _ => {
+                    runs.push(at..at + 1);
+                    bytes = 0;
+                }
+            }
+            bytes += message.wire().len();
+        }
+        runs
+    }
+}
+
+#[async_trait]
+pub trait Bulk: Send + Sync {
+    /// Reads a topic that may be in use, without changing it. The export includes every message that is held from now until it
+    /// is read. Queues and snapshots that no longer exist hold nothing.
+    async fn export(&self, scope: Scope) -> Result<Box<dyn Export>, BrokerError>;
+
+    /// Fills a topic whose queues and snapshots were just created. Nothing else may use the broker meanwhile.
+    fn import(&self, scope: Scope) -> Box<dyn Import>;
+
+    /// Completes the record changes that a killed process left unfinished.
+    async fn recover(&self) -> Result<(), BrokerError> {
+        Ok(())
+    }
+
+    /// Frees the space of deleted topics and queues now, instead of in the background.
+    async fn reclaim(&self, _deleted: &[Scope]) -> Result<(), BrokerError> {
+        Ok(())
+    }
+}
+
+#[async_trait]
+pub trait Export: Send {
+    /// Returns `None` at the end. A batch may be empty.
+    async fn next(&mut self) -> Result<Option<Batch>, BrokerError>;
+}
+
+#[async_trait]
+pub trait Import: Send {
+    /// Publish times never decrease.
+    async fn write(&mut self, batch: &Batch) -> Result<(), BrokerError>;
+
+    /// Makes the import durable. IDs that are assigned afterwards are above all imported ones.
+    async fn finish(self: Box<Self>) -> Result<(), BrokerError>;
+}
