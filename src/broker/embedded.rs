@@ -6,6 +6,7 @@
 //! in the log; memory holds a summary per block of messages, and the state of deliveries. Stores like fjall or LMDB were measured
 //! at a third to a seventh of the throughput of the plain segmented log used here.
 
+mod bulk;
 mod checkpoint;
 mod checkpoint_file;
 mod clock;
@@ -618,6 +619,10 @@ impl Broker for Embedded {
 
     fn measures(&self) -> Vec<Measure> {
         measures(&self.shared)
+    }
+
+    fn bulk(&self) -> Option<&dyn super::bulk::Bulk> {
+        Some(self)
     }
 
     async fn close(&self) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::bits::Bits;
-use crate::broker::{Backoff, Effect, Kind, SeekTarget};
+use crate::broker::{Backoff, Effect, Kind, SeekTarget, queue::Holdings};
 
 /// One record of the log. Every operation carries the time it happened.
 #[derive(Debug, Serialize, Deserialize)]
@@ -101,6 +101,13 @@ pub enum Op {
     },
     /// The bodies, if any, are index pages, padding, and the pages again. Only checkpoints refer to them.
     Pages,
+    /// Who holds the messages that a restore has just appended.
+    Restore {
+        now_ms: u64,
+        topic: u64,
+        sequences: std::ops::Range<u64>,
+        holdings: Holdings,
+    },
 }
 
 /// Sequences, as (distance from the end of the range before, length).

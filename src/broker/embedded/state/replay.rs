@@ -91,6 +91,7 @@ impl State {
                 self.set_back(now_ms, by_ms);
             }
             Op::Pages => {}
+            Op::Restore { now_ms, topic, sequences, holdings } => self.restore(topic, sequences, &holdings, now_ms)?,
         }
         Ok(())
     }
