@@ -9,6 +9,7 @@
 
 mod append;
 mod backlog;
+mod bulk;
 mod cache;
 mod calls;
 mod catalog;
@@ -256,6 +257,10 @@ impl Broker for Postgres {
 
     fn outbox(&self) -> Option<Arc<dyn Outbox>> {
         Some(self.node.clone())
+    }
+
+    fn bulk(&self) -> Option<&dyn super::bulk::Bulk> {
+        Some(self)
     }
 
     async fn close(&self) {

@@ -1,5 +1,7 @@
 //! Publishing with group commit. A topic commits one transaction at a time, so everything that arrives meanwhile shares the next.
 
+mod import;
+
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
     sync::Arc,
@@ -9,6 +11,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+pub use self::import::Importer;
 use super::{
     cache::Chunk,
     connection::{Connection, Param, unsigned},

@@ -25,8 +25,8 @@ const FETCH_BYTES: i64 = 4 << 20;
 /// A chunk with its body.
 pub struct Chunk {
     pub positions: Range<u64>,
-    published_ms: u64,
-    first_id: u64,
+    pub published_ms: u64,
+    pub first_id: u64,
     /// Where each message begins in the body, and where the last one ends.
     offsets: Vec<usize>,
     body: Vec<u8>,

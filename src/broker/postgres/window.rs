@@ -3,6 +3,7 @@
 //! The window numbers its messages in the order of loading, so sequences are dense whatever a filter or a seek left out. A
 //! message's position in the topic's log is kept in its `Location`.
 
+mod attempts;
 mod decisions;
 
 use std::collections::BTreeMap;

@@ -1,0 +1,131 @@
+//! Bulk export. It takes no lock and keeps no transaction open, so it delays neither nodes nor vacuuming.
+
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+
+use super::{
+    Postgres,
+    append::Importer,
+    cache::{self, Chunk},
+    connection::{Connection, unsigned},
+    journal::{self, Revision, decode},
+    log::is_set,
+    maintenance,
+    node::Node,
+    replica::Replica,
+};
+use crate::broker::{
+    BrokerError,
+    bulk::{BATCH_MESSAGES, Batch, Bulk, Export, Holder, Import, Members, Scope},
+    queue::{Holdings, SeqSet},
+};
+
+async fn read_replica(connection: &Connection, queue: u64) -> Result<Option<Replica>, BrokerError> {
+    let update = match journal::read(connection, queue, Revision::default(), 0, 0, false).await {
+        Err(BrokerError::Gone) => return Ok(None),
+        update => update?,
+    };
+    let mut replica = Replica::restore(&update.checkpoint.unwrap_or_default())?;
+    update.entries.iter().try_for_each(|entry| replica.replay(entry))?;
+    Ok(Some(replica))
+}
+
+#[async_trait]
+impl Bulk for Postgres {
+    async fn export(&self, scope: Scope) -> Result<Box<dyn Export>, BrokerError> {
+        let (connection, topic) = (self.node.database.get().await?, scope.topic.incarnation.cast_signed());
+        let sql = "SELECT pos, coalesce((SELECT landline.locate(id, retained_from, $2 + 1 - retention_ms) FROM landline.topics
+                                         WHERE id = $1 AND retention_ms IS NOT NULL), pos) AS retained FROM landline.head($1)";
+        let row = connection.row(sql, &[&topic, &self.node.clock.now_ms().cast_signed()]).await?;
+        let (head, mut holdings) = (unsigned(&row, "pos")?, Holdings::default());
+        holdings.sets.entry(Holder::Topic).or_default().insert_range(unsigned(&row, "retained")?..head);
+        let mut queues = Vec::new();
+        for (config, _) in &scope.queues {
+            let id = config.queue.incarnation;
+            if let Some(replica) = read_replica(&connection, id).await? {
+                holdings.add_queue(id, replica.unacked(), replica.state.backlog.retained.clone(), replica.window.attempts());
+                queues.push(id.cast_signed());
+            }
+        }
+        for id in &scope.snapshots {
+            for row in connection.query("SELECT unacked FROM landline.snapshots WHERE id = $1", &[&id.cast_signed()]).await? {
+                holdings.add_snapshot(*id, decode(row.try_get(0)?)?, head);
+            }
+        }
+        Ok(Box::new(Exporter { node: self.node.clone(), topic, queues, held: holdings.all(), holdings, rest: 0..head }))
+    }
+
+    fn import(&self, scope: Scope) -> Box<dyn Import> {
+        Box::new(Importer::new(self.node.clone(), scope))
+    }
+
+    async fn reclaim(&self, _deleted: &[Scope]) -> Result<(), BrokerError> {
+        while maintenance::round(&self.node).await?.is_zero() {}
+        Ok(())
+    }
+}
+
+struct Exporter {
+    node: Arc<Node>,
+    topic: i64,
+    queues: Vec<i64>,
+    /// Those of a queue include the positions that were excluded from it.
+    holdings: Holdings,
+    held: SeqSet,
+    rest: Range<u64>,
+}
+
+impl Exporter {
+    /// The positions in some chunks that were excluded from each queue.
+    async fn exclusions(&self, connection: &Connection, chunks: &[Chunk]) -> Result<BTreeMap<u64, SeqSet>, BrokerError> {
+        let mut excluded: BTreeMap<u64, SeqSet> = BTreeMap::new();
+        let ends: Vec<i64> = chunks.iter().map(|chunk| chunk.positions.end.cast_signed()).collect();
+        let sql = "SELECT queue, end_pos, bitmap FROM landline.exclusions WHERE queue = ANY ($1) AND end_pos = ANY ($2)";
+        for row in connection.query(sql, &[&self.queues, &ends]).await? {
+            let Ok(at) = ends.binary_search(&row.try_get("end_pos")?) else { continue };
+            let (set, bitmap) = (excluded.entry(unsigned(&row, "queue")?).or_default(), row.try_get("bitmap")?);
+            let positions = chunks[at].positions.clone().enumerate();
+            positions.filter(|(index, _)| is_set(bitmap, *index)).for_each(|(_, position)| set.insert(position));
+        }
+        Ok(excluded)
+    }
+}
+
+#[async_trait]
+impl Export for Exporter {
+    async fn next(&mut self) -> Result<Option<Batch>, BrokerError> {
+        let mut wanted: Vec<i64> = self.held.iter_from(self.rest.start).take(BATCH_MESSAGES).map(u64::cast_signed).collect();
+        wanted.retain(|position| position.cast_unsigned() < self.rest.end);
+        if wanted.is_empty() {
+            return Ok(None);
+        }
+        let connection = self.node.database.get().await?;
+        let chunks = cache::fetch(&connection, self.topic, wanted).await?;
+        let excluded = self.exclusions(&connection, &chunks).await?;
+        let (mut batch, mut positions) = (Batch::default(), Vec::new());
+        let is_excluded = |holder: &Holder, position| match holder {
+            Holder::Unacked(queue) | Holder::Acked(queue) => excluded.get(queue).is_some_and(|set| set.contains(position)),
+            _ => false,
+        };
+        let is_held = |at: u64| self.holdings.sets.iter().any(|(holder, set)| set.contains(at) && !is_excluded(holder, at));
+        for chunk in &chunks {
+            for (id, position) in (chunk.first_id..).zip(chunk.positions.clone()) {
+                if let Some(wire) = chunk.message(position).filter(|_| position < self.rest.end && is_held(position)) {
+                    batch.push(id, chunk.published_ms, Bytes::copy_from_slice(wire))?;
+                    positions.push(position);
+                }
+            }
+        }
+        self.holdings.describe(&mut batch, &positions);
+        if !excluded.is_empty() {
+            for (holder, members) in &mut batch.holders {
+                let all: Members = std::mem::take(members);
+                all.iter().filter(|at| !is_excluded(holder, positions[*at])).for_each(|at| members.insert(at));
+            }
+        }
+        self.rest.start = chunks.last().map_or(self.rest.end, |last| last.positions.end);
+        Ok(Some(batch))
+    }
+}
