@@ -5,6 +5,9 @@ read_globals = {
     -- Provided by Redis.
     'redis', 'struct', 'bit',
     -- Defined in other files.
+    'PLACE', 'chunk_of', 'complete', 'drop', 'enqueue', 'finish', 'get_key', 'get_retry', 'has', 'is_kept', 'key_changed',
+    'key_of', 'make_ready', 'mask_of', 'need_retry', 'put_mask', 'read_part', 'read_topic', 'size_of', 'to_line', 'unmasked',
+    'withdraw', 'write_topic',
     'CONFIG', 'QUEUE', 'clock', 'concat', 'current', 'get_chunk', 'max', 'offsets', 'open_at', 'payload_key', 'read_chunk',
     'read_entry', 'read_key', 'read_mask', 'read_retry', 'register', 'standings', 'text_of',
 }

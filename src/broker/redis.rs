@@ -32,6 +32,7 @@
 mod address;
 mod background;
 mod builds;
+mod bulk;
 mod chunk;
 mod codec;
 mod compaction;
@@ -254,6 +255,10 @@ impl Broker for Redis {
 
     fn measures(&self) -> Vec<Measure> {
         self.engine.shards.measures().into_iter().chain([self.engine.fullness.measure()]).collect()
+    }
+
+    fn bulk(&self) -> Option<&dyn super::bulk::Bulk> {
+        Some(self)
     }
 
     async fn close(&self) {

@@ -18,6 +18,7 @@ pub struct Entry {
     /// The entry's place in its index; in a queue, the sequence of its first message.
     pub sequence: u64,
     pub count: u16,
+    pub bytes: u32,
     pub publish_ms: u64,
     pub first_id: u64,
     payload: u64,
@@ -40,13 +41,18 @@ impl Entry {
         let sequence = id.split('-').next().and_then(|s| s.parse().ok()).ok_or_else(unknown)?;
         let mut from = Reader(bytes(description)?);
         let payload = u64::from_be_bytes(from.bytes(8)?.try_into().map_err(|_| unknown())?);
-        let (count, _, publish_ms, first_id, flags) = (from.u16()?, from.u32()?, from.u64()?, from.u64()?, from.u8()?);
+        let (count, bytes, publish_ms, first_id, flags) = (from.u16()?, from.u32()?, from.u64()?, from.u64()?, from.u8()?);
         if of_queue {
             from.u64()?;
         }
         let length = usize::from(from.u16()?);
         let keys = from.bytes(length)?.to_vec();
-        Ok((id, Self { sequence, count, publish_ms, first_id, payload, flags, keys, left_out: from.0.to_vec() }))
+        Ok((id, Self { sequence, count, bytes, publish_ms, first_id, payload, flags, keys, left_out: from.0.to_vec() }))
+    }
+
+    /// Drops the ordering keys and exclusions, which take most of an entry's memory.
+    pub fn without_details(self) -> Self {
+        Self { keys: Vec::new(), left_out: Vec::new(), ..self }
     }
 
     pub fn has_gaps(&self) -> bool {
@@ -131,6 +137,11 @@ impl Chunk {
             start = end;
         }
         Ok(Self { messages })
+    }
+
+    /// Each message with its distance from the first ID.
+    pub fn messages(&self) -> impl Iterator<Item = (usize, &Bytes)> {
+        self.messages.iter().map(|(offset, wire, _)| (usize::from(*offset), wire))
     }
 
     /// Whether a filter lets a message pass.

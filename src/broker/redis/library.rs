@@ -22,6 +22,7 @@ const PARTS: &[&str] = &[
     include_str!("lua/records.lua"),
     include_str!("lua/peek.lua"),
     include_str!("lua/compact.lua"),
+    include_str!("lua/bulk.lua"),
     include_str!("lua/diagnose.lua"),
 ];
 

@@ -1,5 +1,5 @@
 -- ------------------------------------------------------------------------------------------------------------- publishing
-local read_topic, write_topic, read_part, complete, trim_log
+local read_topic, write_topic, read_part, complete, trim_log, enqueue
 do -- see library.lua
 
 local TOPIC = '<I8I8I8I1I8I4I8I8'
@@ -22,7 +22,7 @@ function write_topic(t, ...)
 end
 
 -- Takes a chunk into a queue. Its payload was written before.
-local function enqueue(q, e)
+function enqueue(q, e)
     if q.detached then
         redis.call('UNLINK', payload_key(q, e.payload))
         return

@@ -1,0 +1,47 @@
+//! Bulk export and import.
+
+mod export;
+mod import;
+mod merge;
+
+use async_trait::async_trait;
+use redis::Value;
+
+use super::{
+    Redis,
+    queue::{queue_key, topic_key},
+};
+use crate::broker::{
+    BrokerError,
+    bulk::{Bulk, Export, Import, Scope},
+};
+
+fn unexpected() -> BrokerError {
+    BrokerError::Damaged("unexpected response from Redis during a backup or restore".into())
+}
+
+#[async_trait]
+impl Bulk for Redis {
+    async fn export(&self, scope: Scope) -> Result<Box<dyn Export>, BrokerError> {
+        Ok(Box::new(export::Exporter::new(self.engine.clone(), &scope).await?))
+    }
+
+    fn import(&self, scope: Scope) -> Box<dyn Import> {
+        Box::new(import::Importer::new(self.engine.clone(), scope))
+    }
+
+    async fn recover(&self) -> Result<(), BrokerError> {
+        self.engine.complete_left_behind(0).await
+    }
+
+    async fn reclaim(&self, deleted: &[Scope]) -> Result<(), BrokerError> {
+        for scope in deleted {
+            let mut steps: Vec<_> = scope.queues.iter().map(|(config, _)| (queue_key(&config.queue), "landline_purge")).collect();
+            steps.push((topic_key(&scope.topic), "landline_trim"));
+            for (key, function) in steps {
+                while self.engine.on_topic(&key, function, |_| {}).await? == [Value::Int(1)] {}
+            }
+        }
+        Ok(())
+    }
+}

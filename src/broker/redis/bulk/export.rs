@@ -1,0 +1,209 @@
+//! Reads the copies of each publish and combines them into one set of messages. Nothing is written to Redis.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use redis::{Cmd, Value, cmd};
+
+use super::{
+    merge::{Copies, Index, Merge, Publish},
+    unexpected,
+};
+use crate::broker::{
+    BrokerError,
+    bulk::{Attempts, BATCH_BYTES, BATCH_MESSAGES, Batch, Export, Holder, Members, Scope},
+    redis::{
+        chunk::{Chunk, Entry},
+        codec::{Reader, foreign_data},
+        engine::{Engine, array, bytes},
+        library::function,
+        queue::{queue_key, topic_key},
+        records::text,
+    },
+};
+
+/// Bounds the time for which one call occupies Redis.
+const BATCH_PUBLISHES: usize = 512;
+/// How often one batch is started again because a seek rebuilt an index.
+const MAX_RESTARTS: usize = 20;
+
+/// The messages of a publish, by their distance from its first ID.
+#[derive(Default)]
+struct Combined {
+    messages: Vec<Option<Bytes>>,
+    holders: BTreeMap<Holder, Members>,
+    attempts: Vec<(u64, usize, Attempts)>,
+}
+
+impl Combined {
+    /// Adds the messages of a chunk whose indexes are `held`.
+    fn add(&mut self, holder: Holder, chunk: &Chunk, held: impl Fn(usize) -> bool) {
+        // Compaction leaves acknowledged messages empty.
+        for (_, (offset, wire)) in chunk.messages().enumerate().filter(|(index, (_, wire))| held(*index) && !wire.is_empty()) {
+            self.messages.resize(self.messages.len().max(offset + 1), None);
+            self.messages[offset].get_or_insert_with(|| Bytes::copy_from_slice(wire));
+            self.holders.entry(holder).or_default().insert(offset);
+        }
+    }
+
+    /// `state` is a result of `landline_export_states`.
+    fn add_queue(&mut self, queue: u64, chunk: &Chunk, state: &[u8]) -> Result<(), BrokerError> {
+        let (mut from, offsets) = (Reader(state), chunk.messages().map(|(offset, _)| offset).collect::<Vec<_>>());
+        let letters = from.bytes(offsets.len())?;
+        self.add(Holder::Unacked(queue), chunk, |index| letters[index] == b'U');
+        self.add(Holder::Acked(queue), chunk, |index| letters[index] == b'A');
+        while !from.is_empty() {
+            let offset = *offsets.get(usize::from(from.u16()?)).ok_or_else(unexpected)?;
+            let attempts = Attempts { failures: from.u16()?.into(), counted: from.u16()?.into(), dead: from.u8()? == 1 };
+            self.attempts.push((queue, offset, attempts));
+        }
+        Ok(())
+    }
+
+    fn append_to(self, batch: &mut Batch, (time_ms, first_id): Publish) -> Result<(), BrokerError> {
+        let mut indexes = Vec::with_capacity(self.messages.len());
+        for (id, message) in (first_id..).zip(self.messages) {
+            indexes.push(message.is_some().then_some(batch.messages.len()));
+            message.map_or(Ok(()), |wire| batch.push(id, time_ms, wire))?;
+        }
+        let index_of = |offset: usize| indexes.get(offset).copied().flatten();
+        for (holder, offsets) in self.holders {
+            let members = batch.holders.entry(holder).or_default();
+            offsets.iter().filter_map(index_of).for_each(|index| members.insert(index));
+        }
+        for (queue, offset, attempts) in self.attempts {
+            batch.attempts.extend(index_of(offset).map(|index| ((queue, index), attempts)));
+        }
+        Ok(())
+    }
+}
+
+/// An upper bound on the size of a publish: its largest copy without gaps, and all parts that a filter selected.
+fn size(copies: &Copies, measure: fn(&Entry) -> usize) -> usize {
+    let sizes = |gaps| copies.iter().filter(move |(_, entry)| entry.has_gaps() == gaps).map(|(_, entry)| measure(entry));
+    sizes(false).max().unwrap_or(0) + sizes(true).sum::<usize>()
+}
+
+pub struct Exporter {
+    engine: Arc<Engine>,
+    indexes: Vec<Index>,
+    /// Topic retention covers the log from this time on.
+    retained_from_ms: u64,
+    /// Each snapshot holds the log above this ID.
+    boundaries: Vec<(u64, u64)>,
+    until_ms: u64,
+    exported: Publish,
+    merge: Option<Merge>,
+}
+
+impl Exporter {
+    pub async fn new(engine: Arc<Engine>, scope: &Scope) -> Result<Self, BrokerError> {
+        let topic = topic_key(&scope.topic);
+        let log = Index::new(Holder::Topic, topic.clone(), "cx");
+        // The topic's clock can be ahead of the server's. Its state begins with the last ID and the last publish time.
+        let state = log.read(&engine, vec![cmd("HGET").arg(&topic).arg("s").clone()]).await?;
+        let last_ms = match state.first() {
+            Some(Value::BulkString(state)) => Reader(state.get(8..).unwrap_or_default()).u64()?,
+            _ => 0,
+        };
+        engine.learn_time().await?;
+        let (now_ms, mut indexes, mut boundaries) = (engine.now_ms(), vec![log], Vec::new());
+        let retained_from_ms = match topic_info(&engine, &topic, "").await?[..] {
+            [Value::Int(retention @ 1..), Value::Int(since), _] => {
+                since.max(now_ms.cast_signed() + 1 - retention).cast_unsigned()
+            }
+            _ => u64::MAX,
+        };
+        for id in &scope.snapshots {
+            let info = topic_info(&engine, &topic, &format!("{id:x}")).await?;
+            boundaries.extend(text(info.get(2).ok_or_else(unexpected)?)?.parse::<u64>().map(|boundary| (*id, boundary)));
+            indexes.push(Index::new(Holder::Snapshot(*id), topic.clone(), &format!("sn:{id:x}")));
+        }
+        for (config, _) in &scope.queues {
+            indexes.push(Index::new(Holder::Unacked(config.queue.incarnation), queue_key(&config.queue), "cx"));
+        }
+        Ok(Self { engine, indexes, retained_from_ms, boundaries, until_ms: last_ms.max(now_ms), exported: (0, 0), merge: None })
+    }
+
+    /// After an error the next call makes a new merge, which continues after the last batch.
+    async fn read_batch(&mut self) -> Result<Option<Batch>, BrokerError> {
+        let mut merge = match self.merge.take() {
+            Some(merge) => merge,
+            None => Merge::new(&self.engine, &mut self.indexes, self.exported, self.until_ms).await?,
+        };
+        let (mut publishes, mut entries) = (BTreeMap::new(), BTreeMap::<usize, Vec<Entry>>::new());
+        let (mut messages, mut bytes) = (0, 0);
+        while publishes.len() < BATCH_PUBLISHES && messages < BATCH_MESSAGES && bytes < BATCH_BYTES {
+            let Some((publish, copies)) = merge.next(&self.engine, &self.indexes).await? else { break };
+            messages += size(&copies, |entry| entry.count.into());
+            bytes += size(&copies, |entry| entry.bytes as usize);
+            publishes.insert(publish, Combined::default());
+            copies.into_iter().for_each(|(index, entry)| entries.entry(index).or_default().push(entry));
+        }
+        let Some(&last) = publishes.keys().next_back() else { return Ok(None) };
+        for (index, entries) in entries {
+            match self.read_chunks(&self.indexes[index], &entries, &mut publishes).await {
+                Err(BrokerError::Gone) => {}
+                result => result?,
+            }
+        }
+        let mut batch = Batch::default();
+        publishes.into_iter().try_for_each(|(publish, combined)| combined.append_to(&mut batch, publish))?;
+        (self.exported, self.merge) = (last, Some(merge));
+        Ok(Some(batch))
+    }
+
+    async fn read_chunks(
+        &self,
+        index: &Index,
+        entries: &[Entry],
+        into: &mut BTreeMap<Publish, Combined>,
+    ) -> Result<(), BrokerError> {
+        let mut commands: Vec<Cmd> = entries.iter().map(|entry| cmd("GET").arg(entry.payload_key(&index.key)).clone()).collect();
+        if let Holder::Unacked(_) = index.holder {
+            let mut call = function("landline_export_states", &[&index.key]);
+            call.arg(self.engine.header(0));
+            for entry in entries {
+                call.arg(entry.sequence).arg(entry.count);
+            }
+            commands.push(call);
+        }
+        let mut payloads = index.read(&self.engine, commands).await?;
+        let states = if payloads.len() > entries.len() { array(payloads.split_off(entries.len()))? } else { Vec::new() };
+        for (at, (entry, payload)) in entries.iter().zip(payloads).enumerate() {
+            // Otherwise the chunk was acknowledged or has expired.
+            let Value::BulkString(payload) = payload else { continue };
+            let chunk = Chunk::read(entry, payload.into()).map_err(|_| foreign_data(&entry.payload_key(&index.key)))?;
+            let combined = into.entry((entry.publish_ms, entry.first_id)).or_default();
+            match index.holder {
+                Holder::Unacked(queue) => combined.add_queue(queue, &chunk, bytes(states.get(at).ok_or_else(unexpected)?)?)?,
+                Holder::Topic => {
+                    combined.add(Holder::Topic, &chunk, |_| entry.publish_ms >= self.retained_from_ms);
+                    for (snapshot, boundary) in &self.boundaries {
+                        combined.add(Holder::SnapshotTail(*snapshot), &chunk, |_| entry.first_id > *boundary);
+                    }
+                }
+                holder => combined.add(holder, &chunk, |_| true),
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn topic_info(engine: &Engine, topic: &str, snapshot: &str) -> Result<Vec<Value>, BrokerError> {
+    array(engine.on_topic(topic, "landline_topic_info", |call| _ = call.arg(snapshot)).await?)
+}
+
+#[async_trait]
+impl Export for Exporter {
+    async fn next(&mut self) -> Result<Option<Batch>, BrokerError> {
+        for _ in 0..MAX_RESTARTS {
+            match self.read_batch().await {
+                Err(BrokerError::Stale) => {}
+                result => return result,
+            }
+        }
+        Err(BrokerError::Unavailable("repeatedly interrupted by seeks".into()))
+    }
+}

@@ -1,0 +1,122 @@
+//! Merges the indexes of a topic's log, queues and snapshots into publish order.
+//!
+//! An index is not sorted: in a Cluster, publishes from different nodes can overtake each other. A first pass therefore notes the
+//! oldest publish on each page, and the second reads a page just before that publish is due.
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use redis::{Cmd, Value, cmd};
+
+use crate::broker::{
+    BrokerError,
+    bulk::Holder,
+    redis::{
+        chunk::Entry,
+        codec::foreign_data,
+        connection::Request,
+        engine::{Engine, array},
+        slots::slot_of,
+    },
+};
+
+const PAGE_ENTRIES: usize = 256;
+
+/// A publish time and a first ID, which all copies and parts of a publish share.
+pub type Publish = (u64, u64);
+/// The entries of one publish, each with the number of its index.
+pub type Copies = Vec<(usize, Entry)>;
+
+pub struct Index {
+    /// [`Holder::Unacked`] for a queue, and [`Holder::Topic`] for the topic's log.
+    pub holder: Holder,
+    /// The key of the queue or topic, and the prefix of the payloads.
+    pub key: String,
+    stream: String,
+    /// The seek that last rebuilt a queue's index.
+    generation: Value,
+}
+
+impl Index {
+    pub fn new(holder: Holder, key: String, suffix: &str) -> Self {
+        Self { holder, stream: format!("{key}:{suffix}"), key, generation: Value::Nil }
+    }
+
+    /// Returns the responses to some commands, and the generation after them.
+    async fn call(&self, engine: &Engine, mut commands: Vec<Cmd>) -> Result<(Vec<Value>, Value), BrokerError> {
+        commands.push(cmd("HGET").arg(&self.key).arg("sp").clone());
+        let mut values = engine.shards.call(slot_of(&self.key), &Request::Many(commands)).await?;
+        let generation = values.pop().unwrap_or(Value::Nil);
+        Ok((values, generation))
+    }
+
+    /// Runs commands. Fails with [`BrokerError::Stale`] if the index was rebuilt after the first pass began.
+    pub async fn read(&self, engine: &Engine, commands: Vec<Cmd>) -> Result<Vec<Value>, BrokerError> {
+        let (values, generation) = self.call(engine, commands).await?;
+        if generation == self.generation { Ok(values) } else { Err(BrokerError::Stale) }
+    }
+
+    fn decode(&self, values: Vec<Value>) -> Result<Vec<(String, Entry)>, BrokerError> {
+        let of_queue = matches!(self.holder, Holder::Unacked(_));
+        array(values)?.iter().map(|row| Entry::read(row, of_queue).map_err(|_| foreign_data(&self.stream))).collect()
+    }
+
+    async fn page(&self, engine: &Engine, from: &str, to: &str) -> Result<Vec<(String, Entry)>, BrokerError> {
+        let range = cmd("XRANGE").arg(&self.stream).arg(from).arg(to).arg("COUNT").arg(PAGE_ENTRIES).clone();
+        self.decode(self.read(engine, vec![range]).await?)
+    }
+}
+
+struct Page {
+    oldest: Publish,
+    index: usize,
+    from: String,
+    to: String,
+}
+
+pub struct Merge {
+    /// Unread pages, the oldest last.
+    pages: Vec<Page>,
+    loaded: BTreeMap<Publish, Copies>,
+    after: Publish,
+    until_ms: u64,
+}
+
+impl Merge {
+    /// Makes the first pass. The merge covers the publishes after `after` and up to a time.
+    pub async fn new(engine: &Engine, indexes: &mut [Index], after: Publish, until_ms: u64) -> Result<Self, BrokerError> {
+        let mut merge = Self { pages: Vec::new(), loaded: BTreeMap::new(), after, until_ms };
+        for (number, index) in indexes.iter_mut().enumerate() {
+            index.generation = index.call(engine, Vec::new()).await?.1;
+            let newest = cmd("XREVRANGE").arg(&index.stream).arg("+").arg("-").arg("COUNT").arg(1).clone();
+            let Some((end, _)) = index.decode(index.read(engine, vec![newest]).await?)?.pop() else { continue };
+            let mut from = String::from("-");
+            loop {
+                let mut entries = index.page(engine, &from, &end).await?;
+                let oldest = entries.iter().filter_map(|(_, entry)| merge.covered(entry)).min();
+                let Some((to, _)) = entries.pop() else { break };
+                let from = std::mem::replace(&mut from, format!("({to}"));
+                merge.pages.extend(oldest.map(|oldest| Page { oldest, index: number, from, to }));
+            }
+        }
+        merge.pages.sort_by_key(|page| Reverse(page.oldest));
+        Ok(merge)
+    }
+
+    fn covered(&self, entry: &Entry) -> Option<Publish> {
+        Some((entry.publish_ms, entry.first_id)).filter(|publish| *publish > self.after && publish.0 <= self.until_ms)
+    }
+
+    pub async fn next(&mut self, engine: &Engine, indexes: &[Index]) -> Result<Option<(Publish, Copies)>, BrokerError> {
+        loop {
+            let first = self.loaded.keys().next().copied();
+            let Some(page) = self.pages.pop_if(|page| first.is_none_or(|first| page.oldest <= first)) else {
+                return Ok(self.loaded.pop_first());
+            };
+            for (_, entry) in indexes[page.index].page(engine, &page.from, &page.to).await? {
+                if let Some(publish) = self.covered(&entry) {
+                    self.loaded.entry(publish).or_default().push((page.index, entry.without_details()));
+                }
+            }
+        }
+    }
+}
