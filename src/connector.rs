@@ -33,7 +33,7 @@ mod rig;
 #[cfg_attr(not(feature = "schemas"), path = "connector/schemas/off.rs")]
 pub mod schemas;
 mod screen;
-mod secret;
+pub(crate) mod secret;
 mod seek;
 pub mod session;
 mod settle;
@@ -55,6 +55,7 @@ pub use seek::SeekTo;
 pub use settle::lane::{Acks, Lane};
 pub use snapshots::SnapshotView;
 pub use subscriptions::SubscriptionView;
+pub(crate) use subscriptions::config as queue_config;
 pub use topics::TopicView;
 
 /// Settings the use cases obey.

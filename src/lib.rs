@@ -7,6 +7,7 @@ pub mod admin;
 pub mod api;
 pub mod app;
 pub mod auth;
+mod backup;
 pub mod bench;
 pub mod broker;
 mod cli;

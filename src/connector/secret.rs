@@ -8,8 +8,20 @@ use rand::TryRngCore;
 use super::{Error, record};
 use crate::broker::{Broker, BrokerError, Change, Effect, Expect, Kind, Record};
 
-const RECORD: &str = "secret";
+pub(crate) const RECORD: &str = "secret";
+/// The record's body during a restore. No release can read a secret from it, so none starts.
+pub(crate) const RESTORING: &[u8] = br#"{"format":1,"restoring":true}"#;
 const SECRET_BYTES: usize = 32;
+
+/// Fails if the secret's record marks an unfinished restore.
+pub(crate) fn check_restored(found: &Record) -> Result<(), Error> {
+    if found.body == RESTORING {
+        return Err(Error::Unavailable(
+            "a restore is in progress or was interrupted; wait for it or run landline restore again".into(),
+        ));
+    }
+    Ok(())
+}
 
 /// 32 random bytes, drawn once in the life of a store.
 #[derive(Clone, PartialEq, Eq)]
@@ -41,6 +53,7 @@ impl Secret {
     }
 
     fn read(found: &Record) -> Result<Self, Error> {
+        check_restored(found)?;
         let text: String = record::decode(found)?;
         let bytes = STANDARD.decode(text).ok().and_then(|bytes| bytes.try_into().ok());
         bytes.map(Self).ok_or_else(|| Error::Internal(format!("the cluster secret is not {SECRET_BYTES} bytes long")))

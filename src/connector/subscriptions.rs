@@ -31,7 +31,7 @@ pub struct SubscriptionView {
 }
 
 /// What the engine itself acts on.
-fn config(subscription: &Subscription) -> QueueConfig {
+pub(crate) fn config(subscription: &Subscription) -> QueueConfig {
     let policy = subscription.dead_letter_policy.as_ref();
     QueueConfig {
         queue: queue_ref(subscription),

@@ -9,6 +9,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "cli",
         &[
             "app",
+            "backup",
             "settings",
             "tls",
             "auth",
@@ -55,7 +56,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("settings", &["engine", "tls", "auth", "connector", "telemetry", "model"]),
     ("api", &["auth", "connector", "rules", "broker", "model"]),
     ("push", &["tls", "auth", "connector", "rules", "broker", "telemetry", "model"]),
-    ("admin", &["tls", "auth", "connector", "rules", "broker", "telemetry", "model"]),
+    ("backup", &["connector", "broker", "model"]),
+    ("admin", &["backup", "tls", "auth", "connector", "rules", "broker", "telemetry", "model"]),
     ("auth", &["tls", "connector", "rules", "broker", "model"]),
     ("connector", &["rules", "broker", "telemetry", "model"]),
     ("rules", &["model"]),

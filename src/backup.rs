@@ -1,0 +1,80 @@
+//! Backup and restore: one archive format and one procedure for every broker.
+
+pub(crate) mod archive;
+mod catalog;
+mod export;
+mod item;
+mod restore;
+mod target;
+
+use std::{fmt, io};
+
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::{
+    export::export,
+    restore::{Restored, rehearse, restore},
+};
+use crate::{
+    broker::{Broker, BrokerError, bulk::Bulk},
+    connector,
+};
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("not a Landline backup archive")]
+    NotAnArchive,
+    #[error("the archive is truncated after {0} bytes")]
+    Truncated(u64),
+    #[error("the archive is corrupt: {0}")]
+    Corrupt(String),
+    #[error("unsupported version: the archive has format {0}, and this release reads up to {max}; upgrade Landline", max = archive::FORMAT)]
+    Newer(u32),
+    #[error("the backup failed: {0}")]
+    Aborted(String),
+    #[error("{0}")]
+    Rejected(String),
+    #[error("{0}; the restore is incomplete, and nodes will not start on this broker until it is run again")]
+    Incomplete(Box<Error>),
+    #[error(transparent)]
+    Broker(#[from] BrokerError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl From<connector::Error> for Error {
+    fn from(error: connector::Error) -> Self {
+        Self::Rejected(error.internal().map_or_else(|| error.to_string(), str::to_owned))
+    }
+}
+
+/// What an archive contains. Stored at its end.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct Summary {
+    pub started_ms: u64,
+    pub topics: u64,
+    pub subscriptions: u64,
+    pub snapshots: u64,
+    pub schemas: u64,
+    /// A message counts once, however many subscriptions hold it.
+    pub messages: u64,
+}
+
+impl fmt::Display for Summary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let counts = [
+            (self.topics, "topic"),
+            (self.subscriptions, "subscription"),
+            (self.snapshots, "snapshot"),
+            (self.schemas, "schema"),
+            (self.messages, "message"),
+        ];
+        let counts = counts.map(|(count, noun)| format!("{count} {noun}{}", if count == 1 { "" } else { "s" }));
+        let started = prost_types::Timestamp { seconds: (self.started_ms / 1000).cast_signed(), nanos: 0 };
+        write!(f, "{} as of {started}", counts.join(", "))
+    }
+}
+
+fn bulk(broker: &dyn Broker) -> Result<&dyn Bulk, Error> {
+    broker.bulk().ok_or_else(|| Error::Rejected("this broker does not support backups".into()))
+}

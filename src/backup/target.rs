@@ -1,0 +1,206 @@
+//! The broker that is being restored: claiming it, removing an interrupted restore, and creating resources.
+//!
+//! During a restore a marker takes the place of the cluster secret, without which no release of Landline starts.
+
+use std::{collections::HashMap, time::Duration};
+
+use bytes::Bytes;
+use serde_json::json;
+
+use super::{
+    Error, bulk,
+    catalog::{Catalog, Group, KINDS, Records},
+    export::SYSTEM_RECORDS,
+};
+use crate::{
+    broker::{Broker, BrokerError, Change, Effect, Expect, Kind, Record, TopicConfig},
+    connector::{catalog::queue_ref, queue_config, record, secret},
+    model::{ExpirationPolicy, Subscription, limits::MIN_RETENTION_SECONDS},
+};
+
+/// Each node on a shared broker renews a record here, whose body is the time at which it expires.
+const HEARTBEATS: &str = "push-nodes/";
+const MAX_NODES: usize = 1000;
+const HEARTBEAT_POLL: Duration = Duration::from_millis(100);
+
+pub(super) struct Target<'b> {
+    pub broker: &'b dyn Broker,
+    /// The version of this restore's marker.
+    claim: u64,
+    secret: Option<Bytes>,
+}
+
+/// Fails if a node renews its heartbeat. The heartbeat of a killed node expires within seconds.
+async fn require_stopped_nodes(broker: &dyn Broker) -> Result<(), Error> {
+    let mut versions = HashMap::new();
+    loop {
+        let mut live = broker.list(Kind::System, HEARTBEATS, "", MAX_NODES).await?;
+        live.retain(|beat| serde_json::from_slice(&beat.body).is_ok_and(|until_ms: u64| until_ms > broker.now_ms()));
+        if live.is_empty() {
+            return Ok(());
+        }
+        if live.into_iter().any(|beat| *versions.entry(beat.name).or_insert(beat.version) != beat.version) {
+            return Err(Error::Rejected("a node is running on this broker; stop all nodes before a restore".into()));
+        }
+        tokio::time::sleep(HEARTBEAT_POLL).await;
+    }
+}
+
+async fn require_empty(broker: &dyn Broker) -> Result<(), Error> {
+    for kind in [Kind::Topic, Kind::Subscription, Kind::Snapshot, Kind::Schema] {
+        if let Some(Record { name, .. }) = broker.list(kind, "", "", 1).await?.pop() {
+            return Err(Error::Rejected(format!(
+                "the broker is not empty: it has {name}; restore into a new directory or database"
+            )));
+        }
+    }
+    Ok(())
+}
+
+impl<'b> Target<'b> {
+    /// Marks a broker that is empty or holds an interrupted restore.
+    pub async fn claim(broker: &'b dyn Broker) -> Result<Self, Error> {
+        let secret = broker.get(Kind::System, secret::RECORD).await?;
+        if secret.iter().all(|secret| secret::check_restored(secret).is_ok()) {
+            require_empty(broker).await?;
+            require_stopped_nodes(broker).await?;
+            // A node may have created something before it stopped.
+            require_empty(broker).await?;
+        }
+        let mut target = Self { broker, claim: 0, secret: None };
+        let (version, marker) = (secret.map(|secret| secret.version), Bytes::from_static(secret::RESTORING));
+        target.claim = target.change(Kind::System, secret::RECORD, version, Some(marker), Effect::None).await?;
+        Ok(target)
+    }
+
+    async fn change(
+        &self,
+        kind: Kind,
+        name: &str,
+        version: Option<u64>,
+        body: Option<Bytes>,
+        effect: Effect,
+    ) -> Result<u64, BrokerError> {
+        let expect = version.map_or(Expect::Absent, Expect::Version);
+        self.broker.change(Change { kind, name: name.to_owned(), expect, body, effect }).await
+    }
+
+    async fn create(&self, kind: Kind, record: &Record, effect: Effect) -> Result<Record, BrokerError> {
+        Ok(Record { version: self.change(kind, &record.name, None, Some(record.body.clone()), effect).await?, ..record.clone() })
+    }
+
+    async fn delete(&self, kind: Kind, record: &Record, effect: Effect) -> Result<(), BrokerError> {
+        self.change(kind, &record.name, Some(record.version), None, effect).await.map(drop)
+    }
+
+    /// Fails if another restore has taken over, or the broker has lost its data.
+    pub async fn check_claim(&self) -> Result<(), Error> {
+        match self.broker.get(Kind::System, secret::RECORD).await? {
+            Some(marker) if marker.version == self.claim => Ok(()),
+            Some(_) => Err(Error::Rejected("another restore has started on this broker".into())),
+            None => Err(Error::Rejected("the broker lost its data during the restore".into())),
+        }
+    }
+
+    /// Removes what an interrupted restore wrote, and the policies and keys that remain in an emptied broker.
+    pub async fn clear(&self) -> Result<(), Error> {
+        bulk(self.broker)?.recover().await?;
+        let mut catalog = Catalog::default();
+        for kind in KINDS.into_iter().chain([Kind::Schema, Kind::Policy, Kind::System]) {
+            let mut records = Records::new(self.broker, kind);
+            while let Some(record) = records.next().await? {
+                if KINDS.contains(&kind) {
+                    catalog.add(kind, record)?;
+                } else if kind != Kind::System || (SYSTEM_RECORDS.contains(&&*record.name) && record.name != secret::RECORD) {
+                    self.delete(kind, &record, Effect::None).await?;
+                }
+            }
+        }
+        self.check_claim().await?;
+        let mut deleted = Vec::new();
+        for Group { scope, topic, subscriptions, snapshots, .. } in catalog.0.into_values() {
+            for (snapshot, record) in snapshots {
+                let effect = Effect::DropSnapshot { snapshot: snapshot.incarnation, topic: scope.topic.clone() };
+                self.delete(Kind::Snapshot, &record, effect).await?;
+            }
+            for (subscription, record) in subscriptions {
+                self.delete(Kind::Subscription, &record, Effect::CloseQueue(queue_ref(&subscription))).await?;
+            }
+            if let Some((_, record)) = topic {
+                self.delete(Kind::Topic, &record, Effect::CloseTopic(scope.topic.clone())).await?;
+            }
+            deleted.push(scope);
+        }
+        Ok(bulk(self.broker)?.reclaim(&deleted).await?)
+    }
+
+    /// Writes a record that has no effect on messages.
+    pub async fn put(&mut self, kind: Kind, record: Record) -> Result<(), Error> {
+        if (kind, record.name.as_str()) == (Kind::System, secret::RECORD) {
+            self.secret = Some(record.body);
+        } else {
+            self.create(kind, &record, Effect::None).await?;
+        }
+        Ok(())
+    }
+
+    /// Creates a topic, even a deleted one, with its subscriptions and snapshots. Returns the topic's record.
+    pub async fn open(&self, group: &Group) -> Result<Record, Error> {
+        self.check_claim().await?;
+        let (retention_ms, body) = match &group.topic {
+            Some((topic, record)) => (topic.message_retention_ms, record.body.clone()),
+            None => (None, record::encode(&json!({"name": group.name, "incarnation": group.scope.topic.incarnation}))?),
+        };
+        let effect = Effect::OpenTopic(TopicConfig { topic: group.scope.topic.clone(), retention_ms });
+        let topic = self.create(Kind::Topic, &Record { name: group.name.to_string(), version: 0, body }, effect).await?;
+        if !group.snapshots.is_empty() {
+            self.create_snapshots(group).await?;
+        }
+        for (subscription, record) in &group.subscriptions {
+            let Record { name, version, body } =
+                self.create(Kind::Subscription, record, Effect::OpenQueue(queue_config(subscription))).await?;
+            if subscription.detached {
+                self.change(Kind::Subscription, &name, Some(version), Some(body), Effect::DetachQueue(queue_ref(subscription)))
+                    .await?;
+            }
+        }
+        Ok(topic)
+    }
+
+    /// Snapshots outlive their subscriptions, so they are taken of a temporary one.
+    async fn create_snapshots(&self, group: &Group) -> Result<(), Error> {
+        let incarnation = rand::random::<u64>().max(1);
+        let name = format!("projects/{}/subscriptions/restore-{incarnation:x}", group.name.project());
+        let body = record::encode(&json!({
+            "name": name,
+            "incarnation": incarnation,
+            "topic": group.name,
+            "topic_incarnation": group.scope.topic.incarnation,
+            "ack_deadline_seconds": 10,
+            "message_retention_ms": MIN_RETENTION_SECONDS * 1000,
+            "expiration_policy": ExpirationPolicy::Never,
+        }))?;
+        let temporary = Record { name, version: 0, body };
+        let config = queue_config(&record::decode::<Subscription>(&temporary)?);
+        let temporary = self.create(Kind::Subscription, &temporary, Effect::OpenQueue(config.clone())).await?;
+        for (snapshot, record) in &group.snapshots {
+            let effect = Effect::TakeSnapshot { snapshot: snapshot.incarnation, queue: config.queue.clone() };
+            self.create(Kind::Snapshot, record, effect).await?;
+        }
+        Ok(self.delete(Kind::Subscription, &temporary, Effect::CloseQueue(config.queue)).await?)
+    }
+
+    /// Deletes the topic again if it was deleted at the source.
+    pub async fn close(&self, group: &Group, topic: &Record) -> Result<(), BrokerError> {
+        if group.topic.is_some() {
+            Ok(())
+        } else {
+            self.delete(Kind::Topic, topic, Effect::CloseTopic(group.scope.topic.clone())).await
+        }
+    }
+
+    /// Replaces the marker with the secret, which lets nodes start.
+    pub async fn commit(&self) -> Result<(), BrokerError> {
+        self.change(Kind::System, secret::RECORD, Some(self.claim), self.secret.clone(), Effect::None).await.map(drop)
+    }
+}
