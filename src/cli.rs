@@ -3,6 +3,7 @@
 mod admin_client;
 pub mod apply;
 pub mod arguments;
+mod backup;
 pub mod bench;
 pub mod check_config;
 mod destination;
@@ -31,6 +32,12 @@ pub fn run() -> ExitCode {
     let arguments = Arguments::read();
     let command = match arguments.any_command() {
         AnyCommand::Released(command) => *command,
+        AnyCommand::Backup(options) => {
+            return exit_code(with_settings(&arguments, |loaded| backup::backup(&options, &loaded.settings)));
+        }
+        AnyCommand::Restore(options) => {
+            return exit_code(with_settings(&arguments, |loaded| backup::restore(&options, &loaded.settings)));
+        }
         AnyCommand::Verify(asked) => {
             return exit_code(with_settings(&arguments, |loaded| repair::verify(&asked, &loaded.settings)));
         }

@@ -3,6 +3,7 @@
 //! A handler states the access it needs by taking [`Viewer`] or [`Authorized`], and fails with [`ApiError`].
 
 mod access;
+mod backup;
 
 use std::sync::Arc;
 
@@ -25,6 +26,7 @@ const MAX_ERROR_BYTES: usize = 64 * 1024;
 /// The routes, relative to [`PREFIX`]. Each layer applies to the routes above it.
 pub(super) fn routes(admin: &Admin) -> Router<Arc<Admin>> {
     Router::new()
+        .merge(backup::routes())
         .fallback(|| async { ApiError::new(StatusCode::NOT_FOUND, "The admin API has no such route.") })
         .layer(from_fn_with_state(admin.console.clone(), access::authenticate))
         .layer(map_response(finish))

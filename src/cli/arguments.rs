@@ -6,6 +6,7 @@ use clap::{Parser, Subcommand};
 
 use super::{
     apply::Apply,
+    backup::{Backup, Restore},
     healthcheck::Healthcheck,
     import::Import,
     inspect::Inspect,
@@ -42,6 +43,10 @@ pub struct Arguments {
 pub(super) enum AnyCommand {
     #[command(flatten)]
     Released(Box<Command>),
+    /// Save all resources and messages to an archive, from BROKER_URL or through a running node
+    Backup(Backup),
+    /// Load an archive into the empty broker at BROKER_URL, which can be of any type
+    Restore(Restore),
     /// Check the embedded broker's data directory for corruption; exits with 2 if there is any
     Verify(Verify),
     /// Show what a corrupt data directory has lost, and with --yes make it start again

@@ -1,0 +1,28 @@
+//! Streams a backup archive.
+
+use std::sync::Arc;
+
+use axum::{Router, body::Body, response::IntoResponse, routing::get};
+use futures::StreamExt;
+use http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
+
+use super::Authorized;
+use crate::{admin::Admin, backup};
+
+pub(super) fn routes() -> Router<Arc<Admin>> {
+    Router::new().route("/backup", get(download))
+}
+
+async fn download(caller: Authorized) -> impl IntoResponse {
+    caller.audit("backup", "*", "started");
+    let archive = backup::export(caller.connector.broker().clone()).then(|chunk| async move {
+        if let Err(error) = &chunk {
+            tracing::error!(%error, "a backup failed");
+            // The error closes the connection. This lets the frame that explains it go out first.
+            tokio::task::yield_now().await;
+        }
+        chunk
+    });
+    let headers = [(CONTENT_TYPE, "application/octet-stream"), (CONTENT_DISPOSITION, "attachment; filename=landline.backup")];
+    (headers, Body::from_stream(archive))
+}

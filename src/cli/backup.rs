@@ -1,0 +1,207 @@
+//! `landline backup` and `landline restore`.
+
+mod output;
+
+use std::{
+    fs::File,
+    io::{self, IsTerminal, Read, Seek},
+    num::NonZeroUsize,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use bytes::Bytes;
+use clap::{ArgGroup, Args};
+use futures::{StreamExt, stream::BoxStream};
+use http::Method;
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use tokio::{
+    runtime::Runtime,
+    signal::unix::{SignalKind, signal},
+};
+use tokio_util::io::{StreamReader, SyncIoBridge};
+
+use self::output::Output;
+use super::admin_client::{AdminClient, AdminOptions};
+use crate::{
+    backup::{self, Error, Restored, Summary, archive::Reader},
+    broker::{Broker, BrokerError},
+    settings::Settings,
+};
+
+/// An online backup fails if the node sends nothing for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+
+type Chunks = BoxStream<'static, io::Result<Bytes>>;
+
+#[derive(Debug, Clone, Args)]
+#[command(group(ArgGroup::new("output").required(true).args(["out", "out_dir"])))]
+#[command(mut_arg("admin", |admin| admin.help("Back up through a node's admin endpoint, a URL or HOST:PORT, instead of BROKER_URL")))]
+pub(super) struct Backup {
+    /// The archive to write, or - for standard output
+    #[arg(long, short, value_name = "FILE")]
+    out: Option<PathBuf>,
+
+    /// Write landline-TIME.backup in this directory
+    #[arg(long, value_name = "DIRECTORY")]
+    out_dir: Option<PathBuf>,
+
+    /// After a successful backup, delete all but this many archives in --out-dir
+    #[arg(long, value_name = "COUNT", conflicts_with = "out")]
+    keep: Option<NonZeroUsize>,
+
+    #[command(flatten)]
+    admin: AdminOptions,
+}
+
+#[derive(Debug, Clone, Args)]
+pub(super) struct Restore {
+    /// The archive, or - for standard input
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+
+    /// Validate the archive and summarize it, without connecting to a broker
+    #[arg(long)]
+    dry_run: bool,
+}
+
+pub(super) fn backup(options: &Backup, settings: &Settings) -> Result<u8, super::Error> {
+    write(options, settings).map(|()| 0).map_err(|error| super::Error::File(format!("backup: {error}")))
+}
+
+pub(super) fn restore(options: &Restore, settings: &Settings) -> Result<u8, super::Error> {
+    let failed = |error| super::Error::File(format!("restore {}: {error}", options.file.display()));
+    let Restored { summary, expired } = read(options, settings).map_err(failed)?;
+    eprintln!("{} {summary}", if options.dry_run { "Would restore" } else { "Restored" });
+    if expired > 0 {
+        eprintln!(
+            "warning: {expired} unacknowledged messages are past their subscription's retention period and will not be delivered"
+        );
+    }
+    Ok(0)
+}
+
+fn runtime() -> io::Result<Runtime> {
+    tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()
+}
+
+/// Counts bytes. Hidden unless standard error is a terminal.
+fn progress(label: &'static str, length: Option<u64>) -> ProgressBar {
+    let (bar, template) = match length {
+        Some(length) => (ProgressBar::new(length), "{msg} {wide_bar} {bytes}/{total_bytes}, {eta} left"),
+        None => (ProgressBar::new_spinner(), "{msg} {spinner} {bytes}, {bytes_per_sec}"),
+    };
+    let style = ProgressStyle::with_template(template).unwrap_or_else(|_| bar.style());
+    bar.with_style(style).with_message(label).with_finish(ProgressFinish::AndClear)
+}
+
+async fn open(settings: &Settings) -> Result<Arc<dyn Broker>, BrokerError> {
+    let engine = settings.broker.engine();
+    if !engine.is_external() && engine.data_directory().is_none() {
+        return Err(BrokerError::Unavailable("BROKER_URL is memory:, which exists only inside a node".into()));
+    }
+    engine.open(&settings.engine_options()).await
+}
+
+fn write(options: &Backup, settings: &Settings) -> Result<(), Error> {
+    let (runtime, engine) = (runtime()?, settings.broker.engine());
+    let broker = if options.admin.is_explicit() {
+        None
+    } else {
+        if let Some(directory) =
+            engine.data_directory().filter(|directory| !directory.join("lock").exists() && !directory.join("checkpoint").exists())
+        {
+            return Err(Error::Rejected(format!(
+                "{} is not a data directory; set BROKER_URL or use --admin",
+                directory.display()
+            )));
+        }
+        Some(runtime.block_on(open(settings)).map_err(|error| match error {
+            BrokerError::Unavailable(text) if !engine.is_external() => {
+                Error::Rejected(format!("{text}; use --admin to back up a running node"))
+            }
+            error => error.into(),
+        })?)
+    };
+    let chunks = runtime.block_on(async {
+        let chunks = match &broker {
+            Some(broker) => backup::export(broker.clone()).boxed(),
+            None => download(&options.admin, settings).await.map_err(Error::Rejected)?,
+        };
+        Ok::<_, Error>(if options.out.as_deref() == Some(Path::new("-")) { chunks } else { interruptible(chunks)? })
+    })?;
+    let saved = save(options, SyncIoBridge::new_with_handle(StreamReader::new(chunks), runtime.handle().clone()));
+    if let Some(broker) = broker {
+        runtime.block_on(broker.close());
+    }
+    let (summary, path) = saved?;
+    eprintln!("Saved {summary} to {}", path.display());
+    Ok(options.keep.map_or(Ok(()), |keep| output::prune(&path, keep))?)
+}
+
+/// Verifies an archive while it is written.
+fn save(options: &Backup, archive: impl Read) -> Result<(Summary, PathBuf), Error> {
+    let mut output = match (&options.out_dir, &options.out) {
+        (Some(directory), _) => Output::dated(directory)?,
+        (None, Some(path)) if path != Path::new("-") => Output::file(path)?,
+        _ => Output::stdout()?,
+    };
+    let summary = Reader::new(output.tee(progress("Backing up", None).wrap_read(archive)))?.verify()?;
+    Ok((summary, output.finish()?))
+}
+
+async fn download(options: &AdminOptions, settings: &Settings) -> Result<Chunks, String> {
+    let client = AdminClient::new(options, settings)?;
+    let response = client.send(client.request(Method::GET, "/api/v1/backup")).await?;
+    let chunks = futures::stream::unfold((client, response), |(client, mut response)| async move {
+        let chunk = match tokio::time::timeout(IDLE_TIMEOUT, response.chunk()).await {
+            Ok(chunk) => chunk.transpose()?.map_err(|error| client.failure(&error)),
+            Err(error) => Err(client.failure(&error)),
+        };
+        Some((chunk.map_err(io::Error::other), (client, response)))
+    });
+    Ok(chunks.boxed())
+}
+
+/// Turns SIGINT and SIGTERM into an error, so that the partial file is deleted.
+fn interruptible(chunks: Chunks) -> io::Result<Chunks> {
+    let (mut signals, mut chunks) = ([signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?], chunks.fuse());
+    let chunks = futures::stream::poll_fn(move |context| {
+        if signals.iter_mut().any(|signal| signal.poll_recv(context).is_ready()) {
+            return Some(Err(io::Error::other("interrupted"))).into();
+        }
+        chunks.poll_next_unpin(context)
+    });
+    Ok(chunks.boxed())
+}
+
+fn read(options: &Restore, settings: &Settings) -> Result<Restored, Error> {
+    let (input, length): (Box<dyn Read + Send>, _) = if options.file == Path::new("-") {
+        if io::stdin().is_terminal() {
+            return Err(Error::Rejected("standard input is a terminal; name a file or use a pipe".into()));
+        }
+        (Box::new(io::stdin()), None)
+    } else {
+        let mut file = File::open(&options.file)?;
+        let length = Some(file.metadata()?).filter(|metadata| metadata.is_file()).map(|metadata| metadata.len());
+        if length.is_some() && !options.dry_run {
+            Reader::new(progress("Verifying", length).wrap_read(&file))?.verify()?;
+            file.rewind()?;
+        }
+        (Box::new(file), length)
+    };
+    let bar = progress(if options.dry_run { "Verifying" } else { "Restoring" }, length);
+    let archive = Reader::new(bar.wrap_read(input))?;
+    let restored = runtime()?.block_on(async {
+        if options.dry_run {
+            return backup::rehearse(archive, SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64).await;
+        }
+        let broker = open(settings).await?;
+        let restored = backup::restore(archive, broker.as_ref()).await;
+        broker.close().await;
+        restored
+    });
+    bar.finish_and_clear();
+    restored
+}
