@@ -7,6 +7,7 @@ mod fixture;
 mod access;
 mod aging;
 mod applying;
+mod backup;
 mod console;
 mod corruption;
 mod crash;

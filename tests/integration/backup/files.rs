@@ -1,0 +1,113 @@
+//! Invalid archives, and the files that a backup writes.
+
+use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command, time::SystemTime};
+
+use super::{fails, format_1, succeeds};
+use crate::fixture::node::binary;
+
+const HEADER_BYTES: usize = 20;
+
+fn landline(directory: &Path, arguments: &[&str]) -> Command {
+    let mut command = Command::new(binary());
+    command.args(arguments).env("CONNECTORS_GCP_BROKER_URL", "embedded:data").current_dir(directory);
+    command
+}
+
+#[track_caller]
+fn assert_rejected(archive: &[u8], reason: &str) {
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("archive"), archive).unwrap();
+    fails(&mut landline(directory.path(), &["restore", "archive"]), reason);
+    assert!(!directory.path().join("data").exists(), "the target was opened");
+}
+
+/// Where each frame begins.
+fn frames(archive: &[u8]) -> Vec<usize> {
+    let next = |at: &usize| at + 16 + u32::from_le_bytes(archive[at + 4..at + 8].try_into().unwrap()) as usize;
+    std::iter::successors(Some(HEADER_BYTES), |at| Some(next(at)).filter(|next| *next < archive.len())).collect()
+}
+
+fn names(directory: &Path) -> Vec<String> {
+    let mut names: Vec<_> =
+        directory.read_dir().unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+    names.sort();
+    names
+}
+
+#[test]
+fn a_truncated_archive_is_rejected_before_the_target_is_opened() {
+    let archive = fs::read(format_1()).unwrap();
+    for length in frames(&archive).into_iter().chain([0, 5, 15, 25, 50, archive.len() - 1]) {
+        assert_rejected(&archive[..length], &format!("truncated after {length} bytes"));
+    }
+}
+
+#[test]
+fn a_flipped_bit_is_found_in_every_field() {
+    let archive = fs::read(format_1()).unwrap();
+    for at in (0..36).chain((36..archive.len()).rev().step_by(293)) {
+        let mut flipped = archive.clone();
+        flipped[at] ^= 1 << (at % 8);
+        assert_rejected(&flipped, if at < 12 { "not a Landline backup archive" } else { "checksum mismatch" });
+    }
+}
+
+#[test]
+fn frames_cannot_be_dropped_repeated_or_appended() {
+    let archive = fs::read(format_1()).unwrap();
+    let frames = frames(&archive);
+    assert_rejected(&[&archive[..frames[3]], &archive[frames[4]..]].concat(), "checksum mismatch");
+    assert_rejected(&[&archive[..frames[4]], &archive[frames[3]..]].concat(), "checksum mismatch");
+    assert_rejected(&archive.repeat(2), "data follows its end");
+}
+
+#[test]
+fn a_newer_format_and_an_oversized_frame_are_rejected() {
+    let mut archive = fs::read(format_1()).unwrap();
+    let frame = [1, 0, 0, 0, 255, 255, 255, 255];
+    let checksum = crc32c::crc32c_append(crc32c::crc32c(&archive[..16]), &frame).to_le_bytes();
+    assert_rejected(&[&archive[..HEADER_BYTES], &frame, &checksum].concat(), "the limit is 67108864");
+
+    archive[12] = 2;
+    let checksum = crc32c::crc32c(&archive[..16]).to_le_bytes();
+    archive[16..HEADER_BYTES].copy_from_slice(&checksum);
+    assert_rejected(&archive, "unsupported version: the archive has format 2");
+}
+
+#[test]
+fn a_dry_run_summarizes_the_archive_and_writes_nothing() {
+    let directory = tempfile::tempdir().unwrap();
+    let report = succeeds(landline(directory.path(), &["restore", "--dry-run"]).arg(format_1()));
+    assert!(
+        report.starts_with("Would restore 5 topics, 9 subscriptions, 2 snapshots, 1 schema, 37 messages as of 20"),
+        "{report}"
+    );
+    assert!(names(directory.path()).is_empty());
+}
+
+#[test]
+fn dated_archives_are_private_and_pruned_only_after_a_successful_backup() {
+    let directory = tempfile::tempdir().unwrap();
+    let (root, backups) = (directory.path(), directory.path().join("backups"));
+    let old =
+        [".landline-partial-x", "landline-20200101T000000Z.backup", "landline-20200102T000000Z.backup", "landline-mine.backup"];
+    fs::create_dir(&backups).unwrap();
+    for name in old {
+        fs::File::create(backups.join(name)).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+    }
+    let mut backup = landline(root, &["backup", "--out-dir", "backups", "--keep", "2"]);
+    fails(&mut backup, "data is not a data directory");
+
+    fs::create_dir(root.join("data")).unwrap();
+    fs::write(root.join("data/lock"), "").unwrap();
+    fails(&mut backup, "the broker has no Landline data");
+    assert_eq!(names(&backups), old[1..]);
+
+    succeeds(landline(root, &["restore"]).arg(format_1()));
+    fails(&mut landline(root, &["backup", "--out", "missing/archive"]), "missing/archive");
+    succeeds(&mut backup);
+    let [previous, new, other] = &names(&backups)[..] else { panic!("{:?}", names(&backups)) };
+    assert_eq!([previous, other], [old[2], old[3]]);
+    assert_eq!(fs::metadata(backups.join(new)).unwrap().permissions().mode() & 0o777, 0o600);
+    succeeds(landline(root, &["restore", "--dry-run"]).arg(backups.join(new)));
+}
