@@ -43,7 +43,7 @@ use crate::{
         workers::Workers,
     },
     settings::Settings,
-    tls::{Acceptor, TlsError},
+    tls::TlsError,
 };
 
 /// Why the program failed.
@@ -126,10 +126,8 @@ async fn run(mut settings: Settings) -> Result<(), Error> {
     let mut signals = Signals::new().map_err(Error::System)?;
     // First, so that a busy port is noticed before anything is touched. Nothing is answered yet.
     let listeners = listen::open(&settings)?;
-    let tls = settings.tls.is_set().then(|| Acceptor::open(&settings.tls)).transpose()?;
-    let security = Security::open(&settings)?;
+    let files::Parts { tls, admin_tls, security, console, exporting } = files::open(&settings)?;
     let admin_listener = listen::open_admin(&settings)?;
-    let exporting = Exporting::open(&settings).map_err(Error::Telemetry)?;
     settings.connector.tracer = exporting.tracer().cloned();
     let readiness = Readiness::default();
     let port = listeners.first().and_then(|listener| listener.local_addr().ok()).map_or(settings.port, |address| address.port());
@@ -138,8 +136,7 @@ async fn run(mut settings: Settings) -> Result<(), Error> {
     let traced = exporting.tracer().is_some();
     let dispatch = Dispatch::new(early, security.authenticator.clone(), requests.clone(), &settings.cors_origins, traced)
         .map_err(|e| Error::Descriptors(e.to_string()))?;
-    let admin = Admin::new(readiness.probe(), requests, security::console(&settings)?);
-    let admin_tls = settings.admin_tls.is_set().then(|| Acceptor::open_http1(&settings.admin_tls)).transpose()?;
+    let admin = Admin::new(readiness.probe(), requests, console);
     for acceptor in tls.iter().chain(&admin_tls) {
         tokio::spawn(acceptor.clone().follow());
     }

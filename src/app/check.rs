@@ -8,15 +8,12 @@ use tower::Service;
 
 use super::{
     Error, files, preload,
-    security::{self, Security},
     start::{self, Core},
 };
 use crate::{
     connector::Connector,
     resources::Caller,
     settings::{BrokerUrl, Settings},
-    telemetry::Outlet,
-    tls::Acceptor,
 };
 
 /// Reads every file that `serve` would, and reports the first error in the same words. Opens no port and no broker.
@@ -24,14 +21,9 @@ pub(crate) fn files(settings: &Settings) -> Result<(), Error> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)?;
     let checked = runtime.block_on(async {
         settings.broker.engine().check_url().map_err(Error::BrokerUrl)?;
-        for files in [&settings.tls, &settings.admin_tls].into_iter().filter(|files| files.is_set()) {
-            Acceptor::open(files)?;
-        }
         preload::validate(settings, &empty_node(settings).await?.connector).await?;
-        // Last, with no await after them, so that the background tasks that they spawn never run.
-        Security::open(settings)?;
-        security::console(settings)?;
-        Outlet::new(&settings.telemetry, Default::default()).map(drop).map_err(Error::Telemetry)
+        // Last, with no await after it, so that the background tasks that it spawns never run.
+        files::open(settings).map(drop)
     });
     runtime.shutdown_background();
     checked.map_err(|error| files::blame(settings, error))

@@ -1,10 +1,40 @@
-//! Files that settings name and that can't be used: told by the setting.
+//! Reads the files that settings name, and reports an unusable one by its setting.
 
-use super::Error;
-use crate::settings::{
-    Settings,
-    keys::{ENVIRONMENT_PREFIX, files},
+use std::sync::Arc;
+
+use super::{
+    Error,
+    exporting::Exporting,
+    security::{self, Security},
 };
+use crate::{
+    admin::Console,
+    settings::{
+        Settings,
+        keys::{ENVIRONMENT_PREFIX, files},
+    },
+    tls::Acceptor,
+};
+
+/// The parts of a node that are built from files before the broker is opened.
+pub struct Parts {
+    pub tls: Option<Acceptor>,
+    pub admin_tls: Option<Acceptor>,
+    pub security: Security,
+    pub console: Arc<Console>,
+    pub exporting: Exporting,
+}
+
+/// Spawns tasks that reload some of the files, so it needs a runtime.
+pub fn open(settings: &Settings) -> Result<Parts, Error> {
+    Ok(Parts {
+        tls: settings.tls.is_set().then(|| Acceptor::open(&settings.tls)).transpose()?,
+        admin_tls: settings.admin_tls.is_set().then(|| Acceptor::open_http1(&settings.admin_tls)).transpose()?,
+        security: Security::open(settings)?,
+        console: security::console(settings)?,
+        exporting: Exporting::open(settings).map_err(Error::Telemetry)?,
+    })
+}
 
 /// The same error with the setting it comes from, where it tells of a file that one names.
 pub fn blame(settings: &Settings, error: Error) -> Error {
