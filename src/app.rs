@@ -226,7 +226,7 @@ impl Front<'_> {
             }
         }
         if let Some(core) = core {
-            preload::restore_after_data_loss(settings, &core.connector).await;
+            preload::restore_after_data_loss(settings, &core.connector, core.preload_marker.clone()).await;
         }
         std::future::pending().await
     }

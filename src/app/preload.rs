@@ -50,12 +50,11 @@ pub(super) fn caller(
 
 /// Creates the resources again whenever an external broker has lost all its data. Resources that were deleted through the API
 /// stay deleted. Returns at once if there is nothing to watch.
-pub async fn restore_after_data_loss(settings: &Settings, connector: &Arc<Connector>) {
-    let is_empty = settings.preload.topics.is_empty() && settings.preload_file.as_os_str().is_empty();
-    if is_empty || !settings.broker.engine().is_external() {
+pub async fn restore_after_data_loss(settings: &Settings, connector: &Arc<Connector>, mut known: Option<Bytes>) {
+    if !is_watched(settings) {
         return;
     }
-    let (mut known, mut reported) = (None, String::new());
+    let mut reported = String::new();
     loop {
         match restore(settings, connector, known.as_ref()).await {
             Ok(marker) => known = Some(marker),
@@ -73,13 +72,28 @@ pub async fn restore_after_data_loss(settings: &Settings, connector: &Arc<Connec
 
 /// Creates the resources if the marker is missing or has changed, and returns the current marker.
 async fn restore(settings: &Settings, connector: &Arc<Connector>, known: Option<&Bytes>) -> Result<Bytes, Error> {
-    let kind = broker::Kind::System;
-    let found = connector.broker().get(kind, MARKER).await?.map(|record| record.body);
-    if found.is_none() || known.is_some_and(|known| Some(known) != found.as_ref()) {
+    let marker = marker(connector).await?;
+    if known != Some(&marker) {
         create(settings, connector).await?;
     }
-    if let Some(marker) = found {
-        return Ok(marker);
+    Ok(marker)
+}
+
+fn is_watched(settings: &Settings) -> bool {
+    let is_empty = settings.preload.topics.is_empty() && settings.preload_file.as_os_str().is_empty();
+    !is_empty && settings.broker.engine().is_external()
+}
+
+/// Call before [`create`], so that any later data loss changes the marker. Without a marker, the watcher creates the resources.
+pub async fn initial_marker(settings: &Settings, connector: &Connector) -> Option<Bytes> {
+    if is_watched(settings) { marker(connector).await.ok() } else { None }
+}
+
+/// Reads the marker, or writes a new one.
+async fn marker(connector: &Connector) -> Result<Bytes, Error> {
+    let kind = broker::Kind::System;
+    if let Some(record) = connector.broker().get(kind, MARKER).await? {
+        return Ok(record.body);
     }
     let marker = record::encode(&rand::random::<u64>()).map_err(|error| Error::Preload(MARKER.into(), error.to_string()))?;
     let change = Change { kind, name: MARKER.into(), expect: Expect::Absent, body: Some(marker.clone()), effect: Effect::None };

@@ -20,6 +20,8 @@ pub struct Core {
     pub broker: Arc<dyn Broker>,
     pub connector: Arc<Connector>,
     pub push: Pushing,
+    /// Identifies the broker's data at the time of preloading.
+    pub preload_marker: Option<bytes::Bytes>,
 }
 
 /// Opens everything once. `port` is the one that the server listens on.
@@ -34,13 +36,14 @@ pub async fn open(settings: &Settings, port: u16) -> Result<Core, Error> {
     let node_id = node::id(&settings.connector.node_id, engine.data_directory()).map_err(Error::NodeId)?;
     let connector = Connector::open(broker.clone(), Options { node_id, ..settings.connector.clone() }).await;
     let connector = connector.map_err(|error| Error::Broker(broker_error(error)))?;
+    let preload_marker = preload::initial_marker(settings, &connector).await;
     match preload::create(settings, &connector).await {
         // The node must start, or consumers could not free space.
         Err(error @ Error::Broker(BrokerError::Full(_))) => tracing::warn!(%error, "some preloaded resources were not created"),
         created => created?,
     }
     let push = Pushing::start(settings, &connector, port)?;
-    Ok(Core { broker, connector, push })
+    Ok(Core { broker, connector, push, preload_marker })
 }
 
 /// The services that need the broker.
