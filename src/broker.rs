@@ -33,6 +33,7 @@ pub(crate) mod outbox;
 mod postgres;
 mod queue;
 pub mod redis;
+pub(crate) mod streams;
 
 // ---------------------------------------------------------------------------------------------------------------- errors
 
@@ -624,6 +625,12 @@ pub trait Broker: Send + Sync + 'static {
 
     /// The durability in effect, as last observed; `None` if the engine does not report it. Does not block.
     fn guarantee(&self) -> Option<Guarantee> {
+        None
+    }
+
+    /// The plain stream of the topic or subscription `project/id`, if the store has streams. Internal to this crate.
+    #[doc(hidden)]
+    fn native_stream(&self, _direction: streams::Direction, _channel: &str) -> Option<Box<dyn streams::NativeStream>> {
         None
     }
 

@@ -56,6 +56,7 @@ mod replicas;
 mod settle;
 mod slots;
 mod snapshot;
+mod streams;
 #[cfg(test)]
 pub mod tests;
 mod watch;
@@ -72,6 +73,7 @@ use self::{address::Address, connection::Shards, engine::Engine};
 use super::{
     Append, Appended, Broker, BrokerError, Capabilities, Change, DeadLetter, DeadlineChange, Event, Filter, Kind, LeaseRequest,
     LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, QueueRef, QueueStats, Record, Route, SeekTarget, Session, TopicRef,
+    streams::{Direction, NativeStream},
 };
 
 pub use durability::Durability;
@@ -247,6 +249,10 @@ impl Broker for Redis {
 
     fn guarantee(&self) -> Option<super::Guarantee> {
         self.engine.shards.guarantee()
+    }
+
+    fn native_stream(&self, direction: Direction, channel: &str) -> Option<Box<dyn NativeStream>> {
+        Some(Box::new(streams::RedisStream::new(self.engine.clone(), direction, channel)))
     }
 
     fn is_shared(&self) -> bool {

@@ -3,6 +3,7 @@
 //! A call on a broken connection waits briefly for the next attempt and then fails. Requests are not retried after a lost
 //! response, because only the caller knows how to do that safely.
 
+mod blocking;
 mod cluster;
 mod dial;
 mod functions;
@@ -25,11 +26,12 @@ use redis::{Value, aio::PubSub};
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
-use self::{functions::send, link::Link};
 pub use self::{
+    blocking::Dedicated,
     replication::Mark,
     request::{Failure, Request},
 };
+use self::{functions::send, link::Link};
 use super::{
     address::{Address, Arrangement, Endpoint},
     durability::{Durability, Status},

@@ -20,6 +20,7 @@ const PARTS: &[&str] = &[
     include_str!("lua/seek.lua"),
     include_str!("lua/manage.lua"),
     include_str!("lua/records.lua"),
+    include_str!("lua/streams.lua"),
     include_str!("lua/peek.lua"),
     include_str!("lua/compact.lua"),
     include_str!("lua/bulk.lua"),

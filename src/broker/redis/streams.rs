@@ -1,0 +1,123 @@
+//! Plain Redis streams for applications. Their names have no hash tag, so in a Cluster each has a slot of its own.
+
+use std::{sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use redis::{Cmd, FromRedisValue, Value, cmd, from_redis_value};
+
+use super::{
+    connection::{Dedicated, Request},
+    engine::Engine,
+    library::function_over,
+    slots::slot_of,
+};
+use crate::{
+    broker::{
+        BrokerError,
+        streams::{Direction, Entry, Fields, NativeStream},
+    },
+    model::limits::MAX_REQUEST_BYTES,
+};
+
+/// After this long, another node takes over from one that has failed.
+const LOCK_TTL_MS: u64 = 10_000;
+const BLOCK_MS: u64 = 2000;
+/// Used while a blocking read is not possible.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Lua can pass only a few thousand arguments to the `XADD` that rejects an entry.
+const MAX_FIELDS: usize = 1000;
+
+pub struct RedisStream {
+    engine: Arc<Engine>,
+    direction: Direction,
+    key: String,
+    lock: String,
+    rejects: String,
+    owner: u64,
+    blocking: Dedicated,
+}
+
+/// A private key in the slot of a stream.
+fn lock_key(stream: &str) -> String {
+    format!("gcp.lock.{{{stream}}}")
+}
+
+fn decode<T: FromRedisValue>(value: Value) -> Result<T, BrokerError> {
+    from_redis_value(value).map_err(|_| BrokerError::Damaged("unexpected response to a stream command".into()))
+}
+
+impl RedisStream {
+    pub fn new(engine: Arc<Engine>, direction: Direction, channel: &str) -> Self {
+        let key = match direction {
+            Direction::Inbound => format!("gcp.in.{channel}"),
+            Direction::Outbound => format!("gcp.sub.{channel}"),
+        };
+        let (lock, rejects) = (lock_key(&key), format!("gcp.rejects.{channel}"));
+        Self { engine, direction, key, lock, rejects, owner: rand::random(), blocking: Dedicated::default() }
+    }
+
+    async fn call(&self, stream: &str, command: Cmd) -> Result<Value, BrokerError> {
+        Ok(self.engine.shards.call(slot_of(stream), &Request::One(command)).await?.pop().unwrap_or(Value::Nil))
+    }
+
+    /// Waits for the replicas, because the caller next deletes its own copy, possibly on another shard.
+    async fn add(&self, stream: &str, needs_lock: bool, entries: &[Fields]) -> Result<bool, BrokerError> {
+        let (slot, lock) = (slot_of(stream), lock_key(stream));
+        let keys = [stream, lock.as_str()];
+        let mut call = function_over("landline_stream_append", if needs_lock { &keys[..] } else { &keys[..1] });
+        call.arg(self.owner);
+        for fields in entries {
+            call.arg(fields.len()).arg(fields);
+        }
+        let mark = self.engine.shards.mark_publish(slot, &lock).await?;
+        let added = decode(self.call(stream, call).await?)?;
+        self.engine.barrier(slot, &lock, mark).await?;
+        Ok(added)
+    }
+}
+
+#[async_trait]
+impl NativeStream for RedisStream {
+    async fn lock(&self) -> Result<Option<u64>, BrokerError> {
+        let mut call = function_over("landline_stream_lock", &[&self.key, &self.lock]);
+        call.arg(self.owner).arg(LOCK_TTL_MS).arg(self.direction == Direction::Outbound);
+        decode(self.call(&self.key, call).await?)
+    }
+
+    async fn unlock(&self) -> Result<(), BrokerError> {
+        let mut call = function_over("landline_stream_unlock", &[&self.key, &self.lock]);
+        call.arg(self.owner);
+        self.call(&self.key, call).await.map(drop)
+    }
+
+    async fn append(&self, entries: &[Fields]) -> Result<bool, BrokerError> {
+        self.add(&self.key, true, entries).await
+    }
+
+    async fn read(&self, max_entries: usize, max_bytes: usize) -> Result<Vec<Entry>, BrokerError> {
+        let mut call = function_over("landline_stream_read", &[&self.key]);
+        call.arg(max_entries).arg(max_bytes).arg(MAX_FIELDS).arg(MAX_REQUEST_BYTES);
+        let rows: Vec<Value> = decode(self.call(&self.key, call).await?)?;
+        rows.into_iter().map(|row| decode(row).map(|(id, fields)| Entry { id, fields })).collect()
+    }
+
+    async fn wait(&mut self) {
+        let mut read = cmd("XREAD");
+        read.arg("COUNT").arg(1).arg("BLOCK").arg(BLOCK_MS).arg("STREAMS").arg(&self.key).arg(0);
+        if let Err(error) = self.engine.shards.block(slot_of(&self.key), &mut self.blocking, read).await {
+            tracing::debug!(%error, "cannot block on the stream; polling instead");
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn reject(&self, entries: &[Fields]) -> Result<(), BrokerError> {
+        self.add(&self.rejects, false, entries).await.map(drop)
+    }
+
+    async fn remove(&self, ids: &[String]) -> Result<(), BrokerError> {
+        // By ID rather than by range: after a failover, new entries can have lower IDs than those that were read.
+        let mut delete = cmd("XDEL");
+        delete.arg(&self.key).arg(ids);
+        self.call(&self.key, delete).await.map(drop)
+    }
+}
