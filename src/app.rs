@@ -204,6 +204,7 @@ impl Front<'_> {
         #[cfg(feature = "push")]
         self.dispatch.publish(core.push.issuer.clone());
         self.dispatch.open(services);
+        core.connector.start_bridge();
         tokio::spawn(durability::log_changes(Arc::downgrade(&core.broker)));
         self.readiness.open(core.broker.clone());
         self.admin.open(core.connector.clone());

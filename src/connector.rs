@@ -12,6 +12,7 @@ use crate::{
 };
 
 pub mod ack_id;
+mod bridge;
 pub mod catalog;
 mod channel;
 pub mod dead_letter;
@@ -81,6 +82,10 @@ pub struct Options {
     pub exactly_once_scope: Scope,
     /// Redelivering an ordered message also redelivers the acknowledged later messages of its key (`ORDERED_REDELIVERY=all`).
     pub redeliver_acked_successors: bool,
+    /// Connects labelled topics and subscriptions to plain Redis streams.
+    pub redis_streams: bool,
+    /// Delivery to a Redis stream pauses at this many entries.
+    pub redis_streams_max_length: u64,
     /// Names this node in ack ids.
     pub node_id: String,
     /// Records spans; none where nothing is traced.
@@ -116,6 +121,8 @@ impl Default for Options {
             nack_bypasses_backoff: false,
             exactly_once_scope: Scope::Cluster,
             redeliver_acked_successors: false,
+            redis_streams: false,
+            redis_streams_max_length: 10_000,
             node_id: String::new(),
             tracer: None,
         }

@@ -219,6 +219,10 @@ impl Settings {
                 self.broker.to_string()
             )));
         }
+        if self.connector.redis_streams && !matches!(self.broker.engine(), engine::Engine::Redis(_)) {
+            wrong
+                .push(Wrong(format!("REDIS_STREAMS=true: requires a Redis or Valkey broker, but BROKER_URL is {}", self.broker)));
+        }
         let tls = &self.tls;
         if tls.is_set() == tls.key.as_os_str().is_empty() {
             wrong.push(Wrong("TLS_CERT_FILE and TLS_KEY_FILE: must be given together".into()));

@@ -6,7 +6,7 @@ use super::{
     collect::{SubscriptionRow, TopicRow},
     exposition::Kind,
 };
-use crate::connector::meters::{Delivery, PushAnswer, StreamState, SubscriptionMeter};
+use crate::connector::meters::{Delivery, PushAnswer, RedisStreamMeter, StreamState, SubscriptionMeter};
 
 /// One metric of topics or subscriptions.
 pub struct Family<R> {
@@ -32,6 +32,10 @@ pub enum Values {
 
 fn counted(counter: &AtomicU64) -> Values {
     Values::One(counter.load(Relaxed) as f64)
+}
+
+fn bridged(meter: &RedisStreamMeter, which: fn(&RedisStreamMeter) -> &AtomicU64) -> Values {
+    if meter.used.load(Relaxed) { counted(which(meter)) } else { Values::None }
 }
 
 fn sent(meter: &SubscriptionMeter, which: fn((u64, u64)) -> u64) -> Values {
@@ -91,6 +95,23 @@ pub static TOPICS: &[Family<TopicRow>] = &[
             Values::Each(classes.map(|(class, counter)| (class, counter.load(Relaxed) as f64)).to_vec())
         },
     ),
+    topic("landline_topic_redis_stream_published_total", "", "", "Entries published from the Redis stream", |row| {
+        bridged(&row.meter.redis_stream, |meter| &meter.transferred)
+    }),
+    topic("landline_topic_redis_stream_rejected_total", "", "", "Entries moved to the rejects stream", |row| {
+        bridged(&row.meter.redis_stream, |meter| &meter.rejected)
+    }),
+    topic("landline_topic_redis_stream_errors_total", "", "", "Failed attempts to publish from the Redis stream", |row| {
+        bridged(&row.meter.redis_stream, |meter| &meter.errors)
+    }),
+    Family {
+        name: "landline_topic_redis_stream_length",
+        kind: Kind::Gauge,
+        label: "",
+        google: "",
+        about: "Entries waiting in the Redis stream; 0 on standby nodes",
+        values: |row| bridged(&row.meter.redis_stream, |meter| &meter.length),
+    },
 ];
 
 /// Metrics of subscriptions, labelled with `project_id` and `subscription_id`.
@@ -191,6 +212,21 @@ pub static SUBSCRIPTIONS: &[Family<SubscriptionRow>] = &[
         "",
         "Messages that could not be forwarded and went back to the subscription",
         |row| counted(&row.meter.dead_letters_returned),
+    ),
+    counter("landline_subscription_redis_stream_appended_total", "", "", "Messages appended to the Redis stream", |row| {
+        bridged(&row.meter.redis_stream, |meter| &meter.transferred)
+    }),
+    counter("landline_subscription_redis_stream_errors_total", "", "", "Failed attempts to deliver to the Redis stream", |row| {
+        bridged(&row.meter.redis_stream, |meter| &meter.errors)
+    }),
+    gauge("landline_subscription_redis_stream_length", "", "Entries in the Redis stream; 0 on standby nodes", |row| {
+        bridged(&row.meter.redis_stream, |meter| &meter.length)
+    }),
+    gauge(
+        "landline_subscription_redis_stream_paused",
+        "",
+        "1 while the Redis stream is at its length limit; 0 on standby nodes",
+        |row| bridged(&row.meter.redis_stream, |meter| &meter.paused),
     ),
     counter("landline_subscription_pull_requests_total", "", "subscription/pull_request_count", "Pull requests", |row| {
         counted(&row.meter.pulls)

@@ -7,7 +7,7 @@ use std::{
     collections::HashMap,
     sync::{
         Arc,
-        atomic::{AtomicI64, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
     },
 };
 
@@ -115,6 +115,7 @@ pub struct SubscriptionMeter {
     /// Ack ids whose lease was over or that were none, where that is told.
     pub refused: AtomicU64,
     pub pulls: AtomicU64,
+    pub redis_stream: Arc<RedisStreamMeter>,
     pub stream_responses: AtomicU64,
     pub dead_lettered: AtomicU64,
     /// Dead letters that could not be forwarded and went back.
@@ -195,6 +196,7 @@ pub struct TopicMeter {
     pub invalid_requests: AtomicU64,
     /// Failed because of the server or the broker.
     pub failed_requests: AtomicU64,
+    pub redis_stream: Arc<RedisStreamMeter>,
 }
 
 impl TopicMeter {
@@ -206,6 +208,18 @@ impl TopicMeter {
             _ => add(&self.invalid_requests, 1),
         }
     }
+}
+
+/// Counters and gauges of the Redis stream of a topic or subscription. The gauges are 0 on standby nodes.
+#[derive(Debug, Default)]
+pub struct RedisStreamMeter {
+    /// Other resources have no samples.
+    pub(crate) used: AtomicBool,
+    pub(crate) transferred: AtomicU64,
+    pub(crate) rejected: AtomicU64,
+    pub(crate) errors: AtomicU64,
+    pub(crate) length: AtomicU64,
+    pub(crate) paused: AtomicU64,
 }
 
 /// Meters of one kind, by `project/id`.

@@ -86,12 +86,12 @@ impl Drop for Receipt {
 ///
 /// # Errors
 /// [`Error::Detached`] or [`Error::NotPullable`].
-pub(super) fn check_pullable(entry: &SubscriptionEntry) -> Result<(), Error> {
+pub(super) fn check_pullable(connector: &Connector, entry: &SubscriptionEntry) -> Result<(), Error> {
     let subscription = &entry.subscription;
     if subscription.detached {
         return Err(Error::Detached(subscription.name.id().to_owned()));
     }
-    if !subscription.push_config.endpoint.is_empty() {
+    if !subscription.push_config.endpoint.is_empty() || connector.is_bridged(subscription) {
         return Err(Error::NotPullable);
     }
     Ok(())
@@ -117,14 +117,14 @@ impl Connector {
     /// [`Error::NotFound`], [`Error::Detached`] or [`Error::NotPullable`].
     pub(super) async fn pullable(&self, name: &SubscriptionName) -> Result<Arc<SubscriptionEntry>, Error> {
         let entry = self.subscription(name).await?;
-        let Err(refusal) = check_pullable(&entry) else { return Ok(entry) };
+        let Err(refusal) = check_pullable(self, &entry) else { return Ok(entry) };
         let record = self.broker.get(Kind::Subscription, name.as_str()).await?;
         if record.is_some_and(|record| record.version == entry.version) {
             return Err(refusal);
         }
         self.forget_subscription(name);
         let entry = self.subscription(name).await?;
-        check_pullable(&entry).map(|()| entry)
+        check_pullable(self, &entry).map(|()| entry)
     }
 
     /// Leases up to `max_messages` messages (at most 1000 and 10 MB), waiting for the first of them for up to `wait`. The

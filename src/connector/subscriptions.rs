@@ -63,6 +63,7 @@ impl Connector {
             self.set_field(&mut subscription, field, &draft).await?;
         }
         check_combination(&subscription)?;
+        self.check_bridge(&subscription)?;
         subscription.topic_incarnation = self.read_topic(&topic).await?.0.incarnation;
         self.check_dead_letter_topic(&subscription).await?;
         let change = Change {
@@ -203,6 +204,7 @@ impl Connector {
                 self.set_field(&mut next, field, &merged).await?;
             }
             check_combination(&next)?;
+            self.check_bridge(&next)?;
             if next.push_config != push_before
                 && let Err(denied) = authorize(&next.push_config)
             {
@@ -251,6 +253,7 @@ impl Connector {
             let (mut next, version) = self.read_subscription(name).await?;
             next.push_config = push_config.clone();
             check_combination(&next)?;
+            self.check_bridge(&next)?;
             if self.write(&next, version).await? {
                 return Ok(());
             }

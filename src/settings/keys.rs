@@ -161,6 +161,20 @@ pub static KEYS: &[Key] = &[
         get: |s| s.durability.to_string(),
     },
     Key {
+        name: "REDIS_STREAMS",
+        range: "true or false",
+        about: "Connect topics and subscriptions labelled `redis-stream=true` to plain Redis streams, which IAM does not protect.",
+        set: |s, v| store(&mut s.connector.redis_streams, flag(v)),
+        get: |s| s.connector.redis_streams.to_string(),
+    },
+    Key {
+        name: "REDIS_STREAMS_MAX_LENGTH",
+        range: "1..4294967295",
+        about: "Number of entries at which delivery to a subscription's Redis stream pauses.",
+        set: |s, v| store(&mut s.connector.redis_streams_max_length, integer(v, 1..=MOST)),
+        get: |s| s.connector.redis_streams_max_length.to_string(),
+    },
+    Key {
         name: "TLS_CERT_FILE",
         range: "the path of a PEM file, or empty",
         about: "Server certificate chain. When set, the API port accepts only TLS. TLS files are reloaded automatically.",

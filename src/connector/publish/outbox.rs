@@ -57,7 +57,7 @@ pub(crate) async fn run(connector: Weak<Connector>, outbox: Arc<dyn Outbox>) {
 }
 
 /// The reason to store with a rejected row. An error that a retry may resolve is passed on.
-fn reason(error: Error) -> Result<String, Error> {
+pub(crate) fn reason(error: Error) -> Result<String, Error> {
     match error {
         Error::Contended | Error::Closing => Err(error),
         _ if error.internal().is_some() => Err(error),

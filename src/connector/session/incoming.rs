@@ -148,7 +148,7 @@ impl Incoming {
             // Deleted and created again: another subscription, although of the same name.
             return Err(Error::not_found(name));
         }
-        check_pullable(&entry)?;
+        check_pullable(&self.connector, &entry)?;
         if entry.is_retired() {
             tokio::time::sleep(CHANGING_PAUSE).await;
         }
