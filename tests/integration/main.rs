@@ -41,6 +41,7 @@ mod publishing;
 mod pushing;
 mod reclaiming;
 mod redelivery;
+mod redis_streams;
 mod resources;
 mod rest_wire;
 mod scaling;
