@@ -26,6 +26,7 @@ pub(crate) mod bulk;
 mod capabilities;
 #[cfg(test)]
 pub mod conformance;
+pub(crate) mod controls;
 pub mod embedded;
 pub(crate) mod engine;
 mod fair_share;
@@ -625,6 +626,12 @@ pub trait Broker: Send + Sync + 'static {
 
     /// The durability in effect, as last observed; `None` if the engine does not report it. Does not block.
     fn guarantee(&self) -> Option<Guarantee> {
+        None
+    }
+
+    /// The controls that the emulator needs, if the engine has them. Internal to this crate.
+    #[doc(hidden)]
+    fn controls(&self) -> Option<&dyn controls::Controls> {
         None
     }
 

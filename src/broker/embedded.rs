@@ -11,6 +11,7 @@ mod checkpoint;
 mod checkpoint_file;
 mod clock;
 mod compaction;
+mod controls;
 mod headroom;
 mod index;
 mod limits;
@@ -27,7 +28,7 @@ mod unwanted;
 
 use std::{
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
@@ -49,6 +50,7 @@ use super::{
     Append, Appended, Attached, Broker, BrokerError, Change, DeadLetter, DeadlineChange, Effect, Event, Expect, Filter, Kind,
     LeaseRequest, LeaseToken, Leased, Measure, MeasureValue, Outcome, Peek, PeekRequest, Peeked, QueueRef, QueueStats, Record,
     Route, SeekTarget, Session, TopicRef,
+    controls::{Controls, DuplicateFilter},
     queue::{
         self, Budget, Effects, Need, Picked, Seen,
         bits::{self, BLOCK},
@@ -77,7 +79,8 @@ pub struct Embedded {
 struct Shared {
     state: Mutex<State>,
     log: Arc<Log>,
-    clock: Clock,
+    clock: controls::OffsetClock,
+    duplicates: OnceLock<DuplicateFilter>,
     events: broadcast::Sender<Event>,
     timer: Timer,
     maintenance: futures::lock::Mutex<maintenance::Maintenance>,
@@ -460,6 +463,11 @@ impl Broker for Embedded {
     }
 
     async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
+        let remaining = match self.shared.duplicates.get() {
+            Some(filter) => self.lose_acks(filter, queue, tokens).await?,
+            None => None,
+        };
+        let (count, tokens) = (tokens.len(), remaining.as_deref().unwrap_or(tokens));
         let sequences: Vec<u64> = tokens.iter().map(|token| token.sequence).collect();
         let (outcomes, position) = self.shared.on_queue(queue, Need::Settle(&sequences), |q, log, now_ms, fx| {
             let (mut removed, mut settled) = (Vec::new(), Vec::new());
@@ -478,7 +486,7 @@ impl Broker for Embedded {
             (outcomes, vec![(op, true)])
         })?;
         self.shared.log.durable(position).await?;
-        Ok(outcomes)
+        Ok(if remaining.is_some() { vec![Outcome::Done; count] } else { outcomes })
     }
 
     async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
@@ -611,6 +619,10 @@ impl Broker for Embedded {
             message,
         };
         Ok(Peek { messages: messages.map(peeked).collect(), next })
+    }
+
+    fn controls(&self) -> Option<&dyn Controls> {
+        Some(self)
     }
 
     fn guarantee(&self) -> Option<super::Guarantee> {

@@ -13,6 +13,7 @@ use tokio::sync::broadcast;
 
 use super::{
     Clock, Durability, EVENT_BUFFER, Embedded, Shared, checkpoint,
+    controls::OffsetClock,
     log::{self, Log, LogError, LogOptions, Volume},
     maintenance::{self, Maintenance},
     op::Op,
@@ -102,7 +103,8 @@ impl Embedded {
         let shared = Arc::new(Shared {
             state: Mutex::new(state),
             log,
-            clock,
+            clock: OffsetClock::new(clock),
+            duplicates: Default::default(),
             events,
             timer: Timer::default(),
             maintenance: Maintenance::new(volume, directory, from.unwrap_or(0)).into(),

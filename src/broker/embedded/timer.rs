@@ -11,7 +11,7 @@ use std::{
 
 use parking_lot::{Condvar, Mutex};
 
-use super::{Clock, Shared};
+use super::{Shared, controls::OffsetClock};
 use crate::broker::Event;
 
 /// The longest sleep; also how soon a clock that was set by hand is looked at.
@@ -62,13 +62,13 @@ impl Timer {
     }
 
     /// Sleeps until the armed time. True when it slept as long as it was to, false when it was woken; none at the end.
-    fn wait(&self, clock: &Clock) -> Option<bool> {
+    fn wait(&self, clock: &OffsetClock) -> Option<bool> {
         let mut guard = self.lock.lock();
         if self.stopped() {
             return None;
         }
         let mut slept = true;
-        let longest = if matches!(clock, Clock::Manual(_)) { LONGEST_MANUAL } else { LONGEST };
+        let longest = if clock.is_steady() { LONGEST } else { LONGEST_MANUAL };
         let left = self.armed_ms.load(Ordering::Acquire).saturating_sub(clock.now_ms());
         if left > 0 {
             slept = self.changed.wait_for(&mut guard, Duration::from_millis(left).min(longest)).timed_out();
