@@ -121,7 +121,10 @@ fn document(settings: &Settings) -> Result<Document, Error> {
     for (topic, subscriptions) in &settings.preload.topics {
         document.push(Kind::Topic, topic.as_str(), "PRELOAD", Map::new());
         for subscription in subscriptions {
-            let fields = Map::from_iter([("topic".to_owned(), json!(topic.as_str()))]);
+            let mut fields = Map::from_iter([("topic".to_owned(), json!(topic.as_str()))]);
+            let options = settings.preload.options.get(subscription.as_str()).cloned().unwrap_or_default();
+            fields.extend(options.ack_deadline_seconds.map(|seconds| ("ackDeadlineSeconds".to_owned(), json!(seconds))));
+            fields.extend(options.push_endpoint.map(|url| ("pushConfig".to_owned(), json!({ "pushEndpoint": url }))));
             document.push(Kind::Subscription, subscription.as_str(), "PRELOAD", fields);
         }
     }
