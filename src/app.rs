@@ -2,6 +2,7 @@
 
 pub(crate) mod check;
 mod durability;
+mod emulator;
 mod exporting;
 mod files;
 pub mod floor;
@@ -127,7 +128,14 @@ async fn run(mut settings: Settings) -> Result<(), Error> {
     // First, so that a busy port is noticed before anything is touched. Nothing is answered yet.
     let listeners = listen::open(&settings)?;
     let files::Parts { tls, admin_tls, security, console, exporting } = files::open(&settings)?;
-    let admin_listener = listen::open_admin(&settings)?;
+    let admin_listener = match listen::open_admin(&settings) {
+        // Google's emulator needs only one port, so a conflict on the second must not stop its replacement.
+        Err(error) if settings.connector.emulator => {
+            tracing::warn!(%error, "the console is not available");
+            None
+        }
+        opened => opened?,
+    };
     settings.connector.tracer = exporting.tracer().cloned();
     let readiness = Readiness::default();
     let port = listeners.first().and_then(|listener| listener.local_addr().ok()).map_or(settings.port, |address| address.port());
@@ -153,9 +161,16 @@ async fn run(mut settings: Settings) -> Result<(), Error> {
         },
         _ = signals.next() => return Ok(()),
     };
-    let front = Front { security: &security, dispatch: &dispatch, readiness: &readiness, admin: &admin, exporting: &exporting };
+    let front = Front {
+        security: &security,
+        dispatch: &dispatch,
+        readiness: &readiness,
+        admin: &admin,
+        exporting: &exporting,
+        shutdown: CancellationToken::new(),
+    };
     if let Some(core) = &core {
-        front.open(core)?;
+        front.open(&settings, core)?;
     }
 
     let drain = CancellationToken::new();
@@ -167,6 +182,7 @@ async fn run(mut settings: Settings) -> Result<(), Error> {
 
     let signal = tokio::select! {
         signal = signals.next() => signal,
+        () = front.shutdown.cancelled() => "POST /shutdown",
         error = front.open_later(&settings, port, &mut core) => return Err(error),
     };
     tracing::info!(signal, seconds = settings.drain_seconds, "draining");
@@ -195,12 +211,19 @@ struct Front<'r> {
     readiness: &'r Readiness,
     admin: &'r Arc<Admin>,
     exporting: &'r Exporting,
+    /// Cancelled by the emulator's `POST /shutdown`.
+    shutdown: CancellationToken,
 }
 
 impl Front<'_> {
     /// Serves everything from now on.
-    fn open(&self, core: &Core) -> Result<(), Error> {
-        let services = start::services(&core.connector, &self.security.start(&core.connector)?);
+    fn open(&self, settings: &Settings, core: &Core) -> Result<(), Error> {
+        let gate = self.security.start(&core.connector)?;
+        let services = if settings.connector.emulator {
+            emulator::services(settings, &core.connector, &gate, self.shutdown.clone())
+        } else {
+            start::services(&core.connector, &gate, None)
+        };
         #[cfg(feature = "push")]
         self.dispatch.publish(core.push.issuer.clone());
         self.dispatch.open(services);
@@ -217,7 +240,7 @@ impl Front<'_> {
         if core.is_none() {
             match start::open_patiently(settings, port).await {
                 Ok(opened) => {
-                    if let Err(error) = self.open(&opened) {
+                    if let Err(error) = self.open(settings, &opened) {
                         return error;
                     }
                     tracing::info!(node = opened.connector.options().node_id, "the broker is ready");
@@ -226,6 +249,7 @@ impl Front<'_> {
                 Err(error) => return error,
             }
         }
+        announce_ready(settings, port);
         if let Some(core) = core {
             preload::restore_after_data_loss(settings, &core.connector, core.preload_marker.clone()).await;
         }
@@ -335,6 +359,16 @@ fn announce(settings: &Settings, addresses: &[SocketAddr], admin: Option<SocketA
         "landline started"
     );
     Ok(())
+}
+
+/// Test tools wait for this line of Google's emulator, so the emulator writes it at every log level.
+fn announce_ready(settings: &Settings, port: u16) {
+    let line = format!("Server started, listening on {port}");
+    if settings.connector.emulator {
+        let _ = io::stderr().write_all(format!("[pubsub] INFO: {line}\n").as_bytes());
+    } else {
+        tracing::info!("{line}");
+    }
 }
 
 /// Buffers are made as large as a request says it is, and only what arrives is to take memory. The allocator asks for huge

@@ -7,6 +7,7 @@ mod backup;
 pub mod bench;
 pub mod check_config;
 mod destination;
+mod emulator;
 pub mod healthcheck;
 pub mod import;
 pub mod inspect;
@@ -37,6 +38,12 @@ pub fn run() -> ExitCode {
         }
         AnyCommand::Restore(options) => {
             return exit_code(with_settings(&arguments, |loaded| backup::restore(&options, &loaded.settings)));
+        }
+        AnyCommand::Emulator(flags) => {
+            return exit_code(arguments.load_emulator_settings(&flags).map(|settings| {
+                app::logs::start(&settings);
+                app::serve(settings).map(|()| 0)
+            }));
         }
         AnyCommand::Verify(asked) => {
             return exit_code(with_settings(&arguments, |loaded| repair::verify(&asked, &loaded.settings)));

@@ -18,6 +18,7 @@ mod channel;
 pub mod dead_letter;
 pub(crate) mod decode;
 pub mod draft;
+mod emulation;
 pub mod error;
 mod janitor;
 mod listing;
@@ -86,6 +87,8 @@ pub struct Options {
     pub redis_streams: bool,
     /// Delivery to a Redis stream pauses at this many entries.
     pub redis_streams_max_length: u64,
+    /// Runs as `landline emulator`: with relaxed validation and unauthenticated control routes.
+    pub emulator: bool,
     /// Names this node in ack ids.
     pub node_id: String,
     /// Records spans; none where nothing is traced.
@@ -123,6 +126,7 @@ impl Default for Options {
             redeliver_acked_successors: false,
             redis_streams: false,
             redis_streams_max_length: 10_000,
+            emulator: false,
             node_id: String::new(),
             tracer: None,
         }
@@ -134,6 +138,7 @@ pub struct Connector {
     broker: Arc<dyn Broker>,
     options: Options,
     secret: Secret,
+    clock_moved: tokio::sync::watch::Sender<()>,
     catalog: Arc<catalog::Catalog>,
     delivery: channel::Delivery,
     #[cfg(feature = "transforms")]
@@ -159,6 +164,7 @@ impl Connector {
             broker,
             options,
             secret,
+            clock_moved: Default::default(),
             catalog,
             delivery,
             #[cfg(feature = "transforms")]

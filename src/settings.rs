@@ -3,6 +3,7 @@
 //! Every key is described once, in [`keys::KEYS`]: that table drives reading, `landline check-config` and the table of
 //! the manual. A wrong or unknown key is an error; all of them are reported together.
 
+pub(crate) mod emulator;
 pub mod keys;
 mod preload;
 mod source;

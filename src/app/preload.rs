@@ -44,7 +44,7 @@ pub(super) fn caller(
 ) -> Result<Caller<impl Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + use<>>, Error> {
     // Whoever writes the settings may do everything.
     let gate = Gate::new(Guard::off(connector.clone()).map_err(Error::Auth)?);
-    let rest = dispatch::within(start::services(connector, &gate)).map_err(|e| Error::Descriptors(e.to_string()))?;
+    let rest = dispatch::within(start::services(connector, &gate, None)).map_err(|e| Error::Descriptors(e.to_string()))?;
     Ok(Caller::within(rest))
 }
 

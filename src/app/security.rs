@@ -59,6 +59,9 @@ impl Security {
 /// # Errors
 /// What is wrong with the file.
 pub fn console(settings: &Settings) -> Result<Arc<Console>, Error> {
+    if settings.connector.emulator {
+        return Ok(Arc::new(Console::unrestricted(settings.admin_hosts.clone())));
+    }
     let options = ConsoleOptions { password_file: settings.admin_password_file.clone(), hosts: settings.admin_hosts.clone() };
     let console = Arc::new(Console::open(&options).map_err(Error::Console)?);
     if !options.password_file.as_os_str().is_empty() {

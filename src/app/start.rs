@@ -2,7 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{Error, node, preload, pushing::Pushing};
+use super::{
+    Error,
+    emulator::{faults::Faults, inject::Injector},
+    node, preload,
+    pushing::Pushing,
+};
 use crate::{
     api::grpc::{self, Gate},
     broker::{Broker, BrokerError},
@@ -46,17 +51,27 @@ pub async fn open(settings: &Settings, port: u16) -> Result<Core, Error> {
     Ok(Core { broker, connector, push, preload_marker })
 }
 
-/// The services that need the broker.
-pub fn services(connector: &Arc<Connector>, gate: &Gate) -> Services {
-    let services = Services::default()
-        .with(grpc::publisher(connector.clone(), gate.clone()))
-        .with(grpc::subscriber(connector.clone(), gate.clone()))
-        .with(grpc::iam(connector.clone(), gate.clone()))
-        .with(grpc::scaler(connector.clone(), gate.clone()));
+/// The services that need the broker. Only the emulator has fault rules.
+pub fn services(connector: &Arc<Connector>, gate: &Gate, faults: Option<&Arc<Faults>>) -> Services {
+    let mut services = Services::default();
+    // Each service has its own type.
+    macro_rules! add {
+        ($build:path) => {
+            let service = $build(connector.clone(), gate.clone());
+            services = match faults {
+                Some(faults) => services.with(Injector { service, faults: faults.clone() }),
+                None => services.with(service),
+            };
+        };
+    }
+    add!(grpc::publisher);
+    add!(grpc::subscriber);
+    add!(grpc::iam);
+    add!(grpc::scaler);
     #[cfg(feature = "schemas")]
-    let services = services.with(grpc::schemas(connector.clone(), gate.clone()));
+    add!(grpc::schemas);
     #[cfg(feature = "transforms")]
-    let services = services.with(grpc::transforms(connector.clone(), gate.clone()));
+    add!(grpc::transforms);
     services
 }
 

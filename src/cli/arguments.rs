@@ -7,6 +7,7 @@ use clap::{Parser, Subcommand};
 use super::{
     apply::Apply,
     backup::{Backup, Restore},
+    emulator::Emulator,
     healthcheck::Healthcheck,
     import::Import,
     inspect::Inspect,
@@ -47,6 +48,8 @@ pub(super) enum AnyCommand {
     Backup(Backup),
     /// Load an archive into the empty broker at BROKER_URL, which can be of any type
     Restore(Restore),
+    /// Run a replacement for Google's Pub/Sub emulator, without authentication
+    Emulator(Emulator),
     /// Check the embedded broker's data directory for corruption; exits with 2 if there is any
     Verify(Verify),
     /// Show what a corrupt data directory has lost, and with --yes make it start again
@@ -101,6 +104,10 @@ impl Arguments {
 
     pub(super) fn any_command(&self) -> AnyCommand {
         self.command.clone().unwrap_or_else(|| AnyCommand::Released(Box::new(Command::Serve)))
+    }
+
+    pub(super) fn load_emulator_settings(&self, flags: &Emulator) -> Result<settings::Settings, Vec<Wrong>> {
+        settings::emulator::load(self.config.as_deref(), environment().collect(), &[self.set.clone(), flags.overrides()].concat())
     }
 
     /// Reads the settings from every source.

@@ -18,11 +18,7 @@ use tokio::{sync::oneshot, time::Instant};
 
 use self::{incoming::Incoming, outgoing::Outgoing, shared::Shared};
 use super::{Connector, Error, pull::Delivered};
-use crate::{
-    model::SubscriptionName,
-    rules::{flow_control::Limits, lease},
-    telemetry,
-};
+use crate::{model::SubscriptionName, rules::flow_control::Limits, telemetry};
 
 /// Streams end after their time give or take this part of it, so that they don't all come back at once.
 const CLOSE_JITTER: f64 = 0.1;
@@ -105,7 +101,7 @@ impl Connector {
         opening: Opening,
         requests: impl Stream<Item = Result<StreamRequest, Error>> + Send + 'static,
     ) -> Result<impl Stream<Item = Result<StreamResponse, Error>> + Send + 'static, Error> {
-        let deadline_ms = lease::stream_deadline_ms(opening.stream_ack_deadline_seconds)?;
+        let deadline_ms = self.options.stream_deadline_ms(opening.stream_ack_deadline_seconds)?;
         let entry = self.pullable(&opening.subscription).await?;
         if self.delivery.draining.is_cancelled() {
             return Err(Error::Closing);

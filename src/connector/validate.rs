@@ -13,7 +13,7 @@ use crate::{
         limits::{
             DEFAULT_EXPIRATION_SECONDS, DEFAULT_MIN_BACKOFF_SECONDS, DEFAULT_RETENTION_SECONDS, MAX_ACK_DEADLINE_SECONDS,
             MAX_BACKOFF_SECONDS, MAX_DELIVERY_ATTEMPTS, MAX_LABEL_CHARS, MAX_LABELS, MAX_RETENTION_SECONDS, MAX_SNAPSHOT_SECONDS,
-            MIN_ACK_DEADLINE_SECONDS, MIN_DELIVERY_ATTEMPTS, MIN_EXPIRATION_SECONDS, MIN_RETENTION_SECONDS,
+            MIN_DELIVERY_ATTEMPTS, MIN_EXPIRATION_SECONDS, MIN_RETENTION_SECONDS,
         },
         resource::Labels,
         text::clipped,
@@ -119,7 +119,7 @@ pub fn subscription_retention_ms(given: Option<Span>) -> Result<u64, Error> {
 
 /// The ack deadline of a subscription, 10 to 600 s; 0 means the default.
 pub fn ack_deadline_seconds(given: i32, options: &Options) -> Result<u32, Error> {
-    let (low, high) = (MIN_ACK_DEADLINE_SECONDS, MAX_ACK_DEADLINE_SECONDS);
+    let (low, high) = (options.min_ack_deadline_seconds(), MAX_ACK_DEADLINE_SECONDS);
     match u32::try_from(given) {
         Ok(0) => Ok(options.default_ack_deadline_seconds),
         Ok(seconds) if (low..=high).contains(&seconds) => Ok(seconds),

@@ -102,7 +102,7 @@ impl Issuer {
         let Some(wanted) = &config.oidc_token else { return Ok(None) };
         let audience = if wanted.audience.is_empty() { &config.endpoint } else { &wanted.audience };
         let email = &wanted.service_account_email;
-        let now_ms = self.connector.broker().now_ms();
+        let now_ms = self.connector.real_time_ms();
         let key = (email.clone(), audience.clone());
         if let Some(token) = self.tokens.lock().get(&key)
             && now_ms < token.until_ms

@@ -94,7 +94,7 @@ impl Keys {
     async fn load(&self) -> Result<KeySet, Error> {
         let broker = self.connector.broker();
         for _ in 0..TRIES {
-            let now_ms = broker.now_ms();
+            let now_ms = self.connector.real_time_ms();
             let (stored, expect) = match broker.get(Kind::System, RECORD).await? {
                 Some(found) => (record::decode::<Vec<Stored>>(&found)?, Expect::Version(found.version)),
                 None => (Vec::new(), Expect::Absent),

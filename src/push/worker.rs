@@ -171,6 +171,7 @@ pub async fn run(connector: Arc<Connector>, outside: Arc<Outside>, entry: Arc<Su
 
 impl Worker {
     async fn push(&mut self, stop: &CancellationToken) {
+        let mut clock = self.connector.clock_moves();
         while !matches!(self.leasing, Leasing::Stopped) {
             // Read before `lease` does, so that a pause that ends in between still wakes the loop.
             let paused = self.not_before > Instant::now();
@@ -186,6 +187,7 @@ impl Worker {
                 }
                 Some(event) = self.work.next() => self.handle(event),
                 () = tokio::time::sleep_until(self.not_before), if paused => {}
+                Ok(()) = clock.changed(), if self.connector.options().emulator => self.not_before = Instant::now(),
                 Some(()) = OptionFuture::from(waiting.as_deref().map(Session::woken)) => self.lease_again(),
             }
         }

@@ -27,9 +27,14 @@ pub fn extension_ms(seconds: i32, floor: u32) -> Result<u64, DeadlineError> {
 /// # Errors
 /// [`DeadlineError`].
 pub fn stream_deadline_ms(seconds: i32) -> Result<u64, DeadlineError> {
+    bounded_deadline_ms(seconds, MIN_ACK_DEADLINE_SECONDS)
+}
+
+/// The same with another minimum.
+pub(crate) fn bounded_deadline_ms(seconds: i32, low: u32) -> Result<u64, DeadlineError> {
     match u32::try_from(seconds) {
-        Ok(value) if (MIN_ACK_DEADLINE_SECONDS..=MAX_ACK_DEADLINE_SECONDS).contains(&value) => Ok(u64::from(value) * 1000),
-        _ => Err(DeadlineError { passed: seconds, low: MIN_ACK_DEADLINE_SECONDS }),
+        Ok(value) if (low..=MAX_ACK_DEADLINE_SECONDS).contains(&value) => Ok(u64::from(value) * 1000),
+        _ => Err(DeadlineError { passed: seconds, low }),
     }
 }
 

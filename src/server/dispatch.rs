@@ -55,6 +55,7 @@ where
 #[derive(Default)]
 pub struct Services {
     services: Vec<(&'static str, Box<dyn Serve>)>,
+    routes: Option<axum::Router>,
 }
 
 impl Services {
@@ -67,6 +68,11 @@ impl Services {
     {
         self.services.push((S::NAME, Box::new(service)));
         self
+    }
+
+    /// Adds plain HTTP routes outside the REST API.
+    pub fn with_routes(self, routes: axum::Router) -> Self {
+        Self { routes: Some(routes), ..self }
     }
 
     fn find(&self, name: &str) -> Option<&dyn Serve> {
@@ -303,6 +309,13 @@ fn issuer_page(issuer: Option<Arc<crate::push::Issuer>>, path: String) -> Answer
 
 impl Dispatch {
     fn forward(&self, grpc: bool, request: Request<Body>) -> Answer {
+        if !grpc
+            && let Some(routes) = self.grpc.shared.late.get().and_then(|late| late.routes.as_ref())
+            && !(request.uri().path() == "/" || request.uri().path().starts_with("/v1"))
+        {
+            let response = routes.clone().call(request);
+            return Box::pin(async move { response.await.map(|response| response.map(Body::new)) });
+        }
         if grpc { self.grpc.clone().call(request) } else { self.rest.clone().call(request) }
     }
 

@@ -26,6 +26,18 @@ impl Preload {
         Self::read(text, false)
     }
 
+    /// Reads the same text as emulator images do, with their `PUBSUB_PUSHENDPOINT_ID` variables.
+    pub(super) fn for_emulator(self, environment: &[(String, String)]) -> Self {
+        let mut preload = Self::read(&self.text, true).unwrap_or(self);
+        for name in preload.topics.iter().flat_map(|(_, subscriptions)| subscriptions) {
+            let variable = format!("PUBSUB_PUSHENDPOINT_{}", name.id());
+            if let Some((_, url)) = environment.iter().find(|(given, _)| *given == variable) {
+                preload.options.entry(name.to_string()).or_default().push_endpoint = Some(url.clone());
+            }
+        }
+        preload
+    }
+
     /// IDs may contain `+` and `~`, so `billing+app` is ambiguous. `prefer_options` reads it as a push subscription.
     fn read(text: &str, prefer_options: bool) -> Option<Self> {
         let mut preload = Self { text: text.to_owned(), ..Self::default() };

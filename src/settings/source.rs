@@ -31,7 +31,7 @@ pub struct Given {
 
 /// Variables `PUBSUB_PROJECT1`, `PUBSUB_PROJECT2`, ... are read as further items of `PRELOAD`: compose files in use
 /// name the topics of an emulator this way.
-const PRELOAD_ALIAS: &str = "PUBSUB_PROJECT";
+pub(super) const PRELOAD_ALIAS: &str = "PUBSUB_PROJECT";
 
 /// Values of the environment's variables with the prefix.
 pub(super) fn environment(variables: impl IntoIterator<Item = (String, String)>, given: &mut Vec<Given>) {

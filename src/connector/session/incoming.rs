@@ -16,7 +16,6 @@ use super::{Confirmation, StreamRequest, shared::Shared};
 use crate::{
     broker::Outcome,
     connector::{Connector, Error, SubscriptionEntry, channel::Channel, pull::check_pullable, settle::undecided},
-    rules::lease,
 };
 
 /// Requests settled after the server decided to end a stream: what a client sent before it could know. More than a
@@ -170,7 +169,7 @@ impl Incoming {
     /// Carries out one request: first the acknowledgements, so that an id in both lists is acknowledged.
     async fn settle(&self, request: StreamRequest, first: bool) -> Result<(), Error> {
         if request.stream_ack_deadline_seconds != 0 {
-            self.shared.set_deadline_ms(lease::stream_deadline_ms(request.stream_ack_deadline_seconds)?);
+            self.shared.set_deadline_ms(self.connector.options.stream_deadline_ms(request.stream_ack_deadline_seconds)?);
         }
         let is_ping = request.is_ping() && !first;
         let StreamRequest { ack_ids, modify_deadline_ack_ids: ids, modify_deadline_seconds: seconds, .. } = request;

@@ -191,6 +191,11 @@ fn set_dead_letter(draft: &mut SubscriptionDraft, change: impl FnOnce(&mut DeadL
 pub fn set(sub: &mut Subscription, field: Field, draft: &SubscriptionDraft, options: &Options) -> Result<(), Error> {
     match field {
         Field::Push => sub.push_config = validate::push_config(&draft.push_config)?,
+        Field::Exports if options.emulator => {
+            for field in &draft.exports {
+                tracing::warn!(subscription = %sub.name, "{field} is ignored: nothing is exported");
+            }
+        }
         Field::Exports => validate::unsupported::exports(&draft.exports)?,
         Field::AckDeadline => sub.ack_deadline_seconds = validate::ack_deadline_seconds(draft.ack_deadline_seconds, options)?,
         Field::RetainAcked => sub.retain_acked_messages = draft.retain_acked_messages,

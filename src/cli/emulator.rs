@@ -1,0 +1,55 @@
+//! `landline emulator`: translates the flags of Google's emulator into settings.
+
+use std::net::ToSocketAddrs;
+
+use clap::Args;
+
+/// Arguments of `landline emulator`.
+#[derive(Debug, Clone, Args)]
+#[command(args_override_self = true)]
+pub(super) struct Emulator {
+    /// Address to listen on; either part may be omitted [default: localhost:8085]
+    #[arg(long, value_name = "HOST:PORT", value_parser = host_port, conflicts_with_all = ["host", "port"])]
+    host_port: Option<(Option<String>, Option<u16>)>,
+
+    /// Host name or IP address to listen on
+    #[arg(long, value_parser = resolve)]
+    host: Option<String>,
+
+    /// Port to listen on; 0 picks a free port
+    #[arg(long)]
+    port: Option<u16>,
+
+    /// Accepted for compatibility; every project ID works
+    #[arg(long = "project", value_name = "PROJECT")]
+    _project: Option<String>,
+
+    /// Keep resources and messages in this directory instead of in memory
+    #[arg(long, value_name = "DIRECTORY", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    data_dir: Option<String>,
+}
+
+impl Emulator {
+    /// The flags in the form of `--set`.
+    pub(super) fn overrides(&self) -> Vec<String> {
+        let (host, port) = self.host_port.clone().unwrap_or_else(|| (self.host.clone(), self.port));
+        let broker = self.data_dir.as_ref().map(|path| format!("BROKER_URL=embedded:{path}"));
+        [host.map(|host| format!("BIND={host}")), port.map(|port| format!("PORT={port}")), broker].into_iter().flatten().collect()
+    }
+}
+
+fn host_port(text: &str) -> Result<(Option<String>, Option<u16>), String> {
+    let (host, port) = text.rsplit_once(':').filter(|_| !text.ends_with(']')).unwrap_or((text, ""));
+    let port = (!port.is_empty()).then(|| port.parse()).transpose().map_err(|_| format!("{port:?} is not a port number"))?;
+    Ok(((!host.is_empty()).then(|| resolve(host)).transpose()?, port))
+}
+
+/// Returns a value for `BIND`. Compose files often pass the name of the service.
+fn resolve(host: &str) -> Result<String, String> {
+    if host.eq_ignore_ascii_case("localhost") {
+        return Ok(host.to_owned());
+    }
+    let addresses = (host.trim_matches(['[', ']']), 0).to_socket_addrs();
+    let addresses = addresses.map_err(|error| format!("cannot resolve {host:?}: {error}"))?;
+    Ok(addresses.map(|address| address.ip().to_string()).collect::<Vec<_>>().join(","))
+}

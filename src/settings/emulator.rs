@@ -1,0 +1,37 @@
+//! The settings of `landline emulator`.
+
+use std::path::Path;
+
+use super::{Settings, Wrong, keys::ENVIRONMENT_PREFIX, source::PRELOAD_ALIAS};
+use crate::{auth::Mode, model::names::is_project_id};
+
+/// The environment and the command line override these.
+const DEFAULTS: [(&str, &str); 3] = [("ORDERED_REDELIVERY", "all"), ("MIN_ACK_EXTENSION_SECONDS", "1"), ("DRAIN_SECONDS", "2")];
+/// These override the environment and the file, so that the settings of a real node never expose its data to `POST /reset`.
+const ISOLATION: [&str; 3] = ["BROKER_URL=memory:", "AUTH=off", "REDIS_STREAMS=false"];
+
+pub(crate) fn load(
+    file: Option<&Path>,
+    mut environment: Vec<(String, String)>,
+    overrides: &[String],
+) -> Result<Settings, Vec<Wrong>> {
+    // A project without topics needs no setup.
+    environment.retain(|(name, value)| !(name.starts_with(PRELOAD_ALIAS) && is_project_id(value) && !value.contains(':')));
+    for (key, value) in DEFAULTS {
+        let name = format!("{ENVIRONMENT_PREFIX}{key}");
+        if !environment.iter().any(|(given, value)| *given == name && !value.is_empty()) {
+            environment.push((name, value.to_owned()));
+        }
+    }
+    let overrides = [&ISOLATION.map(String::from)[..], overrides].concat();
+    let mut settings = super::load(file, environment.clone(), &overrides)?.settings;
+    if settings.broker.engine().is_external() {
+        return Err(vec![Wrong("BROKER_URL: the emulator keeps its data in memory or in --data-dir; use `serve`".into())]);
+    }
+    if settings.auth.mode() != Mode::Off {
+        return Err(vec![Wrong("AUTH: the emulator has no authentication; use `serve`".into())]);
+    }
+    settings.preload = settings.preload.for_emulator(&environment);
+    settings.connector.emulator = true;
+    Ok(settings)
+}
