@@ -10,6 +10,23 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
     && install -D --strip target/release/landline /out/landline \
     && install -d /out/data
 
+# docker build -f deploy/Dockerfile --target emulator -t landline-emulator .
+# Testcontainers starts the emulator through a shell, and Compose health checks use curl.
+FROM debian:bookworm-slim AS emulator
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends ca-certificates curl \
+    && rm -rf /var/lib/apt/lists/*
+COPY --from=build /out/landline /usr/local/bin/landline
+COPY --from=build --chown=65532:65532 /out/data /data
+COPY --chmod=755 deploy/emulator/entrypoint deploy/emulator/gcloud /usr/local/bin/
+ENV CONNECTORS_GCP_BIND=0.0.0.0 \
+    CONNECTORS_GCP_ADMIN_ADDRESS=0.0.0.0:9090 \
+    CONNECTORS_GCP_AUTH=off
+USER 65532:65532
+EXPOSE 8085 9090
+ENTRYPOINT ["/usr/local/bin/entrypoint"]
+
+# The default target.
 # glibc, certificates and time zones; no shell, no package manager, not root.
 FROM gcr.io/distroless/cc-debian12:nonroot
 COPY --from=build /out/landline /usr/local/bin/landline
