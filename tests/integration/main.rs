@@ -15,6 +15,7 @@ mod defaults;
 mod deletion;
 mod deployment;
 mod descriptors;
+mod emulator;
 mod exactly_once;
 mod filters;
 mod formats;
