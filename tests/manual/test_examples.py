@@ -78,6 +78,13 @@ class Examples(unittest.TestCase):
         serve, *waits = code_blocks("docs/emulator.md", "sh")
         self.assertIn("projects/shop/subscriptions/billing", self.shell(in_another_terminal(serve), *waits))
 
+    def test_redis_streams(self):
+        (self.directory / "resources.yaml").write_text(code_blocks("docs/redis-streams.md", "yaml")[0], encoding="utf-8")
+        redis = 'redis-server --bind 127.0.0.1 --port 6380 &\nredis-cli() { command redis-cli -p 6380 "$@"; }'
+        serve = "landline --set BROKER_URL=redis://127.0.0.1:6380 --set REDIS_STREAMS=true --set PRELOAD_FILE=resources.yaml"
+        output = self.shell(redis, in_another_terminal(serve), *code_blocks("docs/redis-streams.md", "sh"))
+        self.assertIn('data\nhello\nattributes\n{"region":"eu"}', output)
+
     def test_resource_file(self):
         (self.directory / "resources.yaml").write_text(code_blocks("docs/resource-files.md", "yaml")[0], encoding="utf-8")
         apply = "landline apply -f resources.yaml --endpoint localhost:8085"
