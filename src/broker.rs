@@ -481,8 +481,10 @@ pub struct QueueStats {
     pub oldest_unacked_ms: Option<u64>,
     /// Messages under lease.
     pub outstanding_messages: u64,
-    /// Messages waiting for their backoff to end.
+    /// Messages waiting for their backoff to end. Of a blocked ordering key, only the first message counts.
     pub delayed_messages: u64,
+    /// Ordering keys whose first message is in backoff.
+    pub blocked_ordering_keys: u64,
     /// Messages waiting to be forwarded to the dead-letter topic.
     pub dead_letters: u64,
     /// Acknowledged messages kept for seeking.

@@ -102,6 +102,17 @@ impl Keys {
         self.blocked.first().map(|(at, _)| *at)
     }
 
+    /// How many keys are in backoff.
+    pub(super) fn blocked(&self) -> usize {
+        self.blocked.len()
+    }
+
+    /// The end of a key's backoff, if this message is the first in its line.
+    pub(super) fn backoff_of(&self, key: u64, sequence: u64) -> Option<u64> {
+        let state = self.keys.get(&key)?;
+        (state.blocked_until_ms > 0 && state.line.front() == Some(&sequence)).then_some(state.blocked_until_ms)
+    }
+
     /// Moves the end of every backoff to an earlier time.
     pub fn set_back(&mut self, by_ms: u64) {
         for state in self.keys.values_mut() {

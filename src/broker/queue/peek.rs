@@ -39,7 +39,10 @@ impl Queue {
         match place {
             Some(Place::Delayed(until_ms)) => Standing::Delayed { until_ms },
             Some(Place::Dead) => Standing::Dead,
-            Some(Place::Line) => Standing::InLine,
+            Some(Place::Line) => {
+                let backoff = self.keys.backoff_of(self.key_of(sequence, topic), sequence);
+                backoff.map_or(Standing::InLine, |until_ms| Standing::Delayed { until_ms })
+            }
             // What the cursor passed and nothing else is known of waits for its ordering key.
             None if sequence < self.cursor && self.key_of(sequence, topic) != 0 => Standing::InLine,
             _ => Standing::Waiting,

@@ -300,7 +300,7 @@ local function stats(keys, args)
     flush_chunks(q)
     local key = q.key
     local numbers = { q.unacked, q.bytes, oldest_unacked(q), q.out, redis.call('ZCARD', key .. ':dl'), redis.call('ZCARD', key .. ':dd'),
-        q.retain and max(q.stored - q.unacked, 0) or 0, q.used }
+        q.retain and max(q.stored - q.unacked, 0) or 0, q.used, q.ordered and redis.call('ZCARD', key .. ':kb') or 0 }
     local head, ended, owners = finish(q, false)
     return { head, ended, owners, numbers }
 end

@@ -50,6 +50,16 @@ function standings(q, c, chunk)
     return known
 end
 
+-- Shows the first message of an ordering key in backoff as delayed.
+local function with_key_backoff(q, c, chunk, index, state)
+    local k = state[1] == 'N' and key_of(q, chunk, index)
+    local until_ms = k and redis.call('ZSCORE', q.key .. ':kb', k)
+    if until_ms and redis.call('ZRANGE', q.key .. ':kl:' .. hex(k), 0, 0)[1] == struct.pack(PLACE, c, index) then
+        return { 'D', tonumber(until_ms), state[3] }
+    end
+    return state
+end
+
 -- Adds the messages of a chunk from `lo` on to the answer. `fresh` is the first index that the cursor has not passed. Answers
 -- false, and the message where to go on, when the budget has ended.
 local function show(q, look, c, chunk, lo, fresh, known)
@@ -71,6 +81,7 @@ local function show(q, look, c, chunk, lo, fresh, known)
             first, last = first or index, index
             marks[index] = true
             look.left, look.any, look.span = look.left - 1, true, bytes
+            state = with_key_backoff(q, c, chunk, index, state)
             details[#details + 1] = struct.pack('<I2c1I8I2', index, state[1], state[2], min(state[3], 65535))
         end
     end
