@@ -3,7 +3,7 @@
 use std::{
     future::Future,
     io,
-    net::TcpStream,
+    net::{SocketAddr, TcpStream},
     pin::pin,
     sync::Arc,
     task::{Poll, ready},
@@ -98,10 +98,11 @@ impl Server {
 
     /// Serves one connection to its end.
     pub async fn serve(&self, stream: TcpStream) {
+        let address = stream.peer_addr().ok();
         let outcome = match tokio::net::TcpStream::from_std(stream) {
             Ok(stream) => match &self.shared.tls {
-                Some(tls) => self.serve_tls(tls, stream).await,
-                None => self.serve_stream(stream, Peer::default()).await,
+                Some(tls) => self.serve_tls(tls, stream, address).await,
+                None => self.serve_stream(stream, Peer::default(), address).await,
             },
             Err(error) => Err(error.into()),
         };
@@ -111,17 +112,17 @@ impl Server {
         }
     }
 
-    async fn serve_tls(&self, tls: &Acceptor, stream: tokio::net::TcpStream) -> Result<(), Ended> {
+    async fn serve_tls(&self, tls: &Acceptor, stream: tokio::net::TcpStream, address: Option<SocketAddr>) -> Result<(), Ended> {
         let stream = tokio::select! {
             stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)) => stream.unwrap_or(Err(io::ErrorKind::TimedOut.into()))?,
             () = self.shared.drain.cancelled() => return Ok(()),
         };
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
         let name = certificate.and_then(PeerName::of);
-        self.serve_stream(stream, Peer::new(name.as_ref().map(|name| name.0.as_str()))).await
+        self.serve_stream(stream, Peer::new(name.as_ref().map(|name| name.0.as_str())), address).await
     }
 
-    async fn serve_stream<S>(&self, stream: S, peer: Peer) -> Result<(), Ended>
+    async fn serve_stream<S>(&self, stream: S, peer: Peer, address: Option<SocketAddr>) -> Result<(), Ended>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -132,7 +133,7 @@ impl Server {
             () = drain.cancelled() => return Ok(()),
         };
         let io: TokioIo<Coalesce<S>> = TokioIo::new(if protocol == Protocol::Http2 { io.repairing_authority() } else { io });
-        let dispatch = dispatch.for_peer(peer);
+        let dispatch = dispatch.for_peer(peer).with_address(address);
         match protocol {
             Protocol::Http1 => drive(http1.serve_connection(io, dispatch), &flusher, drain).await,
             Protocol::Http2 => drive(http2.serve_connection(io, dispatch), &flusher, drain).await,

@@ -3,6 +3,7 @@
 use std::{
     convert::Infallible,
     future::ready,
+    net::SocketAddr,
     sync::{Arc, OnceLock},
     task::{Context, Poll},
     time::Duration,
@@ -166,6 +167,7 @@ pub struct Dispatch {
     authenticator: Arc<Authenticator>,
     budget: Budget,
     peer: Arc<Peer>,
+    address: Option<SocketAddr>,
     /// Says which pages browsers may let call; none for only those of this server itself.
     cors: Option<CorsLayer>,
 }
@@ -196,12 +198,17 @@ impl Dispatch {
         };
         let rest = rest::service(grpc.clone())?;
         let cors = cors(cors_origins);
-        Ok(Self { rest, grpc, authenticator, budget: Budget::default(), peer: Arc::default(), cors })
+        Ok(Self { rest, grpc, authenticator, budget: Budget::default(), peer: Arc::default(), address: None, cors })
     }
 
     /// The same for the requests of one connection.
     pub fn for_peer(&self, peer: Peer) -> Self {
         Self { peer: Arc::new(peer), ..self.clone() }
+    }
+
+    /// Sets the client's address, which StreamingPull requests carry as an extension.
+    pub(super) fn with_address(self, address: Option<SocketAddr>) -> Self {
+        Self { address, ..self }
     }
 
     /// From now on the documents of this issuer are served.
@@ -245,7 +252,7 @@ fn cors(origins: &[String]) -> Option<CorsLayer> {
 }
 
 impl Dispatch {
-    fn route(&self, request: Request<Incoming>) -> Answer {
+    fn route(&self, mut request: Request<Incoming>) -> Answer {
         // Over HTTP/2 the connection itself sees to it.
         if request.version() != Version::HTTP_2 && header_bytes(request.headers()) > HEADER_LIST_BYTES as usize {
             return plain(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "The headers of the request are too large.\n");
@@ -264,6 +271,9 @@ impl Dispatch {
         }
         // What a stream sends is taken as it comes, for as long as the stream lives; all other requests are collected.
         let streams = grpc && request.uri().path() == STREAMING_PULL;
+        if streams && let Some(address) = self.address {
+            request.extensions_mut().insert(address);
+        }
         let reservation = self.budget.reservation();
         let request = request.map(|body| Body::new(Counted::new(body, reservation.clone(), streams)));
         Box::pin(reservation.scope(self.admit(grpc, request)))
