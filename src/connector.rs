@@ -12,11 +12,13 @@ use crate::{
 };
 
 pub mod ack_id;
+pub(crate) mod activity;
 mod bridge;
 pub mod catalog;
 mod channel;
 pub mod dead_letter;
 pub(crate) mod decode;
+pub(crate) mod diagnosis;
 pub mod draft;
 mod emulation;
 pub mod error;
@@ -25,6 +27,7 @@ mod listing;
 mod mask;
 pub mod meters;
 pub mod peek;
+mod peers;
 mod policies;
 pub mod publish;
 pub mod pull;
@@ -37,10 +40,12 @@ pub mod schemas;
 mod screen;
 pub(crate) mod secret;
 mod seek;
+pub(crate) mod selector;
 pub mod session;
 mod settle;
 mod snapshots;
 mod subscriptions;
+pub(crate) mod tail;
 mod topics;
 pub mod traces;
 #[cfg_attr(not(feature = "transforms"), path = "connector/transforms/off.rs")]
@@ -144,6 +149,9 @@ pub struct Connector {
     #[cfg(feature = "transforms")]
     transforms: transforms::Pool,
     meters: Arc<meters::Meters>,
+    taps: Arc<tail::Taps>,
+    /// Identifies this process to its peers. Node IDs are not guaranteed to be unique.
+    instance: u64,
     tasks: Mutex<Vec<AbortHandle>>,
 }
 
@@ -170,6 +178,8 @@ impl Connector {
             #[cfg(feature = "transforms")]
             transforms: transforms::Pool::new(),
             meters,
+            taps: Arc::default(),
+            instance: rand::random(),
             tasks,
         });
         let forwarder =

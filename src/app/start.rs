@@ -48,6 +48,7 @@ pub async fn open(settings: &Settings, port: u16) -> Result<Core, Error> {
         created => created?,
     }
     let push = Pushing::start(settings, &connector, port)?;
+    connector.join_peers().await;
     Ok(Core { broker, connector, push, preload_marker })
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use super::{Append, BrokerError};
+use super::{Append, Appended, BrokerError};
 use crate::model::EncodedMessage;
 
 /// A message that has not been validated yet.
@@ -37,5 +37,5 @@ pub trait Outbox: Send + Sync {
     ///
     /// # Errors
     /// [`BrokerError::Conflict`] if another node has removed any of the rows, and the errors of an append.
-    async fn transfer(self: Arc<Self>, transfer: Transfer) -> Result<(), BrokerError>;
+    async fn transfer(self: Arc<Self>, transfer: Transfer) -> Result<Option<Appended>, BrokerError>;
 }

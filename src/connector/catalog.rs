@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::schemas::SchemaEntry;
 use super::{
     Error,
+    activity::Activity,
     meters::{Meters, TopicMeter},
     record,
     transforms::{Pipeline, pipeline},
@@ -64,6 +65,8 @@ pub(super) struct Route {
     pub targets: Vec<RouteTarget>,
     /// The different filters of the targets.
     pub filters: Vec<Filter>,
+    /// The index and activity of each target that has a filter.
+    pub observed: Vec<(usize, Arc<Activity>)>,
 }
 
 /// One queue of a route.

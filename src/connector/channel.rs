@@ -9,6 +9,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{
     Options, Secret,
     ack_id::{AckIds, Minter},
+    activity::{Activities, Activity},
     dead_letter::DeadLetterCounts,
     meters::{Meters, SubscriptionMeter},
     settle::{
@@ -29,6 +30,7 @@ pub(super) struct Channel {
     pub in_order: Arc<InOrder>,
     pub changes: Arc<Lane<Changes>>,
     pub meter: Arc<SubscriptionMeter>,
+    pub activity: Arc<Activity>,
 }
 
 /// Everything that delivery shares on one node.
@@ -37,6 +39,7 @@ pub(super) struct Delivery {
     ids: AckIds,
     meters: Arc<Meters>,
     channels: Mutex<Channels>,
+    pub activities: Mutex<Activities>,
     /// Set when the server stops: streams end, long polls answer.
     pub draining: CancellationToken,
     /// Everything that must be done before the broker may be closed.
@@ -58,6 +61,7 @@ impl Delivery {
             ids: AckIds::new(secret.key("ack id"), &options.node_id),
             meters,
             channels: Mutex::new(Channels { known: HashMap::new(), purge_at: FEW_CHANNELS }),
+            activities: Mutex::default(),
             draining: CancellationToken::new(),
             tasks: TaskTracker::new(),
             dead_letters: DeadLetterCounts::default(),
@@ -78,12 +82,18 @@ impl Delivery {
             queue: queue.clone(),
             minter: self.ids.minter(queue),
             meter: self.meters.subscriptions.get(&queue.channel),
+            activity: self.activity(queue),
             acks: Lane::new(self.broker.clone(), queue.clone(), self.tasks.clone()),
             in_order: InOrder::new(self.broker.clone(), queue.clone(), self.tasks.clone(), self.draining.clone()),
             changes: Lane::new(self.broker.clone(), queue.clone(), self.tasks.clone()),
         });
         channels.known.insert(queue.incarnation, channel.clone());
         channel
+    }
+
+    pub fn activity(&self, queue: &QueueRef) -> Arc<Activity> {
+        let now_ms = self.broker.now_ms();
+        self.activities.lock().get_or_create(queue, &self.meters, now_ms)
     }
 
     /// Begins a session on a queue; it ends when the answer is dropped.

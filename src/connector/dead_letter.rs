@@ -298,7 +298,13 @@ impl Connector {
             Err(error) => return Ok(Some(format!("a stored message can't be read: {error}"))),
         };
         match self.publish_checked(topic, messages).await {
-            Ok(_) => Ok(None),
+            Ok(ids) => {
+                if self.topic(topic).await.is_ok_and(|topic| topic.route().is_some_and(|route| route.targets.is_empty())) {
+                    let meter = self.meters.subscriptions.get(&source.queue.channel);
+                    meter.dead_letters_unsubscribed.fetch_add(ids.len() as u64, Ordering::Relaxed);
+                }
+                Ok(None)
+            }
             Err(Error::NotFound(_)) => Ok(Some(format!("the topic {topic} does not exist"))),
             Err(error) => Err(error),
         }

@@ -120,6 +120,11 @@ pub struct SubscriptionMeter {
     pub dead_lettered: AtomicU64,
     /// Dead letters that could not be forwarded and went back.
     pub dead_letters_returned: AtomicU64,
+    /// Dead letters forwarded to a topic that has no subscription.
+    pub(crate) dead_letters_unsubscribed: AtomicU64,
+    /// Messages that the filter excluded when they were published.
+    pub(crate) filtered: AtomicU64,
+    pub(crate) transform_failures: AtomicU64,
 }
 
 impl SubscriptionMeter {

@@ -1,6 +1,7 @@
 //! Publishing: check the messages, find the queues that take them, append once.
 
 mod copies;
+mod observe;
 pub(super) mod outbox;
 
 use std::sync::Arc;
@@ -205,11 +206,10 @@ impl Connector {
             }
             let append =
                 Append { topic: topic.reference.clone(), messages: messages.to_vec(), targets, route_version: route.version };
+            let observation = observe::Observation::new(&route, &append.targets, only);
             match self.broker().append(append).await {
                 Ok(appended) => {
-                    let meter = topic.meter(&self.meters);
-                    add(&meter.messages, messages.len() as u64);
-                    add(&meter.bytes, messages.iter().map(|message| message.wire().len() as u64).sum());
+                    observation.record(self, topic, messages, &appended);
                     return Ok(Some(appended));
                 }
                 Err(BrokerError::Stale) => topic.forget_route(route.version),
@@ -253,6 +253,9 @@ impl Connector {
         let complete = entries.iter().all(Option::is_some);
         let mut route = Route { version: found.version, schema, ..Route::default() };
         for entry in entries.into_iter().flatten() {
+            if entry.filter.is_some() {
+                route.observed.push((route.targets.len(), self.activity(&entry.queue)));
+            }
             route.add(entry.queue.clone(), entry.filter.as_ref());
         }
         let route = Arc::new(route);

@@ -146,6 +146,7 @@ impl Connector {
             let channel = self.delivery.channel(&entry.queue);
             if !std::mem::replace(&mut counted, true) {
                 add(&channel.meter.pulls, 1);
+                channel.activity.pulled(self.broker.now_ms());
             }
             match self.pull_from(&entry, &channel, max_messages, until, search_until).await {
                 Ok(Some(leased)) => {

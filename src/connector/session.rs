@@ -17,7 +17,7 @@ use rand::Rng;
 use tokio::{sync::oneshot, time::Instant};
 
 use self::{incoming::Incoming, outgoing::Outgoing, shared::Shared};
-use super::{Connector, Error, pull::Delivered};
+use super::{Connector, Error, activity::Client, pull::Delivered};
 use crate::{model::SubscriptionName, rules::flow_control::Limits, telemetry};
 
 /// Streams end after their time give or take this part of it, so that they don't all come back at once.
@@ -101,6 +101,16 @@ impl Connector {
         opening: Opening,
         requests: impl Stream<Item = Result<StreamRequest, Error>> + Send + 'static,
     ) -> Result<impl Stream<Item = Result<StreamResponse, Error>> + Send + 'static, Error> {
+        self.stream_for(Client::default(), opening, requests).await
+    }
+
+    /// Opens a stream that operators see under the identity of `client`.
+    pub(crate) async fn stream_for(
+        self: &Arc<Self>,
+        client: Client,
+        opening: Opening,
+        requests: impl Stream<Item = Result<StreamRequest, Error>> + Send + 'static,
+    ) -> Result<impl Stream<Item = Result<StreamResponse, Error>> + Send + 'static, Error> {
         let deadline_ms = self.options.stream_deadline_ms(opening.stream_ack_deadline_seconds)?;
         let entry = self.pullable(&opening.subscription).await?;
         if self.delivery.draining.is_cancelled() {
@@ -121,7 +131,7 @@ impl Connector {
         let parent = telemetry::caller();
         let incoming = incoming.run(opening.request, Box::pin(requests), gone);
         self.delivery.tasks.spawn(telemetry::with_caller(parent.clone(), incoming));
-        Ok(Outgoing::new(self.clone(), channel, shared, limits, alive, parent).into_stream())
+        Ok(Outgoing::new(self.clone(), channel, shared, limits, alive, parent, client).into_stream())
     }
 
     fn stream_life(&self) -> Duration {

@@ -82,6 +82,9 @@ impl Connector {
             if in_order { channel.in_order.acknowledge(read.tokens).await } else { channel.acks.run(read.tokens).await };
         let outcomes = merge(self.known(entry, outcomes)?, &read.invalid, ack_ids);
         channel.meter.settled(&channel.meter.acknowledged, &outcomes);
+        if outcomes.contains(&Outcome::Done) {
+            channel.activity.acked(self.broker.now_ms());
+        }
         Ok(outcomes)
     }
 
@@ -122,6 +125,9 @@ impl Connector {
         let (mut nacked, mut extended) = (Vec::new(), Vec::new());
         for (outcome, nack) in outcomes.iter().zip(nacks) {
             if nack { nacked.push(*outcome) } else { extended.push(*outcome) }
+        }
+        if !nacked.is_empty() {
+            channel.activity.nacked(nacked.len(), self.broker.now_ms());
         }
         channel.meter.settled(&channel.meter.nacked, &nacked);
         channel.meter.settled(&channel.meter.extended, &extended);

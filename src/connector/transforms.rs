@@ -286,6 +286,8 @@ impl Connector {
                 Outcome::Dropped => dropped.push(leased.token),
                 Outcome::Failed { function, error } => {
                     tracing::debug!(subscription = %entry.subscription.name, "{}", failed(&function, &error));
+                    let (id, _) = EncodedMessage::sealed(&leased.message).unwrap_or_default();
+                    self.activity(&entry.queue).transform_failed(entry, &function, &error.to_string(), id, self.broker.now_ms());
                     let nack = DeadlineChange {
                         token: leased.token,
                         deadline_ms: 0,

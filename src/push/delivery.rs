@@ -25,6 +25,8 @@ pub(super) type Pushed = Result<(), Failed>;
 pub(super) struct Failed {
     /// For the meters.
     answer: PushAnswer,
+    /// The HTTP status, if the endpoint responded.
+    status: Option<u16>,
     /// For the log.
     pub why: String,
     /// The message to give back; none when it was given back.
@@ -51,7 +53,7 @@ pub(super) async fn deliver(
     meter: &SubscriptionMeter,
     leased: Leased,
 ) -> Option<Pushed> {
-    let internal = |error: String| Failed { answer: PushAnswer::Internal, why: error, token: None };
+    let internal = |error: String| Failed { answer: PushAnswer::Internal, status: None, why: error, token: None };
     let leased = match connector.deliverable(entry, vec![leased]).await {
         Ok(leased) => leased.into_iter().next(),
         Err(error) => return Some(Err(internal(error.to_string()))),
@@ -70,6 +72,9 @@ pub(super) async fn deliver(
     }
     meter.push_latency.observe(began.elapsed());
     meter.pushed(pushed.as_ref().map_or_else(|failed| failed.answer, |()| PushAnswer::Acknowledged));
+    if let Err(Failed { answer, status, why, .. }) = &pushed {
+        connector.activity(&entry.queue).push_failed(entry, *answer, *status, why, connector.broker().now_ms());
+    }
     Some(pushed)
 }
 
@@ -82,7 +87,7 @@ async fn post(
     trace: Option<SpanContext>,
 ) -> Pushed {
     let subscription = &entry.subscription;
-    let failed = |answer: PushAnswer, why: String| Failed { answer, why, token: Some(leased.token) };
+    let failed = |answer: PushAnswer, why: String| Failed { answer, status: None, why, token: Some(leased.token) };
     let internal = |why: String| failed(PushAnswer::Internal, why);
     let unreadable = || internal(format!("the stored message {} can't be read", leased.token.sequence));
     let (mut headers, body) = request::build(subscription, leased).ok_or_else(unreadable)?;
@@ -103,7 +108,8 @@ async fn post(
         Ok(response) if request::acknowledges(response.status().as_u16()) => Ok(()),
         Ok(response) => {
             let status = response.status();
-            Err(failed(PushAnswer::of_status(status.as_u16()), format!("the endpoint returned {status}")))
+            let failed = failed(PushAnswer::of_status(status.as_u16()), format!("the endpoint returned {status}"));
+            Err(Failed { status: Some(status.as_u16()), ..failed })
         }
         Err(error) => {
             let answer = if error.is_timeout() {

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     broker::{Broker, BrokerError, DeadlineChange, LeaseRequest, LeaseToken, Leased, QueueRef, Session, next_session_id},
-    connector::{Connector, SubscriptionEntry, meters::SubscriptionMeter, note_settled},
+    connector::{Connector, SubscriptionEntry, activity::Activity, meters::SubscriptionMeter, note_settled},
     model::limits::MAX_PULL_BYTES,
     retry::Backoff,
 };
@@ -129,6 +129,7 @@ struct Worker {
     outside: Arc<Outside>,
     entry: Arc<SubscriptionEntry>,
     meter: Arc<SubscriptionMeter>,
+    activity: Arc<Activity>,
     window: Window,
     idle: Vec<Slot>,
     work: FuturesUnordered<BoxFuture<'static, Event>>,
@@ -146,7 +147,10 @@ struct Worker {
 /// Pushes until the subscription is gone, is no longer a push subscription or `stop` is cancelled.
 #[tracing::instrument(name = "push", skip_all, fields(subscription = %entry.subscription.name))]
 pub async fn run(connector: Arc<Connector>, outside: Arc<Outside>, entry: Arc<SubscriptionEntry>, stop: CancellationToken) {
+    let activity = connector.activity(&entry.queue);
+    let _registration = activity.connect(None, connector.broker().now_ms());
     let mut worker = Worker {
+        activity,
         meter: connector.meters().subscriptions.get(&entry.queue.channel),
         connector,
         outside,
@@ -209,6 +213,9 @@ impl Worker {
         }
         if !self.settling && self.outcomes.count() > 0 {
             self.settling = true;
+            if !self.outcomes.acks.is_empty() {
+                self.activity.acked(self.connector.broker().now_ms());
+            }
             self.work.push(std::mem::take(&mut self.outcomes).write(self.connector.broker().clone(), self.entry.clone()).boxed());
         }
     }

@@ -74,6 +74,14 @@ impl Filter {
         self.matches_attributes(message.attributes())
     }
 
+    /// The attribute keys that the filter tests, each with the value or prefix that it looks for.
+    pub(crate) fn operands(&self) -> impl Iterator<Item = (&str, Option<&str>)> {
+        self.tests.iter().map(|test| match &test.condition {
+            Condition::Equals(value) | Condition::HasPrefix(value) => (test.key.as_str(), Some(value.as_str())),
+            Condition::Present | Condition::Differs(_) => (test.key.as_str(), None),
+        })
+    }
+
     fn matches_attributes<'a>(&self, attributes: impl Iterator<Item = (&'a str, &'a str)>) -> bool {
         let mut results = self.without_attributes();
         for (key, value) in attributes {

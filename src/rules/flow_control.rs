@@ -41,6 +41,14 @@ impl Limits {
         self.messages.min(self.bytes.div_ceil(mean_bytes))
     }
 
+    pub(crate) fn max_messages(&self) -> u64 {
+        self.messages
+    }
+
+    pub(crate) fn max_bytes(&self) -> Option<u64> {
+        (self.bytes != u64::MAX).then_some(self.bytes)
+    }
+
     /// What one response may carry while so much is outstanding; `None` when a limit is reached. The limit of bytes is
     /// checked before sending, so one message may overshoot it, and a stream with nothing outstanding always gets one.
     pub fn budget(&self, outstanding_messages: u64, outstanding_bytes: u64) -> Option<Budget> {

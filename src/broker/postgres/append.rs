@@ -167,8 +167,8 @@ fn drafts(appends: &[Append]) -> Vec<Draft> {
 pub struct Stored {
     topic: u64,
     first_position: u64,
-    first_id: u64,
-    published_ms: u64,
+    pub first_id: u64,
+    pub published_ms: u64,
     drafts: Vec<Draft>,
 }
 

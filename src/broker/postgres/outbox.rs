@@ -8,7 +8,7 @@ use tokio_postgres::Row;
 use super::{append, connection::unsigned, database::closed, node::Node};
 use crate::{
     broker::{
-        BrokerError,
+        Appended, BrokerError,
         outbox::{Outbox, OutboxRow, Transfer},
     },
     model::EncodedMessage,
@@ -28,7 +28,7 @@ fn outbox_row(row: &Row) -> Result<OutboxRow, BrokerError> {
     Ok(OutboxRow { id: unsigned(row, "id")?, topic: row.try_get("topic")?, message })
 }
 
-async fn write(node: Arc<Node>, transfer: Transfer) -> Result<(), BrokerError> {
+async fn write(node: Arc<Node>, transfer: Transfer) -> Result<Option<Appended>, BrokerError> {
     if transfer.append.is_some() {
         node.usage.check_limit()?;
     }
@@ -43,8 +43,17 @@ async fn write(node: Arc<Node>, transfer: Transfer) -> Result<(), BrokerError> {
         return Err(BrokerError::Conflict(0));
     }
     match transfer.append {
-        Some(append) => append::write(&node, &connection, &[append]).await.map(|stored| stored.announce(&node)),
-        None => connection.commit().await,
+        Some(append) => {
+            let count = append.messages.len() as u64;
+            let stored = append::write(&node, &connection, &[append]).await?;
+            let appended = Appended {
+                message_ids: (stored.first_id..stored.first_id + count).collect(),
+                publish_time_ms: stored.published_ms,
+            };
+            stored.announce(&node);
+            Ok(Some(appended))
+        }
+        None => connection.commit().await.map(|()| None),
     }
 }
 
@@ -59,7 +68,7 @@ impl Outbox for Node {
         self.database.get().await?.query(sql, &[&MAX_ROWS, &MAX_BYTES, &skipped]).await?.iter().map(outbox_row).collect()
     }
 
-    async fn transfer(self: Arc<Self>, transfer: Transfer) -> Result<(), BrokerError> {
+    async fn transfer(self: Arc<Self>, transfer: Transfer) -> Result<Option<Appended>, BrokerError> {
         self.runtime.spawn(write(self.clone(), transfer)).await.map_err(|_| closed())?
     }
 }

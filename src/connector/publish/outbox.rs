@@ -9,14 +9,14 @@ use std::{
 
 use tokio::time::{Instant, timeout};
 
-use super::targets;
+use super::{observe::Observation, targets};
 use crate::{
     broker::{
         Append, BrokerError,
         outbox::{Outbox, OutboxRow, Transfer},
     },
     connector::{Connector, Error, TopicEntry, schemas::Named},
-    model::{EncodedMessage, TopicName, limits::MAX_PUBLISH_BYTES, meter::add},
+    model::{EncodedMessage, TopicName, limits::MAX_PUBLISH_BYTES},
     retry::Backoff,
 };
 
@@ -71,7 +71,7 @@ impl Connector {
         let transfer = |reasons: Vec<_>, append| Transfer { rows: rows.iter().map(|row| row.id).zip(reasons).collect(), append };
         let (topic, named) = match self.topic_with_schema(name).await {
             Ok(found) => found,
-            Err(error) => return Ok(outbox.transfer(transfer(vec![Some(reason(error)?); rows.len()], None)).await?),
+            Err(error) => return Ok(outbox.transfer(transfer(vec![Some(reason(error)?); rows.len()], None)).await.map(drop)?),
         };
         let (reasons, messages) = self.validate_rows(&topic, &named, rows).await?;
         if messages.is_empty() {
@@ -79,24 +79,23 @@ impl Connector {
             if !self.is_current(&topic, &named).await? {
                 return Err(Error::Contended);
             }
-            return Ok(outbox.transfer(transfer(reasons, None)).await?);
+            return Ok(outbox.transfer(transfer(reasons, None)).await.map(drop)?);
         }
         let route = self.route(&topic, &named).await?.ok_or(Error::Contended)?;
-        let (count, bytes) = (messages.len() as u64, messages.iter().map(|message| message.wire().len() as u64).sum());
         let append = Append {
             topic: topic.reference.clone(),
             targets: targets(&route, &messages),
-            messages,
+            messages: messages.clone(),
             route_version: route.version,
         };
+        let observation = Observation::new(&route, &append.targets, None);
         let result = outbox.transfer(transfer(reasons, Some(append))).await;
         if let Err(BrokerError::Stale | BrokerError::Gone) = result {
             topic.forget_route(route.version);
         }
-        result?;
-        let meter = topic.meter(&self.meters);
-        add(&meter.messages, count);
-        add(&meter.bytes, bytes);
+        if let Some(appended) = result? {
+            observation.record(self, &topic, &messages, &appended);
+        }
         Ok(())
     }
 

@@ -16,6 +16,7 @@ use crate::{
     broker::{BrokerError, LeaseRequest, Leased},
     connector::{
         Connector, Error,
+        activity::{Client, Registration},
         channel::{Attached, Channel, Held},
         meters::{Delivery, StreamGauge, StreamState},
         transforms::MAX_LEASED,
@@ -37,6 +38,7 @@ pub(super) struct Outgoing {
     limits: Limits,
     attached: Attached,
     gauge: StreamGauge,
+    _registration: Registration,
     /// The broker may wake this session for something to lease.
     hungry: bool,
     grace: Grace,
@@ -59,8 +61,10 @@ impl Outgoing {
         limits: Limits,
         alive: oneshot::Sender<()>,
         parent: Option<SpanContext>,
+        client: Client,
     ) -> Self {
         let attached = connector.delivery.attach(&channel.queue);
+        let registration = channel.activity.connect(Some((client, attached.session.clone(), limits)), connector.broker.now_ms());
         let gauge = StreamGauge::open(channel.meter.clone());
         Self {
             connector,
@@ -69,6 +73,7 @@ impl Outgoing {
             limits,
             attached,
             gauge,
+            _registration: registration,
             hungry: false,
             grace: Grace::default(),
             pace: Pace::default(),

@@ -1,6 +1,6 @@
 //! StreamingPull.
 
-use std::{pin::Pin, sync::Arc, time::Duration};
+use std::{net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
 
 use futures::{Stream, StreamExt};
 use prost::Message;
@@ -25,9 +25,10 @@ use crate::{
     },
     connector::{
         Connector, Error,
+        activity::Client,
         session::{Opening, StreamRequest, StreamResponse},
     },
-    model::{SubscriptionName, limits::MAX_ACK_REQUEST_BYTES},
+    model::{SubscriptionName, limits::MAX_ACK_REQUEST_BYTES, text::clipped},
 };
 
 /// How long a stream may stay without its first request: as long as the clients give any other call.
@@ -43,6 +44,9 @@ pub async fn streaming_pull(
     request: Request<Streaming<StreamingPullRequest>>,
 ) -> Result<Response<StreamingPullStream>, Status> {
     let caller = gate::caller(&request);
+    let address = request.extensions().get::<SocketAddr>().map(SocketAddr::to_string).unwrap_or_default();
+    let user_agent = request.metadata().get("user-agent").and_then(|value| value.to_str().ok());
+    let user_agent = clipped(user_agent.unwrap_or_default()).into_owned();
     let mut requests = request.into_inner();
     let first = tokio::select! {
         first = tokio::time::timeout(FIRST_REQUEST_WAIT, requests.message()) => match first {
@@ -54,10 +58,11 @@ pub async fn streaming_pull(
     gate.admit_stream(&caller, &first).await?;
     let subscription = StreamingPullRequest { subscription: first.subscription.clone(), ..Default::default() };
     let refused = gate.until_refused(caller, subscription);
+    let client = Client { id: clipped(&first.client_id).into_owned(), address, user_agent };
     let opening = opening(first).map_err(to_status)?;
     let requests = requests.map(|request| request.map_err(broken).and_then(later));
     let span = tracing::info_span!("stream", subscription = %opening.subscription);
-    let responses = connector.stream(opening, requests).instrument(span.clone()).await.map_err(ended)?;
+    let responses = connector.stream_for(client, opening, requests).instrument(span.clone()).await.map_err(ended)?;
     let responses = responses.then(|response| async {
         let response = response.map_err(ended)?;
         if let Some(first) = response.messages.first() {

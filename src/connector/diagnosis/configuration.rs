@@ -1,0 +1,100 @@
+//! Causes in a subscription's settings.
+
+use super::{ERROR, Facts, Finding, WARNING, count, duration};
+use crate::rules::filter::Filter;
+
+/// A filter that has matched before is reported only after this long and this many messages without a match.
+const UNMATCHED_MS: u64 = 3_600_000;
+const UNMATCHED_MESSAGES: u64 = 100;
+/// The similarity from which a difference is reported as a probable typo.
+const TYPO_SIMILARITY: f64 = 0.7;
+const RETENTION_PERCENT: u64 = 80;
+
+pub(super) fn attachment(facts: &Facts) -> Option<Finding> {
+    let topic = &facts.subscription.topic;
+    let (cause, evidence) = match (facts.subscription.detached, facts.topic_exists) {
+        (true, _) => ("detached", format!("It was detached from {topic}.")),
+        (false, false) => ("topic_deleted", format!("{topic} was deleted. A new topic with the same name is a different topic.")),
+        (false, true) => return None,
+    };
+    Some(Finding {
+        cause,
+        severity: ERROR,
+        summary: "The subscription has no topic and receives no new messages.".into(),
+        evidence: vec![evidence],
+        remedy: "Consume any remaining backlog, then delete the subscription and create it again.",
+    })
+}
+
+pub(super) fn filter(facts: &Facts) -> Option<Finding> {
+    let (excluded, matched_ms) = (facts.total(|report| report.excluded), facts.latest(|report| report.matched_ms));
+    let threshold = if matched_ms == 0 { 1 } else { UNMATCHED_MESSAGES };
+    if excluded < threshold || facts.since(matched_ms) < UNMATCHED_MS || facts.stats.undelivered_messages > 0 {
+        return None;
+    }
+    let text = &facts.subscription.filter;
+    let mut evidence =
+        vec![format!("The filter is: {text}"), format!("It has excluded {} in a row.", count(excluded, "message"))];
+    let sample = facts.reports.iter().find_map(|report| report.excluded_sample.as_ref());
+    if let (Some(sample), Ok(filter), true) = (sample, Filter::parse(text), facts.reveal) {
+        evidence.push(format!("A recent message had the attributes {sample:?}."));
+        let is_typo = |a: &str, b: &str| {
+            a != b && strsim::normalized_damerau_levenshtein(&a.to_lowercase(), &b.to_lowercase()) >= TYPO_SIMILARITY
+        };
+        for (key, value) in filter.operands() {
+            let typo = match sample.get(key) {
+                None => sample.keys().find(|actual| is_typo(key, actual)).map(|actual| (key, actual)),
+                Some(actual) => value.filter(|value| is_typo(value, actual)).map(|value| (value, actual)),
+            };
+            evidence.extend(
+                typo.map(|(written, actual)| format!("Possible typo: the filter has {written:?}, the message {actual:?}.")),
+            );
+        }
+    }
+    Some(Finding {
+        cause: "filter_matches_nothing",
+        severity: WARNING,
+        summary: "The filter matches none of the published messages.".into(),
+        evidence,
+        remedy: "Compare the filter with the publishers' attributes; both are case-sensitive. A filter cannot be changed, so \
+                 correct it by creating a new subscription.",
+    })
+}
+
+pub(super) fn dead_letter_topic(facts: &Facts) -> Option<Finding> {
+    let policy = facts.subscription.dead_letter_policy.as_ref()?;
+    let (name, attempts) = (policy.dead_letter_topic.as_ref()?, policy.max_delivery_attempts);
+    match &facts.dead_letter_topic {
+        None => Some(Finding {
+            cause: "dead_letter_topic_missing",
+            severity: ERROR,
+            summary: "The dead-letter topic does not exist.".into(),
+            evidence: vec![format!(
+                "Messages that fail {attempts} times cannot be forwarded to {name} and keep being redelivered."
+            )],
+            remedy: "Create the topic and a subscription on it, or change the dead-letter policy.",
+        }),
+        Some((topic, 0)) => {
+            let when = topic.message_retention_ms.map_or("immediately".into(), |ms| format!("after {}", duration(ms)));
+            Some(Finding {
+                cause: "dead_letter_topic_unsubscribed",
+                severity: WARNING,
+                summary: "The dead-letter topic has no subscription.".into(),
+                evidence: vec![format!("Messages that fail {attempts} times go to {name}, which discards them {when}.")],
+                remedy: "Create a subscription on the dead-letter topic.",
+            })
+        }
+        Some(_) => None,
+    }
+}
+
+pub(super) fn retention(facts: &Facts) -> Option<Finding> {
+    let (age_ms, retention_ms) = (facts.oldest_age_ms(), facts.subscription.message_retention_ms);
+    (age_ms * 100 >= retention_ms * RETENTION_PERCENT).then(|| Finding {
+        cause: "backlog_near_retention",
+        severity: ERROR,
+        summary: format!("Unacknowledged messages will be deleted in {}.", duration(retention_ms.saturating_sub(age_ms))),
+        evidence: vec![facts.describe_backlog(), format!("The retention period is {}.", duration(retention_ms))],
+        remedy: "Increase the subscription's message retention duration now, then drain the backlog.",
+    })
+}
