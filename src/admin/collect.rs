@@ -17,8 +17,7 @@ use super::{
 use crate::{
     broker::{self, MeasureValue, QueueRef, QueueStats},
     connector::{
-        Connector, Error,
-        catalog::queue_ref,
+        Connector, Error, SubscriptionEntry,
         meters::{Meters, SubscriptionMeter, TopicMeter},
     },
     model::meter::HistogramView,
@@ -46,6 +45,31 @@ pub struct SubscriptionRow {
     pub meter: Arc<SubscriptionMeter>,
     pub stats: QueueStats,
     pub oldest_age_seconds: f64,
+    pub saturation: Saturation,
+}
+
+/// How close a subscription is to its limits. A shared row has the maximum of its subscriptions.
+#[derive(Clone, Copy, Default)]
+pub struct Saturation {
+    pub in_flight: f64,
+    pub retention: f64,
+    pub largest_stream: u64,
+}
+
+impl Saturation {
+    fn of(connector: &Connector, entry: &SubscriptionEntry, stats: &QueueStats, age_ms: u64) -> Self {
+        Self {
+            in_flight: stats.outstanding_messages as f64 / connector.options().max_inflight_per_subscription as f64,
+            retention: age_ms as f64 / entry.subscription.message_retention_ms as f64,
+            largest_stream: connector.largest_stream(&entry.queue).unwrap_or_default(),
+        }
+    }
+
+    fn include(&mut self, other: Self) {
+        self.in_flight = self.in_flight.max(other.in_flight);
+        self.retention = self.retention.max(other.retention);
+        self.largest_stream = self.largest_stream.max(other.largest_stream);
+    }
 }
 
 /// Where samples say which resource they are of.
@@ -288,20 +312,23 @@ pub async fn subscription_rows(connector: &Connector) -> Result<(Vec<Subscriptio
         meter: meters.rest().clone(),
         stats: QueueStats::default(),
         oldest_age_seconds: 0.0,
+        saturation: Saturation::default(),
     };
     let mut beyond = 0;
     let mut rows = Vec::new();
-    for (channel, stats) in found.into_iter().flatten() {
+    for (entry, stats) in found.into_iter().flatten() {
         let age_ms = stats.oldest_unacked_ms.map_or(0, |published_ms| now_ms.saturating_sub(published_ms));
         let oldest_age_seconds = age_ms as f64 / 1000.0;
-        match meters.own(&channel.as_str().into()) {
+        let saturation = Saturation::of(connector, &entry, &stats, age_ms);
+        match meters.own(&entry.queue.channel) {
             Some(meter) => {
-                let (project, id) = split(&channel);
-                rows.push(SubscriptionRow { project, id, meter, stats, oldest_age_seconds });
+                let (project, id) = split(&entry.queue.channel);
+                rows.push(SubscriptionRow { project, id, meter, stats, oldest_age_seconds, saturation });
             }
             None => {
                 beyond += 1;
                 rest.include(&stats, oldest_age_seconds);
+                rest.saturation.include(saturation);
             }
         }
     }
@@ -320,6 +347,7 @@ impl SubscriptionRow {
         own.backlog_bytes += stats.backlog_bytes;
         own.outstanding_messages += stats.outstanding_messages;
         own.delayed_messages += stats.delayed_messages;
+        own.blocked_ordering_keys += stats.blocked_ordering_keys;
         own.dead_letters += stats.dead_letters;
         own.retained_acked_messages += stats.retained_acked_messages;
         own.expired_leases = match (own.expired_leases, stats.expired_leases) {
@@ -330,25 +358,30 @@ impl SubscriptionRow {
 }
 
 /// The state of each queue; none for a subscription that was deleted meanwhile or whose state cannot be read.
-async fn stats(connector: &Connector, channels: Vec<String>) -> Vec<Option<(String, QueueStats)>> {
-    let lookups: Vec<_> = channels.into_iter().map(|channel| queue_of(connector, channel)).collect();
-    let queues: Vec<_> = stream::iter(lookups).buffer_unordered(CONCURRENCY).collect().await;
-    let queues: Vec<QueueRef> = queues.into_iter().flatten().collect();
+async fn stats(connector: &Connector, channels: Vec<String>) -> Vec<Option<(Arc<SubscriptionEntry>, QueueStats)>> {
+    let lookups: Vec<_> = channels.into_iter().map(|channel| entry_of(connector, channel)).collect();
+    let entries: Vec<_> = stream::iter(lookups).buffer_unordered(CONCURRENCY).collect().await;
+    let queues: Vec<QueueRef> = entries.iter().flatten().map(|entry| entry.queue.clone()).collect();
     let mut quiet = connector.broker().quiet_stats(&queues).await.unwrap_or_default();
-    let reads: Vec<_> = queues.into_iter().map(|queue| stats_of(connector, quiet.remove(&queue.incarnation), queue)).collect();
+    let reads: Vec<_> =
+        entries.into_iter().flatten().map(|entry| stats_of(connector, quiet.remove(&entry.queue.incarnation), entry)).collect();
     stream::iter(reads).buffer_unordered(CONCURRENCY).collect().await
 }
 
-async fn queue_of(connector: &Connector, channel: String) -> Option<QueueRef> {
+async fn entry_of(connector: &Connector, channel: String) -> Option<Arc<SubscriptionEntry>> {
     let (project, id) = channel.split_once('/')?;
     let name = crate::model::SubscriptionName::new(project, id).ok()?;
-    Some(queue_ref(&connector.subscription(&name).await.ok()?.subscription))
+    connector.subscription(&name).await.ok()
 }
 
-async fn stats_of(connector: &Connector, known: Option<QueueStats>, queue: QueueRef) -> Option<(String, QueueStats)> {
+async fn stats_of(
+    connector: &Connector,
+    known: Option<QueueStats>,
+    entry: Arc<SubscriptionEntry>,
+) -> Option<(Arc<SubscriptionEntry>, QueueStats)> {
     let stats = match known {
         Some(stats) => stats,
-        None => connector.broker().stats(&queue).await.ok()?,
+        None => connector.broker().stats(&entry.queue).await.ok()?,
     };
-    Some((queue.channel.to_string(), stats))
+    Some((entry, stats))
 }

@@ -137,9 +137,36 @@ pub static SUBSCRIPTIONS: &[Family<SubscriptionRow>] = &[
     gauge("landline_subscription_backlog_bytes", "subscription/backlog_bytes", "Bytes of unacknowledged messages", |row| {
         Values::One(row.stats.backlog_bytes as f64)
     }),
-    gauge("landline_subscription_num_delayed_messages", "", "Messages in retry backoff", |row| {
-        Values::One(row.stats.delayed_messages as f64)
-    }),
+    gauge(
+        "landline_subscription_num_delayed_messages",
+        "",
+        "Messages in retry backoff, including the first message of each blocked ordering key",
+        |row| Values::One(row.stats.delayed_messages as f64),
+    ),
+    gauge(
+        "landline_subscription_num_blocked_ordering_keys",
+        "",
+        "Ordering keys whose first message is in retry backoff",
+        |row| Values::One(row.stats.blocked_ordering_keys as f64),
+    ),
+    gauge(
+        "landline_subscription_inflight_limit_ratio",
+        "",
+        "Messages in flight as a fraction of MAX_INFLIGHT_PER_SUBSCRIPTION",
+        |row| Values::One(row.saturation.in_flight),
+    ),
+    gauge(
+        "landline_subscription_retention_used_ratio",
+        "",
+        "Age of the oldest unacknowledged message as a fraction of the retention period",
+        |row| Values::One(row.saturation.retention),
+    ),
+    gauge(
+        "landline_subscription_max_stream_outstanding_messages",
+        "",
+        "The most messages that one stream of this node has in flight",
+        |row| Values::One(row.saturation.largest_stream as f64),
+    ),
     gauge("landline_subscription_num_dead_letters", "", "Messages waiting to be forwarded to the dead-letter topic", |row| {
         Values::One(row.stats.dead_letters as f64)
     }),
@@ -228,6 +255,19 @@ pub static SUBSCRIPTIONS: &[Family<SubscriptionRow>] = &[
         "1 while the Redis stream is at its length limit; 0 on standby nodes",
         |row| bridged(&row.meter.redis_stream, |meter| &meter.paused),
     ),
+    counter(
+        "landline_subscription_unsubscribed_dead_letters_total",
+        "",
+        "",
+        "Messages forwarded to a dead-letter topic that has no subscription",
+        |row| counted(&row.meter.dead_letters_unsubscribed),
+    ),
+    counter("landline_subscription_filtered_messages_total", "", "", "Published messages that the filter excluded", |row| {
+        counted(&row.meter.filtered)
+    }),
+    counter("landline_subscription_transform_failures_total", "", "", "Deliveries that failed in a message transform", |row| {
+        counted(&row.meter.transform_failures)
+    }),
     counter("landline_subscription_pull_requests_total", "", "subscription/pull_request_count", "Pull requests", |row| {
         counted(&row.meter.pulls)
     }),
