@@ -4,6 +4,9 @@
 
 mod access;
 mod backup;
+mod message;
+mod subscriptions;
+mod tail;
 
 use std::sync::Arc;
 
@@ -27,6 +30,8 @@ const MAX_ERROR_BYTES: usize = 64 * 1024;
 pub(super) fn routes(admin: &Admin) -> Router<Arc<Admin>> {
     Router::new()
         .merge(backup::routes())
+        .merge(subscriptions::routes())
+        .merge(tail::routes())
         .fallback(|| async { ApiError::new(StatusCode::NOT_FOUND, "The admin API has no such route.") })
         .layer(from_fn_with_state(admin.console.clone(), access::authenticate))
         .layer(map_response(finish))

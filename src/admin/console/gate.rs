@@ -61,6 +61,18 @@ pub fn admit(console: &Console, headers: &HeaderMap, peer: IpAddr) -> Result<Opt
     operator.map(Some).ok_or_else(|| Failure::new(StatusCode::UNAUTHORIZED, SIGN_IN))
 }
 
+/// Whether the credentials of an admitted request have since become invalid. This does not count as a sign-in attempt.
+pub fn is_revoked(console: &Console, headers: &HeaderMap) -> bool {
+    console.operators.as_ref().filter(|operators| operators.has_password()).is_some_and(|operators| match bearer(headers) {
+        Some(password) => !operators.is_password(password),
+        None => session(headers).and_then(|token| operators.of_session(token)).is_none(),
+    })
+}
+
+fn bearer(headers: &HeaderMap) -> Option<&str> {
+    str::from_utf8(headers.get(header::AUTHORIZATION)?.as_bytes()).ok()?.strip_prefix("Bearer ").map(str::trim)
+}
+
 /// Shows `text` on the next page that this browser loads.
 pub fn notify(console: &Console, headers: &HeaderMap, text: &str) {
     if let Some(operators) = &console.operators {
@@ -119,10 +131,9 @@ pub fn identify(operators: &Operators, headers: &HeaderMap, peer: IpAddr) -> Res
         // With an empty token, changes are still subject to the origin check.
         return Ok(Some(Operator { name: "developer".into(), csrf: Some(String::new()), notice: None }));
     }
-    let authorization = headers.get(header::AUTHORIZATION).and_then(|value| str::from_utf8(value.as_bytes()).ok());
-    match authorization.and_then(|value| value.strip_prefix("Bearer ")) {
+    match bearer(headers) {
         Some(password) => {
-            operators.check(password.trim(), peer)?;
+            operators.check(password, peer)?;
             Ok(Some(Operator { name: "script".into(), csrf: None, notice: None }))
         }
         None => Ok(session(headers).and_then(|token| operators.of_session(token))),

@@ -147,14 +147,19 @@ impl Operators {
         self.check_at(password, peer, Instant::now())
     }
 
+    /// Compares a password without limiting attempts.
+    pub fn is_password(&self, password: &str) -> bool {
+        // Of digests, so that neither the time nor the length of the answer depends on the password.
+        verify_slices_are_equal(&password_digest(password), &*self.password.read()).is_ok()
+    }
+
     fn check_at(&self, password: &str, peer: IpAddr, now: Instant) -> Result<(), Refusal> {
         let peer = network(peer);
         let mut failures = self.failures.lock();
         if let Some(left) = failures.get(&peer).and_then(|failed| failed.wait(now)) {
             return Err(Refusal::Wait(left.as_secs() + 1));
         }
-        // Of digests, so that neither the time nor the length of the answer depends on the password.
-        if verify_slices_are_equal(&password_digest(password), &*self.password.read()).is_ok() {
+        if self.is_password(password) {
             failures.remove(&peer);
             return Ok(());
         }

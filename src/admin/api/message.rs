@@ -1,0 +1,53 @@
+//! The JSON form of a message.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use serde_json::{Value, json};
+
+use crate::{
+    broker::Standing,
+    connector::{Connector, peek::PeekedMessage},
+    model::EncodedMessage,
+};
+
+fn timestamp(ms: u64) -> String {
+    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms)).to_string()
+}
+
+pub(super) async fn published(connector: &Connector, id: &str, publish_time_ms: u64, message: &EncodedMessage) -> Value {
+    let mut value = json!({
+        "message_id": id,
+        "publish_time": timestamp(publish_time_ms),
+        "ordering_key": message.ordering_key(),
+        "attributes": message.attribute_map(),
+        "data": STANDARD.encode(message.data()),
+        "size": message.data().len(),
+    });
+    if let Ok(text) = str::from_utf8(message.data()) {
+        value["text"] = text.into();
+    }
+    if let Some(decoded) = connector.decode_message(message).await {
+        let (field, text) = decoded.json.map_or_else(|error| ("error", error), |json| ("json", json));
+        value["decoded"] = json!({"format": decoded.format, "schema": decoded.schema, field: text});
+    }
+    value
+}
+
+pub(super) async fn peeked(connector: &Connector, peeked: &PeekedMessage) -> Value {
+    let (state, until_ms) = match peeked.standing {
+        Standing::Waiting => ("available", None),
+        Standing::InLine => ("waiting_for_ordering_key", None),
+        Standing::Delayed { until_ms } => ("in_backoff", Some(until_ms)),
+        Standing::Leased { deadline_at_ms } => ("in_flight", Some(deadline_at_ms)),
+        Standing::Dead => ("dead_letter", None),
+    };
+    let mut value = published(connector, &peeked.message_id, peeked.publish_time_ms, &peeked.message).await;
+    value["state"] = state.into();
+    value["failed_attempts"] = peeked.failures.into();
+    value["position"] = peeked.place.into();
+    if let Some(until_ms) = until_ms {
+        value["state_until"] = timestamp(until_ms).into();
+    }
+    value
+}

@@ -1,0 +1,125 @@
+//! Diagnosis, consumers, message search and redrive.
+
+use std::sync::Arc;
+
+use axum::{
+    Json, Router,
+    extract::{Path, Query},
+    routing::{get, post},
+};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{ApiError, Authorized, Viewer, message};
+use crate::{
+    admin::Admin,
+    connector::{
+        diagnosis::{Consumers, Diagnosis},
+        peek::MAX_FOUND,
+        replay::{Destination, Redriven},
+        selector::{Criteria, Selector},
+    },
+    model::{SubscriptionName, TopicName},
+};
+
+const DEFAULT_LIMIT: usize = 20;
+
+type ResourcePath = Path<(String, String)>;
+
+pub(super) fn routes() -> Router<Arc<Admin>> {
+    Router::new()
+        .route("/subscriptions/{project}/{id}/diagnosis", get(diagnosis))
+        .route("/subscriptions/{project}/{id}/consumers", get(consumers))
+        .route("/subscriptions/{project}/{id}/messages", get(messages))
+        .route("/subscriptions/{project}/{id}/redrive", post(redrive))
+}
+
+async fn diagnosis(viewer: Viewer, Path((project, id)): ResourcePath) -> Result<Json<Diagnosis>, ApiError> {
+    let name = SubscriptionName::new(&project, &id)?;
+    Ok(Json(viewer.connector.diagnose(&name, viewer.operator.is_some()).await?))
+}
+
+async fn consumers(viewer: Viewer, Path((project, id)): ResourcePath) -> Result<Json<Consumers>, ApiError> {
+    let name = SubscriptionName::new(&project, &id)?;
+    Ok(Json(viewer.connector.consumers(&name).await?))
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Search {
+    from: u64,
+    limit: Option<usize>,
+    contains: String,
+    filter: String,
+    ordering_key: String,
+    /// Separated by commas.
+    message_id: String,
+}
+
+async fn messages(
+    caller: Authorized,
+    Path((project, id)): ResourcePath,
+    Query(search): Query<Search>,
+) -> Result<Json<Value>, ApiError> {
+    let name = SubscriptionName::new(&project, &id)?;
+    let Search { from, limit, contains, filter, ordering_key, message_id } = search;
+    let limit = limit.unwrap_or(DEFAULT_LIMIT);
+    if !(1..=MAX_FOUND).contains(&limit) {
+        return Err(ApiError::bad(format!("limit must be from 1 to {MAX_FOUND}.")));
+    }
+    let message_ids = message_id.split_terminator(',').map(str::to_owned).collect();
+    let selector = Selector::new(Criteria { contains, filter, ordering_key, message_ids })?;
+    let found = caller.connector.search(&name, &selector, from, limit).await?;
+    caller.audit("peek", name.as_str(), &format!("{} messages", found.messages.len()));
+    let mut messages = Vec::with_capacity(found.messages.len());
+    for peeked in &found.messages {
+        messages.push(message::peeked(&caller.connector, peeked).await);
+    }
+    Ok(Json(json!({"messages": messages, "next": found.next, "scanned": found.scanned})))
+}
+
+/// Unknown fields are rejected, because a misspelled criterion would select every message.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Redrive {
+    to: Option<String>,
+    limit: Option<usize>,
+    cutoff_ms: Option<u64>,
+    contains: String,
+    filter: String,
+    ordering_key: String,
+    message_ids: Option<Vec<String>>,
+}
+
+async fn redrive(
+    caller: Authorized,
+    Path((project, id)): ResourcePath,
+    Json(request): Json<Redrive>,
+) -> Result<Json<Redriven>, ApiError> {
+    let name = SubscriptionName::new(&project, &id)?;
+    let Redrive { to, limit, cutoff_ms, contains, filter, ordering_key, message_ids } = request;
+    let to = to.unwrap_or_else(|| "source_subscription".into());
+    let destination = match to.as_str() {
+        "source_subscription" => Destination::SourceSubscription,
+        "source_topic" => Destination::SourceTopic,
+        topic => Destination::Topic(
+            TopicName::parse(topic)
+                .map_err(|_| ApiError::bad("to must be source_subscription, source_topic or a full topic name."))?,
+        ),
+    };
+    if message_ids.as_ref().is_some_and(Vec::is_empty) {
+        return Err(ApiError::bad("message_ids is empty. Omit it to select messages regardless of their IDs."));
+    }
+    let selector = Selector::new(Criteria { contains, filter, ordering_key, message_ids: message_ids.unwrap_or_default() })?;
+    // A task, so that the audit entry is written even if the client disconnects.
+    let task = tokio::spawn(async move {
+        let result = caller.connector.redrive_until(&name, destination, selector, limit.unwrap_or(usize::MAX), cutoff_ms).await;
+        let outcome = match &result {
+            Ok(done) => format!("{} moved to {to}, {} failed", done.moved, done.failed),
+            Err(error) => format!("failed: {error}"),
+        };
+        caller.audit("redrive", name.as_str(), &outcome);
+        result
+    });
+    Ok(Json(task.await.map_err(|error| crate::connector::Error::Internal(error.to_string()))??))
+}

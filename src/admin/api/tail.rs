@@ -1,0 +1,140 @@
+//! Live tail, as a stream of JSON lines.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use axum::{
+    Router,
+    body::Body,
+    extract::{Path, Query, State},
+    response::{IntoResponse, Response},
+    routing::{MethodRouter, get},
+};
+use futures::{StreamExt, stream};
+use http::{HeaderMap, StatusCode};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::{Instant, timeout},
+};
+
+use super::{ApiError, Authorized, message};
+use crate::{
+    admin::{Admin, console::gate},
+    connector::{
+        selector::Criteria,
+        tail::{Source, Tail},
+    },
+    model::{NameError, SubscriptionName, TopicName},
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Keeps proxies from closing an idle stream, and reveals clients that are gone.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// Leaves connections for probes and scrapes.
+const MAX_TAILS: usize = 16;
+static TAILS: Semaphore = Semaphore::const_new(MAX_TAILS);
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Parameters {
+    contains: String,
+    filter: String,
+    ordering_key: String,
+}
+
+pub(super) fn routes() -> Router<Arc<Admin>> {
+    Router::new()
+        .route(
+            "/subscriptions/{project}/{id}/tail",
+            route(|project, id| SubscriptionName::new(project, id).map(Source::Subscription)),
+        )
+        .route("/topics/{project}/{id}/tail", route(|project, id| TopicName::new(project, id).map(Source::Topic)))
+}
+
+fn route(source: fn(&str, &str) -> Result<Source, NameError>) -> MethodRouter<Arc<Admin>> {
+    get(
+        move |State(admin): State<Arc<Admin>>,
+              caller: Authorized,
+              headers: HeaderMap,
+              Path((project, id)): Path<(String, String)>,
+              Query(parameters): Query<Parameters>| async move {
+            open(admin, caller, headers, source(&project, &id)?, parameters).await
+        },
+    )
+}
+
+async fn open(
+    admin: Arc<Admin>,
+    caller: Authorized,
+    headers: HeaderMap,
+    source: Source,
+    parameters: Parameters,
+) -> Result<Response, ApiError> {
+    let busy = |_| ApiError::new(StatusCode::TOO_MANY_REQUESTS, format!("This node already serves {MAX_TAILS} tails."));
+    let permit = TAILS.try_acquire().map_err(busy)?;
+    let (Parameters { contains, filter, ordering_key }, name) = (parameters, source.name().to_owned());
+    let tail =
+        Tail::new(caller.connector.clone(), source, Criteria { contains, filter, ordering_key, ..Criteria::default() }).await?;
+    caller.audit("tail", &name, "started");
+    let mut feed = Feed { admin, caller, headers, tail, unreachable_nodes: Vec::new(), _permit: permit };
+    let first = feed.poll().await?;
+    let rest = stream::unfold(Some(feed), |feed| async move {
+        let mut feed = feed?;
+        Some(match feed.next().await {
+            Ok(lines) => (lines, Some(feed)),
+            Err(error) => (line(&json!({"type": "error", "error": error.text})), None),
+        })
+    });
+    let lines = stream::iter([line(&json!({"type": "ready"})) + &first]).chain(rest);
+    let headers = [("content-type", "application/x-ndjson"), ("x-accel-buffering", "no")];
+    Ok((headers, Body::from_stream(lines.map(Ok::<_, Infallible>))).into_response())
+}
+
+fn line(event: &Value) -> String {
+    format!("{event}\n")
+}
+
+struct Feed {
+    admin: Arc<Admin>,
+    caller: Authorized,
+    headers: HeaderMap,
+    tail: Tail,
+    unreachable_nodes: Vec<String>,
+    _permit: SemaphorePermit<'static>,
+}
+
+impl Feed {
+    async fn next(&mut self) -> Result<String, ApiError> {
+        let began = Instant::now();
+        while began.elapsed() < HEARTBEAT_INTERVAL {
+            if timeout(POLL_INTERVAL, self.caller.connector.stopping()).await.is_ok() {
+                return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "The node is shutting down."));
+            }
+            if gate::is_revoked(&self.admin.console, &self.headers) {
+                return Err(ApiError::new(StatusCode::UNAUTHORIZED, "The session has ended or the password has changed."));
+            }
+            let lines = self.poll().await?;
+            if !lines.is_empty() {
+                return Ok(lines);
+            }
+        }
+        Ok(line(&json!({"type": "heartbeat"})))
+    }
+
+    async fn poll(&mut self) -> Result<String, ApiError> {
+        let (batch, mut lines) = (self.tail.poll().await?, String::new());
+        for (publish_time_ms, id, message) in &batch.messages {
+            let message = message::published(&self.caller.connector, &id.to_string(), *publish_time_ms, message).await;
+            lines += &line(&json!({"type": "message", "message": message}));
+        }
+        if batch.skipped > 0 {
+            lines += &line(&json!({"type": "skipped", "count": batch.skipped}));
+        }
+        for node in batch.unreachable_nodes.iter().filter(|node| !self.unreachable_nodes.contains(node)) {
+            lines += &line(&json!({"type": "unreachable", "node": node}));
+        }
+        self.unreachable_nodes = batch.unreachable_nodes;
+        Ok(lines)
+    }
+}
