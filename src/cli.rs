@@ -6,6 +6,7 @@ pub mod arguments;
 mod backup;
 pub mod bench;
 pub mod check_config;
+mod completions;
 mod destination;
 mod emulator;
 pub mod healthcheck;
@@ -13,6 +14,7 @@ pub mod import;
 pub mod inspect;
 pub mod keys;
 pub mod mirror;
+mod operate;
 pub mod repair;
 pub mod reset;
 pub mod wait;
@@ -45,6 +47,10 @@ pub fn run() -> ExitCode {
                 app::serve(settings).map(|()| 0)
             }));
         }
+        AnyCommand::Operation(asked) => {
+            return exit_code(with_settings(&arguments, |loaded| operate::run(&asked, &loaded.settings)));
+        }
+        AnyCommand::Completions { shell } => return exit_code(Ok(completions::print(shell))),
         AnyCommand::Verify(asked) => {
             return exit_code(with_settings(&arguments, |loaded| repair::verify(&asked, &loaded.settings)));
         }

@@ -12,6 +12,7 @@ use super::{
     import::Import,
     inspect::Inspect,
     keys::KeysCommand,
+    operate::Operation,
     repair::{Repair, Verify},
     reset::Reset,
     wait::Wait,
@@ -50,6 +51,10 @@ pub(super) enum AnyCommand {
     Restore(Restore),
     /// Run a replacement for Google's Pub/Sub emulator, without authentication
     Emulator(Emulator),
+    #[command(flatten)]
+    Operation(Box<Operation>),
+    /// Print a shell completion script
+    Completions { shell: clap_complete::Shell },
     /// Check the embedded broker's data directory for corruption; exits with 2 if there is any
     Verify(Verify),
     /// Show what a corrupt data directory has lost, and with --yes make it start again

@@ -1,0 +1,136 @@
+//! The commands that examine and repair a subscription through the admin API.
+
+mod diagnose;
+mod messages;
+mod redrive;
+
+use std::io::{ErrorKind, Write};
+
+use clap::{Args, Subcommand, builder::NonEmptyStringValueParser};
+use serde_json::Value;
+
+use super::{
+    Error,
+    admin_client::{AdminClient, AdminOptions, escape, full_name},
+};
+use crate::settings::Settings;
+
+/// The exit code of a command that ran and found a problem.
+const PROBLEM: u8 = 2;
+
+#[derive(Debug, Clone, Subcommand)]
+pub(super) enum Operation {
+    /// Explain why a subscription is not delivering; exits with 2 if there is a problem
+    Diagnose(Common),
+    /// List or search a subscription's unacknowledged messages without consuming them
+    Peek(messages::Peek),
+    /// Print messages as they are published, without consuming them
+    Tail(messages::Tail),
+    /// Move dead letters back to the subscription that they came from
+    Redrive(redrive::Redrive),
+}
+
+#[derive(Debug, Clone, Args)]
+pub(super) struct Common {
+    /// PROJECT/ID or the full resource name
+    #[arg(value_name = "SUBSCRIPTION")]
+    name: String,
+
+    /// Print JSON, one object per line
+    #[arg(long)]
+    json: bool,
+
+    #[command(flatten)]
+    admin: AdminOptions,
+}
+
+impl Common {
+    /// The API path of the named resource.
+    fn path(&self, collection: &str) -> Result<String, String> {
+        match full_name(&self.name, collection).split('/').collect::<Vec<_>>()[..] {
+            ["projects", project, given, id] if given == collection && !project.is_empty() && !id.is_empty() => {
+                Ok(format!("/api/v1/{collection}/{}/{}", escape(project), escape(id)))
+            }
+            _ => Err(format!("the name must be PROJECT/ID or projects/PROJECT/{collection}/ID")),
+        }
+    }
+}
+
+// Empty values are rejected, because an unset shell variable would otherwise select every message.
+#[derive(Debug, Clone, Args)]
+struct Selection {
+    /// Only messages with this text in their data, attributes or ordering key
+    #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
+    contains: Option<String>,
+
+    /// Only messages that match this subscription filter, such as 'attributes.region = "eu"'
+    #[arg(long, value_name = "EXPRESSION", value_parser = NonEmptyStringValueParser::new())]
+    filter: Option<String>,
+
+    /// Only messages with this ordering key
+    #[arg(long, value_name = "KEY", value_parser = NonEmptyStringValueParser::new())]
+    ordering_key: Option<String>,
+}
+
+impl Selection {
+    fn fields(&self) -> [(&'static str, &str); 3] {
+        [("contains", &self.contains), ("filter", &self.filter), ("ordering_key", &self.ordering_key)]
+            .map(|(name, value)| (name, value.as_deref().unwrap_or_default()))
+    }
+
+    fn query(&self) -> String {
+        form_urlencoded::Serializer::new(String::new()).extend_pairs(self.fields()).finish()
+    }
+}
+
+/// Returns the exit code.
+pub(super) fn run(operation: &Operation, settings: &Settings) -> Result<u8, Error> {
+    let common = match operation {
+        Operation::Diagnose(common) => common,
+        Operation::Peek(options) => &options.common,
+        Operation::Tail(options) => &options.common,
+        Operation::Redrive(options) => &options.common,
+    };
+    let client = AdminClient::new(&common.admin, settings).map_err(Error::Console)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)?;
+    let result = match operation {
+        Operation::Diagnose(common) => runtime.block_on(diagnose::run(&client, common)),
+        Operation::Peek(options) => runtime.block_on(options.run(&client)),
+        Operation::Tail(options) => runtime.block_on(options.run(&client)),
+        Operation::Redrive(options) => runtime.block_on(options.run(&client)),
+    };
+    result.map_err(|error| Error::Console(printable(&format!("{}: {error}", common.name))))
+}
+
+/// Escapes control characters and bidirectional overrides, so that a message cannot control the terminal. JSON stays valid.
+fn printable(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        match character {
+            '\n' => escaped.push_str("\\n"),
+            '\0'..='\x1f' | '\x7f'..='\u{9f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => {
+                escaped.push_str(&format!("\\u{:04x}", u32::from(character)));
+            }
+            _ => escaped.push(character),
+        }
+    }
+    escaped
+}
+
+/// Prints lines to standard output. Returns false if the reader has closed it, as `head` does.
+fn print(lines: &[String]) -> Result<bool, String> {
+    let text: String = lines.iter().map(|line| printable(line) + "\n").collect();
+    match std::io::stdout().write_all(text.as_bytes()) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
+        Err(error) => Err(Error::Output(error).to_string()),
+    }
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}

@@ -1,0 +1,134 @@
+//! `landline peek` and `landline tail`.
+
+use std::time::Duration;
+
+use clap::{Args, value_parser};
+use http::Method;
+use serde_json::Value;
+
+use super::{AdminClient, Common, Selection, escape, items, print, printable, text};
+use crate::connector::peek::MAX_FOUND;
+
+/// The node sends a heartbeat much more often than this.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct Peek {
+    #[command(flatten)]
+    pub(super) common: Common,
+
+    #[command(flatten)]
+    selection: Selection,
+
+    /// Only the message with this ID; may be repeated
+    #[arg(long, value_name = "ID", value_delimiter = ',')]
+    message_id: Vec<String>,
+
+    /// Maximum number of messages
+    #[arg(long, short = 'n', value_name = "COUNT", default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
+    limit: u64,
+}
+
+impl Peek {
+    pub(super) async fn run(&self, client: &AdminClient) -> Result<u8, String> {
+        let ids = escape(&self.message_id.join(","));
+        let path = format!("{}/messages?{}&message_id={ids}", self.common.path("subscriptions")?, self.selection.query());
+        let (mut next, mut printed) = (Some(0), 0);
+        while let Some(from) = next.filter(|_| printed < self.limit) {
+            let limit = (self.limit - printed).min(MAX_FOUND as u64);
+            let page: Value = client.json(client.request(Method::GET, &format!("{path}&from={from}&limit={limit}"))).await?;
+            for message in items(&page["messages"]) {
+                if !print(&render(message, self.common.json))? {
+                    return Ok(0);
+                }
+                printed += 1;
+            }
+            next = page["next"].as_u64();
+        }
+        if printed == 0 {
+            eprintln!("No messages found.");
+        } else if next.is_some() {
+            eprintln!("Stopped at --limit {printed}; there may be more messages.");
+        }
+        Ok(0)
+    }
+}
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct Tail {
+    #[command(flatten)]
+    pub(super) common: Common,
+
+    #[command(flatten)]
+    selection: Selection,
+
+    /// The name is that of a topic instead of a subscription
+    #[arg(long)]
+    topic: bool,
+
+    /// Exit after this many messages
+    #[arg(long, short = 'n', value_name = "COUNT", value_parser = value_parser!(u64).range(1..))]
+    limit: Option<u64>,
+}
+
+impl Tail {
+    pub(super) async fn run(&self, client: &AdminClient) -> Result<u8, String> {
+        let is_topic = self.topic || self.common.name.contains("/topics/");
+        let path =
+            format!("{}/tail?{}", self.common.path(if is_topic { "topics" } else { "subscriptions" })?, self.selection.query());
+        let mut response = client.send(client.request(Method::GET, &path)).await?;
+        let (mut line, mut printed) = (Vec::new(), 0);
+        loop {
+            let chunk = tokio::time::timeout(SILENCE_TIMEOUT, response.chunk()).await.map_err(|error| client.failure(&error))?;
+            let chunk = chunk.map_err(|error| client.failure(&error))?.ok_or("the node closed the stream")?;
+            for part in chunk.split_inclusive(|byte| *byte == b'\n') {
+                line.extend_from_slice(part);
+                if part.ends_with(b"\n") {
+                    let event = serde_json::from_slice(&std::mem::take(&mut line)).map_err(|error| client.failure(&error))?;
+                    if !self.handle(&event, &mut printed)? {
+                        return Ok(0);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns whether to continue.
+    fn handle(&self, event: &Value, printed: &mut u64) -> Result<bool, String> {
+        match text(&event["type"]) {
+            "message" => {
+                *printed += 1;
+                return Ok(print(&render(&event["message"], self.common.json))? && self.limit != Some(*printed));
+            }
+            "error" => return Err(text(&event["error"]).to_owned()),
+            "ready" => eprintln!("Waiting for new messages. Press Ctrl-C to stop."),
+            "skipped" => eprintln!("Skipped {} messages to keep up. Use --filter or --contains to select fewer.", event["count"]),
+            "unreachable" => eprintln!("Node {} did not reply; its messages may be missing.", printable(text(&event["node"]))),
+            _ => {}
+        }
+        Ok(true)
+    }
+}
+
+fn render(message: &Value, json: bool) -> Vec<String> {
+    if json {
+        return vec![message.to_string()];
+    }
+    let mut heading = format!("{} id={}", text(&message["publish_time"]), text(&message["message_id"]));
+    if let Some(state) = message["state"].as_str() {
+        heading += &format!(" state={state} failed_attempts={}", message["failed_attempts"]);
+    }
+    if !text(&message["ordering_key"]).is_empty() {
+        heading += &format!(" ordering_key={}", message["ordering_key"]);
+    }
+    let mut lines = vec![heading];
+    if message["attributes"].as_object().is_some_and(|attributes| !attributes.is_empty()) {
+        lines.push(format!("  attributes: {}", message["attributes"]));
+    }
+    lines.push(match (message["decoded"]["json"].as_str(), message["text"].as_str()) {
+        (Some(decoded), _) => format!("  data ({}): {decoded}", text(&message["decoded"]["format"])),
+        (None, Some(data)) => format!("  data: {data}"),
+        (None, None) => format!("  data (base64): {}", text(&message["data"])),
+    });
+    lines
+}
