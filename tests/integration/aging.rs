@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
@@ -38,15 +38,7 @@ struct Aging {
 
 impl Aging {
     fn start(backend: Backend) -> Self {
-        let library = library();
-        let fixture = Fixture::try_start_in(backend, &[], |folder| {
-            let clock = folder.join("clock");
-            fs::write(&clock, "+0s").unwrap();
-            // Time that is waited for passes as ever; only the time of day moves.
-            let words = ["FAKETIME_DONT_FAKE_MONOTONIC=1", "DONT_FAKE_MONOTONIC=1", "FAKETIME_NO_CACHE=1"];
-            let own = [format!("LD_PRELOAD={library}"), format!("FAKETIME_TIMESTAMP_FILE={}", clock.display())];
-            [["env"].map(str::to_owned).to_vec(), words.map(str::to_owned).to_vec(), own.to_vec()].concat()
-        });
+        let fixture = Fixture::try_start_in(backend, &[], with_clock);
         let fixture = fixture.unwrap_or_else(|e| panic!("{e}"));
         let clock = fixture.folder.path().join("clock");
         Self { fixture, clock }
@@ -54,10 +46,25 @@ impl Aging {
 
     /// Makes it `seconds` after the start of the test.
     fn now_is(&self, seconds: i64) {
-        let next = self.clock.with_extension("next");
-        fs::write(&next, format!("{seconds:+}s")).unwrap();
-        fs::rename(next, &self.clock).unwrap();
+        set_clock(&self.clock, seconds);
     }
+}
+
+/// A command prefix that makes a server take its clock offset from the file `clock` in `folder`.
+pub fn with_clock(folder: &Path) -> Vec<String> {
+    let library = library();
+    let clock = folder.join("clock");
+    fs::write(&clock, "+0s").unwrap();
+    // Time that is waited for passes as ever; only the time of day moves.
+    let words = ["FAKETIME_DONT_FAKE_MONOTONIC=1", "DONT_FAKE_MONOTONIC=1", "FAKETIME_NO_CACHE=1"];
+    let own = [format!("LD_PRELOAD={library}"), format!("FAKETIME_TIMESTAMP_FILE={}", clock.display())];
+    [["env"].map(str::to_owned).to_vec(), words.map(str::to_owned).to_vec(), own.to_vec()].concat()
+}
+
+pub fn set_clock(clock: &Path, seconds: i64) {
+    let next = clock.with_extension("next");
+    fs::write(&next, format!("{seconds:+}s")).unwrap();
+    fs::rename(next, clock).unwrap();
 }
 
 /// The library that moves a process's clock (Debian package `faketime`).

@@ -34,6 +34,7 @@ mod mirroring;
 mod moving;
 mod naming;
 mod nodes;
+mod operating;
 mod ordering;
 mod outages;
 mod paging;

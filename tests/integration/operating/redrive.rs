@@ -1,0 +1,101 @@
+//! `redrive`.
+
+use landline::api::proto::pubsub::{DeadLetterPolicy, PubsubMessage, Subscription};
+
+use super::*;
+use crate::{
+    fixture::{eventually, message, message::Build},
+    for_one_backend,
+};
+
+for_each_broker!(only_the_source_subscription_receives_dead_letters, selected_messages_move_and_the_others_stay);
+for_one_backend!(messages_that_cannot_be_moved_stay);
+
+fn letter(api: &Api, source: &str, text: &str) -> PubsubMessage {
+    message(text)
+        .attribute("CloudPubSubDeadLetterSourceSubscription", source)
+        .attribute("CloudPubSubDeadLetterSourceSubscriptionProject", &api.project)
+}
+
+impl Site {
+    /// Returns the numbers of moved, failed and remaining messages.
+    async fn redrive(&self, code: i32, subscription: &str, options: &[&str]) -> [u64; 3] {
+        let result = self.json(code, &[&["redrive", subscription], options].concat()).await;
+        ["moved", "failed", "remaining"].map(|field| result[0][field].as_u64().unwrap())
+    }
+}
+
+async fn only_the_source_subscription_receives_dead_letters(backend: Backend) {
+    let site = Site::start(backend).await;
+    let api = &site.api;
+    let dead_letter_topic = api.create_topic("dead").await;
+    let letters = api.create_subscription("letters", &dead_letter_topic).await;
+    let policy = DeadLetterPolicy { dead_letter_topic, max_delivery_attempts: 5 };
+    let (topic, source) = api.pair_with(|s| (s.dead_letter_policy, s.ack_deadline_seconds) = (Some(policy), 600)).await;
+    let healthy = api.create_subscription_with("healthy", &topic, |s| s.enable_exactly_once_delivery = true).await;
+    api.publish(&topic, vec![message("payment").attribute("currency", "EUR"); 3]).await;
+    api.ack(&healthy, &api.pull(&healthy, 3).await).await;
+    for _ in 0..5 {
+        api.nack(&source, &api.pull(&source, 3).await).await;
+    }
+    eventually("three dead letters", PATIENCE, async || site.backlog(&letters).await.len() == 3).await;
+    let (mut source_tail, mut healthy_tail) = (site.tail(&[&source]).await, site.tail(&[&healthy]).await);
+
+    assert_eq!(site.redrive(0, &letters, &["--all", "--limit", "2"]).await, [2, 0, 1]);
+    for received in api.pull(&source, 2).await {
+        assert_eq!((received.text(), received.delivery_attempt), ("payment", 1));
+        assert!(received.message.attributes.keys().eq(["currency"]));
+    }
+    assert_eq!(source_tail.message().await["text"], "payment");
+    api.assert_drained(&topic, &healthy).await;
+    assert_eq!(healthy_tail.message().await["text"], "fence");
+
+    assert_eq!(site.redrive(0, &letters, &["--all", "--to", "source-topic"]).await, [1, 0, 0]);
+    assert_eq!(site.backlog(&healthy).await, ["payment"]);
+}
+
+async fn selected_messages_move_and_the_others_stay(backend: Backend) {
+    let site = Site::launch(backend, &[("MAX_INFLIGHT_PER_SUBSCRIPTION", "100")], false).await;
+    for (ordered, exactly_once) in [(false, false), (true, false), (true, true)] {
+        let api = site.fixture.api().await;
+        let ((_, source), dead) = (api.pair().await, api.create_topic("dead").await);
+        let set = |s: &mut Subscription| (s.enable_message_ordering, s.enable_exactly_once_delivery) = (ordered, exactly_once);
+        let letters = api.create_subscription_with("letters", &dead, set).await;
+        let numbered = |n: usize| letter(&api, "billing", &format!("m{n:03}")).attribute("rest", &(n % 300).to_string()).key("k");
+        let ids = api.publish(&dead, (0..600).map(numbered)).await;
+
+        assert_eq!(site.redrive(0, &letters, &["--message-id", &ids[590]]).await, [1, 0, 599]);
+        assert_eq!(site.redrive(0, &letters, &["--filter", r#"attributes.rest = "250""#]).await, [2, 0, 597]);
+        assert_eq!(site.backlog(&source).await, ["m590", "m250", "m550"]);
+        let left = site.get(&letters, "messages").await["messages"].take();
+        assert!(left.as_array().unwrap().iter().all(|m| m["failed_attempts"] == 0 && m["state"] != "in_flight"), "{left}");
+
+        assert_eq!(site.redrive(0, &letters, &["--all"]).await, [597, 0, 0]);
+        let moved = site.backlog(&source).await;
+        assert!(!ordered || moved[3..].is_sorted(), "{moved:?}");
+        assert_eq!((moved.len(), moved.iter().collect::<std::collections::BTreeSet<_>>().len()), (600, 600));
+    }
+}
+
+async fn messages_that_cannot_be_moved_stay(backend: Backend) {
+    let site = Site::start(backend).await;
+    let api = &site.api;
+    let ((topic, source), dead) = (api.pair().await, api.create_topic("dead").await);
+    api.create_subscription_with("filtered", &topic, |s| s.filter = "attributes:other".into()).await;
+    api.create_subscription("orphan", &api.create_topic("deleted").await).await;
+    api.delete_topic(&api.topic("deleted")).await;
+    let letters = api.create_subscription("letters", &dead).await;
+    let sources = ["missing", "filtered", "orphan", "letters", "billing"];
+    api.publish(&dead, sources.map(|source| letter(api, source, source))).await;
+
+    assert_eq!(site.call("POST", &letters, "redrive", r#"{"cutoff_ms": 1}"#).await.json()["moved"], 0);
+    assert_eq!(site.redrive(2, &letters, &["--message-id", "1"]).await, [0, 1, 5]);
+    let outcome = site.run(&["redrive", &letters, "--all"]).await;
+    assert_mentions(
+        &outcome.stdout,
+        &["Moved: 1. Failed: 4.", "not found", "would discard", "detached", "from this subscription"],
+    );
+    assert_eq!(site.backlog(&letters).await, sources[..4]);
+    assert_eq!(site.redrive(0, &letters, &["--contains", "orphan", "--to", &topic]).await, [1, 0, 3]);
+    assert_eq!(site.backlog(&source).await, ["billing", "orphan"]);
+}
