@@ -65,7 +65,7 @@ class Values(unittest.TestCase):
 
     def test_a_forgotten_mode_fails_an_install_and_warns_on_upgrade(self):
         secret = {"urlSecret": {"name": "url"}}
-        for values in [{"redis": REDIS["redis"]}, {"redis": secret}, {"postgres": secret}, {"replicas": 3}]:
+        for values in [{"redis": REDIS["redis"]}, {"redis": secret}, {"postgres": secret}]:
             with self.subTest(values=values):
                 text = f"mode is embedded.* ignores {next(iter(values))}"
                 self.assertRaisesRegex(helm.HelmError, text, render, values)
@@ -122,6 +122,7 @@ class Notes(unittest.TestCase):
             (balancer, "no authentication", enforce),
             ({**balancer, "settings": {"AUTH": "audit"}}, "no authentication", cases()["embedded-tls"]),
             (INGRESS, "no authentication", {"extraEnv": [{"name": "CONNECTORS_GCP_AUTH", "value": "enforce"}]}),
+            ({"replicas": 3}, "ignores replicas", REDIS),
             (route(), "no authentication", enforce),
             ({"auth": {"admins": ["user:a@b"]}}, "restrict nothing", enforce),
             (NODE_SCOPE, "acks fail", {"service": {"sessionAffinity": "ClientIP"}}),

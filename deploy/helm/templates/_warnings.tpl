@@ -8,11 +8,12 @@
 {{- if (.Values.redis).url }}{{ $ignored = append $ignored "redis.url" }}{{ end -}}
 {{- if ((.Values.redis).urlSecret).name }}{{ $ignored = append $ignored "redis.urlSecret" }}{{ end -}}
 {{- if .Values.postgres.urlSecret.name }}{{ $ignored = append $ignored "postgres.urlSecret" }}{{ end -}}
+{{- $hasBroker := not (empty $ignored) -}}
 {{- /* Two is the default, so it says nothing about the intended mode. */ -}}
 {{- if gt (int .Values.replicas) 2 }}{{ $ignored = append $ignored "replicas" }}{{ end -}}
 {{- if and $ignored (eq .Values.mode "embedded") -}}
 {{- $text := printf "mode is embedded, which runs one pod on a local volume and ignores %s. Set mode to redis or postgres, or remove the ignored values." (join " and " $ignored) -}}
-{{- if .Release.IsInstall }}{{ fail $text }}{{ end }}
+{{- if and $hasBroker .Release.IsInstall }}{{ fail $text }}{{ end }}
 {{ $text }}
 {{- end -}}
 {{- end -}}
