@@ -128,6 +128,11 @@ impl Connector {
         self.view(subscription).await
     }
 
+    /// Reads a subscription without postponing its expiration.
+    pub(crate) async fn view_subscription(&self, name: &SubscriptionName) -> Result<SubscriptionView, Error> {
+        self.view(self.read_subscription(name).await?.0).await
+    }
+
     pub(super) async fn read_subscription(&self, name: &SubscriptionName) -> Result<(Subscription, u64), Error> {
         self.catalog.read(Kind::Subscription, name.as_str()).await?.ok_or_else(|| Error::not_found(name))
     }
