@@ -48,6 +48,7 @@ mod subscriptions;
 pub(crate) mod tail;
 mod topics;
 pub mod traces;
+pub(crate) mod traffic;
 #[cfg_attr(not(feature = "transforms"), path = "connector/transforms/off.rs")]
 pub mod transforms;
 mod tries;
@@ -149,6 +150,7 @@ pub struct Connector {
     #[cfg(feature = "transforms")]
     transforms: transforms::Pool,
     meters: Arc<meters::Meters>,
+    pub(crate) traffic: traffic::Traffic,
     taps: Arc<tail::Taps>,
     /// Identifies this process to its peers. Node IDs are not guaranteed to be unique.
     instance: u64,
@@ -178,6 +180,7 @@ impl Connector {
             #[cfg(feature = "transforms")]
             transforms: transforms::Pool::new(),
             meters,
+            traffic: traffic::Traffic::default(),
             taps: Arc::default(),
             instance: rand::random(),
             tasks,

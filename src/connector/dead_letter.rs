@@ -17,7 +17,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{Connector, Error, SubscriptionEntry, catalog::queue_ref, record};
+use super::{Connector, Error, SubscriptionEntry, catalog::queue_ref, record, traffic::Flow};
 use crate::{
     broker::{BrokerError, DeadLetter, Event, Kind},
     model::{EncodedMessage, Subscription, SubscriptionName, TopicName},
@@ -278,6 +278,9 @@ impl Connector {
         let count = if refused.is_some() { &meter.dead_letters_returned } else { &meter.dead_lettered };
         count.fetch_add(tokens.len() as u64, Ordering::Relaxed);
         self.broker.settle_dead_letters(&entry.queue, &tokens, refused.is_none()).await?;
+        if refused.is_none() {
+            self.traffic.add(entry.queue.incarnation, Flow::DeadLettered, tokens.len());
+        }
         Ok(Some(refused.map_or(Ok(()), Err)))
     }
 

@@ -16,6 +16,7 @@ use super::{
     Connector, Error, SubscriptionEntry,
     channel::{Attached, Channel, release},
     meters::Delivery,
+    traffic::Flow,
     transforms::MAX_LEASED,
 };
 use crate::{
@@ -219,6 +220,7 @@ impl Connector {
         let surplus = leased.split_off(fitting);
         self.delivery.release(&channel.queue, surplus.iter().map(|l| l.token).collect());
         channel.meter.sent(Delivery::Pull, leased.len(), leased.iter().map(|l| l.message.len() as u64).sum());
+        self.traffic.add(channel.queue.incarnation, Flow::Delivered, leased.len());
         let receipt = Receipt {
             broker: self.broker.clone(),
             tasks: self.delivery.tasks.clone(),

@@ -12,7 +12,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::{Connector, Error, SubscriptionEntry, note_settled, selector::Selector};
+use super::{Connector, Error, SubscriptionEntry, note_settled, selector::Selector, traffic::Flow};
 use crate::{
     broker::{LeaseRequest, LeaseToken, Leased},
     model::{EncodedMessage, SubscriptionName, TopicName},
@@ -311,6 +311,7 @@ impl Redrive {
             }
         };
         connector.broker.acknowledge(&self.entry.queue, tokens).await?;
+        connector.traffic.add(self.entry.queue.incarnation, Flow::Acknowledged, tokens.len());
         Ok(())
     }
 }

@@ -26,8 +26,13 @@ impl Connector {
     /// # Errors
     /// None from a server with transforms; one without refuses subscriptions that have some.
     pub async fn deliverable(&self, entry: &SubscriptionEntry, leased: Vec<Leased>) -> Result<Vec<Leased>, Error> {
+        let count = leased.len();
         let leased = self.filtered(entry, leased).await;
-        self.transform_leased(entry, leased).await
+        let leased = self.transform_leased(entry, leased).await?;
+        if leased.len() < count {
+            self.traffic.mark_changed(entry.queue.incarnation);
+        }
+        Ok(leased)
     }
 
     /// Acknowledges what the filter keeps out, and messages for other subscriptions.

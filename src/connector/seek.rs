@@ -49,6 +49,7 @@ impl Connector {
             self.flush_dead_letters(name).await?;
         }
         let outcome = self.broker().seek_filtered(&queue_ref(&subscription), target, filter).await;
+        self.traffic.mark_changed(subscription.incarnation);
         match (outcome, target) {
             (Ok(()), _) => Ok(()),
             (Err(BrokerError::Gone), SeekTarget::Time(_)) => Err(Error::not_found(name)),

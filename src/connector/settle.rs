@@ -10,6 +10,7 @@ use super::{
     ack_id::{AckId, AckIdError, is_of_later_version},
     channel::Channel,
     traces::end_settling,
+    traffic::Flow,
 };
 use crate::{
     broker::{BrokerError, DeadlineChange, LeaseToken, Outcome},
@@ -82,6 +83,8 @@ impl Connector {
             if in_order { channel.in_order.acknowledge(read.tokens).await } else { channel.acks.run(read.tokens).await };
         let outcomes = merge(self.known(entry, outcomes)?, &read.invalid, ack_ids);
         channel.meter.settled(&channel.meter.acknowledged, &outcomes);
+        let acknowledged = outcomes.iter().filter(|outcome| **outcome == Outcome::Done).count();
+        self.traffic.add(channel.queue.incarnation, Flow::Acknowledged, acknowledged);
         if outcomes.contains(&Outcome::Done) {
             channel.activity.acked(self.broker.now_ms());
         }

@@ -13,6 +13,7 @@ use crate::{
         Connector, SubscriptionEntry,
         meters::{Delivery, PushAnswer, SubscriptionMeter},
         traces::facts,
+        traffic::Flow,
     },
     model::text::with_causes,
     telemetry::{self, Operation, Origin},
@@ -61,6 +62,7 @@ pub(super) async fn deliver(
     // Dropped or failed, and settled as such.
     let leased = leased?;
     meter.sent(Delivery::Push, 1, leased.message.len() as u64);
+    connector.traffic.add(entry.queue.incarnation, Flow::Delivered, 1);
     let name = &entry.subscription.name;
     let created = [Origin::of(&leased.message)];
     let trace = connector.tracer().and_then(|tracer| tracer.start(None, Operation::PUSH, name.project(), name.id(), created));
@@ -72,6 +74,7 @@ pub(super) async fn deliver(
     }
     meter.push_latency.observe(began.elapsed());
     meter.pushed(pushed.as_ref().map_or_else(|failed| failed.answer, |()| PushAnswer::Acknowledged));
+    connector.traffic.add(entry.queue.incarnation, Flow::Acknowledged, usize::from(pushed.is_ok()));
     if let Err(Failed { answer, status, why, .. }) = &pushed {
         connector.activity(&entry.queue).push_failed(entry, *answer, *status, why, connector.broker().now_ms());
     }

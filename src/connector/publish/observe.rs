@@ -4,7 +4,7 @@ use std::{cell::LazyCell, sync::Arc};
 
 use crate::{
     broker::{Appended, QueueRef, Target},
-    connector::{Connector, TopicEntry, activity::Activity, catalog::Route},
+    connector::{Connector, TopicEntry, activity::Activity, catalog::Route, traffic::Flow},
     model::{EncodedMessage, meter::add, text::clipped},
 };
 
@@ -25,6 +25,8 @@ impl<'a> Observation<'a> {
         let meter = topic.meter(&connector.meters);
         add(&meter.messages, messages.len() as u64);
         add(&meter.bytes, messages.iter().map(|message| message.wire().len() as u64).sum());
+        let receiver = self.only.map_or(topic.reference.incarnation, |queue| queue.incarnation);
+        connector.traffic.add(receiver, Flow::Published, messages.len());
         let sample = LazyCell::new(|| {
             let attributes = messages.iter().take(1).flat_map(EncodedMessage::attributes);
             Arc::new(attributes.map(|(key, value)| (key.to_owned(), clipped(value).into_owned())).collect())

@@ -19,6 +19,7 @@ use crate::{
         activity::{Client, Registration},
         channel::{Attached, Channel, Held},
         meters::{Delivery, StreamGauge, StreamState},
+        traffic::Flow,
         transforms::MAX_LEASED,
     },
     model::meter::add,
@@ -238,6 +239,7 @@ impl Outgoing {
         self.shared.hand(Unsent { handed, carried, expires: Some(Instant::now() + left) });
         let bytes = leased.iter().map(|l| l.message.len() as u64).sum();
         self.channel.meter.sent(Delivery::StreamingPull, leased.len(), bytes);
+        self.connector.traffic.add(self.channel.queue.incarnation, Flow::Delivered, leased.len());
         let messages: Vec<_> = leased.into_iter().map(|l| self.channel.deliver(l)).collect();
         if self.connector.tracer().is_some() {
             self.connector.trace_receiving(&self.shared.entry().subscription.name, self.parent.clone(), None, &messages);
