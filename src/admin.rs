@@ -6,6 +6,7 @@ mod console;
 mod drained;
 mod exposition;
 mod families;
+mod monitor;
 mod otlp;
 mod process;
 mod requests;
@@ -45,6 +46,7 @@ pub struct Admin {
     ready: Ready,
     requests: Arc<Requests>,
     console: Arc<Console>,
+    monitor: Arc<monitor::Monitor>,
     connector: OnceLock<Arc<Connector>>,
     /// Open connections of the API's port.
     connections: OnceLock<Arc<AtomicUsize>>,
@@ -61,12 +63,27 @@ impl Admin {
         let turn = tokio::sync::Mutex::new(());
         let (connector, connections, authenticator, exports) =
             (OnceLock::new(), OnceLock::new(), OnceLock::new(), OnceLock::new());
-        Arc::new(Self { ready, requests, console, connector, connections, authenticator, exports, tls: OnceLock::new(), turn })
+        Arc::new(Self {
+            ready,
+            requests,
+            console,
+            monitor: Arc::default(),
+            connector,
+            connections,
+            authenticator,
+            exports,
+            tls: OnceLock::new(),
+            turn,
+        })
     }
 
     /// From now on topics and subscriptions are shown.
     pub fn open(&self, connector: Arc<Connector>) {
-        let _ = self.connector.set(connector);
+        if self.connector.set(connector.clone()).is_ok()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn(self.monitor.clone().run(connector));
+        }
     }
 
     /// Enables TLS on the admin listener and reports when the certificates expire. Call it before [`serve`](Self::serve).

@@ -4,6 +4,7 @@
 
 mod access;
 mod backup;
+mod history;
 mod message;
 mod subscriptions;
 mod tail;
@@ -32,6 +33,7 @@ pub(super) fn routes(admin: &Admin) -> Router<Arc<Admin>> {
         .merge(backup::routes())
         .merge(subscriptions::routes())
         .merge(tail::routes())
+        .merge(history::routes())
         .fallback(|| async { ApiError::new(StatusCode::NOT_FOUND, "The admin API has no such route.") })
         .layer(from_fn_with_state(admin.console.clone(), access::authenticate))
         .layer(map_response(finish))

@@ -45,6 +45,7 @@ pub struct Peer {
 impl Admin {
     /// Answers on the listener for as long as this is polled.
     pub async fn serve(self: Arc<Self>, listener: TcpListener) {
+        self.monitor.enable();
         let router = Router::new()
             .route("/metrics", get(metrics).layer(CompressionLayer::new().quality(CompressionLevel::Fastest)))
             .route("/drained", get(drained))

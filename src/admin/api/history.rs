@@ -1,0 +1,50 @@
+//! The data behind the console's charts.
+
+use std::sync::Arc;
+
+use axum::{
+    Json, Router,
+    extract::{Path, State},
+    routing::get,
+};
+
+use super::{ApiError, Viewer};
+use crate::{
+    admin::{
+        Admin,
+        monitor::history::{Chart, TOTAL},
+    },
+    model::{SubscriptionName, TopicName},
+};
+
+pub(super) fn routes() -> Router<Arc<Admin>> {
+    Router::new()
+        .route("/history", get(total))
+        .route("/topics/{project}/{id}/history", get(topic))
+        .route("/subscriptions/{project}/{id}/history", get(subscription))
+}
+
+async fn total(State(admin): State<Arc<Admin>>, _: Viewer) -> Json<Chart> {
+    Json(admin.monitor.history.lock().chart(TOTAL, &[TOTAL]))
+}
+
+async fn topic(
+    State(admin): State<Arc<Admin>>,
+    Path((project, id)): Path<(String, String)>,
+    viewer: Viewer,
+) -> Result<Json<Chart>, ApiError> {
+    let topic = viewer.connector.topic(&TopicName::new(&project, &id)?).await?.topic.incarnation;
+    let mut counted = vec![topic];
+    counted.extend(admin.monitor.inventory.resources().attached_to(topic).map(|item| item.summary.queue.incarnation));
+    Ok(Json(admin.monitor.history.lock().chart(topic, &counted)))
+}
+
+async fn subscription(
+    State(admin): State<Arc<Admin>>,
+    Path((project, id)): Path<(String, String)>,
+    viewer: Viewer,
+) -> Result<Json<Chart>, ApiError> {
+    let entry = viewer.connector.subscription(&SubscriptionName::new(&project, &id)?).await?;
+    let (own, topic) = (entry.subscription.incarnation, entry.subscription.topic_incarnation);
+    Ok(Json(admin.monitor.history.lock().chart(own, &[own, topic])))
+}

@@ -1,0 +1,257 @@
+//! The last hour of backlogs and message counts, in bounded memory.
+//!
+//! Only changes are stored. When there are too many points, neighboring ones are merged, so the busiest series lose resolution
+//! and none is dropped. Interval `n` ends `n * INTERVAL_MS` after the epoch.
+
+use std::collections::{BTreeSet, HashMap};
+
+use serde::Serialize;
+
+use crate::connector::traffic::{Counts, Flow};
+
+pub const INTERVAL_MS: u64 = 5000;
+/// Stands for all resources; no incarnation is 0.
+pub const TOTAL: u64 = 0;
+const INTERVAL_SECONDS: u64 = INTERVAL_MS / 1000;
+const INTERVALS: u64 = 3600 / INTERVAL_SECONDS;
+/// Applies to backlogs and to counts separately. A point takes 48 bytes.
+const MAX_POINTS: usize = 200_000;
+/// Points of an unknown resource are kept this long, because its traffic can be reported before its creation.
+const GRACE_INTERVALS: u64 = 12;
+/// Current rates are averaged over this many intervals.
+const RATE_INTERVALS: u64 = 3;
+
+/// The backlog of one or more subscriptions.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Backlog {
+    pub messages: u64,
+    pub in_flight: u64,
+    /// A publish time, which unlike an age stays the same while a subscription is idle.
+    pub oldest_ms: Option<u64>,
+}
+
+impl Backlog {
+    pub fn include(&mut self, other: Self) {
+        self.messages += other.messages;
+        self.in_flight += other.in_flight;
+        self.oldest_ms = self.oldest_ms.into_iter().chain(other.oldest_ms).min();
+    }
+}
+
+trait Value: Copy {
+    fn merge(&mut self, later: Self);
+}
+
+impl Value for Backlog {
+    fn merge(&mut self, later: Self) {
+        *self = later;
+    }
+}
+
+impl Value for Counts {
+    fn merge(&mut self, later: Self) {
+        self.iter_mut().zip(later).for_each(|(sum, count)| *sum += count);
+    }
+}
+
+struct Point<V> {
+    first: u64,
+    last: u64,
+    value: V,
+}
+
+/// Points by incarnation, sorted by their last interval.
+#[derive(Default)]
+struct Series<V>(HashMap<u64, Vec<Point<V>>>);
+
+impl<V: Value> Series<V> {
+    fn get(&self, key: u64) -> &[Point<V>] {
+        self.0.get(&key).map_or(&[], Vec::as_slice)
+    }
+
+    fn add(&mut self, key: u64, point: Point<V>) {
+        let points = self.0.entry(key).or_default();
+        match points.binary_search_by_key(&(point.last, point.first), |known| (known.last, known.first)) {
+            Ok(index) => points[index].value.merge(point.value),
+            Err(index) => {
+                points.reserve_exact(1);
+                points.insert(index, point);
+            }
+        }
+    }
+
+    /// Removes deleted resources, and from each series as many leading points as `expired` returns.
+    fn prune(&mut self, interval: u64, existing: &HashMap<u64, Backlog>, expired: impl Fn(&[Point<V>]) -> usize) {
+        self.0.retain(|key, points| {
+            points.drain(..expired(points));
+            points.shrink_to(points.len() + 1);
+            points.last().is_some_and(|point| existing.contains_key(key) || point.last + GRACE_INTERVALS > interval)
+        });
+    }
+
+    /// Shortens the longest series until all fit in `budget`. The latest point of each stays exact.
+    fn downsample(&mut self, budget: usize) {
+        let mut limit = self.0.values().map(Vec::len).max().unwrap_or_default();
+        while limit > 2 && self.0.values().map(|points| points.len().min(limit)).sum::<usize>() > budget {
+            limit -= 1 + limit / 16;
+        }
+        for (_, points) in self.0.iter_mut().filter(|(key, _)| **key != TOTAL) {
+            while points.len() > limit {
+                let closest = (1..points.len() - 1).min_by_key(|&index| points[index].last - points[index - 1].first);
+                let Some(index) = closest else { break };
+                let later = points.remove(index);
+                let earlier = &mut points[index - 1];
+                (earlier.first, earlier.last) = (earlier.first.min(later.first), later.last);
+                earlier.value.merge(later.value);
+            }
+        }
+    }
+}
+
+/// Columns of equal length, oldest first. A backlog is null where the broker could not be read.
+#[derive(Default, Serialize)]
+pub struct Chart {
+    interval_seconds: u64,
+    time: Vec<u64>,
+    backlog_messages: Vec<Option<u64>>,
+    in_flight_messages: Vec<Option<u64>>,
+    oldest_age_seconds: Vec<Option<u64>>,
+    published_per_second: Vec<f64>,
+    delivered_per_second: Vec<f64>,
+    acknowledged_per_second: Vec<f64>,
+    dead_lettered_per_second: Vec<f64>,
+}
+
+#[derive(Default)]
+pub struct History {
+    backlogs: Series<Backlog>,
+    counts: Series<Counts>,
+    /// The first and the last interval that can be shown.
+    range: Option<(u64, u64)>,
+    failed: BTreeSet<u64>,
+}
+
+impl History {
+    pub fn add_counts(&mut self, first: u64, last: u64, counts: &[(u64, Counts)]) {
+        for &(key, value) in counts.iter().filter(|(_, value)| *value != Counts::default()) {
+            self.counts.add(key, Point { first, last, value });
+            self.counts.add(TOTAL, Point { first, last, value });
+        }
+    }
+
+    /// Ends an interval. `backlogs` has an entry for every resource that exists.
+    pub fn finish_interval(&mut self, interval: u64, backlogs: &HashMap<u64, Backlog>, is_current: bool) {
+        if self.range.is_some_and(|(_, last)| interval < last) {
+            // The clock was set back.
+            *self = Self::default();
+        }
+        let earliest = || self.counts.get(TOTAL).first().map_or(interval, |point| point.first.min(interval));
+        let (start, previous) = self.range.unwrap_or_else(|| (earliest(), 0));
+        let start = start.max(interval.saturating_sub(INTERVALS - 1));
+        self.range = Some((start, interval));
+        self.failed.extend(start.max(previous + 1)..interval + u64::from(!is_current));
+        self.failed = self.failed.split_off(&start);
+        for (&key, &value) in backlogs {
+            if self.backlogs.get(key).last().map(|point| point.value).unwrap_or_default() != value {
+                self.backlogs.add(key, Point { first: interval, last: interval, value });
+            }
+        }
+        // A backlog holds until the next point, so one expired point is kept.
+        self.backlogs.prune(interval, backlogs, |points| points.partition_point(|point| point.last < start).saturating_sub(1));
+        self.counts.prune(interval, backlogs, |points| points.partition_point(|point| point.last < start));
+        self.backlogs.downsample(MAX_POINTS);
+        self.counts.downsample(MAX_POINTS);
+    }
+
+    /// The current number of messages per second.
+    pub fn rate(&self, key: u64, flow: Flow) -> f64 {
+        let Some((start, last)) = self.range else { return 0.0 };
+        let rates = self.rates(&[key], flow, start.max(last.saturating_sub(RATE_INTERVALS - 1)), last);
+        rates.iter().sum::<f64>() / rates.len() as f64
+    }
+
+    /// The backlog of `key`, with the rates summed over `counted`.
+    pub fn chart(&self, key: u64, counted: &[u64]) -> Chart {
+        let mut chart = Chart { interval_seconds: INTERVAL_SECONDS, ..Chart::default() };
+        let Some((start, last)) = self.range else { return chart };
+        let points = self.backlogs.get(key);
+        for interval in start..=last {
+            let point = points[..points.partition_point(|point| point.first <= interval)].last();
+            let backlog = (!self.failed.contains(&interval)).then(|| point.map(|point| point.value).unwrap_or_default());
+            let now_ms = point.map_or(interval, |point| point.last.max(interval)) * INTERVAL_MS;
+            chart.time.push(interval * INTERVAL_SECONDS);
+            chart.backlog_messages.push(backlog.map(|backlog| backlog.messages));
+            chart.in_flight_messages.push(backlog.map(|backlog| backlog.in_flight));
+            chart
+                .oldest_age_seconds
+                .push(backlog.map(|backlog| now_ms.saturating_sub(backlog.oldest_ms.unwrap_or(now_ms)) / 1000));
+        }
+        Chart {
+            published_per_second: self.rates(counted, Flow::Published, start, last),
+            delivered_per_second: self.rates(counted, Flow::Delivered, start, last),
+            acknowledged_per_second: self.rates(counted, Flow::Acknowledged, start, last),
+            dead_lettered_per_second: self.rates(counted, Flow::DeadLettered, start, last),
+            ..chart
+        }
+    }
+
+    fn rates(&self, keys: &[u64], flow: Flow, start: u64, last: u64) -> Vec<f64> {
+        let mut rates = vec![0.0; (last - start + 1) as usize];
+        for point in keys.iter().flat_map(|key| self.counts.get(*key).iter().rev().take_while(|point| point.last >= start)) {
+            let rate = point.value[flow as usize] as f64 / ((point.last - point.first + 1) * INTERVAL_SECONDS) as f64;
+            for interval in point.first.max(start)..=point.last.min(last) {
+                rates[(interval - start) as usize] += rate;
+            }
+        }
+        rates
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn backlog(messages: u64) -> HashMap<u64, Backlog> {
+        HashMap::from([(7, Backlog { messages, in_flight: 0, oldest_ms: Some(0) })])
+    }
+
+    #[test]
+    fn an_idle_backlog_takes_one_point_and_keeps_aging() {
+        let mut history = History::default();
+        (1..=2000).for_each(|interval| history.finish_interval(interval, &backlog(3), interval != 1999));
+        assert_eq!(history.backlogs.get(7).len(), 1);
+        let chart = history.chart(7, &[7]);
+        assert_eq!((chart.time.len(), chart.backlog_messages[0]), (720, Some(3)));
+        assert_eq!(chart.oldest_age_seconds[717..], [Some(9990), None, Some(10_000)]);
+        history.finish_interval(2001, &HashMap::new(), true);
+        assert!(history.backlogs.0.is_empty());
+    }
+
+    #[test]
+    fn downsampling_keeps_the_rates_and_the_latest_backlog() {
+        let mut history = History::default();
+        for interval in 1..=1500 {
+            history.add_counts(interval, interval, &[(7, [50, 0, 0, 0])]);
+            history.finish_interval(interval, &backlog(interval), true);
+            history.counts.downsample(20);
+            history.backlogs.downsample(20);
+        }
+        assert!(history.counts.get(7).len() <= 20 && history.backlogs.get(7).len() <= 20);
+        let chart = history.chart(7, &[7]);
+        assert_eq!(chart.published_per_second, [10.0; 720]);
+        assert_eq!(chart.backlog_messages[719], Some(1500));
+        assert!(chart.backlog_messages[0].is_some_and(|messages| messages.abs_diff(781) < 100));
+    }
+
+    #[test]
+    fn a_late_report_counts_in_its_own_interval() {
+        let mut history = History::default();
+        for interval in 1..=3 {
+            history.add_counts(interval, interval, &[(7, [5, 0, 0, 0])]);
+            history.finish_interval(interval, &backlog(0), true);
+        }
+        history.add_counts(1, 2, &[(7, [30, 0, 0, 0])]);
+        assert_eq!(history.chart(7, &[7]).published_per_second, [4.0, 4.0, 1.0]);
+        assert_eq!(history.rate(7, Flow::Published), 3.0);
+    }
+}

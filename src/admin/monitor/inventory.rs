@@ -1,0 +1,307 @@
+//! A summary of every topic and subscription with its last known backlog, so that pages can search and sort without the broker.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use futures::{StreamExt, stream};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::broadcast::{Receiver, error::TryRecvError};
+
+use super::history::{Backlog, TOTAL};
+use crate::{
+    broker::{BrokerError, Event, Kind, QueueRef, QueueStats, Record},
+    connector::{Connector, Error, catalog::queue_ref, record},
+    model::{Subscription, SubscriptionName, Topic, TopicName, resource::Labels},
+};
+
+const LIST_BATCH: usize = 500;
+/// With more changed records than this, listing all of them takes fewer requests.
+const MAX_SINGLE_READS: usize = 100;
+const CONCURRENT_READS: usize = 32;
+/// Changed backlogs read from a shared broker per interval. The rest wait for the next one.
+const MAX_CHANGED_READS: usize = 1000;
+/// A share of the idle backlogs is read this often, in case a node failed before it reported a change.
+const SWEEP_PERIOD: Duration = Duration::from_secs(60);
+const SWEEPS_PER_CYCLE: usize = 30;
+const MIN_SWEEP_READS: usize = 20;
+
+pub struct TopicSummary {
+    pub name: TopicName,
+    pub incarnation: u64,
+    /// The lowercase text that a search matches.
+    pub keywords: String,
+}
+
+pub struct SubscriptionSummary {
+    pub name: SubscriptionName,
+    pub queue: QueueRef,
+    pub topic: TopicName,
+    pub topic_incarnation: u64,
+    /// The dead-letter topic and the maximum number of delivery attempts.
+    pub dead_letter: Option<(TopicName, u32)>,
+    pub delivery: &'static str,
+    pub has_filter: bool,
+    pub is_detached: bool,
+    pub keywords: String,
+    retention_ms: u64,
+}
+
+/// A subscription and its backlog.
+#[derive(Clone)]
+pub struct Item {
+    pub summary: Arc<SubscriptionSummary>,
+    /// `None` if the backlog has not been read yet or is unreadable.
+    pub stats: Option<QueueStats>,
+    read_at: Option<Instant>,
+    changed_at: Option<Instant>,
+    record_version: u64,
+}
+
+impl Item {
+    pub fn new(subscription: &Subscription) -> Self {
+        let Subscription { name, topic, .. } = subscription;
+        let delivery = match (subscription.detached, subscription.push_config.endpoint.is_empty()) {
+            (true, _) => "detached",
+            (false, true) => "pull",
+            (false, false) => "push",
+        };
+        let policy = subscription.dead_letter_policy.as_ref();
+        let summary = SubscriptionSummary {
+            name: name.clone(),
+            queue: queue_ref(subscription),
+            topic: topic.clone(),
+            topic_incarnation: subscription.topic_incarnation,
+            dead_letter: policy.and_then(|policy| Some((policy.dead_letter_topic.clone()?, policy.max_delivery_attempts))),
+            delivery,
+            has_filter: !subscription.filter.is_empty(),
+            is_detached: subscription.detached,
+            keywords: keywords(format!("{}/{} {}", name.project(), name.id(), topic.id()), &subscription.labels),
+            retention_ms: subscription.message_retention_ms,
+        };
+        Self { summary: Arc::new(summary), stats: None, read_at: None, changed_at: None, record_version: 0 }
+    }
+
+    pub fn backlog(&self) -> Backlog {
+        self.stats.as_ref().map_or_else(Backlog::default, |stats| Backlog {
+            messages: stats.undelivered_messages,
+            in_flight: stats.outstanding_messages,
+            oldest_ms: stats.oldest_unacked_ms,
+        })
+    }
+
+    /// Leases, backoffs and retention periods end without any traffic.
+    fn may_have_changed(&self, now_ms: u64) -> bool {
+        self.changed_at >= self.read_at
+            || self.stats.as_ref().is_some_and(|stats| {
+                stats.outstanding_messages + stats.delayed_messages + stats.dead_letters > 0
+                    || stats.oldest_unacked_ms.is_some_and(|oldest_ms| oldest_ms + self.summary.retention_ms <= now_ms)
+            })
+    }
+}
+
+fn keywords(names: String, labels: &Labels) -> String {
+    labels.iter().fold(names, |text, (key, value)| format!("{text} {key}={value}")).to_lowercase()
+}
+
+/// Resources by full name.
+#[derive(Default)]
+pub struct Resources {
+    pub topics: BTreeMap<Arc<str>, Arc<TopicSummary>>,
+    pub subscriptions: BTreeMap<Arc<str>, Item>,
+}
+
+impl Resources {
+    /// The subscriptions that receive the messages of the topic with this incarnation.
+    pub fn attached_to(&self, topic: u64) -> impl Iterator<Item = &Item> {
+        self.subscriptions.values().filter(move |item| item.summary.topic_incarnation == topic && !item.summary.is_detached)
+    }
+
+    /// Stores a record. An unreadable one is left out, so that it does not hide the others.
+    fn put(&mut self, kind: Kind, name: &str, found: Option<&Record>) {
+        if kind == Kind::Topic {
+            self.topics.remove(name);
+            let Some(Ok(topic)) = found.map(record::decode::<Topic>) else { return };
+            let keywords = keywords(format!("{}/{}", topic.name.project(), topic.name.id()), &topic.labels);
+            let summary = TopicSummary { name: topic.name, incarnation: topic.incarnation, keywords };
+            self.topics.insert(summary.name.shared(), Arc::new(summary));
+        } else {
+            let record_version = found.map_or(0, |found| found.version);
+            let known = self.subscriptions.remove(name);
+            let Some(Ok(subscription)) = found.map(record::decode::<Subscription>) else { return };
+            let mut item = Item { record_version, ..Item::new(&subscription) };
+            if let Some(known) = known.filter(|known| known.summary.queue == item.summary.queue) {
+                let changed_at = if known.record_version == record_version { known.changed_at } else { Some(Instant::now()) };
+                item = Item { summary: item.summary, changed_at, record_version, ..known };
+            }
+            self.subscriptions.insert(subscription.name.shared(), item);
+        }
+    }
+}
+
+/// The events that have arrived so far.
+pub(super) fn pending_events(events: &mut Receiver<Event>) -> impl Iterator<Item = Event> {
+    std::iter::from_fn(move || match events.try_recv() {
+        Ok(event) => Some(event),
+        Err(TryRecvError::Lagged(_)) => Some(Event::Reset),
+        Err(TryRecvError::Empty | TryRecvError::Closed) => None,
+    })
+}
+
+/// Work stays in here until it is done, so a failed or cancelled sync loses nothing.
+#[derive(Default)]
+struct Changes {
+    events: Option<Receiver<Event>>,
+    records: BTreeSet<(Kind, String)>,
+    is_loaded: bool,
+}
+
+#[derive(Default)]
+pub struct Inventory {
+    resources: Mutex<Resources>,
+    changes: tokio::sync::Mutex<Changes>,
+    swept_at: Mutex<Option<Instant>>,
+}
+
+impl Inventory {
+    pub fn resources(&self) -> MutexGuard<'_, Resources> {
+        self.resources.lock()
+    }
+
+    /// Makes the next sync read a record, even if the broker's event has not arrived by then.
+    pub async fn invalidate(&self, kind: Kind, name: &str) {
+        self.changes.lock().await.records.insert((kind, name.to_owned()));
+    }
+
+    /// Reads the records that have changed.
+    pub async fn sync(&self, connector: &Connector) -> Result<(), Error> {
+        let mut changes = self.changes.lock().await;
+        let Changes { events, records, is_loaded } = &mut *changes;
+        for event in pending_events(events.get_or_insert_with(|| connector.broker().events())) {
+            match event {
+                Event::RecordChanged { kind: kind @ (Kind::Topic | Kind::Subscription), name } => {
+                    _ = records.insert((kind, name))
+                }
+                Event::Reset => *is_loaded = false,
+                _ => {}
+            }
+        }
+        *is_loaded &= records.len() <= MAX_SINGLE_READS;
+        if !*is_loaded {
+            records.clear();
+            let topics = self.load(connector, Kind::Topic).await?;
+            self.resources().topics.retain(|name, _| topics.contains(&**name));
+            let subscriptions = self.load(connector, Kind::Subscription).await?;
+            self.resources().subscriptions.retain(|name, _| subscriptions.contains(&**name));
+            *is_loaded = true;
+        }
+        while let Some((kind, name)) = records.first() {
+            let found = connector.broker().get(*kind, name).await?;
+            self.resources().put(*kind, name, found.as_ref());
+            records.pop_first();
+        }
+        Ok(())
+    }
+
+    /// Stores all records of a kind and returns their names.
+    async fn load(&self, connector: &Connector, kind: Kind) -> Result<HashSet<String>, Error> {
+        let (mut names, mut after) = (HashSet::new(), String::new());
+        loop {
+            let records = connector.broker().list(kind, "projects/", &after, LIST_BATCH).await?;
+            for found in &records {
+                self.resources().put(kind, &found.name, Some(found));
+                names.insert(found.name.clone());
+            }
+            let Some(last) = records.get(LIST_BATCH - 1) else { return Ok(names) };
+            after.clone_from(&last.name);
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Reads the backlogs of `items` from the broker and remembers them.
+    pub async fn refresh(&self, connector: &Connector, items: &mut [Item]) -> Result<(), Error> {
+        let (broker, read_at) = (connector.broker(), Some(Instant::now()));
+        let queues: Vec<_> = items.iter().map(|item| item.summary.queue.clone()).collect();
+        let mut quiet = broker.quiet_stats(&queues).await?;
+        let reads: Vec<_> = queues.into_iter().map(|queue| read(connector, quiet.remove(&queue.incarnation), queue)).collect();
+        let results: Vec<_> = stream::iter(reads).buffered(CONCURRENT_READS).collect().await;
+        let (mut resources, mut outcome) = (self.resources(), Ok(()));
+        for (item, result) in items.iter_mut().zip(results) {
+            item.stats = result.as_ref().ok().cloned();
+            if let Err(error @ BrokerError::Unavailable(_)) = result {
+                outcome = Err(error.into());
+            } else if let Some(known) = resources.subscriptions.get_mut(item.summary.name.as_str())
+                && known.summary.queue == item.summary.queue
+                && known.read_at <= read_at
+            {
+                (known.stats, known.read_at) = (item.stats.clone(), read_at);
+            }
+        }
+        outcome
+    }
+
+    /// Notes traffic on the topics and subscriptions with these incarnations.
+    pub(super) fn mark_changed(&self, active: &HashSet<u64>) {
+        let now = Instant::now();
+        for item in self.resources().subscriptions.values_mut() {
+            if active.contains(&item.summary.queue.incarnation) || active.contains(&item.summary.topic_incarnation) {
+                item.changed_at = Some(now);
+            }
+        }
+    }
+
+    /// Reads the backlogs that are unknown or may have changed.
+    pub(super) async fn refresh_changed(&self, connector: &Connector) -> Result<(), Error> {
+        let limit = if connector.broker().capabilities().multiple_nodes { MAX_CHANGED_READS } else { usize::MAX };
+        let mut due = self.due(connector.broker().now_ms(), limit);
+        for items in due.chunks_mut(MAX_CHANGED_READS) {
+            self.refresh(connector, items).await?;
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
+    fn due(&self, now_ms: u64, limit: usize) -> Vec<Item> {
+        let resources = self.resources();
+        let (mut due, mut idle): (Vec<_>, Vec<_>) =
+            resources.subscriptions.values().partition(|item| item.may_have_changed(now_ms));
+        due.sort_by_key(|item| item.read_at);
+        due.truncate(limit.max(due.partition_point(|item| item.read_at.is_none())));
+        let mut swept_at = self.swept_at.lock();
+        if swept_at.get_or_insert_with(Instant::now).elapsed() >= SWEEP_PERIOD {
+            *swept_at = Some(Instant::now());
+            idle.sort_by_key(|item| item.read_at);
+            idle.truncate(MIN_SWEEP_READS.max(idle.len().div_ceil(SWEEPS_PER_CYCLE)));
+            due.append(&mut idle);
+        }
+        due.into_iter().cloned().collect()
+    }
+
+    /// The backlog of every subscription and topic by incarnation, and their [`TOTAL`].
+    pub(super) fn backlogs(&self) -> HashMap<u64, Backlog> {
+        let resources = self.resources();
+        let mut backlogs = HashMap::with_capacity(resources.topics.len() + resources.subscriptions.len() + 1);
+        backlogs.extend(resources.topics.values().map(|topic| (topic.incarnation, Backlog::default())));
+        let mut total = Backlog::default();
+        for item in resources.subscriptions.values() {
+            let backlog = item.backlog();
+            total.include(backlog);
+            backlogs.entry(item.summary.topic_incarnation).or_default().include(backlog);
+            backlogs.insert(item.summary.queue.incarnation, backlog);
+        }
+        backlogs.insert(TOTAL, total);
+        backlogs
+    }
+}
+
+async fn read(connector: &Connector, known: Option<QueueStats>, queue: QueueRef) -> Result<QueueStats, BrokerError> {
+    let Some(stats) = known else {
+        return match connector.broker().stats(&queue).await {
+            Err(BrokerError::Gone) => Ok(QueueStats::default()),
+            result => result,
+        };
+    };
+    Ok(stats)
+}

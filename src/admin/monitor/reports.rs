@@ -1,0 +1,137 @@
+//! Exchanges message counts between nodes. Each node with traffic keeps its latest counts in one record in the broker.
+
+use std::{collections::HashMap, sync::Arc};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::sync::broadcast::{Receiver, error::RecvError};
+
+use super::{history::INTERVAL_MS, inventory::pending_events};
+use crate::{
+    broker::{Broker, BrokerError, Change, Effect, Event, Expect, Kind},
+    connector::traffic::Counts,
+};
+
+/// The number is the version of the records' layout.
+const PREFIX: &str = "traffic/1/";
+/// Exists once any node keeps a history.
+const REQUEST: &str = "traffic/requested";
+const MAX_NODES: usize = 1000;
+/// A record repeats this many intervals, so that a reader that is late misses nothing.
+const REPEATED_INTERVALS: u64 = 4;
+/// Any reader deletes a record that is this many intervals old.
+const EXPIRY_INTERVALS: u64 = 60;
+
+/// One node's counts, by incarnation, for the intervals from `first` to `last`.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Batch {
+    pub first: u64,
+    pub last: u64,
+    pub counts: Vec<(u64, Counts)>,
+}
+
+/// Resolves once another node wants reports.
+pub async fn requested(broker: &dyn Broker) {
+    let mut events = broker.events();
+    while matches!(broker.get(Kind::System, REQUEST).await, Ok(None)) {
+        loop {
+            match events.recv().await {
+                Ok(Event::RecordChanged { name, .. }) if name == REQUEST => return,
+                Ok(Event::Reset) | Err(RecvError::Lagged(_)) => break,
+                Err(RecvError::Closed) => return,
+                Ok(_) => {}
+            }
+        }
+    }
+}
+
+pub struct Reports {
+    broker: Arc<dyn Broker>,
+    events: Receiver<Event>,
+    /// Random, because two nodes can be configured with the same ID.
+    name: String,
+    /// The version of this node's record; 0 if there is none.
+    version: u64,
+    recent: Vec<Batch>,
+    has_unsent: bool,
+    has_unread: bool,
+    has_requested: bool,
+    /// The last interval received from each node.
+    received: HashMap<String, u64>,
+}
+
+impl Reports {
+    pub fn new(broker: Arc<dyn Broker>) -> Self {
+        Self {
+            events: broker.events(),
+            broker,
+            name: format!("{PREFIX}{:016x}", rand::random::<u64>()),
+            version: 0,
+            recent: Vec::new(),
+            has_unsent: false,
+            has_unread: true,
+            has_requested: false,
+            received: HashMap::new(),
+        }
+    }
+
+    /// Writes this node's counts, unless it is idle.
+    pub async fn send(&mut self, batch: &Batch) -> Result<(), BrokerError> {
+        self.recent.retain(|earlier| earlier.last + REPEATED_INTERVALS > batch.last);
+        if !batch.counts.is_empty() {
+            self.recent.push(batch.clone());
+            self.has_unsent = true;
+        }
+        if !self.has_unsent {
+            return Ok(());
+        }
+        let body = Bytes::from(postcard::to_stdvec(&self.recent).map_err(|error| BrokerError::Damaged(error.to_string()))?);
+        self.version = match self.write(&self.name, self.version, Some(body.clone())).await {
+            // The record expired, or the response to the previous write was lost.
+            Err(BrokerError::Conflict(current)) => self.write(&self.name, current, Some(body)).await?,
+            written => written?,
+        };
+        self.has_unsent = false;
+        Ok(())
+    }
+
+    /// Returns each batch of the other nodes once. Does not query the broker while they are idle.
+    pub async fn receive(&mut self) -> Result<Vec<Batch>, BrokerError> {
+        for event in pending_events(&mut self.events) {
+            match event {
+                Event::RecordChanged { name, .. } => self.has_unread |= name.starts_with(PREFIX) && name != self.name,
+                Event::Reset => (self.has_unread, self.has_requested) = (true, false),
+                Event::DeadLetters(_) => {}
+            }
+        }
+        if !self.has_requested {
+            let written = self.write(REQUEST, 0, Some(Bytes::from_static(b"1"))).await;
+            self.has_requested = matches!(written, Ok(_) | Err(BrokerError::Conflict(_)));
+        }
+        if !self.has_unread {
+            return Ok(Vec::new());
+        }
+        let mut records = self.broker.list(Kind::System, PREFIX, "", MAX_NODES).await?;
+        records.retain(|record| record.name != self.name);
+        self.has_unread = false;
+        let (before, mut new) = (std::mem::take(&mut self.received), Vec::new());
+        for record in records {
+            let batches: Vec<Batch> = postcard::from_bytes(&record.body).unwrap_or_default();
+            let latest = batches.last().map_or(0, |batch| batch.last);
+            if (self.broker.now_ms() / INTERVAL_MS).saturating_sub(latest) > EXPIRY_INTERVALS {
+                // Another node may have deleted it first.
+                let _ = self.write(&record.name, record.version, None).await;
+                continue;
+            }
+            let seen = before.get(&record.name).copied().unwrap_or_default();
+            new.extend(batches.into_iter().filter(|batch| batch.last > seen && batch.first <= batch.last));
+            self.received.insert(record.name, latest.max(seen));
+        }
+        Ok(new)
+    }
+
+    async fn write(&self, name: &str, version: u64, body: Option<Bytes>) -> Result<u64, BrokerError> {
+        let expect = if version == 0 { Expect::Absent } else { Expect::Version(version) };
+        self.broker.change(Change { kind: Kind::System, name: name.to_owned(), expect, body, effect: Effect::None }).await
+    }
+}
