@@ -1,0 +1,50 @@
+//! The form of a schema. Editing commits a new revision.
+
+use super::{Editable, Failure, Field, Form};
+use crate::{
+    broker::Kind,
+    connector::{
+        Connector,
+        draft::DefinitionDraft,
+        schemas::{Detail, SchemaView},
+    },
+    model::{Definition, SchemaName, SchemaType},
+};
+
+impl Editable for SchemaView {
+    const KIND: Kind = Kind::Schema;
+    const NOUN: &'static str = "schema";
+    const COLLECTION: &'static str = "schemas";
+
+    fn fields(current: Option<&Self>) -> Vec<Field> {
+        let text = match current.and_then(|schema| schema.definition.as_ref()) {
+            Some(Definition::Avro(text) | Definition::Proto(text)) => Some(text.clone()),
+            _ => None,
+        };
+        let definition = Field::lines("definition", "Definition", text).required();
+        match current {
+            Some(_) => vec![definition.hint("It must be compatible with the latest revision.").section("New revision")],
+            None => vec![Field::select("type", "Type", &["Avro", "Protocol Buffers"], 0).section("First revision"), definition],
+        }
+    }
+
+    async fn read(connector: &Connector, name: &str) -> Result<Self, Failure> {
+        Ok(connector.get_schema(name, Detail::Full).await?)
+    }
+
+    async fn save(connector: &Connector, name: &str, form: &Form, current: Option<&Self>) -> Result<(), Failure> {
+        let name = SchemaName::parse(name)?;
+        let chosen = if form.choice("type")? == 0 { SchemaType::Avro } else { SchemaType::ProtocolBuffer };
+        let kind = Some(current.map_or(chosen, |schema| schema.kind));
+        let draft = DefinitionDraft { kind, text: form.verbatim("definition").into(), compiled: None };
+        match current {
+            Some(_) => connector.commit_schema(&name, draft).await?,
+            None => connector.create_schema(&format!("projects/{}", name.project()), name.id(), draft).await?,
+        };
+        Ok(())
+    }
+
+    async fn delete(connector: &Connector, name: &str) -> Result<(), Failure> {
+        Ok(connector.delete_schema(&SchemaName::parse(name)?).await?)
+    }
+}
