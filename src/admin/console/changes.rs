@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Carries a change out, notes it, and shows the page it was made on.
-async fn change(
+pub async fn change(
     visit: &Visit,
     action: &str,
     name: &str,
@@ -31,7 +31,7 @@ async fn change(
         Err(failure) => audit(visit, action, name, &format!("refused: {}", failure.text)),
     }
     let text = outcome?;
-    if visit.operator.as_ref().is_none_or(|operator| operator.csrf.is_none()) {
+    if !visit.is_browser() {
         return Ok(answer(StatusCode::OK, TEXT, text + "\n"));
     }
     gate::notify(&visit.console, &visit.ask.headers, &text);
@@ -44,7 +44,7 @@ fn check_sure(visit: &Visit) -> Result<(), Failure> {
 }
 
 /// A full name, or an id in the project.
-fn full(text: &str, project: &str, collection: &str) -> String {
+pub fn full(text: &str, project: &str, collection: &str) -> String {
     if text.contains('/') { text.to_owned() } else { format!("projects/{project}/{collection}/{text}") }
 }
 
@@ -56,7 +56,9 @@ pub async fn publish(Path((project, id)): ResourcePath, visit: Visit) -> Result<
         let ask = &visit.ask;
         let attributes = attributes(ask.field("attributes"))?;
         let pairs = attributes.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-        let message = EncodedMessage::encode(ask.field("data").as_bytes(), pairs, ask.field("ordering_key"));
+        // Browsers send every line break as CRLF.
+        let data = if visit.is_browser() { ask.field("data").replace("\r\n", "\n") } else { ask.field("data").to_owned() };
+        let message = EncodedMessage::encode(data.as_bytes(), pairs, ask.field("ordering_key"));
         let ids = visit.connector.publish(&name, vec![message.wire().clone()]).await?;
         Ok(format!("Published message {}.", ids.first().copied().unwrap_or_default()))
     })
@@ -98,7 +100,7 @@ pub async fn replay(Path((project, id)): ResourcePath, visit: Visit) -> Result<A
     .await
 }
 
-fn told(done: &Replayed, left: Option<u64>) -> String {
+pub fn told(done: &Replayed, left: Option<u64>) -> String {
     let mut text = format!("Moved {}.", counted(done.moved));
     if done.stayed > 0 {
         let reasons: Vec<_> = done.reasons.iter().map(|(why, count)| format!("{why} ({count})")).collect();

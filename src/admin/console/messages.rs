@@ -1,5 +1,7 @@
 //! The messages of a subscription, looked at without leasing them.
 
+use std::collections::HashMap;
+
 use askama::Template;
 use axum::extract::Path;
 use http::StatusCode;
@@ -7,9 +9,18 @@ use http::StatusCode;
 use super::{
     ResourcePath, Visit,
     exchange::{Answer, Failure, Frame, render},
-    format, names,
+    format, json,
+    names::Resource,
 };
-use crate::{broker::Standing, connector::peek::PeekedMessage, model::SubscriptionName};
+use crate::{
+    broker::Standing,
+    connector::{
+        decode::Decoded,
+        peek::PeekedMessage,
+        selector::{Criteria, Selector},
+    },
+    model::SubscriptionName,
+};
 
 /// Messages of one page.
 const PAGE: usize = 20;
@@ -38,66 +49,143 @@ struct Shown {
     form: &'static str,
     data: String,
     is_cut: bool,
+    /// The outcome of decoding with a schema.
+    remark: String,
     /// Alone, with more of its data.
     alone: String,
+}
+
+/// The fields of the search form.
+pub struct MessageQuery {
+    pub contains: String,
+    pub filter: String,
+    pub ordering_key: String,
+    pub message_id: String,
+}
+
+impl MessageQuery {
+    pub fn new(fields: &HashMap<String, String>) -> Self {
+        let get = |name: &str| fields.get(name).map_or("", String::as_str);
+        Self {
+            contains: get("contains").into(),
+            filter: get("filter").trim().into(),
+            ordering_key: get("ordering_key").into(),
+            message_id: get("message_id").trim().into(),
+        }
+    }
+
+    /// The fields that are set.
+    pub fn pairs(&self) -> Vec<(&'static str, &String)> {
+        let all = [
+            ("contains", &self.contains),
+            ("filter", &self.filter),
+            ("ordering_key", &self.ordering_key),
+            ("message_id", &self.message_id),
+        ];
+        all.into_iter().filter(|(_, value)| !value.is_empty()).collect()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.pairs().is_empty()
+    }
+
+    pub fn encoded(&self) -> String {
+        form_urlencoded::Serializer::new(String::new()).extend_pairs(self.pairs()).finish()
+    }
+
+    pub fn criteria(&self) -> Criteria {
+        Criteria {
+            contains: self.contains.clone(),
+            filter: self.filter.clone(),
+            ordering_key: self.ordering_key.clone(),
+            message_ids: if self.message_id.is_empty() { Vec::new() } else { vec![self.message_id.clone()] },
+        }
+    }
+}
+
+struct FormatLink {
+    label: &'static str,
+    address: String,
+    is_current: bool,
 }
 
 #[derive(Template)]
 #[template(path = "messages.html")]
 struct Messages {
     frame: Frame,
-    name: String,
-    path: String,
+    resource: Resource,
+    query: MessageQuery,
+    /// Why the search is invalid.
+    problem: Option<String>,
     messages: Vec<Shown>,
-    forms: Vec<(&'static str, String)>,
+    scanned: usize,
+    formats: Vec<FormatLink>,
+    offers_redrive: bool,
     is_first: bool,
+    is_alone: bool,
     next: Option<String>,
 }
 
-/// The page. Only for operators: what messages say is nobody else's.
+/// The page. Only operators may see the contents of messages.
 pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
-    if visit.operator.is_none() {
-        let text = "Viewing messages requires signing in. Set CONNECTORS_GCP_ADMIN_PASSWORD_FILE to enable it.";
-        return Err(Failure::new(StatusCode::FORBIDDEN, text));
-    }
+    visit.require_operator()?;
+    let (connector, parameters) = (&visit.connector, &visit.ask.query);
     let name = SubscriptionName::new(&project, &id)?;
-    let wanted = match visit.ask.query.get("as").map(String::as_str) {
-        Some("text") => Some(Form::Text),
-        Some("json") => Some(Form::Json),
-        Some("hex") => Some(Form::Hex),
-        _ => None,
+    let formats = [
+        ("auto", "Auto", None),
+        ("text", "Text", Some(Form::Text)),
+        ("json", "JSON", Some(Form::Json)),
+        ("hex", "Hex", Some(Form::Hex)),
+    ];
+    let (chosen, _, wanted) =
+        formats.into_iter().find(|(id, ..)| parameters.get("as").is_some_and(|given| given == id)).unwrap_or(formats[0]);
+    let (from, is_alone) = (visit.ask.number("from", 0, u64::MAX), parameters.contains_key("alone"));
+    let (count, most, alone) = if is_alone { (1, MANY_BYTES, "&alone") } else { (PAGE, FEW_BYTES, "") };
+    let (resource, query) = (Resource::new("subscriptions", &project, &id, "/messages"), MessageQuery::new(parameters));
+    let search = format!("{}/messages?{}", resource.path, query.encoded());
+    let format_link = |(id, label, form)| FormatLink {
+        label,
+        address: format!("{search}&as={id}&from={from}{alone}"),
+        is_current: form == wanted,
     };
-    let from = visit.ask.number("from", 0, u64::MAX);
-    let is_alone = visit.ask.query.contains_key("alone");
-    let count = if is_alone { 1 } else { PAGE };
-    let (found, next) = visit.connector.peek(&name, from, count).await?;
-    super::audit(&visit, "look at messages", name.as_str(), &format!("{} from {from}", found.len()));
-    let path = names::path_of("subscriptions", name.as_str());
-    let form = match wanted {
-        None => "",
-        Some(Form::Text) => "&as=text",
-        Some(Form::Json) => "&as=json",
-        Some(Form::Hex) => "&as=hex",
-    };
-    let now_ms = visit.connector.broker().now_ms();
-    let most = if is_alone { MANY_BYTES } else { FEW_BYTES };
-    let at = |from: u64| format!("{path}/messages?from={from}{}", if is_alone { "&alone" } else { "" });
-    let forms = [("auto", ""), ("text", "&as=text"), ("JSON", "&as=json"), ("hex", "&as=hex")];
-    let page = Messages {
-        frame: visit.frame("subscriptions", format!("Messages in {}", name.id())),
-        name: name.to_string(),
-        messages: found.iter().map(|peeked| show(peeked, wanted, most, now_ms, &path)).collect(),
-        forms: forms.into_iter().map(|(label, query)| (label, at(from) + query)).collect(),
+    let mut page = Messages {
+        frame: visit.frame("subscriptions", format!("Messages in {id}")),
+        resource,
+        query,
+        problem: None,
+        messages: Vec::new(),
+        scanned: 0,
+        formats: formats.map(format_link).into(),
+        offers_redrive: parameters.contains_key("redrive"),
         is_first: from == 0,
-        next: next.map(|next| at(next) + form),
-        path,
+        is_alone,
+        next: None,
     };
-    Ok(render(StatusCode::OK, &page))
+    let selector = match Selector::new(page.query.criteria()) {
+        Ok(selector) => selector,
+        Err(error) => return Ok(render(StatusCode::BAD_REQUEST, &Messages { problem: Some(error.to_string()), ..page })),
+    };
+    let found = connector.search(&name, &selector, from, count).await?;
+    super::audit(&visit, "look at messages", name.as_str(), &format!("{} from {from}", found.messages.len()));
+    let link = format!("{search}&as={chosen}");
+    for peeked in &found.messages {
+        let decoded =
+            if matches!(wanted, None | Some(Form::Json)) { connector.decode_message(&peeked.message).await } else { None };
+        page.offers_redrive |= peeked.message.attributes().any(|(key, _)| key.starts_with("CloudPubSubDeadLetterSource"));
+        page.messages.push(show(peeked, decoded, wanted, most, connector.broker().now_ms(), &link));
+    }
+    let next = found.next.map(|next| format!("{link}&from={next}{alone}"));
+    Ok(render(StatusCode::OK, &Messages { next, scanned: found.scanned, ..page }))
 }
 
-fn show(peeked: &PeekedMessage, wanted: Option<Form>, most: usize, now_ms: u64, path: &str) -> Shown {
+fn show(peeked: &PeekedMessage, decoded: Option<Decoded>, wanted: Option<Form>, most: usize, now_ms: u64, link: &str) -> Shown {
     let message = &peeked.message;
-    let (form, data, is_cut) = data(message.data(), wanted, most);
+    let (bytes, remark) = match &decoded {
+        Some(Decoded { schema, json: Ok(json), .. }) => (json.as_bytes(), format!("Decoded with {schema}")),
+        Some(Decoded { schema, json: Err(error), .. }) => (message.data(), format!("Cannot decode with {schema}: {error}")),
+        None => (message.data(), String::new()),
+    };
+    let (form, data, is_cut) = data(bytes, wanted, most);
     Shown {
         place: peeked.place,
         id: peeked.message_id.clone(),
@@ -111,7 +199,8 @@ fn show(peeked: &PeekedMessage, wanted: Option<Form>, most: usize, now_ms: u64, 
         form,
         data,
         is_cut,
-        alone: format!("{path}/messages?from={}&alone", peeked.place),
+        remark,
+        alone: format!("{link}&from={}&alone", peeked.place),
     }
 }
 
@@ -130,17 +219,11 @@ fn standing(standing: Standing, now_ms: u64) -> String {
 fn data(data: &[u8], wanted: Option<Form>, most: usize) -> (&'static str, String, bool) {
     let text = std::str::from_utf8(data).ok();
     let is_plain = text.is_some_and(|text| !text.contains(|c: char| c.is_control() && !matches!(c, '\n' | '\r' | '\t')));
-    // Parsing is bounded like showing; what is longer is text.
-    let json = || {
-        let parsed = text.filter(|text| text.len() <= MANY_BYTES && text.starts_with(['{', '[']));
-        parsed.and_then(|text| serde_json::from_str::<serde_json::Value>(text).ok())
-    };
     let cut = |text: &str| {
         let end = (0..=text.len().min(most)).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(0);
         (text[..end].to_owned(), end < text.len())
     };
-    let as_json = if matches!(wanted, None | Some(Form::Json)) { json() } else { None };
-    if let Some(pretty) = as_json.and_then(|value| serde_json::to_string_pretty(&value).ok()) {
+    if let Some(pretty) = text.filter(|_| matches!(wanted, None | Some(Form::Json))).and_then(|text| json::indent(text, most)) {
         let (shown, is_cut) = cut(&pretty);
         return ("json", shown, is_cut);
     }

@@ -1,0 +1,36 @@
+// Syntax highlighting of messages, and the redrive form.
+
+export const JSON_TOKEN = /"(?:[^"\\]|\\.)*"?|[{}[\],:]|\s+|[^\s"{}[\],:]+/g;
+const MAX_HIGHLIGHTED = 32 * 1024;
+
+/**
+ * Creates an element. Strings become text nodes, never markup.
+ * @param {string} tag @param {string} className @param {(Node | string)[]} children @returns {HTMLElement}
+ */
+export function element(tag, className, ...children) {
+  const created = Object.assign(document.createElement(tag), { className });
+  created.append(...children);
+  return created;
+}
+
+/** @param {HTMLElement} block An element with JSON text. @returns {void} */
+export function highlight(block) {
+  if (block.textContent.length > MAX_HIGHLIGHTED) return;
+  const nodes = (block.textContent.match(JSON_TOKEN) ?? []).map((token, index, tokens) => {
+    if (token.startsWith('"')) return element("span", tokens[index + 1] === ":" ? "key" : "string", token);
+    return /^[\w-]/.test(token) ? element("span", "literal", token) : token;
+  });
+  block.replaceChildren(...nodes);
+}
+
+document.querySelectorAll("pre.json").forEach(highlight);
+
+const redrive = document.getElementById("redrive");
+if (redrive) {
+  redrive.elements.topic.addEventListener("input", () => (redrive.elements.to.value = "topic"));
+  document.getElementById("list").addEventListener("change", () => {
+    redrive.elements.scope.value = "selected";
+    redrive.closest("details").open = true;
+    document.getElementById("selected").textContent = `(${document.querySelectorAll("#list :checked").length})`;
+  });
+}

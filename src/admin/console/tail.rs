@@ -1,0 +1,41 @@
+//! The live tail pages. Their script reads the admin API's stream.
+
+use askama::Template;
+use axum::extract::Path;
+use http::StatusCode;
+
+use super::{
+    ResourcePath, Visit,
+    exchange::{Answer, Failure, Frame, render},
+    messages::MessageQuery,
+    names::Resource,
+};
+use crate::model::{SubscriptionName, TopicName};
+
+#[derive(Template)]
+#[template(path = "tail.html")]
+struct Page {
+    frame: Frame,
+    resource: Resource,
+    query: MessageQuery,
+}
+
+pub async fn of_topic(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
+    visit.connector.topic(&TopicName::new(&project, &id)?).await?;
+    page(&visit, "topics", &project, &id)
+}
+
+pub async fn of_subscription(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
+    visit.connector.subscription(&SubscriptionName::new(&project, &id)?).await?;
+    page(&visit, "subscriptions", &project, &id)
+}
+
+fn page(visit: &Visit, collection: &'static str, project: &str, id: &str) -> Result<Answer, Failure> {
+    visit.require_operator()?;
+    let page = Page {
+        frame: visit.frame(collection, format!("Live tail of {id}")),
+        resource: Resource::new(collection, project, id, "/tail"),
+        query: MessageQuery::new(&visit.ask.query),
+    };
+    Ok(render(StatusCode::OK, &page))
+}
