@@ -3,44 +3,51 @@
 //! Without a password it shows what metrics tell as well, and changes nothing. With one, everything but metrics and probes
 //! needs it, messages can be looked at, and forms change things; every change is a line of the log.
 
+mod assets;
 mod changes;
+mod editor;
 pub(super) mod exchange;
+mod flow;
 mod format;
 pub(super) mod gate;
+mod json;
 mod login;
 mod messages;
 mod names;
 pub(super) mod operators;
 mod overview;
-mod rates;
+mod redrive;
 mod schemas;
 mod snapshots;
+mod subscription_table;
 mod subscriptions;
+mod table;
+mod tail;
 mod topics;
 
-use std::{path::PathBuf, sync::Arc};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use axum::{
     Router,
     extract::{DefaultBodyLimit, FromRequest, Path, Request},
     middleware::from_fn_with_state,
-    routing::{MethodRouter, get, post},
+    routing::{get, post},
 };
-use http::{HeaderValue, Method, StatusCode, header};
+use http::{Method, StatusCode};
 
 pub use self::exchange::{Answer, TEXT, answer};
 use self::{
     exchange::{Ask, Failure, Frame, MAX_FORM_BYTES},
     operators::{Operator, Operators},
-    overview::Totals,
-    rates::Rates,
 };
-use super::Admin;
-use crate::connector::Connector;
+use super::{
+    Admin,
+    monitor::inventory::{Inventory, Item},
+};
+use crate::connector::{Connector, traffic::Flow};
 
-const SCRIPT: &str = include_str!("console/assets/htmx.min.js");
-const STYLE: &str = include_str!("console/assets/style.css");
-const ICON: &str = include_str!("console/assets/icon.svg");
+/// How long a page waits for backlogs before it does without them.
+const BROKER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What the console obeys.
 #[derive(Debug, Clone, Default)]
@@ -55,8 +62,6 @@ pub struct ConsoleOptions {
 pub struct Console {
     operators: Option<Operators>,
     hosts: Vec<String>,
-    rates: Rates,
-    totals: Arc<Totals>,
 }
 
 impl Console {
@@ -76,7 +81,7 @@ impl Console {
     }
 
     fn new(operators: Option<Operators>, hosts: Vec<String>) -> Self {
-        Self { operators, hosts, rates: Rates::default(), totals: Arc::default() }
+        Self { operators, hosts }
     }
 
     /// Reads the password again, to be called when its file changed.
@@ -113,6 +118,34 @@ impl Visit {
     fn frame(&self, section: &'static str, title: impl Into<String>) -> Frame {
         self.console.frame(section, title, self.operator.clone())
     }
+
+    fn require_operator(&self) -> Result<(), Failure> {
+        let text = "This page requires signing in. Set CONNECTORS_GCP_ADMIN_PASSWORD_FILE to enable it.";
+        if self.operator.is_some() { Ok(()) } else { Err(Failure::new(StatusCode::FORBIDDEN, text)) }
+    }
+
+    /// False for a script that sends the password with each request.
+    fn is_browser(&self) -> bool {
+        self.operator.as_ref().is_some_and(|operator| operator.csrf.is_some())
+    }
+
+    /// The inventory, with every change that this node knows of.
+    async fn inventory(&self) -> Result<&Inventory, Failure> {
+        self.admin.monitor.inventory.sync(&self.connector).await?;
+        Ok(&self.admin.monitor.inventory)
+    }
+
+    /// Reads the current backlogs. Those that cannot be read are shown as unavailable.
+    async fn refreshed(&self, mut items: Vec<Item>) -> Vec<Item> {
+        items.iter_mut().for_each(|item| item.stats = None);
+        let _ = tokio::time::timeout(BROKER_TIMEOUT, self.admin.monitor.inventory.refresh(&self.connector, &mut items)).await;
+        items
+    }
+
+    /// Messages per second on all nodes.
+    fn rate(&self, incarnation: u64, flow: Flow) -> f64 {
+        self.admin.monitor.history.lock().rate(incarnation, flow)
+    }
 }
 
 /// Rejects a POST unless it comes from an operator and passes the CSRF check, so no handler can forget either.
@@ -135,18 +168,17 @@ impl FromRequest<Arc<Admin>> for Visit {
 
 /// The console's routes. Each layer applies to the routes above it.
 pub(super) fn routes(admin: &Admin) -> Router<Arc<Admin>> {
-    let assets = Router::new()
-        .route("/htmx.js", asset("text/javascript; charset=utf-8", SCRIPT))
-        .route("/style.css", asset("text/css; charset=utf-8", STYLE))
-        .route("/icon.svg", asset("image/svg+xml", ICON));
     Router::new()
         .route("/", get(overview::page))
         .route("/topics", get(topics::list))
         .route("/topics/{project}/{id}", get(topics::page))
         .route("/topics/{project}/{id}/publish", post(changes::publish))
-        .route("/subscriptions", get(subscriptions::list))
+        .route("/topics/{project}/{id}/tail", get(tail::of_topic))
+        .route("/subscriptions", get(subscription_table::list))
         .route("/subscriptions/{project}/{id}", get(subscriptions::page))
         .route("/subscriptions/{project}/{id}/messages", get(messages::page))
+        .route("/subscriptions/{project}/{id}/tail", get(tail::of_subscription))
+        .route("/subscriptions/{project}/{id}/redrive", post(redrive::submit))
         .route("/subscriptions/{project}/{id}/replay", post(changes::replay))
         .route("/subscriptions/{project}/{id}/seek", post(changes::seek))
         .route("/subscriptions/{project}/{id}/purge", post(changes::purge))
@@ -155,12 +187,13 @@ pub(super) fn routes(admin: &Admin) -> Router<Arc<Admin>> {
         .route("/snapshots/{project}/{id}/delete", post(changes::delete_snapshot))
         .route("/schemas", get(schemas::list))
         .route("/schemas/{project}/{id}", get(schemas::page))
+        .merge(editor::routes())
         .route("/logout", post(login::leave))
         .method_not_allowed_fallback(not_found)
         .fallback(not_found)
         .layer(from_fn_with_state(admin.console.clone(), gate::authenticate))
         .route("/login", get(login::answer).post(login::answer))
-        .nest(concat!("/assets/", env!("CARGO_PKG_VERSION")), assets)
+        .nest(concat!("/assets/", env!("CARGO_PKG_VERSION")), assets::routes())
         .layer(DefaultBodyLimit::max(MAX_FORM_BYTES))
         .layer(from_fn_with_state(admin.console.clone(), gate::check_request))
 }
@@ -173,13 +206,4 @@ async fn not_found(_: Visit) -> Failure {
 fn audit(visit: &Visit, action: &str, name: &str, outcome: &str) {
     let operator = visit.operator.as_ref().map_or("", |operator| operator.name.as_str());
     tracing::info!(operator, peer = %visit.ask.peer, action, resource = name, outcome, "console");
-}
-
-/// A static file. Browsers may cache it, because its URL contains the version.
-fn asset(content_type: &'static str, content: &'static str) -> MethodRouter<Arc<Admin>> {
-    get(move || async move {
-        let mut asset = answer(StatusCode::OK, content_type, content);
-        asset.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("private, max-age=86400"));
-        asset
-    })
 }

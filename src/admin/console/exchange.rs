@@ -61,11 +61,6 @@ impl<S: Send + Sync> FromRequest<S> for Ask {
 }
 
 impl Ask {
-    /// A header's text; empty when it is not there.
-    pub fn header(&self, name: header::HeaderName) -> &str {
-        self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
-    }
-
     /// A field of the form; empty when it is not there.
     pub fn field(&self, name: &str) -> &str {
         self.form.get(name).map_or("", String::as_str)
@@ -91,6 +86,11 @@ impl Frame {
     /// Whether forms that change something are shown.
     pub fn may_write(&self) -> bool {
         self.operator.is_some()
+    }
+
+    /// Whether this section's resources can be created, edited and deleted.
+    pub fn may_edit(&self) -> bool {
+        self.may_write() && (cfg!(feature = "schemas") || self.section != "schemas")
     }
 
     /// What forms carry.

@@ -13,6 +13,16 @@ pub fn duration(seconds: f64) -> String {
     }
 }
 
+/// The time since `since_ms`, or a dash.
+pub fn age(since_ms: Option<u64>, now_ms: u64) -> String {
+    since_ms.map_or_else(|| "–".into(), |since_ms| duration(now_ms.saturating_sub(since_ms) as f64 / 1000.0))
+}
+
+/// A number of messages per second.
+pub fn rate(per_second: f64) -> String {
+    format!("{per_second:.*}/s", usize::from(per_second > 0.0 && per_second < 10.0))
+}
+
 /// A number of bytes.
 pub fn size(bytes: u64) -> String {
     let units = [(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];

@@ -38,6 +38,24 @@ pub fn path_of(collection: &str, full: &str) -> String {
     }
 }
 
+/// The resource that a page is about, for its heading and tabs.
+pub struct Resource {
+    pub project: String,
+    pub id: String,
+    pub path: String,
+    /// The list of the project's resources of this kind.
+    pub project_path: String,
+    /// What follows `path` in this page's URL.
+    pub tab: &'static str,
+}
+
+impl Resource {
+    pub fn new(collection: &str, project: &str, id: &str, tab: &'static str) -> Self {
+        let project_path = format!("/{collection}?project={}", segment(project));
+        Self { project: project.into(), id: id.into(), path: path(collection, project, id), project_path, tab }
+    }
+}
+
 /// Which resources a list shows.
 #[derive(Debug, Clone, Default)]
 pub struct Search {
@@ -47,24 +65,36 @@ pub struct Search {
     pub prefix: String,
     /// Only names behind this one.
     pub after: String,
+    /// Words that must all occur, in any case.
+    pub text: String,
+    words: Vec<String>,
 }
 
 impl Search {
     /// From the query of a list's address.
     pub fn new(query: &HashMap<String, String>) -> Self {
         let get = |key: &str| query.get(key).map(|text| text.trim().to_owned()).unwrap_or_default();
-        Self { project: get("project"), prefix: get("prefix"), after: get("after") }
+        let words = get("q").split_whitespace().map(str::to_lowercase).collect();
+        Self { project: get("project"), prefix: get("prefix"), after: get("after"), text: get("q"), words }
+    }
+
+    /// Whether the list includes the resource with this full name and these lowercase keywords.
+    pub fn matches(&self, name: &str, keywords: &str) -> bool {
+        name > self.after.as_str()
+            && (self.project.is_empty() || name.split('/').nth(1) == Some(self.project.as_str()))
+            && name.rsplit('/').next().is_some_and(|id| id.starts_with(&self.prefix))
+            && self.words.iter().all(|word| keywords.contains(word) || name.eq_ignore_ascii_case(word))
     }
 
     /// Whether it leaves anything out.
     pub fn is_narrow(&self) -> bool {
-        !self.project.is_empty() || !self.prefix.is_empty()
+        !self.project.is_empty() || !self.prefix.is_empty() || !self.text.is_empty()
     }
 
     /// The address of the page that begins behind a name.
     pub fn next(&self, collection: &str, after: &str) -> String {
         let (project, prefix) = (segment(&self.project), segment(&self.prefix));
-        format!("/{collection}?project={project}&prefix={prefix}&after={}", segment(after))
+        format!("/{collection}?project={project}&prefix={prefix}&q={}&after={}", segment(&self.text), segment(after))
     }
 }
 
@@ -89,7 +119,8 @@ pub async fn find<T: DeserializeOwned>(
         "" => "projects/".to_owned(),
         project => format!("projects/{project}/{collection}/{}", search.prefix),
     };
-    let wanted = |name: &str| name.rsplit('/').next().is_some_and(|id| id.starts_with(&search.prefix));
+    let wanted =
+        |name: &str| search.matches(name, &name.split('/').skip(1).step_by(2).collect::<Vec<_>>().join("/").to_lowercase());
     let batch = match kind {
         // They may have megabytes each.
         Kind::Schema => 8,

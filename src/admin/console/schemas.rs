@@ -8,7 +8,7 @@ use super::{
     ResourcePath, Visit,
     exchange::{Answer, Failure, Frame, render},
     format,
-    names::{self, Found, Search},
+    names::{self, Found, Resource, Search},
 };
 use crate::{
     broker::Kind,
@@ -73,7 +73,7 @@ struct Revision {
 #[template(path = "schema.html")]
 struct Page {
     frame: Frame,
-    name: String,
+    resource: Resource,
     language: &'static str,
     revisions: Vec<Revision>,
     definition: String,
@@ -105,7 +105,7 @@ pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Ans
     let definition: String = text.chars().take(MAX_DEFINITION).collect();
     let page = Page {
         frame: visit.frame("schemas", name.id()),
-        name: name.to_string(),
+        resource: Resource::new("schemas", &project, &id, ""),
         language: language(&shown.definition),
         revisions: revisions.collect(),
         is_cut: definition.len() < text.len(),

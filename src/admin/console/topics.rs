@@ -1,6 +1,9 @@
 //! Topics: the list, and one with its settings and subscriptions.
 
-use std::sync::{Arc, atomic::Ordering::Relaxed};
+use std::{
+    collections::HashMap,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
 
 use askama::Template;
 use axum::extract::Path;
@@ -9,43 +12,55 @@ use http::StatusCode;
 use super::{
     ResourcePath, Visit,
     exchange::{Answer, Failure, Frame, render},
+    flow::Diagram,
     format,
-    names::{self, Found, Search},
-    subscriptions::{self, Row as SubscriptionRow},
+    names::{self, Resource, Search},
+    subscription_table,
+    table::{Column, Key, Table},
 };
 use crate::{
-    broker::Kind,
-    connector::{Connector, PageRequest, meters::TopicMeter},
+    admin::monitor::inventory::{Resources, TopicSummary},
+    connector::{Connector, traffic::Flow},
     model::{Topic, TopicName},
 };
 
+const COLUMNS: &[Column<Row>] = &[
+    Column { id: "project", label: "Project", is_numeric: false, key: |row| Key::Text(row.topic.name.project()) },
+    Column { id: "name", label: "Topic", is_numeric: false, key: |row| Key::Text(row.topic.name.id()) },
+    Column { id: "backlog", label: "Undelivered", is_numeric: true, key: |row| Key::Number(row.undelivered as f64) },
+    Column { id: "subscriptions", label: "Subscriptions", is_numeric: true, key: |row| Key::Number(row.subscriptions as f64) },
+    Column { id: "published", label: "Publish rate", is_numeric: true, key: |row| Key::Number(row.published) },
+];
+
 struct Row {
-    path: String,
-    project: String,
-    id: String,
-    published: String,
-    bytes: String,
-    refused: String,
+    topic: Arc<TopicSummary>,
+    subscriptions: usize,
+    undelivered: u64,
+    published: f64,
 }
 
 impl Row {
-    fn new(connector: &Connector, name: &TopicName) -> Self {
-        let meter = meter(connector, name);
-        let of = |read: fn(&TopicMeter) -> String| meter.as_deref().map(read).unwrap_or_default();
-        Self {
-            path: names::path_of("topics", name.as_str()),
-            project: name.project().to_owned(),
-            id: name.id().to_owned(),
-            published: of(|meter| meter.messages.load(Relaxed).to_string()),
-            bytes: of(|meter| format::size(meter.bytes.load(Relaxed))),
-            refused: of(|meter| (meter.invalid_requests.load(Relaxed) + meter.failed_requests.load(Relaxed)).to_string()),
-        }
+    fn path(&self) -> String {
+        names::path_of("topics", self.topic.name.as_str())
+    }
+
+    fn publish_rate(&self) -> String {
+        format::rate(self.published)
     }
 }
 
-/// The counters of a topic; none when it has none of its own.
-fn meter(connector: &Connector, name: &TopicName) -> Option<Arc<TopicMeter>> {
-    connector.meters().topics.own(&format!("{}/{}", name.project(), name.id()).into())
+fn rows(visit: &Visit, resources: &Resources, search: &Search) -> Vec<Row> {
+    let mut sums: HashMap<u64, (usize, u64)> = HashMap::new();
+    for item in resources.subscriptions.values().filter(|item| !item.summary.is_detached) {
+        let (subscriptions, undelivered) = sums.entry(item.summary.topic_incarnation).or_default();
+        *subscriptions += 1;
+        *undelivered += item.backlog().messages;
+    }
+    let row = |topic: &Arc<TopicSummary>| {
+        let (subscriptions, undelivered) = sums.get(&topic.incarnation).copied().unwrap_or_default();
+        Row { topic: topic.clone(), subscriptions, undelivered, published: visit.rate(topic.incarnation, Flow::Published) }
+    };
+    resources.topics.values().filter(|topic| search.matches(topic.name.as_str(), &topic.keywords)).map(row).collect()
 }
 
 #[derive(Template)]
@@ -53,61 +68,76 @@ fn meter(connector: &Connector, name: &TopicName) -> Option<Arc<TopicMeter>> {
 struct List {
     frame: Frame,
     search: Search,
-    rows: Vec<Row>,
-    next: Option<String>,
+    table: Table<Row>,
 }
 
 /// The list.
 pub async fn list(visit: Visit) -> Result<Answer, Failure> {
     let search = Search::new(&visit.ask.query);
-    let found: Found<Topic> = names::find(&visit.connector, Kind::Topic, "topics", &search).await?;
-    let rows = found.items.iter().map(|topic| Row::new(&visit.connector, &topic.name)).collect();
-    let next = found.next.map(|after| search.next("topics", &after));
-    Ok(render(StatusCode::OK, &List { frame: visit.frame("topics", "Topics"), search, rows, next }))
+    let rows = rows(&visit, &visit.inventory().await?.resources(), &search);
+    let table = Table::new("/topics", &visit.ask.query, COLUMNS, rows);
+    Ok(render(StatusCode::OK, &List { frame: visit.frame("topics", "Topics"), search, table }))
 }
 
 #[derive(Template)]
 #[template(path = "topic.html")]
 struct Page {
     frame: Frame,
-    name: String,
-    path: String,
-    row: Row,
+    resource: Resource,
+    publish_rate: String,
+    counters: Vec<(&'static str, String)>,
+    diagram: Diagram,
+    table: Table<subscription_table::Row>,
+    subscribe_path: String,
     settings: Vec<(&'static str, String)>,
     labels: Vec<(String, String)>,
     transforms: Vec<(String, String)>,
     schema: Option<(String, String)>,
-    subscriptions: Vec<SubscriptionRow>,
-    next: Option<String>,
 }
 
 /// One topic.
 pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
-    let connector = &visit.connector;
     let name = TopicName::new(&project, &id)?;
-    let view = connector.get_topic(&name).await?;
-    let token = visit.ask.query.get("page").cloned().unwrap_or_default();
-    let attached = connector.list_topic_subscriptions(&name, &PageRequest { size: names::PAGE as i32, token }).await?;
+    let view = visit.connector.get_topic(&name).await?;
     let topic = &view.topic;
-    let row = Row::new(connector, &name);
-    let path = row.path.clone();
+    let resource = Resource::new("topics", &project, &id, "");
+    let attached = visit.inventory().await?.resources().attached_to(topic.incarnation).cloned().collect();
+    let table = subscription_table::table(&visit, &resource.path, &visit.ask.query, attached).await;
     let schema = topic.schema_settings.as_ref().map(|settings| {
         let text = if view.schema_deleted { "deleted".to_owned() } else { settings.schema.to_string() };
         (text, names::path_of("schemas", settings.schema.as_str()))
     });
     let page = Page {
         frame: visit.frame("topics", name.id()),
-        name: name.to_string(),
-        next: (!attached.next_token.is_empty()).then(|| format!("{path}?page={}", names::segment(&attached.next_token))),
-        path,
-        row,
+        resource,
+        publish_rate: format::rate(visit.rate(topic.incarnation, Flow::Published)),
+        counters: counters(&visit.connector, &name),
+        diagram: Diagram::new(&visit, &name, None),
+        table,
+        subscribe_path: format!(
+            "/subscriptions/new?project={}&topic={}",
+            names::segment(&project),
+            names::segment(name.as_str())
+        ),
         settings: settings(topic),
         labels: topic.labels.clone().into_iter().collect(),
         transforms: topic.message_transforms.iter().map(|t| (t.function_name.clone(), t.code.clone())).collect(),
         schema,
-        subscriptions: subscriptions::rows_of(connector, &attached.items).await?,
     };
     Ok(render(StatusCode::OK, &page))
+}
+
+/// Empty if the topic has no counters of its own.
+fn counters(connector: &Connector, name: &TopicName) -> Vec<(&'static str, String)> {
+    let Some(meter) = connector.meters().topics.own(&format!("{}/{}", name.project(), name.id()).into()) else {
+        return Vec::new();
+    };
+    let rejected = meter.invalid_requests.load(Relaxed) + meter.failed_requests.load(Relaxed);
+    vec![
+        ("published by this node", meter.messages.load(Relaxed).to_string()),
+        ("received by this node", format::size(meter.bytes.load(Relaxed))),
+        ("requests rejected by this node", rejected.to_string()),
+    ]
 }
 
 fn settings(topic: &Topic) -> Vec<(&'static str, String)> {

@@ -1,0 +1,103 @@
+//! The table of subscriptions, which the overview and topic pages also show.
+
+use std::collections::HashMap;
+
+use askama::Template;
+use http::StatusCode;
+
+use super::{
+    Visit,
+    exchange::{Answer, Failure, Frame, render},
+    format,
+    names::{self, Search},
+    table::{Column, Key, Table},
+};
+use crate::{admin::monitor::inventory::Item, connector::traffic::Flow};
+
+/// Older backlogs are highlighted. The supplied alert rules use the same threshold.
+const OLD_MS: u64 = 600_000;
+
+const COLUMNS: &[Column<Row>] = &[
+    Column { id: "project", label: "Project", is_numeric: false, key: |row| Key::Text(row.item.summary.name.project()) },
+    Column { id: "name", label: "Subscription", is_numeric: false, key: |row| Key::Text(row.item.summary.name.id()) },
+    Column { id: "delivery", label: "Delivery", is_numeric: false, key: |row| Key::Text(row.item.summary.delivery) },
+    Column { id: "backlog", label: "Undelivered", is_numeric: true, key: |row| Key::Number(row.item.backlog().messages as f64) },
+    Column { id: "age", label: "Oldest", is_numeric: true, key: |row| Key::Number(row.age_ms() as f64) },
+    Column { id: "in_flight", label: "In flight", is_numeric: true, key: |row| Key::Number(row.item.backlog().in_flight as f64) },
+    Column { id: "size", label: "Size", is_numeric: true, key: |row| Key::Number(row.bytes() as f64) },
+    Column { id: "acknowledged", label: "Ack rate", is_numeric: true, key: |row| Key::Number(row.acknowledged) },
+    Column { id: "topic", label: "Topic", is_numeric: false, key: |row| Key::Text(row.item.summary.topic.id()) },
+];
+
+pub struct Row {
+    pub item: Item,
+    acknowledged: f64,
+    now_ms: u64,
+}
+
+impl Row {
+    pub fn new(visit: &Visit, item: Item) -> Self {
+        let acknowledged = visit.rate(item.summary.queue.incarnation, Flow::Acknowledged);
+        Self { item, acknowledged, now_ms: visit.connector.broker().now_ms() }
+    }
+
+    pub fn path(&self) -> String {
+        names::path_of("subscriptions", self.item.summary.name.as_str())
+    }
+
+    pub fn topic_path(&self) -> String {
+        names::path_of("topics", self.item.summary.topic.as_str())
+    }
+
+    pub fn oldest(&self) -> String {
+        format::age(self.item.backlog().oldest_ms, self.now_ms)
+    }
+
+    pub fn is_old(&self) -> bool {
+        self.age_ms() > OLD_MS
+    }
+
+    pub fn size(&self) -> String {
+        format::size(self.bytes())
+    }
+
+    pub fn ack_rate(&self) -> String {
+        format::rate(self.acknowledged)
+    }
+
+    fn age_ms(&self) -> u64 {
+        self.item.backlog().oldest_ms.map_or(0, |oldest_ms| self.now_ms.saturating_sub(oldest_ms))
+    }
+
+    fn bytes(&self) -> u64 {
+        self.item.stats.as_ref().map_or(0, |stats| stats.backlog_bytes)
+    }
+}
+
+/// Chooses a page of `items` by their last known backlogs, then reads the current backlogs of that page.
+pub async fn table(visit: &Visit, path: &str, query: &HashMap<String, String>, items: Vec<Item>) -> Table<Row> {
+    let now_ms = visit.connector.broker().now_ms();
+    let rows = items.into_iter().map(|item| Row { now_ms, ..Row::new(visit, item) }).collect();
+    let mut table = Table::new(path, query, COLUMNS, rows);
+    let shown = table.rows.iter().map(|row| row.item.clone()).collect();
+    let shown = visit.refreshed(shown).await;
+    table.rows.iter_mut().zip(shown).for_each(|(row, item)| row.item = item);
+    table.sort_rows();
+    table
+}
+
+#[derive(Template)]
+#[template(path = "subscriptions.html")]
+struct List {
+    frame: Frame,
+    search: Search,
+    table: Table<Row>,
+}
+
+pub async fn list(visit: Visit) -> Result<Answer, Failure> {
+    let search = Search::new(&visit.ask.query);
+    let matches = |item: &&Item| search.matches(item.summary.name.as_str(), &item.summary.keywords);
+    let items = visit.inventory().await?.resources().subscriptions.values().filter(matches).cloned().collect();
+    let table = table(&visit, "/subscriptions", &visit.ask.query, items).await;
+    Ok(render(StatusCode::OK, &List { frame: visit.frame("subscriptions", "Subscriptions"), search, table }))
+}
