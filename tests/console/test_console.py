@@ -11,7 +11,7 @@ import time
 import unittest
 import urllib.request
 
-from playwright.sync_api import sync_playwright
+from playwright.sync_api import expect, sync_playwright
 
 ROOT = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..")
 SERVER = os.environ.get("LANDLINE_BINARY", os.path.join(ROOT, "target", "debug", "landline"))
@@ -19,6 +19,11 @@ BROWSER = os.environ.get("CHROMIUM") or shutil.which("chromium") or shutil.which
 PICTURES = os.path.join(ROOT, "target", "console")
 PASSWORD = "correct horse battery staple"
 SECONDS = 60
+expect.set_options(timeout=SECONDS * 1000)
+
+
+def message(text, **attributes):
+    return {"data": base64.b64encode(text.encode()).decode(), "attributes": attributes}
 
 
 def free_port():
@@ -41,7 +46,7 @@ class Console(unittest.TestCase):
             "ADMIN_ADDRESS": cls.url.removeprefix("http://"),
             "ADMIN_PASSWORD_FILE": password,
             "BROKER_URL": "memory:",
-            "PRELOAD": "demo,orders:billing:shipping,dead:morgue,evil:victim",
+            "PRELOAD": "demo,orders:billing:shipping,dead:morgue,evil:victim,payments:ledger:receipts,events,feed",
         }
         environment = {f"CONNECTORS_GCP_{key}": value for key, value in settings.items()}
         log = open(os.path.join(PICTURES, "server.log"), "w", encoding="utf-8")
@@ -57,7 +62,7 @@ class Console(unittest.TestCase):
                     raise
                 time.sleep(0.05)
         cls.playwright = sync_playwright().start()
-        cls.browser = cls.playwright.chromium.launch(executable_path=BROWSER, args=["--no-sandbox"])
+        cls.browser = cls.playwright.chromium.launch(executable_path=BROWSER, args=["--disable-background-networking", "--disable-gpu"])
 
     @classmethod
     def tearDownClass(cls):
@@ -82,10 +87,14 @@ class Console(unittest.TestCase):
         self.context.close()
         self.assertEqual(self.complaints, [])
 
+    def rest(self, method, path, **body):
+        data = json.dumps(body).encode() if body else None
+        request = urllib.request.Request(f"{self.api}/v1/projects/demo/{path}", data, method=method)
+        with urllib.request.urlopen(request, timeout=SECONDS) as response:
+            return json.load(response)
+
     def publish(self, topic, *messages):
-        body = json.dumps({"messages": messages}).encode()
-        request = urllib.request.Request(f"{self.api}/v1/projects/demo/topics/{topic}:publish", body)
-        urllib.request.urlopen(request, timeout=SECONDS).close()
+        self.rest("POST", f"topics/{topic}:publish", messages=messages)
 
     def sign_in(self, path="/"):
         self.page.goto(self.url + path)
@@ -97,58 +106,149 @@ class Console(unittest.TestCase):
     def picture(self, name):
         self.page.screenshot(path=os.path.join(PICTURES, f"{name}.png"))
 
+    def click(self, role, name):
+        self.page.get_by_role(role, name=name, exact=True).first.click()
+
+    def fill(self, values):
+        for label, value in values.items():
+            self.page.get_by_label(label, exact=True).first.fill(value)
+
     def test_an_operator_works_through_the_console(self):
         self.sign_in()
         self.page.get_by_text("serving", exact=True).wait_for()
-        self.page.get_by_role("link", name="Topics", exact=True).click()
-        self.page.get_by_role("link", name="orders").click()
+        self.click("link", "Topics")
+        self.click("link", "orders")
         self.page.get_by_text("Publish a test message").click()
         self.page.get_by_label("Data").fill('{"order": 7, "text": "<b>hot</b>"}')
         self.page.get_by_label("Attributes").fill("colour=blue")
-        self.page.get_by_role("button", name="Publish").click()
+        self.click("button", "Publish")
         self.page.get_by_text("Published message").wait_for()
         self.picture("topic")
-        self.page.get_by_role("link", name="billing").click()
-        self.picture("subscription")
-        self.page.get_by_role("link", name="View messages").click()
+        self.click("link", "billing")
+        self.click("link", "Messages")
         self.page.get_by_text('"text": "<b>hot</b>"').wait_for()
         self.picture("messages")
-        self.page.goto(f"{self.url}/subscriptions/demo/billing")
+        self.click("link", "Status")
         self.page.locator("summary", has_text="Purge").click()
-        self.page.get_by_label("Confirm").last.check()
-        self.page.get_by_role("button", name="Purge").click()
-        self.page.get_by_text("counts as acknowledged.", exact=False).first.wait_for()
-        self.page.get_by_role("link", name="Overview").click()
+        self.page.get_by_label("Confirm: acknowledge").check()
+        self.click("button", "Purge")
+        self.page.get_by_text("counts as acknowledged.").wait_for()
+        self.click("link", "Overview")
         self.page.get_by_text("Largest backlogs").wait_for()
         self.picture("overview")
-        self.page.get_by_role("button", name="Sign out").click()
+        self.click("button", "Sign out")
         self.page.wait_for_url(f"{self.url}/login")
 
-    def test_dead_letters_are_moved_back(self):
-        source = {
-            "CloudPubSubDeadLetterSourceSubscription": "shipping",
-            "CloudPubSubDeadLetterSourceSubscriptionProject": "demo",
-        }
-        self.publish("dead", *({"data": "ZGVhZA==", "attributes": source} for _ in range(30)))
-        self.sign_in("/subscriptions/demo/morgue")
-        self.page.get_by_text("Replay dead letters").click()
-        self.page.get_by_role("button", name="Move messages").click()
-        self.page.get_by_text("Moved 30 messages. 0 are left in the subscription.").wait_for()
-        self.picture("replay")
+    def test_a_subscription_is_created_edited_and_deleted(self):
+        self.sign_in("/topics/demo/orders")
+        self.click("link", "Create subscription")
+        code = "\nfunction keep(message) {\n  return message;\n}\n"
+        self.fill({"ID": "audit", "Dead-letter topic": "dead", "Function name": "keep", "JavaScript code": code})
+        self.fill({"Minimum backoff": "soon"})
+        self.page.get_by_label("Exactly-once").check()
+        self.click("button", "Create")
+        expect(self.page.get_by_role("alert")).to_contain_text("Minimum backoff: must be a duration")
+        self.assertIn("400", self.complaints.pop())
+        self.picture("editor")
+        self.fill({"Minimum backoff": "5s"})
+        self.click("button", "Create")
+        expect(self.page.locator(".flow a")).to_have_text(["orders", "audit", "dead", "morgue"])
+        expected = self.rest("GET", "subscriptions/audit")
+        self.assertEqual(expected["messageTransforms"][0]["javascriptUdf"]["code"], code)
+        self.assertTrue(expected.pop("enableExactlyOnceDelivery"))
+        self.click("link", "Edit")
+        self.page.get_by_label("Exactly-once").uncheck()
+        self.rest("PATCH", "subscriptions/audit", subscription={"labels": {"by": "other"}}, updateMask="labels")
+        self.click("button", "Save")
+        self.page.get_by_text("was updated").wait_for()
+        self.assertEqual(self.rest("GET", "subscriptions/audit"), {**expected, "labels": {"by": "other"}})
+        self.page.locator("summary", has_text="Delete").click()
+        self.page.get_by_label("Enter audit to confirm").fill("audit")
+        self.click("button", "Delete")
+        self.page.get_by_text("audit was deleted").wait_for()
+        expect(self.page.get_by_role("link", name="audit")).to_have_count(0)
 
-    def test_numbers_and_searches_keep_up_without_a_new_page(self):
-        self.sign_in("/subscriptions/demo/morgue")
+    def test_selected_filtered_and_all_dead_letters_are_redriven(self):
+        source = {"CloudPubSubDeadLetterSourceSubscription": "ledger", "CloudPubSubDeadLetterSourceSubscriptionProject": "demo"}
+        self.publish("dead", *(message(f"payment {number:02}", **source) for number in range(30)))
+        self.sign_in("/subscriptions/demo/morgue/messages")
+        expect(self.page.get_by_label("Source subscription only")).to_be_checked()
+        self.page.get_by_label("Select message").nth(1).check()
+        self.picture("redrive")
+        self.click("button", "Redrive messages")
+        self.page.get_by_text("Moved 1 message. 29 are left").wait_for()
+        self.page.get_by_label("Contains").fill("payment 2")
+        self.click("button", "Search")
+        expect(self.page.locator("article")).to_have_count(10)
+        self.click("button", "Redrive messages")
+        self.page.get_by_text("Moved 10 messages. 19 are left").wait_for()
+        self.click("link", "Clear the search")
+        self.click("button", "Redrive messages")
+        self.page.get_by_text("Moved 19 messages. 0 are left").wait_for()
+        self.page.goto(f"{self.url}/topics/demo/payments")
+        expect(self.page.locator("#details td:nth-child(4)")).to_have_text(["30", "0"])
+
+    def test_the_diagnosis_and_the_charts_update_without_a_new_page(self):
+        push = {"pushEndpoint": f"{self.api}/no-such-endpoint"}
+        self.rest("PUT", "subscriptions/webhook", topic="projects/demo/topics/events", pushConfig=push)
+        self.addCleanup(self.rest, "DELETE", "subscriptions/webhook")
+        self.sign_in("/subscriptions/demo/webhook")
+        link = self.page.locator(".flow").get_by_role("link", name="events")
+        link.focus()
+        self.publish("events", *[message("event")] * 3)
+        expect(self.page.get_by_label("Diagnosis")).to_contain_text("404")
+        expect(self.page.locator("#consumers")).to_contain_text("push")
+        expect(self.page.locator(".tiles b").first).to_have_text("3")
+        expect(self.page.locator(".u-series", has_text="Undelivered").locator(".u-value")).to_have_text("3")
+        expect(link).to_be_focused()
+        self.picture("subscription")
+
+    def test_a_list_is_sorted_and_searched_with_the_keyboard(self):
+        self.sign_in("/subscriptions?sort=name")
+        self.page.get_by_role("link", name="Subscription", exact=True).press("Enter")
+        self.page.wait_for_url("**sort=-name")
         self.page.evaluate("window.same = true")
-        self.publish("dead", {"data": "bmV3", "attributes": {"a": "b"}})
-        self.page.get_by_text("available after the next refresh").wait_for(state="detached")
-        self.page.locator("#live b", has_text="1").first.wait_for()
+        self.page.keyboard.type("/ING")
+        expect(self.page.locator("#list td:nth-child(2)")).to_have_text(["shipping", "billing"])
+        self.page.keyboard.type("x")
+        self.page.get_by_text("No matches.").wait_for()
         self.assertTrue(self.page.evaluate("window.same"))
-        self.page.goto(f"{self.url}/subscriptions")
-        self.page.evaluate("window.same = true")
-        self.page.get_by_label("Name prefix").press_sequentially("ship")
-        self.page.get_by_role("link", name="billing").wait_for(state="detached")
-        self.assertEqual(self.page.locator("#list tbody tr").count(), 1)
-        self.assertTrue(self.page.evaluate("window.same"))
+
+    def test_the_live_tail_shows_messages_unchanged(self):
+        self.sign_in("/topics/demo/feed/tail")
+        expect(self.page.locator("#tail-state")).to_have_text("live")
+        data = '{"n":98765432109876543210987,"n":[20.50,{}],"s":"<img src=x onerror=alert(1)> \\" ,"}'
+        self.publish("feed", *[message("filler")] * 120, {"data": "/wA="}, message(data, **{"<i>": "<b>"}))
+        expect(self.page.locator("#tail-count")).to_contain_text("122 received")
+        shown = self.page.locator("article pre").all_text_contents()
+        lines = ['"n": 98765432109876543210987,', '"n": [', "  20.50,", "  {}", "],", '"s": "<img src=x onerror=alert(1)> \\" ,"']
+        self.assertEqual(shown, ["{\n  " + "\n  ".join(lines) + "\n}", "ff 00 "] + ["filler"] * 98)
+        expect(self.page.locator("article dl")).to_have_text("<i><b>")
+        self.picture("tail")
+        self.click("button", "Pause")
+        self.click("button", "Clear")
+        self.publish("feed", message("missed"))
+        self.click("button", "Resume")
+        expect(self.page.locator("#tail-state")).to_have_text("live")
+        self.publish("feed", message("resumed"))
+        expect(self.page.locator("article pre")).to_have_text(["resumed"])
+
+    def test_pages_fit_a_phone_and_remember_the_theme(self):
+        self.page.set_viewport_size({"width": 360, "height": 740})
+        self.sign_in()
+        self.click("button", "Switch between light and dark")
+        for path in ["/", "/subscriptions", "/subscriptions/new", "/topics/demo/orders", "/subscriptions/demo/shipping"]:
+            self.page.goto(self.url + path)
+            self.assertLessEqual(self.page.evaluate("document.documentElement.scrollWidth"), 360, path)
+            expect(self.page.locator("html")).to_have_css("color-scheme", "dark")
+        self.picture("phone")
+
+    def test_a_page_says_when_it_is_out_of_date(self):
+        self.sign_in("/topics")
+        self.context.clear_cookies()
+        expect(self.page.get_by_role("alert")).to_contain_text("your session has ended")
+        self.page.close()
+        self.complaints = [text for text in self.complaints if "401" not in text]
 
     def test_nothing_in_a_message_runs(self):
         evil = "<script>alert(1)</script><img src=x onerror=alert(2)><div hx-get=/topics hx-trigger=load>"
@@ -162,9 +262,9 @@ class Console(unittest.TestCase):
         context = self.browser.new_context(java_script_enabled=False)
         self.page = context.new_page()
         self.sign_in("/subscriptions")
-        self.page.get_by_label("Name prefix").fill("bill")
+        self.page.get_by_label("Search").fill("bill")
         self.page.get_by_role("button", name="Search").click()
-        self.assertEqual(self.page.locator("#list tbody tr").count(), 1)
+        expect(self.page.locator("#list tbody tr")).to_have_count(1)
         self.page.get_by_role("link", name="billing").click()
         self.page.get_by_role("heading", name="Settings").wait_for()
         context.close()

@@ -1,5 +1,10 @@
 //! The console on the admin address.
 
+mod decoding;
+mod editing;
+mod history;
+mod pages;
+
 use std::{
     collections::BTreeSet,
     fs,
@@ -40,6 +45,8 @@ for_one_backend!(
     changes_are_noted_in_the_log,
 );
 
+/// Between requests that wait for the next sample.
+const POLL: Duration = Duration::from_millis(250);
 const PASSWORD: &str = "correct horse battery staple";
 
 /// Servers with consoles, and who speaks to them.
@@ -219,6 +226,13 @@ async fn without_a_password_nothing_is_changed_and_no_message_shown(backend: Bac
         assert_eq!(status, StatusCode::FORBIDDEN, "{change}: {text}");
     }
     assert_eq!(console.post(&format!("{}/publish", path(&topic)), &[("data", "x")]).await.0, StatusCode::FORBIDDEN);
+    for change in ["edit", "delete", "redrive"] {
+        let (status, _) = console.post(&format!("{}/{change}", path(&subscription)), &[("confirm", "billing")]).await;
+        assert_eq!(status, StatusCode::FORBIDDEN, "{change}");
+    }
+    for page in [format!("{}/edit", path(&subscription)), format!("{}/tail", path(&topic)), "/topics/new".into()] {
+        assert_eq!(console.get(&page).await.status(), StatusCode::FORBIDDEN, "{page}");
+    }
     assert_eq!(console.get("/login").await.status(), StatusCode::SEE_OTHER);
 }
 
@@ -617,8 +631,17 @@ async fn ten_thousand_subscriptions_stay_usable(backend: Backend) {
     assert!(found.contains("sub-09049") && !found.contains("sub-09050") && found.contains("rel=\"next\""), "{found}");
     // The first page of all comes before its totals if they take long.
     eventually("the totals", Duration::from_secs(60), async || {
+        tokio::time::sleep(POLL).await;
         let overview = page("/").await;
         overview.contains("<b>10000</b><span><a href=\"/subscriptions\">") && overview.contains("<b>10000</b><span>undelivered")
+    })
+    .await;
+    // Sorting covers every subscription, not only those on the page.
+    let last = api.subscription("sub-09999");
+    api.take(&last).await;
+    eventually("the sort order", Duration::from_secs(60), async || {
+        tokio::time::sleep(POLL).await;
+        page("/subscriptions?sort=backlog").await.contains("sub-09999")
     })
     .await;
     let topic_page = page(&path(&topic)).await;
