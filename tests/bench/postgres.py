@@ -194,19 +194,28 @@ def idle(setup: Setup, options: argparse.Namespace) -> None:
 
 
 def snapshot(setup: Setup, options: argparse.Namespace) -> None:
-    """Load while an old snapshot is open, then half as much after it has been closed."""
+    """Bursts of load while an old snapshot is open, each beside one on a server without it; then half as much without it."""
+    control = setup.enter_context(Setup())
+    control.start()
+
+    def burst(target: Setup, messages: int = options.messages) -> float:
+        return rate(target.node, "end-to-end", messages=messages, bytes=100)
+
     with subprocess.Popen([program("psql"), "-Xqo/dev/null", setup.database.url], stdin=subprocess.PIPE, text=True) as holder:
         print("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1;", file=holder.stdin, flush=True)
-        rates: list[float] = []
+        ratios: list[float] = []
         end = time.monotonic() + options.seconds
-        while time.monotonic() < end or len(rates) < 4:
-            rates.append(rate(setup.node, "end-to-end", messages=options.messages, bytes=100))
+        while time.monotonic() < end or len(ratios) < 4:
+            ratios.append(burst(setup) / burst(control))
+            time.sleep(options.pause)
+    quarter, total = len(ratios) // 4, options.messages * len(ratios)
+    first, last = statistics.median(ratios[:quarter]), statistics.median(ratios[-quarter:])
+    report("old snapshot / none", messages=total, first_quarter=first, last_quarter=last)
     wait_until(lambda: setup.metric("stored_bytes") == 0)
     setup.database.sql("VACUUM")
-    size, quarter = int(setup.database.sql(SIZE)), len(rates) // 4
-    rate(setup.node, "end-to-end", messages=options.messages * len(rates) // 2, bytes=100)
-    last_to_first = statistics.median(rates[-quarter:]) / statistics.median(rates[:quarter])
-    report("old snapshot", last_to_first_quarter=last_to_first, growth_afterwards=int(setup.database.sql(SIZE)) / size)
+    size = int(setup.database.sql(SIZE))
+    burst(setup, total // 2)
+    report("after the snapshot", growth=int(setup.database.sql(SIZE)) / size)
 
 
 def main() -> None:
@@ -217,7 +226,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--backlog", type=int, default=100_000_000, help="messages in the large backlog")
     parser.add_argument("--subscriptions", type=int, default=10_000, help="idle subscriptions")
-    parser.add_argument("--seconds", type=int, default=600, help="how long the old snapshot stays open; disk use grows meanwhile")
+    parser.add_argument("--seconds", type=int, default=3600, help="how long the old snapshot stays open; disk use grows meanwhile")
+    parser.add_argument("--pause", type=float, default=20, help="seconds between bursts under the old snapshot")
     options = parser.parse_args()
     for name in options.only:
         with Setup() as setup:
