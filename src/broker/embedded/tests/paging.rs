@@ -144,6 +144,12 @@ async fn with_backlog(directory: &Path, thousands: u64, keys: u64) -> (Rig, Queu
         rig.pass(1);
     }
     rig.checkpoint();
+    // Pages stay in the checkpoint while the log's next segment is still being prepared, and a later checkpoint moves them.
+    let started = std::time::Instant::now();
+    while !rig.broker.shared.state.lock().index.unwritten().is_empty() {
+        assert!(started.elapsed().as_secs() < 60, "index pages are never written to the log");
+        rig.checkpoint();
+    }
     (rig.restart(directory), queue)
 }
 
