@@ -178,7 +178,8 @@ impl Redrive {
         let scanned = self.scan().await;
         let broker = self.connector.broker();
         // Released messages go to the front of the queue, so the last ones are released first.
-        for tokens in self.held.rchunks(BATCH) {
+        self.held.sort_unstable_by_key(|token| std::cmp::Reverse(token.sequence));
+        for tokens in self.held.chunks(BATCH) {
             note_settled(&self.entry, broker.release(&self.entry.queue, tokens).await);
         }
         scanned?;

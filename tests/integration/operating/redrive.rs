@@ -66,7 +66,11 @@ async fn selected_messages_move_and_the_others_stay(backend: Backend) {
 
         assert_eq!(site.redrive(0, &letters, &["--message-id", &ids[590]]).await, [1, 0, 599]);
         assert_eq!(site.redrive(0, &letters, &["--filter", r#"attributes.rest = "250""#]).await, [2, 0, 597]);
-        assert_eq!(site.backlog(&source).await, ["m590", "m250", "m550"]);
+        let mut selected = site.backlog(&source).await;
+        if !ordered {
+            selected[1..].sort();
+        }
+        assert_eq!(selected, ["m590", "m250", "m550"]);
         let left = site.get(&letters, "messages").await["messages"].take();
         assert!(left.as_array().unwrap().iter().all(|m| m["failed_attempts"] == 0 && m["state"] != "in_flight"), "{left}");
 
