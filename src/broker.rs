@@ -29,7 +29,7 @@ pub mod conformance;
 pub(crate) mod controls;
 pub mod embedded;
 pub(crate) mod engine;
-mod fair_share;
+pub(crate) mod fair_share;
 pub(crate) mod outbox;
 mod postgres;
 mod queue;

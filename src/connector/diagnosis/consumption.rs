@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{ERROR, Facts, Finding, WARNING, count, duration};
 use crate::{
-    broker::Standing,
+    broker::{Standing, fair_share::FairShare},
     connector::activity::{Consumer, ConsumerKind},
 };
 
@@ -23,6 +23,12 @@ const MAX_LISTED_STREAMS: usize = 5;
 impl Facts {
     fn is_lagging(&self) -> bool {
         self.oldest_age_ms() >= LAG_MS
+    }
+
+    /// Busy ordering keys leave part of a limit to other keys, so they are throttled before they reach it.
+    fn reaches(&self, used: u64, limit: u64) -> bool {
+        let is_ordered = self.subscription.enable_message_ordering;
+        limit > 0 && (used >= limit || (is_ordered && FairShare::new(limit, used).unreserved == 0))
     }
 
     fn describe_last_ack(&self) -> String {
@@ -71,7 +77,7 @@ pub(super) fn no_consumer(facts: &Facts) -> Option<Finding> {
 }
 
 pub(super) fn in_flight_limit(facts: &Facts) -> Option<Finding> {
-    (facts.is_lagging() && facts.waiting() > 0 && facts.stats.outstanding_messages >= facts.max_in_flight).then(|| Finding {
+    (facts.is_lagging() && facts.waiting() > 0 && facts.reaches(facts.stats.outstanding_messages, facts.max_in_flight)).then(|| Finding {
         cause: "in_flight_limit",
         severity: WARNING,
         summary: format!("The subscription has reached the limit of {} in flight.", count(facts.max_in_flight, "message")),
@@ -133,8 +139,12 @@ pub(super) fn hoarding(facts: &Facts) -> Option<Finding> {
 pub(super) fn flow_control(facts: &Facts) -> Option<Finding> {
     let streams: Vec<_> =
         facts.connected.consumers.iter().filter(|consumer| consumer.kind == ConsumerKind::StreamingPull).collect();
-    let all_limited = !streams.is_empty() && streams.iter().all(|stream| stream.at_limit);
-    (all_limited && facts.is_lagging() && facts.waiting() > 0).then(|| Finding {
+    let all_limited = !streams.is_empty()
+        && streams.iter().all(|stream| {
+            facts.reaches(stream.outstanding_messages, stream.max_outstanding_messages)
+                || facts.reaches(stream.outstanding_bytes, stream.max_outstanding_bytes)
+        });
+    (all_limited && facts.is_lagging() && facts.waiting() > 0 && hot_key(facts).is_none()).then(|| Finding {
         cause: "flow_control_limit",
         severity: WARNING,
         summary: "Every stream is at its flow control limit.".into(),

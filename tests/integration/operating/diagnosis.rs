@@ -17,7 +17,12 @@ use crate::{
 
 for_each_broker!(delivery_failures_are_diagnosed, consumer_problems_are_diagnosed, settings_are_diagnosed);
 for_two_nodes!(a_node_that_does_not_reply_is_reported_and_rejoins);
-for_one_backend!(contents_need_the_password, stalled_and_slow_consumers_are_diagnosed, viewing_does_not_count_as_use);
+for_one_backend!(
+    a_denied_push_endpoint_is_diagnosed,
+    contents_need_the_password,
+    stalled_and_slow_consumers_are_diagnosed,
+    viewing_does_not_count_as_use
+);
 
 impl Site {
     /// Creates a topic and a subscription, and publishes `count` messages with one ordering key.
@@ -159,10 +164,14 @@ async fn consumer_problems_are_diagnosed(backend: Backend) {
     let _hoarder = site.hold(&hoarded, 100, 40).await;
     let _idle = site.fixture.api_of_node(0, &site.api).await.stream(&hoarded).await;
     let hot = site.stage("hot", 40, |s| s.enable_message_ordering = true).await;
-    let _hot = (site.hold(&hot, 20, 20).await, site.hold(&hot, 20, 0).await);
+    let _hot = (site.hold(&hot, 20, 10).await, site.hold(&hot, 20, 0).await);
+    let keyed = site.stage("keyed", 20, |s| s.enable_message_ordering = true).await;
+    site.api.publish(&site.api.topic("keyed"), vec![message("m").key("other"); 20]).await;
+    let _keyed = site.hold(&keyed, 16, 10).await;
 
     site.expect(&abandoned, &["no_consumer"], &["3 messages"]).await;
     site.expect(&limited, &["flow_control_limit"], &["'holder-5'", "5 of 5 messages"]).await;
+    site.expect(&keyed, &["flow_control_limit"], &["of 16 messages"]).await;
     site.expect(&capped, &["in_flight_limit"], &["50 messages"]).await;
     site.expect(&hoarded, &["consumer_hoarding"], &["'holder-40'", "1 other stream"]).await;
     site.expect(&hot, &["hot_ordering_key"], &["40 of the 40", "'secret-key'"]).await;
@@ -248,6 +257,13 @@ async fn a_node_that_does_not_reply_is_reported_and_rejoins(backend: Backend) {
         }
     };
     eventually("only the two registrations remain", 2 * PATIENCE, is_clean).await;
+}
+
+async fn a_denied_push_endpoint_is_diagnosed(backend: Backend) {
+    let site = Site::launch(backend, &[("PUSH_INTERNAL_NETWORKS", "deny")], false).await;
+    let sink = Sink::start().await;
+    let denied = site.stage("denied", 1, pushing(sink.url("/"))).await;
+    site.expect(&denied, &["push_not_sent"], &["127.0.0.1"]).await;
 }
 
 async fn contents_need_the_password(backend: Backend) {
