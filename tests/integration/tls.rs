@@ -353,12 +353,15 @@ async fn the_admin_port_offers_tls(backend: Backend) {
     assert!(metrics.contains("expiry_timestamp_seconds{listener=\"admin\"}"));
 
     let (_, subscription) = fixture.api().await.pair().await;
-    let [mut by_settings, mut by_flags] = [(); 2].map(|()| Command::new(binary()));
-    by_settings.arg("wait").envs(settings.map(|(key, value)| (format!("CONNECTORS_GCP_{key}"), value)));
-    by_settings.env("CONNECTORS_GCP_ADMIN_ADDRESS", admin);
-    by_flags.args(["wait", "--admin", admin, "--ca-file"]).arg(setup.path().join("ca.pem"));
-    for mut command in [by_settings, by_flags] {
-        let output = command.arg(&subscription).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
+    for name in ["wait", "peek"] {
+        let [mut by_settings, mut by_flags] = [(); 2].map(|()| Command::new(binary()));
+        by_settings.arg(name).envs(settings.map(|(key, value)| (format!("CONNECTORS_GCP_{key}"), value)));
+        by_settings.env("CONNECTORS_GCP_ADMIN_ADDRESS", admin);
+        by_flags.env("CONNECTORS_GCP_ADMIN_PASSWORD_FILE", &password);
+        by_flags.args([name, "--admin", admin, "--ca-file"]).arg(setup.path().join("ca.pem"));
+        for mut command in [by_settings, by_flags] {
+            let output = command.arg(&subscription).output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+        }
     }
 }
