@@ -3,6 +3,10 @@
 //! An endpoint with `https` gets TLS; a key file makes every call say whose it is, with tokens that the key signs itself,
 //! as Google's own clients do. Landline and Google take them alike.
 
+#[cfg(feature = "google-auth")]
+mod google;
+mod proxy;
+
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
@@ -11,7 +15,8 @@ use std::{
 };
 
 use clap::Args;
-use http::{HeaderValue, Request, Response, header};
+use http::{HeaderMap, HeaderValue, Request, Response, Uri, header};
+use hyper_util::client::proxy::matcher::Intercept;
 use parking_lot::Mutex;
 use tonic::{
     body::Body,
@@ -69,12 +74,18 @@ impl Target {
         Self { endpoint: endpoint.to_owned(), ca_file, key_file, client_cert_file, client_key_file }
     }
 
+    /// Whether the endpoint is one of Google's hosts.
+    pub(crate) fn is_google(&self) -> bool {
+        let address = self.endpoint.rsplit("://").next().unwrap_or_default();
+        let host = address.split([':', '/']).next().unwrap_or_default();
+        host == "googleapis.com" || host.ends_with(".googleapis.com")
+    }
+
     /// The endpoint with a scheme.
-    fn url(&self) -> String {
-        let google = |host: &str| host == "googleapis.com" || host.ends_with(".googleapis.com");
+    pub(crate) fn url(&self) -> String {
         match self.endpoint.as_str() {
             with_scheme if with_scheme.contains("://") => with_scheme.trim_end_matches('/').to_owned(),
-            host if google(host.split(':').next().unwrap_or_default()) => format!("https://{host}"),
+            host if self.is_google() => format!("https://{host}"),
             host => format!("http://{host}"),
         }
     }
@@ -84,6 +95,27 @@ impl Target {
     /// # Errors
     /// A file or an endpoint that is not legal. Whether there is a server shows at the first call.
     pub fn connections(&self, count: usize) -> Result<Vec<Connection>, String> {
+        let dialer = self.configure()?;
+        Ok((0..count.max(1)).map(|_| dialer.open()).collect())
+    }
+
+    /// With `google_auth`, calls carry Google's Application Default Credentials.
+    pub(crate) async fn dialer(&self, google_auth: bool) -> Result<Dialer, String> {
+        let dialer = self.configure()?;
+        if !google_auth {
+            return Ok(dialer);
+        }
+        if dialer.tls.is_none() && !proxy::is_loopback(dialer.endpoint.uri()) {
+            return Err(format!("endpoint {}: Application Default Credentials require https://", self.endpoint));
+        }
+        #[cfg(feature = "google-auth")]
+        let headers = google::headers().await;
+        #[cfg(not(feature = "google-auth"))]
+        let headers = Err("Application Default Credentials require a build with the google-auth feature".to_owned());
+        headers.map(|headers| Dialer { google: Some(headers), ..dialer })
+    }
+
+    fn configure(&self) -> Result<Dialer, String> {
         let url = self.url();
         let bad = |e: &dyn std::fmt::Display| format!("endpoint {}: {e}", self.endpoint);
         if !(url.starts_with("http://") || url.starts_with("https://")) {
@@ -106,23 +138,41 @@ impl Target {
             .keep_alive_timeout(PING.1)
             .connect_timeout(CONNECT_TIMEOUT);
         let endpoint = if tls.is_some() { endpoint.origin(url.parse().map_err(|e| bad(&e))?) } else { endpoint };
-        let open = || match &tls {
-            None => endpoint.connect_lazy(),
-            Some((client, _)) => {
-                let client = client.clone();
-                endpoint.connect_with_connector_lazy(tower::service_fn(move |address| {
-                    let client = client.clone();
-                    async move { client.connect(address).await }
-                }))
-            }
-        };
-        Ok((0..count.max(1)).map(|_| Connection { channel: open(), credentials: credentials.clone() }).collect())
+        let proxy = proxy::find(&url.parse().map_err(|e| bad(&e))?)?;
+        Ok(Dialer { endpoint, tls: tls.map(|(client, _)| client), proxy, credentials, google: None })
     }
 
     fn tls(&self) -> Result<tls::Client, String> {
         let trust = self.ca_file.clone().map_or(Trust::System, Trust::Roots);
         let identity = self.client_cert_file.as_deref().zip(self.client_key_file.as_deref());
         tls::Client::new(&trust, identity).map_err(|e| e.to_string())
+    }
+}
+
+/// Opens connections to one endpoint that share their credentials.
+pub(crate) struct Dialer {
+    endpoint: Endpoint,
+    tls: Option<tls::Client>,
+    proxy: Option<Intercept>,
+    credentials: Option<Arc<Credentials>>,
+    google: Option<Arc<Mutex<HeaderMap>>>,
+}
+
+impl Dialer {
+    /// The connection is established at the first call, and again whenever it breaks.
+    pub(crate) fn open(&self) -> Connection {
+        let proxy = self.proxy.clone();
+        let channel = match self.tls.clone() {
+            None => self.endpoint.connect_lazy(),
+            Some(client) => self.endpoint.connect_with_connector_lazy(tower::service_fn(move |address: Uri| {
+                let (client, proxy) = (client.clone(), proxy.clone());
+                async move {
+                    let Some(proxy) = proxy else { return client.connect(address).await };
+                    client.handshake(&address, proxy::tunnel(&proxy, address.clone()).await?).await
+                }
+            })),
+        };
+        Connection { channel, credentials: self.credentials.clone(), google: self.google.clone() }
     }
 }
 
@@ -162,6 +212,8 @@ fn sign(key: &KeyFile) -> Result<HeaderValue, String> {
 pub struct Connection {
     channel: Channel,
     credentials: Option<Arc<Credentials>>,
+    /// The headers of Application Default Credentials.
+    google: Option<Arc<Mutex<HeaderMap>>>,
 }
 
 impl Service<Request<Body>> for Connection {
@@ -176,6 +228,9 @@ impl Service<Request<Body>> for Connection {
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         if let Some(credentials) = &self.credentials {
             request.headers_mut().insert(header::AUTHORIZATION, credentials.token());
+        }
+        if let Some(headers) = &self.google {
+            request.headers_mut().extend(headers.lock().clone());
         }
         Service::call(&mut self.channel, request)
     }

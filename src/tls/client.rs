@@ -95,17 +95,29 @@ impl Client {
     /// # Errors
     /// When there is no server, or none that is trusted.
     pub async fn connect(&self, address: Uri) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
-        let host = address.host().unwrap_or_default().trim_matches(['[', ']']);
-        let port = address.port_u16().unwrap_or(443);
-        let name = ServerName::try_from(host.to_owned()).map_err(|e| io::Error::new(io::ErrorKind::InvalidInput, e))?;
-        let stream = TcpStream::connect((host, port)).await?;
+        self.handshake(&address, Self::dial(&address, 443).await?).await
+    }
+
+    /// Starts TLS on a connection that leads to `address`.
+    pub(crate) async fn handshake(&self, address: &Uri, stream: TcpStream) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
+        let name = ServerName::try_from(host(address).to_owned()).map_err(|e| io::Error::new(io::ErrorKind::InvalidInput, e))?;
+        Ok(TokioIo::new(self.connector.connect(name, stream).await?))
+    }
+
+    /// Opens a TCP connection that detects a dead peer.
+    pub(crate) async fn dial(address: &Uri, default_port: u16) -> io::Result<TcpStream> {
+        let stream = TcpStream::connect((host(address), address.port_u16().unwrap_or(default_port))).await?;
         stream.set_nodelay(true)?;
         let probes = TcpKeepalive::new().with_time(PROBES.0).with_interval(PROBES.1).with_retries(PROBES.2);
         SockRef::from(&stream).set_tcp_keepalive(&probes)?;
         #[cfg(target_os = "linux")]
         SockRef::from(&stream).set_tcp_user_timeout(Some(LONGEST_UNCONFIRMED))?;
-        Ok(TokioIo::new(self.connector.connect(name, stream).await?))
+        Ok(stream)
     }
+}
+
+fn host(address: &Uri) -> &str {
+    address.host().unwrap_or_default().trim_matches(['[', ']'])
 }
 
 /// A client configuration for any protocol. `identity` is the client's certificate and private key.
