@@ -18,3 +18,11 @@ pub use self::{
     document::{Document, Kind, Resource},
     plan::{Action, Plan, Step},
 };
+
+/// Calls an endpoint over the network.
+pub(crate) type Remote = Caller<crate::api::rest::Rest<crate::client::Connection>>;
+
+/// True for a resource that `mirror` or `cutover` created for its own use.
+pub(crate) fn is_helper(resource: &serde_json::Value) -> bool {
+    resource["labels"].get(crate::model::migration::HELPER_LABEL).is_some()
+}

@@ -27,6 +27,10 @@ pub struct Apply {
     #[command(flatten)]
     destination: Destination,
 
+    /// Use Google's Application Default Credentials
+    #[arg(long, conflicts_with = "key_file")]
+    google_auth: bool,
+
     /// Validate the file and show the differences without applying them; exits with 2 if there are any
     #[arg(long)]
     dry_run: bool,
@@ -45,7 +49,7 @@ pub fn run(apply: &Apply) -> Result<u8, Error> {
     check_scope(apply, &document).map_err(|why| Error::Apply(format!("nothing was changed: {why}")))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)?;
     runtime.block_on(async {
-        let connection = apply.destination.target.connections(1).map_err(Error::Apply)?.remove(0);
+        let connection = apply.destination.target.dialer(apply.google_auth).await.map_err(Error::Apply)?.open();
         let caller = Caller::remote(connection.clone()).map_err(|e| Error::Descriptors(e.to_string()))?;
         let plan = Plan::make(&document, &caller, &apply.prune).await;
         let plan = plan.map_err(|(at, failure)| Error::Apply(format!("{at}: {}: {}", failure.status, failure.message)))?;
@@ -65,6 +69,8 @@ pub fn run(apply: &Apply) -> Result<u8, Error> {
             return Err(Error::Apply("nothing was changed: the file changes immutable fields (the lines with !)".into()));
         }
         plan.carry_out(&caller).await.map_err(|failures| Error::Apply(describe(&failures)))?;
+        let [created, updated, deleted] = [Action::Create, Action::Update, Action::Delete].map(|action| plan.count(action));
+        writeln!(out, "applied: {created} created, {updated} updated, {deleted} deleted").map_err(Error::Output)?;
         Ok(0)
     })
 }

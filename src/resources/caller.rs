@@ -1,9 +1,14 @@
 //! Calls of the API in its JSON shape, of this process or of another.
 
-use std::{convert::Infallible, time::Duration};
+use std::{
+    convert::Infallible,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use http::{Method, Request, Response};
 use http_body_util::BodyExt;
+use parking_lot::Mutex;
 use serde_json::Value;
 use tonic::body::Body;
 use tower::Service;
@@ -17,6 +22,8 @@ use crate::{
 /// Attempts of a call over the network, and the delays between them.
 const TRIES: u32 = 5;
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(400), Duration::from_secs(4));
+/// How long an exhausted quota is retried while no call succeeds. Google's quotas are per minute.
+const QUOTA_TIMEOUT: Duration = Duration::from_secs(75);
 /// Longest time one call may take.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -28,6 +35,11 @@ pub struct Failure {
 }
 
 impl Failure {
+    /// The failure in one line, with what it concerns.
+    pub(crate) fn about(&self, subject: &str) -> String {
+        format!("{subject}: {}: {}", self.status, self.message)
+    }
+
     /// True where there is no such resource.
     pub fn is_not_found(&self) -> bool {
         self.status == "NOT_FOUND"
@@ -39,6 +51,8 @@ impl Failure {
 pub struct Caller<S> {
     rest: S,
     tries: u32,
+    /// Shared by all calls, so that a permanent limit delays a large file once and not once per resource.
+    exhausted_since: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Caller<Rest<Connection>> {
@@ -47,7 +61,7 @@ impl Caller<Rest<Connection>> {
     /// # Errors
     /// When the API's descriptors are faulty.
     pub fn remote(connection: Connection) -> Result<Self, SetupError> {
-        Ok(Self { rest: rest::service(connection)?, tries: TRIES })
+        Ok(Self { rest: rest::service(connection)?, tries: TRIES, exhausted_since: Arc::default() })
     }
 }
 
@@ -57,7 +71,7 @@ where
 {
     /// Calls a service within the process, once.
     pub fn within(rest: S) -> Self {
-        Self { rest, tries: 1 }
+        Self { rest, tries: 1, exhausted_since: Arc::default() }
     }
 
     /// Reads something that may not be there.
@@ -97,12 +111,25 @@ where
         let (mut backoff, mut tries) = (BACKOFF, self.tries);
         loop {
             let answer = self.once(method, path, body).await;
-            tries -= 1;
             match answer {
-                Err(failure) if failure.status == "UNAVAILABLE" && tries > 0 => backoff.wait().await,
-                answer => return answer,
+                Err(failure) if failure.status == "UNAVAILABLE" && tries > 1 => tries -= 1,
+                Err(failure) if failure.status == "RESOURCE_EXHAUSTED" && self.tries > 1 && self.waits_for_quota(&failure) => {}
+                Err(failure) if !failure.is_not_found() => return Err(failure),
+                answer => {
+                    *self.exhausted_since.lock() = None;
+                    return answer;
+                }
             }
+            backoff.wait().await;
         }
+    }
+
+    fn waits_for_quota(&self, failure: &Failure) -> bool {
+        let announce = || {
+            eprintln!("landline: {}", failure.about("retrying"));
+            Instant::now()
+        };
+        self.exhausted_since.lock().get_or_insert_with(announce).elapsed() < QUOTA_TIMEOUT
     }
 
     async fn once(&self, method: &Method, path: &str, body: Option<&Value>) -> Result<Value, Failure> {

@@ -8,8 +8,8 @@ use super::document::{Kind, Resource};
 
 /// Fields that are replaced as a whole; of the others, only the parts that the file names are compared and changed.
 const WHOLE: [&str; 4] = ["labels", "expirationPolicy", "pushConfig", "messageTransforms"];
-/// Fields of a topic that can't be changed.
-const FIXED_TOPIC: [&str; 1] = ["kmsKeyName"];
+/// Fields that are not compared. The API accepts tags at creation and never returns them.
+const NOT_COMPARED: [&str; 2] = ["name", "tags"];
 /// Fields of a subscription that can't be changed.
 const FIXED_SUBSCRIPTION: [&str; 3] = ["topic", "filter", "enableMessageOrdering"];
 
@@ -29,8 +29,8 @@ pub struct Change {
 /// The differences of a topic or a subscription, and the fields to send, with their names, where some can be changed.
 pub fn fields(resource: &Resource, have: &Map<String, Value>) -> (Vec<Change>, Map<String, Value>, Vec<String>) {
     let (mut changes, mut body, mut mask) = (Vec::new(), Map::new(), Vec::new());
-    let fixed: &[&str] = if resource.kind == Kind::Topic { &FIXED_TOPIC } else { &FIXED_SUBSCRIPTION };
-    for field in resource.named.iter().filter(|field| *field != "name") {
+    let fixed: &[&str] = if resource.kind == Kind::Topic { &[] } else { &FIXED_SUBSCRIPTION };
+    for field in resource.named.iter().filter(|field| !NOT_COMPARED.contains(&field.as_str())) {
         let want = resource.fields.get(field).cloned().unwrap_or_default();
         let old = have.get(field).cloned().unwrap_or_default();
         // Zero stands for the default, whatever that is.
@@ -60,6 +60,22 @@ pub fn fields(resource: &Resource, have: &Map<String, Value>) -> (Vec<Change>, M
     (changes, body, mask)
 }
 
+/// Values that the API omits from its responses. Zero is not among them: it asks for the server's default.
+fn is_default(value: &Value) -> bool {
+    *value == false || *value == "" || value.as_array().is_some_and(Vec::is_empty)
+}
+
+/// Restores nested values such as `false` that the file spells out and the canonical form omits. Without them the field would
+/// count as not named, and keep its current value.
+pub(super) fn restore_defaults(canonical: &mut Map<String, Value>, written: &Value) {
+    for (field, value) in canonical.iter_mut().filter(|(field, _)| !WHOLE.contains(&field.as_str())) {
+        if let (Value::Object(nested), Some(given)) = (value, written[field].as_object()) {
+            restore_defaults(nested, &written[field]);
+            nested.extend(given.clone().into_iter().filter(|(_, value)| is_default(value)));
+        }
+    }
+}
+
 fn differences(path: &str, want: &Value, have: &Value, whole: bool, changes: &mut Vec<Change>) {
     match (want, have) {
         (Value::Object(wanted), Value::Object(had)) => {
@@ -72,6 +88,7 @@ fn differences(path: &str, want: &Value, have: &Value, whole: bool, changes: &mu
         // No labels are as good as an empty map; an empty policy is something else than none.
         (Value::Object(empty), Value::Null) | (Value::Null, Value::Object(empty))
             if empty.is_empty() && (path == "labels" || path == "pushConfig") => {}
+        (want, Value::Null) if !whole && is_default(want) => {}
         (want, have) if want == have => {}
         (want, have) => {
             changes.push(Change { field: path.to_owned(), old: have.clone(), new: want.clone(), fixed: false });

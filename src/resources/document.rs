@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, path::Path};
 
 use serde_json::{Map, Value, json};
 
-use super::coerce::coerce;
+use super::{coerce::coerce, compare::restore_defaults};
 use crate::api::{proto::rpc::bad_request::FieldViolation, rest::Shape};
 use crate::text_file::{
     self,
@@ -243,7 +243,9 @@ impl Reader<'_> {
             object.insert(key.clone(), content);
             resource.named.push(name);
         }
-        resource.fields = self.canonical(&shape, &resource.name, node, &Value::Object(object));
+        let written = Value::Object(object);
+        resource.fields = self.canonical(&shape, &resource.name, node, &written);
+        restore_defaults(&mut resource.fields, &written);
     }
 
     /// A schema: one definition, or a list of them.

@@ -247,7 +247,7 @@ where
     let mut steps = Vec::new();
     for kind in [Kind::Subscription, Kind::Topic, Kind::Schema] {
         let found = caller.list(&format!("projects/{project}/{}", kind.list()), kind.list()).await?;
-        for name in found.iter().filter_map(|item| item["name"].as_str()) {
+        for name in found.iter().filter(|item| !super::is_helper(item)).filter_map(|item| item["name"].as_str()) {
             let known = document.resources.iter().any(|resource| resource.kind == kind && resource.name == name);
             if !known {
                 let calls = vec![(Method::DELETE, name.to_owned(), None)];

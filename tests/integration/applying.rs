@@ -89,8 +89,8 @@ async fn a_file_is_applied_once_and_changes_are_shown_field_by_field(backend: Ba
     let (code, shown, told) = apply(&server, &api, FILE, &[]);
     assert_eq!((code, told.as_str()), (Some(0), ""), "{shown}");
     let nothing = "0 to create, 0 to update, 0 that can't be changed, 0 to delete; 6 already as in the file\n";
-    for arguments in [&["--dry-run"][..], &[]] {
-        assert_eq!(apply(&server, &api, FILE, arguments), (Some(0), nothing.into(), String::new()));
+    for (arguments, summary) in [(&["--dry-run"][..], ""), (&[], "applied: 0 created, 0 updated, 0 deleted\n")] {
+        assert_eq!(apply(&server, &api, FILE, arguments), (Some(0), format!("{nothing}{summary}"), String::new()));
     }
     let request = GetSchemaRequest { name: api.schema("order"), view: SchemaView::Full as i32 };
     assert!(api.ok(request).await.definition.contains("\"n\""), "the last revision is the newest");
@@ -110,6 +110,7 @@ async fn a_file_is_applied_once_and_changes_are_shown_field_by_field(backend: Ba
 ~ policy of projects/P/topics/orders
     roles/pubsub.publisher: [\"serviceAccount:b@shop.example\",\"user:a@shop.example\"] -> [\"serviceAccount:b@shop.example\"]
 0 to create, 3 to update, 0 that can't be changed, 0 to delete; 3 already as in the file
+applied: 0 created, 3 updated, 0 deleted
 ";
     assert_eq!(apply(&server, &api, &changed, &[]), (Some(0), expected.into(), String::new()));
     let (code, shown, _) = apply(&server, &api, &changed, &["--dry-run"]);
