@@ -1,20 +1,49 @@
-//! `landline import`: converts gcloud's resource lists to a resource file.
+//! `landline import`: converts a live project, or gcloud's resource lists, to a resource file.
 
-use std::{io::Write, path::PathBuf};
+use std::{collections::BTreeSet, io::Write, path::PathBuf};
 
 use clap::Args;
+use serde_json::Value;
 
 use super::Error;
-use crate::resources::{
-    Kind,
-    import::{Lists, convert, parse_policy, parse_rename, read_all, read_policy},
+use crate::{
+    app::check,
+    client::Target,
+    resources::{
+        Caller, Document, Kind, Plan,
+        import::{
+            Lists, convert,
+            differences::{differences, hold_push},
+            live, parse_policy, parse_project, read_all, read_policy,
+        },
+    },
 };
 
 /// Arguments of `landline import`.
 #[derive(Debug, Clone, Args)]
 pub struct Import {
+    /// Read each --project from this Pub/Sub endpoint, with schema revisions and IAM policies: a URL or HOST:PORT
+    #[arg(long, value_name = "ENDPOINT", requires = "project", conflicts_with_all = ["topics", "subscriptions", "schemas", "policy"])]
+    from: Option<String>,
+
+    /// CA certificates for the source (PEM)
+    #[arg(long, value_name = "FILE", requires = "from")]
+    from_ca_file: Option<PathBuf>,
+
+    /// Service account key for the source, from Google or `landline keys create`
+    #[arg(long, value_name = "FILE", requires = "from")]
+    from_key_file: Option<PathBuf>,
+
+    /// Use Google's Application Default Credentials for the source
+    #[arg(long, requires = "from", conflicts_with = "from_key_file")]
+    from_google_auth: bool,
+
+    /// Hold push delivery back until `landline cutover` moves each subscription
+    #[arg(long)]
+    standby: bool,
+
     /// Output of `gcloud pubsub topics list` as YAML or JSON; may be repeated
-    #[arg(long, value_name = "FILE", required = true)]
+    #[arg(long, value_name = "FILE", required_unless_present = "from")]
     topics: Vec<PathBuf>,
 
     /// Output of `gcloud pubsub subscriptions list` as YAML or JSON; may be repeated
@@ -29,8 +58,8 @@ pub struct Import {
     #[arg(long, value_name = "RESOURCE=FILE", value_parser = parse_policy)]
     policy: Vec<(String, PathBuf)>,
 
-    /// Rename a project; may be repeated
-    #[arg(long, value_name = "OLD=NEW", value_parser = parse_rename)]
+    /// A project to read with --from; OLD=NEW renames a project; may be repeated
+    #[arg(long, value_name = "PROJECT[=NEW]", value_parser = parse_project)]
     project: Vec<(String, String)>,
 }
 
@@ -39,21 +68,70 @@ pub struct Import {
 /// # Errors
 /// When a list can't be read or the output can't be written.
 pub fn run(import: &Import) -> Result<(), Error> {
+    let mut document = match &import.from {
+        Some(endpoint) => {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)?;
+            runtime.block_on(from_endpoint(import, endpoint))?
+        }
+        None => from_files(import)?,
+    };
+    hold_push(&mut document, import.standby).iter().for_each(|line| eprintln!("{line}"));
+    let text = serde_json::to_string_pretty(&document).map_err(|e| Error::Import(e.to_string()))?;
+    let mut out = std::io::stdout().lock();
+    writeln!(out, "{text}").and_then(|()| out.flush()).map_err(Error::Output)
+}
+
+fn report(heading: &str, lines: Vec<String>) {
+    lines.iter().for_each(|line| eprintln!("{heading}: {line}"));
+}
+
+async fn from_endpoint(import: &Import, endpoint: &str) -> Result<Value, Error> {
+    let target =
+        Target { ca_file: import.from_ca_file.clone(), key_file: import.from_key_file.clone(), ..Target::plain(endpoint) };
+    let dialer = target.dialer(import.from_google_auth).await.map_err(Error::Import)?;
+    let source = Caller::remote(dialer.open()).map_err(|e| Error::Descriptors(e.to_string()))?;
+    let projects: BTreeSet<_> = import.project.iter().map(|(project, _)| project.as_str()).collect();
+    let (lists, unread) = live::read(&source, &Vec::from_iter(projects)).await.map_err(Error::Import)?;
+    let (document, left_out) = convert(lists, &import.project);
+    report("left out", [left_out, unread].concat());
+    report("differs", differences(&document));
+    report("rejected", rejections(&document).await?);
+    Ok(document)
+}
+
+/// Applies the file to an empty server in this process, and returns every error.
+async fn rejections(document: &Value) -> Result<Vec<String>, Error> {
+    let document = match Document::parse("output", &format!("{document:#}")) {
+        Ok(document) => document,
+        Err(errors) => return Ok(errors),
+    };
+    let (sandbox, mut errors) = (check::sandbox().await?, Vec::new());
+    let plan = Plan::make(&document, &sandbox, &[]).await.map_err(|(place, failure)| Error::Import(failure.about(&place)))?;
+    for step in plan.steps {
+        let failures = Plan { steps: vec![step], unchanged: 0 }.carry_out(&sandbox).await.err().unwrap_or_default();
+        errors.extend(failures.iter().map(|(step, failure)| failure.about(&format!("{} {}", step.kind.noun(), step.name))));
+    }
+    Ok(errors)
+}
+
+fn from_files(import: &Import) -> Result<Value, Error> {
     let mut lists = Lists {
         topics: read_all(Kind::Topic, &import.topics).map_err(Error::Import)?,
         subscriptions: read_all(Kind::Subscription, &import.subscriptions).map_err(Error::Import)?,
         schemas: read_all(Kind::Schema, &import.schemas).map_err(Error::Import)?,
-        policies: Vec::new(),
+        ..Lists::default()
     };
     for (resource, path) in &import.policy {
         let policy = read_policy(path).map_err(|why| Error::Import(format!("{}: {why}", path.display())))?;
         lists.policies.push((resource.clone(), policy));
     }
     let (document, left_out) = convert(lists, &import.project);
-    for line in left_out {
-        eprintln!("left out: {line}");
+    report("left out", left_out);
+    for schema in document["schemas"].as_array().into_iter().flatten().filter(|schema| schema["revisions"][1].is_null()) {
+        let name = schema["name"].as_str().unwrap_or_default();
+        eprintln!(
+            "warning: {name}: only one revision is listed; if it has older ones, add `list-revisions` output or use --from"
+        );
     }
-    let text = serde_json::to_string_pretty(&document).map_err(|e| Error::Import(e.to_string()))?;
-    let mut out = std::io::stdout().lock();
-    writeln!(out, "{text}").and_then(|()| out.flush()).map_err(Error::Output)
+    Ok(document)
 }

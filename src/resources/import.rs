@@ -1,6 +1,9 @@
 //! `landline import`: turns what `gcloud pubsub topics list --format=json` and its like print into a file for
 //! `landline apply` and `PRELOAD_FILE`, and says what it leaves out.
 
+pub mod differences;
+pub mod live;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
@@ -50,6 +53,15 @@ pub fn parse_rename(text: &str) -> Result<(String, String), String> {
     }
 }
 
+/// `OLD=NEW`, or the ID of a project that keeps its name.
+pub fn parse_project(text: &str) -> Result<(String, String), String> {
+    match text {
+        _ if text.is_empty() || text.contains(['/', '?', '#', ' ']) => Err("must be a project ID, or OLD=NEW".into()),
+        _ if text.contains('=') => parse_rename(text),
+        _ => Ok((text.to_owned(), text.to_owned())),
+    }
+}
+
 pub fn parse_policy(text: &str) -> Result<(String, PathBuf), String> {
     match text.split_once('=') {
         Some((resource, file)) if resource.starts_with("projects/") && !file.is_empty() => Ok((resource.to_owned(), file.into())),
@@ -65,6 +77,8 @@ pub struct Lists {
     /// Revisions of schemas.
     pub schemas: Vec<Map<String, Value>>,
     pub policies: Vec<(String, Map<String, Value>)>,
+    /// The lists were read from the API, so an empty one means that there is nothing to import.
+    pub is_complete: bool,
 }
 
 pub fn read_all(kind: Kind, paths: &[PathBuf]) -> Result<Vec<Map<String, Value>>, String> {
@@ -94,6 +108,7 @@ fn read(kind: Kind, path: &Path) -> Result<Vec<Map<String, Value>>, String> {
         for mut item in list.items().unwrap_or(std::slice::from_ref(list)).iter().cloned() {
             coerce(kind, &mut item);
             match item.value() {
+                helper if super::is_helper(&helper) => {}
                 Value::Object(resource) if kind.is_name(self::text(&resource, "name")) => resources.push(resource),
                 _ => return Err(format!("{}: expected a resource named projects/PROJECT/{}/ID", item.place, kind.list())),
             }
@@ -117,7 +132,7 @@ pub fn read_policy(path: &Path) -> Result<Map<String, Value>, String> {
 
 /// The file's content, and what is not in it, a line each.
 pub fn convert(lists: Lists, renames: &[(String, String)]) -> (Value, Vec<String>) {
-    let Lists { topics, subscriptions, schemas, policies } = lists;
+    let Lists { topics, subscriptions, schemas, policies, is_complete } = lists;
     let mut left_out = Vec::new();
     let mut missing = vec!["messages", "snapshots"];
     missing.extend(schemas.is_empty().then_some("schemas"));
@@ -144,7 +159,7 @@ pub fn convert(lists: Lists, renames: &[(String, String)]) -> (Value, Vec<String
     let policies: Vec<_> =
         policies.into_iter().filter_map(|(resource, policy)| bindings(resource, policy, renames, &mut left_out)).collect();
     let last = missing.pop().unwrap_or_default();
-    left_out.push(format!("{} and {last}: they are not in these lists", missing.join(", ")));
+    left_out.extend((!is_complete).then(|| format!("{} and {last}: they are not in these lists", missing.join(", "))));
     let mut document = Map::from_iter([("topics".to_owned(), json!(topics)), ("subscriptions".to_owned(), json!(kept))]);
     for (list, items) in [("schemas", schemas), ("policies", policies)] {
         if !items.is_empty() {
@@ -176,8 +191,9 @@ fn group(
             left_out.push(format!("{name}: its definition; the list must be made with --view=full"));
             continue;
         }
-        // Times of one form and zone: their order is that of the texts.
-        revisions.sort_by_key(|revision| text(revision, "revisionCreateTime").to_owned());
+        revisions.sort_by_key(|revision| {
+            text(revision, "revisionCreateTime").parse::<prost_types::Timestamp>().ok().map(|time| (time.seconds, time.nanos))
+        });
         let kind = revisions[0].get("type").cloned().unwrap_or_default();
         let definitions: Vec<_> = revisions.iter().map(|revision| json!({"definition": text(revision, "definition")})).collect();
         kept.push(Map::from_iter([
@@ -247,7 +263,14 @@ fn refusal(subscription: &Map<String, Value>, topics: &BTreeSet<String>) -> Opti
 fn keep(resource: Map<String, Value>, fields: &[&str], left_out: &mut Vec<String>) -> Map<String, Value> {
     let name = text(&resource, "name").to_owned();
     let mut kept = Map::new();
-    for (field, value) in resource {
+    for (field, mut value) in resource {
+        if field == "messageTransforms"
+            && let Some(transforms) = value.as_array_mut()
+        {
+            let unsupported = transforms.extract_if(.., |transform| transform.get("aiInference").is_some());
+            left_out
+                .extend(unsupported.map(|_| format!("{name}: an aiInference transform: only JavaScript transforms run here")));
+        }
         // An empty push configuration is how a list shows that there is none; an empty expiration policy means never.
         let empty = value.is_null() || value == json!({}) && field != "expirationPolicy";
         if fields.contains(&field.as_str()) {
@@ -276,7 +299,7 @@ fn renamed(mut resource: Map<String, Value>, renames: &[(String, String)]) -> Ma
     resource
 }
 
-fn rename(name: &mut String, renames: &[(String, String)]) {
+pub fn rename(name: &mut String, renames: &[(String, String)]) {
     let found = name.strip_prefix("projects/").and_then(|rest| {
         let (project, rest) = rest.split_once('/')?;
         let (_, new) = renames.iter().find(|(old, _)| old == project)?;
@@ -403,6 +426,7 @@ mod tests {
                 "schemaSettings": {"schema": "projects/old/schemas/s", "encoding": "JSON", "firstRevisionId": "1"}
             }])),
             subscriptions: Vec::new(),
+            is_complete: false,
             schemas: resources(json!([
                 revision("2", "02", "newer"), revision("1", "01", "older"), revision("2", "02", "newer"),
                 {"name": "projects/old/schemas/basic", "type": "AVRO", "revisionId": "9"},

@@ -64,7 +64,9 @@ async fn lists_of_one_server_become_resources_of_another(backend: Backend) {
         .unwrap();
     let told = String::from_utf8(made.stderr).unwrap();
     assert!(made.status.success(), "{told}");
-    assert_eq!(told, "left out: messages, snapshots, schemas and access policies: they are not in these lists\n");
+    let (left_out, warning) = told.split_once('\n').unwrap();
+    assert_eq!(left_out, "left out: messages, snapshots, schemas and access policies: they are not in these lists");
+    assert!(warning.starts_with("warning: projects/moved-project/subscriptions/push: both sides will push"), "{warning}");
     let document: Value = serde_json::from_slice(&made.stdout).unwrap();
     for resource in document["topics"].as_array().unwrap().iter().chain(document["subscriptions"].as_array().unwrap()) {
         put(&new, resource).await;

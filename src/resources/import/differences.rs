@@ -1,0 +1,86 @@
+//! Reports imported settings that behave differently on Landline than at Google.
+
+use serde_json::Value;
+
+/// A list of the resource file, a JSON pointer into its items, and the difference when that field is set.
+const BY_FIELD: [(&str, &str, &str); 7] = [
+    ("topics", "/kmsKeyName", "kmsKeyName has no effect; encrypt the broker's storage instead"),
+    ("topics", "/messageStoragePolicy", "messageStoragePolicy has no effect; messages are stored where the broker runs"),
+    ("topics", "/messageTransforms/0", "topic transforms do not see the message ID"),
+    ("topics", "/schemaSettings", "schema revisions get new IDs, which subscribers see in googclient_schemarevisionid"),
+    (
+        "topics",
+        "/messageRetentionDuration",
+        "retained messages are not copied, and a seek is limited by the subscription's retention",
+    ),
+    (
+        "subscriptions",
+        "/retainAckedMessages",
+        "acknowledged messages are not copied, so a seek cannot reach those from before the mirror",
+    ),
+    ("subscriptions", "/pushConfig/oidcToken", "Landline signs the push tokens, so the endpoint must trust its issuer and keys"),
+];
+const ORDERING: &str = "a redelivery omits later messages that were acknowledged, unless ORDERED_REDELIVERY=all";
+const EXACTLY_ONCE: &str = "copies have new message IDs, so exactly-once delivery does not prevent duplicates during the move";
+
+fn items<'a>(object: &'a Value, list: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
+    object[list].as_array().into_iter().flatten()
+}
+
+fn is_set(resource: &Value, pointer: &str) -> bool {
+    resource.pointer(pointer).is_some_and(|value| *value != false && *value != "")
+}
+
+fn line(resource: &Value, text: &str) -> String {
+    format!("{}: {text}", resource["name"].as_str().or(resource["resource"].as_str()).unwrap_or_default())
+}
+
+/// One line per resource and difference.
+pub fn differences(document: &Value) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (list, pointer, text) in BY_FIELD {
+        lines.extend(items(document, list).filter(|item| is_set(item, pointer)).map(|item| line(item, text)));
+    }
+    for subscription in items(document, "subscriptions") {
+        if is_set(subscription, "/enableExactlyOnceDelivery") {
+            lines.push(line(subscription, EXACTLY_ONCE));
+        } else if is_set(subscription, "/enableMessageOrdering") {
+            lines.push(line(subscription, ORDERING));
+        }
+        if let Some(name) = subscription.pointer("/deadLetterPolicy/deadLetterTopic")
+            && let Some(topic) = items(document, "topics").find(|topic| topic["name"] == *name)
+            && (is_set(topic, "/messageTransforms/0") || is_set(topic, "/schemaSettings"))
+        {
+            lines.push(line(subscription, "dead letters skip the transforms and the schema of the dead-letter topic"));
+        }
+    }
+    for policy in items(document, "policies") {
+        lines.push(line(policy, "the IAM policy applies only with AUTH=enforce"));
+        for member in items(policy, "bindings").flat_map(|binding| items(binding, "members")).filter_map(Value::as_str) {
+            if member == "allUsers" {
+                lines.push(line(policy, "allUsers excludes anonymous callers"));
+            } else if member.starts_with("group:") {
+                lines.push(line(policy, &format!("the members of {member} are not looked up at Google")));
+            }
+        }
+    }
+    lines.sort();
+    lines.dedup();
+    lines
+}
+
+/// Removes the push configurations if `standby` is set. Returns a line for each push subscription.
+pub fn hold_push(document: &mut Value, standby: bool) -> Vec<String> {
+    let mut lines = Vec::new();
+    let subscriptions = document["subscriptions"].as_array_mut().into_iter().flatten();
+    for subscription in subscriptions.filter(|subscription| is_set(subscription, "/pushConfig/pushEndpoint")) {
+        if standby && let Some(fields) = subscription.as_object_mut() {
+            fields.remove("pushConfig");
+            lines.push(format!("standby: {}", line(subscription, "push starts with `landline cutover`")));
+        } else {
+            let text = "both sides will push, so the endpoint gets every mirrored message twice; use --standby";
+            lines.push(format!("warning: {}", line(subscription, text)));
+        }
+    }
+    lines
+}
