@@ -4,7 +4,7 @@ mod api;
 mod collect;
 mod console;
 mod drained;
-mod exposition;
+pub(crate) mod exposition;
 mod families;
 mod monitor;
 mod otlp;

@@ -7,6 +7,7 @@ mod backup;
 pub mod bench;
 pub mod check_config;
 mod completions;
+mod cutover;
 mod destination;
 mod emulator;
 pub mod healthcheck;
@@ -51,6 +52,7 @@ pub fn run() -> ExitCode {
             return exit_code(with_settings(&arguments, |loaded| operate::run(&asked, &loaded.settings)));
         }
         AnyCommand::Completions { shell } => return exit_code(Ok(completions::print(shell))),
+        AnyCommand::Cutover(options) => return exit_code(Ok(cutover::run(&options))),
         AnyCommand::Verify(asked) => {
             return exit_code(with_settings(&arguments, |loaded| repair::verify(&asked, &loaded.settings)));
         }

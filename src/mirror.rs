@@ -8,55 +8,66 @@
 //! from a subscription of that very topic leaves them alone, so that two mirrors can run in opposite directions.
 
 mod copy;
+pub(crate) mod cutover;
+mod endpoints;
 mod lanes;
+mod metrics;
+mod park;
+mod preflight;
 mod progress;
+mod project;
 mod publish;
 mod route;
+mod side;
 mod source;
 
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use clap::Args;
 use serde::Deserialize;
-use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
+use tokio::{net::TcpListener, task::JoinSet};
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-use self::progress::Progress;
-use crate::{client::Target, text_file};
+use self::{
+    endpoints::{Endpoints, Links},
+    park::ParkFile,
+    progress::Progress,
+    project::Projects,
+    route::Config,
+    side::Side,
+};
+use crate::{resources::import::parse_project, text_file};
 
-/// Connections to the source, and to the destination, of all routes.
-const CONNECTIONS: usize = 2;
+/// The options that cannot be combined with those for whole projects.
+const EXPLICIT_ROUTES: [&str; 3] = ["subscription", "topic", "routes"];
+/// IDs of copied messages that all routes together remember, to recognize redeliveries.
+const TOTAL_REMEMBERED: usize = 2_000_000;
 
 /// Arguments of `landline mirror`.
 #[derive(Debug, Clone, Args)]
 pub struct Options {
-    /// Source endpoint: a URL or HOST:PORT
-    #[arg(long, value_name = "URL")]
-    from: String,
+    #[command(flatten)]
+    endpoints: Endpoints,
 
-    /// Destination endpoint: a URL or HOST:PORT
-    #[arg(long, value_name = "URL")]
-    to: String,
+    /// Mirror every topic of this project, creating a subscription for each; OLD=NEW renames it; may be repeated
+    #[arg(long, value_name = "PROJECT[=NEW]", value_parser = parse_project, conflicts_with_all = EXPLICIT_ROUTES)]
+    project: Vec<(String, String)>,
 
-    /// CA certificates for the source (PEM)
-    #[arg(long, value_name = "FILE")]
-    from_ca_file: Option<PathBuf>,
+    /// Also mirror the project from the destination to the source
+    #[arg(long, requires = "project", conflicts_with_all = EXPLICIT_ROUTES)]
+    both_ways: bool,
 
-    /// Service account key for the source, from Google or `landline keys create`
-    #[arg(long, value_name = "FILE")]
-    from_key_file: Option<PathBuf>,
+    /// Only wait until the running mirror has copied everything published at the source so far
+    #[arg(long, requires = "project", conflicts_with = "finish", conflicts_with_all = EXPLICIT_ROUTES)]
+    wait: bool,
 
-    /// CA certificates for the destination (PEM)
-    #[arg(long, value_name = "FILE")]
-    to_ca_file: Option<PathBuf>,
-
-    /// Service account key for the destination
-    #[arg(long, value_name = "FILE")]
-    to_key_file: Option<PathBuf>,
+    /// Copy what is left at the source, delete the resources that mirror and cutover created, and exit
+    #[arg(long, requires = "project", conflicts_with_all = EXPLICIT_ROUTES)]
+    finish: bool,
 
     /// A subscription to copy from, with --topic; may be repeated
     #[arg(long, value_name = "NAME")]
@@ -97,10 +108,30 @@ pub struct Options {
     /// How long shutdown waits for publishes in flight
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(0..=3600))]
     drain_seconds: u64,
+
+    /// Maximum total size of outstanding messages, divided equally among the routes
+    #[arg(long, default_value_t = 2 << 30, value_parser = clap::value_parser!(u64).range(1..))]
+    total_outstanding_bytes: u64,
+
+    /// Report a route as stalled when it cannot receive, publish or acknowledge for this long
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(2..=86_400))]
+    stall_seconds: u64,
+
+    /// Serve /metrics and /healthz on this address
+    #[arg(long, value_name = "HOST:PORT")]
+    metrics_address: Option<String>,
+
+    /// Append messages that the destination rejects to this file, and acknowledge them
+    #[arg(long, value_name = "FILE")]
+    park_file: Option<PathBuf>,
+
+    /// Run the destination topic's transforms on mirrored messages
+    #[arg(long)]
+    run_transforms: bool,
 }
 
 /// One subscription and where its messages go.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Route {
     subscription: String,
@@ -126,7 +157,7 @@ impl Options {
             routes.extend(read(path).map_err(|why| format!("{}: {why}", path.display()))?);
         }
         if routes.is_empty() {
-            return Err("there is nothing to copy: --subscription and --topic, or --routes, must be given".into());
+            return Err("there is nothing to copy: --project, --subscription and --topic, or --routes, must be given".into());
         }
         for (at, Route { subscription, topic }) in routes.iter().enumerate() {
             if !is_name(subscription, "subscriptions") {
@@ -142,14 +173,20 @@ impl Options {
         Ok(routes)
     }
 
-    fn source(&self) -> Target {
-        let (ca_file, key_file) = (self.from_ca_file.clone(), self.from_key_file.clone());
-        Target { ca_file, key_file, ..Target::plain(&self.from) }
-    }
-
-    fn destination(&self) -> Target {
-        let (ca_file, key_file) = (self.to_ca_file.clone(), self.to_key_file.clone());
-        Target { ca_file, key_file, ..Target::plain(&self.to) }
+    /// The settings of each of `routes` routes.
+    fn config(&self, routes: usize) -> Result<Config, String> {
+        Ok(Config {
+            streams: self.streams,
+            publishers: self.publishers,
+            outstanding: self.outstanding,
+            outstanding_bytes: self.outstanding_bytes.min(self.total_outstanding_bytes.div_ceil(routes as u64)),
+            ack_deadline_seconds: self.ack_deadline_seconds,
+            drain_seconds: self.drain_seconds,
+            remembered: TOTAL_REMEMBERED / routes,
+            run_transforms: self.run_transforms,
+            park: self.park_file.as_deref().map(ParkFile::open).transpose()?,
+            backlog: None,
+        })
     }
 }
 
@@ -168,40 +205,81 @@ fn read(path: &Path) -> Result<Vec<Route>, String> {
 /// # Errors
 /// What waiting does not mend: an option, a file, a subscription or a topic that does not exist.
 pub async fn run(options: &Options, stop: CancellationToken) -> Result<(), String> {
-    let routes = options.pairs()?;
-    let from = options.source().connections(CONNECTIONS)?;
-    let to = options.destination().connections(CONNECTIONS)?;
-    let mut tasks = JoinSet::new();
-    let mut all = Vec::new();
-    for route in routes {
-        let progress = Arc::new(Progress::new(format!("{} -> {}", route.subscription, route.topic)));
-        all.push(progress.clone());
-        tasks.spawn(route::run(route, options.clone(), from.clone(), to.clone(), stop.clone(), progress));
+    let (from, to) = options.endpoints.connect().await?;
+    if options.project.is_empty() {
+        return copy_routes(options, &from, &to, options.pairs()?, Vec::new(), &stop).await;
     }
-    let every = Duration::from_secs(options.report_seconds);
-    let reporting = async {
-        loop {
-            tokio::time::sleep(every).await;
-            all.iter().for_each(|progress| progress.report());
+    let projects = Projects::read(&from, &to, &options.project, &options.endpoints.prefix).await?;
+    let caught_up = async {
+        // The messages that a crashed mirror held are redelivered only after their ack deadline.
+        let timeout = Duration::from_secs(options.stall_seconds + options.ack_deadline_seconds);
+        let waited = stop.run_until_cancelled(projects.catch_up(timeout)).await;
+        stop.cancel();
+        waited.unwrap_or_else(|| Err("interrupted before the mirror had caught up".to_owned()))
+    };
+    if options.wait {
+        return caught_up.await;
+    }
+    if options.finish {
+        projects.check_cut_over(&options.project).await?;
+        let routes = projects.subscribe().await?;
+        tokio::try_join!(copy_routes(options, &from, &to, routes, Vec::new(), &stop), caught_up)?;
+        let deleted = projects.clean_up().await? + projects.reversed().clean_up().await?;
+        eprintln!("mirror: finished; deleted {deleted} helper resources");
+        return Ok(());
+    }
+    let forward = projects.subscribe().await?;
+    let reverse = if options.both_ways { projects.reversed().subscribe().await? } else { Vec::new() };
+    eprintln!("mirror: subscribed to {} topics at the source and {} at the destination", forward.len(), reverse.len());
+    copy_routes(options, &from, &to, forward, reverse, &stop).await
+}
+
+/// Runs the routes until `stop`, or until one of them cannot start. Fails if a route is stalled at that time.
+async fn copy_routes(
+    options: &Options,
+    from: &Side,
+    to: &Side,
+    forward: Vec<Route>,
+    reverse: Vec<Route>,
+    stop: &CancellationToken,
+) -> Result<(), String> {
+    let config = Arc::new(options.config(forward.len() + reverse.len())?);
+    let listener = match &options.metrics_address {
+        Some(address) => Some(TcpListener::bind(address).await.map_err(|e| format!("--metrics-address {address}: {e}"))?),
+        None => None,
+    };
+    // The routes stop only after they are checked for stalls, which stopping would clear.
+    let (mut tasks, mut all, drain) = (JoinSet::new(), Vec::new(), CancellationToken::new());
+    let _drain_on_drop = drain.clone().drop_guard();
+    for (routes, from, to, is_reverse) in [(forward, from, to, false), (reverse, to, from, true)] {
+        let links = Links::new(from, to, routes.len() * options.streams as usize);
+        for route in routes {
+            let progress = Progress::new(route, is_reverse, Duration::from_secs(options.stall_seconds));
+            all.push(progress.clone());
+            tasks.spawn(route::run(config.clone(), links.clone(), drain.child_token(), progress));
+        }
+    }
+    let _metrics = listener.map(|listener| AbortOnDropHandle::new(tokio::spawn(metrics::serve(listener, all.clone()))));
+    let mut reported = Instant::now();
+    let mut report = || {
+        let elapsed = std::mem::replace(&mut reported, Instant::now()).elapsed();
+        if options.project.is_empty() {
+            all.chunks(1).for_each(|route| progress::report(&route[0].name(), route, elapsed));
+        } else {
+            progress::report(&format!("{} routes", all.len()), &all, elapsed);
         }
     };
-    let copying = async {
-        while let Some(done) = tasks.join_next().await {
-            if let Err(why) = done.map_err(|e| e.to_string())? {
-                // The others settle what they hold.
-                stop.cancel();
-                while tasks.join_next().await.is_some() {}
-                return Err(why);
-            }
+    let result = loop {
+        tokio::select! {
+            () = stop.cancelled() => break all.iter().find_map(|route| route.stall()).map_or(Ok(()), Err),
+            Some(ended) = tasks.join_next() => break ended.unwrap_or_else(|error| Err(error.to_string())),
+            () = tokio::time::sleep(Duration::from_secs(options.report_seconds)) => report(),
         }
-        Ok(())
     };
-    let done = tokio::select! {
-        done = copying => done,
-        () = reporting => Ok(()),
-    };
-    all.iter().for_each(|progress| progress.report());
-    done
+    drain.cancel();
+    while tasks.join_next().await.is_some() {}
+    report();
+    result
 }
 
 #[cfg(test)]

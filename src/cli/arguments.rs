@@ -55,6 +55,8 @@ pub(super) enum AnyCommand {
     Operation(Box<Operation>),
     /// Print a shell completion script
     Completions { shell: clap_complete::Shell },
+    /// Move a subscription from the source of a running mirror to its destination, or back
+    Cutover(Box<mirror::cutover::Options>),
     /// Check the embedded broker's data directory for corruption; exits with 2 if there is any
     Verify(Verify),
     /// Show what a corrupt data directory has lost, and with --yes make it start again
@@ -77,7 +79,7 @@ pub enum Command {
     Inspect(Inspect),
     /// Apply a resource file to a Pub/Sub endpoint, showing the differences first
     Apply(Apply),
-    /// Convert gcloud output to a resource file for apply and PRELOAD_FILE, and report unsupported fields
+    /// Convert a live project or gcloud output to a resource file for apply and PRELOAD_FILE, and report what will differ
     Import(Import),
     /// Continuously copy messages from subscriptions on one Pub/Sub endpoint to topics on another
     Mirror(mirror::Options),

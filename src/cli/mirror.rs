@@ -1,5 +1,6 @@
 //! `landline mirror`: runs the mirror until a signal stops it.
 
+use futures::FutureExt;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -24,6 +25,7 @@ pub fn run(options: &Options) -> Result<(), Error> {
             signals.next().await;
             std::process::exit(EXIT_CUT_SHORT)
         });
-        mirror::run(options, stop).await.map_err(Error::Mirror)
+        // Boxing requires `Send`, which programs that spawn this future rely on.
+        mirror::run(options, stop).boxed().await.map_err(Error::Mirror)
     })
 }

@@ -2,12 +2,11 @@
 
 use bytes::Bytes;
 
-use crate::model::EncodedMessage;
-
-/// The attribute that a copy bears: the topic it was copied into.
-pub const MARKER: &str = "landline-mirror";
-/// Attributes that a topic with a schema adds to what it takes; the destination adds its own.
-const SCHEMA_PREFIX: &str = "googclient_schema";
+use crate::model::{
+    EncodedMessage,
+    limits::MAX_ATTRIBUTES,
+    migration::{DEAD_LETTER_PREFIX, MARKER, SCHEMA_PREFIX},
+};
 
 /// What to do with a message.
 #[derive(Debug)]
@@ -34,17 +33,36 @@ pub fn copy(message: &Bytes, source: Option<&str>, topic: &str) -> Verdict {
             _ => foreign |= key.starts_with(SCHEMA_PREFIX),
         }
     }
+    // The destination adds its own schema attributes, but those of a dead letter describe the topic that it came from.
+    let foreign = foreign && !message.attributes().any(|(key, _)| key.starts_with(DEAD_LETTER_PREFIX));
     let skip = marker.is_some_and(|marker| source.is_none_or(|source| source == marker));
     let replace = foreign || marker.is_some();
     match (skip, replace) {
         (true, _) => Verdict::Skip,
         (false, false) => Verdict::Copy(message.with_attributes([(MARKER, topic)])),
         (false, true) => {
-            let kept = message.attributes().filter(|(key, _)| *key != MARKER && !key.starts_with(SCHEMA_PREFIX));
+            let kept = message.attributes().filter(|(key, _)| *key != MARKER && !(foreign && key.starts_with(SCHEMA_PREFIX)));
             let attributes = kept.chain([(MARKER, topic)]);
             Verdict::Copy(EncodedMessage::encode(message.data(), attributes, message.ordering_key()))
         }
     }
+}
+
+/// A message of a backlog needs no marker, because no mirror subscription receives it.
+pub fn copy_backlog(message: &Bytes, until_ms: u64) -> Verdict {
+    if EncodedMessage::sealed(message).is_some_and(|(_, published_ms)| published_ms > until_ms) {
+        return Verdict::Skip;
+    }
+    EncodedMessage::scan_system(message.clone()).map_or(Verdict::Malformed, |message| Verdict::Copy(without_marker(&message)))
+}
+
+/// Removes the marker from a copy that exceeds the attribute limit with it.
+pub fn fit(copy: EncodedMessage) -> EncodedMessage {
+    if copy.attributes().count() > MAX_ATTRIBUTES { without_marker(&copy) } else { copy }
+}
+
+fn without_marker(message: &EncodedMessage) -> EncodedMessage {
+    EncodedMessage::encode(message.data(), message.attributes().filter(|(key, _)| *key != MARKER), message.ordering_key())
 }
 
 #[cfg(test)]

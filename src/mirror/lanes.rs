@@ -52,6 +52,7 @@ struct Held {
     bytes: usize,
     /// Lease extensions happen for what is older than a tick.
     fresh: bool,
+    published_ms: Option<u64>,
 }
 
 #[derive(Default)]
@@ -74,11 +75,29 @@ pub struct Lanes {
     bytes: usize,
     remembered: HashSet<Arc<str>>,
     order: VecDeque<Arc<str>>,
+    /// A bound on `remembered` below the default.
+    max_remembered: Option<usize>,
     /// Whose turn it is when both kinds wait.
     keyed_last: bool,
 }
 
 impl Lanes {
+    /// Remembers at most this many confirmed messages.
+    pub fn remembering(count: usize) -> Self {
+        Self { max_remembered: Some(count.min(REMEMBERED)), ..Self::default() }
+    }
+
+    pub fn set_publish_time(&mut self, id: &str, published_ms: u64) {
+        if let Some(held) = self.held.get_mut(id) {
+            held.published_ms = Some(published_ms);
+        }
+    }
+
+    /// The publish time of the oldest outstanding message.
+    pub fn oldest_ms(&self) -> Option<u64> {
+        self.held.values().filter_map(|held| held.published_ms).min()
+    }
+
     /// Messages and bytes that are held.
     pub fn held(&self) -> (usize, usize) {
         (self.held.len(), self.bytes)
@@ -98,7 +117,7 @@ impl Lanes {
             return Taken::Back(ack_id);
         }
         let (id, bytes): (Arc<str>, _) = (id.into(), wire.len());
-        self.held.insert(id.clone(), Held { ack_id, bytes, fresh: true });
+        self.held.insert(id.clone(), Held { ack_id, bytes, fresh: true, published_ms: None });
         self.bytes += bytes;
         let item = Item { id, wire };
         if key.is_empty() {
@@ -209,7 +228,7 @@ impl Lanes {
         if self.remembered.insert(id.clone()) {
             self.order.push_back(id);
         }
-        if self.order.len() > REMEMBERED
+        if self.order.len() > self.max_remembered.unwrap_or(REMEMBERED)
             && let Some(oldest) = self.order.pop_front()
         {
             self.remembered.remove(&oldest);

@@ -1,18 +1,29 @@
-//! What operators see of a pair while it is copied: lines on standard error.
+//! A route's counters, its lines on standard error, and stall detection.
 
 use std::{
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
 
+use super::Route;
+
 /// A trouble is told again after this time if it is still the same one.
 const REPEAT: Duration = Duration::from_secs(30);
+/// A rejected message is retried every few seconds. After this long without a rejection, it is no longer blocking the route.
+const REJECTION_GAP: Duration = Duration::from_secs(15);
 
 /// Counters of one pair.
-pub struct Progress {
-    name: String,
+#[derive(Default)]
+pub(super) struct Progress {
+    pub route: Route,
+    /// The route runs from the destination to the source.
+    pub is_reverse: bool,
     /// Confirmed by the destination.
     pub copied: AtomicU64,
     pub bytes: AtomicU64,
@@ -20,61 +31,108 @@ pub struct Progress {
     pub skipped: AtomicU64,
     /// Delivered again while or after they were copied, and not copied again.
     pub repeated: AtomicU64,
-    /// Turned down by the destination and given back.
+    /// Rejected by the destination, and nacked or parked.
     pub refused: AtomicU64,
+    pub parked: AtomicU64,
     /// Publishes that were tried again.
     pub retries: AtomicU64,
+    pub errors: AtomicU64,
     /// Received and not yet confirmed.
     pub waiting: AtomicU64,
-    last: Mutex<(Instant, u64)>,
+    /// Age of the oldest of those messages.
+    pub lag_ms: AtomicU64,
+    reported: AtomicU64,
     told: Mutex<Option<(String, Instant)>>,
+    stall_after: Duration,
+    /// The unfinished operations, oldest first.
+    pending: Mutex<BTreeMap<u64, (Instant, &'static str)>>,
+    /// The first and the latest of a series of nacked rejections.
+    rejections: Mutex<Option<(Instant, Instant)>>,
+}
+
+/// An operation, with its retries, that stalls the route unless this is dropped in time.
+pub(super) struct Pending<'a> {
+    progress: &'a Progress,
+    id: u64,
+}
+
+impl Drop for Pending<'_> {
+    fn drop(&mut self) {
+        self.progress.pending.lock().remove(&self.id);
+    }
 }
 
 impl Progress {
-    pub fn new(name: String) -> Self {
-        let zero = || AtomicU64::new(0);
-        Self {
-            name,
-            copied: zero(),
-            bytes: zero(),
-            skipped: zero(),
-            repeated: zero(),
-            refused: zero(),
-            retries: zero(),
-            waiting: zero(),
-            last: Mutex::new((Instant::now(), 0)),
-            told: Mutex::new(None),
-        }
+    pub fn new(route: Route, is_reverse: bool, stall_after: Duration) -> Arc<Self> {
+        Arc::new(Self { route, is_reverse, stall_after, ..Self::default() })
     }
 
-    /// Prints a line.
-    pub fn report(&self) {
-        let copied = self.copied.load(Relaxed);
-        let rate = {
-            let mut last = self.last.lock();
-            let rate = (copied - last.1) as f64 / last.0.elapsed().as_secs_f64().max(1e-3);
-            *last = (Instant::now(), copied);
-            rate
-        };
-        let load = |counter: &AtomicU64| counter.load(Relaxed);
-        eprintln!(
-            "mirror {}: copied={copied} bytes={} per_second={rate:.0} skipped={} repeated={} refused={} retries={} waiting={}",
-            self.name,
-            load(&self.bytes),
-            load(&self.skipped),
-            load(&self.repeated),
-            load(&self.refused),
-            load(&self.retries),
-            load(&self.waiting),
-        );
+    pub fn name(&self) -> String {
+        format!("{} -> {}{}", self.route.subscription, self.route.topic, if self.is_reverse { " (reverse)" } else { "" })
+    }
+
+    /// `symptom` describes the stall that the operation would cause.
+    pub fn begin(&self, symptom: &'static str) -> Pending<'_> {
+        let mut pending = self.pending.lock();
+        let id = pending.last_key_value().map_or(0, |(id, _)| id + 1);
+        pending.insert(id, (Instant::now(), symptom));
+        Pending { progress: self, id }
+    }
+
+    /// Records that a rejected message is nacked.
+    pub fn nacked(&self) {
+        let now = Instant::now();
+        let first = self.rejecting_since().unwrap_or(now);
+        *self.rejections.lock() = Some((first, now));
+    }
+
+    fn rejecting_since(&self) -> Option<Instant> {
+        self.rejections.lock().filter(|(_, latest)| latest.elapsed() < REJECTION_GAP).map(|(first, _)| first)
+    }
+
+    /// Describes the stall, if the route is stalled.
+    pub fn stall(&self) -> Option<String> {
+        let oldest = self.pending.lock().values().next().copied();
+        let rejecting = self.rejecting_since().map(|since| (since, "messages are rejected; fix the cause or use --park-file"));
+        let (since, symptom) =
+            oldest.into_iter().chain(rejecting).min().filter(|(since, _)| since.elapsed() >= self.stall_after)?;
+        Some(format!("{} is stalled for {} s: {symptom}", self.name(), since.elapsed().as_secs()))
+    }
+
+    /// Counts and reports a failed call.
+    pub fn error(&self, text: &str) {
+        self.errors.fetch_add(1, Relaxed);
+        self.tell(text);
     }
 
     /// Tells of a trouble, once in a while.
     pub fn tell(&self, text: &str) {
         let mut told = self.told.lock();
         if told.as_ref().is_none_or(|(last, at)| last != text || at.elapsed() > REPEAT) {
-            eprintln!("mirror {}: {text}", self.name);
+            eprintln!("mirror {}: {text}", self.name());
             *told = Some((text.to_owned(), Instant::now()));
         }
     }
+}
+
+/// Prints the totals of some routes, and an error for each that is stalled. `elapsed` is the time since their last report.
+pub(super) fn report(name: &str, routes: &[Arc<Progress>], elapsed: Duration) {
+    let sum = |counter: fn(&Progress) -> &AtomicU64| routes.iter().map(|route| counter(route).load(Relaxed)).sum::<u64>();
+    let before: u64 = routes.iter().map(|route| route.reported.swap(route.copied.load(Relaxed), Relaxed)).sum();
+    let copied = sum(|route| &route.reported);
+    eprintln!(
+        "mirror {name}: copied={copied} bytes={} per_second={:.0} skipped={} repeated={} refused={} retries={} waiting={} \
+         parked={} errors={} lag_ms={}",
+        sum(|route| &route.bytes),
+        (copied - before) as f64 / elapsed.as_secs_f64().max(1e-3),
+        sum(|route| &route.skipped),
+        sum(|route| &route.repeated),
+        sum(|route| &route.refused),
+        sum(|route| &route.retries),
+        sum(|route| &route.waiting),
+        sum(|route| &route.parked),
+        sum(|route| &route.errors),
+        routes.iter().map(|route| route.lag_ms.load(Relaxed)).max().unwrap_or_default(),
+    );
+    routes.iter().filter_map(|route| route.stall()).for_each(|stall| eprintln!("mirror: error: {stall}"));
 }

@@ -1,17 +1,23 @@
 //! One request to the destination, for as long as it takes.
 
-use std::{ops::Range, sync::atomic::Ordering::Relaxed, time::Duration};
+use std::{
+    ops::Range,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Status};
+use tonic::{Code, Status, metadata::MetadataValue};
 
 use super::{
-    lanes::{Batch, Fate},
+    lanes::{Batch, Fate, Item},
     progress::Progress,
+    route::Config,
 };
 use crate::{
     api::proto::pubsub::{PublishRequest, publisher_client::PublisherClient},
     client::Connection,
+    model::migration::{MIRROR_HEADER, SUBSCRIPTION_HEADER},
     retry::Backoff,
 };
 
@@ -22,9 +28,9 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The destination of a pair.
 #[derive(Clone)]
-pub struct Destination {
+pub(super) struct Destination {
     pub client: PublisherClient<Connection>,
-    pub topic: String,
+    pub config: Arc<Config>,
 }
 
 /// Adds the header by which balancers find the node of a resource.
@@ -35,6 +41,28 @@ pub fn routed<T>(message: T, field: &str, name: &str) -> tonic::Request<T> {
         request.metadata_mut().insert("x-goog-request-params", value);
     }
     request
+}
+
+/// Marks a publish as mirrored, and optionally as meant for one subscription.
+fn mark(request: &mut tonic::Request<PublishRequest>, subscription: Option<&str>) -> Result<(), Status> {
+    request.metadata_mut().insert(MIRROR_HEADER, MetadataValue::from_static("1"));
+    if let Some(name) = subscription {
+        let name = percent_encoding::utf8_percent_encode(name, percent_encoding::NON_ALPHANUMERIC).to_string();
+        let value = name.parse().map_err(|_| Status::internal("the subscription name is not a valid header value"))?;
+        request.metadata_mut().insert(SUBSCRIPTION_HEADER, value);
+    }
+    Ok(())
+}
+
+/// Tests with an empty publish whether an endpoint understands mirrored publishes, and whether the caller may send them.
+pub async fn supports_mirroring(connection: Connection, topic: &str, subscription: Option<&str>) -> Result<bool, Status> {
+    let mut request = routed(PublishRequest { topic: topic.to_owned(), messages: Vec::new() }, "topic", topic);
+    mark(&mut request, subscription)?;
+    match PublisherClient::new(connection).publish(request).await {
+        Ok(response) => Ok(response.metadata().contains_key(MIRROR_HEADER)),
+        Err(status) if is_refusal(&status) && !status.metadata().contains_key(MIRROR_HEADER) => Ok(false),
+        Err(status) => Err(status),
+    }
 }
 
 /// True for what a destination says of the messages themselves: trying again won't help.
@@ -60,17 +88,32 @@ impl Destination {
                     ranges.push(range.start..middle);
                 }
                 Some(Err(status)) => {
-                    fates[range.start] = Fate::Refused;
-                    progress.refused.fetch_add(1, Relaxed);
-                    let id = &batch.items[range.start].id;
-                    progress.tell(&format!("message {id} was rejected and is nacked: {}", text(&status)));
-                    if batch.key.is_some() {
+                    fates[range.start] = self.reject(&batch.items[range.start], &text(&status), progress).await;
+                    if fates[range.start] == Fate::Refused && batch.key.is_some() {
                         break;
                     }
                 }
             }
         }
         (batch, fates)
+    }
+
+    /// Parks a rejected message if there is a park file. It then counts as confirmed.
+    async fn reject(&self, item: &Item, error: &str, progress: &Progress) -> Fate {
+        progress.refused.fetch_add(1, Relaxed);
+        if let Some(file) = &self.config.park {
+            match file.park(&progress.route, item, error).await {
+                Ok(()) => {
+                    progress.parked.fetch_add(1, Relaxed);
+                    progress.error(&format!("message {} was rejected and is parked: {error}", item.id));
+                    return Fate::Confirmed;
+                }
+                Err(error) => progress.tell(&format!("cannot write to the park file: {error}")),
+            }
+        }
+        progress.nacked();
+        progress.error(&format!("message {} was rejected and is nacked: {error}", item.id));
+        Fate::Refused
     }
 
     /// Sends some messages until there is a final answer; `None` when there is none before `stop`.
@@ -81,11 +124,18 @@ impl Destination {
         stop: &CancellationToken,
         progress: &Progress,
     ) -> Option<Result<(), Status>> {
-        let mut pause = BACKOFF;
+        let _pending = progress.begin("the destination does not confirm a publish");
+        let (mut pause, topic) = (BACKOFF, &progress.route.topic);
         loop {
             let messages: Vec<_> = batch.items[range.clone()].iter().map(|item| item.wire.clone()).collect();
             let (count, bytes) = (messages.len(), messages.iter().map(bytes::Bytes::len).sum::<usize>());
-            let request = routed(PublishRequest { topic: self.topic.clone(), messages }, "topic", &self.topic);
+            let mut request = routed(PublishRequest { topic: topic.clone(), messages }, "topic", topic);
+            let subscription = self.config.backlog.as_ref().map(|backlog| backlog.subscription.as_str());
+            if !self.config.run_transforms
+                && let Err(status) = mark(&mut request, subscription)
+            {
+                return Some(Err(status));
+            }
             let answer = tokio::time::timeout(TIMEOUT, self.client.publish(request)).await;
             let status = match answer {
                 Ok(Ok(answer)) if answer.get_ref().message_ids.len() == count => {
@@ -98,7 +148,7 @@ impl Destination {
                 Ok(Err(status)) => status,
                 Err(_) => Status::deadline_exceeded("no response within a minute"),
             };
-            progress.tell(&format!("Publish: {}", text(&status)));
+            progress.error(&format!("Publish: {}", text(&status)));
             if !pause.wait_unless(stop).await {
                 return None;
             }

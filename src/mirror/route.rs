@@ -2,7 +2,7 @@
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use tokio::{
@@ -10,18 +10,19 @@ use tokio::{
     task::{JoinHandle, JoinSet},
 };
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Status};
 
 use super::{
-    Options, Route,
-    copy::{Verdict, copy},
+    copy::{Verdict, copy, copy_backlog, fit},
+    endpoints::Links,
     lanes::{Batch, Fate, Lanes, Taken},
+    park::ParkFile,
+    preflight::{self, Findings},
     progress::Progress,
-    publish::{BACKOFF, Destination, routed, text},
+    publish::Destination,
     source::{Settle, Source},
 };
 use crate::{
-    api::proto::pubsub::{GetTopicRequest, ReceivedMessage, publisher_client::PublisherClient},
+    api::proto::pubsub::{ReceivedMessage, publisher_client::PublisherClient},
     client::Connection,
     model::EncodedMessage,
 };
@@ -35,113 +36,91 @@ const INCOMING: usize = 16;
 /// Pause before refused messages are given back, so that they don't turn in a tight circle.
 const HOLD_BACK: Duration = Duration::from_secs(2);
 
+/// The settings of a route. The options of `landline mirror` describe them.
+pub(super) struct Config {
+    pub streams: u64,
+    pub publishers: u64,
+    pub outstanding: u64,
+    pub outstanding_bytes: u64,
+    pub ack_deadline_seconds: u64,
+    pub drain_seconds: u64,
+    /// How many IDs of copied messages are kept, to recognize redeliveries.
+    pub remembered: usize,
+    pub run_transforms: bool,
+    pub park: Option<ParkFile>,
+    pub backlog: Option<Backlog>,
+}
+
+/// Makes a route copy into one subscription. Messages published after `until_ms` are acknowledged without being copied.
+pub(super) struct Backlog {
+    pub subscription: String,
+    pub until_ms: u64,
+}
+
+impl Config {
+    /// The ack deadline is short so that a cutover resumes quickly after a crash.
+    pub fn for_backlog(backlog: Backlog, park: Option<ParkFile>) -> Self {
+        Self {
+            streams: 1,
+            publishers: 16,
+            outstanding: 10_000,
+            outstanding_bytes: 100 << 20,
+            ack_deadline_seconds: 15,
+            drain_seconds: 20,
+            remembered: usize::MAX,
+            run_transforms: false,
+            park,
+            backlog: Some(backlog),
+        }
+    }
+}
+
 /// A pair at work.
 struct Running {
-    route: Route,
-    options: Options,
-    /// The topic of the subscription, where it may be known.
-    source_topic: Option<String>,
-    destinations: Vec<Destination>,
+    options: Arc<Config>,
+    findings: Findings,
+    links: Arc<Links>,
     settle: mpsc::UnboundedSender<Settle>,
     lanes: Lanes,
     publishing: JoinSet<(Batch, Vec<Fate>)>,
     /// To be given back at the next turn of the clock.
     held_back: Vec<String>,
-    sent: usize,
     stop: CancellationToken,
     progress: Arc<Progress>,
 }
 
 /// Copies until `stop`.
-pub async fn run(
-    route: Route,
-    options: Options,
-    from: Vec<Connection>,
-    to: Vec<Connection>,
+pub(super) async fn run(
+    options: Arc<Config>,
+    links: Arc<Links>,
     stop: CancellationToken,
     progress: Arc<Progress>,
 ) -> Result<(), String> {
-    let publisher = |connection: &Connection| PublisherClient::new(connection.clone());
-    let destinations: Vec<_> =
-        to.iter().map(|connection| Destination { client: publisher(connection), topic: route.topic.clone() }).collect();
+    // A cutover has made its own checks.
+    let findings = if options.backlog.is_some() {
+        Some(Findings::default())
+    } else {
+        preflight::check(&links, &options, &stop, &progress).await?
+    };
+    let Some(findings) = findings else { return Ok(()) };
     let bounds = [options.outstanding, options.outstanding_bytes].map(|bound| bound.div_ceil(options.streams) as i64);
-    let source = |connection: &Connection| {
+    let source = |connection: Connection| {
         let deadline = options.ack_deadline_seconds as i32;
-        Source::new(connection.clone(), route.subscription.clone(), deadline, (bounds[0], bounds[1]))
+        Source::new(connection, progress.route.subscription.clone(), deadline, (bounds[0], bounds[1]))
     };
-    let Some(source_topic) = check(&mut source(&from[0]), &mut destinations[0].clone(), &stop, &progress).await? else {
-        return Ok(());
-    };
-
     let (out, incoming) = mpsc::channel(INCOMING);
-    for n in 0..options.streams as usize {
-        tokio::spawn(source(&from[n % from.len()]).receive(out.clone(), stop.clone(), progress.clone()));
+    for _ in 0..options.streams {
+        tokio::spawn(source(links.streams.take()).receive(out.clone(), stop.clone(), progress.clone()));
     }
     drop(out);
     let (settle, work) = mpsc::unbounded_channel();
     // Acknowledgements don't wait behind messages on the same connection.
-    let settling = tokio::spawn(source(&from[from.len() - 1]).settle(work, progress.clone()));
-    let running = Running {
-        route,
-        options,
-        source_topic: source_topic.filter(|topic| !topic.starts_with('_')),
-        destinations,
-        settle,
-        lanes: Lanes::default(),
-        publishing: JoinSet::new(),
-        held_back: Vec::new(),
-        sent: 0,
-        stop,
-        progress,
-    };
+    let settling = tokio::spawn(source(links.source.take()).settle(work, progress.clone()));
+    let lanes = Lanes::remembering(options.remembered);
+    let running =
+        Running { options, findings, links, settle, lanes, publishing: JoinSet::new(), held_back: Vec::new(), stop, progress };
     running.copy(incoming, settling).await;
     Ok(())
-}
-
-/// Sees whether both ends are there, for as long as they can't be reached; answers the source's topic, where the caller may
-/// know it. `None` when `stop` came first.
-async fn check(
-    source: &mut Source,
-    destination: &mut Destination,
-    stop: &CancellationToken,
-    progress: &Progress,
-) -> Result<Option<Option<String>>, String> {
-    let mut pause = BACKOFF;
-    loop {
-        let name = destination.topic.clone();
-        let there = destination.client.get_topic(routed(GetTopicRequest { topic: name.clone() }, "topic", &name)).await;
-        let found = match there.map(drop).or_else(unless_denied) {
-            Ok(()) => {
-                match source.get().await {
-                    Ok(subscription) => {
-                        if !subscription.enable_message_ordering {
-                            progress.tell("the subscription has no message ordering: messages with ordering keys may be copied out of order");
-                        }
-                        Ok(Some(subscription.topic))
-                    }
-                    Err(status) => unless_denied(status).map(|()| None).map_err(|e| (source.subscription.clone(), e)),
-                }
-            }
-            Err(status) => Err((name, status)),
-        };
-        match found {
-            Ok(topic) => return Ok(Some(topic)),
-            Err((name, status)) => match status.code() {
-                Code::NotFound | Code::InvalidArgument | Code::Unauthenticated | Code::Unimplemented => {
-                    return Err(format!("{name}: {}", text(&status)));
-                }
-                _ => progress.tell(&format!("{name}: {}", text(&status))),
-            },
-        }
-        if !pause.wait_unless(stop).await {
-            return Ok(None);
-        }
-    }
-}
-
-/// Whoever may publish or pull may perhaps not look.
-fn unless_denied(status: Status) -> Result<(), Status> {
-    if status.code() == Code::PermissionDenied { Ok(()) } else { Err(status) }
 }
 
 impl Running {
@@ -163,7 +142,10 @@ impl Running {
                     let ids = self.lanes.tick();
                     self.send(Settle::Extend, ids);
                 }
-                _ = hold_back.tick() => self.give_back(),
+                _ = hold_back.tick() => {
+                    self.give_back();
+                    self.measure_lag();
+                }
                 Some(done) = self.publishing.join_next() => self.settled(done.ok()),
                 Some(received) = incoming.recv(), if room => self.take(received),
             }
@@ -171,13 +153,18 @@ impl Running {
         self.drain(incoming, settling).await;
     }
 
+    fn measure_lag(&self) {
+        let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+        self.progress.lag_ms.store(self.lanes.oldest_ms().map_or(0, |oldest| now_ms.saturating_sub(oldest)), Relaxed);
+    }
+
     /// Starts requests as long as there are messages and places.
     fn publish(&mut self) {
         while self.publishing.len() < self.options.publishers as usize
             && let Some(batch) = self.lanes.next(BATCH_MESSAGES, BATCH_BYTES)
         {
-            let destination = self.destinations[self.sent % self.destinations.len()].clone();
-            self.sent += 1;
+            let destination =
+                Destination { client: PublisherClient::new(self.links.destination.take()), config: self.options.clone() };
             let (stop, progress) = (self.stop.clone(), self.progress.clone());
             self.publishing.spawn(async move { destination.publish(batch, stop, &progress).await });
         }
@@ -186,16 +173,19 @@ impl Running {
     fn take(&mut self, received: Vec<ReceivedMessage>) {
         let mut acks = Vec::new();
         for ReceivedMessage { ack_id, message, .. } in received {
-            let id = EncodedMessage::sealed(&message).map(|(id, _)| id.to_owned());
-            let verdict = copy(&message, self.source_topic.as_deref(), &self.route.topic);
-            match (verdict, id) {
+            let verdict = match &self.options.backlog {
+                Some(backlog) => copy_backlog(&message, backlog.until_ms),
+                None => copy(&message, self.findings.source_topic.as_deref(), &self.progress.route.topic),
+            };
+            match (verdict, EncodedMessage::sealed(&message)) {
                 (Verdict::Skip, _) => {
                     self.progress.skipped.fetch_add(1, Relaxed);
                     acks.push(ack_id);
                 }
-                (Verdict::Copy(message), Some(id)) => {
-                    match self.lanes.take(&id, ack_id, message.ordering_key(), message.wire().clone()) {
-                        Taken::New => {}
+                (Verdict::Copy(message), Some((id, published_ms))) => {
+                    let message = if self.findings.may_omit_marker { fit(message) } else { message };
+                    match self.lanes.take(id, ack_id, message.ordering_key(), message.wire().clone()) {
+                        Taken::New => self.lanes.set_publish_time(id, published_ms),
                         Taken::Held => _ = self.progress.repeated.fetch_add(1, Relaxed),
                         Taken::Confirmed(ack_id) => {
                             self.progress.repeated.fetch_add(1, Relaxed);
@@ -206,7 +196,8 @@ impl Running {
                 }
                 (Verdict::Copy(_) | Verdict::Malformed, _) => {
                     self.progress.refused.fetch_add(1, Relaxed);
-                    self.progress.tell("a message cannot be decoded and is nacked");
+                    self.progress.nacked();
+                    self.progress.error("a message cannot be decoded and is nacked");
                     self.held_back.push(ack_id);
                 }
             }

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio_stream::{StreamExt, wrappers::IntervalStream};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
@@ -13,8 +13,7 @@ use super::{
 };
 use crate::{
     api::proto::pubsub::{
-        AcknowledgeRequest, GetSubscriptionRequest, ModifyAckDeadlineRequest, ReceivedMessage, StreamingPullRequest,
-        Subscription, subscriber_client::SubscriberClient,
+        AcknowledgeRequest, ModifyAckDeadlineRequest, ReceivedMessage, StreamingPullRequest, subscriber_client::SubscriberClient,
     },
     client::Connection,
     retry::Backoff,
@@ -24,6 +23,8 @@ use crate::{
 const ACK_IDS: usize = 2000;
 /// Sent over an idle stream, as official clients do, so that nothing on the way takes it for dead.
 const HEARTBEAT: Duration = Duration::from_secs(30);
+/// How long a server may take to reject a new stream.
+const REJECTION_WAIT: Duration = Duration::from_secs(1);
 /// Bytes of one answer: 10 MB of messages and what is around them.
 const MAX_RESPONSE: usize = 64 << 20;
 /// Tries of what need not succeed: giving back, and asking for more time.
@@ -32,7 +33,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A subscription of the source.
 #[derive(Clone)]
-pub struct Source {
+pub(super) struct Source {
     pub client: SubscriberClient<Connection>,
     pub subscription: String,
     pub ack_deadline_seconds: i32,
@@ -53,25 +54,29 @@ impl Source {
         Self { client, subscription, ack_deadline_seconds, max_outstanding }
     }
 
-    /// The subscription itself.
-    pub async fn get(&mut self) -> Result<Subscription, Status> {
-        let subscription = self.subscription.clone();
-        let request = GetSubscriptionRequest { subscription: subscription.clone() };
-        self.client.get_subscription(routed(request, "subscription", &subscription)).await.map(tonic::Response::into_inner)
-    }
-
     /// Receives until `stop`, over one stream at a time.
     pub async fn receive(mut self, out: mpsc::Sender<Vec<ReceivedMessage>>, stop: CancellationToken, progress: Arc<Progress>) {
         let client_id = format!("landline-mirror-{:x}", rand::random::<u64>());
         let mut pause = BACKOFF;
+        let mut connecting = None;
         while !stop.is_cancelled() {
+            connecting.get_or_insert_with(|| progress.begin("no StreamingPull stream is open"));
+            let sent = Arc::new(Notify::new());
+            // A server need not respond on an idle stream, so one that was sent and not rejected counts as open.
+            let watching = async {
+                sent.notified().await;
+                tokio::time::sleep(REJECTION_WAIT).await;
+                connecting = None;
+                std::future::pending().await
+            };
             let ended = tokio::select! {
-                ended = self.stream(&client_id, &out, &mut pause) => ended,
+                ended = self.stream(&client_id, &out, &mut pause, sent.clone()) => ended,
+                () = watching => return,
                 () = stop.cancelled() => return,
             };
             // Services close streams now and then; that is no trouble.
             if !matches!(ended.code(), Code::Ok) {
-                progress.tell(&format!("StreamingPull: {}", text(&ended)));
+                progress.error(&format!("StreamingPull: {}", text(&ended)));
             }
             if !pause.wait_unless(&stop).await {
                 return;
@@ -79,8 +84,14 @@ impl Source {
         }
     }
 
-    /// One stream, to its end.
-    async fn stream(&mut self, client_id: &str, out: &mpsc::Sender<Vec<ReceivedMessage>>, pause: &mut Backoff) -> Status {
+    /// One stream, to its end. `sent` is notified when the connection has room for it.
+    async fn stream(
+        &mut self,
+        client_id: &str,
+        out: &mpsc::Sender<Vec<ReceivedMessage>>,
+        pause: &mut Backoff,
+        sent: Arc<Notify>,
+    ) -> Status {
         let first = StreamingPullRequest {
             subscription: self.subscription.clone(),
             stream_ack_deadline_seconds: self.ack_deadline_seconds,
@@ -92,7 +103,7 @@ impl Source {
         let mut beats = tokio::time::interval(HEARTBEAT);
         beats.reset();
         let beats = IntervalStream::new(beats).map(|_| StreamingPullRequest::default());
-        let requests = tokio_stream::once(first).chain(beats);
+        let requests = futures::StreamExt::inspect(tokio_stream::once(first), move |_| sent.notify_one()).chain(beats);
         let mut answers = match self.client.streaming_pull(routed(requests, "subscription", &self.subscription)).await {
             Ok(answers) => answers.into_inner(),
             Err(status) => return status,
@@ -136,6 +147,7 @@ impl Source {
 
     /// Until it is done, or the source says that it can't be: then the messages come again.
     async fn acknowledge(&mut self, ack_ids: &[String], progress: &Progress) {
+        let _pending = progress.begin("the source does not confirm an ack");
         let mut pause = BACKOFF;
         loop {
             let request = AcknowledgeRequest { subscription: self.subscription.clone(), ack_ids: ack_ids.to_vec() };
@@ -145,7 +157,7 @@ impl Source {
                 Ok(Err(status)) => status,
                 Err(_) => Status::deadline_exceeded("no response within a minute"),
             };
-            progress.tell(&format!("Acknowledge: {}", text(&status)));
+            progress.error(&format!("Acknowledge: {}", text(&status)));
             if matches!(status.code(), Code::InvalidArgument | Code::FailedPrecondition | Code::NotFound) {
                 return;
             }
@@ -163,7 +175,7 @@ impl Source {
             };
             match self.client.modify_ack_deadline(routed(request, "subscription", &self.subscription)).await {
                 Ok(_) => return,
-                Err(status) => progress.tell(&format!("ModifyAckDeadline: {}", text(&status))),
+                Err(status) => progress.error(&format!("ModifyAckDeadline: {}", text(&status))),
             }
             pause.wait().await;
         }

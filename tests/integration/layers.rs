@@ -50,7 +50,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     // The load generator is a client: it knows the protocol and what a message is.
     ("bench", &["client", "server", "api", "model"]),
     // So is what copies messages, and what compares resources with a file.
-    ("mirror", &["client", "api", "model"]),
+    ("mirror", &["resources", "admin", "client", "api", "model"]),
     ("resources", &["client", "api", "model"]),
     ("client", &["tls", "auth"]),
     ("settings", &["engine", "tls", "auth", "connector", "telemetry", "model"]),

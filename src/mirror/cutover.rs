@@ -1,0 +1,327 @@
+//! `landline cutover`: moves one subscription to the other side of a running mirror.
+//!
+//! The mirror gives both subscriptions every message. A cutover drops a message from the side that takes over only if the other
+//! side has acknowledged it, or if it is about to be copied again with the backlog.
+
+mod backlog;
+pub(super) mod record;
+
+use std::{
+    io::Write,
+    path::PathBuf,
+    time::{Duration, SystemTime},
+};
+
+use clap::Args;
+use serde_json::{Value, json};
+
+use self::record::{Record, Stage, push_config};
+use super::{
+    endpoints::Endpoints,
+    is_name,
+    project::mirror_subscription,
+    side::{Side, field, timestamp},
+};
+use crate::resources::import::{parse_project, rename};
+
+/// Arguments of `landline cutover`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct Options {
+    /// The subscription at the source: PROJECT/ID or its full name
+    #[arg(value_parser = parse_subscription)]
+    subscription: String,
+
+    #[command(flatten)]
+    endpoints: Endpoints,
+
+    /// A project that has another name at the destination; may be repeated
+    #[arg(long, value_name = "OLD=NEW", value_parser = parse_project)]
+    project: Vec<(String, String)>,
+
+    /// Move the unacknowledged messages, instead of waiting for the subscribers to process them
+    #[arg(long)]
+    backlog: bool,
+
+    /// Acknowledge the backlog at the source while copying it, for a backlog that a snapshot cannot hold
+    #[arg(long, requires = "backlog", conflicts_with = "reverse")]
+    consume: bool,
+
+    /// Append backlog messages that the destination rejects to this file
+    #[arg(long, value_name = "FILE", requires = "backlog")]
+    park_file: Option<PathBuf>,
+
+    /// Move the subscription back to the source, or cancel an unfinished cutover
+    #[arg(long)]
+    reverse: bool,
+
+    /// Proceed without a reverse mirror. Messages published directly to the destination topic so far can be lost
+    #[arg(long)]
+    one_way: bool,
+
+    /// Check both sides and print the remaining steps without changing anything
+    #[arg(long)]
+    dry_run: bool,
+
+    /// Fail if a wait makes no progress for this long
+    #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u64).range(1..))]
+    timeout_seconds: u64,
+}
+
+fn parse_subscription(text: &str) -> Result<String, String> {
+    let full = match text.split_once('/') {
+        Some((project, id)) if !id.contains('/') => format!("projects/{project}/subscriptions/{id}"),
+        _ => text.to_owned(),
+    };
+    is_name(&full, "subscriptions")
+        .then_some(full)
+        .ok_or_else(|| "must be PROJECT/ID or projects/PROJECT/subscriptions/ID".into())
+}
+
+/// The subscription on one side.
+struct End {
+    side: Side,
+    name: String,
+    topic: String,
+    /// As it was when the command started.
+    subscription: Value,
+    /// The subscription from which this side's topic is mirrored to the other side.
+    mirror: Option<String>,
+}
+
+impl End {
+    async fn read(side: Side, name: String, prefix: &str) -> Result<Self, String> {
+        let subscription = side.get(&name).await?;
+        let topic = field(&subscription, "topic").to_owned();
+        if subscription["detached"] == true || !is_name(&topic, "topics") {
+            return Err(format!("{} is detached, or its topic was deleted", side.locate(&name)));
+        }
+        let mirror = mirror_subscription(prefix, &topic);
+        let mirror = side.find(&mirror).await?.filter(|found| found["topic"] == topic).map(|_| mirror);
+        Ok(Self { side, name, topic, subscription, mirror })
+    }
+}
+
+struct Cutover<'a> {
+    options: &'a Options,
+    source: End,
+    destination: End,
+}
+
+/// A closed standard output must not interrupt a cutover.
+fn say(line: &str) {
+    let _ = writeln!(std::io::stdout(), "{line}");
+}
+
+/// Starts, resumes or reverses a cutover.
+pub(crate) async fn run(options: &Options) -> Result<(), String> {
+    let cutover = Cutover::read(options).await?;
+    let End { side, name, subscription, .. } = &cutover.destination;
+    let record = side.find(&Record::name(name)).await?.as_ref().map(Record::parse).transpose()?;
+    let active = match (options.reverse, record) {
+        (true, None) => &cutover.source,
+        (true, Some(record)) => cutover.reverse(record).await.map(|()| &cutover.source)?,
+        (false, record) => cutover.forward(record).await.map(|()| &cutover.destination)?,
+    };
+    if options.dry_run {
+        say("dry run: nothing was changed");
+        return Ok(());
+    }
+    say(&format!("{} is active; pull subscribers must use {}", active.side.locate(&active.name), active.side.target.endpoint));
+    if let Some(topic) = subscription["deadLetterPolicy"]["deadLetterTopic"].as_str().filter(|_| !options.reverse) {
+        say(&format!("to move its dead letters, cut over the subscriptions of {topic} with --backlog"));
+    }
+    Ok(())
+}
+
+impl<'a> Cutover<'a> {
+    async fn read(options: &'a Options) -> Result<Self, String> {
+        let renamed = |name: &str| {
+            let mut name = name.to_owned();
+            rename(&mut name, &options.project);
+            name
+        };
+        let (from, to) = options.endpoints.connect().await?;
+        let prefix = &options.endpoints.prefix;
+        let mut source = End::read(from, options.subscription.clone(), prefix).await?;
+        let mut destination = End::read(to, renamed(&options.subscription), prefix).await?;
+        for end in [&mut source, &mut destination] {
+            end.side.owner = format!("{prefix} {}", end.name);
+        }
+        if source.name == destination.name && source.side.target.url() == destination.side.target.url() {
+            return Err("--from and --to are the same endpoint".into());
+        }
+        if renamed(&source.topic) != destination.topic || source.subscription["filter"] != destination.subscription["filter"] {
+            return Err(format!("{} has a different topic or filter at the destination", source.name));
+        }
+        let missing = |end: &End| format!("{} does not exist", end.side.locate(&mirror_subscription(prefix, &end.topic)));
+        if source.mirror.is_none() {
+            return Err(format!("{}; start `landline mirror --project` first, or pass its --prefix", missing(&source)));
+        }
+        if destination.mirror.is_none() && !options.one_way {
+            return Err(format!(
+                "{}, so messages published there would be lost; run the mirror with --both-ways before any publisher moves, or \
+                 pass --one-way if none has",
+                missing(&destination)
+            ));
+        }
+        Ok(Self { options, source, destination })
+    }
+
+    fn timeout(&self) -> Duration {
+        Duration::from_secs(self.options.timeout_seconds)
+    }
+
+    /// Announces a step and runs it. A dry run returns `None` instead.
+    async fn step<T>(&self, description: &str, action: impl Future<Output = Result<T, String>>) -> Result<Option<T>, String> {
+        say(&format!("- {description}"));
+        self.unless_dry(action).await
+    }
+
+    async fn unless_dry<T>(&self, action: impl Future<Output = Result<T, String>>) -> Result<Option<T>, String> {
+        if self.options.dry_run { Ok(None) } else { Box::pin(action).await.map(Some) }
+    }
+
+    async fn enter(&self, record: &mut Record, stage: Stage, time: Option<SystemTime>) -> Result<(), String> {
+        (record.stage, record.time) = (stage, time);
+        self.unless_dry(record.save(&self.destination.side, &self.destination.name)).await.map(drop)
+    }
+
+    async fn forward(&self, stored: Option<Record>) -> Result<(), String> {
+        let push = push_config(&self.source.subscription);
+        let new = Record { stage: Stage::Waiting, time: None, consumes: false, push };
+        let mut record = stored.filter(|record| record.stage != Stage::Waiting).unwrap_or(new);
+        if record.stage == Stage::Reversing {
+            return Err("a reversal is unfinished; complete it with --reverse".into());
+        }
+        while record.stage != Stage::Done {
+            self.advance(&mut record).await.map_err(|error| match record.stage {
+                Stage::Waiting => format!("{error}\nneither subscription was changed"),
+                _ => format!(
+                    "{error}\nthe cutover is unfinished, and push or mirroring may be paused: run it again, or cancel it with --reverse"
+                ),
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Runs the record's stage and enters the next one.
+    async fn advance(&self, record: &mut Record) -> Result<(), String> {
+        let (source, destination) = (&self.source, &self.destination);
+        match record.stage {
+            Stage::Waiting => {
+                if self.options.backlog {
+                    self.check_backlog().await?;
+                }
+                self.unless_dry(record.create(&destination.side, &destination.name)).await?;
+                if self.options.backlog {
+                    self.wait_for_mirror(source).await?;
+                    return self.enter(record, Stage::Preparing, None).await;
+                }
+                let time = self.wait_for_subscribers(source, destination).await?;
+                self.enter(record, Stage::Switching, Some(time)).await
+            }
+            Stage::Preparing => {
+                self.check_backlog().await?;
+                record.consumes = self.options.consume;
+                self.stop_push(source).await?;
+                if !record.consumes {
+                    self.step("take a snapshot of the backlog at the source", self.open_reader()).await?;
+                }
+                if self.is_ordered() {
+                    self.step(&format!("pause mirroring into {}", destination.topic), self.set_paused(true)).await?;
+                }
+                self.seek(destination, self.checkpoint(destination).await?).await?;
+                self.enter(record, Stage::Copying, self.unless_dry(source.side.barrier(&source.topic)).await?).await
+            }
+            Stage::Copying => {
+                let copying =
+                    async { self.copy_backlog(record.time.ok_or("the cutover record has no time")?, record.consumes).await };
+                self.step(&format!("copy the backlog into {}", destination.name), copying).await?;
+                self.enter(record, Stage::Switching, None).await
+            }
+            Stage::Switching => {
+                // Without a time, the backlog was copied and push has already stopped.
+                if record.time.is_some() {
+                    self.stop_push(source).await?;
+                }
+                self.activate(destination, record).await?;
+                self.enter(record, Stage::Done, None).await
+            }
+            Stage::Done | Stage::Reversing => Ok(()),
+        }
+    }
+
+    async fn reverse(&self, mut record: Record) -> Result<(), String> {
+        let (source, destination) = (&self.source, &self.destination);
+        match record.stage {
+            Stage::Reversing => {}
+            Stage::Done if !self.options.backlog => {
+                let time = self.wait_for_subscribers(destination, source).await?;
+                self.enter(&mut record, Stage::Reversing, Some(time)).await?;
+            }
+            _ if record.consumes => {
+                return Err("--consume has removed messages from the source: complete the cutover, then use --reverse without \
+                            --backlog, which waits until they are processed"
+                    .into());
+            }
+            // The source still has every message that its own subscribers did not acknowledge.
+            _ => self.enter(&mut record, Stage::Reversing, None).await?,
+        }
+        self.stop_push(destination).await?;
+        self.activate(source, &record).await?;
+        self.unless_dry(destination.side.delete(&Record::name(&destination.name))).await.map(drop)
+    }
+
+    /// Waits until a subscription has acknowledged everything published so far.
+    async fn drain(&self, end: &End, subscription: &str) -> Result<(), String> {
+        end.side.wait_past(subscription, end.side.barrier(&end.topic).await?, self.timeout()).await
+    }
+
+    async fn wait_for_mirror(&self, end: &End) -> Result<(), String> {
+        let Some(mirror) = &end.mirror else { return Ok(()) };
+        let waited =
+            self.step(&format!("wait for the mirror from the {} to catch up", end.side.role), self.drain(end, mirror)).await;
+        waited.map(drop).map_err(|error| format!("{error}; check that the mirror is running"))
+    }
+
+    /// Returns a time before which every message on this side is also on the other.
+    async fn checkpoint(&self, end: &End) -> Result<SystemTime, String> {
+        let time = self.unless_dry(end.side.clock(&end.topic)).await?.unwrap_or_else(SystemTime::now);
+        self.wait_for_mirror(end).await.map(|()| time)
+    }
+
+    /// Returns a time before which every message of `next` has been processed by the subscribers of `active`.
+    async fn wait_for_subscribers(&self, active: &End, next: &End) -> Result<SystemTime, String> {
+        self.wait_for_mirror(active).await?;
+        let time = self.checkpoint(next).await?;
+        let description = format!("wait for the subscribers at the {} to process the backlog", active.side.role);
+        let waited = self.step(&description, self.drain(active, &active.name)).await;
+        waited.map(|_| time).map_err(|error| format!("{error}; keep the subscribers running, or use --backlog"))
+    }
+
+    async fn seek(&self, end: &End, time: SystemTime) -> Result<(), String> {
+        let time = timestamp(time);
+        let description = format!("seek {} to {time}", end.side.locate(&end.name));
+        self.step(&description, end.side.seek(&end.name, json!({"time": time}))).await.map(drop)
+    }
+
+    async fn stop_push(&self, end: &End) -> Result<(), String> {
+        if push_config(&end.subscription).is_some() {
+            self.step(&format!("stop push at the {}", end.side.role), end.side.set_push(&end.name, None)).await?;
+        }
+        Ok(())
+    }
+
+    /// A push configuration that the subscription already has is kept.
+    async fn activate(&self, end: &End, record: &Record) -> Result<(), String> {
+        match record.time {
+            Some(time) => self.seek(end, time).await?,
+            None => _ = self.step("resume mirroring and delete temporary resources", self.release_backlog()).await?,
+        }
+        if record.push.is_some() && push_config(&end.subscription).is_none() {
+            self.step(&format!("start push at the {}", end.side.role), end.side.set_push(&end.name, record.push.as_ref()))
+                .await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,123 @@
+//! Copies a subscription's unacknowledged messages into its counterpart at the destination.
+//!
+//! They are read through a second subscription that seeks to a snapshot of the first. That leaves the source unchanged, includes
+//! outstanding messages, and bypasses the subscription's transforms, which will run at the destination.
+
+use std::{
+    sync::atomic::Ordering::Relaxed,
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
+
+use super::{Cutover, End};
+use crate::{
+    mirror::{
+        Route,
+        endpoints::Links,
+        park::ParkFile,
+        progress::Progress,
+        publish::{supports_mirroring, text},
+        route::{self, Backlog, Config},
+        side::sibling,
+    },
+    model::migration::{BACKLOG_LABEL, PAUSE_LABEL, digest},
+};
+
+const PURPOSE: &str = "backlog";
+const USE_CONSUME: &str = "add --consume to read the subscription itself";
+
+impl Cutover<'_> {
+    /// The name of the reader or of its snapshot.
+    fn helper(&self, collection: &str) -> String {
+        sibling(&self.source.name, collection, &format!("landline-backlog-{}", digest(&self.source.side.owner)))
+    }
+
+    pub(super) fn is_ordered(&self) -> bool {
+        self.destination.subscription["enableMessageOrdering"] == true
+    }
+
+    /// Fails if the backlog cannot be copied. Changes neither subscription.
+    pub(super) async fn check_backlog(&self) -> Result<(), String> {
+        let (source, End { side, name, topic, .. }) = (&self.source, &self.destination);
+        let supported = supports_mirroring(side.dialer.open(), topic, Some(name)).await;
+        if !supported.map_err(|status| format!("{}: {}", side.locate(name), text(&status)))? {
+            return Err("--backlog requires Landline 0.2 or later at the destination".into());
+        }
+        if self.is_ordered() && side.get(topic).await?["labels"].get(PAUSE_LABEL).is_some_and(|owner| *owner != digest(name)) {
+            return Err(format!("another cutover has paused mirroring into {topic}; complete or reverse it first"));
+        }
+        let transforms = source.subscription["messageTransforms"].as_array();
+        if self.options.consume && transforms.into_iter().flatten().any(|transform| transform["disabled"] != true) {
+            let name = source.side.locate(&source.name);
+            return Err(format!(
+                "with --consume, the transforms of {name} would run twice; stop its subscribers and disable them"
+            ));
+        }
+        if !self.options.consume && !self.options.dry_run && source.side.watermark(&source.name).await?.is_none() {
+            return Err(format!("the backlog of {} is too old for a snapshot; {USE_CONSUME}", source.name));
+        }
+        Ok(())
+    }
+
+    pub(super) async fn open_reader(&self) -> Result<(), String> {
+        let End { side, name, topic, subscription, .. } = &self.source;
+        let (reader, snapshot) = (self.helper("subscriptions"), self.helper("snapshots"));
+        let mut settings = json!({"topic": topic, "expirationPolicy": {}, "labels": {BACKLOG_LABEL: digest(name)}});
+        for field in ["filter", "enableMessageOrdering", "messageRetentionDuration"] {
+            settings[field] = subscription[field].clone();
+        }
+        side.replace(&reader, PURPOSE, settings).await?;
+        let created = side.watermark(&reader).await?;
+        side.replace(&snapshot, PURPOSE, json!({"subscription": name})).await?;
+        let has_backlog = side.watermark(name).await? < created;
+        side.seek(&reader, json!({"snapshot": snapshot})).await?;
+        // Google's emulator accepts this seek and ignores it, which would look like an empty backlog.
+        if has_backlog && side.watermark(&reader).await? >= created {
+            return Err(format!("the source did not restore a snapshot into another subscription; {USE_CONSUME}"));
+        }
+        Ok(())
+    }
+
+    /// Pauses or resumes mirroring into the topic, so that new messages cannot overtake the backlog.
+    pub(super) async fn set_paused(&self, paused: bool) -> Result<(), String> {
+        let End { side, name, topic, .. } = &self.destination;
+        let mut labels = side.get(topic).await?["labels"].as_object().cloned().unwrap_or_default();
+        let owner = Value::from(digest(name));
+        match (paused, labels.get(PAUSE_LABEL).map(|current| *current == owner)) {
+            (true, None) => labels.insert(PAUSE_LABEL.into(), owner),
+            (false, Some(true)) => labels.remove(PAUSE_LABEL),
+            (true, Some(false)) => return Err(format!("another cutover has paused mirroring into {topic}")),
+            _ => return Ok(()),
+        };
+        side.set_labels("topic", topic, labels.into()).await
+    }
+
+    /// Copies the messages published up to `until`. The mirror copies the later ones.
+    pub(super) async fn copy_backlog(&self, until: SystemTime, consumes: bool) -> Result<(), String> {
+        let (source, destination) = (&self.source, &self.destination);
+        let reader = if consumes { source.name.clone() } else { self.helper("subscriptions") };
+        let until_ms = until.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+        let park = self.options.park_file.as_deref().map(ParkFile::open).transpose()?;
+        let config = Config::for_backlog(Backlog { subscription: destination.name.clone(), until_ms }, park);
+        let progress =
+            Progress::new(Route { subscription: reader.clone(), topic: destination.topic.clone() }, false, self.timeout());
+        let stop = CancellationToken::new();
+        let copying = route::run(config.into(), Links::new(&source.side, &destination.side, 1), stop.clone(), progress.clone());
+        let waiting = async {
+            let _stop = stop.drop_guard();
+            source.side.wait_past(&reader, until, self.timeout()).await
+        };
+        let (copied, drained) = tokio::join!(copying, waiting);
+        eprintln!("copied {} messages and parked {}", progress.copied.load(Relaxed), progress.parked.load(Relaxed));
+        copied.and(drained)
+    }
+
+    /// Resumes mirroring and deletes the reader, if this cutover copied a backlog.
+    pub(super) async fn release_backlog(&self) -> Result<(), String> {
+        self.set_paused(false).await?;
+        self.source.side.delete(&self.helper("subscriptions")).await?;
+        self.source.side.delete(&self.helper("snapshots")).await
+    }
+}

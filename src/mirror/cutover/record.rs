@@ -1,0 +1,88 @@
+//! The state of a cutover, stored at the destination so that any machine can resume or reverse it.
+//!
+//! The record is a subscription that receives no messages. Its labels hold the stage, and its push configuration is the one
+//! being moved, which the destination thereby validates before the source stops pushing.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::{
+    mirror::side::{Side, field, sibling},
+    model::migration::{HELPER_LABEL, digest},
+};
+
+const PURPOSE: &str = "cutover";
+const TOPIC_ID: &str = "landline-cutover";
+const NO_MESSAGES: &str = "attributes:none AND NOT attributes:none";
+
+/// Each stage is stored before it starts, and can be repeated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(in crate::mirror) enum Stage {
+    /// Neither subscription has changed.
+    Waiting,
+    /// Push stops at the source, and the destination is emptied for the backlog.
+    Preparing,
+    /// The backlog up to the record's time is copied.
+    Copying,
+    /// The destination seeks to the record's time, if there is one, and takes over push.
+    Switching,
+    Done,
+    /// The source seeks to the record's time, if there is one, and takes push back.
+    Reversing,
+}
+
+pub(in crate::mirror) struct Record {
+    pub stage: Stage,
+    pub time: Option<SystemTime>,
+    /// The backlog is acknowledged at the source as it is copied.
+    pub consumes: bool,
+    pub push: Option<Value>,
+}
+
+/// A subscription's push configuration, if it is a push subscription.
+pub(super) fn push_config(subscription: &Value) -> Option<Value> {
+    subscription.get("pushConfig").filter(|config| !field(config, "pushEndpoint").is_empty()).cloned()
+}
+
+impl Record {
+    /// The name of the record of a subscription at the destination.
+    pub fn name(subscription: &str) -> String {
+        sibling(subscription, "subscriptions", &format!("{TOPIC_ID}-{}", digest(subscription)))
+    }
+
+    pub fn parse(stored: &Value) -> Result<Self, String> {
+        let labels = &stored["labels"];
+        let invalid = |label: &str| format!("the cutover record {} has an invalid {label} label", field(stored, "name"));
+        let nanos = labels["time"].as_str().map(str::parse::<u64>).transpose().map_err(|_| invalid("time"))?;
+        Ok(Self {
+            stage: Stage::deserialize(&labels["stage"]).map_err(|_| invalid("stage"))?,
+            time: nanos.map(|nanos| UNIX_EPOCH + Duration::from_nanos(nanos)),
+            consumes: labels["consumes"] == "true",
+            push: push_config(stored),
+        })
+    }
+
+    fn labels(&self) -> Value {
+        let mut labels = json!({HELPER_LABEL: PURPOSE, "stage": self.stage, "consumes": self.consumes.to_string()});
+        if let Some(time) = self.time {
+            labels["time"] = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos().to_string().into();
+        }
+        labels
+    }
+
+    pub async fn create(&self, side: &Side, subscription: &str) -> Result<(), String> {
+        let topic = sibling(subscription, "topics", TOPIC_ID);
+        side.create(&topic, PURPOSE, json!({})).await?;
+        let record = json!({
+            "topic": topic, "filter": NO_MESSAGES, "expirationPolicy": {}, "labels": self.labels(), "pushConfig": self.push,
+        });
+        side.replace(&Self::name(subscription), PURPOSE, record).await
+    }
+
+    pub async fn save(&self, side: &Side, subscription: &str) -> Result<(), String> {
+        side.set_labels("subscription", &Self::name(subscription), self.labels()).await
+    }
+}

@@ -1,0 +1,106 @@
+//! Checks both ends of a route before it copies anything.
+
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Response, Status};
+
+use super::{
+    endpoints::Links,
+    progress::Progress,
+    publish::{BACKOFF, routed, supports_mirroring, text},
+    route::Config,
+};
+use crate::{
+    api::proto::pubsub::{
+        GetSubscriptionRequest, GetTopicRequest, MessageTransform, message_transform::Transform,
+        publisher_client::PublisherClient, subscriber_client::SubscriberClient,
+    },
+    model::migration::MARKER,
+};
+
+/// How a route has to treat its messages.
+#[derive(Default)]
+pub(super) struct Findings {
+    /// The topic of the subscription, if the caller may read it.
+    pub source_topic: Option<String>,
+    /// A message with no room for the marker is copied without it.
+    pub may_omit_marker: bool,
+}
+
+/// Retries while an endpoint is unreachable. Returns `None` if `stop` comes first.
+pub(super) async fn check(
+    links: &Links,
+    config: &Config,
+    stop: &CancellationToken,
+    progress: &Progress,
+) -> Result<Option<Findings>, String> {
+    let _pending = progress.begin("the route has not started");
+    let mut backoff = BACKOFF;
+    while let Some(result) = stop.run_until_cancelled(inspect(links, config, progress)).await {
+        let (name, status) = match result {
+            Ok(findings) => return Ok(Some(findings)),
+            Err(failure) => failure,
+        };
+        let error = format!("{name}: {}", text(&status));
+        match status.code() {
+            Code::NotFound | Code::InvalidArgument | Code::Unauthenticated | Code::Unimplemented | Code::FailedPrecondition => {
+                return Err(error);
+            }
+            _ => progress.error(&error),
+        }
+        backoff.wait_unless(stop).await;
+    }
+    Ok(None)
+}
+
+async fn inspect(links: &Links, config: &Config, progress: &Progress) -> Result<Findings, (String, Status)> {
+    let (topic, subscription) = (&progress.route.topic, &progress.route.subscription);
+    let request = routed(GetTopicRequest { topic: topic.clone() }, "topic", topic);
+    let destination = PublisherClient::new(links.destination.take()).get_topic(request).await;
+    let destination = unless_denied(destination).map_err(|status| (topic.clone(), status))?;
+    let request = routed(GetSubscriptionRequest { subscription: subscription.clone() }, "subscription", subscription);
+    let source = SubscriberClient::new(links.source.take()).get_subscription(request).await;
+    let source = unless_denied(source).map_err(|status| (subscription.clone(), status))?;
+    if source.as_ref().is_some_and(|source| !source.enable_message_ordering) {
+        progress.tell("the subscription has no message ordering: messages with ordering keys may be copied out of order");
+    }
+    let source_topic = source.map(|source| source.topic).filter(|topic| !topic.starts_with('_'));
+    if config.run_transforms
+        || supports_mirroring(links.destination.take(), topic, None).await.map_err(|status| (topic.clone(), status))?
+    {
+        return Ok(Findings { source_topic, may_omit_marker: false });
+    }
+    let Some(destination) = destination else {
+        progress.tell("cannot read the destination topic; if it has transforms, they run again on mirrored messages");
+        return Ok(Findings { source_topic, may_omit_marker: false });
+    };
+    let transforms: Vec<_> = destination.message_transforms.into_iter().filter(|transform| !transform.disabled).collect();
+    if !transforms.iter().all(is_guarded) {
+        return Err((topic.clone(), Status::failed_precondition(remedy(topic))));
+    }
+    // An unmarked copy would be transformed again. It also comes back once, and the source must accept it with a marker then.
+    let may_omit_marker = match &source_topic {
+        Some(topic) if transforms.is_empty() => supports_mirroring(links.source.take(), topic, None).await.unwrap_or(false),
+        _ => false,
+    };
+    Ok(Findings { source_topic, may_omit_marker })
+}
+
+fn is_guarded(transform: &MessageTransform) -> bool {
+    matches!(&transform.transform, Some(Transform::JavascriptUdf(function)) if function.code.contains(MARKER))
+}
+
+fn remedy(topic: &str) -> String {
+    format!(
+        "this endpoint would run the topic's transforms a second time on mirrored messages. Start each function with\n\
+         \x20   if (message.attributes && message.attributes[\"{MARKER}\"] === \"{topic}\") return message;\n\
+         and disable other kinds of transforms, or pass --run-transforms if they should run"
+    )
+}
+
+/// A caller that may publish or pull is not always allowed to read the resource.
+fn unless_denied<T>(result: Result<Response<T>, Status>) -> Result<Option<T>, Status> {
+    match result {
+        Err(status) if status.code() == Code::PermissionDenied => Ok(None),
+        result => result.map(|response| Some(response.into_inner())),
+    }
+}
