@@ -1,5 +1,11 @@
-//! A project moves from one server to another without a stop, as docs/migration.md tells it: import, apply, mirrors in both
+//! A project moves from one server to another without a stop, with exported lists and explicit routes: import, apply, mirrors in both
 //! directions, publishers first, subscribers after them; and on the way both mirrors and the new server are killed.
+
+mod cutover;
+pub mod harness;
+mod importing;
+mod rehearsal;
+mod routes;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,6 +1,7 @@
 //! Authentication and authorization against real servers.
 
 mod identity;
+mod migration;
 mod rest;
 
 use std::{collections::BTreeSet, fs, path::PathBuf, process::Command};

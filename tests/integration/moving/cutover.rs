@@ -1,0 +1,131 @@
+//! `landline cutover` without load, where the exact deliveries are known.
+
+use landline::api::proto::pubsub::{SeekRequest, seek_request::Target};
+use serde_json::json;
+
+use super::harness::{Migration, ORDERS, inventory, subscription, until};
+use crate::{
+    fixture::{
+        Backend, Fixture, message,
+        message::{Build, texts},
+        rest,
+        sink::Sink,
+        timestamp,
+    },
+    for_every_backend, for_one_backend,
+};
+
+for_every_backend!(a_backlog_reaches_one_subscription_even_after_seeks);
+for_one_backend!(
+    push_moves_there_and_back_without_duplicates,
+    a_failed_cutover_can_be_cancelled_or_resumed,
+    dead_letters_move_with_their_attributes
+);
+
+async fn a_backlog_reaches_one_subscription_even_after_seeks(backend: Backend) {
+    // Two projects of one deployment put this broker on both sides.
+    let server = Fixture::start(backend).await;
+    let mut migration = Migration::between(server.nodes[0].address, server.nodes.last().unwrap().address).await;
+    migration.new.project = "moved".into();
+    let Migration { old, new, .. } = &migration;
+    let subscriptions = ["billing", "other"].map(|id| subscription(id, json!({"enableMessageOrdering": true})));
+    migration
+        .apply(old, &json!({"topics": [{"name": ORDERS, "messageRetentionDuration": "1h"}], "subscriptions": subscriptions}))
+        .await;
+    let import = migration.run(&format!("import --from {} --project shop=moved", old.address())).exits(0, "").await;
+    migration.apply(new, &serde_json::from_str(&import.stdout()).unwrap()).await;
+    old.publish(ORDERS, ["acked", "leased"].map(|text| message(text).key("k"))).await;
+    until(old, "billing", "acked").await;
+    old.pull(&old.subscription("billing"), 1).await;
+    let redriven = json!({"messages": [{"data": "cmVkcml2ZW4=", "orderingKey": "k"}]}).to_string();
+    let headers = [("x-landline-mirror", "1"), ("x-landline-subscription", "projects/shop/subscriptions/billing")];
+    rest::send(old.address(), "POST", &format!("/v1/{ORDERS}:publish"), &headers, redriven).await.success();
+    let mirror = migration.across("mirror --project shop=moved --both-ways");
+    mirror.prints("subscribed to").await;
+    old.publish(ORDERS, [message("mirrored").key("k")]).await;
+
+    migration.cut_over("billing --backlog --project shop=moved").await;
+    old.publish(ORDERS, [message("end").key("k")]).await;
+    assert_eq!(texts(&until(new, "billing", "end").await), ["leased", "redriven", "mirrored"]);
+    assert_eq!(texts(&until(new, "other", "end").await), ["mirrored"]);
+    new.create_subscription_with("later", &new.topic("orders"), |s| s.enable_message_ordering = true).await;
+    for id in ["other", "later"] {
+        new.ok(SeekRequest { subscription: new.subscription(id), target: Some(Target::Time(timestamp(-600))) }).await;
+        assert_eq!(texts(&until(new, id, "end").await), ["mirrored"], "{id}");
+    }
+}
+
+async fn push_moves_there_and_back_without_duplicates(backend: Backend) {
+    let ((migration, _servers), sink) = (Migration::start(backend, backend).await, Sink::start().await);
+    let Migration { old, new, .. } = &migration;
+    let hook = subscription("hook", json!({"enableMessageOrdering": true, "pushConfig": {"pushEndpoint": sink.url("/")}}));
+    migration.import(&json!({"topics": [{"name": ORDERS}], "subscriptions": [hook]})).await;
+    migration.across("cutover shop/hook").exits(1, "start `landline mirror --project` first").await;
+    let _mirror = migration.mirror("").await;
+    let before = (inventory(old).await, inventory(new).await);
+    migration.across("cutover shop/hook").exits(1, "--both-ways").await;
+    migration.across("cutover shop/hook --one-way --dry-run").exits(0, "- start push at the destination").await;
+    migration.across("cutover shop/hook --one-way --dry-run --backlog").exits(0, "- copy the backlog").await;
+    assert_eq!((inventory(old).await, inventory(new).await), before);
+
+    let steps = [("--reverse", false), ("", true), ("", true), ("--reverse", false), ("", true)];
+    for (number, (flag, from_destination)) in steps.into_iter().enumerate() {
+        migration.cut_over(&format!("hook --one-way {flag}")).await;
+        old.publish(ORDERS, [message(number.to_string()).key("k")]).await;
+        let pushed = sink.next().await;
+        let is_copy = pushed.json()["message"]["attributes"]["landline-mirror"].is_string();
+        assert_eq!((pushed.text(), is_copy), (number.to_string(), from_destination));
+    }
+}
+
+async fn a_failed_cutover_can_be_cancelled_or_resumed(backend: Backend) {
+    let (source, destination) =
+        (Fixture::start(backend).await, Fixture::start_with(backend, &[("MAX_MESSAGE_BYTES", "2000")]).await);
+    let (migration, sink) =
+        (Migration::between(source.nodes[0].address, destination.nodes[0].address).await, Sink::start().await);
+    let Migration { old, new, .. } = &migration;
+    sink.answer_all(500);
+    let hook = subscription("hook", json!({"enableMessageOrdering": true, "pushConfig": {"pushEndpoint": sink.url("/")}}));
+    migration.import(&json!({"topics": [{"name": ORDERS}], "subscriptions": [hook]})).await;
+    old.publish(ORDERS, [message("x".repeat(3000)).key("k"), message("small").key("k")]).await;
+    let _mirror = migration.mirror("--both-ways").await;
+    let before = inventory(old).await;
+    migration.across("cutover shop/hook --timeout-seconds 1").exits(1, "or use --backlog").await;
+    assert_eq!(inventory(old).await, before);
+
+    let blocked = "cutover shop/hook --backlog --timeout-seconds 1";
+    migration.across(blocked).exits(1, "unfinished").await;
+    assert!(!new.get_topic(ORDERS).await.unwrap().labels.is_empty(), "mirroring is paused");
+    migration.cut_over("hook --reverse").await;
+    assert_eq!(inventory(old).await, before);
+    assert!(new.get_topic(ORDERS).await.unwrap().labels.is_empty());
+
+    migration.across(&format!("{blocked} --consume")).exits(1, "unfinished").await;
+    migration.across("cutover shop/hook --reverse").exits(1, "complete the cutover").await;
+    old.publish(ORDERS, [message("later").key("k")]).await;
+    sink.answer_all(200);
+    migration.cut_over("hook --backlog --park-file parked").await;
+    let mut pushed = Vec::new();
+    while pushed.len() < 2 {
+        pushed.extend(Some(sink.next().await.text()).filter(|text| text.len() < 3000));
+    }
+    assert_eq!(pushed, ["small", "later"]);
+}
+
+async fn dead_letters_move_with_their_attributes(backend: Backend) {
+    let (migration, _servers) = Migration::start(backend, backend).await;
+    let Migration { old, new, .. } = &migration;
+    let (dead, parked, billing) = (old.topic("dead"), old.subscription("parked"), old.subscription("billing"));
+    let failing = subscription("billing", json!({"deadLetterPolicy": {"deadLetterTopic": dead}}));
+    let topics = json!([{"name": ORDERS}, {"name": dead}]);
+    migration.import(&json!({"topics": topics, "subscriptions": [failing, {"name": parked, "topic": dead}]})).await;
+    old.publish(ORDERS, [(0..100).fold(message("poison"), |message, n| message.attribute(&format!("a{n}"), "x"))]).await;
+    for _ in 0..5 {
+        old.nack(&billing, &old.pull(&billing, 1).await).await;
+    }
+    let letter = old.pull(&parked, 1).await.remove(0).message;
+    let _mirror = migration.mirror("--both-ways").await;
+    migration.cut_over("parked --backlog").await;
+    let moved = new.take(&parked).await.message;
+    assert_eq!((moved.attributes.len(), moved.attributes, moved.data), (104, letter.attributes, letter.data));
+}

@@ -1,0 +1,73 @@
+//! `import` and `apply` with the settings of real projects.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use super::harness::{Migration, ORDERS, subscription, transform};
+use crate::{
+    fixture::{Backend, Fixture, rest},
+    for_one_backend,
+};
+
+for_one_backend!(
+    a_live_import_copies_policies_and_reports_differences,
+    apply_converges_on_keys_tags_and_nested_defaults,
+    apply_waits_for_quota
+);
+
+const KEY: &str = "projects/shop/locations/eu/keyRings/ring/cryptoKeys/one";
+
+async fn a_live_import_copies_policies_and_reports_differences(backend: Backend) {
+    let (migration, _servers) = Migration::start(backend, backend).await;
+    let bindings = json!([{"role": "roles/pubsub.publisher", "members": ["group:shop@example.com"]}]);
+    let hook =
+        subscription("hook", json!({"enableMessageOrdering": true, "pushConfig": {"pushEndpoint": "http://127.0.0.1:9/"}}));
+    let project = json!({
+        "topics": [{"name": ORDERS, "kmsKeyName": KEY}], "subscriptions": [hook],
+        "policies": [{"resource": ORDERS, "bindings": bindings}],
+    });
+    let report = migration.import(&project).await;
+    for text in ["orders: kmsKeyName has no effect", "ORDERED_REDELIVERY", "members of group:shop", "standby: projects/shop/"] {
+        assert!(report.contains(text), "{text}: {report}");
+    }
+    assert!(!report.contains("rejected:") && !report.contains("pushEndpoint"), "{report}");
+    assert_eq!(rest::get(migration.new.address(), &format!("/v1/{ORDERS}:getIamPolicy")).await.success()["bindings"], bindings);
+    let import = |project: &str| migration.run(&format!("import --from {} --project {project}", migration.old.address()));
+    import("shop").exits(0, "use --standby").await;
+    import("shpo").exits(1, "has no topics").await;
+
+    let topics = json!([{"name": ORDERS, "messageTransforms": [{"aiInference": {"endpoint": "model"}}, transform("")[0]]}]);
+    fs::write(migration.directory.path().join("topics.json"), topics.to_string()).unwrap();
+    let converted = migration.run("import --topics topics.json").exits(0, "orders: an aiInference transform").await;
+    assert_eq!(serde_json::from_str::<Value>(&converted.stdout()).unwrap()["topics"][0]["messageTransforms"], transform(""));
+}
+
+async fn apply_converges_on_keys_tags_and_nested_defaults(backend: Backend) {
+    let (migration, _servers) = Migration::start(backend, backend).await;
+    for (key, enforced, summary) in [(KEY.to_owned(), true, "2 created"), (KEY.replace("one", "two"), false, "1 updated")] {
+        let (tags, storage) =
+            (json!({"123/env": "prod"}), json!({"allowedPersistenceRegions": ["europe-west1"], "enforceInTransit": enforced}));
+        let project = json!({
+            "topics": [{"name": ORDERS, "kmsKeyName": key, "tags": tags, "messageStoragePolicy": storage}],
+            "subscriptions": [subscription("billing", json!({"tags": tags}))],
+        });
+        for summary in [summary, "0 created, 0 updated"] {
+            let output = migration.apply(&migration.new, &project).await;
+            assert!(output.contains(summary), "{output}");
+        }
+        let topic = migration.new.get_topic(ORDERS).await.unwrap();
+        assert_eq!((topic.kms_key_name, topic.message_storage_policy.unwrap().enforce_in_transit), (key, enforced));
+    }
+}
+
+async fn apply_waits_for_quota(backend: Backend) {
+    let server = Fixture::start_with(backend, &[("LIMIT_TOPICS", "1")]).await;
+    let migration = Migration::between(server.nodes[0].address, server.nodes[0].address).await;
+    let other = migration.new.create_topic("other").await;
+    fs::write(migration.directory.path().join("file"), json!({"topics": [{"name": ORDERS}]}).to_string()).unwrap();
+    let apply = migration.run(&format!("apply -f file --endpoint {}", migration.new.address()));
+    apply.prints("retrying: RESOURCE_EXHAUSTED").await;
+    migration.new.delete_topic(&other).await;
+    apply.exits(0, "applied: 1 created").await;
+}

@@ -1,0 +1,132 @@
+//! `landline mirror` with whole projects, rejected messages and destinations that are not Landline.
+
+use std::{fs, net::SocketAddr};
+
+use hyper::{body::Incoming, server::conn::http2, service::service_fn};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use serde_json::{Value, json};
+use tokio::net::TcpListener;
+use tower::ServiceExt;
+
+use super::{
+    LONG,
+    harness::{Migration, ORDERS, inventory, subscription, transform},
+};
+use crate::{
+    fixture::{Backend, Fixture, api::channel, eventually, message, message::Build, ports},
+    for_one_backend,
+};
+
+for_one_backend!(
+    a_thousand_routes_copy_at_100_streams_per_connection,
+    a_route_without_a_stream_is_an_error,
+    a_rejected_message_stalls_its_route_until_it_is_parked,
+    transforms_at_another_service_must_be_guarded,
+);
+
+/// Returns the servers too, which must outlive the migration.
+async fn with_topics(backend: Backend, count: usize, streams: &str) -> (Migration, [Fixture; 2]) {
+    let settings = [("MAX_CONCURRENT_STREAMS", streams), ("BROKER_URL", "memory:")];
+    let servers = [Fixture::start_with(backend, &settings).await, Fixture::start_with(backend, &settings).await];
+    let migration = Migration::between(servers[0].nodes[0].address, servers[1].nodes[0].address).await;
+    for side in [&migration.old, &migration.new] {
+        futures::future::join_all((0..count).map(async |n| side.create_topic(&format!("topic-{n}")).await)).await;
+    }
+    (migration, servers)
+}
+
+async fn a_thousand_routes_copy_at_100_streams_per_connection(backend: Backend) {
+    let (migration, _servers) = with_topics(backend, 1000, "100").await;
+    let (mirror, old) = (migration.mirror("").await, &migration.old);
+    for n in 0..1000 {
+        old.publish_texts(&old.topic(&format!("topic-{n}")), &["x"]).await;
+    }
+    mirror.prints("1000 routes: copied=1000 ").await;
+}
+
+async fn a_route_without_a_stream_is_an_error(backend: Backend) {
+    let (migration, _servers) = with_topics(backend, 12, "4").await;
+    let mirror = migration.mirror("--stall-seconds 2").await;
+    mirror.prints("no StreamingPull stream is open").await;
+    mirror.terminate();
+    mirror.exits(1, "is stalled").await;
+}
+
+async fn a_rejected_message_stalls_its_route_until_it_is_parked(backend: Backend) {
+    let source = Fixture::start(backend).await;
+    let mut destination = Fixture::start_with(backend, &[("MAX_MESSAGE_BYTES", "2000")]).await;
+    let migration = Migration::between(source.nodes[0].address, destination.nodes[0].address).await;
+    let Migration { old, new, .. } = &migration;
+    migration.import(&json!({"topics": [{"name": ORDERS}], "subscriptions": [subscription("billing", json!({}))]})).await;
+    let address = format!("127.0.0.1:{}", ports::reserve());
+    let get = async |path: &str| reqwest::get(format!("http://{address}/{path}")).await.unwrap();
+    let metric = async |name: &str| {
+        let text = get("metrics").await.text().await.unwrap();
+        let line = text.lines().find(|line| line.starts_with(&format!("landline_mirror_{name}{{"))).unwrap();
+        line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()
+    };
+    let mirror = migration.mirror(&format!("--stall-seconds 2 --metrics-address {address}")).await;
+    let full = (0..100).fold(message("full"), |message, n| message.attribute(&format!("a{n}"), "x"));
+    old.publish(ORDERS, [message("x".repeat(3000)).key("k"), full.key("k")]).await;
+    mirror.prints("use --park-file").await;
+    assert_eq!((get("healthz").await.status().as_u16(), metric("stalled").await), (503, 1.0));
+    mirror.terminate();
+    mirror.exits(1, "is stalled").await;
+
+    let file = migration.directory.path().join("parked");
+    fs::write(&file, "{\"incomplete").unwrap();
+    let _mirror = migration.mirror(&format!("--park-file parked --metrics-address {address}")).await;
+    assert_eq!(new.take(&new.subscription("billing")).await.message.attributes.len(), 101);
+    let parked: Value = serde_json::from_str(fs::read_to_string(file).unwrap().lines().nth(1).unwrap()).unwrap();
+    assert_eq!(parked["message"]["data"], "eHh4".repeat(1000));
+    assert_eq!((get("healthz").await.status().as_u16(), metric("parked_messages_total").await), (200, 1.0));
+
+    migration.run(&format!("apply -f resources.json --prune shop --endpoint {}", old.address())).exits(0, "0 deleted").await;
+    assert!(inventory(old).await.contains("landline-mirror-orders"));
+    let elsewhere = Migration::between(old.address(), other_service(new.address()).await).await;
+    elsewhere.across("mirror --project shop").exits(1, "is mirrored to another destination").await;
+
+    destination.nodes[0].kill();
+    old.publish_texts(ORDERS, &["late"]).await;
+    eventually("lag and errors grow", LONG, async || metric("lag_seconds").await > 1.0 && metric("errors_total").await > 1.0)
+        .await;
+}
+
+/// A proxy that drops the mirror header, so that the node treats mirrored publishes as Google does.
+async fn other_service(node: SocketAddr) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let upstream = channel(node);
+            let service = service_fn(move |mut request: http::Request<Incoming>| {
+                request.headers_mut().remove("x-landline-mirror");
+                upstream.clone().oneshot(request.map(tonic::body::Body::new))
+            });
+            tokio::spawn(http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service));
+        }
+    });
+    address
+}
+
+async fn transforms_at_another_service_must_be_guarded(backend: Backend) {
+    let (source, destination) = (Fixture::start(backend).await, Fixture::start(backend).await);
+    let migration = Migration::between(source.nodes[0].address, other_service(destination.nodes[0].address).await).await;
+    let Migration { old, new, .. } = &migration;
+    let project = |guard: &str| {
+        let transforms = transform(&format!("{guard} message.data = String(message.data * 100)"));
+        json!({"topics": [{"name": ORDERS, "messageTransforms": transforms}], "subscriptions": [subscription("billing", json!({}))]})
+    };
+    migration.import(&project("")).await;
+    let output = migration.across("mirror --project shop").exits(1, "a second time").await.output();
+    let remedy = output.lines().find(|line| line.trim_start().starts_with("if (")).unwrap();
+    for (guard, options, expected) in [("", "--run-transforms", "50000"), (remedy, "", "500")] {
+        migration.apply(new, &project(guard)).await;
+        let mirror = migration.mirror(options).await;
+        old.publish_texts(ORDERS, &["5"]).await;
+        assert_eq!(new.take(&new.subscription("billing")).await.text(), expected);
+        mirror.terminate();
+        mirror.exits(0, "").await;
+    }
+    migration.across("cutover shop/billing --backlog --one-way").exits(1, "requires Landline").await;
+}
