@@ -17,6 +17,7 @@ use crate::{
         api::pull,
         eventually,
         message::{Build, message, texts},
+        redis::Redis,
         replicated::{Failover, Replicated},
         rest,
     },
@@ -240,7 +241,13 @@ async fn order_survives_node_kills(backend: Backend) {
         let before = length(&fixture);
         produce(&fixture, round * ROUND..(round + 1) * ROUND).await;
         eventually("entries are moving", DEADLINE, async || length(&fixture) > before).await;
-        fixture.crash_and_restart();
+        let victim = round % fixture.nodes.len();
+        fixture.nodes[victim].kill();
+        if fixture.nodes.len() > 1 {
+            // The survivor finishes alone, which makes it the active node of the next round.
+            assert_in_order(&fixture, (round + 1) * ROUND).await;
+        }
+        fixture.nodes[victim].restart();
     }
     produce(&fixture, 2 * ROUND..2 * ROUND + 1).await;
     assert_in_order(&fixture, 2 * ROUND + 1).await;
@@ -253,6 +260,30 @@ async fn order_survives_a_failover_to_a_lagging_replica() {
     fixture.sentinel.as_mut().unwrap().fail_over(Failover::Lagging);
     produce(&fixture, 3000..3100).await;
     assert_in_order(&fixture, 3100).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_entry_is_deleted_only_after_the_replica_has_its_copy() {
+    let mut fixture = round_trip(Backend::Redis).await;
+    run::<()>(&fixture, "CONFIG SET repl-diskless-sync-delay 0 repl-timeout 600");
+    let port = fixture.redis.as_ref().unwrap().port.to_string();
+    let replica = Redis::start_with(fixture.folder.path(), &["--replicaof", "127.0.0.1", &port]);
+    eventually("replication", DEADLINE, async || run::<String>(&fixture, "INFO replication").contains("state=online")).await;
+    // A node that starts now knows the replica from its first request.
+    fixture.nodes[0].terminate();
+    assert!(fixture.nodes[0].wait(DEADLINE).unwrap().success());
+    assert!(!run::<bool>(&fixture, &format!("EXISTS gcp.lock.{{{INPUT}}}")), "a stopping node hands over its streams");
+    fixture.nodes[0].restart();
+    eventually("the bridge is active", DEADLINE, async || run(&fixture, &format!("EXISTS gcp.lock.{{{INPUT}}}"))).await;
+
+    replica.pause();
+    run::<()>(&fixture, &format!("XADD {INPUT} * invalid entry"));
+    let has_failed = |line: &str| line.contains("topics/orders") && line.contains("replicas have the write");
+    eventually("the transfer fails", DEADLINE, async || fixture.nodes[0].log_tail().lines().any(has_failed)).await;
+    assert_eq!(entries(&fixture, INPUT).len(), 1);
+    replica.resume();
+    eventually("the input is empty", DEADLINE, async || entries(&fixture, INPUT).is_empty()).await;
+    assert!(replica.command(&["XRANGE", REJECTS, "-", "+"]).unwrap().contains("invalid"));
 }
 
 #[tokio::test]
