@@ -21,12 +21,27 @@ pub struct Entry {
     pub fields: Fields,
 }
 
+pub struct Status {
+    pub length: u64,
+    pub groups: Vec<Group>,
+}
+
+pub struct Group {
+    pub name: String,
+    /// The ID of the last entry delivered to the group.
+    pub last_read: String,
+    pub pending: u64,
+}
+
 /// One node's handle on a stream. Only the holder of the stream's lock works on it.
 #[async_trait]
 pub trait NativeStream: Send + Sync {
     /// Takes or renews the lock and returns the stream's length, or `None` if another handle has the lock. An outbound stream is
     /// first trimmed to the entries that some consumer group has not acknowledged.
     async fn lock(&self) -> Result<Option<u64>, BrokerError>;
+
+    /// Needs no lock.
+    async fn status(&self) -> Result<Status, BrokerError>;
 
     /// Lets another node take over at once.
     async fn unlock(&self) -> Result<(), BrokerError>;

@@ -5,6 +5,7 @@
 mod configuration;
 mod consumption;
 mod failures;
+mod redis_stream;
 
 use std::time::Duration;
 
@@ -34,6 +35,7 @@ const CHECKS: &[fn(&Facts) -> Option<Finding>] = &[
     configuration::attachment,
     failures::transform,
     failures::push,
+    redis_stream::check,
     configuration::filter,
     consumption::no_consumer,
     failures::ordering_backoff,
@@ -91,6 +93,7 @@ struct Facts {
     topic_exists: bool,
     /// The dead-letter topic, if it is configured and exists, and its number of subscriptions.
     dead_letter_topic: Option<(Topic, usize)>,
+    redis_stream: Option<redis_stream::RedisStream>,
     stats: QueueStats,
     /// The oldest unacknowledged messages.
     sample: Vec<PeekedMessage>,
@@ -181,6 +184,7 @@ impl Connector {
         let facts = Facts {
             topic_exists: topic.is_some_and(|(topic, _)| topic.incarnation == subscription.topic_incarnation),
             dead_letter_topic: self.dead_letter_topic_of(&subscription).await?,
+            redis_stream: redis_stream::RedisStream::of(self, &subscription).await,
             max_in_flight: self.options.max_inflight_per_subscription,
             subscription,
             version,

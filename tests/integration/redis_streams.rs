@@ -136,6 +136,10 @@ async fn delivery_pauses_at_the_limit_until_every_group_has_acked(backend: Backe
         read(group, count);
     }
     (0..4).for_each(|at| ack("fast", at));
+    let path = format!("/api/v1/subscriptions/{}/billing/diagnosis", api.project);
+    let findings = rest::get(fixture.admins[0].parse().unwrap(), &path).await.success()["findings"].take();
+    assert_eq!((findings[0]["cause"].as_str(), findings.get(1)), (Some("redis_stream_full"), None));
+    assert_eq!(findings[0]["evidence"][2], format!("The group \"slow\" has read up to {} and has 3 pending.", first[2].0));
     ack("slow", 2);
     ack("slow", 0);
     eventually("a pending entry stops the trimming", DEADLINE, async || output(&fixture) == numbers(1..5)).await;

@@ -1,6 +1,6 @@
 //! Plain Redis streams for applications. Their names have no hash tag, so in a Cluster each has a slot of its own.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use redis::{Cmd, FromRedisValue, Value, cmd, from_redis_value};
@@ -14,7 +14,7 @@ use super::{
 use crate::{
     broker::{
         BrokerError,
-        streams::{Direction, Entry, Fields, NativeStream},
+        streams::{Direction, Entry, Fields, Group, NativeStream, Status},
     },
     model::limits::MAX_REQUEST_BYTES,
 };
@@ -82,6 +82,23 @@ impl NativeStream for RedisStream {
         let mut call = function_over("landline_stream_lock", &[&self.key, &self.lock]);
         call.arg(self.owner).arg(LOCK_TTL_MS).arg(self.direction == Direction::Outbound);
         decode(self.call(&self.key, call).await?)
+    }
+
+    async fn status(&self) -> Result<Status, BrokerError> {
+        let (mut count, mut list) = (cmd("XLEN"), cmd("XINFO"));
+        count.arg(&self.key);
+        list.arg("GROUPS").arg(&self.key);
+        let length: u64 = decode(self.call(&self.key, count).await?)?;
+        // XINFO fails if the key does not exist.
+        let rows: Vec<Value> = if length == 0 { Vec::new() } else { decode(self.call(&self.key, list).await?)? };
+        let mut groups = Vec::new();
+        for row in rows {
+            let mut row: HashMap<String, Value> = decode(row)?;
+            let mut field = |name: &str| row.remove(name).unwrap_or(Value::Nil);
+            let name = String::from_utf8_lossy(&decode::<Vec<u8>>(field("name"))?).into_owned();
+            groups.push(Group { name, last_read: decode(field("last-delivered-id"))?, pending: decode(field("pending"))? });
+        }
+        Ok(Status { length, groups })
     }
 
     async fn unlock(&self) -> Result<(), BrokerError> {
