@@ -7,8 +7,6 @@ do -- see library.lua
 
 -- A session looks past this many messages of one of its own keys. Each takes memory while it is parked.
 local MAX_LOOKAHEAD = 1000000
--- Taking fewer messages than this from a line costs more for the key than for the messages.
-local MIN_TURN = 10
 
 -- Bytes that sealing adds to each message of a chunk: the id in decimal and the publish time.
 function seal_bytes(e)
@@ -103,7 +101,8 @@ local function lease_line(q, pick, k, most)
         local c, index = struct.unpack(PLACE, place)
         chunks[at], seqs[at] = c, c + index
     end
-    load_retries(q, seqs)
+    if pick.retries == nil then pick.retries = next(q.retries) ~= nil or redis.call('EXISTS', q.key .. ':rt') == 1 end
+    if pick.retries then load_retries(q, seqs) end
     -- The line has the messages of one chunk after those of the other.
     local last, chunk, count = nil, nil, 0
     for at = 1, #places do
@@ -112,7 +111,7 @@ local function lease_line(q, pick, k, most)
         if c ~= last then
             if count > 0 then key_start(key, pick.session, last, count) end
             last, chunk, count = c, get_chunk(q, c), 0
-            if chunk then chunk.touched = true end
+            if chunk and pick.retries then chunk.touched = true end
         end
         taken = at
         if chunk then
@@ -134,8 +133,6 @@ local function lease_keys(q, pick, owner, total)
     if owner == ZERO and pick.takers > 1 then
         pick.free_keys = pick.free_keys or ceil(redis.call('LLEN', name) / pick.takers)
         count = pick.free_keys
-        -- Where keys are interleaved, a few messages of many keys lie in fewer chunks than many messages of one.
-        turn = min(turn, max(ceil(pick.left / max(count, 1)), MIN_TURN))
     elseif owner ~= ZERO and pick.fair then
         turn = max(turn, ceil((total - pick.count) / max(redis.call('LLEN', name), 1)))
     end
@@ -197,14 +194,17 @@ local function fit(q, pick, e, lo)
     return count, bytes
 end
 
-local function park(q, pick, k, key, c, index)
+local function park(q, pick, k, c, index)
     pick.parked = pick.parked + 1
-    local list = q.to_park[k] or {}
-    list[#list + 1] = text_of(c + index)
-    list[#list + 1] = struct.pack(PLACE, c, index)
-    q.to_park[k] = list
+    local key, list = get_key(q, k), q.to_park[k]
     key.line = key.line + 1
-    key_changed(q, k, key)
+    if not list then
+        list = {}
+        q.to_park[k] = list
+        key_changed(q, k, key)
+    end
+    local size = #list
+    list[size + 1], list[size + 2] = text_of(c + index), struct.pack(PLACE, c, index)
 end
 
 -- Whether the session may have messages of the key that the cursor meets.
@@ -223,7 +223,7 @@ local function admit(q, pick, c, chunk, index, mask)
         key_starts(q, k, key, pick.session, c)
         return true
     end
-    park(q, pick, k, get_key(q, k), c, index)
+    park(q, pick, k, c, index)
     return false
 end
 
@@ -256,6 +256,9 @@ local function lease_entry_keyed(q, pick, e, chunk, lo, mask)
         local key, open = k and keys[k], true
         if key and is_open(key, pick) then
             key_starts(q, k, key, session, c)
+        elseif key then
+            open = false
+            park(q, pick, k, c, index)
         else
             open = admit(q, pick, c, chunk, index, mask)
         end

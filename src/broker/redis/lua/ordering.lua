@@ -109,12 +109,9 @@ end
 local function pack_key(key)
     local out = key.out
     local text = struct.pack(KEY, key.owner, key.blocked, key.offered, key.line, key.gap, #out / 2)
-    if #out == 2 then
-        text = text .. struct.pack('<I8I4', out[1], out[2])
-    else
-        local parts = { text }
-        for at = 1, #out, 2 do parts[#parts + 1] = struct.pack('<I8I4', out[at], out[at + 1]) end
-        text = concat(parts)
+    for at = 1, #out, 1000 do
+        local last = min(at + 999, #out)
+        text = text .. struct.pack('<' .. string.rep('I8I4', (last - at + 1) / 2), unpack(out, at, last))
     end
     return #text < KEY_BYTES and text .. string.rep('\0', KEY_BYTES - #text) or text
 end
@@ -203,6 +200,10 @@ local function key_start(key, session, c, count)
     key.count = key.count + count
     local out = key.out
     local at = #out - 1
+    if at < 0 or out[at] < c then
+        out[at + 2], out[at + 3] = c, count
+        return
+    end
     while at > 0 and out[at] > c do at = at - 2 end
     if at > 0 and out[at] == c then
         out[at + 1] = out[at + 1] + count
