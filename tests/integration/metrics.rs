@@ -5,12 +5,14 @@ mod durability;
 use std::{collections::BTreeMap, io::read_to_string, net::TcpListener, time::Duration};
 
 use flate2::read::GzDecoder;
-use landline::api::proto::pubsub::DeadLetterPolicy;
+use landline::api::proto::pubsub::{DeadLetterPolicy, Topic};
 use tonic::Code;
 
 use crate::{
-    fixture::{Api, Backend, Fixture, api::acknowledge, eventually, message, message::Build, ports, sink::Sink, wait::SOON},
-    for_one_backend, tests_on,
+    fixture::{
+        Api, Backend, Fixture, OWN_ADDRESS, api::acknowledge, eventually, message, message::Build, ports, sink::Sink, wait::SOON,
+    },
+    for_one_backend, for_redis, tests_on,
 };
 
 // One node each: the address is one.
@@ -20,8 +22,8 @@ tests_on! { [embedded Embedded, redis Redis, redis_cluster RedisCluster, postgre
     pushes_are_counted_by_their_answer
     every_metric_is_in_the_table
 }
+for_redis!(every_sample_has_the_labels_of_the_table);
 for_one_backend!(
-    every_sample_has_the_labels_of_the_table,
     calls_are_counted_by_their_answer,
     probes_are_answered,
     metrics_are_compressed_if_the_scraper_accepts_gzip,
@@ -206,8 +208,11 @@ async fn every_metric_is_in_the_table(backend: Backend) {
 
 /// Series have the labels that the table says, and `le` in buckets.
 async fn every_sample_has_the_labels_of_the_table(backend: Backend) {
-    let (fixture, admin) = start(backend).await;
-    let api = fixture.api().await;
+    let fixture = Fixture::start_with(backend, &[("ADMIN_ADDRESS", OWN_ADDRESS), ("REDIS_STREAMS", "true")]).await;
+    let (api, admin) = (fixture.api().await, format!("http://{}", fixture.admins[0]));
+    let labels = [("redis-stream".into(), "true".into())].into();
+    let bridged = api.ok(Topic { name: api.topic("bridged"), labels, ..Default::default() }).await;
+    api.create_subscription_with("bridged", &bridged.name, |s| s.labels = bridged.labels.clone()).await;
     let sink = Sink::start().await;
     let (topic, subscription) = api.pair().await;
     let push = landline::api::proto::pubsub::PushConfig { push_endpoint: sink.url("/push"), ..Default::default() };
@@ -226,8 +231,9 @@ async fn every_sample_has_the_labels_of_the_table(backend: Backend) {
         })
         .collect();
     let mut seen = std::collections::BTreeSet::new();
-    eventually("the push to be counted", SOON, async || {
-        Scrape::of(&admin).await.text.contains("push_request_latency_seconds_sum")
+    eventually("the push and both streams to be counted", SOON, async || {
+        let text = Scrape::of(&admin).await.text;
+        text.contains("push_request_latency_seconds_sum") && text.matches("redis_stream_length{").count() == 2
     })
     .await;
     for series in Scrape::of(&admin).await.samples.keys().filter(|series| !series.starts_with("landline_broker_")) {
