@@ -26,7 +26,7 @@ use self::output::Output;
 use super::admin_client::{AdminClient, AdminOptions};
 use crate::{
     backup::{self, Error, Restored, Summary, archive::Reader},
-    broker::{Broker, BrokerError},
+    broker::{Broker, BrokerError, embedded::repair::open_read_only},
     settings::Settings,
 };
 
@@ -106,24 +106,17 @@ async fn open(settings: &Settings) -> Result<Arc<dyn Broker>, BrokerError> {
 
 fn write(options: &Backup, settings: &Settings) -> Result<(), Error> {
     let (runtime, engine) = (runtime()?, settings.broker.engine());
-    let broker = if options.admin.is_explicit() {
-        None
-    } else {
-        if let Some(directory) =
-            engine.data_directory().filter(|directory| !directory.join("lock").exists() && !directory.join("checkpoint").exists())
-        {
-            return Err(Error::Rejected(format!(
-                "{} is not a data directory; set BROKER_URL or use --admin",
-                directory.display()
-            )));
-        }
-        Some(runtime.block_on(open(settings)).map_err(|error| match error {
-            BrokerError::Unavailable(text) if !engine.is_external() => {
-                Error::Rejected(format!("{text}; use --admin to back up a running node"))
-            }
-            error => error.into(),
-        })?)
+    let opened = match engine.data_directory() {
+        _ if options.admin.is_explicit() => Ok((None, None)),
+        Some(directory) => open_read_only(directory).map(|(broker, lock)| (Some(broker), Some(lock))),
+        None => runtime.block_on(open(settings)).map(|broker| (Some(broker), None)),
     };
+    let (broker, _lock) = opened.map_err(|error| match error {
+        BrokerError::Unavailable(text) if !engine.is_external() => {
+            Error::Rejected(format!("{text}; check BROKER_URL, or use --admin to back up a running node"))
+        }
+        error => error.into(),
+    })?;
     let chunks = runtime.block_on(async {
         let chunks = match &broker {
             Some(broker) => backup::export(broker.clone()).boxed(),
@@ -132,7 +125,7 @@ fn write(options: &Backup, settings: &Settings) -> Result<(), Error> {
         Ok::<_, Error>(if options.out.as_deref() == Some(Path::new("-")) { chunks } else { interruptible(chunks)? })
     })?;
     let saved = save(options, SyncIoBridge::new_with_handle(StreamReader::new(chunks), runtime.handle().clone()));
-    if let Some(broker) = broker {
+    if let Some(broker) = broker.filter(|_| engine.is_external()) {
         runtime.block_on(broker.close());
     }
     let (summary, path) = saved?;

@@ -34,7 +34,7 @@ use crate::fixture::{self, Backend, Fixture, eventually, redis::Redis, wait::SOO
 const EVERYTHING: &str = "a1 a2 a3 b1 b2 c1";
 
 /// Unpacks the archive of this name from every recording that has one.
-fn recordings(store: &str) -> Vec<TempDir> {
+pub fn recordings(store: &str) -> Vec<TempDir> {
     let directories = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats").read_dir().unwrap();
     let archives = directories.map(|entry| entry.unwrap().path().join(format!("{store}.tar.gz"))).filter(|path| path.exists());
     let unpacked = archives.map(|archive| {

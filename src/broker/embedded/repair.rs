@@ -13,7 +13,7 @@ use self::overlay::Overlay;
 pub(crate) use self::quarantine::quarantine;
 use super::{
     Clock, Durability, Embedded, checkpoint_file,
-    log::{Damage, FileSystem, LogOptions, Os, Volume},
+    log::{Damage, FileSystem, Lock, LogOptions, Os, Volume},
     maintenance, open,
 };
 use crate::broker::{Broker, BrokerError};
@@ -34,13 +34,27 @@ pub(crate) struct Report {
 
 /// Reports what [`repair`] would do. Needs only read access.
 pub(crate) fn verify(directory: &Path) -> Result<Report, BrokerError> {
+    let _lock = lock_for_reading(directory)?;
+    preview(Arc::new(Os), options(directory), Clock::System)
+}
+
+/// Opens a copy-on-write view for an export, which leaves the directory and its format unchanged. The broker has no background
+/// threads, so it must be dropped, not closed. No node can start until the lock is dropped.
+pub(crate) fn open_read_only(directory: &Path) -> Result<(Arc<dyn Broker>, Lock), BrokerError> {
+    let lock = lock_for_reading(directory)?;
+    let broker = Embedded::start_on(&Volume::stepped(Arc::new(Overlay::new(Arc::new(Os)))), options(directory), Clock::System)?;
+    let log = &broker.shared.log;
+    log.block_on(log.written(log.position()))?;
+    Ok((broker, lock))
+}
+
+fn lock_for_reading(directory: &Path) -> Result<Lock, BrokerError> {
     let failed = |error| BrokerError::Unavailable(format!("data directory {}: {error}", directory.display()));
     let names = Os.list(directory).map_err(failed)?;
     if !names.iter().any(|name| is_segment(name) || name == "watermark" || checkpoint_file::NAMES.contains(&name.as_str())) {
         return Err(failed(std::io::Error::other("it contains no data of the embedded broker")));
     }
-    let _lock = Os.lock_shared(directory).map_err(failed)?;
-    preview(Arc::new(Os), options(directory), Clock::System)
+    Os.lock_shared(directory).map_err(failed)
 }
 
 /// Drops what is corrupt, so that the directory starts.

@@ -1,9 +1,17 @@
 //! Invalid archives, and the files that a backup writes.
 
-use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command, time::SystemTime};
+use std::{
+    fs,
+    os::unix::fs::{FileExt, PermissionsExt},
+    path::Path,
+    process::Command,
+    time::SystemTime,
+};
+
+use landline::broker::embedded::{Durability, Embedded};
 
 use super::{fails, format_1, succeeds};
-use crate::fixture::node::binary;
+use crate::{aging, fixture::node::binary, formats::recordings};
 
 const HEADER_BYTES: usize = 20;
 
@@ -96,10 +104,9 @@ fn dated_archives_are_private_and_pruned_only_after_a_successful_backup() {
         fs::File::create(backups.join(name)).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
     }
     let mut backup = landline(root, &["backup", "--out-dir", "backups", "--keep", "2"]);
-    fails(&mut backup, "data is not a data directory");
+    fails(&mut backup, "data directory data: No such file");
 
-    fs::create_dir(root.join("data")).unwrap();
-    fs::write(root.join("data/lock"), "").unwrap();
+    drop(Embedded::open(&root.join("data"), Durability::Fsync).unwrap());
     fails(&mut backup, "the broker has no Landline data");
     assert_eq!(names(&backups), old[1..]);
 
@@ -110,4 +117,42 @@ fn dated_archives_are_private_and_pruned_only_after_a_successful_backup() {
     assert_eq!([previous, other], [old[2], old[3]]);
     assert_eq!(fs::metadata(backups.join(new)).unwrap().permissions().mode() & 0o777, 0o600);
     succeeds(landline(root, &["restore", "--dry-run"]).arg(backups.join(new)));
+}
+
+#[test]
+fn messages_that_have_expired_since_the_backup_are_reported() {
+    let mut later = landline(Path::new("/"), &["restore", "--dry-run"]);
+    assert!(!succeeds(later.arg(format_1())).contains("warning"));
+    later.env("LD_PRELOAD", aging::library()).env("FAKETIME", "+101y").env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+    let report = succeeds(&mut later);
+    assert!(report.contains("warning: 90 unacknowledged messages are past"), "{report}");
+}
+
+#[test]
+fn the_directory_of_an_earlier_release_is_backed_up_without_changing_it() {
+    for recording in recordings("embedded-killed") {
+        let data = recording.path().join("data");
+        let modified = |name: String| (fs::metadata(data.join(&name)).unwrap().modified().unwrap(), name);
+        let before: Vec<_> = names(&data).into_iter().map(modified).collect();
+        succeeds(&mut landline(recording.path(), &["backup", "--out", "archive"]));
+        assert_eq!(names(&data).into_iter().map(modified).collect::<Vec<_>>(), before);
+        let report = succeeds(&mut landline(recording.path(), &["restore", "archive", "--set", "BROKER_URL=embedded:copy"]));
+        assert!(!report.contains(" 0 "), "{report}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_corrupt_message_fails_the_backup_and_the_previous_archive_is_kept() {
+    let (source, _password) = super::with_admin(super::Backend::Embedded).await;
+    let api = source.api().await;
+    api.publish_texts(&api.pair().await.0, &["precious"]).await;
+    let (segment, archive) = (source.data().join("0000000001.log"), source.folder.path().join("archive"));
+    let offset = fs::read(&segment).unwrap().windows(8).position(|bytes| bytes == b"precious").unwrap();
+    fs::File::options().write(true).open(segment).unwrap().write_all_at(b"damaged!", offset as u64).unwrap();
+    fs::write(&archive, "previous").unwrap();
+    fails(
+        &mut super::landline(&source, &["backup", "--out", "archive", "--admin", &source.admins[0]]),
+        "a message is unreadable",
+    );
+    assert_eq!(fs::read(archive).unwrap(), b"previous");
 }
