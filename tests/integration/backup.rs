@@ -1,6 +1,7 @@
 //! `landline backup` and `landline restore`.
 
 mod files;
+mod moves;
 mod sample;
 
 use std::{

@@ -51,7 +51,7 @@ pub async fn drain(api: &Api, id: &str, count: usize) -> Vec<Received> {
     all
 }
 
-async fn subscribe(api: &Api, id: &str, topic: &str, mut settings: Value) -> String {
+pub async fn subscribe(api: &Api, id: &str, topic: &str, mut settings: Value) -> String {
     (settings["topic"], settings["ackDeadlineSeconds"]) = (api.topic(topic).into(), 600.into());
     call(api, "PUT", &format!("subscriptions/{id}"), settings).await;
     api.subscription(id)
@@ -65,11 +65,11 @@ async fn publish(api: &Api, topic: &str, numbers: Range<u32>) {
     }
 }
 
-fn number(received: &Received) -> u32 {
+pub fn number(received: &Received) -> u32 {
     received.text().parse().unwrap()
 }
 
-fn pick(received: &[Received], wanted: impl Fn(u32) -> bool) -> Vec<&Received> {
+pub fn pick(received: &[Received], wanted: impl Fn(u32) -> bool) -> Vec<&Received> {
     received.iter().filter(|message| wanted(number(message))).collect()
 }
 
