@@ -62,6 +62,19 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
+fn a_restore_record_has_the_bytes_of_format_2() {
+    use crate::broker::{
+        bulk::{Attempts, Holder},
+        queue::Holdings,
+    };
+    let mut holdings = Holdings::default();
+    holdings.sets.entry(Holder::Unacked(2)).or_default().insert_range(3..5);
+    holdings.attempts.entry(2).or_default().insert(4, Attempts { failures: 7, counted: 6, dead: true });
+    let op = Op::Restore { now_ms: 9, topic: 1, sequences: 3..8, holdings };
+    assert_eq!(hex(&encode(&op).unwrap()), "0e0901030801010201000003050201020104070601\n");
+}
+
+#[test]
 fn records_and_checkpoints_have_the_bytes_of_format_2() {
     let (mut state, mut lines) = (State::default(), String::new());
     for (segment, (op, count)) in (0..).zip(records()) {
