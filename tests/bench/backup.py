@@ -77,7 +77,9 @@ def measure(kind: str, options: argparse.Namespace, directory: Path) -> Json:
             call(server, "PUT", SUBSCRIPTION, {"topic": TOPIC})
             seconds = options.messages / bench(server, "publish", f"--topic={TOPIC}", *load)["messages_per_second"]
             result: Json = {"broker": kind, "messages": options.messages, "publish_seconds": round(seconds, 2)}
-            result["online_backup"] = run(seconds, "backup", f"--out={archive}", f"--admin={admin}", f"--password-file={password}")
+            result["online_backup"] = run(
+                seconds, "backup", f"--out={archive}", f"--admin={admin}", f"--password-file={password}"
+            )
             result["node_peak_mib"] = peak_mib(server)
         result["backup"] = run(seconds, "backup", f"--out={archive}", f"--set=BROKER_URL={url}")
     result["archive_mib"] = round(archive.stat().st_size / 2**20, 1)
