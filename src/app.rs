@@ -228,7 +228,9 @@ impl Front<'_> {
         self.dispatch.publish(core.push.issuer.clone());
         self.dispatch.open(services);
         core.connector.start_bridge();
-        tokio::spawn(durability::log_changes(Arc::downgrade(&core.broker)));
+        if !settings.connector.emulator {
+            tokio::spawn(durability::log_changes(Arc::downgrade(&core.broker)));
+        }
         self.readiness.open(core.broker.clone());
         self.admin.open(core.connector.clone());
         self.exporting.begin(&core.connector.options().node_id, self.admin);
