@@ -62,7 +62,9 @@ class Console(unittest.TestCase):
                     raise
                 time.sleep(0.05)
         cls.playwright = sync_playwright().start()
-        cls.browser = cls.playwright.chromium.launch(executable_path=BROWSER, args=["--disable-background-networking", "--disable-gpu"])
+        cls.browser = cls.playwright.chromium.launch(
+            executable_path=BROWSER, args=["--disable-background-networking", "--disable-gpu"]
+        )
 
     @classmethod
     def tearDownClass(cls):
