@@ -57,6 +57,7 @@ struct Shown {
 
 /// The fields of the search form.
 pub struct MessageQuery {
+    /// The field `q`. An input named `contains` would hide the form element's method of that name.
     pub contains: String,
     pub filter: String,
     pub ordering_key: String,
@@ -67,7 +68,7 @@ impl MessageQuery {
     pub fn new(fields: &HashMap<String, String>) -> Self {
         let get = |name: &str| fields.get(name).map_or("", String::as_str);
         Self {
-            contains: get("contains").into(),
+            contains: get("q").into(),
             filter: get("filter").trim().into(),
             ordering_key: get("ordering_key").into(),
             message_id: get("message_id").trim().into(),
@@ -77,7 +78,7 @@ impl MessageQuery {
     /// The fields that are set.
     pub fn pairs(&self) -> Vec<(&'static str, &String)> {
         let all = [
-            ("contains", &self.contains),
+            ("q", &self.contains),
             ("filter", &self.filter),
             ("ordering_key", &self.ordering_key),
             ("message_id", &self.message_id),

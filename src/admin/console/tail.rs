@@ -8,7 +8,7 @@ use super::{
     ResourcePath, Visit,
     exchange::{Answer, Failure, Frame, render},
     messages::MessageQuery,
-    names::Resource,
+    names::{Resource, segment},
 };
 use crate::model::{SubscriptionName, TopicName};
 
@@ -18,6 +18,14 @@ struct Page {
     frame: Frame,
     resource: Resource,
     query: MessageQuery,
+}
+
+impl Page {
+    fn stream_url(&self) -> String {
+        let [contains, filter, key] =
+            [&self.query.contains, &self.query.filter, &self.query.ordering_key].map(|text| segment(text));
+        format!("/api/v1{}/tail?contains={contains}&filter={filter}&ordering_key={key}", self.resource.path)
+    }
 }
 
 pub async fn of_topic(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {

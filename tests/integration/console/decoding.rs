@@ -66,7 +66,7 @@ async fn binary_messages_are_decoded_with_their_schema(backend: Backend) {
     let revised = record(&format!(r#"{{"name":"added","type":"int","default":0}},{fields}"#));
     console.submit(&format!("{}/edit", path(&api.schema("avro"))), &[("definition", revised.as_str())]).await;
     assert_eq!(shown(&avro).await, expected, "the revision that the message was published with");
-    assert_eq!(shown(&format!("{avro}?contains=PAID")).await, expected);
+    assert_eq!(shown(&format!("{avro}?q=PAID")).await, expected);
     assert!(console.page(&format!("{avro}?as=hex")).await.contains("fe ff ff"));
 
     let source = "syntax = 'proto3'; package shop; message M { enum E { NEW = 0; PAID = 1; } sint64 order_id = 1; E state = 2; }";

@@ -78,8 +78,8 @@ async fn the_redrive_form_moves_what_was_chosen(backend: Backend) {
     }
     console.submit(&redrive, &[("scope", "selected"), (second.as_str(), "on")]).await;
     assert_eq!(console.peeked(&source).await, ["second"]);
-    console.submit(&redrive, &[("scope", "filtered"), ("contains", "third"), ("to", "source_topic")]).await;
-    let text = console.submit(&redrive, &[("scope", "all"), ("contains", "third")]).await;
+    console.submit(&redrive, &[("scope", "filtered"), ("q", "third"), ("to", "source_topic")]).await;
+    let text = console.submit(&redrive, &[("scope", "all"), ("q", "third")]).await;
     assert_eq!(text, "Moved 2 messages. 0 are left in the subscription.\n");
     assert_eq!(console.peeked(&source).await.len(), 4);
     assert_eq!(console.peeked(&healthy).await, ["third"]);
