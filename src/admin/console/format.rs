@@ -13,6 +13,13 @@ pub fn duration(seconds: f64) -> String {
     }
 }
 
+/// A configured duration without rounding, in the largest unit that divides it.
+pub fn exact_duration(ms: u64) -> String {
+    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "min"), (1000, "s")];
+    let (size, unit) = units.into_iter().find(|(size, _)| ms > 0 && ms.is_multiple_of(*size)).unwrap_or((1, "ms"));
+    format!("{} {unit}", ms / size)
+}
+
 /// The time since `since_ms`, or a dash.
 pub fn age(since_ms: Option<u64>, now_ms: u64) -> String {
     since_ms.map_or_else(|| "–".into(), |since_ms| duration(now_ms.saturating_sub(since_ms) as f64 / 1000.0))

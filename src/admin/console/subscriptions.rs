@@ -115,17 +115,21 @@ fn counters(meter: &SubscriptionMeter) -> Vec<(&'static str, u64)> {
     ]
 }
 
-/// An address without what may be a secret: its query.
+/// A URL without the parts that may be secret: its credentials and its query.
 fn endpoint(endpoint: &str, in_full: bool) -> String {
-    match endpoint.split_once('?') {
-        Some((address, _)) if !in_full => format!("{address}?…"),
-        _ => endpoint.to_owned(),
+    if in_full {
+        return endpoint.to_owned();
+    }
+    let (address, query) = endpoint.split_once('?').map_or((endpoint, ""), |(address, _)| (address, "?…"));
+    match address.split('/').nth(2).and_then(|authority| authority.rsplit_once('@')) {
+        Some((credentials, _)) => address.replacen(&format!("{credentials}@"), "…@", 1) + query,
+        None => address.to_owned() + query,
     }
 }
 
 fn settings(subscription: &Subscription, in_full: bool) -> Vec<(&'static str, String)> {
     let yes = |flag: bool| if flag { "yes" } else { "no" }.to_owned();
-    let ms = |ms: u64| format::duration(ms as f64 / 1000.0);
+    let ms = format::exact_duration;
     let push = &subscription.push_config;
     let mut settings = vec![
         ("Ack deadline", format!("{} s", subscription.ack_deadline_seconds)),
@@ -139,7 +143,7 @@ fn settings(subscription: &Subscription, in_full: bool) -> Vec<(&'static str, St
         settings.push(("Filter", subscription.filter.clone()));
     }
     if let Some(policy) = &subscription.retry_policy {
-        settings.push(("Backoff", format!("{} ms to {} ms", policy.minimum_backoff_ms, policy.maximum_backoff_ms)));
+        settings.push(("Backoff", format!("{} to {}", ms(policy.minimum_backoff_ms), ms(policy.maximum_backoff_ms))));
     }
     if let Some(policy) = &subscription.dead_letter_policy {
         let topic = policy.dead_letter_topic.as_ref().map_or_else(|| "no topic".to_owned(), ToString::to_string);
@@ -162,7 +166,9 @@ fn settings(subscription: &Subscription, in_full: bool) -> Vec<(&'static str, St
 fn expiration(policy: &ExpirationPolicy) -> String {
     match policy {
         ExpirationPolicy::Never => "never".into(),
-        ExpirationPolicy::After { seconds, .. } => format!("after {} of inactivity", format::duration(*seconds as f64)),
+        ExpirationPolicy::After { seconds, .. } => {
+            format!("after {} of inactivity", format::exact_duration(seconds.unsigned_abs() * 1000))
+        }
     }
 }
 

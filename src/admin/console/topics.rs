@@ -141,7 +141,7 @@ fn counters(connector: &Connector, name: &TopicName) -> Vec<(&'static str, Strin
 }
 
 fn settings(topic: &Topic) -> Vec<(&'static str, String)> {
-    let retention = topic.message_retention_ms.map(|ms| format::duration(ms as f64 / 1000.0));
+    let retention = topic.message_retention_ms.map(format::exact_duration);
     let mut settings = vec![("Message retention", retention.unwrap_or_else(|| "not set".into()))];
     if !topic.kms_key_name.is_empty() {
         settings.push(("KMS key", topic.kms_key_name.clone()));

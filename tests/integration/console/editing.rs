@@ -26,6 +26,7 @@ async fn resources_are_created_edited_and_deleted(backend: Backend) {
     console.submit("/topics/new", &[project, ("id", "orders"), ("labels", "team = shop\r\n\r\n")]).await;
     assert_eq!(console.post("/topics/new", &[project, ("id", "orders")]).await.0, StatusCode::CONFLICT);
     console.submit(&format!("{}/edit", path(&topic)), &[("message_retention_duration", "1h 30m")]).await;
+    assert!(console.page(&path(&topic)).await.contains("<dd>90 min</dd>"));
     let stored = api.get_topic(&topic).await.unwrap();
     assert_eq!((stored.labels["team"].as_str(), stored.message_retention_duration), ("shop", Some(seconds(5400))));
 

@@ -6,7 +6,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use crate::{
-    admin::console::{changes::full, exchange::Failure},
+    admin::console::{changes::full, exchange::Failure, format::exact_duration},
     connector::draft::{Span, TransformDraft, TransformKind},
     model::resource::{Labels, MessageTransform},
 };
@@ -48,14 +48,8 @@ impl Field {
         Self { control: "select", options, ..Self::text(name, label, options.get(selected).map(|option| (*option).into())) }
     }
 
-    /// Shows a duration exactly, in the largest unit that divides it.
     pub fn duration(name: &str, label: &'static str, ms: Option<u64>) -> Self {
-        let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
-        let text = |ms: u64| {
-            let (size, unit) = units.into_iter().find(|(size, _)| ms > 0 && ms.is_multiple_of(*size)).unwrap_or((1, "ms"));
-            format!("{}{unit}", ms / size)
-        };
-        Self::text(name, label, ms.map(text))
+        Self::text(name, label, ms.map(|ms| exact_duration(ms).replace(' ', "")))
     }
 
     pub fn labels(labels: Option<&Labels>) -> Self {
