@@ -212,7 +212,7 @@ async fn without_a_password_nothing_is_changed_and_no_message_shown(backend: Bac
     let api = console.fixture.api().await;
     let set = |s: &mut Subscription| {
         s.push_config = Some(landline::api::proto::pubsub::PushConfig {
-            push_endpoint: "http://127.0.0.1:9/push?token=secret".into(),
+            push_endpoint: "http://user:secret@127.0.0.1:9/push?token=secret".into(),
             ..Default::default()
         });
     };
@@ -284,6 +284,8 @@ async fn a_form_needs_the_token_of_its_session(backend: Backend) {
         let page = console.http.get(format!("{}{}", console.url, path(&topic))).header("cookie", &cookie);
         page.send().await.unwrap().text().await.unwrap()
     };
+    let refresh = console.http.get(&console.url).header("cookie", &cookie).header("hx-request", "true");
+    assert_eq!(refresh.send().await.unwrap().status(), StatusCode::OK);
     assert!(page().await.contains("Published message "));
     assert!(!page().await.contains("Published message "), "it is told once");
     assert_eq!(api.take(&subscription).await.text(), "from a form");

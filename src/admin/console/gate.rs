@@ -91,7 +91,10 @@ pub async fn authenticate(
         None => None,
         Some(Ok(Some(mut operator))) => {
             let token = session(request.headers()).unwrap_or_default();
-            operator.notice = console.operators.as_ref().and_then(|operators| operators.take_notice(token));
+            // An automatic refresh does not display the notice.
+            if !request.headers().contains_key("hx-request") {
+                operator.notice = console.operators.as_ref().and_then(|operators| operators.take_notice(token));
+            }
             Some(request.extensions_mut().get_or_insert(operator).clone())
         }
         Some(Ok(None)) => return ask_to_sign_in(&request),

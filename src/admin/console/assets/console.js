@@ -6,8 +6,8 @@ let restorePosition = () => {};
 
 /** @returns {void} */
 function groupDigits() {
-  for (const cell of document.querySelectorAll(".tiles b, td.n, #counters dd")) {
-    if (/^\d{4,}$/.test(cell.textContent)) cell.textContent = BigInt(cell.textContent).toLocaleString("en");
+  for (const cell of document.querySelectorAll(".tiles b, td.n, #counters dd, .flow small")) {
+    cell.textContent = cell.textContent.replace(/\d{4,}/g, (digits) => BigInt(digits).toLocaleString("en"));
   }
 }
 
@@ -29,7 +29,11 @@ document.addEventListener("htmx:confirm", (event) => {
   if (isRefresh && (document.hidden || !getSelection().isCollapsed)) event.preventDefault();
 });
 
-document.addEventListener("htmx:beforeSwap", () => (restorePosition = savePosition()));
+document.addEventListener("htmx:beforeSwap", (event) => {
+  // Replacing a link while it is pressed would lose the click.
+  if (document.querySelector("a:active")) event.detail.shouldSwap = false;
+  restorePosition = savePosition();
+});
 
 document.addEventListener("htmx:afterSwap", () => {
   stale.hidden = true;
