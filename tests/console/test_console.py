@@ -3,6 +3,7 @@
 import base64
 import json
 import os
+import re
 import shutil
 import socket
 import subprocess
@@ -80,10 +81,16 @@ class Console(unittest.TestCase):
         self.page.set_default_timeout(SECONDS * 1000)
         self.complaints = []
         # A breach of the content security policy is told on the browser's console.
-        self.page.on("console", lambda said: self.complaints.append(said.text) if said.type == "error" else None)
+        self.page.on("console", self.note_error)
         self.page.on("pageerror", lambda error: self.complaints.append(str(error)))
         self.page.on("dialog", lambda dialog: self.complaints.append(f"dialog: {dialog.message}") or dialog.dismiss())
         self.page.on("request", lambda request: self.assertTrue(request.url.startswith(self.url), request.url))
+
+    def note_error(self, said):
+        # A refresh can overlap with a search, a deletion or signing out, and is then aborted or rejected.
+        expected = r"(status of|Error Code) 40[014]|^htmx:(sendAbort|afterRequest)"
+        if said.type == "error" and not re.search(expected, said.text):
+            self.complaints.append(said.text)
 
     def tearDown(self):
         self.context.close()
@@ -150,7 +157,6 @@ class Console(unittest.TestCase):
         self.page.get_by_label("Exactly-once").check()
         self.click("button", "Create")
         expect(self.page.get_by_role("alert")).to_contain_text("Minimum backoff: must be a duration")
-        self.assertIn("400", self.complaints.pop())
         self.picture("editor")
         self.fill({"Minimum backoff": "5s"})
         self.click("button", "Create")
@@ -175,6 +181,7 @@ class Console(unittest.TestCase):
         self.publish("dead", *(message(f"payment {number:02}", **source) for number in range(30)))
         self.sign_in("/subscriptions/demo/morgue/messages")
         expect(self.page.get_by_label("Source subscription only")).to_be_checked()
+        self.page.get_by_label("Select message").nth(1).press("Enter")
         self.page.get_by_label("Select message").nth(1).check()
         self.picture("redrive")
         self.click("button", "Redrive messages")
@@ -234,6 +241,12 @@ class Console(unittest.TestCase):
         expect(self.page.locator("#tail-state")).to_have_text("live")
         self.publish("feed", message("resumed"))
         expect(self.page.locator("article pre")).to_have_text(["resumed"])
+        self.page.get_by_label("Contains").fill("a&b")
+        self.click("button", "Apply")
+        self.page.wait_for_url(re.compile("q=a"))
+        expect(self.page.locator("#tail-state")).to_have_text("live")
+        self.publish("feed", message("a"), message("a&b"))
+        expect(self.page.locator("article pre")).to_have_text(["a&b"])
 
     def test_pages_fit_a_phone_and_remember_the_theme(self):
         self.page.set_viewport_size({"width": 360, "height": 740})
@@ -249,8 +262,6 @@ class Console(unittest.TestCase):
         self.sign_in("/topics")
         self.context.clear_cookies()
         expect(self.page.get_by_role("alert")).to_contain_text("your session has ended")
-        self.page.close()
-        self.complaints = [text for text in self.complaints if "401" not in text]
 
     def test_nothing_in_a_message_runs(self):
         evil = "<script>alert(1)</script><img src=x onerror=alert(2)><div hx-get=/topics hx-trigger=load>"
