@@ -1,6 +1,6 @@
 //! Names in paths of the console, and lists of resources in pages.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
@@ -67,7 +67,7 @@ pub struct Search {
     pub after: String,
     /// Words that must all occur, in any case.
     pub text: String,
-    words: Vec<String>,
+    words: BTreeSet<String>,
 }
 
 impl Search {
