@@ -97,7 +97,7 @@ function createChart(figure) {
   const options = {
     width: caption.clientWidth,
     height: HEIGHT,
-    padding: [10, 14, 0, 0],
+    padding: [10, 18, 0, 0],
     cursor: { y: false, drag: { x: false }, sync: { key: "history" } },
     legend: { markers: { width: 1, stroke: (_, column) => `var(--${chart.series[column - 1][2]})` } },
     scales: { x: { range: timeRange }, y: { range: (_, __, max) => [0, Math.max(chart.minimum, (max ?? 0) * 1.1)] } },
