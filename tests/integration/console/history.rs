@@ -86,9 +86,8 @@ async fn idle_backlogs_are_not_read_for_each_sample(backend: Backend) {
     let console = Console::start(backend).await;
     let api = console.fixture.api().await;
     let topic = api.create_topic("orders").await;
-    for number in 0..100 {
-        api.create_subscription(&format!("idle-{number}"), &topic).await;
-    }
+    let ids: Vec<_> = (0..100).map(|number| format!("idle-{number}")).collect();
+    futures::future::join_all(ids.iter().map(|id| api.create_subscription(id, &topic))).await;
     api.publish(&topic, texts("m", 1)).await;
     expect(&console, "", [1, 0, 0, 100, 0]).await;
     let function_calls = || -> u64 {
