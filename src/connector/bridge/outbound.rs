@@ -21,7 +21,9 @@ use crate::{
         Backoff, BrokerError, DeadlineChange, LeaseRequest, LeaseToken, Leased, PeekRequest, Peeked, Standing,
         streams::NativeStream,
     },
-    connector::{Connector, Error, SubscriptionEntry, channel::Attached, meters::RedisStreamMeter, transforms::MAX_LEASED},
+    connector::{
+        Connector, Error, SubscriptionEntry, channel::Attached, meters::RedisStreamMeter, traffic::Flow, transforms::MAX_LEASED,
+    },
     model::{SubscriptionName, meter::add},
 };
 
@@ -174,6 +176,7 @@ impl Consumer {
             return Ok(Step::Standby);
         }
         add(&self.connector.meters.subscriptions.get(&self.entry.queue.channel).redis_stream.transferred, entries.len() as u64);
+        self.connector.traffic.add(self.entry.queue.incarnation, Flow::Delivered, entries.len());
         self.appended = sequences.iter().filter_map(|sequence| self.buffer.remove(sequence)).map(|leased| leased.token).collect();
         self.acknowledge().await?;
         Ok(Step::Progressed)
@@ -184,6 +187,7 @@ impl Consumer {
             let outcomes = self.connector.broker.acknowledge(&self.entry.queue, &self.appended).await?;
             let meter = self.connector.meters.subscriptions.get(&self.entry.queue.channel);
             meter.settled(&meter.acknowledged, &outcomes);
+            self.connector.traffic.add(self.entry.queue.incarnation, Flow::Acknowledged, self.appended.len());
             self.appended.clear();
         }
         Ok(())
