@@ -111,7 +111,15 @@ impl Pusher {
                 event = tokio::time::timeout_at(review_at, events.recv()) => event,
             };
             match event {
-                Ok(Ok(Event::RecordChanged { kind: Kind::Subscription, name })) => self.look_at(&name).await,
+                Ok(Ok(Event::RecordChanged { kind: Kind::Subscription, name })) => {
+                    // The cache follows the same events, and may not have seen this one yet.
+                    if !self.workers.contains_key(&name)
+                        && let Ok(parsed) = SubscriptionName::parse(&name)
+                    {
+                        self.connector.forget_subscription(&parsed);
+                    }
+                    self.look_at(&name).await;
+                }
                 Ok(Ok(Event::RecordChanged { .. } | Event::DeadLetters(_))) => {}
                 Ok(Ok(Event::Reset) | Err(RecvError::Lagged(_))) | Err(_) => {
                     self.review().await;
