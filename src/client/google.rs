@@ -6,9 +6,14 @@ use std::{
     time::Duration,
 };
 
-use google_cloud_auth::credentials::{Builder, CacheableResource, Credentials};
+use google_cloud_auth::credentials::{
+    Builder, CacheableResource, Credentials, external_account, impersonated, service_account, user_account,
+};
 use http::{Extensions, HeaderMap};
 use parking_lot::Mutex;
+use serde_json::Value;
+
+use crate::text_file;
 
 /// The library caches a token and renews it minutes before it expires, so most polls make no request.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -38,12 +43,28 @@ async fn refresh(mut credentials: Option<Credentials>, headers: Weak<Mutex<Heade
 }
 
 async fn fetch(loaded: Option<Credentials>) -> Result<(Credentials, HeaderMap), String> {
-    let credentials = loaded.map_or_else(|| Builder::default().build(), Ok).map_err(|e| describe(&e))?;
+    let credentials = loaded
+        .map_or_else(|| Builder::default().build().or_else(|error| from_other_encoding().ok_or(error)), Ok)
+        .map_err(|e| describe(&e))?;
     let response = tokio::time::timeout(TIMEOUT, credentials.headers(Extensions::new())).await.map_err(|e| describe(&e))?;
     match response.map_err(|e| describe(&e))? {
         CacheableResource::New { data, .. } => Ok((credentials, data)),
         CacheableResource::NotModified => Err("Application Default Credentials returned no token".into()),
     }
+}
+
+/// The library reads only plain UTF-8, while Windows tools add a byte order mark or write UTF-16.
+fn from_other_encoding() -> Option<Credentials> {
+    let text = text_file::read(std::env::var_os("GOOGLE_APPLICATION_CREDENTIALS")?).ok()?;
+    let file: Value = serde_json::from_str(&text).ok()?;
+    let built = match file["type"].as_str()? {
+        "authorized_user" => user_account::Builder::new(file).build(),
+        "external_account" => external_account::Builder::new(file).build(),
+        "impersonated_service_account" => impersonated::Builder::new(file).build(),
+        "service_account" => service_account::Builder::new(file).build(),
+        _ => return None,
+    };
+    built.ok()
 }
 
 fn describe(error: &(dyn Error + 'static)) -> String {

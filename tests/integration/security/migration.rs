@@ -90,10 +90,12 @@ async fn default_credentials_are_used_only_on_request(backend: Backend) {
         "type": "authorized_user", "client_id": "id", "client_secret": "secret", "refresh_token": "refresh",
         "token_uri": format!("http://{mock}/login"),
     });
-    fs::write(security.path("login.json"), login.to_string()).unwrap();
     let import = format!("import --from {node} --project p1 --from-google-auth");
-    run(import.clone(), Some("login.json")).exits(0, "topics/orders").await;
-    assert_eq!(paths.lock().last().unwrap(), "/login");
+    for byte_order_mark in ["", "\u{feff}"] {
+        fs::write(security.path("login.json"), format!("{byte_order_mark}{login}")).unwrap();
+        run(import.clone(), Some("login.json")).exits(0, "topics/orders").await;
+        assert_eq!(paths.lock().pop().unwrap(), "/login");
+    }
     run(import, Some("missing.json")).exits(1, "missing.json").await;
 }
 
