@@ -35,6 +35,10 @@ async fn a_live_import_copies_policies_and_reports_differences(backend: Backend)
     assert_eq!(rest::get(migration.new.address(), &format!("/v1/{ORDERS}:getIamPolicy")).await.success()["bindings"], bindings);
     let import = |project: &str| migration.run(&format!("import --from {} --project {project}", migration.old.address()));
     import("shop").exits(0, "use --standby").await;
+    let dead = "projects/other/topics/dead";
+    let billing = subscription("billing", json!({"deadLetterPolicy": {"deadLetterTopic": dead}}));
+    migration.apply(&migration.old, &json!({"topics": [{"name": dead}], "subscriptions": [billing]})).await;
+    import("shop").exits(0, "rejected: subscription projects/shop/subscriptions/billing").await;
     import("shpo").exits(1, "has no topics").await;
 
     let topics = json!([{"name": ORDERS, "messageTransforms": [{"aiInference": {"endpoint": "model"}}, transform("")[0]]}]);

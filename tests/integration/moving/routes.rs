@@ -30,7 +30,9 @@ async fn with_topics(backend: Backend, count: usize, streams: &str) -> (Migratio
     let servers = [Fixture::start_with(backend, &settings).await, Fixture::start_with(backend, &settings).await];
     let migration = Migration::between(servers[0].nodes[0].address, servers[1].nodes[0].address).await;
     for side in [&migration.old, &migration.new] {
-        futures::future::join_all((0..count).map(async |n| side.create_topic(&format!("topic-{n}")).await)).await;
+        for n in 0..count {
+            side.create_topic(&format!("topic-{n}")).await;
+        }
     }
     (migration, servers)
 }
@@ -47,7 +49,16 @@ async fn a_thousand_routes_copy_at_100_streams_per_connection(backend: Backend) 
 async fn a_route_without_a_stream_is_an_error(backend: Backend) {
     let (migration, _servers) = with_topics(backend, 12, "4").await;
     let mirror = migration.mirror("--stall-seconds 2").await;
-    mirror.prints("no StreamingPull stream is open").await;
+    // Each of the two connections has room for four of its six streams.
+    for n in 0..12 {
+        migration.old.publish_texts(&migration.old.topic(&format!("topic-{n}")), &["x"]).await;
+    }
+    mirror.prints("copied=8 ").await;
+    eventually("the other four routes are reported", LONG, async || {
+        let output = mirror.output();
+        output.rsplit("12 routes: ").next().unwrap().matches("no StreamingPull stream is open").count() == 4
+    })
+    .await;
     mirror.terminate();
     mirror.exits(1, "is stalled").await;
 }
