@@ -6,8 +6,7 @@
 //! the log repeats what comes after it at the next start, and [`trim`](Log::trim) lets go of what came before.
 //!
 //! - `head` places records in batches in memory, `writer` writes and syncs them, `wait` wakes those who wait for that.
-//! - `stock` prepares, recycles and removes segment files. Where records are synced, new ones are filled with zeros
-//!   beforehand: overwriting costs a sync a fraction of what growing a file does.
+//! - `stock` prepares, recycles and removes segment files.
 //! - `frame` is the format, `recovery` the start.
 
 mod correction;

@@ -72,9 +72,7 @@ impl Disk {
         let Recovered { segments, current, end, spare, position, watermark } =
             recovery::recover(&directory, options.segment_bytes, after, visit)?;
         let spare = spare.map_or(Spare::Wanted { asked: false }, Spare::Ready);
-        let unfilled = (position == 0).then(|| current.clone());
         let mut head = Head::new(current, end, position, spare, options.max_pending_bytes);
-        head.unfilled = unfilled;
         // A process may have ended before the segment that it needed was there, and appends that are refused without one
         // would never ask for it.
         head.has_errand(false);

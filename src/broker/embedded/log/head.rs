@@ -18,8 +18,6 @@ const WAITING_SHARE: u32 = 4;
 const ADMIT_SHARE: u32 = 64;
 /// Share of a segment that is used before the next one is made: small logs stay at one file.
 const SPARE_SHARE: u32 = 16;
-/// Bytes used of the first segment before the rest of it is filled.
-const UNFILLED_BYTES: u32 = 256 << 10;
 /// A sync that takes less is over before waiting for company pays; a thread's sleep alone is late by some 50 microseconds.
 const SLOW_SYNC: Duration = Duration::from_micros(400);
 /// A sync of more takes its time for the bytes rather than for itself: a second one costs little, and while it is under way
@@ -107,10 +105,6 @@ pub(super) struct Head {
     pub last_sync_bytes: u64,
     pub position: u64,
     pub spare: Spare,
-    /// The first segment of all: it is filled with zeros once it is clear that more than a little will be written.
-    pub unfilled: Option<Arc<Segment>>,
-    /// It is time to fill these segments.
-    pub to_fill: VecDeque<Arc<Segment>>,
     /// Segments whose records are no longer needed.
     pub freed: Vec<Arc<Segment>>,
     /// One of them is being turned into the spare.
@@ -145,8 +139,6 @@ impl Head {
             last_sync_bytes: 0,
             position,
             spare,
-            unfilled: None,
-            to_fill: VecDeque::new(),
             freed: Vec::new(),
             recycling: false,
             reserve: None,
@@ -282,7 +274,7 @@ impl Head {
     }
 
     /// Whether the stock thread is to be told that there is something for it: soon another segment is needed, or something
-    /// was `refused` without it, or it is time to fill the first.
+    /// was `refused` without it.
     pub fn has_errand(&mut self, refused: bool) -> bool {
         let used = self.used();
         let reserving = self.reserve.is_some() && self.segment.number > 1;
@@ -291,11 +283,7 @@ impl Head {
         if spare_due {
             self.spare = Spare::Wanted { asked: true };
         }
-        let fill_due = self.unfilled.is_some() && used > UNFILLED_BYTES;
-        if fill_due {
-            self.to_fill.extend(self.unfilled.take());
-        }
-        spare_due || fill_due
+        spare_due
     }
 
     /// Adds a batch without records, which tells a later start how far the log was durable. Answers whether there was room.

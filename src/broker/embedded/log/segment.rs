@@ -18,8 +18,10 @@ use super::{
     types::{LogError, MAX_SEGMENT_BYTES},
 };
 
-/// Zeros written at once when a segment is filled: about a millisecond of the disk, so that commits come in between.
-const FILL_BYTES: usize = 1 << 20;
+/// Zeros written at once.
+const FILL_BYTES: usize = 256 << 10;
+/// For a larger frame, writing its blocks twice costs more than the metadata update that this saves.
+const MAX_PREFILLED_FRAME: usize = 16 << 10;
 const PAGE_BYTES: usize = 4096;
 static ZEROS: [u8; FILL_BYTES] = [0; FILL_BYTES];
 
@@ -36,24 +38,20 @@ pub(super) struct Segment {
     start: AtomicU64,
     /// Position after the last frame; [`u64::MAX`] while there may be more.
     end: AtomicU64,
-    /// Where zeros are written next; `None` once that is over. Held while they are, because they must not hit records.
-    filling: Mutex<Option<u64>>,
-    /// The same for writers, who don't wait behind it: before this place no zeros will be written.
+    /// The file's blocks are known to have been written up to this offset, possibly before it was recycled.
     filled: AtomicU64,
     /// Linux reports a failed write-back to one sync only, which may be another thread's. Held during a sync.
     sync_failed: Mutex<bool>,
 }
 
 impl Segment {
-    /// Creates a segment. Its space is reserved when this returns, but only its beginning is zeros on the disk, the rest by
-    /// the file system's notes; [`fill`](Self::fill) makes writing there cheaper.
+    /// Creates a segment and reserves its space.
     pub fn create(directory: &Arc<Directory>, number: u32, capacity: u32) -> io::Result<Self> {
         let path = directory.temporary_path(number);
         let made = (|| {
             let file = directory.volume.fs.create(&path)?;
             let filled = allocate(&*file, 0, capacity.into())?;
             let mut segment = Self::assemble(directory, file, path.clone(), number, capacity, filled);
-            segment.fill_step()?;
             segment.publish()?;
             Ok(segment)
         })();
@@ -85,19 +83,12 @@ impl Segment {
         self.directory.volume.fs.rename(&self.path, &path)?;
         // Before the header changes: the old name must never lead to the new header.
         self.directory.sync()?;
-        let mut segment = Self::assemble(&self.directory, self.file, path, number, self.capacity, self.filling.into_inner());
+        let mut segment = Self::assemble(&self.directory, self.file, path, number, self.capacity, self.filled.into_inner());
         segment.publish()?;
         Ok(segment)
     }
 
-    fn assemble(
-        directory: &Arc<Directory>,
-        file: Box<dyn File>,
-        path: PathBuf,
-        number: u32,
-        capacity: u32,
-        filled: Option<u64>,
-    ) -> Self {
+    fn assemble(directory: &Arc<Directory>, file: Box<dyn File>, path: PathBuf, number: u32, capacity: u32, filled: u64) -> Self {
         Self {
             number,
             stamp: directory.volume.fs.new_stamp(),
@@ -107,9 +98,8 @@ impl Segment {
             path,
             start: AtomicU64::new(0),
             end: AtomicU64::new(u64::MAX),
-            filling: Mutex::new(filled),
             sync_failed: Mutex::new(false),
-            filled: AtomicU64::new(filled.unwrap_or(u64::MAX)),
+            filled: AtomicU64::new(filled),
         }
     }
 
@@ -130,7 +120,7 @@ impl Segment {
         let failed = |error: io::Error| LogError::Unavailable(format!("{}: {error}", path.display()));
         let file = directory.volume.fs.open(&path).map_err(failed)?;
         let size = file.size().map_err(failed)?.min(MAX_SEGMENT_BYTES.into());
-        Ok(Self::assemble(directory, file, path, number, size as u32, None))
+        Ok(Self::assemble(directory, file, path, number, size as u32, 0))
     }
 
     pub fn path(&self) -> &Path {
@@ -186,12 +176,21 @@ impl Segment {
         self.start() + u64::from(offset - FIRST_FRAME)
     }
 
-    pub fn write_at(&self, bytes: &[u8], offset: u32) -> io::Result<()> {
-        if u64::from(offset) + bytes.len() as u64 > self.filled.load(Ordering::Acquire) {
-            // Faster than the filling: it ends here.
-            *self.filling.lock() = None;
-            self.filled.store(u64::MAX, Ordering::Release);
+    /// Prepares for a frame at the end of the log by writing zeros after it, which destroys whatever is there.
+    ///
+    /// The first sync of a reserved block also has to update the file system's metadata. This way one commit pays that for many
+    /// small ones. A background thread that fills whole segments would make every commit wait behind its writes.
+    pub fn prefill_after(&self, offset: u32, length: usize) {
+        let end = u64::from(offset) + length as u64;
+        if self.filled.fetch_max(end, Ordering::Relaxed) < end && length <= MAX_PREFILLED_FRAME {
+            let to = end.next_multiple_of(FILL_BYTES as u64).min(self.capacity.into());
+            self.filled.store(to, Ordering::Relaxed);
+            // The space is reserved either way, and the frame's own write or sync reports a failing disk.
+            let _ = self.file.write_all_at(&ZEROS[..to.saturating_sub(end) as usize], end);
         }
+    }
+
+    pub fn write_at(&self, bytes: &[u8], offset: u32) -> io::Result<()> {
         #[cfg(test)]
         self.directory.faults.write()?;
         self.file.write_all_at(bytes, u64::from(offset))
@@ -206,10 +205,6 @@ impl Segment {
     pub fn sync(&self) -> io::Result<()> {
         #[cfg(test)]
         self.directory.faults.sync()?;
-        self.sync_data()
-    }
-
-    fn sync_data(&self) -> io::Result<()> {
         let mut failed = self.sync_failed.lock();
         if *failed {
             return Err(io::Error::other("an earlier sync failed"));
@@ -238,37 +233,15 @@ impl Segment {
         self.sync()
     }
 
-    /// Writes zeros to the end, which makes later writes plain overwrites without changes to the file system's own records.
-    /// Records may be written meanwhile; should they catch up, this ends, and when `go_on` says no.
-    pub fn fill(&self, go_on: &dyn Fn() -> bool) -> io::Result<()> {
-        while go_on() && self.fill_step()? {
-            self.sync_data()?;
-        }
-        Ok(())
-    }
-
-    /// Writes the next zeros. Answers whether there were any to write.
-    fn fill_step(&self) -> io::Result<bool> {
-        let mut filling = self.filling.lock();
-        let Some(at) = *filling else { return Ok(false) };
-        let step = FILL_BYTES.min((u64::from(self.capacity) - at) as usize);
-        self.file.write_all_at(&ZEROS[..step], at)?;
-        let next = at + step as u64;
-        let over = next >= u64::from(self.capacity);
-        *filling = (!over).then_some(next);
-        self.filled.store(if over { u64::MAX } else { next }, Ordering::Release);
-        Ok(true)
-    }
-
     pub fn remove(&self) -> io::Result<()> {
         self.directory.volume.fs.remove(&self.path)
     }
 }
 
-/// Reserves the file's space, of which the first `length` bytes are there. Answers from where on to fill it with zeros.
-pub(crate) fn allocate(file: &dyn File, length: u64, capacity: u64) -> io::Result<Option<u64>> {
+/// Reserves the file's space, of which the first `length` bytes are there. Returns how far it is known to be written.
+pub(crate) fn allocate(file: &dyn File, length: u64, capacity: u64) -> io::Result<u64> {
     match file.allocate(capacity) {
-        Ok(()) => Ok(Some(u64::from(FIRST_FRAME))),
+        Ok(()) => Ok(0),
         // The file system can reserve space only by having it written.
         Err(error) if error.kind() == io::ErrorKind::Unsupported => {
             let mut at = length;
@@ -277,7 +250,7 @@ pub(crate) fn allocate(file: &dyn File, length: u64, capacity: u64) -> io::Resul
                 file.write_all_at(&ZEROS[..step], at)?;
                 at += step as u64;
             }
-            Ok(None)
+            Ok(capacity)
         }
         Err(error) => Err(error),
     }

@@ -7,7 +7,7 @@ use super::{
     head::{Head, Spare},
     reserve::Reserve,
     segment::Segment,
-    types::{Durability, MIN_SEGMENT_BYTES},
+    types::MIN_SEGMENT_BYTES,
 };
 
 /// Freed segments that are kept for recycling; more come only after a burst.
@@ -19,7 +19,6 @@ enum Errand {
     Sync(Arc<Segment>),
     Prepare { number: u32, old: Option<Arc<Segment>> },
     Grow,
-    Fill(Arc<Segment>),
     Remove(Arc<Segment>),
     Done,
 }
@@ -44,7 +43,6 @@ impl Shared {
             Errand::Sync(segment) => self.sync_full(&segment),
             Errand::Prepare { number, old } => self.prepare(number, old),
             Errand::Grow => self.grow_pool(),
-            Errand::Fill(segment) => self.fill(&segment),
             Errand::Remove(segment) => remove(&segment),
             Errand::Done => return false,
         }
@@ -95,8 +93,7 @@ impl Shared {
         match made.map(Arc::new) {
             Ok(segment) => {
                 let mut head = self.head.lock();
-                (head.spare, head.recycling) = (Spare::Ready(segment.clone()), false);
-                head.to_fill.push_back(segment);
+                (head.spare, head.recycling) = (Spare::Ready(segment), false);
             }
             Err(error) => {
                 let mut head = self.head.lock();
@@ -105,17 +102,6 @@ impl Shared {
                 }
                 (head.spare, head.recycling) = (Spare::Failed(error.to_string()), false);
             }
-        }
-    }
-
-    /// Makes syncs cheaper. Without them it would only have the disk write everything twice.
-    fn fill(&self, segment: &Segment) {
-        if self.durability == Durability::None {
-            return;
-        }
-        if let Err(error) = segment.fill(&|| !self.head.lock().stock_done) {
-            // Its space is reserved all the same.
-            tracing::warn!("{} could not be filled with zeros: {error}", segment.display());
         }
     }
 
@@ -173,11 +159,11 @@ fn choose(head: &mut Head, due: bool) -> Option<Errand> {
     if let (Spare::Ready(_), Some(reserve @ Reserve { yielding: false, .. })) = (&head.spare, &mut head.reserve) {
         if head.freed.len() == target {
             reserve.failure = None;
-        } else if reserve.failure.is_none() || (due && head.to_fill.is_empty()) {
+        } else if reserve.failure.is_none() || due {
             return Some(Errand::Grow);
         }
     }
-    head.to_fill.pop_front().map(Errand::Fill)
+    None
 }
 
 fn remove(segment: &Segment) {

@@ -219,6 +219,9 @@ impl Shared {
             format: VERSION,
         };
         finish(&mut batch.bytes, header);
+        if self.durability == Durability::Fsync {
+            segment.prefill_after(batch.offset, batch.bytes.len());
+        }
         segment.write_at(&batch.bytes, batch.offset)?;
         self.marked.store(durable, Ordering::Release);
         Ok(())

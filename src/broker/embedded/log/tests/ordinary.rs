@@ -327,3 +327,20 @@ fn other_files_of_the_directory_are_left_alone() {
     assert_eq!(fs::read(directory.path().join("checkpoint")).unwrap(), b"mine");
     assert!(!directory.path().join("0000000001.log.new").exists());
 }
+
+#[test]
+fn zeros_written_ahead_never_overwrite_records() {
+    let directory = tempfile::tempdir().unwrap();
+    let options = LogOptions { segment_bytes: 4 << 20, ..options(directory.path()) };
+    let mut expected = Vec::new();
+    for _ in 0..4 {
+        let (log, found) = open_after(options.clone(), 0).unwrap();
+        assert!(found == expected);
+        // Small and large frames that end inside and beyond the prefilled range.
+        for size in [1, 250_000, 15_000, 15_000, 300_000, 1] {
+            let body = vec![expected.len() as u8 + 1; size];
+            put(&log, &body);
+            expected.push(record(&body));
+        }
+    }
+}
