@@ -117,8 +117,11 @@ impl Embedded {
             move |position| {
                 if let Some(shared) = shared.upgrade() {
                     let mut state = shared.state.lock();
-                    state.durable(position);
+                    let sessions = state.durable(position);
                     shared.timer.arm(state.next_due_ms());
+                    // A woken thread needs this lock first, and may preempt the thread that woke it.
+                    drop(state);
+                    sessions.iter().for_each(|session| session.wake());
                 }
             }
         }));

@@ -290,17 +290,19 @@ impl State {
         self.pending.push_back((position, topic, end));
     }
 
-    /// Everything up to `position` is durable: lets it be delivered.
-    pub fn durable(&mut self, position: u64) {
+    /// Everything up to `position` is durable: lets it be delivered. Returns the sessions to wake.
+    pub fn durable(&mut self, position: u64) -> Vec<Arc<Session>> {
+        let mut sessions = Vec::new();
         while let Some((_, topic, end)) = self.pending.front().copied().filter(|(at, _, _)| *at <= position) {
             self.pending.pop_front();
             let Some(log) = self.topics.get_mut(&topic) else { continue };
             log.visible_end = log.visible_end.max(end);
             for queue in self.queues_of(topic) {
-                self.offer(queue);
+                self.choose_sessions(queue, |session| sessions.push(session));
                 self.reschedule(queue);
             }
         }
+        sessions
     }
 
     /// As [`at`](Self::at), and counts as use of the queue.
@@ -421,12 +423,16 @@ impl State {
 
     /// Wakes as many waiting sessions as there is work for.
     pub fn offer(&mut self, queue: u64) {
+        self.choose_sessions(queue, |session| session.wake());
+    }
+
+    fn choose_sessions(&mut self, queue: u64, mut chosen: impl FnMut(Arc<Session>)) {
         let Some(slot) = self.queues.get_mut(&queue).filter(|s| !s.hungry.is_empty()) else { return };
         let Some(log) = self.topics.get(&slot.queue.config.topic.incarnation) else { return };
         let wakes = slot.queue.available(log).div_ceil(MESSAGES_PER_WAKE);
         for _ in 0..wakes {
             let Some(session) = slot.hungry.pop_front() else { return };
-            session.wake();
+            chosen(session);
         }
     }
 
