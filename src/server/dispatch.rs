@@ -206,7 +206,7 @@ impl Dispatch {
         Self { peer: Arc::new(peer), ..self.clone() }
     }
 
-    /// Sets the client's address, which StreamingPull requests carry as an extension.
+    /// Sets the client's address, which gRPC requests carry as an extension.
     pub(super) fn with_address(self, address: Option<SocketAddr>) -> Self {
         Self { address, ..self }
     }
@@ -271,7 +271,7 @@ impl Dispatch {
         }
         // What a stream sends is taken as it comes, for as long as the stream lives; all other requests are collected.
         let streams = grpc && request.uri().path() == STREAMING_PULL;
-        if streams && let Some(address) = self.address {
+        if grpc && let Some(address) = self.address {
             request.extensions_mut().insert(address);
         }
         let reservation = self.budget.reservation();

@@ -67,7 +67,7 @@ impl Publisher for PublisherService {
         let (metadata, extensions, request) = request.into_parts();
         let topic = convert::name(&request.topic)?;
         check_request_size(request.encoded_len()).map_err(to_status)?;
-        let in_flight = PUBLISHES.begin(&request.messages);
+        let in_flight = PUBLISHES.begin(&request.messages, extensions.get().copied());
         let ids = match self.connector.publish(&topic, request.messages).await {
             Ok(ids) => ids,
             Err(error) => {

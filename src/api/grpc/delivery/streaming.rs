@@ -10,7 +10,7 @@ use tracing::Instrument;
 use super::{
     super::{
         gate::{self, Gate},
-        publish_order::PUBLISHES,
+        publish_order::{PUBLISHES, Pace},
     },
     received,
     tracked::Tracking,
@@ -47,6 +47,7 @@ pub async fn streaming_pull(
     let address = request.extensions().get::<SocketAddr>().map(SocketAddr::to_string).unwrap_or_default();
     let user_agent = request.metadata().get("user-agent").and_then(|value| value.to_str().ok());
     let user_agent = clipped(user_agent.unwrap_or_default()).into_owned();
+    let (connection, mut pace) = (request.extensions().get::<SocketAddr>().copied(), Pace::new());
     let mut requests = request.into_inner();
     let first = tokio::select! {
         first = tokio::time::timeout(FIRST_REQUEST_WAIT, requests.message()) => match first {
@@ -63,12 +64,15 @@ pub async fn streaming_pull(
     let requests = requests.map(|request| request.map_err(broken).and_then(later));
     let span = tracing::info_span!("stream", subscription = %opening.subscription);
     let responses = connector.stream_for(client, opening, requests).instrument(span.clone()).await.map_err(ended)?;
-    let responses = responses.then(|response| async {
-        let response = response.map_err(ended)?;
-        if let Some(first) = response.messages.first() {
-            PUBLISHES.before_delivery(&first.message).await;
+    let responses = responses.then(move |response| {
+        let quiet = pace.count();
+        async move {
+            let response = response.map_err(ended)?;
+            if quiet && let Some(first) = response.messages.first() {
+                PUBLISHES.before_delivery(&first.message, connection).await;
+            }
+            Ok::<_, Status>(encode(response))
         }
-        Ok::<_, Status>(encode(response))
     });
     let mut responses: StreamingPullStream = match refused {
         None => Box::pin(responses),
