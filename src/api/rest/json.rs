@@ -335,10 +335,7 @@ const fn lenient(alphabet: &Alphabet) -> GeneralPurpose {
 fn decode_base64(text: &str) -> Option<Bytes> {
     const STANDARD: GeneralPurpose = lenient(&alphabet::STANDARD);
     const URL_SAFE: GeneralPurpose = lenient(&alphabet::URL_SAFE);
-    let decode = |text: &[u8]| match URL_SAFE.decode(text) {
-        Ok(bytes) if text.contains(&b'-') || text.contains(&b'_') => Some(bytes),
-        _ => STANDARD.decode(text).ok(),
-    };
+    let decode = |text: &[u8]| STANDARD.decode(text).or_else(|_| URL_SAFE.decode(text)).ok();
     let bytes = decode(text.as_bytes()).or_else(|| {
         let packed: Vec<u8> = text.bytes().filter(|byte| !byte.is_ascii_whitespace()).collect();
         (packed.len() != text.len()).then(|| decode(&packed)).flatten()
