@@ -5,17 +5,20 @@
 
 pub(crate) mod baseline;
 mod client;
+mod consumers;
 mod idle;
 mod latency;
 mod load;
 mod report;
 mod seek;
+mod transport;
 
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 
 use client::Client;
+pub(crate) use consumers::Consumers;
 pub use report::Report;
 
 /// What to measure.
@@ -126,13 +129,20 @@ impl Options {
 /// # Errors
 /// A text that says which call failed and why.
 pub async fn run(options: &Options) -> Result<Report, String> {
+    run_with(options, Consumers::default()).await
+}
+
+pub(crate) async fn run_with(options: &Options, consumers: Consumers) -> Result<Report, String> {
+    if consumers.interleave_keys && !matches!(options.scenario, Scenario::Drain | Scenario::Ordered) {
+        return Err("--interleave-keys applies only to the drain and ordered scenarios".into());
+    }
     if options.shaping != Shaping::None && options.scenario != Scenario::Publish {
         return Err("--shaping applies only to the publish scenario".into());
     }
     if options.topic.is_some() && options.scenario != Scenario::Publish {
         return Err("--topic applies only to the publish scenario".into());
     }
-    let client = Client::open(options).await?;
+    let client = Client::open(options, consumers).await?;
     let report = match options.scenario {
         Scenario::Publish => load::publish(options, &client).await,
         Scenario::Drain => load::drain(options, &client).await,

@@ -80,7 +80,7 @@ pub fn run() -> ExitCode {
         Command::Wait(wait) => with_settings(&arguments, |loaded| wait::run(&wait, &loaded.settings)),
         Command::Import(import) => Ok(import::run(&import)),
         Command::Mirror(options) => Ok(mirror::run(&options)),
-        Command::Bench(options) => Ok(bench::run_bench(&options)),
+        Command::Bench(options) => Ok(bench::run(&options, arguments.bench.0)),
         Command::Floor => with_settings(&arguments, |loaded| app::floor::serve(&loaded.settings)),
     };
     exit_code(done.map(|done| done.map(|()| 0)))

@@ -5,6 +5,7 @@
 
 #[cfg(feature = "google-auth")]
 mod google;
+mod layered;
 mod proxy;
 
 use std::{
@@ -16,7 +17,7 @@ use std::{
 
 use clap::Args;
 use http::{HeaderMap, HeaderValue, Request, Response, Uri, header};
-use hyper_util::client::proxy::matcher::Intercept;
+use hyper_util::{client::proxy::matcher::Intercept, rt::TokioIo};
 use parking_lot::Mutex;
 use tonic::{
     body::Body,
@@ -24,6 +25,7 @@ use tonic::{
 };
 use tower::Service;
 
+pub(crate) use self::layered::Socket;
 use crate::{
     auth::KeyFile,
     tls::{self, Trust},
@@ -165,15 +167,19 @@ impl Dialer {
         let channel = match self.tls.clone() {
             None => self.endpoint.connect_lazy(),
             Some(client) => self.endpoint.connect_with_connector_lazy(tower::service_fn(move |address: Uri| {
-                let (client, proxy) = (client.clone(), proxy.clone());
-                async move {
-                    let Some(proxy) = proxy else { return client.connect(address).await };
-                    client.handshake(&address, proxy::tunnel(&proxy, address.clone()).await?).await
-                }
+                connect_tls(client.clone(), proxy.clone(), address)
             })),
         };
         Connection { channel, credentials: self.credentials.clone(), google: self.google.clone() }
     }
+}
+
+async fn connect_tls(client: tls::Client, proxy: Option<Intercept>, address: Uri) -> std::io::Result<TokioIo<Socket>> {
+    let stream = match proxy {
+        None => client.connect(address).await?,
+        Some(proxy) => client.handshake(&address, proxy::tunnel(&proxy, address.clone()).await?).await?,
+    };
+    Ok(TokioIo::new(Box::new(stream.into_inner())))
 }
 
 /// Tokens of one key, each for as long as it is good.

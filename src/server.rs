@@ -2,7 +2,7 @@
 
 mod authority;
 mod body;
-mod coalesce;
+pub(crate) mod coalesce;
 pub(crate) mod connection;
 pub(crate) mod dispatch;
 mod exchange;

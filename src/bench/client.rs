@@ -3,10 +3,11 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::{StreamExt, TryStreamExt, future::BoxFuture, stream};
+use prost::encoding;
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
-use super::{Options, Scenario, Shaping};
+use super::{Consumers, Options, Scenario, Shaping};
 use crate::{
     api::proto::pubsub::{
         CreateSchemaRequest, DeleteSchemaRequest, DeleteSubscriptionRequest, DeleteTopicRequest, Encoding, JavaScriptUdf,
@@ -32,6 +33,7 @@ const ATTRIBUTES: [(&str, &str); 2] = [("kind", "bench"), ("region", "eu-west-1"
 
 pub struct Client {
     scenario: Scenario,
+    pub consumers: Consumers,
     channels: Vec<Connection>,
     pub topic: String,
     pub subscriptions: Vec<String>,
@@ -40,10 +42,10 @@ pub struct Client {
 }
 
 impl Client {
-    pub async fn open(options: &Options) -> Result<Self, String> {
+    pub async fn open(options: &Options, consumers: Consumers) -> Result<Self, String> {
         let target =
             Target { ca_file: options.ca_file.clone(), key_file: options.key_file.clone(), ..Target::plain(&options.endpoint) };
-        let channels = target.connections(options.connections as usize)?;
+        let channels = target.connections_through(options.connections as usize, super::transport::buffered)?;
         let run = format!("{:x}", now_nanos());
         let count = match options.scenario {
             Scenario::FanOut | Scenario::Idle => options.subscriptions,
@@ -52,6 +54,7 @@ impl Client {
         };
         let client = Self {
             scenario: options.scenario,
+            consumers,
             channels,
             topic: options.topic.clone().unwrap_or_else(|| format!("projects/{}/topics/bench-{run}", options.project)),
             lasting: options.topic.is_some(),
@@ -67,6 +70,7 @@ impl Client {
     pub async fn beside(&self) -> Result<Self, String> {
         let beside = Self {
             scenario: Scenario::EndToEnd,
+            consumers: Consumers::default(),
             channels: self.channels.clone(),
             topic: format!("{}-beside", self.topic),
             lasting: false,
@@ -94,7 +98,9 @@ impl Client {
                 name: self.subscriptions[n].clone(),
                 topic: self.topic.clone(),
                 ack_deadline_seconds: 600,
-                enable_message_ordering: matches!(self.scenario, Scenario::Ordered | Scenario::Hold),
+                enable_message_ordering: matches!(self.scenario, Scenario::Ordered | Scenario::Hold)
+                    || self.consumers.interleave_keys,
+                enable_exactly_once_delivery: self.consumers.exactly_once,
                 retain_acked_messages: self.scenario == Scenario::Seek,
                 filter: if self.scenario == Scenario::Filtered { FILTER.into() } else { String::new() },
                 ..Default::default()
@@ -203,19 +209,28 @@ fn transform() -> MessageTransform {
 
 /// A message: its number and the time, then filling.
 pub fn message(number: u64, bytes: usize, key: &str) -> bytes::Bytes {
-    EncodedMessage::encode(&payload(number, bytes), [], key).wire().clone()
+    // Encoded in place: at millions of messages per second, another allocation and copy would limit the load.
+    let mut wire = Vec::with_capacity(bytes + key.len() + 16);
+    encoding::encode_key(1, encoding::WireType::LengthDelimited, &mut wire);
+    encoding::encode_varint(bytes as u64, &mut wire);
+    put_payload(number, bytes, &mut wire);
+    if !key.is_empty() {
+        encoding::string::encode(5, &key.to_owned(), &mut wire);
+    }
+    wire.into()
 }
 
-fn payload(number: u64, bytes: usize) -> Vec<u8> {
-    let mut data = vec![b'x'; bytes];
-    data[..8].copy_from_slice(&number.to_be_bytes());
-    data[8..16].copy_from_slice(&now_nanos().to_be_bytes());
-    data
+fn put_payload(number: u64, bytes: usize, out: &mut Vec<u8>) {
+    let end = out.len() + bytes;
+    out.extend_from_slice(&number.to_be_bytes());
+    out.extend_from_slice(&now_nanos().to_be_bytes());
+    out.resize(end, b'x');
 }
 
 /// As [`message`], with attributes that pass the filter.
 pub fn labelled_message(number: u64, bytes: usize, key: &str) -> bytes::Bytes {
-    let data = payload(number, bytes);
+    let mut data = Vec::with_capacity(bytes);
+    put_payload(number, bytes, &mut data);
     EncodedMessage::encode(&data, ATTRIBUTES, key).wire().clone()
 }
 

@@ -12,6 +12,7 @@ use std::{
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 
 use super::{
     Options, Scenario, Shaping,
@@ -20,14 +21,15 @@ use super::{
 };
 use crate::api::proto::pubsub::{PublishRequest, StreamingPullRequest};
 
-/// Messages a stream may have outstanding: enough to keep it busy, as the official clients' default.
-const OUTSTANDING: i64 = 1000;
-
 /// Publishes every message; answers how many the server confirmed.
 pub async fn publish_all(options: &Options, client: &Client, keys: u64) -> Result<u64, String> {
     let next = Arc::new(AtomicU64::new(0));
     let mut tasks = JoinSet::new();
-    for n in 0..options.publishers {
+    // One request carries one key, as with Google's clients, unless the keys are what is measured.
+    let share = if options.scenario == Scenario::Hold || client.consumers.interleave_keys { 1 } else { options.batch() };
+    // Only one request at a time keeps the order of every key. `hold` does not check it.
+    let publishers = if keys > 0 && options.scenario != Scenario::Hold { 1 } else { options.publishers };
+    for n in 0..publishers {
         let (mut publisher, topic, next, options) =
             (client.publisher(n as usize), client.topic.clone(), next.clone(), options.clone());
         tasks.spawn(async move {
@@ -38,8 +40,6 @@ pub async fn publish_all(options: &Options, client: &Client, keys: u64) -> Resul
                 if first >= end {
                     return Ok::<u64, String>(confirmed);
                 }
-                // One request carries one key, as the official clients do it; where keys are what is measured, one each.
-                let share = if options.scenario == Scenario::Hold { 1 } else { options.batch() };
                 let key = |number: u64| if keys == 0 { String::new() } else { format!("key-{}", number / share % keys) };
                 let make = match (options.shaping, options.scenario) {
                     (Shaping::None, Scenario::Filtered) => labelled_message,
@@ -71,7 +71,8 @@ struct Tally {
 /// The streams of each subscription.
 pub async fn open_streams(options: &Options, client: &Client) -> Result<Vec<Vec<Stream>>, String> {
     let wanted = client.subscriptions.iter().flat_map(|subscription| (0..options.streams).map(move |n| (n, subscription)));
-    let opening = stream::iter(wanted).map(|(n, subscription)| client.stream(n as usize, subscription, OUTSTANDING));
+    let opening =
+        stream::iter(wanted).map(|(n, subscription)| client.stream(n as usize, subscription, client.consumers.max_outstanding()));
     let mut opened = opening.buffered(AT_ONCE).try_collect::<Vec<_>>().await?.into_iter();
     Ok(client.subscriptions.iter().map(|_| opened.by_ref().take(options.streams as usize).collect()).collect())
 }
@@ -83,7 +84,7 @@ pub async fn receive_all(options: &Options, streams: Vec<Vec<Stream>>, ordered: 
     for streams in streams {
         let bits = vec![0; expected.div_ceil(64) as usize];
         let tally = Arc::new(Mutex::new(Tally { bits, distinct: 0, last_of_key: HashMap::new(), seen: Seen::default() }));
-        let done = Arc::new(tokio::sync::Notify::new());
+        let done = CancellationToken::new();
         for stream in streams {
             let (tally, done) = (tally.clone(), done.clone());
             let patience = Duration::from_secs(options.patience_seconds);
@@ -109,22 +110,29 @@ pub async fn receive_all(options: &Options, streams: Vec<Vec<Stream>>, ordered: 
 async fn receive(
     (requests, mut responses): Stream,
     tally: Arc<Mutex<Tally>>,
-    done: Arc<tokio::sync::Notify>,
+    done: CancellationToken,
     ordered: bool,
     expected: u64,
     patience: Duration,
 ) -> Result<(), String> {
+    // Exactly-once acks that the server has not confirmed yet.
+    let mut unconfirmed = 0usize;
     loop {
         if tally.lock().distinct >= expected {
-            done.notify_waiters();
-            return Ok(());
+            done.cancel();
         }
         let response = tokio::select! {
-            () = done.notified() => return Ok(()),
+            () = done.cancelled(), if unconfirmed == 0 => return Ok(()),
             response = tokio::time::timeout(patience, responses.message()) => response,
         };
-        let Ok(response) = response else { return Ok(()) };
+        let Ok(response) = response else {
+            return if unconfirmed == 0 { Ok(()) } else { Err(format!("{unconfirmed} acks were not confirmed")) };
+        };
         let Some(response) = response.map_err(|e| format!("StreamingPull: {e}"))? else { return Ok(()) };
+        if response.subscription_properties.is_some_and(|properties| properties.exactly_once_delivery_enabled) {
+            let confirmed = response.acknowledge_confirmation.map_or(0, |confirmation| confirmation.ack_ids.len());
+            unconfirmed = (unconfirmed + response.received_messages.len()).saturating_sub(confirmed);
+        }
         let ack_ids: Vec<String> = {
             let mut tally = tally.lock();
             response
@@ -171,9 +179,10 @@ pub async fn publish(options: &Options, client: &Client) -> Result<Report, Strin
 }
 
 pub async fn drain(options: &Options, client: &Client) -> Result<Report, String> {
-    let published = publish_all(options, client, 0).await?;
+    let ordered = client.consumers.interleave_keys;
+    let published = publish_all(options, client, if ordered { options.keys } else { 0 }).await?;
     let watch = Watch::start(options);
-    let seen = receive_all(options, open_streams(options, client).await?, false, published).await?;
+    let seen = receive_all(options, open_streams(options, client).await?, ordered, published).await?;
     Ok(watch.stop(options, published, without_latencies(seen)))
 }
 
@@ -204,8 +213,6 @@ pub async fn end_to_end(options: &Options, client: &Client, keys: u64) -> Result
     let streams = open_streams(options, client).await?;
     let watch = Watch::start(options);
     let receiving = receive_all(options, streams, keys > 0, options.messages);
-    // Ordered publishing waits for the answer before it sends the key's next batch: one publisher keeps every key's order.
-    let publishing = Options { publishers: if keys > 0 { 1 } else { options.publishers }, ..options.clone() };
-    let (published, seen) = tokio::join!(publish_all(&publishing, client, keys), receiving);
+    let (published, seen) = tokio::join!(publish_all(options, client, keys), receiving);
     Ok(watch.stop(options, published?, seen?))
 }

@@ -26,7 +26,7 @@ use crate::{
 ///
 /// --set overrides environment variables (CONNECTORS_GCP_...), which override the settings file.
 #[derive(Debug, Parser)]
-#[command(name = "landline", version)]
+#[command(name = "landline", version, mut_subcommand("bench", <bench::Consumers as clap::Args>::augment_args))]
 pub struct Arguments {
     /// Settings file, YAML or TOML
     #[arg(long, global = true, value_name = "FILE", env = "LANDLINE_CONFIG")]
@@ -35,6 +35,10 @@ pub struct Arguments {
     /// Override one setting; may be repeated
     #[arg(long, global = true, value_name = "KEY=VALUE")]
     set: Vec<String>,
+
+    // Must precede `command`, which consumes the matches of the subcommand.
+    #[command(flatten)]
+    pub(super) bench: super::bench::Flags,
 
     #[command(subcommand)]
     command: Option<AnyCommand>,

@@ -1,0 +1,26 @@
+//! Flags for the subscriptions and streams of a run.
+
+use clap::Args;
+
+/// The default flow control limit of Google's client libraries.
+const OUTSTANDING: i64 = 1000;
+
+// Separate from `Options`, which programs construct field by field.
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub(crate) struct Consumers {
+    /// Enable exactly-once delivery, and wait until every ack is confirmed.
+    #[arg(long)]
+    pub exactly_once: bool,
+    /// For `drain` and `ordered`: enable ordering, and mix the --keys ordering keys within each Publish request.
+    #[arg(long)]
+    pub interleave_keys: bool,
+    /// Flow control limit of each stream in the throughput scenarios; defaults to 1000 messages.
+    #[arg(long, value_parser = clap::value_parser!(i64).range(1..))]
+    max_outstanding: Option<i64>,
+}
+
+impl Consumers {
+    pub fn max_outstanding(&self) -> i64 {
+        self.max_outstanding.unwrap_or(OUTSTANDING)
+    }
+}
