@@ -8,6 +8,7 @@ mod access;
 mod aging;
 mod applying;
 mod backup;
+mod benchmarking;
 mod console;
 mod corruption;
 mod crash;
