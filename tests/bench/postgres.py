@@ -5,7 +5,6 @@ LANDLINE_BINARY names an optimised binary. Needs PostgreSQL, redis-server and ha
 """
 
 import argparse
-import asyncio
 import contextlib
 import json
 import pathlib
@@ -14,12 +13,12 @@ import statistics
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 import urllib.request
 from collections.abc import Callable
 
 import servers
+from relay import delaying_relay
 
 sys.path.append(str(servers.ROOT / "tests" / "clients"))
 from postgres_server import Postgres, program
@@ -105,25 +104,6 @@ def rate(node: servers.Process, scenario: str, **options: object) -> float:
 
 def report(what: str, **figures: float) -> None:
     print(json.dumps({"what": what, **{name: round(value, 2) for name, value in figures.items()}}), flush=True)
-
-
-def delaying_relay(target_port: int, one_way_seconds: float) -> int:
-    """Returns a port that forwards to another with a delay in each direction."""
-    loop = asyncio.new_event_loop()
-
-    async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.suppress(ConnectionError):
-            while data := await reader.read(1 << 20):
-                loop.call_later(one_way_seconds, writer.write, data)
-        loop.call_later(one_way_seconds, writer.close)
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        target_reader, target_writer = await asyncio.open_connection("127.0.0.1", target_port)
-        await asyncio.gather(forward(reader, target_writer), forward(target_reader, writer))
-
-    server = loop.run_until_complete(asyncio.start_server(serve, "127.0.0.1", 0))
-    threading.Thread(target=loop.run_forever, daemon=True).start()
-    return server.sockets[0].getsockname()[1]
 
 
 def throughput(setup: Setup, options: argparse.Namespace) -> None:

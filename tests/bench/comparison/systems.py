@@ -1,0 +1,101 @@
+"""Starts the systems under test. Every measurement gets a new server and an empty store."""
+
+import contextlib
+import os
+import pathlib
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+
+from servers import BINARY, ROOT, Failed, Process, Redis, free_port, landline
+
+from .target import TOOLS, Target
+
+sys.path.append(str(ROOT / "tests" / "clients"))
+from postgres_server import Postgres
+
+BASELINE, NO_SYNC, FSYNC = "Transport baseline", "Embedded, no sync", "Embedded, fsync"
+NATS, NATS_SYNC, REDIS, POSTGRES = "NATS, no sync", "NATS, fsync", "Redis, fsync", "PostgreSQL, fsync"
+BROKERS = (FSYNC, REDIS, POSTGRES)
+ALL = (BASELINE, NO_SYNC, NATS, FSYNC, NATS_SYNC, REDIS, POSTGRES)
+NATS_VERSION = "v2.15.3"
+
+
+def install_nats() -> None:
+    environment = {**os.environ, "GOBIN": str(TOOLS), "CGO_ENABLED": "0"}
+    for package in (f"github.com/nats-io/nats-server/v2@{NATS_VERSION}", "."):
+        subprocess.run(["go", "install", "-buildvcs=false", package], cwd=ROOT / "tests/bench/nats", env=environment, check=True)
+
+
+def secure(directory: pathlib.Path) -> dict[str, str]:
+    """Creates a certificate and a service account key, and returns the settings that require them."""
+    settings = {
+        "TLS_CERT_FILE": f"{directory}/server.pem",
+        "TLS_KEY_FILE": f"{directory}/server.key",
+        "AUTH": "enforce",
+        "AUTH_KEYS_FILE": f"{directory}/public-keys.json",
+        "AUTH_ADMINS": "serviceAccount:bench@bench.example",
+    }
+    certificate = (
+        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=bench -keyout server.key -out server.pem"
+        " -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
+    )
+    key = [str(BINARY), "keys", "create", "--out=key.json", "--email=bench@bench.example"]
+    for command in (certificate.split(), key + [f"--set={name}={value}" for name, value in settings.items()]):
+        subprocess.run(command, cwd=directory, check=True, capture_output=True)
+    return settings
+
+
+class Systems(contextlib.ExitStack):
+    """Owns the PostgreSQL cluster, which takes too long to create for each measurement."""
+
+    database: Postgres | None = None
+
+    @contextlib.contextmanager
+    def start(self, name: str, tls: bool = False, **settings: str) -> Iterator[Target]:
+        with contextlib.ExitStack() as stack:
+            directory = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
+            broker_pid = None
+            if name == BASELINE:
+                server = Process([str(BINARY), "floor"], {"CONNECTORS_GCP_PORT": "PORT", "CONNECTORS_GCP_BIND": "127.0.0.1"})
+            elif name in (NATS, NATS_SYNC):
+                config, sync = directory / "nats.conf", "sync_interval: always" if name == NATS_SYNC else ""
+                config.write_text(f'jetstream {{\n store_dir: "{directory}"\n {sync}\n}}\n')
+                server = Process([str(TOOLS / "nats-server"), "-a", "127.0.0.1", "-p", "PORT", "-c", str(config)])
+            else:
+                url, broker_pid = self.broker(name, directory, stack)
+                settings |= {"DURABILITY": "none"} if name == NO_SYNC else {}
+                server = landline(url, settings | (secure(directory) if tls else {}))
+            stack.callback(server.kill)
+            target = Target(server, directory, broker_pid, tls=tls, nats=name in (NATS, NATS_SYNC))
+            if name in (NO_SYNC, *BROKERS):
+                wait_until_ready(target)
+            yield target
+
+    def broker(self, name: str, directory: pathlib.Path, stack: contextlib.ExitStack) -> tuple[str, int | None]:
+        """The broker's URL and process ID."""
+        if name == REDIS:
+            redis = Redis(directory / "data", "always")
+            stack.callback(redis.kill)
+            return f"redis://127.0.0.1:{redis.port}", redis.pid
+        if name != POSTGRES:
+            return f"embedded:{directory}/data", None
+        if self.database is None:
+            self.database = Postgres(free_port(), directory / "postgres.log", ("shared_buffers=256MB", "max_wal_size=4GB"))
+            self.callback(self.database.kill)
+        stack.callback(self.database.sql, "CHECKPOINT")
+        stack.callback(self.database.sql, "SET client_min_messages = warning; DROP SCHEMA IF EXISTS landline CASCADE")
+        return self.database.url, self.database.process.pid
+
+
+def wait_until_ready(target: Target) -> None:
+    """A node listens before its broker is open."""
+    command = [str(BINARY), "healthcheck", f"--address=127.0.0.1:{target.server.port}"]
+    command += [f"--ca-file={target.directory}/server.pem"] if target.tls else []
+    deadline = time.monotonic() + 60
+    while (check := subprocess.run(command, capture_output=True, text=True, check=False)).returncode:
+        if time.monotonic() > deadline or target.server.process.poll() is not None:
+            raise Failed(f"the node did not become ready: {check.stderr}")
+        time.sleep(0.02)

@@ -1,0 +1,115 @@
+"""The generated sections of docs/performance.md and the README."""
+
+import statistics
+from collections.abc import Iterable
+
+from . import cases
+from .markdown import number, table
+from .runner import Results
+from .systems import ALL, BASELINE, BROKERS, FSYNC, NATS, NATS_SYNC, NO_SYNC, POSTGRES, REDIS
+
+# A row and a system.
+Cell = tuple[str, str]
+# The NATS configuration with the same durability.
+PEERS = {NO_SYNC: NATS, FSYNC: NATS_SYNC, REDIS: NATS_SYNC, POSTGRES: NATS_SYNC}
+
+
+def ratios(results: Results, cell: Cell, reference: Cell, figure: str = "rate") -> list[float]:
+    """One ratio per round."""
+    return [a / b for a, b in zip(results.values(*cell, figure), results.values(*reference, figure), strict=True)]
+
+
+def spread(values: list[float]) -> str:
+    return f"{statistics.median(values):.2f}" + (f" ({min(values):.2f} to {max(values):.2f})" if len(values) > 1 else "")
+
+
+def targets(results: Results) -> str:
+    def row(text: str, cell: Cell, figure: str, limit: float, reference: Cell | None = None) -> list[str]:
+        values = ratios(results, cell, reference or (cell[0], PEERS[cell[1]]), figure)
+        ratio = statistics.median(values)
+        bound, met = ("at least", ratio >= limit) if figure == "rate" else ("at most", ratio <= limit)
+        return [text, f"{bound} {limit:g}", spread(values), "yes" if met else "**no**"]
+
+    small, medium, ten, one = cases.SMALL, cases.MEDIUM, (cases.TEN_CONSUMERS, REDIS), (cases.ONE_CONSUMER, REDIS)
+    rows = [
+        row("Rate of single 1 KB publishes, no sync, against NATS", (cases.SINGLE, NO_SYNC), "rate", 1.1),
+        row("The same with fsync", (cases.SINGLE, FSYNC), "rate", 4),
+        row("p50 latency, no sync, against NATS", (cases.AFTER_START, NO_SYNC), "p50", 1),
+        row("p99 latency with fsync just after start, against NATS", (cases.AFTER_START, FSYNC), "p99", 1),
+        row("The same across segment rolls, checkpoints and compaction", (cases.SUSTAINED, FSYNC), "p99", 1),
+        row("Rate of 10 KB × 10 publishes, no sync, against NATS", (cases.LARGE, NO_SYNC), "rate", 2.5),
+        row("CPU time of 100 B × 100 publishes, no sync, against the baseline", (small, NO_SYNC), "cpu", 1.5, (small, BASELINE)),
+        row("The same at 1 KB × 100", (medium, NO_SYNC), "cpu", 2, (medium, BASELINE)),
+        row("Rate of 100 B × 100 publishes, fsync, against the raw log", (small, FSYNC), "rate", 0.6, (cases.RAW_LOG, BASELINE)),
+        row("Redis: rate of ten consumers that share 100 ordering keys, against one", ten, "rate", 1, one),
+        row("The same, Redis CPU time per message", ten, "broker_cpu", 1, one),
+    ]
+    return table(["Ratio", "Target", "Result", "Met"], rows)
+
+
+def by_system(results: Results, rows: Iterable[str], *figures: str) -> str:
+    def cell(row: str, system: str) -> str:
+        if system not in results.rows[row]:
+            return "n/a"
+        text = " / ".join(number(results.median(row, system, figure)) for figure in figures)
+        mode = results.rows[row][system][0]["load"].partition("--mode=")[2]
+        return f"{text} ({mode})" if mode and figures == ("rate",) and row != cases.DRAIN else text
+
+    return table(["Workload", *ALL], ([row, *(cell(row, system) for system in ALL)] for row in rows))
+
+
+def against_nats(results: Results) -> str:
+    def cell(row: str, system: str, figure: str) -> str:
+        ratio = statistics.median(ratios(results, (row, system), (row, PEERS[system]), figure))
+        return f"**{ratio:.2f}**" if (ratio < 1 if figure == "rate" else ratio > 1) else f"{ratio:.2f}"
+
+    rows = [(f"{row}, rate", row, "rate") for row in cases.THROUGHPUT]
+    rows += [(f"Latency, {figure}", cases.AFTER_START, figure) for figure in ("p50", "p99")]
+    return table(["Workload", *PEERS], ([text, *(cell(row, system, figure) for system in PEERS)] for text, row, figure in rows))
+
+
+def by_broker(results: Results, rows: Iterable[str], reference: str) -> str:
+    def cell(row: str, broker: str) -> str:
+        ratio = statistics.median(ratios(results, (row, broker), (reference, broker)))
+        return f"{number(results.median(row, broker))}/s ({ratio:.2f}), {number(results.median(row, broker, 'cpu'))} µs"
+
+    return table(["Delivery", *BROKERS], ([row, *(cell(row, broker) for broker in BROKERS)] for row in rows))
+
+
+def raw_log(results: Results) -> str:
+    rows = (
+        [row, number(results.median(row, BASELINE)), spread(ratios(results, (cases.SMALL, FSYNC), (row, BASELINE)))]
+        for row in (cases.RAW_LOG, cases.GROWING_LOG)
+    )
+    return table(["Reference", "Records per second", f"{FSYNC} relative to it"], rows)
+
+
+def headline(results: Results) -> str:
+    systems = (*BROKERS, NATS_SYNC)
+    rows = [
+        ("Publish 1 KB messages one by one, per second", cases.SINGLE, ["rate"]),
+        ("Publish 100-byte messages in batches of 100, per second", cases.SMALL, ["rate"]),
+        ("Publish, deliver and acknowledge those, per second", cases.END_TO_END, ["rate"]),
+        ("Latency at 1,000 messages/s in ms, p50 / p99", cases.AFTER_START, ["p50", "p99"]),
+    ]
+    cells = (
+        [text, *(" / ".join(number(results.median(row, system, figure)) for figure in figures) for system in systems)]
+        for text, row, figures in rows
+    )
+    return table(["Workload", *systems], cells)
+
+
+def sections(results: Results) -> dict[str, str]:
+    return {
+        "headline": headline(results),
+        "chart": "![Throughput and latency of Landline and NATS JetStream](performance.svg)",
+        "against-nats": against_nats(results),
+        "targets": targets(results),
+        "throughput": by_system(results, cases.THROUGHPUT, "rate"),
+        # The CPU time of a drain includes publishing its backlog.
+        "cpu": by_system(results, (row for row in cases.THROUGHPUT if row != cases.DRAIN), "cpu"),
+        "raw-log": raw_log(results),
+        "latency": by_system(results, (cases.AFTER_START, cases.SUSTAINED), "p50", "p99", "max"),
+        "delivery": by_broker(results, cases.DELIVERY, cases.PLAIN),
+        "subscriptions": by_broker(results, cases.SUBSCRIPTIONS, cases.ONE_SUBSCRIPTION),
+    }

@@ -1,0 +1,55 @@
+"""A running server and the load generator for it."""
+
+import contextlib
+import dataclasses
+import json
+import pathlib
+import subprocess
+import time
+from typing import Any
+
+from servers import BINARY, ROOT, TICKS, Failed, Process
+
+TOOLS = ROOT / "target" / "tools" / "bin"
+Report = dict[str, Any]
+
+
+def cpu_seconds(pid: int | None) -> float:
+    """CPU time of a process and its children, running or finished."""
+    total = 0.0
+    for path in pathlib.Path("/proc").glob("[0-9]*/stat") if pid else ():
+        with contextlib.suppress(OSError):
+            own, fields = int(path.parent.name), path.read_text().rsplit(")", 1)[1].split()
+            if pid in (own, int(fields[1])):
+                # The clock of clock_getcpuclockid(3) counts nanoseconds; /proc counts in steps of 10 ms.
+                total += time.clock_gettime(~own << 3 | 2) + (int(fields[13]) + int(fields[14])) / TICKS
+    return total
+
+
+@dataclasses.dataclass
+class Target:
+    server: Process
+    directory: pathlib.Path
+    broker_pid: int | None = None
+    tls: bool = False
+    nats: bool = False
+
+    def command(self, load: str, messages: int) -> list[str]:
+        """`load` is a scenario followed by its flags."""
+        scenario, *flags = load.split()
+        scheme = "nats" if self.nats else "https" if self.tls else "http"
+        flags += [f"--messages={messages}", f"--endpoint={scheme}://127.0.0.1:{self.server.port}"]
+        if self.nats:
+            return [str(TOOLS / "nats-bench"), *flags, scenario]
+        if self.tls:
+            flags += [f"--ca-file={self.directory}/server.pem", f"--key-file={self.directory}/key.json"]
+        return [str(BINARY), "bench", scenario, f"--pid={self.server.pid}", *flags]
+
+    def bench(self, load: str, messages: int) -> Report:
+        done = subprocess.run(self.command(load, messages), capture_output=True, text=True, timeout=300, check=False)
+        if done.returncode:
+            raise Failed(f"{load}: {done.stderr.strip()}")
+        report = json.loads(done.stdout)
+        if report["lost"] or report.get("out_of_order"):
+            raise Failed(f"messages were lost or reordered: {report}")
+        return report

@@ -1,0 +1,30 @@
+package main
+
+import (
+	"encoding/binary"
+	"time"
+
+	"github.com/nats-io/nats.go/jetstream"
+)
+
+// The flow control limit of `landline bench`, and JetStream's default.
+const outstanding = 1000
+
+// consume acknowledges every message. Once all have arrived, the channel yields their latencies in microseconds.
+func consume(consumer jetstream.Consumer) <-chan []int64 {
+	done := make(chan []int64, 1)
+	seen, latencies := make([]bool, *messages), make([]int64, 0, *messages)
+	must(consumer.Consume(func(message jetstream.Msg) {
+		now := time.Now().UnixNano()
+		check(message.Ack())
+		number, sent := binary.BigEndian.Uint64(message.Data()), binary.BigEndian.Uint64(message.Data()[8:])
+		if seen[number] {
+			return
+		}
+		seen[number] = true
+		if latencies = append(latencies, (now-int64(sent))/1000); len(latencies) == *messages {
+			done <- latencies
+		}
+	}, jetstream.PullMaxMessages(outstanding)))
+	return done
+}
