@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Keeps one server under a steady load of every kind of subscription, and looks for loss, late deliveries and growth.
 
-    tests/bench/soak.py [MINUTES] [--redis] [--rate N] [--out FOLDER]
+    tests/bench/soak.py [MINUTES] [--redis | --postgres] [--rate N] [--out FOLDER]
 
 It needs the packages of tests/clients/python/requirements.txt (`tests/clients/run python` sets them up below target/clients) and
 a release build, or LANDLINE_BINARY. Redis runs with appendonly and appendfsync everysec. The folder, target/soak by default,
@@ -33,7 +33,12 @@ from google.protobuf.empty_pb2 import Empty
 from google.pubsub_v1 import types as wrapped
 from google.rpc import error_details_pb2, status_pb2
 
+from comparison.systems import wait_until_ready
+from comparison.target import Target
 from servers import ROOT, Redis, cpu_seconds, folder_mb, free_port, landline, resident_mb, status_of
+
+sys.path.append(str(ROOT / "tests" / "clients"))
+from postgres_server import Postgres
 
 PROJECT = "projects/soak"
 SERVICE = "/google.pubsub.v1"
@@ -579,19 +584,26 @@ def summary(broker, minutes, run, samples):
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("minutes", nargs="?", type=float, default=60)
-    parser.add_argument("--redis", action="store_true", help="on Redis instead of the embedded broker")
+    brokers = parser.add_mutually_exclusive_group()
+    brokers.add_argument("--redis", action="store_true", help="on Redis instead of the embedded broker")
+    brokers.add_argument("--postgres", action="store_true", help="on PostgreSQL instead of the embedded broker")
     parser.add_argument("--rate", type=int, default=2000, help="messages published a second, in all")
     parser.add_argument("--out", type=pathlib.Path, default=ROOT / "target" / "soak")
     options = parser.parse_args()
     options.out.mkdir(parents=True, exist_ok=True)
-    broker = "redis" if options.redis else "embedded"
+    broker = "redis" if options.redis else "postgres" if options.postgres else "embedded"
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     with tempfile.TemporaryDirectory(dir=options.out) as data, open(options.out / f"{broker}.log", "w") as log:
         redis = Redis(data, "everysec") if options.redis else None
         admin = free_port()
         url = f"redis://127.0.0.1:{redis.port}" if redis else f"embedded:{data}/data"
+        postgres = Postgres(free_port(), options.out / "postgres-server.log") if options.postgres else None
+        if postgres:
+            # Disk use counts the tables. The write-ahead log grows to max_wal_size under any load.
+            url, data = postgres.url, f"{postgres.directory}/base"
         server = landline(url, {"ADMIN_ADDRESS": f"127.0.0.1:{admin}"}, log)
         try:
+            wait_until_ready(Target(server, pathlib.Path(data)))
             run, started, samples = Run(f"127.0.0.1:{server.port}", options.rate), time.monotonic(), []
             run.begin()
             while time.monotonic() - started < options.minutes * 60 and server.process.poll() is None:
@@ -608,6 +620,8 @@ def main():
             server.stop()
             if redis:
                 redis.stop()
+            if postgres:
+                postgres.kill()
     counts = {ledger.name: ledger.counts for ledger in run.ledgers}
     report = {"broker": broker, "minutes": options.minutes, "rate": options.rate, "counts": counts, "failed": failed}
     (options.out / f"{broker}.json").write_text(json.dumps({**report, "errors": run.errors, "samples": samples}))
