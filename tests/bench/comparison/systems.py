@@ -72,6 +72,9 @@ class Systems(contextlib.ExitStack):
             target = Target(server, directory, broker_pid, tls=tls, nats=name in (NATS, NATS_SYNC))
             if name in (NO_SYNC, *BROKERS):
                 wait_until_ready(target)
+            elif name == BASELINE:
+                # It listens before it has started, and has no health service.
+                target.bench("publish", 1)
             yield target
 
     def broker(self, name: str, directory: pathlib.Path, stack: contextlib.ExitStack) -> tuple[str, int | None]:
