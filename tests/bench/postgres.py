@@ -206,7 +206,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--backlog", type=int, default=100_000_000, help="messages in the large backlog")
     parser.add_argument("--subscriptions", type=int, default=10_000, help="idle subscriptions")
-    parser.add_argument("--seconds", type=int, default=3600, help="how long the old snapshot stays open; disk use grows meanwhile")
+    parser.add_argument("--seconds", type=int, default=3600, help="how long the old snapshot stays open; disk use grows")
     parser.add_argument("--pause", type=float, default=20, help="seconds between bursts under the old snapshot")
     options = parser.parse_args()
     for name in options.only:

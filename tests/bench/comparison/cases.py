@@ -36,10 +36,14 @@ SUBSCRIPTIONS = {ONE_SUBSCRIPTION: "end-to-end", "100 ordering keys": "ordered",
 
 
 def throughput(row: str, system: str) -> Case:
+    variants = [THROUGHPUT[row]]
+    if row == SINGLE:
+        # On one connection, client and server can end up taking turns instead of working in parallel.
+        variants.append(variants[0].replace("--connections=1", "--connections=2"))
     if system not in (NATS, NATS_SYNC):
-        return Case(row, system, [THROUGHPUT[row]])
+        return Case(row, system, variants)
     modes = {SINGLE: ["sync", "async"], DRAIN: ["fast" if system == NATS else "atomic"]}.get(row, ["async", "atomic", "fast"])
-    return Case(row, system, [f"{THROUGHPUT[row]} --mode={mode}" for mode in modes])
+    return Case(row, system, [f"{load} --mode={mode}" for load in variants for mode in modes])
 
 
 def measure(runner: Runner) -> None:

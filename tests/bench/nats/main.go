@@ -24,7 +24,7 @@ var (
 	size        = flag.Int("bytes", 100, "bytes per message, at least 16")
 	batch       = flag.Int("batch", 1, "messages per batch")
 	publishers  = flag.Int("publishers", 8, "batches in flight")
-	connections = flag.Int("connections", 1, "2 gives the consumer its own connection")
+	connections = flag.Int("connections", 1, "2 adds a connection for the consumer, or for half the publishers in the publish scenario")
 	rate        = flag.Int("rate", 1000, "messages per second for the latency scenario")
 	mode        = flag.String("mode", "async", "publish API: sync, async, atomic or fast")
 )
@@ -67,9 +67,9 @@ func main() {
 	start := time.Now()
 	switch flag.Arg(0) {
 	case "publish":
-		publish(js)
+		publish(pool{js, subscriber})
 	case "drain":
-		publish(js)
+		publish(pool{js})
 		start = time.Now()
 		<-consume(consumer)
 	case "latency":
@@ -79,7 +79,7 @@ func main() {
 		received := consume(consumer)
 		check(subscriber.Conn().Flush())
 		start = time.Now()
-		publish(js)
+		publish(pool{js})
 		latencies = <-received
 	default:
 		log.Fatalf("unknown scenario %q", flag.Arg(0))

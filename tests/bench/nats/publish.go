@@ -12,8 +12,11 @@ import (
 	"github.com/synadia-io/orbit.go/jetstreamext"
 )
 
+// The connections that publishers are spread over. A fast batch and the steady load use only the first.
+type pool []jetstream.JetStream
+
 // Each mode has at most publishers × batch messages in flight, and returns when the server has confirmed all messages.
-var modes = map[string]func(jetstream.JetStream){
+var modes = map[string]func(pool){
 	"sync": publishSync, "async": publishAsync, "atomic": publishAtomic, "fast": publishFast,
 }
 
@@ -26,10 +29,10 @@ func stamp(payload []byte, number int) []byte {
 	return payload
 }
 
-func inBatches(send func([]*nats.Msg)) {
+func inBatches(clients pool, send func(jetstream.JetStream, []*nats.Msg)) {
 	var next atomic.Int64
 	var group sync.WaitGroup
-	for range *publishers {
+	for publisher := range *publishers {
 		group.Go(func() {
 			buffers := make([]*nats.Msg, *batch)
 			for i := range buffers {
@@ -44,15 +47,15 @@ func inBatches(send func([]*nats.Msg)) {
 				for i, message := range part {
 					stamp(message.Data, first+i)
 				}
-				send(part)
+				send(clients[publisher%len(clients)], part)
 			}
 		})
 	}
 	group.Wait()
 }
 
-func publishSync(js jetstream.JetStream) {
-	inBatches(func(part []*nats.Msg) {
+func publishSync(clients pool) {
+	inBatches(clients, func(js jetstream.JetStream, part []*nats.Msg) {
 		for _, message := range part {
 			must(js.PublishMsg(ctx, message))
 		}
@@ -60,21 +63,23 @@ func publishSync(js jetstream.JetStream) {
 }
 
 // An atomic batch is stored entirely or not at all, like a Publish request.
-func publishAtomic(js jetstream.JetStream) {
-	oneRoundTrip := jetstreamext.BatchFlowControl{AckFirst: false, AckTimeout: js.Options().DefaultTimeout}
-	inBatches(func(part []*nats.Msg) { must(jetstreamext.PublishMsgBatch(ctx, js, part, oneRoundTrip)) })
+func publishAtomic(clients pool) {
+	oneRoundTrip := jetstreamext.BatchFlowControl{AckFirst: false, AckTimeout: clients[0].Options().DefaultTimeout}
+	inBatches(clients, func(js jetstream.JetStream, part []*nats.Msg) {
+		must(jetstreamext.PublishMsgBatch(ctx, js, part, oneRoundTrip))
+	})
 }
 
-func publishFast(js jetstream.JetStream) {
+func publishFast(clients pool) {
 	flow := jetstreamext.FastPublishFlowControl{Flow: uint16(*batch), MaxOutstandingAcks: uint16(*publishers)}
-	publisher, payload := must(jetstreamext.NewFastPublisher(js, flow)), newPayload()
+	publisher, payload := must(jetstreamext.NewFastPublisher(clients[0], flow)), newPayload()
 	for number := range *messages {
 		must(publisher.Add(name, stamp(payload, number)))
 	}
 	must(publisher.Close(ctx))
 }
 
-func publishAsync(js jetstream.JetStream) {
+func publishAsync(clients pool) {
 	window, payload := make([]jetstream.PubAckFuture, *publishers**batch), newPayload()
 	for number := range *messages {
 		slot := number % len(window)
@@ -85,14 +90,16 @@ func publishAsync(js jetstream.JetStream) {
 				check(err)
 			}
 		}
-		window[slot] = must(js.PublishAsync(name, stamp(payload, number)))
+		window[slot] = must(clients[slot%len(clients)].PublishAsync(name, stamp(payload, number)))
 	}
-	<-js.PublishAsyncComplete()
+	for _, js := range clients {
+		<-js.PublishAsyncComplete()
+	}
 }
 
 // publishSteadily sends each message on schedule, without waiting for earlier responses.
-func publishSteadily(js jetstream.JetStream) {
-	start, payload := time.Now(), newPayload()
+func publishSteadily(clients pool) {
+	js, start, payload := clients[0], time.Now(), newPayload()
 	for number := range *messages {
 		time.Sleep(time.Until(start.Add(time.Duration(number) * time.Second / time.Duration(*rate))))
 		must(js.PublishAsync(name, stamp(payload, number)))
