@@ -14,6 +14,7 @@ mod certificates;
 #[allow(clippy::duplicate_mod)]
 #[path = "../conformance/fairness.rs"]
 mod fairness;
+#[allow(clippy::duplicate_mod)]
 #[path = "../conformance/promises.rs"]
 mod promises;
 #[allow(dead_code, clippy::duplicate_mod)]

@@ -19,6 +19,7 @@ mod upgrades;
 #[allow(clippy::duplicate_mod)]
 #[path = "../conformance/fairness.rs"]
 mod fairness;
+#[allow(clippy::duplicate_mod)]
 #[path = "../conformance/promises.rs"]
 mod promises;
 
