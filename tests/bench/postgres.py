@@ -167,6 +167,8 @@ def idle(setup: Setup, options: argparse.Namespace) -> None:
     for number in range(options.subscriptions):
         setup.rest("PUT", f"subscriptions/idle{number}", topic=topic)
     setup.metric("queries_total")
+    # The console's charts read each new subscription once.
+    time.sleep(15)
     before, started = setup.metric("queries_total"), time.monotonic()
     time.sleep(15)
     queries = setup.metric("queries_total") - before
