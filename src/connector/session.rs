@@ -51,6 +51,11 @@ pub struct StreamRequest {
 }
 
 impl StreamRequest {
+    fn only_acks(&self) -> bool {
+        let modifies = !self.modify_deadline_ack_ids.is_empty() || !self.modify_deadline_seconds.is_empty();
+        !self.ack_ids.is_empty() && !modifies && self.stream_ack_deadline_seconds == 0
+    }
+
     /// Whether the client only wants to hear that the server is there.
     fn is_ping(&self) -> bool {
         self.ack_ids.is_empty() && self.modify_deadline_ack_ids.is_empty()

@@ -34,6 +34,9 @@ const DRAIN_SPREAD: Duration = Duration::from_secs(1);
 /// How often within the length of a lease unsent messages are looked at.
 const LOOKS_PER_LEASE: u32 = 4;
 
+/// Ack requests are merged until they have this many IDs.
+const MERGED_ACKS: usize = 1000;
+
 /// What the client sends, one request ahead.
 type Requests<S> = Pin<Box<Peekable<Fuse<Pin<Box<S>>>>>>;
 
@@ -95,8 +98,9 @@ impl Incoming {
             tokio::select! {
                 request = requests.next(), if !self.shared.is_full() => match request {
                     Some(request) => {
+                        let request = self.merge_acks(request?, requests);
                         self.look_ahead(requests);
-                        self.settle(request?, false).await?;
+                        self.settle(request, false).await?;
                     }
                     None => return Ok(()),
                 },
@@ -115,6 +119,23 @@ impl Incoming {
                 _ = &mut gone => return self.settle_rest(requests, Error::Closing).await,
             }
         }
+    }
+
+    /// Adds the acks that have already arrived, so that they share a commit. A request with a malformed ID stays separate,
+    /// because it fails as a whole.
+    fn merge_acks<S>(&self, mut request: StreamRequest, requests: &mut Requests<S>) -> StreamRequest
+    where
+        S: Stream<Item = Result<StreamRequest, Error>>,
+    {
+        let is_valid =
+            |next: &StreamRequest| next.only_acks() && next.ack_ids.iter().all(|id| self.channel.minter.read(id).is_ok());
+        while request.only_acks()
+            && request.ack_ids.len() < MERGED_ACKS
+            && let Some(Some(Ok(next))) = requests.as_mut().next_if(|next| next.as_ref().is_ok_and(is_valid)).now_or_never()
+        {
+            request.ack_ids.extend(next.ack_ids);
+        }
+        request
     }
 
     /// A client that closed its side with its last request gets no messages for what that request acknowledges.

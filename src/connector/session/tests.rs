@@ -39,6 +39,20 @@ async fn acknowledgements_on_the_stream_settle() {
 }
 
 #[tokio::test]
+async fn acks_sent_just_before_a_malformed_one_take_effect() {
+    let rig = Rig::new().await;
+    let sub = rig.subscription("sub", |_| {}).await;
+    rig.publish(&["a", "b", "c"]).await;
+    let mut client = rig.open(&sub, |_| {}).await;
+    let messages = client.next().await.messages;
+    client.ack(&messages[..1]).await;
+    client.ack(&messages[1..2]).await;
+    client.send(StreamRequest { ack_ids: vec![messages[2].ack_id.clone(), "bad".into()], ..Default::default() }).await;
+    assert_eq!(client.end().await, Some(Error::AckId("bad".into())));
+    assert_eq!(rig.backlog(&sub).await, 1);
+}
+
+#[tokio::test]
 async fn what_the_first_request_asks_for_is_carried_out() {
     let rig = Rig::new().await;
     let sub = rig.subscription("sub", |_| {}).await;
