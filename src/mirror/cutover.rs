@@ -19,7 +19,7 @@ use self::record::{Record, Stage, push_config};
 use super::{
     endpoints::Endpoints,
     is_name,
-    project::mirror_subscription,
+    project::{check_direction, mirror_subscription},
     side::{Side, field, timestamp},
 };
 use crate::resources::import::{parse_project, rename};
@@ -96,7 +96,8 @@ impl End {
             return Err(format!("{} is detached, or its topic was deleted", side.locate(&name)));
         }
         let mirror = mirror_subscription(prefix, &topic);
-        let mirror = side.find(&mirror).await?.filter(|found| found["topic"] == topic).map(|_| mirror);
+        let found = side.find(&mirror).await?.filter(|found| found["topic"] == topic);
+        let mirror = found.map(|found| check_direction(&side, &found).map(|()| mirror)).transpose()?;
         Ok(Self { side, name, topic, subscription, mirror })
     }
 }
@@ -141,14 +142,14 @@ impl<'a> Cutover<'a> {
             name
         };
         let (from, to) = options.endpoints.connect().await?;
+        if renamed(&options.subscription) == options.subscription && from.target.url() == to.target.url() {
+            return Err("--from and --to are the same endpoint".into());
+        }
         let prefix = &options.endpoints.prefix;
         let mut source = End::read(from, options.subscription.clone(), prefix).await?;
         let mut destination = End::read(to, renamed(&options.subscription), prefix).await?;
         for end in [&mut source, &mut destination] {
             end.side.owner = format!("{prefix} {}", end.name);
-        }
-        if source.name == destination.name && source.side.target.url() == destination.side.target.url() {
-            return Err("--from and --to are the same endpoint".into());
         }
         if renamed(&source.topic) != destination.topic || source.subscription["filter"] != destination.subscription["filter"] {
             return Err(format!("{} has a different topic or filter at the destination", source.name));

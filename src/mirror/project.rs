@@ -20,6 +20,8 @@ use crate::{
 
 /// Identifies where a mirror subscription is copied to. Two mirrors that shared one would each get a part of the messages.
 const DESTINATION_LABEL: &str = "landline-destination";
+/// The role of the side that a mirror subscription is on. The two sides of a two-way mirror otherwise look alike.
+const SIDE_LABEL: &str = "landline-side";
 const MAX_ID_BYTES: usize = 255;
 const CONCURRENCY: usize = 16;
 
@@ -28,6 +30,19 @@ pub(super) fn mirror_subscription(prefix: &str, topic: &str) -> String {
     let id = topic.rsplit('/').next().unwrap_or_default();
     let id = if prefix.len() + id.len() > MAX_ID_BYTES { digest(id) } else { id.to_owned() };
     sibling(topic, "subscriptions", &format!("{prefix}{id}"))
+}
+
+/// Fails if a mirror subscription was created with `side` in the other role.
+pub(super) fn check_direction(side: &Side, subscription: &Value) -> Result<(), String> {
+    match subscription["labels"][SIDE_LABEL].as_str() {
+        Some(role) if role != side.role => Err(format!(
+            "the mirror runs the other way; swap --from and --to, or use `cutover --reverse` to move a subscription back \
+             ({} records {} as the {role})",
+            field(subscription, "name"),
+            side.target.endpoint
+        )),
+        _ => Ok(()),
+    }
 }
 
 async fn concurrently(calls: Vec<impl Future<Output = Result<(), String>>>) -> Result<(), String> {
@@ -56,9 +71,16 @@ pub(super) struct Projects<'a> {
 }
 
 impl<'a> Projects<'a> {
-    /// Lists the source's topics. Fails if the destination lacks any of them.
+    /// Lists the source's topics. Fails if the destination lacks any of them, or if the sides are swapped.
     pub async fn read(from: &'a Side, to: &'a Side, projects: &[(String, String)], prefix: &'a str) -> Result<Self, String> {
         let (from_projects, to_projects): (BTreeSet<_>, BTreeSet<_>) = projects.iter().cloned().unzip();
+        for (side, projects) in [(from, &from_projects), (to, &to_projects)] {
+            for (name, subscription) in list(side, projects, "subscriptions").await? {
+                if name == mirror_subscription(prefix, field(&subscription, "topic")) {
+                    check_direction(side, &subscription)?;
+                }
+            }
+        }
         let (sources, existing) = (list(from, &from_projects, "topics").await?, list(to, &to_projects, "topics").await?);
         let mut topics = Vec::new();
         for (name, _) in sources.into_iter().filter(|(_, topic)| !is_helper(topic)) {
@@ -106,7 +128,7 @@ impl<'a> Projects<'a> {
             let Some(found) = existing.get(&route.subscription) else {
                 let subscription = json!({
                     "topic": topic, "enableMessageOrdering": true, "ackDeadlineSeconds": 60,
-                    "labels": {DESTINATION_LABEL: destination},
+                    "labels": {DESTINATION_LABEL: destination, SIDE_LABEL: self.from.role},
                 });
                 calls.push(self.from.create(&route.subscription, "mirror", subscription));
                 continue;

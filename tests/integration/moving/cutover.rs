@@ -19,7 +19,8 @@ for_every_backend!(a_backlog_reaches_one_subscription_even_after_seeks);
 for_one_backend!(
     push_moves_there_and_back_without_duplicates,
     a_failed_cutover_can_be_cancelled_or_resumed,
-    dead_letters_move_with_their_attributes
+    dead_letters_move_with_their_attributes,
+    swapped_sides_are_rejected
 );
 
 async fn a_backlog_reaches_one_subscription_even_after_seeks(backend: Backend) {
@@ -128,4 +129,23 @@ async fn dead_letters_move_with_their_attributes(backend: Backend) {
     migration.cut_over("parked --backlog").await;
     let moved = new.take(&parked).await.message;
     assert_eq!((moved.attributes.len(), moved.attributes, moved.data), (104, letter.attributes, letter.data));
+}
+
+async fn swapped_sides_are_rejected(backend: Backend) {
+    let (migration, _servers) = Migration::start(backend, backend).await;
+    let Migration { old, new, .. } = &migration;
+    let swapped = Migration::between(new.address(), old.address()).await;
+    migration.import(&json!({"topics": [{"name": ORDERS}], "subscriptions": [subscription("billing", json!({}))]})).await;
+    old.publish(ORDERS, [message("backlog")]).await;
+    for options in ["", "--both-ways"] {
+        let _mirror = migration.mirror(options).await;
+        let before = (inventory(old).await, inventory(new).await);
+        let cutovers = ["", "--dry-run", "--backlog", "--reverse"].map(|flag| format!("cutover shop/billing {flag}"));
+        let mirrors = ["", "--both-ways", "--finish"].map(|flag| format!("mirror --project shop {flag}"));
+        for line in cutovers.iter().chain(&mirrors) {
+            swapped.across(line).exits(1, "the mirror runs the other way").await;
+        }
+        assert_eq!((inventory(old).await, inventory(new).await), before);
+    }
+    assert_eq!(old.take(&old.subscription("billing")).await.text(), "backlog");
 }
