@@ -61,7 +61,7 @@ pub struct Options {
     #[arg(long, requires = "project", conflicts_with_all = EXPLICIT_ROUTES)]
     both_ways: bool,
 
-    /// Only wait until the running mirror has copied everything published at the source so far
+    /// Only wait until the running mirror has copied everything published so far; with --both-ways, in both directions
     #[arg(long, requires = "project", conflicts_with = "finish", conflicts_with_all = EXPLICIT_ROUTES)]
     wait: bool,
 
@@ -213,7 +213,13 @@ pub async fn run(options: &Options, stop: CancellationToken) -> Result<(), Strin
     let caught_up = async {
         // The messages that a crashed mirror held are redelivered only after their ack deadline.
         let timeout = Duration::from_secs(options.stall_seconds + options.ack_deadline_seconds);
-        let waited = stop.run_until_cancelled(projects.catch_up(timeout)).await;
+        let waiting = async {
+            if options.wait && options.both_ways {
+                projects.reversed().catch_up(timeout).await?;
+            }
+            projects.catch_up(timeout).await
+        };
+        let waited = stop.run_until_cancelled(waiting).await;
         stop.cancel();
         waited.unwrap_or_else(|| Err("interrupted before the mirror had caught up".to_owned()))
     };

@@ -156,7 +156,7 @@ impl<'a> Projects<'a> {
         concurrently(waits).await
     }
 
-    /// Fails if a subscription that exists on both sides has not been cut over.
+    /// Fails if a subscription that exists on both sides has not been cut over. Warns of those only at the source.
     pub async fn check_cut_over(&self, renames: &[(String, String)]) -> Result<(), String> {
         let existing = list(self.to, &self.to_projects, "subscriptions").await?;
         let mut pending = Vec::new();
@@ -164,10 +164,14 @@ impl<'a> Projects<'a> {
             let mut copy = name.clone();
             rename(&mut copy, renames);
             let record = existing.get(&Record::name(&copy)).map(Record::parse).transpose()?;
-            if !is_helper(&subscription)
-                && existing.contains_key(&copy)
-                && record.is_none_or(|record| record.stage != Stage::Done)
-            {
+            if is_helper(&subscription) {
+                continue;
+            }
+            if !existing.contains_key(&copy) {
+                eprintln!(
+                    "mirror: warning: {name} exists only at the source; without the mirror, it receives only what is published there"
+                );
+            } else if record.is_none_or(|record| record.stage != Stage::Done) {
                 pending.push(name);
             }
         }

@@ -20,7 +20,8 @@ for_one_backend!(
     push_moves_there_and_back_without_duplicates,
     a_failed_cutover_can_be_cancelled_or_resumed,
     dead_letters_move_with_their_attributes,
-    swapped_sides_are_rejected
+    swapped_sides_are_rejected,
+    a_migration_can_be_abandoned
 );
 
 async fn a_backlog_reaches_one_subscription_even_after_seeks(backend: Backend) {
@@ -148,4 +149,24 @@ async fn swapped_sides_are_rejected(backend: Backend) {
         assert_eq!((inventory(old).await, inventory(new).await), before);
     }
     assert_eq!(old.take(&old.subscription("billing")).await.text(), "backlog");
+}
+
+async fn a_migration_can_be_abandoned(backend: Backend) {
+    let (migration, _servers) = Migration::start(backend, backend).await;
+    let Migration { old, new, .. } = &migration;
+    migration.import(&json!({"topics": [{"name": ORDERS}], "subscriptions": [subscription("billing", json!({}))]})).await;
+    let (before, billing) = (inventory(old).await, old.subscription("billing"));
+    old.publish(ORDERS, [message("backlog")]).await;
+    let mirror = migration.mirror("--both-ways").await;
+    migration.cut_over("billing --backlog").await;
+    migration.cut_over("billing --reverse --backlog").await;
+    assert_eq!(old.take(&billing).await.text(), "backlog");
+    new.publish(ORDERS, [message("direct")]).await;
+    migration.across("mirror --project shop --both-ways --wait").exits(0, "").await;
+    mirror.terminate();
+    mirror.exits(0, "").await;
+    rest::send(new.address(), "DELETE", &format!("/v1/{billing}"), &[], "").await.success();
+    migration.across("mirror --project shop --finish").exits(0, &format!("{billing} exists only at the source")).await;
+    assert_eq!(inventory(old).await, before);
+    assert_eq!(old.take(&billing).await.text(), "direct");
 }
