@@ -28,6 +28,9 @@ use crate::{auth, broker::engine, connector, telemetry, tls};
 /// so that two servers run side by side on one machine.
 pub const DEFAULT_ADMIN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9090);
 
+/// Settings whose names other programs commonly use for their own environment variables.
+const GENERIC_NAMES: [&str; 8] = ["AUTH", "BIND", "LOG", "LOG_FORMAT", "MAX_CONNECTIONS", "NODE_ID", "PORT", "WORKERS"];
+
 /// Everything that can be set, checked.
 #[derive(Debug, Clone)]
 pub struct Settings {
@@ -175,6 +178,12 @@ pub fn load(
 }
 
 impl Loaded {
+    /// Whether an environment variable of this name was probably meant for a setting that has kept its default.
+    pub(crate) fn lacks_prefix(&self, name: &str) -> bool {
+        !GENERIC_NAMES.contains(&name)
+            && keys::KEYS.iter().zip(&self.origins).any(|(key, origin)| key.name == name && *origin == Origin::Default)
+    }
+
     /// Applies one given value.
     fn take(&mut self, given: &Given, home: Option<&str>) -> Result<(), Wrong> {
         let Some(index) = keys::KEYS.iter().position(|key| key.name == given.key) else {

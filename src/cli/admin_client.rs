@@ -37,17 +37,17 @@ pub(crate) struct AdminEndpoint {
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct AdminOptions {
     #[command(flatten)]
-    endpoint: AdminEndpoint,
+    pub endpoint: AdminEndpoint,
 
     /// File with the admin password, or - for standard input; defaults to ADMIN_PASSWORD_FILE
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
 }
 
-impl AdminOptions {
-    /// Whether `--admin` was given.
-    pub fn is_explicit(&self) -> bool {
-        self.endpoint.admin.is_some()
+impl AdminEndpoint {
+    /// The value of `--admin`.
+    pub fn explicit(&self) -> Option<&str> {
+        self.admin.as_deref()
     }
 }
 

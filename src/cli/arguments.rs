@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     bench, mirror,
-    settings::{self, Loaded, Wrong},
+    settings::{self, Loaded, Wrong, keys::ENVIRONMENT_PREFIX},
 };
 
 /// A server for the Google Cloud Pub/Sub API that stores messages on local disk, Redis, Valkey or PostgreSQL.
@@ -119,6 +119,8 @@ impl Arguments {
 
     pub(super) fn load_emulator_settings(&self, flags: &Emulator) -> Result<settings::Settings, Vec<Wrong>> {
         settings::emulator::load(self.config.as_deref(), environment().collect(), &[self.set.clone(), flags.overrides()].concat())
+            .inspect(warn_of_missing_prefixes)
+            .map(|loaded| loaded.settings)
     }
 
     /// Reads the settings from every source.
@@ -126,7 +128,14 @@ impl Arguments {
     /// # Errors
     /// Everything that is wrong with them.
     pub fn load_settings(&self) -> Result<Loaded, Vec<Wrong>> {
-        settings::load(self.config.as_deref(), environment(), &self.set)
+        settings::load(self.config.as_deref(), environment(), &self.set).inspect(warn_of_missing_prefixes)
+    }
+}
+
+/// Omits the values, which can be secrets.
+fn warn_of_missing_prefixes(loaded: &Loaded) {
+    for (name, _) in environment().filter(|(name, _)| loaded.lacks_prefix(name)) {
+        eprintln!("landline: warning: the environment variable {name} is ignored; use {ENVIRONMENT_PREFIX}{name} or --set");
     }
 }
 

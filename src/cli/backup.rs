@@ -27,7 +27,7 @@ use super::admin_client::{AdminClient, AdminOptions};
 use crate::{
     backup::{self, Error, Restored, Summary, archive::Reader},
     broker::{Broker, BrokerError, embedded::repair::open_read_only},
-    settings::Settings,
+    settings::{Settings, masked},
 };
 
 /// An online backup fails if the node sends nothing for this long.
@@ -73,7 +73,11 @@ pub(super) fn backup(options: &Backup, settings: &Settings) -> Result<u8, super:
 pub(super) fn restore(options: &Restore, settings: &Settings) -> Result<u8, super::Error> {
     let failed = |error| super::Error::File(format!("restore {}: {error}", options.file.display()));
     let Restored { summary, expired } = read(options, settings).map_err(failed)?;
-    eprintln!("{} {summary}", if options.dry_run { "Would restore" } else { "Restored" });
+    if options.dry_run {
+        eprintln!("Would restore {summary}");
+    } else {
+        eprintln!("Restored {summary} into {}", settings.broker);
+    }
     if expired > 0 {
         eprintln!(
             "warning: {expired} unacknowledged messages are past their subscription's retention period and will not be delivered"
@@ -107,7 +111,7 @@ async fn open(settings: &Settings) -> Result<Arc<dyn Broker>, BrokerError> {
 fn write(options: &Backup, settings: &Settings) -> Result<(), Error> {
     let (runtime, engine) = (runtime()?, settings.broker.engine());
     let opened = match engine.data_directory() {
-        _ if options.admin.is_explicit() => Ok((None, None)),
+        _ if options.admin.endpoint.explicit().is_some() => Ok((None, None)),
         Some(directory) => open_read_only(directory).map(|(broker, lock)| (Some(broker), Some(lock))),
         None => runtime.block_on(open(settings)).map(|broker| (Some(broker), None)),
     };
@@ -129,7 +133,8 @@ fn write(options: &Backup, settings: &Settings) -> Result<(), Error> {
         runtime.block_on(broker.close());
     }
     let (summary, path) = saved?;
-    eprintln!("Saved {summary} to {}", path.display());
+    let source = options.admin.endpoint.explicit().map_or_else(|| settings.broker.to_string(), masked);
+    eprintln!("Saved {summary} from {source} to {}", path.display());
     Ok(options.keep.map_or(Ok(()), |keep| output::prune(&path, keep))?)
 }
 

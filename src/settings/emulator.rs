@@ -2,7 +2,11 @@
 
 use std::path::Path;
 
-use super::{Settings, Wrong, keys::ENVIRONMENT_PREFIX, source::PRELOAD_ALIAS};
+use super::{
+    Loaded, Origin, Wrong,
+    keys::{ENVIRONMENT_PREFIX, KEYS},
+    source::PRELOAD_ALIAS,
+};
 use crate::{auth::Mode, model::names::is_project_id};
 
 /// The environment and the command line override these.
@@ -14,17 +18,24 @@ pub(crate) fn load(
     file: Option<&Path>,
     mut environment: Vec<(String, String)>,
     overrides: &[String],
-) -> Result<Settings, Vec<Wrong>> {
+) -> Result<Loaded, Vec<Wrong>> {
     // A project without topics needs no setup.
     environment.retain(|(name, value)| !(name.starts_with(PRELOAD_ALIAS) && is_project_id(value) && !value.contains(':')));
+    let mut defaulted = Vec::new();
     for (key, value) in DEFAULTS {
         let name = format!("{ENVIRONMENT_PREFIX}{key}");
         if !environment.iter().any(|(given, value)| *given == name && !value.is_empty()) {
             environment.push((name, value.to_owned()));
+            defaulted.push(key);
         }
     }
     let overrides = [&ISOLATION.map(String::from)[..], overrides].concat();
-    let mut settings = super::load(file, environment.clone(), &overrides)?.settings;
+    let Loaded { mut settings, mut origins } = super::load(file, environment.clone(), &overrides)?;
+    for (key, origin) in KEYS.iter().zip(&mut origins) {
+        if *origin == Origin::Environment && defaulted.contains(&key.name) {
+            *origin = Origin::Default;
+        }
+    }
     if settings.broker.engine().is_external() {
         return Err(vec![Wrong("BROKER_URL: the emulator keeps its data in memory or in --data-dir; use `serve`".into())]);
     }
@@ -33,5 +44,5 @@ pub(crate) fn load(
     }
     settings.preload = settings.preload.for_emulator(&environment);
     settings.connector.emulator = true;
-    Ok(settings)
+    Ok(Loaded { settings, origins })
 }

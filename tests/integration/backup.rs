@@ -292,3 +292,17 @@ async fn an_online_backup_needs_the_admin_password() {
     fails(&mut landline(&open, &["backup", "--out", "archive"]), "use --admin to back up a running node");
     assert!(!open.folder.path().join("archive").exists());
 }
+
+#[test]
+fn the_broker_and_unprefixed_variables_are_named() {
+    let directory = tempfile::tempdir().unwrap();
+    let run = |arguments: &[&str]| {
+        let variables = [("BROKER_URL", "postgres://app:hunter2@127.0.0.1:1/app"), ("PORT", "1")];
+        succeeds(Command::new(binary()).args(arguments).envs(variables).current_dir(directory.path()))
+    };
+    let report = run(&["restore", format_1().to_str().unwrap()]);
+    assert!(report.contains("use CONNECTORS_GCP_BROKER_URL") && report.contains("into embedded:./data"), "{report}");
+    assert!(!report.contains("hunter2") && !report.contains("PORT"), "{report}");
+    let report = run(&["backup", "--out", "archive", "--set", "BROKER_URL=embedded:./data"]);
+    assert!(report.contains("from embedded:./data") && !report.contains("BROKER_URL"), "{report}");
+}
