@@ -58,6 +58,9 @@ pub(crate) struct Summary {
     pub schemas: u64,
     /// A message counts once, however many subscriptions hold it.
     pub messages: u64,
+    /// The broker's outbox had unpublished rows when the backup began or ended.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub outbox_pending: bool,
 }
 
 impl fmt::Display for Summary {

@@ -135,6 +135,12 @@ fn write(options: &Backup, settings: &Settings) -> Result<(), Error> {
     let (summary, path) = saved?;
     let source = options.admin.endpoint.explicit().map_or_else(|| settings.broker.to_string(), masked);
     eprintln!("Saved {summary} from {source} to {}", path.display());
+    if summary.outbox_pending {
+        eprintln!(
+            "warning: rows waiting in landline.outbox are not in the archive; before changing brokers, stop calling \
+             landline.publish, run a node until the table is empty, and back up again"
+        );
+    }
     Ok(options.keep.map_or(Ok(()), |keep| output::prune(&path, keep))?)
 }
 

@@ -306,3 +306,14 @@ fn the_broker_and_unprefixed_variables_are_named() {
     let report = run(&["backup", "--out", "archive", "--set", "BROKER_URL=embedded:./data"]);
     assert!(report.contains("from embedded:./data") && !report.contains("BROKER_URL"), "{report}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rows_waiting_in_the_outbox_are_reported() {
+    let mut source = Fixture::start(Backend::Postgres).await;
+    let (topic, _) = client(&source).await.pair().await;
+    stop(&mut source);
+    let warns = || succeeds(&mut landline(&source, &["backup", "--out", "archive"])).contains("landline.outbox");
+    assert!(!warns());
+    source.postgres.as_ref().unwrap().sql(&format!("SELECT landline.publish('{topic}', 'waiting')"));
+    assert!(warns());
+}
