@@ -12,6 +12,7 @@ use reqwest::{RequestBuilder, Response};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use super::destination::EMULATOR_HOST;
 use crate::{
     model::text::with_causes,
     settings::Settings,
@@ -48,6 +49,18 @@ impl AdminEndpoint {
     /// The value of `--admin`.
     pub fn explicit(&self) -> Option<&str> {
         self.admin.as_deref()
+    }
+
+    /// Warns if `--admin` is absent and client libraries would connect to a node other than the one in the settings.
+    pub fn warn_of_other_node(&self, settings: &Settings) {
+        let port = std::env::var(EMULATOR_HOST).ok().and_then(|host| host.trim().parse::<http::Uri>().ok()?.port_u16());
+        if let (None, Some(admin), Some(port)) = (&self.admin, settings.admin, port.filter(|port| *port != settings.port)) {
+            eprintln!(
+                "landline: warning: {EMULATOR_HOST} has port {port} but PORT is {}, so the admin endpoint {admin} may belong to \
+                 another node; name the right one with --admin",
+                settings.port
+            );
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use super::arguments::environment;
 use crate::{client::Target, settings};
 
 /// The variable from which Google's client libraries take the server's address.
-const EMULATOR_HOST: &str = "PUBSUB_EMULATOR_HOST";
+pub(super) const EMULATOR_HOST: &str = "PUBSUB_EMULATOR_HOST";
 
 /// A [`Target`], with the other arguments that say where the server is.
 #[derive(Debug, Clone)]

@@ -91,6 +91,7 @@ pub(super) fn run(operation: &Operation, settings: &Settings) -> Result<u8, Erro
         Operation::Tail(options) => &options.common,
         Operation::Redrive(options) => &options.common,
     };
+    common.admin.endpoint.warn_of_other_node(settings);
     let client = AdminClient::new(&common.admin, settings).map_err(Error::Console)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)?;
     let result = match operation {

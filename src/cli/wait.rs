@@ -37,6 +37,7 @@ pub struct Wait {
 /// # Errors
 /// When that does not happen in time, there is no such subscription, or there is no admin address to ask.
 pub fn run(wait: &Wait, settings: &Settings) -> Result<(), Error> {
+    wait.endpoint.warn_of_other_node(settings);
     let client = AdminClient::anonymous(&wait.endpoint, settings).map_err(Error::Wait)?;
     let names: Vec<_> = wait.subscriptions.iter().map(|name| escape(&full_name(name, "subscriptions"))).collect();
     let path = format!("/drained?subscription={}", names.join("&subscription="));

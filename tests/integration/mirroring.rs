@@ -283,6 +283,15 @@ async fn a_subscription_is_drained_when_nothing_waits_or_is_leased(backend: Back
         (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
     };
     assert_eq!(wait("20"), (Some(0), String::new()));
+    for (option, port, warns) in
+        [("--set=ADMIN_ADDRESS", 8087, true), ("--set=ADMIN_ADDRESS", 8085, false), ("--admin", 8087, false)]
+    {
+        let mut command = Command::new(binary());
+        command.args(["wait", &short, &format!("{option}={admin}")]).env("PUBSUB_EMULATOR_HOST", format!("localhost:{port}"));
+        let output = command.output().unwrap();
+        let warned = String::from_utf8_lossy(&output.stderr).contains("another node");
+        assert_eq!((output.status.code(), warned), (Some(0), warns), "{output:?}");
+    }
     api.publish_texts(&topic, &["x"]).await;
     let (code, told) = wait("0");
     assert!(code == Some(1) && told.contains("not drained in time"), "{told}");
