@@ -178,6 +178,15 @@ pub(crate) fn escape(text: &str) -> String {
     utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
 }
 
+/// Rejects a subscription ID without a project.
+pub(crate) fn require_project(name: &str) -> Result<(), String> {
+    if name.contains('/') {
+        Ok(())
+    } else {
+        Err(format!("{name}: the name must be PROJECT/ID or projects/PROJECT/subscriptions/ID"))
+    }
+}
+
 /// Expands `PROJECT/ID` to a full resource name, and returns anything else unchanged.
 pub(crate) fn full_name(name: &str, collection: &str) -> String {
     match name.split_once('/') {

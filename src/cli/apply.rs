@@ -52,7 +52,9 @@ pub fn run(apply: &Apply) -> Result<u8, Error> {
         let connection = apply.destination.target.dialer(apply.google_auth).await.map_err(Error::Apply)?.open();
         let caller = Caller::remote(connection.clone()).map_err(|e| Error::Descriptors(e.to_string()))?;
         let plan = Plan::make(&document, &caller, &apply.prune).await;
-        let plan = plan.map_err(|(at, failure)| Error::Apply(format!("{at}: {}: {}", failure.status, failure.message)))?;
+        let plan = plan.map_err(|(at, failure)| {
+            Error::Apply(format!("{} (endpoint {})", failure.about(&at), apply.destination.target.endpoint))
+        })?;
         let mut out = std::io::stdout().lock();
         write!(out, "{plan}").and_then(|()| out.flush()).map_err(Error::Output)?;
         if let Err(failures) = plan.rehearse(&caller, &check::sandbox().await?).await {

@@ -46,6 +46,10 @@ fn host_port(text: &str) -> Result<(Option<String>, Option<u16>), String> {
 
 /// Returns a value for `BIND`. Compose files often pass the name of the service.
 fn resolve(host: &str) -> Result<String, String> {
+    // The resolver would read a number as an IPv4 address. Only 0, for all interfaces, is commonly meant that way.
+    if host.parse::<u64>().is_ok_and(|number| number > 0) {
+        return Err(format!("{host} is not a host; expected --host-port HOST:PORT, or --port {host}"));
+    }
     if host.eq_ignore_ascii_case("localhost") {
         return Ok(host.to_owned());
     }

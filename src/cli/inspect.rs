@@ -6,7 +6,7 @@ use std::io::Write;
 
 use clap::Args;
 
-use super::Error;
+use super::{Error, admin_client::require_project};
 use crate::{model::SubscriptionName, settings::Settings};
 
 /// Arguments of `landline inspect`.
@@ -22,6 +22,7 @@ pub struct Inspect {
 /// # Errors
 /// When the subscription does not exist or the broker cannot be read.
 pub fn inspect(asked: &Inspect, settings: &Settings) -> Result<(), Error> {
+    require_project(&asked.subscription).map_err(Error::Inspect)?;
     let wrong = |why: String| Error::Inspect(format!("{}: {why}", asked.subscription));
     let parsed = match asked.subscription.split_once('/') {
         Some((project, id)) if !asked.subscription.starts_with("projects/") => SubscriptionName::new(project, id),

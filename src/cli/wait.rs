@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{
     Error,
-    admin_client::{AdminClient, AdminEndpoint, escape, full_name},
+    admin_client::{AdminClient, AdminEndpoint, escape, full_name, require_project},
 };
 use crate::settings::Settings;
 
@@ -37,6 +37,7 @@ pub struct Wait {
 /// # Errors
 /// When that does not happen in time, there is no such subscription, or there is no admin address to ask.
 pub fn run(wait: &Wait, settings: &Settings) -> Result<(), Error> {
+    wait.subscriptions.iter().try_for_each(|name| require_project(name)).map_err(Error::Wait)?;
     wait.endpoint.warn_of_other_node(settings);
     let client = AdminClient::anonymous(&wait.endpoint, settings).map_err(Error::Wait)?;
     let names: Vec<_> = wait.subscriptions.iter().map(|name| escape(&full_name(name, "subscriptions"))).collect();

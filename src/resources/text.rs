@@ -48,7 +48,9 @@ impl fmt::Display for Step {
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {} -> {}", self.field, shown(&self.old, &self.new), shown(&self.new, &self.old))?;
-        if self.fixed {
+        if self.fixed && self.field == "topic" && self.new.as_str().is_some_and(|name| !name.starts_with("projects/")) {
+            write!(f, " (use the full name: projects/PROJECT/topics/ID)")
+        } else if self.fixed {
             write!(f, " (can't be changed: delete and recreate the resource, or keep the old value)")
         } else {
             Ok(())

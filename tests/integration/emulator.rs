@@ -109,6 +109,7 @@ async fn the_entry_point_runs_the_command_lines_of_testcontainers() {
 fn invalid_arguments_are_named() {
     for (argument, named) in [
         ("--host-port=localhost:http", "port number"),
+        ("--host-port=8087", "is not a host"),
         ("--set=BROKER_URL=redis://127.0.0.1:1", "--data-dir"),
         ("--set=AUTH=audit", "AUTH"),
     ] {

@@ -127,7 +127,7 @@ impl Engine {
         }
         let dead = self.without_listener(&others).await?;
         for node in &dead {
-            tracing::info!(node, "a node has failed; taking over its work");
+            tracing::info!(node, "a node has stopped or disconnected; taking over its work");
             let mut leave = on_nodes("SREM");
             leave.arg(node);
             self.catalog(leave).await?;
