@@ -34,7 +34,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(60);
 const SCAN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const PAGE_SIZE: usize = 500;
 
-fn is_labelled(labels: &Labels) -> bool {
+pub(super) fn is_labelled(labels: &Labels) -> bool {
     labels.get(LABEL).is_some_and(|value| value == "true")
 }
 

@@ -94,6 +94,7 @@ struct Facts {
     /// The dead-letter topic, if it is configured and exists, and its number of subscriptions.
     dead_letter_topic: Option<(Topic, usize)>,
     redis_stream: Option<redis_stream::RedisStream>,
+    redis_streams_enabled: bool,
     stats: QueueStats,
     /// The oldest unacknowledged messages.
     sample: Vec<PeekedMessage>,
@@ -185,6 +186,7 @@ impl Connector {
             topic_exists: topic.is_some_and(|(topic, _)| topic.incarnation == subscription.topic_incarnation),
             dead_letter_topic: self.dead_letter_topic_of(&subscription).await?,
             redis_stream: redis_stream::RedisStream::of(self, &subscription).await,
+            redis_streams_enabled: self.options.redis_streams,
             max_in_flight: self.options.max_inflight_per_subscription,
             subscription,
             version,
@@ -206,7 +208,12 @@ impl Connector {
     async fn reports(&self, subscription: &Subscription) -> Result<(Consumers, Vec<Report>), Error> {
         let replies = self.query_nodes::<Report>(&Query::Report(queue_ref(subscription))).await?;
         let (nodes, mut reports): (Vec<String>, Vec<Report>) = replies.received.into_iter().unzip();
-        let consumers = reports.iter_mut().flat_map(|report| std::mem::take(&mut report.consumers)).collect();
+        let mut consumers: Vec<Consumer> = reports.iter_mut().flat_map(|report| std::mem::take(&mut report.consumers)).collect();
+        // A node's report does not take message ordering into account.
+        for stream in &mut consumers {
+            stream.at_limit |= consumption::reaches(subscription, stream.outstanding_messages, stream.max_outstanding_messages)
+                || consumption::reaches(subscription, stream.outstanding_bytes, stream.max_outstanding_bytes);
+        }
         Ok((Consumers { consumers, nodes, unreachable_nodes: replies.unreachable }, reports))
     }
 

@@ -5,7 +5,11 @@ use std::collections::BTreeMap;
 use super::{ERROR, Facts, Finding, WARNING, count, duration};
 use crate::{
     broker::{Standing, fair_share::FairShare},
-    connector::activity::{Consumer, ConsumerKind},
+    connector::{
+        activity::{Consumer, ConsumerKind},
+        bridge::is_labelled,
+    },
+    model::Subscription,
 };
 
 /// Healthy consumers reach their limits during bursts, so a limit is reported only if the backlog is this old.
@@ -25,18 +29,18 @@ impl Facts {
         self.oldest_age_ms() >= LAG_MS
     }
 
-    /// Busy ordering keys leave part of a limit to other keys, so they are throttled before they reach it.
-    fn reaches(&self, used: u64, limit: u64) -> bool {
-        let is_ordered = self.subscription.enable_message_ordering;
-        limit > 0 && (used >= limit || (is_ordered && FairShare::new(limit, used).unreserved == 0))
-    }
-
     fn describe_last_ack(&self) -> String {
         match self.latest(|report| report.acked_ms) {
             0 => "No recent ack is known.".into(),
             at_ms => format!("The last ack was {} ago.", duration(self.since(at_ms))),
         }
     }
+}
+
+/// Busy ordering keys leave part of a limit to other keys, so they are throttled before they reach it.
+pub(super) fn reaches(subscription: &Subscription, used: u64, limit: u64) -> bool {
+    let is_ordered = subscription.enable_message_ordering;
+    limit > 0 && (used >= limit || (is_ordered && FairShare::new(limit, used).unreserved == 0))
 }
 
 fn describe(stream: &Consumer) -> String {
@@ -61,6 +65,11 @@ pub(super) fn no_consumer(facts: &Facts) -> Option<Finding> {
     let nodes = count(facts.connected.nodes.len() as u64, "node");
     let (found, remedy) = if is_push {
         ("no push worker", "Check the nodes' logs, and that they were built with push support.")
+    } else if !facts.redis_streams_enabled && is_labelled(&facts.subscription.labels) {
+        (
+            "no consumer, and the redis-stream label has no effect because REDIS_STREAMS is off",
+            "Start every node with --set REDIS_STREAMS=true, which requires a Redis or Valkey broker, or start a subscriber.",
+        )
     } else {
         (
             "no open stream and no Pull request in the last minute",
@@ -78,7 +87,8 @@ pub(super) fn no_consumer(facts: &Facts) -> Option<Finding> {
 }
 
 pub(super) fn in_flight_limit(facts: &Facts) -> Option<Finding> {
-    (facts.is_lagging() && facts.waiting() > 0 && facts.reaches(facts.stats.outstanding_messages, facts.max_in_flight)).then(|| Finding {
+    let at_limit = reaches(&facts.subscription, facts.stats.outstanding_messages, facts.max_in_flight);
+    (facts.is_lagging() && facts.waiting() > 0 && at_limit).then(|| Finding {
         cause: "in_flight_limit",
         severity: WARNING,
         summary: format!("The subscription has reached the limit of {} in flight.", count(facts.max_in_flight, "message")),
@@ -140,11 +150,7 @@ pub(super) fn hoarding(facts: &Facts) -> Option<Finding> {
 pub(super) fn flow_control(facts: &Facts) -> Option<Finding> {
     let streams: Vec<_> =
         facts.connected.consumers.iter().filter(|consumer| consumer.kind == ConsumerKind::StreamingPull).collect();
-    let all_limited = !streams.is_empty()
-        && streams.iter().all(|stream| {
-            facts.reaches(stream.outstanding_messages, stream.max_outstanding_messages)
-                || facts.reaches(stream.outstanding_bytes, stream.max_outstanding_bytes)
-        });
+    let all_limited = !streams.is_empty() && streams.iter().all(|stream| stream.at_limit);
     (all_limited && facts.is_lagging() && facts.waiting() > 0 && hot_key(facts).is_none()).then(|| Finding {
         cause: "flow_control_limit",
         severity: WARNING,
