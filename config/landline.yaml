@@ -66,6 +66,14 @@ broker_url: "embedded:./data"
 # Values: none, fsync or replicas:N (N from 1 to 16)
 durability: "fsync"
 
+# Connect topics and subscriptions labelled `redis-stream=true` to plain Redis streams, which IAM does not protect.
+# Values: true or false
+redis_streams: false
+
+# Number of entries at which delivery to a subscription's Redis stream pauses.
+# Values: 1..4294967295
+redis_streams_max_length: 10000
+
 # Server certificate chain. When set, the API port accepts only TLS. TLS files are reloaded automatically.
 # Values: the path of a PEM file, or empty
 tls_cert_file: ""
