@@ -7,8 +7,8 @@
 mod grace;
 mod incoming;
 mod outgoing;
-mod pace;
 mod shared;
+mod sharing;
 
 use std::{sync::Arc, time::Duration};
 

@@ -2,18 +2,18 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures::Stream;
+use futures::{Stream, future::OptionFuture};
 use opentelemetry::trace::SpanContext;
 use tokio::{sync::oneshot, time::Instant};
 
 use super::{
     StreamResponse,
     grace::{self, Grace},
-    pace::Pace,
     shared::{Next, Shared, Unsent},
+    sharing::Sharing,
 };
 use crate::{
-    broker::{BrokerError, LeaseRequest, Leased},
+    broker::{BrokerError, LeaseRequest, Leased, fair_share::FairShare},
     connector::{
         Connector, Error,
         activity::{Client, Registration},
@@ -24,7 +24,7 @@ use crate::{
     },
     model::meter::add,
     rules::{
-        flow_control::{self, Limits, MAX_RESPONSE_BYTES},
+        flow_control::{self, Budget, Limits, MAX_RESPONSE_BYTES},
         lease,
     },
 };
@@ -43,7 +43,9 @@ pub(super) struct Outgoing {
     /// The broker may wake this session for something to lease.
     hungry: bool,
     grace: Grace,
-    pace: Pace,
+    sharing: Sharing,
+    /// When to lease again even if nothing wakes the stream.
+    lease_at: Option<Instant>,
     /// Everything that was last leased is in its grace period.
     yielding: bool,
     gone: u32,
@@ -77,7 +79,8 @@ impl Outgoing {
             _registration: registration,
             hungry: false,
             grace: Grace::default(),
-            pace: Pace::default(),
+            sharing: Sharing::default(),
+            lease_at: None,
             yielding: false,
             gone: 0,
             ended: false,
@@ -121,7 +124,9 @@ impl Outgoing {
                 let _ = tokio::time::timeout(grace::RETRY_INTERVAL, self.shared.changed.notified()).await;
                 continue;
             }
+            let timer = OptionFuture::from(self.lease_at.take().map(tokio::time::sleep_until));
             tokio::select! {
+                Some(()) = timer => {}
                 () = self.attached.session.woken() => {}
                 () = self.shared.changed.notified() => {}
             }
@@ -138,6 +143,28 @@ impl Outgoing {
         self.connector.delivery.release(&self.channel.queue, self.shared.take_unsent().into_tokens());
     }
 
+    /// What may be leased now. On an ordered subscription, also tells the broker whether keys share the window.
+    fn budget(&mut self, ordered: bool) -> Option<Budget> {
+        let session = &self.attached.session;
+        let (messages, bytes) = (session.outstanding_messages(), session.outstanding_bytes());
+        let budget = self.limits.budget(messages, bytes);
+        if !ordered {
+            return budget;
+        }
+        let window = self.limits.window(messages, bytes).min(self.connector.options.max_inflight_per_subscription);
+        let unreserved = FairShare::new(window, messages).unreserved;
+        let shared = self.sharing.update(window, unreserved == 0, Instant::now());
+        session.share_window(shared.then_some(window));
+        if shared {
+            budget
+        } else if unreserved == 0 {
+            self.lease_at = self.sharing.due();
+            None
+        } else {
+            budget.map(|budget| Budget { messages: budget.messages.min(unreserved), ..budget })
+        }
+    }
+
     async fn lease(&mut self, deadline_ms: u64) -> Result<Vec<Leased>, Error> {
         if let Some(carried) = self.shared.take_carried()
             && carried.deadline_at_ms > self.connector.broker.now_ms()
@@ -148,12 +175,12 @@ impl Outgoing {
             // The stream is about to end; the messages go to other nodes at once.
             return Ok(Vec::new());
         }
-        let session = &self.attached.session;
-        let Some(budget) = self.limits.budget(session.outstanding_messages(), session.outstanding_bytes()) else {
+        let entry = self.shared.entry();
+        let Some(budget) = self.budget(entry.subscription.enable_message_ordering) else {
             self.gauge.set(StreamState::Limited);
             return Ok(Vec::new());
         };
-        let entry = self.shared.entry();
+        let session = &self.attached.session;
         let request = LeaseRequest {
             queue: self.channel.queue.clone(),
             session: session.clone(),
@@ -163,11 +190,6 @@ impl Outgoing {
             max_inflight: self.connector.options.max_inflight_per_subscription,
             record_version: entry.lease_version(),
         };
-        if entry.subscription.enable_message_ordering {
-            let window = self.limits.window(session.outstanding_messages(), session.outstanding_bytes());
-            let fast = self.pace.is_fast(self.connector.broker.now_ms());
-            session.share_window((!fast).then_some(window.min(request.max_inflight)));
-        }
         let held_nothing = session.outstanding_messages() == 0;
         match self.connector.broker.lease(request).await {
             Ok(leased) => {
@@ -175,6 +197,7 @@ impl Outgoing {
                 self.gauge.set(StreamState::Waiting);
                 if held_nothing && leased.is_empty() {
                     self.grace = Grace::default();
+                    self.sharing = Sharing::default();
                 }
                 let leased = self.release_own_redeliveries(leased, entry.subscription.enable_message_ordering).await?;
                 self.screen(leased).await
@@ -235,7 +258,7 @@ impl Outgoing {
         let left = Duration::from_millis(first_end_ms.saturating_sub(self.connector.broker.now_ms()));
         let handed: Vec<_> = leased.iter().map(|l| l.token).collect();
         self.grace.record_delivery(&handed);
-        self.pace.record(handed.len());
+        self.sharing.record(handed.len());
         self.shared.hand(Unsent { handed, carried, expires: Some(Instant::now() + left) });
         let bytes = leased.iter().map(|l| l.message.len() as u64).sum();
         self.channel.meter.sent(Delivery::StreamingPull, leased.len(), bytes);
