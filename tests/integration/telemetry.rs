@@ -353,7 +353,7 @@ async fn metrics_are_those_of_the_metrics_page(backend: Backend) {
         let page = reqwest::get(format!("http://{admin}/metrics")).await.unwrap().text().await.unwrap();
         // Once nothing happens any more, both tell the same but for time and the process.
         let steady = |series: &str| {
-            ["process_", "age_seconds", "landline_otlp_", "landline_broker_", "_bucket", "_sum"]
+            ["process_", "age_seconds", "retention_used_ratio", "landline_otlp_", "landline_broker_", "_bucket", "_sum"]
                 .iter()
                 .all(|part| !series.contains(part))
         };
