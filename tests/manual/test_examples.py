@@ -14,7 +14,7 @@ import unittest
 from pages import ROOT, code_blocks
 
 BINARY = pathlib.Path(os.environ.get("LANDLINE_BINARY", ROOT / "target/debug/landline")).resolve()
-PORTS = ["8085", "8086", "9090", "9091", "6380"]
+PORTS = ["8085", "8086", "9090", "9091", "6379", "6380"]
 TIMEOUT_SECONDS = 180
 
 
@@ -80,9 +80,10 @@ class Examples(unittest.TestCase):
 
     def test_redis_streams(self):
         (self.directory / "resources.yaml").write_text(code_blocks("docs/redis-streams.md", "yaml")[0], encoding="utf-8")
-        redis = 'redis-server --bind 127.0.0.1 --port 6380 &\nredis-cli() { command redis-cli -p 6380 "$@"; }'
-        serve = "landline --set BROKER_URL=redis://127.0.0.1:6380 --set REDIS_STREAMS=true --set PRELOAD_FILE=resources.yaml"
-        output = self.shell(redis, in_another_terminal(serve), *code_blocks("docs/redis-streams.md", "sh"))
+        redis = 'redis-server --bind 127.0.0.1 --port 6379 &\nredis-cli() { command redis-cli -p 6379 "$@"; }'
+        serve, *commands = code_blocks("docs/redis-streams.md", "sh")
+        apply = "landline apply -f resources.yaml --endpoint localhost:8085"
+        output = self.shell(redis, in_another_terminal(serve), apply, *commands)
         self.assertIn('data\nhello\nattributes\n{"region":"eu"}', output)
 
     def test_resource_file(self):
