@@ -99,12 +99,15 @@ pub struct Written {
     pub queue_start: Option<Tally>,
 }
 
-/// Writes a record and its effect on the catalog, and leaves the transaction open.
+/// Writes a record and its effect on the catalog, and leaves the transaction open. A record without an effect, such as a
+/// heartbeat, takes one statement and is committed at once.
 pub async fn begin_change(connection: &Connection, change: &Change) -> Result<Written, BrokerError> {
     let expected = if let Expect::Version(version) = change.expect { Some(version.cast_signed()) } else { None };
     let params: [&dyn Param; 5] =
         [&connection.durability(), &kind_name(change.kind), &change.name.as_bytes(), &expected, &change.body.as_deref()];
-    connection.begin("").await?;
+    if !matches!(change.effect, Effect::None) {
+        connection.begin("").await?;
+    }
     let row = connection.row("SELECT * FROM landline.write_record($1, $2, $3, $4, $5)", &params).await?;
     let version = unsigned(&row, "result")?;
     if !row.try_get::<_, bool>("written")? {

@@ -131,3 +131,18 @@ async fn a_server_that_stops_responding_fails_calls_and_is_used_again_later() {
     .await;
     rig.publish(&["m"]).await;
 }
+
+#[tokio::test]
+async fn a_record_without_an_effect_is_written_in_one_statement() {
+    let rig = Rig::new().await;
+    let node = &rig.broker.node;
+    node.stop.cancel();
+    let before = node.database.server.queries.load(Relaxed);
+    for number in 0..20 {
+        rig.broker.change(change(Kind::System, &format!("node{number}"), Expect::Absent, true, Effect::None)).await.unwrap();
+    }
+    // Each background task may send a last statement while it stops.
+    let queries = node.database.server.queries.load(Relaxed) - before;
+    assert!(queries < 30, "20 records took {queries} statements");
+    assert_eq!(rig.broker.list(Kind::System, "node", "", 100).await.unwrap().len(), 20);
+}
