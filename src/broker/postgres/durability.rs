@@ -1,11 +1,14 @@
 //! What a confirmed write survives, given the server's settings. The schema's `begin_write` enforces it at each write.
 
+use tokio_postgres::Row;
+
 use super::connection::{Connection, unsigned};
 use crate::broker::{BrokerError, Guarantee};
 
 /// Uses only what an unprivileged role can see.
 const SETTINGS: &str = "
-    SELECT current_setting('fsync')::bool AS fsync, current_setting('synchronous_standby_names') AS names, count(*) AS senders,
+    SELECT current_setting('fsync')::bool AS fsync, current_setting('synchronous_standby_names') AS standby_names,
+           count(*) AS senders,
            greatest(count(*) FILTER (WHERE application_name <> 'pg_basebackup' AND NOT EXISTS
                         (SELECT FROM pg_replication_slots WHERE active_pid = pid AND slot_type = 'logical')),
                     (SELECT count(*) FROM pg_replication_slots WHERE slot_type = 'physical' AND NOT temporary)) AS standbys
@@ -35,15 +38,24 @@ impl Durability {
         }
     }
 
+    /// Returns one row with the settings that matter at this level.
+    pub(super) fn settings_query(self) -> &'static str {
+        if self == Self::None { "SELECT" } else { SETTINGS }
+    }
+
     /// Fails if the server cannot confirm writes at this level now.
     pub(super) async fn check(self, connection: &Connection) -> Result<Guarantee, BrokerError> {
+        self.guarantee(&connection.row(self.settings_query(), &[]).await?)
+    }
+
+    /// The same for a row that has the columns of [`Self::settings_query`].
+    pub(super) fn guarantee(self, row: &Row) -> Result<Guarantee, BrokerError> {
         if self == Self::None {
             let risk = "DURABILITY is none, so a crash or failover of PostgreSQL can lose confirmed messages; unset DURABILITY";
             return Ok(Guarantee { risks: vec![risk.into()], ..Guarantee::default() });
         }
-        let row = connection.row(SETTINGS, &[]).await?;
         let fsync: bool = row.try_get("fsync")?;
-        let (replicas, senders) = (synchronous_standbys(row.try_get("names")?), unsigned(&row, "senders")?);
+        let (replicas, senders) = (synchronous_standbys(row.try_get("standby_names")?), unsigned(row, "senders")?);
         let problem = match self {
             Self::Fsync | Self::Replicas(_) if !fsync => {
                 "DURABILITY requires fsync = on, but the server runs with fsync = off".into()
@@ -55,7 +67,7 @@ impl Durability {
             _ if senders < u64::from(replicas) => {
                 format!("synchronous_standby_names waits for {replicas} standbys, but {senders} are connected")
             }
-            _ => return Ok(Guarantee { fsync, replicas, risks: risks(fsync, replicas == 0 && unsigned(&row, "standbys")? > 0) }),
+            _ => return Ok(Guarantee { fsync, replicas, risks: risks(fsync, replicas == 0 && unsigned(row, "standbys")? > 0) }),
         };
         Err(BrokerError::Unavailable(format!("PostgreSQL: {problem}")))
     }

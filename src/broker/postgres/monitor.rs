@@ -21,6 +21,7 @@ use crate::{
     retry::Backoff,
 };
 
+const POLL: &str = "SELECT *, EXISTS (SELECT FROM landline.read_outbox(1, 1, '{}')) AS outbox FROM landline.poll($1, $2)";
 /// The time between polls, and the queues checked by each.
 const WITH_NOTIFICATIONS: (Duration, usize) = (Duration::from_millis(250), 250);
 const WITHOUT_NOTIFICATIONS: (Duration, usize) = (Duration::from_millis(150), 1000);
@@ -93,15 +94,15 @@ impl Monitor {
 
     async fn poll(&mut self, max_queues: usize) -> Result<(), BrokerError> {
         let node = self.node.clone();
-        if self.durability_due <= Instant::now() {
-            let guarantee = node.database.server.durability.check(&self.connection).await?;
-            *node.guarantee.lock() = guarantee;
-            self.durability_due = Instant::now() + DURABILITY_INTERVAL;
-        }
         let queues = node.workers.next_watched(&mut self.last_queue, max_queues);
-        let sql = "SELECT *, EXISTS (SELECT FROM landline.read_outbox(1, 1, '{}')) AS outbox FROM landline.poll($1, $2)";
+        let (durability, checks_durability) = (node.database.server.durability, self.durability_due <= Instant::now());
+        let sql = if checks_durability { &format!("{POLL}, ({}) settings", durability.settings_query()) } else { POLL };
         let sent_ms = local_ms();
         let row = self.connection.row(sql, &[&self.seen.map(u64::cast_signed), &queues]).await?;
+        if checks_durability {
+            *node.guarantee.lock() = durability.guarantee(&row)?;
+            self.durability_due = Instant::now() + DURABILITY_INTERVAL;
+        }
         node.clock.observe(row.try_get("clock_ms")?, sent_ms);
         self.announce_changes(&row)?;
         let (stamps, heads): (Vec<Option<i64>>, Vec<Option<i64>>) = (row.try_get("stamps")?, row.try_get("heads")?);

@@ -148,3 +148,11 @@ async fn an_asynchronous_standby_is_reported_and_its_promotion_harms_no_later_me
     rig.pass(10_050);
     assert_eq!(rig.consume(&queue).await, ["kept"]);
 }
+
+#[tokio::test]
+async fn durability_none_is_a_risk_and_needs_no_replication_statistics() {
+    let server = Server::start("");
+    server.sql("REVOKE SELECT ON pg_stat_replication FROM PUBLIC");
+    let rig = Rig::with_durability(&server.url(), Durability::None).await;
+    assert_mentions(&rig.broker.guarantee().unwrap().risks.concat(), "DURABILITY is none");
+}
