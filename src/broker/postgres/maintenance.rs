@@ -62,9 +62,18 @@ impl Usage {
 
 pub async fn run(node: Arc<Node>) {
     let (mut pause, mut reported_ms, mut failing) = (MIN_INTERVAL, node.clock.now_ms(), false);
+    let (mut trimmed_at, mut trimmed_commits) = (Instant::now(), 0);
     loop {
         tokio::time::sleep(pause).await;
-        let result = round(&node).await;
+        // Trimming visits every subscription of a topic with a backlog, so an idle node does it less often.
+        let commits = node.counters.publish_commits.load(Relaxed) + node.counters.journal_commits.load(Relaxed);
+        let urgent = failing || pause.is_zero() || node.usage.check_limit().is_err();
+        let result = if urgent || commits != trimmed_commits || trimmed_at.elapsed() >= MAX_INTERVAL {
+            (trimmed_at, trimmed_commits) = (Instant::now(), commits);
+            round(&node).await
+        } else {
+            async { node.usage.refresh(&*node.database.get().await?).await }.await.map(|()| pause)
+        };
         if let (Err(error), false) = (&result, failing) {
             tracing::warn!(%error, "old messages could not be deleted; retrying");
         }

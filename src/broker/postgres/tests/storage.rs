@@ -199,3 +199,17 @@ async fn idle_queues_report_statistics_without_their_replicas() {
     let expected = HashMap::from([(1, rig.broker.stats(&waiting).await.unwrap()), (3, rig.broker.stats(&empty).await.unwrap())]);
     assert_eq!(rig.broker.quiet_stats(&[waiting, busy, empty]).await.unwrap(), expected);
 }
+
+#[tokio::test]
+async fn an_idle_node_deletes_expired_messages() {
+    let server = Server::start("");
+    let mut rig = Rig::on(&server.url()).await;
+    rig.queue(1, |config| config.retention_ms = 600_000).await;
+    rig.publish(&["m"]).await;
+    rig.broker.close().await;
+    let idle = rig.peer(&server.url()).await;
+    let stored = || idle.broker.node.usage.stored_bytes.load(Relaxed);
+    assert!(stored() > 0);
+    rig.pass(600_001 + maintenance::EXPIRY_GRACE_MS);
+    eventually("the message is deleted", async || stored() == 0).await;
+}
