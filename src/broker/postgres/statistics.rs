@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use super::{connection::unsigned, node::Node};
 use crate::broker::{BrokerError, QueueRef, QueueStats};
 
-const QUEUES_PER_QUERY: usize = 1000;
+const QUEUES_PER_QUERY: usize = 5000;
 
 /// The statistics of those queues for which the journal's plain columns are exact. The others need their replica.
 pub async fn of_quiet_queues(node: &Node, queues: &[QueueRef]) -> Result<HashMap<u64, QueueStats>, BrokerError> {
