@@ -18,8 +18,8 @@ const WAITING_SHARE: u32 = 4;
 const ADMIT_SHARE: u32 = 64;
 /// Share of a segment that is used before the next one is made: small logs stay at one file.
 const SPARE_SHARE: u32 = 16;
-/// A sync that takes less is over before waiting for company pays; a thread's sleep alone is late by some 50 microseconds.
-const SLOW_SYNC: Duration = Duration::from_micros(400);
+/// Gathering records costs more than it saves if a sync is faster than this, which is the timer slack of a sleeping thread.
+const SLOW_SYNC: Duration = Duration::from_micros(50);
 /// A sync of more takes its time for the bytes rather than for itself: a second one costs little, and while it is under way
 /// the publishers of the first are at work.
 const LIGHT_SYNC_BYTES: u64 = 64 << 10;
