@@ -54,7 +54,7 @@ def measure(runner: Runner) -> None:
     for row in THROUGHPUT:
         # The baseline stores no backlog to receive.
         cases = [throughput(row, system) for system in ALL if (row, system) != (DRAIN, BASELINE)]
-        runner.measure(cases + disk if row == SMALL else cases)
+        runner.measure(cases + disk if row == SMALL else cases, warm=True)
     for broker in BROKERS:
         runner.measure([Case(row, broker, [load], tls=row == TLS) for row, load in DELIVERY.items()])
         runner.measure([Case(row, broker, [f"{load} --publishers=1 --connections=1"]) for row, load in SUBSCRIPTIONS.items()])

@@ -5,6 +5,7 @@ import json
 import pathlib
 import statistics
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Sequence
 
@@ -48,6 +49,15 @@ class Results:
         return statistics.median(self.values(row, system, figure))
 
 
+def warm_memory() -> None:
+    """Fills and frees 1 GiB of page cache.
+
+    A hypervisor may reclaim free memory, and the first system to use it again would pay for the ones after it.
+    """
+    with tempfile.TemporaryFile(buffering=0) as file:
+        file.writelines([bytes(1 << 20)] * 1024)
+
+
 def sample(target: Target, load: Load, messages: int) -> Report:
     node, broker, start = cpu_seconds(target.server.pid), cpu_seconds(target.broker_pid), time.monotonic()
     report = target.bench(load, messages) if isinstance(load, str) else load(target, messages)
@@ -86,7 +96,7 @@ class Runner:
             sample(target, case.loads[0], 800)
             return max((self.probe(target, load) for load in case.loads), key=lambda probe: probe[0])[1:]
 
-    def measure(self, cases: Sequence[Case], rounds: int = 0) -> None:
+    def measure(self, cases: Sequence[Case], rounds: int = 0, warm: bool = False) -> None:
         """Measures cases that are compared with each other, unless a resumed run already has them."""
         if all(case.system in self.results.rows.get(case.row, {}) for case in cases):
             return
@@ -94,6 +104,8 @@ class Runner:
         for _ in range(rounds or self.rounds):
             for case, messages, load in plans:
                 with self.systems.start(case.system, case.tls) as target:
+                    if warm:
+                        warm_memory()
                     found = sample(target, load, messages)
                 self.results.add(case.row, case.system, found)
                 print(f"{time.strftime('%X')} {case.row}; {case.system}: {found['rate']:,.0f}/s", file=sys.stderr)
