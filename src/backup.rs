@@ -61,6 +61,13 @@ pub(crate) struct Summary {
     /// The broker's outbox had unpublished rows when the backup began or ended.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub outbox_pending: bool,
+    /// Messages that were left out because they are corrupt.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub corrupt: u64,
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 impl fmt::Display for Summary {
@@ -74,7 +81,11 @@ impl fmt::Display for Summary {
         ];
         let counts = counts.map(|(count, noun)| format!("{count} {noun}{}", if count == 1 { "" } else { "s" }));
         let started = prost_types::Timestamp { seconds: (self.started_ms / 1000).cast_signed(), nanos: 0 };
-        write!(f, "{} as of {started}", counts.join(", "))
+        write!(f, "{} as of {started}", counts.join(", "))?;
+        if self.corrupt > 0 {
+            write!(f, " (corrupt messages left out: {})", self.corrupt)?;
+        }
+        Ok(())
     }
 }
 

@@ -62,6 +62,7 @@ async fn write(broker: &dyn Broker, output: &mut Output) -> Result<(), Error> {
         let mut export = bulk(broker)?.export(group.scope.clone()).await?;
         while let Some(batch) = export.next().await? {
             summary.messages += batch.messages.len() as u64;
+            summary.corrupt += batch.corrupt;
             // An empty batch shows the reader that the backup is still running.
             output.item(Item::Batch(batch)).await?;
         }

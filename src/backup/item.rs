@@ -49,7 +49,7 @@ impl Item {
         let (head, data) = match self {
             Self::Record(kind, record) => (Head::Record(kind, record.name), vec![record.body]),
             Self::Topic(incarnation) => (Head::Topic(incarnation), Vec::new()),
-            Self::Batch(Batch { messages, ids, published_ms, holders, attempts }) => {
+            Self::Batch(Batch { messages, ids, published_ms, holders, attempts, corrupt: _ }) => {
                 let data: Vec<Bytes> = messages.iter().map(|message| message.wire().clone()).collect();
                 let columns = differences(&ids).zip(differences(&published_ms)).zip(&data);
                 let messages = columns.map(|((id, time), wire)| (id, time, wire.len() as u32)).collect();

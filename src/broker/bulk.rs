@@ -80,6 +80,8 @@ pub struct Batch {
     pub holders: BTreeMap<Holder, Members>,
     /// By queue and index.
     pub attempts: BTreeMap<(u64, usize), Attempts>,
+    /// Messages that an export left out because they are corrupt.
+    pub corrupt: u64,
 }
 
 impl Batch {

@@ -51,6 +51,10 @@ pub(super) struct Backup {
     #[arg(long, value_name = "COUNT", conflicts_with = "out")]
     keep: Option<NonZeroUsize>,
 
+    /// Leave out the embedded broker's corrupt messages instead of failing
+    #[arg(long)]
+    skip_corrupt: bool,
+
     #[command(flatten)]
     admin: AdminOptions,
 }
@@ -152,6 +156,10 @@ fn save(options: &Backup, archive: impl Read) -> Result<(Summary, PathBuf), Erro
         _ => Output::stdout()?,
     };
     let summary = Reader::new(output.tee(progress("Backing up", None).wrap_read(archive)))?.verify()?;
+    if summary.corrupt > 0 && !options.skip_corrupt {
+        let advice = "keep earlier archives, which may have them, and use --skip-corrupt to back up the rest";
+        return Err(Error::Rejected(format!("the broker has corrupt messages ({}); {advice}", summary.corrupt)));
+    }
     Ok((summary, output.finish()?))
 }
 

@@ -85,7 +85,7 @@ impl Exporter {
     }
 
     /// Returns the new locations of those unreadable messages that are still needed. One that has not moved is corrupt.
-    fn relocate(&self, unreadable: Vec<(u64, Location)>) -> Result<Vec<(u64, Location)>, BrokerError> {
+    fn relocate(&self, unreadable: Vec<(u64, Location)>, corrupt: &mut u64) -> Result<Vec<(u64, Location)>, BrokerError> {
         let (mut state, mut moved) = (self.shared.state.lock(), Vec::new());
         let needed = state.needed().remove(&self.topic).unwrap_or_default();
         for (sequence, old) in unreadable.into_iter().filter(|(sequence, _)| needed.contains(*sequence)) {
@@ -96,7 +96,10 @@ impl Exporter {
                 Some(entry) if entry.location != old => moved.push((sequence, entry.location)),
                 // A snapshot goes on listing a message that a repair has dropped.
                 None if !queues.any(|slot| slot.queue.is_unacked(sequence)) => {}
-                _ => return Err(BrokerError::Damaged("a message is unreadable; stop the node and run landline verify".into())),
+                _ => {
+                    self.shared.log.report_lost(old, state.topics.get(&self.topic).map_or("", |topic| &topic.channel));
+                    *corrupt += 1;
+                }
             }
         }
         Ok(moved)
@@ -111,6 +114,7 @@ impl Export for Exporter {
             return Ok(None);
         }
         let (mut wanted, mut read) = (self.locate()?, Vec::<(u64, Bytes)>::new());
+        let mut batch = Batch::default();
         while !wanted.is_empty() {
             let locations: Vec<Location> = wanted.iter().map(|(_, location)| *location).collect();
             let (messages, mut unreadable) = (self.shared.log.read_each(&locations).await?, Vec::new());
@@ -120,10 +124,10 @@ impl Export for Exporter {
                     None => unreadable.push((sequence, location)),
                 }
             }
-            wanted = if unreadable.is_empty() { unreadable } else { self.relocate(unreadable)? };
+            wanted = if unreadable.is_empty() { unreadable } else { self.relocate(unreadable, &mut batch.corrupt)? };
         }
         read.sort_by_key(|(sequence, _)| *sequence);
-        let (mut batch, mut sequences) = (Batch::default(), Vec::with_capacity(read.len()));
+        let mut sequences = Vec::with_capacity(read.len());
         for (sequence, message) in read {
             let seal = EncodedMessage::sealed(&message).and_then(|(id, time_ms)| Some((id.parse().ok()?, time_ms)));
             let (id, time_ms) = seal.ok_or_else(|| BrokerError::Damaged("a stored message has no ID".into()))?;

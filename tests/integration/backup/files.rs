@@ -142,17 +142,21 @@ fn the_directory_of_an_earlier_release_is_backed_up_without_changing_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_corrupt_message_fails_the_backup_and_the_previous_archive_is_kept() {
+async fn a_corrupt_message_fails_the_backup_unless_it_is_skipped() {
     let (source, _password) = super::with_admin(super::Backend::Embedded).await;
     let api = source.api().await;
-    api.publish_texts(&api.pair().await.0, &["precious"]).await;
+    api.publish_texts(&api.pair().await.0, &["before", "precious", "after"]).await;
     let (segment, archive) = (source.data().join("0000000001.log"), source.folder.path().join("archive"));
     let offset = fs::read(&segment).unwrap().windows(8).position(|bytes| bytes == b"precious").unwrap();
     fs::File::options().write(true).open(segment).unwrap().write_all_at(b"damaged!", offset as u64).unwrap();
     fs::write(&archive, "previous").unwrap();
-    fails(
-        &mut super::landline(&source, &["backup", "--out", "archive", "--admin", &source.admins[0]]),
-        "a message is unreadable",
-    );
+    let mut backup = super::landline(&source, &["backup", "--out", "archive", "--admin", &source.admins[0]]);
+    fails(&mut backup, "corrupt messages (1)");
     assert_eq!(fs::read(archive).unwrap(), b"previous");
+
+    let saved = succeeds(backup.arg("--skip-corrupt"));
+    let restored = succeeds(&mut landline(source.folder.path(), &["restore", "archive", "--set", "BROKER_URL=embedded:copy"]));
+    for report in [saved, restored] {
+        assert!(report.contains(" 2 messages") && report.contains("corrupt messages left out: 1"), "{report}");
+    }
 }
