@@ -22,7 +22,11 @@ pub(super) fn attachment(facts: &Facts) -> Option<Finding> {
         severity: ERROR,
         summary: "The subscription has no topic and receives no new messages.".into(),
         evidence: vec![evidence],
-        remedy: "Consume any remaining backlog, then delete the subscription and create it again.",
+        remedy: if facts.subscription.detached {
+            "Delete the subscription and create it again. Detaching discarded its backlog."
+        } else {
+            "Consume any remaining backlog, then delete the subscription and create it again."
+        },
     })
 }
 
