@@ -64,7 +64,8 @@ broker_url: "embedded:./data"
 
 # What a publish or ack waits for before it is confirmed: nothing, a disk sync, or N replicas (Redis and PostgreSQL). Redis replicas are awaited unless this is none.
 # Values: none, fsync or replicas:N (N from 1 to 16)
-durability: "fsync"
+# If set, fsync also rejects a broker that does not sync every write.
+# durability: "fsync"
 
 # Connect topics and subscriptions labelled `redis-stream=true` to plain Redis streams, which IAM does not protect.
 # Values: true or false

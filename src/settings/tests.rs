@@ -227,7 +227,8 @@ fn the_examples_hold_every_key_with_its_default() {
     ] {
         let loaded = file(name, text).unwrap_or_else(|e| panic!("{name}: {e:?}"));
         for (key, origin) in keys::KEYS.iter().zip(&loaded.origins) {
-            assert_eq!(*origin, Origin::File, "{} is missing in {name}", key.name);
+            // Setting DURABILITY to its default is stricter than leaving it unset.
+            assert_eq!(*origin == Origin::File, key.name != "DURABILITY", "{} in {name}", key.name);
             assert_eq!((key.get)(&loaded.settings), (key.get)(&Settings::default()), "{} in {name}", key.name);
         }
     }
