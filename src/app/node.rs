@@ -4,6 +4,8 @@ use std::{fs, io, path::Path};
 
 use rand::{Rng, distr::slice::Choose};
 
+use crate::broker::engine::create_data_directory;
+
 /// File in the data folder that keeps a random name over restarts.
 const FILE: &str = "node_id";
 /// Without vowels no words come out.
@@ -37,7 +39,7 @@ fn is_legal(kept: &str) -> bool {
 fn keep(path: &Path) -> io::Result<String> {
     let id = random();
     if let Some(folder) = path.parent() {
-        fs::create_dir_all(folder)?;
+        create_data_directory(folder)?;
     }
     fs::write(path, format!("{id}\n"))?;
     Ok(id)

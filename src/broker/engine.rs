@@ -2,6 +2,7 @@
 
 use std::{path::Path, sync::Arc};
 
+pub(crate) use super::embedded::log::create_data_directory;
 use super::{
     Broker, BrokerError, Guarantee,
     embedded::{self, Embedded},

@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 use super::Error;
 use crate::{
     auth::{KeyFile, KeysError, Registry},
+    broker::engine::create_data_directory,
     settings::Settings,
 };
 
@@ -64,6 +65,9 @@ pub fn run(command: &KeysCommand, settings: &Settings) -> Result<(), Error> {
     let text = match command {
         KeysCommand::Create(create) => {
             let (file, key) = KeyFile::create(&email(create), &create.project, &token_uri(create, settings))?;
+            if let Some(data) = settings.broker.engine().data_directory().filter(|data| path.starts_with(data)) {
+                create_data_directory(data).map_err(|error| KeysError::File(path.clone(), error))?;
+            }
             // The client's half first: a public half without it could be used by nobody.
             file.write(&create.out)?;
             let (id, email) = (key.id.clone(), key.email.clone());

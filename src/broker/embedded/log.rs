@@ -43,7 +43,7 @@ pub use types::{
 pub(crate) use self::{
     correction::correct_bit,
     directory::{lock, segment_path},
-    fs::{File, FileSystem, Lock, Os},
+    fs::{File, FileSystem, Lock, Os, create_data_directory},
     read::read_body,
     segment::allocate,
     volume::{Damage, Volume},

@@ -160,3 +160,23 @@ async fn a_corrupt_message_fails_the_backup_unless_it_is_skipped() {
         assert!(report.contains(" 2 messages") && report.contains("corrupt messages left out: 1"), "{report}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_data_directory_is_private_whichever_command_creates_it() {
+    let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
+    let (served, _password) = super::with_admin(super::Backend::Embedded).await;
+    assert_eq!(mode(&served.data()), 0o700);
+    for arguments in [&["keys", "create", "--out", "key.json"][..], &["restore", "archive"]] {
+        for existing in [false, true] {
+            let directory = tempfile::tempdir().unwrap();
+            let data = directory.path().join("data");
+            fs::copy(format_1(), directory.path().join("archive")).unwrap();
+            if existing {
+                fs::create_dir(&data).unwrap();
+                fs::set_permissions(&data, fs::Permissions::from_mode(0o750)).unwrap();
+            }
+            succeeds(&mut landline(directory.path(), arguments));
+            assert_eq!(mode(&data), if existing { 0o750 } else { 0o700 }, "{arguments:?}");
+        }
+    }
+}

@@ -4,7 +4,7 @@
 use std::{
     fs::{self, OpenOptions},
     io::{self, IoSliceMut, Read, Write},
-    os::unix::fs::FileExt,
+    os::unix::fs::{DirBuilderExt, FileExt},
     path::Path,
     thread,
     time::{Duration, Instant},
@@ -99,13 +99,19 @@ impl Os {
     }
 }
 
+/// Creates a data directory durably and for its owner alone, because it holds messages and secrets. Leaves an existing one as it is.
+pub(crate) fn create_data_directory(directory: &Path) -> io::Result<()> {
+    if directory.is_dir() {
+        return Ok(());
+    }
+    directory.parent().map_or(Ok(()), fs::create_dir_all)?;
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    Os.sync_directory(&directory.join(".."))
+}
+
 impl FileSystem for Os {
     fn lock(&self, directory: &Path) -> io::Result<Lock> {
-        let created = !directory.exists();
-        fs::create_dir_all(directory)?;
-        if created && let Some(parent) = directory.canonicalize()?.parent() {
-            self.sync_directory(parent)?;
-        }
+        create_data_directory(directory)?;
         let mut file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(directory.join(LOCK))?;
         acquire(&mut file, FlockOperation::NonBlockingLockExclusive)?;
         // The process ID only improves an error message, so a full disk must not prevent start-up here.
