@@ -175,7 +175,7 @@ impl TopicLog {
 
     /// No message that comes now may say that it was published before this time.
     pub fn earliest_publish_ms(&self) -> u64 {
-        if self.sealed_ms == 0 { self.last_published_ms() } else { self.sealed_ms }
+        self.sealed_ms.max(self.last_published_ms())
     }
 
     /// The newest message says that it was published then.
@@ -404,6 +404,8 @@ impl TopicLog {
 
     /// Drops the blocks before the tail that have no `needed` message.
     pub fn retain(&mut self, needed: &SeqSet) {
+        // A replay still has the dropped blocks, and would index an earlier publish time as theirs.
+        self.sealed_ms = self.earliest_publish_ms();
         let keep = |index| needed.count_in(index) > 0;
         let tail = self.tail_index();
         self.summaries.retain(|(index, _)| *index == tail || keep(*index));

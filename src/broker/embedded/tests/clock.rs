@@ -141,3 +141,19 @@ async fn messages_from_before_the_clock_was_set_back_are_kept_at_least_as_long()
     rig.pass(HOUR_MS / 2 + 1);
     assert_eq!(rig.broker.stats(&queue).await.unwrap().undelivered_messages, 0);
 }
+
+#[tokio::test]
+async fn a_seek_survives_a_restart_after_an_empty_topic_saw_the_clock_go_back() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut rig = Rig::on_disk(directory.path()).await;
+    let queue = rig.queue(1, |_| {}).await;
+    rig.publish(&["a"]).await;
+    rig.broker.seek(&queue, SeekTarget::Time(rig.now_ms() + 1)).await.unwrap();
+    rig.set_back(HOUR_MS).await;
+    let rig = rig.restart(directory.path());
+    rig.broker.shared.state.lock().reclaim(rig.now_ms());
+    rig.publish(&["b"]).await;
+    let published_ms = Rig::times(&rig.pull(&queue, 1).await)[0];
+    rig.broker.seek(&queue, SeekTarget::Time(published_ms + 1)).await.unwrap();
+    assert!(rig.restart(directory.path()).pull(&queue, 1).await.is_empty());
+}
