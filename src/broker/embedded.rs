@@ -110,6 +110,14 @@ impl Drop for Embedded {
     }
 }
 
+/// Messages that may be delivered once the log is written up to `position` and durable up to `first_lease`.
+struct PendingLease {
+    picked: Vec<Picked>,
+    deadline_at_ms: u64,
+    position: u64,
+    first_lease: u64,
+}
+
 /// What became of an append.
 enum Placed {
     /// The log position that makes the messages last.
@@ -435,7 +443,7 @@ impl Broker for Embedded {
         let shared = &self.shared;
         let queue = &request.queue;
         loop {
-            let Some((picked, deadline_at_ms, position)) = shared.pick(&request)? else {
+            let Some(PendingLease { picked, deadline_at_ms, position, first_lease }) = shared.pick(&request)? else {
                 tokio::task::coop::consume_budget().await;
                 continue;
             };
@@ -444,6 +452,7 @@ impl Broker for Embedded {
             }
             let mut guard = Undelivered { shared, queue, tokens: picked.iter().map(|p| p.token).collect() };
             shared.log.written(position).await?;
+            shared.log.durable(first_lease).await?;
             let mut delivered = Vec::with_capacity(picked.len());
             let messages = shared.read_messages(queue, picked, |p| (p.token.sequence, p.location)).await?;
             guard.tokens.clear();
@@ -715,7 +724,7 @@ impl Shared {
 
     /// Leases in memory and in the log's buffer; the caller waits for the log. `None` if the call only parked messages
     /// behind their ordering keys and must be repeated for the next blocks.
-    fn pick(&self, request: &LeaseRequest) -> Result<Option<(Vec<Picked>, u64, u64)>, BrokerError> {
+    fn pick(&self, request: &LeaseRequest) -> Result<Option<PendingLease>, BrokerError> {
         self.open()?;
         let mut state = self.state.lock();
         self.log.admit(AppendKind::Control)?;
@@ -742,7 +751,7 @@ impl Shared {
         }
         let log_use = queue.is_use_to_log(now_ms);
         let deadline_at_ms = now_ms + request.deadline_ms;
-        let mut position = 0;
+        let (mut position, mut first_lease) = (0, 0);
         if let Some(first) = picked.first() {
             let op = Op::Lease {
                 now_ms,
@@ -753,6 +762,7 @@ impl Shared {
                 sequences: Ranges::new(picked.iter().map(|p| p.token.sequence).collect()),
             };
             position = self.record(&op, false).inspect_err(|error| self.fail(error))?;
+            first_lease = state.queues.get_mut(&id).map_or(0, |slot| *slot.first_lease.get_or_insert(position));
             session.charge(picked.len(), picked.iter().map(|p| u64::from(p.location.length)).sum());
             state.offer(id);
         } else {
@@ -762,7 +772,7 @@ impl Shared {
             state.hungry(id, session);
         }
         self.finish(&mut state, &request.queue, fx);
-        Ok(Some((picked, deadline_at_ms, position)))
+        Ok(Some(PendingLease { picked, deadline_at_ms, position, first_lease }))
     }
 }
 

@@ -38,11 +38,14 @@ pub struct QueueSlot {
     due_at_ms: u64,
     /// The queue's part of [`Limits::delivery`].
     memory_bytes: u64,
+    /// The log position of the first lease after recovery: `None` until there is one, and 0 in a queue created since. Nothing is
+    /// delivered before it is durable, or the next recovery could skip to the same lease numbers.
+    pub first_lease: Option<u64>,
 }
 
 impl QueueSlot {
     fn new(queue: Queue) -> Self {
-        Self { queue, hungry: VecDeque::new(), due_at_ms: u64::MAX, memory_bytes: 0 }
+        Self { queue, hungry: VecDeque::new(), due_at_ms: u64::MAX, memory_bytes: 0, first_lease: Some(0) }
     }
 }
 

@@ -117,6 +117,7 @@ impl State {
     pub fn recovered(&mut self) {
         for slot in self.queues.values_mut() {
             slot.queue.skip_leases(LEASE_GAP);
+            slot.first_lease = None;
             slot.queue.release_dead();
         }
         for queue in self.queues.keys().copied().collect::<Vec<_>>() {

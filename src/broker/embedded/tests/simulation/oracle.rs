@@ -85,6 +85,8 @@ pub struct Oracle {
     pub subscriptions: BTreeMap<u64, Subscription>,
     pub snapshots: BTreeMap<u64, Snapshot>,
     pub message_ids: BTreeSet<u64>,
+    /// The subscription, message and lease number of every delivery.
+    pub deliveries: BTreeSet<(u64, usize, u64)>,
     /// The latest time that the clock has shown.
     pub latest_ms: u64,
     pub clock_went_back: bool,
@@ -171,6 +173,8 @@ impl Oracle {
     pub fn check_delivery(&mut self, id: u64, leased: &Leased, begun: u64) -> usize {
         let number = self.identify(&leased.message);
         self.check_unacked(id, number, begun);
+        let is_new = self.deliveries.insert((id, number, leased.token.lease));
+        assert!(is_new || self.allowed_losses == usize::MAX, "subscription {id} reused an ack ID of message {number}");
         let (config, key) = (&self.subscriptions[&id].config, self.messages[number].key);
         let keyed = config.ordered && key != 0;
         // Otherwise the failure of an earlier message of the key ends the lease too.
