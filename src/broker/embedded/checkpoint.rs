@@ -72,7 +72,8 @@ pub(super) async fn write_pages(shared: &Shared, keep_free: u64) -> Result<(), B
 }
 
 /// Writes the state to the directory of `headroom`, if there is one, and frees the segments that it does not refer to.
-pub(super) async fn write(shared: &Shared, headroom: Option<&mut Headroom>) -> Result<Written, BrokerError> {
+/// A checkpoint that `frees` a segment may take the space of a reserved one.
+pub(super) async fn write(shared: &Shared, headroom: Option<&mut Headroom>, frees: bool) -> Result<Written, BrokerError> {
     let log = &shared.log;
     let (stored, live, mut written) = {
         let mut state = shared.state.lock();
@@ -90,7 +91,14 @@ pub(super) async fn write(shared: &Shared, headroom: Option<&mut Headroom>) -> R
         log.sync_files()?;
         written.bytes = body.len() as u64;
         let replace = |directory: &Path| checkpoint_file::replace(log.volume(), directory, FORMAT, written.position, &body);
-        headroom.with_space(log, written.bytes, replace).map_err(|e| BrokerError::Full(format!("checkpoint: {e}")))?;
+        let last_resort = || {
+            // Space that the log has promised to an operation is protected only by this lock.
+            let _state = shared.state.lock();
+            frees && 2 * written.bytes < u64::from(log.segment_bytes()) && log.delete_free_segment()
+        };
+        headroom
+            .with_space(log, written.bytes, replace, last_resort)
+            .map_err(|e| BrokerError::Full(format!("checkpoint: {e}")))?;
         log.preempt().await;
     }
     log.trim(written.position, &|segment| live.contains_key(&segment));

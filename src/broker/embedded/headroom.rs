@@ -56,8 +56,15 @@ impl Headroom {
         result
     }
 
-    /// Calls `write` with the directory, and again after releasing `bytes` each time the disk is full.
-    pub fn with_space(&mut self, log: &Log, bytes: u64, write: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
+    /// Calls `write` with the directory, and again after releasing `bytes` each time the disk is full. When nothing is left
+    /// to release, `last_resort` returns whether it found other space.
+    pub fn with_space(
+        &mut self,
+        log: &Log,
+        bytes: u64,
+        write: impl Fn(&Path) -> io::Result<()>,
+        last_resort: impl Fn() -> bool,
+    ) -> io::Result<()> {
         let mut step = bytes.next_multiple_of(BLOCK_BYTES) + BLOCK_BYTES;
         loop {
             let error = match write(&self.directory) {
@@ -68,7 +75,7 @@ impl Headroom {
             log.allow_growth(false);
             let file = self.open(log)?;
             let size = file.size()?;
-            if size == 0 {
+            if size == 0 && !last_resort() {
                 return Err(error);
             }
             self.bytes = size.saturating_sub(step);

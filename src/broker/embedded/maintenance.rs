@@ -56,7 +56,7 @@ pub(super) async fn step(shared: &Shared) -> Result<bool, BrokerError> {
 pub(super) async fn checkpoint(shared: &Shared) -> Result<(), BrokerError> {
     let mut maintenance = shared.maintenance.lock().await;
     survey(shared).await;
-    let result = maintenance.checkpoint(shared, false).await;
+    let result = maintenance.checkpoint(shared).await;
     maintenance.reserve_space(shared);
     result
 }
@@ -146,18 +146,21 @@ impl Maintenance {
             self.live = live;
         }
         if overdue || freeable || compacted == Ok(true) {
-            self.checkpoint(shared, compacted == Ok(true)).await?;
+            self.checkpoint(shared).await?;
         }
         compacted
     }
 
-    async fn checkpoint(&mut self, shared: &Shared, after_compaction: bool) -> Result<(), BrokerError> {
+    async fn checkpoint(&mut self, shared: &Shared) -> Result<(), BrokerError> {
+        let (log, current) = (&shared.log, shared.log.current_segment());
+        let live = shared.state.lock().live_bytes();
+        let frees = log.segment_sizes().range(..current).any(|(segment, _)| !live.contains_key(segment));
         if self.headroom.is_some() {
             // Pages may use the last free segment only when this checkpoint frees another.
-            let segment = u64::from(shared.log.segment_bytes());
-            checkpoint::write_pages(shared, if after_compaction { segment / 16 } else { segment + segment / 4 }).await?;
+            let segment = u64::from(log.segment_bytes());
+            checkpoint::write_pages(shared, if frees { segment / 16 } else { segment + segment / 4 }).await?;
         }
-        self.last = checkpoint::write(shared, self.headroom.as_mut()).await?;
+        self.last = checkpoint::write(shared, self.headroom.as_mut(), frees).await?;
         self.steps_since_checkpoint = 0;
         Ok(())
     }

@@ -11,12 +11,14 @@ use super::{
     frame::FIRST_FRAME,
     head::{Head, Spare},
     segment::Segment,
+    stock,
 };
 
 /// Files that are allocated and have never been a segment.
 const NAMES: [&str; RESERVED] = ["reserve.0", "reserve.1"];
 /// Reserved segments. One more is kept ready for messages.
 const RESERVED: usize = 2;
+const CHECKPOINTS_FIRST: &str = "the remaining space is reserved for checkpoints";
 
 /// The state of the reserve. Its segments are the spare and the freed ones.
 #[derive(Default)]
@@ -41,7 +43,7 @@ impl Head {
     pub fn shortage(&self) -> Option<&str> {
         match (&self.spare, self.reserve.as_ref().filter(|_| self.free_segments() <= RESERVED)) {
             (Spare::Failed(reason), _) => Some(reason),
-            (_, Some(Reserve { yielding: true, .. })) => Some("the remaining space is reserved for checkpoints"),
+            (_, Some(Reserve { yielding: true, .. })) => Some(CHECKPOINTS_FIRST),
             (_, reserve) => reserve?.failure.as_deref(),
         }
     }
@@ -115,6 +117,24 @@ impl Log {
             reserve.yielding = !allowed;
             shared.errands.notify_one();
         }
+    }
+
+    /// Deletes a segment of the reserve, and returns whether there was one.
+    pub(crate) fn delete_free_segment(&self) -> bool {
+        let Some(shared) = self.on_disk() else { return false };
+        let mut head = shared.head.lock();
+        let segment = match (head.freed.pop(), &head.spare) {
+            (Some(freed), _) => freed,
+            (None, Spare::Ready(spare)) => {
+                let spare = spare.clone();
+                (head.spare, head.close_segment) = (Spare::Failed(CHECKPOINTS_FIRST.into()), false);
+                spare
+            }
+            _ => return false,
+        };
+        // Under the lock, because the next spare gets the same name.
+        stock::remove(&segment);
+        true
     }
 
     /// Allocated bytes that control records can still use.

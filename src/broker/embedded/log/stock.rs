@@ -166,7 +166,7 @@ fn choose(head: &mut Head, due: bool) -> Option<Errand> {
     None
 }
 
-fn remove(segment: &Segment) {
+pub(super) fn remove(segment: &Segment) {
     if let Err(error) = segment.remove() {
         tracing::warn!("{} could not be removed: {error}", segment.display());
     }

@@ -212,3 +212,16 @@ async fn new_resources_are_rejected_before_the_checkpoint_stops_fitting() {
     rig.maintain(5);
     rig.broker.change(create(created)).await.unwrap();
 }
+
+#[tokio::test]
+async fn space_is_freed_after_another_program_took_that_of_the_checkpoint() {
+    let (disk, rig, [first, second]) = small().await;
+    let count = rig.fill(&second, 1).await;
+    // As after a crash between releasing the space and writing the checkpoint.
+    std::fs::write(disk.0.path().join("reserve.checkpoint"), "").unwrap();
+    disk.fill();
+    rig.end(Effect::CloseQueue(first)).await;
+    assert!(rig.drain_numbers(&second).await.into_iter().eq(0..count));
+    rig.maintain(5);
+    assert!(rig.fill(&second, 1).await > count / 2);
+}
