@@ -19,6 +19,42 @@ const ROUND_BYTES: u64 = 32 << 20;
 const MAX_WAITS: u32 = 100;
 const WAIT: Duration = Duration::from_millis(10);
 
+/// Rounds without progress after which compaction pauses.
+const MAX_FUTILE_ROUNDS: u32 = 8;
+
+/// Detects compaction that gains nothing. Moving messages makes their old index pages garbage, which on a full disk can be
+/// enough to select the next segment, indefinitely.
+#[derive(Default)]
+pub(super) struct Progress {
+    /// The least garbage since the disk filled up, compaction resumed or the live bytes shrank.
+    least: Option<u64>,
+    /// The live bytes at that point.
+    live: u64,
+    futile_rounds: u32,
+    /// The garbage when compaction paused.
+    paused_at: Option<u64>,
+}
+
+impl Progress {
+    /// Whether to run a round that has victims, given the bytes that are in the log and those that are in use.
+    pub fn allows_round(&mut self, log: &Log, size: u64, live: u64) -> bool {
+        let garbage = size.saturating_sub(live);
+        let significant = u64::from(log.segment_bytes()) / 32;
+        match self.paused_at {
+            Some(before) if garbage.abs_diff(before) < significant => return false,
+            Some(_) => *self = Self::default(),
+            None => {}
+        }
+        if self.least.is_none_or(|least| garbage + significant <= least) || live + u64::from(log.segment_bytes()) / 2 <= self.live
+        {
+            (self.least, self.live, self.futile_rounds) = (Some(garbage), live, 0);
+        }
+        self.futile_rounds += 1;
+        self.paused_at = (self.futile_rounds > MAX_FUTILE_ROUNDS).then_some(garbage);
+        self.paused_at.is_none()
+    }
+}
+
 /// The segments to empty in one round, those with the least to move first.
 ///
 /// `sizes` has the bytes written to each closed segment, `live` the bytes in use, and `before` those at the previous round.

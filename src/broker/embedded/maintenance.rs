@@ -42,6 +42,7 @@ pub(super) struct Maintenance {
     steps_until_survey: u64,
     /// As of the previous compaction round.
     live: LiveBytes,
+    progress: compaction::Progress,
 }
 
 /// Does the background work that is due. Returns whether it compacted segments, in which case there may be more to do.
@@ -108,6 +109,7 @@ impl Maintenance {
             steps_since_checkpoint: 0,
             steps_until_survey: SURVEY_STEPS,
             live: LiveBytes::new(),
+            progress: compaction::Progress::default(),
         }
     }
 
@@ -131,6 +133,7 @@ impl Maintenance {
         // Read before the survey, so that no message arrives in these bytes after it.
         let (current, mut sizes) = (log.current_segment(), log.segment_sizes());
         let live = survey(shared).await;
+        let size = sizes.values().sum();
         let current_size = if self.headroom.is_some() { sizes.split_off(&current).remove(&current) } else { None };
         let freeable = sizes.keys().any(|segment| !live.contains_key(segment));
         let mut compacted = Ok(false);
@@ -138,7 +141,13 @@ impl Maintenance {
         if compaction_due && !(short && freeable) {
             sizes.retain(|segment, _| *segment < current);
             let victims = compaction::choose(log, &sizes, &live, &self.live);
-            compacted = compaction::compact(shared, &victims).await;
+            let paused = short && !victims.is_empty() && !self.progress.allows_round(log, size, live.values().sum());
+            if !paused {
+                compacted = compaction::compact(shared, &victims).await;
+            }
+            if !short || compacted.is_err() {
+                self.progress = compaction::Progress::default();
+            }
             if short && victims.is_empty() {
                 compaction::close_if_sparse(shared, current_size.unwrap_or(0), live.get(&current).copied().unwrap_or(0));
             }

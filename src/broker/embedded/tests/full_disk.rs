@@ -225,3 +225,34 @@ async fn space_is_freed_after_another_program_took_that_of_the_checkpoint() {
     rig.maintain(5);
     assert!(rig.fill(&second, 1).await > count / 2);
 }
+
+#[tokio::test]
+async fn compaction_of_an_idle_full_disk_ends() {
+    let (disk, rig, [first, second]) = small().await;
+    let log = &rig.broker.shared.log;
+    // The index pages of small messages with ordering keys are a large part of the log.
+    let fill = async |every| {
+        while !log.short_of_space() {
+            rig.publish_numbers(0..200, 1000, &second, every).await;
+            rig.maintain(1);
+        }
+    };
+    fill(4).await;
+    disk.fill();
+    rig.end(Effect::CloseQueue(first)).await;
+    for _ in 0..4 {
+        rig.maintain(30);
+        fill(1).await;
+    }
+    rig.maintain(70);
+    let position = log.position();
+    rig.maintain(20);
+    assert!(log.short_of_space());
+    assert_eq!(log.position(), position);
+
+    for _ in 0..rig.broker.stats(&second).await.unwrap().undelivered_messages / 200 {
+        rig.ack(&second, &rig.pull(&second, 100).await).await;
+    }
+    rig.maintain(10);
+    assert!(!log.short_of_space());
+}
