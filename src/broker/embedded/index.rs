@@ -97,6 +97,7 @@ pub struct Index {
     pages: BTreeMap<BlockId, Page>,
     /// The data directory. Pages are read from its files directly, because recovery needs them before the log is open.
     pub source: Option<(Volume, PathBuf)>,
+    pub stamps: log::Stamps,
     pub cache_blocks: usize,
 }
 
@@ -108,7 +109,7 @@ impl Default for Index {
 
 impl Index {
     pub fn new(pages: Vec<(BlockId, Page)>) -> Self {
-        Self { pages: pages.into_iter().collect(), source: None, cache_blocks: CACHE_BLOCKS }
+        Self { pages: pages.into_iter().collect(), source: None, stamps: log::Stamps::default(), cache_blocks: CACHE_BLOCKS }
     }
 
     /// The number of pages.
@@ -176,7 +177,7 @@ impl Index {
         let Some(page) = self.pages.get_mut(&id) else { return Ok(None) };
         let Content::Logged([first, second]) = page.content else { return Ok(page.inline().cloned()) };
         let (volume, directory) = self.source.as_ref().ok_or_else(|| LogError::Unavailable("no data directory".into()))?;
-        let read = |location| match log::read_body(volume, directory, location) {
+        let read = |location| match log::read_body(volume, directory, &self.stamps, location) {
             Err(LogError::Damaged(_)) => Ok(None),
             other => other.map(|bytes| Some(Arc::<[u8]>::from(&bytes[..]))),
         };

@@ -44,7 +44,7 @@ pub(crate) use self::{
     correction::correct_bit,
     directory::{lock, segment_path},
     fs::{File, FileSystem, Lock, Os, create_data_directory},
-    read::read_body,
+    read::{Stamps, read_body},
     segment::allocate,
     volume::{Damage, Volume},
 };
@@ -201,6 +201,13 @@ impl Log {
             Some(directory) if location.segment == u32::MAX => Damage::lost(directory, 0, 0, what),
             _ => Damage::lost(&path, location.offset.into(), location.length.into(), what),
         });
+    }
+
+    pub(crate) fn stamps(&self) -> Stamps {
+        match &self.backend {
+            Backend::Memory(_) => Stamps::default(),
+            Backend::Disk(disk) => Stamps(std::sync::Arc::downgrade(disk.shared())),
+        }
     }
 
     /// Forgets segments that end at or before `before` and that `keep` does not hold on to. Whoever opens the log later

@@ -90,6 +90,7 @@ impl Embedded {
             }
             state.replay(op, bodies)
         })?;
+        state.index.stamps = log.stamps();
         scrub::check_segments(&log, &mut state)?;
         if !volume.salvage {
             log.keep_reserve();

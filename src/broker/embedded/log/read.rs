@@ -1,12 +1,16 @@
 //! Reading bodies: neighbours with one system call, from the page cache without leaving the thread.
 
-use std::{io, path::Path, sync::Arc};
+use std::{
+    io,
+    path::Path,
+    sync::{Arc, Weak},
+};
 
 use bytes::Bytes;
 
 use super::{
     directory::segment_path,
-    disk::{Disk, yield_once},
+    disk::{Disk, Shared, yield_once},
     frame::{BODY_OVERHEAD, SEGMENT_HEADER, SegmentHeader, body_checksum, u32_at},
     segment::Segment,
     types::{Location, LogError},
@@ -110,11 +114,15 @@ fn checked(segment: &Segment, bytes: &Bytes, location: &Location, from: u32) -> 
     Ok(body)
 }
 
+/// The stamps of an open log's segments, which stay correct if a header is corrupted later. The default has none.
+#[derive(Default)]
+pub(crate) struct Stamps(pub(super) Weak<Shared>);
+
 /// Reads one body without an open log, which replay needs.
 ///
 /// # Errors
 /// [`LogError::Damaged`] if it is corrupt or missing, [`LogError::Unavailable`] for an I/O error that may be transient.
-pub(crate) fn read_body(volume: &Volume, directory: &Path, location: Location) -> Result<Bytes, LogError> {
+pub(crate) fn read_body(volume: &Volume, directory: &Path, stamps: &Stamps, location: Location) -> Result<Bytes, LogError> {
     let (path, offset) = (segment_path(directory, location.segment), location.offset);
     let corrupt = || LogError::Damaged(format!("{} is corrupt at offset {offset}", path.display()));
     let (mut header, mut bytes) = ([0; SEGMENT_HEADER], vec![0; BODY_OVERHEAD + location.length as usize]);
@@ -127,7 +135,8 @@ pub(crate) fn read_body(volume: &Volume, directory: &Path, location: Location) -
         _ if volume.salvage && error.raw_os_error() == Some(libc::EIO) => corrupt(),
         _ => LogError::Unavailable(format!("cannot read {} at offset {offset}: {error}", path.display())),
     })?;
-    let stamp = SegmentHeader::decode(&header).map_err(|_| corrupt())?.stamp;
+    let known = stamps.0.upgrade().and_then(|log| log.segments.read().get(&location.segment).map(|segment| segment.stamp));
+    let stamp = known.or_else(|| Some(SegmentHeader::decode(&header).ok()?.stamp)).ok_or_else(corrupt)?;
     if u32_at(&bytes, 0) != body_checksum(stamp, &bytes[BODY_OVERHEAD..]) {
         return Err(corrupt());
     }

@@ -253,3 +253,12 @@ async fn a_corrupt_index_page_is_read_from_its_copy_or_costs_one_block() {
         assert!(findings[0].what.contains("index page") && findings[0].lost == (corrupt_copies == 2), "{findings:?}");
     }
 }
+
+#[tokio::test]
+async fn a_segment_header_that_is_corrupted_after_the_start_costs_no_message() {
+    let directory = tempfile::tempdir().unwrap();
+    let (rig, queue) = with_backlog(directory.path(), 3, 0).await;
+    let file = std::fs::File::options().write(true).open(rig.broker.shared.log.segment_path(1)).unwrap();
+    std::os::unix::fs::FileExt::write_all_at(&file, &[0; 512], 0).unwrap();
+    assert!(rig.drain_numbers(&queue).await.into_iter().eq(0..3000));
+}
