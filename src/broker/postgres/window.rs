@@ -185,4 +185,9 @@ impl Window {
         }
         found
     }
+
+    /// The state of a message after the window.
+    pub fn standing_of_next(&self, key: u64) -> Standing {
+        self.queue.standing_of_next(key)
+    }
 }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Effects, Lease, Pick, Place, Queue};
 use crate::broker::queue::topic_log::TopicLog;
-use crate::broker::{LeaseToken, Outcome};
+use crate::broker::{LeaseToken, Outcome, Standing};
 
 /// The session number of a key that belongs to nobody.
 pub(super) const NOBODY: u64 = 0;
@@ -107,10 +107,15 @@ impl Keys {
         self.blocked.len()
     }
 
-    /// The end of a key's backoff, if this message is the first in its line.
-    pub(super) fn backoff_of(&self, key: u64, sequence: u64) -> Option<u64> {
-        let state = self.keys.get(&key)?;
-        (state.blocked_until_ms > 0 && state.line.front() == Some(&sequence)).then_some(state.blocked_until_ms)
+    /// The state of a message of the key that is waiting to be delivered.
+    pub(super) fn standing(&self, key: u64, sequence: u64) -> Standing {
+        match self.keys.get(&key) {
+            None => Standing::Waiting,
+            Some(state) if state.line.front() != Some(&sequence) => Standing::InLine,
+            Some(state) if state.blocked_until_ms > 0 => Standing::Delayed { until_ms: state.blocked_until_ms },
+            Some(state) if state.out.front().is_some_and(|first| *first < sequence) => Standing::InLine,
+            Some(_) => Standing::Waiting,
+        }
     }
 
     /// Moves the end of every backoff to an earlier time.

@@ -39,13 +39,12 @@ impl Queue {
         match place {
             Some(Place::Delayed(until_ms)) => Standing::Delayed { until_ms },
             Some(Place::Dead) => Standing::Dead,
-            Some(Place::Line) => {
-                let backoff = self.keys.backoff_of(self.key_of(sequence, topic), sequence);
-                backoff.map_or(Standing::InLine, |until_ms| Standing::Delayed { until_ms })
-            }
-            // What the cursor passed and nothing else is known of waits for its ordering key.
-            None if sequence < self.cursor && self.key_of(sequence, topic) != 0 => Standing::InLine,
-            _ => Standing::Waiting,
+            _ => self.keys.standing(self.key_of(sequence, topic), sequence),
         }
+    }
+
+    /// The state that a message with this ordering key would have if it were appended now.
+    pub fn standing_of_next(&self, key: u64) -> Standing {
+        self.keys.standing(key, u64::MAX)
     }
 }

@@ -11,7 +11,11 @@ use crate::{
     for_one_backend,
 };
 
-for_each_broker!(tail_shows_messages_that_are_acknowledged_immediately, peek_searches_the_backlog_and_consumes_nothing);
+for_each_broker!(
+    tail_shows_messages_that_are_acknowledged_immediately,
+    peek_searches_the_backlog_and_consumes_nothing,
+    peek_shows_which_messages_wait_for_their_ordering_key
+);
 for_one_backend!(
     tail_counts_the_messages_that_it_skips,
     tail_ends_when_the_password_changes,
@@ -126,4 +130,19 @@ async fn messages_cannot_control_the_terminal(backend: Backend) {
     assert_mentions(&printed, &[r"data: größe\u001b[2J", "data (base64): /wA="]);
     assert!(!printed.contains(['\x1b', '\u{9b}', '\r', '\u{202e}']) && printed.lines().count() == 5, "{printed:?}");
     assert_eq!(site.json(0, &["peek", &subscription]).await[0]["text"], text);
+}
+
+async fn peek_shows_which_messages_wait_for_their_ordering_key(backend: Backend) {
+    const WAITING: &str = "waiting_for_ordering_key";
+    let site = Site::start(backend).await;
+    let (topic, subscription) = site.api.pair_with(|s| (s.ack_deadline_seconds, s.enable_message_ordering) = (600, true)).await;
+    site.api.publish(&topic, ["a", "b"].map(|text| message(text).key("k"))).await;
+    let first = site.api.pull(&subscription, 1).await;
+    for key in ["k", "other"] {
+        site.api.publish(&topic, [message("later").key(key)]).await;
+    }
+    let peek = async || site.json(0, &["peek", &subscription]).await;
+    assert_eq!(column(&peek().await, "state"), ["in_flight", WAITING, WAITING, "available"]);
+    site.api.nack(&subscription, &first).await;
+    assert_eq!(column(&peek().await, "state"), ["available", WAITING, WAITING, "available"]);
 }

@@ -2,7 +2,7 @@
 
 use super::{MAX_SCANS, Step};
 use crate::broker::{
-    BrokerError, PeekRequest, QueueStats, Standing,
+    BrokerError, PeekRequest, QueueStats,
     postgres::{
         calls::Page,
         log::{Address, Selection},
@@ -51,7 +51,7 @@ impl Step<'_> {
             for header in self.log.scan(from, (count - found.len()) as u64).await? {
                 for member in backlog.members(&header).filter(|member| member.position >= from) {
                     let address = Address { position: member.position, published_ms: header.published_ms };
-                    found.push((address, member.length, Standing::Waiting, 0));
+                    found.push((address, member.length, self.replica.window.standing_of_next(member.key), 0));
                 }
                 next = backlog.pending.next(header.positions.end);
             }

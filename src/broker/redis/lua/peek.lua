@@ -50,14 +50,16 @@ function standings(q, c, chunk)
     return known
 end
 
--- Shows the first message of an ordering key in backoff as delayed.
-local function with_key_backoff(q, c, chunk, index, state)
-    local k = state[1] == 'N' and key_of(q, chunk, index)
-    local until_ms = k and redis.call('ZSCORE', q.key .. ':kb', k)
-    if until_ms and redis.call('ZRANGE', q.key .. ':kl:' .. hex(k), 0, 0)[1] == struct.pack(PLACE, c, index) then
-        return { 'D', tonumber(until_ms), state[3] }
+-- The state of a message that is waiting to be delivered depends on the earlier messages of its ordering key.
+local function with_key_state(q, c, chunk, index, state)
+    local k = (state[1] == 'N' or state[1] == 'W') and key_of(q, chunk, index)
+    local key = k and get_key(q, k)
+    if not key or key.count + key.line == 0 then return state end
+    if state[1] == 'N' and redis.call('ZRANGE', q.key .. ':kl:' .. hex(k), 0, 0)[1] == struct.pack(PLACE, c, index) then
+        if key.blocked > 0 then return { 'D', key.blocked, state[3] } end
+        if is_first(q, k, key, c, index) then return { 'W', 0, state[3] } end
     end
-    return state
+    return { 'N', 0, state[3] }
 end
 
 -- Adds the messages of a chunk from `lo` on to the answer. `fresh` is the first index that the cursor has not passed. Answers
@@ -81,7 +83,7 @@ local function show(q, look, c, chunk, lo, fresh, known)
             first, last = first or index, index
             marks[index] = true
             look.left, look.any, look.span = look.left - 1, true, bytes
-            state = with_key_backoff(q, c, chunk, index, state)
+            state = with_key_state(q, c, chunk, index, state)
             details[#details + 1] = struct.pack('<I2c1I8I2', index, state[1], state[2], min(state[3], 65535))
         end
     end
