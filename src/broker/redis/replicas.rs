@@ -3,7 +3,10 @@
 //! Redis may promote any replica, including one that is behind the others, so every connected replica must have the write. A
 //! replica that disconnects still counts for a while, because it may have disconnected to be promoted.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 /// How long a disconnected replica counts. If it was promoted, the other replicas follow it within this time.
 const GRACE: Duration = Duration::from_secs(10);
@@ -12,10 +15,12 @@ const GRACE: Duration = Duration::from_secs(10);
 const PROMOTABLE_FOR: Duration = Duration::from_secs(300);
 
 /// The replication section of `INFO`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Replication {
     pub is_primary: bool,
     pub online: u32,
+    /// The addresses of the online replicas, which need not be distinct behind NAT.
+    pub addresses: Vec<String>,
     /// A replica is receiving its initial copy and may come online at any moment.
     pub syncing: bool,
 }
@@ -23,9 +28,11 @@ pub struct Replication {
 impl Replication {
     pub fn parse(info: &str) -> Self {
         let replicas = || info.lines().filter(|line| line.starts_with("slave") && line.contains("state="));
-        let online = replicas().filter(|line| line.contains("state=online")).count();
+        let address = |line: &str| Some(line.split_once(':')?.1.split_once("state=online")?.0.to_owned());
+        let addresses: Vec<String> = replicas().filter_map(address).collect();
+        let online = addresses.len();
         let is_primary = info.lines().any(|line| line == "role:master");
-        Self { is_primary, online: online as u32, syncing: replicas().count() > online }
+        Self { is_primary, online: online as u32, addresses, syncing: replicas().count() > online }
     }
 }
 
@@ -37,11 +44,13 @@ pub struct Quorum {
     /// The number of replicas online, and since when.
     online: Option<(u32, Instant)>,
     seen_standalone: Option<Instant>,
+    /// Replicas that are online or, with the time they left, in their grace period. One that joins does not replace one that left.
+    members: BTreeMap<String, Option<Instant>>,
 }
 
 impl Quorum {
     pub fn required(&self) -> u32 {
-        self.required.unwrap_or(1)
+        self.required.unwrap_or(1).max(self.members.len() as u32)
     }
 
     /// The time of the latest observation, if it showed no replica in any state.
@@ -50,7 +59,9 @@ impl Quorum {
     }
 
     /// Returns true if no replica is left, so that [`release_last`](Self::release_last) should decide.
-    pub fn observe(&mut self, seen: Replication, now: Instant) -> bool {
+    pub fn observe(&mut self, seen: &Replication, now: Instant) -> bool {
+        self.members.retain(|_, left| now - *left.get_or_insert(now) < GRACE);
+        self.members.extend(seen.addresses.iter().map(|address| (address.clone(), None)));
         let since = self.online.filter(|(count, _)| *count == seen.online).map_or(now, |(_, since)| since);
         self.online = Some((seen.online, since));
         self.seen_standalone = (seen.online == 0 && !seen.syncing).then_some(now);
@@ -80,7 +91,8 @@ mod tests {
         let (mut quorum, start) = (Quorum::default(), Instant::now());
         observations.map(|(second, online)| {
             let now = start + Duration::from_secs(second);
-            if quorum.observe(Replication { is_primary: true, online, syncing: false }, now) {
+            let addresses = (0..online).map(|n| n.to_string()).collect();
+            if quorum.observe(&Replication { is_primary: true, online, addresses, syncing: false }, now) {
                 quorum.release_last(promotable, now);
             }
             quorum.required()
@@ -109,6 +121,9 @@ mod tests {
         let info = "role:master\r\nconnected_slaves:2\r\n\
                     slave0:ip=127.0.0.1,port=1,state=online,offset=5,lag=0\r\n\
                     slave1:ip=127.0.0.1,port=2,state=wait_bgsave,offset=0,lag=0\r\n";
-        assert_eq!(Replication::parse(info), Replication { is_primary: true, online: 1, syncing: true });
+        assert_eq!(
+            Replication::parse(info),
+            Replication { is_primary: true, online: 1, addresses: vec!["ip=127.0.0.1,port=1,".into()], syncing: true }
+        );
     }
 }

@@ -169,7 +169,7 @@ impl Shards {
         functions::verify(&mut connection, &server.to_string()).await?;
         let live = Live { connection, generation, server: Arc::new(server), run: status.run.as_str().into() };
         link.replicas.connected_to(&live);
-        self.observe_replicas(link, &live, status.replication).await;
+        self.observe_replicas(link, &live, &status.replication).await;
         *link.status.lock() = Some(status);
         add(&self.traffic.connects, 1);
         Ok(live)
@@ -181,7 +181,7 @@ impl Shards {
         let status = Status::read(&mut live.connection, with_config).await.map_err(|e| e.to_string())?;
         *link.status.lock() = Some(status.clone());
         status.check(self.durability)?;
-        self.observe_replicas(link, live, status.replication).await;
+        self.observe_replicas(link, live, &status.replication).await;
         Ok(())
     }
 }

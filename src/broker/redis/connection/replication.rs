@@ -174,11 +174,11 @@ impl Shards {
     pub(super) async fn count_replicas(&self, link: &Link) -> Result<u32, Failure> {
         let live = link.live().await?;
         let seen = replication(&self.call_at(&link.endpoint, &Request::One(info_replication()), false).await?);
-        self.observe_replicas(link, &live, seen).await;
+        self.observe_replicas(link, &live, &seen).await;
         Ok(seen.online)
     }
 
-    pub(super) async fn observe_replicas(&self, link: &Link, live: &Live, seen: Replication) {
+    pub(super) async fn observe_replicas(&self, link: &Link, live: &Live, seen: &Replication) {
         if link.replicas.update(live, |quorum| quorum.observe(seen, Instant::now())) != Some(true) {
             return;
         }
@@ -242,7 +242,7 @@ impl Shards {
             let responses = responses?;
             let seen = replication(&responses);
             let (true, Some(&Value::Int(have))) = (seen.is_primary, responses.get(1)) else { return Err(failed_over(live)) };
-            self.observe_replicas(link, live, seen).await;
+            self.observe_replicas(link, live, &seen).await;
             let required = self.required(link);
             if link.current().is_none_or(|current| current.generation != live.generation) {
                 return Err(failed_over(live));

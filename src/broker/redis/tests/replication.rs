@@ -86,6 +86,18 @@ async fn a_replica_added_later_is_awaited_until_it_is_removed() {
 }
 
 #[tokio::test]
+async fn a_replica_that_joins_does_not_stand_in_for_one_that_was_promoted() {
+    let primary = Server::start(&[]);
+    let promoted = replica_of(&primary).await;
+    let mut rig = Rig::on(&primary.url(0), None).await;
+    rig.queue(1, |_| {}).await;
+    run(&promoted, "REPLICAOF NO ONE");
+    let _joined = replica_of(&primary).await;
+    assert!(publish(&rig, "m").await.unwrap_err().to_string().contains("1 of 2 replicas"));
+    eventually("the grace period ends", async || publish(&rig, "m").await.is_ok()).await;
+}
+
+#[tokio::test]
 async fn a_disconnected_replica_is_awaited_while_sentinel_could_promote_it() {
     let primary = Server::start(&[]);
     let mut replica = replica_of(&primary).await;
