@@ -254,7 +254,7 @@ impl Audit {
         self.with(subscription, received, |fate| {
             fate.note("nack confirmed");
             // The answer may come after the next delivery, which has counted it.
-            if fate.returned {
+            if fate.returned && sent >= fate.last {
                 fate.confirmed_nacks += 1;
                 fate.nacked_at = Some(sent);
             }
