@@ -28,6 +28,7 @@ pub(crate) mod clock;
 #[cfg(test)]
 pub mod conformance;
 pub(crate) mod controls;
+pub(crate) mod deduplication;
 mod durability;
 pub mod embedded;
 pub(crate) mod engine;
@@ -565,6 +566,18 @@ pub trait Broker: Send + Sync + 'static {
     /// The same for forwarded dead letters, for which an engine may keep space in reserve.
     async fn append_dead_letters(&self, append: Append) -> Result<Appended, BrokerError> {
         self.append(append).await
+    }
+
+    /// The same as [`append`](Self::append), except that a message whose key the topic has already is not stored. A duplicate
+    /// is confirmed only once its first copy is durable for all targets, and an append that is rejected records no key.
+    /// Internal to this crate.
+    #[doc(hidden)]
+    async fn append_once(
+        &self,
+        _append: Append,
+        _keys: deduplication::Keys,
+    ) -> Result<deduplication::Deduplicated, BrokerError> {
+        Err(BrokerError::Unavailable("this broker cannot detect duplicates".into()))
     }
 
     /// Tells the engine that a session waits on a queue. It is woken when a lease may give it something: fairly, in turn,

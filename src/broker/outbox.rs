@@ -4,7 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 
-use super::{Append, Appended, BrokerError};
+use super::{
+    Append, BrokerError,
+    deduplication::{Deduplicated, Keys},
+};
 use crate::model::EncodedMessage;
 
 /// Identifies a row. An application can restart the IDs, so an ID alone does not.
@@ -38,6 +41,8 @@ pub struct Transfer {
     pub rows: Vec<(RowKey, Option<String>)>,
     /// The messages to publish, if any remain.
     pub append: Option<Append>,
+    /// Their keys, if the topic detects duplicates.
+    pub keys: Option<Keys>,
 }
 
 #[async_trait]
@@ -52,5 +57,5 @@ pub trait Outbox: Send + Sync {
     ///
     /// # Errors
     /// [`BrokerError::Conflict`] if another node has removed or is removing any of the rows, and the errors of an append.
-    async fn transfer(self: Arc<Self>, transfer: Transfer) -> Result<Option<Appended>, BrokerError>;
+    async fn transfer(self: Arc<Self>, transfer: Transfer) -> Result<Option<Deduplicated>, BrokerError>;
 }

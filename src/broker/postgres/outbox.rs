@@ -15,6 +15,7 @@ use super::{
 use crate::{
     broker::{
         Appended, BrokerError,
+        deduplication::Deduplicated,
         outbox::{Outbox, OutboxRow, RowKey, Topics, Transfer},
     },
     model::EncodedMessage,
@@ -39,7 +40,7 @@ fn outbox_row(row: &Row) -> Result<OutboxRow, BrokerError> {
     Ok(OutboxRow { key, topic: row.try_get("topic")?, message })
 }
 
-async fn write(node: Arc<Node>, transfer: Transfer) -> Result<Option<Appended>, BrokerError> {
+async fn write(node: Arc<Node>, transfer: Transfer) -> Result<Option<Deduplicated>, BrokerError> {
     if transfer.append.is_some() {
         node.usage.check_limit()?;
     }
@@ -69,7 +70,7 @@ async fn write(node: Arc<Node>, transfer: Transfer) -> Result<Option<Appended>, 
                 publish_time_ms: stored.published_ms,
             };
             stored.announce(&node);
-            Ok(Some(appended))
+            Ok(Some(appended.into()))
         }
         None => connection.commit().await.map(|()| None),
     }
@@ -108,7 +109,7 @@ impl Outbox for Node {
         rows.iter().map(outbox_row).collect::<Result<_, _>>().map(Some)
     }
 
-    async fn transfer(self: Arc<Self>, transfer: Transfer) -> Result<Option<Appended>, BrokerError> {
+    async fn transfer(self: Arc<Self>, transfer: Transfer) -> Result<Option<Deduplicated>, BrokerError> {
         self.runtime.spawn(write(self.clone(), transfer)).await.map_err(|_| closed())?
     }
 }

@@ -34,7 +34,11 @@ pub(crate) fn reason(error: Error) -> Result<String, Error> {
 impl Connector {
     /// Publishes or rejects the first of a topic's rows, and as many more as fit one turn.
     async fn relay(&self, outbox: Arc<dyn Outbox>, name: &str, rows: &[OutboxRow]) -> Result<(), Error> {
-        let transfer = |reasons: Vec<_>, append| Transfer { rows: rows.iter().map(|row| row.key).zip(reasons).collect(), append };
+        let transfer = |reasons: Vec<_>, append| Transfer {
+            rows: rows.iter().map(|row| row.key).zip(reasons).collect(),
+            append,
+            keys: None,
+        };
         let (topic, named) = match self.topic_with_schema(name).await {
             Ok(found) => found,
             Err(error) => {
@@ -63,8 +67,8 @@ impl Connector {
         if let Err(BrokerError::Stale | BrokerError::Gone) = result {
             topic.forget_route(route.version);
         }
-        if let Some(appended) = result? {
-            observation.record(self, &topic, &messages, &appended);
+        if let Some(stored) = result? {
+            observation.record(self, &topic, &messages, &stored.appended);
         }
         Ok(())
     }
