@@ -1,0 +1,77 @@
+// The load of tests/bench/many_topics.py: single messages to many topics, through Google's client or nats.go.
+//
+// It creates the resources and prints a line. Each line "RATE SECONDS" on standard input then runs one round, whose result it prints
+// as JSON.
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"flag"
+	"fmt"
+	"log"
+	"os"
+	"strings"
+	"sync"
+	"time"
+)
+
+// Publishers and subscribers are spread over this many clients, as if they were separate services.
+const clientCount = 8
+
+var (
+	ctx       = context.Background()
+	endpoints = flag.String("endpoints", "", "addresses of the nodes, separated by commas, or a nats:// URL")
+	topics    = flag.Int("topics", 200, "number of topics")
+	fanout    = flag.Int("subscriptions", 3, "subscriptions per topic")
+	feature   = flag.String("feature", "", "ordering, exactly-once or push; Landline only")
+)
+
+// A system under test.
+type system interface {
+	// create adds a topic with its subscriptions, and passes their messages to receive.
+	create(topic int, receive func(subscription int, data []byte))
+	publish(topic int, data []byte) error
+}
+
+func check(err error) {
+	if err != nil {
+		log.Fatal(err)
+	}
+}
+
+func must[T any](value T, err error) T {
+	check(err)
+	return value
+}
+
+func main() {
+	flag.Parse()
+	load := &load{}
+	if strings.HasPrefix(*endpoints, "nats://") {
+		load.system = connectNATS(*endpoints)
+	} else {
+		load.system = connectPubSub(strings.Split(*endpoints, ","))
+	}
+	var creators sync.WaitGroup
+	for first := range clientCount {
+		creators.Go(func() {
+			for topic := first; topic < *topics; topic += clientCount {
+				load.system.create(topic, load.receive)
+			}
+		})
+	}
+	creators.Wait()
+	// A message to every topic proves that all subscribers are connected.
+	if warmUp := load.run(*topics, time.Duration(*topics)*2*time.Millisecond, time.Minute, func(n int) int { return n }); warmUp.Missing > 0 {
+		log.Fatalf("the warm-up failed: %+v", warmUp)
+	}
+	fmt.Println("ready")
+	for {
+		var rate, seconds int
+		if _, err := fmt.Scan(&rate, &seconds); err != nil {
+			return
+		}
+		check(json.NewEncoder(os.Stdout).Encode(load.run(rate*seconds, time.Duration(seconds)*time.Second, 15*time.Second, randomTopic)))
+	}
+}
