@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Measures a typical installation's load against NATS: many topics with three subscriptions each, single messages, Google's Go client.
+"""Compares with NATS on a typical load: many topics with three subscriptions each, single messages, Google's Go client.
 
-Every system syncs to disk, and Redis and PostgreSQL serve two nodes. LANDLINE_BINARY names the binary. Results are medians over the
-rounds, and ratios compare them within one run.
+Every system syncs to disk, and Redis and PostgreSQL serve two nodes. LANDLINE_BINARY names the binary. Results are medians over
+the rounds, and ratios compare them within one run.
 """
 
 import argparse
@@ -125,7 +125,7 @@ class Deployment(contextlib.ExitStack):
         return {"nodes": nodes, "broker": broker, "servers": nodes + broker, "client": cpu_seconds(self.client.pid)}
 
     def run(self, rate: int, seconds: int) -> Result:
-        """CPU times are in microseconds per delivery, or per second if nothing is published. Broker calls are per publish, or per second."""
+        """CPU time is in µs per delivery and broker calls are per publish. At rate 0, both are per second."""
         calls, before, start = self.broker_calls(), self.cpu_seconds(), time.monotonic()
         print(rate, seconds, file=self.client.stdin, flush=True)
         report = json.loads(self.read_line())
