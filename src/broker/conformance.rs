@@ -18,7 +18,9 @@ use bytes::Bytes;
 
 use super::{
     Append, Appended, Backoff, Broker, BrokerError, Change, DeadlineChange, Effect, Expect, Kind, LeaseRequest, LeaseToken,
-    Leased, Outcome, QueueConfig, QueueRef, Session, Target, TopicConfig, TopicRef, next_session_id,
+    Leased, Outcome, QueueConfig, QueueRef, Session, Target, TopicConfig, TopicRef,
+    deduplication::{Deduplicated, Keys},
+    next_session_id,
 };
 use crate::model::{EncodedMessage, RetryPolicy};
 
@@ -96,6 +98,18 @@ impl<B: Broker> Rig<B> {
 
     /// Appends with the route as it is now; `filtered` are the targets that leave something out.
     pub async fn append(&self, messages: Vec<EncodedMessage>, filtered: Vec<Target>) -> Result<Appended, BrokerError> {
+        self.broker.append(self.routed(messages, filtered).await?).await
+    }
+
+    /// Appends messages with duplicate detection. Each is its text and the number of its key.
+    pub async fn publish_once(&self, messages: &[(&str, Option<u64>)], window_ms: u64, limit: u64) -> Deduplicated {
+        let encoded = messages.iter().map(|(text, _)| EncodedMessage::encode(text.as_bytes(), [], "")).collect();
+        let keys = Keys { hashes: messages.iter().map(|(_, key)| key.map(key_hash)).collect(), window_ms, limit };
+        self.broker.append_once(self.routed(encoded, Vec::new()).await.unwrap(), keys).await.unwrap()
+    }
+
+    /// The request that [`append`](Self::append) makes.
+    pub async fn routed(&self, messages: Vec<EncodedMessage>, filtered: Vec<Target>) -> Result<Append, BrokerError> {
         let route = self.broker.route(&self.topic).await?;
         let targets = route.subscriptions.iter().map(|attached| {
             let queue = QueueRef { channel: format!("p/{}", attached.name).into(), incarnation: attached.incarnation };
@@ -103,7 +117,7 @@ impl<B: Broker> Rig<B> {
             known.unwrap_or(Target { queue, filtered: Vec::new() })
         });
         let targets = targets.collect();
-        self.broker.append(Append { topic: self.topic.clone(), messages, targets, route_version: route.version }).await
+        Ok(Append { topic: self.topic.clone(), messages, targets, route_version: route.version })
     }
 
     pub fn session(&self, queue: &QueueRef) -> Arc<Session> {
@@ -152,6 +166,11 @@ pub fn lease_request(queue: &QueueRef, session: &Arc<Session>, max_messages: usi
         max_inflight: 20_000,
         record_version: 0,
     }
+}
+
+/// A key for duplicate detection with evenly distributed bits, as the connector's are.
+pub fn key_hash(number: u64) -> u128 {
+    siphasher::sip128::SipHasher13::new().hash(&number.to_le_bytes()).as_u128()
 }
 
 pub fn tokens(leased: &[Leased]) -> Vec<LeaseToken> {
