@@ -15,6 +15,7 @@ mod controls;
 mod headroom;
 mod index;
 mod inspection;
+mod keys;
 mod leasing;
 mod limits;
 pub mod log;
@@ -54,6 +55,7 @@ use super::{
     LeaseRequest, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, Peeked, QueueRef, QueueStats, Record, Route,
     SeekTarget, Session, TopicRef,
     controls::{Controls, DuplicateFilter},
+    deduplication::{Deduplicated, Keys},
     queue::{
         self, Effects, Need, Removed, Seen,
         bits::{self, BLOCK},
@@ -284,7 +286,11 @@ impl Broker for Embedded {
     }
 
     async fn append(&self, append: Append) -> Result<Appended, BrokerError> {
-        self.shared.append(append).await
+        Ok(self.shared.append(append, None).await?.appended)
+    }
+
+    async fn append_once(&self, append: Append, keys: Keys) -> Result<Deduplicated, BrokerError> {
+        self.shared.append(append, Some(keys)).await
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {

@@ -1,19 +1,25 @@
 //! Checkpoints: the state written out, so that the log before it can go and a start need not repeat it.
 
-use std::{path::Path, sync::atomic::Ordering};
+use std::{
+    path::Path,
+    sync::{Arc, atomic::Ordering},
+};
 
 use super::{
     Shared, checkpoint_file, encode,
     headroom::{BLOCK_BYTES, Headroom},
-    log::{AppendKind, Body, Volume},
+    log::{AppendKind, Body, Location, Volume},
     op::Op,
     state::{State, StoredState},
 };
 use crate::broker::BrokerError;
 
-pub(super) const FORMAT: u32 = 2;
+/// The newest format.
+pub(super) const FORMAT: u32 = 3;
 /// Bytes of index pages in one record, not counting their copies.
 const PAGE_BATCH_BYTES: usize = 256 << 10;
+/// Pages of keys that are encoded at a time.
+const KEY_BATCH_PAGES: usize = 128;
 /// The two copies of a page are at least this far apart, so that one bad sector cannot destroy both.
 static SECTOR: [u8; 4096] = [0; 4096];
 
@@ -31,18 +37,40 @@ pub(super) struct Written {
 pub(super) fn read(volume: &Volume, directory: &Path) -> Result<(State, Option<u64>), BrokerError> {
     let undecodable = |error| BrokerError::Damaged(format!("the checkpoint in {}: {error}", directory.display()));
     let (mut state, position) = match checkpoint_file::read(volume, directory, FORMAT)? {
-        Some(file) => (State::load(StoredState::decode(file.format, &file.body).map_err(undecodable)?), Some(file.position)),
+        Some(file) => {
+            let (stored, keys) = StoredState::decode(file.format, &file.body).map_err(undecodable)?;
+            let mut state = State::load(stored);
+            state.keys = keys.load(volume, directory)?;
+            (state, Some(file.position))
+        }
         None => (State::default(), None),
     };
     state.index.source = Some((volume.clone(), directory.into()));
     Ok((state, position))
 }
 
-/// Moves inline index pages to the log, as long as that leaves `keep_free` bytes for control records on a full disk.
+/// Moves inline pages of the index and of keys to the log, as long as that leaves `keep_free` bytes for control records on a full disk.
 pub(super) async fn write_pages(shared: &Shared, keep_free: u64) -> Result<(), BrokerError> {
-    let (log, header) = (&shared.log, encode(&Op::Pages)?);
     let pages = shared.state.lock().index.unwritten();
-    let (mut rest, limit) = (&pages[..], PAGE_BATCH_BYTES.min(log.segment_bytes() as usize / 16));
+    write_copies(shared, keep_free, &pages, |state, id, page, copies| state.index.written(id, page, copies)).await?;
+    let keys = shared.state.lock().keys.unwritten();
+    for batch in keys.chunks(KEY_BATCH_PAGES) {
+        let pages = batch.iter().map(|(id, keys)| Ok((*id, postcard::to_allocvec(keys)?.into())));
+        let pages = pages.collect::<postcard::Result<Vec<_>>>().map_err(|e| BrokerError::Unavailable(e.to_string()))?;
+        write_copies(shared, keep_free, &pages, |state, id, _, copies| state.keys.written(id, copies)).await?;
+    }
+    Ok(())
+}
+
+/// Appends two copies of each page, and passes their locations to `written`.
+async fn write_copies<Id: Copy>(
+    shared: &Shared,
+    keep_free: u64,
+    pages: &[(Id, Arc<[u8]>)],
+    written: impl Fn(&mut State, Id, &Arc<[u8]>, [Location; 2]),
+) -> Result<(), BrokerError> {
+    let (log, header) = (&shared.log, encode(&Op::Pages)?);
+    let (mut rest, limit) = (pages, PAGE_BATCH_BYTES.min(log.segment_bytes() as usize / 16));
     while !rest.is_empty() {
         let (mut bodies, mut bytes, mut largest) = (Vec::<Body<'_>>::new(), 0, 0);
         while let Some((_, page)) = rest.get(bodies.len()).filter(|_| bytes < limit) {
@@ -64,7 +92,7 @@ pub(super) async fn write_pages(shared: &Shared, keep_free: u64) -> Result<(), B
         log.written(appended.position).await?;
         let mut state = shared.state.lock();
         for (at, (id, page)) in batch.iter().enumerate() {
-            state.index.written(*id, page, [appended.bodies[at], appended.bodies[batch.len() + 1 + at]]);
+            written(&mut state, *id, page, [appended.bodies[at], appended.bodies[batch.len() + 1 + at]]);
         }
         rest = later;
     }
@@ -80,17 +108,18 @@ pub(super) async fn write(shared: &Shared, headroom: Option<&mut Headroom>, free
         // Appends take their ids outside of the lock; only a replay counts them in the state.
         state.next_message_id = shared.next_message_id.load(Ordering::Relaxed);
         let written = Written { position: log.position(), bytes: 0, delivery_bytes: state.limits.delivery };
-        (headroom.is_some().then(|| state.store()), state.live_bytes(), written)
+        (headroom.is_some().then(|| (state.store(), state.keys.store())), state.live_bytes(), written)
     };
     log.preempt().await;
-    if let Some((headroom, stored)) = headroom.zip(stored) {
-        let body = postcard::to_allocvec(&stored).map_err(|e| BrokerError::Unavailable(e.to_string()))?;
-        drop(stored);
+    if let Some((headroom, (stored, keys))) = headroom.zip(stored) {
+        let (format, body) = stored.encode(&keys).map_err(|e| BrokerError::Unavailable(e.to_string()))?;
+        let has_keys = !keys.is_empty();
+        drop((stored, keys));
         log.durable(written.position).await?;
         // The checkpoint will be on the disk, and says how far the log goes.
         log.sync_files()?;
         written.bytes = body.len() as u64;
-        let replace = |directory: &Path| checkpoint_file::replace(log.volume(), directory, FORMAT, written.position, &body);
+        let replace = |directory: &Path| checkpoint_file::replace(log.volume(), directory, format, written.position, &body);
         let last_resort = || {
             // Space that the log has promised to an operation is protected only by this lock.
             let _state = shared.state.lock();
@@ -101,6 +130,7 @@ pub(super) async fn write(shared: &Shared, headroom: Option<&mut Headroom>, free
         headroom
             .with_space(log, written.bytes, replace, last_resort)
             .map_err(|e| BrokerError::Full(format!("checkpoint: {e}")))?;
+        shared.state.lock().keys.in_checkpoint = has_keys;
         log.preempt().await;
     }
     log.trim(written.position, &|segment| live.contains_key(&segment));

@@ -105,7 +105,8 @@ pub(super) async fn compact(shared: &Shared, segments: &[u32]) -> Result<bool, B
         return Ok(false);
     }
     let (blocks, needed, tails) = {
-        let state = shared.state.lock();
+        let mut state = shared.state.lock();
+        state.keys.vacate(segments);
         let tails: BTreeSet<BlockId> = state.topics.iter().map(|(topic, log)| (*topic, log.tail_index())).collect();
         (state.blocks_in(segments), state.needed(), tails)
     };

@@ -45,7 +45,7 @@ pub(super) fn measures(shared: &Shared) -> Vec<Measure> {
         let state = shared.state.lock();
         (state.limits.backlog, state.limits.delivery, state.queues.values().filter(|slot| slot.queue.is_memory_limited()).count())
     };
-    let usage = log.usage();
+    let (usage, keys) = (log.usage(), shared.state.lock().keys.count() * super::keys::KEY_BYTES);
     let gauge = |name, about, value: f64| Measure { name, about, value: MeasureValue::Gauge(value) };
     let mut measures = vec![
         gauge("log_bytes", "Disk space used by the log, including preallocated segments", usage.bytes as f64),
@@ -54,6 +54,7 @@ pub(super) fn measures(shared: &Shared) -> Vec<Measure> {
         gauge("short_of_space", "1 if there is no disk space for another segment", f64::from(u8::from(log.short_of_space()))),
         gauge("backlog_memory_bytes", "Estimated memory of the backlog's index, excluding its cache", backlog as f64),
         gauge("delivery_memory_bytes", "Estimated memory of leases, redeliveries and ordering keys", delivery as f64),
+        gauge("deduplication_memory_bytes", "Estimated memory of the keys that detect duplicate publishes", keys as f64),
         gauge("throttled_subscriptions", "Subscriptions that get no new messages until earlier ones are acked", limited as f64),
     ];
     let about = "Bytes appended since the log was created";

@@ -1,11 +1,14 @@
 //! Backpressure on the state that does grow, so that it fits into memory and into a checkpoint.
 
+use super::keys::KEY_BYTES;
 use crate::{broker::BrokerError, model::budget::limit};
 
 /// Delivery state may take one in this many bytes of memory. A checkpoint briefly needs two more copies of it.
 const DELIVERY_SHARE: u64 = 8;
 /// The same for index summaries and the bitmaps of filtered subscriptions.
 const BACKLOG_SHARE: u64 = 4;
+/// The same for the keys that detect duplicates.
+const KEY_SHARE: u64 = 4;
 /// Every subscription may use one in this many bytes of the delivery budget, whatever the others use.
 const GUARANTEED_SHARE: u64 = 256;
 
@@ -34,6 +37,11 @@ impl Limits {
     pub fn delivery_limit(&self, own: u64) -> u64 {
         let budget = (self.memory / DELIVERY_SHARE).min(self.checkpoint.unwrap_or(u64::MAX));
         (budget.saturating_sub(self.delivery - own) / 2).max(budget / GUARANTEED_SHARE)
+    }
+
+    /// How many keys all topics together may keep.
+    pub fn key_budget(&self) -> u64 {
+        self.memory / KEY_SHARE / KEY_BYTES
     }
 
     pub fn admit_publish(&self) -> Result<(), BrokerError> {

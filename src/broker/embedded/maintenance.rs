@@ -79,6 +79,9 @@ pub(super) async fn survey(shared: &Shared) -> LiveBytes {
         let now_ms = shared.tick(&mut state);
         state.reclaim(now_ms)
     };
+    while expire_keys(shared) {
+        shared.log.preempt().await;
+    }
     for Reclaimed { topic, needed, stale } in reclaimed {
         let loads = stale.len() > FEW_BLOCKS;
         for index in stale {
@@ -96,6 +99,15 @@ pub(super) async fn survey(shared: &Shared) -> LiveBytes {
     let mut state = shared.state.lock();
     state.limits.backlog = state.backlog_memory_bytes();
     state.live_bytes()
+}
+
+/// Returns whether more keys may have expired.
+fn expire_keys(shared: &Shared) -> bool {
+    let mut state = shared.state.lock();
+    let now_ms = state.now_ms;
+    let more = state.keys.expire(now_ms);
+    parking_lot::MutexGuard::unlock_fair(state);
+    more
 }
 
 impl Maintenance {
@@ -155,7 +167,7 @@ impl Maintenance {
             self.steps_until_survey = if compacted == Ok(true) { 1 } else { SURVEY_STEPS };
             self.live = live;
         }
-        if overdue || freeable || compacted == Ok(true) {
+        if overdue || freeable || compacted == Ok(true) || shared.state.lock().keys.is_checkpoint_obsolete() {
             self.checkpoint(shared).await?;
         }
         compacted

@@ -99,7 +99,8 @@ pub enum Op {
         now_ms: u64,
         by_ms: u64,
     },
-    /// The bodies, if any, are index pages, padding, and the pages again. Only checkpoints refer to them.
+    /// The bodies, if any, are pages, padding, and the pages again. Only checkpoints refer to them. A record
+    /// without bodies also carries the keys of an append that stores no message.
     Pages,
     /// Who holds the messages that a restore has just appended.
     Restore {

@@ -14,9 +14,9 @@ use tokio::sync::broadcast;
 use super::{
     Clock, Durability, EVENT_BUFFER, Embedded, Shared, checkpoint,
     controls::OffsetClock,
-    log::{self, Log, LogError, LogOptions, Volume},
+    keys,
+    log::{self, Log, LogOptions, Volume},
     maintenance::{self, Maintenance},
-    op::Op,
     repair::scrub,
     state::State,
     timer::{self, Timer},
@@ -82,13 +82,17 @@ impl Embedded {
             None => (State::default(), None),
         };
         let log = Log::open_on(volume, options, from, |header, bodies| {
-            let op: Op = postcard::from_bytes(header).map_err(|e| LogError::Damaged(format!("unreadable record: {e}")))?;
+            let (op, recorded) = keys::decode_record(header)?;
             if volume.salvage
                 && let Some(directory) = &directory
             {
                 scrub::report_orphans(volume, directory, &state, &op, bodies);
             }
-            state.replay(op, bodies)
+            state.replay(op, bodies)?;
+            if let Some(recorded) = recorded {
+                state.replay_keys(&recorded);
+            }
+            Ok(())
         })?;
         state.index.stamps = log.stamps();
         scrub::check_segments(&log, &mut state)?;

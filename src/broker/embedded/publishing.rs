@@ -4,12 +4,17 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use super::{
     Shared, encode,
+    keys::Recorded,
     log::{AppendKind, Body},
     op::Op,
+    state::State,
     unwanted,
 };
 use crate::{
-    broker::{Append, Appended, BrokerError},
+    broker::{
+        Append, Appended, BrokerError,
+        deduplication::{Deduplicated, Keys},
+    },
     model::{EncodedMessage, Seal},
 };
 
@@ -19,16 +24,20 @@ pub(super) const BEHIND_PAUSE: Duration = Duration::from_millis(2);
 
 /// What became of an append.
 enum Placed {
-    /// The log position that makes the messages last.
-    At(u64),
-    /// Nobody would ever read them.
-    Nowhere,
+    At {
+        /// The log position that makes the messages, their keys and the first copies of duplicates durable. `None` if nothing
+        /// has to be.
+        position: Option<u64>,
+        /// The index of each duplicate and the ID of its first copy.
+        duplicates: Vec<(u32, u64)>,
+        forgotten: u64,
+    },
     /// Not placed: others of the topic were published at this time already.
     Before(u64),
 }
 
 impl Shared {
-    pub(super) async fn append(&self, append: Append) -> Result<Appended, BrokerError> {
+    pub(super) async fn append(&self, append: Append, once: Option<Keys>) -> Result<Deduplicated, BrokerError> {
         self.open()?;
         let count = append.messages.len() as u64;
         let first_id = self.next_message_id.fetch_add(count, Ordering::Relaxed);
@@ -40,7 +49,6 @@ impl Shared {
         }
         let filtered: Vec<_> =
             append.targets.into_iter().filter(|t| !t.filtered.is_empty()).map(|t| (t.queue.incarnation, t.filtered)).collect();
-        let appended = |publish_time_ms| Appended { message_ids: (first_id..first_id + count).collect(), publish_time_ms };
         let topic = append.topic.incarnation;
         let mut op = Op::Append {
             now_ms: publish_time_ms,
@@ -52,10 +60,10 @@ impl Shared {
             filtered,
         };
         let until = tokio::time::Instant::now() + BEHIND_PATIENCE;
-        let position = loop {
-            match self.place(append.route_version, &mut op, publish_time_ms, &bodies(&append.messages, &seals_now)) {
-                Ok(Placed::At(position)) => break position,
-                Ok(Placed::Nowhere) => return Ok(appended(publish_time_ms)),
+        let (position, duplicates, forgotten) = loop {
+            let bodies = bodies(&append.messages, &seals_now);
+            match self.place(append.route_version, &mut op, publish_time_ms, &bodies, once.as_ref()) {
+                Ok(Placed::At { position, duplicates, forgotten }) => break (position, duplicates, forgotten),
                 Ok(Placed::Before(time_ms)) => {
                     publish_time_ms = time_ms;
                     seals_now = seals(count, first_id, publish_time_ms);
@@ -67,14 +75,28 @@ impl Shared {
                 Err(error) => return Err(error),
             }
         };
-        self.log.durable(position).await?;
-        Ok(appended(publish_time_ms))
+        if let Some(position) = position {
+            self.log.durable(position).await?;
+        }
+        let mut message_ids: Vec<u64> = (first_id..first_id + count).collect();
+        duplicates.iter().for_each(|(at, id)| message_ids[*at as usize] = *id);
+        let duplicates = duplicates.into_iter().map(|(at, _)| at).collect();
+        Ok(Deduplicated { appended: Appended { message_ids, publish_time_ms }, duplicates, forgotten })
     }
 
     /// Appends messages, which say that they were published at `publish_time_ms`, and hands them to the topic's queues.
-    fn place(&self, route_version: u64, op: &mut Op, publish_time_ms: u64, bodies: &[Body<'_>]) -> Result<Placed, BrokerError> {
-        let Op::Append { now_ms, published_ms, topic, first_sequence, .. } = op else { unreachable!("only appends are placed") };
-        let topic = *topic;
+    fn place(
+        &self,
+        route_version: u64,
+        op: &mut Op,
+        publish_time_ms: u64,
+        bodies: &[Body<'_>],
+        once: Option<&Keys>,
+    ) -> Result<Placed, BrokerError> {
+        let Op::Append { now_ms, published_ms, topic, first_id, first_sequence, .. } = op else {
+            unreachable!("only appends are placed")
+        };
+        let (topic, first_id) = (*topic, *first_id);
         let mut state = self.state.lock();
         let time_ms = self.tick(&mut state);
         let log = state.topics.get(&topic).filter(|t| !t.closed).ok_or(BrokerError::Gone)?;
@@ -88,21 +110,41 @@ impl Shared {
         *published_ms = publish_time_ms;
         *first_sequence = log.next_sequence();
         *now_ms = time_ms;
-        let wanted = unwanted::remove(&state, op, bodies);
+        let duplicates = once.map_or_else(Vec::new, |once| state.keys.find(topic, &once.hashes, time_ms));
+        let recorded = once.and_then(|once| new_keys(&state, topic, first_id, once, &duplicates));
+        let wanted = unwanted::remove(&state, op, bodies, &duplicates);
         let (op, bodies) = wanted.as_ref().map_or((&*op, bodies), |(op, bodies)| (op, &bodies[..]));
-        if bodies.is_empty() {
-            return Ok(Placed::Nowhere);
+        if bodies.is_empty() && recorded.is_none() {
+            // A first copy may still be waiting for its sync.
+            let position = duplicates.first().map(|_| self.log.position());
+            return Ok(Placed::At { position, duplicates, forgotten: 0 });
         }
         state.limits.admit_publish()?;
-        let placed = self.log.append(AppendKind::Data, true, &encode(op)?, bodies)?;
-        let Op::Append { keys, filtered, .. } = op else { unreachable!("see above") };
-        let end = state.append(topic, keys, filtered, publish_time_ms, &placed.bodies);
-        if let Some(log) = state.topics.get_mut(&topic) {
-            log.sealed(publish_time_ms);
+        let mut header = encode(if bodies.is_empty() { &Op::Pages } else { op })?;
+        if let Some(recorded) = &recorded {
+            header = recorded.encode(header).map_err(|e| BrokerError::Unavailable(format!("record not encodable: {e}")))?;
         }
-        state.await_durable(placed.position, topic, end);
-        Ok(Placed::At(placed.position))
+        let placed = self.log.append(AppendKind::Data, true, &header, bodies)?;
+        let forgotten = recorded.map_or(0, |recorded| state.keys.record(&recorded));
+        if !bodies.is_empty() {
+            let Op::Append { keys, filtered, .. } = op else { unreachable!("see above") };
+            let end = state.append(topic, keys, filtered, publish_time_ms, &placed.bodies);
+            if let Some(log) = state.topics.get_mut(&topic) {
+                log.sealed(publish_time_ms);
+            }
+            state.await_durable(placed.position, topic, end);
+        }
+        Ok(Placed::At { position: Some(placed.position), duplicates, forgotten })
     }
+}
+
+/// The keys of the messages that are not duplicates, if there are any.
+fn new_keys(state: &State, topic: u64, first_id: u64, once: &Keys, duplicates: &[(u32, u64)]) -> Option<Recorded> {
+    let new = (0..).zip(&once.hashes).filter(|(at, _)| duplicates.binary_search_by_key(at, |(at, _)| *at).is_err());
+    let mut keys = Vec::with_capacity(once.hashes.len() - duplicates.len());
+    keys.extend(new.filter_map(|(at, hash)| Some((hash.as_ref()?.to_le_bytes(), at))));
+    let limit = once.limit.min(state.keys.share(topic, state.limits.key_budget()));
+    (!keys.is_empty()).then_some(Recorded { topic, now_ms: state.now_ms, window_ms: once.window_ms, limit, first_id, keys })
 }
 
 /// What is added to messages before they are stored, one after the other, and where each part ends.

@@ -17,6 +17,7 @@ use std::{
 pub use self::{space::Reclaimed, stored::StoredState};
 use super::{
     index::Index,
+    keys::KeyStore,
     limits::Limits,
     log::{Location, LogError},
 };
@@ -60,6 +61,7 @@ pub struct State {
     pub queues: BTreeMap<u64, QueueSlot>,
     pub snapshots: BTreeMap<u64, SnapshotState>,
     pub index: Index,
+    pub keys: KeyStore,
     pub limits: Limits,
     due: BTreeSet<(u64, u64)>,
     /// Appends that are not durable yet: log position, topic, one past the last sequence.
@@ -78,6 +80,7 @@ impl State {
     /// The clock was set back, to `now_ms`: so is whatever waits for a time.
     pub fn set_back(&mut self, now_ms: u64, by_ms: u64) {
         self.now_ms = now_ms;
+        self.keys.set_back(by_ms);
         self.due.clear();
         let queues: Vec<u64> = self.queues.keys().copied().collect();
         for queue in queues {
@@ -182,6 +185,7 @@ impl State {
     }
 
     fn close_topic(&mut self, topic: u64) {
+        self.keys.remove_topic(topic);
         if let Some(log) = self.topics.get_mut(&topic) {
             log.closed = true;
             log.attached.clear();

@@ -1,10 +1,13 @@
 //! The engine through the port, on a clock that is set by hand, checked against what the port promises.
 
 mod clock;
+#[path = "../conformance/deduplication.rs"]
+mod deduplication;
 #[path = "../conformance/fairness.rs"]
 mod fairness;
 mod format;
 mod full_disk;
+mod keys;
 mod model;
 mod paging;
 #[path = "../conformance/promises.rs"]

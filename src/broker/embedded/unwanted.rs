@@ -1,23 +1,37 @@
-//! Messages that every subscription's filter rejects are not stored, unless the topic or a snapshot retains them.
+//! Duplicates are not stored. Nor are messages that every subscription's filter rejects, unless the topic or a snapshot retains
+//! them.
 
 use super::{log::Body, op::Op, state::State};
 
-/// An append without the messages that nobody could ever read; `None` if there are no such messages.
-pub(super) fn remove<'a>(state: &State, append: &Op, bodies: &[Body<'a>]) -> Option<(Op, Vec<Body<'a>>)> {
-    let Op::Append { now_ms, published_ms, topic, first_id, first_sequence, ref keys, ref filtered } = *append else {
-        return None;
-    };
+/// For each message, whether nobody could ever read it; `None` if that is so for no message.
+fn unreadable(state: &State, topic: u64, filtered: &[(u64, Vec<u32>)], count: usize) -> Option<Vec<bool>> {
     let log = state.topics.get(&topic)?;
     if filtered.len() < log.attached.len() || log.retention_ms.is_some() || state.snapshots.values().any(|s| s.topic == topic) {
         return None;
     }
-    let mut rejections = vec![0; bodies.len()];
+    let mut rejections = vec![0; count];
     for queue in log.attached.values() {
         for at in &filtered.iter().find(|(id, _)| id == queue)?.1 {
             *rejections.get_mut(*at as usize)? += 1;
         }
     }
-    let kept: Vec<usize> = (0..bodies.len()).filter(|at| rejections[*at] < log.attached.len()).collect();
+    Some(rejections.into_iter().map(|rejections| rejections >= log.attached.len()).collect())
+}
+
+/// An append without its duplicates and the messages that nobody could ever read; `None` if there are no such messages.
+pub(super) fn remove<'a>(
+    state: &State,
+    append: &Op,
+    bodies: &[Body<'a>],
+    duplicates: &[(u32, u64)],
+) -> Option<(Op, Vec<Body<'a>>)> {
+    let Op::Append { now_ms, published_ms, topic, first_id, first_sequence, ref keys, ref filtered } = *append else {
+        return None;
+    };
+    let mut unwanted =
+        unreadable(state, topic, filtered, bodies.len()).or_else(|| duplicates.first().map(|_| vec![false; bodies.len()]))?;
+    duplicates.iter().for_each(|(at, _)| unwanted[*at as usize] = true);
+    let kept: Vec<usize> = (0..bodies.len()).filter(|at| !unwanted[*at]).collect();
     if kept.len() == bodies.len() {
         return None;
     }

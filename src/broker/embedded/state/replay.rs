@@ -4,6 +4,7 @@ use super::State;
 use crate::broker::{
     LeaseToken,
     embedded::{
+        keys::Recorded,
         log::{Location, LogError},
         op::Op,
     },
@@ -90,6 +91,16 @@ impl State {
             Op::Restore { now_ms, topic, sequences, holdings } => self.restore(topic, sequences, &holdings, now_ms)?,
         }
         Ok(())
+    }
+
+    /// Repeats the keys that came with a record.
+    pub fn replay_keys(&mut self, recorded: &Recorded) {
+        self.tick(recorded.now_ms);
+        let end = recorded.keys.last().map_or(0, |(_, offset)| recorded.first_id + u64::from(*offset) + 1);
+        self.next_message_id = self.next_message_id.max(end);
+        if self.topics.get(&recorded.topic).is_some_and(|log| !log.closed) {
+            self.keys.record(recorded);
+        }
     }
 
     fn replay_on(

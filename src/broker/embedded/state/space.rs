@@ -98,6 +98,7 @@ impl State {
     pub fn live_bytes(&self) -> LiveBytes {
         let mut live = LiveBytes::new();
         self.index.visit_usage(&self.topics, |_, segment, bytes| *live.entry(segment).or_default() += u64::from(bytes));
+        self.keys.usage().for_each(|(segment, bytes)| *live.entry(segment).or_default() += u64::from(bytes));
         live
     }
 

@@ -7,7 +7,10 @@ use serde::{Deserialize, Serialize};
 use super::{QueueSlot, State, format1};
 use crate::broker::{
     Kind, QueueConfig,
-    embedded::index::{BlockId, Index, Page},
+    embedded::{
+        index::{BlockId, Index, Page},
+        keys::StoredKeys,
+    },
     queue::{Queue, SnapshotState, StoredQueue, topic_log::TopicLog},
 };
 
@@ -32,8 +35,17 @@ pub struct StoredState {
 
 impl StoredState {
     /// Decodes the body of a checkpoint of a supported format.
-    pub fn decode(format: u32, body: &[u8]) -> postcard::Result<Self> {
-        if format == 1 { postcard::from_bytes(body).map(format1::State::upgrade) } else { postcard::from_bytes(body) }
+    pub fn decode(format: u32, body: &[u8]) -> postcard::Result<(Self, StoredKeys)> {
+        match format {
+            1 => Ok((postcard::from_bytes::<format1::State>(body)?.upgrade(), StoredKeys::default())),
+            2 => Ok((postcard::from_bytes(body)?, StoredKeys::default())),
+            _ => postcard::from_bytes(body),
+        }
+    }
+
+    /// The format and body of a checkpoint. Without keys it is format 2, which release 0.2.0 reads.
+    pub fn encode(&self, keys: &StoredKeys) -> postcard::Result<(u32, Vec<u8>)> {
+        Ok(if keys.is_empty() { (2, postcard::to_allocvec(self)?) } else { (3, postcard::to_allocvec(&(self, keys))?) })
     }
 }
 
@@ -58,7 +70,8 @@ impl State {
         let records = self.records.iter().map(|((_, name), (_, body))| RECORD_BYTES + 2 * name.len() + body.len());
         let tails = self.topics.values().filter_map(|log| log.block(log.tail_index()));
         let tails = tails.map(|tail| tail.entries.len() * ENTRY_BYTES + tail.keys.len() * KEY_BYTES);
-        (records.chain(tails).sum::<usize>() + self.index.len() * BLOCK_BYTES) as u64 + self.limits.delivery / 3
+        let fixed = records.chain(tails).sum::<usize>() + self.index.len() * BLOCK_BYTES;
+        fixed as u64 + self.limits.delivery / 3 + self.keys.checkpoint_bytes()
     }
 
     pub fn load(stored: StoredState) -> Self {

@@ -3,7 +3,11 @@
 use super::*;
 use crate::broker::{
     Backoff, QueueConfig, TopicConfig,
-    embedded::{log::Volume, state::StoredState},
+    embedded::{
+        keys::{Recorded, decode_record},
+        log::Volume,
+        state::StoredState,
+    },
     queue::bits::Bits,
 };
 
@@ -85,10 +89,34 @@ fn records_and_checkpoints_have_the_bytes_of_format_2() {
     state.store();
     let [(id, page)] = &state.index.unwritten()[..] else { panic!("one page is too large to stay inline") };
     state.index.written(*id, page, [100, 200].map(|offset| Location { segment: 19, offset, length: 96 }));
-    let body = postcard::to_allocvec(&state.store()).unwrap();
+    let (format, body) = state.store().encode(&state.keys.store()).unwrap();
     lines.extend(body.chunks(48).map(hex));
-    assert_eq!((checkpoint::FORMAT, &lines[..]), (2, include_str!("format2.hex")));
-    assert_eq!(postcard::to_allocvec(&StoredState::decode(2, &body).unwrap()).unwrap(), body);
+    assert_eq!((format, &lines[..]), (2, include_str!("format2.hex")));
+    assert_eq!(postcard::to_allocvec(&StoredState::decode(2, &body).unwrap().0).unwrap(), body);
+}
+
+#[test]
+fn keys_have_the_bytes_of_format_3() {
+    let mut state = State::default();
+    state.replay(records().swap_remove(0).0, &[]).unwrap();
+    let mut lines = String::new();
+    // The shorter window starts a second page, and the limit removes the first key.
+    for (window_ms, keys) in [(9000, vec![([1; 16], 0), ([2; 16], 3)]), (300, vec![([3; 16], 1)])] {
+        let recorded = Recorded { topic: 1, now_ms: 5000, window_ms, limit: 2, first_id: 70, keys };
+        let header = recorded.encode(encode(&Op::Pages).unwrap()).unwrap();
+        // As release 0.2.0 reads it.
+        assert!(matches!(postcard::from_bytes(&header), Ok(Op::Pages)));
+        state.replay_keys(&decode_record(&header).unwrap().1.unwrap());
+        lines += &hex(&header);
+    }
+    let [(id, page)] = &state.keys.unwritten()[..] else { panic!("one page is complete") };
+    lines += &hex(&postcard::to_allocvec(page).unwrap());
+    state.keys.written(*id, [100, 200].map(|offset| Location { segment: 19, offset, length: 96 }));
+    let (format, body) = state.store().encode(&state.keys.store()).unwrap();
+    lines.extend(body.chunks(48).map(hex));
+    assert_eq!((format, &lines[..]), (3, include_str!("format3.hex")));
+    let (stored, keys) = StoredState::decode(3, &body).unwrap();
+    assert_eq!(stored.encode(&keys).unwrap().1, body);
 }
 
 #[test]
