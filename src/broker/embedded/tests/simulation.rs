@@ -3,6 +3,7 @@
 //! `world` schedules calls, background work and faults, `workload` makes the calls, `oracle` knows which results are
 //! allowed, and `ending` checks liveness. `tests/simulate` runs more seeds or replays one.
 
+mod duplicates;
 mod ending;
 mod oracle;
 mod workload;
@@ -58,6 +59,9 @@ fn the_engine_is_safe_under_faults_and_live_after_them() {
         "clock jumps back",
         "publishes rejected as full",
         "messages delivered",
+        "duplicates",
+        "duplicates of unconfirmed messages",
+        "pages of keys recovered",
         "dead letters",
         "seeks to a snapshot",
         "seeks to a time",

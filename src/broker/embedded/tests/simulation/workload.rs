@@ -25,6 +25,7 @@ use crate::{
         Append, Backoff, Broker, BrokerError, DeadlineChange, Effect, Expect, Filter, Kind, LeaseRequest, LeaseToken, Outcome,
         PeekRequest, QueueConfig, QueueRef, SeekTarget, Session, Target, TopicConfig, TopicRef,
         conformance::{START_MS, change, lease_request, retry},
+        deduplication::Deduplicated,
     },
     model::EncodedMessage,
 };
@@ -176,22 +177,36 @@ impl World {
             }
         };
         let targets = self.oracle.subscriptions.values().filter(|s| s.config.topic.incarnation == topic).map(target).collect();
+        let keys = self.choose_keys(topic, numbers.clone());
         let (broker, topic) = (self.broker(), topic_ref(topic));
         let call = async move {
             let route_version = broker.route(&topic).await?.version;
-            match broker.append(Append { topic, messages, targets, route_version }).await {
+            let append = Append { topic, messages, targets, route_version };
+            let result = match keys {
+                Some(keys) => broker.append_once(append, keys).await,
+                None => broker.append(append).await.map(Deduplicated::from),
+            };
+            match result {
                 Err(BrokerError::Full(_)) => Ok(None),
                 other => other.map(Some),
             }
         };
         self.call(call, |world, appended| {
-            let Some(appended) = appended else {
-                numbers.for_each(|number| world.oracle.set_stored(number, Fact::No));
+            let Some(Deduplicated { appended, duplicates, .. }) = appended else {
+                for number in numbers {
+                    world.check_first_copy(number, None);
+                    world.oracle.set_stored(number, Fact::No);
+                }
                 return world.count("publishes rejected as full", 1);
             };
             world.note(format_args!("published {numbers:?} at {}", appended.publish_time_ms));
             world.count("messages published", numbers.len());
-            for (number, id) in numbers.zip(appended.message_ids) {
+            for (at, (number, id)) in (0..).zip(numbers.zip(appended.message_ids)) {
+                if duplicates.contains(&at) {
+                    world.check_duplicate(number, id);
+                    continue;
+                }
+                world.check_first_copy(number, Some(id));
                 world.oracle.confirm_publish(number, id, appended.publish_time_ms, world.step);
             }
         });
@@ -301,6 +316,7 @@ impl World {
         let filter = (modulus > 1).then(|| -> Filter { Arc::new(move |message| number_of(message).is_multiple_of(modulus)) });
         let result = self.wait(self.broker().seek_filtered(&queue_ref(id), target, filter)).await;
         let confirmed = self.success(result).is_some();
+        self.attempts.sought_at = self.step;
         self.oracle.seek(id, target, confirmed);
         self.forget_deliveries(id);
     }

@@ -13,7 +13,7 @@ use std::{
 use futures::{FutureExt, future::LocalBoxFuture};
 use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 
-use super::{Counts, oracle::Oracle, workload::Clients};
+use super::{Counts, duplicates::Attempts, oracle::Oracle, workload::Clients};
 use crate::broker::{
     Broker, BrokerError,
     conformance::START_MS,
@@ -50,6 +50,7 @@ pub struct World {
     pub faults: Faults,
     pub oracle: Oracle,
     pub clients: Clients,
+    pub attempts: Attempts,
     pub calls: Vec<LocalBoxFuture<'static, Completion>>,
     pub step: u64,
     /// How many messages the injected corruption may cost; `None` while there is none.
@@ -78,6 +79,7 @@ impl World {
         Self {
             disk: SimulatedDisk::new(random.random(), (segments * SEGMENT_BYTES + random.random_range(0..SEGMENT_BYTES)).into()),
             clients: Clients::new(&mut random, faults.destroys_pages && !faults.flips_bit),
+            attempts: Attempts::new(*[None, None, Some(60_000), Some(86_400_000)].choose(&mut random).unwrap()),
             random,
             faults,
             oracle: Oracle { latest_ms: START_MS, ..Oracle::default() },
@@ -325,6 +327,7 @@ impl World {
         match started {
             Ok(broker) => {
                 broker.shared.state.lock().index.cache_blocks = self.choose(&[0, 1, 512]);
+                self.count("pages of keys recovered", broker.shared.state.lock().keys.logged().len());
                 self.maintenance = Some(maintain(broker.clone(), SmallRng::from_rng(&mut self.random)).boxed_local());
                 self.broker = Some(broker);
                 true
