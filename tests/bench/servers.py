@@ -4,7 +4,11 @@ import os
 import pathlib
 import socket
 import subprocess
+import sys
 import time
+
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[1] / "clients"))
+from redis_server import RedisProcess
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 BINARY = pathlib.Path(os.environ.get("LANDLINE_BINARY", ROOT / "target" / "release" / "landline"))
@@ -86,14 +90,14 @@ class Process:
         self.process.wait()
 
 
-class Redis(Process):
+class Redis(RedisProcess):
     """A Redis with an append-only file in `folder`; `sync` is its appendfsync."""
 
     def __init__(self, folder, sync="no"):
-        self.folder = pathlib.Path(folder)
-        self.folder.mkdir(parents=True, exist_ok=True)
-        command = ["redis-server", "--bind", "127.0.0.1", "--port", "PORT", "--dir", str(folder), "--save", ""]
-        super().__init__([*command, "--appendonly", "yes", "--appendfsync", sync])
+        super().__init__(pathlib.Path(folder), ["--appendfsync", sync])
+        self.pid = self.process.pid
+
+    stop = Process.stop
 
     def info(self):
         done = subprocess.run(["redis-cli", "-p", str(self.port), "info"], capture_output=True, text=True, timeout=60)

@@ -4,16 +4,13 @@ import itertools
 import json
 import os
 import pathlib
-import shutil
-import socket
 import subprocess
-import time
 
+from loopback import accepts, free_port, wait_until
 from postgres_server import Postgres
+from redis_server import RedisProcess
 
 READY = "landline listening on "
-# Longest wait for a process to start, to take a role or to answer.
-LONGEST_START_SECONDS = 60
 SYNCED = ["--appendfsync", "always"]
 # How a Sentinel's list of replicas shows one that is not down.
 ALIVE = "\r\nflags\r\n$5\r\nslave\r\n"
@@ -76,53 +73,6 @@ class Embedded:
 
     def stop(self) -> None:
         self.node.kill()
-
-
-class RedisProcess:
-    """A Redis server, or a Sentinel, with a folder of its own."""
-
-    def __init__(self, folder: pathlib.Path, options: list[str], sentinel: str = ""):
-        if shutil.which("redis-server") is None:
-            raise RuntimeError("redis-server is missing")
-        self.port = free_port()
-        self.folder = folder / f"redis-{self.port}"
-        self.folder.mkdir()
-        common = ["--port", str(self.port), "--bind", "127.0.0.1", "--dir", str(self.folder)]
-        if sentinel:
-            # Sentinel keeps its state in its configuration, which has to be a file.
-            config = self.folder / "sentinel.conf"
-            config.write_text(sentinel, encoding="utf-8")
-            self.command = ["redis-server", str(config), "--sentinel", *common]
-        else:
-            self.command = ["redis-server", *common, "--appendonly", "yes", "--save", ""]
-            self.command += ["--repl-diskless-sync-delay", "0"]
-        self.start(options)
-
-    def start(self, options: list[str]) -> None:
-        with open(self.folder / "log", "a", encoding="utf-8") as log:
-            self.process = subprocess.Popen([*self.command, *options], stdout=log, stderr=log)
-        # A server that is still loading its data does not answer with PONG.
-        wait_until(lambda: "PONG" in self.ask("PING"), "Redis")
-
-    def ask(self, *words: str) -> str:
-        """What the server answers to a command, raw; nothing when it can't be reached."""
-        try:
-            with socket.create_connection(("127.0.0.1", self.port), timeout=5) as connection:
-                parts = "".join(f"${len(word)}\r\n{word}\r\n" for word in words)
-                # Where an answer ends is hard to tell from it, but not where the next one does.
-                connection.sendall(f"*{len(words)}\r\n{parts}*1\r\n$4\r\nPING\r\n".encode())
-                answer = b""
-                while not answer.endswith(b"+PONG\r\n") and b"-LOADING" not in answer:
-                    if not (part := connection.recv(1 << 16)):
-                        break
-                    answer += part
-                return answer.decode()
-        except OSError:
-            return ""
-
-    def kill(self) -> None:
-        self.process.kill()
-        self.process.wait()
 
 
 class OnRedis:
@@ -282,24 +232,3 @@ class Secured:
     def _keys(self, *arguments: str) -> None:
         command = [os.environ["LANDLINE_BINARY"], "keys", *arguments]
         subprocess.run(command, env={**os.environ, **self.settings}, check=True, stdout=subprocess.DEVNULL)
-
-
-def accepts(port: int) -> bool:
-    try:
-        socket.create_connection(("127.0.0.1", port), timeout=5).close()
-        return True
-    except OSError:
-        return False
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
-
-
-def wait_until(condition, what: str, state=lambda: "") -> None:
-    until = time.monotonic() + LONGEST_START_SECONDS
-    while not condition():
-        if time.monotonic() > until:
-            raise RuntimeError(f"waited in vain for {what} {state()}")
-        time.sleep(0.02)

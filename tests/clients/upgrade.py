@@ -17,9 +17,11 @@ import threading
 import time
 from concurrent.futures import Future
 
-from brokers import Failover, Node, RedisProcess, wait_until
+from brokers import Failover, Node
 from google.cloud import pubsub_v1
 from google.cloud.pubsub_v1.subscriber.message import Message
+from loopback import wait_until
+from redis_server import RedisProcess
 
 TOPIC = "projects/upgrade/topics/events"
 SUBSCRIPTION = "projects/upgrade/subscriptions/once"

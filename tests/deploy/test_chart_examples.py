@@ -21,8 +21,8 @@ from kubelet import Container
 from node import BINARY, ROOT, free_port, serving
 
 sys.path.append(str(ROOT / "tests/clients"))
-from brokers import RedisProcess  # noqa: E402
 from postgres_server import Postgres  # noqa: E402
+from redis_server import RedisProcess  # noqa: E402
 
 CHART = ROOT / "deploy/helm"
 WITHOUT_CLUSTER = """

@@ -6,11 +6,15 @@ import re
 import signal
 import socket
 import subprocess
+import sys
 import time
 import urllib.error
 import urllib.request
 
 from conftest import Server
+
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[1]))
+from redis_server import RedisProcess
 
 RECIPES = pathlib.Path(__file__).parents[3] / "deploy" / "balancers"
 
@@ -61,20 +65,12 @@ class Process:
         self.process.wait()
 
 
-class Redis(Process):
+class Redis(RedisProcess):
     def __init__(self, folder: pathlib.Path):
-        self.port = free_port()
-        settings = ["--save", "", "--appendonly", "no", "--maxmemory-policy", "noeviction", "--dir", str(folder)]
-        super().__init__(["redis-server", "--port", str(self.port), *settings], folder / "redis.log")
-        wait_until(self._answers, what="Redis")
+        super().__init__(folder, ["--appendonly", "no"])
 
-    def _answers(self) -> bool:
-        try:
-            with socket.create_connection(("127.0.0.1", self.port), timeout=1) as connection:
-                connection.sendall(b"PING\r\n")
-                return connection.recv(16).startswith(b"+PONG")
-        except OSError:
-            return False
+    def close(self) -> None:
+        self.kill()
 
 
 class Node(Server):
