@@ -5,13 +5,15 @@
 
 Each archive holds a store and `expected.json`, the responses that the binary gave while it wrote that store.
 tests/integration/formats.rs opens the archives with the clock set to the time of the recording.
+The store `backup` is archive-1.backup, restored and backed up again by the binary; tests/integration/backup.rs opens it.
 Never record over an existing archive: add a directory for the new format.
 """
 
 import base64
 import json
+import re
+import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -20,18 +22,18 @@ import urllib.request
 from collections.abc import Callable
 from contextlib import ExitStack
 from datetime import datetime, timezone
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "clients"))
+from loopback import free_port
+from postgres_server import Postgres, program
+from redis_server import RedisProcess
+
 Json = dict[str, Any]
 PROJECT = "projects/shop"
-STORES = ["embedded-stopped", "embedded-killed", "embedded-restarted", "redis", "keys"]
-
-
-def free_port() -> int:
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        return listener.getsockname()[1]
+STORES = ["embedded-stopped", "embedded-killed", "embedded-restarted", "redis", "postgres", "backup", "keys"]
 
 
 def wait_for(condition: Callable[[], Any]) -> Any:
@@ -82,9 +84,11 @@ class Node:
         self.call("POST", f"topics/{topic}:publish", {"messages": messages})
 
     def pull(self, subscription: str, count: int) -> list[Json]:
-        body = {"maxMessages": count, "returnImmediately": True}
-        received = wait_for(lambda: self.call("POST", f"subscriptions/{subscription}:pull", body).get("receivedMessages"))
-        assert len(received) == count, (subscription, received)
+        received: list[Json] = []
+        # A response may have fewer messages than are available.
+        while len(received) < count:
+            body = {"maxMessages": count - len(received), "returnImmediately": True}
+            received += wait_for(partial(self.call, "POST", f"subscriptions/{subscription}:pull", body))["receivedMessages"]
         return received
 
     def lease(self, subscription: str, count: int) -> None:
@@ -192,14 +196,46 @@ def consume_messages(node: Node) -> None:
         node.expected["resources"][path] = node.call("GET", path)
 
 
+def dump_postgres(database: Postgres, node: Node, work: Path) -> None:
+    """Kills the node, and dumps its schema with one outbox row that is published, one rejected and one pending."""
+    node.call("PUT", "topics/outbox", {})
+    node.subscribe("outbox", "outbox")
+
+    def publish(topic: str, text: str) -> None:
+        database.sql(f"SELECT landline.publish('{PROJECT}/topics/{topic}', '{text}', jsonb_build_object('text', '{text}'))")
+
+    publish("outbox", "published")
+    publish("missing", "rejected")
+    wait_for(lambda: database.sql("SELECT count(*) FROM landline.outbox") == "0")
+    for path in ("topics", "subscriptions"):
+        node.expected["resources"][path] = node.call("GET", path)
+    node.stop(signal.SIGKILL)
+    publish("outbox", "pending")
+    dump = subprocess.check_output([program("pg_dump"), "--schema=landline", "--no-owner", database.url], text=True)
+    # Earlier versions of psql do not know these commands.
+    (work / "dump.sql").write_text(re.sub(r"(?m)^\\(un)?restrict .*\n", "", dump))
+
+
+def record_backup(binary: str, work: Path) -> None:
+    with tempfile.TemporaryDirectory() as scratch:
+        broker = f"--set=BROKER_URL=embedded:{scratch}/data"
+        subprocess.run([binary, "restore", broker, Path(__file__).with_name("archive-1.backup")], check=True)
+        subprocess.run([binary, "backup", broker, "--out", work / "archive"], check=True)
+
+
 def record_broker(binary: str, store: str, work: Path) -> None:
     with ExitStack() as cleanup:
-        port = str(free_port())
+        scratch = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
+        url = f"embedded:{work / 'data'}"
         if store == "redis":
-            options = ["--bind", "127.0.0.1", "--port", port, "--dir", str(work), "--rdbcompression", "no"]
-            redis = cleanup.enter_context(subprocess.Popen(["redis-server", *options], stdout=subprocess.DEVNULL))
-            cleanup.callback(redis.terminate)  # saves dump.rdb
-        node = Node(binary, f"redis://127.0.0.1:{port}" if store == "redis" else f"embedded:{work / 'data'}")
+            redis = RedisProcess(scratch, ["--appendonly", "no", "--rdbcompression", "no"])
+            cleanup.callback(redis.kill)
+            url = f"redis://127.0.0.1:{redis.port}"
+        elif store == "postgres":
+            database = Postgres(free_port(), scratch / "postgres.log")
+            cleanup.callback(database.kill)
+            url = database.url
+        node = Node(binary, url)
         cleanup.callback(node.stop, signal.SIGTERM if store == "embedded-stopped" else signal.SIGKILL)
         node.start()
         create_resources(node)
@@ -210,6 +246,11 @@ def record_broker(binary: str, store: str, work: Path) -> None:
         consume_messages(node)
         if store == "redis":
             time.sleep(8)  # for compaction
+            node.stop(signal.SIGKILL)
+            assert redis.ask("SAVE").startswith("+OK")
+            shutil.copy(redis.folder / "dump.rdb", work)
+        elif store == "postgres":
+            dump_postgres(database, node, work)
     (work / "expected.json").write_text(json.dumps({**node.expected, "now_ms": time.time_ns() // 1_000_000}, indent=1))
 
 
@@ -226,6 +267,8 @@ def main() -> None:
             if store == "keys":
                 options = [f"--set=AUTH_KEYS_FILE={work}/public.json", f"--out={work}/client.json", "--email=app@example.com"]
                 subprocess.run([binary, "keys", "create", *options], check=True)
+            elif store == "backup":
+                record_backup(binary, Path(work))
             else:
                 record_broker(binary, store, Path(work))
             # Log segments are preallocated and almost empty.

@@ -25,7 +25,9 @@ use crate::{
         rest,
         wait::SOON,
     },
-    for_durable_backends, for_two_nodes, tests_on,
+    for_durable_backends, for_two_nodes,
+    formats::recordings,
+    tests_on,
 };
 
 tests_on! {
@@ -141,7 +143,18 @@ async fn format_1_survives_a_restore_and_another_backup(backend: Backend) {
     let first = restored(backend, &format_1()).await;
     let mut second = restored(backend, &back_up(&first)).await;
     drop(first);
-    let api = start(&mut second).await;
+    has_the_contents_of_format_1(&mut second).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn archives_of_earlier_releases_restore_whole() {
+    for recording in recordings("backup") {
+        has_the_contents_of_format_1(&mut restored(Backend::Embedded, &recording.path().join("archive")).await).await;
+    }
+}
+
+async fn has_the_contents_of_format_1(fixture: &mut Fixture) {
+    let api = start(fixture).await;
     sample::check(&api, &serde_json::from_slice(&fs::read(format_1().with_extension("json")).unwrap()).unwrap()).await;
     for letter in drain(&api, "parked", 2).await {
         assert_eq!(letter.message.attributes["CloudPubSubDeadLetterSourceDeliveryCount"], "5");

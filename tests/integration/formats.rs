@@ -1,8 +1,10 @@
 //! Stores written by earlier builds open whole. `tests/formats/record.py` wrote the archives and describes their contents.
 //!
-//! The brokers run in this process, because their clock must be set to the time of the recording.
+//! The clock must be set to the time of the recording, so the embedded and Redis brokers run in this process. On PostgreSQL, a node
+//! takes its time from an SQL function, which the test replaces.
 
 use std::{
+    fs::File,
     path::Path,
     process::Command,
     sync::{
@@ -24,12 +26,20 @@ use landline::{
     connector::{Connector, Options},
     push::Issuer,
 };
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tonic::service::Routes;
 use tower::ServiceExt;
 
-use crate::fixture::{self, Backend, Fixture, eventually, redis::Redis, wait::SOON};
+use crate::fixture::{
+    self, Backend, Fixture, eventually,
+    node::{Node, NodeSpec},
+    ports,
+    postgres::Postgres,
+    redis::Redis,
+    wait::SOON,
+};
 
 const EVERYTHING: &str = "a1 a2 a3 b1 b2 c1";
 
@@ -65,15 +75,44 @@ fn text(received: &Value) -> &str {
 struct Store {
     expected: Value,
     clock: Arc<AtomicU64>,
-    connector: Arc<Connector>,
-    rest: rest::Rest<Routes>,
+    server: Server,
+}
+
+enum Server {
+    InProcess(Arc<Connector>, Box<rest::Rest<Routes>>),
+    OnPostgres(Mutex<Node>, Postgres),
+}
+
+/// Returns `expected.json` and a clock at the time of the recording.
+fn read_expected(directory: &Path) -> (Value, Arc<AtomicU64>) {
+    eprintln!("opening {}", directory.display());
+    let expected: Value = serde_json::from_slice(&std::fs::read(directory.join("expected.json")).unwrap()).unwrap();
+    let clock = Arc::new(AtomicU64::new(expected["now_ms"].as_u64().unwrap()));
+    (expected, clock)
+}
+
+/// Lets the database's clock run on from the time of `clock`.
+fn set_clock(database: &Postgres, clock: &AtomicU64) {
+    let real_ms = "floor(date_part('epoch', clock_timestamp()) * 1000)::bigint";
+    let offset_ms = database.sql(&format!("SELECT {} - {real_ms}", clock.load(Ordering::Acquire)));
+    database.sql(&format!("CREATE OR REPLACE FUNCTION landline.now_ms() RETURNS bigint RETURN {real_ms} + ({offset_ms})"));
 }
 
 impl Store {
+    fn on_postgres(directory: &Path) -> Self {
+        let (expected, clock) = read_expected(directory);
+        let (database, dump) = (Postgres::start(""), File::open(directory.join("dump.sql")).unwrap());
+        let restored = database.tool("psql", "landline").args(["-Xq", "-v", "ON_ERROR_STOP=1"]).stdin(dump).output().unwrap();
+        assert!(restored.status.success(), "{}", String::from_utf8_lossy(&restored.stderr));
+        set_clock(&database, &clock);
+        let env = [("BROKER_URL", database.url()), ("PORT", ports::reserve().to_string()), ("ADMIN_ADDRESS", String::new())];
+        let env = env.map(|(key, value)| (format!("CONNECTORS_GCP_{key}"), value)).into();
+        let node = Node::start(NodeSpec { wrapper: Vec::new(), env, log: directory.join("node.log") }).unwrap();
+        Self { expected, clock, server: Server::OnPostgres(Mutex::new(node), database) }
+    }
+
     async fn open(directory: &Path, redis: Option<&Redis>) -> Self {
-        eprintln!("opening {}", directory.display());
-        let expected: Value = serde_json::from_slice(&std::fs::read(directory.join("expected.json")).unwrap()).unwrap();
-        let clock = Arc::new(AtomicU64::new(expected["now_ms"].as_u64().unwrap()));
+        let (expected, clock) = read_expected(directory);
         let broker: Arc<dyn Broker> = match redis {
             Some(server) => {
                 let options = redis::Options { set_clock: Some(clock.clone()), ..Default::default() };
@@ -90,24 +129,53 @@ impl Store {
             .add_service(grpc::subscriber(connector.clone(), gate.clone()))
             .add_service(grpc::schemas(connector.clone(), gate.clone()))
             .add_service(grpc::iam(connector.clone(), gate));
-        Self { expected, clock, connector, rest: rest::service(routes).unwrap() }
+        Self { expected, clock, server: Server::InProcess(connector, Box::new(rest::service(routes).unwrap())) }
+    }
+
+    fn broker(&self) -> &dyn Broker {
+        let Server::InProcess(connector, _) = &self.server else { panic!("the broker is in another process") };
+        connector.broker().as_ref()
     }
 
     async fn close(self) {
-        self.connector.drain().await;
-        self.connector.broker().close().await;
-        let broker = Arc::downgrade(self.connector.broker());
-        drop(self);
+        let Server::InProcess(connector, rest) = self.server else { return };
+        connector.drain().await;
+        connector.broker().close().await;
+        let broker = Arc::downgrade(connector.broker());
+        drop((connector, rest));
         eventually("the store is released", SOON, async || broker.strong_count() == 0).await;
     }
 
     async fn call(&self, method: &str, path: &str, body: Value) -> Result<Value, Value> {
-        let request = http::Request::builder().method(method).uri(format!("/v1/projects/shop/{path}"));
-        let body = Full::new(if body.is_null() { Bytes::new() } else { body.to_string().into() });
-        let request = request.header("content-type", "application/json").body(body).unwrap();
-        let (head, body) = self.rest.clone().oneshot(request).await.unwrap().into_parts();
-        let body = serde_json::from_slice(&body.collect().await.unwrap().to_bytes()).unwrap();
-        if head.status.is_success() { Ok(body) } else { Err(body) }
+        let (path, content_type) = (format!("/v1/projects/shop/{path}"), ("content-type", "application/json"));
+        let body = if body.is_null() { Bytes::new() } else { body.to_string().into() };
+        let (status, body) = match &self.server {
+            Server::InProcess(_, rest) => {
+                let request = http::Request::builder().method(method).uri(path).header(content_type.0, content_type.1);
+                let (head, body) = (**rest).clone().oneshot(request.body(Full::new(body)).unwrap()).await.unwrap().into_parts();
+                (head.status, body.collect().await.unwrap().to_bytes())
+            }
+            Server::OnPostgres(node, _) => {
+                let address = node.lock().address;
+                let response = fixture::rest::send(address, method, &path, &[content_type], body).await;
+                (response.status, response.body)
+            }
+        };
+        let body = serde_json::from_slice(&body).unwrap();
+        if status.is_success() { Ok(body) } else { Err(body) }
+    }
+
+    async fn push_keys(&self) -> Value {
+        let path = "/.well-known/jwks.json";
+        match &self.server {
+            Server::InProcess(connector, _) => {
+                serde_json::from_str(&Issuer::new(connector.clone(), String::new()).page(path).await.unwrap().body).unwrap()
+            }
+            Server::OnPostgres(node, _) => {
+                let address = node.lock().address;
+                fixture::rest::get(address, path).await.success()
+            }
+        }
     }
 
     async fn post(&self, subscription: &str, verb: &str, body: Value) -> Result<Value, Value> {
@@ -150,6 +218,11 @@ impl Store {
 
     fn pass(&self, seconds: u64) {
         self.clock.fetch_add(seconds * 1000, Ordering::AcqRel);
+        if let Server::OnPostgres(node, database) = &self.server {
+            // A running node does not follow a step of the database's clock at once.
+            set_clock(database, &self.clock);
+            node.lock().restart();
+        }
     }
 
     async fn check_resources(&self) {
@@ -162,8 +235,8 @@ impl Store {
             self.call("POST", path, json!({"messages": [{"data": "eyJpZCI6MX0="}]})).await.unwrap();
             self.call("POST", path, json!({"messages": [{"data": "WzFd"}]})).await.unwrap_err();
         }
-        let jwks = Issuer::new(self.connector.clone(), String::new()).page("/.well-known/jwks.json").await.unwrap().body;
-        assert!(includes(&serde_json::from_str(&jwks).unwrap(), &self.expected["jwks"]), "{jwks}");
+        let jwks = self.push_keys().await;
+        assert!(includes(&jwks, &self.expected["jwks"]), "{jwks}");
     }
 
     async fn check_backlogs(&self) {
@@ -253,6 +326,18 @@ async fn redis_dumps_open_whole() {
 }
 
 #[tokio::test]
+async fn postgresql_dumps_open_whole() {
+    for directory in recordings("postgres") {
+        let store = Store::on_postgres(directory.path());
+        let Server::OnPostgres(_, database) = &store.server else { unreachable!() };
+        eventually("the outbox is empty", SOON, async || database.sql("SELECT count(*) FROM landline.outbox") == "0").await;
+        assert_eq!(database.sql("SELECT attributes->>'text' FROM landline.rejected"), "rejected");
+        store.delivers("outbox", "pending published").await;
+        store.check().await;
+    }
+}
+
+#[tokio::test]
 async fn issued_keys_still_authenticate() {
     for directory in recordings("keys") {
         let path = |name: &str| directory.path().join(name).display().to_string();
@@ -286,7 +371,7 @@ async fn edit_record(broker: &dyn Broker, kind: Kind, name: &str, edit: impl FnO
 async fn an_update_keeps_the_fields_of_later_releases() {
     let directory = recordings("embedded-stopped").remove(0);
     let store = Store::open(directory.path(), None).await;
-    let broker = store.connector.broker().as_ref();
+    let broker = store.broker();
     let relabel = |resource: &str| json!({resource: {"labels": {"new": "label"}}, "updateMask": "labels"});
     let revision = &store.expected["resources"]["schemas/avro:listRevisions?view=FULL"]["schemas"][0]["revisionId"];
     for (kind, method, path, body, changed) in [
@@ -311,7 +396,7 @@ async fn records_are_written_as_they_were_recorded() {
     use landline::{connector::record, model};
 
     async fn check<T: serde::Serialize + serde::de::DeserializeOwned>(store: &Store, kind: Kind) {
-        let records = store.connector.broker().list(kind, "", "", 100).await.unwrap();
+        let records = store.broker().list(kind, "", "", 100).await.unwrap();
         assert!(!records.is_empty());
         for stored in records {
             let written = record::encode(&record::decode::<T>(&stored).unwrap()).unwrap();
