@@ -15,7 +15,7 @@ class Run(unittest.TestCase):
         self.root = Path(self.enterContext(tempfile.TemporaryDirectory()))
         for name in ("bin", "tests"):
             (self.root / name).mkdir()
-        for name in ("run", "tools.sh", "redis-versions", "simulate"):
+        for name in ("run", "tools.sh", "redis-versions", "simulate", "upgrade"):
             shutil.copy(ROOT / "tests" / name, self.root / "tests")
         for name in ("bash", "dirname", "cat", "cut", "sort"):
             (self.root / "bin" / name).symlink_to(str(shutil.which(name)))
@@ -38,6 +38,12 @@ class Run(unittest.TestCase):
         outcomes = re.findall(r"(?m)^-- (\S+) (\w+) in", output)
         self.assertEqual(outcomes, [("gcloud", "skipped"), ("format", "passed"), ("redis-versions", "skipped")])
         self.assertRegex(output, r"(?m)^== passed in \d+ s: format$")
+
+    def test_the_upgrade_is_skipped_without_the_released_commit(self) -> None:
+        self.program("git", "exit 128")
+        status, output = self.run_steps("short-upgrade")
+        self.assertEqual(status, 0, output)
+        self.assertIn("-- short-upgrade skipped", output)
 
     def test_a_failure_in_the_fallback_is_not_hidden(self) -> None:
         self.program("cargo", "exit 100")
