@@ -572,11 +572,7 @@ pub trait Broker: Send + Sync + 'static {
     /// is confirmed only once its first copy is durable for all targets, and an append that is rejected records no key.
     /// Internal to this crate.
     #[doc(hidden)]
-    async fn append_once(
-        &self,
-        _append: Append,
-        _keys: deduplication::Keys,
-    ) -> Result<deduplication::Deduplicated, BrokerError> {
+    async fn append_once(&self, _append: Append, _keys: deduplication::Keys) -> Result<deduplication::Deduplicated, BrokerError> {
         Err(BrokerError::Unavailable("this broker cannot detect duplicates".into()))
     }
 

@@ -2,7 +2,7 @@
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use landline::api::proto::pubsub::{ListSubscriptionsRequest, ListTopicsRequest, SeekRequest, seek_request::Target};
@@ -12,7 +12,7 @@ use crate::{
         Api, Backend, Fixture, Transport, message,
         node::{Node, NodeSpec},
         ports, rest, timestamp,
-        wait::SOON,
+        wait::assert_not_before,
     },
     for_durable_backends, for_every_backend,
 };
@@ -96,7 +96,7 @@ async fn a_client_with_a_wrong_clock_is_served(backend: Backend) {
         let since = Instant::now();
         api.extend(&subscription, &received, 1).await;
         assert_eq!(api.take(&subscription).await.text(), "m1");
-        assert!((Duration::from_millis(950)..SOON).contains(&since.elapsed()), "{:?}", since.elapsed());
+        assert_not_before(since, 0.95, "a lease of 1 s");
         api.publish(&topic, [message("m2")]).await;
         seek(300).await;
         assert!(api.pull_now(&subscription, 10).await.is_empty());

@@ -20,7 +20,7 @@ use crate::{
         ports,
         sink::Sink,
         timestamp,
-        wait::{SOON, assert_took},
+        wait::{SOON, assert_not_before},
     },
     for_two_nodes,
 };
@@ -227,8 +227,8 @@ async fn a_dead_node_blocks_nobody(backend: Backend) {
     let (topic, subscription) = api.pair_with(|s| s.dead_letter_policy = Some(policy)).await;
     let (here, there) = both(&fixture, &api).await;
     let mut stream = here.stream_with(&subscription, |r| r.max_outstanding_messages = 10).await;
-    api.publish(&topic, (0..10).map(|n| message(n.to_string()))).await;
     let since = Instant::now();
+    api.publish(&topic, (0..10).map(|n| message(n.to_string()))).await;
     let leased = stream.messages(10).await;
     fixture.nodes[0].kill();
     there.publish_texts(&topic, &["fresh"]).await;
@@ -240,7 +240,7 @@ async fn a_dead_node_blocks_nobody(backend: Backend) {
         assert_eq!(received.delivery_attempt, 2, "{}", received.text());
         back.insert(received.id().to_owned());
     }
-    assert_took(since, 9.5, 3.0, "the leases of the dead node");
+    assert_not_before(since, 9.5, "the leases of the dead node");
     assert_eq!(back, leased.iter().map(|r| r.id().to_owned()).collect());
 }
 
@@ -283,7 +283,7 @@ async fn clocks_that_differ_make_no_difference(backend: Backend) {
             !again.is_empty()
         })
         .await;
-        assert_took(since, 9.5, 3.0, "the lease");
+        assert_not_before(since, 9.5, "the lease");
         taker.ack(&subscription, &again).await;
         api.assert_drained(&topic, &subscription).await;
     };

@@ -12,7 +12,7 @@ use crate::{
         Backend, Fixture, message,
         message::{Build, texts},
         seconds, timestamp,
-        wait::{SOON, assert_took},
+        wait::SOON,
         within,
     },
     for_durable_backends, for_every_backend,
@@ -156,14 +156,13 @@ async fn a_backoff_holds_only_its_key(backend: Backend) {
     let (topic, subscription) = api
         .pair_with(|s| {
             ordered(s);
-            s.retry_policy = Some(RetryPolicy { minimum_backoff: Some(seconds(3)), maximum_backoff: Some(seconds(3)) });
+            s.retry_policy = Some(RetryPolicy { minimum_backoff: Some(seconds(600)), maximum_backoff: Some(seconds(600)) });
         })
         .await;
-    let mut stream = api.stream(&subscription).await;
+    let mut stream = api.stream_with(&subscription, |r| r.stream_ack_deadline_seconds = 600).await;
     api.publish(&topic, [message("k1").key("k")]).await;
     let first = stream.message().await;
-    let since = Instant::now();
-    stream.nack(&first);
+    api.nack(&subscription, [&first]).await;
     api.publish(&topic, [message("k2").key("k")]).await;
     api.publish(&topic, [message("j1").key("j")]).await;
     api.publish(&topic, [message("free")]).await;
@@ -171,10 +170,12 @@ async fn a_backoff_holds_only_its_key(backend: Backend) {
     let mut got = texts(&others);
     got.sort_unstable();
     assert_eq!(got, ["free", "j1"]);
-    assert!(since.elapsed() < Duration::from_secs(3), "they waited for the other key");
+    api.ack(&subscription, &others).await;
+    assert!(api.pull_now(&subscription, 10).await.is_empty());
+    // Removing the policy ends the backoff.
+    api.update_subscription(&subscription, &["retry_policy"], |_| {}).await.unwrap();
     let again = stream.message().await;
     assert_eq!(again.text(), "k1");
-    assert_took(since, 2.9, 1.5, "the backoff of 3 s");
     stream.ack(&again);
     assert_eq!(stream.message().await.text(), "k2");
 }

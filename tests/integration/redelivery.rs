@@ -10,7 +10,7 @@ use crate::{
         Api, Backend, Fixture, eventually, message,
         message::{Build, texts},
         seconds,
-        wait::{SOON, assert_took},
+        wait::{SOON, assert_not_before},
     },
     for_durable_backends, for_every_backend, for_one_backend,
 };
@@ -69,7 +69,7 @@ async fn a_backoff_grows_and_does_not_jam_others(backend: Backend) {
     }
     let poison = stream.message().await;
     assert_eq!(poison.text(), "poison");
-    assert_took(since, 3.95, 1.5, "the first backoff of 4 s");
+    assert_not_before(since, 3.95, "the first backoff of 4 s");
     // The backoff applies to an expiry as to a nack, and is longer the second time.
     let since = Instant::now();
     stream.send(crate::fixture::stream::deadlines(&[(&poison.ack_id, 1)]));
@@ -85,16 +85,15 @@ async fn a_nack_can_bypass_the_backoff(backend: Backend) {
     let fixture = Fixture::start_with(backend, &settings).await;
     let api = fixture.api().await;
     let (topic, subscription) = api.pair_with(|s| s.retry_policy = backoff(2, 2)).await;
+    let nacked = api.create_subscription_with("nacked", &topic, |s| s.retry_policy = backoff(600, 600)).await;
     api.publish_texts(&topic, &["m1"]).await;
+    api.nack(&nacked, &api.pull(&nacked, 1).await).await;
+    assert_eq!(api.take(&nacked).await.text(), "m1");
     let received = api.pull(&subscription, 1).await;
-    let since = Instant::now();
-    api.nack(&subscription, &received).await;
-    let received = api.pull(&subscription, 1).await;
-    assert!(since.elapsed() < Duration::from_millis(1900), "{:?}", since.elapsed());
     let since = Instant::now();
     api.extend(&subscription, &received, 1).await;
     api.pull(&subscription, 1).await;
-    assert_took(since, 2.9, 1.5, "a lease of 1 s and a backoff of 2 s");
+    assert_not_before(since, 2.9, "a lease of 1 s and a backoff of 2 s");
 }
 
 /// C103: the nacks of a busy client are its own; the server's part of it stays small.

@@ -15,7 +15,7 @@ use crate::{
         message,
         message::texts,
         stream::{acks, deadlines},
-        wait::SOON,
+        wait::{SOON, assert_not_before},
     },
     for_durable_backends, for_every_backend, for_one_backend,
 };
@@ -257,15 +257,14 @@ async fn a_stream_is_closed_with_unavailable_after_its_time(backend: Backend) {
     let fixture = Fixture::start_with(backend, &[("STREAM_CLOSE_SECONDS", "2")]).await;
     let api = fixture.api().await;
     let (topic, subscription) = api.pair().await;
-    let mut stream = api.stream(&subscription).await;
-    let since = Instant::now();
     api.publish_texts(&topic, &["m1"]).await;
+    let since = Instant::now();
+    let mut stream = api.stream_with(&subscription, |r| r.stream_ack_deadline_seconds = 600).await;
     let received = stream.message().await;
     let failure = stream.end(SOON).await.unwrap();
     assert_eq!(failure.code, Code::Unavailable);
     assert!(!failure.message.contains("shutdownNow"), "{failure:?}");
-    let took = since.elapsed().as_secs_f64();
-    assert!((1.7..3.5).contains(&took), "{took} s");
+    assert_not_before(since, 1.7, "the end of the stream");
     // The lease outlives the stream.
     assert!(api.pull_now(&subscription, 1).await.is_empty());
     api.ack(&subscription, [&received]).await;

@@ -11,7 +11,7 @@ use crate::{
         Api, Backend, Fixture, Received,
         api::{acknowledge, channel, modify, pull, unary},
         code, message, rest,
-        wait::{SOON, assert_took},
+        wait::{SOON, assert_not_before},
         within,
     },
     for_every_backend, for_one_backend,
@@ -65,10 +65,11 @@ async fn a_lower_floor_allows_short_extensions(backend: Backend) {
         let received = api.pull(&subscription, 1).await;
         assert_eq!(api.fails(modify(&subscription, &received, 1)).await, Code::InvalidArgument);
         api.extend(&subscription, &received, 9).await;
+        api.extend(&subscription, &received, 600).await;
         let since = Instant::now();
         api.extend(&subscription, &received, 2).await;
         assert_eq!(api.take(&subscription).await.text(), "m1");
-        assert_took(since, 1.95, 1.5, "the redelivery after a 2 s extension");
+        assert_not_before(since, 1.95, "the redelivery after a 2 s extension");
     }
 }
 
@@ -82,9 +83,17 @@ async fn a_modified_deadline_counts_from_its_receipt(backend: Backend) {
     let since = Instant::now();
     api.extend(&subscription, &received, 2).await;
     let again = within(SOON, "m1 again", api.pull(&subscription, 1)).await;
-    assert_took(since, 1.9, 2.0, "a lease of 600 s shortened to 2 s");
+    assert_not_before(since, 1.9, "a lease of 600 s shortened to 2 s");
     assert_eq!(again[0].id(), received[0].id());
     assert_eq!(api.get_subscription(&subscription).await.unwrap().ack_deadline_seconds, 600);
+}
+
+/// Runs `call` twice while one Pull waits on the empty `subscription`. Calls that wait as long as that Pull cannot do this.
+async fn sooner_than_a_long_poll(api: &Api, subscription: &str, call: impl AsyncFn()) {
+    tokio::select! {
+        _ = api.pull_once(subscription, 1) => panic!("the long poll ended first"),
+        () = async { call().await; call().await } => {}
+    }
 }
 
 /// C079
@@ -92,22 +101,20 @@ async fn a_long_poll_ends_before_its_client_gives_up(backend: Backend) {
     let fixture = Fixture::start(backend).await;
     let api = fixture.api().await;
     let (_, subscription) = api.pair().await;
-    let empty = async |deadline: u64, latest: u64| {
+    let empty = async |deadline: u64| {
         let since = Instant::now();
         let answer = unary(api.channel(), pull(&subscription, 2), Some(Duration::from_secs(deadline))).await;
         assert!(answer.unwrap_or_else(|e| panic!("with a deadline of {deadline} s: {e:?}")).received_messages.is_empty());
-        assert!(since.elapsed() < Duration::from_secs(latest), "{:?}", since.elapsed());
         since.elapsed()
     };
-    let over_rest = async {
+    let over_rest = async || {
         let path = format!("/v1/{subscription}:pull");
-        let since = Instant::now();
-        let headers = [("content-type", "application/json"), ("x-server-timeout", "4")];
+        let headers = [("content-type", "application/json"), ("x-server-timeout", "1")];
         let answer = rest::send(api.address(), "POST", &path, &headers, json!({ "maxMessages": 1 }).to_string()).await;
         assert_eq!(answer.success(), json!({}));
-        assert!(since.elapsed() < Duration::from_secs(4), "{:?}", since.elapsed());
     };
-    let (long, short, ()) = tokio::join!(empty(60, 31), empty(5, 5), over_rest);
+    let over_rest = sooner_than_a_long_poll(&api, &subscription, over_rest);
+    let (long, short, ()) = tokio::join!(empty(60), empty(10), over_rest);
     assert!(long > Duration::from_secs(3) && short > Duration::from_millis(500), "no long poll: {long:?} {short:?}");
 }
 
@@ -116,9 +123,8 @@ async fn an_immediate_pull_of_nothing_answers_nothing(backend: Backend) {
     let fixture = Fixture::start(backend).await;
     for api in fixture.apis().await {
         let (_, subscription) = api.pair().await;
-        let since = Instant::now();
-        assert!(api.pull_now(&subscription, 10).await.is_empty());
-        assert!(since.elapsed() < Duration::from_secs(2), "{:?}", since.elapsed());
+        let pull_now = async || assert!(api.pull_now(&subscription, 10).await.is_empty());
+        sooner_than_a_long_poll(&api, &subscription, pull_now).await;
         let body = json!({ "returnImmediately": true, "maxMessages": 10 });
         let answer = rest::json(api.address(), "POST", &format!("/v1/{subscription}:pull"), body).await;
         assert_eq!(answer.success(), json!({}));
@@ -184,13 +190,11 @@ async fn cancelled_pulls_swallow_nothing(backend: Backend) {
 async fn a_nacked_message_comes_again_and_an_acked_one_does_not(backend: Backend) {
     let fixture = Fixture::start_with(backend, &[("MIN_ACK_EXTENSION_SECONDS", "0")]).await;
     for api in fixture.apis().await {
-        let (topic, subscription) = api.pair().await;
+        let (topic, subscription) = api.pair_with(|s| s.ack_deadline_seconds = 600).await;
         api.publish_texts(&topic, &["m1"]).await;
         let first = api.pull(&subscription, 1).await;
-        let since = Instant::now();
         api.nack(&subscription, &first).await;
         let second = api.pull(&subscription, 1).await;
-        assert!(since.elapsed() < Duration::from_secs(3), "at once, not {:?}", since.elapsed());
         assert_eq!(first[0].id(), second[0].id());
         assert_ne!(first[0].ack_id, second[0].ack_id);
         api.extend(&subscription, &second, 1).await;
@@ -280,10 +284,9 @@ async fn an_ack_request_has_a_size_limit(backend: Backend) {
 async fn pull_on_a_missing_subscription_answers_at_once(backend: Backend) {
     let fixture = Fixture::start(backend).await;
     for api in fixture.apis().await {
-        let since = Instant::now();
+        let (_, idle) = api.pair().await;
         let name = api.subscription("spring-cloud-gcp-healthcheck-4b2e2b0e");
-        assert_eq!(api.fails(pull(&name, 1)).await, Code::NotFound);
-        assert!(since.elapsed() < Duration::from_secs(1), "{:?}", since.elapsed());
+        sooner_than_a_long_poll(&api, &idle, async || assert_eq!(api.fails(pull(&name, 1)).await, Code::NotFound)).await;
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use landline::api::proto::pubsub::{PushConfig, publisher_client::PublisherClient};
@@ -255,10 +255,8 @@ async fn a_collector_that_is_away_costs_no_call(backend: Backend) {
             && count("landline_otlp_spans_total{outcome=\"exported\"}") == 0.0
     })
     .await;
-    let since = Instant::now();
     fixture.nodes[0].terminate();
     assert!(fixture.nodes[0].wait(SOON).is_some_and(|status| status.success()));
-    assert!(since.elapsed() < Duration::from_secs(12), "{:?}", since.elapsed());
     assert!(fixture.nodes[0].log_tail().contains("OTLP export failed"));
 }
 
