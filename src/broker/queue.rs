@@ -4,8 +4,9 @@
 //! A message of the queue is in exactly one place: acknowledged; fresh (not looked at yet, at or after `cursor`); leased;
 //! ready or delayed for redelivery; parked in the line of its ordering key; or dead, waiting to be forwarded.
 //!
-//! Fresh messages are ranges in a [`SeqSet`] and take no memory of their own. Every operation is preceded by
-//! [`Queue::prepare`], which tells the engine which blocks of the index to load.
+//! Fresh messages are ranges in a [`SeqSet`] and take no memory of their own. With [`Packing`], neither do most of those that wait
+//! behind a key or for redelivery. Every operation is preceded by [`Queue::prepare`], which tells the engine which blocks of the
+//! index to load.
 
 mod backlog;
 pub mod bits;
@@ -17,6 +18,7 @@ pub mod leases;
 mod leasing;
 mod location;
 mod ordering;
+mod packed;
 mod peek;
 mod prepare;
 mod seek;
@@ -45,12 +47,14 @@ pub use holdings::Holdings;
 use leasing::Pick;
 pub use location::Location;
 use ordering::Keys;
+use packed::Packed;
+pub use packed::Packing;
 pub use peek::Seen;
 pub use prepare::Need;
 pub use seek::SnapshotState;
 pub use seq_set::SeqSet;
 pub use sessions::Sessions;
-pub use stored::StoredQueue;
+pub use stored::{StoredPacked, StoredQueue};
 
 /// How long, and for how many messages, the lease that acknowledged a redelivered message is remembered, so that a repeated
 /// exactly-once acknowledgement is told from a stale one. Clients repeat an acknowledgement for up to 10 minutes.
@@ -196,12 +200,14 @@ pub struct Queue {
     /// Unacknowledged messages before the cursor, for the memory estimate.
     passed: u64,
     memory_limit: u64,
+    packing: Option<Packing>,
     leases: Leases,
     retries: SeqMap<Retry>,
     ready: BTreeMap<i64, u64>,
     ready_front: i64,
     ready_back: i64,
     delayed: BTreeSet<(u64, u64)>,
+    packed: Packed,
     dead: BTreeMap<u64, Dead>,
     /// When dead letters that were taken and not settled are offered again.
     dead_due_ms: Option<u64>,
@@ -254,12 +260,14 @@ impl Queue {
             cursor,
             passed: 0,
             memory_limit: u64::MAX,
+            packing: None,
             leases: Leases::default(),
             retries: SeqMap::default(),
             ready: BTreeMap::new(),
             ready_front: 0,
             ready_back: 0,
             delayed: BTreeSet::new(),
+            packed: Packed::default(),
             dead: BTreeMap::new(),
             dead_due_ms: None,
             keys: Keys::default(),
@@ -290,6 +298,7 @@ impl Queue {
             self.revive_dead(dead, fx);
             // Attempts count only while there is a policy.
             self.retries.values_mut().for_each(|retry| retry.counted = 0);
+            self.packed.reset_counted();
         }
     }
 
@@ -312,6 +321,11 @@ impl Queue {
         self.leases.slot_of(sequence)
     }
 
+    /// What is remembered of a message, whether it is packed or not.
+    fn retry(&self, sequence: u64) -> Option<Retry> {
+        self.retries.get(&sequence).copied().or_else(|| self.packed.get(sequence))
+    }
+
     // ---- memory
 
     /// Estimated heap bytes of the per-message state: leases, redeliveries and ordering keys.
@@ -319,7 +333,18 @@ impl Queue {
         self.leases.len() as u64 * LEASE_BYTES
             + self.retries.len() as u64 * RETRY_BYTES
             + self.keys.len() as u64 * KEY_BYTES
-            + self.passed * PARKED_BYTES
+            + self.listed() * PARKED_BYTES
+            + self.packed_memory_bytes()
+    }
+
+    /// The part of [`memory_bytes`](Self::memory_bytes) that holds the compact forms of [`Packing`].
+    pub fn packed_memory_bytes(&self) -> u64 {
+        self.packed.memory_bytes() + self.keys.overflowed.bytes
+    }
+
+    /// The unacknowledged messages before the cursor that are tracked individually.
+    fn listed(&self) -> u64 {
+        self.passed.saturating_sub(self.packed.len() + self.keys.overflowed.messages)
     }
 
     /// Estimated heap bytes of the backlog.
@@ -346,7 +371,7 @@ impl Queue {
     /// Roughly how many messages a session could get now.
     pub fn available(&self, topic: &TopicLog) -> u64 {
         let fresh = topic.visible_end.saturating_sub(self.cursor).min(self.unacked.len());
-        fresh + self.ready.len() as u64 + self.keys.free() as u64
+        fresh + self.ready.len() as u64 + self.packed.ready() + self.keys.free() as u64
     }
 
     /// Leases that ran out before this time are not counted.
@@ -364,7 +389,7 @@ impl Queue {
             backlog_bytes: self.unacked_bytes,
             oldest_unacked_ms,
             outstanding_messages: self.leases.len() as u64,
-            delayed_messages: (self.delayed.len() + self.keys.blocked()) as u64,
+            delayed_messages: (self.delayed.len() + self.keys.blocked()) as u64 + self.packed.len() - self.packed.ready(),
             blocked_ordering_keys: self.keys.blocked() as u64,
             dead_letters: self.dead.len() as u64,
             expired_leases: Some(self.expired_leases),

@@ -43,6 +43,7 @@ impl Queue {
         for sequence in sequences {
             if let Some(dead) = self.dead.remove(&sequence) {
                 self.put_back(sequence, dead.key, false, fx);
+                self.pack(sequence, false);
             }
         }
     }

@@ -37,6 +37,7 @@ impl Queue {
             self.make_ready(sequence, false);
             fx.available = true;
         }
+        fx.available |= self.packed.end_backoffs(now_ms);
         self.advance_keys(now_ms, fx);
     }
 
@@ -45,6 +46,7 @@ impl Queue {
         let earlier = |at_ms: &mut u64| *at_ms = at_ms.saturating_sub(by_ms);
         self.leases.set_back(by_ms);
         self.keys.set_back(by_ms);
+        self.packed.set_back(by_ms);
         for retry in self.retries.values_mut() {
             if let Place::Delayed(at_ms) = &mut retry.place {
                 earlier(at_ms);
@@ -61,7 +63,7 @@ impl Queue {
     /// When [`advance`](Self::advance) has something to do next.
     pub fn next_due_ms(&self) -> Option<u64> {
         let retention = self.next_expiry_ms();
-        let delayed = self.delayed.first().map(|(at, _)| *at);
+        let delayed = self.delayed.first().map(|(at, _)| *at).into_iter().chain(self.packed.next_due_ms()).min();
         [self.leases.next_due_ms(), delayed, self.keys.next_due_ms(), retention, self.dead_due_ms].into_iter().flatten().min()
     }
 
@@ -71,6 +73,7 @@ impl Queue {
             self.expired_leases += u64::from(lease.deadline_at_ms >= self.counts_from_ms);
             self.take_lease(lease.sequence, fx);
             self.fail(lease, lease.deadline_at_ms, Backoff::Policy, fx);
+            self.pack(lease.sequence, false);
         }
     }
 }

@@ -4,9 +4,9 @@ use std::{collections::BTreeMap, ops::Range};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Effects, Place, Queue, Retry, SeqSet, SnapshotState, topic_log::TopicLog};
+use super::{Effects, Packed, Place, Queue, Retry, SeqSet, SnapshotState, topic_log::TopicLog};
 use crate::broker::{
-    Backoff, LeaseToken,
+    Backoff,
     bulk::{Attempts, Batch, Holder},
 };
 
@@ -16,6 +16,9 @@ pub struct Holdings {
     pub sets: BTreeMap<Holder, SeqSet>,
     /// By queue and sequence.
     pub attempts: BTreeMap<u64, BTreeMap<u64, Attempts>>,
+    /// In an export, further attempts by queue. There can be too many to list.
+    #[serde(skip)]
+    packed: BTreeMap<u64, Packed>,
 }
 
 impl Holdings {
@@ -62,6 +65,13 @@ impl Holdings {
                 batch.attempts.extend(sequences.binary_search(sequence).map(|at| ((*queue, at), *attempts)));
             }
         }
+        for (queue, packed) in &self.packed {
+            let attempts = sequences
+                .iter()
+                .enumerate()
+                .filter_map(|(at, sequence)| Some(((*queue, at), packed.get(*sequence)?.attempts()?)));
+            batch.attempts.extend(attempts);
+        }
     }
 
     /// The inverse of [`describe`](Self::describe).
@@ -85,16 +95,26 @@ impl SnapshotState {
     }
 }
 
-impl Queue {
-    /// The messages that have failed deliveries, in any order.
-    pub fn attempts(&self) -> impl Iterator<Item = (u64, Attempts)> + '_ {
-        self.retries.iter().filter(|(_, retry)| retry.failures > 0).map(|(sequence, retry)| {
-            (*sequence, Attempts { failures: retry.failures, counted: retry.counted, dead: retry.place == Place::Dead })
+impl Retry {
+    /// `None` if no delivery has failed.
+    fn attempts(&self) -> Option<Attempts> {
+        (self.failures > 0).then_some(Attempts {
+            failures: self.failures,
+            counted: self.counted,
+            dead: self.place == Place::Dead,
         })
+    }
+}
+
+impl Queue {
+    /// The messages that have failed deliveries and are not packed, in any order.
+    pub fn attempts(&self) -> impl Iterator<Item = (u64, Attempts)> + '_ {
+        self.retries.iter().filter_map(|(sequence, retry)| Some((*sequence, retry.attempts()?)))
     }
 
     pub fn export(&self, holdings: &mut Holdings) {
         holdings.add_queue(self.config.queue.incarnation, self.unacked.clone(), self.retained.clone(), self.attempts().collect());
+        holdings.packed.insert(self.config.queue.incarnation, self.packed.clone());
     }
 
     /// Of a range of fresh messages, the queue keeps only those that `holdings` assigns to it.
@@ -117,12 +137,16 @@ impl Queue {
         }
         let (lease, limit) = (self.next_lease, self.config.max_delivery_attempts);
         self.lease_again(topic, &[sequence], lease, u64::MAX, now_ms + 1, now_ms);
-        // This count decides whether the nack makes a dead letter.
+        // This count decides whether the failure makes a dead letter.
         let counted = limit.filter(|_| attempts.dead).unwrap_or(0);
         self.retries.insert(sequence, Retry { counted, ..Retry::at(Place::Leased) });
-        self.nack(LeaseToken { transaction: 0, sequence, lease, attempt: 0 }, Backoff::None, now_ms, &mut Effects::default());
-        if let Some(retry) = self.retries.get_mut(&sequence) {
-            (retry.failures, retry.counted) = (attempts.failures, attempts.counted);
+        let fx = &mut Effects::default();
+        if let Some(failed) = self.take_lease(sequence, fx) {
+            self.fail(failed, now_ms, Backoff::None, fx);
         }
+        if let Some(retry) = self.retries.get_mut(&sequence) {
+            (retry.failures, retry.counted, retry.nacked) = (attempts.failures, attempts.counted, lease);
+        }
+        self.pack(sequence, true);
     }
 }

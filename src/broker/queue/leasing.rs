@@ -54,7 +54,8 @@ impl Queue {
             (true, false) => pick.left.div_ceil(2),
             (true, true) => pick.left / 2,
         };
-        self.redelivered_last = fresh_waits && !self.redelivered_last && !self.ready.is_empty() && share > 0;
+        let ready_waits = !self.ready.is_empty() || self.packed.ready() > 0;
+        self.redelivered_last = fresh_waits && !self.redelivered_last && ready_waits && share > 0;
         self.lease_ready(topic, pick, share);
         self.lease_fresh(topic, pick, fx);
         let rest = pick.left;
@@ -96,7 +97,9 @@ impl Queue {
     pub(super) fn lease_ready(&mut self, topic: &TopicLog, pick: &mut Pick, mut share: usize) {
         let mut from = i64::MIN;
         while share > 0 && pick.wants() {
-            let Some((&order, &sequence)) = self.ready.range(from..).next() else { return };
+            let Some((&order, &sequence)) = self.ready.range(from..).next() else {
+                return self.lease_packed(topic, pick, share);
+            };
             from = order + 1;
             if self.is_deferred(sequence, pick) {
                 continue;
@@ -112,7 +115,7 @@ impl Queue {
 
     /// Whether the session leaves this redelivery to others for now. The first question starts its grace period.
     pub(super) fn is_deferred(&self, sequence: u64, pick: &mut Pick) -> bool {
-        let deferred = self.retries.get(&sequence).is_some_and(|retry| pick.budget.grace.defers(retry.failures + 1, sequence));
+        let deferred = self.retry(sequence).is_some_and(|retry| pick.budget.grace.defers(retry.failures + 1, sequence));
         pick.deferred |= deferred;
         deferred
     }
@@ -136,9 +139,6 @@ impl Queue {
                 return;
             }
             let key = self.key_of(sequence, topic);
-            if pick.budget.fair_share.is_some() && self.keys.ends_lookahead(key, pick.budget.session) {
-                return;
-            }
             self.pass(sequence);
             if key == 0 {
                 self.give(sequence, 0, topic, pick);

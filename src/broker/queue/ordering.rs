@@ -1,24 +1,27 @@
 //! Ordering keys: who may get a key's next message.
 //!
 //! A key with a message outstanding belongs to the session that has it: that session may get more of the key, in order,
-//! and nobody else. What the cursor meets of a key it can't give is parked in the key's line.
+//! and nobody else. What the cursor meets of a key it can't give is parked in the key's line. A long line continues in an
+//! [`Overflow`].
 //!
 //! A failed delivery brings the key's later outstanding messages back behind the failed one. With exactly-once delivery a
 //! valid lease goes on instead: the failed message comes again by itself, to anybody, and what is behind the outstanding
 //! ones waits for them.
 
+mod overflow;
+
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Effects, Lease, Pick, Place, Queue};
+pub(super) use self::overflow::Overflow;
+use self::overflow::Totals;
+use super::{Effects, Lease, Pick, Place, Queue, SeqSet};
 use crate::broker::queue::topic_log::TopicLog;
 use crate::broker::{LeaseToken, Outcome, Standing};
 
 /// The session number of a key that belongs to nobody.
 pub(super) const NOBODY: u64 = 0;
-/// A session looks past this many messages of one of its own keys. Each takes memory while it is parked.
-const MAX_LOOKAHEAD: usize = 1_000_000;
 
 /// Whether a message failed while others of its key were outstanding, which exactly-once delivery leaves where they are.
 /// It lasts until nothing of the key is outstanding.
@@ -45,14 +48,30 @@ struct Key {
     /// In whose list of offered keys this key is.
     offered_to: Option<u64>,
     gap: Gap,
+    #[serde(skip)]
+    overflow: Option<Box<Overflow>>,
 }
 
 impl Key {
+    /// The first waiting message. If it is in the overflow, this may be an earlier sequence, but not that of an outstanding message.
+    fn first(&self) -> Option<u64> {
+        self.line.front().copied().or_else(|| Some(self.overflow.as_ref()?.start()))
+    }
+
+    /// Adds a waiting message.
+    fn enqueue(&mut self, sequence: u64, overflowed: &mut Totals) {
+        if self.overflow.as_ref().is_some_and(|overflow| overflow.start() <= sequence) {
+            self.push_overflow(sequence, overflowed);
+        } else {
+            insert_sorted(&mut self.line, sequence);
+        }
+    }
+
     /// Who may have the first message in line.
     fn next_owner(&self) -> Option<u64> {
         match self.gap {
             Gap::None => Some(self.owner),
-            _ if self.line.front() < self.out.front() => Some(NOBODY),
+            _ if self.first() < self.out.front().copied() => Some(NOBODY),
             Gap::One => Some(self.owner),
             Gap::Shared => None,
         }
@@ -73,6 +92,8 @@ pub struct Keys {
     /// Sessions that are attached.
     #[serde(skip)]
     sessions: HashSet<u64>,
+    #[serde(skip)]
+    pub(super) overflowed: Totals,
 }
 
 /// 0 says that a key is not blocked, and stays.
@@ -111,7 +132,7 @@ impl Keys {
     pub(super) fn standing(&self, key: u64, sequence: u64) -> Standing {
         match self.keys.get(&key) {
             None => Standing::Waiting,
-            Some(state) if state.line.front() != Some(&sequence) => Standing::InLine,
+            Some(state) if state.first() != Some(sequence) => Standing::InLine,
             Some(state) if state.blocked_until_ms > 0 => Standing::Delayed { until_ms: state.blocked_until_ms },
             Some(state) if state.out.front().is_some_and(|first| *first < sequence) => Standing::InLine,
             Some(_) => Standing::Waiting,
@@ -131,18 +152,17 @@ impl Keys {
         self.keys.len()
     }
 
-    /// The parked messages that are offered to a session, or with [`NOBODY`] to all, key by key.
-    pub(super) fn offered(&self, owner: u64) -> impl Iterator<Item = u64> + '_ {
+    /// The parked messages that are offered to a session, or with [`NOBODY`] to all, key by key. Of those in an overflow, only the
+    /// blocks are known.
+    pub(super) fn offered<'a>(&'a self, owner: u64, unacked: &'a SeqSet) -> impl Iterator<Item = u64> + 'a {
         let list = if owner == NOBODY { Some(&self.free) } else { self.owned.get(&owner) };
         list.into_iter()
             .flatten()
             .filter_map(move |key| self.keys.get(key).filter(|state| state.offered_to == Some(owner)))
-            .flat_map(|state| state.line.iter().copied())
-    }
-
-    /// Whether the session must take from the key's line before it may park more there.
-    pub(super) fn ends_lookahead(&self, key: u64, session: u64) -> bool {
-        self.keys.get(&key).is_some_and(|state| state.owner == session && state.line.len() >= MAX_LOOKAHEAD)
+            .flat_map(|state| {
+                let line = state.line.iter().copied().filter(|sequence| unacked.contains(*sequence));
+                line.chain(state.overflow.iter().flat_map(|overflow| overflow.estimate()))
+            })
     }
 
     /// How many keys anybody could take.
@@ -170,7 +190,7 @@ impl Keys {
     pub fn give_back(&mut self, key: u64, sequence: u64) {
         let state = self.keys.entry(key).or_default();
         remove_sorted(&mut state.out, sequence);
-        insert_sorted(&mut state.line, sequence);
+        state.enqueue(sequence, &mut self.overflowed);
     }
 
     /// Forgets all keys, not who waits for them.
@@ -185,10 +205,6 @@ impl Keys {
             self.blocked.remove(&(std::mem::take(&mut state.blocked_until_ms), key));
         }
         remove_sorted(&mut state.line, sequence)
-    }
-
-    fn park(&mut self, key: u64, sequence: u64) {
-        insert_sorted(&mut self.keys.entry(key).or_default().line, sequence);
     }
 }
 
@@ -225,7 +241,7 @@ impl Queue {
             let first = first_left.entry(key).or_insert_with(|| {
                 let state = self.keys.keys.get(&key)?;
                 let out = state.out.iter().find(|sequence| !included.contains(sequence));
-                out.into_iter().chain(state.line.front()).min().copied()
+                out.copied().into_iter().chain(state.first()).min()
             });
             if first.is_some_and(|first| first < token.sequence) { Outcome::Retry } else { Outcome::Done }
         };
@@ -251,17 +267,17 @@ impl Queue {
 
     /// Decides anew to whom a key's line is offered.
     pub(super) fn key_changed(&mut self, key: u64, fx: &mut Effects) {
-        let Keys { keys, free, owned, blocked, sessions } = &mut self.keys;
+        let Keys { keys, free, owned, blocked, sessions, .. } = &mut self.keys;
         let Some(state) = keys.get_mut(&key) else { return };
         if state.out.is_empty() {
             (state.owner, state.gap) = (NOBODY, Gap::None);
-            if state.line.is_empty() {
+            if state.first().is_none() {
                 blocked.remove(&(state.blocked_until_ms, key));
                 keys.remove(&key);
                 return;
             }
         }
-        if state.line.is_empty() || state.blocked_until_ms > 0 {
+        if state.first().is_none() || state.blocked_until_ms > 0 {
             return;
         }
         // Of an owner that is gone the leases end first.
@@ -299,7 +315,7 @@ impl Queue {
     pub(super) fn bring_back(&mut self, failed: Lease, at_ms: u64, blocked_until_ms: u64, fx: &mut Effects) {
         let Some(state) = self.keys.keys.get_mut(&failed.key) else { return };
         remove_sorted(&mut state.out, failed.sequence);
-        insert_sorted(&mut state.line, failed.sequence);
+        state.enqueue(failed.sequence, &mut self.keys.overflowed);
         if blocked_until_ms > at_ms.max(state.blocked_until_ms) {
             let before = (state.blocked_until_ms, failed.key);
             state.blocked_until_ms = blocked_until_ms;
@@ -370,7 +386,12 @@ impl Queue {
     fn lease_line(&mut self, key: u64, total: usize, topic: &TopicLog, pick: &mut Pick) {
         while pick.wants() && pick.picked.len() < total {
             let Some(state) = self.keys.keys.get_mut(&key) else { return };
-            let Some(&sequence) = state.line.front() else { return };
+            let Some(&sequence) = state.line.front() else {
+                if self.refill_line(key, topic, pick) {
+                    continue;
+                }
+                return;
+            };
             let unacked = self.unacked.contains(sequence);
             if unacked && !pick.can_read(sequence, topic) {
                 return;
@@ -392,16 +413,27 @@ impl Queue {
     pub(super) fn give_or_park(&mut self, sequence: u64, key: u64, topic: &TopicLog, pick: &mut Pick, fx: &mut Effects) {
         let session = pick.budget.session;
         let state = self.keys.keys.get(&key);
-        let is_open = |s: &Key| s.line.is_empty() && s.blocked_until_ms == 0 && s.owner == session && s.gap != Gap::Shared;
+        let is_open = |s: &Key| s.first().is_none() && s.blocked_until_ms == 0 && s.owner == session && s.gap != Gap::Shared;
         let open = state.is_none_or(|state| is_open(state) && state.out.len() < pick.per_key());
         if open {
             self.keys.start(key, session, sequence);
             self.give(sequence, key, topic, pick);
         } else {
             pick.parked += 1;
-            self.keys.park(key, sequence);
-            self.key_changed(key, fx);
+            self.park(key, sequence, fx);
         }
+    }
+
+    /// Makes a fresh message wait for its key.
+    fn park(&mut self, key: u64, sequence: u64, fx: &mut Effects) {
+        let packing = self.packing_at(self.listed());
+        let state = self.keys.keys.entry(key).or_default();
+        if packing.is_some_and(|packing| state.line.len() >= packing.line) {
+            state.push_overflow(sequence, &mut self.keys.overflowed);
+        } else {
+            state.enqueue(sequence, &mut self.keys.overflowed);
+        }
+        self.key_changed(key, fx);
     }
 
     /// What the cursor passes without giving it.
@@ -409,9 +441,9 @@ impl Queue {
         let key = self.key_of(sequence, topic);
         if key == 0 {
             self.make_ready(sequence, false);
+            self.pack(sequence, false);
         } else {
-            self.keys.park(key, sequence);
-            self.key_changed(key, &mut Effects::default());
+            self.park(key, sequence, &mut Effects::default());
         }
     }
 }

@@ -24,7 +24,7 @@ impl Queue {
             }
             let Some(entry) = topic.entry(sequence) else { continue };
             bytes += u64::from(entry.location.length);
-            let retry = self.retries.get(&sequence);
+            let retry = self.retry(sequence);
             let standing = self.standing(sequence, retry.map(|retry| retry.place), topic);
             let failures = retry.map_or(0, |retry| retry.failures);
             seen.push(Seen { sequence, standing, failures, location: entry.location });
@@ -39,7 +39,10 @@ impl Queue {
         match place {
             Some(Place::Delayed(until_ms)) => Standing::Delayed { until_ms },
             Some(Place::Dead) => Standing::Dead,
-            _ => self.keys.standing(self.key_of(sequence, topic), sequence),
+            _ => {
+                let key = self.key_of(sequence, topic);
+                self.keys.standing(key, self.position_in_key(key, sequence, topic))
+            }
         }
     }
 

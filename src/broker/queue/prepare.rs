@@ -64,15 +64,16 @@ impl Queue {
     pub fn prepare(&mut self, topic: &mut TopicLog, need: Need<'_>, now_ms: u64, fx: &mut Effects) -> Vec<u64> {
         let blocks = match self.advance(topic, now_ms, fx) {
             Some(index) => vec![index],
-            None => self.blocks_for(topic, need, now_ms),
+            None => self.blocks_for(topic, need, now_ms, fx),
         };
         topic.require(blocks)
     }
 
-    fn blocks_for(&mut self, topic: &TopicLog, need: Need<'_>, now_ms: u64) -> Vec<u64> {
+    fn blocks_for(&mut self, topic: &TopicLog, need: Need<'_>, now_ms: u64, fx: &mut Effects) -> Vec<u64> {
         match need {
             Need::Nothing => Vec::new(),
             Need::Stats => {
+                self.remove_lost(topic, fx);
                 self.measure(topic);
                 let unmeasured =
                     self.unacked.indexes_from(self.unmeasured.start * BLOCK).take_while(|index| self.unmeasured.contains(index));
@@ -81,10 +82,10 @@ impl Queue {
             }
             _ if topic.is_fully_loaded() => Vec::new(),
             Need::Lease { session, max_messages } => {
-                let keyed = |owner| self.keys.offered(owner).filter(|sequence| self.is_unacked(*sequence)).take(max_messages);
+                let keyed = |owner| self.keys.offered(owner, &self.unacked).take(max_messages);
                 first_blocks_of(keyed(session))
                     .chain(first_blocks_of(keyed(NOBODY)))
-                    .chain(first_blocks_of(self.ready.values().copied().take(max_messages)))
+                    .chain(first_blocks_of(self.ready.values().copied().chain(self.packed.in_turn()).take(max_messages)))
                     .chain(self.next_fresh(topic).into_iter().flat_map(|from| self.blocks_ahead(from, max_messages)))
                     .collect()
             }

@@ -1,6 +1,8 @@
 //! What becomes of leased messages: acknowledged, extended, failed, given back.
 
-use super::{Dead, Effects, Lease, Leases, Place, Queue, Removed, Retry, bits::block_of, seq_map::SeqMap, topic_log::TopicLog};
+use super::{
+    Dead, Effects, Lease, Leases, Packed, Place, Queue, Removed, Retry, bits::block_of, seq_map::SeqMap, topic_log::TopicLog,
+};
 use crate::broker::{Backoff, DeadlineChange, LeaseToken, Outcome};
 
 impl Queue {
@@ -119,6 +121,7 @@ impl Queue {
         self.take_lease(token.sequence, fx);
         self.fail(lease, now_ms, backoff, fx);
         self.retries.entry(token.sequence).and_modify(|retry| retry.nacked = token.lease);
+        self.pack(token.sequence, true);
         true
     }
 
@@ -126,7 +129,9 @@ impl Queue {
     /// left to a delivery of its own. A nack that is repeated before the next delivery changes nothing.
     fn nack_late(&mut self, token: LeaseToken) -> bool {
         let policy = self.config.max_delivery_attempts;
-        let Some(retry) = self.retries.get_mut(&token.sequence).filter(|_| token.lease != 0) else { return false };
+        let Some(retry) = self.retries.get_mut(&token.sequence).filter(|_| token.lease != 0) else {
+            return token.lease >= self.barrier && self.packed.was_nacked(token);
+        };
         if retry.taken_back == token.lease {
             retry.taken_back = 0;
             retry.nacked = token.lease;
@@ -243,6 +248,7 @@ impl Queue {
             self.key_settled(lease.key, sequence, fx);
             return Some(lease);
         }
+        self.unpack(sequence);
         match self.retries.get(&sequence).map(|r| r.place) {
             Some(Place::Ready(order)) => {
                 self.ready.remove(&order);
@@ -256,7 +262,7 @@ impl Queue {
             Some(Place::Leased) => {}
             Some(Place::Line) | None if self.config.ordered => {
                 let key = topic.key(sequence);
-                if key != 0 && self.keys.withdraw(key, sequence) {
+                if key != 0 && (self.keys.withdraw(key, sequence) || self.leave_overflow(key, sequence, topic)) {
                     self.key_changed(key, fx);
                 }
             }
@@ -290,6 +296,7 @@ impl Queue {
         self.dead.clear();
         self.ready.clear();
         self.delayed.clear();
+        self.packed = Packed::default();
         self.settled.clear();
         self.settled_order.clear();
         self.keys.clear();

@@ -7,7 +7,7 @@ use std::{
 
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::{Dead, Keys, Lease, Queue, Retry, SeqSet};
+use super::{Dead, Keys, Lease, Queue, Retry, SeqSet, ordering::Overflow, packed::Groups};
 use crate::broker::QueueConfig;
 
 /// A queue as it is stored in a checkpoint. The encoding is positional: any change needs a new format version.
@@ -29,6 +29,13 @@ pub struct StoredQueue {
     pub(super) barrier: u64,
     pub(super) active_ms: u64,
     pub(super) settled: Vec<(u64, u64, u64)>,
+}
+
+/// What [`Packing`](super::Packing) adds to a [`StoredQueue`]. The encoding is positional too.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct StoredPacked {
+    overflows: Vec<(u64, Overflow)>,
+    groups: Groups,
 }
 
 /// Serializes a map in key order, so that equal states have equal bytes.
@@ -60,6 +67,18 @@ impl Queue {
             active_ms: self.active_ms,
             settled: self.settled_order.iter().filter_map(|(at, s)| Some((*at, *s, *self.settled.get(s)?))).collect(),
         }
+    }
+
+    /// `None` if nothing is packed.
+    pub fn store_packed(&self) -> Option<StoredPacked> {
+        let stored = || StoredPacked { overflows: self.keys.store_overflows(), groups: self.packed.groups().clone() };
+        (self.packed_memory_bytes() > 0).then(stored)
+    }
+
+    /// Completes a queue that was [loaded](Self::load) from the same checkpoint.
+    pub fn load_packed(&mut self, stored: StoredPacked) {
+        self.keys.load_overflows(stored.overflows);
+        self.packed = stored.groups.into();
     }
 
     /// The queue of a checkpoint.
