@@ -1,7 +1,13 @@
 //! Backpressure on the state that does grow, so that it fits into memory and into a checkpoint.
 
 use super::keys::KEY_BYTES;
-use crate::{broker::BrokerError, model::budget::limit};
+use crate::{
+    broker::{
+        BrokerError,
+        queue::{Packing, Queue},
+    },
+    model::budget::limit,
+};
 
 /// Delivery state may take one in this many bytes of memory. A checkpoint briefly needs two more copies of it.
 const DELIVERY_SHARE: u64 = 8;
@@ -24,17 +30,25 @@ pub struct Limits {
     pub checkpoint: Option<u64>,
     /// The disk has no space to reserve for a larger checkpoint.
     pub reserve_incomplete: bool,
+    pub packing: Packing,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { memory: limit::available(), delivery: 0, backlog: 0, checkpoint: None, reserve_incomplete: false }
+        Self {
+            memory: limit::available(),
+            delivery: 0,
+            backlog: 0,
+            checkpoint: None,
+            reserve_incomplete: false,
+            packing: Packing::default(),
+        }
     }
 }
 
 impl Limits {
     /// The delivery state allowed to a queue that has `own` bytes of it: half of what the other queues leave.
-    pub fn delivery_limit(&self, own: u64) -> u64 {
+    fn delivery_limit(&self, own: u64) -> u64 {
         let budget = (self.memory / DELIVERY_SHARE).min(self.checkpoint.unwrap_or(u64::MAX));
         (budget.saturating_sub(self.delivery - own) / 2).max(budget / GUARANTEED_SHARE)
     }
@@ -42,6 +56,12 @@ impl Limits {
     /// How many keys all topics together may keep.
     pub fn key_budget(&self) -> u64 {
         self.memory / KEY_SHARE / KEY_BYTES
+    }
+
+    /// Sets the limits of a queue that has `own` bytes of the delivery state.
+    pub fn apply(&self, queue: &mut Queue, own: u64) {
+        queue.limit_memory(self.delivery_limit(own));
+        queue.enable_packing(self.packing);
     }
 
     pub fn admit_publish(&self) -> Result<(), BrokerError> {

@@ -97,6 +97,7 @@ pub(super) async fn survey(shared: &Shared) -> LiveBytes {
         }
     }
     let mut state = shared.state.lock();
+    state.pack_throttled();
     state.limits.backlog = state.backlog_memory_bytes();
     state.live_bytes()
 }

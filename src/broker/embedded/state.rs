@@ -342,7 +342,7 @@ impl State {
         let Some(slot) = self.queues.get_mut(&queue) else { return Ok(true) };
         let topic = slot.queue.config.topic.incarnation;
         let Some(log) = self.topics.get_mut(&topic) else { return Ok(true) };
-        slot.queue.limit_memory(self.limits.delivery_limit(slot.memory_bytes));
+        self.limits.apply(&mut slot.queue, slot.memory_bytes);
         let missing = slot.queue.prepare(log, need, now_ms, fx);
         if let Err(error) = self.index.load(topic, log, &missing) {
             self.settle_in_background(queue, std::mem::take(fx));
@@ -371,6 +371,21 @@ impl State {
             slot.queue.announce_dead();
         }
         self.settle_effects(queue, fx);
+    }
+
+    /// Packs the queues that exceed their memory limit: the limit may have shrunk, or an earlier release may have stored them.
+    pub fn pack_throttled(&mut self) {
+        let mut packed = Vec::new();
+        for (id, slot) in &mut self.queues {
+            self.limits.apply(&mut slot.queue, slot.memory_bytes);
+            if slot.queue.is_memory_limited() {
+                slot.queue.pack_all();
+                packed.push((*id, !slot.queue.is_memory_limited()));
+            }
+        }
+        for (queue, available) in packed {
+            self.settle_effects(queue, Effects { available, ..Effects::default() });
+        }
     }
 
     /// Limits the loaded blocks of all topics together.

@@ -9,6 +9,7 @@ mod format;
 mod full_disk;
 mod keys;
 mod model;
+mod packing;
 mod paging;
 #[path = "../conformance/promises.rs"]
 mod promises;
@@ -35,9 +36,13 @@ pub const SEGMENT_BYTES: u32 = 256 << 10;
 
 pub type Rig = conformance::Rig<Embedded>;
 
-/// Unloads index blocks as early as possible, so that small tests exercise loading.
+/// Packs all but a few waiting messages, without rounding their backoff.
+pub const EAGER_PACKING: queue::Packing = queue::Packing { after: 3, line: 2, granularity_ms: 1 };
+
+/// Unloads index blocks and packs messages as early as possible, so that small tests exercise both.
 fn uncached(broker: Arc<Embedded>) -> Arc<Embedded> {
     broker.shared.state.lock().index.cache_blocks = 0;
+    broker.shared.state.lock().limits.packing = EAGER_PACKING;
     broker
 }
 

@@ -43,9 +43,12 @@ impl State {
             }
             Op::Lease { now_ms, queue, lease, session, deadline_at_ms, sequences } => {
                 let sequences: Vec<u64> = sequences.iter().collect();
-                self.replay_on(queue, Need::Replay(&sequences), now_ms, |q, log, _| {
-                    q.lease_again(log, &sequences, lease, session, deadline_at_ms, now_ms);
-                })?;
+                // Block by block: the backlog of a blocked key may lie between two of the messages, and must not be loaded at once.
+                for part in sequences.chunk_by(|a, b| block_of(*a) == block_of(*b)) {
+                    self.replay_on(queue, Need::Replay(part), now_ms, |q, log, _| {
+                        q.lease_again(log, part, lease, session, deadline_at_ms, now_ms);
+                    })?;
+                }
             }
             Op::Acknowledge { now_ms, queue, sequences, settled } => {
                 let removed = Removed { sequences: sequences.iter().collect(), settled };
@@ -130,6 +133,7 @@ impl State {
         for queue in self.queues.keys().copied().collect::<Vec<_>>() {
             self.settle_effects(queue, Effects::default());
         }
+        self.pack_throttled();
     }
 }
 

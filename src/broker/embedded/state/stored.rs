@@ -1,6 +1,6 @@
 //! The state in a checkpoint.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +11,7 @@ use crate::broker::{
         index::{BlockId, Index, Page},
         keys::StoredKeys,
     },
-    queue::{Queue, SnapshotState, StoredQueue, topic_log::TopicLog},
+    queue::{Queue, SnapshotState, StoredPacked, StoredQueue, topic_log::TopicLog},
 };
 
 // Typical encoded sizes: the fixed fields of a resource, an entry and a key hash in a topic's tail, and any other block.
@@ -31,6 +31,9 @@ pub struct StoredState {
     pub(super) queues: Vec<(QueueConfig, StoredQueue)>,
     pub(super) snapshots: Vec<(u64, SnapshotState)>,
     pub(super) pages: Vec<(BlockId, Page)>,
+    /// By queue. Follows the other parts in format 4.
+    #[serde(skip)]
+    pub(super) packed: BTreeMap<u64, StoredPacked>,
 }
 
 impl StoredState {
@@ -39,13 +42,18 @@ impl StoredState {
         match format {
             1 => Ok((postcard::from_bytes::<format1::State>(body)?.upgrade(), StoredKeys::default())),
             2 => Ok((postcard::from_bytes(body)?, StoredKeys::default())),
-            _ => postcard::from_bytes(body),
+            3 => postcard::from_bytes(body),
+            _ => postcard::from_bytes(body).map(|(state, keys, packed)| (Self { packed, ..state }, keys)),
         }
     }
 
-    /// The format and body of a checkpoint. Without keys it is format 2, which release 0.2.0 reads.
+    /// The format and body of a checkpoint. It is the oldest format that can hold the state; release 0.2.0 reads format 2.
     pub fn encode(&self, keys: &StoredKeys) -> postcard::Result<(u32, Vec<u8>)> {
-        Ok(if keys.is_empty() { (2, postcard::to_allocvec(self)?) } else { (3, postcard::to_allocvec(&(self, keys))?) })
+        Ok(match (keys.is_empty(), self.packed.is_empty()) {
+            (true, true) => (2, postcard::to_allocvec(self)?),
+            (false, true) => (3, postcard::to_allocvec(&(self, keys))?),
+            (_, false) => (4, postcard::to_allocvec(&(self, keys, &self.packed))?),
+        })
     }
 }
 
@@ -62,6 +70,7 @@ impl State {
             queues: self.queues.values().map(|s| (s.queue.config.clone(), s.queue.store())).collect(),
             snapshots: self.snapshots.iter().map(|(id, s)| (*id, s.clone())).collect(),
             pages: self.index.store(&self.topics),
+            packed: self.queues.iter().filter_map(|(id, slot)| Some((*id, slot.queue.store_packed()?))).collect(),
         }
     }
 
@@ -70,12 +79,18 @@ impl State {
         let records = self.records.iter().map(|((_, name), (_, body))| RECORD_BYTES + 2 * name.len() + body.len());
         let tails = self.topics.values().filter_map(|log| log.block(log.tail_index()));
         let tails = tails.map(|tail| tail.entries.len() * ENTRY_BYTES + tail.keys.len() * KEY_BYTES);
+        // Unlike other delivery state, bitmaps are not much smaller when encoded.
+        let packed: u64 = self.queues.values().map(|slot| slot.queue.packed_memory_bytes() / 2).sum();
         let fixed = records.chain(tails).sum::<usize>() + self.index.len() * BLOCK_BYTES;
-        fixed as u64 + self.limits.delivery / 3 + self.keys.checkpoint_bytes()
+        fixed as u64 + self.limits.delivery / 3 + packed + self.keys.checkpoint_bytes()
     }
 
-    pub fn load(stored: StoredState) -> Self {
-        let queue = |(config, queue): (QueueConfig, _)| (config.queue.incarnation, QueueSlot::new(Queue::load(config, queue)));
+    pub fn load(mut stored: StoredState) -> Self {
+        let queue = |(config, queue): (QueueConfig, _)| {
+            let (id, mut queue) = (config.queue.incarnation, Queue::load(config, queue));
+            stored.packed.remove(&id).into_iter().for_each(|packed| queue.load_packed(packed));
+            (id, QueueSlot::new(queue))
+        };
         Self {
             now_ms: stored.now_ms,
             next_message_id: stored.next_message_id,

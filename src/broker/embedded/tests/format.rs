@@ -120,6 +120,27 @@ fn keys_have_the_bytes_of_format_3() {
 }
 
 #[test]
+fn packed_messages_have_the_bytes_of_format_4() {
+    let mut state = State::default();
+    state.limits.packing = queue::Packing { after: 0, line: 1, granularity_ms: 1000 };
+    let (now_ms, queue, keys) = (5000, 2, vec![11, 11, 11, 0, 11, 0]);
+    let append = Op::Append { now_ms, published_ms: 4999, topic: 1, first_id: 70, first_sequence: 0, keys, filtered: Vec::new() };
+    let lease = Op::Lease { now_ms, queue, lease: 1, session: 8, deadline_at_ms: 9000, sequences: Ranges::new(vec![0, 3, 5]) };
+    let nack = Op::Nack { now_ms, queue, leases: vec![(3, 1), (5, 1)], backoff: Backoff::Policy };
+    for op in records().into_iter().take(2).map(|(op, _)| op).chain([append, lease, nack]) {
+        state.replay(op, &[Location { segment: 1, offset: 100, length: 20 }; 6]).unwrap();
+    }
+    let (stored, keys) = (state.store(), state.keys.store());
+    let (format, body) = stored.encode(&keys).unwrap();
+    let packed = body.strip_prefix(&postcard::to_allocvec(&(&stored, &keys)).unwrap()[..]).unwrap();
+    // Queue 2. Key 11 has two messages in 2..5, in block 0. Messages 3 and 5 were nacked once, and wait until 6,000 ms.
+    let golden = ["0102", "010b", "0205", "010000000101", "02", "01", "00f02e010101", "28000000000000000000000000000000", "\n"];
+    assert_eq!((format, hex(packed)), (4, golden.concat()));
+    let (stored, keys) = StoredState::decode(4, &body).unwrap();
+    assert_eq!(State::load(stored).store().encode(&keys).unwrap().1, body);
+}
+
+#[test]
 fn a_newer_checkpoint_is_an_unsupported_version_and_is_left_alone() {
     let directory = tempfile::tempdir().unwrap();
     checkpoint_file::replace(&Volume::os(), directory.path(), checkpoint::FORMAT + 1, 0, b"from the future").unwrap();

@@ -30,7 +30,7 @@ impl Rig {
         }
     }
 
-    fn loaded_blocks(&self) -> usize {
+    pub fn loaded_blocks(&self) -> usize {
         self.broker.shared.state.lock().topics.values().map(|log| log.loaded().len()).sum()
     }
 
@@ -46,7 +46,7 @@ impl Rig {
     }
 }
 
-fn number(leased: &Leased) -> u64 {
+pub fn number(leased: &Leased) -> u64 {
     text(leased).parse().unwrap()
 }
 
@@ -184,8 +184,8 @@ async fn a_key_behind_a_long_blocked_one_is_delivered_and_recovered() {
 
 #[tokio::test]
 async fn delivery_pauses_at_the_memory_limit_and_resumes_after_acks() {
-    // Leases without ordering; parked messages with it.
-    for keys in [0, 1] {
+    // Leases without ordering; leases and keys with it.
+    for keys in [0, 10_000] {
         let directory = tempfile::tempdir().unwrap();
         let (mut rig, queue) = with_backlog(directory.path(), 10, keys).await;
         rig.broker.shared.state.lock().limits.memory = 1 << 20;
@@ -287,6 +287,21 @@ async fn a_rebuild_loses_only_the_publish_whose_record_is_corrupt_too() {
     rig.overwrite(second.segment, second.offset - 12, 8);
     rig.destroy_pages(2);
     assert!(rig.drain_numbers(&queue).await.into_iter().eq((0..1000).chain(2000..3000)));
+    assert!(rig.broker.shared.log.volume().findings()[0].lost);
+}
+
+#[tokio::test]
+async fn messages_that_are_lost_behind_their_key_leave_the_backlog() {
+    let directory = tempfile::tempdir().unwrap();
+    let (rig, queue) = with_backlog(directory.path(), 4, 1).await;
+    let first = rig.pull(&queue, 1).await;
+    assert!(rig.pull(&queue, 1).await.is_empty());
+    let second = rig.broker.shared.state.lock().block((1, 0)).unwrap().unwrap().entries[1000].location;
+    rig.overwrite(second.segment, second.offset - 12, 8);
+    rig.destroy_pages(2);
+    rig.ack(&queue, &first).await;
+    assert!(rig.drain_numbers(&queue).await.into_iter().eq((1..1000).chain(2000..4000)));
+    assert_eq!(rig.broker.stats(&queue).await.unwrap().undelivered_messages, 0);
     assert!(rig.broker.shared.log.volume().findings()[0].lost);
 }
 

@@ -20,8 +20,11 @@ use crate::broker::{
     embedded::{
         Clock, Durability, Embedded,
         log::{FileSystem, LogOptions, Volume, simulated::SimulatedDisk},
-        maintenance, repair, timer,
+        maintenance, repair,
+        tests::EAGER_PACKING,
+        timer,
     },
+    queue::Packing,
 };
 
 pub const DIRECTORY: &str = "/data";
@@ -327,6 +330,7 @@ impl World {
         match started {
             Ok(broker) => {
                 broker.shared.state.lock().index.cache_blocks = self.choose(&[0, 1, 512]);
+                broker.shared.state.lock().limits.packing = self.choose(&[EAGER_PACKING, Packing::default()]);
                 self.count("pages of keys recovered", broker.shared.state.lock().keys.logged().len());
                 self.maintenance = Some(maintain(broker.clone(), SmallRng::from_rng(&mut self.random)).boxed_local());
                 self.broker = Some(broker);
