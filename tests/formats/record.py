@@ -33,7 +33,7 @@ from redis_server import RedisProcess
 
 Json = dict[str, Any]
 PROJECT = "projects/shop"
-STORES = ["embedded-stopped", "embedded-killed", "embedded-restarted", "redis", "postgres", "backup", "keys"]
+STORES = ["embedded-stopped", "embedded-killed", "embedded-restarted", "embedded-packed", "redis", "postgres", "backup", "keys"]
 
 
 def wait_for(condition: Callable[[], Any]) -> Any:
@@ -254,6 +254,26 @@ def record_broker(binary: str, store: str, work: Path) -> None:
     (work / "expected.json").write_text(json.dumps({**node.expected, "now_ms": time.time_ns() // 1_000_000}, indent=1))
 
 
+def record_packed(binary: str, work: Path) -> None:
+    """Enough messages behind one key, and in backoff, for the embedded broker to pack the last of them."""
+    node = Node(binary, f"embedded:{work / 'data'}")
+    node.start()
+    try:
+        node.call("PUT", "topics/long", {})
+        node.subscribe("ordered", "long", enableMessageOrdering=True)
+        node.subscribe("backoff", "long", retryPolicy={"minimumBackoff": "200s", "maximumBackoff": "200s"})
+        for start in range(0, 10_500, 500):
+            node.publish("long", [f"n{number:05}" for number in range(start, start + 500)])
+            ack_ids = [received["ackId"] for received in node.pull("backoff", 500)]
+            node.call("POST", "subscriptions/backoff:modifyAckDeadline", {"ackIds": ack_ids, "ackDeadlineSeconds": 0})
+        node.publish("long", ["other"])
+        node.lease("ordered", 1)
+        node.lease("ordered", 1)
+    finally:
+        node.stop(signal.SIGTERM)
+    (work / "expected.json").write_text(json.dumps({**node.expected, "now_ms": time.time_ns() // 1_000_000}, indent=1))
+
+
 def main() -> None:
     if len(sys.argv) < 3 or not set(sys.argv[3:]) <= set(STORES):
         sys.exit(f"{__doc__}\nStores: {', '.join(STORES)}")
@@ -269,6 +289,8 @@ def main() -> None:
                 subprocess.run([binary, "keys", "create", *options], check=True)
             elif store == "backup":
                 record_backup(binary, Path(work))
+            elif store == "embedded-packed":
+                record_packed(binary, Path(work))
             else:
                 record_broker(binary, store, Path(work))
             # Log segments are preallocated and almost empty.

@@ -318,6 +318,21 @@ async fn data_directories_stay_whole_after_this_version_wrote_to_them() {
 }
 
 #[tokio::test]
+async fn packed_backlogs_open_whole() {
+    let texts = |first| (first..10_500).map(|n| format!("n{n:05}")).collect::<Vec<_>>().join(" ");
+    for directory in recordings("embedded-packed") {
+        let store = Store::open(directory.path(), None).await;
+        store.delivers("ordered", "").await;
+        store.ack("ordered", "n00000").await.unwrap();
+        store.delivers("ordered", &texts(1)).await;
+        store.delivers("backoff", "other").await;
+        store.pass(201);
+        store.delivers("backoff", &texts(0)).await;
+        store.close().await;
+    }
+}
+
+#[tokio::test]
 async fn redis_dumps_open_whole() {
     for directory in recordings("redis") {
         let server = Redis::start_with(directory.path(), &["--appendonly", "no", "--dir", directory.path().to_str().unwrap()]);
