@@ -30,7 +30,7 @@ CGROUPS = pathlib.Path("/sys/fs/cgroup")
 
 
 @contextlib.contextmanager
-def memory_cgroup() -> Iterator[pathlib.Path | None]:
+def memory_cgroup(limit_bytes: int = LIMIT) -> Iterator[pathlib.Path | None]:
     """A child of this process's group under cgroup v1, or a top-level group under v2."""
     lines = [line.split(":", 2) for line in pathlib.Path("/proc/self/cgroup").read_text().splitlines()]
     own = next((path for _, controllers, path in lines if controllers == "memory"), None)
@@ -38,7 +38,7 @@ def memory_cgroup() -> Iterator[pathlib.Path | None]:
     group = parent / f"landline-neighbours-{time.time_ns()}"
     try:
         group.mkdir()
-        (group / limit).write_text(str(LIMIT))
+        (group / limit).write_text(str(limit_bytes))
         is_usable = (group / "cgroup.procs").exists()
     except OSError:
         is_usable = False
