@@ -8,7 +8,8 @@ read_globals = {
     'PLACE', 'chunk_of', 'complete', 'drop', 'enqueue', 'finish', 'get_key', 'get_retry', 'has', 'is_kept', 'key_changed',
     'key_of', 'make_ready', 'mask_of', 'need_retry', 'put_mask', 'read_part', 'read_topic', 'size_of', 'to_line', 'unmasked',
     'withdraw', 'write_topic',
+    'INFINITE', 'advance', 'bulk', 'floor', 'hex', 'leasing', 'min', 'sub',
     'CONFIG', 'QUEUE', 'clock', 'concat', 'current', 'get_chunk', 'max', 'offsets', 'open_at', 'payload_key', 'read_chunk',
     'read_entry', 'read_key', 'read_mask', 'read_retry', 'register', 'standings', 'text_of',
 }
-globals = { 'on_error' }
+globals = { 'on_error', 'handoff' }

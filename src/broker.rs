@@ -8,7 +8,7 @@ use std::{
     collections::HashMap,
     sync::{
         Arc, LazyLock,
-        atomic::{AtomicI64, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -276,14 +276,25 @@ pub struct Session {
     outstanding_bytes: AtomicI64,
     /// The flow control window that ordering keys share, or 0.
     shared_window: AtomicU64,
+    streaming: AtomicBool,
     pub(crate) grace: grace::Grace,
     wake: Notify,
 }
 
 impl Session {
     pub fn new(id: u64) -> Arc<Self> {
-        let (outstanding_messages, outstanding_bytes, shared_window, grace, wake) = Default::default();
-        Arc::new(Self { id, outstanding_messages, outstanding_bytes, shared_window, grace, wake })
+        let (outstanding_messages, outstanding_bytes, shared_window, streaming, grace, wake) = Default::default();
+        Arc::new(Self { id, outstanding_messages, outstanding_bytes, shared_window, streaming, grace, wake })
+    }
+
+    /// Declares that the consumer leases again whenever it is woken, until it is detached. An engine may then answer that there
+    /// is nothing while a wake-up is still on its way, and lease for it in advance.
+    pub(crate) fn set_streaming(&self) {
+        self.streaming.store(true, Ordering::Release);
+    }
+
+    fn is_streaming(&self) -> bool {
+        self.streaming.load(Ordering::Acquire)
     }
 
     /// Makes ordering keys share a window of this many messages. With `None`, messages are leased oldest first.

@@ -5,7 +5,7 @@
 //!
 //! | key | type | holds |
 //! |---|---|---|
-//! | `gcp.sub.{p/id}:inc` = Q | hash | format version `v`, settings `c`, counters and cursor `s` |
+//! | `gcp.sub.{p/id}:inc` = Q | hash | format version `v`, settings `c`, counters and cursor `s`, standing requests `h:node` |
 //! | `Q:cx` | stream | the index: one entry a chunk (one append), its id the chunk's first sequence |
 //! | `Q:p:id` | string | a chunk's messages back to back after a table of offsets; rewritten only by compaction |
 //! | `Q:ch` | hash | chunks the cursor has passed and that are not done: counts and leases, each a set of messages |
@@ -41,6 +41,7 @@ mod durability;
 mod engine;
 mod format;
 mod full;
+mod handoff;
 mod inspect;
 mod kept;
 mod lease;
@@ -189,6 +190,9 @@ impl Broker for Redis {
     fn detach(&self, queue: &QueueRef, session: &Arc<Session>) {
         let queue = self.engine.queue(queue);
         queue.used(self.engine.now_ms());
+        if queue.handoff.lock().is_for(session) {
+            self.engine.withdraw(&queue);
+        }
         if queue.detach(session) && !queue.wake(1) {
             self.engine.pass_on(queue);
         }
@@ -210,7 +214,6 @@ impl Broker for Redis {
     }
 
     async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
-        self.engine.acknowledged.note(queue, tokens);
         self.engine.acknowledge(queue, tokens).await
     }
 
@@ -235,7 +238,7 @@ impl Broker for Redis {
     }
 
     async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), BrokerError> {
-        self.engine.acknowledged.note(queue, tokens);
+        self.engine.acknowledged.note(queue, tokens.iter().map(|token| token.transaction));
         self.engine.settle_dead_letters(queue, tokens, forwarded).await
     }
 

@@ -14,7 +14,8 @@ use super::{
     codec::Reader,
     compaction::run_compaction,
     connection::{Happened, Request},
-    engine::{Engine, NEVER},
+    engine::{Engine, NEVER, Urgency},
+    handoff::{LEASED, run_claim_timeouts},
     library::function,
     queue::{QueueView, queue_of},
     records::{events_channel, kind_of},
@@ -38,7 +39,9 @@ impl Engine {
         let call = |call: &mut Cmd| {
             call.arg(what);
         };
-        match self.on_queue(queue, "landline_sweep", call).await {
+        // A node that waits for messages or passes them on must not be delayed.
+        let urgency = if what == "0" { Urgency::Batched } else { Urgency::Now };
+        match self.on_queue_with(urgency, queue, "landline_sweep", call).await {
             Ok(_) => {
                 let now = self.now_ms();
                 if self.check_overdue(queue, now.saturating_sub(OVERDUE_MS)).await.is_err() {
@@ -111,6 +114,9 @@ impl Engine {
         };
         let length = usize::from(from.u16()?);
         let key = String::from_utf8_lossy(from.bytes(length)?).into_owned();
+        if what == LEASED {
+            return self.receive_handoff(&key, from);
+        }
         let Some(queue) = self.known_queue(&key) else { return Ok(()) };
         match what {
             b'W' => {
@@ -169,6 +175,7 @@ impl Engine {
         let engine = self.clone();
         tokio::spawn(async move {
             for queue in queues {
+                engine.withdraw(&queue);
                 for session in queue.suspects() {
                     let _ = engine.recover(&queue, session).await;
                 }
@@ -182,7 +189,8 @@ impl Engine {
 /// Starts everything that runs beside the calls.
 pub fn start(engine: &Arc<Engine>, happened: mpsc::UnboundedReceiver<Happened>) {
     let stop = engine.shards.stopped().clone();
-    let tasks: [std::pin::Pin<Box<dyn Future<Output = ()> + Send>>; 6] = [
+    let tasks: [std::pin::Pin<Box<dyn Future<Output = ()> + Send>>; 7] = [
+        Box::pin(run_claim_timeouts(Arc::downgrade(engine))),
         Box::pin(run_compaction(Arc::downgrade(engine))),
         Box::pin(run_library_removal(Arc::downgrade(engine))),
         Box::pin(run_timers(Arc::downgrade(engine))),
@@ -226,7 +234,7 @@ async fn run_timers(engine: Weak<Engine>) {
 }
 
 #[tracing::instrument(name = "redis_notifications", skip_all)]
-async fn run_notices(engine: Weak<Engine>) {
+pub(super) async fn run_notices(engine: Weak<Engine>) {
     let mut first = true;
     loop {
         let Some(engine) = engine.upgrade() else { return };

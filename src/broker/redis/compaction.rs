@@ -1,6 +1,6 @@
 //! Finds chunks that a few unacknowledged messages keep in memory, and has `lua/compact.lua` shrink them.
 //!
-//! A node checks the chunks in which it acknowledged messages, once those acks have stopped. Most are gone by then. A slow
+//! A node checks the chunks that its acks left unfinished, once those acks have stopped. Most are gone by then. A slow
 //! scan of all subscriptions finds the rest, such as those left by a node that failed.
 
 use std::{
@@ -21,7 +21,7 @@ use super::{
     records::text,
     slots::slot_of,
 };
-use crate::broker::{BrokerError, LeaseToken, QueueRef};
+use crate::broker::{BrokerError, QueueRef};
 
 /// The layout revision that introduced compacted payloads.
 const REVISION: u32 = 2;
@@ -42,11 +42,15 @@ type Chunks = HashMap<QueueRef, BTreeSet<u64>>;
 pub struct Acknowledged(Mutex<Chunks>);
 
 impl Acknowledged {
-    pub fn note(&self, queue: &QueueRef, tokens: &[LeaseToken]) {
+    pub fn note(&self, queue: &QueueRef, acknowledged: impl Iterator<Item = u64>) {
+        let mut acknowledged = acknowledged.peekable();
+        if acknowledged.peek().is_none() {
+            return;
+        }
         let mut queues = self.0.lock();
         let chunks = queues.entry(queue.clone()).or_default();
         if chunks.len() < MAX_NOTED {
-            chunks.extend(tokens.chunk_by(|a, b| a.transaction == b.transaction).map(|run| run[0].transaction));
+            chunks.extend(acknowledged);
         }
     }
 }

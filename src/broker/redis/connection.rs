@@ -3,6 +3,7 @@
 //! A call on a broken connection waits briefly for the next attempt and then fails. Requests are not retried after a lost
 //! response, because only the caller knows how to do that safely.
 
+mod batcher;
 mod blocking;
 mod cluster;
 mod dial;

@@ -17,10 +17,11 @@ use super::{
     compaction::Acknowledged,
     connection::{Failure, Mark, Request, Shards},
     full::Fullness,
+    handoff::Recent,
     kept::Kept,
     library::function,
     publish::Publisher,
-    queue::QueueView,
+    queue::{QueueView, queue_key},
 };
 use crate::broker::{BrokerError, Event, QueueRef, QueueStats, clock::StoreClock};
 
@@ -34,6 +35,14 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 const EVENTS: usize = 4096;
 /// Queues remembered before those not in use are forgotten.
 const MAX_IDLE_QUEUES: usize = 100_000;
+
+/// Whether somebody waits for the effect of a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Urgency {
+    Now,
+    /// The call may wait for a shared round trip, until its queue has messages to deliver.
+    Batched,
+}
 
 /// When each queue has something due.
 #[derive(Default)]
@@ -84,6 +93,7 @@ pub struct Engine {
     pub queues: Mutex<HashMap<Arc<str>, Arc<QueueView>>>,
     pub publishers: Mutex<HashMap<Arc<str>, Arc<Publisher>>>,
     pub kept: Kept,
+    pub recent: Recent,
     pub acknowledged: Acknowledged,
     pub fullness: Fullness,
     clock: StoreClock,
@@ -141,6 +151,7 @@ impl Engine {
             queues: Mutex::default(),
             publishers: Mutex::default(),
             kept: Kept::default(),
+            recent: Recent::default(),
             acknowledged: Acknowledged::default(),
             fullness: Fullness::default(),
             clock: StoreClock::new(),
@@ -243,8 +254,12 @@ impl Engine {
     // ---- queues
 
     pub fn queue(&self, queue: &QueueRef) -> Arc<QueueView> {
-        let view = QueueView::new(queue.clone());
+        let key = queue_key(queue);
         let mut queues = self.queues.lock();
+        if let Some(view) = queues.get(key.as_str()) {
+            return view.clone();
+        }
+        let view = QueueView::new(queue.clone());
         if queues.len() > MAX_IDLE_QUEUES {
             queues.retain(|_, q| Arc::strong_count(q) > 1 || q.is_in_use());
         }
@@ -300,13 +315,32 @@ impl Engine {
     /// # Errors
     /// What the port says.
     pub async fn on_queue(&self, queue: &QueueView, name: &str, build: impl Fn(&mut Cmd)) -> Result<Vec<Value>, BrokerError> {
+        self.on_queue_with(Urgency::Now, queue, name, build).await
+    }
+
+    /// The same for a call that may not be urgent.
+    ///
+    /// # Errors
+    /// As [`on_queue`](Self::on_queue).
+    pub async fn on_queue_with(
+        &self,
+        urgency: Urgency,
+        queue: &QueueView,
+        name: &str,
+        build: impl Fn(&mut Cmd),
+    ) -> Result<Vec<Value>, BrokerError> {
         let (mut repeated, mut reopened) = (false, false);
         let started = tokio::time::Instant::now();
         loop {
             let mut call = function(name, &[&queue.key]);
             call.arg(self.header(queue.seen()));
             build(&mut call);
-            let failure = match self.shards.call(queue.slot, &Request::One(call)).await {
+            let response = if urgency == Urgency::Batched && !repeated {
+                self.shards.call_batched(queue.slot, call, queue.woken.notified()).await
+            } else {
+                self.shards.call(queue.slot, &Request::One(call)).await
+            };
+            let failure = match response {
                 Ok(values) => {
                     let answer = array(values)?;
                     self.take_head(queue, &answer)?;

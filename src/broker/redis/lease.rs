@@ -9,15 +9,16 @@ use tokio::sync::oneshot;
 
 use super::{
     codec::{FLAG_GIVEN, Reader, Set, Stored},
-    connection::{Failure, Request},
+    connection::{Failure, Mark, Request},
     engine::{Engine, NEVER, array, bytes},
+    handoff::Claim,
     library::function,
     payload::unread,
     queue::QueueView,
 };
 use crate::broker::{
     BrokerError, DeadLetter, LeaseRequest, LeaseToken, Leased, QueueRef, Session,
-    room::{DEAD_LETTER_BYTES, Room},
+    room::{self, DEAD_LETTER_BYTES, Room},
 };
 
 /// Messages asked for in one call by several sessions together: about 2 ms of the server's time where each is of another
@@ -25,6 +26,14 @@ use crate::broker::{
 const MESSAGES_PER_CALL: usize = 2000;
 /// Calls that one lease makes to look past busy ordering keys, at about a thousand messages each.
 const MAX_SEARCH_CALLS: usize = 1000;
+
+/// Flags of a [`Share`]. The call stopped before it had looked at all fresh messages.
+const INCOMPLETE: u8 = 1;
+/// The queue has nothing more to deliver, and the node is registered as waiting.
+const DRAINED: u8 = 2;
+const EXACTLY_ONCE: u8 = 4;
+/// Messages were left to other sessions because of their grace period.
+const SKIPPED: u8 = 8;
 
 /// Leased messages on their way to the caller. Those that never arrive are given back.
 pub struct Delivery {
@@ -74,30 +83,37 @@ impl Picked {
 }
 
 /// What one session got.
-struct Share {
+pub struct Share {
     lease: u64,
     deadline_at_ms: u64,
     /// Whether failed deliveries count towards a dead-letter policy.
     counts: bool,
-    /// The call stopped before it had looked at all fresh messages.
-    incomplete: bool,
+    flags: u8,
     /// An estimate of the messages' size.
-    bytes: u64,
+    pub bytes: u64,
     picked: Vec<Picked>,
     /// What the library read of the chunks already.
     values: Vec<Value>,
 }
 
 impl Share {
-    fn read(answer: Value) -> Result<Self, BrokerError> {
+    pub fn read(answer: Value) -> Result<Self, BrokerError> {
         let mut parts = array(vec![answer])?;
         let mut from = Reader(parts.first().map(bytes).transpose()?.unwrap_or_default());
         let (lease, deadline_at_ms, max_attempts) = (from.u64()?, from.u64()?, from.u32()?);
-        let incomplete = from.bytes(1)? == [1];
+        let flags = from.u8()?;
         let (size, count) = (from.u64()?, usize::from(from.u16()?));
         let picked = parts.iter().skip(1).take(count).map(|part| Picked::read(bytes(part)?)).collect::<Result<_, _>>()?;
         let values = parts.split_off(parts.len().min(1 + count));
-        Ok(Self { lease, deadline_at_ms, counts: max_attempts > 0, incomplete, bytes: size, picked, values })
+        Ok(Self { lease, deadline_at_ms, counts: max_attempts > 0, flags, bytes: size, picked, values })
+    }
+
+    pub fn messages(&self) -> usize {
+        self.picked.iter().map(|picked| picked.set.len()).sum()
+    }
+
+    pub fn last_chunk(&self) -> u64 {
+        self.picked.last().map_or(0, |picked| picked.stored.chunk)
     }
 
     /// Whether all that is wanted of the chunks was given along.
@@ -125,12 +141,13 @@ impl Share {
 pub struct Ask {
     request: LeaseRequest,
     room: Option<Arc<Room>>,
+    mark: Option<Mark>,
     answer: oneshot::Sender<Result<Delivery, BrokerError>>,
 }
 
 impl Ask {
     /// What the library is told of it.
-    fn encode(&self, name: [u8; 8], waits: bool) -> Vec<u8> {
+    fn encode(&self, name: [u8; 8], waits: bool, in_grace: &[(u32, u64)]) -> Vec<u8> {
         // Numbers stay below what the library can count with.
         let most = |n: u64| n.min(NEVER);
         let request = &self.request;
@@ -139,9 +156,13 @@ impl Ask {
         for number in [most(request.max_bytes), most(request.deadline_ms), most(request.max_inflight)] {
             out.extend_from_slice(&number.to_le_bytes());
         }
-        out.push(u8::from(waits));
+        out.push(if waits { 1 + u8::from(request.session.is_streaming()) } else { 0 });
         for number in request.session.fair_share().map_or([0, 0], |fair| [fair.per_key, fair.unreserved]) {
             out.extend_from_slice(&most(number as u64).to_le_bytes());
+        }
+        for (attempt, sequence) in in_grace {
+            out.extend_from_slice(&attempt.to_le_bytes());
+            out.extend_from_slice(&most(*sequence).to_le_bytes());
         }
         out
     }
@@ -154,9 +175,21 @@ impl Engine {
     /// What the port says.
     pub async fn lease(self: &Arc<Self>, request: LeaseRequest) -> Result<Vec<Leased>, BrokerError> {
         let queue = self.queue(&request.queue);
+        if request.session.is_streaming() && !queue.is_suspect(request.session.id) {
+            let claim = queue.handoff.lock().claim(&request);
+            match claim {
+                Claim::Messages(shares, mark) => {
+                    let delivery = self.deliver_claimed(&queue, &request, shares).await?;
+                    self.barrier(queue.slot, &queue.key, mark).await?;
+                    return Ok(delivery.take());
+                }
+                Claim::Nothing if queue.wait_if_drained(&request.session) => return Ok(Vec::new()),
+                Claim::Nothing | Claim::Withdraw => {}
+            }
+        }
         let mark = self.mark(queue.slot).await?;
         for _ in 0..MAX_SEARCH_CALLS {
-            let delivery = self.ask(&queue, request.clone()).await?;
+            let delivery = self.ask(&queue, request.clone(), mark.clone()).await?;
             if !delivery.leased.is_empty() {
                 // After a failover, the sequence of an unreplicated message is reused, and its ack would remove another message.
                 self.barrier(queue.slot, &queue.key, mark).await?;
@@ -169,10 +202,37 @@ impl Engine {
         Ok(Vec::new())
     }
 
-    async fn ask(self: &Arc<Self>, queue: &Arc<QueueView>, request: LeaseRequest) -> Result<Delivery, BrokerError> {
+    /// The payloads came with the notifications, so this makes no call.
+    async fn deliver_claimed(
+        self: &Arc<Self>,
+        queue: &QueueView,
+        request: &LeaseRequest,
+        shares: Vec<Share>,
+    ) -> Result<Delivery, BrokerError> {
+        queue.fed(&request.session);
+        let admitted = room::admits(shares.iter().map(Share::messages).sum(), shares.iter().map(|share| share.bytes).sum()).await;
+        let mut delivery = Delivery { engine: self.clone(), queue: request.queue.clone(), leased: Vec::new(), incomplete: false };
+        for mut share in shares {
+            let given = std::mem::take(&mut share.values);
+            let wanted: Vec<_> = share.picked.iter().map(|picked| (&picked.stored, &picked.set)).collect();
+            let messages = match admitted {
+                true => self.read(queue, &wanted, given).await?,
+                false => wanted.iter().map(|(_, set)| unread(set)).collect(),
+            };
+            delivery.leased.extend(share.hand_out(queue, &request.session, messages));
+        }
+        Ok(delivery)
+    }
+
+    async fn ask(
+        self: &Arc<Self>,
+        queue: &Arc<QueueView>,
+        request: LeaseRequest,
+        mark: Option<Mark>,
+    ) -> Result<Delivery, BrokerError> {
         let (answer, answered) = oneshot::channel();
         queue.wants(&request.session);
-        if queue.leases.enter(Ask { request, room: Room::current(), answer }) {
+        if queue.leases.enter(Ask { request, room: Room::current(), mark, answer }) {
             let (engine, queue) = (self.clone(), queue.clone());
             tokio::spawn(async move { engine.work_off(&queue).await });
         }
@@ -211,13 +271,19 @@ impl Engine {
         let (others, idle, waits) = queue.asking(&sessions);
         let mut call = function("landline_lease", &[&queue.key]);
         call.arg(self.header(queue.seen())).arg(first.request.record_version);
-        call.arg(others).arg(u8::from(idle));
+        let session = &first.request.session;
+        let stands = asks.len() == 1 && session.is_streaming() && !self.shards.is_cluster() && queue.is_only_session(session);
+        let standing = stands.then(|| (self.publish_number(), &first.request, first.mark.clone()));
+        call.arg(others).arg(u8::from(idle)).arg(queue.handoff.lock().replace(standing));
         for (ask, waits) in asks.iter().zip(waits) {
-            call.arg(ask.encode(self.session_name(ask.request.session.id), waits));
+            let session = &ask.request.session;
+            call.arg(ask.encode(self.session_name(session.id), waits, &queue.in_grace(session)));
         }
+        let wakes = queue.begin_lease();
         let called = self.shards.call(queue.slot, &Request::One(call)).await;
         sessions.iter().for_each(|session| queue.answered(session));
         if let Err(failure) = &called {
+            self.withdraw(queue);
             for session in &sessions {
                 queue.fed(session);
                 if let Failure::Lost(_) = failure {
@@ -225,7 +291,7 @@ impl Engine {
                 }
             }
         }
-        match called.map_err(BrokerError::from).and_then(|values| self.take_shares(queue, &sessions, values)) {
+        match called.map_err(BrokerError::from).and_then(|values| self.take_shares(queue, &sessions, wakes, values)) {
             Ok(shares) if shares.iter().all(|share| share.is_complete()) => self.hand_out(queue, asks, shares).await,
             // The next call need not wait for the payloads of this one.
             Ok(shares) => {
@@ -243,7 +309,13 @@ impl Engine {
         }
     }
 
-    fn take_shares(&self, queue: &QueueView, sessions: &[Arc<Session>], values: Vec<Value>) -> Result<Vec<Share>, BrokerError> {
+    fn take_shares(
+        &self,
+        queue: &QueueView,
+        sessions: &[Arc<Session>],
+        wakes: u64,
+        values: Vec<Value>,
+    ) -> Result<Vec<Share>, BrokerError> {
         let read = || {
             let mut answer = array(values)?;
             let shares = answer.split_off(answer.len().min(3)).into_iter().map(Share::read).collect::<Result<Vec<_>, _>>()?;
@@ -251,9 +323,14 @@ impl Engine {
                 return Err(BrokerError::Damaged("the function library returned results for other sessions".into()));
             }
             for (session, share) in sessions.iter().zip(&shares) {
-                if !share.picked.is_empty() {
+                // A session that skipped messages asks again by itself, and must not take the turn for them.
+                if !share.picked.is_empty() || share.flags & SKIPPED > 0 {
                     queue.fed(session);
                 }
+            }
+            match shares.iter().find(|share| share.flags & DRAINED > 0) {
+                Some(share) => queue.drained(wakes, share.flags & EXACTLY_ONCE > 0),
+                None => queue.handoff.lock().declined(),
             }
             // The leases that the answer ends are older than those it gives.
             self.take_head(queue, &answer)?;
@@ -270,8 +347,7 @@ impl Engine {
     async fn hand_out(self: &Arc<Self>, queue: &QueueView, asks: Vec<Ask>, mut shares: Vec<Share>) {
         let (mut admitted, mut given) = (Vec::with_capacity(asks.len()), Vec::new());
         for (ask, share) in asks.iter().zip(&mut shares) {
-            let messages = share.picked.iter().map(|picked| picked.set.len()).sum();
-            let admits = Room::admits(ask.room.as_deref(), messages, share.bytes).await;
+            let admits = Room::admits(ask.room.as_deref(), share.messages(), share.bytes).await;
             given.extend(share.values.drain(..).filter(|_| admits));
             admitted.push(admits);
         }
@@ -294,7 +370,7 @@ impl Engine {
                 engine: self.clone(),
                 queue: ask.request.queue,
                 leased,
-                incomplete: share.incomplete,
+                incomplete: share.flags & INCOMPLETE > 0,
             });
             let _ = ask.answer.send(delivery);
         }

@@ -13,6 +13,7 @@ const PARTS: &[&str] = &[
     include_str!("lua/time.lua"),
     include_str!("lua/lease.lua"),
     include_str!("lua/deliver.lua"),
+    include_str!("lua/handoff.lua"),
     include_str!("lua/settle.lua"),
     include_str!("lua/ack_order.lua"),
     include_str!("lua/ids.lua"),

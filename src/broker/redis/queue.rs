@@ -9,14 +9,21 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use super::{
     codec::{Group, Reader, Set},
+    handoff::Handoff,
     lease::Ask,
     line::Line,
     slots::slot_of,
 };
-use crate::broker::{BrokerError, QueueRef, Session, TopicRef};
+use crate::broker::{BrokerError, LeaseToken, QueueRef, Session, TopicRef};
+
+/// Returned messages that are remembered per session. Others are leased and released during their grace period.
+const MAX_RETURNED: usize = 2000;
+/// The tokens of an ack are remembered if there are at most this many.
+const MAX_ACKNOWLEDGED: usize = 16;
 
 /// The key of a topic's state; all its other keys start with it.
 pub fn topic_key(topic: &TopicRef) -> String {
@@ -57,9 +64,24 @@ struct View {
     held: HashMap<(u64, u64), Held>,
     /// Sessions whose last lease call got no answer.
     suspects: HashSet<u64>,
+    /// Counts the occasions on which Redis said that there may be messages.
+    wakes: u64,
+    /// A lease call left nothing to deliver, and Redis will notify this node when that changes.
+    drained: bool,
+    /// As of that call.
+    exactly_once: bool,
+    /// By session, the attempt and sequence of the next delivery of messages that it nacked or released.
+    returned: HashMap<u64, Vec<(u32, u64)>>,
+    /// The latest ack that was confirmed.
+    acknowledged: Vec<LeaseToken>,
 }
 
 impl View {
+    fn note_wake(&mut self) {
+        self.wakes += 1;
+        self.drained = false;
+    }
+
     fn wants(&mut self, session: &Arc<Session>) -> bool {
         self.asking.insert(session.id);
         let attached = self.attached.contains_key(&session.id);
@@ -79,6 +101,9 @@ pub struct QueueView {
     pub recovery: tokio::sync::Mutex<()>,
     /// Sessions that want messages while a lease call is under way.
     pub leases: Line<Ask>,
+    pub handoff: Mutex<Handoff>,
+    /// Signalled when there may be messages to lease.
+    pub woken: Notify,
     /// In a Cluster, the latest publish from this node could not be stored here.
     pub put_failed: AtomicBool,
     /// When a session of this node last came or went.
@@ -99,6 +124,8 @@ impl QueueView {
             key,
             recovery: tokio::sync::Mutex::default(),
             leases: Line::default(),
+            handoff: Mutex::default(),
+            woken: Notify::new(),
             put_failed: AtomicBool::new(false),
             used_ms: AtomicU64::new(0),
             seen: AtomicU64::new(0),
@@ -139,7 +166,11 @@ impl QueueView {
 
     /// The session is over. Answers whether it leaves a turn that another should have.
     pub fn detach(&self, session: &Arc<Session>) -> bool {
-        self.view.lock().attached.remove(&session.id);
+        {
+            let mut view = self.view.lock();
+            view.attached.remove(&session.id);
+            view.returned.remove(&session.id);
+        }
         self.rest(session)
     }
 
@@ -154,6 +185,36 @@ impl QueueView {
     /// finds it.
     pub fn wants(&self, session: &Arc<Session>) {
         self.view.lock().wants(session);
+    }
+
+    /// Lets a session wait without a lease call, if that would find nothing.
+    pub fn wait_if_drained(&self, session: &Arc<Session>) -> bool {
+        let mut view = self.view.lock();
+        let waits = view.drained && view.attached.contains_key(&session.id);
+        if waits {
+            view.wants(session);
+            view.asking.remove(&session.id);
+            view.woken.remove(&session.id);
+        }
+        waits
+    }
+
+    /// Call before a lease call, and pass the result to [`drained`](Self::drained).
+    pub fn begin_lease(&self) -> u64 {
+        let mut view = self.view.lock();
+        view.drained = false;
+        view.wakes
+    }
+
+    /// A lease call left nothing to deliver. That is outdated if a notification has overtaken the response.
+    pub fn drained(&self, wakes: u64, exactly_once: bool) {
+        let mut view = self.view.lock();
+        (view.drained, view.exactly_once) = (view.wakes == wakes, exactly_once);
+    }
+
+    pub fn is_only_session(&self, session: &Session) -> bool {
+        let view = self.view.lock();
+        view.attached.len() == 1 && view.attached.contains_key(&session.id)
     }
 
     /// A lease call for sessions begins. Answers how many others wait, whether one of those has no call under way or to come,
@@ -182,7 +243,9 @@ impl QueueView {
 
     /// Wakes up to `count` waiting sessions in turn; answers whether there were any.
     pub fn wake(&self, count: usize) -> bool {
+        self.woken.notify_waiters();
         let mut view = self.view.lock();
+        view.note_wake();
         let woken: Vec<Arc<Session>> = {
             let count = count.min(view.hungry.len());
             view.hungry.drain(..count).collect()
@@ -195,7 +258,9 @@ impl QueueView {
     }
 
     pub fn wake_session(&self, id: u32) {
-        let view = self.view.lock();
+        self.woken.notify_waiters();
+        let mut view = self.view.lock();
+        view.note_wake();
         if let Some(session) = view.attached.values().find(|s| s.id as u32 == id) {
             session.wake();
         }
@@ -234,17 +299,19 @@ impl QueueView {
     pub fn ended(&self, notes: &[u8]) -> Result<(), BrokerError> {
         let mut from = Reader(notes);
         while !from.is_empty() {
-            from.bytes(8)?;
-            let (chunk, lease) = (from.u64()?, from.u64()?);
+            let (_node, session, chunk, lease) = (from.u32()?, from.u32()?, from.u64()?, from.u64()?);
             let set = Set::read(&mut from)?;
-            self.let_go(chunk, lease, |index| set.contains(index));
+            if !self.let_go(chunk, lease, |index| set.contains(index)) {
+                self.handoff.lock().ended_unheld(session, chunk);
+            }
         }
         Ok(())
     }
 
-    fn let_go(&self, chunk: u64, lease: u64, over: impl Fn(u16) -> bool) {
+    /// Returns whether a session held the lease.
+    fn let_go(&self, chunk: u64, lease: u64, over: impl Fn(u16) -> bool) -> bool {
         let mut view = self.view.lock();
-        let Some(held) = view.held.get_mut(&(chunk, lease)) else { return };
+        let Some(held) = view.held.get_mut(&(chunk, lease)) else { return false };
         let (mut messages, mut bytes) = (0, 0u64);
         for (index, size) in (held.lo..).zip(&mut held.sizes) {
             if *size > 0 && over(index) {
@@ -261,6 +328,61 @@ impl QueueView {
         if messages > 0 {
             session.credit(messages, bytes);
         }
+        true
+    }
+
+    /// Whether no delivery waits for these messages to be acknowledged, or for their deadlines to be extended: they are all that
+    /// a stream holds, it has room for more, and the queue is empty. Their leases must last until `valid_ms`.
+    pub fn can_defer(&self, groups: &[Group], is_extension: bool, valid_ms: u64) -> bool {
+        let view = self.view.lock();
+        let held = |group: &Group| view.held.get(&(group.chunk, group.lease)).filter(|held| held.deadline_at_ms >= valid_ms);
+        let Some(Held { session, .. }) = groups.first().and_then(held) else { return false };
+        // With exactly-once delivery, clients hold a message back until its first extension is confirmed.
+        view.drained
+            && !(is_extension && view.exactly_once)
+            && session.is_streaming()
+            && view.hungry.iter().any(|hungry| hungry.id == session.id)
+            && groups.iter().all(|group| held(group).is_some_and(|held| held.session.id == session.id))
+            && groups.iter().map(|group| group.set.len() as u64).sum::<u64>() >= session.outstanding_messages()
+    }
+
+    pub fn note_acknowledged(&self, tokens: &[LeaseToken]) {
+        let mut view = self.view.lock();
+        view.acknowledged.clear();
+        if view.drained && !view.exactly_once && tokens.len() <= MAX_ACKNOWLEDGED {
+            view.acknowledged.extend_from_slice(tokens);
+        }
+    }
+
+    /// Whether the latest ack has removed all of these messages, so that their deadlines no longer matter.
+    pub fn has_acknowledged(&self, mut tokens: impl Iterator<Item = LeaseToken>) -> bool {
+        let view = self.view.lock();
+        view.drained && !view.exactly_once && tokens.all(|token| view.acknowledged.contains(&token))
+    }
+
+    /// Notes messages that are about to be nacked, or released if `failed` is false.
+    pub fn note_returned(&self, tokens: impl Iterator<Item = LeaseToken>, failed: bool) {
+        let view = &mut *self.view.lock();
+        for token in tokens {
+            let session = view.held.get(&(token.transaction, token.lease)).map(|held| held.session.id);
+            if let Some(session) = session.filter(|session| view.attached.contains_key(session)) {
+                let returned = view.returned.entry(session).or_default();
+                if returned.len() < MAX_RETURNED {
+                    returned.push((token.attempt.saturating_add(u32::from(failed)), token.sequence));
+                }
+            }
+        }
+    }
+
+    /// The attempts and sequences that are in their grace period for this session.
+    pub fn in_grace(&self, session: &Session) -> Vec<(u32, u64)> {
+        let mut view = self.view.lock();
+        let Some(mut returned) = view.returned.remove(&session.id) else { return Vec::new() };
+        returned.retain(|(attempt, sequence)| session.grace.defers(*attempt, *sequence));
+        if !returned.is_empty() {
+            view.returned.insert(session.id, returned.clone());
+        }
+        returned
     }
 
     /// Leases that should have ended by `before_ms`, as far as this node knows: the notice may have been lost.

@@ -6,18 +6,23 @@ use redis::{Cmd, Value};
 
 use super::{
     codec::{Group, Place, Reader, Set, group},
-    engine::{Engine, bytes},
+    engine::{Engine, Urgency, bytes},
     queue::QueueView,
 };
 use crate::broker::{Backoff, BrokerError, DeadlineChange, LeaseToken, Outcome, QueueRef};
 
 /// Groups one call carries: bounds the time it holds the server up, to about a millisecond.
 const GROUPS_PER_CALL: usize = 200;
+/// A call waits for a shared round trip only if its leases last this much longer.
+const DEFER_MARGIN_MS: u64 = 1000;
+/// The result for a group whose chunk has no unacknowledged message left.
+const FINISHED: &[u8] = b"F";
 
 /// For each group, the part that was too late; nothing where all is done.
 type Late = Vec<Option<Set>>;
 
-fn read_late(answers: &[Value], late: &mut Late) -> Result<(), BrokerError> {
+fn read_late(answers: &[Value]) -> Result<Late, BrokerError> {
+    let mut late = Vec::with_capacity(answers.len());
     for answer in answers {
         let text = bytes(answer)?;
         late.push(match text.split_first() {
@@ -26,7 +31,7 @@ fn read_late(answers: &[Value], late: &mut Late) -> Result<(), BrokerError> {
             _ => None,
         });
     }
-    Ok(())
+    Ok(late)
 }
 
 fn outcomes<'a>(places: &'a [Place], late: &'a Late, missing: Outcome) -> impl Iterator<Item = Outcome> + 'a {
@@ -48,8 +53,21 @@ fn pack_token(token: &LeaseToken) -> Vec<u8> {
 }
 
 impl Engine {
-    async fn settle(&self, queue: &QueueView, name: &str, options: &[u8], groups: &[Group]) -> Result<Late, BrokerError> {
-        let mut late = Vec::with_capacity(groups.len());
+    fn urgency(&self, queue: &QueueView, groups: &[Group], is_extension: bool) -> Urgency {
+        let can_defer = groups.len() <= GROUPS_PER_CALL && queue.can_defer(groups, is_extension, self.now_ms() + DEFER_MARGIN_MS);
+        if can_defer { Urgency::Batched } else { Urgency::Now }
+    }
+
+    /// Returns the library's result for each group.
+    async fn settle(
+        &self,
+        urgency: Urgency,
+        queue: &QueueView,
+        name: &str,
+        options: &[u8],
+        groups: &[Group],
+    ) -> Result<Vec<Value>, BrokerError> {
+        let mut results = Vec::with_capacity(groups.len());
         for part in groups.chunks(GROUPS_PER_CALL) {
             let call = |call: &mut Cmd| {
                 call.arg(options);
@@ -57,10 +75,9 @@ impl Engine {
                     call.arg(group.encode());
                 }
             };
-            let answer = self.on_queue(queue, name, call).await?;
-            read_late(&answer[3..], &mut late)?;
+            results.extend(self.on_queue_with(urgency, queue, name, call).await?.into_iter().skip(3));
         }
-        Ok(late)
+        Ok(results)
     }
 
     /// Removes messages.
@@ -71,9 +88,12 @@ impl Engine {
         let queue = self.queue(queue);
         let (groups, places) = group(tokens.iter().copied());
         let mark = self.mark(queue.slot).await?;
-        let late = self.settle(&queue, "landline_acknowledge", b"", &groups).await?;
+        let results = self.settle(self.urgency(&queue, &groups, false), &queue, "landline_acknowledge", b"", &groups).await?;
+        let unfinished = groups.iter().zip(&results).filter(|(_, result)| bytes(result) != Ok(FINISHED));
+        self.acknowledged.note(&queue.queue, unfinished.map(|(group, _)| group.chunk));
         self.barrier(queue.slot, &queue.key, mark).await?;
-        Ok(outcomes(&places, &late, Outcome::Invalid).collect())
+        queue.note_acknowledged(tokens);
+        Ok(outcomes(&places, &read_late(&results)?, Outcome::Invalid).collect())
     }
 
     /// Tells which acks would overtake an earlier message of their ordering key.
@@ -94,6 +114,11 @@ impl Engine {
     /// What the port says.
     pub async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, BrokerError> {
         let queue = self.queue(queue);
+        // Google's clients send the first extension and the ack of a message at about the same time.
+        if queue.has_acknowledged(changes.iter().map(|change| change.token)) {
+            return Ok(vec![Outcome::Done; changes.len()]);
+        }
+        queue.note_returned(changes.iter().filter(|change| change.deadline_ms == 0).map(|change| change.token), true);
         let mut kinds: Vec<((u64, Backoff, u64), Vec<usize>)> = Vec::new();
         let mut index_of: HashMap<(u64, Backoff, u64), usize> = HashMap::new();
         let mut seen = std::collections::HashSet::new();
@@ -121,18 +146,19 @@ impl Engine {
         let mut all = vec![Outcome::Done; changes.len()];
         for ((deadline_ms, backoff, life_ms), list) in kinds {
             let (groups, places) = group(list.iter().map(|at| changes[*at].token));
-            let late = if deadline_ms == 0 {
+            let results = if deadline_ms == 0 {
                 let least = match backoff {
                     Backoff::Policy => 0,
                     Backoff::None => -1,
                     Backoff::AtLeast(ms) => ms as i64,
                 };
-                self.settle(&queue, "landline_nack", least.to_string().as_bytes(), &groups).await?
+                self.settle(Urgency::Now, &queue, "landline_nack", least.to_string().as_bytes(), &groups).await?
             } else {
                 let mut options = deadline_ms.to_le_bytes().to_vec();
                 options.extend_from_slice(&life_ms.to_le_bytes());
-                self.settle(&queue, "landline_extend", &options, &groups).await?
+                self.settle(self.urgency(&queue, &groups, true), &queue, "landline_extend", &options, &groups).await?
             };
+            let late = read_late(&results)?;
             for (at, outcome) in list.iter().zip(outcomes(&places, &late, Outcome::Invalid)) {
                 all[*at] = outcome;
             }
@@ -151,7 +177,8 @@ impl Engine {
     pub async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), BrokerError> {
         let queue = self.queue(queue);
         let (groups, _) = group(tokens.iter().copied());
-        self.settle(&queue, "landline_release", b"", &groups).await.map(drop)
+        queue.note_returned(tokens.iter().copied(), false);
+        self.settle(Urgency::Now, &queue, "landline_release", b"", &groups).await.map(drop)
     }
 
     /// The same in the background, for leases that nobody received.

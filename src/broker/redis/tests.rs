@@ -6,6 +6,7 @@ mod cost;
 mod foreign;
 mod full;
 mod golden;
+mod handoff;
 mod model;
 mod nodes;
 mod proxy;

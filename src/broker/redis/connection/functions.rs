@@ -21,7 +21,7 @@ fn arguments(command: &Cmd) -> impl Iterator<Item = &[u8]> {
 fn commands(request: &Request) -> &[Cmd] {
     match request {
         Request::One(one) => std::slice::from_ref(one),
-        Request::Many(many) | Request::Atomic(many) => many,
+        Request::Many(many) | Request::Independent(many) | Request::Atomic(many) => many,
     }
 }
 

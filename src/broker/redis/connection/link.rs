@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Failure, Happened, Shards,
+    batcher::Batcher,
     dial::{self, Connection, unavailable},
     functions,
     replication::Replicas,
@@ -62,6 +63,7 @@ pub(super) struct Link {
     /// The result of the latest check.
     pub status: Mutex<Option<Status>>,
     pub replicas: Replicas,
+    pub batcher: Batcher,
     state: watch::Sender<State>,
     recheck: Notify,
     closed: CancellationToken,
@@ -125,6 +127,7 @@ impl Shards {
             endpoint: endpoint.clone(),
             status: Mutex::default(),
             replicas: Replicas::new(self.slots.read().siblings_of(endpoint)),
+            batcher: Batcher::default(),
             state: watch::Sender::new(State::Connecting),
             recheck: Notify::new(),
             closed: self.stop.child_token(),

@@ -42,10 +42,18 @@ const STANDALONE_TTL: Duration = Duration::from_millis(250);
 const TOUCH: &str = "#!lua flags=allow-oom\nreturn redis.call('SET', KEYS[1], 1, 'EX', 60)";
 
 /// The connection that a write is about to use. A later connection may lead to a server that never received the write.
+#[derive(Clone)]
 pub struct Mark {
     link: Arc<Link>,
     live: Live,
     standalone: bool,
+}
+
+impl Mark {
+    /// Whether its connection is still in use.
+    pub fn is_current(&self) -> bool {
+        self.link.current().is_some_and(|live| live.generation == self.live.generation)
+    }
 }
 
 /// What a link knows about its primary's replicas.

@@ -47,6 +47,8 @@ pub enum Request {
     One(Cmd),
     /// One after the other; answers one value each.
     Many(Vec<Cmd>),
+    /// The same, but the error of a command is its value and does not fail the request.
+    Independent(Vec<Cmd>),
     /// All or nothing; answers one value each.
     Atomic(Vec<Cmd>),
 }
@@ -76,10 +78,10 @@ fn check(values: Vec<Value>) -> Result<Vec<Value>, Failure> {
 pub(super) async fn send(connection: &mut MultiplexedConnection, request: &Request, asking: bool) -> Result<Vec<Value>, Failure> {
     let sent = match request {
         Request::One(one) if !asking => connection.send_packed_command(one).await.map(|v| vec![v]),
-        Request::One(_) | Request::Many(_) | Request::Atomic(_) => {
+        Request::One(_) | Request::Many(_) | Request::Independent(_) | Request::Atomic(_) => {
             let commands = match request {
                 Request::One(one) => std::slice::from_ref(one),
-                Request::Many(many) | Request::Atomic(many) => many.as_slice(),
+                Request::Many(many) | Request::Independent(many) | Request::Atomic(many) => many.as_slice(),
             };
             let mut pipe = Pipeline::with_capacity(commands.len() + 3);
             let atomic = matches!(request, Request::Atomic(_));
@@ -102,12 +104,13 @@ pub(super) async fn send(connection: &mut MultiplexedConnection, request: &Reque
             connection.send_packed_commands(&pipe, skip, count).await
         }
     };
-    let values = check(sent.map_err(|e| failure(&e))?)?;
+    let values = sent.map_err(|e| failure(&e))?;
     match request {
-        Request::Atomic(commands) => match values.into_iter().next_back() {
+        Request::Independent(_) => Ok(values),
+        Request::Atomic(commands) => match check(values)?.into_iter().next_back() {
             Some(Value::Array(values)) if values.len() == commands.len() => check(values),
             _ => Err(Failure::Lost("a transaction returned no results".into())),
         },
-        _ => Ok(values),
+        _ => check(values),
     }
 }

@@ -178,7 +178,9 @@ local function publish(keys, args)
             if e.keys ~= '' and not q.ordered then e.keys = '' end
             enqueue(q, e)
             pending = at + 1
+            local node, leased = handoff.lease(q, e)
             answer[#answer + 1] = (finish(q, false))
+            if node then tell(node, leased) end
         else
             answer[#answer + 1] = ''
         end

@@ -115,8 +115,10 @@ local function answer_to(q, pick, only)
     end
     local count = #pick.order
     for at = 1, #values do answer[count + 1 + at] = values[at] end
-    answer[1] = struct.pack('<I8I8I4I1I8I2', pick.lease or 0, pick.deadline, q.max_attempts,
-        pick.parked >= PARKED_PER_CALL and 1 or 0, ceil(pick.bytes), count)
+    -- lease.rs names these flags.
+    local flags = (pick.parked >= PARKED_PER_CALL and 1 or 0) + (pick.drained and 2 or 0) + (q.once and 4 or 0)
+        + (pick.skipped and 8 or 0)
+    answer[1] = struct.pack('<I8I8I4I1I8I2', pick.lease or 0, pick.deadline, q.max_attempts, flags, ceil(pick.bytes), count)
     return answer
 end
 
@@ -124,17 +126,23 @@ function register_waiting(q)
     q.waiting = q.waiting + redis.call('ZADD', q.key .. ':wt', 'NX', q.now, q.node)
 end
 
--- What a session asks for: its name, max messages, max bytes, deadline, max in flight, 1 when it waits if it gets nothing,
--- and the two numbers of its fair share, or zeros.
+leasing.add_leases, leasing.answer_to = add_leases, answer_to
+
+-- What a session asks for: its name, max messages, max bytes, deadline, max in flight, 1 when it waits if it gets nothing or 2
+-- when it is a stream, and the two numbers of its fair share, or zeros. Then the attempt and sequence of each message to skip.
 local REQUEST = '<c8I4I8I8I8I1I8I8'
 
 -- Leases for one session, while so many takers want a share of what is there; `work` is what the call knows from those before.
 local function lease_for(q, text, takers, work)
-    local session, most, max_bytes, deadline, max_inflight, waits, per_key, unreserved = struct.unpack(REQUEST, text)
-    local pick = { session = session, max_bytes = max_bytes, deadline = q.now + deadline, bytes = 0, count = 0, lease = 0,
-        parked = work.parked, takers = 1, waits = waits == 1, parts = {}, order = {},
-        fair = per_key > 0, per_key = per_key > 0 and per_key or INFINITE, unreserved = unreserved }
-    pick.left = q.detached and 0 or min(most, max(max_inflight - q.out, 0))
+    local session, most, max_bytes, deadline, max_inflight, waits, per_key, unreserved, at = struct.unpack(REQUEST, text)
+    local pick = leasing.new_pick(q, session, most, max_bytes, deadline, max_inflight, per_key)
+    pick.parked, pick.waits, pick.unreserved = work.parked, waits, unreserved
+    if at <= #text then pick.in_grace = {} end
+    while at <= #text do
+        local attempt, seq
+        attempt, seq, at = struct.unpack('<I4I8', text, at)
+        pick.in_grace[seq] = attempt
+    end
     flush_lists(q)
     if pick.left > 1 then pick.takers = takers end
     -- Others get their share. Of a key's line they get nothing, so that keys are shared out, not their messages.
@@ -143,14 +151,23 @@ local function lease_for(q, text, takers, work)
         pick.left = min(pick.left, max(ceil(work.there / pick.takers), 1))
     end
     if pick.left > 0 then lease_all(q, pick) end
+    if pick.skipped then leasing.restore_skipped(q, pick) end
     if pick.count > 0 then add_leases(q, pick) end
     if work.there then work.there = work.there - pick.count end
     work.parked = pick.parked
     return pick
 end
 
+-- Whether a stream has room left and would get nothing by asking again.
+local function is_drained(q, pick)
+    if pick.waits < 2 or pick.count >= pick.most or pick.bytes >= pick.max_bytes or q.detached then return false end
+    if q.ordered then return q.unacked <= q.out end
+    return available(q) == 0
+end
+
 -- Leases for sessions of one node. args: header, version of the record that the caller acts on or 0, other waiting sessions of
--- the node, '1' when one of those has no call under way, which would say by itself that it waits; then what each asks for
+-- the node, '1' when one of those has no call under way, which would say by itself that it waits; '' or the ID of the node's
+-- latest standing request, the last chunk it claimed and the ID of a new request or 0; then what each session asks for
 local function lease(keys, args)
     local q, err = open_at(keys[1], args[1])
     if not q then return err end
@@ -158,21 +175,30 @@ local function lease(keys, args)
     if version > 0 and version < q.version then return redis.error_reply('LLSTALE record') end
     q.used = q.now
     advance(q)
-    local count = #args - 4
-    local takers = tonumber(args[3]) + q.waiting + count
-    local picks, work, served, waits = {}, { parked = 0, there = nil }, false, args[4] == '1'
-    for at = 1, count do
-        local pick = lease_for(q, args[4 + at], takers - at + 1, work)
-        picks[at] = pick
-        served = served or pick.count > 0
-        waits = waits or (pick.count == 0 and pick.waits)
+    local standing = 0
+    if args[5] ~= '' then
+        local latest, claimed
+        latest, claimed, standing = struct.unpack('<I8I8I8', args[5])
+        handoff.withdraw(q, latest, claimed)
     end
-    if waits then register_waiting(q) end
+    local count = #args - 5
+    local takers = tonumber(args[3]) + q.waiting + count
+    local picks, work, offering, waits = {}, { parked = 0, there = nil }, false, args[4] == '1'
+    for at = 1, count do
+        local pick = lease_for(q, args[5 + at], takers - at + 1, work)
+        picks[at] = pick
+        offering = offering or pick.count > 0 or pick.skipped ~= nil
+        waits = waits or (pick.count == 0 and pick.waits > 0 and not pick.skipped)
+    end
+    local last = picks[count]
+    last.drained = is_drained(q, last)
+    if last.drained and standing > 0 then handoff.register(q, last, standing, version) end
+    if waits or last.drained then register_waiting(q) end
     -- The sessions come again at once when there may be more for them.
     if work.parked >= PARKED_PER_CALL then q.available = true end
     local answer = { '', '', '' }
     for at = 1, count do answer[3 + at] = answer_to(q, picks[at], count == 1) end
-    answer[1], answer[2], answer[3] = finish(q, served)
+    answer[1], answer[2], answer[3] = finish(q, offering)
     return answer
 end
 register('landline_lease', lease, 'allow-oom')

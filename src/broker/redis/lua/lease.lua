@@ -1,5 +1,7 @@
 -- ---------------------------------------------------------------------------------------------------------------- leasing
 local seal_bytes, offsets, lease_all
+-- The steps of a lease that handoff.lua uses, and what that file and settle.lua offer in return.
+local leasing, handoff = {}, {}
 -- Messages of keys that other sessions have which one call puts into the keys' lines, before it leaves the rest to the next:
 -- about 1 ms of server time.
 local PARKED_PER_CALL = 1000
@@ -24,6 +26,43 @@ function offsets(q, e, lo, hi)
     local at = 1
     for index = from, hi do ends[index], at = struct.unpack('<I4', text, at) end
     return ends
+end
+
+-- The limits of one session's request, and what is picked for it. `per_key` is 0 without a fair share.
+function leasing.new_pick(q, session, most, max_bytes, deadline, max_inflight, per_key)
+    return { session = session, most = most, max_bytes = max_bytes, deadline = q.now + deadline, max_inflight = max_inflight,
+        left = q.detached and 0 or min(most, max(max_inflight - q.out, 0)), bytes = 0, count = 0, lease = 0, parked = 0, takers = 1,
+        parts = {}, order = {}, fair = per_key > 0, per_key = per_key > 0 and per_key or INFINITE }
+end
+
+-- Whether the session must leave this redelivery to others. `in_grace` has attempts by sequence; see broker/grace.rs.
+local function is_in_grace(q, pick, seq)
+    local retry = pick.in_grace and pick.in_grace[seq] and live_retry(q, seq)
+    return retry and retry.failures + 1 == pick.in_grace[seq]
+end
+
+local function is_line_in_grace(q, pick, k)
+    local first = pick.in_grace and redis.call('ZRANGE', q.key .. ':kl:' .. hex(k), 0, 0)[1]
+    if not first then return false end
+    local c, index = struct.unpack(PLACE, first)
+    return is_in_grace(q, pick, c + index)
+end
+
+-- Notes a member of one of the queue's lists that the session does not take.
+local function skip(pick, list, member)
+    pick.skipped = pick.skipped or {}
+    pick.skipped[list] = pick.skipped[list] or {}
+    table.insert(pick.skipped[list], member)
+end
+
+-- Puts the skipped members back at the front of their lists.
+function leasing.restore_skipped(q, pick)
+    for list, members in pairs(pick.skipped) do
+        local reversed = {}
+        for at = #members, 1, -1 do reversed[#reversed + 1] = members[at] end
+        bulk('LPUSH', list, reversed)
+        if list == q.key .. ':kw:' .. hex(pick.session) then redis.call('PEXPIRE', list, OFFER_MS) end
+    end
 end
 
 local function wants(pick)
@@ -140,7 +179,9 @@ local function lease_keys(q, pick, owner, total)
         local k = redis.call('LPOP', name)
         if not k then break end
         local key = get_key(q, k)
-        if key.offered == owner then
+        if key.offered == owner and is_line_in_grace(q, pick, k) then
+            skip(pick, name, k)
+        elseif key.offered == owner then
             key.offered = NONE
             count = count - 1
             lease_line(q, pick, k, min(turn, total - pick.count))
@@ -168,7 +209,9 @@ local function lease_ready(q, pick, share)
             local c, index = struct.unpack(PLACE, place)
             local retry = live_retry(q, c + index)
             local chunk = retry and retry.place == 'R' and get_chunk(q, c)
-            if chunk then
+            if chunk and is_in_grace(q, pick, c + index) then
+                skip(pick, q.key .. ':rd', place)
+            elseif chunk then
                 chunk.touched = true
                 give(q, pick, c, chunk, index)
                 share = share - 1
@@ -304,6 +347,7 @@ local function lease_entry(q, pick, e)
     if count > 0 then give_range(pick, e.c, chunk, lo, lo + count - 1, bytes) end
     return lo + count
 end
+leasing.lease_entry = lease_entry
 
 local function lease_fresh(q, pick)
     if not wants(pick) or q.cur >= q.next_seq then return end

@@ -133,7 +133,8 @@ local function acknowledge_group(q, text)
         -- Who may have a key's next message depends on the leases that are left.
         for _, part in ipairs(parts) do keys_settled(q, c, chunk, part) end
     end
-    if not rest then return 'D' end
+    -- 'F' spares the node a later check whether the chunk needs compaction.
+    if not rest then return chunk.unacked > 0 and 'D' or 'F' end
     if not q.once then
         local fresh = {}
         each(rest, function(index)
@@ -243,6 +244,12 @@ local function nack_group(q, text, least)
     return late(q, next(invalid) and from_marks(invalid, rest.lo, rest.hi))
 end
 
+local function release_set(q, chunk, c, set)
+    local list = {}
+    each(set, function(index) list[#list + 1] = index end)
+    for at = #list, 1, -1 do put_back(q, chunk, c, list[at], true) end
+end
+
 local function release_group(q, text)
     local c, number, _, set = read_group(text)
     local chunk = not q.detached and get_chunk(q, c)
@@ -252,11 +259,7 @@ local function release_group(q, text)
         end_lease(q, c, lease, part)
         parts[#parts + 1] = part
     end)
-    for _, part in ipairs(parts) do
-        local list = {}
-        each(part, function(index) list[#list + 1] = index end)
-        for at = #list, 1, -1 do put_back(q, chunk, c, list[at], true) end
-    end
+    for _, part in ipairs(parts) do release_set(q, chunk, c, part) end
     return 'D'
 end
 
@@ -265,29 +268,37 @@ register('landline_extend', settle(extend_group), 'allow-oom')
 register('landline_nack', settle(nack_group), 'allow-oom')
 register('landline_release', settle(release_group), 'allow-oom')
 
+-- Releases a session's leases that have a number above `known`, in the chunks after `after`.
+function handoff.revoke(q, session, known, after)
+    local list = {}
+    for _, text in ipairs(redis.call('HKEYS', q.key .. ':ch')) do
+        if tonumber(text) > after then list[#list + 1] = tonumber(text) end
+    end
+    -- Each goes to the front of the queue, so the oldest must go last.
+    table.sort(list, function(a, b) return a > b end)
+    for _, c in ipairs(list) do
+        local chunk = get_chunk(q, c)
+        local lost, kept = {}, {}
+        for _, lease in ipairs(chunk and chunk.leases or {}) do
+            table.insert(lease.session == session and lease.lease > known and lost or kept, lease)
+        end
+        if #lost > 0 then
+            chunk.leases, chunk.dirty = kept, true
+            for _, lease in ipairs(lost) do
+                end_lease(q, c, lease, lease.set)
+                release_set(q, chunk, c, lease.set)
+            end
+        end
+    end
+end
+
 -- A node lost the answer of a lease call: gives back what the session got since the last lease number the node knows.
 -- args: header, session, last known lease number
 local function recover_session(keys, args)
     local q, err = open_at(keys[1], args[1])
     if not q then return err end
     advance(q)
-    local known = tonumber(args[3])
-    for _, text in ipairs(redis.call('HKEYS', q.key .. ':ch')) do
-        local c = tonumber(text)
-        local chunk = get_chunk(q, c)
-        local lost, kept = {}, {}
-        for _, lease in ipairs(chunk and chunk.leases or {}) do
-            local list = lease.session == args[2] and lease.lease > known and lost or kept
-            list[#list + 1] = lease
-        end
-        if #lost > 0 then
-            chunk.leases, chunk.dirty = kept, true
-            for _, lease in ipairs(lost) do
-                end_lease(q, c, lease, lease.set)
-                each(lease.set, function(index) put_back(q, chunk, c, index, true) end)
-            end
-        end
-    end
+    handoff.revoke(q, args[2], tonumber(args[3]), 0)
     return { finish(q, true) }
 end
 register('landline_recover', recover_session, 'allow-oom')

@@ -302,6 +302,7 @@ local function unkeyed(q)
 end
 
 local function available(q)
+    if q.unacked <= q.out then return 0 end
     return unkeyed(q) + redis.call('LLEN', q.key .. ':kf')
 end
 

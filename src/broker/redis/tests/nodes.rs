@@ -5,7 +5,7 @@ use ledger::Plan;
 use super::{proxy::Proxy, server::Server, *};
 
 /// A second node on the same data and clock.
-async fn second(rig: &Rig, url: &str) -> Rig {
+pub async fn second(rig: &Rig, url: &str) -> Rig {
     let options = Options { set_clock: Some(rig.clock.clone()), ..Options::default() };
     let broker = Redis::start(url, options).await.unwrap();
     Rig { broker, clock: rig.clock.clone(), topic: rig.topic.clone(), versions: rig.versions.clone() }
@@ -246,8 +246,8 @@ async fn who_acts_on_an_older_record_is_refused() {
     assert_eq!(b.broker.lease(request(0)).await.map(drop), Err(BrokerError::Gone));
 }
 
-/// How often the function that leases was called.
-fn lease_calls(server: &Server) -> u64 {
+/// How often a function of the library was called.
+pub fn function_calls(server: &Server) -> u64 {
     let info = server.info("commandstats");
     let calls = info.lines().find_map(|line| line.strip_prefix("cmdstat_fcall:calls=")?.split(',').next()?.parse().ok());
     calls.unwrap_or(0)
@@ -263,10 +263,10 @@ async fn sessions_that_ask_at_once_share_one_call_and_get_each_its_own_part() {
         let made: Vec<(String, String)> = (0..100).map(|n| (format!("m{n}"), format!("key{}", n % 20))).collect();
         let made: Vec<(&str, &str)> = made.iter().map(|(text, key)| (text.as_str(), key.as_str())).collect();
         rig.publish_keyed(&made).await;
-        let before = lease_calls(&server);
+        let before = function_calls(&server);
         let all = futures::future::join_all(sessions.iter().map(|session| rig.lease(&queue, session, 100))).await;
         // The first to ask goes at once, the others together while it is under way.
-        let calls = lease_calls(&server) - before;
+        let calls = function_calls(&server) - before;
         assert!(calls <= 3, "10 sessions took {calls} calls");
         let mut got: Vec<String> = all.iter().flatten().map(text).collect();
         // What is in the lines of keys comes once the messages before it are acknowledged.

@@ -66,6 +66,7 @@ impl Outgoing {
         client: Client,
     ) -> Self {
         let consumer = Consumer::new(&channel, &STREAM);
+        consumer.session().set_streaming();
         let registration =
             channel.activity.connect(Some((client, consumer.session().clone(), limits)), connector.broker.now_ms());
         let gauge = StreamGauge::open(channel.meter.clone());

@@ -1,0 +1,93 @@
+//! Sends calls that are not urgent together, so that they share a round trip and an fsync. Each has its own result.
+
+use std::{sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use redis::{Cmd, Value};
+use tokio::{
+    sync::{Notify, oneshot},
+    time::Instant,
+};
+
+use super::{Failure, Request, Shards, link::Link};
+
+/// The longest that a call waits. It waits only if another slot had such a call this recently.
+const WINDOW: Duration = Duration::from_millis(20);
+/// A batch occupies Redis for a millisecond or two.
+const MAX_CALLS: usize = 32;
+
+/// `None` means that the call was not carried out.
+type Reply = oneshot::Sender<Option<Result<Value, Failure>>>;
+
+#[derive(Default)]
+struct State {
+    waiting: Vec<(Cmd, Reply)>,
+    /// Sends the waiting calls early.
+    flush: Arc<Notify>,
+    /// The time and slot of the latest call.
+    latest: Option<(Instant, u16)>,
+}
+
+/// The calls that wait for one primary.
+#[derive(Default)]
+pub(super) struct Batcher(Mutex<State>);
+
+impl Shards {
+    /// Like [`call`](Self::call), but may wait for other calls to the same server until `urgent` resolves.
+    ///
+    /// # Errors
+    /// [`Failure`].
+    pub async fn call_batched(&self, slot: u16, call: Cmd, urgent: impl Future<Output = ()>) -> Result<Vec<Value>, Failure> {
+        let link = self.link(&self.owner(slot)?);
+        let (reply, mut response) = oneshot::channel();
+        if let Some(flush) = self.join_batch(&link, slot, &call, reply) {
+            let response = tokio::select! {
+                response = &mut response => response,
+                () = urgent => {
+                    flush.notify_one();
+                    response.await
+                }
+            };
+            match response {
+                Ok(Some(result)) => return result.map(|value| vec![value]),
+                Ok(None) => {}
+                Err(_) => return Err(Failure::Lost("the node is stopping".into())),
+            }
+        }
+        // This follows redirections, loads the library and reports errors.
+        self.call(slot, &Request::One(call)).await
+    }
+
+    /// Returns the batch's flush signal, or `None` if there is nothing to wait for.
+    fn join_batch(&self, link: &Arc<Link>, slot: u16, call: &Cmd, reply: Reply) -> Option<Arc<Notify>> {
+        let (state, now) = (&mut *link.batcher.0.lock(), Instant::now());
+        let has_company = state.latest.replace((now, slot)).is_some_and(|(at, other)| other != slot && now < at + WINDOW);
+        if state.waiting.is_empty() {
+            let shards = self.this.upgrade().filter(|_| has_company)?;
+            state.flush = Arc::default();
+            let (link, flush) = (link.clone(), state.flush.clone());
+            tokio::spawn(async move {
+                let _ = tokio::time::timeout(WINDOW, flush.notified()).await;
+                shards.send_batch(&link).await;
+            });
+        }
+        state.waiting.push((call.clone(), reply));
+        if state.waiting.len() >= MAX_CALLS {
+            state.flush.notify_one();
+        }
+        Some(state.flush.clone())
+    }
+
+    async fn send_batch(&self, link: &Link) {
+        let waiting = std::mem::take(&mut link.batcher.0.lock().waiting);
+        let (calls, replies): (Vec<Cmd>, Vec<Reply>) = waiting.into_iter().unzip();
+        let mut values = self.call_at(&link.endpoint, &Request::Independent(calls), false).await.map(Vec::into_iter);
+        for reply in replies {
+            let _ = reply.send(match &mut values {
+                Ok(values) => values.next().filter(|value| !matches!(value, Value::ServerError(_))).map(Ok),
+                Err(lost @ Failure::Lost(_)) => Some(Err(lost.clone())),
+                Err(_) => None,
+            });
+        }
+    }
+}

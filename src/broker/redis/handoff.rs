@@ -1,0 +1,208 @@
+//! Delivery without a lease call: the publish leases its messages to a waiting stream, so both share one fsync.
+//!
+//! A stream that empties a queue and is its only session on this node leaves the rest of its request in Redis, as a *standing
+//! request*. While no other node waits, `lua/handoff.lua` leases small publishes against it and sends them over the notification
+//! channel. The stream *claims* them with its next lease request.
+//!
+//! Each lease call of the node withdraws its standing request and names the last chunk that was claimed, and Redis releases the
+//! later ones without counting an attempt. So a notification that is lost, late or unwanted needs only a lease call or a
+//! withdrawal, and messages never overtake each other between the two connections.
+//!
+//! A Cluster has no handoff, because it sends every notification to all of its servers.
+
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use redis::{Cmd, Value};
+use tokio::sync::Notify;
+
+use super::{
+    codec::Reader,
+    connection::Mark,
+    engine::Engine,
+    lease::Share,
+    queue::{QueueView, queue_of},
+};
+use crate::broker::{BrokerError, LeaseRequest, Session};
+
+/// Marks a notification with leased messages.
+pub const LEASED: u8 = b'L';
+/// Messages that their stream has not claimed after one to two times this long are released.
+const CLAIM_TIMEOUT: Duration = Duration::from_millis(100);
+
+struct Standing {
+    request: LeaseRequest,
+    /// The connection that stored the request. Only that Redis process uses it.
+    mark: Option<Mark>,
+    unclaimed: VecDeque<Share>,
+    /// The chunk of the latest notification, or 0.
+    received: u64,
+    /// A notification is missing, or a lease has ended before it was claimed.
+    broken: bool,
+}
+
+/// This node's standing request on one queue.
+#[derive(Default)]
+pub struct Handoff {
+    /// Of the latest request; 0 if there has been none.
+    id: u64,
+    claimed: u64,
+    standing: Option<Standing>,
+}
+
+/// What a stream finds when it asks for messages.
+pub enum Claim {
+    Nothing,
+    Messages(Vec<Share>, Option<Mark>),
+    /// It must make a lease call.
+    Withdraw,
+}
+
+impl Handoff {
+    /// Replaces the standing request with `next`, which has a higher ID than any before. Returns the lease call's argument.
+    pub fn replace(&mut self, next: Option<(u64, &LeaseRequest, Option<Mark>)>) -> Vec<u8> {
+        let next_id = next.as_ref().map_or(0, |(id, ..)| *id);
+        self.id = self.id.max(next_id);
+        self.standing = next.map(|(_, request, mark)| Standing {
+            request: request.clone(),
+            mark,
+            unclaimed: VecDeque::new(),
+            received: 0,
+            broken: false,
+        });
+        if self.id == 0 { Vec::new() } else { [self.id, self.claimed, next_id].map(u64::to_le_bytes).concat() }
+    }
+
+    /// Redis did not store the request of the latest lease call.
+    pub fn declined(&mut self) {
+        self.standing = None;
+    }
+
+    pub fn is_for(&self, session: &Session) -> bool {
+        self.standing.as_ref().is_some_and(|standing| standing.request.session.id == session.id)
+    }
+
+    /// Takes as many of the messages that were handed off as the request allows.
+    pub fn claim(&mut self, request: &LeaseRequest) -> Claim {
+        let Some(standing) = self.standing.as_mut().filter(|standing| standing.request.session.id == request.session.id) else {
+            return Claim::Nothing;
+        };
+        let terms = |request: &LeaseRequest| (request.deadline_ms, request.record_version);
+        if standing.broken || terms(&standing.request) != terms(request) {
+            return Claim::Withdraw;
+        }
+        if standing.unclaimed.is_empty() {
+            return Claim::Nothing;
+        }
+        let (mut messages, mut bytes) = (0, 0);
+        let fits = |share: &&Share| {
+            (messages, bytes) = (messages + share.messages(), bytes + share.bytes);
+            messages <= request.max_messages && bytes <= request.max_bytes
+        };
+        let count = standing.unclaimed.iter().take_while(fits).count();
+        if count == 0 || standing.mark.as_ref().is_some_and(|mark| !mark.is_current()) {
+            return Claim::Withdraw;
+        }
+        self.claimed = standing.unclaimed[count - 1].last_chunk();
+        Claim::Messages(standing.unclaimed.drain(..count).collect(), standing.mark.clone())
+    }
+
+    /// A lease has ended that no session of this node holds.
+    pub fn ended_unheld(&mut self, session: u32, chunk: u64) {
+        if let Some(standing) = self.standing.as_mut().filter(|standing| standing.request.session.id as u32 == session)
+            && chunk > self.claimed
+        {
+            standing.broken = true;
+            standing.request.session.wake();
+        }
+    }
+
+    fn has_unclaimed(&self, id: u64, chunk: u64) -> bool {
+        self.id == id && self.standing.is_some() && self.claimed < chunk
+    }
+}
+
+/// Recent handoffs, which their streams should claim at once: queue, request ID and chunk.
+#[derive(Default)]
+pub struct Recent {
+    handoffs: Mutex<Vec<(Arc<QueueView>, u64, u64)>>,
+    added: Notify,
+}
+
+impl Engine {
+    /// Passes a notification with leased messages to its stream.
+    ///
+    /// # Errors
+    /// [`BrokerError::Damaged`] if it cannot be decoded.
+    pub fn receive_handoff(self: &Arc<Self>, key: &str, mut from: Reader) -> Result<(), BrokerError> {
+        let Some(queue) = self.known_queue(key).or_else(|| queue_of(key).map(|queue| self.queue(&queue))) else { return Ok(()) };
+        let (id, previous) = (from.u64()?, from.u64()?);
+        self.observe(from.u64()?);
+        self.arm(&queue.key, from.u64()?);
+        queue.saw(from.u64()?);
+        let mut parts = Vec::new();
+        while !from.is_empty() {
+            let length = from.u32()? as usize;
+            parts.push(Value::BulkString(from.bytes(length)?.to_vec()));
+        }
+        let share = Share::read(Value::Array(parts))?;
+        let chunk = share.last_chunk();
+        let handoff = &mut *queue.handoff.lock();
+        match &mut handoff.standing {
+            Some(standing) if handoff.id == id => {
+                standing.broken |= std::mem::replace(&mut standing.received, chunk) != previous;
+                standing.unclaimed.push_back(share);
+                standing.request.session.wake();
+                let mut recent = self.recent.handoffs.lock();
+                if recent.is_empty() {
+                    self.recent.added.notify_one();
+                }
+                recent.push((queue.clone(), id, chunk));
+            }
+            // The call that stores the newer request releases these messages.
+            Some(_) => {}
+            None => {
+                handoff.id = handoff.id.max(id);
+                self.withdraw_later(queue.clone(), handoff);
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the node's standing request in the background, if it has ever had one.
+    pub fn withdraw(self: &Arc<Self>, queue: &Arc<QueueView>) {
+        self.withdraw_later(queue.clone(), &mut queue.handoff.lock());
+    }
+
+    fn withdraw_later(self: &Arc<Self>, queue: Arc<QueueView>, handoff: &mut Handoff) {
+        handoff.standing = None;
+        let (engine, id, claimed) = (self.clone(), handoff.id, handoff.claimed);
+        let (1.., Ok(runtime)) = (id, tokio::runtime::Handle::try_current()) else { return };
+        runtime.spawn(async move {
+            let arguments = |call: &mut Cmd| _ = call.arg(id).arg(claimed);
+            if let Err(error) = engine.on_queue(&queue, "landline_withdraw", arguments).await {
+                tracing::debug!(queue = %queue.key, %error, "cannot withdraw a standing request");
+            }
+        });
+    }
+}
+
+/// Releases messages whose stream does not ask for them, for example because its client has stopped reading.
+pub async fn run_claim_timeouts(engine: Weak<Engine>) {
+    loop {
+        let Some(engine) = engine.upgrade() else { return };
+        engine.recent.added.notified().await;
+        let recent = std::mem::take(&mut *engine.recent.handoffs.lock());
+        tokio::time::sleep(CLAIM_TIMEOUT).await;
+        for (queue, id, chunk) in recent {
+            let handoff = &mut *queue.handoff.lock();
+            if handoff.has_unclaimed(id, chunk) {
+                engine.withdraw_later(queue.clone(), handoff);
+            }
+        }
+    }
+}

@@ -1,0 +1,95 @@
+-- ---------------------------------------------------------------------------------------------------------------- handoff
+-- Leases new messages to a waiting stream inside the publish. broker/redis/handoff.rs describes the protocol.
+do -- see library.lua
+
+-- A standing request, in the field `h:NODE` of the queue's hash: its ID, the session, the queue's lease number when it was made,
+-- the last chunk handed off, the messages and bytes left, ack deadline, in-flight limit, limit per ordering key, record version,
+-- and since when the queue has had outstanding messages. The identity of the Redis process follows.
+local STANDING = '<I8c8I8I8I4I8I8I8I8I8I8'
+-- These limit what a node that has stopped responding can be given.
+local MAX_MESSAGES, MAX_BYTES, MAX_BUSY_MS = 200, 262144, 1000
+-- Larger chunks cost more in a notification than a lease call does.
+local MAX_CHUNK_BYTES = 16000
+-- A withdrawal lists the queue's outstanding chunks, so there must be few.
+local MAX_UNACKED = 2000
+
+local process
+local function this_process()
+    process = process or concat(redis.call('TIME'), '.')
+    return process
+end
+
+local function read_standing(q, node)
+    local text = redis.call('HGET', q.key, 'h:' .. hex(node))
+    if not text then return nil end
+    local id, session, base, last, left, max_bytes, deadline, max_inflight, per_key, version, busy_since, at =
+        struct.unpack(STANDING, text)
+    return { id = id, session = session, base = base, last = last, left = left, max_bytes = max_bytes, deadline = deadline,
+        max_inflight = max_inflight, per_key = per_key, version = version, busy_since = busy_since, process = sub(text, at) }
+end
+
+local function pack_standing(s)
+    return struct.pack(STANDING, s.id, s.session, s.base, s.last, s.left, s.max_bytes, s.deadline, s.max_inflight, s.per_key,
+        s.version, s.busy_since) .. this_process()
+end
+
+-- Stores what is left of a request.
+function handoff.register(q, pick, id, version)
+    redis.call('HSET', q.key, 'h:' .. hex(q.node), pack_standing({ id = id, session = pick.session, base = q.lease, last = 0,
+        left = min(pick.most - pick.count, MAX_MESSAGES), max_bytes = min(floor(pick.max_bytes - pick.bytes), MAX_BYTES),
+        deadline = pick.deadline - q.now, max_inflight = pick.max_inflight, per_key = pick.fair and pick.per_key or 0,
+        version = version, busy_since = q.now }))
+end
+
+-- Ends the caller's standing request, unless it is newer than `id`, and releases what was handed off after the chunk `claimed`.
+function handoff.withdraw(q, id, claimed)
+    local s = read_standing(q, q.node)
+    if not s or s.id > id then return end
+    redis.call('HDEL', q.key, 'h:' .. hex(q.node))
+    if s.last > claimed then handoff.revoke(q, s.session, s.base, claimed) end
+end
+
+local function has_listener(node)
+    return (redis.pcall('PUBSUB', 'NUMSUB', 'gcp.node:' .. hex(node))[2] or 0) > 0
+end
+
+local function is_covered(q, s, e)
+    if q.out == 0 then s.busy_since = q.now end
+    return s.process == this_process() and (s.version == 0 or s.version >= q.version) and q.now - s.busy_since <= MAX_BUSY_MS
+        and e.n <= s.left and e.bytes < s.max_bytes and q.out + e.n <= s.max_inflight
+end
+
+-- Leases the entry that was just enqueued, if it is all that the queue has and only one node waits. Returns that node and its
+-- notification, to be sent once the queue is written.
+function handoff.lease(q, e)
+    if q.waiting ~= 1 or q.detached or q.cur + e.n ~= q.next_seq or q.skip > 0 then return end
+    if e.bytes > MAX_CHUNK_BYTES or q.unacked > MAX_UNACKED then return end
+    local node = redis.call('ZRANGE', q.key .. ':wt', 0, 0)[1]
+    local s = node and read_standing(q, node)
+    if not s or not is_covered(q, s, e) then return end
+    if not has_listener(node) then return end
+    local pick = leasing.new_pick(q, s.session, s.left, s.max_bytes, s.deadline, s.max_inflight, s.per_key)
+    e.c = q.cur
+    leasing.lease_entry(q, pick, e)
+    q.cur = q.next_seq
+    -- The response to a publish cannot name the owners of parked keys, so even the caller's node gets notifications.
+    if pick.parked > 0 then q.node = '' end
+    if pick.count == 0 then return end
+    leasing.add_leases(q, pick)
+    local parts = { struct.pack('<c1I2', 'L', #q.key) .. q.key .. struct.pack('<I8I8I8I8I8', s.id, s.last, q.now, q.due, q.op + 1) }
+    for _, part in ipairs(leasing.answer_to(q, pick, true)) do parts[#parts + 1] = struct.pack('<I4', #part) .. part end
+    s.last, s.left, s.max_bytes = e.c, s.left - pick.count, s.max_bytes - e.bytes
+    redis.call('HSET', q.key, 'h:' .. hex(node), pack_standing(s))
+    return node, concat(parts)
+end
+
+-- args: header, the request's ID, the last chunk that the node claimed
+register('landline_withdraw', function(keys, args)
+    local q, err = open_at(keys[1], args[1])
+    if not q then return err end
+    advance(q)
+    handoff.withdraw(q, tonumber(args[2]), tonumber(args[3]))
+    return { finish(q, false) }
+end, 'allow-oom')
+
+end

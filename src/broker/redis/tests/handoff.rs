@@ -1,0 +1,237 @@
+//! Streams: what a delivery costs, and what becomes of messages that are leased with their publish.
+
+use std::sync::atomic::Ordering;
+
+use super::{
+    nodes::{function_calls, second},
+    proxy::Proxy,
+    server::Server,
+    *,
+};
+
+/// A stream that has found its queue empty.
+pub async fn stream(rig: &Rig, queue: &QueueRef, window: usize) -> Arc<Session> {
+    let session = rig.session(queue);
+    session.set_streaming();
+    session.woken().await;
+    assert!(rig.lease(queue, &session, window).await.is_empty());
+    session
+}
+
+/// Waits for messages as a stream does.
+pub async fn receive(rig: &Rig, queue: &QueueRef, session: &Arc<Session>, window: usize) -> Vec<Leased> {
+    loop {
+        let leased = rig.lease(queue, session, window).await;
+        if !leased.is_empty() {
+            return leased;
+        }
+        tokio::time::timeout(Duration::from_secs(20), session.woken()).await.expect("the stream was not woken");
+    }
+}
+
+/// A node whose only background task receives notifications, so that Redis sees only the test's own calls.
+pub async fn listening(rig: Rig) -> Rig {
+    tokio::spawn(background::run_notices(Arc::downgrade(&rig.broker.engine)));
+    eventually("the subscription", async || rig.broker.engine.opened.load(Ordering::Acquire) > 0).await;
+    // The node registers itself next, on the same connection.
+    rig.broker.ready().await.unwrap();
+    rig
+}
+
+async fn outstanding(rig: &Rig, queue: &QueueRef) -> u64 {
+    rig.broker.stats(queue).await.unwrap().outstanding_messages
+}
+
+#[tokio::test]
+async fn a_publish_to_waiting_streams_costs_one_call_and_one_for_each_ack() {
+    let server = Server::start(&[]);
+    let mut rig = listening(quiet_rig(&server, None).await).await;
+    let mut streams = Vec::new();
+    for (number, ordered, exactly_once) in [(1, false, false), (2, true, false), (3, false, true)] {
+        let queue = rig.queue(number, |c| (c.ordered, c.exactly_once) = (ordered, exactly_once)).await;
+        streams.push((stream(&rig, &queue, 1000).await, queue));
+    }
+    let route_version = rig.broker.route(&rig.topic).await.unwrap().version;
+    let targets: Vec<_> = streams.iter().map(|(_, queue)| Target { queue: queue.clone(), filtered: Vec::new() }).collect();
+    let before = function_calls(&server);
+    for number in 0..10 {
+        let messages = vec![EncodedMessage::encode(number.to_string().as_bytes(), [], "key")];
+        rig.broker.append(Append { topic: rig.topic.clone(), messages, targets: targets.clone(), route_version }).await.unwrap();
+        for (session, queue) in &streams {
+            let leased = receive(&rig, queue, session, 1000).await;
+            assert_eq!(leased.iter().map(text).collect::<Vec<_>>(), [number.to_string()]);
+            assert!(rig.lease(queue, session, 999).await.is_empty());
+            assert_eq!(rig.ack(queue, &leased).await, [Outcome::Done]);
+            if queue.incarnation < 3 {
+                assert_eq!(rig.modify(queue, &leased, 10_000).await, [Outcome::Done]);
+            }
+            assert!(rig.lease(queue, session, 1000).await.is_empty());
+        }
+    }
+    assert_eq!(function_calls(&server) - before, 10 * (1 + 3));
+}
+
+/// Requests that the node has sent to Redis.
+fn round_trips(rig: &Rig) -> u64 {
+    let measures = rig.broker.measures().into_iter().map(|measure| measure.value);
+    measures
+        .map(|value| if let crate::broker::MeasureValue::Histogram(view) = value { view.buckets.iter().sum() } else { 0 })
+        .sum()
+}
+
+#[tokio::test]
+async fn acks_of_idle_streams_share_a_round_trip_and_fail_separately() {
+    let server = Server::start(&[]);
+    let mut rig = listening(quiet_rig(&server, None).await).await;
+    let mut streams = Vec::new();
+    for number in 1..=20 {
+        let queue = rig.queue(number, |_| {}).await;
+        streams.push((stream(&rig, &queue, 10).await, queue));
+    }
+    rig.publish(&["m"]).await;
+    let mut held = Vec::new();
+    for (session, queue) in &streams {
+        held.push((queue, conformance::tokens(&receive(&rig, queue, session, 10).await)));
+        assert!(rig.lease(queue, session, 9).await.is_empty());
+    }
+    let _: String = server.command(0, &["SET", "gcp.sub.{p/s7}:7:ch", "foreign"]);
+    let before = round_trips(&rig);
+    let acks = held.iter().map(|(queue, tokens)| rig.broker.acknowledge(queue, tokens));
+    for (number, result) in (1..).zip(futures::future::join_all(acks).await) {
+        assert_eq!(result.is_ok(), number != 7, "{number}: {result:?}");
+    }
+    // The first ack, the batch, and the ack that failed in it. A stall of this process can add one.
+    let trips = round_trips(&rig) - before;
+    assert!(trips <= 5, "20 acks took {trips} round trips");
+}
+
+#[tokio::test]
+async fn an_ack_that_a_delivery_depends_on_is_not_deferred() {
+    let server = Server::start(&[]);
+    let mut rig = listening(quiet_rig(&server, None).await).await;
+    let queue = rig.queue(1, |_| {}).await;
+    let view = rig.broker.engine.queue(&queue);
+    let can_defer = |leased: &[Leased]| view.can_defer(&codec::group(leased.iter().map(|l| l.token)).0, false, 0);
+    let session = stream(&rig, &queue, 3).await;
+    rig.publish(&["a", "b"]).await;
+    let mut held = receive(&rig, &queue, &session, 3).await;
+    assert!(rig.lease(&queue, &session, 1).await.is_empty());
+    assert!(can_defer(&held));
+    assert!(!can_defer(&held[..1]), "the client may acknowledge one at a time");
+    rig.publish(&["c"]).await;
+    held.extend(receive(&rig, &queue, &session, 1).await);
+    assert!(!can_defer(&held), "the window is full");
+    rig.publish(&["d"]).await;
+    assert!(!can_defer(&rig.pull(&queue, 1).await), "a Pull loop waits for its ack");
+}
+
+#[tokio::test]
+async fn a_stream_on_another_node_gets_no_more_than_its_window_and_all_in_order() {
+    let url = server::empty_database();
+    let mut a = Rig::on(&url, None).await;
+    let b = second(&a, &url).await;
+    let queue = a.queue(1, |c| c.ordered = true).await;
+    let session = stream(&b, &queue, 3).await;
+    let texts: Vec<String> = (0..20).map(|number| number.to_string()).collect();
+    for text in &texts {
+        a.publish_keyed(&[(text, "key")]).await;
+    }
+    assert!(outstanding(&a, &queue).await <= 3);
+    let mut received = Vec::new();
+    while received.len() < texts.len() {
+        let leased = receive(&b, &queue, &session, 3).await;
+        assert!(leased.len() <= 3 && leased.iter().all(|leased| leased.token.attempt == 1));
+        received.extend(leased.iter().map(text));
+        a.ack(&queue, &leased).await;
+    }
+    assert_eq!(received, texts);
+}
+
+#[tokio::test]
+async fn messages_that_a_stream_does_not_take_go_to_others_uncounted() {
+    for closes in [false, true] {
+        let url = server::empty_database();
+        let mut a = Rig::on(&url, None).await;
+        let b = listening(second(&a, &url).await).await;
+        let queue = a.queue(1, |c| c.max_delivery_attempts = Some(5)).await;
+        let session = stream(&b, &queue, 10).await;
+        a.publish(&["m"]).await;
+        if closes {
+            b.broker.detach(&queue, &session);
+        }
+        let leased = receive(&a, &queue, &a.session(&queue), 10).await;
+        assert_eq!((leased[0].token.attempt, leased[0].delivery_attempt), (1, 1));
+    }
+}
+
+#[tokio::test]
+async fn a_lost_notification_does_not_reorder_or_lose_messages() {
+    let server = Server::start(&[]);
+    let proxy = Proxy::start(server.port);
+    let mut a = Rig::on(&server.url(0), None).await;
+    let b = second(&a, &proxy.url()).await;
+    eventually("the subscription", async || b.broker.engine.opened.load(Ordering::Acquire) > 0).await;
+    let queue = a.queue(1, |c| c.ordered = true).await;
+    let session = stream(&b, &queue, 10).await;
+    proxy.lose_notices(true);
+    a.publish_keyed(&[("first", "key")]).await;
+    eventually("the loss", async || proxy.lost() > 0).await;
+    proxy.lose_notices(false);
+    a.publish_keyed(&[("second", "key")]).await;
+    let leased = receive(&b, &queue, &session, 10).await;
+    assert_eq!((text(&leased[0]).as_str(), leased[0].token.attempt), ("first", 1));
+}
+
+#[tokio::test]
+async fn nothing_is_leased_to_a_node_that_is_gone_or_has_an_outdated_subscription() {
+    for is_gone in [true, false] {
+        let server = Server::start(&[]);
+        let mut rig = quiet_rig(&server, None).await;
+        if !is_gone {
+            rig = listening(rig).await;
+        }
+        let queue = rig.queue(1, |_| {}).await;
+        let session = rig.session(&queue);
+        session.set_streaming();
+        rig.broker.lease(LeaseRequest { record_version: rig.versions[&1], ..lease_request(&queue, &session, 5) }).await.unwrap();
+        if !is_gone {
+            rig.queue(1, |c| c.exactly_once = true).await;
+        }
+        rig.publish(&["m"]).await;
+        assert_eq!(outstanding(&rig, &queue).await, 0);
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_stops_claiming_is_given_one_second_of_messages() {
+    let server = Server::start(&[]);
+    let mut rig = listening(quiet_rig(&server, None).await).await;
+    let queue = rig.queue(1, |_| {}).await;
+    stream(&rig, &queue, 1000).await;
+    for _ in 0..5 {
+        rig.publish(&["m"]).await;
+        rig.pass(600);
+    }
+    assert_eq!(outstanding(&rig, &queue).await, 2);
+}
+
+#[tokio::test]
+async fn a_message_in_its_grace_period_is_skipped_and_offered_to_another_stream() {
+    for ordered in [false, true] {
+        let server = Server::start(&[]);
+        let mut rig = listening(quiet_rig(&server, None).await).await;
+        let queue = rig.queue(1, |c| c.ordered = ordered).await;
+        let session = stream(&rig, &queue, 10).await;
+        rig.publish_keyed(&[("a", "key"), ("b", "key")]).await;
+        let leased = receive(&rig, &queue, &session, 10).await;
+        session.grace.record_delivery(&leased);
+        assert!(rig.lease(&queue, &session, 10).await.is_empty());
+        let other = stream(&rig, &queue, 10).await;
+        rig.modify(&queue, &leased, 0).await;
+        // The grace period begins with this request, before it is sent.
+        assert!(rig.lease(&queue, &session, 10).await.is_empty());
+        assert!(session.grace.take_deferred());
+        tokio::time::timeout(Duration::from_secs(20), other.woken()).await.unwrap();
+        assert_eq!(rig.lease(&queue, &other, 10).await.iter().map(text).collect::<Vec<_>>(), ["a", "b"]);
+    }
+}
