@@ -18,6 +18,7 @@
 //! | `Q:sd`, `Q:so` | hash, zset | exactly-once: which lease acknowledged a redelivered message |
 //! | `Q:wt` | zset | nodes with sessions that wait |
 //! | `gcp.topic.{p/id}:inc` = T | hash | last id and publish time, route version; `T:rt` attached queues; `T:cx`, `T:p:id` its log; `T:sns`, `T:sn:id` snapshots |
+//! | `T:dk`, `T:dx`, `T:du`, `T:di`, `Q:dp` | | duplicate detection: see `lua/deduplication.lua` |
 //! | `gcp.catalog.{landline}` | hash | record versions, a name of its own; `:b:kind` bodies, `:n:kind` names, `:i` changes under way, `:q` topics and queues, `:e` what opened them, `:nodes` |
 //!
 //! The common path costs one entry a chunk: append adds one to the index, lease puts one range into `ch`, acknowledging the
@@ -37,6 +38,7 @@ mod chunk;
 mod codec;
 mod compaction;
 mod connection;
+mod deduplication;
 mod durability;
 mod engine;
 mod format;
@@ -74,6 +76,7 @@ use self::{address::Address, connection::Shards, engine::Engine};
 use super::{
     Append, Appended, Broker, BrokerError, Capabilities, Change, DeadLetter, DeadlineChange, Event, Filter, Kind, LeaseRequest,
     LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, QueueRef, QueueStats, Record, Route, SeekTarget, Session, TopicRef,
+    deduplication::{Deduplicated, Keys},
     streams::{Direction, NativeStream},
 };
 
@@ -174,10 +177,11 @@ impl Broker for Redis {
     }
 
     async fn append(&self, append: Append) -> Result<Appended, BrokerError> {
-        match self.engine.append(append).await {
-            Err(BrokerError::Full(reason)) => Err(Box::pin(self.engine.explain_full(reason)).await),
-            appended => appended,
-        }
+        Ok(self.engine.append(append, None).await?.appended)
+    }
+
+    async fn append_once(&self, append: Append, keys: Keys) -> Result<Deduplicated, BrokerError> {
+        self.engine.append(append, Some(keys)).await
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {

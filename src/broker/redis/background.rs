@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures::StreamExt;
-use redis::Cmd;
+use redis::{Cmd, Value};
 use tokio::sync::mpsc;
 
 use super::{
@@ -14,6 +14,7 @@ use super::{
     codec::Reader,
     compaction::run_compaction,
     connection::{Happened, Request},
+    deduplication::TRIM_INTERVAL_MS,
     engine::{Engine, NEVER, Urgency},
     handoff::{LEASED, run_claim_timeouts},
     library::function,
@@ -87,10 +88,16 @@ impl Engine {
                 let mut call = function(name, &[&key]);
                 call.arg(engine.header(0));
                 match engine.shards.call(slot_of(&key), &Request::One(call)).await {
-                    Ok(values) if matches!(values.first(), Some(redis::Value::Int(1))) => {}
-                    Ok(_) => return,
+                    Ok(values) => match values.first() {
+                        Some(Value::Int(1)) => {}
+                        // When the topic's next key for duplicate detection expires.
+                        Some(Value::Int(at @ 2..)) => {
+                            return engine.arm(&key.into(), (*at as u64).max(engine.now_ms() + TRIM_INTERVAL_MS));
+                        }
+                        _ => return,
+                    },
                     Err(e) => {
-                        tracing::warn!(key, error = ?e, "cannot remove the keys of a deleted queue");
+                        tracing::warn!(key, error = ?e, "cannot remove expired or deleted data");
                         return;
                     }
                 }
@@ -219,6 +226,8 @@ async fn run_timers(engine: Weak<Engine>) {
             if let Some(queue) = engine.known_queue(&key) {
                 let engine = engine.clone();
                 tokio::spawn(async move { engine.sweep(&queue, "0").await });
+            } else if queue_of(&key).is_none() {
+                engine.purge_later(key.to_string());
             }
         }
         let next = engine.timers.lock().next();

@@ -17,6 +17,7 @@ const PARTS: &[&str] = &[
     include_str!("lua/settle.lua"),
     include_str!("lua/ack_order.lua"),
     include_str!("lua/ids.lua"),
+    include_str!("lua/deduplication.lua"),
     include_str!("lua/append.lua"),
     include_str!("lua/seek.lua"),
     include_str!("lua/manage.lua"),

@@ -1,6 +1,7 @@
 //! Appending: small publishes that arrive while another is under way go out together as one chunk.
 
 use std::{
+    collections::HashSet,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -13,6 +14,7 @@ use tokio::sync::oneshot;
 use super::{
     codec::{Part, Reader, encode_chunk},
     connection::{Failure, Request},
+    deduplication::{Obstacle, encode_targets},
     engine::{Engine, array, bytes},
     library::{function, function_over},
     line::Line,
@@ -20,7 +22,10 @@ use super::{
     records::CATALOG,
     slots::slot_of,
 };
-use crate::broker::{Append, Appended, BrokerError, Target};
+use crate::broker::{
+    Append, Appended, BrokerError, Target,
+    deduplication::{Deduplicated, Keys},
+};
 
 /// Messages gathered into one chunk: the most one publish may bring, and few enough for a message that stays behind not to
 /// hold much memory.
@@ -34,21 +39,41 @@ const RESERVATION_ATTEMPTS: usize = 8;
 const RETRY_FOR: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-type Answer = oneshot::Sender<Result<Appended, BrokerError>>;
+type Answer = oneshot::Sender<Result<Deduplicated, BrokerError>>;
 
 /// A topic's publishes from this node, one call at a time: their order is kept, and those that wait form a batch.
 pub struct Publisher {
-    key: String,
+    pub key: Arc<str>,
     slot: u16,
-    line: Line<(Append, Answer)>,
+    line: Line<(Append, Option<Keys>, Answer)>,
 }
 
 /// Several publishes as one.
 struct Batch {
-    /// The topic remembers this node's last one, so that it can be asked about it.
-    number: u64,
     appends: Vec<(usize, Answer)>,
     append: Append,
+    keys: Option<Keys>,
+}
+
+/// One request to a topic to store messages.
+pub struct Attempt<'a> {
+    /// The topic remembers this node's last one, so that it can be asked about it.
+    pub number: u64,
+    pub append: &'a Append,
+    /// Encoded keys for duplicate detection.
+    pub keys: Option<Vec<u8>>,
+}
+
+/// What a topic assigned to a publish.
+pub struct Receipt {
+    pub first_id: u64,
+    pub ms: u64,
+    /// The topic's log keeps the messages.
+    pub logged: bool,
+    /// Unexpired keys that the limit has displaced.
+    pub forgotten: u64,
+    /// If the topic has stored the publish as unfinished: an ID before which all are finished.
+    pub oldest_unfinished: Option<u64>,
 }
 
 fn size(append: &Append) -> usize {
@@ -56,9 +81,9 @@ fn size(append: &Append) -> usize {
 }
 
 impl Publisher {
-    fn next(&self, number: u64) -> Option<Batch> {
-        let mut total = None;
-        let ((mut append, answer), others) = self.line.next(|(first, _), (next, _)| {
+    fn next(&self) -> Option<Batch> {
+        let (mut total, mut hashes) = (None, None);
+        let ((mut append, mut keys, answer), others) = self.line.next(|(first, first_keys, _), (next, next_keys, _)| {
             let (messages, bytes) = total.get_or_insert_with(|| (first.messages.len(), size(first)));
             *messages += next.messages.len();
             *bytes += size(next);
@@ -67,9 +92,21 @@ impl Publisher {
                 && next.route_version == first.route_version
                 && next.targets.len() == first.targets.len()
                 && next.targets.iter().zip(&first.targets).all(|(a, b)| a.queue == b.queue)
+                && match (first_keys, next_keys) {
+                    (None, None) => true,
+                    // No key may occur twice in a batch.
+                    (Some(a), Some(b)) if (a.window_ms, a.limit) == (b.window_ms, b.limit) => {
+                        let hashes = hashes.get_or_insert_with(|| a.hashes.iter().flatten().copied().collect::<HashSet<u128>>());
+                        b.hashes.iter().flatten().all(|hash| hashes.insert(*hash))
+                    }
+                    _ => false,
+                }
         })?;
         let mut appends = vec![(append.messages.len(), answer)];
-        for (next, answer) in others {
+        for (next, next_keys, answer) in others {
+            if let (Some(keys), Some(next)) = (&mut keys, next_keys) {
+                keys.hashes.extend(next.hashes);
+            }
             let shift = append.messages.len() as u32;
             appends.push((next.messages.len(), answer));
             append.messages.extend(next.messages);
@@ -77,7 +114,7 @@ impl Publisher {
                 into.filtered.extend(from.filtered.into_iter().map(|index| index + shift));
             }
         }
-        Some(Batch { number, appends, append })
+        Some(Batch { appends, append, keys })
     }
 }
 
@@ -101,6 +138,10 @@ fn late_for(last: &Value, number: u64) -> Option<Vec<String>> {
     (words.next()? == number.to_string()).then(|| words.collect())
 }
 
+fn whole_chunk(id: u64, append: &Append) -> Result<Part, BrokerError> {
+    encode_chunk(id, &append.messages, &[]).ok_or_else(|| BrokerError::Damaged("an empty publish".into()))
+}
+
 fn set(key: &str, id: u64, part: &Part) -> Cmd {
     let mut set = cmd("SET");
     set.arg(format!("{key}:p:{id:016x}")).arg(part.payload.as_slice());
@@ -112,53 +153,90 @@ impl Engine {
     ///
     /// # Errors
     /// What the port says.
-    pub async fn append(self: &Arc<Self>, append: Append) -> Result<Appended, BrokerError> {
+    pub async fn append(self: &Arc<Self>, append: Append, keys: Option<Keys>) -> Result<Deduplicated, BrokerError> {
         let key: Arc<str> = topic_key(&append.topic).into();
         let publisher = {
             let mut publishers = self.publishers.lock();
-            let new = || Arc::new(Publisher { slot: slot_of(&key), key: key.to_string(), line: Line::default() });
+            let new = || Arc::new(Publisher { slot: slot_of(&key), key: key.clone(), line: Line::default() });
             publishers.entry(key.clone()).or_insert_with(new).clone()
         };
         let (answer, answered) = oneshot::channel();
-        if publisher.line.enter((append, answer)) {
+        if publisher.line.enter((append, keys, answer)) {
             let engine = self.clone();
             tokio::spawn(async move {
-                while let Some(batch) = publisher.next(engine.publish_number()) {
-                    let result = engine.publish(&publisher, &batch).await;
-                    batch.settle(&result);
+                while let Some(batch) = publisher.next() {
+                    let result = match &batch.keys {
+                        Some(keys) => Box::pin(engine.publish_once(&publisher, &batch.append, keys)).await,
+                        None => engine.publish_all(&publisher, &batch.append).await,
+                    };
+                    batch.settle(result);
                 }
             });
         }
-        answered.await.map_err(|_| BrokerError::Unavailable("the broker is closed".into()))?
+        match answered.await.map_err(|_| BrokerError::Unavailable("the broker is closed".into()))? {
+            Err(BrokerError::Full(reason)) => Err(Box::pin(self.explain_full(reason)).await),
+            result => result,
+        }
     }
 
-    async fn publish(&self, publisher: &Publisher, batch: &Batch) -> Result<Appended, BrokerError> {
+    async fn publish_all(&self, publisher: &Publisher, append: &Append) -> Result<Deduplicated, BrokerError> {
+        let published = self.publish(publisher, &Attempt { number: self.publish_number(), append, keys: None }).await?;
+        let receipt = published.map_err(|_| BrokerError::Damaged("unexpected response to a publish".into()))?;
+        let message_ids = (receipt.first_id..).take(append.messages.len()).collect();
+        Ok(Appended { message_ids, publish_time_ms: receipt.ms }.into())
+    }
+
+    /// Returns once the messages, or what the obstacle reports, are durable.
+    pub(super) async fn publish(
+        &self,
+        publisher: &Publisher,
+        attempt: &Attempt<'_>,
+    ) -> Result<Result<Receipt, Obstacle>, BrokerError> {
         let published = if self.shards.is_cluster() {
-            self.publish_in_steps(publisher, batch).await
+            self.publish_in_steps(publisher, attempt).await
         } else {
-            self.publish_at_once(publisher, batch).await
+            self.publish_at_once(publisher, attempt).await
         };
-        let (first_id, publish_time_ms) = match published {
+        match published {
             // It has other versions of its route now.
-            Err(BrokerError::Gone) if self.reopen_here(&publisher.key).await? => return Err(BrokerError::Stale),
-            published => published?,
-        };
-        let count = batch.append.messages.len() as u64;
-        Ok(Appended { message_ids: (first_id..first_id + count).collect(), publish_time_ms })
+            Err(BrokerError::Gone) if self.reopen_here(&publisher.key).await? => Err(BrokerError::Stale),
+            published => published,
+        }
+    }
+
+    fn read_receipt(
+        &self,
+        publisher: &Publisher,
+        attempt: &Attempt,
+        (head, rest): &(Bytes, Vec<Value>),
+    ) -> Result<Result<Receipt, Obstacle>, BrokerError> {
+        if head.is_empty() {
+            return Obstacle::read(&publisher.key, rest).map(Err);
+        }
+        let mut from = Reader(head);
+        let (first_id, ms) = (from.u64()?, from.u64()?);
+        self.observe(from.u64()?);
+        let (logged, forgotten, oldest) = (from.u8()? == 1, from.u64()?, from.u64()?);
+        let oldest_unfinished = (attempt.keys.is_some() && self.shards.is_cluster()).then_some(oldest);
+        Ok(Ok(Receipt { first_id, ms, logged, forgotten, oldest_unfinished }))
     }
 
     /// All keys are on one server: one transaction writes the payload and takes it into every queue.
-    async fn publish_at_once(&self, publisher: &Publisher, batch: &Batch) -> Result<(u64, u64), BrokerError> {
-        let append = &batch.append;
+    async fn publish_at_once(
+        &self,
+        publisher: &Publisher,
+        attempt: &Attempt<'_>,
+    ) -> Result<Result<Receipt, Obstacle>, BrokerError> {
+        let append = attempt.append;
         let mark = self.shards.mark_publish(publisher.slot, &publisher.key).await?;
         let id = self.payload_id();
-        let whole = encode_chunk(id, &append.messages, &[]).ok_or_else(|| BrokerError::Damaged("an empty publish".into()))?;
+        let whole = whole_chunk(id, append)?;
         let mut commands = vec![set(&publisher.key, id, &whole)];
         let keys: Vec<String> = append.targets.iter().map(|t| queue_key(&t.queue)).collect();
-        let mut names = vec![publisher.key.as_str()];
+        let mut names = vec![&*publisher.key];
         names.extend(keys.iter().map(String::as_str));
         let mut call = function_over("landline_publish", &names);
-        call.arg(self.header(0)).arg(append.route_version).arg(append.messages.len()).arg(self.node_hex()).arg(batch.number);
+        call.arg(self.header(0)).arg(append.route_version).arg(append.messages.len()).arg(self.node_hex()).arg(attempt.number);
         call.arg(whole.description.as_slice()).arg(left_out(&append.targets));
         let mut takers = (append.targets.iter().filter(|t| t.filtered.is_empty()).count() as u32).to_le_bytes().to_vec();
         append.targets.iter().for_each(|target| takers.extend(self.queue(&target.queue).seen().to_le_bytes()));
@@ -179,20 +257,19 @@ impl Engine {
                 }
             }
         }
+        call.arg(&attempt.keys);
         commands.push(call);
         let request = Request::Atomic(commands);
-        let answer = self.send_once(publisher, batch.number, &request).await?;
-        let mut from = Reader(&answer.0);
-        let (first_id, ms, now) = (from.u64()?, from.u64()?, from.u64()?);
-        self.observe(now);
-        for (target, head) in append.targets.iter().zip(&answer.1) {
+        let answer = self.send_once(publisher, attempt.number, &request).await?;
+        let receipt = self.read_receipt(publisher, attempt, &answer)?;
+        for (target, head) in append.targets.iter().zip(&answer.1).filter(|_| receipt.is_ok()) {
             let head = bytes(head)?;
             if !head.is_empty() {
                 self.take_short_head(&self.queue(&target.queue), head)?;
             }
         }
         self.barrier(publisher.slot, &publisher.key, mark).await?;
-        Ok((first_id, ms))
+        Ok(receipt)
     }
 
     /// Sends a publish; when its answer is lost, asks whether it happened before it is sent again.
@@ -235,20 +312,29 @@ impl Engine {
     }
 
     /// Gets IDs and a publish time from the topic, reserving a new block of IDs if it needs one. See `lua/ids.lua`.
-    async fn begin_publish(&self, publisher: &Publisher, batch: &Batch) -> Result<Bytes, BrokerError> {
-        let count = batch.append.messages.len();
+    async fn begin_publish(&self, publisher: &Publisher, attempt: &Attempt<'_>) -> Result<(Bytes, Vec<Value>), BrokerError> {
+        let (append, count) = (attempt.append, attempt.append.messages.len());
         let (mut first, mut size) = (0, 0);
         for _ in 0..RESERVATION_ATTEMPTS {
             let mut call = function("landline_begin_publish", &[&publisher.key]);
-            call.arg(self.header(0)).arg(batch.append.route_version).arg(count).arg(self.node_hex()).arg(batch.number);
+            call.arg(self.header(0)).arg(append.route_version).arg(count).arg(self.node_hex()).arg(attempt.number);
             call.arg(first).arg(size);
-            match self.send_once(publisher, batch.number, &Request::One(call)).await {
+            let request = if let Some(keys) = &attempt.keys {
+                let id = self.payload_id();
+                let mut store = cmd("HSET");
+                store.arg(format!("{}:di", publisher.key)).arg(format!("p:{id:016x}")).arg(whole_chunk(id, append)?.payload);
+                call.arg(keys).arg(&id.to_be_bytes()[..]).arg(encode_targets(append)?);
+                Request::Atomic(vec![store, call])
+            } else {
+                Request::One(call)
+            };
+            match self.send_once(publisher, attempt.number, &request).await {
                 Err(Failure::Refused(code, last_id)) if code == "LLIDS" => {
                     // Nodes of release 0.1.0 take IDs from the clock, and can overtake a small block before it arrives.
                     size = (count * PUBLISHES_PER_BLOCK).max(MIN_BLOCK).max(size * 4);
                     first = self.reserve_ids(&last_id, size).await?;
                 }
-                response => return Ok(response?.0),
+                response => return Ok(response?),
             }
         }
         Err(BrokerError::Unavailable(format!("cannot reserve message IDs for {}", publisher.key)))
@@ -266,61 +352,95 @@ impl Engine {
     }
 
     /// Publishes in a Cluster: the topic assigns IDs and a time, and then each queue gets its copy.
+    async fn publish_in_steps(
+        &self,
+        publisher: &Publisher,
+        attempt: &Attempt<'_>,
+    ) -> Result<Result<Receipt, Obstacle>, BrokerError> {
+        let mut mark = self.shards.mark_publish(publisher.slot, &publisher.key).await?;
+        let receipt = self.read_receipt(publisher, attempt, &self.begin_publish(publisher, attempt).await?)?;
+        if attempt.keys.is_some() {
+            // If a failover lost the keys after a queue had got its copy, a retry would add another.
+            self.barrier(publisher.slot, &publisher.key, mark.take()).await?;
+        }
+        if let Ok(receipt) = &receipt {
+            self.distribute(publisher, attempt.append, attempt.number, receipt).await?;
+        }
+        self.barrier(publisher.slot, &publisher.key, mark).await?;
+        Ok(receipt)
+    }
+
+    /// Gives each queue of a Cluster, and the topic's log, its copy.
     ///
     /// The publish fails if any queue does, and the client's retry has new IDs. So that retries do not pile copies into the healthy
     /// queues, a queue that failed last time gets its copy first, and the others only if that succeeds.
-    async fn publish_in_steps(&self, publisher: &Publisher, batch: &Batch) -> Result<(u64, u64), BrokerError> {
-        let append = &batch.append;
-        let mark = self.shards.mark_publish(publisher.slot, &publisher.key).await?;
-        let answer = self.begin_publish(publisher, batch).await?;
-        let mut from = Reader(&answer);
-        let (first_id, ms, now) = (from.u64()?, from.u64()?, from.u64()?);
-        self.observe(now);
-        let logged = from.u8().unwrap_or(1) == 1;
+    pub(super) async fn distribute(
+        &self,
+        publisher: &Publisher,
+        append: &Append,
+        number: u64,
+        receipt: &Receipt,
+    ) -> Result<(), BrokerError> {
         let (mut first, mut rest) = (Vec::new(), Vec::new());
         for target in &append.targets {
             let (id, queue) = (self.payload_id(), self.queue(&target.queue));
             if let Some(part) = encode_chunk(id, &append.messages, &target.filtered) {
                 let steps = if queue.put_failed.load(Ordering::Relaxed) { &mut first } else { &mut rest };
                 steps.push(async move {
-                    let put = self.put(publisher, &queue, (id, part), batch.number, (first_id, ms)).await;
+                    let put = self.put(publisher, &queue, (id, part), number, receipt).await;
                     queue.put_failed.store(put.is_err(), Ordering::Relaxed);
                     put
                 });
             }
         }
         join_all(first).await.into_iter().collect::<Result<(), _>>()?;
-        let log = async {
-            if !logged {
-                return Ok(());
-            }
-            let id = self.payload_id();
-            let Some(whole) = encode_chunk(id, &append.messages, &[]) else { return Ok(()) };
-            let mut call = function("landline_put_log", &[&publisher.key]);
-            call.arg(self.header(0)).arg(first_id).arg(ms).arg(whole.description.as_slice()).arg(left_out(&append.targets));
-            let request = Request::Atomic(vec![set(&publisher.key, id, &whole), call]);
-            self.shards.call(publisher.slot, &request).await.map(drop).map_err(BrokerError::from)
-        };
-        let (puts, log) = join(join_all(rest), log).await;
-        puts.into_iter().collect::<Result<Vec<()>, _>>()?;
-        log?;
-        self.barrier(publisher.slot, &publisher.key, mark).await?;
-        Ok((first_id, ms))
+        let puts = async { join_all(rest).await.into_iter().collect::<Result<(), _>>() };
+        if receipt.oldest_unfinished.is_none() {
+            let (puts, log) = join(puts, self.end_publish(publisher, append, receipt)).await;
+            return puts.and(log);
+        }
+        puts.await?;
+        // Without a log entry this step need not be durable: at worst, the publish is finished once more.
+        let mark = if receipt.logged { self.mark(publisher.slot).await? } else { None };
+        self.end_publish(publisher, append, receipt).await?;
+        self.barrier(publisher.slot, &publisher.key, mark).await
     }
 
-    /// Puts a chunk, which is named by its payload, into a queue: `given` are its first id and publish time.
+    /// Adds a publish to the topic's log if that keeps it, and ends it if it is unfinished.
+    async fn end_publish(&self, publisher: &Publisher, append: &Append, receipt: &Receipt) -> Result<(), BrokerError> {
+        let is_unfinished = receipt.oldest_unfinished.is_some();
+        let request = if receipt.logged {
+            let id = self.payload_id();
+            let whole = whole_chunk(id, append)?;
+            let mut call = function("landline_put_log", &[&publisher.key]);
+            call.arg(self.header(0)).arg(receipt.first_id).arg(receipt.ms).arg(whole.description.as_slice());
+            call.arg(left_out(&append.targets)).arg(is_unfinished);
+            Request::Atomic(vec![set(&publisher.key, id, &whole), call])
+        } else if is_unfinished {
+            let mut call = function("landline_finish_publish", &[&publisher.key]);
+            call.arg(self.header(0)).arg(receipt.first_id);
+            Request::One(call)
+        } else {
+            return Ok(());
+        };
+        self.shards.call(publisher.slot, &request).await?;
+        Ok(())
+    }
+
+    /// Puts a chunk, which is named by its payload, into a queue.
     async fn put(
         &self,
         publisher: &Publisher,
         queue: &QueueView,
         (id, mut part): (u64, Part),
         number: u64,
-        given: (u64, u64),
+        receipt: &Receipt,
     ) -> Result<(), BrokerError> {
         let mark = self.shards.mark_publish(queue.slot, &queue.key).await?;
         let lane = self.node_hex();
         let mut call = function("landline_put", &[&queue.key]);
-        call.arg(self.header(queue.seen())).arg(&lane).arg(number).arg(given.0).arg(given.1).arg(part.description.as_slice());
+        call.arg(self.header(queue.seen())).arg(&lane).arg(number).arg(receipt.first_id).arg(receipt.ms);
+        call.arg(part.description.as_slice()).arg(receipt.oldest_unfinished);
         let request = Request::Atomic(vec![set(&queue.key, id, &part), call]);
         let started = tokio::time::Instant::now();
         let (mut lost, mut reopened) = (false, false);
@@ -359,7 +479,8 @@ impl Engine {
             let id = self.payload_id();
             part.rename(id);
             let mut call = function("landline_put_snapshot", &[&publisher.key]);
-            call.arg(self.header(0)).arg(given.0).arg(given.1).arg(part.description.as_slice()).arg(snapshot);
+            call.arg(self.header(0)).arg(receipt.first_id).arg(receipt.ms).arg(part.description.as_slice()).arg(snapshot);
+            call.arg(receipt.oldest_unfinished.is_some());
             self.shards.call(publisher.slot, &Request::Atomic(vec![set(&publisher.key, id, &part), call])).await?;
         }
         self.barrier(queue.slot, &queue.key, mark).await
@@ -372,12 +493,21 @@ impl Engine {
 }
 
 impl Batch {
-    fn settle(self, result: &Result<Appended, BrokerError>) {
+    fn settle(self, mut result: Result<Deduplicated, BrokerError>) {
         let mut from = 0;
         for (count, answer) in self.appends {
-            let own = result.as_ref().map_err(Clone::clone).map(|all| Appended {
-                message_ids: all.message_ids[from..from + count].to_vec(),
-                publish_time_ms: all.publish_time_ms,
+            let own = result.as_mut().map_err(|error| error.clone()).map(|all| Deduplicated {
+                appended: Appended {
+                    message_ids: all.appended.message_ids[from..from + count].to_vec(),
+                    publish_time_ms: all.appended.publish_time_ms,
+                },
+                duplicates: all
+                    .duplicates
+                    .iter()
+                    .filter_map(|at| at.checked_sub(from as u32))
+                    .filter(|at| *at < count as u32)
+                    .collect(),
+                forgotten: std::mem::take(&mut all.forgotten),
             });
             let _ = answer.send(own);
             from += count;

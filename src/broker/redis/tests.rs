@@ -3,6 +3,7 @@
 
 mod cluster;
 mod cost;
+mod duplicates;
 mod foreign;
 mod full;
 mod golden;
@@ -17,6 +18,9 @@ mod trouble;
 mod upgrades;
 
 // Every engine compiles the conformance suite against its own `Rig`.
+#[allow(clippy::duplicate_mod)]
+#[path = "../conformance/deduplication.rs"]
+mod deduplication;
 #[allow(clippy::duplicate_mod)]
 #[path = "../conformance/fairness.rs"]
 mod fairness;

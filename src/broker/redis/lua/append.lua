@@ -94,8 +94,9 @@ local function forget_lanes(t)
 end
 
 -- Gives ids and a publish time. Answers nil and an error, or the topic and what an earlier call of the same number got.
+-- `d` has the keys for duplicate detection, if any; what `deduplication.check` returns takes the place of the error.
 -- `take_ids` is a function of `message_ids`, followed by its further arguments.
-local function start_publish(key, header, version, count, lane, number, take_ids, ...)
+local function start_publish(key, header, version, count, lane, number, d, take_ids, ...)
     local t, err = read_topic(key, header, lane)
     if not t then return nil, err end
     if t.closed then return nil, redis.error_reply('LLGONE the topic is closed') end
@@ -109,6 +110,8 @@ local function start_publish(key, header, version, count, lane, number, take_ids
         forget_lanes(t)
     end
     if t.version ~= version then return nil, redis.error_reply('LLSTALE route') end
+    local obstacle = d and deduplication.check(t, d, take_ids == message_ids.from_block)
+    if obstacle then return nil, obstacle end
     t.id = take_ids(t, count, ...)
     if not t.id then return nil, redis.error_reply('LLIDS ' .. text_of(t.last_id)) end
     t.last_id = t.id + count - 1
@@ -116,6 +119,11 @@ local function start_publish(key, header, version, count, lane, number, take_ids
     t.last_ms = t.now
     t.logged = t.retention > 0 or t.snapshots > 0
     return t
+end
+
+-- What every publish answers first. `Receipt` in publish.rs reads it.
+local function receipt(t, forgotten, oldest_unfinished)
+    return struct.pack('<I8I8I8I1I8I8', t.id, t.ms, t.now, t.logged and 1 or 0, forgotten or 0, oldest_unfinished or 0)
 end
 
 -- Writes the topic after a publish.
@@ -126,7 +134,8 @@ end
 -- Everything of one publish where all keys are on one server.
 -- keys: topic, its queues; args: header, route version, count, lane, number, the whole chunk, what queues left out, how many
 -- queues take the whole and the operation number that the caller has seen of each, then for each queue its own chunk, '' for a
--- copy of the whole, or '-' for nothing. The whole chunk's payload lies at the topic.
+-- copy of the whole, or '-' for nothing; then the keys for duplicate detection, if any.
+-- The whole chunk's payload lies at the topic.
 local function publish(keys, args)
     local whole = read_part(args[6])
     local source = keys[1] .. ':p:' .. hex(whole.payload)
@@ -141,12 +150,14 @@ local function publish(keys, args)
         end
     end
     on_error.undo = discard
-    local t, err = start_publish(keys[1], args[1], tonumber(args[2]), count, args[4], tonumber(args[5]), message_ids.from_counter)
+    local d = args[8 + #keys] and deduplication.read(args[8 + #keys])
+    local t, err = start_publish(keys[1], args[1], tonumber(args[2]), count, args[4], tonumber(args[5]), d,
+        message_ids.from_counter)
     if not t then
         discard()
         return err
     end
-    local answer = { struct.pack('<I8I8I8', t.id, t.ms, t.now) }
+    local answer = { receipt(t) }
     if t.repeated then
         if not t.logged then redis.call('UNLINK', source) end
         return answer
@@ -191,6 +202,7 @@ local function publish(keys, args)
     else
         if copied == 0 then redis.call('UNLINK', source) end
     end
+    if d then answer[1] = receipt(t, deduplication.record(t, d)) end
     end_publish(t, args[4], tonumber(args[5]))
     return answer
 end
@@ -199,18 +211,32 @@ end
 local function published(keys, args)
     local earlier = redis.call('HGET', keys[1], 'w:' .. args[2])
     if not earlier then return '' end
-    local last, id, ms = struct.unpack(LANE, earlier)
-    return last == tonumber(args[3]) and struct.pack('<I8I8I8', id, ms, ms) or ''
+    local last, id, ms, logged = struct.unpack(LANE, earlier)
+    return last == tonumber(args[3]) and receipt({ id = id, ms = ms, now = ms, logged = logged == 1 }) or ''
 end
 register('landline_published', published, 'no-writes')
 
--- The first step of a publish over several slots. args: header, route version, count, lane, number, start and size of a block of IDs
+-- The first step of a publish over several slots. args: header, route version, count, lane, number, start and size of a block of
+-- IDs; for duplicate detection also the keys, the ID of the payload that was added to `:di`, and the targets
 local function begin_publish(keys, args)
-    local t, err = start_publish(keys[1], args[1], tonumber(args[2]), tonumber(args[3]), args[4], tonumber(args[5]),
+    local d = args[8] and deduplication.read(args[8])
+    local function discard()
+        if d then redis.call('HDEL', keys[1] .. ':di', 'p:' .. hex(args[9])) end
+    end
+    on_error.undo = discard
+    local t, err = start_publish(keys[1], args[1], tonumber(args[2]), tonumber(args[3]), args[4], tonumber(args[5]), d,
         message_ids.from_block, tonumber(args[6]), tonumber(args[7]))
-    if not t then return err end
-    if not t.repeated then end_publish(t, args[4], tonumber(args[5])) end
-    return { struct.pack('<I8I8I8I1', t.id, t.ms, t.now, t.logged and 1 or 0) }
+    if not t then
+        discard()
+        return err
+    end
+    on_error.undo = nil
+    if t.repeated then return { receipt(t) } end
+    end_publish(t, args[4], tonumber(args[5]))
+    if not d then return { receipt(t) } end
+    -- The intent comes first: a key without one would confirm a message that no queue has.
+    local oldest = deduplication.begin(t, d, args[9], args[10])
+    return { receipt(t, deduplication.record(t, d), oldest) }
 end
 
 -- A publish over several slots gets its ids from the topic before its messages are in the queues. So a queue may be surveyed for a
@@ -228,8 +254,9 @@ local function note_late(q, e)
     return names
 end
 
--- The second step, for one queue. args: header, lane, number, id, publish time, the queue's chunk. Answers the number and what
--- `note_late` says; what the lane's last publish got stays for a caller who lost the answer.
+-- The second step, for one queue. args: header, lane, number, id, publish time, the queue's chunk, and with duplicate
+-- detection the topic's oldest unfinished publish. Answers the number and what `note_late` says; what the lane's last
+-- publish got stays for a caller who lost the answer.
 local function put(keys, args)
     local q, err = open_at(keys[1], args[1])
     local e = read_part(args[6])
@@ -238,25 +265,34 @@ local function put(keys, args)
         return err
     end
     if q.seen > q.op then advance(q) end
-    local known = redis.call('HGET', q.key .. ':w', args[2])
+    local known, is_new = redis.call('HGET', q.key .. ':w', args[2]), false
     if not known or string.match(known, '^%d+') ~= args[3] then
-        complete(e, tonumber(args[4]), tonumber(args[5]))
-        if not q.ordered then e.keys = '' end
-        known = args[3] .. note_late(q, e)
         on_error.undo = function() redis.call('UNLINK', payload_key(q, e.payload)) end
-        enqueue(q, e)
+        local snapshots = args[7] and deduplication.find_put(q, args[4])
+        if snapshots then
+            on_error.undo()
+        else
+            complete(e, tonumber(args[4]), tonumber(args[5]))
+            if not q.ordered then e.keys = '' end
+            snapshots = note_late(q, e)
+            enqueue(q, e)
+            is_new = args[7] ~= nil
+        end
         on_error.undo = nil
+        known = args[3] .. snapshots
         redis.call('HSET', q.key .. ':w', args[2], known)
     end
     local head, ended, owners = finish(q, false)
+    if is_new then deduplication.note_put(q, args[4], sub(known, #args[3] + 1), args[7]) end
     return { head, ended, owners, known }
 end
 
--- The second step for the topic's log. args: header, id, publish time, the chunk, what queues left out
+-- The second step for the topic's log. args: header, id, publish time, the chunk, what queues left out, and '1' if this
+-- ends an unfinished publish
 local function put_log(keys, args)
     local t, err = read_topic(keys[1], args[1])
     local e = read_part(args[4])
-    if not t or t.closed then
+    if not t or t.closed or (args[6] == '1' and not deduplication.finish(t.key, args[2])) then
         redis.call('UNLINK', keys[1] .. ':p:' .. hex(e.payload))
         return err or 'OK'
     end
@@ -266,10 +302,11 @@ local function put_log(keys, args)
     return 'OK'
 end
 
--- What `note_late` asks for. args: header, id, publish time, the queue's chunk, snapshot
+-- What `note_late` asks for. args: header, id, publish time, the queue's chunk, snapshot, '1' for an unfinished publish
 local function put_snapshot(keys, args)
     local e = read_part(args[4])
-    if redis.call('HEXISTS', keys[1] .. ':sns', args[5]) == 0 then
+    if redis.call('HEXISTS', keys[1] .. ':sns', args[5]) == 0
+        or (args[6] == '1' and not deduplication.add_to_snapshot(keys[1], args[2], args[5])) then
         redis.call('UNLINK', keys[1] .. ':p:' .. hex(e.payload))
         return 'OK'
     end

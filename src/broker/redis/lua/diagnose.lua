@@ -25,9 +25,13 @@ local LAYOUTS = {
         { ':dd', 'zset', place }, { ':ky', 'hash', read_key }, { ':kf', 'list', sized(8) }, { ':kb', 'zset', sized(8) },
         { ':gm', 'hash', numbered(read_mask) }, { ':mk', 'hash', numbered(read_mask) }, { ':sd', 'hash', numbered(number) },
         { ':so', 'zset', number }, { ':wt', 'zset', sized(4) }, { ':pn', 'zset', any }, { ':sb', 'hash', any },
-        { ':w', 'hash', any },
+        { ':w', 'hash', any }, { ':dp', 'zset', any },
     },
-    topic = { { '', 'hash', any }, { ':rt', 'hash', any }, { ':cx', 'stream', log_entry }, { ':sns', 'hash', number } },
+    topic = {
+        { '', 'hash', any }, { ':rt', 'hash', any }, { ':cx', 'stream', log_entry }, { ':sns', 'hash', number },
+        { ':dk', 'hash', sized(16) }, { ':dx', 'zset', function(value) return #value % 16 == 8 end }, { ':du', 'zset', number },
+        { ':di', 'hash', any },
+    },
     catalog = { { '', 'hash', any }, { ':i', 'hash', any }, { ':q', 'hash', any }, { ':e', 'hash', any } },
 }
 

@@ -76,7 +76,7 @@ function handoff.lease(q, e)
     if pick.parked > 0 then q.node = '' end
     if pick.count == 0 then return end
     leasing.add_leases(q, pick)
-    local parts = { struct.pack('<c1I2', 'L', #q.key) .. q.key .. struct.pack('<I8I8I8I8I8', s.id, s.last, q.now, q.due, q.op + 1) }
+    local parts = { struct.pack('<c1I2', 'L', #q.key), q.key, struct.pack('<I8I8I8I8I8', s.id, s.last, q.now, q.due, q.op + 1) }
     for _, part in ipairs(leasing.answer_to(q, pick, true)) do parts[#parts + 1] = struct.pack('<I4', #part) .. part end
     s.last, s.left, s.max_bytes = e.c, s.left - pick.count, s.max_bytes - e.bytes
     redis.call('HSET', q.key, 'h:' .. hex(node), pack_standing(s))

@@ -31,8 +31,8 @@ end
 -- The limits of one session's request, and what is picked for it. `per_key` is 0 without a fair share.
 function leasing.new_pick(q, session, most, max_bytes, deadline, max_inflight, per_key)
     return { session = session, most = most, max_bytes = max_bytes, deadline = q.now + deadline, max_inflight = max_inflight,
-        left = q.detached and 0 or min(most, max(max_inflight - q.out, 0)), bytes = 0, count = 0, lease = 0, parked = 0, takers = 1,
-        parts = {}, order = {}, fair = per_key > 0, per_key = per_key > 0 and per_key or INFINITE }
+        left = q.detached and 0 or min(most, max(max_inflight - q.out, 0)), bytes = 0, count = 0, lease = 0, parked = 0,
+        takers = 1, parts = {}, order = {}, fair = per_key > 0, per_key = per_key > 0 and per_key or INFINITE }
 end
 
 -- Whether the session must leave this redelivery to others. `in_grace` has attempts by sequence; see broker/grace.rs.

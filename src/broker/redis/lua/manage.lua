@@ -29,6 +29,7 @@ local function close_topic(keys, args)
     t.retention = 0
     write_topic(t)
     redis.call('DEL', t.key .. ':rt')
+    deduplication.remove_all(t)
     for _, field in ipairs(redis.call('HKEYS', t.key)) do
         if sub(field, 1, 2) == 'w:' then redis.call('HDEL', t.key, field) end
     end
@@ -195,17 +196,20 @@ local function purge(keys, args)
         redis.call('UNLINK', unpack(payloads))
     end
     if #rows == 500 then return 1 end
-    redis.call('UNLINK', key, key .. ':cx', key .. ':gm', key .. ':mk', key .. ':wt', key .. ':w', key .. ':pn', key .. ':sb')
+    redis.call('UNLINK', key, key .. ':cx', key .. ':gm', key .. ':mk', key .. ':wt', key .. ':w', key .. ':pn', key .. ':sb',
+        key .. ':dp')
     return 0
 end
 
--- The same for a topic's log beyond its retention; a closed topic that no snapshot needs goes altogether.
+-- The same for a topic's log beyond its retention; a closed topic that no snapshot needs goes altogether. Returns 1 if
+-- there is more to remove, and otherwise when the next key for duplicate detection expires, or 0.
 local function trim(keys, args)
     local t = read_topic(keys[1], args[1])
     if not t then return 0 end
     if trim_log(t, 500) then return 1 end
     if t.closed and t.snapshots == 0 then redis.call('UNLINK', t.key, t.key .. ':cx', t.key .. ':sns') end
-    return 0
+    local expiry = deduplication.trim(t) or 0
+    return expiry == t.now and 1 or expiry
 end
 register('landline_trim', trim, 'allow-oom')
 

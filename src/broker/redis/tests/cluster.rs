@@ -6,13 +6,13 @@ use super::{server::Server, *};
 use crate::broker::redis::{queue::queue_key, slots::slot_of};
 
 /// A cluster without shared fate: every server may be killed.
-struct Cluster {
-    servers: Vec<Server>,
+pub struct Cluster {
+    pub servers: Vec<Server>,
 }
 
 impl Cluster {
     /// Three primaries, with a replica of the first as the fourth server when asked for.
-    async fn start(replica: bool) -> Self {
+    pub async fn start(replica: bool) -> Self {
         let servers: Vec<Server> = (0..if replica { 4 } else { 3 })
             .map(|_| {
                 let bus = server::free_port().to_string();
@@ -54,18 +54,18 @@ impl Cluster {
     }
 
     /// Seeds that are all but the first server, which may be lost.
-    fn url(&self) -> String {
+    pub fn url(&self) -> String {
         let seeds: Vec<_> = self.servers.iter().skip(1).map(|s| format!("127.0.0.1:{}", s.port)).collect();
         format!("redis+cluster://{}", seeds.join(","))
     }
 
     /// The server of a slot as they were given at the start.
-    fn home(slot: u16) -> usize {
+    pub fn home(slot: u16) -> usize {
         usize::from(slot > 5460) + usize::from(slot > 10922)
     }
 
     /// A queue whose slot the first server has.
-    fn queue_on_first(rig: &Rig) -> u64 {
+    pub fn queue_on_first(rig: &Rig) -> u64 {
         (1..).find(|n| Self::home(slot_of(&queue_key(&rig.config(*n).queue))) == 0).unwrap()
     }
 

@@ -2,9 +2,7 @@
 
 use std::{collections::BTreeMap, fmt::Write};
 
-use super::{server::Server, *};
-
-const GOLDEN: &str = "tests/formats/redis-revision-2.txt";
+use super::{cluster::Cluster, server::Server, *};
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -63,22 +61,52 @@ async fn write_every_structure(rig: &mut Rig) {
     rig.broker.seek(&sparse, SeekTarget::Time(0)).await.unwrap();
 }
 
-#[tokio::test]
-async fn stored_bytes_match_the_golden_file() {
-    let server = Server::start(&[]);
-    let mut rig = quiet_rig(&server, None).await;
-    write_every_structure(&mut rig).await;
+fn dump(server: &Server, pattern: &str) -> String {
     let mut dump = String::new();
-    let mut keys: Vec<String> = server.command(0, &["KEYS", "*"]);
+    let mut keys: Vec<String> = server.command(0, &["KEYS", pattern]);
     keys.sort();
     for key in keys {
         let kind: String = server.command(0, &["TYPE", &key]);
-        let mut entries = entries(&server, &key, &kind);
+        let mut entries = entries(server, &key, &kind);
         // `sp` is the random name of the last seek.
         entries.retain(|entry| !entry.starts_with("sp = "));
         entries.sort();
         writeln!(dump, "{key} ({kind})\n  {}", entries.join("\n  ")).unwrap();
     }
+    dump
+}
+
+fn compare(file: &str, dump: &str) {
+    if std::env::var_os("UPDATE_GOLDEN").is_some() {
+        std::fs::write(file, dump).unwrap();
+    }
+    let golden = std::fs::read_to_string(file).unwrap();
+    let difference = golden.lines().zip(dump.lines()).find(|(expected, actual)| expected != actual);
+    assert!(golden == dump, "a layout change needs a new revision (docs/storage-formats.md); first difference: {difference:#?}");
+}
+
+/// A standing request is not here, because no other build reads it.
+#[tokio::test]
+async fn the_additions_of_revision_3_match_the_golden_file() {
+    let cluster = Cluster::start(false).await;
+    let mut rig = Rig::on(&cluster.url(), None).await;
+    let (healthy, _failing) = (rig.queue(2, |_| {}).await, rig.queue(Cluster::queue_on_first(&rig), |_| {}).await);
+    rig.publish_once(&[("a", Some(1)), ("b", None), ("c", Some(2))], 600_000, 10).await;
+    let _: String = cluster.servers[0].command(0, &["CONFIG", "SET", "maxmemory", "1"]);
+    let filtered = vec![Target { queue: healthy, filtered: vec![0] }];
+    let append = rig.routed(vec![EncodedMessage::encode(b"d", [], "k"); 2], filtered).await.unwrap();
+    rig.broker.append_once(append, Keys { hashes: vec![None, Some(3)], window_ms: 60_000, limit: 10 }).await.unwrap_err();
+    let dump: String = cluster.servers.iter().map(|server| dump(server, "*:d[ikpux]")).collect();
+    let dump = dump.replace(&hex(&rig.broker.engine.payload_id().to_be_bytes()[..4]), "<random>");
+    compare("tests/formats/redis-revision-3.txt", &dump);
+}
+
+#[tokio::test]
+async fn stored_bytes_match_the_golden_file() {
+    let server = Server::start(&[]);
+    let mut rig = quiet_rig(&server, None).await;
+    write_every_structure(&mut rig).await;
+    let mut dump = dump(&server, "*");
     // Effects that are stored only while their change is in progress.
     let (queue, topic) = (rig.config(1).queue, rig.topic.clone());
     for effect in [
@@ -97,10 +125,5 @@ async fn stored_bytes_match_the_golden_file() {
         .replace(&engine.node_hex(), "<node>")
         .replace(&hex(&engine.payload_id().to_be_bytes()[..4]), "<random>")
         .replace(&hex(&lane[..8]), "<publish number>");
-    if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        std::fs::write(GOLDEN, &dump).unwrap();
-    }
-    let golden = std::fs::read_to_string(GOLDEN).unwrap();
-    let difference = golden.lines().zip(dump.lines()).find(|(expected, actual)| expected != actual);
-    assert!(golden == dump, "a layout change needs a new revision (docs/storage-formats.md); first difference: {difference:#?}");
+    compare("tests/formats/redis-revision-2.txt", &dump);
 }

@@ -11,7 +11,7 @@ fn run(server: &Server, command: &str) {
     server.command::<()>(0, &command.split(' ').collect::<Vec<_>>());
 }
 
-async fn replica_of(primary: &Server) -> Server {
+pub async fn replica_of(primary: &Server) -> Server {
     let replica = Server::start(&["--replicaof", "127.0.0.1", &primary.port.to_string()]);
     eventually("the initial sync", async || {
         let mut connection = redis::Client::open(primary.url(0)).unwrap().get_connection().unwrap();

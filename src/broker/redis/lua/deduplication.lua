@@ -1,0 +1,208 @@
+-- ---------------------------------------------------------------------------------------------------- duplicate detection
+-- A topic's keys, and in a Cluster its unfinished publishes. broker/redis/deduplication.rs describes the protocol.
+--
+--   T:dk  hash        key -> message ID and expiry
+--   T:dx  sorted set  by expiry: a publish's first ID, big-endian so that it breaks ties, and then its keys
+--   T:du  sorted set  the first IDs of unfinished publishes
+--   T:di  hash        of each: `ID` -> intent, `p:PAYLOAD` -> messages, `s:ID` -> snapshots that have it
+local deduplication = {}
+do -- see library.lua
+
+local KEY_SIZE, RECORD = 16, '<I8I8'
+-- Publish time, whether the topic's log keeps the messages, and the payload's ID. The targets follow.
+local INTENT = '<I8I1c8'
+-- Keys that one call removes beyond those it adds: about 2 ms of server time.
+local REMOVED_PER_CALL = 2000
+-- Nodes remove expired keys in steps. Redis itself does so this much later, in case no node of this revision is left.
+local BACKSTOP_MS = 3600000
+
+-- Up to 1,000 keys of a string.
+local function split_keys(text, at, count)
+    local keys = { struct.unpack(string.rep('c16', count), text, at) }
+    keys[count + 1] = nil
+    return keys
+end
+
+-- What a publish sends: window, limit, the age at which it must finish another publish, the number of keys, the keys, and the
+-- index of each key's message unless every message has one.
+function deduplication.read(text)
+    local window, limit, abandoned_ms, count, at = struct.unpack('<I8I8I4I4', text)
+    local stop = at + count * KEY_SIZE
+    local d = { window = window, limit = limit, abandoned_ms = abandoned_ms, count = count, text = sub(text, at, stop - 1),
+        indexes = stop <= #text and sub(text, stop), slices = {} }
+    for from = 0, count - 1, 1000 do
+        d.slices[#d.slices + 1] = split_keys(d.text, from * KEY_SIZE + 1, min(1000, count - from))
+    end
+    return d
+end
+
+-- The message of the key at a position; both count from 0.
+local function index_of(d, position)
+    return d.indexes and (struct.unpack('<I2', d.indexes, position * 2 + 1)) or position
+end
+
+local function oldest_unfinished(t)
+    return redis.call('ZRANGE', t.key .. ':du', 0, 0)[1]
+end
+
+-- Returns the response for a publish that cannot be stored as it is: another must be finished first, or it has duplicates.
+function deduplication.check(t, d, in_steps)
+    local duplicates, newest = {}, 0
+    for slice, keys in ipairs(d.slices) do
+        local records = redis.call('HMGET', t.key .. ':dk', unpack(keys))
+        for at = 1, #keys do
+            if records[at] then
+                local id, expiry = struct.unpack(RECORD, records[at])
+                if expiry > t.now then
+                    duplicates[#duplicates + 1] = struct.pack('<I4I8', index_of(d, (slice - 1) * 1000 + at - 1), id)
+                    newest = max(newest, id)
+                else
+                    d.reuses = true
+                end
+            end
+        end
+    end
+    local first = in_steps and oldest_unfinished(t)
+    if first then
+        local intent = redis.call('HGET', t.key .. ':di', first)
+        local ms, _, payload = struct.unpack(INTENT, intent)
+        if tonumber(first) <= newest or t.now - ms >= d.abandoned_ms then
+            local messages = redis.call('HGET', t.key .. ':di', 'p:' .. hex(payload))
+            return { '', 'U' .. struct.pack('<I8', tonumber(first)) .. intent, messages }
+        end
+    end
+    if #duplicates > 0 then return { '', 'D' .. struct.pack('<I8', t.now) .. concat(duplicates) } end
+end
+
+-- Removes the keys that expire first: all of a publish if they have expired, and otherwise at most `most`. Returns how many it
+-- has looked at, and their expiry.
+local function remove_oldest(t, most)
+    local name, records = t.key .. ':dx', t.key .. ':dk'
+    local first = redis.call('ZRANGE', name, 0, 0, 'WITHSCORES')
+    if not first[1] then return 0, INFINITE end
+    local entry, expiry = first[1], tonumber(first[2])
+    local size = (#entry - 8) / KEY_SIZE
+    local count = expiry <= t.now and size or min(size, most)
+    if count == 0 then return 0, expiry end
+    -- `dr` is when an expired key was last recorded again. The new record must stay.
+    local verifies = expiry <= t.now and expiry <= tonumber(redis.call('HGET', t.key, 'dr') or 0)
+    for from = 0, count - 1, 1000 do
+        local keys = split_keys(entry, 9 + from * KEY_SIZE, min(1000, count - from))
+        if verifies then
+            local all = keys
+            keys = {}
+            for at, record in ipairs(redis.call('HMGET', records, unpack(all))) do
+                if record and select(2, struct.unpack(RECORD, record)) == expiry then keys[#keys + 1] = all[at] end
+            end
+        end
+        bulk('HDEL', records, keys)
+    end
+    redis.call('ZREMRANGEBYRANK', name, 0, 0)
+    if count < size then redis.call('ZADD', name, first[2], sub(entry, 1, 8) .. sub(entry, 9 + count * KEY_SIZE)) end
+    return count, expiry
+end
+
+local function keep_for(key, window)
+    if redis.call('PTTL', key) < window + BACKSTOP_MS / 2 then redis.call('PEXPIRE', key, text_of(window + BACKSTOP_MS)) end
+end
+
+-- Records the keys of the publish that `t` describes. Returns how many unexpired keys the limit has displaced.
+function deduplication.record(t, d)
+    if d.count == 0 then return 0 end
+    local records, id, expiry, pack = t.key .. ':dk', t.id, t.ms + d.window, struct.pack
+    for slice, keys in ipairs(d.slices) do
+        local fields, before = {}, (slice - 1) * 1000 - 1
+        for at = 1, #keys do
+            fields[2 * at - 1] = keys[at]
+            fields[2 * at] = pack(RECORD, id + (d.indexes and index_of(d, before + at) or before + at), expiry)
+        end
+        redis.call('HSET', records, unpack(fields))
+    end
+    redis.call('ZADD', t.key .. ':dx', text_of(expiry), pack('>I8', id) .. d.text)
+    if d.reuses then redis.call('HSET', t.key, 'dr', text_of(t.now)) end
+    keep_for(records, d.window)
+    keep_for(t.key .. ':dx', d.window)
+    local forgotten, left = 0, d.count + REMOVED_PER_CALL
+    while left > 0 do
+        local excess = redis.call('HLEN', records) - d.limit
+        if excess <= 0 then break end
+        local count, oldest = remove_oldest(t, excess)
+        if count == 0 then break end
+        if oldest > t.now then forgotten = forgotten + count end
+        left = left - count
+    end
+    return forgotten
+end
+
+-- Removes some expired keys. Returns when the next one expires, or nil if there are none.
+function deduplication.trim(t)
+    local left = REMOVED_PER_CALL
+    while left > 0 do
+        local count, expiry = remove_oldest(t, 0)
+        if count == 0 then return expiry < INFINITE and expiry or nil end
+        -- A publish costs about as much as ten keys.
+        left = left - count - 10
+    end
+    return t.now
+end
+
+function deduplication.remove_all(t)
+    redis.call('UNLINK', t.key .. ':dk', t.key .. ':dx', t.key .. ':du', t.key .. ':di')
+end
+
+-- ---- unfinished publishes
+
+-- Notes the publish that `t` describes, whose payload is in `:di` already. Returns the first ID of the oldest unfinished one.
+function deduplication.begin(t, d, payload, targets)
+    local id = text_of(t.id)
+    redis.call('HSET', t.key .. ':di', id, struct.pack(INTENT, t.ms, t.logged and 1 or 0, payload) .. targets)
+    redis.call('ZADD', t.key .. ':du', id, id)
+    -- Both must outlast every key, and `:di` must outlast `:du`.
+    local ttl = max(redis.call('PTTL', t.key .. ':du'), d.window + 2 * BACKSTOP_MS)
+    redis.call('PEXPIRE', t.key .. ':du', text_of(ttl))
+    redis.call('PEXPIRE', t.key .. ':di', text_of(ttl + 60000))
+    return tonumber(oldest_unfinished(t))
+end
+
+-- Returns whether the publish was still unfinished.
+function deduplication.finish(topic, id)
+    local intent = redis.call('HGET', topic .. ':di', id)
+    if not intent then return false end
+    local _, _, payload = struct.unpack(INTENT, intent)
+    redis.call('HDEL', topic .. ':di', id, 'p:' .. hex(payload), 's:' .. id)
+    redis.call('ZREM', topic .. ':du', id)
+    return true
+end
+
+-- args: header, the publish's first ID
+register('landline_finish_publish', function(keys, args)
+    deduplication.finish(keys[1], args[2])
+    return 'OK'
+end, 'allow-oom')
+
+-- Returns whether the snapshot still lacks this publish, and notes that it has it now.
+function deduplication.add_to_snapshot(topic, id, snapshot)
+    local stored = redis.call('HMGET', topic .. ':di', id, 's:' .. id)
+    local names = stored[2] or ' '
+    if not stored[1] or string.find(names, ' ' .. snapshot .. ' ', 1, true) then return false end
+    redis.call('HSET', topic .. ':di', 's:' .. id, names .. snapshot .. ' ')
+    return true
+end
+
+-- `Q:dp` has, by first ID, the publishes in a queue that may be unfinished: each member is the ID, followed by what `note_late`
+-- returned. Every publish before the member `floor` is finished, and so is in the queue.
+
+-- Returns nil if the queue lacks the publish, and otherwise the snapshots that it came too late for.
+function deduplication.find_put(q, id)
+    if tonumber(id) < tonumber(redis.call('ZSCORE', q.key .. ':dp', 'floor') or 0) then return '' end
+    for _, member in ipairs(redis.call('ZRANGEBYSCORE', q.key .. ':dp', id, id)) do
+        if member ~= 'floor' then return sub(member, #id + 1) end
+    end
+end
+
+function deduplication.note_put(q, id, snapshots, oldest)
+    redis.call('ZADD', q.key .. ':dp', 'GT', id, id .. snapshots, oldest, 'floor')
+    redis.call('ZREMRANGEBYSCORE', q.key .. ':dp', '-inf', '(' .. oldest)
+end
+
+end
