@@ -59,12 +59,14 @@ mod replicas;
 mod settle;
 mod slots;
 mod snapshot;
+mod statistics;
 mod streams;
 #[cfg(test)]
 pub mod tests;
 mod watch;
 
 use std::{
+    collections::HashMap,
     sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };
@@ -248,6 +250,10 @@ impl Broker for Redis {
 
     async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, BrokerError> {
         self.engine.stats(queue).await
+    }
+
+    async fn quiet_stats(&self, queues: &[QueueRef]) -> Result<HashMap<u64, QueueStats>, BrokerError> {
+        Ok(self.engine.quiet_stats(queues).await)
     }
 
     async fn peek(&self, request: PeekRequest) -> Result<Peek, BrokerError> {

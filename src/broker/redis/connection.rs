@@ -22,7 +22,7 @@ use std::{
 };
 
 use parking_lot::{Mutex, RwLock};
-use redis::{Value, aio::PubSub};
+use redis::{Cmd, Value, aio::PubSub};
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -183,6 +183,23 @@ impl Shards {
             return self.call_at(&self.address.endpoints[0], request, false).await;
         }
         self.call_cluster(slot, request).await
+    }
+
+    /// Sends commands for any slots, in one round trip per server. Returns the position and result of those that were answered,
+    /// and follows no redirection.
+    pub async fn try_each(&self, commands: Vec<(u16, Cmd)>) -> Vec<(usize, Value)> {
+        let mut servers: HashMap<Endpoint, (Vec<usize>, Vec<Cmd>)> = HashMap::new();
+        for (at, (slot, command)) in commands.into_iter().enumerate() {
+            if let Ok(owner) = self.owner(slot) {
+                let (positions, commands) = servers.entry(owner).or_default();
+                positions.push(at);
+                commands.push(command);
+            }
+        }
+        let calls = servers.into_iter().map(|(server, (positions, commands))| async move {
+            positions.into_iter().zip(self.call_at(&server, &Request::Independent(commands), false).await.unwrap_or_default())
+        });
+        futures::future::join_all(calls).await.into_iter().flatten().collect()
     }
 
     /// The server that has a slot.

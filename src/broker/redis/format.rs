@@ -6,7 +6,7 @@ use super::{codec::foreign_data, connection::Request, engine::Engine, records::C
 use crate::broker::BrokerError;
 
 /// The same as `FORMAT` in `lua/library.lua`.
-const FORMAT: &str = "1";
+pub const FORMAT: &str = "1";
 
 /// The error for a key whose `v` field is not [`FORMAT`].
 pub fn unsupported(key: &str, format: &str) -> BrokerError {

@@ -32,7 +32,7 @@ use crate::broker::{BrokerError, LeaseRequest, Session};
 /// Marks a notification with leased messages.
 pub const LEASED: u8 = b'L';
 /// Messages that their stream has not claimed after one to two times this long are released.
-const CLAIM_TIMEOUT: Duration = Duration::from_millis(100);
+const CLAIM_TIMEOUT: Duration = Duration::from_millis(250);
 
 struct Standing {
     request: LeaseRequest,

@@ -301,13 +301,14 @@ end
 local function stats(keys, args)
     local q, err = open_at(keys[1], args[1])
     if not q then return err end
+    local is_due = q.now >= q.due or q.seen > q.op
     advance(q)
     flush_retries(q)
     flush_chunks(q)
     local key = q.key
     local numbers = { q.unacked, q.bytes, oldest_unacked(q), q.out, redis.call('ZCARD', key .. ':dl'), redis.call('ZCARD', key .. ':dd'),
         q.retain and max(q.stored - q.unacked, 0) or 0, q.used, q.ordered and redis.call('ZCARD', key .. ':kb') or 0 }
-    local head, ended, owners = finish(q, false)
+    local head, ended, owners = (is_due and finish or unchanged)(q, false)
     return { head, ended, owners, numbers }
 end
 register('landline_stats', stats, 'allow-oom')

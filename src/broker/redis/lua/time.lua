@@ -336,6 +336,11 @@ local function offer(q)
     end
 end
 
+-- What a function answers first if it writes nothing.
+local function unchanged(q)
+    return struct.pack('<I8I8I8I4I1I4', q.now, q.due, q.op, 0, 0, 0), '', ''
+end
+
 -- Writes everything back and answers what every queue function answers first.
 local function finish(q, offering)
     flush_lists(q)

@@ -18,6 +18,27 @@ async fn creating_a_subscription_does_not_read_the_others() {
     assert!(sent < 40_000, "Redis sent {sent} bytes for 20 subscriptions");
 }
 
+#[tokio::test]
+async fn statistics_write_nothing_and_those_of_empty_queues_need_no_function_call() {
+    let server = Server::start(&[]);
+    let mut rig = quiet_rig(&server, None).await;
+    let queues = [rig.queue(1, |_| {}).await, rig.queue(2, |_| {}).await, rig.queue(3, |c| c.retain_acked = true).await];
+    rig.publish(&["m"]).await;
+    rig.pass(1234);
+    for queue in [&queues[0], &queues[2]] {
+        rig.ack(queue, &rig.pull(queue, 1).await).await;
+    }
+    // The first look at a new queue finds out when something is due.
+    rig.broker.stats(&queues[1]).await.unwrap();
+    let changes = || server.info("persistence").lines().find(|line| line.starts_with("rdb_changes_since")).unwrap().to_owned();
+    let (calls, before) = (nodes::function_calls(&server), changes());
+    let quiet = rig.broker.quiet_stats(&[&queues[..], &[rig.config(4).queue]].concat()).await.unwrap();
+    assert_eq!(nodes::function_calls(&server), calls);
+    assert_eq!(quiet, [(1, rig.broker.stats(&queues[0]).await.unwrap())].into());
+    assert_eq!(rig.broker.stats(&queues[1]).await.unwrap().undelivered_messages, 1);
+    assert_eq!(changes(), before);
+}
+
 /// Bytes in the payloads of the subscription `s1`.
 fn stored_bytes(server: &Server) -> usize {
     let keys: Vec<String> = server.command(0, &["KEYS", "gcp.sub.{p/s1}*:p:*"]);
