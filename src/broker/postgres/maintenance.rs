@@ -18,6 +18,10 @@ const MIN_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
 /// Rounds are this many times the duration of one pass over all topics apart.
 const IDLE_FACTOR: u32 = 50;
+/// Trimming costs about the same for any topic, so small ones are visited this many times the duration of that apart.
+const SMALL_TOPICS_FACTOR: u32 = 200;
+const MAX_SMALL_TOPICS_INTERVAL: Duration = Duration::from_secs(60);
+const SMALL_TOPIC_BYTES: i64 = 1 << 20;
 /// Bytes deleted per transaction.
 const TRIM_BYTES: i64 = 32 << 20;
 /// Expired messages are deleted this much later, so that no node still considers them live.
@@ -53,6 +57,11 @@ impl Usage {
         Ok(())
     }
 
+    /// Whether more than half of the size limit is in use.
+    pub fn is_nearly_full(&self) -> bool {
+        self.limit.is_some_and(|limit| self.stored_bytes.load(Relaxed) + self.pinned_bytes.load(Relaxed) > limit / 2)
+    }
+
     pub fn check_limit(&self) -> Result<(), BrokerError> {
         self.check(0)
     }
@@ -76,6 +85,7 @@ impl Usage {
 pub async fn run(node: Arc<Node>) {
     let (mut pause, mut reported_ms, mut failing) = (MIN_INTERVAL, node.clock.now_ms(), false);
     let (mut trimmed_at, mut trimmed_commits) = (Instant::now(), 0);
+    let mut small_topics_due = Instant::now();
     loop {
         tokio::time::sleep(pause).await;
         node.database.close_idle();
@@ -84,7 +94,15 @@ pub async fn run(node: Arc<Node>) {
         let urgent = failing || pause.is_zero() || node.usage.check_limit().is_err();
         let result = if urgent || commits != trimmed_commits || trimmed_at.elapsed() >= MAX_INTERVAL {
             (trimmed_at, trimmed_commits) = (Instant::now(), commits);
-            round(&node).await
+            if small_topics_due <= trimmed_at || node.usage.is_nearly_full() {
+                let result = round(&node).await;
+                if result.as_ref().is_ok_and(|pause| !pause.is_zero()) {
+                    small_topics_due = trimmed_at + (trimmed_at.elapsed() * SMALL_TOPICS_FACTOR).min(MAX_SMALL_TOPICS_INTERVAL);
+                }
+                result
+            } else {
+                trim(&node, SMALL_TOPIC_BYTES).await
+            }
         } else {
             async { node.usage.refresh(&*node.database.get().await?).await }.await.map(|()| pause)
         };
@@ -101,9 +119,15 @@ pub async fn run(node: Arc<Node>) {
 
 /// Returns the pause before the next round.
 pub async fn round(node: &Node) -> Result<Duration, BrokerError> {
+    trim(node, 0).await
+}
+
+/// A round for the topics that store at least `min_bytes`.
+async fn trim(node: &Node, min_bytes: i64) -> Result<Duration, BrokerError> {
     let connection = node.database.get().await?;
     let at_ms = node.clock.cleanup_ms(&connection).await?.saturating_sub(EXPIRY_GRACE_MS).cast_signed();
-    let more: bool = connection.row("SELECT landline.trim_logs($1, $2)", &[&at_ms, &TRIM_BYTES]).await?.try_get(0)?;
+    let more: bool =
+        connection.row("SELECT landline.trim_logs($1, $2, $3)", &[&at_ms, &TRIM_BYTES, &min_bytes]).await?.try_get(0)?;
     connection.script("SELECT landline.maintain_outbox_floor()").await?;
     let started = Instant::now();
     node.usage.refresh(&connection).await?;

@@ -18,7 +18,8 @@ END $$;
 
 -- Replaces trim(), which earlier releases call. A queue's cursor may be left below the floor, as it is when messages expire;
 -- the next read moves it. Catalog writes share the trim lock, so merely trying it would seldom succeed while they go on.
-CREATE FUNCTION landline.trim_logs(at_ms bigint, budget bigint) RETURNS boolean LANGUAGE plpgsql AS $$
+-- Topics that store less than `min_bytes` are left out.
+CREATE FUNCTION landline.trim_logs(at_ms bigint, budget bigint, min_bytes bigint DEFAULT 0) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE t record; q bigint; target bigint; freed bigint := 0; horizon int;
 BEGIN
     BEGIN
@@ -29,7 +30,8 @@ BEGIN
     END;
     PERFORM landline.begin_write(-1);
     FOR t IN SELECT s.*, h.pos AS head, f.pos AS floor
-             FROM landline.topics s JOIN landline.floors f ON f.topic = s.id, landline.head(s.id) h WHERE h.pos > f.pos OR s.deleted
+             FROM landline.topics s JOIN landline.floors f ON f.topic = s.id, landline.head(s.id) h
+             WHERE h.pos > f.pos AND h.size - f.size >= min_bytes OR s.deleted
     LOOP
         SELECT least(t.head,
             (SELECT min(landline.skip_excluded(t.id, s.id, landline.locate(t.id, j.needed_pos, at_ms - s.retention_ms), t.head))
