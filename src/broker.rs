@@ -29,6 +29,7 @@ pub(crate) mod clock;
 pub mod conformance;
 pub(crate) mod controls;
 pub(crate) mod deduplication;
+mod drained;
 mod durability;
 pub mod embedded;
 pub(crate) mod engine;
@@ -277,14 +278,15 @@ pub struct Session {
     /// The flow control window that ordering keys share, or 0.
     shared_window: AtomicU64,
     streaming: AtomicBool,
+    drained: drained::Drained,
     pub(crate) grace: grace::Grace,
     wake: Notify,
 }
 
 impl Session {
     pub fn new(id: u64) -> Arc<Self> {
-        let (outstanding_messages, outstanding_bytes, shared_window, streaming, grace, wake) = Default::default();
-        Arc::new(Self { id, outstanding_messages, outstanding_bytes, shared_window, streaming, grace, wake })
+        let (outstanding_messages, outstanding_bytes, shared_window, streaming, drained, grace, wake) = Default::default();
+        Arc::new(Self { id, outstanding_messages, outstanding_bytes, shared_window, streaming, drained, grace, wake })
     }
 
     /// Declares that the consumer leases again whenever it is woken, until it is detached. An engine may then answer that there
@@ -332,6 +334,7 @@ impl Session {
 
     /// For engines: there may be something to lease.
     pub fn wake(&self) {
+        self.drained.clear();
         self.wake.notify_one();
     }
 

@@ -3,7 +3,8 @@
 //! Each topic is a [`log`] of immutable chunks that all its subscriptions share. A subscription's state is a [`replica`] in the
 //! memory of every node that serves it, kept identical by a [`journal`] in the database. It has two parts: the [`backlog`], a
 //! set of log positions that no node has loaded, and the [`window`], which runs the shared delivery state machine on the
-//! messages that were loaded. One [`worker`] per subscription turns all waiting calls into one [`step`] and one commit.
+//! messages that were loaded. One [`worker`] per subscription turns all waiting calls into one [`step`] and one journal entry.
+//! The node's [`writer`] commits the small chunks and entries of many topics together.
 //!
 //! Locking, ordering and replication are PostgreSQL's. [`notifications`] only shorten the wait for the next poll.
 
@@ -19,6 +20,7 @@ mod database;
 mod durability;
 #[cfg(feature = "exports")]
 pub(crate) mod external;
+mod hints;
 mod journal;
 mod log;
 mod maintenance;
@@ -36,6 +38,7 @@ mod tls;
 mod url;
 mod window;
 mod worker;
+mod writer;
 
 use std::{
     collections::HashMap,
@@ -188,10 +191,17 @@ impl Broker for Postgres {
     }
 
     fn rest(&self, queue: &QueueRef, session: &Arc<Session>) {
+        session.drained.rest();
         self.node.send(queue, Message::Rest(session.id));
     }
 
     async fn lease(&self, request: LeaseRequest) -> Result<Vec<Leased>, BrokerError> {
+        if let Some(was_waiting) = request.session.drained.wait() {
+            if !was_waiting {
+                self.node.send(&request.queue, Message::Wait(request.session));
+            }
+            return Ok(Vec::new());
+        }
         let grant = loop {
             let grant = self.call(&request.queue, |reply| Call::Lease(request.clone(), reply)).await?;
             if !grant.incomplete || !grant.selection.messages.is_empty() {

@@ -16,10 +16,12 @@ use super::{
     cache::Chunk,
     connection::{Connection, Param, unsigned},
     database::closed,
+    hints::{Hint, MAX_HINTED_MESSAGES},
     journal::encode,
     log::{Directory, SEAL_BYTES},
     node::Node,
     notifications::Subject,
+    writer::{MAX_ITEM_BYTES, NewChunk, Placement},
 };
 use crate::{
     broker::{Append, Appended, BrokerError},
@@ -80,15 +82,16 @@ pub async fn submit(node: &Arc<Node>, append: Append) -> Result<Appended, Broker
 }
 
 async fn write_batches(node: Arc<Node>, topic: u64) {
+    let mut shares = true;
     while let Some((appends, responses)) = node.batches.next(topic) {
-        let result = async { write(&node, &*node.database.get().await?, &appends).await }.await;
+        let result = write_shared(&node, &appends, &mut shares).await;
         let mut offset = 0;
         for (append, response) in appends.iter().zip(responses) {
             let ids = offset..offset + append.messages.len() as u64;
             offset = ids.end;
             let appended = |stored: &Stored| Appended {
-                message_ids: ids.map(|id| stored.first_id + id).collect(),
-                publish_time_ms: stored.published_ms,
+                message_ids: ids.map(|id| stored.placement.first_id + id).collect(),
+                publish_time_ms: stored.placement.published_ms,
             };
             let _ = response.send(result.as_ref().map(appended).map_err(Clone::clone));
         }
@@ -134,6 +137,16 @@ impl Draft {
         *bytes += i64::from(self.directory.lengths[index] + SEAL_BYTES);
     }
 
+    /// As counted in backlogs.
+    fn bytes(&self) -> usize {
+        self.body.len() + self.count() * SEAL_BYTES as usize
+    }
+
+    fn hint(&self, published_ms: u64) -> Option<Hint> {
+        let exclusions = self.exclusions.iter().map(|(queue, (bitmap, _))| (*queue, bitmap.clone())).collect();
+        Some(Hint { published_ms, directory: encode(&self.directory).ok()?, exclusions })
+    }
+
     fn disk_bytes(&self) -> usize {
         let data = self.body.len() + size_of_val(self.directory.keys.as_slice()) + 2 * self.count();
         data + data / TOAST_OVERHEAD_DIVISOR + (1 + self.exclusions.len()) * (ROW_OVERHEAD_BYTES + self.count() / 8)
@@ -166,31 +179,71 @@ fn drafts(appends: &[Append]) -> Vec<Draft> {
 /// A committed batch.
 pub struct Stored {
     topic: u64,
-    first_position: u64,
-    pub first_id: u64,
-    pub published_ms: u64,
+    pub placement: Placement,
     drafts: Vec<Draft>,
 }
 
 impl Stored {
+    fn new(node: &Node, topic: u64, placement: Placement, drafts: Vec<Draft>, started: Instant) -> Self {
+        node.counters.committed(&node.counters.publish_commits, started);
+        add(&node.usage.stored_bytes, drafts.iter().map(Draft::disk_bytes).sum::<usize>() as u64);
+        Self { topic, placement, drafts }
+    }
+
     /// Wakes the consumers on all nodes.
     pub fn announce(self, node: &Node) {
-        let head = self.first_position + self.drafts.last().map_or(0, Draft::end) as u64;
+        let Placement { first_position, first_id, published_ms } = self.placement;
+        let head = first_position + self.drafts.last().map_or(0, Draft::end) as u64;
+        let hint = match self.drafts.as_slice() {
+            [draft] if draft.count() <= MAX_HINTED_MESSAGES => draft.hint(published_ms).map(Arc::new),
+            _ => None,
+        };
+        node.notifications.post(Subject::Topic(self.topic), head, hint.as_deref());
         if node.workers.serves(self.topic) {
             for draft in self.drafts {
-                let (end, first_id) = (self.first_position + draft.end() as u64, self.first_id + draft.start as u64);
-                node.cache.insert(self.topic, Chunk::new(end, self.published_ms, first_id, &draft.directory.lengths, draft.body));
+                let (end, first_id) = (first_position + draft.end() as u64, first_id + draft.start as u64);
+                node.cache.insert(self.topic, Chunk::new(end, published_ms, first_id, &draft.directory.lengths, draft.body));
             }
+            node.workers.appended(self.topic, head, hint.as_ref());
         }
-        node.workers.appended(self.topic, head);
-        node.notifications.post(Subject::Topic(self.topic), head);
     }
+}
+
+/// Appends publishes of one topic and route, in a commit with other topics if they are small. `shares` becomes false if that
+/// did not work, usually because another node publishes to the topic too.
+async fn write_shared(node: &Node, appends: &[Append], shares: &mut bool) -> Result<Stored, BrokerError> {
+    node.usage.check_reserve()?;
+    let (first, drafts) = (appends.first().ok_or(BrokerError::Gone)?, drafts(appends));
+    if let [draft] = drafts.as_slice()
+        && *shares
+        && draft.body.len() <= MAX_ITEM_BYTES
+    {
+        let (topic, started) = (first.topic.incarnation, Instant::now());
+        let chunk = NewChunk {
+            topic,
+            route_version: first.route_version,
+            messages: draft.count() as u64,
+            bytes: draft.bytes() as u64,
+            disk_bytes: draft.disk_bytes() as u64,
+            directory: encode(&draft.directory)?,
+            body: draft.body.clone(),
+            exclusions: draft.exclusions.clone(),
+        };
+        match node.writer.append(chunk).await? {
+            Some(placement) => return Ok(Stored::new(node, topic, placement, drafts, started)),
+            None => *shares = false,
+        }
+    }
+    write_drafts(node, &*node.database.get().await?, first, drafts).await
 }
 
 /// Appends publishes of one topic and route, and commits.
 pub async fn write(node: &Node, connection: &Connection, appends: &[Append]) -> Result<Stored, BrokerError> {
     node.usage.check_reserve()?;
-    let (first, drafts) = (appends.first().ok_or(BrokerError::Gone)?, drafts(appends));
+    write_drafts(node, connection, appends.first().ok_or(BrokerError::Gone)?, drafts(appends)).await
+}
+
+async fn write_drafts(node: &Node, connection: &Connection, first: &Append, drafts: Vec<Draft>) -> Result<Stored, BrokerError> {
     let column = |value: fn(&Draft) -> usize| drafts.iter().map(|draft| value(draft) as i64).collect::<Vec<_>>();
     let directories = drafts.iter().map(|draft| encode(&draft.directory)).collect::<Result<Vec<_>, _>>()?;
     let bodies: Vec<&[u8]> = drafts.iter().map(|draft| draft.body.as_slice()).collect();
@@ -207,7 +260,7 @@ pub async fn write(node: &Node, connection: &Connection, appends: &[Append]) -> 
         &first.route_version.cast_signed(),
         &node.clock.manual_ms(),
         &column(Draft::count),
-        &column(|draft| draft.body.len() + draft.count() * SEAL_BYTES as usize),
+        &column(Draft::bytes),
         &column(Draft::disk_bytes),
         &directories,
         &bodies,
@@ -224,13 +277,10 @@ pub async fn write(node: &Node, connection: &Connection, appends: &[Append]) -> 
         "stale" => return Err(BrokerError::Stale),
         _ => return Err(BrokerError::Gone),
     }
-    node.counters.committed(&node.counters.publish_commits, started);
-    add(&node.usage.stored_bytes, drafts.iter().map(Draft::disk_bytes).sum::<usize>() as u64);
-    Ok(Stored {
-        topic: first.topic.incarnation,
+    let placement = Placement {
         first_position: unsigned(&row, "first_pos")?,
         first_id: unsigned(&row, "first_id")?,
         published_ms: unsigned(&row, "at_ms")?,
-        drafts,
-    })
+    };
+    Ok(Stored::new(node, first.topic.incarnation, placement, drafts, started))
 }

@@ -113,7 +113,7 @@ impl Cache {
         }
     }
 
-    fn get(&self, topic: u64, address: Address) -> Option<Arc<Chunk>> {
+    pub fn get(&self, topic: u64, address: Address) -> Option<Arc<Chunk>> {
         let contents = self.0.lock();
         let (_, chunk) = contents.chunks.range((topic, address.position + 1)..=(topic, u64::MAX)).next()?;
         chunk.find(address).map(|_| chunk.clone())

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::sync::{mpsc, oneshot};
 
-use super::log::Selection;
+use super::{hints::Hint, log::Selection};
 use crate::broker::{
     BrokerError, Change, DeadlineChange, Filter, LeaseRequest, LeaseToken, Outcome, PeekRequest, QueueStats, SeekTarget, Session,
     Standing,
@@ -27,13 +27,15 @@ pub enum Message {
         at_ms: u64,
     },
     Rest(u64),
+    /// The session was told that there is nothing, without a call.
+    Wait(Arc<Session>),
     /// The caller did not receive this lease, which may or may not have been committed.
     Undelivered {
         session: u64,
         lease: u64,
     },
-    /// A hint that the topic's log ends here.
-    Head(u64),
+    /// A hint that the topic's log ends here, perhaps with its last chunk.
+    Head(u64, Option<Arc<Hint>>),
     /// A hint that the journal's last entry has this stamp, or that the queue does not exist.
     Journal(Option<u64>),
 }

@@ -13,7 +13,7 @@ use std::{
 use tokio_postgres::{
     AsyncMessage, Client, Row,
     config::SslMode,
-    error::SqlState,
+    error::{DbError, Severity, SqlState},
     types::{ToSql, Type},
 };
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
@@ -35,7 +35,7 @@ const BEGIN: &str = "BEGIN; SET LOCAL idle_in_transaction_session_timeout = '5s'
 const BEGIN_BRIEF: &str = "BEGIN; SET LOCAL lock_timeout = '2s'";
 
 /// A statement parameter that knows its SQL type, which saves the round trip of preparing the statement.
-pub trait Param: Sync {
+pub trait Param: Send + Sync {
     fn typed(&self) -> (&(dyn ToSql + Sync), Type);
 }
 
@@ -55,6 +55,7 @@ params! {
     INT8: i64, Option<i64>;
     TEXT: &str, Option<&str>, String;
     BYTEA: &[u8], Option<&[u8]>, Vec<u8>;
+    BOOL_ARRAY: Vec<bool>;
     INT8_ARRAY: Vec<i64>;
     TEXT_ARRAY: &[String], Vec<Option<String>>;
     BYTEA_ARRAY: Vec<&[u8]>, Vec<Vec<u8>>;
@@ -176,6 +177,23 @@ impl Connection {
     /// Returns the only row, or [`BrokerError::Gone`] if there is none.
     pub async fn row(&self, sql: &str, params: &[&dyn Param]) -> Result<Row, BrokerError> {
         self.query(sql, params).await?.pop().ok_or(BrokerError::Gone)
+    }
+
+    /// Returns `None` if a function raised an error, which has rolled the statement back. After any other error, the statement
+    /// may have been committed.
+    pub async fn row_unless_raised(&self, sql: &str, params: &[&dyn Param]) -> Result<Option<Row>, BrokerError> {
+        let params: Vec<_> = params.iter().map(|param| param.typed()).collect();
+        let is_raised = |error: &DbError| error.parsed_severity() == Some(Severity::Error) && error.where_().is_some();
+        self.complete(async {
+            match self.client.query_typed(&self.in_schema(sql), &params).await {
+                Err(error) if error.as_db_error().is_some_and(is_raised) => {
+                    tracing::debug!(error = describe(&error), "a batch was rolled back");
+                    Ok(None)
+                }
+                rows => rows.map(|mut rows| rows.pop()),
+            }
+        })
+        .await
     }
 
     /// Runs statements without parameters or results.

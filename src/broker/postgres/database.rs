@@ -14,7 +14,7 @@ use deadpool::managed::{self, Metrics, Object, Pool, PoolError, QueueMode, Recyc
 use parking_lot::Mutex;
 use tokio::{
     runtime::Handle,
-    sync::{OwnedSemaphorePermit, Semaphore},
+    sync::{OnceCell, OwnedSemaphorePermit, Semaphore},
     time::timeout,
 };
 use tokio_postgres::error::SqlState;
@@ -155,6 +155,23 @@ impl Drop for Pooled {
     }
 }
 
+/// A connection that is taken from the pool when it is first needed.
+pub struct LazyConnection<'d> {
+    database: &'d Database,
+    pooled: OnceCell<Pooled>,
+}
+
+impl LazyConnection<'_> {
+    pub async fn get(&self) -> Result<&Connection, BrokerError> {
+        Ok(self.pooled.get_or_try_init(|| Box::pin(self.database.get())).await?)
+    }
+
+    /// The connection, if it has an open transaction.
+    pub fn transaction(&self) -> Option<&Connection> {
+        self.pooled.get().map(Deref::deref).filter(|connection| connection.in_transaction())
+    }
+}
+
 pub struct Database {
     pub server: Arc<Server>,
     pool: Pool<Manager>,
@@ -183,6 +200,10 @@ impl Database {
     /// Fails during an outage and after closing.
     pub fn check_available(&self) -> Result<(), BrokerError> {
         self.outage.lock().clone().or_else(|| self.pool.is_closed().then(closed)).map_or(Ok(()), Err)
+    }
+
+    pub fn lazy(&self) -> LazyConnection<'_> {
+        LazyConnection { database: self, pooled: OnceCell::new() }
     }
 
     /// Waits for a connection, also if the server grants fewer than `pool_size`.

@@ -187,27 +187,23 @@ pub async fn read(
     })
 }
 
-/// What a step relied on without holding the queue's lock. The write checks it.
-#[derive(Default)]
-pub struct Assumptions {
-    /// The node's estimate of the database's time.
-    pub clock_ms: Option<i64>,
-    ends: Vec<i64>,
-    earliest_ms: Vec<i64>,
-    latest_ms: Vec<i64>,
-}
-
-impl Assumptions {
-    /// The log has a chunk that ends at this position and was published within these times.
-    pub fn chunk(&mut self, end: u64, published_ms: RangeInclusive<u64>) {
-        self.ends.push(end.cast_signed());
-        self.earliest_ms.push(published_ms.start().cast_signed());
-        self.latest_ms.push(published_ms.end().cast_signed());
-    }
+/// A chunk that a step relied on without holding the queue's lock. The write checks that the log has it.
+pub struct Assumption {
+    pub end: u64,
+    pub published_ms: RangeInclusive<u64>,
+    /// As [`Header::unverified`].
+    pub unverified: Vec<u8>,
+    /// The bytes of its messages, if the step loaded any from a hint.
+    pub loaded_bytes: u64,
 }
 
 /// A row to be written. The plain columns serve trimming and the backlog view.
 pub struct NewRow {
+    pub topic: u64,
+    pub queue: u64,
+    /// The entry that this one follows.
+    pub seen: Revision,
+    pub stamp: u64,
     pub cursor: u64,
     pub first_unacked: u64,
     pub first_needed: u64,
@@ -217,19 +213,29 @@ pub struct NewRow {
     pub quiet: bool,
     pub entry: Vec<u8>,
     pub checkpoint: Option<Vec<u8>>,
-    pub assumptions: Assumptions,
+    pub assumptions: Vec<Assumption>,
 }
 
-/// Writes the entry after `seen` and commits. Fails with [`BrokerError::Stale`] if another node wrote first, or if one of the
-/// row's assumptions is wrong.
-pub async fn write(connection: &Connection, queue: u64, seen: Revision, row: &NewRow) -> Result<Revision, BrokerError> {
-    let next = Revision { version: seen.version + 1, stamp: rand::random() };
+impl NewRow {
+    pub fn revision(&self) -> Revision {
+        Revision { version: self.seen.version + 1, stamp: self.stamp }
+    }
+
+    pub fn relies_on_hints(&self) -> bool {
+        self.assumptions.iter().any(|assumption| !assumption.unverified.is_empty())
+    }
+}
+
+/// Writes a row that relies on no hint, and commits. Fails with [`BrokerError::Stale`] if another node wrote first, if one of
+/// the row's assumptions is wrong, or if `clock_ms` is not the database's time.
+pub async fn write(connection: &Connection, row: &NewRow, clock_ms: Option<i64>) -> Result<(), BrokerError> {
+    let column = |value: fn(&Assumption) -> u64| row.assumptions.iter().map(value).map(u64::cast_signed).collect::<Vec<_>>();
     let params: [&dyn Param; 19] = [
         &connection.durability(),
-        &queue.cast_signed(),
-        &seen.version.cast_signed(),
-        &seen.stamp.cast_signed(),
-        &next.stamp.cast_signed(),
+        &row.queue.cast_signed(),
+        &row.seen.version.cast_signed(),
+        &row.seen.stamp.cast_signed(),
+        &row.stamp.cast_signed(),
         &row.cursor.cast_signed(),
         &row.first_unacked.cast_signed(),
         &row.first_needed.cast_signed(),
@@ -240,15 +246,15 @@ pub async fn write(connection: &Connection, queue: u64, seen: Revision, row: &Ne
         &row.quiet,
         &row.entry,
         &row.checkpoint.as_deref(),
-        &row.assumptions.clock_ms,
-        &row.assumptions.ends,
-        &row.assumptions.earliest_ms,
-        &row.assumptions.latest_ms,
+        &clock_ms,
+        &column(|chunk| chunk.end),
+        &column(|chunk| *chunk.published_ms.start()),
+        &column(|chunk| *chunk.published_ms.end()),
     ];
     let sql = "SELECT CASE WHEN landline.may_write($2, $16, $17, $18, $19)
                THEN landline.write_queue($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15) ELSE false END";
     let write = connection.row(sql, &params);
     // `try_join` polls in order, so both statements go out in that order and share a round trip.
     let (written, ()) = futures::future::try_join(write, connection.commit()).await?;
-    if written.try_get(0)? { Ok(next) } else { Err(BrokerError::Stale) }
+    if written.try_get(0)? { Ok(()) } else { Err(BrokerError::Stale) }
 }

@@ -5,10 +5,7 @@ use std::ops::{Add, Range, Sub};
 use serde::{Deserialize, Serialize};
 use tokio_postgres::Row;
 
-use super::{
-    connection::{Connection, unsigned},
-    journal::decode,
-};
+use super::{connection::unsigned, database::LazyConnection, journal::decode};
 use crate::broker::{BrokerError, queue::SeqSet};
 
 /// What a message's id and publish time are counted as. They are added at delivery. Stored totals include this.
@@ -45,7 +42,7 @@ impl Sub for Tally {
 }
 
 /// The `directory` column of a chunk.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Directory {
     pub lengths: Vec<u32>,
     /// Ordering key hashes; empty if no message has a key.
@@ -67,11 +64,14 @@ pub struct Selection<T> {
 }
 
 /// A chunk without its body, as one queue sees it.
+#[derive(Clone)]
 pub struct Header {
     pub positions: Range<u64>,
     pub published_ms: u64,
     directory: Directory,
     excluded: Vec<u8>,
+    /// The stored directory and bitmap according to a hint; empty if the header was read from the log.
+    pub unverified: Vec<u8>,
 }
 
 /// A message that passed a queue's filter.
@@ -85,7 +85,8 @@ impl Header {
     pub fn new(end: i64, published_ms: i64, directory: &[u8], excluded: Option<Vec<u8>>) -> Result<Self, BrokerError> {
         let (end, directory): (u64, Directory) = (end.cast_unsigned(), decode(directory)?);
         let positions = end.saturating_sub(directory.lengths.len() as u64)..end;
-        Ok(Self { positions, published_ms: published_ms.cast_unsigned(), directory, excluded: excluded.unwrap_or_default() })
+        let (published_ms, excluded) = (published_ms.cast_unsigned(), excluded.unwrap_or_default());
+        Ok(Self { positions, published_ms, directory, excluded, unverified: Vec::new() })
     }
 
     fn from_row(row: &Row) -> Result<Self, BrokerError> {
@@ -115,7 +116,7 @@ pub fn is_set(bitmap: &[u8], index: usize) -> bool {
 
 /// A topic's log as one queue sees it.
 pub struct Log<'c> {
-    pub connection: &'c Connection,
+    pub connection: &'c LazyConnection<'c>,
     pub topic: i64,
     pub queue: i64,
     /// The position after the newest message known.
@@ -126,7 +127,12 @@ impl Log<'_> {
     /// Consecutive chunks from a position on, with about `wanted` members.
     pub async fn scan(&mut self, from: u64, wanted: u64) -> Result<Vec<Header>, BrokerError> {
         let sql = "SELECT * FROM landline.scan($1, $2, $3, $4)";
-        let rows = self.connection.query(sql, &[&self.topic, &self.queue, &from.cast_signed(), &wanted.cast_signed()]).await?;
+        let rows = self
+            .connection
+            .get()
+            .await?
+            .query(sql, &[&self.topic, &self.queue, &from.cast_signed(), &wanted.cast_signed()])
+            .await?;
         let headers = rows.iter().map(Header::from_row).collect::<Result<Vec<_>, _>>()?;
         self.head = headers.last().map_or(self.head, |last| last.positions.end.max(self.head));
         Ok(headers)
@@ -135,7 +141,7 @@ impl Log<'_> {
     /// The first stored position published at or after a time, or the head.
     pub async fn locate(&mut self, time_ms: u64) -> Result<u64, BrokerError> {
         let time_ms = i64::try_from(time_ms).unwrap_or(i64::MAX);
-        let row = self.connection.row("SELECT landline.locate($1, 0, $2) AS pos", &[&self.topic, &time_ms]).await?;
+        let row = self.connection.get().await?.row("SELECT landline.locate($1, 0, $2) AS pos", &[&self.topic, &time_ms]).await?;
         let position = unsigned(&row, "pos")?;
         self.head = self.head.max(position);
         Ok(position)
@@ -164,8 +170,12 @@ impl Log<'_> {
         let Some(last) = self.head.checked_sub(1) else { return Ok(vec![Tally::default(); positions.len()]) };
         let inside: Vec<i64> = positions.iter().map(|position| last.min(*position).cast_signed()).collect();
         let mut totals = Vec::with_capacity(positions.len());
-        for row in
-            self.connection.query("SELECT * FROM landline.totals($1, $2, $3)", &[&self.topic, &self.queue, &inside]).await?
+        for row in self
+            .connection
+            .get()
+            .await?
+            .query("SELECT * FROM landline.totals($1, $2, $3)", &[&self.topic, &self.queue, &inside])
+            .await?
         {
             let header = Header::from_row(&row)?;
             let end = Tally { messages: row.try_get("end_messages")?, bytes: row.try_get("end_bytes")? };

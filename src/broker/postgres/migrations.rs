@@ -7,10 +7,11 @@ use crate::broker::BrokerError;
 pub const MIGRATIONS: [&str; 2] = [include_str!("migrations/0001_broker.sql"), include_str!("migrations/0002_sql_interface.sql")];
 
 /// Revision N is at index N - 1. A revision only adds objects and settings, so earlier releases still run on the schema.
-const REVISIONS: [&str; 3] = [
+const REVISIONS: [&str; 4] = [
     include_str!("revisions/0001_write_checks.sql"),
     include_str!("revisions/0002_outbox.sql"),
     include_str!("revisions/0003_trimming.sql"),
+    include_str!("revisions/0004_batches.sql"),
 ];
 
 /// The key's name tells this table from an application's table of the same name.

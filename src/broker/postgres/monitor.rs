@@ -21,7 +21,7 @@ use crate::{
 };
 
 const POLL: &str = "SELECT * FROM landline.poll($1, $2)";
-const WITH_NOTIFICATIONS: (Duration, usize) = (Duration::from_millis(250), 250);
+const WITH_NOTIFICATIONS: (Duration, usize) = (Duration::from_millis(250), 100);
 const WITHOUT_NOTIFICATIONS: (Duration, usize) = (Duration::from_millis(150), 1000);
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 const DURABILITY_INTERVAL: Duration = Duration::from_secs(1);
@@ -114,7 +114,7 @@ impl Monitor {
         let (stamps, heads): (Vec<Option<i64>>, Vec<Option<i64>>) = (row.try_get("stamps")?, row.try_get("heads")?);
         for ((queue, stamp), head) in queues.into_iter().map(i64::cast_unsigned).zip(stamps).zip(heads) {
             node.workers.hint(queue, Message::Journal(stamp.map(i64::cast_unsigned)));
-            node.workers.hint(queue, Message::Head(head.unwrap_or_default().cast_unsigned()));
+            node.workers.hint(queue, Message::Head(head.unwrap_or_default().cast_unsigned(), None));
         }
         Ok(())
     }

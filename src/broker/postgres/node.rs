@@ -30,6 +30,7 @@ use super::{
     notifications::{self, Notifications, Subject},
     registry::Registry,
     url::Url,
+    writer::{self, Writer},
 };
 use crate::{
     broker::{BrokerError, Event, Guarantee, Kind, Measure, MeasureValue},
@@ -42,6 +43,7 @@ const EVENT_BUFFER: usize = 1024;
 pub struct Counters {
     pub publish_commits: AtomicU64,
     pub journal_commits: AtomicU64,
+    pub batches: AtomicU64,
     pub conflicts: AtomicU64,
     pub missing_messages: AtomicU64,
     commit_time: Histogram,
@@ -59,6 +61,7 @@ pub struct Node {
     pub clock: Clock,
     pub events: broadcast::Sender<Event>,
     pub batches: Batches,
+    pub writer: Writer,
     pub cache: Cache,
     pub workers: Registry,
     pub notifications: Notifications,
@@ -83,6 +86,7 @@ impl Node {
             clock: Clock::new(options.manual_clock),
             events: broadcast::Sender::new(EVENT_BUFFER),
             batches: Batches::default(),
+            writer: Writer::default(),
             cache: Cache::default(),
             workers: Registry::default(),
             notifications: Notifications::new(),
@@ -109,6 +113,7 @@ impl Node {
         drop(connection);
         self.ready().await?;
         let monitor = Monitor::connect(self.clone()).await?;
+        self.runtime.spawn(writer::run(self.clone()).instrument(info_span!("postgres_writer")));
         self.spawn_until_stopped(monitor.run().instrument(info_span!("postgres_monitor")));
         self.spawn_until_stopped(notifications::run(self.clone()).instrument(info_span!("postgres_notifications")));
         self.spawn_until_stopped(maintenance::run(self.clone()).instrument(info_span!("postgres_maintenance")));
@@ -137,7 +142,7 @@ impl Node {
     pub fn record_changed(&self, kind: Kind, name: String, version: u64) {
         self.announced.lock().insert(version);
         self.emit(Event::RecordChanged { kind, name });
-        self.notifications.post(Subject::Records, version);
+        self.notifications.post(Subject::Records, version, None);
     }
 
     pub fn measures(&self) -> Vec<Measure> {
@@ -148,6 +153,11 @@ impl Node {
             counter("postgres_queries_total", "Statements sent to PostgreSQL", &database.server.queries),
             counter("postgres_publish_commits_total", "Commits of published messages", &counters.publish_commits),
             counter("postgres_journal_commits_total", "Commits of leases, acks and seeks", &counters.journal_commits),
+            counter(
+                "postgres_batches_total",
+                "Statements that carried the small writes of one or more resources",
+                &counters.batches,
+            ),
             counter("postgres_conflicts_total", "Journal writes retried because another node wrote first", &counters.conflicts),
             counter("postgres_missing_messages_total", "Leased messages whose body was not stored", &counters.missing_messages),
             gauge("postgres_connections_in_use", "Pooled connections in use", database.connections_in_use() as u64),

@@ -1,7 +1,8 @@
 //! Hints to other nodes through `NOTIFY`. Correctness never depends on them: the monitor's poll finds the same changes.
 //!
 //! They are sent in transactions of their own, because `NOTIFY` holds a server-wide lock until its transaction has committed.
-//! A payload is the sender's id followed by `kind:id:value` items. One without items is a heartbeat.
+//! A payload is the sender's id followed by `kind:id:value` items. One without items is a heartbeat. The item of a topic
+//! may have a [`Hint`] as a fourth part, which earlier releases ignore.
 
 use std::{
     collections::BTreeMap,
@@ -12,7 +13,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{calls::Message, node::Node};
+use super::{calls::Message, hints::Hint, node::Node};
 use crate::broker::BrokerError;
 
 const HEARTBEAT: Duration = Duration::from_secs(3);
@@ -20,8 +21,8 @@ const HEARTBEAT: Duration = Duration::from_secs(3);
 const SILENCE: Duration = Duration::from_secs(10);
 /// The shortest time between two notifications.
 const SPACING: Duration = Duration::from_millis(1);
-/// Keeps a payload under PostgreSQL's limit of 8000 bytes.
-const ITEMS_PER_PAYLOAD: usize = 150;
+/// No item is added to a payload of this size. PostgreSQL's limit is 8000 bytes.
+const FULL_PAYLOAD_BYTES: usize = 6500;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
@@ -34,7 +35,8 @@ pub enum Subject {
 
 pub struct Notifications {
     sender: String,
-    pending: Mutex<BTreeMap<Subject, u64>>,
+    /// The latest item of each subject.
+    pending: Mutex<BTreeMap<Subject, String>>,
     posted: Notify,
     heard_self: Mutex<Option<Instant>>,
     heard_peer: Mutex<Option<Instant>>,
@@ -59,22 +61,26 @@ impl Notifications {
         is_recent(*self.heard_peer.lock())
     }
 
-    pub fn post(&self, subject: Subject, value: u64) {
+    pub fn post(&self, subject: Subject, value: u64, hint: Option<&Hint>) {
         if self.has_peers() {
-            self.pending.lock().insert(subject, value);
+            let item = match (subject, hint.and_then(Hint::to_text)) {
+                (Subject::Records, _) => format!(" r:0:{value}"),
+                (Subject::Topic(id), Some(hint)) => format!(" t:{id}:{value}:{hint}"),
+                (Subject::Topic(id), None) => format!(" t:{id}:{value}"),
+                (Subject::Queue(id), _) => format!(" q:{id}:{value}"),
+            };
+            self.pending.lock().insert(subject, item);
             self.posted.notify_one();
         }
     }
 
     fn take_payload(&self) -> String {
         let (mut payload, mut pending) = (self.sender.clone(), self.pending.lock());
-        payload.extend(std::iter::from_fn(|| pending.pop_first()).take(ITEMS_PER_PAYLOAD).map(
-            |(subject, value)| match subject {
-                Subject::Records => format!(" r:0:{value}"),
-                Subject::Topic(id) => format!(" t:{id}:{value}"),
-                Subject::Queue(id) => format!(" q:{id}:{value}"),
-            },
-        ));
+        while payload.len() < FULL_PAYLOAD_BYTES
+            && let Some((_, item)) = pending.pop_first()
+        {
+            payload.push_str(&item);
+        }
         if !pending.is_empty() {
             self.posted.notify_one();
         }
@@ -110,14 +116,14 @@ pub fn receive(node: &Node, payload: &str) {
     }
     for item in words.filter_map(parse_item) {
         match item {
-            ("t", topic, head) => node.workers.appended(topic, head),
-            ("q", queue, stamp) => node.workers.hint(queue, Message::Journal(Some(stamp))),
+            ("t", topic, head, hint) => node.workers.appended(topic, head, hint.and_then(Hint::from_text).map(Arc::new).as_ref()),
+            ("q", queue, stamp, _) => node.workers.hint(queue, Message::Journal(Some(stamp))),
             _ => node.poll_now.notify_one(),
         }
     }
 }
 
-fn parse_item(item: &str) -> Option<(&str, u64, u64)> {
+fn parse_item(item: &str) -> Option<(&str, u64, u64, Option<&str>)> {
     let mut parts = item.split(':');
-    Some((parts.next()?, parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
+    Some((parts.next()?, parts.next()?.parse().ok()?, parts.next()?.parse().ok()?, parts.next()))
 }

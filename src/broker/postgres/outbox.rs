@@ -66,8 +66,8 @@ async fn write(node: Arc<Node>, transfer: Transfer) -> Result<Option<Deduplicate
             let count = append.messages.len() as u64;
             let stored = append::write(&node, &connection, &[append]).await?;
             let appended = Appended {
-                message_ids: (stored.first_id..stored.first_id + count).collect(),
-                publish_time_ms: stored.published_ms,
+                message_ids: (stored.placement.first_id..stored.placement.first_id + count).collect(),
+                publish_time_ms: stored.placement.published_ms,
             };
             stored.announce(&node);
             Ok(Some(appended.into()))

@@ -12,6 +12,7 @@ use tracing::{Instrument, info_span};
 
 use super::{
     calls::{Mailbox, Message},
+    hints::Hint,
     node::Node,
     worker::Worker,
 };
@@ -67,9 +68,9 @@ impl Registry {
         self.0.lock().hint(queue, message);
     }
 
-    pub fn appended(&self, topic: u64, head: u64) {
+    pub fn appended(&self, topic: u64, head: u64, hint: Option<&Arc<Hint>>) {
         let workers = self.0.lock();
-        workers.watching(topic).for_each(|queue| workers.hint(queue, Message::Head(head)));
+        workers.watching(topic).for_each(|queue| workers.hint(queue, Message::Head(head, hint.cloned())));
     }
 
     /// Whether a topic has consumers on this node.

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     backlog::{Backlog, END},
-    journal::{Assumptions, Entry, NewRow, Op, Revision, decode, encode},
+    journal::{Entry, NewRow, Op, Revision, decode, encode},
     log::Tally,
     window::{StoredWindow, Window},
 };
@@ -83,9 +83,13 @@ impl Replica {
         self.window.advance(self.window.now_ms);
     }
 
+    pub fn needs_checkpoint(&self) -> bool {
+        self.checkpoint_in == 0
+    }
+
     /// The journal row for operations that have been applied.
     pub fn row(&mut self, ops: Vec<Op>) -> Result<NewRow, BrokerError> {
-        let checkpoint = (self.checkpoint_in == 0).then(|| self.checkpoint()).transpose()?;
+        let checkpoint = self.needs_checkpoint().then(|| self.checkpoint()).transpose()?;
         let checkpoint_bytes = checkpoint.as_ref().map(|bytes| bytes.len() as u64);
         let entry = Entry { now_ms: self.window.now_ms, active_ms: self.state.active_ms, checkpoint_bytes, ops };
         let bytes = encode(&entry)?;
@@ -93,6 +97,10 @@ impl Replica {
         let (backlog, loaded) = (&self.state.backlog, self.window.stats());
         let first_unacked = self.window.addresses().next().map_or(backlog.cursor(), |address| address.position);
         Ok(NewRow {
+            topic: self.state.config.topic.incarnation,
+            queue: self.state.config.queue.incarnation,
+            seen: self.revision,
+            stamp: rand::random(),
             cursor: backlog.cursor(),
             first_unacked,
             first_needed: first_unacked.min(backlog.retained.next(0).unwrap_or(END)),
@@ -104,7 +112,7 @@ impl Replica {
                 && backlog.retained.len() <= backlog.pending.len() + loaded.undelivered_messages,
             entry: bytes,
             checkpoint,
-            assumptions: Assumptions::default(),
+            assumptions: Vec::new(),
         })
     }
 
@@ -128,6 +136,11 @@ impl Replica {
 
     pub fn is_due(&self, now_ms: u64) -> bool {
         self.window.queue.next_due_ms().is_some_and(|due_ms| due_ms <= now_ms)
+    }
+
+    /// Whether every unacknowledged message is outstanding, if the log ends at `head`.
+    pub fn is_drained(&self, head: u64) -> bool {
+        self.window.waiting() == 0 && self.state.backlog.cursor() >= head
     }
 
     /// Roughly how many messages consumers could get if the log ends at `head`.

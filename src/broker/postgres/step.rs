@@ -5,8 +5,8 @@ mod seek;
 
 use super::{
     calls::{Call, Grant},
-    connection::Connection,
-    journal::{self, Assumptions, Delivery, Op, Revision},
+    database::LazyConnection,
+    journal::{Assumption, Delivery, NewRow, Op},
     log::{Header, Log, Selection},
     replica::Replica,
 };
@@ -49,7 +49,7 @@ pub struct Step<'a> {
     /// The rest of the log has nothing for this queue.
     exhausted: bool,
     ops: Vec<Op>,
-    assumptions: Assumptions,
+    assumptions: Vec<Assumption>,
     /// An entry is needed even without operations.
     must_write: bool,
     pub expired_leases: u64,
@@ -57,7 +57,13 @@ pub struct Step<'a> {
 
 impl<'a> Step<'a> {
     /// Advances the replica to the present. Whatever that expires is journaled, so that no node can still extend it.
-    pub fn new(replica: &'a mut Replica, connection: &'a Connection, head: u64, headers: Vec<Header>, clock_ms: u64) -> Self {
+    pub fn new(
+        replica: &'a mut Replica,
+        connection: &'a LazyConnection<'a>,
+        head: u64,
+        headers: Vec<Header>,
+        clock_ms: u64,
+    ) -> Self {
         let lag_ms = replica.window.now_ms.saturating_sub(clock_ms);
         let now_ms = if lag_ms > SET_BACK_MS { clock_ms } else { clock_ms + lag_ms };
         let must_write = replica.is_due(now_ms);
@@ -77,7 +83,7 @@ impl<'a> Step<'a> {
             scans: 0,
             exhausted: false,
             ops: Vec::new(),
-            assumptions: Assumptions::default(),
+            assumptions: Vec::new(),
             must_write,
             expired_leases,
         };
@@ -207,10 +213,22 @@ impl<'a> Step<'a> {
         let chunks: Vec<_> = headers.iter().filter_map(|header| state.backlog.select(header, state.config.ordered)).collect();
         self.exhausted = end >= self.log.head;
         if !chunks.is_empty() || !self.exhausted || headers.len() >= MIN_SKIPPED_CHUNKS {
-            if let Some(last) = headers.last() {
-                self.assumptions.chunk(end, last.published_ms..=last.published_ms);
-            }
+            self.rely_on(headers);
             self.apply(Op::Load { end, chunks });
+        }
+    }
+
+    /// Chunks that were read together exist if the last one does. Each hinted chunk needs its own check.
+    fn rely_on(&mut self, headers: &[Header]) {
+        let last = headers.last().map(|last| last.positions.end);
+        for header in headers.iter().filter(|header| !header.unverified.is_empty() || Some(header.positions.end) == last) {
+            let is_hinted = !header.unverified.is_empty();
+            self.assumptions.push(Assumption {
+                end: header.positions.end,
+                published_ms: header.published_ms..=header.published_ms,
+                unverified: header.unverified.clone(),
+                loaded_bytes: if is_hinted { header.members().map(|member| u64::from(member.length)).sum() } else { 0 },
+            });
         }
     }
 
@@ -228,26 +246,26 @@ impl<'a> Step<'a> {
             let mut pending = backlog.pending.clone();
             pending.remove_range(0..end);
             passed = self.log.total().await? - self.log.count(&pending).await?;
-            self.assumptions.chunk(end, 0..=self.live_since_ms());
+            let published_ms = 0..=self.live_since_ms();
+            self.assumptions.push(Assumption { end, published_ms, unverified: Vec::new(), loaded_bytes: 0 });
         }
         self.apply(Op::Expire { end, passed });
         Ok(())
     }
 
-    /// Ends the transaction. Returns the new revision if an entry was written. `clock_ms` is the node's current time.
-    pub async fn commit(self, active_ms: u64, clock_ms: Option<i64>) -> Result<Option<Revision>, BrokerError> {
+    /// The row that records the step, if it decided anything.
+    pub fn finish(self, active_ms: u64) -> Result<Option<NewRow>, BrokerError> {
         let Self { replica, log, ops, assumptions, must_write, .. } = self;
         if ops.is_empty() && !must_write {
-            return log.connection.commit().await.map(|()| None);
+            return Ok(None);
         }
         replica.state.active_ms = replica.state.active_ms.max(active_ms).min(replica.window.now_ms);
         let mut row = replica.row(ops)?;
-        // A transaction has read the clock and the log on the server that it writes to.
-        if !log.connection.in_transaction() {
+        // A transaction has read the log on the server that it writes to.
+        if log.connection.transaction().is_none() {
             row.assumptions = assumptions;
-            row.assumptions.clock_ms = clock_ms;
         }
-        replica.revision = journal::write(log.connection, log.queue.cast_unsigned(), replica.revision, &row).await?;
-        Ok(Some(replica.revision))
+        replica.revision = row.revision();
+        Ok(Some(row))
     }
 }

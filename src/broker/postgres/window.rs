@@ -166,9 +166,14 @@ impl Window {
         self.queue.stats(&self.index)
     }
 
-    pub fn is_full(&self) -> bool {
+    /// Unacknowledged messages that are not outstanding.
+    pub fn waiting(&self) -> u64 {
         let stats = self.stats();
-        stats.undelivered_messages - stats.outstanding_messages >= MAX_WAITING
+        stats.undelivered_messages - stats.outstanding_messages
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.waiting() >= MAX_WAITING
     }
 
     /// Up to `count` unacknowledged messages from a log position on: address, length, state and failed deliveries.

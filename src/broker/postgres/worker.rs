@@ -3,6 +3,9 @@
 //! A node that is alone on a queue decides first and writes on the condition that the journal has not moved. Once it sees
 //! another node's entry it takes the queue's lock before deciding, so competing nodes take turns instead of retrying. A replica
 //! whose write failed or has an unknown outcome is discarded and loaded again.
+//!
+//! A stream on a queue that no other node uses needs no read: new chunks are known from [hints](super::hints), and the write
+//! verifies them.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -12,12 +15,14 @@ use super::{
     calls::{Call, Mailbox, Message},
     catalog,
     connection::Connection,
+    hints::Hints,
     journal,
     log::Header,
     node::Node,
     notifications::Subject,
     replica::Replica,
     step::{self, Step},
+    writer,
 };
 use crate::{
     broker::{BrokerError, Effect, Event, QueueRef, queue::Sessions},
@@ -27,6 +32,10 @@ use crate::{
 const MAX_CALLS_PER_STEP: usize = 256;
 /// How long a queue counts as contended after another node has written to it.
 const CONTENTION: Duration = Duration::from_secs(2);
+/// The same after a write has lost to another node, because the replica must then be loaded again.
+const CONTENTION_AFTER_CONFLICT: Duration = Duration::from_secs(60);
+/// Another node that has written to the queue is notified of every entry for this long, which covers its leases.
+const SHARING: Duration = Duration::from_secs(900);
 /// For this long after a step, the replica is assumed to be current.
 const FRESHNESS: Duration = Duration::from_millis(250);
 /// The pause before work that no caller waits for is retried.
@@ -49,6 +58,9 @@ pub struct Worker {
     head: u64,
     /// The same according to hints since then.
     hinted_head: u64,
+    hints: Hints,
+    /// Hints may have been missed since the last read.
+    head_unknown: bool,
     /// The journal probably has entries that the replica lacks.
     behind: bool,
     /// The replica was loaded from a checkpoint during this step.
@@ -58,6 +70,7 @@ pub struct Worker {
     active_ms: u64,
     expired_leases: u64,
     contended_until: Instant,
+    shared_until: Instant,
     last_step: Instant,
     last_call: Instant,
 }
@@ -76,12 +89,15 @@ impl Worker {
             watching: None,
             head: 0,
             hinted_head: 0,
+            hints: Hints::default(),
+            head_unknown: true,
             behind: false,
             reloaded: false,
             offer: false,
             active_ms: 0,
             expired_leases: 0,
             contended_until: now,
+            shared_until: now,
             last_step: now,
             last_call: now,
         }
@@ -150,11 +166,21 @@ impl Worker {
                 self.wake_sessions();
             }
             Message::Undelivered { session, lease } => self.undelivered.push((session, lease)),
-            Message::Head(head) if head != self.head => {
-                self.hinted_head = head;
+            Message::Wait(session) if self.replica.is_none() => session.wake(),
+            Message::Wait(session) => {
+                self.sessions.wait(session.id);
                 self.wake_sessions();
             }
-            Message::Head(_) => {}
+            Message::Head(head, None) if head == self.head => {}
+            Message::Head(head, hint) => {
+                match hint {
+                    Some(hint) => self.hints.insert(self.queue.incarnation, head, &hint),
+                    // A failover may have shortened the log.
+                    None => self.head_unknown |= head < self.head,
+                }
+                self.hinted_head = self.hinted_head.max(head);
+                self.wake_sessions();
+            }
             Message::Journal(stamp) => self.behind |= stamp != self.replica.as_ref().map(|replica| replica.revision.stamp),
         }
     }
@@ -171,6 +197,7 @@ impl Worker {
         let topic = topic.filter(|_| !self.sessions.is_empty());
         if std::mem::replace(&mut self.watching, topic) != topic {
             self.node.workers.watch(self.queue.incarnation, topic);
+            self.head_unknown = true;
         }
     }
 
@@ -191,11 +218,16 @@ impl Worker {
 
     async fn step(&mut self) {
         let mut calls = self.next_calls();
-        let mut result = self.attempt(&mut calls).await;
+        let (seen, mut result) = (self.version(), self.attempt(&mut calls).await);
         if result == Err(BrokerError::Stale) {
             add(&self.node.counters.conflicts, 1);
-            (self.replica, self.contended_until) = (None, Instant::now() + CONTENTION);
+            (self.replica, self.hints) = (None, Hints::default());
+            self.contended_until = self.contended_until.max(Instant::now() + CONTENTION);
             result = self.attempt(&mut calls).await;
+            // The retry accounts for one entry.
+            if self.version() > seen + 1 {
+                self.note_other_writer(CONTENTION_AFTER_CONFLICT);
+            }
         }
         self.last_step = Instant::now();
         match &result {
@@ -212,14 +244,25 @@ impl Worker {
         }
     }
 
+    fn version(&self) -> u64 {
+        self.replica.as_ref().map_or(0, |replica| replica.revision.version)
+    }
+
+    fn note_other_writer(&mut self, contention: Duration) {
+        let now = Instant::now();
+        (self.contended_until, self.shared_until) = (self.contended_until.max(now + contention), now + SHARING);
+    }
+
     /// Fails with [`BrokerError::Stale`] if the attempt must be repeated under the queue's lock.
     async fn attempt(&mut self, calls: &mut [Call]) -> Result<(), BrokerError> {
         let node = self.node.clone();
         let contended = self.contended_until > Instant::now();
-        let connection = node.database.get().await?;
+        let connection = node.database.lazy();
+        let is_full = self.replica.as_ref().is_some_and(|replica| replica.window.is_full());
+        self.offer |= is_full && calls.iter().all(|call| !matches!(call, Call::Lease(..)));
         let headers = match calls {
             [Call::Change(change, reply)] => {
-                let written = catalog::begin_change(&connection, change).await;
+                let written = catalog::begin_change(connection.get().await?, change).await;
                 reply.value = written.as_ref().map(|written| written.version).map_err(Clone::clone);
                 let Ok(written) = written else { return Ok(()) };
                 if let (Some(start), Effect::OpenQueue(config)) = (written.queue_start, &change.effect) {
@@ -227,19 +270,25 @@ impl Worker {
                     self.install(Replica::new(config.clone(), written.version, start, node.clock.now_ms()));
                     Vec::new()
                 } else {
-                    self.read(&connection, 0, true).await?
+                    self.read(connection.get().await?, 0, true).await?
                 }
             }
             [Call::Seek(..)] => {
-                connection.begin("SELECT pg_advisory_xact_lock_shared(landline.lock_key('trim', 0))").await?;
-                self.read(&connection, 0, true).await?
+                connection.get().await?.begin("SELECT pg_advisory_xact_lock_shared(landline.lock_key('trim', 0))").await?;
+                self.read(connection.get().await?, 0, true).await?
             }
-            _ => self.catch_up(&connection, calls, contended).await?,
+            _ => match self.known_headers(calls).filter(|_| !contended) {
+                Some(headers) => {
+                    self.head = headers.last().map_or(self.head, |last| last.positions.end.max(self.head));
+                    headers
+                }
+                None => self.catch_up(connection.get().await?, calls, contended).await?,
+            },
         };
         let replica = self.replica.as_deref_mut().ok_or(BrokerError::Gone)?;
         let now_ms = node.clock.now_ms();
         // Setting a queue's time back shortens its leases, so it takes a reading that was made under the lock.
-        if step::sets_back(replica, now_ms) && !connection.in_transaction() {
+        if step::sets_back(replica, now_ms) && connection.transaction().is_none() {
             return Err(BrokerError::Stale);
         }
         if calls.iter().any(Call::is_use) || !self.sessions.is_empty() {
@@ -249,9 +298,35 @@ impl Worker {
         step.release(&self.undelivered);
         step.decide(calls, self.sessions.waiting(), self.active_ms, self.expired_leases).await?;
         let (head, expired_leases, started) = (step.head(), step.expired_leases, Instant::now());
-        if let Some(revision) = step.commit(self.active_ms, node.clock.estimate_ms()).await? {
+        let row = step.finish(self.active_ms)?;
+        self.hints.discard_to(replica.state.backlog.cursor());
+        let known_head = head.max(self.hinted_head);
+        // With exactly-once delivery, a client waits for its deadline change before it processes a message.
+        let may_wait = calls.iter().all(|call| matches!(call, Call::Settle(..)))
+            && replica.is_drained(known_head)
+            && !replica.state.config.exactly_once
+            && !self.sessions.is_empty();
+        // The other nodes find any other entry with their next poll.
+        let concerns_others = self.sessions.is_empty()
+            || self.shared_until > started
+            || replica.available(known_head) > 0
+            || calls.iter().any(Call::is_exclusive);
+        let stamp = row.as_ref().map(|row| row.stamp);
+        match (connection.transaction(), row) {
+            (Some(transaction), Some(row)) => journal::write(transaction, &row, None).await?,
+            (Some(transaction), None) => transaction.commit().await?,
+            (None, Some(row)) => {
+                // The writer needs a connection too.
+                drop(connection);
+                writer::write_row(&node, row, may_wait).await?;
+            }
+            (None, None) => {}
+        }
+        if let Some(stamp) = stamp {
             node.counters.committed(&node.counters.journal_commits, started.into_std());
-            node.notifications.post(Subject::Queue(self.queue.incarnation), revision.stamp);
+            if concerns_others {
+                node.notifications.post(Subject::Queue(self.queue.incarnation), stamp, None);
+            }
         }
         self.offer |= std::mem::replace(&mut self.head, head) != head;
         if expired_leases > 0 {
@@ -262,21 +337,33 @@ impl Worker {
         Ok(())
     }
 
+    /// The chunks at the start of the backlog, if the calls can be decided without a read.
+    fn known_headers(&self, calls: &[Call]) -> Option<Vec<Header>> {
+        let replica = self.replica.as_ref().filter(|_| !self.behind)?;
+        let settles = |call: &Call| matches!(call, Call::Settle(..));
+        if calls.iter().all(settles) {
+            // Settling always writes, and the write verifies that the replica was current.
+            let writes = !calls.is_empty() || !self.undelivered.is_empty();
+            let is_timer = calls.is_empty() && replica.is_due(self.node.clock.now_ms());
+            return (writes && !is_timer && (self.watching.is_some() || self.last_step.elapsed() < FRESHNESS)).then(Vec::new);
+        }
+        let streams = |call: &Call| matches!(call, Call::Lease(request, _) if request.session.is_streaming());
+        let is_informed = self.watching.is_some() && !self.head_unknown && !replica.needs_checkpoint();
+        if !is_informed || !calls.iter().all(|call| settles(call) || streams(call)) {
+            return None;
+        }
+        self.hints.between(replica.state.backlog.cursor(), self.head.max(self.hinted_head))
+    }
+
     /// Updates the replica as far as ordinary calls require, taking the lock if another node is likely to write.
     async fn catch_up(&mut self, connection: &Connection, calls: &[Call], contended: bool) -> Result<Vec<Header>, BrokerError> {
         let Some(replica) = &self.replica else { return self.read(connection, step::demand(calls), contended).await };
         let (seen, wanted) = (replica.revision, step::demand(calls).saturating_sub(replica.window.fresh()));
-        self.offer |= replica.window.is_full() && calls.iter().all(|call| !matches!(call, Call::Lease(..)));
         // Every node's timer fires at the same moment.
         let timer = calls.is_empty() && replica.is_due(self.node.clock.now_ms());
         let may_write = !calls.is_empty() || !self.undelivered.is_empty();
         if timer || (contended && may_write) {
             return self.read(connection, wanted, true).await;
-        }
-        // Settling always writes, and the write verifies that the replica was current.
-        let only_settles = may_write && calls.iter().all(|call| matches!(call, Call::Settle(..)));
-        if only_settles && !self.behind && self.last_step.elapsed() < FRESHNESS {
-            return Ok(Vec::new());
         }
         let headers = self.read(connection, wanted, false).await?;
         let moved = self.replica.as_ref().is_some_and(|replica| replica.revision != seen);
@@ -290,7 +377,7 @@ impl Worker {
         let sent = Instant::now();
         let update = journal::read(connection, self.queue.incarnation, seen, cursor, wanted, lock).await?;
         self.node.clock.observe(update.clock_ms, sent.into_std());
-        (self.behind, self.hinted_head) = (false, 0);
+        (self.behind, self.head_unknown, self.hinted_head) = (false, false, 0);
         if let Some(checkpoint) = &update.checkpoint {
             self.install(Replica::restore(checkpoint)?);
         }
@@ -300,7 +387,9 @@ impl Worker {
         if update.revision != seen {
             replica.window.effects.wake.extend(replica.window.queue.sessions_with_offers());
             if known.is_some() {
-                self.contended_until = Instant::now() + CONTENTION;
+                self.note_other_writer(CONTENTION);
+            } else if replica.window.stats().outstanding_messages > 0 {
+                self.shared_until = Instant::now() + SHARING;
             }
         }
         self.offer |= std::mem::replace(&mut self.head, update.head) != update.head;
@@ -321,9 +410,13 @@ impl Worker {
     fn committed(&mut self, calls: &[Call]) {
         let Some(replica) = &mut self.replica else { return };
         let mut effects = std::mem::take(&mut replica.window.effects);
+        let is_drained = replica.is_drained(self.head.max(self.hinted_head)) && !self.head_unknown;
         for call in calls {
             let Call::Lease(request, reply) = call else { continue };
             let Ok(grant) = &reply.value else { continue };
+            if is_drained && !grant.incomplete && request.session.is_streaming() {
+                request.session.drained.set();
+            }
             match grant.selection.messages.len() {
                 // The caller continues its search.
                 0 if grant.incomplete => {}
@@ -350,7 +443,7 @@ impl Worker {
     }
 
     fn failed(&mut self, error: &BrokerError) {
-        self.replica = None;
+        (self.replica, self.hints) = (None, Hints::default());
         self.behind = *error != BrokerError::Gone;
         if self.behind {
             tracing::debug!(queue = &*self.queue.channel, %error, "a step failed");

@@ -11,8 +11,8 @@ use crate::{
         bulk::{BATCH_MESSAGES, Batch, Holder, Import, Scope},
         postgres::{
             backlog::END,
-            connection::{Connection, Param, unsigned},
-            journal::{self, Op, Revision, encode},
+            connection::{Param, unsigned},
+            journal::{self, Op, encode},
             log::{Log, SEAL_BYTES, Tally},
             node::Node,
             replica::Replica,
@@ -105,7 +105,8 @@ impl Importer {
     }
 
     /// Replaces a queue's journal.
-    async fn write_queue(&self, connection: &Connection, config: &QueueConfig) -> Result<(), BrokerError> {
+    async fn write_queue(&self, config: &QueueConfig) -> Result<(), BrokerError> {
+        let connection = &self.node.database.lazy();
         let (id, now_ms) = (config.queue.incarnation, self.node.clock.now_ms());
         let mut log = Log { connection, topic: config.topic.incarnation.cast_signed(), queue: id.cast_signed(), head: self.head };
         let mut replica = Replica::new(config.clone(), 0, Tally::default(), now_ms);
@@ -132,9 +133,9 @@ impl Importer {
             }
             replica.window.set_attempts(attempts);
         }
-        let row = replica.row(Vec::new())?;
+        let (row, connection) = (replica.row(Vec::new())?, connection.get().await?);
         connection.begin(&format!("DELETE FROM landline.journal WHERE queue = '{}'", log.queue)).await?;
-        journal::write(connection, id, Revision::default(), &row).await.map(drop)
+        journal::write(connection, &row, None).await
     }
 }
 
@@ -184,9 +185,11 @@ impl Import for Importer {
             let sql = "UPDATE landline.snapshots SET needed_pos = $2, unacked = $3 WHERE id = $1";
             connection.query(sql, &[&id.cast_signed(), &held.next(0).unwrap_or(END).cast_signed(), &encode(&held)?]).await?;
         }
+        drop(connection);
         for (config, _) in &self.scope.queues {
-            self.write_queue(&connection, config).await?;
+            self.write_queue(config).await?;
         }
+        let connection = self.node.database.get().await?;
         let retained_from = self.holdings.of(&[Holder::Topic]).next(0).unwrap_or(self.head);
         let [topic, retained_from, next_id] = [self.scope.topic.incarnation, retained_from, self.next_id].map(u64::cast_signed);
         let sql = "WITH topic AS (UPDATE landline.topics SET retained_from = $3 WHERE id = $2)

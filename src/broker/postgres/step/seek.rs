@@ -52,7 +52,9 @@ impl Step<'_> {
                    FROM landline.exclusions x, landline.chunk_at($1, x.end_pos - 1) c
                    WHERE x.queue = $2 AND x.end_pos > $3 AND x.end_pos <= $4 ORDER BY x.end_pos LIMIT $5";
         let [cursor, head] = [self.replica.state.backlog.cursor(), log.head].map(u64::cast_signed);
-        for row in log.connection.query(sql, &[&log.topic, &log.queue, &cursor, &head, &MAX_SNAPSHOT_EXCLUSIONS]).await? {
+        for row in
+            log.connection.get().await?.query(sql, &[&log.topic, &log.queue, &cursor, &head, &MAX_SNAPSHOT_EXCLUSIONS]).await?
+        {
             let (positions, bitmap) = (unsigned(&row, "start_pos")?..unsigned(&row, "end_pos")?, row.try_get("bitmap")?);
             for (_, position) in positions.enumerate().filter(|(index, _)| is_set(bitmap, *index)) {
                 unacked.remove(position);
@@ -60,7 +62,7 @@ impl Step<'_> {
         }
         let [id, first] = [snapshot, unacked.next(0).unwrap_or(END)].map(u64::cast_signed);
         let sql = "INSERT INTO landline.snapshots VALUES ($1, $2, $3, $4)";
-        log.connection.query(sql, &[&id, &log.topic, &first, &encode(&unacked)?]).await.map(drop)
+        log.connection.get().await?.query(sql, &[&id, &log.topic, &first, &encode(&unacked)?]).await.map(drop)
     }
 
     /// Returns false if the snapshot does not exist.
@@ -72,7 +74,7 @@ impl Step<'_> {
             SeekTarget::Time(time_ms) => (self.reachable().await?, time_ms),
             SeekTarget::Snapshot(id) => {
                 let sql = "SELECT unacked FROM landline.snapshots WHERE id = $1 AND topic = $2";
-                let rows = self.log.connection.query(sql, &[&id.cast_signed(), &self.log.topic]).await?;
+                let rows = self.log.connection.get().await?.query(sql, &[&id.cast_signed(), &self.log.topic]).await?;
                 let Some(row) = rows.first() else { return Ok(false) };
                 (decode(row.try_get(0)?)?, 0)
             }
@@ -96,7 +98,7 @@ impl Step<'_> {
         reachable.insert_all(&self.replica.state.backlog.retained);
         let sql = "SELECT landline.locate(id, retained_from, $2 + 1 - retention_ms) AS pos
                    FROM landline.topics WHERE id = $1 AND retention_ms IS NOT NULL";
-        for row in self.log.connection.query(sql, &[&self.log.topic, &self.now_ms().cast_signed()]).await? {
+        for row in self.log.connection.get().await?.query(sql, &[&self.log.topic, &self.now_ms().cast_signed()]).await? {
             reachable.insert_range(unsigned(&row, "pos")?..END);
         }
         Ok(reachable)
@@ -113,7 +115,7 @@ impl Step<'_> {
             if positions.is_empty() {
                 break;
             }
-            for chunk in cache::fetch(self.log.connection, self.log.topic, positions).await? {
+            for chunk in cache::fetch(self.log.connection.get().await?, self.log.topic, positions).await? {
                 for position in chunk.positions.clone().filter(|position| chunk.message(*position).is_some_and(rejects)) {
                     set.remove(position);
                 }

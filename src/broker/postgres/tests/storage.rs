@@ -110,7 +110,7 @@ async fn neither_an_old_snapshot_nor_plans_for_empty_tables_make_later_calls_cos
             rig.ack(&queue, &rig.pull(&queue, 1).await).await;
         }
         rig.trim().await;
-        let calls = "query ~ 'landline.(append|read_queue|write_queue|bodies)'";
+        let calls = "query ~ 'landline.(append|read_|write_|bodies)'";
         costs.push(number(
             &server,
             &format!("SELECT sum(shared_blks_hit + shared_blks_read) FROM pg_stat_statements WHERE {calls}"),

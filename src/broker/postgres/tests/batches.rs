@@ -1,0 +1,140 @@
+//! Writes that share a statement, and leases that rely on hints.
+
+use futures::future::join_all;
+
+use super::*;
+use crate::broker::postgres::hints::Hint;
+
+/// Makes maintenance, heartbeats and polls the only other statements, and rare.
+const NO_POLLS: &str = "poll_ms=65000";
+
+/// A streaming session that has found its queue empty.
+async fn stream(rig: &Rig, queue: &QueueRef) -> Arc<Session> {
+    let session = rig.session(queue);
+    session.set_streaming();
+    for _ in 0..3 {
+        session.wake();
+        session.woken().await;
+        assert!(rig.lease(queue, &session, 10).await.is_empty());
+    }
+    session
+}
+
+async fn receive(rig: &Rig, queue: &QueueRef, session: &Arc<Session>) -> Vec<Leased> {
+    soon(async {
+        loop {
+            let leased = rig.lease(queue, session, 10).await;
+            if !leased.is_empty() {
+                return leased;
+            }
+            session.woken().await;
+        }
+    })
+    .await
+}
+
+/// Topics with one queue each.
+async fn topics(rig: &Rig, count: u64) -> Vec<(Rig, QueueRef)> {
+    let mut topics = Vec::new();
+    for id in 100..100 + count {
+        let topic = TopicRef { channel: format!("p/t{id}").into(), incarnation: id };
+        let effect = Effect::OpenTopic(crate::broker::TopicConfig { topic: topic.clone(), retention_ms: None });
+        rig.broker.change(change(Kind::Topic, &topic.channel, Expect::Absent, true, effect)).await.unwrap();
+        let mut rig = Rig { broker: rig.broker.clone(), clock: rig.clock.clone(), topic, versions: HashMap::new() };
+        let queue = rig.queue(id, |_| {}).await;
+        topics.push((rig, queue));
+    }
+    topics
+}
+
+#[tokio::test]
+async fn streams_on_either_node_receive_without_reading() {
+    let server = Server::start("log_statement = all");
+    let url = format!("{}?{NO_POLLS}", server.url());
+    let mut a = Rig::on(&url).await;
+    let b = a.peer(&url).await;
+    eventually("the nodes have met", async || a.broker.node.notifications.has_peers()).await;
+    let (local, remote) = (a.queue(1, |_| {}).await, a.queue(2, |_| {}).await);
+    let streams = [(&a, &local, stream(&a, &local).await), (&b, &remote, stream(&b, &remote).await)];
+    let reads = || ["landline.read_", "landline.scan(", "landline.bodies("].map(|name| server.log().matches(name).count());
+    let before = reads();
+    for _ in 0..5 {
+        a.publish_filtered(&[("one", ""), ("both", "")], vec![Target { queue: remote.clone(), filtered: vec![0] }]).await;
+        for ((rig, queue, session), expected) in streams.iter().zip([&["one", "both"][..], &["both"]]) {
+            let leased = receive(rig, queue, session).await;
+            assert_eq!(leased.iter().map(text).collect::<Vec<_>>(), expected);
+            assert!(rig.lease(queue, session, 10).await.is_empty());
+            rig.modify(queue, &leased, 20_000).await;
+            rig.ack(queue, &leased).await;
+        }
+    }
+    assert_eq!(reads(), before);
+    assert_eq!((b.backlog(&local).await, a.backlog(&remote).await), (0, 0));
+}
+
+#[tokio::test]
+async fn a_wrong_hint_changes_no_delivery() {
+    let url = format!("{}&{NO_POLLS}&listen=off", empty_schema());
+    let mut a = Rig::on(&url).await;
+    let b = a.peer(&url).await;
+    let queue = a.queue(1, |_| {}).await;
+    let directory = |lengths: &[u32]| journal::encode(&log::Directory { lengths: lengths.to_vec(), keys: Vec::new() }).unwrap();
+    let session = stream(&b, &queue).await;
+    a.publish(&["a", "b"]).await;
+    let hint = Hint { published_ms: START_MS, directory: directory(&[3, 3]), exclusions: [(1, vec![1])].into() };
+    b.broker.node.workers.appended(1, 2, Some(&Arc::new(hint)));
+    assert_eq!(receive(&b, &queue, &session).await.iter().map(text).collect::<Vec<_>>(), ["a", "b"]);
+
+    let queue = a.queue(2, |_| {}).await;
+    let session = stream(&b, &queue).await;
+    let missing = Hint { published_ms: START_MS, directory: directory(&[3]), exclusions: [].into() };
+    b.broker.node.workers.appended(1, 3, Some(&Arc::new(missing)));
+    soon(session.woken()).await;
+    assert!(b.lease(&queue, &session, 10).await.is_empty());
+    a.publish(&["c"]).await;
+    assert_eq!(a.consume(&queue).await, ["c"]);
+}
+
+#[tokio::test]
+async fn topics_share_statements_and_a_locked_one_delays_no_other() {
+    let server = Server::start("");
+    let rig = Rig::on(&server.url()).await;
+    let topics = topics(&rig, 24).await;
+    let [(locked_topic, _), (locked_queue, queue), free @ ..] = topics.as_slice() else { unreachable!() };
+    locked_queue.publish(&["m"]).await;
+    let leased = locked_queue.pull(queue, 1).await;
+    let blocker = server.connect("landline").await;
+    let lock = |class, id| format!("pg_advisory_lock(landline.lock_key('{class}', {id}))");
+    blocker.batch_execute(&format!("SELECT {}, {}", lock("topic", 100), lock("queue", 101))).await.unwrap();
+    let routes = join_all(free.iter().map(|(rig, _)| rig.broker.route(&rig.topic))).await;
+    let batches = &rig.broker.node.counters.batches;
+    let before = batches.load(Relaxed);
+    let others = async {
+        let publishes = free.iter().zip(routes).map(|((rig, _), route)| {
+            let (messages, route_version) = (vec![EncodedMessage::encode(b"m", [], "")], route.unwrap().version);
+            rig.broker.append(Append { topic: rig.topic.clone(), messages, targets: Vec::new(), route_version })
+        });
+        let ids: std::collections::BTreeSet<_> = join_all(publishes).await.into_iter().map(|a| a.unwrap().message_ids).collect();
+        assert_eq!(ids.len(), free.len());
+        assert!(batches.load(Relaxed) - before < free.len() as u64);
+        for texts in join_all(free.iter().map(|(rig, queue)| rig.consume(queue))).await {
+            assert_eq!(texts, ["m"]);
+        }
+        drop(blocker);
+    };
+    tokio::join!(locked_topic.publish(&["m"]), locked_queue.ack(queue, &leased), others);
+    assert_eq!((locked_topic.backlog(&topics[0].1).await, locked_queue.backlog(queue).await), (1, 0));
+}
+
+#[tokio::test]
+async fn a_topic_whose_writes_fail_does_not_fail_its_batch() {
+    let server = Server::start("");
+    let rig = Rig::on(&server.url()).await;
+    let topics = topics(&rig, 12).await;
+    server.sql("ALTER TABLE landline.chunks ADD CHECK (topic <> 105)");
+    let results = join_all(topics.iter().map(|(rig, _)| rig.try_publish("m"))).await;
+    for ((rig, queue), result) in topics.iter().zip(results) {
+        assert_eq!(result.is_ok(), queue.incarnation != 105);
+        assert_eq!(rig.backlog(queue).await, u64::from(result.is_ok()));
+    }
+}
