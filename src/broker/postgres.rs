@@ -8,6 +8,7 @@
 //!
 //! Locking, ordering and replication are PostgreSQL's. [`notifications`] only shorten the wait for the next poll.
 
+mod activation;
 mod append;
 mod backlog;
 mod bulk;
@@ -15,6 +16,7 @@ mod cache;
 mod calls;
 mod catalog;
 mod clock;
+mod compaction;
 mod connection;
 mod database;
 mod durability;
@@ -53,7 +55,7 @@ use tokio::{
 };
 
 use self::{
-    calls::{Call, Message, Reply, Settlement},
+    calls::{Call, Message, Settlement},
     database::{Database, closed},
     node::Node,
     url::Url,
@@ -107,15 +109,8 @@ impl Postgres {
         Ok(Arc::new(broker))
     }
 
-    /// Passes a call to the queue's worker and waits for the commit.
-    async fn call<T>(&self, queue: &QueueRef, call: impl FnOnce(Reply<T>) -> Call) -> Result<T, BrokerError> {
-        let (reply, response) = Reply::new();
-        self.node.send(queue, Message::Call(Box::new(call(reply))));
-        response.await.map_err(|_| closed())?
-    }
-
     async fn settle(&self, queue: &QueueRef, settlement: Settlement) -> Result<Vec<Outcome>, BrokerError> {
-        self.call(queue, |reply| Call::Settle(settlement, reply)).await
+        self.node.call(queue, |reply| Call::Settle(settlement, reply)).await
     }
 }
 
@@ -140,7 +135,7 @@ impl Broker for Postgres {
     async fn change(&self, change: Change) -> Result<u64, BrokerError> {
         let (kind, name) = (change.kind, change.name.clone());
         let version = match catalog::journaled_queue(&change.effect).cloned() {
-            Some(queue) => self.call(&queue, |reply| Call::Change(change, reply)).await?,
+            Some(queue) => self.node.call(&queue, |reply| Call::Change(change, reply)).await?,
             // A busy caller must not keep the catalog locked.
             None => self.node.runtime.spawn(catalog::change(self.node.clone(), change)).await.map_err(|_| closed())??,
         };
@@ -187,7 +182,7 @@ impl Broker for Postgres {
     }
 
     async fn touch(&self, queue: &QueueRef) -> Result<(), BrokerError> {
-        self.call(queue, Call::Touch).await
+        self.node.call(queue, Call::Touch).await
     }
 
     fn rest(&self, queue: &QueueRef, session: &Arc<Session>) {
@@ -203,7 +198,7 @@ impl Broker for Postgres {
             return Ok(Vec::new());
         }
         let grant = loop {
-            let grant = self.call(&request.queue, |reply| Call::Lease(request.clone(), reply)).await?;
+            let grant = self.node.call(&request.queue, |reply| Call::Lease(request.clone(), reply)).await?;
             if !grant.incomplete || !grant.selection.messages.is_empty() {
                 break grant;
             }
@@ -220,7 +215,7 @@ impl Broker for Postgres {
     }
 
     async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
-        self.call(queue, |reply| Call::AckOrder(tokens.to_vec(), reply)).await
+        self.node.call(queue, |reply| Call::AckOrder(tokens.to_vec(), reply)).await
     }
 
     async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, BrokerError> {
@@ -232,11 +227,11 @@ impl Broker for Postgres {
     }
 
     async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), BrokerError> {
-        self.call(queue, |reply| Call::Seek(target, filter, reply)).await
+        self.node.call(queue, |reply| Call::Seek(target, filter, reply)).await
     }
 
     async fn take_dead_letters(&self, queue: &QueueRef, max: usize, hold: Duration) -> Result<Vec<DeadLetter>, BrokerError> {
-        let taken = self.call(queue, |reply| Call::TakeDead(max, hold, reply)).await?;
+        let taken = self.node.call(queue, |reply| Call::TakeDead(max, hold, reply)).await?;
         let letter = |((token, attempts), message)| DeadLetter { token, attempts, message };
         Ok(self.node.read_leased(&taken).await?.into_iter().map(letter).collect())
     }
@@ -246,7 +241,7 @@ impl Broker for Postgres {
     }
 
     async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, BrokerError> {
-        self.call(queue, Call::Stats).await
+        self.node.call(queue, Call::Stats).await
     }
 
     async fn quiet_stats(&self, queues: &[QueueRef]) -> Result<HashMap<u64, QueueStats>, BrokerError> {
@@ -255,7 +250,7 @@ impl Broker for Postgres {
 
     async fn peek(&self, request: PeekRequest) -> Result<Peek, BrokerError> {
         let queue = request.queue.clone();
-        let (seen, next) = self.call(&queue, |reply| Call::Peek(request, reply)).await?;
+        let (seen, next) = self.node.call(&queue, |reply| Call::Peek(request, reply)).await?;
         let peeked = |((sequence, standing, failures), message)| Peeked { sequence, standing, failures, message };
         Ok(Peek { messages: self.node.read(&seen).await?.into_iter().map(peeked).collect(), next })
     }

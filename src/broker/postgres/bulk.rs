@@ -1,4 +1,4 @@
-//! Bulk export. It takes no lock and keeps no transaction open, so it delays neither nodes nor vacuuming.
+//! Bulk export. It takes no lock and keeps no transaction open between batches, so it delays neither nodes nor vacuuming.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
@@ -108,8 +108,11 @@ impl Export for Exporter {
             return Ok(None);
         }
         let connection = self.node.database.get().await?;
+        // Compaction splits chunks and their exclusions, so both are read in one snapshot.
+        connection.begin("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ").await?;
         let chunks = cache::fetch(&connection, self.topic, wanted).await?;
         let excluded = self.exclusions(&connection, &chunks).await?;
+        connection.commit().await?;
         let (mut batch, mut positions) = (Batch::default(), Vec::new());
         let is_excluded = |holder: &Holder, position| match holder {
             Holder::Unacked(queue) | Holder::Acked(queue) => excluded.get(queue).is_some_and(|set| set.contains(position)),
@@ -117,7 +120,7 @@ impl Export for Exporter {
         };
         let is_held = |at: u64| self.holdings.sets.iter().any(|(holder, set)| set.contains(at) && !is_excluded(holder, at));
         for chunk in &chunks {
-            for (id, position) in (chunk.first_id..).zip(chunk.positions.clone()) {
+            for (position, id) in chunk.positions.clone().zip(chunk.first_id..) {
                 if let Some(wire) = chunk.message(position).filter(|_| position < self.rest.end && is_held(position)) {
                     batch.push(id, chunk.published_ms, Bytes::copy_from_slice(wire))?;
                     positions.push(position);

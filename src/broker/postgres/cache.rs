@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 
 use super::{
     connection::{Connection, unsigned},
-    journal::decode,
     log::{Address, Directory, Selection},
     node::Node,
 };
@@ -79,7 +78,7 @@ impl Chunk {
 pub async fn fetch(connection: &Connection, topic: i64, positions: Vec<i64>) -> Result<Vec<Chunk>, BrokerError> {
     let mut chunks = Vec::new();
     for row in connection.query("SELECT * FROM landline.bodies($1, $2, $3)", &[&topic, &positions, &FETCH_BYTES]).await? {
-        let directory: Directory = decode(row.try_get("directory")?)?;
+        let (directory, _) = Directory::decode(row.try_get("directory")?)?;
         let [end, published_ms, first_id] = ["end_pos", "published_ms", "first_id"].map(|column| unsigned(&row, column));
         chunks.push(Chunk::new(end?, published_ms?, first_id?, &directory.lengths, row.try_get("body")?));
     }

@@ -7,7 +7,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::{hints::Hint, log::Selection};
 use crate::broker::{
     BrokerError, Change, DeadlineChange, Filter, LeaseRequest, LeaseToken, Outcome, PeekRequest, QueueStats, SeekTarget, Session,
-    Standing,
+    Standing, queue::SeqSet,
 };
 
 /// Holds at most one call per waiting caller, and the hints of one step's duration.
@@ -54,6 +54,7 @@ pub enum Call {
     TakeDead(usize, Duration, Reply<Selection<Attempt>>),
     Touch(Reply<()>),
     Stats(Reply<QueueStats>),
+    Needed(Reply<SeqSet>),
     Peek(PeekRequest, Reply<Page>),
     Seek(SeekTarget, Option<Filter>, Reply<()>),
     Change(Change, Reply<u64>),
@@ -78,6 +79,7 @@ impl Call {
             Self::TakeDead(.., reply) => reply.send(step),
             Self::Touch(reply) | Self::Seek(.., reply) => reply.send(step),
             Self::Stats(reply) => reply.send(step),
+            Self::Needed(reply) => reply.send(step),
             Self::Peek(_, reply) => reply.send(step),
             Self::Change(_, reply) => reply.send(step),
         }

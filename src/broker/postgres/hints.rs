@@ -42,7 +42,7 @@ impl Hints {
     pub fn insert(&mut self, queue: u64, end: u64, hint: &Hint) {
         let excluded = hint.exclusions.get(&queue);
         let header = Header::new(end.cast_signed(), hint.published_ms.cast_signed(), &hint.directory, excluded.cloned());
-        let Some(mut header) = header.ok().filter(|header| !header.positions.is_empty()) else { return };
+        let Some(mut header) = header.ok().filter(|header| !header.is_gap()) else { return };
         header.unverified = [hint.directory.as_slice(), excluded.map_or(&[], Vec::as_slice)].concat();
         if self.0.len() >= MAX_HINTS {
             self.0.pop_first();

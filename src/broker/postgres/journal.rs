@@ -13,20 +13,34 @@ use super::{
 };
 use crate::broker::{Backoff, BrokerError, QueueConfig};
 
-/// The first byte of every encoded value.
+/// The first byte of a value that every release can read.
 const FORMAT: u8 = 1;
+/// The first byte of a value that needs [activation](super::activation).
+const FORMAT_2: u8 = 2;
 
 pub fn encode(value: &impl Serialize) -> Result<Vec<u8>, BrokerError> {
-    postcard::to_extend(value, vec![FORMAT]).map_err(|error| BrokerError::Unavailable(format!("encoding failed: {error}")))
+    encode_as(FORMAT, value)
+}
+
+pub fn encode_format_2(value: &impl Serialize) -> Result<Vec<u8>, BrokerError> {
+    encode_as(FORMAT_2, value)
+}
+
+fn encode_as(format: u8, value: &impl Serialize) -> Result<Vec<u8>, BrokerError> {
+    postcard::to_extend(value, vec![format]).map_err(|error| BrokerError::Unavailable(format!("encoding failed: {error}")))
+}
+
+pub fn is_format_2(bytes: &[u8]) -> bool {
+    bytes.first() == Some(&FORMAT_2)
 }
 
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BrokerError> {
     let corrupt = || BrokerError::Damaged("a value stored in PostgreSQL cannot be decoded".into());
     match bytes {
-        [FORMAT, rest @ ..] => postcard::from_bytes(rest).map_err(|_| corrupt()),
+        [FORMAT | FORMAT_2, rest @ ..] => postcard::from_bytes(rest).map_err(|_| corrupt()),
         [] | [0, ..] => Err(corrupt()),
         [format, ..] => Err(BrokerError::unsupported_version(format_args!(
-            "PostgreSQL holds data of format {format}, and this release supports up to {FORMAT}; upgrade Landline"
+            "PostgreSQL holds data of format {format}, and this release supports up to {FORMAT_2}; upgrade Landline"
         ))),
     }
 }
@@ -161,7 +175,7 @@ pub async fn read(
 ) -> Result<Update, BrokerError> {
     let numbers = [queue, seen.version, seen.stamp, cursor, wanted].map(u64::cast_signed);
     let params = numbers.each_ref().map(|number| number as &dyn Param);
-    let read = connection.row("SELECT *, landline.now_ms() AS clock_ms FROM landline.read_queue($1, $2, $3, $4, $5)", &params);
+    let read = connection.row("SELECT *, landline.now_ms() AS clock_ms FROM landline.read_journal($1, $2, $3, $4, $5)", &params);
     let row = if lock {
         let lock = format!("SELECT pg_advisory_xact_lock(landline.lock_key('queue', '{}'))", queue.cast_signed());
         futures::future::try_join(connection.begin(&lock), read).await?.1

@@ -5,12 +5,22 @@ use std::ops::{Add, Range, Sub};
 use serde::{Deserialize, Serialize};
 use tokio_postgres::Row;
 
-use super::{connection::unsigned, database::LazyConnection, journal::decode};
-use crate::broker::{BrokerError, queue::SeqSet};
+use super::{
+    backlog::END,
+    connection::{Connection, unsigned},
+    database::LazyConnection,
+    journal::{decode, is_format_2},
+};
+use crate::broker::{
+    BrokerError,
+    queue::{SeqSet, bits::block_of},
+};
 
 /// What a message's id and publish time are counted as. They are added at delivery. Stored totals include this.
 pub const SEAL_BYTES: u32 = 32;
-const POSITIONS_PER_QUERY: usize = 1000;
+/// One query counts at most this many runs of positions, in at most this many blocks.
+const RUNS_PER_QUERY: usize = 25_000;
+const BLOCKS_PER_QUERY: usize = 500;
 
 /// A number of messages and their bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,12 +51,24 @@ impl Sub for Tally {
     }
 }
 
-/// The `directory` column of a chunk.
+/// The `directory` column of a chunk. That of a gap is its number of positions, in format 2.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Directory {
     pub lengths: Vec<u32>,
     /// Ordering key hashes; empty if no message has a key.
     pub keys: Vec<u64>,
+}
+
+impl Directory {
+    /// Returns the number of positions too. A gap has positions and no messages.
+    pub fn decode(bytes: &[u8]) -> Result<(Self, u64), BrokerError> {
+        if is_format_2(bytes) {
+            return Ok((Self::default(), decode(bytes)?));
+        }
+        let directory: Self = decode(bytes)?;
+        let count = directory.lengths.len() as u64;
+        Ok((directory, count))
+    }
 }
 
 /// Identifies a stored message. A failover that loses commits reuses positions, but with later times.
@@ -83,8 +105,8 @@ pub struct Member {
 
 impl Header {
     pub fn new(end: i64, published_ms: i64, directory: &[u8], excluded: Option<Vec<u8>>) -> Result<Self, BrokerError> {
-        let (end, directory): (u64, Directory) = (end.cast_unsigned(), decode(directory)?);
-        let positions = end.saturating_sub(directory.lengths.len() as u64)..end;
+        let (end, (directory, count)) = (end.cast_unsigned(), Directory::decode(directory)?);
+        let positions = end.saturating_sub(count)..end;
         let (published_ms, excluded) = (published_ms.cast_unsigned(), excluded.unwrap_or_default());
         Ok(Self { positions, published_ms, directory, excluded, unverified: Vec::new() })
     }
@@ -102,11 +124,8 @@ impl Header {
         })
     }
 
-    /// The members at or after a position.
-    fn tally_from(&self, position: u64) -> Tally {
-        self.members()
-            .filter(|member| member.position >= position)
-            .fold(Tally::default(), |sum, member| sum + Tally::one(member.length))
+    pub fn is_gap(&self) -> bool {
+        self.directory.lengths.is_empty()
     }
 }
 
@@ -147,44 +166,77 @@ impl Log<'_> {
         Ok(position)
     }
 
-    /// The queue's running total at the head.
-    pub async fn total(&self) -> Result<Tally, BrokerError> {
-        Ok(self.totals_before(&[self.head]).await?.pop().unwrap_or_default())
+    /// The chunks at some ascending positions, each with the queue's running total at its end.
+    pub async fn chunks_at(&self, positions: impl Iterator<Item = u64>) -> Result<Vec<(Header, Tally)>, BrokerError> {
+        let (sql, positions) = ("SELECT * FROM landline.totals($1, $2, $3)", positions.map(u64::cast_signed).collect::<Vec<_>>());
+        let rows = self.connection.get().await?.query(sql, &[&self.topic, &self.queue, &positions]).await?;
+        let total =
+            |row: &Row| Ok::<_, BrokerError>(Tally { messages: row.try_get("end_messages")?, bytes: row.try_get("end_bytes")? });
+        rows.iter().map(|row| Ok((Header::from_row(row)?, total(row)?))).collect()
     }
 
-    /// The queue's messages among a set of stored positions. The cost depends on the set's gaps, not on its size.
+    /// The queue's running total at the head.
+    pub async fn total(&self) -> Result<Tally, BrokerError> {
+        let Some(last) = self.head.checked_sub(1) else { return Ok(Tally::default()) };
+        Ok(self.totals_before(&[(last, self.head)]).await?.pop().unwrap_or_default())
+    }
+
+    /// The queue's messages among a set of stored positions. The cost depends on the set's runs, not on its size.
     pub async fn count(&self, set: &SeqSet) -> Result<Tally, BrokerError> {
-        let runs = set.runs().take_while(|run| run.start < self.head);
-        let bounds: Vec<u64> = runs.flat_map(|run| [run.start, run.end.min(self.head)]).collect();
-        let mut sum = Tally::default();
-        for bounds in bounds.chunks(POSITIONS_PER_QUERY) {
+        let (mut rest, mut sum) = (set.clone(), Tally::default());
+        rest.remove_range(self.head..END);
+        if let Some(first) = rest.next(0) {
+            rest.remove_all(&gaps(self.connection.get().await?, self.topic, first).await?);
+        }
+        while let bounds @ [.., (_, end)] = first_bounds(&rest).as_slice() {
             for [start, end] in self.totals_before(bounds).await?.as_chunks::<2>().0 {
                 sum = sum + *end - *start;
             }
+            rest.remove_range(0..*end);
         }
         Ok(sum)
     }
 
-    /// The queue's running totals before some ascending positions.
-    async fn totals_before(&self, positions: &[u64]) -> Result<Vec<Tally>, BrokerError> {
-        let Some(last) = self.head.checked_sub(1) else { return Ok(vec![Tally::default(); positions.len()]) };
-        let inside: Vec<i64> = positions.iter().map(|position| last.min(*position).cast_signed()).collect();
-        let mut totals = Vec::with_capacity(positions.len());
-        for row in self
-            .connection
-            .get()
-            .await?
-            .query("SELECT * FROM landline.totals($1, $2, $3)", &[&self.topic, &self.queue, &inside])
-            .await?
-        {
-            let header = Header::from_row(&row)?;
-            let end = Tally { messages: row.try_get("end_messages")?, bytes: row.try_get("end_bytes")? };
-            let covered = header.positions.start..=header.positions.end;
-            while let Some(position) = positions.get(totals.len()).filter(|position| covered.contains(position)) {
-                totals.push(end - header.tally_from(*position));
+    /// The queue's running totals before some ascending positions. Each comes after a position in the chunk to compute it from.
+    async fn totals_before(&self, bounds: &[(u64, u64)]) -> Result<Vec<Tally>, BrokerError> {
+        let (mut totals, inside) =
+            (Vec::with_capacity(bounds.len()), bounds.iter().map(|(inside, _)| *inside).collect::<Vec<_>>());
+        for (header, end) in self.chunks_at(inside.into_iter()).await? {
+            let mut total = header.members().fold(end, |total, member| total - Tally::one(member.length));
+            let mut members = header.members().peekable();
+            let is_known = |(inside, bound): &&(u64, u64)| {
+                header.positions.contains(inside) && (!header.is_gap() || *bound == header.positions.end)
+            };
+            while let Some((_, bound)) = bounds.get(totals.len()).filter(is_known) {
+                while let Some(member) = members.next_if(|member| member.position < *bound) {
+                    total = total + Tally::one(member.length);
+                }
+                totals.push(total);
             }
         }
-        // Another node has consumed and trimmed these chunks since this one read the queue.
-        if totals.len() < positions.len() { Err(BrokerError::Stale) } else { Ok(totals) }
+        // These chunks have been trimmed or compacted since this node read the queue.
+        if totals.len() < bounds.len() { Err(BrokerError::Stale) } else { Ok(totals) }
     }
+}
+
+/// The start and end of as many runs as one query counts, as arguments of [`Log::totals_before`].
+fn first_bounds(set: &SeqSet) -> Vec<(u64, u64)> {
+    let (mut blocks, mut last) = (0, None);
+    let runs = set.runs().take(RUNS_PER_QUERY).take_while(|run| {
+        blocks += usize::from(last.replace(block_of(run.end)) != last);
+        blocks <= BLOCKS_PER_QUERY
+    });
+    runs.flat_map(|run| [(run.start, run.start), (run.end - 1, run.end)]).collect()
+}
+
+/// The positions in the gaps that end after a position.
+pub async fn gaps(connection: &Connection, topic: i64, from: u64) -> Result<SeqSet, BrokerError> {
+    let sql = "SELECT coalesce(array_agg(start_pos), '{}'), coalesce(array_agg(end_pos), '{}')
+               FROM landline.gaps WHERE topic = $1 AND end_pos > $2";
+    let mut gaps = SeqSet::default();
+    for row in connection.query_tables(sql, &[&topic, &from.cast_signed()]).await? {
+        let (starts, ends): (Vec<i64>, Vec<i64>) = (row.try_get(0)?, row.try_get(1)?);
+        starts.into_iter().zip(ends).for_each(|(start, end)| gaps.insert_range(start.cast_unsigned()..end.cast_unsigned()));
+    }
+    Ok(gaps)
 }

@@ -57,6 +57,10 @@ impl Usage {
         Ok(())
     }
 
+    pub fn stores_at_least(&self, bytes: u64) -> bool {
+        self.stored_bytes.load(Relaxed) >= bytes
+    }
+
     /// Whether more than half of the size limit is in use.
     pub fn is_nearly_full(&self) -> bool {
         self.limit.is_some_and(|limit| self.stored_bytes.load(Relaxed) + self.pinned_bytes.load(Relaxed) > limit / 2)

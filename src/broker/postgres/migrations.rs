@@ -1,4 +1,4 @@
-//! Creates and upgrades the schema at start.
+//! Creates and upgrades the schema.
 
 use super::connection::{Connection, unsigned};
 use crate::broker::BrokerError;
@@ -6,12 +6,19 @@ use crate::broker::BrokerError;
 /// Migration N is at index N - 1.
 pub const MIGRATIONS: [&str; 2] = [include_str!("migrations/0001_broker.sql"), include_str!("migrations/0002_sql_interface.sql")];
 
-/// Revision N is at index N - 1. A revision only adds objects and settings, so earlier releases still run on the schema.
-const REVISIONS: [&str; 4] = [
+/// Migration 3 rules out a rollback, so it waits until it is [needed](super::activation).
+pub const ACTIVATION: &str = include_str!("migrations/0003_activation.sql");
+const LATEST: usize = MIGRATIONS.len() + 1;
+const LOCK: &str = "SELECT pg_advisory_xact_lock(hashtextextended('landline.migrations', 0))";
+
+/// Revision N is at index N - 1. Earlier releases still run on the schema after a revision.
+const REVISIONS: [&str; 6] = [
     include_str!("revisions/0001_write_checks.sql"),
     include_str!("revisions/0002_outbox.sql"),
     include_str!("revisions/0003_trimming.sql"),
     include_str!("revisions/0004_batches.sql"),
+    include_str!("revisions/0005_activation.sql"),
+    include_str!("revisions/0006_compaction.sql"),
 ];
 
 /// The key's name tells this table from an application's table of the same name.
@@ -20,15 +27,14 @@ pub const CREATE_TABLE: &str = "CREATE TABLE landline.migrations (
 
 /// Applies the missing migrations and revisions in one transaction. Nodes that start together take turns.
 pub async fn run(connection: &Connection, schema: &str) -> Result<(), BrokerError> {
-    connection.begin("SELECT pg_advisory_xact_lock(hashtextextended('landline.migrations', 0))").await?;
+    connection.begin(LOCK).await?;
     let applied = applied_version(connection, schema).await?;
-    let Some(missing) = MIGRATIONS.get(applied..) else {
+    if applied > LATEST {
         return Err(BrokerError::unsupported_version(format_args!(
-            "the PostgreSQL schema {schema} has version {applied}, and this release supports up to {}; upgrade Landline",
-            MIGRATIONS.len()
+            "the PostgreSQL schema {schema} has version {applied}, and this release supports up to {LATEST}; upgrade Landline"
         )));
-    };
-    for (version, migration) in (applied + 1..).zip(missing) {
+    }
+    for (version, migration) in (1..).zip(MIGRATIONS).skip(applied) {
         let record = format!(
             "REVOKE ALL ON ALL FUNCTIONS IN SCHEMA \"{schema}\" FROM PUBLIC; INSERT INTO landline.migrations VALUES ({version})"
         );
@@ -37,6 +43,25 @@ pub async fn run(connection: &Connection, schema: &str) -> Result<(), BrokerErro
     }
     revise(connection, schema).await?;
     connection.commit().await
+}
+
+/// Applies migration 3, unless a node of 0.2.0 has polled within `absence_ms`; with `None`, unless one ever has. Returns whether
+/// the schema has the migration.
+pub async fn activate(connection: &Connection, schema: &str, absence_ms: Option<i64>) -> Result<bool, BrokerError> {
+    connection.begin(LOCK).await?;
+    let mut active = applied_version(connection, schema).await? >= LATEST;
+    let absent = "SELECT FROM landline.old_nodes WHERE seen_ms = 0 OR abs(landline.now_ms() - seen_ms) > $1";
+    if !active && !connection.query(absent, &[&absence_ms]).await?.is_empty() {
+        tracing::info!(
+            schema,
+            version = LATEST,
+            "applying a PostgreSQL migration; Landline 0.2.0 cannot use the schema after it"
+        );
+        let record = format!("INSERT INTO landline.migrations VALUES ({LATEST})");
+        connection.script(&format!("{ACTIVATION}{record}")).await?;
+        active = true;
+    }
+    connection.commit().await.map(|()| active)
 }
 
 async fn revise(connection: &Connection, schema: &str) -> Result<(), BrokerError> {

@@ -20,7 +20,7 @@ use crate::{
     retry::Backoff,
 };
 
-const POLL: &str = "SELECT * FROM landline.poll($1, $2)";
+const POLL: &str = "SELECT * FROM landline.poll_changes($1, $2)";
 const WITH_NOTIFICATIONS: (Duration, usize) = (Duration::from_millis(250), 100);
 const WITHOUT_NOTIFICATIONS: (Duration, usize) = (Duration::from_millis(150), 1000);
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -57,6 +57,7 @@ impl Monitor {
         }
         let mut monitor = Self { node, connection, seen: None, last_queue: 0, durability_due: Instant::now() };
         monitor.poll(0).await?;
+        monitor.node.activation.connected();
         Ok(monitor)
     }
 

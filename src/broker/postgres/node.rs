@@ -19,9 +19,11 @@ use tracing::{Instrument, info_span};
 
 use super::{
     Options,
+    activation::Activation,
     append::Batches,
     cache::Cache,
     clock::Clock,
+    compaction,
     connection::Connection,
     database::Database,
     maintenance::{self, Usage},
@@ -44,6 +46,7 @@ pub struct Counters {
     pub publish_commits: AtomicU64,
     pub journal_commits: AtomicU64,
     pub batches: AtomicU64,
+    pub compacted_bytes: AtomicU64,
     pub conflicts: AtomicU64,
     pub missing_messages: AtomicU64,
     commit_time: Histogram,
@@ -59,6 +62,7 @@ impl Counters {
 pub struct Node {
     pub database: Database,
     pub clock: Clock,
+    pub activation: Activation,
     pub events: broadcast::Sender<Event>,
     pub batches: Batches,
     pub writer: Writer,
@@ -84,6 +88,7 @@ impl Node {
             usage: Usage::new(url.max_size),
             database: Database::new(url, options.durability, runtime.clone())?,
             clock: Clock::new(options.manual_clock),
+            activation: Activation::default(),
             events: broadcast::Sender::new(EVENT_BUFFER),
             batches: Batches::default(),
             writer: Writer::default(),
@@ -117,6 +122,7 @@ impl Node {
         self.spawn_until_stopped(monitor.run().instrument(info_span!("postgres_monitor")));
         self.spawn_until_stopped(notifications::run(self.clone()).instrument(info_span!("postgres_notifications")));
         self.spawn_until_stopped(maintenance::run(self.clone()).instrument(info_span!("postgres_maintenance")));
+        self.spawn_until_stopped(compaction::run(self.clone()).instrument(info_span!("postgres_compaction")));
         Ok(())
     }
 
@@ -158,6 +164,7 @@ impl Node {
                 "Statements that carried the small writes of one or more resources",
                 &counters.batches,
             ),
+            counter("postgres_compacted_bytes_total", "Space freed between unacknowledged messages", &counters.compacted_bytes),
             counter("postgres_conflicts_total", "Journal writes retried because another node wrote first", &counters.conflicts),
             counter("postgres_missing_messages_total", "Leased messages whose body was not stored", &counters.missing_messages),
             gauge("postgres_connections_in_use", "Pooled connections in use", database.connections_in_use() as u64),

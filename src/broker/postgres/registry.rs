@@ -11,12 +11,13 @@ use tokio::sync::mpsc;
 use tracing::{Instrument, info_span};
 
 use super::{
-    calls::{Mailbox, Message},
+    calls::{Call, Mailbox, Message, Reply},
+    database::closed,
     hints::Hint,
     node::Node,
     worker::Worker,
 };
-use crate::broker::QueueRef;
+use crate::broker::{BrokerError, QueueRef};
 
 #[derive(Default)]
 pub struct Registry(Mutex<Workers>);
@@ -45,6 +46,13 @@ impl Workers {
 }
 
 impl Node {
+    /// Passes a call to the queue's worker and waits for the commit.
+    pub async fn call<T>(self: &Arc<Self>, queue: &QueueRef, call: impl FnOnce(Reply<T>) -> Call) -> Result<T, BrokerError> {
+        let (reply, response) = Reply::new();
+        self.send(queue, Message::Call(Box::new(call(reply))));
+        response.await.map_err(|_| closed())?
+    }
+
     /// Sends a message to a queue's worker, starting one if necessary. After closing, the message is dropped.
     pub fn send(self: &Arc<Self>, queue: &QueueRef, message: Message) {
         if self.stop.is_cancelled() {

@@ -147,6 +147,7 @@ impl<'a> Step<'a> {
                 Call::AckOrder(tokens, reply) => reply.value = Ok(self.replica.window.queue.ack_order(tokens)),
                 Call::Touch(reply) => reply.value = Ok(()),
                 Call::Stats(reply) => reply.value = Ok(self.stats(active_ms, expired_before).await?),
+                Call::Needed(reply) => reply.value = Ok(self.needed().await?),
                 Call::Peek(request, reply) => reply.value = Ok(self.peek(request).await?),
                 Call::Seek(target, filter, reply) => {
                     reply.value = self.seek(*target, filter.as_ref()).await?.then_some(()).ok_or(BrokerError::Gone);

@@ -1,6 +1,7 @@
 //! The engine on real servers: the conformance suite on one node and on two, and what is particular to PostgreSQL.
 
 mod batches;
+mod compaction;
 mod format;
 mod libpq;
 mod model;
@@ -91,6 +92,10 @@ impl Rig {
         while maintenance::round(&self.broker.node).await.unwrap().is_zero() {}
     }
 
+    async fn compact(&self) {
+        compact(&self.broker, &self.topic).await;
+    }
+
     /// Does something that breaks the node's connections, and waits until it has reconnected.
     async fn recovers_from(&self, fault: impl AsyncFnOnce()) {
         let mut events = self.broker.events();
@@ -101,6 +106,12 @@ impl Rig {
 
 async fn open(url: &str, clock: &Arc<AtomicU64>) -> Arc<Postgres> {
     Postgres::open(url, Options { manual_clock: Some(clock.clone()), ..Options::default() }).await.unwrap()
+}
+
+/// Makes a complete pass. The node's own may hold the ticket, and the first one only activates the schema.
+async fn compact(broker: &Postgres, topic: &TopicRef) {
+    let pass = async || super::compaction::compact(&broker.node, topic.incarnation.cast_signed(), 0).await.unwrap();
+    eventually("a pass is complete", pass).await;
 }
 
 /// The reason why a node does not start.

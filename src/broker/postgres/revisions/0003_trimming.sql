@@ -2,12 +2,13 @@
 
 -- The first position from `low` on whose chunk has a message that passed the queue's filter; `high` if there is none before it.
 -- The queue's running total is constant across the chunks that its filter rejected whole, so they can be bisected.
+-- A gap that compaction has left counts as rejected.
 CREATE FUNCTION landline.skip_excluded(t bigint, q bigint, low bigint, high bigint) RETURNS bigint LANGUAGE plpgsql STABLE AS $$
 DECLARE probe bigint := low; c record; first_total bigint;
 BEGIN
     WHILE low < high LOOP
-        SELECT k.end_pos - k.messages AS start_pos, k.end_pos, k.end_pos - x.end_messages AS total,
-               x.end_pos = k.end_pos AND bit_count(x.bitmap) = k.messages AS rejected
+        SELECT k.end_pos - k.messages AS start_pos, k.end_pos, k.end_pos - coalesce(x.end_messages, 0) AS total,
+               k.first_id < 0 OR x.end_pos = k.end_pos AND bit_count(x.bitmap) = k.messages AS rejected
         INTO STRICT c FROM landline.chunk_at(t, probe) k LEFT JOIN landline.last_exclusion(q, k.end_pos) x ON true;
         first_total := coalesce(first_total, c.total);
         IF c.rejected AND c.total = first_total THEN low := c.end_pos; ELSE high := least(probe, c.start_pos); END IF;
@@ -16,19 +17,24 @@ BEGIN
     RETURN low;
 END $$;
 
+-- Takes the trim lock and sets up an asynchronous commit. Returns false if the lock is busy. Catalog writes share
+-- it, so merely trying it would seldom succeed while they go on.
+CREATE FUNCTION landline.begin_cleanup() RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM set_config('lock_timeout', '250ms', true);
+    PERFORM pg_advisory_xact_lock(landline.lock_key('trim', 0));
+    PERFORM landline.begin_write(-1);
+    RETURN true;
+EXCEPTION WHEN lock_not_available THEN
+    RETURN false;
+END $$;
+
 -- Replaces trim(), which earlier releases call. A queue's cursor may be left below the floor, as it is when messages expire;
--- the next read moves it. Catalog writes share the trim lock, so merely trying it would seldom succeed while they go on.
--- Topics that store less than `min_bytes` are left out.
+-- the next read moves it. Topics that store less than `min_bytes` are left out.
 CREATE FUNCTION landline.trim_logs(at_ms bigint, budget bigint, min_bytes bigint DEFAULT 0) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE t record; q bigint; target bigint; freed bigint := 0; horizon int;
 BEGIN
-    BEGIN
-        PERFORM set_config('lock_timeout', '250ms', true);
-        PERFORM pg_advisory_xact_lock(landline.lock_key('trim', 0));
-    EXCEPTION WHEN lock_not_available THEN
-        RETURN false;
-    END;
-    PERFORM landline.begin_write(-1);
+    IF NOT landline.begin_cleanup() THEN RETURN false; END IF;
     FOR t IN SELECT s.*, h.pos AS head, f.pos AS floor
              FROM landline.topics s JOIN landline.floors f ON f.topic = s.id, landline.head(s.id) h
              WHERE h.pos > f.pos AND h.size - f.size >= min_bytes OR s.deleted
@@ -83,4 +89,4 @@ BEGIN
     END LOOP;
 END $$;
 
-REVOKE ALL ON FUNCTION landline.skip_excluded, landline.trim_logs, landline.journal_bytes FROM PUBLIC;
+REVOKE ALL ON FUNCTION landline.skip_excluded, landline.begin_cleanup, landline.trim_logs, landline.journal_bytes FROM PUBLIC;

@@ -1,4 +1,4 @@
-//! Statistics and peeking, over the window and the backlog together.
+//! Statistics, peeking and what compaction must keep, over the window and the backlog together.
 
 use super::{MAX_SCANS, Step};
 use crate::broker::{
@@ -7,6 +7,7 @@ use crate::broker::{
         calls::Page,
         log::{Address, Selection},
     },
+    queue::SeqSet,
 };
 
 impl Step<'_> {
@@ -37,6 +38,20 @@ impl Step<'_> {
             stats.retained_acked_messages = self.log.count(&acked).await?.messages.cast_unsigned().saturating_sub(loaded);
         }
         Ok(stats)
+    }
+
+    /// The positions that the queue may still deliver. Expiry is journaled first, so that no count relies on any others.
+    pub(super) async fn needed(&mut self) -> Result<SeqSet, BrokerError> {
+        let backlog = &self.replica.state.backlog;
+        let first = backlog.pending.next(0).into_iter().chain(backlog.retained.next(0)).min();
+        if let Some(first) = first.filter(|first| *first < self.log.head)
+            && first < self.log.locate(self.live_since_ms()).await?
+        {
+            self.expire().await?;
+        }
+        let mut needed = self.replica.unacked();
+        needed.insert_all(&self.replica.state.backlog.retained);
+        Ok(needed)
     }
 
     pub(super) async fn peek(&mut self, request: &PeekRequest) -> Result<Page, BrokerError> {

@@ -50,7 +50,7 @@ impl Step<'_> {
         unacked.insert_range(log.head..END);
         let sql = "SELECT x.end_pos, x.bitmap, x.end_pos - c.messages AS start_pos
                    FROM landline.exclusions x, landline.chunk_at($1, x.end_pos - 1) c
-                   WHERE x.queue = $2 AND x.end_pos > $3 AND x.end_pos <= $4 ORDER BY x.end_pos LIMIT $5";
+                   WHERE x.queue = $2 AND x.end_pos > $3 AND x.end_pos <= $4 AND x.bitmap <> '' ORDER BY x.end_pos LIMIT $5";
         let [cursor, head] = [self.replica.state.backlog.cursor(), log.head].map(u64::cast_signed);
         for row in
             log.connection.get().await?.query(sql, &[&log.topic, &log.queue, &cursor, &head, &MAX_SNAPSHOT_EXCLUSIONS]).await?
@@ -70,6 +70,8 @@ impl Step<'_> {
         if self.replica.state.backlog.pending.is_empty() {
             return Ok(true);
         }
+        let sql = "DELETE FROM landline.compaction_tickets WHERE topic = $1";
+        self.log.connection.get().await?.query(sql, &[&self.log.topic]).await?;
         let (mut pending, time_ms) = match target {
             SeekTarget::Time(time_ms) => (self.reachable().await?, time_ms),
             SeekTarget::Snapshot(id) => {

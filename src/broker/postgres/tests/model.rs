@@ -15,20 +15,22 @@ const BREAKS: u32 = 8;
 enum Step {
     Call(account::Step),
     Trim,
+    Compact,
     Restart,
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    prop_oneof![2 * account::WEIGHT => account::step().prop_map(Step::Call), 3 => Just(Step::Trim), 1 => Just(Step::Restart)]
+    prop_oneof![2 * account::WEIGHT => account::step().prop_map(Step::Call), 3 => Just(Step::Trim), 5 => Just(Step::Compact), 1 => Just(Step::Restart)]
 }
 
 async fn run(steps: Vec<Step>, kinds: Kinds) {
     let mut rig = pair::Rig::new().await;
-    let mut account = Account::open(&mut rig, kinds, "x".into()).await;
+    let mut account = Account::open(&mut rig, kinds, "x".repeat(1000)).await;
     for step in steps {
         match step {
             Step::Call(step) => account.take(&rig, step).await,
             Step::Trim => _ = maintenance::round(&rig.broker.nodes[0].node).await.unwrap(),
+            Step::Compact => compact(&rig.broker.nodes[1], &rig.topic).await,
             Step::Restart => {
                 rig.broker = Pair::open(rig.broker.url.clone(), &rig.clock).await;
                 account.attach(&rig);

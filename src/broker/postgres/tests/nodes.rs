@@ -115,7 +115,7 @@ async fn a_lease_that_its_caller_dropped_is_released_uncounted() {
     let queue = rig.queue(1, |_| {}).await;
     rig.publish(&["a", "b"]).await;
     let session = rig.session(&queue);
-    let grant = rig.broker.call(&queue, |reply| Call::Lease(lease_request(&queue, &session, 2), reply)).await.unwrap();
+    let grant = rig.broker.node.call(&queue, |reply| Call::Lease(lease_request(&queue, &session, 2), reply)).await.unwrap();
     assert_eq!(session.outstanding_messages(), 2);
     drop(grant);
     let again: Vec<_> = rig.pull(&queue, 2).await.iter().map(|leased| (text(leased), leased.token.attempt)).collect();

@@ -14,7 +14,7 @@ use crate::{
         postgres::{
             cache::Chunk,
             connection::Param,
-            journal::{Assumption, NewRow, decode},
+            journal::{Assumption, NewRow},
             log::{Address, Directory},
             node::Node,
         },
@@ -145,7 +145,7 @@ fn cache_fetched(node: &Node, result: &Row, checks: &[Check]) -> Result<(), Brok
         array(result, "fetched")?.into_iter().zip(array(result, "fetched_ids")?).zip(contents)
     {
         let Some((_, row, chunk)) = checks.get(number as usize - 1) else { continue };
-        let Ok(Directory { lengths, .. }) = decode(directory) else { continue };
+        let Ok((Directory { lengths, .. }, _)) = Directory::decode(directory) else { continue };
         node.cache.insert(row.topic, Chunk::new(chunk.end, *chunk.published_ms.end(), first_id, &lengths, body.to_vec()));
     }
     Ok(())
