@@ -64,7 +64,9 @@ pub use self::{durability::Durability, url::is_keyword_string};
 use super::{
     Append, Appended, Broker, BrokerError, Capabilities, Change, DeadLetter, DeadlineChange, Event, Filter, Guarantee, Kind,
     LeaseRequest, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, Peeked, QueueRef, QueueStats, Record, Route,
-    SeekTarget, Session, TopicRef, outbox::Outbox,
+    SeekTarget, Session, TopicRef,
+    deduplication::{Deduplicated, Keys},
+    outbox::Outbox,
 };
 
 const MAX_THREADS: usize = 8;
@@ -165,11 +167,16 @@ impl Broker for Postgres {
 
     async fn append(&self, append: Append) -> Result<Appended, BrokerError> {
         self.node.usage.check_limit()?;
-        append::submit(&self.node, append).await
+        self.append_dead_letters(append).await
     }
 
     async fn append_dead_letters(&self, append: Append) -> Result<Appended, BrokerError> {
-        append::submit(&self.node, append).await
+        Ok(append::submit(&self.node, append, None).await?.appended)
+    }
+
+    async fn append_once(&self, append: Append, keys: Keys) -> Result<Deduplicated, BrokerError> {
+        self.node.usage.check_limit()?;
+        append::submit(&self.node, append, Some(keys)).await
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {

@@ -24,6 +24,8 @@ const MAX_SMALL_TOPICS_INTERVAL: Duration = Duration::from_secs(60);
 const SMALL_TOPIC_BYTES: i64 = 1 << 20;
 /// Bytes deleted per transaction.
 const TRIM_BYTES: i64 = 32 << 20;
+/// Keys for duplicate detection that are deleted per transaction.
+const EXPIRED_KEYS: i64 = 50_000;
 /// Expired messages are deleted this much later, so that no node still considers them live.
 pub const EXPIRY_GRACE_MS: u64 = 60_000;
 /// How often idle streams are recorded as use. A subscription's shortest time to live is a day.
@@ -31,7 +33,8 @@ const STREAM_REPORT_MS: u64 = 600_000;
 /// Dead letters may exceed the size limit by 5%.
 const RESERVE_DIVISOR: u64 = 20;
 
-/// Space used in the database, as last measured plus this node's publishes since. The journal counts only if there is a limit.
+/// Space used in the database, as last measured plus this node's publishes since. The journal and the keys for
+/// duplicate detection count only if there is a limit.
 #[derive(Default)]
 pub struct Usage {
     pub limit: Option<u64>,
@@ -47,9 +50,10 @@ impl Usage {
 
     pub async fn refresh(&self, connection: &Connection) -> Result<(), BrokerError> {
         let before = self.stored_bytes.load(Relaxed);
-        let sql = "SELECT *, CASE WHEN $1 THEN landline.journal_bytes() ELSE 0 END AS journal_bytes FROM landline.usage()";
+        let sql = "SELECT *, CASE WHEN $1 THEN landline.journal_bytes() + landline.key_bytes() ELSE 0 END AS other_bytes
+                   FROM landline.usage()";
         let row = connection.row(sql, &[&self.limit.is_some()]).await?;
-        let stored = unsigned(&row, "stored_bytes")? + unsigned(&row, "journal_bytes")?;
+        let stored = unsigned(&row, "stored_bytes")? + unsigned(&row, "other_bytes")?;
         let published_meanwhile = self.stored_bytes.load(Relaxed).saturating_sub(before);
         self.pinned_bytes.store(unsigned(&row, "pinned_bytes")?, Relaxed);
         self.stored_bytes.store(stored + published_meanwhile, Relaxed);
@@ -132,6 +136,8 @@ async fn trim(node: &Node, min_bytes: i64) -> Result<Duration, BrokerError> {
     let at_ms = node.clock.cleanup_ms(&connection).await?.saturating_sub(EXPIRY_GRACE_MS).cast_signed();
     let more: bool =
         connection.row("SELECT landline.trim_logs($1, $2, $3)", &[&at_ms, &TRIM_BYTES, &min_bytes]).await?.try_get(0)?;
+    let sql = "SELECT landline.expire_keys($1, $2)";
+    let more = more | connection.row(sql, &[&at_ms, &EXPIRED_KEYS]).await?.try_get::<_, bool>(0)?;
     connection.script("SELECT landline.maintain_outbox_floor()").await?;
     let started = Instant::now();
     node.usage.refresh(&connection).await?;

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     broker::{
-        Appended, BrokerError,
+        BrokerError,
         deduplication::Deduplicated,
         outbox::{Outbox, OutboxRow, RowKey, Topics, Transfer},
     },
@@ -63,14 +63,9 @@ async fn write(node: Arc<Node>, transfer: Transfer) -> Result<Option<Deduplicate
     }
     match transfer.append {
         Some(append) => {
-            let count = append.messages.len() as u64;
-            let stored = append::write(&node, &connection, &[append]).await?;
-            let appended = Appended {
-                message_ids: (stored.placement.first_id..stored.placement.first_id + count).collect(),
-                publish_time_ms: stored.placement.published_ms,
-            };
-            stored.announce(&node);
-            Ok(Some(appended.into()))
+            let (mut results, stored) = append::write(&node, &connection, &[(append, transfer.keys)]).await?;
+            stored.into_iter().for_each(|stored| stored.announce(&node));
+            Ok(results.pop())
         }
         None => connection.commit().await.map(|()| None),
     }

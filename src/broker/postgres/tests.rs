@@ -15,6 +15,9 @@ mod storage;
 #[path = "../../../tests/integration/fixture/certificates.rs"]
 mod certificates;
 #[allow(clippy::duplicate_mod)]
+#[path = "../conformance/deduplication.rs"]
+mod deduplication;
+#[allow(clippy::duplicate_mod)]
 #[path = "../conformance/fairness.rs"]
 mod fairness;
 #[allow(clippy::duplicate_mod)]

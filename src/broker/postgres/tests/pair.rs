@@ -1,6 +1,9 @@
 //! Two nodes behind one `Broker`, which take calls in turn. Each call is thus decided on state that was replayed.
 
 #[allow(clippy::duplicate_mod)]
+#[path = "../../conformance/deduplication.rs"]
+mod deduplication;
+#[allow(clippy::duplicate_mod)]
 #[path = "../../conformance/promises.rs"]
 mod promises;
 
@@ -92,6 +95,10 @@ impl Broker for Pair {
 
     async fn append(&self, append: Append) -> Result<Appended, BrokerError> {
         self.next().append(append).await
+    }
+
+    async fn append_once(&self, append: Append, keys: Keys) -> Result<Deduplicated, BrokerError> {
+        self.next().append_once(append, keys).await
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {

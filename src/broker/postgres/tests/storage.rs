@@ -300,3 +300,20 @@ async fn a_leased_message_without_a_body_is_counted() {
     assert!(peer.pull(&queue, 1).await.is_empty());
     assert_eq!(peer.broker.node.counters.missing_messages.load(Relaxed), 1);
 }
+
+#[tokio::test]
+async fn keys_are_deleted_after_their_window_or_past_the_limit() {
+    let server = Server::start("");
+    let rig = Rig::on(&format!("{}?max_size=1GB", server.url())).await;
+    for keys in [0..10, 10..20, 20..25] {
+        rig.publish_once(&keys.map(|key| ("m", Some(key))).collect::<Vec<_>>(), 600_000, 15).await;
+    }
+    for (ms, rows) in [(0, "15|2"), (600_000 + maintenance::EXPIRY_GRACE_MS, "0|0")] {
+        rig.pass(ms);
+        eventually("the keys are deleted", async || {
+            rig.trim().await;
+            server.sql("SELECT (SELECT count(*) FROM landline.publish_keys), count(*) FROM landline.key_batches") == rows
+        })
+        .await;
+    }
+}
