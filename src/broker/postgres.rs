@@ -34,6 +34,7 @@ mod outbox;
 mod pooler;
 mod registry;
 mod replica;
+mod spill;
 mod statistics;
 mod step;
 mod tls;

@@ -26,6 +26,7 @@ mod seq_map;
 mod seq_set;
 mod sessions;
 mod settling;
+mod spill;
 mod stored;
 pub mod topic_log;
 
@@ -54,6 +55,7 @@ pub use prepare::Need;
 pub use seek::SnapshotState;
 pub use seq_set::SeqSet;
 pub use sessions::Sessions;
+pub use spill::Redelivery;
 pub use stored::{StoredPacked, StoredQueue};
 
 /// How long, and for how many messages, the lease that acknowledged a redelivered message is remembered, so that a repeated

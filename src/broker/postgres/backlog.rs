@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     journal::Loaded,
     log::{Header, Member, Tally},
+    spill::Spill,
 };
 use crate::broker::queue::SeqSet;
 
@@ -20,6 +21,9 @@ pub struct Backlog {
     pub passed: Tally,
     /// With `retain_acked`, the positions that a seek can return to.
     pub retained: SeqSet,
+    /// A checkpoint stores this separately.
+    #[serde(skip)]
+    pub spill: Spill,
 }
 
 impl Backlog {
@@ -27,11 +31,22 @@ impl Backlog {
     pub fn starting_at(start: Tally, retain_acked: bool) -> Self {
         let mut pending = SeqSet::default();
         pending.insert_range(start.messages.cast_unsigned()..END);
-        Self { retained: if retain_acked { pending.clone() } else { SeqSet::default() }, pending, passed: start }
+        let retained = if retain_acked { pending.clone() } else { SeqSet::default() };
+        Self { pending, passed: start, retained, spill: Spill::default() }
     }
 
+    /// The first position that loading has not reached.
     pub fn cursor(&self) -> u64 {
+        self.pending.next(self.spill.end).unwrap_or(END)
+    }
+
+    pub fn first(&self) -> u64 {
         self.pending.next(0).unwrap_or(END)
+    }
+
+    /// The first spilled position at or after `from`.
+    pub fn next_spilled(&self, from: u64) -> Option<u64> {
+        self.pending.next(from).filter(|position| *position < self.spill.end)
     }
 
     /// The pending messages of a chunk.
@@ -39,10 +54,10 @@ impl Backlog {
         header.members().filter(|member| self.pending.contains(member.position))
     }
 
-    /// The same for the journal; `None` if there are none.
-    pub fn select(&self, header: &Header, ordered: bool) -> Option<Loaded> {
+    /// Those of them that `wanted` accepts, for the journal; `None` if there are none.
+    pub fn select(&self, header: &Header, ordered: bool, wanted: impl FnMut(&Member) -> bool) -> Option<Loaded> {
         let mut loaded = Loaded { published_ms: header.published_ms, ..Loaded::default() };
-        for member in self.members(header) {
+        for member in self.members(header).filter(wanted) {
             loaded.positions.push(member.position);
             loaded.lengths.push(member.length);
             loaded.keys.extend(ordered.then_some(member.key));
@@ -51,8 +66,28 @@ impl Backlog {
     }
 
     pub fn remove_loaded(&mut self, end: u64, chunks: &[Loaded]) {
-        self.pending.remove_range(0..end);
-        self.passed = chunks.iter().flat_map(|chunk| &chunk.lengths).fold(self.passed, |sum, length| sum + Tally::one(*length));
+        self.pending.remove_range(self.spill.end..end);
+        self.passed = self.passed + tally(chunks);
+    }
+
+    /// Adds spilled positions, which are all before the cursor.
+    pub fn add_spilled(&mut self, positions: &SeqSet, tally: Tally) {
+        self.spill.end = self.cursor();
+        self.pending.insert_all(positions);
+        self.spill.tally = self.spill.tally + tally;
+    }
+
+    pub fn remove_spilled(&mut self, chunks: &[Loaded]) {
+        chunks.iter().flat_map(|chunk| chunk.positions.iter()).for_each(|position| _ = self.pending.remove(position));
+        (self.passed, self.spill.tally) = (self.passed + tally(chunks), self.spill.tally - tally(chunks));
+        self.clear_empty_spill();
+    }
+
+    /// Expiry may have estimated the spilled bytes, so what is left of them is an error.
+    pub fn clear_empty_spill(&mut self) {
+        if self.spill.tally.messages == 0 {
+            self.passed = self.passed + std::mem::take(&mut self.spill).tally;
+        }
     }
 
     pub fn expire(&mut self, end: u64, passed: Tally) {
@@ -60,4 +95,8 @@ impl Backlog {
         self.retained.remove_range(0..end);
         self.passed = passed;
     }
+}
+
+fn tally(chunks: &[Loaded]) -> Tally {
+    chunks.iter().flat_map(|chunk| &chunk.lengths).fold(Tally::default(), |sum, length| sum + Tally::one(*length))
 }

@@ -49,7 +49,7 @@ impl Bulk for Postgres {
         for (config, _) in &scope.queues {
             let id = config.queue.incarnation;
             if let Some(replica) = read_replica(&connection, id).await? {
-                holdings.add_queue(id, replica.unacked(), replica.state.backlog.retained.clone(), replica.window.attempts());
+                holdings.add_queue(id, replica.unacked(), replica.state.backlog.retained.clone(), replica.attempts());
                 queues.push(id.cast_signed());
             }
         }

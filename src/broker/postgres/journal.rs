@@ -10,8 +10,9 @@ use super::{
     backlog::Backlog,
     connection::{Connection, Param, unsigned},
     log::{Header, Tally},
+    spill::{Resume, Unload},
 };
-use crate::broker::{Backoff, BrokerError, QueueConfig};
+use crate::broker::{Backoff, BrokerError, QueueConfig, queue::SeqSet};
 
 /// The first byte of a value that every release can read.
 const FORMAT: u8 = 1;
@@ -55,6 +56,10 @@ impl Runs {
             Some((start, length)) if *start + u64::from(*length) == number => *length += 1,
             _ => self.0.push((number, 1)),
         }
+    }
+
+    pub fn run_count(&self) -> usize {
+        self.0.len()
     }
 
     pub fn iter(&self) -> impl Iterator<Item = u64> + '_ {
@@ -131,6 +136,28 @@ pub enum Op {
     },
     /// The database's clock was set back by this many milliseconds.
     SetBack(u64),
+    /// Only in format 2.
+    Spill(SpillOp),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum SpillOp {
+    Unload(Unload),
+    /// The preceding `Load` passed over these messages of spilled keys.
+    Skip {
+        positions: SeqSet,
+        tally: Tally,
+    },
+    /// Spilled messages return to the window. Each of `keys` continues elsewhere, or has no more.
+    Reload {
+        chunks: Vec<Loaded>,
+        keys: Vec<(u64, Option<Resume>)>,
+    },
+    /// The spilled messages that the preceding `Expire` left.
+    Expire {
+        end: u64,
+        tally: Tally,
+    },
 }
 
 /// One row of the journal.

@@ -167,8 +167,9 @@ impl Log<'_> {
     }
 
     /// The chunks at some ascending positions, each with the queue's running total at its end.
-    pub async fn chunks_at(&self, positions: impl Iterator<Item = u64>) -> Result<Vec<(Header, Tally)>, BrokerError> {
-        let (sql, positions) = ("SELECT * FROM landline.totals($1, $2, $3)", positions.map(u64::cast_signed).collect::<Vec<_>>());
+    pub async fn chunks_at(&self, positions: Vec<u64>) -> Result<Vec<(Header, Tally)>, BrokerError> {
+        let (sql, positions) =
+            ("SELECT * FROM landline.totals($1, $2, $3)", positions.into_iter().map(u64::cast_signed).collect::<Vec<_>>());
         let rows = self.connection.get().await?.query(sql, &[&self.topic, &self.queue, &positions]).await?;
         let total =
             |row: &Row| Ok::<_, BrokerError>(Tally { messages: row.try_get("end_messages")?, bytes: row.try_get("end_bytes")? });
@@ -201,7 +202,7 @@ impl Log<'_> {
     async fn totals_before(&self, bounds: &[(u64, u64)]) -> Result<Vec<Tally>, BrokerError> {
         let (mut totals, inside) =
             (Vec::with_capacity(bounds.len()), bounds.iter().map(|(inside, _)| *inside).collect::<Vec<_>>());
-        for (header, end) in self.chunks_at(inside.into_iter()).await? {
+        for (header, end) in self.chunks_at(inside).await? {
             let mut total = header.members().fold(end, |total, member| total - Tally::one(member.length));
             let mut members = header.members().peekable();
             let is_known = |(inside, bound): &&(u64, u64)| {

@@ -31,6 +31,7 @@ use super::{
     monitor::Monitor,
     notifications::{self, Notifications, Subject},
     registry::Registry,
+    spill,
     url::Url,
     writer::{self, Writer},
 };
@@ -63,6 +64,8 @@ pub struct Node {
     pub database: Database,
     pub clock: Clock,
     pub activation: Activation,
+    /// Tests lower it.
+    pub spill_threshold: AtomicU64,
     pub events: broadcast::Sender<Event>,
     pub batches: Batches,
     pub writer: Writer,
@@ -89,6 +92,7 @@ impl Node {
             database: Database::new(url, options.durability, runtime.clone())?,
             clock: Clock::new(options.manual_clock),
             activation: Activation::default(),
+            spill_threshold: AtomicU64::new(spill::THRESHOLD),
             events: broadcast::Sender::new(EVENT_BUFFER),
             batches: Batches::default(),
             writer: Writer::default(),
@@ -129,6 +133,10 @@ impl Node {
     pub async fn ready(&self) -> Result<(), BrokerError> {
         let connection = self.database.get().await?;
         connection.query("SELECT FROM landline.begin_write($1)", &[&connection.durability()]).await.map(drop)
+    }
+
+    pub fn spill_limits(&self) -> spill::Limits {
+        spill::Limits { threshold: self.spill_threshold.load(Relaxed) }
     }
 
     /// Runs a task that closing waits for.

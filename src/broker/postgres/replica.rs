@@ -1,14 +1,17 @@
 //! A node's copy of a subscription's state: the last checkpoint with the later journal entries applied.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::{
     backlog::{Backlog, END},
-    journal::{Entry, NewRow, Op, Revision, decode, encode},
+    journal::{Entry, NewRow, Op, Revision, SpillOp, decode, encode, encode_format_2, is_format_2},
     log::Tally,
-    window::{StoredWindow, Window},
+    spill::{Limits, Resume, Spill},
+    window::{StoredWindow, Traces, Window},
 };
-use crate::broker::{BrokerError, QueueConfig, queue::SeqSet};
+use crate::broker::{BrokerError, QueueConfig, bulk::Attempts, queue::SeqSet};
 
 /// A checkpoint is written once the entries since the last one outweigh both this and that checkpoint.
 const MIN_JOURNAL_BYTES: u64 = 64 << 10;
@@ -31,23 +34,39 @@ pub struct Replica {
     pub revision: Revision,
     /// Journal bytes until the next checkpoint.
     checkpoint_in: u64,
+    /// The waiting messages that this node's last attempt to spill left in the window.
+    pub unspillable: u64,
+    /// Whether spilled messages were due to return at the end of the last step.
+    pub wants_reload: bool,
 }
 
 impl Replica {
     pub fn new(config: QueueConfig, record_version: u64, start: Tally, now_ms: u64) -> Self {
         let (window, backlog) = (Window::new(&config, now_ms), Backlog::starting_at(start, config.retain_acked));
         let state = State { config, record_version, filtered_from: backlog.cursor(), active_ms: now_ms, backlog };
-        Self { state, window, revision: Revision::default(), checkpoint_in: 0 }
+        Self { state, window, revision: Revision::default(), checkpoint_in: 0, unspillable: 0, wants_reload: false }
     }
 
     pub fn restore(checkpoint: &[u8]) -> Result<Self, BrokerError> {
-        let (state, window): (State, StoredWindow) = decode(checkpoint)?;
-        let window = Window::restore(&state.config, window);
-        Ok(Self { state, window, revision: Revision::default(), checkpoint_in: MIN_JOURNAL_BYTES.max(checkpoint.len() as u64) })
+        let (mut state, window, spill, traces): (State, StoredWindow, Spill, Traces) = if is_format_2(checkpoint) {
+            decode(checkpoint)?
+        } else {
+            decode(checkpoint).map(|(state, window)| (state, window, Spill::default(), Traces::default()))?
+        };
+        let mut window = Window::restore(&state.config, window);
+        (state.backlog.spill, window.traces) = (spill, traces);
+        let checkpoint_in = MIN_JOURNAL_BYTES.max(checkpoint.len() as u64);
+        Ok(Self { state, window, revision: Revision::default(), checkpoint_in, unspillable: 0, wants_reload: false })
     }
 
     pub fn checkpoint(&mut self) -> Result<Vec<u8>, BrokerError> {
-        encode(&(&self.state, self.window.store()))
+        let window = self.window.store();
+        let (spill, traces) = (&self.state.backlog.spill, &self.window.traces);
+        if spill.is_empty() && traces.is_empty() {
+            encode(&(&self.state, window))
+        } else {
+            encode_format_2(&(&self.state, window, spill, traces))
+        }
     }
 
     pub fn replay(&mut self, bytes: &[u8]) -> Result<(), BrokerError> {
@@ -76,11 +95,45 @@ impl Replica {
                     self.state.backlog.retained = if config.retain_acked { self.unacked() } else { SeqSet::default() };
                 }
                 self.window.configure(config);
+                self.state.backlog.spill.configure(&self.state.config, config);
                 (self.state.config, self.state.record_version) = (config.clone(), *record_version);
             }
-            Op::SetBack(by_ms) => self.window.queue.set_back(*by_ms),
+            Op::SetBack(by_ms) => {
+                self.window.queue.set_back(*by_ms);
+                self.state.backlog.spill.set_back(*by_ms);
+            }
+            Op::Spill(op) => self.apply_spill(op),
         }
         self.window.advance(self.window.now_ms);
+    }
+
+    fn apply_spill(&mut self, op: &SpillOp) {
+        let backlog = &mut self.state.backlog;
+        match op {
+            SpillOp::Unload(unload) => {
+                let (positions, tally) = self.window.unload(&unload.sequences);
+                backlog.add_spilled(&positions, tally);
+                backlog.passed = backlog.passed - tally;
+                backlog.spill.keys.extend(unload.keys.iter().copied());
+                backlog.spill.failed.extend(&unload.failed);
+                backlog.spill.retries.extend(&unload.retries);
+            }
+            SpillOp::Skip { positions, tally } => backlog.add_spilled(positions, *tally),
+            SpillOp::Reload { chunks, keys } => {
+                chunks.iter().for_each(|chunk| self.window.reload(chunk, &mut backlog.spill));
+                for (key, resume) in keys {
+                    match resume {
+                        Some(resume) => backlog.spill.keys.insert(*key, *resume),
+                        None => backlog.spill.keys.remove(key),
+                    };
+                }
+                backlog.remove_spilled(chunks);
+            }
+            SpillOp::Expire { end, tally } => {
+                backlog.spill.expire(*end, *tally);
+                backlog.clear_empty_spill();
+            }
+        }
     }
 
     pub fn needs_checkpoint(&self) -> bool {
@@ -92,10 +145,11 @@ impl Replica {
         let checkpoint = self.needs_checkpoint().then(|| self.checkpoint()).transpose()?;
         let checkpoint_bytes = checkpoint.as_ref().map(|bytes| bytes.len() as u64);
         let entry = Entry { now_ms: self.window.now_ms, active_ms: self.state.active_ms, checkpoint_bytes, ops };
-        let bytes = encode(&entry)?;
+        let spills = entry.ops.iter().any(|op| matches!(op, Op::Spill(_)));
+        let bytes = if spills { encode_format_2(&entry) } else { encode(&entry) }?;
         self.count(&entry, &bytes);
         let (backlog, loaded) = (&self.state.backlog, self.window.stats());
-        let first_unacked = self.window.addresses().next().map_or(backlog.cursor(), |address| address.position);
+        let first_unacked = self.window.oldest().map_or(END, |address| address.position).min(backlog.first());
         Ok(NewRow {
             topic: self.state.config.topic.incarnation,
             queue: self.state.config.queue.incarnation,
@@ -109,6 +163,7 @@ impl Replica {
             in_flight: loaded.outstanding_messages,
             active_ms: self.state.active_ms,
             quiet: loaded.outstanding_messages + loaded.delayed_messages + loaded.dead_letters == 0
+                && backlog.spill.retries.is_empty()
                 && backlog.retained.len() <= backlog.pending.len() + loaded.undelivered_messages,
             entry: bytes,
             checkpoint,
@@ -135,16 +190,53 @@ impl Replica {
     }
 
     pub fn is_due(&self, now_ms: u64) -> bool {
-        self.window.queue.next_due_ms().is_some_and(|due_ms| due_ms <= now_ms)
+        self.window.next_due_ms().is_some_and(|due_ms| due_ms <= now_ms)
+    }
+
+    /// When the backoff of the next spilled message ends.
+    pub fn next_reload_ms(&self) -> Option<u64> {
+        self.state.backlog.spill.retries.after(self.window.now_ms).next().map(|(due_ms, _)| due_ms)
+    }
+
+    /// Failed deliveries by position.
+    pub fn attempts(&self) -> BTreeMap<u64, Attempts> {
+        let (spill, mut attempts) = (&self.state.backlog.spill, self.window.attempts());
+        for (position, spilled) in spill.retries.iter().chain(spill.failed.iter()).filter(|(_, spilled)| spilled.failures > 0) {
+            attempts.insert(position, Attempts { failures: spilled.failures, counted: spilled.counted, dead: false });
+        }
+        attempts
+    }
+
+    /// Whether the window should spill. An attempt takes time, so the next waits until more messages are waiting.
+    pub fn is_crowded(&self, limits: Limits) -> bool {
+        self.window.waiting() >= limits.threshold.max(self.unspillable + limits.tenth() as u64)
+    }
+
+    /// The spilled keys that are running out of messages in the window.
+    pub fn hungry_keys(&self) -> impl Iterator<Item = (u64, Resume)> + '_ {
+        let keys = self.state.backlog.spill.keys.iter().map(|(key, resume)| (*key, *resume));
+        keys.filter(|(_, resume)| !self.window.queue.is_waiting(resume.low_water))
+    }
+
+    /// The positions of the spilled messages without a key that should return to the window now.
+    pub fn due_retries(&self, limits: Limits) -> impl Iterator<Item = u64> + '_ {
+        let count = if self.window.queue.has_returned() { 0 } else { limits.page() };
+        let due = self.state.backlog.spill.retries.iter().take_while(|(_, spilled)| spilled.due_ms <= self.window.now_ms);
+        due.map(|(position, _)| position).take(count)
+    }
+
+    pub fn can_reload(&self, limits: Limits) -> bool {
+        self.due_retries(limits).next().is_some() || self.hungry_keys().next().is_some()
     }
 
     /// Whether every unacknowledged message is outstanding, if the log ends at `head`.
     pub fn is_drained(&self, head: u64) -> bool {
-        self.window.waiting() == 0 && self.state.backlog.cursor() >= head
+        self.window.waiting() == 0 && self.state.backlog.first() >= head
     }
 
     /// Roughly how many messages consumers could get if the log ends at `head`.
     pub fn available(&self, head: u64) -> u64 {
-        self.window.available() + if self.window.is_full() { 0 } else { head.saturating_sub(self.state.backlog.cursor()) }
+        let backlog = if self.window.is_full() { 0 } else { head.saturating_sub(self.state.backlog.cursor()) };
+        self.window.available() + backlog + u64::from(self.wants_reload)
     }
 }

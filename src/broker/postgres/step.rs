@@ -2,15 +2,21 @@
 
 mod inspect;
 mod seek;
+mod spilling;
 
 use super::{
-    calls::{Call, Grant},
+    calls::{Call, Grant, Settlement},
     database::LazyConnection,
-    journal::{Assumption, Delivery, NewRow, Op},
-    log::{Header, Log, Selection},
+    journal::{Assumption, Delivery, NewRow, Op, SpillOp},
+    log::{Header, Log, Member, Selection, Tally},
     replica::Replica,
+    spill::Limits,
 };
-use crate::broker::{BrokerError, LeaseRequest, queue::Budget, room::DEAD_LETTER_BYTES};
+use crate::broker::{
+    BrokerError, LeaseRequest,
+    queue::{Budget, SeqSet},
+    room::DEAD_LETTER_BYTES,
+};
 
 /// Messages loaded for the lease calls of one step.
 const MAX_DEMAND: u64 = 10_000;
@@ -18,6 +24,7 @@ const MAX_DEMAND: u64 = 10_000;
 const SEARCH_MESSAGES: u64 = 2000;
 /// Bounds the time for which a step holds the queue's lock.
 const MAX_SCANS: u32 = 16;
+const MAX_RELOADS: u32 = 4;
 /// Fewer chunks than this, all excluded by the filter, are scanned again instead of causing a write.
 const MIN_SKIPPED_CHUNKS: usize = 16;
 /// Use that changes nothing else is written at most this often.
@@ -53,6 +60,10 @@ pub struct Step<'a> {
     /// An entry is needed even without operations.
     must_write: bool,
     pub expired_leases: u64,
+    limits: Limits,
+    /// The schema has been activated.
+    pub may_spill: bool,
+    reloads: u32,
 }
 
 impl<'a> Step<'a> {
@@ -63,6 +74,7 @@ impl<'a> Step<'a> {
         head: u64,
         headers: Vec<Header>,
         clock_ms: u64,
+        limits: Limits,
     ) -> Self {
         let lag_ms = replica.window.now_ms.saturating_sub(clock_ms);
         let now_ms = if lag_ms > SET_BACK_MS { clock_ms } else { clock_ms + lag_ms };
@@ -86,6 +98,9 @@ impl<'a> Step<'a> {
             assumptions: Vec::new(),
             must_write,
             expired_leases,
+            limits,
+            may_spill: false,
+            reloads: 0,
         };
         if lag_ms > SET_BACK_MS {
             step.apply(Op::SetBack(lag_ms));
@@ -121,12 +136,15 @@ impl<'a> Step<'a> {
         expired_before: u64,
     ) -> Result<(), BrokerError> {
         self.must_write |= calls.iter().any(Call::is_use) && active_ms >= self.replica.state.active_ms + ACTIVITY_RESOLUTION_MS;
-        self.fill(demand(calls)).await?;
+        self.supply(demand(calls)).await?;
         let mut consumers = waiting + calls.iter().filter(|call| matches!(call, Call::Lease(..))).count();
         for call in calls {
             match call {
                 // Written even if it changed nothing: "already acknowledged" may rest on a commit that no standby has yet.
                 Call::Settle(settlement, reply) => {
+                    if let Settlement::Acknowledge(tokens) = settlement {
+                        self.recall(tokens).await?;
+                    }
                     let (outcomes, decision) = self.replica.window.settle(settlement);
                     self.ops.push(Op::Delivery(decision));
                     reply.value = Ok(outcomes);
@@ -178,12 +196,23 @@ impl<'a> Step<'a> {
                 return Ok(grant);
             }
             // Fresh messages remain only at the in-flight limit.
-            grant.incomplete = self.replica.window.fresh() == 0 && self.can_load();
-            if !grant.incomplete || self.scans >= MAX_SCANS {
+            let (can_load, can_reload) = (self.can_load() || self.should_unload(), self.replica.can_reload(self.limits));
+            grant.incomplete = self.replica.window.fresh() == 0 && (can_load || can_reload);
+            if !grant.incomplete || !(can_load && self.scans < MAX_SCANS || can_reload && self.reloads < MAX_RELOADS) {
                 return Ok(grant);
             }
-            self.fill(SEARCH_MESSAGES).await?;
+            self.supply(SEARCH_MESSAGES).await?;
         }
+    }
+
+    /// Makes room in the window, and brings in what lease calls for `wanted` messages can use.
+    async fn supply(&mut self, wanted: u64) -> Result<(), BrokerError> {
+        if wanted > 0 {
+            self.unload();
+            self.fill(wanted).await?;
+            self.reload().await?;
+        }
+        Ok(())
     }
 
     fn can_load(&self) -> bool {
@@ -197,25 +226,46 @@ impl<'a> Step<'a> {
             let cursor = self.replica.state.backlog.cursor();
             let mut headers = std::mem::take(&mut self.headers);
             if headers.is_empty() {
-                headers = self.log.scan(cursor, wanted - self.replica.window.fresh()).await?;
+                // Most of what follows may belong to spilled keys.
+                let passes_over = self.scans > 1 && !self.replica.state.backlog.spill.keys.is_empty();
+                let count = if passes_over { MAX_DEMAND } else { wanted - self.replica.window.fresh() };
+                headers = self.log.scan(cursor, count).await?;
             }
-            match headers.first() {
-                Some(first) if first.positions.contains(&cursor) && first.published_ms >= self.live_since_ms() => {
-                    self.load(&headers)
-                }
-                _ => self.expire().await?,
+            if self.begins_live_at(&headers, cursor) {
+                self.load(&headers);
+            } else {
+                self.expire().await?;
             }
         }
         Ok(())
     }
 
+    /// Whether the first of some chunks has a position, and has not expired.
+    fn begins_live_at(&self, headers: &[Header], position: u64) -> bool {
+        headers.first().is_some_and(|first| first.positions.contains(&position) && first.published_ms >= self.live_since_ms())
+    }
+
     fn load(&mut self, headers: &[Header]) {
         let (state, end) = (&self.replica.state, headers.last().map_or(0, |last| last.positions.end));
-        let chunks: Vec<_> = headers.iter().filter_map(|header| state.backlog.select(header, state.config.ordered)).collect();
+        let (backlog, cursor) = (&state.backlog, state.backlog.cursor());
+        let (mut positions, mut tally) = (SeqSet::default(), Tally::default());
+        let mut wanted = |member: &Member| {
+            let is_skipped = member.position >= cursor && backlog.spill.keys.contains_key(&member.key);
+            if is_skipped {
+                positions.insert(member.position);
+                tally = tally + Tally::one(member.length);
+            }
+            member.position >= cursor && !is_skipped
+        };
+        let chunks: Vec<_> =
+            headers.iter().filter_map(|header| backlog.select(header, state.config.ordered, &mut wanted)).collect();
         self.exhausted = end >= self.log.head;
-        if !chunks.is_empty() || !self.exhausted || headers.len() >= MIN_SKIPPED_CHUNKS {
+        if !chunks.is_empty() || !positions.is_empty() || !self.exhausted || headers.len() >= MIN_SKIPPED_CHUNKS {
             self.rely_on(headers);
             self.apply(Op::Load { end, chunks });
+        }
+        if !positions.is_empty() {
+            self.apply(Op::Spill(SpillOp::Skip { positions, tally }));
         }
     }
 
@@ -242,15 +292,19 @@ impl<'a> Step<'a> {
     async fn expire(&mut self) -> Result<(), BrokerError> {
         let end = self.log.locate(self.live_since_ms()).await?;
         let backlog = &self.replica.state.backlog;
-        let mut passed = backlog.passed;
-        if backlog.cursor() < end {
+        let (mut passed, mut spilled) = (backlog.passed, None);
+        if backlog.first() < end {
             let mut pending = backlog.pending.clone();
-            pending.remove_range(0..end);
-            passed = self.log.total().await? - self.log.count(&pending).await?;
+            pending.remove_range(0..end.max(backlog.spill.end));
+            spilled = self.spilled_from(end).await?;
+            passed = self.log.total().await? - self.log.count(&pending).await? - spilled.unwrap_or_default();
             let published_ms = 0..=self.live_since_ms();
             self.assumptions.push(Assumption { end, published_ms, unverified: Vec::new(), loaded_bytes: 0 });
         }
         self.apply(Op::Expire { end, passed });
+        if let Some(tally) = spilled {
+            self.apply(Op::Spill(SpillOp::Expire { end, tally }));
+        }
         Ok(())
     }
 

@@ -9,6 +9,7 @@ mod nodes;
 mod operation;
 mod pair;
 mod replication;
+mod spilling;
 mod storage;
 
 #[allow(dead_code)]

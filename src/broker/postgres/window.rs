@@ -5,11 +5,14 @@
 
 mod attempts;
 mod decisions;
+mod former;
+mod spilling;
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::{decisions::fingerprint, spilling::Traces};
 use super::{journal::Loaded, log::Address};
 use crate::broker::{
     QueueConfig, QueueStats, Standing,
@@ -20,7 +23,7 @@ use crate::broker::{
     },
 };
 
-/// Loading stops while this many messages wait in the window for a backoff or an ordering key.
+/// Loading stops while this many messages wait in the window. With [spilling](super::spill), that takes as many blocked keys.
 pub const MAX_WAITING: u64 = 250_000;
 /// Blocks of the index that are kept unpacked.
 const RECENT_BLOCKS: usize = 16;
@@ -32,6 +35,7 @@ pub struct Window {
     pub queue: Queue,
     index: TopicLog,
     packed: BTreeMap<u64, Packed>,
+    pub traces: Traces,
     /// The last block at the time of the last compaction.
     compacted_at: u64,
     pub now_ms: u64,
@@ -61,7 +65,8 @@ impl Window {
 
     pub fn restore(config: &QueueConfig, StoredWindow { queue, index, packed, now_ms }: StoredWindow) -> Self {
         let queue = Queue::load(without_retention(config), queue);
-        let mut window = Self { queue, index, packed, compacted_at: 0, now_ms, effects: Effects::default() };
+        let (traces, effects) = Default::default();
+        let mut window = Self { queue, index, packed, traces, compacted_at: 0, now_ms, effects };
         window.advance(now_ms);
         window
     }
@@ -75,6 +80,13 @@ impl Window {
     pub fn advance(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
         self.prepare(Need::Nothing);
+        self.expire_traces();
+    }
+
+    /// When [`advance`](Self::advance) has something to do next.
+    pub fn next_due_ms(&self) -> Option<u64> {
+        let expiry_ms = self.oldest_late().map(|(_, late)| late.published_ms.saturating_add(self.queue.config.retention_ms));
+        self.queue.next_due_ms().into_iter().chain(expiry_ms).min()
     }
 
     fn prepare(&mut self, need: Need<'_>) {
@@ -103,6 +115,7 @@ impl Window {
     fn compact(&mut self, keep: usize) {
         let unacked = self.queue.needed();
         self.index.retain(unacked);
+        self.traces.retain(unacked);
         self.packed.retain(|number, _| unacked.count_in(*number) > 0);
         for (number, block) in self.index.evict(keep) {
             let pack = |at: usize| Some((at as u16, *block.entries.get(at)?, block.keys.get(at).copied().unwrap_or_default()));
@@ -112,16 +125,22 @@ impl Window {
     }
 
     pub fn load(&mut self, chunk: &Loaded) {
+        self.append(chunk, chunk.published_ms);
+    }
+
+    /// Returns the sequence of the first message.
+    fn append(&mut self, chunk: &Loaded, index_ms: u64) -> u64 {
         let locate = |(position, length): (u64, &u32)| Location {
             segment: (position >> 32) as u32,
             offset: position as u32,
             length: *length,
         };
         let locations: Vec<Location> = chunk.positions.iter().zip(&chunk.lengths).map(locate).collect();
-        let first = self.index.extend(chunk.published_ms, &locations, &chunk.keys);
+        let first = self.index.extend(index_ms, &locations, &chunk.keys);
         self.index.visible_end = self.index.next_sequence();
-        self.queue.append(&self.index, first, locations.len() as u64, &[], chunk.published_ms);
+        self.queue.append(&self.index, first, locations.len() as u64, &[], index_ms);
         self.effects.available = true;
+        first
     }
 
     pub fn configure(&mut self, config: &QueueConfig) {
@@ -133,23 +152,37 @@ impl Window {
         // Publish times must not decrease within the index, and a seek may load older messages next.
         self.index.skip_to(self.index.next_sequence().next_multiple_of(BLOCK));
         self.queue.clear(&self.index, &mut self.effects);
+        self.traces = Traces::default();
         self.compact(0);
         self.effects.available = true;
     }
 
-    fn address(&self, sequence: u64) -> Option<Address> {
+    /// A message's entry and key.
+    fn entry(&self, sequence: u64) -> Option<(Entry, u64)> {
         let packed = || {
             let block = self.packed.get(&block_of(sequence))?;
             let at = block.binary_search_by_key(&offset_of(sequence), |(offset, ..)| usize::from(*offset)).ok()?;
-            Some(&block[at].1)
+            Some((block[at].1, block[at].2))
         };
-        let Entry { published_ms, location } = *self.index.entry(sequence).or_else(packed).filter(|entry| entry.is_there())?;
-        Some(Address { position: (u64::from(location.segment) << 32) | u64::from(location.offset), published_ms })
+        let loaded = self.index.entry(sequence).map(|entry| (*entry, self.index.key(sequence)));
+        loaded.or_else(packed).filter(|(entry, _)| entry.is_there())
     }
 
-    /// The unacknowledged messages, ascending.
+    fn address(&self, sequence: u64) -> Option<Address> {
+        let (Entry { published_ms, location }, _) = self.entry(sequence)?;
+        let position = (u64::from(location.segment) << 32) | u64::from(location.offset);
+        Some(Address { position, published_ms: self.traces.published_ms(sequence).unwrap_or(published_ms) })
+    }
+
+    /// The unacknowledged messages, in the order of loading.
     pub fn addresses(&self) -> impl Iterator<Item = Address> + '_ {
         self.queue.needed().iter_from(0).filter_map(|sequence| self.address(sequence))
+    }
+
+    /// The unacknowledged message that is first in the log.
+    pub fn oldest(&self) -> Option<Address> {
+        let late = self.oldest_late().map(|(_, address)| address);
+        self.addresses().next().into_iter().chain(late).min_by_key(|address| address.position)
     }
 
     /// Messages that no lease call has looked at.
@@ -176,18 +209,20 @@ impl Window {
         self.waiting() >= MAX_WAITING
     }
 
-    /// Up to `count` unacknowledged messages from a log position on: address, length, state and failed deliveries.
+    /// At least the first `count` unacknowledged messages from a log position on: address, length, state and failed deliveries.
     pub fn peek(&mut self, position: u64, count: usize) -> Vec<(Address, u32, Standing, u32)> {
-        let reached = |sequence: &u64| self.address(*sequence).is_some_and(|address| address.position >= position);
-        let (mut next, mut found) = (self.queue.needed().iter_from(0).find(reached), Vec::new());
-        while let Some(from) = next.filter(|_| found.len() < count) {
-            let max_messages = count - found.len();
-            self.prepare(Need::Peek { from, max_messages });
-            let (seen, after) = self.queue.peek(&self.index, from, max_messages, u64::MAX);
+        let reached = |sequence: &u64| {
+            self.traces.published_ms(*sequence).is_none() && self.address(*sequence).is_some_and(|at| at.position >= position)
+        };
+        let in_order = self.queue.needed().iter_from(0).filter(reached).take(count);
+        let (sequences, mut found) = (in_order.chain(self.late_from(position).take(count)).collect::<Vec<_>>(), Vec::new());
+        for from in sequences {
+            self.prepare(Need::Peek { from, max_messages: 1 });
+            let (seen, _) = self.queue.peek(&self.index, from, 1, u64::MAX);
             found
                 .extend(seen.iter().filter_map(|s| Some((self.address(s.sequence)?, s.location.length, s.standing, s.failures))));
-            next = after;
         }
+        found.sort_by_key(|(address, ..)| address.position);
         found
     }
 

@@ -131,7 +131,11 @@ impl Worker {
         match &self.replica {
             _ if !self.calls.is_empty() => Duration::ZERO,
             Some(_) if has_work => Duration::ZERO,
-            Some(replica) => replica.window.queue.next_due_ms().map_or(Duration::MAX, |due_ms| self.node.clock.until(due_ms)),
+            Some(replica) => {
+                let reload_ms = replica.next_reload_ms().filter(|_| !self.sessions.is_empty());
+                let due_ms = replica.window.next_due_ms().into_iter().chain(reload_ms).min();
+                due_ms.map_or(Duration::MAX, |due_ms| self.node.clock.until(due_ms))
+            }
             None if has_work => RETRY_DELAY.saturating_sub(self.last_step.elapsed()),
             None => Duration::MAX,
         }
@@ -257,6 +261,10 @@ impl Worker {
     async fn attempt(&mut self, calls: &mut [Call]) -> Result<(), BrokerError> {
         let node = self.node.clone();
         let contended = self.contended_until > Instant::now();
+        let limits = node.spill_limits();
+        if self.replica.as_ref().is_some_and(|replica| replica.is_crowded(limits)) {
+            node.activation.request(&node.database).await;
+        }
         let connection = node.database.lazy();
         let is_full = self.replica.as_ref().is_some_and(|replica| replica.window.is_full());
         self.offer |= is_full && calls.iter().all(|call| !matches!(call, Call::Lease(..)));
@@ -294,11 +302,14 @@ impl Worker {
         if calls.iter().any(Call::is_use) || !self.sessions.is_empty() {
             self.active_ms = now_ms;
         }
-        let mut step = Step::new(replica, &connection, self.head, headers, now_ms);
+        let mut step = Step::new(replica, &connection, self.head, headers, now_ms, limits);
+        step.may_spill = node.activation.is_active();
         step.release(&self.undelivered);
         step.decide(calls, self.sessions.waiting(), self.active_ms, self.expired_leases).await?;
         let (head, expired_leases, started) = (step.head(), step.expired_leases, Instant::now());
         let row = step.finish(self.active_ms)?;
+        replica.wants_reload = replica.can_reload(limits);
+        self.offer |= replica.wants_reload;
         self.hints.discard_to(replica.state.backlog.cursor());
         let known_head = head.max(self.hinted_head);
         // With exactly-once delivery, a client waits for its deadline change before it processes a message.

@@ -128,7 +128,7 @@ impl Importer {
             while replica.state.backlog.cursor() < end {
                 let (backlog, cursor) = (&replica.state.backlog, replica.state.backlog.cursor());
                 let headers = log.scan(cursor, (end - cursor).min(BATCH_MESSAGES as u64)).await?;
-                let chunks = headers.iter().filter_map(|header| backlog.select(header, config.ordered)).collect();
+                let chunks = headers.iter().filter_map(|header| backlog.select(header, config.ordered, |_| true)).collect();
                 replica.apply(&Op::Load { end: headers.last().ok_or(BrokerError::Gone)?.positions.end, chunks });
             }
             replica.window.set_attempts(attempts);

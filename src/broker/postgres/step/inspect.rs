@@ -2,7 +2,7 @@
 
 use super::{MAX_SCANS, Step};
 use crate::broker::{
-    BrokerError, PeekRequest, QueueStats,
+    BrokerError, PeekRequest, QueueStats, Standing,
     postgres::{
         calls::Page,
         log::{Address, Selection},
@@ -11,21 +11,26 @@ use crate::broker::{
 };
 
 impl Step<'_> {
-    /// Makes sure that the oldest message is in the window. Nothing in the backlog has expired then.
-    async fn load_oldest(&mut self) -> Result<(), BrokerError> {
-        if self.replica.window.stats().undelivered_messages == 0 { self.fill(1).await } else { Ok(()) }
+    /// Returns the publish time of the oldest message, which it loads if necessary. Nothing in the backlog has expired then.
+    async fn load_oldest(&mut self) -> Result<Option<u64>, BrokerError> {
+        let spilled_ms = self.oldest_spilled_ms().await?;
+        if spilled_ms.is_none() && self.replica.window.stats().undelivered_messages == 0 {
+            self.fill(1).await?;
+        }
+        Ok(self.replica.window.oldest().map(|oldest| oldest.published_ms).into_iter().chain(spilled_ms).min())
     }
 
     pub(super) async fn stats(&mut self, active_ms: u64, expired_before: u64) -> Result<QueueStats, BrokerError> {
-        self.load_oldest().await?;
+        let oldest_unacked_ms = self.load_oldest().await?;
         let (window, state) = (&self.replica.window, &self.replica.state);
         let mut stats = QueueStats {
-            oldest_unacked_ms: window.addresses().next().map(|oldest| oldest.published_ms),
+            oldest_unacked_ms,
             expired_leases: Some(expired_before + self.expired_leases),
             last_active_ms: state.active_ms.max(active_ms),
             ..window.stats()
         };
-        if state.backlog.cursor() < self.log.head {
+        stats.delayed_messages += state.backlog.spill.retries.after(self.now_ms()).map(|(_, count)| count).sum::<u64>();
+        if state.backlog.first() < self.log.head {
             let pending = self.log.total().await? - state.backlog.passed;
             stats.undelivered_messages = stats.undelivered_messages.saturating_add_signed(pending.messages);
             stats.backlog_bytes = stats.backlog_bytes.saturating_add_signed(pending.bytes);
@@ -61,16 +66,26 @@ impl Step<'_> {
         let mut found = self.replica.window.peek(request.from, count);
         let backlog = &self.replica.state.backlog;
         let mut next = backlog.pending.next(request.from.min(self.log.head));
+        // Spilled messages lie between those of the window.
+        let (last, mut wanted) = (found.get(count - 1).map_or(self.log.head, |(address, ..)| address.position), count);
         for _ in 0..MAX_SCANS {
-            let Some(from) = next.filter(|from| *from < self.log.head && found.len() < count) else { break };
-            for header in self.log.scan(from, (count - found.len()) as u64).await? {
+            let Some(from) = next.filter(|from| *from < last && wanted > 0) else { break };
+            for header in self.log.scan(from, wanted as u64).await? {
                 for member in backlog.members(&header).filter(|member| member.position >= from) {
+                    let spilled = backlog.spill.redelivery(member.position).unwrap_or_default();
+                    let standing = match spilled.due_ms {
+                        until_ms if until_ms > self.replica.window.now_ms => Standing::Delayed { until_ms },
+                        _ => self.replica.window.standing_of_next(member.key),
+                    };
                     let address = Address { position: member.position, published_ms: header.published_ms };
-                    found.push((address, member.length, self.replica.window.standing_of_next(member.key), 0));
+                    found.push((address, member.length, standing, spilled.failures));
+                    wanted = wanted.saturating_sub(1);
                 }
                 next = backlog.pending.next(header.positions.end);
             }
         }
+        found.retain(|(address, ..)| next.is_none_or(|next| address.position < next));
+        found.sort_by_key(|(address, ..)| address.position);
         let (mut messages, mut bytes) = (Vec::new(), 0);
         for (address, length, standing, failures) in found {
             if messages.len() >= request.max_messages || (!messages.is_empty() && bytes >= request.max_bytes) {

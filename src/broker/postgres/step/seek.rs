@@ -90,7 +90,7 @@ impl Step<'_> {
         if self.replica.state.config.retain_acked {
             retained.insert_all(&pending);
         }
-        self.apply(Op::Reset(Backlog { pending, passed, retained }));
+        self.apply(Op::Reset(Backlog { pending, passed, retained, ..Backlog::default() }));
         Ok(true)
     }
 

@@ -1,4 +1,4 @@
-//! Format 1 as it was released: a dump with every kind of journal operation, which every later release must open.
+//! Formats 1 and 2 as they were released: dumps with every kind of journal operation, which every later release must open.
 //!
 //! `UPDATE_FIXTURES=1` writes a fixture that does not exist yet. An existing one is never rewritten.
 
@@ -7,6 +7,7 @@ use std::path::Path;
 use super::*;
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/postgres-1.sql");
+const FIXTURE_2: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/postgres-2.sql");
 /// The checksums of the migrations that the fixture was written with.
 const MIGRATIONS: [u32; 2] = [0x80c0_06e8, 0x1c3c_e0ae];
 const TABLES: [&str; 8] = ["records", "changes", "topics", "floors", "chunks", "queues", "exclusions", "snapshots"];
@@ -63,7 +64,7 @@ async fn add_checkpoint(rig: &Rig) {
 }
 
 /// The rows as INSERT statements, with fixed values in place of the random and clock-based ones.
-fn dump(server: &Server) -> String {
+fn dump(server: &Server, more_tables: &[&str]) -> String {
     server.sql("UPDATE landline.journal SET stamp = version; UPDATE landline.topics SET route_version = 1");
     let table = |table| {
         let insert = format!(
@@ -71,7 +72,7 @@ fn dump(server: &Server) -> String {
         );
         server.sql(&format!("SELECT {insert} FROM landline.{table} t ORDER BY t")) + "\n"
     };
-    TABLES.into_iter().chain(["journal"]).map(table).collect()
+    TABLES.iter().chain(more_tables).chain(&["journal"]).map(table).collect()
 }
 
 #[test]
@@ -88,9 +89,9 @@ async fn the_same_calls_write_the_same_bytes() {
     add_checkpoint(&rig).await;
     rig.broker.close().await;
     if std::env::var_os("UPDATE_FIXTURES").is_some() && !Path::new(FIXTURE).exists() {
-        std::fs::write(FIXTURE, dump(&server)).unwrap();
+        std::fs::write(FIXTURE, dump(&server, &[])).unwrap();
     }
-    assert_eq!(dump(&server), std::fs::read_to_string(FIXTURE).unwrap(), "a changed layout needs a new format and fixture");
+    assert_eq!(dump(&server, &[]), std::fs::read_to_string(FIXTURE).unwrap(), "a changed layout needs a new format and fixture");
     assert_eq!(token, OPEN_LEASE);
 }
 
@@ -132,4 +133,56 @@ async fn an_entry_of_a_later_format_is_an_unsupported_version() {
     let server = Server::start("");
     let (rig, queue) = open_fixture(&server, "UPDATE landline.journal SET entry = set_byte(entry, 0, 200)").await;
     assert!(rig.broker.stats(&queue).await.unwrap_err().is_unsupported_version());
+}
+
+/// Leaves a gap, spilled messages with and without a key, messages that have returned, and a key for duplicate detection.
+async fn fill_format_2(rig: &mut Rig) {
+    rig.broker.node.spill_threshold.store(4, Relaxed);
+    let settings = |config: &mut crate::broker::QueueConfig| {
+        (config.ordered, config.retry, config.retention_ms) = (true, retry(60_000, 60_000), 600_000);
+    };
+    let queue = rig.queue(1, settings).await;
+    rig.publish_keyed(&[("expires", "old"); 6]).await;
+    rig.modify(&queue, &rig.pull(&queue, 1).await, 600_000).await;
+    assert!(rig.pull(&queue, 1).await.is_empty());
+    rig.pass(590_000);
+    rig.publish_keyed(&[("k0", "k"), ("k1", "k"), ("k2", "k"), ("k3", "k"), ("retry", ""), (&"acked".repeat(600), "")]).await;
+    let leased = rig.pull(&queue, 6).await;
+    rig.ack(&queue, &leased[5..]).await;
+    rig.modify(&queue, &leased[..5], 0).await;
+    assert!(rig.pull(&queue, 1).await.is_empty());
+    rig.publish_keyed(&[("k4", "k")]).await;
+    assert!(rig.pull(&queue, 1).await.is_empty());
+    rig.pass(20_000);
+    rig.ack(&queue, &leased[..1]).await;
+    rig.ack(&queue, &leased[2..3]).await;
+    rig.compact().await;
+    rig.publish_once(&[("once", Some(1))], 3_600_000, 10).await;
+}
+
+#[tokio::test]
+async fn format_2_opens_whole_from_its_entries_and_from_its_checkpoint() {
+    if std::env::var_os("UPDATE_FIXTURES").is_some() && !Path::new(FIXTURE_2).exists() {
+        let server = Server::start("");
+        let mut rig = Rig::on(&server.url()).await;
+        fill_format_2(&mut rig).await;
+        add_checkpoint(&rig).await;
+        rig.broker.close().await;
+        std::fs::write(FIXTURE_2, dump(&server, &["gaps", "compactions", "publish_keys", "key_batches"])).unwrap();
+    }
+    for edit in ["", "UPDATE landline.journal SET checkpoint_version = version WHERE checkpoint IS NOT NULL"] {
+        let (server, clock) = (Server::start(""), Arc::new(AtomicU64::new(START_MS + 610_000)));
+        let broker = open(&server.url(), &clock).await;
+        assert!(broker.node.activation.request(&broker.node.database).await);
+        server.connect("landline").await.batch_execute(&(std::fs::read_to_string(FIXTURE_2).unwrap() + edit)).await.unwrap();
+        assert_eq!(server.sql("SELECT count(*) FROM landline.gaps WHERE start_pos = 11"), "1");
+        let rig = Rig { broker, clock, topic: TopicRef { channel: "p/topic".into(), incarnation: 1 }, versions: HashMap::new() };
+        let queue = rig.config(1).queue;
+        assert_eq!(rig.publish_once(&[("again", Some(1))], 3_600_000, 10).await.duplicates, [0]);
+        assert_eq!(rig.backlog(&queue).await, 5);
+        rig.pass(60_000);
+        let mut received = rig.consume(&queue).await;
+        received.sort_by_key(|text| text.as_bytes()[0]);
+        assert_eq!(received, ["k1", "k3", "k4", "once", "retry"]);
+    }
 }

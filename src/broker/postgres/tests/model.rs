@@ -23,10 +23,11 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![2 * account::WEIGHT => account::step().prop_map(Step::Call), 3 => Just(Step::Trim), 5 => Just(Step::Compact), 1 => Just(Step::Restart)]
 }
 
-async fn run(steps: Vec<Step>, kinds: Kinds) {
+async fn run(steps: Vec<Step>, kinds: Kinds, spill_threshold: u64) {
     let mut rig = pair::Rig::new().await;
     let mut account = Account::open(&mut rig, kinds, "x".repeat(1000)).await;
     for step in steps {
+        rig.broker.nodes.iter().for_each(|broker| broker.node.spill_threshold.store(spill_threshold, Relaxed));
         match step {
             Step::Call(step) => account.take(&rig, step).await,
             Step::Trim => _ = maintenance::round(&rig.broker.nodes[0].node).await.unwrap(),
@@ -49,8 +50,12 @@ proptest! {
     #![proptest_config(config())]
 
     #[test]
-    fn two_nodes_follow_the_reference_model(steps in prop::collection::vec(step(), 1..120), kinds in kinds()) {
-        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(run(steps, kinds));
+    fn two_nodes_follow_the_reference_model(
+        steps in prop::collection::vec(step(), 1..120),
+        kinds in kinds(),
+        spill_threshold in prop_oneof![Just(4), Just(30), Just(spill::THRESHOLD)],
+    ) {
+        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(run(steps, kinds, spill_threshold));
     }
 }
 
@@ -60,6 +65,9 @@ async fn competing_nodes_produce_a_valid_history() {
         let url = empty_schema();
         let mut rig = Rig::on(&url).await;
         let other = rig.peer(&url).await.broker;
+        if seed % 2 == 0 {
+            [&rig.broker, &other].iter().for_each(|broker| broker.node.spill_threshold.store(4, Relaxed));
+        }
         ledger::run(&mut rig, &[other], Plan::of(seed, 4, 50), seed, |_| {}).await;
     }
 }

@@ -79,6 +79,9 @@ async fn a_cancelled_commit_is_not_confirmed_and_neither_is_its_retry() {
     cluster.link.swallow_answers(true);
     cluster.assert_unconfirmed(rig.try_publish("m")).await;
     for _ in 0..2 {
+        let append = rig.routed(vec![EncodedMessage::encode(b"once", [], "")], Vec::new()).await.unwrap();
+        let keys = Keys { hashes: vec![Some(1)], window_ms: 600_000, limit: 10 };
+        cluster.assert_unconfirmed(rig.broker.append_once(append, keys)).await;
         cluster.assert_unconfirmed(rig.broker.acknowledge(&queue, &tokens)).await;
         cluster.assert_unconfirmed(rig.broker.change(change(Kind::Schema, "s", Expect::Absent, true, Effect::None))).await;
     }
@@ -93,7 +96,12 @@ async fn commits_of_different_topics_wait_for_the_standby_concurrently() {
     let effect = Effect::OpenTopic(TopicConfig { topic: other.topic.clone(), retention_ms: None });
     other.broker.change(change(Kind::Topic, "other", Expect::Absent, true, effect)).await.unwrap();
     cluster.link.swallow_answers(true);
-    let (first, second, ()) = tokio::join!(one.publish(&["a"]), other.publish(&["b"]), async {
+    let second = async {
+        // Otherwise they may share a commit.
+        cluster.waiting_commits(1).await;
+        other.publish(&["b"]).await
+    };
+    let (first, second, ()) = tokio::join!(one.publish(&["a"]), second, async {
         cluster.waiting_commits(2).await;
         cluster.primary.set("synchronous_standby_names", "");
     });

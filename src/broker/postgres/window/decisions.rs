@@ -15,7 +15,7 @@ type Issued = Vec<(Address, Attempt)>;
 
 /// Goes into a token's `transaction`. A failover to an asynchronous standby, or a restore, reuses sequences and lease numbers;
 /// this keeps an old token from acknowledging a different message.
-fn fingerprint(address: Address) -> u64 {
+pub fn fingerprint(address: Address) -> u64 {
     address.published_ms.wrapping_mul(1_000_003).wrapping_add(address.position) & u64::from(u32::MAX)
 }
 
@@ -34,6 +34,7 @@ impl Window {
 
     fn is_genuine(&self, token: LeaseToken) -> bool {
         token.sequence < self.index.next_sequence()
+            && self.former_position(token).is_none()
             && self.address(token.sequence).is_none_or(|address| fingerprint(address) == token.transaction)
     }
 
@@ -76,6 +77,9 @@ impl Window {
     }
 
     fn acknowledge(&mut self, tokens: &[LeaseToken]) -> (Vec<Outcome>, Delivery) {
+        // With exactly-once delivery, the lease of a message that was spilled is over.
+        let redirect = |token: &LeaseToken| if self.queue.config.exactly_once { *token } else { self.redirect(*token) };
+        let tokens: Vec<LeaseToken> = tokens.iter().map(redirect).collect();
         self.prepare(Need::Settle(&tokens.iter().map(|token| token.sequence).collect::<Vec<_>>()));
         let mut removed = Removed::default();
         let acknowledge = |token: &LeaseToken| {
