@@ -220,7 +220,7 @@ impl Replica {
 
     /// The positions of the spilled messages without a key that should return to the window now.
     pub fn due_retries(&self, limits: Limits) -> impl Iterator<Item = u64> + '_ {
-        let count = if self.window.queue.has_returned() { 0 } else { limits.page() };
+        let count = if self.window.has_fresh_retries() { 0 } else { limits.page() };
         let due = self.state.backlog.spill.retries.iter().take_while(|(_, spilled)| spilled.due_ms <= self.window.now_ms);
         due.map(|(position, _)| position).take(count)
     }

@@ -36,7 +36,7 @@ impl Limits {
 
     /// How many messages without a key return at a time.
     pub fn page(self) -> usize {
-        (self.threshold as usize / 100).max(2)
+        (self.threshold as usize / 4).clamp(2, 1000)
     }
 }
 

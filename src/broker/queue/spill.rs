@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Effects, Place, Queue, Retry, topic_log::TopicLog};
+use super::{Place, Queue, Retry};
 
 /// What is kept of a message that has been delivered before.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -31,22 +31,8 @@ impl Queue {
         self.ready.values().copied().chain(self.delayed.iter().map(|(_, sequence)| *sequence))
     }
 
-    /// Whether a message that was restored or released is waiting ahead of the other redeliveries.
-    pub fn has_returned(&self) -> bool {
-        self.ready.range(..0).next().is_some()
-    }
-
-    /// Gives a fresh message its failed deliveries back. Prepare it with [`Need::Replay`](super::Need::Replay).
-    pub fn restore(&mut self, topic: &TopicLog, sequence: u64, Redelivery { failures, counted, .. }: Redelivery) {
-        if !self.is_unacked(sequence) {
-            return;
-        }
-        if self.key_of(sequence, topic) == 0 {
-            self.pass_to(sequence + 1, topic);
-            self.withdraw(sequence, topic, &mut Effects::default());
-            self.make_ready(sequence, true);
-        }
-        let retry = self.retries.entry(sequence).or_insert(Retry::at(Place::Line));
-        (retry.failures, retry.counted) = (failures, counted);
+    /// Gives a fresh message its failed deliveries back. It keeps its turn among the fresh ones.
+    pub fn restore(&mut self, sequence: u64, Redelivery { failures, counted, .. }: Redelivery) {
+        self.retries.insert(sequence, Retry { failures, counted, ..Retry::at(Place::Line) });
     }
 }

@@ -146,7 +146,7 @@ async fn messages_that_always_fail_take_turns_with_all_others() {
     let (rig, queue) = rig(|_| {}).await;
     publish(&rig, 0..1000, |_| String::new()).await;
     let mut deliveries = [0; 1000];
-    for _ in 0..150 {
+    for _ in 0..80 {
         let leased = rig.pull(&queue, 100).await;
         leased.iter().for_each(|leased| deliveries[number(leased)] += 1);
         rig.modify(&queue, &leased, 0).await;

@@ -35,7 +35,8 @@ impl Window {
     fn is_genuine(&self, token: LeaseToken) -> bool {
         token.sequence < self.index.next_sequence()
             && self.former_position(token).is_none()
-            && self.address(token.sequence).is_none_or(|address| fingerprint(address) == token.transaction)
+            && (!self.queue.is_unacked(token.sequence)
+                || self.address(token.sequence).is_none_or(|address| fingerprint(address) == token.transaction))
     }
 
     /// Returns the leased messages and their bytes; `None` if there are none for the session.

@@ -23,6 +23,8 @@ pub struct Traces {
     late_ms: BTreeMap<u64, u64>,
     /// The sequences of late messages by position.
     late: BTreeMap<u64, u64>,
+    /// The sequence after the last late message without a key.
+    retries_end: u64,
     pub(super) former: Former,
 }
 
@@ -127,19 +129,22 @@ impl Window {
     /// Loads spilled messages, and moves their failed deliveries from `spill` into the queue.
     pub fn reload(&mut self, chunk: &Loaded, spill: &mut Spill) {
         let first = self.append(chunk, chunk.published_ms.max(self.index.last_published_ms()));
-        for (position, sequence) in chunk.positions.iter().zip(first..) {
+        for ((position, sequence), index) in chunk.positions.iter().zip(first..).zip(0..) {
             self.traces.late.insert(position, sequence);
             self.traces.late_ms.insert(sequence, chunk.published_ms);
+            let classes = if chunk.keys.get(index).is_some_and(|key| *key != 0) {
+                &mut spill.failed
+            } else {
+                self.traces.retries_end = sequence + 1;
+                &mut spill.retries
+            };
+            classes.remove(position).into_iter().for_each(|redelivery| self.queue.restore(sequence, redelivery));
         }
-        for ((position, sequence), index) in chunk.positions.iter().zip(first..).zip(0..) {
-            let has_key = chunk.keys.get(index).is_some_and(|key| *key != 0);
-            if let Some(redelivery) = if has_key { &mut spill.failed } else { &mut spill.retries }.remove(position) {
-                if !has_key {
-                    self.prepare(Need::Replay(&[sequence]));
-                }
-                self.queue.restore(&self.index, sequence, redelivery);
-            }
-        }
+    }
+
+    /// Whether messages without a key have returned that no lease call has reached.
+    pub fn has_fresh_retries(&self) -> bool {
+        self.next_sequence() - self.fresh() < self.traces.retries_end
     }
 
     /// The position of the message that a token was issued for, if the message has been unloaded since.
