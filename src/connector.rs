@@ -138,6 +138,8 @@ pub struct Connector {
     transforms: transforms::Pool,
     destinations: OnceLock<Arc<dyn export::Destinations>>,
     meters: Arc<meters::Meters>,
+    /// Separate from `meters`, which programs construct field by field.
+    pub(crate) deduplication_meters: meters::Names<publish::deduplication::DeduplicationMeter>,
     pub(crate) traffic: Arc<traffic::Traffic>,
     taps: Arc<operations::tail::Taps>,
     /// Identifies this process to its peers. Node IDs are not guaranteed to be unique.
@@ -172,6 +174,7 @@ impl Connector {
             transforms: transforms::Pool::default(),
             destinations: OnceLock::new(),
             meters,
+            deduplication_meters: meters::Names::default(),
             traffic,
             taps: Arc::default(),
             instance: rand::random(),

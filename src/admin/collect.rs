@@ -19,6 +19,7 @@ use crate::{
     connector::{
         Connector, Error, SubscriptionEntry,
         meters::{Meters, SubscriptionMeter, TopicMeter},
+        publish::deduplication::DeduplicationMeter,
     },
     model::meter::HistogramView,
     telemetry::Signal,
@@ -34,6 +35,8 @@ pub struct TopicRow {
     pub project: String,
     pub id: String,
     pub meter: Arc<TopicMeter>,
+    /// `None` if nothing was published with duplicate detection.
+    pub(crate) deduplication: Option<Arc<DeduplicationMeter>>,
 }
 
 /// A subscription's numbers, or those of several that share a sample.
@@ -272,14 +275,16 @@ fn split(channel: &str) -> (String, String) {
 pub async fn topic_rows(connector: &Connector) -> Result<(Vec<TopicRow>, usize, usize), Error> {
     let Meters { topics: meters, .. } = connector.meters();
     let channels = channels(connector, broker::Kind::Topic, "/topics/").await?;
+    let deduplication = &connector.deduplication_meters;
     meters.retain(|channel| channels.contains(channel));
+    deduplication.retain(|channel| channels.contains(channel));
     let mut beyond = 0;
     let mut rows = Vec::new();
     for channel in &channels {
         match meters.own(&channel.as_str().into()) {
             Some(meter) => {
                 let (project, id) = split(channel);
-                rows.push(TopicRow { project, id, meter });
+                rows.push(TopicRow { project, id, meter, deduplication: deduplication.existing(channel) });
             }
             None => beyond += 1,
         }
@@ -287,7 +292,8 @@ pub async fn topic_rows(connector: &Connector) -> Result<(Vec<TopicRow>, usize, 
     rows.sort_by(|a, b| a.names().cmp(&b.names()));
     let used = meters.rest().messages.load(Relaxed) > 0;
     if beyond > 0 || used {
-        rows.push(TopicRow { project: String::new(), id: OTHER.into(), meter: meters.rest().clone() });
+        let deduplication = Some(deduplication.rest().clone());
+        rows.push(TopicRow { project: String::new(), id: OTHER.into(), meter: meters.rest().clone(), deduplication });
     }
     Ok((rows, channels.len(), beyond))
 }

@@ -95,6 +95,16 @@ pub static TOPICS: &[Family<TopicRow>] = &[
             Values::Each(classes.map(|(class, counter)| (class, counter.load(Relaxed) as f64)).to_vec())
         },
     ),
+    topic("landline_topic_duplicate_messages_total", "", "", "Duplicates that were confirmed and not stored again", |row| {
+        row.deduplication.as_ref().map_or(Values::None, |meter| counted(&meter.duplicates))
+    }),
+    topic(
+        "landline_topic_forgotten_keys_total",
+        "",
+        "",
+        "Deduplication keys dropped at the limit, before their window ended",
+        |row| row.deduplication.as_ref().map_or(Values::None, |meter| counted(&meter.forgotten_keys)),
+    ),
     topic("landline_topic_redis_stream_published_total", "", "", "Entries published from the Redis stream", |row| {
         bridged(&row.meter.redis_stream, |meter| &meter.transferred)
     }),

@@ -8,10 +8,11 @@ use crate::{
     model::{MessageError, Name, NameError, limits::MAX_SCHEMA_REVISIONS, names::Collection},
 };
 
-/// [`Error`] cannot gain variants without breaking programs that match on it, so these two cases are identified by how their text
+/// [`Error`] cannot gain variants without breaking programs that match on it, so these cases are identified by how their text
 /// starts.
 const INCOMPATIBLE_REVISION: &str = "The schema revision is incompatible";
 const UNUSABLE_FUNCTION: &str = "The JavaScript function cannot be compiled";
+const OLDER_NODE: &str = "A node of an older release is running on this broker";
 
 /// Why one ack id of an exactly-once subscription was not carried out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -177,11 +178,17 @@ impl Error {
         Self::Text(format!("{UNUSABLE_FUNCTION} ({field}: {why})."))
     }
 
-    /// Whether this is an incompatible schema revision or an unusable function, which Google reports as a failed precondition.
+    /// A label needs the support of every node.
+    pub(crate) fn older_node(label: &str) -> Self {
+        Self::Text(format!("{OLDER_NODE} and would ignore the label {label}. Upgrade or stop it, then try again."))
+    }
+
+    /// Whether this is an incompatible schema revision, an unusable function or a label that an older node prevents. These are
+    /// reported as a failed precondition.
     pub(crate) fn is_rejected_definition(&self) -> bool {
         match self {
             Self::Schema(text) => text.starts_with(INCOMPATIBLE_REVISION),
-            Self::Text(text) => text.starts_with(UNUSABLE_FUNCTION),
+            Self::Text(text) => text.starts_with(UNUSABLE_FUNCTION) || text.starts_with(OLDER_NODE),
             _ => false,
         }
     }

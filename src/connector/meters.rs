@@ -276,6 +276,11 @@ impl<M: Default> Names<M> {
         Some(self.get(channel)).filter(|meter| !Arc::ptr_eq(meter, &self.rest))
     }
 
+    /// The meter of a name, if it has been used.
+    pub(crate) fn existing(&self, channel: &str) -> Option<Arc<M>> {
+        self.known.read().get(channel).cloned()
+    }
+
     /// What the names without counters of their own share.
     pub fn rest(&self) -> &Arc<M> {
         &self.rest

@@ -1,6 +1,7 @@
 //! Publishing: check the messages, find the queues that take them, append once.
 
 mod copies;
+pub(crate) mod deduplication;
 mod observe;
 pub(super) mod outbox;
 
@@ -9,6 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 
+use self::deduplication::{Batch, Hashes};
 use super::{
     Connector, Error, SubscriptionEntry, TopicEntry,
     resources::{
@@ -19,7 +21,7 @@ use super::{
     tries::Tries,
 };
 use crate::{
-    broker::{Append, Appended, Attached, BrokerError, Kind, QueueRef, Target},
+    broker::{Append, Attached, BrokerError, Kind, QueueRef, Target, deduplication::Deduplicated},
     model::{
         EncodedMessage, SubscriptionName, TopicName,
         limits::{MAX_PUBLISH_BYTES, MAX_PUBLISH_MESSAGES, MAX_REQUEST_BYTES},
@@ -61,28 +63,39 @@ fn check_count(count: usize) -> Result<(), Error> {
 #[derive(Clone, Copy)]
 enum Origin {
     Publisher,
+    /// Exempt from duplicate detection, as dead letters are.
+    Redrive,
     DeadLetters,
 }
 
 impl Connector {
     /// Publishes 1 to 1000 encoded `PubsubMessage`s to a topic and answers their ids in order. They are stored durably, all
-    /// or none.
+    /// or none. If the topic detects duplicates, a duplicate is not stored and gets the ID of its first copy.
     ///
     /// # Errors
     /// A message or the count out of bounds, an unknown topic, or the broker's refusal.
     pub async fn publish(&self, name: &TopicName, messages: Vec<Bytes>) -> Result<Vec<u64>, Error> {
+        self.publish_traced(Origin::Publisher, name, messages).await
+    }
+
+    /// The same without duplicate detection.
+    pub(super) async fn publish_redriven(&self, name: &TopicName, messages: Vec<Bytes>) -> Result<Vec<u64>, Error> {
+        self.publish_traced(Origin::Redrive, name, messages).await
+    }
+
+    async fn publish_traced(&self, origin: Origin, name: &TopicName, messages: Vec<Bytes>) -> Result<Vec<u64>, Error> {
         let trace = self.trace_sending(name, &messages);
-        let published = self.publish_counted(name, messages).await;
+        let published = self.publish_counted(origin, name, messages).await;
         if let Some(batch) = trace {
             end_sending(batch, &published);
         }
         published
     }
 
-    async fn publish_counted(&self, name: &TopicName, messages: Vec<Bytes>) -> Result<Vec<u64>, Error> {
+    async fn publish_counted(&self, origin: Origin, name: &TopicName, messages: Vec<Bytes>) -> Result<Vec<u64>, Error> {
         check_count(messages.len())?;
         let topic = self.topic(name).await?;
-        let published = self.publish_to(topic.clone(), messages).await;
+        let published = self.publish_to(origin, topic.clone(), messages).await;
         self.count_request(&topic, published)
     }
 
@@ -95,11 +108,11 @@ impl Connector {
         published
     }
 
-    async fn publish_to(&self, mut topic: Arc<TopicEntry>, messages: Vec<Bytes>) -> Result<Vec<u64>, Error> {
+    async fn publish_to(&self, origin: Origin, mut topic: Arc<TopicEntry>, messages: Vec<Bytes>) -> Result<Vec<u64>, Error> {
         let messages = messages.into_iter().map(|wire| self.scan(wire)).collect::<Result<Vec<_>, _>>()?;
         let mut tries = Tries::default();
         loop {
-            if let Some(ids) = self.try_to_publish(&topic, &messages, &mut tries).await? {
+            if let Some(ids) = self.try_to_publish(origin, &topic, &messages, &mut tries).await? {
                 return Ok(ids);
             }
             tries.next().await?;
@@ -110,13 +123,15 @@ impl Connector {
     /// Nothing when the entry is out of date, or what it names.
     async fn try_to_publish(
         &self,
+        origin: Origin,
         topic: &TopicEntry,
         messages: &[EncodedMessage],
         tries: &mut Tries,
     ) -> Result<Option<Vec<u64>>, Error> {
         let named = self.named_schema(&topic.topic).await?;
+        let hashes = if matches!(origin, Origin::Publisher) { Hashes::read(topic, messages) } else { Hashes::default() };
         if topic.transforms.is_empty() && topic.topic.schema_settings.is_none() {
-            return Ok(self.append(topic, &named, messages, None, tries).await?.map(|appended| appended.message_ids));
+            return self.append(topic, &named, &Batch::new(topic, messages, hashes), None, tries).await;
         }
         let prepared = self.prepare(topic, &named, messages.to_vec()).await;
         let nothing = prepared.as_ref().map_or(true, |(_, messages)| messages.is_empty());
@@ -128,11 +143,12 @@ impl Connector {
         let ids = if messages.is_empty() {
             Vec::new()
         } else {
-            let Some(appended) = self.append(topic, &named, &messages, None, tries).await? else { return Ok(None) };
-            appended.message_ids
+            let batch = Batch::new(topic, &messages, hashes.of_kept(kept.as_deref()));
+            let Some(ids) = self.append(topic, &named, &batch, None, tries).await? else { return Ok(None) };
+            ids
         };
         Ok(Some(match kept {
-            Some(kept) => with_dropped(&kept, ids),
+            Some(kept) => with_dropped(&kept, &hashes, ids),
             None => ids,
         }))
     }
@@ -165,12 +181,12 @@ impl Connector {
     }
 
     /// Publishes messages that were checked already, or that the server itself made (dead letters), past the limits on
-    /// counts and sizes.
+    /// counts and sizes and without duplicate detection.
     ///
     /// # Errors
     /// As [`publish`](Self::publish).
     pub async fn publish_checked(&self, name: &TopicName, messages: Vec<EncodedMessage>) -> Result<Vec<u64>, Error> {
-        self.publish_from(Origin::Publisher, name, messages).await
+        self.publish_from(Origin::Redrive, name, messages).await
     }
 
     /// The same for dead letters, which may use space that the broker keeps in reserve.
@@ -183,8 +199,8 @@ impl Connector {
         loop {
             let topic = self.topic(name).await?;
             let named = self.named_schema(&topic.topic).await?;
-            if let Some(appended) = self.append_from(origin, &topic, &named, &messages, None, &mut tries).await? {
-                return Ok(appended.message_ids);
+            if let Some(ids) = self.append_from(origin, &topic, &named, &Batch::exempt(&messages), None, &mut tries).await? {
+                return Ok(ids);
             }
             tries.next().await?;
         }
@@ -205,11 +221,11 @@ impl Connector {
         &self,
         topic: &TopicEntry,
         named: &Named,
-        messages: &[EncodedMessage],
+        batch: &Batch<'_>,
         only: Option<&QueueRef>,
         tries: &mut Tries,
-    ) -> Result<Option<Appended>, Error> {
-        self.append_from(Origin::Publisher, topic, named, messages, only, tries).await
+    ) -> Result<Option<Vec<u64>>, Error> {
+        self.append_from(Origin::Publisher, topic, named, batch, only, tries).await
     }
 
     async fn append_from(
@@ -217,10 +233,11 @@ impl Connector {
         origin: Origin,
         topic: &TopicEntry,
         named: &Named,
-        messages: &[EncodedMessage],
+        batch: &Batch<'_>,
         only: Option<&QueueRef>,
         tries: &mut Tries,
-    ) -> Result<Option<Appended>, Error> {
+    ) -> Result<Option<Vec<u64>>, Error> {
+        let messages = &batch.messages[..];
         loop {
             let Some(route) = self.route(topic, named).await? else { return Ok(None) };
             let mut targets = targets(&route, messages);
@@ -235,15 +252,16 @@ impl Connector {
             }
             let append =
                 Append { topic: topic.reference.clone(), messages: messages.to_vec(), targets, route_version: route.version };
-            let observation = observe::Observation::new(&route, &append.targets, only);
-            let stored = match origin {
-                Origin::Publisher => self.broker().append(append),
-                Origin::DeadLetters => self.broker().append_dead_letters(append),
+            let observation = observe::Observation::new(&route, batch, &append.targets, only);
+            let stored = match (&batch.keys, origin) {
+                (Some(keys), _) => self.broker().append_once(append, keys.clone()).await,
+                (None, Origin::DeadLetters) => self.broker().append_dead_letters(append).await.map(Deduplicated::from),
+                (None, _) => self.broker().append(append).await.map(Deduplicated::from),
             };
-            match stored.await {
-                Ok(appended) => {
-                    observation.record(self, topic, messages, &appended);
-                    return Ok(Some(appended));
+            match stored {
+                Ok(stored) => {
+                    observation.record(self, topic, &stored);
+                    return Ok(Some(batch.all_ids(stored.appended.message_ids)));
                 }
                 Err(BrokerError::Stale) => topic.forget_route(route.version),
                 Err(BrokerError::Gone) => {
@@ -314,11 +332,11 @@ impl Connector {
 }
 
 /// Ids of the messages that a transform dropped, among those of the ones that were stored. A publisher gets one for each; they
-/// come from numbers that no broker counts to, and are about as long.
-fn with_dropped(kept: &[bool], ids: Vec<u64>) -> Vec<u64> {
+/// come from numbers that no broker counts to, and are about as long. A retry of a message with a key gets the same ID.
+fn with_dropped(kept: &[bool], hashes: &Hashes, ids: Vec<u64>) -> Vec<u64> {
     let mut ids = ids.into_iter();
-    let dropped = || rand::random::<u64>() >> 8 | 1 << 56;
-    kept.iter().map(|kept| if *kept { ids.next().unwrap_or_default() } else { dropped() }).collect()
+    let dropped = |index| hashes.get(index).map_or_else(rand::random, |hash| hash as u64) >> 8 | 1 << 56;
+    kept.iter().enumerate().map(|(index, kept)| if *kept { ids.next().unwrap_or_default() } else { dropped(index) }).collect()
 }
 
 /// Which queue takes which messages. Every filter is asked once a message, however many subscriptions share it.

@@ -19,6 +19,7 @@ use crate::{
 };
 
 mod deadlines;
+mod deduplication;
 mod nodes;
 mod publish;
 mod snapshots;

@@ -25,7 +25,7 @@ use crate::{
         inventory::{Resources, TopicSummary},
         survey::Survey,
     },
-    connector::{Connector, operations::diagnosis::status::State, traffic::Flow},
+    connector::{Connector, operations::diagnosis::status::State, publish::deduplication::Deduplication, traffic::Flow},
     model::{Topic, TopicName},
 };
 
@@ -143,7 +143,7 @@ pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Ans
         frame: visit.frame("topics", name.id()),
         resource,
         publish_rate: format::rate(visit.rate(topic.incarnation, Flow::Published)),
-        counters: counters(&visit.connector, &name),
+        counters: counters(&visit.connector, topic),
         diagram: Diagram::of_topic(&visit, &survey, &name, states.chosen),
         subscriptions,
         states,
@@ -163,21 +163,32 @@ pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Ans
 }
 
 /// Empty if the topic has no counters of its own.
-fn counters(connector: &Connector, name: &TopicName) -> Vec<(&'static str, String)> {
-    let Some(meter) = connector.meters().topics.own(&format!("{}/{}", name.project(), name.id()).into()) else {
-        return Vec::new();
-    };
+fn counters(connector: &Connector, topic: &Topic) -> Vec<(&'static str, String)> {
+    let channel: Arc<str> = format!("{}/{}", topic.name.project(), topic.name.id()).into();
+    let Some(meter) = connector.meters().topics.own(&channel) else { return Vec::new() };
     let rejected = meter.invalid_requests.load(Relaxed) + meter.failed_requests.load(Relaxed);
-    vec![
+    let mut counters = vec![
         ("published by this node", meter.messages.load(Relaxed).to_string()),
         ("received by this node", format::size(meter.bytes.load(Relaxed))),
         ("requests rejected by this node", rejected.to_string()),
-    ]
+    ];
+    if Deduplication::of(topic).is_some() {
+        let duplicates = connector.deduplication_meters.existing(&channel).map_or(0, |meter| meter.duplicates.load(Relaxed));
+        counters.push(("duplicates detected by this node", duplicates.to_string()));
+    }
+    counters
 }
 
 fn settings(topic: &Topic) -> Vec<(&'static str, String)> {
     let retention = topic.message_retention_ms.map(format::exact_duration);
     let mut settings = vec![("Message retention", retention.unwrap_or_else(|| "not set".into()))];
+    let detection = match Deduplication::parse(&topic.labels) {
+        Ok(found) => {
+            found.map(|found| format!("by {}, for {}", found.attribute, format::exact_duration(found.window.as_millis() as u64)))
+        }
+        Err(_) => Some("off, because a label is invalid".into()),
+    };
+    settings.extend(detection.map(|text| ("Duplicate detection", text)));
     if !topic.kms_key_name.is_empty() {
         settings.push(("KMS key", topic.kms_key_name.clone()));
     }

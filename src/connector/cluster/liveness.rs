@@ -22,6 +22,8 @@ const PUSHING: &str = "push-nodes/";
 const NOT_PUSHING: &str = "other-nodes/";
 /// Nodes with `EXPORTS_FILE` divide the export subscriptions in the same way.
 const EXPORTING: &str = "export-nodes/";
+/// Follows the random part of a record's name, which earlier releases do not interpret, if the node detects duplicates.
+const DEDUPLICATES: &str = "+deduplication";
 
 /// The nodes that push, as this one knows them.
 pub struct Nodes {
@@ -48,7 +50,7 @@ impl Nodes {
     }
 
     fn new(broker: Arc<dyn Broker>, prefix: &'static str) -> Self {
-        let own = format!("{prefix}{:016x}", rand::random::<u64>());
+        let own = format!("{prefix}{:016x}{DEDUPLICATES}", rand::random::<u64>());
         Self { broker, prefix, alive: vec![own.clone()], own, version: ABSENT }
     }
 
@@ -100,6 +102,10 @@ pub async fn heartbeats(broker: &dyn Broker) -> Result<Vec<Record>, BrokerError>
     live.extend(records::list(broker, NOT_PUSHING).await?);
     live.retain(|record| until_ms(record) > broker.now_ms());
     Ok(live)
+}
+
+pub async fn is_any_without_deduplication(broker: &dyn Broker) -> Result<bool, BrokerError> {
+    Ok(heartbeats(broker).await?.iter().any(|record| !record.name.contains(DEDUPLICATES)))
 }
 
 pub async fn is_any_exporting(broker: &dyn Broker) -> Result<bool, BrokerError> {

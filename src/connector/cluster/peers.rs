@@ -46,6 +46,8 @@ pub(in crate::connector) enum Query {
     Tap(Box<TapRequest>),
     /// The node's version and a short report of every subscription.
     Survey,
+    /// Whether the node detects duplicate publishes.
+    Deduplicates,
 }
 
 pub(in crate::connector) struct Replies<T> {
@@ -168,6 +170,7 @@ impl Connector {
         match query {
             Query::Report(queue) => encode(&self.report(queue).await),
             Query::Tap(request) => encode(&self.taps.drain(request)),
+            Query::Deduplicates => encode(&true),
             Query::Survey => encode(&self.node_report()),
         }
     }

@@ -157,6 +157,11 @@ pub(in crate::connector) struct Report {
     pub excluded: u64,
     #[serde(skip_serializing_if = "is_default")]
     pub excluded_sample: Option<Attributes>,
+    /// Unexpired deduplication keys that the topic has forgotten, and when it last did.
+    #[serde(skip_serializing_if = "is_default")]
+    pub forgotten_keys: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub forgot_keys_ms: u64,
     #[serde(skip_serializing_if = "is_default")]
     pub transform: Failure,
     #[serde(skip_serializing_if = "is_default")]
@@ -184,6 +189,8 @@ pub(crate) struct Activity {
     matched_ms: AtomicU64,
     excluded: AtomicU64,
     sampled_ms: AtomicU64,
+    forgotten_keys: AtomicU64,
+    forgot_keys_ms: AtomicU64,
     details: Mutex<Details>,
 }
 
@@ -219,6 +226,11 @@ impl Activity {
     pub fn nacked(&self, count: usize, now_ms: u64) {
         add(&self.nacks, count as u64);
         self.nacked_ms.store(now_ms, Relaxed);
+    }
+
+    pub(in crate::connector) fn forgot_keys(&self, count: u64, now_ms: u64) {
+        add(&self.forgotten_keys, count);
+        self.forgot_keys_ms.store(now_ms, Relaxed);
     }
 
     /// Records that the filter excluded `excluded` of a publish's `total` messages.
@@ -268,7 +280,7 @@ impl Activity {
     }
 
     fn is_recent(&self, now_ms: u64) -> bool {
-        [&self.pulled_ms, &self.acked_ms, &self.nacked_ms, &self.matched_ms, &self.sampled_ms]
+        [&self.pulled_ms, &self.acked_ms, &self.nacked_ms, &self.matched_ms, &self.sampled_ms, &self.forgot_keys_ms]
             .iter()
             .any(|at_ms| now_ms.saturating_sub(at_ms.load(Relaxed)) < RECENT_MS)
     }
@@ -288,6 +300,8 @@ impl Activity {
             matched_ms: self.matched_ms.load(Relaxed),
             excluded: self.excluded.load(Relaxed),
             excluded_sample: details.excluded_sample.clone(),
+            forgotten_keys: self.forgotten_keys.load(Relaxed),
+            forgot_keys_ms: self.forgot_keys_ms.load(Relaxed),
             transform: details.transform.clone(),
             push: details.push.clone(),
             contention: Vec::new(),

@@ -174,6 +174,8 @@ impl Facts {
         if findings.is_empty() && self.export.is_none() {
             findings.extend(consumption::slow_consumers(&self));
         }
+        // This says nothing about why a backlog grows, so it must not hide slow consumers.
+        findings.extend(configuration::deduplication_limit(&self));
         findings.sort_by_key(|finding| finding.severity != ERROR);
         let backlog = Backlog {
             messages: self.stats.undelivered_messages,

@@ -317,7 +317,7 @@ impl Redrive {
             // The source topic's transforms and schema were applied when the message was first published.
             Target::Topic(name) if self.to == Destination::SourceTopic => connector.publish_checked(name, messages).await?,
             Target::Topic(name) => {
-                connector.publish(name, messages.iter().map(|message| message.wire().clone()).collect()).await?
+                connector.publish_redriven(name, messages.iter().map(|message| message.wire().clone()).collect()).await?
             }
         };
         connector.broker.acknowledge(&self.entry.queue, tokens).await?;

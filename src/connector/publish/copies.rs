@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::check_count;
+use super::{
+    check_count,
+    deduplication::{Batch, Hashes},
+};
 use crate::{
     broker::QueueRef,
     connector::{Connector, Error, TopicEntry, addressed, tries::Tries},
@@ -19,7 +22,8 @@ use crate::{
 const MAX_ADDED_ATTRIBUTES: usize = 9;
 
 impl Connector {
-    /// Publishes to one subscription, without the topic's transforms, schema or limits. The subscription's filter applies.
+    /// Publishes to one subscription, without the topic's transforms, schema, limits or duplicate detection. The
+    /// subscription's filter applies.
     ///
     /// The messages are stored in the topic's log with their recipient's name, so no other subscription delivers them even if
     /// a seek reaches them.
@@ -36,8 +40,8 @@ impl Connector {
             }
             addressed::mark(self.broker().as_ref(), &topic.topic.name).await?;
             let named = self.named_schema(&topic.topic).await?;
-            if let Some(appended) = self.append(&topic, &named, &messages, Some(&queue), &mut tries).await? {
-                return Ok(appended.message_ids);
+            if let Some(ids) = self.append(&topic, &named, &Batch::exempt(&messages), Some(&queue), &mut tries).await? {
+                return Ok(ids);
             }
             self.catalog.forget_subscription(name.as_str());
             tries.next().await?;
@@ -90,8 +94,9 @@ impl Connector {
             let named = self.named_schema(&topic.topic).await?;
             match self.follow_schema(&topic.topic, &named, messages.clone()).await {
                 Ok(valid) => {
-                    if let Some(appended) = self.append(&topic, &named, &valid, None, &mut tries).await? {
-                        return self.count_request(&topic, Ok(appended.message_ids)).map(Some);
+                    let batch = Batch::new(&topic, &valid, Hashes::read(&topic, &messages));
+                    if let Some(ids) = self.append(&topic, &named, &batch, None, &mut tries).await? {
+                        return self.count_request(&topic, Ok(ids)).map(Some);
                     }
                 }
                 Err(error) => {

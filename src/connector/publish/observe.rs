@@ -1,27 +1,59 @@
-//! Records a stored publish in the metrics, the evidence for diagnosis, and live tails.
+//! Records a stored publish in the metrics, the evidence for diagnosis, and live tails. Duplicates count only as duplicates.
 
 use std::{cell::LazyCell, sync::Arc};
 
+use super::deduplication::Batch;
 use crate::{
-    broker::{Appended, QueueRef, Target},
+    broker::{
+        Appended, QueueRef, Target,
+        deduplication::{Deduplicated, without},
+    },
     connector::{Connector, TopicEntry, operations::activity::Activity, resources::catalog::Route, traffic::Flow},
     model::{EncodedMessage, meter::add, text::clipped},
 };
 
 /// Created before the append, which consumes the targets, and recorded if it succeeds.
 pub(super) struct Observation<'a> {
+    route: &'a Route,
+    batch: &'a Batch<'a>,
     only: Option<&'a QueueRef>,
-    /// The number of messages that each subscription with a filter excludes.
-    excluded: Vec<(&'a Activity, usize)>,
+    /// For each subscription with a filter, how many messages it excludes and, if some may be duplicates, which.
+    excluded: Vec<(&'a Activity, usize, Vec<u32>)>,
 }
 
 impl<'a> Observation<'a> {
-    pub fn new(route: &'a Route, targets: &[Target], only: Option<&'a QueueRef>) -> Self {
+    pub fn new(route: &'a Route, batch: &'a Batch<'a>, targets: &[Target], only: Option<&'a QueueRef>) -> Self {
         let observed = if only.is_none() { route.observed.as_slice() } else { &[] };
-        Self { only, excluded: observed.iter().map(|(index, activity)| (&**activity, targets[*index].filtered.len())).collect() }
+        let excluded = observed.iter().map(|(index, activity)| {
+            let filtered = &targets[*index].filtered;
+            (&**activity, filtered.len(), if batch.keys.is_some() { filtered.clone() } else { Vec::new() })
+        });
+        Self { route, batch, only, excluded: excluded.collect() }
     }
 
-    pub fn record(self, connector: &Connector, topic: &TopicEntry, messages: &[EncodedMessage], appended: &Appended) {
+    pub fn record(mut self, connector: &Connector, topic: &TopicEntry, result: &Deduplicated) {
+        let (batch, Deduplicated { appended, duplicates, forgotten }) = (self.batch, result);
+        if let Some(meter) = connector.deduplication_meter(topic) {
+            add(&meter.duplicates, (batch.repeats() + duplicates.len()) as u64);
+            add(&meter.forgotten_keys, *forgotten);
+        }
+        if *forgotten > 0 {
+            for target in &self.route.targets {
+                connector.activity(&target.queue).forgot_keys(*forgotten, appended.publish_time_ms);
+            }
+        }
+        if duplicates.is_empty() {
+            self.record_stored(connector, topic, &batch.messages, appended);
+        } else if duplicates.len() < batch.messages.len() {
+            for (_, count, indexes) in &mut self.excluded {
+                *count -= indexes.iter().filter(|index| duplicates.binary_search(index).is_ok()).count();
+            }
+            let stored = Appended { message_ids: without(&appended.message_ids, duplicates), ..*appended };
+            self.record_stored(connector, topic, &without(&batch.messages, duplicates), &stored);
+        }
+    }
+
+    fn record_stored(self, connector: &Connector, topic: &TopicEntry, messages: &[EncodedMessage], appended: &Appended) {
         let meter = topic.meter(&connector.meters);
         add(&meter.messages, messages.len() as u64);
         add(&meter.bytes, messages.iter().map(|message| message.wire().len() as u64).sum());
@@ -31,7 +63,7 @@ impl<'a> Observation<'a> {
             let attributes = messages.iter().take(1).flat_map(EncodedMessage::attributes);
             Arc::new(attributes.map(|(key, value)| (key.to_owned(), clipped(value).into_owned())).collect())
         });
-        for (activity, excluded) in self.excluded {
+        for (activity, excluded, _) in self.excluded {
             activity.filtered(excluded, messages.len(), appended.publish_time_ms, || Arc::clone(&*sample));
         }
         connector.taps.offer(&topic.reference, self.only, messages, appended);

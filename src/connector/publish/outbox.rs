@@ -8,7 +8,11 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
 
 pub(crate) use self::schedule::run;
-use super::{observe::Observation, targets};
+use super::{
+    deduplication::{Batch, Hashes},
+    observe::Observation,
+    targets,
+};
 use crate::{
     broker::{
         Append, BrokerError,
@@ -47,7 +51,7 @@ impl Connector {
                 return Ok(outbox.transfer(transfer(reasons, None)).await.map(drop)?);
             }
         };
-        let (reasons, messages) = self.validate_rows(&topic, &named, rows).await?;
+        let (reasons, messages, hashes) = self.validate_rows(&topic, &named, rows).await?;
         if messages.is_empty() {
             // Without an append, the broker does not notice that the topic or its schema has changed.
             if !self.is_current(&topic, &named).await? {
@@ -56,19 +60,20 @@ impl Connector {
             return Ok(outbox.transfer(transfer(reasons, None)).await.map(drop)?);
         }
         let route = self.route(&topic, &named).await?.ok_or(Error::Contended)?;
+        let batch = Batch::new(&topic, &messages, hashes);
         let append = Append {
             topic: topic.reference.clone(),
-            targets: targets(&route, &messages),
-            messages: messages.clone(),
+            targets: targets(&route, &batch.messages),
+            messages: batch.messages.to_vec(),
             route_version: route.version,
         };
-        let observation = Observation::new(&route, &append.targets, None);
-        let result = outbox.transfer(transfer(reasons, Some(append))).await;
+        let observation = Observation::new(&route, &batch, &append.targets, None);
+        let result = outbox.transfer(Transfer { keys: batch.keys.clone(), ..transfer(reasons, Some(append)) }).await;
         if let Err(BrokerError::Stale | BrokerError::Gone) = result {
             topic.forget_route(route.version);
         }
         if let Some(stored) = result? {
-            observation.record(self, &topic, &messages, &stored.appended);
+            observation.record(self, &topic, &stored);
         }
         Ok(())
     }
@@ -79,19 +84,25 @@ impl Connector {
         Ok((topic, named))
     }
 
-    /// Validates rows until the turn ends. Returns for each of them the reason if it is rejected, and the messages to store.
+    /// Validates rows until the turn ends. Returns for each of them the reason if it is rejected, and the messages to store
+    /// with their keys.
     async fn validate_rows(
         &self,
         topic: &TopicEntry,
         named: &Named,
         rows: &[OutboxRow],
-    ) -> Result<(Vec<Option<String>>, Vec<EncodedMessage>), Error> {
+    ) -> Result<(Vec<Option<String>>, Vec<EncodedMessage>, Hashes), Error> {
         let prepare = |rows: &[OutboxRow]| {
             let scan = |row: &OutboxRow| self.scan(row.message.clone().map_err(Error::Text)?.wire().clone());
             let scanned = rows.iter().map(scan).collect::<Result<Vec<_>, _>>();
-            async move { self.prepare(topic, named, scanned?).await }
+            async move {
+                let scanned = scanned?;
+                let hashes = Hashes::read(topic, &scanned);
+                let (kept, messages) = self.prepare(topic, named, scanned).await?;
+                Ok::<_, Error>((hashes.of_kept(kept.as_deref()), messages))
+            }
         };
-        let (mut reasons, mut messages, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let (mut reasons, mut messages, mut hashes, mut bytes) = (Vec::new(), Vec::new(), Hashes::default(), 0);
         let (end, mut count) = (Instant::now() + TURN, 1);
         // Groups grow while they succeed. The rows come from unrelated transactions, so only a single row is ever rejected.
         // Transforms can enlarge messages, hence the limit on bytes.
@@ -99,7 +110,8 @@ impl Connector {
             let group = &rows[reasons.len()..rows.len().min(reasons.len() + count)];
             let result = if reasons.is_empty() { Ok(prepare(group).await) } else { timeout_at(end, prepare(group)).await };
             match result {
-                Ok(Ok((_, prepared))) => {
+                Ok(Ok((keys, prepared))) => {
+                    hashes.extend(keys);
                     bytes += prepared.iter().map(|message| message.wire().len()).sum::<usize>();
                     messages.extend(prepared);
                     reasons.resize(reasons.len() + group.len(), None);
@@ -110,6 +122,6 @@ impl Connector {
                 Err(_) => break,
             }
         }
-        Ok((reasons, messages))
+        Ok((reasons, messages, hashes))
     }
 }

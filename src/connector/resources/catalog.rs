@@ -26,6 +26,7 @@ use crate::{
         Error,
         meters::{Meters, TopicMeter},
         operations::activity::Activity,
+        publish::deduplication::Deduplication,
         transforms::{Pipeline, pipeline},
     },
     model::{Schema, Snapshot, Subscription, SubscriptionName, Topic, TopicName, export::Export},
@@ -51,6 +52,7 @@ pub struct TopicEntry {
     pub reference: TopicRef,
     /// The enabled transforms.
     pub(in crate::connector) transforms: Pipeline,
+    pub(in crate::connector) deduplication: Option<Deduplication>,
     meter: OnceLock<Arc<TopicMeter>>,
     route: RwLock<Option<Arc<Route>>>,
 }
@@ -110,7 +112,8 @@ pub struct SubscriptionEntry {
 impl TopicEntry {
     fn new(topic: Topic, version: u64) -> Self {
         let (reference, transforms) = (topic_ref(&topic.name, topic.incarnation), pipeline(&topic.message_transforms));
-        Self { reference, transforms, topic, version, meter: OnceLock::new(), route: RwLock::new(None) }
+        let deduplication = Deduplication::of(&topic);
+        Self { reference, transforms, deduplication, topic, version, meter: OnceLock::new(), route: RwLock::new(None) }
     }
 
     /// Its counters, looked up once.

@@ -188,6 +188,9 @@ impl Connector {
     }
 
     async fn set_topic_field(&self, topic: &mut Topic, field: Field, draft: &TopicDraft) -> Result<(), Error> {
+        if field == Field::Labels {
+            self.check_deduplication(&topic.labels, &draft.labels).await?;
+        }
         if field == Field::Schema {
             topic.schema_settings = self.schema_settings(draft.schema_settings.as_ref()).await?;
         }

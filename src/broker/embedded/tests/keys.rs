@@ -28,6 +28,13 @@ fn logged(rig: &Rig) -> Vec<[Location; 2]> {
     rig.broker.shared.state.lock().keys.logged()
 }
 
+impl Embedded {
+    /// Sets the memory limit so that a single topic keeps this many keys.
+    pub(crate) fn limit_keys(&self, keys: u64) {
+        self.shared.state.lock().limits.memory = 8 * keys * KEY_BYTES;
+    }
+}
+
 #[tokio::test]
 async fn keys_survive_restarts_checkpoints_compaction_and_repair() {
     let directory = tempfile::tempdir().unwrap();
@@ -130,7 +137,7 @@ async fn a_clock_that_is_set_back_does_not_extend_the_window() {
 #[tokio::test]
 async fn a_topic_forgets_keys_rather_than_exceed_its_share_of_memory() {
     let rig = Rig::new().await;
-    rig.broker.shared.state.lock().limits.memory = 8 * 600 * KEY_BYTES;
+    rig.broker.limit_keys(600);
     let messages: Vec<_> = (0..1000).map(|key| ("m", Some(key))).collect();
     assert_eq!(rig.publish_once(&messages, WINDOW_MS, u64::MAX).await.forgotten, 400);
     assert_eq!(publish(&rig, 400..1000).await.1, 600);

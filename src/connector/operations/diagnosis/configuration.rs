@@ -1,7 +1,7 @@
 //! Causes in a subscription's settings.
 
 use super::{DeadLetterTopic, ERROR, Facts, Finding, WARNING, count, duration};
-use crate::rules::filter::Filter;
+use crate::{connector::publish::deduplication::MAX_KEYS, rules::filter::Filter};
 
 /// A filter that has matched before is reported only after this long and this many messages without a match.
 const UNMATCHED_MS: u64 = 3_600_000;
@@ -90,6 +90,26 @@ pub(super) fn dead_letter_topic(facts: &Facts) -> Option<Finding> {
         }
         Some(_) => None,
     }
+}
+
+pub(super) fn deduplication_limit(facts: &Facts) -> Option<Finding> {
+    let (forgotten, at_ms) = (facts.total(|report| report.forgotten_keys), facts.latest(|report| report.forgot_keys_ms));
+    (forgotten > 0 && facts.is_recent(at_ms)).then(|| Finding {
+        cause: "deduplication_key_limit",
+        severity: WARNING,
+        summary: "The topic forgets deduplication keys before their window ends, so late duplicates are delivered.".into(),
+        evidence: vec![
+            format!(
+                "{} has forgotten {}, last {} ago.",
+                facts.subscription.topic,
+                count(forgotten, "key"),
+                duration(facts.since(at_ms))
+            ),
+            format!("A topic keeps at most {MAX_KEYS} keys, and on the embedded broker only as many as fit its share of memory."),
+        ],
+        remedy: "Shorten the window with the label landline-deduplicate-for, or divide the messages among more topics. On the \
+                 embedded broker, raise the memory limit.",
+    })
 }
 
 pub(super) fn retention(facts: &Facts) -> Option<Finding> {

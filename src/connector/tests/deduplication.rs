@@ -1,0 +1,83 @@
+use super::*;
+use crate::{
+    broker::{Change, Effect, Expect, Kind},
+    connector::{cluster::records, record},
+    model::resource::Labels,
+};
+
+fn labelled(pairs: &[(&str, &str)]) -> TopicDraft {
+    let labels: Labels = pairs.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect();
+    TopicDraft { labels, ..topic_draft("t11") }
+}
+
+const BY_ID: (&str, &str) = ("landline-deduplicate-by", "id");
+
+async fn is_detecting(connector: &Connector) -> bool {
+    let message = EncodedMessage::encode(b"m", [("id", "1")], "").wire().clone();
+    let ids = connector.publish(&topic_name("t11"), vec![message; 2]).await.unwrap();
+    ids[0] == ids[1]
+}
+
+#[tokio::test]
+async fn a_topic_with_an_invalid_label_from_an_earlier_release_keeps_working() {
+    let rig = Rig::new().await;
+    let invalid = [BY_ID, ("landline-deduplicate-for", "forever")];
+    let topic = Topic { labels: labelled(&invalid).labels, ..rig.topic("t11").await };
+    let (name, body) = (topic.name.to_string(), Some(record::encode(&topic).unwrap()));
+    let expect = Expect::Version(rig.broker.get(Kind::Topic, &name).await.unwrap().unwrap().version);
+    rig.connector.catalog.change(Change { kind: Kind::Topic, name, expect, body, effect: Effect::None }).await.unwrap();
+    assert!(!is_detecting(&rig.connector).await);
+
+    let update = async |draft, path| rig.connector.update_topic(draft, &mask(&[path])).await;
+    update(topic_draft("t11"), "message_retention_duration").await.unwrap();
+    update(labelled(&[invalid[0], invalid[1], ("team", "shop")]), "labels").await.unwrap();
+    assert!(matches!(update(labelled(&[BY_ID, (invalid[1].0, "never")]), "labels").await, Err(Error::Argument(_))));
+    update(labelled(&[BY_ID]), "labels").await.unwrap();
+    assert!(is_detecting(&rig.connector).await);
+}
+
+#[tokio::test]
+async fn detection_cannot_be_enabled_while_an_older_node_is_running() {
+    let broker = Redis::open(&empty_database(), StoreOptions::default()).await.unwrap();
+    let connector = Connector::open(broker.clone(), Options::default()).await.unwrap();
+    crate::connector::cluster::liveness::Nodes::pushing(broker.clone()).beat().await.unwrap();
+    // The heartbeat of releases 0.1.0 and 0.2.0.
+    let beat = async |version, until_ms: u64| {
+        records::write(broker.as_ref(), "push-nodes/0123456789abcdef", version, until_ms.to_string().into()).await.unwrap()
+    };
+    let version = beat(records::ABSENT, broker.now_ms() + 3_600_000).await;
+    let refusal = connector.create_topic(labelled(&[BY_ID])).await.unwrap_err();
+    assert!(refusal.is_rejected_definition() && refusal.to_string().contains("older release"), "{refusal}");
+    connector.create_topic(topic_draft("t11")).await.unwrap();
+    let update = async |pairs: &[(&str, &str)]| connector.update_topic(labelled(pairs), &mask(&["labels"])).await.map(drop);
+    assert_eq!(update(&[BY_ID]).await, Err(refusal));
+
+    let version = beat(version, broker.now_ms() - 1).await;
+    assert_eq!(update(&[BY_ID]).await, Ok(()));
+    beat(version, broker.now_ms() + 3_600_000).await;
+    assert_eq!(update(&[BY_ID, ("landline-deduplicate-for", "1h")]).await, Ok(()));
+    assert_eq!(update(&[]).await, Ok(()));
+}
+
+#[tokio::test]
+async fn forgotten_keys_are_counted_and_diagnosed() {
+    let rig = Rig::new().await;
+    rig.broker.limit_keys(3);
+    rig.connector.create_topic(labelled(&[BY_ID])).await.unwrap();
+    let subscription = rig.subscription("s11", "t11").await;
+    let finding = async || {
+        let findings = rig.connector.diagnose(&subscription.name, false).await.unwrap().findings;
+        findings.into_iter().find(|finding| finding.cause == "deduplication_key_limit").map(|finding| finding.evidence.concat())
+    };
+    let publish = async |keys: &[&str]| {
+        let messages = keys.iter().map(|key| EncodedMessage::encode(b"m", [("id", *key)], "").wire().clone()).collect();
+        rig.connector.publish(&topic_name("t11"), messages).await.unwrap();
+    };
+    publish(&["1", "2", "3"]).await;
+    assert_eq!(finding().await, None);
+    publish(&["4", "5"]).await;
+    assert!(finding().await.unwrap().contains("has forgotten 2 keys"));
+    assert_eq!(rig.connector.deduplication_meters.existing("p1/t11").unwrap().forgotten_keys.load(Ordering::Relaxed), 2);
+    rig.advance_ms(3_600_000);
+    assert_eq!(finding().await, None);
+}
