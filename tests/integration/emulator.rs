@@ -208,6 +208,23 @@ async fn reset_restores_the_state_at_startup() {
 }
 
 #[tokio::test]
+async fn deduplication_keys_follow_the_clock_and_end_with_a_reset() {
+    use crate::deduplication::{deduplicating, keyed};
+    let emulator = Emulator::start();
+    let [api, _] = emulator.apis().await;
+    let topic = api.ok(deduplicating(&api, "orders")).await.name;
+    let publish = async || api.publish(&topic, [keyed("m", "1")]).await;
+    let first = publish().await;
+    assert_eq!(publish().await, first);
+    emulator.advance("1d").await;
+    let second = publish().await;
+    assert_ne!(second, first);
+    assert_eq!(emulator.post("/reset", json!({})).await.status, 200);
+    api.ok(deduplicating(&api, "orders")).await;
+    assert_ne!(publish().await, second);
+}
+
+#[tokio::test]
 async fn short_deadlines_and_export_settings_are_accepted() {
     let emulator = Emulator::start();
     for api in emulator.apis().await {

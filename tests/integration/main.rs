@@ -13,6 +13,7 @@ mod commands;
 mod console;
 mod corruption;
 mod crash;
+mod deduplication;
 mod defaults;
 mod deletion;
 mod deployment;

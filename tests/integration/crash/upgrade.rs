@@ -57,6 +57,12 @@ async fn upgrade_and_roll_back(url: &str, servers: &[Redis], database: Option<&P
             node.terminate();
             assert!(node.wait(DEADLINE).is_some_and(|status| status.success()));
             *node = start(binary, node.address.port()).await;
+            if direction == "upgrade" {
+                let (node, topic) = (Api::connect(&[node.address], "upgrade".into(), Transport::Grpc).await, "deduplicating");
+                let created = node.call(crate::deduplication::deduplicating(&node, topic)).await;
+                let expected = if number == 0 { tonic::Code::FailedPrecondition } else { tonic::Code::Ok };
+                assert_eq!(crate::fixture::code(&created), expected, "duplicate detection needs every node: {created:?}");
+            }
             if let Some(database) = database {
                 rows_are_published_once(&api, database, &format!("{direction}-{number}")).await;
             }
