@@ -33,7 +33,8 @@ from redis_server import RedisProcess
 
 Json = dict[str, Any]
 PROJECT = "projects/shop"
-STORES = ["embedded-stopped", "embedded-killed", "embedded-restarted", "embedded-packed", "redis", "postgres", "backup", "keys"]
+EMBEDDED = ["embedded-stopped", "embedded-killed", "embedded-restarted", "embedded-deduplication", "embedded-packed"]
+STORES = [*EMBEDDED, "redis", "postgres", "backup", "keys"]
 
 
 def wait_for(condition: Callable[[], Any]) -> Any:
@@ -223,6 +224,22 @@ def record_backup(binary: str, work: Path) -> None:
         subprocess.run([binary, "backup", broker, "--out", work / "archive"], check=True)
 
 
+def record_deduplication(node: Node) -> None:
+    """Leaves keys in a page in the log, in the checkpoint, and in records after the checkpoint."""
+
+    def publish(keys: range) -> list[str]:
+        messages = [{"attributes": {"text": str(key)}} for key in keys]
+        return node.call("POST", "topics/orders:publish", {"messages": messages})["messageIds"]
+
+    node.call("PUT", "topics/orders", {"labels": {"landline-deduplicate-by": "text"}})
+    ids = publish(range(600))
+    node.stop(signal.SIGTERM)
+    node.start()
+    ids += publish(range(600, 602))
+    node.subscribe("backlog", "orders")
+    node.expected["message_ids"] = ids + publish(range(601, 604))[1:]
+
+
 def record_broker(binary: str, store: str, work: Path) -> None:
     with ExitStack() as cleanup:
         scratch = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
@@ -238,12 +255,15 @@ def record_broker(binary: str, store: str, work: Path) -> None:
         node = Node(binary, url)
         cleanup.callback(node.stop, signal.SIGTERM if store == "embedded-stopped" else signal.SIGKILL)
         node.start()
-        create_resources(node)
-        publish_messages(node)
-        if store == "embedded-restarted":
-            node.stop(signal.SIGTERM)
-            node.start()
-        consume_messages(node)
+        if store == "embedded-deduplication":
+            record_deduplication(node)
+        else:
+            create_resources(node)
+            publish_messages(node)
+            if store == "embedded-restarted":
+                node.stop(signal.SIGTERM)
+                node.start()
+            consume_messages(node)
         if store == "redis":
             time.sleep(8)  # for compaction
             node.stop(signal.SIGKILL)

@@ -333,6 +333,23 @@ async fn packed_backlogs_open_whole() {
 }
 
 #[tokio::test]
+async fn recorded_deduplication_keys_hold_until_their_window_ends() {
+    for directory in recordings("embedded-deduplication") {
+        let store = Store::open(directory.path(), None).await;
+        let publish = async |keys: std::ops::Range<u32>| {
+            let messages: Vec<_> = keys.map(|key| json!({"attributes": {"text": key.to_string()}})).collect();
+            store.call("POST", "topics/orders:publish", json!({"messages": messages})).await.unwrap()["messageIds"].take()
+        };
+        assert_eq!(publish(0..604).await, store.expected["message_ids"]);
+        store.delivers("backlog", "602 603").await;
+        store.pass(600);
+        publish(0..1).await;
+        store.delivers("backlog", "0").await;
+        store.close().await;
+    }
+}
+
+#[tokio::test]
 async fn redis_dumps_open_whole() {
     for directory in recordings("redis") {
         let server = Redis::start_with(directory.path(), &["--appendonly", "no", "--dir", directory.path().to_str().unwrap()]);
