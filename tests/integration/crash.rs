@@ -6,6 +6,7 @@ mod audit;
 mod failovers;
 mod faults;
 mod load;
+mod retries;
 mod upgrade;
 
 use std::{
@@ -19,6 +20,7 @@ use self::{
     audit::Audit,
     faults::Fault,
     load::{Load, SUBSCRIPTIONS, Target},
+    retries::Retries,
 };
 use crate::{
     fixture::{Backend, Fixture, eventually},
@@ -40,6 +42,7 @@ fn duration() -> Duration {
 }
 
 /// No confirmed publish is lost, no confirmed ack comes back, leases, backoffs, attempts and order hold, ids are unique.
+/// With duplicate detection, a retried publish is stored once.
 async fn faults_break_no_promise(backend: Backend) {
     let mut fixture = Fixture::start(backend).await;
     let api = Arc::new(fixture.api().await);
@@ -49,6 +52,7 @@ async fn faults_break_no_promise(backend: Backend) {
     })
     .await;
     let (audit, target) = (Arc::new(Audit::new(&SUBSCRIPTIONS)), Arc::new(Target::create(&api).await));
+    let retries = Retries::start(&api, Duration::from_millis(50)).await;
     let (end, mut round) = (Instant::now() + duration(), 0);
     let replaced = |fixture: &Fixture| fixture.sentinel.as_ref().map_or(0, |sentinel| sentinel.replaced());
     while Instant::now() < end {
@@ -71,10 +75,11 @@ async fn faults_break_no_promise(backend: Backend) {
             audit.forgot();
         }
         audit.check();
+        retries.check();
         round += 1;
         eprintln!("round {round}: {fault:?}, {}", audit.progress());
     }
-    target.drain(&api, &audit).await;
+    tokio::join!(target.drain(&api, &audit), retries.finish());
     audit.check();
     audit.check_complete();
 }

@@ -11,6 +11,7 @@ use tokio::runtime::Handle;
 use super::{
     audit::Audit,
     load::{Load, SUBSCRIPTIONS, Target},
+    retries::Retries,
 };
 use crate::fixture::{
     Api, Transport, eventually,
@@ -85,6 +86,7 @@ async fn audit_failovers(url: &str, store: &mut impl Replicated, more_kinds: &[F
     let (audit, target) = (Arc::new(Audit::new(&SUBSCRIPTIONS)), Arc::new(Target::create(&api).await));
     // A failover may end leases early.
     audit.forgetting(true);
+    let retries = Retries::start(&api, PACE).await;
     for (number, kind) in (1..=count).zip(kinds.into_iter().cycle()) {
         let load = Load::paced(&api, &target, &audit, PACE);
         publishes_are_confirmed(&audit).await;
@@ -93,9 +95,10 @@ async fn audit_failovers(url: &str, store: &mut impl Replicated, more_kinds: &[F
         publishes_are_confirmed(&audit).await;
         load.stop().await;
         audit.check();
+        retries.check();
         eprintln!("failover {number}: {kind:?}, {}", audit.progress());
     }
-    target.drain(&api, &audit).await;
+    tokio::join!(target.drain(&api, &audit), retries.finish());
     audit.check();
     audit.check_complete();
     eprintln!("{count} failovers, nothing lost: {}", audit.progress());

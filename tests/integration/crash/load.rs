@@ -134,7 +134,7 @@ impl Target {
 
 /// What there is now; nothing when the server is away.
 #[allow(deprecated)]
-async fn pull_some(api: &Api, subscription: &str) -> Vec<Received> {
+pub async fn pull_some(api: &Api, subscription: &str) -> Vec<Received> {
     let answer = api.call(PullRequest { return_immediately: true, ..pull(subscription, 20) }).await;
     answer.map(|a| a.received_messages.into_iter().map(Received::decode).collect()).unwrap_or_default()
 }
