@@ -210,13 +210,21 @@ fn transform() -> MessageTransform {
 /// A message: its number and the time, then filling.
 pub fn message(number: u64, bytes: usize, key: &str) -> bytes::Bytes {
     // Encoded in place: at millions of messages per second, another allocation and copy would limit the load.
-    let mut wire = Vec::with_capacity(bytes + key.len() + 16);
+    let mut wire = Vec::with_capacity(bytes + key.len() + 64);
     encoding::encode_key(1, encoding::WireType::LengthDelimited, &mut wire);
     encoding::encode_varint(bytes as u64, &mut wire);
     put_payload(number, bytes, &mut wire);
     if !key.is_empty() {
         encoding::string::encode(5, &key.to_owned(), &mut wire);
     }
+    wire.into()
+}
+
+/// Adds the attribute `id`, with a value that is as long as a UUID.
+pub fn with_id(message: bytes::Bytes, run: u64, number: u64) -> bytes::Bytes {
+    let attribute = EncodedMessage::encode(&[], [("id", format!("{run:020}{number:016x}").as_str())], "");
+    let mut wire = Vec::from(message);
+    wire.extend_from_slice(attribute.wire());
     wire.into()
 }
 

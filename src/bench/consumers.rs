@@ -1,4 +1,4 @@
-//! Flags for the subscriptions and streams of a run.
+//! Flags for the messages, subscriptions and streams of a run.
 
 use clap::Args;
 
@@ -14,6 +14,9 @@ pub(crate) struct Consumers {
     /// For `drain` and `ordered`: enable ordering, and mix the --keys ordering keys within each Publish request.
     #[arg(long)]
     pub interleave_keys: bool,
+    /// Give every message a unique `id` attribute, for a --topic with duplicate detection.
+    #[arg(long, requires = "topic")]
+    pub unique_ids: bool,
     /// Flow control limit of each stream in the throughput scenarios; defaults to 1000 messages.
     #[arg(long, value_parser = clap::value_parser!(i64).range(1..))]
     max_outstanding: Option<i64>,

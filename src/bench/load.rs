@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Options, Scenario, Shaping,
-    client::{AT_ONCE, Client, Stream, labelled_message, message, now_nanos, read, text_message},
+    client::{AT_ONCE, Client, Stream, labelled_message, message, now_nanos, read, text_message, with_id},
     report::{Report, Seen, Watch},
 };
 use crate::api::proto::pubsub::{PublishRequest, StreamingPullRequest};
@@ -29,6 +29,7 @@ pub async fn publish_all(options: &Options, client: &Client, keys: u64) -> Resul
     let share = if options.scenario == Scenario::Hold || client.consumers.interleave_keys { 1 } else { options.batch() };
     // Only one request at a time keeps the order of every key. `hold` does not check it.
     let publishers = if keys > 0 && options.scenario != Scenario::Hold { 1 } else { options.publishers };
+    let run = client.consumers.unique_ids.then(now_nanos);
     for n in 0..publishers {
         let (mut publisher, topic, next, options) =
             (client.publisher(n as usize), client.topic.clone(), next.clone(), options.clone());
@@ -46,7 +47,11 @@ pub async fn publish_all(options: &Options, client: &Client, keys: u64) -> Resul
                     (Shaping::None, _) => message,
                     _ => text_message,
                 };
-                let messages = (first..end).map(|number| make(number, options.bytes as usize, &key(number))).collect();
+                let message = |number| {
+                    let message = make(number, options.bytes as usize, &key(number));
+                    if let Some(run) = run { with_id(message, run, number) } else { message }
+                };
+                let messages = (first..end).map(message).collect();
                 let request = PublishRequest { topic: topic.clone(), messages };
                 let response = publisher.publish(request).await.map_err(|e| format!("Publish: {e}"))?;
                 confirmed += response.into_inner().message_ids.len() as u64;

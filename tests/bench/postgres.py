@@ -89,9 +89,9 @@ def wait_until(condition: Callable[[], object]) -> None:
     raise servers.Failed("a server did not become ready")
 
 
-def bench(node: servers.Process, scenario: str, **options: object) -> dict:
+def bench(node: servers.Process, scenario: str, *switches: str, **options: object) -> dict:
     flags = [f"--{name}={value}" for name, value in {"bytes": 1000, "pid": node.pid, **options}.items()]
-    command = [str(servers.BINARY), "bench", scenario, f"--endpoint=http://127.0.0.1:{node.port}", *flags]
+    command = [str(servers.BINARY), "bench", scenario, f"--endpoint=http://127.0.0.1:{node.port}", *switches, *flags]
     result = json.loads(subprocess.check_output(command))
     if result["lost"] or result["out_of_order"]:
         raise servers.Failed(f"messages were lost or reordered: {result}")
