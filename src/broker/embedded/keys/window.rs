@@ -78,7 +78,9 @@ impl Window {
     }
 
     pub fn push(&mut self, hash: Hash, id: u64, expires_ms: u64) {
-        match self.pages.back_mut().and_then(|page| Some((page.relative(hash, id, expires_ms)?, page))) {
+        // Later pages may have expired first, and their numbers are not used again.
+        let last = self.pages.back_mut().filter(|page| page.number + page.keys.len() as u64 == self.next_number);
+        match last.and_then(|page| Some((page.relative(hash, id, expires_ms)?, page))) {
             Some((key, page)) => Arc::make_mut(&mut page.keys).push(key),
             None => {
                 let keys = Arc::new(vec![Key { hash, id: 0, expires_ms: 0 }]);

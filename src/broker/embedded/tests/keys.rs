@@ -154,3 +154,15 @@ async fn removing_an_expired_key_leaves_its_successor() {
         rig.pass(WINDOW_MS);
     }
 }
+
+#[tokio::test]
+async fn keys_are_found_after_newer_ones_with_a_shorter_window_were_removed() {
+    let rig = Rig::new().await;
+    publish(&rig, 0..3).await;
+    rig.publish_once(&[("m", Some(100))], 1000, u64::MAX).await;
+    rig.pass(1000);
+    rig.checkpoint();
+    assert_eq!(rig.broker.shared.state.lock().keys.count(), 3);
+    let (ids, duplicates) = publish(&rig, 0..6).await;
+    assert_eq!((duplicates, publish(&rig, 0..6).await), (3, (ids, 6)));
+}
