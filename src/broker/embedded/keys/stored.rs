@@ -18,6 +18,8 @@ const BODY_OVERHEAD: u32 = 8;
 
 /// A topic's incarnation and the number of a page.
 pub type PageId = (u64, u64);
+/// The keys of a page, which a checkpoint copies without holding the lock.
+type SharedKeys = Arc<Vec<Key>>;
 
 /// What follows the state in a checkpoint of format 3.
 #[derive(Default, Serialize, Deserialize)]
@@ -33,7 +35,7 @@ struct StoredPage {
 
 #[derive(Serialize, Deserialize)]
 enum Content {
-    Inline(Arc<Vec<Key>>),
+    Inline(SharedKeys),
     Logged([Location; 2]),
 }
 
@@ -65,7 +67,7 @@ impl StoredKeys {
 }
 
 /// Returns the keys, and whether the first copy had them.
-fn read_page(volume: &Volume, directory: &Path, copies: [Location; 2]) -> Result<Option<(Arc<Vec<Key>>, bool)>, LogError> {
+fn read_page(volume: &Volume, directory: &Path, copies: [Location; 2]) -> Result<Option<(SharedKeys, bool)>, LogError> {
     let read = |location| match log::read_body(volume, directory, &Stamps::default(), location) {
         Err(LogError::Damaged(_)) => Ok(None),
         other => other.map(|bytes| postcard::from_bytes(&bytes).ok()),
@@ -107,7 +109,7 @@ impl KeyStore {
     }
 
     /// The complete pages that are not in the log.
-    pub fn unwritten(&self) -> Vec<(PageId, Arc<Vec<Key>>)> {
+    pub fn unwritten(&self) -> Vec<(PageId, SharedKeys)> {
         let complete =
             self.topics.iter().flat_map(|(topic, window)| window.pages.iter().rev().skip(1).rev().map(|page| (*topic, page)));
         complete
