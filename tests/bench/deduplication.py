@@ -90,7 +90,7 @@ def run(broker: str, key_counts: list[int], messages: int, rounds: int) -> bool:
                 "broker": broker,
                 "keys": [keys, keys + rounds * messages],
                 "messages_per_second": {topic: round(value) for topic, value in rate.items()},
-                "ratio": round(ratio, 2),
+                "ratio": round(ratio, 3),
                 "node_cpu_us_per_message": cpu,
             }
             print(json.dumps(line), flush=True)
