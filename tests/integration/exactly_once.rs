@@ -14,6 +14,7 @@ use crate::{
         api::{acknowledge, modify},
         message,
         message::texts,
+        sized,
         stream::{acks, deadlines},
         wait::SOON,
     },
@@ -134,14 +135,15 @@ async fn a_modify_right_after_delivery_succeeds(backend: Backend) {
     // Long leases: what is tested is the moment of delivery, however slow the machine.
     let long = |r: &mut StreamingPullRequest| r.stream_ack_deadline_seconds = 600;
     let mut streams = [api.stream_with(&subscription, long).await, api.stream_with(&subscription, long).await];
+    let batches = sized(6, 20);
     let publish = async {
-        for batch in 0..20 {
+        for batch in 0..batches {
             api.publish(&topic, (0..25).map(|n| message(format!("{batch}-{n}")))).await;
         }
     };
     let consume = async {
         let mut seen = BTreeSet::new();
-        while seen.len() < 500 {
+        while seen.len() < batches * 25 {
             let [first, second] = &mut streams;
             let next = futures::future::select_all([Box::pin(first.message()), Box::pin(second.message())]);
             let (received, ..) = next.await;

@@ -236,6 +236,11 @@ impl Fixture {
     }
 }
 
+/// The size of a costly test: `usual`, or `full` in `tests/run full-size`.
+pub fn sized(usual: usize, full: usize) -> usize {
+    if std::env::var_os("LANDLINE_FULL_SIZE").is_some() { full } else { usual }
+}
+
 /// Wall-clock time as a protobuf timestamp, moved by `offset_seconds`.
 pub fn timestamp(offset_seconds: i64) -> prost_types::Timestamp {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);

@@ -19,7 +19,7 @@ use crate::{
         node::{Node, NodeSpec},
         ports,
         sink::Sink,
-        timestamp,
+        sized, timestamp,
         wait::{SOON, assert_not_before},
     },
     for_two_nodes,
@@ -59,9 +59,10 @@ async fn an_ack_through_another_node_counts_everywhere(backend: Backend) {
             r.stream_ack_deadline_seconds = 600;
         };
         let mut stream = here.stream_with(&subscription, set).await;
-        api.publish(&topic, (0..100).map(|n| message(n.to_string()))).await;
+        let count = sized(30, 100);
+        api.publish(&topic, (0..count).map(|n| message(n.to_string()))).await;
         let mut seen = BTreeSet::new();
-        while seen.len() < 100 {
+        while seen.len() < count {
             let received = stream.message().await;
             assert!(seen.insert(received.id().to_owned()), "{} came twice", received.text());
             there.extend(&subscription, [&received], 60).await;
@@ -166,7 +167,7 @@ async fn a_changed_topic_is_in_force_on_the_other_node_at_once(backend: Backend)
         here.ok(UpdateTopicRequest { topic: Some(topic), update_mask: Some(mask(&["schema_settings"])) }).await;
     };
     let publish = |text: &str| crate::fixture::api::publish_request(&name, [message(text)]);
-    for round in 0..60 {
+    for round in 0..sized(20, 60) {
         let made = here.ok(schema.clone()).await;
         let settings = SchemaSettings { schema: made.name.clone(), encoding: Encoding::Json as i32, ..Default::default() };
         // So that the node remembers the topic as it was.
@@ -190,7 +191,7 @@ async fn a_changed_subscription_is_in_force_on_the_other_node_at_once(backend: B
     let (here, there) = both(&fixture, &api).await;
     let mut stream = there.stream(&subscription).await;
     let policy = DeadLetterPolicy { dead_letter_topic: dead, max_delivery_attempts: 5 };
-    for round in 0..60 {
+    for round in 0..sized(20, 60) {
         let on = round % 2 == 0;
         here.update_subscription(&subscription, &["dead_letter_policy"], |s| s.dead_letter_policy = on.then(|| policy.clone()))
             .await

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use landline::api::proto::pubsub::ListTopicSubscriptionsRequest;
 
 use crate::{
-    fixture::{Api, Backend, Fixture, eventually, message, within},
+    fixture::{Api, Backend, Fixture, eventually, message, sized, within},
     for_every_backend,
 };
 
@@ -69,7 +69,7 @@ async fn acked_and_unwanted_messages_leave_nothing_behind(backend: Backend) {
 /// C175
 async fn many_subscriptions_with_streams_are_served(backend: Backend) {
     // Redis and the test share the cores with the servers, and each of these messages takes a few calls there.
-    let subscriptions = if backend == Backend::Embedded { 1000 } else { 200 };
+    let subscriptions = if backend == Backend::Embedded { sized(200, 1000) } else { sized(100, 200) };
     const MESSAGES: usize = 10;
     let fixture = Fixture::start(backend).await;
     let api = fixture.api().await;

@@ -14,6 +14,7 @@ use crate::{
         api::{acknowledge, channel, modify},
         message,
         message::texts,
+        sized,
         stream::{acks, deadlines},
         wait::{SOON, assert_not_before},
     },
@@ -207,8 +208,9 @@ async fn a_burst_of_tiny_ack_requests_is_applied(backend: Backend) {
     };
     let mut stream = api.stream_with(&subscription, set).await;
     let mut ids = BTreeSet::new();
-    ids.extend(api.publish(&topic, (0..1000).map(|n| message(n.to_string()))).await);
-    for _ in 0..1000 {
+    let count = sized(400, 1000);
+    ids.extend(api.publish(&topic, (0..count).map(|n| message(n.to_string()))).await);
+    for _ in 0..count {
         let received = stream.message().await;
         assert!(ids.remove(received.id()), "{} came twice", received.id());
         stream.send(deadlines(&[(&received.ack_id, 600)]));

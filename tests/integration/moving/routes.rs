@@ -9,12 +9,12 @@ use super::{
     harness::{Migration, ORDERS, inventory, other_service, subscription, transform},
 };
 use crate::{
-    fixture::{Backend, Fixture, eventually, message, message::Build, ports},
+    fixture::{Backend, Fixture, eventually, message, message::Build, ports, sized},
     for_one_backend,
 };
 
 for_one_backend!(
-    a_thousand_routes_copy_at_100_streams_per_connection,
+    many_routes_copy_at_100_streams_per_connection,
     a_route_without_a_stream_is_an_error,
     a_rejected_message_stalls_its_route_until_it_is_parked,
     transforms_at_another_service_must_be_guarded,
@@ -33,13 +33,14 @@ async fn with_topics(backend: Backend, count: usize, streams: &str) -> (Migratio
     (migration, servers)
 }
 
-async fn a_thousand_routes_copy_at_100_streams_per_connection(backend: Backend) {
-    let (migration, _servers) = with_topics(backend, 1000, "100").await;
+async fn many_routes_copy_at_100_streams_per_connection(backend: Backend) {
+    let routes = sized(250, 1000);
+    let (migration, _servers) = with_topics(backend, routes, "100").await;
     let (mirror, old) = (migration.mirror("").await, &migration.old);
-    for n in 0..1000 {
+    for n in 0..routes {
         old.publish_texts(&old.topic(&format!("topic-{n}")), &["x"]).await;
     }
-    mirror.prints("1000 routes: copied=1000 ").await;
+    mirror.prints(&format!("{routes} routes: copied={routes} ")).await;
 }
 
 async fn a_route_without_a_stream_is_an_error(backend: Backend) {
