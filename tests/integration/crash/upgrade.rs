@@ -51,7 +51,7 @@ async fn upgrade_and_roll_back(url: &str, servers: &[Redis], database: Option<&P
     let (sparse, straggler) = leave_one_unacknowledged(&api).await;
 
     for (direction, binary) in [("upgrade", &current), ("rollback", &released)] {
-        let load = Load::start(&api, &target, &audit);
+        let load = Load::paced(&api, &target, &audit, Duration::from_millis(setting("LANDLINE_UPGRADE_PACE_MS", 0) as u64));
         publishes_are_confirmed(&audit).await;
         for (number, node) in nodes.iter_mut().enumerate() {
             node.terminate();
@@ -96,10 +96,14 @@ async fn start_node(binary: &str, url: &str, port: u16, directory: &Path) -> Nod
     node
 }
 
+fn setting(name: &str, default: usize) -> usize {
+    std::env::var(name).map_or(default, |value| value.parse().expect("a number"))
+}
+
 async fn publishes_are_confirmed(audit: &Audit) {
-    let count: usize = std::env::var("LANDLINE_UPGRADE_MESSAGES").map_or(500, |count| count.parse().expect("a number"));
+    let count = setting("LANDLINE_UPGRADE_MESSAGES", 500);
     for _ in 0..count.div_ceil(100) {
-        let goal = audit.confirmed() + 100;
+        let goal = audit.confirmed() + count.min(100);
         eventually("publishes are confirmed", DEADLINE, async || audit.confirmed() >= goal).await;
     }
 }
