@@ -17,7 +17,7 @@ class Run(unittest.TestCase):
             (self.root / name).mkdir()
         for name in ("run", "tools.sh", "redis-versions", "simulate", "upgrade"):
             shutil.copy(ROOT / "tests" / name, self.root / "tests")
-        for name in ("bash", "dirname", "cat", "cut", "sort"):
+        for name in ("bash", "dirname", "cat", "cut", "sort", "mktemp", "rm", "sleep"):
             (self.root / "bin" / name).symlink_to(str(shutil.which(name)))
         for name in ("cc", "cargo", "cargo-nextest", "redis-server"):
             self.program(name, "echo 99.0")
@@ -50,6 +50,21 @@ class Run(unittest.TestCase):
         status, output = self.run_steps("redis-versions")
         self.assertEqual(status, 1)
         self.assertIn("-- redis-versions FAILED", output)
+
+    def test_the_default_run_has_each_step_once_and_reports_a_failure_in_the_background(self) -> None:
+        script = self.root / "tests/run"
+        listed = re.findall(r"(?m)^([a-z-]+)  ", self.run_steps("--list")[1].partition("Longer runs")[0])
+        # `lint` and `manual` each wait for the other to start.
+        meet = ": >{}; for _ in {{1..600}}; do [ -e {} ] && return {}; sleep 0.1; done; return 77"
+        bodies = dict.fromkeys(listed, ":") | {"lint": meet.format("a", "b", 1), "manual": meet.format("b", "a", 0)}
+        stand_ins = "".join(f"step_{step}() {{ {body}; }}\n" for step, body in bodies.items())
+        script.write_text(script.read_text().replace("scratch=$(mktemp", f"{stand_ins}scratch=$(mktemp"))
+        status, output = self.run_steps()
+        self.assertEqual(status, 1, output)
+        expected = [(step, "FAILED" if step == "lint" else "passed") for step in listed]
+        self.assertCountEqual(re.findall(r"(?m)^-- (\S+) (\w+) in", output), expected)
+        self.assertCountEqual(re.findall(r"(?m)^ +\d+ s  (\S+)$", output), listed)
+        self.assertRegex(output, r"(?m)failed: lint$")
 
     def test_arguments_reach_the_script(self) -> None:
         self.program("cargo", 'echo "crashes=$LANDLINE_SIMULATION_CRASHES"')
