@@ -217,7 +217,9 @@ async fn a_burst_of_tiny_ack_requests_is_applied(backend: Backend) {
         stream.ack(&received);
     }
     stream.half_close();
-    assert_eq!(stream.end_code().await, Code::Ok);
+    // Up to 400 requests are still queued, and each is committed before the next.
+    let failure = stream.end(Duration::from_secs(180)).await;
+    assert!(failure.is_none(), "{failure:?}");
     api.assert_drained(&topic, &subscription).await;
 }
 
