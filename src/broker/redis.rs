@@ -285,6 +285,7 @@ impl Broker for Redis {
     }
 
     async fn close(&self) {
+        self.engine.finish_withdrawals().await;
         self.engine.shards.close();
     }
 }

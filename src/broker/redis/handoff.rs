@@ -19,6 +19,7 @@ use std::{
 use parking_lot::Mutex;
 use redis::{Cmd, Value};
 use tokio::sync::Notify;
+use tokio_util::task::TaskTracker;
 
 use super::{
     codec::Reader,
@@ -33,6 +34,8 @@ use crate::broker::{BrokerError, LeaseRequest, Session};
 pub const LEASED: u8 = b'L';
 /// Messages that their stream has not claimed after one to two times this long are released.
 const CLAIM_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long a node that stops waits for its withdrawals.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct Standing {
     request: LeaseRequest,
@@ -87,7 +90,7 @@ impl Handoff {
     }
 
     /// Takes as many of the messages that were handed off as the request allows.
-    pub fn claim(&mut self, request: &LeaseRequest) -> Claim {
+    pub fn claim(&mut self, request: &LeaseRequest, now_ms: u64) -> Claim {
         let Some(standing) = self.standing.as_mut().filter(|standing| standing.request.session.id == request.session.id) else {
             return Claim::Nothing;
         };
@@ -101,7 +104,9 @@ impl Handoff {
         let (mut messages, mut bytes) = (0, 0);
         let fits = |share: &&Share| {
             (messages, bytes) = (messages + share.messages(), bytes + share.bytes);
-            messages <= request.max_messages && bytes <= request.max_bytes
+            // After a pause of this process, the lease may be over and the message acknowledged elsewhere.
+            let is_fresh = share.deadline_at_ms > now_ms.saturating_add(request.deadline_ms / 2);
+            is_fresh && messages <= request.max_messages && bytes <= request.max_bytes
         };
         let count = standing.unclaimed.iter().take_while(fits).count();
         if count == 0 || standing.mark.as_ref().is_some_and(|mark| !mark.is_current()) {
@@ -131,6 +136,7 @@ impl Handoff {
 pub struct Recent {
     handoffs: Mutex<Vec<(Arc<QueueView>, u64, u64)>>,
     added: Notify,
+    withdrawals: TaskTracker,
 }
 
 impl Engine {
@@ -182,12 +188,18 @@ impl Engine {
         handoff.standing = None;
         let (engine, id, claimed) = (self.clone(), handoff.id, handoff.claimed);
         let (1.., Ok(runtime)) = (id, tokio::runtime::Handle::try_current()) else { return };
-        runtime.spawn(async move {
+        runtime.spawn(self.recent.withdrawals.track_future(async move {
             let arguments = |call: &mut Cmd| _ = call.arg(id).arg(claimed);
             if let Err(error) = engine.on_queue(&queue, "landline_withdraw", arguments).await {
                 tracing::debug!(queue = %queue.key, %error, "cannot withdraw a standing request");
             }
-        });
+        }));
+    }
+
+    /// Waits until the messages of streams that have just ended are released.
+    pub async fn finish_withdrawals(&self) {
+        self.recent.withdrawals.close();
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.recent.withdrawals.wait()).await;
     }
 }
 

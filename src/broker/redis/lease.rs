@@ -85,7 +85,7 @@ impl Picked {
 /// What one session got.
 pub struct Share {
     lease: u64,
-    deadline_at_ms: u64,
+    pub deadline_at_ms: u64,
     /// Whether failed deliveries count towards a dead-letter policy.
     counts: bool,
     flags: u8,
@@ -176,7 +176,7 @@ impl Engine {
     pub async fn lease(self: &Arc<Self>, request: LeaseRequest) -> Result<Vec<Leased>, BrokerError> {
         let queue = self.queue(&request.queue);
         if request.session.is_streaming() && !queue.is_suspect(request.session.id) {
-            let claim = queue.handoff.lock().claim(&request);
+            let claim = queue.handoff.lock().claim(&request, self.now_ms());
             match claim {
                 Claim::Messages(shares, mark) => {
                     let delivery = self.deliver_claimed(&queue, &request, shares).await?;

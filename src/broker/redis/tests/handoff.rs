@@ -149,19 +149,34 @@ async fn a_stream_on_another_node_gets_no_more_than_its_window_and_all_in_order(
 
 #[tokio::test]
 async fn messages_that_a_stream_does_not_take_go_to_others_uncounted() {
-    for closes in [false, true] {
+    for stops in [false, true] {
         let url = server::empty_database();
         let mut a = Rig::on(&url, None).await;
-        let b = listening(second(&a, &url).await).await;
+        let b = second(&a, &url).await;
+        eventually("the subscription", async || b.broker.engine.opened.load(Ordering::Acquire) > 0).await;
         let queue = a.queue(1, |c| c.max_delivery_attempts = Some(5)).await;
         let session = stream(&b, &queue, 10).await;
         a.publish(&["m"]).await;
-        if closes {
+        if stops {
             b.broker.detach(&queue, &session);
+            b.broker.close().await;
         }
         let leased = receive(&a, &queue, &a.session(&queue), 10).await;
         assert_eq!((leased[0].token.attempt, leased[0].delivery_attempt), (1, 1));
     }
+}
+
+#[tokio::test]
+async fn a_node_that_was_paused_does_not_deliver_a_message_whose_lease_is_over() {
+    let server = Server::start(&[]);
+    let mut rig = listening(quiet_rig(&server, None).await).await;
+    let queue = rig.queue(1, |c| c.exactly_once = true).await;
+    let session = stream(&rig, &queue, 10).await;
+    rig.publish(&["m"]).await;
+    session.woken().await;
+    rig.pass(20_000);
+    let leased = receive(&rig, &queue, &session, 10).await;
+    assert_eq!(rig.ack(&queue, &leased).await, [Outcome::Done]);
 }
 
 #[tokio::test]
