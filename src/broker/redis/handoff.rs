@@ -46,6 +46,8 @@ struct Standing {
     received: u64,
     /// A notification is missing, or a lease has ended before it was claimed.
     broken: bool,
+    /// Redis is known to have this request instead of the previous one.
+    confirmed: bool,
 }
 
 /// This node's standing request on one queue.
@@ -76,8 +78,16 @@ impl Handoff {
             unclaimed: VecDeque::new(),
             received: 0,
             broken: false,
+            confirmed: false,
         });
         if self.id == 0 { Vec::new() } else { [self.id, self.claimed, next_id].map(u64::to_le_bytes).concat() }
+    }
+
+    /// Redis has stored the latest request. Earlier claims no longer count, because a failover can reuse their chunk numbers.
+    pub fn confirm(&mut self) {
+        if self.standing.as_mut().is_some_and(|standing| !std::mem::replace(&mut standing.confirmed, true)) {
+            self.claimed = 0;
+        }
     }
 
     /// Redis did not store the request of the latest lease call.
@@ -158,6 +168,9 @@ impl Engine {
         let share = Share::read(Value::Array(parts))?;
         let chunk = share.last_chunk();
         let handoff = &mut *queue.handoff.lock();
+        if handoff.id == id {
+            handoff.confirm();
+        }
         match &mut handoff.standing {
             Some(standing) if handoff.id == id => {
                 standing.broken |= std::mem::replace(&mut standing.received, chunk) != previous;
@@ -215,6 +228,25 @@ pub async fn run_claim_timeouts(engine: Weak<Engine>) {
             if handoff.has_unclaimed(id, chunk) {
                 engine.withdraw_later(queue.clone(), handoff);
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::{QueueRef, conformance::lease_request};
+
+    #[test]
+    fn a_claim_counts_until_redis_has_the_next_request() {
+        let request = lease_request(&QueueRef { channel: "p/s".into(), incarnation: 1 }, &Session::new(1), 10);
+        for (is_confirmed, claimed) in [(false, 105), (true, 0)] {
+            let mut handoff = Handoff { id: 1, claimed: 105, standing: None };
+            handoff.replace(Some((2, &request, None)));
+            if is_confirmed {
+                handoff.confirm();
+            }
+            assert_eq!(handoff.replace(None), [2, claimed, 0].map(u64::to_le_bytes).concat());
         }
     }
 }

@@ -329,7 +329,10 @@ impl Engine {
                 }
             }
             match shares.iter().find(|share| share.flags & DRAINED > 0) {
-                Some(share) => queue.drained(wakes, share.flags & EXACTLY_ONCE > 0),
+                Some(share) => {
+                    queue.drained(wakes, share.flags & EXACTLY_ONCE > 0);
+                    queue.handoff.lock().confirm();
+                }
                 None => queue.handoff.lock().declined(),
             }
             // The leases that the answer ends are older than those it gives.
