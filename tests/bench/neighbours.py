@@ -6,6 +6,7 @@ killed or uses over 80% of the limit, or if the good project loses a message or 
 """
 
 import argparse
+import collections
 import contextlib
 import json
 import os
@@ -17,6 +18,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterator
+from typing import Any
 
 from servers import BINARY, ROOT, Process, Redis, free_port
 
@@ -24,6 +26,7 @@ sys.path.insert(0, str(ROOT / "tests" / "clients"))
 from postgres_server import Postgres
 
 BROKERS = ["embedded", "redis", "postgres"]
+KINDS = ["push", "readers", "uploads", "looping", "greedy"]
 LIMIT = 512 << 20
 LOAD = ROOT / "target" / "bench" / "neighbours"
 CGROUPS = pathlib.Path("/sys/fs/cgroup")
@@ -95,7 +98,7 @@ def start_broker(name: str, directory: pathlib.Path, cleanup: contextlib.ExitSta
     return postgres.url
 
 
-def measure(broker: str, projects: int, seconds: int, short: bool) -> bool:
+def measure(broker: str, projects: int, kinds: list[str], seconds: int, short: bool) -> bool:
     """Prints one row, and returns whether it is acceptable."""
     with contextlib.ExitStack() as cleanup:
         directory = pathlib.Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
@@ -111,12 +114,13 @@ def measure(broker: str, projects: int, seconds: int, short: bool) -> bool:
         cleanup.callback(peak.done.set)
         load = [str(LOAD), f"-address=127.0.0.1:{node.port}"]
 
-        def behave(project: str) -> dict[str, float]:
+        def behave(project: str) -> dict[str, Any]:
             report = subprocess.check_output([*load, f"-good={project}", f"-duration={seconds}s"], timeout=seconds + 180)
             return json.loads(report)
 
         alone = behave("alone")
-        bad = subprocess.Popen([*load, f"-bad={projects}", f"-short={short}"], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        flags = [f"-bad={projects}", f"-kinds={','.join(kinds)}", f"-short={short}"]
+        bad = subprocess.Popen([*load, *flags], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         cleanup.enter_context(bad)
         cleanup.callback(bad.kill)
         try:
@@ -129,17 +133,22 @@ def measure(broker: str, projects: int, seconds: int, short: bool) -> bool:
         if beside is None or node.process.poll() is not None or bad.poll() is not None:
             print(row, "the node was killed |" if node.process.poll() is not None else "the load failed |", flush=True)
             return False
-        lost, errors = (int(alone[key] + beside[key]) for key in ("lost", "errors"))
+        lost, failed = (alone[key] + beside[key] for key in ("lost", "failed"))
+        errors = collections.Counter(alone["errors"]) + collections.Counter(beside["errors"])
         pairs = [(alone[key], beside[key]) for key in ("p50", "p99")]
         latencies = " | ".join(f"{before:.1f} / {after:.1f} ms ({after / before:.1f}x)" for before, after in pairs)
-        print(row, f"{lost} | {errors} | {latencies} |", flush=True)
-        return lost == 0 and errors == 0 and peak.bytes < 0.8 * LIMIT
+        routes = ", ".join(f"{route} {p99:.1f} ms" for route, p99 in beside["route_p99"].items())
+        print(row, f"{lost} | {failed} | {errors.total()} | {latencies} | {routes} |", flush=True)
+        for text, count in errors.most_common():
+            print(f"{count} x {text}", file=sys.stderr)
+        return lost == 0 and failed == 0 and not errors and peak.bytes < 0.8 * LIMIT
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--brokers", nargs="+", choices=BROKERS, default=BROKERS)
     parser.add_argument("--projects", nargs="+", type=int, default=[1, 10], help="numbers of bad projects")
+    parser.add_argument("--kinds", nargs="+", choices=KINDS, default=KINDS, help="what the bad projects do")
     parser.add_argument("--seconds", type=int, default=40, help="length of each phase")
     parser.add_argument("--short", action="store_true", help="one small round on the embedded broker")
     options = parser.parse_args()
@@ -148,9 +157,11 @@ def main() -> None:
     # The client library must not look for Google's metadata server.
     os.environ["GCE_METADATA_HOST"] = f"127.0.0.1:{free_port()}"
     subprocess.run(["go", "build", "-buildvcs=false", "-o", LOAD, "./neighbours"], cwd=ROOT / "tests/clients/go", check=True)
-    print("| Broker | Bad projects | Limit | Peak memory | Lost | Errors | p50 alone / beside | p99 alone / beside |")
-    print("|---|--:|---|--:|--:|--:|--:|--:|")
-    rows = [measure(broker, count, options.seconds, options.short) for broker in options.brokers for count in options.projects]
+    print("| Broker | Bad projects | Limit | Peak memory | Confirmed and lost | Failed publishes | Errors |", end=" ")
+    print("p50 alone / beside | p99 alone / beside | p99 beside, by topic |")
+    print("|---|--:|---|--:|--:|--:|--:|--:|--:|---|")
+    cases = [(broker, count) for broker in options.brokers for count in options.projects]
+    rows = [measure(broker, count, options.kinds, options.seconds, options.short) for broker, count in cases]
     sys.exit(0 if all(rows) else 1)
 
 

@@ -6,10 +6,12 @@ import (
 	"encoding/binary"
 	"fmt"
 	"io"
+	"log"
 	"math/rand"
 	"net"
 	"net/http"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -26,9 +28,12 @@ var (
 	text  = bytes.Repeat([]byte("A"), 9_500_000)
 )
 
-// misbehave runs every kind of bad neighbour in each project. With more projects each stores fewer messages, because Redis keeps
+// A client misbehaves until its context ends.
+type client func(context.Context)
+
+// misbehave runs these kinds of bad neighbour in each project. With more projects each stores fewer messages, because Redis keeps
 // a copy for every subscription; the number of clients per project stays the same.
-func misbehave(projects int, short bool) {
+func misbehave(projects int, kinds []string, short bool) {
 	slow, hung := must(net.Listen("tcp", "127.0.0.1:0")), must(net.Listen("tcp", "127.0.0.1:0"))
 	go http.Serve(slow, http.HandlerFunc(func(_ http.ResponseWriter, request *http.Request) {
 		if size, _ := io.Copy(io.Discard, request.Body); size > 5000 {
@@ -39,61 +44,33 @@ func misbehave(projects int, short bool) {
 	if short {
 		divisor = 5
 	}
-	var clients []func(context.Context)
+	var clients []client
 	for n := range projects {
 		p := connect(fmt.Sprint("bad-", n))
-		publish := func(topic string, count int, data []byte) {
-			must(p.TopicAdminClient.Publish(ctx, request(topic, count, data)))
-		}
-
-		hooks, unread := p.topic("hooks", ""), p.topic("unread", "")
-		p.subscription("slow", hooks, "http://"+slow.Addr().String())
-		for s := range 10 {
-			p.subscription(fmt.Sprint("hung", s), unread, "http://"+hung.Addr().String())
-		}
-		publish(hooks, 600, []byte("ok"))
-		publish(unread, 4, large[:1_000_000])
-		for range 100 / divisor {
-			publish(hooks, 5, large[:1_000_000])
-		}
-
-		files, subscriptions := p.topic("files", ""), []string{}
-		for s := range 100 / divisor {
-			subscriptions = append(subscriptions, p.subscription(fmt.Sprint("reader", s), files, ""))
-		}
-		publish(files, 1, large)
-		for s := range 100 {
-			read := []func(context.Context, string){stalledPull, stalledStream}[s%2]
-			clients = append(clients, func(c context.Context) { read(c, subscriptions[s%len(subscriptions)]) })
-		}
-
-		uploads := p.topic("uploads", "")
-		for s := range 35 {
-			upload := []func(context.Context, string){stalledREST, stalledPublish}[s%2]
-			clients = append(clients, func(c context.Context) { upload(c, uploads) })
-		}
-		for range 10 {
-			clients = append(clients, func(c context.Context) { halfSentStream(c, subscriptions[0]) })
-		}
-
-		looping := p.topic("looping", "while (true) {}")
-		greedy := p.topic("greedy", "const all = []; while (true) all.push('x'.repeat(1e6))")
-		for s := range 18 {
-			topic := map[bool]string{true: looping, false: greedy}[s < 16]
-			clients = append(clients, func(c context.Context) {
-				for c.Err() == nil {
-					_, _ = p.TopicAdminClient.Publish(c, request(topic, 1, []byte("x")))
-				}
-			})
+		for _, kind := range kinds {
+			switch kind {
+			case "push":
+				p.hangEndpoints(slow.Addr(), hung.Addr(), 100/divisor)
+			case "readers":
+				clients = append(clients, p.stalledReaders(100/divisor)...)
+			case "uploads":
+				clients = append(clients, p.stalledUploads()...)
+			case "looping":
+				clients = append(clients, p.publishers(kind, "while (true) {}", 16)...)
+			case "greedy":
+				clients = append(clients, p.publishers(kind, "const all = []; while (true) all.push('x'.repeat(1e6))", 2)...)
+			default:
+				log.Fatalf("unknown kind of neighbour %q", kind)
+			}
 		}
 	}
 	fmt.Println("ready")
-	for _, client := range clients {
+	for _, run := range clients {
 		go func() {
 			time.Sleep(time.Duration(rand.Int63n(int64(2 * time.Second))))
 			for {
 				c, cancel := context.WithTimeout(ctx, stall)
-				client(c)
+				run(c)
 				<-c.Done()
 				cancel()
 			}
@@ -101,6 +78,59 @@ func misbehave(projects int, short bool) {
 	}
 	_, _ = io.Copy(io.Discard, os.Stdin)
 	hung.Close()
+}
+
+func (p project) publish(topic string, count int, data []byte) {
+	must(p.TopicAdminClient.Publish(ctx, request(topic, count, data)))
+}
+
+func (p project) hangEndpoints(slow, hung net.Addr, batches int) {
+	hooks, unread := p.topic("hooks", ""), p.topic("unread", "")
+	p.subscription("slow", hooks, "http://"+slow.String())
+	for s := range 10 {
+		p.subscription(fmt.Sprint("hung", s), unread, "http://"+hung.String())
+	}
+	p.publish(hooks, 600, []byte("ok"))
+	p.publish(unread, 4, large[:1_000_000])
+	for range batches {
+		p.publish(hooks, 5, large[:1_000_000])
+	}
+}
+
+func (p project) stalledReaders(count int) (clients []client) {
+	files, subscriptions := p.topic("files", ""), []string{}
+	for s := range count {
+		subscriptions = append(subscriptions, p.subscription(fmt.Sprint("reader", s), files, ""))
+	}
+	p.publish(files, 1, large)
+	for s := range 100 {
+		read := []func(context.Context, string){stalledPull, stalledStream}[s%2]
+		clients = append(clients, func(c context.Context) { read(c, subscriptions[s%count]) })
+	}
+	return clients
+}
+
+func (p project) stalledUploads() (clients []client) {
+	topic := p.topic("uploads", "")
+	for s := range 35 {
+		upload := []func(context.Context, string){stalledREST, stalledPublish}[s%2]
+		clients = append(clients, func(c context.Context) { upload(c, topic) })
+	}
+	subscription := p.subscription("uploads", topic, "")
+	for range 10 {
+		clients = append(clients, func(c context.Context) { halfSentStream(c, subscription) })
+	}
+	return clients
+}
+
+// publishers returns clients that keep publishing through a transform.
+func (p project) publishers(id, function string, count int) []client {
+	topic := p.topic(id, function)
+	return slices.Repeat([]client{func(c context.Context) {
+		for c.Err() == nil {
+			_, _ = p.TopicAdminClient.Publish(c, request(topic, 1, []byte("x")))
+		}
+	}}, count)
 }
 
 // send writes the start of an HTTP/1 exchange and reads nothing.

@@ -3,11 +3,12 @@ package main
 import (
 	"context"
 	"encoding/json"
-	"log"
+	"maps"
 	"os"
+	"path"
 	"slices"
+	"strconv"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"cloud.google.com/go/pubsub/v2"
@@ -16,82 +17,140 @@ import (
 	"google.golang.org/grpc"
 )
 
-const publishesPerSecond = 150
+const (
+	publishesPerSecond = 150
+	// How long the last publish may take, and then the last delivery.
+	timeout = time.Minute
+)
 
-// Errors are counted below the client library, which would hide them by retrying.
-var failures atomic.Int64
+var (
+	// Guards the failures and the messages.
+	lock sync.Mutex
+	// Errors by text. They are counted below the client library, which would hide them by retrying.
+	failures = map[string]int{}
+)
 
-func count(err error) error {
+func count(method string, err error) error {
 	if err != nil {
-		failures.Add(1)
-		log.Print(err)
+		lock.Lock()
+		defer lock.Unlock()
+		failures[path.Base(method)+": "+err.Error()]++
 	}
 	return err
 }
 
 type countedStream struct{ grpc.ClientStream }
 
-func (s countedStream) RecvMsg(message any) error { return count(s.ClientStream.RecvMsg(message)) }
+func (s countedStream) RecvMsg(message any) error {
+	return count("StreamingPull", s.ClientStream.RecvMsg(message))
+}
 
 func countCall(c context.Context, method string, in, out any, conn *grpc.ClientConn, call grpc.UnaryInvoker, o ...grpc.CallOption) error {
-	return count(call(c, method, in, out, conn, o...))
+	return count(method, call(c, method, in, out, conn, o...))
 }
 
 func countStream(c context.Context, d *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, o ...grpc.CallOption) (grpc.ClientStream, error) {
 	stream, err := open(c, d, conn, method, o...)
-	return countedStream{stream}, count(err)
+	return countedStream{stream}, count(method, err)
 }
 
-// behave publishes 1 KB messages over gRPC, over REST and through a trivial transform in turn, and receives them.
+// The ways in which the good project publishes, in turn. Each has a topic of that name.
+var routes = []string{"grpc", "rest", "transformed"}
+
+type message struct {
+	sent      time.Time
+	confirmed bool
+	// Zero until it arrives.
+	latency time.Duration
+}
+
+type report struct {
+	// Publishes that returned an error after the client's retries, or did not return in time.
+	Failed int `json:"failed"`
+	// Messages that were confirmed but did not arrive.
+	Lost     int                `json:"lost"`
+	Errors   map[string]int     `json:"errors"`
+	P50      float64            `json:"p50"`
+	P99      float64            `json:"p99"`
+	RouteP99 map[string]float64 `json:"route_p99"`
+}
+
+// behave publishes 1 KB messages and receives them. The first second warms up the node, and its latencies are not reported.
 func behave(id string, duration time.Duration) {
 	p := connect(id, grpc.WithUnaryInterceptor(countCall), grpc.WithStreamInterceptor(countStream))
 	rest := must(api.NewTopicAdminRESTClient(ctx, option.WithEndpoint("http://"+*address), option.WithoutAuthentication()))
 	rest.CallOptions.Publish = nil
-	topics := []string{p.topic("grpc", ""), p.topic("rest", ""), p.topic("transformed", "return m")}
-	total := publishesPerSecond * int(duration/time.Second)
-	var lock sync.Mutex
-	latencies, complete, start := map[time.Duration]float64{}, make(chan struct{}), time.Now()
-	for _, topic := range topics {
-		subscriber := p.Subscriber(p.subscription(topic[len(p.name+"/topics/"):], topic, ""))
-		go subscriber.Receive(ctx, func(_ context.Context, message *pubsub.Message) {
-			sent := must(time.ParseDuration(message.Attributes["sent"]))
-			latency := time.Since(start) - sent
-			message.Ack()
+	topics := []string{p.topic(routes[0], ""), p.topic(routes[1], ""), p.topic(routes[2], "return m")}
+	messages := make([]message, publishesPerSecond*(1+int(duration/time.Second)))
+	for route, topic := range topics {
+		go p.Subscriber(p.subscription(routes[route], topic, "")).Receive(ctx, func(_ context.Context, received *pubsub.Message) {
+			received.Ack()
 			lock.Lock()
 			defer lock.Unlock()
-			if _, seen := latencies[sent]; !seen {
-				if latencies[sent] = latency.Seconds() * 1000; len(latencies) == total {
-					close(complete)
-				}
+			if m := &messages[must(strconv.Atoi(received.Attributes["number"]))]; m.latency == 0 {
+				m.latency = time.Since(m.sent)
 			}
 		})
 	}
-	time.Sleep(time.Second)
-	first := time.Now()
-	for n := range total {
-		time.Sleep(time.Until(first.Add(time.Duration(n) * time.Second / publishesPerSecond)))
-		publish := request(topics[n%3], 1, make([]byte, 1000))
-		publish.Messages[0].Attributes = map[string]string{"sent": time.Since(start).String()}
-		go func() {
-			if n%3 == 1 {
-				_, err := rest.Publish(ctx, publish)
-				_ = count(err)
+	var calls sync.WaitGroup
+	start := time.Now()
+	limited, cancel := context.WithTimeout(ctx, duration+timeout)
+	defer cancel()
+	for n := range messages {
+		time.Sleep(time.Until(start.Add(time.Duration(n) * time.Second / publishesPerSecond)))
+		publish := request(topics[n%len(routes)], 1, make([]byte, 1000))
+		publish.Messages[0].Attributes = map[string]string{"number": strconv.Itoa(n)}
+		lock.Lock()
+		messages[n].sent = time.Now()
+		lock.Unlock()
+		calls.Go(func() {
+			var err error
+			if routes[n%len(routes)] == "rest" {
+				_, err = rest.Publish(limited, publish)
+				_ = count("REST Publish", err)
 			} else {
-				_, _ = p.TopicAdminClient.Publish(ctx, publish)
+				_, err = p.TopicAdminClient.Publish(limited, publish)
 			}
-		}()
+			lock.Lock()
+			defer lock.Unlock()
+			messages[n].confirmed = err == nil
+		})
 	}
-	select {
-	case <-complete:
-	case <-time.After(time.Minute):
+	calls.Wait()
+	for end := time.Now().Add(timeout); summarize(messages).Lost > 0 && time.Now().Before(end); {
+		time.Sleep(100 * time.Millisecond)
 	}
+	_ = json.NewEncoder(os.Stdout).Encode(summarize(messages))
+}
+
+func summarize(messages []message) report {
 	lock.Lock()
-	sorted := []float64{0}
-	for _, latency := range latencies {
-		sorted = append(sorted, latency)
+	defer lock.Unlock()
+	result := report{Errors: maps.Clone(failures), RouteP99: map[string]float64{}}
+	latencies := make([][]time.Duration, len(routes))
+	for n, m := range messages {
+		if !m.confirmed {
+			result.Failed++
+		} else if m.latency == 0 {
+			result.Lost++
+		}
+		if m.latency > 0 && n >= publishesPerSecond {
+			latencies[n%len(routes)] = append(latencies[n%len(routes)], m.latency)
+		}
 	}
-	slices.Sort(sorted)
-	_ = json.NewEncoder(os.Stdout).Encode(map[string]any{
-		"lost": total - len(latencies), "errors": failures.Load(), "p50": sorted[len(sorted)/2], "p99": sorted[len(sorted)*99/100],
-	})
+	for route, name := range routes {
+		result.RouteP99[name] = percentile(latencies[route], 99)
+	}
+	all := slices.Concat(latencies...)
+	result.P50, result.P99 = percentile(all, 50), percentile(all, 99)
+	return result
+}
+
+// percentile returns milliseconds, and 0 if there are no values.
+func percentile(values []time.Duration, percent int) float64 {
+	if len(values) == 0 {
+		return 0
+	}
+	slices.Sort(values)
+	return values[len(values)*percent/100].Seconds() * 1000
 }

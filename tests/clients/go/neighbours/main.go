@@ -5,6 +5,7 @@ import (
 	"context"
 	"flag"
 	"log"
+	"strings"
 	"time"
 
 	"cloud.google.com/go/pubsub/v2"
@@ -69,11 +70,12 @@ func main() {
 	good := flag.String("good", "", "run the well-behaved load in this project, and print its result as JSON")
 	duration := flag.Duration("duration", 20*time.Second, "of the well-behaved load")
 	bad := flag.Int("bad", 0, "prepare this many bad projects, print a line, and run them until standard input closes")
+	kinds := flag.String("kinds", "", "kinds of bad neighbour, separated by commas")
 	short := flag.Bool("short", false, "store a fifth of the bad projects' messages")
 	flag.Parse()
 	if *good != "" {
 		behave(*good, *duration)
 	} else {
-		misbehave(*bad, *short)
+		misbehave(*bad, strings.Split(*kinds, ","), *short)
 	}
 }
