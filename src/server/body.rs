@@ -123,6 +123,10 @@ impl Messages {
     }
 }
 
+fn is_one_message(data: &[u8]) -> bool {
+    data.first_chunk().is_some_and(|prefix| Messages { prefix: *prefix, received: 0 }.length() == data.len())
+}
+
 impl<B: RequestBody> Counted<B> {
     /// The resource in the first message or in the routing header, or else the client's address.
     fn owner(&self, data: &[u8]) -> Option<String> {
@@ -133,7 +137,8 @@ impl<B: RequestBody> Counted<B> {
     }
 
     fn hold(&mut self, data: &[u8]) -> Result<(), Status> {
-        let is_whole = self.inner.as_ref().is_none_or(Body::is_end_stream);
+        // Some clients end the request in a frame of its own.
+        let is_whole = self.inner.as_ref().is_none_or(Body::is_end_stream) || (self.unreported == 0 && is_one_message(data));
         // The small unary request, which is the common one, is spared the search.
         if self.messages.is_some() || !is_whole || data.len() > UNCOUNTED_BYTES {
             self.reservation.identify(|| self.owner(data));
