@@ -8,5 +8,7 @@ pub(crate) mod dispatch;
 mod exchange;
 pub(crate) mod health;
 pub(crate) mod listen;
+mod pings;
 pub(crate) mod reflection;
+mod turns;
 pub(crate) mod workers;

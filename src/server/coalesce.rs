@@ -18,10 +18,17 @@ use std::{
 
 use bytes::BufMut;
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    sync::oneshot,
+};
 use tokio_util::io::poll_read_buf;
 
-use super::authority::AuthorityRepair;
+use super::{
+    authority::AuthorityRepair,
+    pings::{ProbeReplies, REPLY},
+    turns,
+};
 use crate::model::budget::REQUESTS;
 
 /// Bytes read ahead, and bytes collected before a write goes out. Larger ones gained nothing when measured; half of it
@@ -77,11 +84,14 @@ pub enum Protocol {
 /// The protocol's end: what it reads is read ahead, what it writes is collected.
 pub struct Coalesce<S> {
     authority: Option<AuthorityRepair>,
+    probes: Option<ProbeReplies>,
     /// Bytes read since a read last returned `Pending`.
     turn_bytes: usize,
     is_http1: bool,
     /// Memory for requests was short when the connection last yielded, so it does not read ahead.
     is_frugal: bool,
+    /// A frugal connection that has yielded waits for this before it reads again.
+    next_turn: Option<oneshot::Receiver<()>>,
     shared: Arc<Mutex<Shared<S>>>,
 }
 
@@ -105,10 +115,9 @@ struct Shared<S> {
 pub fn coalesce<S>(stream: S) -> (Coalesce<S>, Flusher<S>) {
     let shared = Shared { stream, ahead: Vec::new(), ahead_at: 0, collected: Vec::new(), sent: 0, dirty: false };
     let shared = Arc::new(Mutex::new(shared));
-    (
-        Coalesce { authority: None, turn_bytes: 0, is_http1: false, is_frugal: REQUESTS.is_contended(), shared: shared.clone() },
-        Flusher { shared },
-    )
+    let (authority, probes, turn_bytes, is_http1, next_turn) = Default::default();
+    let flusher = Flusher { shared: shared.clone() };
+    (Coalesce { authority, probes, turn_bytes, is_http1, is_frugal: REQUESTS.is_contended(), next_turn, shared }, flusher)
 }
 
 impl<S: AsyncRead + Unpin> Coalesce<S> {
@@ -116,7 +125,9 @@ impl<S: AsyncRead + Unpin> Coalesce<S> {
     pub fn for_protocol(self, protocol: Protocol) -> Self {
         match protocol {
             Protocol::Http1 => Self { is_http1: true, ..self },
-            Protocol::Http2 => Self { authority: Some(AuthorityRepair::default()), ..self },
+            Protocol::Http2 => {
+                Self { authority: Some(AuthorityRepair::default()), probes: Some(ProbeReplies::default()), ..self }
+            }
         }
     }
 
@@ -264,8 +275,16 @@ impl<S: AsyncRead + Unpin> AsyncRead for Coalesce<S> {
         let (start, earlier) = (into.filled().len(), std::mem::take(&mut self.turn_bytes));
         if earlier >= if self.is_frugal { SHORT_READ_BYTES } else { TURN_BYTES } {
             self.is_frugal = REQUESTS.is_contended();
-            cx.waker().wake_by_ref();
-            return Poll::Pending;
+            if !self.is_frugal {
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            self.next_turn = Some(turns::next());
+        }
+        if let Some(turn) = &mut self.next_turn {
+            let _ = ready!(Pin::new(turn).poll(cx));
+            self.next_turn = None;
+            return self.poll_read(cx, into);
         }
         let max = if self.is_http1 || self.is_frugal { SHORT_READ_BYTES } else { usize::MAX };
         ready!(self.shared.lock().poll_read(cx, into, max, !self.is_frugal))?;
@@ -277,19 +296,29 @@ impl<S: AsyncRead + Unpin> AsyncRead for Coalesce<S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Coalesce<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.shared.lock().poll_write(cx, &[IoSlice::new(bytes)])
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 
-    fn poll_write_vectored(self: Pin<&mut Self>, cx: &mut Context<'_>, pieces: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
-        self.shared.lock().poll_write(cx, pieces)
+    fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, pieces: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        if self.probes.as_mut().zip(pieces.first()).is_some_and(|(probes, first)| probes.withhold(first)) {
+            return Poll::Ready(Ok(REPLY.len()));
+        }
+        let written = ready!(self.shared.lock().poll_write(cx, pieces))?;
+        if let Some(probes) = &mut self.probes {
+            probes.count(written);
+        }
+        Poll::Ready(Ok(written))
     }
 
     fn is_write_vectored(&self) -> bool {
         true
     }
 
-    /// Does nothing: the task drains at the end of its turn.
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+    /// Sends nothing: the task drains at the end of its turn.
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.probes.as_mut().is_some_and(|probes| probes.release(cx)) {
+            self.shared.lock().collect(&[IoSlice::new(REPLY)], REPLY.len());
+        }
         Poll::Ready(Ok(()))
     }
 

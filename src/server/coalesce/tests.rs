@@ -1,6 +1,10 @@
 #![allow(clippy::unwrap_used)]
 
-use std::future::poll_fn;
+use std::{
+    future::poll_fn,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    time::Duration,
+};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 
@@ -183,4 +187,61 @@ async fn nothing_is_read_ahead_while_memory_is_short() {
     assert_eq!(io.read(&mut into).await.unwrap(), SHORT_READ_BYTES);
     assert_eq!(held(&io.shared), (0, 0));
     assert!(poll_once!(io.read(&mut into)).is_pending(), "the turn is over");
+}
+
+#[tokio::test]
+async fn other_tasks_do_not_wait_for_every_upload_while_memory_is_short() {
+    const UPLOADS: usize = 50;
+    // A denial makes the pool contended.
+    let (mut all, mut more) = (REQUESTS.account("all").permit(), REQUESTS.account("more").permit());
+    all.resize(REQUESTS.usage(0).capacity);
+    assert!(!more.try_resize(1));
+    drop(all);
+    let reads = Arc::new([const { AtomicUsize::new(0) }; UPLOADS]);
+    for upload in 0..UPLOADS {
+        let (mut io, reads) = (coalesce(tokio::io::repeat(1)).0, reads.clone());
+        tokio::spawn(async move {
+            let mut buffer = vec![0; SHORT_READ_BYTES];
+            while io.read_exact(&mut buffer).await.is_ok() {
+                reads[upload].fetch_add(1, Relaxed);
+            }
+        });
+    }
+    while reads.iter().any(|count| count.load(Relaxed) < 3) {
+        tokio::task::yield_now().await;
+    }
+    let total = || reads.iter().map(|count| count.load(Relaxed)).sum::<usize>();
+    let before = total();
+    tokio::spawn(tokio::task::yield_now()).await.unwrap();
+    assert!(total() - before < UPLOADS / 5, "{} reads came first", total() - before);
+}
+
+/// Writes these parts, flushes, and returns what the peer has received.
+async fn exchange(io: &mut Coalesce<DuplexStream>, far: &mut DuplexStream, parts: &[&[u8]]) -> Vec<u8> {
+    for part in parts {
+        io.write_all(part).await.unwrap();
+    }
+    io.flush().await.unwrap();
+    drain(&Flusher { shared: io.shared.clone() }).await;
+    let mut received = Vec::with_capacity(BUFFER_BYTES);
+    let _ = poll_once!(far.read_buf(&mut received));
+    received
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_reply_to_a_bandwidth_probe_waits_until_the_connection_is_busy() {
+    let (near, mut far) = duplex(1 << 20);
+    let (io, far) = (&mut coalesce(near).0.for_protocol(Protocol::Http2), &mut far);
+    let (bulk, keepalive) = (vec![1; 20_000], [&REPLY[..9], &[0; 8]].concat());
+    assert_eq!(exchange(io, far, &[&[REPLY, b"frame"].concat()]).await, b"frame");
+    assert_eq!(exchange(io, far, &[&keepalive]).await, keepalive);
+    assert_eq!(exchange(io, far, &[&bulk]).await, [&bulk, REPLY].concat());
+
+    exchange(io, far, &[&bulk]).await;
+    assert_eq!(exchange(io, far, &[REPLY]).await, REPLY);
+
+    assert_eq!(exchange(io, far, &[b"a message that contains", REPLY]).await, [b"a message that contains", REPLY].concat());
+    assert_eq!(exchange(io, far, &[REPLY]).await, b"");
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(exchange(io, far, &[]).await, REPLY);
 }
