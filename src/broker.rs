@@ -279,14 +279,26 @@ pub struct Session {
     shared_window: AtomicU64,
     streaming: AtomicBool,
     drained: drained::Drained,
+    ignores_credits: AtomicBool,
     pub(crate) grace: grace::Grace,
     wake: Notify,
 }
 
 impl Session {
     pub fn new(id: u64) -> Arc<Self> {
-        let (outstanding_messages, outstanding_bytes, shared_window, streaming, drained, grace, wake) = Default::default();
-        Arc::new(Self { id, outstanding_messages, outstanding_bytes, shared_window, streaming, drained, grace, wake })
+        let (outstanding_messages, outstanding_bytes, shared_window, streaming, drained, ignores_credits, grace, wake) =
+            Default::default();
+        Arc::new(Self {
+            id,
+            outstanding_messages,
+            outstanding_bytes,
+            shared_window,
+            streaming,
+            drained,
+            ignores_credits,
+            grace,
+            wake,
+        })
     }
 
     /// Declares that the consumer leases again whenever it is woken, until it is detached. An engine may then answer that there
@@ -329,7 +341,15 @@ impl Session {
     pub fn credit(&self, messages: usize, bytes: u64) {
         self.outstanding_messages.fetch_sub(messages as i64, Ordering::AcqRel);
         self.outstanding_bytes.fetch_sub(bytes as i64, Ordering::AcqRel);
-        self.wake.notify_one();
+        if !self.ignores_credits.load(Ordering::Acquire) {
+            self.wake.notify_one();
+        }
+    }
+
+    /// For engines: whether a [`credit`](Self::credit) leaves the session asleep. That suits one that had room, found nothing, and
+    /// will be woken when there is something.
+    pub(crate) fn ignore_credits(&self, ignore: bool) {
+        self.ignores_credits.store(ignore, Ordering::Release);
     }
 
     /// For engines: there may be something to lease.

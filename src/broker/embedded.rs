@@ -320,14 +320,19 @@ impl Broker for Embedded {
         };
         let (count, tokens) = (tokens.len(), remaining.as_deref().unwrap_or(tokens));
         let sequences: Vec<u64> = tokens.iter().map(|token| token.sequence).collect();
+        let may_defer = self.shared.may_defer_ack(queue);
         let (outcomes, position) = self.shared.on_queue(queue, Need::Settle(&sequences), |q, log, now_ms, fx| {
             let mut removed = Removed::default();
             let outcomes: Vec<_> = tokens.iter().map(|token| q.acknowledge(log, *token, now_ms, &mut removed, fx)).collect();
             let (sequences, settled) = (Ranges::new(removed.sequences), removed.settled);
             let op = Op::Acknowledge { now_ms, queue: queue.incarnation, sequences, settled };
-            (outcomes, vec![(op, true)])
+            (outcomes, vec![(op, !may_defer)])
         })?;
-        self.shared.log.durable(position).await?;
+        if may_defer {
+            self.shared.log.durable_soon(position).await?;
+        } else {
+            self.shared.log.durable(position).await?;
+        }
         Ok(if remaining.is_some() { vec![Outcome::Done; count] } else { outcomes })
     }
 

@@ -12,6 +12,9 @@ use crate::broker::{
     queue::{Budget, Effects, Need, Picked},
 };
 
+/// A queue is quiet if its acks are this far apart. Google's clients send theirs every 100 ms.
+const QUIET_MS: u64 = 80;
+
 /// Messages that may be delivered once the log is written up to `position` and durable up to `first_lease`.
 struct PendingLease {
     picked: Vec<Picked>,
@@ -68,6 +71,14 @@ impl Shared {
         }
     }
 
+    /// Notes an ack, and returns whether its sync can wait for another. That requires a quiet queue with an idle consumer, so a
+    /// caller that acks in a loop or works through a backlog is not slowed down.
+    pub(super) fn may_defer_ack(&self, queue: &QueueRef) -> bool {
+        let (mut state, now_ms) = (self.state.lock(), self.clock.now_ms());
+        let previous_ms = state.queues.get_mut(&queue.incarnation).map(|slot| std::mem::replace(&mut slot.acked_at_ms, now_ms));
+        previous_ms.is_some_and(|previous_ms| previous_ms + QUIET_MS <= now_ms) && state.waiting(queue.incarnation) > 0
+    }
+
     /// Gives messages back uncounted, without waiting.
     pub(super) fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<u64, BrokerError> {
         let ((), position) = self.on_queue(queue, Need::Nothing, |q, _, now_ms, fx| {
@@ -93,6 +104,8 @@ impl Shared {
         // Others wait too: leave them their share.
         let share = if waiting == 0 { u64::MAX } else { queue.available(log).div_ceil(waiting as u64 + 1).max(1) };
         let picked = queue.lease(log, Budget::new(request, share), now_ms, &mut fx);
+        // On an ordered queue, what a session may lease depends on what it holds.
+        session.ignore_credits(picked.is_empty() && !queue.config.ordered);
         if picked.is_empty() && fx.stalled {
             self.finish(&mut state, &request.queue, fx);
             return Ok(None);

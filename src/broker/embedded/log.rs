@@ -156,6 +156,15 @@ impl Log {
         Ok(())
     }
 
+    /// Like [`durable`](Self::durable) for a record that was appended without `sync`, but first waits a few milliseconds for a sync
+    /// to share.
+    pub(crate) async fn durable_soon(&self, position: u64) -> Result<(), LogError> {
+        match &self.backend {
+            Backend::Memory(_) => self.durable(position).await,
+            Backend::Disk(disk) => disk.durable_soon(position).await,
+        }
+    }
+
     /// Sets what is called with each new durable position, before those who wait for it are woken: on the log's thread, or
     /// on one that waits in [`written`](Self::written) or [`durable`](Self::durable), and never under a lock of the log. In
     /// memory only on one that waits. Only the first callback counts.

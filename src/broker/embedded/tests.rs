@@ -13,6 +13,7 @@ mod packing;
 mod paging;
 #[path = "../conformance/promises.rs"]
 mod promises;
+mod quiet;
 mod restarts;
 mod room;
 mod simulation;

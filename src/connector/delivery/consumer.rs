@@ -80,13 +80,23 @@ pub(crate) struct Consumer {
     probes: Backoff,
     /// The broker may pick this session for the next wake-up.
     is_hungry: bool,
+    /// The last lease found no messages.
+    was_caught_up: bool,
 }
 
 impl Consumer {
     pub fn new(channel: &Arc<Channel>, profile: &'static Profile) -> Self {
         let session = Session::new(next_session_id());
         channel.broker.attach(&channel.queue, &session);
-        Self { channel: channel.clone(), profile, session, wait: Wait::Messages, probes: PROBES, is_hungry: false }
+        Self {
+            channel: channel.clone(),
+            profile,
+            session,
+            wait: Wait::Messages,
+            probes: PROBES,
+            is_hungry: false,
+            was_caught_up: false,
+        }
     }
 
     pub fn session(&self) -> &Arc<Session> {
@@ -128,6 +138,7 @@ impl Consumer {
         }
         let is_deferred = self.session.grace.take_deferred();
         self.is_hungry |= was_empty;
+        let was_caught_up = std::mem::replace(&mut self.was_caught_up, was_empty);
         if let Some(size) = missing {
             self.wait = Wait::Memory { size, messages, bytes, granted: None, until: Instant::now() + self.probes.next_delay() };
             self.pass_turn();
@@ -136,6 +147,10 @@ impl Consumer {
         }
         self.probes = PROBES;
         if !batch.is_empty() {
+            // The engine may not have woken the session for its last ack.
+            if held_nothing && was_caught_up && !is_deferred && batch.messages.iter().all(|leased| leased.token.attempt <= 1) {
+                self.session.grace.reset();
+            }
             return Ok(Found::Messages(batch));
         } else if is_deferred {
             self.wait = Wait::Until(Instant::now() + grace::RETRY_INTERVAL);

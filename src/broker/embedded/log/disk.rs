@@ -129,7 +129,8 @@ impl Disk {
             let mut wake = false;
             if let Ok(appended) = &appended {
                 // What need not be synced is written by those who wait for it, or when the committer looks the next time.
-                wake = head.committer == Committer::Asleep || (sync && head.committer == Committer::Resting);
+                wake = head.committer == Committer::Asleep
+                    || (sync && matches!(head.committer, Committer::Resting | Committer::Alert));
                 if sync {
                     shared.sync_to.store(appended.position, Ordering::Release);
                     wake |= head.count_sync();
@@ -205,6 +206,14 @@ impl Disk {
             shared.wake_committer();
         }
         shared.durable.wait(position).await
+    }
+
+    pub async fn durable_soon(&self, position: u64) -> Result<(), LogError> {
+        if self.shared.durability == Durability::None {
+            return self.durable(position).await;
+        }
+        self.shared.defer_sync(position);
+        self.shared.durable.wait(position).await
     }
 
     /// Has everything up to `position` written, on this thread or another.

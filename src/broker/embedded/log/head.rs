@@ -1,6 +1,10 @@
 //! The appending side: places records into batches in memory. Everything here happens under one lock and touches no file.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{
+    collections::VecDeque,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use super::{
     frame::{BODY_OVERHEAD, FIRST_FRAME, FRAME_HEADER, push_record, record_bytes},
@@ -82,10 +86,19 @@ pub(super) enum Committer {
     Working,
     /// Waits a moment for more records before it writes.
     Gathering,
+    /// Looks again before a sync that is deferred now would be due.
+    Alert,
     /// Looks after a while by itself.
     Resting,
     /// Waits until it is woken.
     Asleep,
+}
+
+/// A sync that may wait for one that somebody else needs.
+#[derive(Clone, Copy)]
+pub(super) struct Deferred {
+    pub position: u64,
+    pub due: Instant,
 }
 
 /// See the module.
@@ -103,6 +116,9 @@ pub(super) struct Head {
     pub last_syncs: u32,
     pub last_sync: Duration,
     pub last_sync_bytes: u64,
+    pub deferred: Option<Deferred>,
+    /// A sync was deferred recently. The committer then stays alert, so that the next one need not wake it.
+    pub expects_deferred: bool,
     pub position: u64,
     pub spare: Spare,
     /// Segments whose records are no longer needed.
@@ -137,6 +153,8 @@ impl Head {
             last_syncs: 0,
             last_sync: Duration::ZERO,
             last_sync_bytes: 0,
+            deferred: None,
+            expects_deferred: false,
             position,
             spare,
             freed: Vec::new(),

@@ -8,10 +8,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use parking_lot::MutexGuard;
+
 use super::{
     disk::Shared,
     frame::{FrameHeader, VERSION, finish},
-    head::{Batch, Committer, Health},
+    head::{Batch, Committer, Deferred, Head, Health},
     segment::Segment,
     types::Durability,
 };
@@ -21,6 +23,8 @@ use super::{
 const REST: Duration = Duration::from_millis(100);
 /// A waiter that was to wake others and did not run within this time is not waited for.
 const PATIENCE: Duration = Duration::from_millis(1);
+/// How long a deferred sync waits for another.
+const MAX_DEFERRAL: Duration = Duration::from_millis(5);
 /// Between attempts to repeat a failed write.
 const RETRY: Duration = Duration::from_millis(250);
 
@@ -70,10 +74,11 @@ pub(super) fn run(shared: &Arc<Shared>, stock: JoinHandle<()>) {
 impl Shared {
     /// One iteration of [`run`], as if all its timeouts had elapsed.
     pub fn step_committer(&self) {
-        let head = self.head.lock();
+        let mut head = self.head.lock();
         if matches!(head.health, Health::Dead(_)) {
             return;
         }
+        self.end_deferral(&mut head, |_| true);
         let idle = !head.has_pending() && !head.retrying && !self.sync_is_due();
         drop(head);
         if idle && self.synced.load(Ordering::Acquire) > self.marked.load(Ordering::Acquire) {
@@ -103,6 +108,9 @@ impl Shared {
             if head.retrying && head.health != Health::Good {
                 return if head.closing { Task::Stop } else { Task::Repeat };
             }
+            if self.end_deferral(&mut head, |due| due <= Instant::now()) {
+                return Task::Write;
+            }
             if let Some(time) = head.gathering_time().filter(|_| !gathered) {
                 gathered = true;
                 head.committer = Committer::Gathering;
@@ -116,6 +124,13 @@ impl Shared {
                 return Task::Stop;
             }
             let owes = self.written.owes() || self.durable.owes();
+            if head.deferred.is_some() || std::mem::take(&mut head.expects_deferred) {
+                head.committer = Committer::Alert;
+                let until = head.deferred.map_or_else(|| Instant::now() + MAX_DEFERRAL, |deferred| deferred.due);
+                self.work.wait_until(&mut head, until);
+                MutexGuard::unlocked(&mut head, || self.wake_left());
+                continue;
+            }
             if rested && !owes {
                 head.committer = Committer::Asleep;
                 self.work.wait(&mut head);
@@ -136,6 +151,26 @@ impl Shared {
                 }
             }
         }
+    }
+
+    /// Has the log synced up to `position` within [`MAX_DEFERRAL`].
+    pub fn defer_sync(&self, position: u64) {
+        let mut head = self.head.lock();
+        let deferred = head.deferred.get_or_insert_with(|| Deferred { position, due: Instant::now() + MAX_DEFERRAL });
+        deferred.position = deferred.position.max(position);
+        head.expects_deferred = true;
+        if matches!(head.committer, Committer::Resting | Committer::Asleep) {
+            drop(head);
+            self.wake_committer();
+        }
+    }
+
+    /// Requests the deferred sync if it is due, and returns whether it did.
+    fn end_deferral(&self, head: &mut Head, is_due: impl FnOnce(Instant) -> bool) -> bool {
+        head.deferred.take_if(|deferred| deferred.position <= self.durable.reached());
+        let Some(deferred) = head.deferred.take_if(|deferred| is_due(deferred.due)) else { return false };
+        self.sync_to.fetch_max(deferred.position, Ordering::AcqRel);
+        true
     }
 
     fn wake_left(&self) {
@@ -261,6 +296,10 @@ impl Shared {
             let mut head = self.head.lock();
             (head.last_syncs, head.last_sync) = (syncs, begin.elapsed());
             head.last_sync_bytes = reached.saturating_sub(before);
+            // Whatever this sync does not cover was deferred while it ran.
+            if let Some(deferred) = &mut head.deferred {
+                deferred.due = begin + MAX_DEFERRAL;
+            }
         }
         self.announce_durable(reached);
         true

@@ -344,3 +344,16 @@ fn zeros_written_ahead_never_overwrite_records() {
         }
     }
 }
+
+#[test]
+fn a_deferred_sync_happens_by_itself_and_confirms_nothing_early() {
+    let directory = tempfile::tempdir().unwrap();
+    let (log, _) = open(directory.path());
+    let defer = || block_on(log.durable_soon(log.append(AppendKind::Control, false, b"ack", &[]).unwrap().position));
+    for _ in 0..3 {
+        defer().unwrap();
+        assert!(shared(&log).synced.load(SeqCst) >= log.position());
+    }
+    shared(&log).directory.faults.fail_syncs.store(true, SeqCst);
+    assert!(matches!(defer(), Err(LogError::Unavailable(_))));
+}
