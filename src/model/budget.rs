@@ -28,7 +28,7 @@ pub(crate) static DELIVERIES: LazyLock<Pool> = LazyLock::new(|| Pool::of_bytes("
 /// Transform workers: one per core, as far as the memory allows, and a spare one.
 pub(crate) static TRANSFORMS: LazyLock<Pool> = LazyLock::new(|| {
     let cores = available_parallelism().map_or(2, NonZero::get);
-    Pool::of_slots("transforms", cores.min(one_per(256 << 20)).clamp(2, MAX_TRANSFORM_WORKERS) + 1)
+    Pool::of_slots("transforms", cores.min(one_per(256 << 20)).clamp(2, MAX_TRANSFORM_WORKERS) + 1).untimed()
 });
 /// Transform workers whose functions need a lot of memory.
 pub(crate) static LARGE_TRANSFORMS: LazyLock<Pool> =

@@ -39,30 +39,36 @@ pub enum Outcome {
     },
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub struct Report {
     pub outcomes: Vec<Outcome>,
     /// The function that could not be interrupted, if any. The worker takes no further jobs.
     pub stuck: Option<MessageTransform>,
-    /// The worker has outgrown [`SMALL_WORKER_BYTES`] and takes no further jobs. The job may have no outcome yet.
+    /// The job exceeded the limits of its class and may have no outcome yet. The worker takes no further jobs.
+    pub abandoned: bool,
+    /// The worker has outgrown [`SMALL_WORKER_BYTES`] and takes no further jobs.
     pub outgrown: bool,
+    /// One message took long.
+    pub slow: bool,
 }
 
-/// How much memory a job may use.
+/// What a job may use before it is abandoned. The function never sees these limits, so it cannot catch them and return a different
+/// result.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Size {
-    /// The job is abandoned when its process exceeds [`SMALL_WORKER_BYTES`]. The function never sees that limit, so it cannot
-    /// catch it and return a different result.
-    Small,
-    /// Only the interpreter's own limit applies.
+pub enum Class {
+    /// Up to [`SMALL_WORKER_BYTES`], and little time for each message. Only such a job may have the last free worker.
+    Quick,
+    /// Up to [`SMALL_WORKER_BYTES`].
+    Slow,
+    /// Only the interpreter's own limits apply.
     Large,
 }
 
 impl Job {
-    /// The size to try first.
-    pub fn size(&self) -> Size {
+    /// The class to try first.
+    pub fn class(&self) -> Class {
         let is_large = |input: &Input| input.message.wire().len() > SMALL_WORKER_BYTES / 10;
-        if matches!(self, Self::Run { inputs, .. } if inputs.iter().any(is_large)) { Size::Large } else { Size::Small }
+        if matches!(self, Self::Run { inputs, .. } if inputs.iter().any(is_large)) { Class::Large } else { Class::Quick }
     }
 
     pub fn functions(&self) -> &[MessageTransform] {

@@ -1,6 +1,7 @@
 //! The workers that run functions: processes where the program allows them, otherwise threads. They start on first use.
 
 use std::{
+    collections::VecDeque,
     io,
     sync::Arc,
     time::{Duration, Instant},
@@ -10,9 +11,9 @@ use parking_lot::Mutex;
 use rustix::time::ClockId;
 
 use super::{
-    job::{Input, Job, Outcome, Report, Size},
+    job::{Class, Input, Job, Outcome, Report},
     process::Process,
-    runner::{Runner, SLICE_BYTES, StuckAfter},
+    runner::{Runner, SLICE_BYTES, TimeLimits},
 };
 use crate::{
     model::{
@@ -25,7 +26,8 @@ use crate::{
 /// Messages of one job.
 const BATCH: usize = 256;
 /// A thread shares the CPU clock of its process, so it is judged by elapsed time, with a margin for a busy machine.
-const THREAD_STUCK_AFTER: StuckAfter = StuckAfter(Duration::from_secs(10), ClockId::Monotonic);
+const THREAD_LIMITS: TimeLimits =
+    TimeLimits { slow: Duration::from_millis(150), stuck: Duration::from_secs(10), clock: ClockId::Monotonic };
 /// After this many threads have been abandoned, no further one is started.
 const MAX_ABANDONED: usize = 16;
 
@@ -44,7 +46,8 @@ pub struct Pool {
 
 #[derive(Default)]
 struct Workers {
-    idle: Mutex<Vec<Worker>>,
+    /// With the class of their last job. Those of quick jobs are at the back.
+    idle: Mutex<VecDeque<(Worker, Class)>>,
     /// The function that each abandoned thread is stuck in. These are not run again.
     abandoned: Mutex<Vec<MessageTransform>>,
 }
@@ -80,70 +83,90 @@ impl Pool {
         })
     }
 
-    /// A job that has started by `until` runs to its end. Functions have no side effects, so one that outgrows a small worker
-    /// can start again in a large one.
+    /// A job that has started by `until` runs to its end. Functions have no side effects, so one that exceeds the limits of its
+    /// class can start again in the next.
     async fn submit(&self, owner: &str, job: Job, until: Instant) -> Result<Vec<Outcome>, Busy> {
-        let mut size = job.size();
+        let mut class = job.class();
         loop {
             if Instant::now() >= until {
                 return Err(Busy);
             }
-            let account = if size == Size::Small { TRANSFORMS.account(owner) } else { LARGE_TRANSFORMS.account(owner) };
-            let slot = tokio::time::timeout_at(until.into(), account.acquire(1)).await.map_err(|_| Busy)?;
-            let (workers, job) = (self.workers.clone(), job.clone());
-            let work = move || {
-                let _slot = slot;
-                workers.run(job, size)
-            };
-            match tokio::task::spawn_blocking(work).await.map_err(|_| Busy)?? {
-                Some(outcomes) => return Ok(outcomes),
-                None => size = Size::Large,
+            let account = if class == Class::Large { LARGE_TRANSFORMS.account(owner) } else { TRANSFORMS.account(owner) };
+            let slot =
+                tokio::time::timeout_at(until.into(), account.acquire_for(1, class == Class::Slow)).await.map_err(|_| Busy)?;
+            if class == Class::Quick && account.is_slow() {
+                class = Class::Slow;
             }
+            let (workers, job, tried) = (self.workers.clone(), job.clone(), class);
+            let work = move || {
+                let report = workers.run(job, tried)?;
+                // Before the slot goes to the owner's next job. A large job is only reported for its time.
+                if report.slow || (report.outgrown && tried != Class::Large) {
+                    slot.account().report_slow();
+                }
+                Ok::<_, Busy>(report)
+            };
+            let Report { outcomes, abandoned, outgrown, .. } = tokio::task::spawn_blocking(work).await.map_err(|_| Busy)??;
+            if !abandoned || !outcomes.is_empty() {
+                return Ok(outcomes);
+            }
+            class = if outgrown || class == Class::Slow { Class::Large } else { Class::Slow };
         }
     }
 }
 
 impl Workers {
-    /// `None` if the job needs a large worker.
-    fn run(&self, mut job: Job, size: Size) -> Result<Option<Vec<Outcome>>, Busy> {
+    fn run(&self, mut job: Job, class: Class) -> Result<Report, Busy> {
+        let failed =
+            |function: MessageTransform, error| Report { outcomes: vec![Outcome::failed(&function, error)], ..Report::default() };
         let is_used = |stuck: &&MessageTransform| job.functions().iter().any(|function| function.same_code(stuck));
-        if let Some(stuck) = self.abandoned.lock().iter().find(is_used) {
+        if let Some(stuck) = self.abandoned.lock().iter().find(is_used).cloned() {
             let text = "the function hung and could not be interrupted; it is not run again until it is changed";
-            return Ok(Some(vec![Outcome::failed(stuck, TransformError::Code(text.into()))]));
+            return Ok(failed(stuck, TransformError::Code(text.into())));
         }
-        let idle = self.idle.lock().pop();
-        match self.run_on(idle.map_or_else(|| self.start(), Ok)?, &job, size) {
-            Ok(outcomes) => return Ok(outcomes),
+        match self.run_on(self.take_idle(class).map_or_else(|| self.start(), Ok)?, &job, class) {
+            Ok(report) => return Ok(report),
             Err(error) => tracing::warn!(%error, "a message transform worker failed; starting another"),
         }
         // The worker may have been killed from outside. A message fails only if it also ends a new worker on its own.
         if let Job::Run { inputs, .. } = &mut job {
             inputs.truncate(1);
         }
-        self.run_on(self.start()?, &job, size).or_else(|_| {
-            let error = TransformError::Thrown("the interpreter crashed".into());
-            Ok(Some(vec![Outcome::failed(job.functions().first().ok_or(Busy)?, error)]))
+        self.run_on(self.start()?, &job, class).or_else(|_| {
+            Ok(failed(job.functions().first().ok_or(Busy)?.clone(), TransformError::Thrown("the interpreter crashed".into())))
         })
     }
 
-    fn run_on(&self, mut worker: Worker, job: &Job, size: Size) -> io::Result<Option<Vec<Outcome>>> {
-        let Report { outcomes, stuck, outgrown } = match &mut worker {
-            Worker::Process(process) => process.run(job, size)?,
-            Worker::Thread(runner) => runner.run(job.clone(), || false)?,
+    /// Other jobs often end their worker, so they leave one to quick jobs, with its loaded functions.
+    fn take_idle(&self, class: Class) -> Option<Worker> {
+        let mut idle = self.idle.lock();
+        let taken = match idle.front() {
+            _ if class == Class::Quick => idle.pop_back(),
+            Some((_, Class::Quick)) if idle.len() == 1 => None,
+            _ => idle.pop_front(),
         };
-        match (stuck, worker) {
-            (None, _) if outgrown => return Ok(Some(outcomes).filter(|outcomes| size == Size::Large || !outcomes.is_empty())),
-            (None, worker) => self.idle.lock().push(worker),
+        taken.map(|(worker, _)| worker)
+    }
+
+    fn run_on(&self, mut worker: Worker, job: &Job, class: Class) -> io::Result<Report> {
+        let report = match &mut worker {
+            Worker::Process(process) => process.run(job, class)?,
+            Worker::Thread(runner) => runner.run(job.clone(), |_| false)?,
+        };
+        match (&report.stuck, worker) {
+            (None, _) if report.abandoned || report.outgrown => {}
+            (None, worker) if class == Class::Quick => self.idle.lock().push_back((worker, class)),
+            (None, worker) => self.idle.lock().push_front((worker, class)),
             (Some(stuck), Worker::Process(_)) => {
                 tracing::warn!(function = stuck.function_name, "stopped a message transform that exceeded its time limit");
             }
             (Some(stuck), Worker::Thread(runner)) => {
                 tracing::error!(function = stuck.function_name, "a message transform cannot be stopped; it is not run again");
                 runner.abandon();
-                self.abandoned.lock().push(stuck);
+                self.abandoned.lock().push(stuck.clone());
             }
         }
-        Ok(Some(outcomes))
+        Ok(report)
     }
 
     fn start(&self) -> Result<Worker, Busy> {
@@ -155,7 +178,7 @@ impl Workers {
         if self.abandoned.lock().len() >= MAX_ABANDONED {
             return Err(Busy);
         }
-        Runner::start(THREAD_STUCK_AFTER).map(Worker::Thread).map_err(|error| {
+        Runner::start(THREAD_LIMITS).map(Worker::Thread).map_err(|error| {
             tracing::error!(%error, "cannot start a thread for message transforms");
             Busy
         })

@@ -17,16 +17,17 @@ use rustix::time::ClockId;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
-    job::{Job, Report, SMALL_WORKER_BYTES, Size},
-    runner::{Runner, StuckAfter},
+    job::{Class, Job, Report, SMALL_WORKER_BYTES},
+    runner::{Runner, TimeLimits},
 };
 
 /// The only argument of a worker process.
 const ARGUMENT: &str = "--landline-transform-worker";
 /// All of the environment that a worker gets. The rest may hold passwords.
 const INHERITED: [&str; 4] = ["TZ", "TZDIR", "LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH"];
-/// CPU time, so that a busy machine fails no message. It leaves room for converting the largest message.
-const STUCK_AFTER: StuckAfter = StuckAfter(Duration::from_secs(2), ClockId::ProcessCPUTime);
+/// CPU time, so that a busy machine fails no message. `stuck` leaves room for converting the largest message.
+const LIMITS: TimeLimits =
+    TimeLimits { slow: Duration::from_millis(50), stuck: Duration::from_secs(2), clock: ClockId::ProcessCPUTime };
 /// For a worker that is suspended and so cannot report that it is stuck.
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -43,20 +44,21 @@ pub fn use_worker_processes() {
     ENABLED.store(true, Relaxed);
 }
 
-/// Runs jobs until a function is stuck, the process has grown too large, or the socket closes, which it also does when the node
-/// is killed.
+/// Runs jobs until one is stuck or abandoned, the process has grown too large, or the socket closes, which it also does when the
+/// node is killed.
 fn serve() -> io::Result<()> {
     let mut socket = BufReader::new(UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?));
-    let runner = Runner::start(STUCK_AFTER)?;
+    let runner = Runner::start(LIMITS)?;
     let statistics = File::open("/proc/self/statm").ok();
     let is_outgrown = || statistics.as_ref().and_then(private_bytes).is_some_and(|bytes| bytes > SMALL_WORKER_BYTES);
     send(socket.get_ref(), &())?;
     loop {
-        let (job, size): (Job, Size) = receive(&mut socket)?;
-        let mut report = runner.run(job, || size == Size::Small && is_outgrown())?;
-        report.outgrown |= is_outgrown();
+        let (job, class): (Job, Class) = receive(&mut socket)?;
+        let mut report =
+            runner.run(job, |is_slow| (class == Class::Quick && is_slow) || (class != Class::Large && is_outgrown()))?;
+        report.outgrown = is_outgrown();
         send(socket.get_ref(), &report)?;
-        if report.stuck.is_some() || report.outgrown {
+        if report.stuck.is_some() || report.abandoned || report.outgrown {
             return Ok(());
         }
     }
@@ -102,8 +104,8 @@ impl Process {
         receive(&mut process.socket).map(|()| process)
     }
 
-    pub fn run(&mut self, job: &Job, size: Size) -> io::Result<Report> {
-        send(self.socket.get_ref(), &(job, size))?;
+    pub fn run(&mut self, job: &Job, class: Class) -> io::Result<Report> {
+        send(self.socket.get_ref(), &(job, class))?;
         receive(&mut self.socket)
     }
 }

@@ -35,14 +35,19 @@ const MEASURE_AFTER: Duration = Duration::from_millis(2);
 /// A function can allocate a few megabytes in this time.
 const WATCH_INTERVAL: Duration = Duration::from_millis(3);
 
-/// How long a function may go without reaching an interrupt check, and by which clock.
-pub struct StuckAfter(pub Duration, pub ClockId);
+pub struct TimeLimits {
+    /// How long one message may take before it counts as slow.
+    pub slow: Duration,
+    /// How long a function may go without reaching an interrupt check.
+    pub stuck: Duration,
+    pub clock: ClockId,
+}
 
 pub struct Runner {
     jobs: mpsc::Sender<Arc<Job>>,
     done: mpsc::Receiver<()>,
     progress: Arc<Progress>,
-    stuck_after: StuckAfter,
+    limits: TimeLimits,
 }
 
 #[derive(Default)]
@@ -57,9 +62,9 @@ struct Progress {
 }
 
 impl Runner {
-    pub fn start(stuck_after: StuckAfter) -> io::Result<Self> {
+    pub fn start(limits: TimeLimits) -> io::Result<Self> {
         let ((jobs, inbox), (finished, done)) = (mpsc::channel::<Arc<Job>>(), mpsc::channel());
-        let runner = Self { jobs, done, progress: Arc::default(), stuck_after };
+        let runner = Self { jobs, done, progress: Arc::default(), limits };
         let progress = runner.progress.clone();
         thread::Builder::new().name("transform".into()).stack_size(THREAD_STACK).spawn(move || {
             #[cfg(target_os = "linux")]
@@ -73,29 +78,37 @@ impl Runner {
         Ok(runner)
     }
 
-    /// Blocks until the job is done, a function is stuck, or `is_outgrown` returns true.
-    pub fn run(&self, job: Job, is_outgrown: impl Fn() -> bool) -> io::Result<Report> {
-        let StuckAfter(limit, clock) = self.stuck_after;
+    /// Blocks until the job is done, a function is stuck, or `abandon` returns true. It is told whether the job is slow.
+    pub fn run(&self, job: Job, abandon: impl Fn(bool) -> bool) -> io::Result<Report> {
+        let TimeLimits { slow: slow_after, stuck: stuck_after, clock } = self.limits;
         let now = || Duration::try_from(clock_gettime(clock)).unwrap_or_default();
         let job = Arc::new(job);
         self.jobs.send(job.clone()).map_err(|_| io::ErrorKind::BrokenPipe)?;
-        let (mut last_alive, mut outgrown) = (now(), false);
+        let (mut last_alive, mut abandoned, mut slow) = (now(), false, false);
+        let (mut finished, mut message_began) = (0, last_alive);
         let stuck = loop {
             match self.done.recv_timeout(WATCH_INTERVAL) {
                 Ok(()) => break None,
                 Err(RecvTimeoutError::Disconnected) => return Err(io::ErrorKind::BrokenPipe.into()),
-                Err(_) if is_outgrown() => {
-                    outgrown = true;
-                    break None;
-                }
-                Err(_) if self.progress.alive.swap(false, Relaxed) => last_alive = now(),
-                Err(_) if now() < last_alive + limit => {}
-                Err(_) => break job.functions().get(self.progress.function.load(Relaxed)).or(job.functions().first()).cloned(),
+                Err(RecvTimeoutError::Timeout) => {}
+            }
+            let (now, count) = (now(), self.progress.outcomes.lock().len());
+            if count > finished {
+                (finished, message_began) = (count, now);
+            }
+            slow |= now >= message_began + slow_after;
+            abandoned = abandon(slow);
+            if abandoned {
+                break None;
+            } else if self.progress.alive.swap(false, Relaxed) {
+                last_alive = now;
+            } else if now >= last_alive + stuck_after {
+                break job.functions().get(self.progress.function.load(Relaxed)).or(job.functions().first()).cloned();
             }
         };
         let mut outcomes = std::mem::take(&mut *self.progress.outcomes.lock());
         outcomes.extend(stuck.iter().map(|transform| Outcome::failed(transform, TransformError::Time)));
-        Ok(Report { outcomes, stuck, outgrown })
+        Ok(Report { outcomes, stuck, abandoned, outgrown: false, slow })
     }
 
     /// Leaves a stuck thread to run at the lowest priority.

@@ -72,6 +72,8 @@ struct State {
 struct Waiter {
     account: Account,
     size: usize,
+    /// The work is known to be slow, even if the account is not.
+    is_slow: bool,
     grant: oneshot::Sender<Permit>,
 }
 
@@ -95,6 +97,8 @@ struct Holdings {
     held: AtomicUsize,
     served: AtomicU64,
     slow_until: Mutex<Option<Instant>>,
+    /// When slow work was last reported.
+    reported_at: Mutex<Option<Instant>>,
     /// The last permit was held for longer than [`LINGERING`].
     lingers: AtomicBool,
     /// When the account was last denied, and how much.
@@ -153,6 +157,11 @@ impl Pool {
         }
     }
 
+    /// For work whose users [report](Account::report_slow) when it is slow. On a busy machine, any permit may be held for long.
+    pub fn untimed(self) -> Self {
+        Self { slow_after: Duration::MAX, ..self }
+    }
+
     /// The account of a resource. The first two segments of its name, such as `projects/shop`, are its project.
     pub fn account(&'static self, name: &str) -> Account {
         let state = &mut *self.state.lock();
@@ -167,8 +176,8 @@ impl Pool {
         }
         let project = name.match_indices('/').nth(1).map_or(name, |(end, _)| &name[..end]);
         let project = state.projects.entry(project.into()).or_default().clone();
-        let (held, served, slow_until, lingers, denied) = Default::default();
-        let account = Account(Arc::new(Holdings { pool: self, project, held, served, slow_until, lingers, denied }));
+        let (held, served, slow_until, reported_at, lingers, denied) = Default::default();
+        let account = Account(Arc::new(Holdings { pool: self, project, held, served, slow_until, reported_at, lingers, denied }));
         state.accounts.insert(name.into(), account.clone());
         account
     }
@@ -266,14 +275,14 @@ impl Pool {
         let mut grants = Vec::new();
         while !state.waiters.is_empty() {
             let now = Instant::now();
-            let rank = |(index, Waiter { account, size, .. }): (usize, &Waiter)| {
-                let (Holdings { project, served, .. }, is_slow) = (&*account.0, account.is_slow_at(|| now));
+            let rank = |(index, Waiter { account, size, is_slow, .. }): (usize, &Waiter)| {
+                let (Holdings { project, served, .. }, is_slow) = (&*account.0, *is_slow || account.is_slow_at(|| now));
                 let project = (project.held.load(Relaxed), project.served.load(Relaxed));
                 self.fits(state, account, 0, *size, is_slow)
                     .then(|| (is_slow, project, account.held(), served.load(Relaxed), index))
             };
             let Some((.., index)) = state.waiters.iter().enumerate().filter_map(rank).min() else { break };
-            let Waiter { account, size, grant } = state.waiters.remove(index);
+            let Waiter { account, size, grant, .. } = state.waiters.remove(index);
             self.book(state, &account, 0, size);
             grants.push((grant, Permit { account, size, since: Some(now) }));
         }
@@ -305,6 +314,11 @@ impl Account {
 
     /// Waits for a permit. Cancelling the wait does not cost the account its turn.
     pub async fn acquire(&self, size: usize) -> Permit {
+        self.acquire_for(size, false).await
+    }
+
+    /// The same for work that may be known to be slow. Such work waits as if the account were slow.
+    pub async fn acquire_for(&self, size: usize, is_slow: bool) -> Permit {
         /// Leaves the queue when the wait is cancelled.
         struct Queued(&'static Pool, oneshot::Receiver<Permit>, bool);
 
@@ -320,14 +334,14 @@ impl Account {
         let pool = self.0.pool;
         let mut queued = {
             let state = &mut *pool.state.lock();
-            if pool.fits(state, self, 0, size, self.is_slow()) {
+            if pool.fits(state, self, 0, size, is_slow || self.is_slow()) {
                 pool.book(state, self, 0, size);
                 return Permit { account: self.clone(), size, since: Some(Instant::now()) };
             }
             let (grant, granted) = oneshot::channel();
             state.denied += 1;
             pool.deny(state, self, size);
-            state.waiters.push(Waiter { account: self.clone(), size, grant });
+            state.waiters.push(Waiter { account: self.clone(), size, is_slow, grant });
             Queued(pool, granted, false)
         };
         let permit = loop {
@@ -348,6 +362,15 @@ impl Account {
 
     pub fn mark_slow(&self) {
         *self.0.slow_until.lock() = Some(Instant::now() + SLOW_PERIOD);
+    }
+
+    /// The second report within [`SLOW_PERIOD`] marks the account as slow. A single one may be an accident.
+    #[cfg_attr(not(feature = "transforms"), allow(dead_code))]
+    pub fn report_slow(&self) {
+        let now = Instant::now();
+        if self.0.reported_at.lock().replace(now).is_some_and(|previous| now - previous < SLOW_PERIOD) {
+            self.mark_slow();
+        }
     }
 
     fn is_slow_at(&self, now: impl FnOnce() -> Instant) -> bool {

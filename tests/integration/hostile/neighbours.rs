@@ -35,7 +35,8 @@ for_durable_backends!(a_slow_push_endpoint_gets_no_more_than_its_share, large_de
 for_one_backend!(
     a_stream_that_is_cut_off_still_takes_acks,
     stalled_uploads_leave_room_for_others_and_are_given_up,
-    a_looping_or_greedy_transform_delays_no_other
+    a_looping_or_greedy_transform_delays_no_other,
+    a_quick_transform_overtakes_many_that_are_not_yet_known_to_loop
 );
 
 /// Several idle deadlines on a busy machine.
@@ -256,4 +257,23 @@ async fn a_looping_or_greedy_transform_delays_no_other(backend: Backend) {
     publishes.abort_all();
     api.publish_texts(&greedy, &["m"]).await;
     assert_eq!(api.take(&subscription).await.text(), "40000000");
+}
+
+async fn a_quick_transform_overtakes_many_that_are_not_yet_known_to_loop(backend: Backend) {
+    let fixture = start(backend).await;
+    let (api, address) = (fixture.api().await, fixture.nodes[0].address);
+    let mut requests = Vec::new();
+    for number in 0..14 {
+        let looping = transformed_topic(&api, &format!("looping-{number}"), "while (true) {}").await;
+        requests.push(publish_request(&looping, [message("m")]));
+    }
+    // Checking its function gives this topic the latest turn, so it queues behind all the others.
+    let trivial = transformed_topic(&api, "trivial", "return m").await;
+    let mut publishes: JoinSet<_> =
+        requests.into_iter().map(|request| async move { rest::call(address, &request).await }).collect();
+    let waiting = r#"workers_waiting{pool="transforms""#;
+    eventually("a queue", PATIENCE, async || metric(&fixture, waiting).await >= 8).await;
+    api.publish_texts(&trivial, &["m"]).await;
+    let ahead = std::iter::from_fn(|| publishes.try_join_next()).count();
+    assert!(ahead < 7, "the publish waited for {ahead} looping functions");
 }

@@ -176,3 +176,19 @@ proptest! {
         prop_assert!(state.projects.values().all(|project| project.held.load(Relaxed) + project.held_by_small.load(Relaxed) == 0));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn in_an_untimed_pool_only_repeated_reports_make_a_resource_slow() {
+    let pool = Box::leak(Box::new(Pool::of_slots("test", 2).untimed()));
+    let (account, _busy) = (pool.account("projects/p/topics/t"), take(pool, "projects/p/topics/other", 1));
+    let last = account.acquire(1).await;
+    tokio::time::advance(SLOW_PERIOD).await;
+    drop(last);
+    account.report_slow();
+    tokio::time::advance(SLOW_PERIOD).await;
+    account.report_slow();
+    assert!(account.acquire_for(1, true).now_or_never().is_none());
+    assert!(account.acquire(1).now_or_never().is_some());
+    account.report_slow();
+    assert!(account.acquire(1).now_or_never().is_none());
+}
