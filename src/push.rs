@@ -24,10 +24,7 @@ use crate::{
     broker::{Kind, Record},
     connector::{
         Connector,
-        delivery::{
-            sink::Sink,
-            supervisor::{Placement, Role},
-        },
+        delivery::supervisor::{Placement, Role},
         record,
     },
 };
@@ -74,8 +71,8 @@ impl Role for Outside {
     const NAME: &'static str = "push";
     const PLACEMENT: Placement = Placement::OneNode;
 
-    async fn select(&self, connector: &Connector, _: Kind, records: Vec<Record>) -> Vec<String> {
-        let is_pushed = |found: &Record| record::decode(found).is_ok_and(|found| Endpoint::serves(connector, &found));
+    async fn select(&self, _: &Connector, _: Kind, records: Vec<Record>) -> Vec<String> {
+        let is_pushed = |found: &Record| record::decode(found).is_ok_and(|found| delivery::is_pushed(&found));
         records.into_iter().filter(is_pushed).map(|found| found.name).collect()
     }
 

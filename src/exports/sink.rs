@@ -92,12 +92,10 @@ impl<const FILES: bool> Sink for Exporter<FILES> {
     const OUTLASTS_LEASES: bool = true;
     const MAX_MEMORY_WAIT: Duration = Duration::ZERO;
 
-    fn serves(connector: &Connector, subscription: &Subscription) -> bool {
-        serves(connector, subscription)
-    }
-
-    fn serves_export(export: &Export) -> bool {
-        if FILES { export.cloud_storage_config.is_some() } else { export.bigquery_config.is_some() }
+    fn serves(connector: &Connector, entry: &SubscriptionEntry) -> bool {
+        let is_configured =
+            if FILES { entry.export.cloud_storage_config.is_some() } else { entry.export.bigquery_config.is_some() };
+        is_configured && serves(connector, &entry.subscription)
     }
 
     async fn limits(&self, entry: &SubscriptionEntry, kept: &mut Batch) -> Limits {

@@ -73,6 +73,10 @@ struct Pacing {
     clock: watch::Receiver<()>,
 }
 
+pub(super) fn is_pushed(subscription: &Subscription) -> bool {
+    !subscription.detached && !subscription.push_config.endpoint.is_empty()
+}
+
 /// How long the endpoint has to respond.
 fn timeout(entry: &SubscriptionEntry) -> Duration {
     Duration::from_secs(u64::from(entry.subscription.ack_deadline_seconds))
@@ -82,8 +86,8 @@ impl Sink for Endpoint {
     /// A message is briefly in memory as it was read and, in base64, as JSON.
     const PROFILE: &'static Profile = &Profile { label: Some("push"), cost: Cost { copies: 3, per_message: REQUEST_BYTES } };
 
-    fn serves(_: &Connector, subscription: &Subscription) -> bool {
-        !subscription.detached && !subscription.push_config.endpoint.is_empty()
+    fn serves(_: &Connector, entry: &SubscriptionEntry) -> bool {
+        is_pushed(&entry.subscription)
     }
 
     async fn limits(&self, entry: &SubscriptionEntry, _: &mut Batch) -> Limits {
@@ -194,11 +198,13 @@ impl Endpoint {
         let url = url.map_err(|error| internal(format!("the endpoint is not a valid URL: {error}")))?;
         outside.guard.check(&url).map_err(|refused| internal(refused.to_string()))?;
         let mut sending = pin!(outside.client.post(url).headers(headers).body(body).timeout(timeout(entry)).send());
-        let early = tokio::time::timeout(SOCKET_TIME, &mut sending).await;
-        drop(in_socket);
+        let early = match in_socket {
+            Some(_held) => tokio::time::timeout(SOCKET_TIME, &mut sending).await.ok(),
+            None => None,
+        };
         let response = match early {
-            Ok(response) => response,
-            Err(_) => sending.await,
+            Some(response) => response,
+            None => sending.await,
         };
         match response {
             // The status alone decides; the body is not read.

@@ -28,7 +28,7 @@ use super::{
 use crate::{
     broker::{BrokerError, Outcome},
     connector::{Connector, Error, SubscriptionEntry},
-    model::{Subscription, SubscriptionName, export::Export},
+    model::SubscriptionName,
     retry::Backoff,
 };
 
@@ -52,12 +52,7 @@ pub(crate) trait Sink: Send + Sync + 'static {
     const MAX_MEMORY_WAIT: Duration = Duration::from_secs(30);
 
     /// Whether the subscription is still delivered to this kind of sink.
-    fn serves(connector: &Connector, subscription: &Subscription) -> bool;
-
-    /// The same for the subscription's export configuration.
-    fn serves_export(_: &Export) -> bool {
-        true
-    }
+    fn serves(connector: &Connector, entry: &SubscriptionEntry) -> bool;
 
     /// What the destination accepts now. Called before every lease.
     fn limits(&self, entry: &SubscriptionEntry, kept: &mut Batch) -> impl Future<Output = Limits> + Send;
@@ -147,7 +142,7 @@ impl Connector {
         let mut backoff = BACKOFF;
         loop {
             match stop.run_until_cancelled(self.subscription(name)).await? {
-                Ok(entry) => return (S::serves(self, &entry.subscription) && S::serves_export(&entry.export)).then_some(entry),
+                Ok(entry) => return S::serves(self, &entry).then_some(entry),
                 Err(Error::NotFound(_)) => return None,
                 Err(_) => _ = backoff.wait_unless(stop).await,
             }

@@ -31,7 +31,6 @@ use crate::{
             sink::{Limits, Sink, Supply},
         },
     },
-    model::Subscription,
     rules::flow_control::fitting,
 };
 
@@ -70,8 +69,8 @@ impl Sink for Outbound {
     const PROFILE: &'static Profile = &Profile { label: Some("redis_stream"), cost: Cost { copies: 3, per_message: 512 } };
     const SERIAL: bool = true;
 
-    fn serves(connector: &Connector, subscription: &Subscription) -> bool {
-        connector.is_bridged(subscription)
+    fn serves(connector: &Connector, entry: &SubscriptionEntry) -> bool {
+        connector.is_bridged(&entry.subscription)
     }
 
     async fn limits(&self, entry: &SubscriptionEntry, kept: &mut Batch) -> Limits {
