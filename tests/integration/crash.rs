@@ -7,6 +7,7 @@ mod failovers;
 mod faults;
 mod load;
 mod retries;
+mod stragglers;
 mod upgrade;
 
 use std::{

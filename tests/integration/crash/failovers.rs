@@ -1,6 +1,7 @@
 //! Failovers under the auditor, on two nodes with default settings.
 //!
-//! Each store fails over once in each way. `LANDLINE_FAILOVERS` sets another count, as `tests/failovers` does.
+//! Each store fails over once in each way. `LANDLINE_FAILOVERS` sets another count, as `tests/failovers` does. Before each
+//! failover, the nodes' clocks step.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -12,12 +13,14 @@ use super::{
     audit::Audit,
     load::{Load, SUBSCRIPTIONS, Target},
     retries::Retries,
+    stragglers::Stragglers,
 };
+use crate::aging::{set_clock, with_clock};
 use crate::fixture::{
     Api, Transport, eventually,
     node::{Node, NodeSpec},
     ports,
-    postgres::{self, Postgres},
+    postgres::{self, PgBouncer, Postgres},
     redis::{RedisCluster, Sentinel},
     replicated::{Failover, Replicated},
 };
@@ -25,6 +28,8 @@ use crate::fixture::{
 const KINDS: [Failover; 3] = [Failover::Planned, Failover::Killed, Failover::Lagging];
 /// About 25 messages per second: enough for every failover to interrupt publishes and acks.
 const PACE: Duration = Duration::from_millis(200);
+/// Offsets of the nodes' clocks, in seconds. The largest are beyond any retention period.
+const CLOCK_STEPS: [i64; 5] = [40 * 86_400, -3600, 30, -40 * 86_400, 0];
 const RECOVERY_DEADLINE: Duration = Duration::from_secs(90);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -43,15 +48,27 @@ async fn redis_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn postgresql() {
+    audit_postgresql(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pgbouncer() {
+    audit_postgresql(true).await;
+}
+
+async fn audit_postgresql(pooled: bool) {
     let directory = tempfile::tempdir().unwrap();
     let primary = Postgres::start("synchronous_standby_names = '*'\nwal_keep_size = 32MB");
-    let mut store = SynchronousPair { standby: primary.standby(), primary };
-    audit_failovers(&postgres::url(&[store.primary.port, store.standby.port]), &mut store, &[], directory.path()).await;
+    let mut store = SynchronousPair { standby: primary.standby(), pooler: pooled.then(|| primary.pgbouncer()), primary };
+    let ports = store.pooler.as_ref().map_or(vec![store.primary.port, store.standby.port], |pooler| vec![pooler.port]);
+    audit_failovers(&postgres::url(&ports), &mut store, &[], directory.path()).await;
+    eprintln!("gaps left by compaction: {}", store.primary.sql("SELECT count(*) FROM landline.gaps"));
 }
 
 struct SynchronousPair {
     primary: Postgres,
     standby: Postgres,
+    pooler: Option<PgBouncer>,
 }
 
 impl Replicated for SynchronousPair {
@@ -73,6 +90,7 @@ impl Replicated for SynchronousPair {
         self.primary.kill();
         self.standby.promote();
         std::mem::swap(&mut self.primary, &mut self.standby);
+        self.pooler.iter().for_each(|pooler| pooler.point_at(&self.primary));
         self.standby.follow(&self.primary);
     }
 }
@@ -81,14 +99,20 @@ impl Replicated for SynchronousPair {
 async fn audit_failovers(url: &str, store: &mut impl Replicated, more_kinds: &[Failover], directory: &Path) {
     let kinds = [&KINDS, more_kinds].concat();
     let count = std::env::var("LANDLINE_FAILOVERS").map_or(kinds.len(), |count| count.parse().expect("a number of failovers"));
-    let nodes = [start_node(url, directory).await, start_node(url, directory).await];
+    let folders = ["first", "second"].map(|name| directory.join(name));
+    let nodes = [start_node(url, &folders[0]).await, start_node(url, &folders[1]).await];
     let api = Arc::new(Api::connect(&nodes.each_ref().map(|node| node.address), "failovers".into(), Transport::Grpc).await);
     let (audit, target) = (Arc::new(Audit::new(&SUBSCRIPTIONS)), Arc::new(Target::create(&api).await));
     // A failover may end leases early.
     audit.forgetting(true);
     let retries = Retries::start(&api, PACE).await;
+    let mut stragglers = Stragglers::create(&api).await;
     for (number, kind) in (1..=count).zip(kinds.into_iter().cycle()) {
         let load = Load::paced(&api, &target, &audit, PACE);
+        stragglers.add(&api).await;
+        for (index, folder) in folders.iter().enumerate() {
+            set_clock(&folder.join("clock"), CLOCK_STEPS[(number + 2 * index) % CLOCK_STEPS.len()]);
+        }
         publishes_are_confirmed(&audit).await;
         let publishes = || Handle::current().block_on(publishes_are_confirmed(&audit));
         tokio::task::block_in_place(|| store.fail_over_under_load(kind, &publishes));
@@ -98,17 +122,19 @@ async fn audit_failovers(url: &str, store: &mut impl Replicated, more_kinds: &[F
         retries.check();
         eprintln!("failover {number}: {kind:?}, {}", audit.progress());
     }
-    tokio::join!(target.drain(&api, &audit), retries.finish());
+    tokio::join!(target.drain(&api, &audit), retries.finish(), stragglers.finish(&api));
     audit.check();
     audit.check_complete();
     eprintln!("{count} failovers, nothing lost: {}", audit.progress());
 }
 
 async fn start_node(url: &str, directory: &Path) -> Node {
+    std::fs::create_dir(directory).unwrap();
     let port = ports::reserve().to_string();
     let env = [("BROKER_URL", url), ("PORT", &port), ("ADMIN_ADDRESS", "")];
     let env = env.map(|(key, value)| (format!("CONNECTORS_GCP_{key}"), value.to_owned())).into();
-    let node = Node::start(NodeSpec { wrapper: Vec::new(), env, log: directory.join(format!("node-{port}.log")) }).unwrap();
+    let node =
+        Node::start(NodeSpec { wrapper: with_clock(directory), env, log: directory.join(format!("node-{port}.log")) }).unwrap();
     let api = Api::connect(&[node.address], "failovers".into(), Transport::Grpc).await;
     let list = ListTopicsRequest { project: api.parent(), ..Default::default() };
     eventually("the node is ready", RECOVERY_DEADLINE, async || api.call(list.clone()).await.is_ok()).await;
