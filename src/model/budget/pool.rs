@@ -34,6 +34,8 @@ const SLOW_PERIOD: Duration = Duration::from_secs(120);
 const DENIAL_PERIOD: Duration = Duration::from_secs(5);
 /// Overlapping permits of this length can keep a pool too full for a large request indefinitely.
 const LINGERING: Duration = Duration::from_millis(100);
+/// After this long, slow work gets the next free slot unless other slow work holds one. Quick work could otherwise starve it.
+const OVERDUE: Duration = Duration::from_secs(1);
 /// Unused accounts are not removed from a smaller table.
 const MIN_PURGE_SIZE: usize = 1024;
 
@@ -67,6 +69,8 @@ struct State {
     /// The largest size that an account without any permit was recently denied.
     claim: Option<(Instant, usize)>,
     revoked: u64,
+    /// Each permit for slow work has a clone.
+    slow_work: Arc<()>,
 }
 
 struct Waiter {
@@ -74,6 +78,7 @@ struct Waiter {
     size: usize,
     /// The work is known to be slow, even if the account is not.
     is_slow: bool,
+    since: Instant,
     grant: oneshot::Sender<Permit>,
 }
 
@@ -111,6 +116,7 @@ pub(crate) struct Permit {
     size: usize,
     /// When the permit stopped being empty.
     since: Option<Instant>,
+    _slow_work: Option<Arc<()>>,
 }
 
 /// The state of a pool, for metrics and diagnosis.
@@ -275,16 +281,19 @@ impl Pool {
         let mut grants = Vec::new();
         while !state.waiters.is_empty() {
             let now = Instant::now();
-            let rank = |(index, Waiter { account, size, is_slow, .. }): (usize, &Waiter)| {
+            let may_promote = !self.proportional && Arc::strong_count(&state.slow_work) == 1;
+            let rank = |(index, Waiter { account, size, is_slow, since, .. }): (usize, &Waiter)| {
                 let (Holdings { project, served, .. }, is_slow) = (&*account.0, *is_slow || account.is_slow_at(|| now));
+                let is_promoted = is_slow && may_promote && now - *since >= OVERDUE;
                 let project = (project.held.load(Relaxed), project.served.load(Relaxed));
-                self.fits(state, account, 0, *size, is_slow)
-                    .then(|| (is_slow, project, account.held(), served.load(Relaxed), index))
+                self.fits(state, account, 0, *size, is_slow && !is_promoted)
+                    .then(|| (!is_promoted, is_slow, project, account.held(), served.load(Relaxed), index))
             };
             let Some((.., index)) = state.waiters.iter().enumerate().filter_map(rank).min() else { break };
-            let Waiter { account, size, grant, .. } = state.waiters.remove(index);
+            let Waiter { account, size, grant, is_slow, .. } = state.waiters.remove(index);
             self.book(state, &account, 0, size);
-            grants.push((grant, Permit { account, size, since: Some(now) }));
+            let _slow_work = (is_slow || account.is_slow_at(|| now)).then(|| state.slow_work.clone());
+            grants.push((grant, Permit { account, size, since: Some(now), _slow_work }));
         }
         grants
     }
@@ -301,7 +310,7 @@ impl State {
 impl Account {
     /// An empty permit.
     pub fn permit(&self) -> Permit {
-        Permit { account: self.clone(), size: 0, since: None }
+        Permit { account: self.clone(), size: 0, since: None, _slow_work: None }
     }
 
     /// The largest permit that would be granted now.
@@ -334,14 +343,16 @@ impl Account {
         let pool = self.0.pool;
         let mut queued = {
             let state = &mut *pool.state.lock();
-            if pool.fits(state, self, 0, size, is_slow || self.is_slow()) {
+            let waits_as_slow = is_slow || self.is_slow();
+            if pool.fits(state, self, 0, size, waits_as_slow) {
                 pool.book(state, self, 0, size);
-                return Permit { account: self.clone(), size, since: Some(Instant::now()) };
+                let _slow_work = waits_as_slow.then(|| state.slow_work.clone());
+                return Permit { account: self.clone(), size, since: Some(Instant::now()), _slow_work };
             }
             let (grant, granted) = oneshot::channel();
             state.denied += 1;
             pool.deny(state, self, size);
-            state.waiters.push(Waiter { account: self.clone(), size, is_slow, grant });
+            state.waiters.push(Waiter { account: self.clone(), size, is_slow, since: Instant::now(), grant });
             Queued(pool, granted, false)
         };
         let permit = loop {
@@ -433,7 +444,7 @@ impl Permit {
 
     /// Moves up to `size` into a permit of its own.
     pub fn split(&mut self, size: usize) -> Self {
-        let part = Self { account: self.account.clone(), size: size.min(self.size), since: self.since };
+        let part = Self { account: self.account.clone(), size: size.min(self.size), since: self.since, _slow_work: None };
         self.size -= part.size;
         self.since = self.since.filter(|_| self.size > 0);
         part

@@ -192,3 +192,20 @@ async fn in_an_untimed_pool_only_repeated_reports_make_a_resource_slow() {
     account.report_slow();
     assert!(account.acquire(1).now_or_never().is_none());
 }
+
+#[tokio::test(start_paused = true)]
+async fn quick_work_does_not_starve_slow_work_and_yields_only_one_slot() {
+    let pool = Box::leak(Box::new(Pool::of_slots("test", 2).untimed()));
+    let accounts = ["a", "b", "c", "d", "e"].map(|name| pool.account(&format!("projects/p/topics/{name}")));
+    let busy = [accounts[0].acquire(1).await, accounts[1].acquire(1).await];
+    let [mut quick, mut slow, mut slower] =
+        [(2, false), (3, true), (4, true)].map(|(index, is_slow)| Box::pin(accounts[index].acquire_for(1, is_slow)));
+    assert!([&mut quick, &mut slow, &mut slower].into_iter().all(|waiter| waiter.now_or_never().is_none()));
+    tokio::time::advance(OVERDUE).await;
+    let [first, second] = busy;
+    drop(first);
+    let _running = slow.now_or_never().expect("the overdue waiter goes first");
+    drop(second);
+    let _quick = quick.now_or_never().expect("the other slot stays with quick work");
+    assert!(slower.now_or_never().is_none());
+}
