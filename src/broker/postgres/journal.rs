@@ -234,8 +234,8 @@ pub struct Assumption {
     pub published_ms: RangeInclusive<u64>,
     /// As [`Header::unverified`].
     pub unverified: Vec<u8>,
-    /// The bytes of its messages, if the step loaded any from a hint.
-    pub loaded_bytes: u64,
+    /// The bytes of all its messages, if the step loaded any of them from a hint.
+    pub bytes: u64,
 }
 
 /// A row to be written. The plain columns serve trimming and the backlog view.

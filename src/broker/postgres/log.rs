@@ -124,6 +124,11 @@ impl Header {
         })
     }
 
+    /// Includes the messages that the queue's filter excluded.
+    pub fn bytes(&self) -> u64 {
+        self.directory.lengths.iter().map(|length| u64::from(length + SEAL_BYTES)).sum()
+    }
+
     pub fn is_gap(&self) -> bool {
         self.directory.lengths.is_empty()
     }

@@ -56,7 +56,7 @@ pub async fn activate(connection: &Connection, schema: &str, absence_ms: Option<
         tracing::info!(
             schema,
             version = LATEST,
-            "applying a PostgreSQL migration; Landline 0.2.0 cannot use the schema after it"
+            "applying a PostgreSQL migration; earlier releases cannot use the schema after it"
         );
         let record = format!("INSERT INTO landline.migrations VALUES ({LATEST})");
         connection.script(&format!("{ACTIVATION}{record}")).await?;

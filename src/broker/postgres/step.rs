@@ -278,7 +278,7 @@ impl<'a> Step<'a> {
                 end: header.positions.end,
                 published_ms: header.published_ms..=header.published_ms,
                 unverified: header.unverified.clone(),
-                loaded_bytes: if is_hinted { header.members().map(|member| u64::from(member.length)).sum() } else { 0 },
+                bytes: if is_hinted && header.members().next().is_some() { header.bytes() } else { 0 },
             });
         }
     }
@@ -299,7 +299,7 @@ impl<'a> Step<'a> {
             spilled = self.spilled_from(end).await?;
             passed = self.log.total().await? - self.log.count(&pending).await? - spilled.unwrap_or_default();
             let published_ms = 0..=self.live_since_ms();
-            self.assumptions.push(Assumption { end, published_ms, unverified: Vec::new(), loaded_bytes: 0 });
+            self.assumptions.push(Assumption { end, published_ms, unverified: Vec::new(), bytes: 0 });
         }
         self.apply(Op::Expire { end, passed });
         if let Some(tally) = spilled {

@@ -53,6 +53,8 @@ BEGIN
     IF abs(landline.now_ms() - clock_ms) > 1000 THEN RETURN; END IF;
     PERFORM landline.begin_write(durability);
     ignored := set_config('lock_timeout', '100ms', true);
+    -- The result is sent before the commit. A node that does not read it must not keep the locks.
+    ignored := set_config('tcp_user_timeout', '5s', true);
     IF cardinality(c_ends) > 0 THEN
         SELECT array_agg(c_entries[k]) FILTER (WHERE coalesce(c.matches, (
                    SELECT c_ends[k] <= pos FROM landline.floors WHERE topic = c_topics[k])) IS NOT TRUE),
@@ -60,7 +62,7 @@ BEGIN
                array_agg(c.directory) FILTER (WHERE c.wanted), array_agg(c.body) FILTER (WHERE c.wanted)
         INTO refuted, fetched, fetched_ids, fetched_directories, fetched_bodies
         FROM generate_subscripts(c_ends, 1) k LEFT JOIN LATERAL (
-            SELECT first_id, directory, body, c_wanted[k] AND published_ms = c_latest[k] AND length(body) <= 65536 AS wanted,
+            SELECT first_id, directory, body, c_wanted[k] AND published_ms = c_latest[k] AND length(body) <= 32768 AS wanted,
                    published_ms BETWEEN c_earliest[k] AND c_latest[k] AND (c_contents[k] = '' OR c_contents[k] = directory || coalesce(
                        (SELECT bitmap FROM landline.exclusions WHERE queue = ids[c_entries[k]] AND end_pos = c_ends[k]), ''))
                        AS matches

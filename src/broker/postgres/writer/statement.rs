@@ -7,7 +7,7 @@ use std::{
 
 use tokio_postgres::Row;
 
-use super::{Batch, MAX_ITEM_BYTES};
+use super::Batch;
 use crate::{
     broker::{
         BrokerError,
@@ -22,8 +22,9 @@ use crate::{
     model::meter::add,
 };
 
-/// Bodies that one batch may return.
-const MAX_FETCHED_CHUNKS: usize = 32;
+/// The bodies that one batch may return. They must fit into the socket's buffers, because the database sends them while it holds
+/// the batch's locks, and this node may freeze.
+const MAX_FETCHED_BYTES: u64 = 32 << 10;
 
 /// The columns of a chunk that do not depend on its position.
 pub struct NewChunk {
@@ -103,13 +104,14 @@ fn chunk_params<'b>(node: &Node, chunks: &[&'b NewChunk]) -> Vec<Box<dyn Param +
 }
 
 fn entry_params<'b>(node: &Node, rows: &[&'b NewRow], checks: &[Check<'b>]) -> Vec<Box<dyn Param + 'b>> {
-    let mut requested = HashSet::new();
+    let (mut requested, mut room) = (HashSet::new(), MAX_FETCHED_BYTES);
     let needs_body = |(_, row, chunk): Check| {
         let last = Address { position: chunk.end.saturating_sub(1), published_ms: *chunk.published_ms.end() };
-        (1..=MAX_ITEM_BYTES as u64).contains(&chunk.loaded_bytes)
+        let is_needed = (1..=room).contains(&chunk.bytes)
             && node.cache.get(row.topic, last).is_none()
-            && requested.len() < MAX_FETCHED_CHUNKS
-            && requested.insert((row.topic, chunk.end))
+            && requested.insert((row.topic, chunk.end));
+        room -= if is_needed { chunk.bytes } else { 0 };
+        is_needed
     };
     vec![
         Box::new(node.database.server.durability.argument()),
