@@ -220,6 +220,11 @@ async fn every_sample_has_the_labels_of_the_table(backend: Backend) {
     api.publish(&topic, [message("m")]).await;
     api.pull(&subscription, 1).await;
     sink.next().await;
+    let labels = [("landline-deduplicate-by".into(), "id".into())].into();
+    let unique = api.ok(Topic { name: api.topic("unique"), labels, ..Default::default() }).await;
+    let mut keyed = message("m");
+    keyed.attributes.insert("id".into(), "1".into());
+    api.publish(&unique.name, [keyed]).await;
     let table = landline::admin::markdown();
     let labels: BTreeMap<String, Vec<String>> = table
         .lines()

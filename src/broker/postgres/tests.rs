@@ -27,7 +27,6 @@ mod promises;
 #[allow(dead_code, clippy::duplicate_mod)]
 #[path = "../redis/tests/proxy.rs"]
 mod proxy;
-#[allow(dead_code)]
 #[path = "../../../tests/integration/fixture/postgres.rs"]
 mod server;
 
