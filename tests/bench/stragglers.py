@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Measures space and throughput on PostgreSQL while one message in a thousand stays unacknowledged.
 
-Each client publishes, pulls and acknowledges messages of 1 KB. In the run with stragglers it nacks every thousandth into a backoff
-of ten minutes. Prints one line of JSON, and exits with 1 if a straggler is missing afterwards.
+Each client publishes, pulls and acknowledges messages of 1 KB. In the run with stragglers it nacks every thousandth into a
+backoff of ten minutes. Prints one line of JSON, and exits with 1 if a straggler is missing afterwards.
 
 LANDLINE_BINARY selects the binary. Needs google-cloud-pubsub.
 """
