@@ -3,6 +3,9 @@
 -- A gap is a row of `chunks` with first_id -1, no body, and the running totals and publish time of its last message. A queue that
 -- had exclusions within it keeps the last of them, with an empty bitmap. Gaps are only written after migration 3.
 
+-- A TOAST table with any option of its own inherits no autovacuum settings, and a throttled vacuum falls behind the publishers.
+ALTER TABLE landline.chunks SET (toast.autovacuum_vacuum_scale_factor = 0.02, toast.autovacuum_vacuum_cost_delay = 0);
+
 -- An index of the gaps. `freed` is how much of the running total of space a gap no longer takes.
 CREATE TABLE landline.gaps (
     topic bigint REFERENCES landline.topics ON DELETE CASCADE,
