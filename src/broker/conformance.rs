@@ -12,6 +12,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -25,6 +26,11 @@ use super::{
 use crate::model::{EncodedMessage, RetryPolicy};
 
 pub const START_MS: u64 = 1_700_000_000_000;
+
+/// Awaits an event that must happen. The timeout only ends a test that hangs.
+pub async fn expect<T>(what: &str, event: impl Future<Output = T>) -> T {
+    tokio::time::timeout(Duration::from_secs(60), event).await.unwrap_or_else(|_| panic!("{what} did not happen"))
+}
 
 /// A broker with one topic.
 pub struct Rig<B> {

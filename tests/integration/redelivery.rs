@@ -55,18 +55,25 @@ async fn with_graveyard(api: &Api, set: impl FnOnce(&mut Subscription)) -> [Stri
 async fn a_backoff_grows_and_does_not_jam_others(backend: Backend) {
     let fixture = Fixture::start_with(backend, &[("MIN_ACK_EXTENSION_SECONDS", "0")]).await;
     let api = fixture.api().await;
-    let (topic, subscription) = api.pair_with(|s| s.retry_policy = backoff(4, 600)).await;
-    let mut stream = api.stream_with(&subscription, |r| r.max_outstanding_messages = 1).await;
-    api.publish_texts(&topic, &["poison"]).await;
+    let busy = api.create_topic("busy").await;
+    let patient = api.create_subscription_with("patient", &busy, |s| s.retry_policy = backoff(600, 600)).await;
+    let mut stream = api.stream_with(&patient, |r| r.max_outstanding_messages = 1).await;
+    api.publish_texts(&busy, &["poison"]).await;
     let poison = stream.message().await;
-    let since = Instant::now();
     stream.nack(&poison);
     for n in 0..10 {
-        api.publish_texts(&topic, &[&format!("good{n}")]).await;
+        api.publish_texts(&busy, &[&format!("good{n}")]).await;
         let good = stream.message().await;
         assert_eq!(good.text(), format!("good{n}"));
         stream.ack(&good);
     }
+
+    let (topic, subscription) = api.pair_with(|s| s.retry_policy = backoff(4, 600)).await;
+    let mut stream = api.stream(&subscription).await;
+    api.publish_texts(&topic, &["poison"]).await;
+    let poison = stream.message().await;
+    let since = Instant::now();
+    stream.nack(&poison);
     let poison = stream.message().await;
     assert_eq!(poison.text(), "poison");
     assert_not_before(since, 3.95, "the first backoff of 4 s");

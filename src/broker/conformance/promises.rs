@@ -1,6 +1,7 @@
 //! One promise of the port a test.
 
 use super::*;
+use crate::broker::conformance::expect;
 
 #[tokio::test]
 async fn every_queue_gets_every_message_in_order() {
@@ -751,7 +752,7 @@ async fn budgets_and_the_inflight_cap_bound_a_lease() {
 
 #[tokio::test]
 async fn room_under_the_inflight_cap_goes_to_whoever_waits_for_it() {
-    let mut rig = Rig::new().await;
+    let mut rig = Rig::for_wakeups().await;
     let queue = rig.queue(1, |c| c.retry = retry(60_000, 60_000)).await;
     rig.publish(&["a", "b", "c", "d"]).await;
     let (one, other) = (rig.session(&queue), rig.session(&queue));
@@ -762,12 +763,12 @@ async fn room_under_the_inflight_cap_goes_to_whoever_waits_for_it() {
     assert!(rig.broker.lease(capped(&other)).await.unwrap().is_empty());
     // By an ack, and by an expiry into a long backoff.
     rig.ack(&queue, &leased[..1]).await;
-    tokio::time::timeout(Duration::from_secs(5), other.woken()).await.unwrap();
+    expect("a wakeup after the ack", other.woken()).await;
     assert_eq!(rig.broker.lease(capped(&other)).await.unwrap().len(), 1);
     assert!(rig.broker.lease(capped(&other)).await.unwrap().is_empty());
     rig.pass(10_050);
     rig.broker.stats(&queue).await.unwrap();
-    tokio::time::timeout(Duration::from_secs(5), other.woken()).await.unwrap();
+    expect("a wakeup after the expiry", other.woken()).await;
 }
 
 #[tokio::test]
@@ -785,18 +786,18 @@ async fn purged_messages_that_are_retained_return_with_an_earlier_seek() {
 
 #[tokio::test]
 async fn waiting_sessions_are_woken_and_budgets_freed_by_any_caller() {
-    let mut rig = Rig::new().await;
+    let mut rig = Rig::for_wakeups().await;
     let queue = rig.queue(1, |_| {}).await;
     let session = rig.session(&queue);
     session.woken().await;
     assert!(rig.lease(&queue, &session, 5).await.is_empty());
     rig.publish(&["a"]).await;
-    tokio::time::timeout(Duration::from_secs(5), session.woken()).await.unwrap();
+    expect("a wakeup after the publish", session.woken()).await;
     let leased = rig.lease(&queue, &session, 5).await;
     assert_eq!(session.outstanding_messages(), 1);
     rig.ack(&queue, &leased).await;
     assert_eq!(session.outstanding_messages(), 0);
-    tokio::time::timeout(Duration::from_secs(5), session.woken()).await.unwrap();
+    expect("a wakeup after the ack", session.woken()).await;
 }
 
 #[tokio::test]

@@ -52,6 +52,10 @@ impl Rig {
         Self::with_topic_retention(None).await
     }
 
+    pub async fn for_wakeups() -> Self {
+        Self::new().await
+    }
+
     pub async fn with_topic_retention(retention_ms: Option<u64>) -> Self {
         let clock = Arc::new(AtomicU64::new(START_MS));
         let broker = uncached(Embedded::memory_with_clock(Clock::Manual(clock.clone())));

@@ -50,6 +50,10 @@ impl Rig {
         Self::with_topic_retention(None).await
     }
 
+    async fn for_wakeups() -> Self {
+        Self::new().await
+    }
+
     async fn with_topic_retention(retention_ms: Option<u64>) -> Self {
         let clock = Arc::new(AtomicU64::new(START_MS));
         Self::with_topic(open(&empty_schema(), &clock).await, clock, retention_ms).await

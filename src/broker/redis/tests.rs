@@ -34,7 +34,7 @@ use super::*;
 use crate::{
     broker::{
         Backoff, Effect, Expect, QueueConfig, Target, TopicConfig,
-        conformance::{self, START_MS, account, change, lease_request, ledger, retry, text},
+        conformance::{self, START_MS, account, change, expect, lease_request, ledger, retry, text},
         next_session_id,
     },
     model::EncodedMessage,
@@ -45,6 +45,23 @@ pub type Rig = conformance::Rig<Redis>;
 impl Rig {
     pub async fn new() -> Self {
         Self::with_topic_retention(None).await
+    }
+
+    /// A node that only a notification wakes: a periodic round would make up for a missing one.
+    pub async fn for_wakeups() -> Self {
+        Self::notified_on(&server::empty_database()).await
+    }
+
+    async fn notified_on(url: &str) -> Self {
+        let clock = Arc::new(AtomicU64::new(START_MS));
+        handoff::listening(Self::with_topic(quiet_node(url, &clock).await, clock, None).await).await
+    }
+
+    /// A second such node on the same data and clock.
+    async fn notified_peer(&self, url: &str) -> Self {
+        let broker = quiet_node(url, &self.clock).await;
+        handoff::listening(Self { broker, clock: self.clock.clone(), topic: self.topic.clone(), versions: self.versions.clone() })
+            .await
     }
 
     pub async fn with_topic_retention(retention_ms: Option<u64>) -> Self {
@@ -82,8 +99,12 @@ async fn listen(url: &str, channels: &[&str]) -> redis::aio::PubSub {
 }
 
 /// A node without background tasks, so that Redis sees only the test's own calls.
+async fn quiet_node(url: &str, clock: &Arc<AtomicU64>) -> Arc<Redis> {
+    let shards = Shards::open(Address::parse(url).unwrap(), Durability::None, mpsc::unbounded_channel().0).await.unwrap();
+    Arc::new(Redis { engine: Engine::new(shards, Some(clock.clone())) })
+}
+
 async fn quiet_rig(server: &server::Server, retention_ms: Option<u64>) -> Rig {
-    let (clock, address) = (Arc::new(AtomicU64::new(START_MS)), Address::parse(&server.url(0)).unwrap());
-    let shards = Shards::open(address, Durability::None, mpsc::unbounded_channel().0).await.unwrap();
-    Rig::with_topic(Arc::new(Redis { engine: Engine::new(shards, Some(clock.clone())) }), clock, retention_ms).await
+    let clock = Arc::new(AtomicU64::new(START_MS));
+    Rig::with_topic(quiet_node(&server.url(0), &clock).await, clock, retention_ms).await
 }

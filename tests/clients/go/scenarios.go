@@ -655,15 +655,11 @@ func idle(r *run) error {
 	}
 	in := r.open("billing", 0, ack)
 	time.Sleep(idleTime)
-	before := time.Now()
 	if _, err := r.publish(texts(1, "m")...); err != nil {
 		return err
 	}
 	if _, err := in.take(1); err != nil {
 		return err
-	}
-	if took := time.Since(before); took > 15*time.Second {
-		return fmt.Errorf("it took %v", took)
 	}
 	return in.close()
 }

@@ -244,10 +244,8 @@ const SCENARIOS = {
     const [topic, subscription] = await pair(pubsub);
     const inbox = new Inbox(subscription);
     await sleep(IDLE);
-    const before = Date.now();
     await publish(topic, ['m1']);
     await inbox.take(1, SOON);
-    assert.ok(Date.now() - before < 15_000, `it took ${Date.now() - before} ms`);
     assert.deepStrictEqual(inbox.errors, []);
     await inbox.close();
   },

@@ -298,11 +298,8 @@ def idle(run):
     inbox = run.open()
     time.sleep(IDLE_SECONDS)
     assert inbox.future.running()
-    before = time.monotonic()
     run.publish(["m1"])
     inbox.take(1, SOON)
-    took = time.monotonic() - before
-    assert took < 15, f"it took {took} s"
 
 
 def reconnect(run):

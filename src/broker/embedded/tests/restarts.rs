@@ -55,7 +55,7 @@ async fn a_publish_that_ends_after_its_topic_wakes_who_waits() {
     let gone = change(Kind::Topic, "topic", Expect::Version(version), false, Effect::CloseTopic(rig.topic.clone()));
     rig.broker.change(gone).await.unwrap();
     publish.await;
-    tokio::time::timeout(Duration::from_secs(5), session.woken()).await.unwrap();
+    conformance::expect("a wakeup", session.woken()).await;
     assert_eq!(rig.lease(&queue, &session, 10).await.len(), 1);
 }
 

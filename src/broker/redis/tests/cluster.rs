@@ -360,12 +360,17 @@ async fn a_deposed_master_is_left_though_it_still_answers() {
         publish().await.is_err_and(|error| error.to_string().contains(&format!("{}: 0 of 1 replicas", new.port))) && there > 0
     })
     .await;
+    let channel = watch::node_channel(&rig.broker.engine.node_hex());
+    eventually("the node listens to the new master", async || {
+        new.try_command::<(String, u64)>(0, &["PUBSUB", "NUMSUB", &channel]).is_ok_and(|(_, listeners)| listeners == 1)
+    })
+    .await;
     let _: String = old.command(0, &["REPLICAOF", "127.0.0.1", &new.port.to_string()]);
     eventually("publishes are confirmed", async || publish().await.is_ok()).await;
     // Consumers are told by the new one.
     while !rig.lease(&queue, &session, 100).await.is_empty() {}
     rig.publish(&["after"]).await;
-    tokio::time::timeout(std::time::Duration::from_secs(5), session.woken()).await.expect("a notice of the new master");
+    expect("a wakeup", session.woken()).await;
     let leased = rig.lease(&queue, &session, 10).await;
     assert_eq!(leased.iter().map(text).collect::<Vec<_>>(), ["after"]);
 }

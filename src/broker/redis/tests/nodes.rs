@@ -18,6 +18,14 @@ async fn pair() -> (Rig, Rig) {
     (a, b)
 }
 
+/// Two nodes without periodic rounds, which would make up for a missing notification.
+async fn notified_pair() -> (Rig, Rig) {
+    let url = server::empty_database();
+    let a = Rig::notified_on(&url).await;
+    let b = a.notified_peer(&url).await;
+    (a, b)
+}
+
 #[tokio::test]
 async fn a_settlement_on_another_node_frees_the_budget_of_the_session_that_has_the_message() {
     let (mut a, b) = pair().await;
@@ -38,7 +46,7 @@ async fn a_settlement_on_another_node_frees_the_budget_of_the_session_that_has_t
 
 #[tokio::test]
 async fn a_publish_on_one_node_wakes_a_session_on_another_and_no_more_than_needed() {
-    let (mut a, b) = pair().await;
+    let (mut a, b) = notified_pair().await;
     let queue = a.queue(1, |_| {}).await;
     let sessions: Vec<_> = (0..3).map(|_| b.session(&queue)).collect();
     for session in &sessions {
@@ -47,7 +55,7 @@ async fn a_publish_on_one_node_wakes_a_session_on_another_and_no_more_than_neede
     }
     a.publish(&["m"]).await;
     let wait = sessions.iter().map(|s| Box::pin(s.woken()));
-    let ((), first, rest) = tokio::time::timeout(Duration::from_secs(5), futures::future::select_all(wait)).await.unwrap();
+    let ((), first, rest) = expect("a wakeup", futures::future::select_all(wait)).await;
     assert_eq!(b.lease(&queue, &sessions[first], 5).await.len(), 1);
     for other in rest {
         assert!(futures::FutureExt::now_or_never(other).is_none(), "one message wakes one session");
@@ -56,7 +64,7 @@ async fn a_publish_on_one_node_wakes_a_session_on_another_and_no_more_than_neede
 
 #[tokio::test]
 async fn a_turn_of_a_node_whose_sessions_have_gone_is_passed_on() {
-    let (mut a, b) = pair().await;
+    let (mut a, b) = notified_pair().await;
     let queue = a.queue(1, |_| {}).await;
     // The publisher's own node waits first, then nobody is there any more.
     let gone = a.session(&queue);
@@ -66,7 +74,7 @@ async fn a_turn_of_a_node_whose_sessions_have_gone_is_passed_on() {
     assert!(b.lease(&queue, &waits, 5).await.is_empty());
     a.broker.detach(&queue, &gone);
     a.publish(&["m"]).await;
-    tokio::time::timeout(Duration::from_secs(5), waits.woken()).await.unwrap();
+    expect("a wakeup", waits.woken()).await;
     assert_eq!(b.lease(&queue, &waits, 5).await.len(), 1);
 }
 
@@ -84,7 +92,7 @@ async fn a_queue_made_on_one_node_gets_what_is_published_on_another_afterwards()
     assert_eq!(a.texts(&queue, 5).await, ["m"]);
     let told =
         async { while events.recv().await.unwrap() != (Event::RecordChanged { kind: Kind::Subscription, name: "s1".into() }) {} };
-    tokio::time::timeout(Duration::from_secs(1), told).await.unwrap();
+    expect("the event", told).await;
 }
 
 #[tokio::test]

@@ -18,10 +18,8 @@ const COMMANDS_OF_A_ROUND: u64 = 10;
 #[tokio::test]
 async fn idle_queues_write_nothing_and_cost_next_to_nothing() {
     let server = Server::start(&[]);
-    let mut rig = Rig::on(&server.url(0), None).await;
-    let options = Options { set_clock: Some(rig.clock.clone()), ..Options::default() };
-    let other = Redis::start(&server.url(0), options).await.unwrap();
-    let nodes = [rig.broker.clone(), other];
+    let mut rig = Rig::notified_on(&server.url(0)).await;
+    let nodes = [rig.broker.clone(), rig.notified_peer(&server.url(0)).await.broker];
     let mut sessions = Vec::new();
     for n in 1..=100 {
         let queue = rig.queue(n, |_| {}).await;
@@ -54,13 +52,13 @@ async fn idle_queues_write_nothing_and_cost_next_to_nothing() {
         }
     }
     assert_eq!(dirty(), before);
-    // Each node's own rounds go on besides, one or two of them here.
+    // The test's own connections and INFO commands count as one more round.
     let count = commands(&server) - earlier;
-    assert!(count <= 14 * COMMANDS_OF_A_ROUND, "{count} commands in ten rounds for 100 queues that nothing happens at");
+    assert!(count <= 11 * COMMANDS_OF_A_ROUND, "{count} commands in ten rounds for 100 queues that nothing happens at");
     // And a session is still found by what comes.
     rig.publish(&["m"]).await;
     for (queue, waiting) in &sessions {
-        tokio::time::timeout(Duration::from_secs(5), async {
+        expect("a delivery", async {
             loop {
                 for (broker, session) in waiting {
                     if !broker.lease(lease_request(queue, session, 5)).await.unwrap().is_empty() {
@@ -74,8 +72,7 @@ async fn idle_queues_write_nothing_and_cost_next_to_nothing() {
                 }
             }
         })
-        .await
-        .unwrap();
+        .await;
     }
 }
 

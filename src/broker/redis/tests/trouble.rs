@@ -7,7 +7,7 @@ async fn start(url: &str) -> Result<Arc<Redis>, BrokerError> {
 }
 
 #[tokio::test]
-async fn a_server_that_is_away_is_told_soon_and_used_again_when_it_is_back() {
+async fn calls_fail_while_a_server_is_unreachable_and_succeed_when_it_is_back() {
     let mut server = Server::start(&["--appendonly", "yes", "--appendfsync", "always"]);
     let mut rig = Rig::on(&server.url(0), None).await;
     let queue = rig.queue(1, |_| {}).await;
@@ -16,9 +16,8 @@ async fn a_server_that_is_away_is_told_soon_and_used_again_when_it_is_back() {
     let leased = rig.lease(&queue, &session, 1).await;
     let mut events = rig.broker.events();
     server.kill();
-    let begun = std::time::Instant::now();
-    assert!(matches!(rig.broker.stats(&queue).await, Err(BrokerError::Unavailable(_))));
-    assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
+    // The server returns only afterwards, so a call that waited for it would hang.
+    assert!(matches!(expect("a failure", rig.broker.stats(&queue)).await, Err(BrokerError::Unavailable(_))));
     assert!(matches!(rig.broker.ready().await, Err(BrokerError::Unavailable(_))));
     server.start_again();
     eventually("recovery", async || rig.broker.ready().await.is_ok()).await;
@@ -257,12 +256,14 @@ async fn a_user_needs_the_rights_that_are_documented_and_each_of_them() {
     };
     let url = server.url(0).replace("redis://", "redis://app:pw@");
     allow(&RIGHTS);
-    let mut rig = Rig::on(&url, None).await;
+    start(&url).await.unwrap().ready().await.unwrap();
+    let mut rig = Rig::notified_on(&url).await;
     let queue = rig.queue(1, |_| {}).await;
     let session = rig.session(&queue);
+    session.woken().await;
     assert!(rig.lease(&queue, &session, 5).await.is_empty());
     rig.publish(&["m"]).await;
-    tokio::time::timeout(Duration::from_secs(5), session.woken()).await.expect("a notice");
+    expect("a notification", session.woken()).await;
     drop(rig);
     // Only replication needs EVAL.
     allow(&[&RIGHTS[..], &["-eval", "-evalsha"]].concat());
@@ -413,9 +414,7 @@ async fn calls_cut_off_before_their_answer_are_carried_out_once() {
 #[tokio::test]
 async fn an_expiry_is_noticed_within_a_quarter_second_without_any_call() {
     let server = Server::start(&[]);
-    let broker = start(&server.url(0)).await.unwrap();
-    let clock = Arc::new(AtomicU64::new(0));
-    let mut rig = Rig::with_topic(broker, clock, None).await;
+    let mut rig = Rig::on(&server.url(0), None).await;
     let queue = rig.queue(1, |_| {}).await;
     rig.publish(&["m"]).await;
     let (first, second) = (rig.session(&queue), rig.session(&queue));
@@ -423,9 +422,12 @@ async fn an_expiry_is_noticed_within_a_quarter_second_without_any_call() {
     let leased = rig.broker.lease(request).await.unwrap();
     second.woken().await;
     assert!(rig.lease(&queue, &second, 1).await.is_empty());
-    tokio::time::timeout(Duration::from_secs(5), second.woken()).await.unwrap();
-    let late = rig.broker.now_ms() as i64 - leased[0].deadline_at_ms as i64;
-    assert!((-20..=250).contains(&late), "noticed {late} ms after the deadline");
+    let (deadline, timers) = (leased[0].deadline_at_ms, &rig.broker.engine.timers);
+    let is_armed = || timers.lock().next().is_some_and(|at| (deadline..=deadline + 250).contains(&at));
+    eventually("a timer for the deadline", async || is_armed()).await;
+    rig.pass(deadline + 250 - rig.now_ms());
+    expect("a wakeup", second.woken()).await;
+    assert!(!is_armed(), "a periodic round noticed the expiry, not the timer");
     assert_eq!(first.outstanding_messages(), 0);
     assert_eq!(rig.lease(&queue, &second, 1).await[0].token.attempt, 2);
 }

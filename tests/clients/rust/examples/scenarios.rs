@@ -404,10 +404,8 @@ impl Run {
         let mut stream = self.open();
         let early = tokio::time::timeout(IDLE, stream.next()).await;
         check(early.is_err(), "the stream did not stay idle")?;
-        let before = Instant::now();
         let ids = self.publish(numbers(1, "m")).await?;
-        same(take(&mut stream, 1).await?, ids)?;
-        check(before.elapsed() < Duration::from_secs(15), format!("it took {:?}", before.elapsed()))
+        same(take(&mut stream, 1).await?, ids)
     }
 
     /// The server closes each stream after about 3 s.

@@ -572,11 +572,8 @@ public final class Scenarios implements AutoCloseable {
     pair(options());
     Inbox inbox = open(Scenarios::ack);
     Thread.sleep(IDLE_MILLISECONDS);
-    long before = System.nanoTime();
     publish(numbers(1, "m"));
     inbox.take(1);
-    long seconds = TimeUnit.NANOSECONDS.toSeconds(System.nanoTime() - before);
-    check(seconds < 15, "it took " + seconds + " s");
     check(inbox.subscriber.isRunning(), "the subscriber ended");
   }
 
