@@ -6,11 +6,15 @@
 //! has the median of the rounds, so that what else runs on the machine hits all of them alike. With an argument, as in
 //! `cargo bench --bench redis -- 'ordering keys'`, it measures the cases whose names hold it, and only prints them.
 
+#[path = "../tests/integration/fixture/ports.rs"]
+mod ports;
+#[allow(dead_code, reason = "shared with the tests")]
+#[path = "../tests/integration/fixture/redis_process.rs"]
+mod redis_process;
+
 use std::{
     cell::Cell,
     fmt::Write,
-    net::{TcpListener, TcpStream},
-    process::{Child, Command, Stdio},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -45,28 +49,18 @@ const IDLE: Duration = Duration::from_secs(60);
 const SETTLE: Duration = Duration::from_secs(15);
 
 struct Server {
-    child: Child,
-    port: u16,
+    process: redis_process::Redis,
+    _directory: tempfile::TempDir,
 }
 
 impl Server {
     fn start() -> Result<Self, Failure> {
-        let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
-        let arguments = ["--bind", "127.0.0.1", "--save", "", "--appendonly", "no", "--port", &port.to_string()];
-        let child = Command::new("redis-server").args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
-        let server = Self { child, port };
-        let until = Instant::now() + Duration::from_secs(20);
-        while TcpStream::connect(("127.0.0.1", port)).is_err() {
-            if Instant::now() > until {
-                return Err("redis-server does not answer".into());
-            }
-            std::thread::sleep(Duration::from_millis(5));
-        }
-        Ok(server)
+        let directory = tempfile::tempdir()?;
+        Ok(Self { process: redis_process::Redis::launch(directory.path(), &[]), _directory: directory })
     }
 
     fn url(&self) -> String {
-        format!("redis://127.0.0.1:{}", self.port)
+        self.process.url()
     }
 
     fn info(&self, section: &str, names: &[&str]) -> Result<f64, Failure> {
@@ -91,13 +85,6 @@ impl Server {
 
     fn commands(&self) -> Result<f64, Failure> {
         self.info("stats", &["total_commands_processed"])
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
@@ -391,8 +378,8 @@ async fn run() -> Result<(), Failure> {
     // Servers of their own, because the brokers of the measurements before are idle too.
     let one = idle(&Server::start()?, 1000, 1).await?;
     let two = idle(&Server::start()?, 1000, 2).await?;
-    let version = Command::new("redis-server").arg("--version").output()?.stdout;
-    let version = String::from_utf8_lossy(&version).split_whitespace().find_map(|w| w.strip_prefix("v=").map(String::from));
+    let info = server.process.command(&["INFO", "server"])?;
+    let version = info.lines().find_map(|line| line.strip_prefix("redis_version:")).map(String::from);
     let mut text = format!(
         "# What the Redis broker costs\n\n\
          Written by `cargo bench --bench redis`. Messages of {DATA_BYTES} B are published, leased and acknowledged through one\n\

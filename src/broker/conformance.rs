@@ -5,6 +5,9 @@ pub mod account;
 pub mod ledger;
 #[path = "../../tests/integration/fixture/ports.rs"]
 pub mod ports;
+#[allow(dead_code, reason = "shared with the integration tests")]
+#[path = "../../tests/integration/fixture/redis_process.rs"]
+pub mod redis_process;
 
 use std::{
     collections::HashMap,

@@ -10,6 +10,8 @@ pub mod node;
 pub mod ports;
 pub mod postgres;
 pub mod redis;
+#[allow(dead_code, reason = "shared with the unit tests")]
+mod redis_process;
 pub mod replicated;
 pub mod rest;
 pub mod sink;
