@@ -35,6 +35,7 @@ pub use delivery::{
     session,
     settle::lane::{Acks, Lane},
 };
+pub(crate) use error::DefinitionError;
 pub use error::{AckFailure, Error, SchemaViolation};
 pub use operations::{peek, replay};
 pub(crate) use resources::subscriptions::export::{self, Described, Rejection};

@@ -19,7 +19,7 @@ use tonic::{
 use super::proto::rpc;
 use crate::{
     auth::{Invalid, Refusal},
-    connector::{AckFailure, Error, SchemaViolation},
+    connector::{AckFailure, DefinitionError, Error, SchemaViolation},
     model::text::clipped,
     retry::Throttle,
 };
@@ -40,7 +40,6 @@ const MAX_REPEATED_BYTES: usize = 2 << 10;
 /// The gRPC code of an error.
 pub fn code(error: &Error) -> Code {
     match error {
-        _ if error.is_rejected_definition() => Code::FailedPrecondition,
         Error::Name(_)
         | Error::Message(_)
         | Error::Argument(_)
@@ -101,6 +100,14 @@ pub fn to_status(error: Error) -> Status {
         Error::AckIds(failed) => with_error_info(code(&error), error.to_string(), ack_id_info(failed)),
         Error::SchemaViolation(violation) => with_error_info(code(&error), error.to_string(), violation_info(violation)),
         _ => with_details(code(&error), error.to_string()),
+    }
+}
+
+/// The same for a definition that was not accepted.
+pub(crate) fn definition_status(error: DefinitionError) -> Status {
+    match error {
+        DefinitionError::Other(error) => to_status(error),
+        rejected => with_details(Code::FailedPrecondition, rejected.to_string()),
     }
 }
 

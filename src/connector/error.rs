@@ -8,12 +8,6 @@ use crate::{
     model::{MessageError, Name, NameError, limits::MAX_SCHEMA_REVISIONS, names::Collection},
 };
 
-/// [`Error`] cannot gain variants without breaking programs that match on it, so these cases are identified by how their text
-/// starts.
-const INCOMPATIBLE_REVISION: &str = "The schema revision is incompatible";
-const UNUSABLE_FUNCTION: &str = "The JavaScript function cannot be compiled";
-const OLDER_NODE: &str = "A node of an older release is running on this broker";
-
 /// Why one ack id of an exactly-once subscription was not carried out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AckFailure {
@@ -166,33 +160,6 @@ impl Error {
         Self::Argument(format!("{field}: {why}"))
     }
 
-    /// A new schema revision conflicts with a stored one.
-    #[cfg(feature = "schemas")]
-    pub(crate) fn incompatible_revision(revision_id: &str, difference: &str) -> Self {
-        Self::Schema(format!("{INCOMPATIBLE_REVISION} with revision {revision_id}: {difference}."))
-    }
-
-    /// The code in `field` cannot be loaded.
-    #[cfg(feature = "transforms")]
-    pub(crate) fn unusable_function(field: &str, why: impl fmt::Display) -> Self {
-        Self::Text(format!("{UNUSABLE_FUNCTION} ({field}: {why})."))
-    }
-
-    /// A label needs the support of every node.
-    pub(crate) fn older_node(label: &str) -> Self {
-        Self::Text(format!("{OLDER_NODE} and would ignore the label {label}. Upgrade or stop it, then try again."))
-    }
-
-    /// Whether this is an incompatible schema revision, an unusable function or a label that an older node prevents. These are
-    /// reported as a failed precondition.
-    pub(crate) fn is_rejected_definition(&self) -> bool {
-        match self {
-            Self::Schema(text) => text.starts_with(INCOMPATIBLE_REVISION),
-            Self::Text(text) => text.starts_with(UNUSABLE_FUNCTION) || text.starts_with(OLDER_NODE),
-            _ => false,
-        }
-    }
-
     /// If the broker is full, the subscription with the largest backlog. It can be in any project.
     pub(crate) fn largest_backlog(&self) -> Option<&str> {
         if let Self::Full(text) = self { BrokerError::largest_backlog(text) } else { None }
@@ -223,6 +190,52 @@ impl From<BrokerError> for Error {
             BrokerError::Full(text) => Self::Full(text),
             BrokerError::Damaged(text) => Self::Internal(text),
             BrokerError::Gone | BrokerError::Conflict(_) | BrokerError::Stale => Self::Contended,
+        }
+    }
+}
+
+/// Why the definition of a topic, subscription, schema revision or transform was not accepted.
+///
+/// [`Error`] cannot gain variants without breaking programs that match on it. The API therefore calls the `_detailed` form of a
+/// use case, and the public form reduces these cases to their text.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum DefinitionError {
+    #[cfg(feature = "schemas")]
+    #[error("The schema revision is incompatible with revision {revision_id}: {difference}.")]
+    IncompatibleRevision { revision_id: String, difference: String },
+    #[cfg(feature = "transforms")]
+    #[error("The JavaScript function cannot be compiled ({field}: {reason}).")]
+    UnusableFunction { field: String, reason: String },
+    /// A label needs the support of every node.
+    #[error(
+        "A node of an older release is running on this broker and would ignore the label {label}. Upgrade or stop it, then try again."
+    )]
+    OlderNode { label: &'static str },
+    #[error(transparent)]
+    Other(#[from] Error),
+}
+
+impl From<NameError> for DefinitionError {
+    fn from(error: NameError) -> Self {
+        Self::Other(error.into())
+    }
+}
+
+impl From<BrokerError> for DefinitionError {
+    fn from(error: BrokerError) -> Self {
+        Self::Other(error.into())
+    }
+}
+
+impl From<DefinitionError> for Error {
+    fn from(error: DefinitionError) -> Self {
+        match error {
+            DefinitionError::Other(error) => error,
+            #[cfg(feature = "schemas")]
+            DefinitionError::IncompatibleRevision { .. } => Self::Schema(error.to_string()),
+            #[cfg(feature = "transforms")]
+            DefinitionError::UnusableFunction { .. } => Self::Text(error.to_string()),
+            DefinitionError::OlderNode { .. } => Self::Text(error.to_string()),
         }
     }
 }

@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    Connector, Error, SubscriptionEntry,
+    Connector, DefinitionError, Error, SubscriptionEntry,
     delivery::batch::Verdict,
     resources::{
         draft::{TransformDraft, TransformKind},
@@ -113,21 +113,22 @@ impl Connector {
     /// twice.
     ///
     /// # Errors
-    /// [`Error::Argument`] naming the transform, [`Error::Text`] with the position in its code, [`Error::Unsupported`] for other kinds.
+    /// [`Error::Argument`] naming the transform, [`DefinitionError::UnusableFunction`] with the position in its code,
+    /// [`Error::Unsupported`] for other kinds.
     pub(super) async fn message_transforms(
         &self,
         owner: &str,
         drafts: &[TransformDraft],
-    ) -> Result<Vec<MessageTransform>, Error> {
+    ) -> Result<Vec<MessageTransform>, DefinitionError> {
         let enabled = drafts.iter().filter(|draft| !draft.disabled).count();
         if enabled > MAX_TRANSFORMS {
             return Err(Error::Text(format!(
                 "The request exceeds the maximum number of enabled message transforms. Maximum enabled transforms: {MAX_TRANSFORMS}. Enabled transforms: {enabled}"
-            )));
+            )).into());
         }
         if drafts.len() > MAX_DISABLED_TOO {
             let why = format!("there are {}, but the maximum with disabled ones is {MAX_DISABLED_TOO}", drafts.len());
-            return Err(Error::argument("message_transforms", why));
+            return Err(Error::argument("message_transforms", why).into());
         }
         let mut names = HashSet::new();
         let mut transforms = Vec::with_capacity(drafts.len());
@@ -135,41 +136,50 @@ impl Connector {
             let transform = self.message_transform(owner, &format!("message_transforms[{index}]"), draft).await?;
             if !names.insert(transform.function_name.clone()) {
                 let why = format!("the function name '{}' is used twice", transform.function_name);
-                return Err(Error::argument(&format!("message_transforms[{index}].javascript_udf.function_name"), why));
+                return Err(Error::argument(&format!("message_transforms[{index}].javascript_udf.function_name"), why).into());
             }
             transforms.push(transform);
         }
         Ok(transforms)
     }
 
-    async fn message_transform(&self, owner: &str, field: &str, draft: &TransformDraft) -> Result<MessageTransform, Error> {
+    async fn message_transform(
+        &self,
+        owner: &str,
+        field: &str,
+        draft: &TransformDraft,
+    ) -> Result<MessageTransform, DefinitionError> {
         let (function_name, code) = match &draft.kind {
             TransformKind::JavaScript { function_name, code } => (function_name.clone(), code.clone()),
-            TransformKind::Compression => return Err(Error::Unsupported("message_transforms.compression")),
-            TransformKind::AiInference => return Err(Error::Unsupported("message_transforms.ai_inference")),
-            TransformKind::Unknown => return Err(Error::argument(field, "the transform must be set, to javascript_udf")),
+            TransformKind::Compression => return Err(Error::Unsupported("message_transforms.compression").into()),
+            TransformKind::AiInference => return Err(Error::Unsupported("message_transforms.ai_inference").into()),
+            TransformKind::Unknown => return Err(Error::argument(field, "the transform must be set, to javascript_udf").into()),
         };
         if function_name.is_empty() {
-            return Err(Error::argument(&format!("{field}.javascript_udf.function_name"), "must not be empty"));
+            return Err(Error::argument(&format!("{field}.javascript_udf.function_name"), "must not be empty").into());
         }
         if function_name.len() > MAX_UDF_BYTES {
             return Err(Error::argument(
                 &format!("{field}.javascript_udf.function_name"),
                 format!("is longer than {MAX_UDF_BYTES} bytes"),
-            ));
+            )
+            .into());
         }
         if code.is_empty() || code.len() > MAX_UDF_BYTES {
             let why = format!("there are {} bytes, but there must be 1 to {MAX_UDF_BYTES}", code.len());
-            return Err(Error::argument(&format!("{field}.javascript_udf.code"), why));
+            return Err(Error::argument(&format!("{field}.javascript_udf.code"), why).into());
         }
         let transform = MessageTransform { function_name, code, disabled: draft.disabled, enabled: draft.enabled };
         // As at Google, the code of a disabled transform may be a placeholder. The update that enables it checks it.
         if transform.disabled {
             return Ok(transform);
         }
-        match self.transforms.check(owner, transform.clone(), Instant::now() + CHECK_TIME).await? {
+        match self.transforms.check(owner, transform.clone(), Instant::now() + CHECK_TIME).await.map_err(Error::from)? {
             Ok(()) => Ok(transform),
-            Err(error) => Err(Error::unusable_function(&format!("{field}.javascript_udf.code"), error)),
+            Err(error) => Err(DefinitionError::UnusableFunction {
+                field: format!("{field}.javascript_udf.code"),
+                reason: error.to_string(),
+            }),
         }
     }
 
@@ -178,6 +188,10 @@ impl Connector {
     /// # Errors
     /// A bad project, or what is wrong with the transform.
     pub async fn validate_transform(&self, project: &str, draft: &TransformDraft) -> Result<(), Error> {
+        Ok(self.validate_transform_detailed(project, draft).await?)
+    }
+
+    pub(crate) async fn validate_transform_detailed(&self, project: &str, draft: &TransformDraft) -> Result<(), DefinitionError> {
         check_project(project)?;
         self.message_transform(project, "message_transform", &TransformDraft { disabled: false, ..draft.clone() }).await.map(drop)
     }
@@ -194,6 +208,16 @@ impl Connector {
         message: EncodedMessage,
         message_id: Option<String>,
     ) -> Result<Vec<Tried>, Error> {
+        Ok(self.try_transforms_detailed(project, of, message, message_id).await?)
+    }
+
+    pub(crate) async fn try_transforms_detailed(
+        &self,
+        project: &str,
+        of: TrialOf,
+        message: EncodedMessage,
+        message_id: Option<String>,
+    ) -> Result<Vec<Tried>, DefinitionError> {
         check_project(project)?;
         let message = self.scan(message.wire().clone())?;
         let transforms = match of {
@@ -207,7 +231,8 @@ impl Connector {
         for transform in transforms.iter() {
             let input = Input { message, metadata: metadata.clone() };
             let pipeline: Pipeline = [transform.clone()].into();
-            let outcomes = self.transforms.run(project, &pipeline, &[input], Instant::now() + CHECK_TIME).await?;
+            let outcomes =
+                self.transforms.run(project, &pipeline, &[input], Instant::now() + CHECK_TIME).await.map_err(Error::from)?;
             let mut outcome = outcomes.into_iter().next().ok_or_else(busy)?;
             // What one function makes, the next may put right.
             let attribute_bytes =

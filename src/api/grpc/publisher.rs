@@ -14,7 +14,7 @@ use crate::{
     api::{
         convert,
         proto::pubsub::{self as pb, publisher_server::Publisher},
-        status::{to_status, with_details},
+        status::{definition_status, to_status, with_details},
     },
     connector::{Connector, Error, publish::check_request_size},
     model::access::Permission,
@@ -47,7 +47,7 @@ impl Publisher for PublisherService {
     async fn create_topic(&self, request: Request<pb::Topic>) -> Result<Response<pb::Topic>, Status> {
         let (request, _creating) = self.gate.admit(request).await?;
         let draft = convert::topic_draft(request.into_inner());
-        let topic = self.connector.create_topic(draft).await.map_err(to_status)?;
+        let topic = self.connector.create_topic_detailed(draft).await.map_err(definition_status)?;
         Ok(Response::new(convert::topic(topic)))
     }
 
@@ -55,7 +55,7 @@ impl Publisher for PublisherService {
         let request = self.gate.admit(request).await?.0;
         let pb::UpdateTopicRequest { topic, update_mask } = request.into_inner();
         let draft = convert::topic_draft(topic.unwrap_or_default());
-        let topic = self.connector.update_topic(draft, &convert::paths(update_mask)).await.map_err(to_status)?;
+        let topic = self.connector.update_topic_detailed(draft, &convert::paths(update_mask)).await.map_err(definition_status)?;
         Ok(Response::new(convert::topic(topic)))
     }
 

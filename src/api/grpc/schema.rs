@@ -9,7 +9,7 @@ use crate::{
     api::{
         convert,
         proto::pubsub::{self as pb, schema_service_server},
-        status::to_status,
+        status::{definition_status, to_status},
     },
     connector::{
         Connector, Error, Page,
@@ -79,7 +79,8 @@ impl schema_service_server::SchemaService for SchemaService {
         let request = self.gate.admit(request).await?.0;
         let pb::CommitSchemaRequest { name, schema } = request.into_inner();
         let draft = convert::definition_draft(schema.unwrap_or_default());
-        one(self.connector.commit_schema(&convert::name(&name)?, draft).await)
+        let view = self.connector.commit_schema_detailed(&convert::name(&name)?, draft).await.map_err(definition_status)?;
+        Ok(Response::new(convert::schema(view)))
     }
 
     async fn rollback_schema(&self, request: Request<pb::RollbackSchemaRequest>) -> Answer<pb::Schema> {

@@ -12,7 +12,7 @@ use crate::{
     api::{
         convert,
         proto::pubsub::{self as pb, subscriber_server::Subscriber},
-        status::to_status,
+        status::{definition_status, to_status},
     },
     connector::{Connector, draft::SnapshotDraft},
 };
@@ -38,7 +38,7 @@ impl Subscriber for SubscriberService {
         let draft = convert::subscription_draft(request.into_inner());
         self.gate.check_push(&caller, &draft.push_config)?;
         self.gate.check_acting_as(&caller, export.service_account())?;
-        let created = self.connector.create_subscription_with(draft, Some(export)).await.map_err(to_status)?;
+        let created = self.connector.create_subscription_with(draft, Some(export)).await.map_err(definition_status)?;
         Ok(Response::new(convert::described(created.map_err(convert::rejection)?)))
     }
 
@@ -63,7 +63,7 @@ impl Subscriber for SubscriberService {
             self.gate.check_push(&caller, push)?;
             self.gate.check_acting_as(&caller, export.service_account())
         });
-        Ok(Response::new(convert::described(update.await.map_err(to_status)?.map_err(convert::rejection)?)))
+        Ok(Response::new(convert::described(update.await.map_err(definition_status)?.map_err(convert::rejection)?)))
     }
 
     async fn list_subscriptions(

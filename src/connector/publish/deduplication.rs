@@ -13,7 +13,7 @@ use siphasher::sip128::SipHasher24;
 use crate::{
     broker::deduplication::{Keys, without},
     connector::{
-        Connector, Error, TopicEntry,
+        Connector, DefinitionError, Error, TopicEntry,
         cluster::{liveness, peers::Query},
     },
     model::{EncodedMessage, Topic, resource::Labels, text::clipped},
@@ -146,13 +146,13 @@ impl<'a> Batch<'a> {
 
 impl Connector {
     /// Checks the labels that a request sets. Those that a topic has already are accepted as they are.
-    pub(in crate::connector) async fn check_deduplication(&self, before: &Labels, after: &Labels) -> Result<(), Error> {
+    pub(in crate::connector) async fn check_deduplication(&self, before: &Labels, after: &Labels) -> Result<(), DefinitionError> {
         if [BY_LABEL, FOR_LABEL].into_iter().all(|label| before.get(label) == after.get(label)) {
             return Ok(());
         }
         let enables = Deduplication::parse(after)?.is_some() && !matches!(Deduplication::parse(before), Ok(Some(_)));
         if enables && self.broker().capabilities().multiple_nodes && self.is_older_node_running().await? {
-            return Err(Error::older_node(BY_LABEL));
+            return Err(DefinitionError::OlderNode { label: BY_LABEL });
         }
         Ok(())
     }

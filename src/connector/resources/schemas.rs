@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     broker::{BrokerError, Change, Effect, Expect, Kind},
-    connector::{Connector, Error, tries::Tries},
+    connector::{Connector, DefinitionError, Error, tries::Tries},
     model::{
         Definition, NameError, Schema, SchemaName, SchemaRevision, SchemaType,
         budget::COMPILATIONS,
@@ -134,20 +134,19 @@ async fn check_definition(owner: &str, definition: &Arc<Definition>) -> Result<(
 }
 
 /// Checks a definition against every revision, newest first. Each comparison waits for its own turn to compile.
-async fn check_follows(schema: &Schema, definition: &Arc<Definition>) -> Result<(), Error> {
+async fn check_follows(schema: &Schema, definition: &Arc<Definition>) -> Result<(), DefinitionError> {
     for revision in schema.revisions.iter().rev() {
         if revision.definition.kind() != definition.kind() {
-            return Err(Error::argument("schema", "the type of a schema can't change"));
+            return Err(Error::argument("schema", "the type of a schema can't change").into());
         }
-        let (new, id, old) = (definition.clone(), revision.id.clone(), revision.definition.clone());
+        let (new, old) = (definition.clone(), revision.definition.clone());
         let check = move || CompiledSchema::compile(&new)?.follows(&CompiledSchema::compile_stored(&old)?);
-        compiling(schema.name.as_str(), move || {
-            check().map_err(|error| match error {
-                SchemaError::Incompatible(difference) => Error::incompatible_revision(&id, &difference),
-                other => invalid_schema(other),
-            })
-        })
-        .await?;
+        compiling(schema.name.as_str(), move || Ok(check())).await?.map_err(|error| match error {
+            SchemaError::Incompatible(difference) => {
+                DefinitionError::IncompatibleRevision { revision_id: revision.id.clone(), difference }
+            }
+            other => invalid_schema(other).into(),
+        })?;
     }
     Ok(())
 }
@@ -245,6 +244,14 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`], [`Error::TooManyRevisions`], a definition that is not legal or not compatible.
     pub async fn commit_schema(&self, name: &SchemaName, draft: DefinitionDraft) -> Result<SchemaView, Error> {
+        Ok(self.commit_schema_detailed(name, draft).await?)
+    }
+
+    pub(crate) async fn commit_schema_detailed(
+        &self,
+        name: &SchemaName,
+        draft: DefinitionDraft,
+    ) -> Result<SchemaView, DefinitionError> {
         let definition = Arc::new(definition(draft)?);
         check_definition(name.as_str(), &definition).await?;
         let mut tries = Tries::default();

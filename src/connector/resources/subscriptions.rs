@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     broker::{BrokerError, Change, Effect, Expect, Kind, QueueConfig, QueueStats},
-    connector::{Connector, Error, delivery::export_status::Status, tries::Tries},
+    connector::{Connector, DefinitionError, Error, delivery::export_status::Status, tries::Tries},
     model::{ExpirationPolicy, PushConfig, Subscription, SubscriptionName, TopicName, export::Export, resource::Labels},
 };
 
@@ -65,7 +65,7 @@ impl Connector {
         &self,
         mut draft: SubscriptionDraft,
         export: Option<Export>,
-    ) -> Result<Result<Described, Rejection<E>>, Error> {
+    ) -> Result<Result<Described, Rejection<E>>, DefinitionError> {
         let mut export = self.accept_export(&mut draft, export);
         let topic = TopicName::parse(&draft.topic)?;
         let name = if draft.name.is_empty() { new_name(&topic)? } else { SubscriptionName::parse(&draft.name)? };
@@ -92,9 +92,9 @@ impl Connector {
             effect: Effect::OpenQueue(config(&stored.subscription)),
         };
         match self.catalog.change(change).await {
-            Ok(_) => self.describe(stored).await.map(Ok),
-            Err(BrokerError::Conflict(_)) => Err(Error::exists(&name)),
-            Err(BrokerError::Gone) => Err(Error::not_found(&topic)),
+            Ok(_) => Ok(Ok(self.describe(stored).await?)),
+            Err(BrokerError::Conflict(_)) => Err(Error::exists(&name).into()),
+            Err(BrokerError::Gone) => Err(Error::not_found(&topic).into()),
             Err(error) => Err(error.into()),
         }
     }
@@ -122,11 +122,16 @@ impl Connector {
         })
     }
 
-    async fn set_field(&self, sub: &mut Subscription, field: fields::Field, draft: &SubscriptionDraft) -> Result<(), Error> {
+    async fn set_field(
+        &self,
+        sub: &mut Subscription,
+        field: fields::Field,
+        draft: &SubscriptionDraft,
+    ) -> Result<(), DefinitionError> {
         if field == fields::Field::Transforms {
             sub.message_transforms = self.message_transforms(sub.name.as_str(), &draft.message_transforms).await?;
         }
-        fields::set(sub, field, draft, self.options())
+        Ok(fields::set(sub, field, draft, self.options())?)
     }
 
     async fn check_dead_letter_topic(&self, subscription: &Subscription) -> Result<(), Error> {
@@ -236,7 +241,7 @@ impl Connector {
         export: Option<Export>,
         mask: &[String],
         authorize: impl Fn(&PushConfig, &Export) -> Result<(), E>,
-    ) -> Result<Result<Described, Rejection<E>>, Error> {
+    ) -> Result<Result<Described, Rejection<E>>, DefinitionError> {
         let export = self.accept_export(&mut draft, export);
         let name = SubscriptionName::parse(&draft.name)?;
         let paths = PATHS.resolve(mask)?;
@@ -264,7 +269,7 @@ impl Connector {
                 self.set_export_status(next.subscription.incarnation, &Status::default()).await?;
             }
             if self.write(&next, version).await? {
-                return self.describe(next).await.map(Ok);
+                return Ok(Ok(self.describe(next).await?));
             }
             tries.next().await?;
         }

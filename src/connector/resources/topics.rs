@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     broker::{BrokerError, Change, Effect, Expect, Kind, TopicConfig},
-    connector::{Connector, Error, Options, tries::Tries},
+    connector::{Connector, DefinitionError, Error, Options, tries::Tries},
     model::{Snapshot, StoragePolicy, Topic, TopicName, resource::Labels},
 };
 
@@ -153,6 +153,10 @@ impl Connector {
     /// # Errors
     /// [`Error::Exists`], or a field that is not legal.
     pub async fn create_topic(&self, draft: TopicDraft) -> Result<TopicView, Error> {
+        Ok(self.create_topic_detailed(draft).await?)
+    }
+
+    pub(crate) async fn create_topic_detailed(&self, draft: TopicDraft) -> Result<TopicView, DefinitionError> {
         let name = TopicName::parse(&draft.name)?;
         let mut topic = Topic {
             name: name.clone(),
@@ -169,8 +173,8 @@ impl Connector {
         }
         let change = written(&topic, Expect::Absent)?;
         match self.catalog.change(change).await {
-            Ok(_) => self.topic_view(topic).await,
-            Err(BrokerError::Conflict(_)) => Err(Error::exists(&name)),
+            Ok(_) => Ok(self.topic_view(topic).await?),
+            Err(BrokerError::Conflict(_)) => Err(Error::exists(&name).into()),
             Err(error) => Err(error.into()),
         }
     }
@@ -187,7 +191,7 @@ impl Connector {
         Ok(TopicView { schema_deleted: self.schema_deleted(&topic).await?, topic })
     }
 
-    async fn set_topic_field(&self, topic: &mut Topic, field: Field, draft: &TopicDraft) -> Result<(), Error> {
+    async fn set_topic_field(&self, topic: &mut Topic, field: Field, draft: &TopicDraft) -> Result<(), DefinitionError> {
         if field == Field::Labels {
             self.check_deduplication(&topic.labels, &draft.labels).await?;
         }
@@ -197,7 +201,7 @@ impl Connector {
         if field == Field::Transforms {
             topic.message_transforms = self.message_transforms(topic.name.as_str(), &draft.message_transforms).await?;
         }
-        set(topic, field, draft, self.options())
+        Ok(set(topic, field, draft, self.options())?)
     }
 
     pub(in crate::connector) async fn read_topic(&self, name: &TopicName) -> Result<(Topic, u64), Error> {
@@ -225,6 +229,10 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`], a bad mask, or a named field that is not legal.
     pub async fn update_topic(&self, draft: TopicDraft, mask: &[String]) -> Result<TopicView, Error> {
+        Ok(self.update_topic_detailed(draft, mask).await?)
+    }
+
+    pub(crate) async fn update_topic_detailed(&self, draft: TopicDraft, mask: &[String]) -> Result<TopicView, DefinitionError> {
         let name = TopicName::parse(&draft.name)?;
         let paths = PATHS.resolve(mask)?;
         let mut tries = Tries::default();
@@ -241,7 +249,7 @@ impl Connector {
                 self.set_topic_field(&mut next, field, &merged).await?;
             }
             match self.catalog.change(written(&next, Expect::Version(version))?).await {
-                Ok(_) => return self.topic_view(next).await,
+                Ok(_) => return Ok(self.topic_view(next).await?),
                 Err(BrokerError::Conflict(_) | BrokerError::Gone) => {}
                 Err(error) => return Err(error.into()),
             }

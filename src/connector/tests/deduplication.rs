@@ -46,11 +46,11 @@ async fn detection_cannot_be_enabled_while_an_older_node_is_running() {
         records::write(broker.as_ref(), "push-nodes/0123456789abcdef", version, until_ms.to_string().into()).await.unwrap()
     };
     let version = beat(records::ABSENT, broker.now_ms() + 3_600_000).await;
-    let refusal = connector.create_topic(labelled(&[BY_ID])).await.unwrap_err();
-    assert!(refusal.is_rejected_definition() && refusal.to_string().contains("older release"), "{refusal}");
+    let refusal = connector.create_topic_detailed(labelled(&[BY_ID])).await.unwrap_err();
+    assert_eq!(refusal, crate::connector::DefinitionError::OlderNode { label: BY_ID.0 });
     connector.create_topic(topic_draft("t11")).await.unwrap();
     let update = async |pairs: &[(&str, &str)]| connector.update_topic(labelled(pairs), &mask(&["labels"])).await.map(drop);
-    assert_eq!(update(&[BY_ID]).await, Err(refusal));
+    assert_eq!(update(&[BY_ID]).await, Err(Error::Text(refusal.to_string())));
 
     let version = beat(version, broker.now_ms() - 1).await;
     assert_eq!(update(&[BY_ID]).await, Ok(()));

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{Connector, Error, SubscriptionEntry, delivery::batch::Verdict, draft::TransformDraft};
+use super::{Connector, DefinitionError, Error, SubscriptionEntry, delivery::batch::Verdict, draft::TransformDraft};
 use crate::{
     broker::{DeadLetter, Leased},
     model::{EncodedMessage, MessageTransform},
@@ -24,8 +24,12 @@ pub(super) fn pipeline(transforms: &[MessageTransform]) -> Pipeline {
 }
 
 impl Connector {
-    pub(super) async fn message_transforms(&self, _: &str, drafts: &[TransformDraft]) -> Result<Vec<MessageTransform>, Error> {
-        if drafts.is_empty() { Ok(Vec::new()) } else { Err(REFUSED) }
+    pub(super) async fn message_transforms(
+        &self,
+        _: &str,
+        drafts: &[TransformDraft],
+    ) -> Result<Vec<MessageTransform>, DefinitionError> {
+        if drafts.is_empty() { Ok(Vec::new()) } else { Err(REFUSED.into()) }
     }
 
     pub(super) async fn transform_published(
