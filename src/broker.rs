@@ -72,21 +72,10 @@ pub enum BrokerError {
 impl BrokerError {
     /// Programs match on this enum, so an unsupported version is marked in the text instead of by a variant.
     const UNSUPPORTED_VERSION: &str = "unsupported version: ";
-    const LARGEST_BACKLOG: &str = "; the largest backlog is in ";
 
     /// Intact data in a format that a later release wrote.
     pub fn unsupported_version(detail: impl std::fmt::Display) -> Self {
         Self::Damaged(format!("{}{detail}", Self::UNSUPPORTED_VERSION))
-    }
-
-    /// The store is full, and this subscription holds more of it than any other.
-    pub(crate) fn full_with_backlog(reason: &str, subscription: &str, bytes: u64) -> Self {
-        Self::Full(format!("{reason}{}{subscription} ({bytes} bytes)", Self::LARGEST_BACKLOG))
-    }
-
-    /// The subscription that the text of such an error names.
-    pub(crate) fn largest_backlog(text: &str) -> Option<&str> {
-        text.split_once(Self::LARGEST_BACKLOG)?.1.split(' ').next()
     }
 
     /// Whether the data needs a later release, as opposed to being corrupt.
@@ -706,6 +695,13 @@ pub trait Broker: Send + Sync + 'static {
     /// The engine's own state on this node. Takes no time.
     fn measures(&self) -> Vec<Measure> {
         Vec::new()
+    }
+
+    /// The subscription that had the largest backlog when a publish was last rejected with [`BrokerError::Full`], if the engine
+    /// looks for it. It can be in any project. Internal to this crate.
+    #[doc(hidden)]
+    async fn largest_backlog(&self) -> Option<String> {
+        None
     }
 
     /// The messages that applications write directly into the store, if the engine offers that. Internal to this crate.

@@ -280,6 +280,10 @@ impl Broker for Redis {
         self.engine.shards.measures().into_iter().chain([self.engine.fullness.measure()]).collect()
     }
 
+    async fn largest_backlog(&self) -> Option<String> {
+        self.engine.fullness.largest_backlog().await
+    }
+
     fn bulk(&self) -> Option<&dyn super::bulk::Bulk> {
         Some(self)
     }

@@ -160,11 +160,6 @@ impl Error {
         Self::Argument(format!("{field}: {why}"))
     }
 
-    /// If the broker is full, the subscription with the largest backlog. It can be in any project.
-    pub(crate) fn largest_backlog(&self) -> Option<&str> {
-        if let Self::Full(text) = self { BrokerError::largest_backlog(text) } else { None }
-    }
-
     /// The public text, with the details that the API returns separately. They can quote a message.
     pub(crate) fn with_details(&self) -> String {
         match self {

@@ -39,8 +39,8 @@ pub struct Readiness {
     broker: Arc<OnceLock<Arc<dyn Broker>>>,
     draining: Arc<watch::Sender<bool>>,
     newer_records: NewerRecords,
-    /// Whether the last check found an unsupported version, which is logged only once.
-    outdated: Arc<AtomicBool>,
+    /// Whether the last check found corrupt data or an unsupported version, which is logged only once.
+    unreadable: Arc<AtomicBool>,
 }
 
 impl Default for Readiness {
@@ -49,7 +49,7 @@ impl Default for Readiness {
             broker: Arc::default(),
             draining: Arc::new(watch::channel(false).0),
             newer_records: NewerRecords::default(),
-            outdated: Arc::default(),
+            unreadable: Arc::default(),
         }
     }
 }
@@ -74,9 +74,9 @@ impl Readiness {
         }
         let Ok(ready) = tokio::time::timeout(READY_TIMEOUT, broker.ready()).await else { return false };
         let ready = ready.and(self.newer_records.check());
-        let outdated = ready.as_ref().is_err_and(BrokerError::is_unsupported_version);
-        if !self.outdated.swap(outdated, Ordering::Relaxed)
-            && outdated
+        let unreadable = matches!(ready, Err(BrokerError::Damaged(_)));
+        if !self.unreadable.swap(unreadable, Ordering::Relaxed)
+            && unreadable
             && let Err(error) = &ready
         {
             tracing::error!(%error, "not ready");

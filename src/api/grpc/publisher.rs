@@ -33,7 +33,10 @@ impl PublisherService {
 
     /// The status of a failed publish. On a full broker it names the largest backlog, if the caller may see that name.
     async fn publish_failure(&self, request: &Request<()>, topic: &str, error: Error) -> Status {
-        let names = Vec::from_iter(error.largest_backlog().map(str::to_owned));
+        let names = match error {
+            Error::Full(_) => Vec::from_iter(self.connector.broker().largest_backlog().await),
+            _ => Vec::new(),
+        };
         let status = to_status(error);
         match self.gate.visible(request, topic, Permission::SubscriptionsGet, names).await.first() {
             Some(name) => with_details(status.code(), format!("{} The largest backlog is in {name}.", status.message())),

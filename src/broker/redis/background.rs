@@ -140,13 +140,16 @@ impl Engine {
     }
 
     async fn follow(self: &Arc<Self>, first: bool) -> Result<(), BrokerError> {
-        let unavailable = |e: redis::RedisError| BrokerError::Unavailable(e.to_string());
+        let failed = |e: redis::RedisError| match e.to_string() {
+            reply if reply.contains("maxmemory") => BrokerError::Full(reply),
+            reply => BrokerError::Unavailable(reply),
+        };
         let mut channel = self.shards.pubsub().await?;
         let events = events_channel(self.shards.database());
         // Before the node's own channel, or others would take this node for release 0.1.0.
-        channel.subscribe(build_channel(&self.node_hex())).await.map_err(unavailable)?;
-        channel.subscribe(&events).await.map_err(unavailable)?;
-        channel.subscribe(node_channel(&self.node_hex())).await.map_err(unavailable)?;
+        channel.subscribe(build_channel(&self.node_hex())).await.map_err(failed)?;
+        channel.subscribe(&events).await.map_err(failed)?;
+        channel.subscribe(node_channel(&self.node_hex())).await.map_err(failed)?;
         self.opened.fetch_add(1, Ordering::AcqRel);
         self.join().await?;
         if !first {
@@ -250,7 +253,7 @@ pub(super) async fn run_notices(engine: Weak<Engine>) {
         if let Err(e) = engine.follow(first).await {
             tracing::debug!(error = %e, "the notification channel is down");
             // Redis 8.8 rejects SUBSCRIBE while it is full, so the node polls until consumers have freed memory.
-            if e.to_string().contains("maxmemory") {
+            if matches!(e, BrokerError::Full(_)) {
                 let _ = engine.events.send(Event::Reset);
                 engine.look_again();
                 tokio::time::sleep(POLL_WHILE_FULL).await;

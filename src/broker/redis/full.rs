@@ -35,6 +35,13 @@ impl Fullness {
         let about = "1 if Redis rejected a publish in the last 90 seconds because it was full";
         Measure { name: "short_of_space", about, value: MeasureValue::Gauge(f64::from(u8::from(full))) }
     }
+
+    /// The subscription that the last search found.
+    pub async fn largest_backlog(&self) -> Option<String> {
+        let largest = self.largest.lock().await;
+        let (_, found) = largest.as_ref()?;
+        found.as_ref().map(|(_, subscription)| subscription.clone())
+    }
 }
 
 impl Engine {
@@ -55,7 +62,9 @@ impl Engine {
             *largest = Some((Instant::now(), found));
         }
         match &*largest {
-            Some((_, Some((bytes, subscription)))) => BrokerError::full_with_backlog(&reason, subscription, *bytes),
+            Some((_, Some((bytes, subscription)))) => {
+                BrokerError::Full(format!("{reason}; the largest backlog is in {subscription} ({bytes} bytes)"))
+            }
             _ => BrokerError::Full(reason),
         }
     }
