@@ -31,7 +31,7 @@ pub use self::{
 use crate::{
     auth::Authenticator,
     connector::Connector,
-    telemetry::{Counts, transcode, wire},
+    telemetry::{Counts, transcode},
     tls::Acceptor,
 };
 
@@ -110,7 +110,9 @@ impl Admin {
     }
 
     /// All metrics now, as OTLP has them.
-    pub async fn report(&self) -> Vec<wire::Metric> {
+    #[deprecated(since = "0.3.0", note = "scrape the `/metrics` route of `Admin::serve`, or set `OTLP_ENDPOINT`")]
+    #[allow(deprecated)]
+    pub async fn report(&self) -> Vec<crate::telemetry::wire::Metric> {
         self.otlp_metrics().await.iter().map(transcode).collect()
     }
 

@@ -1,4 +1,7 @@
 //! Puts the parts together: the process from start to drain.
+//!
+//! The modules `apply`, `cli`, `healthcheck`, `import`, `keys`, `mirror`, `reset` and `wait` belong to the command line. They are
+//! re-exported here only for programs written against 0.1.0 and 0.2.0; new programs call [`run`](crate::run).
 
 pub(crate) mod check;
 mod durability;

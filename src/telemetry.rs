@@ -9,6 +9,7 @@ mod metrics;
 mod pipeline;
 mod released;
 mod tracer;
+#[deprecated(since = "0.3.0", note = "use the message types of `opentelemetry_proto`")]
 pub mod wire;
 
 use std::{
@@ -19,6 +20,8 @@ use std::{
 
 use opentelemetry::InstrumentationScope;
 
+#[allow(deprecated)]
+pub use self::released::{Context, Outlet, Spans, parent, resource, under};
 pub(crate) use self::{
     collector::Collector,
     context::{caller, extract, inject, with_caller},
@@ -29,7 +32,6 @@ pub(crate) use self::{
 pub use self::{
     context::CREATED_BY,
     environment::Environment,
-    released::{Context, Outlet, Spans, parent, resource, under},
     tracer::{Batch, Facts, Operation, Tracer},
 };
 

@@ -3,7 +3,6 @@
 //! A JSON request becomes the protobuf request that a gRPC client would send, and goes to the same gRPC services within the
 //! process; the answer becomes JSON. Validators, interceptors and errors are thereby shared, and no method has code here.
 //!
-//! [`one_port`] is what a server listens with: it tells gRPC from REST by the content type, over HTTP/1.1 and HTTP/2 alike.
 //! There are no CORS headers here: the server adds them where it is told to.
 
 mod body;
@@ -71,6 +70,8 @@ pub fn service<S>(grpc: S) -> Result<Rest<S>, SetupError> {
 
 /// Builds the service of a port that speaks both: requests whose content type is `application/grpc*` go to `grpc` as they
 /// are, all others to [`service`].
+#[deprecated(since = "0.3.0", note = "use `rest::service`, and dispatch on the content type")]
+#[allow(deprecated)]
 pub fn one_port<S: Clone>(grpc: S) -> Result<OnePort<S>, SetupError> {
     Ok(OnePort { rest: service(grpc.clone())?, grpc })
 }
@@ -84,11 +85,13 @@ pub struct Rest<S> {
 
 /// See [`one_port`].
 #[derive(Debug, Clone)]
+#[deprecated(since = "0.3.0", note = "use `rest::service`, and dispatch on the content type")]
 pub struct OnePort<S> {
     grpc: S,
     rest: Rest<S>,
 }
 
+#[allow(deprecated)]
 impl<S, B> Service<Request<B>> for OnePort<S>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + Send + 'static,

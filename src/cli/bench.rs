@@ -37,6 +37,7 @@ impl FromArgMatches for Flags {
 ///
 /// # Errors
 /// When the load could not be carried out.
+#[deprecated(since = "0.3.0", note = "use `bench::run`, which returns the report")]
 pub fn run_bench(options: &bench::Options) -> Result<(), Error> {
     run(options, bench::Consumers::default())
 }

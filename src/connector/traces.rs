@@ -7,15 +7,17 @@ use super::{Connector, Error, SubscriptionEntry, delivery::pull::Delivered};
 use crate::{
     broker::Outcome,
     model::{EncodedMessage, SubscriptionName, TopicName},
-    telemetry::{Batch, CREATED_BY, Context, Facts, Operation, Origin, Tracer, caller, now_nanos},
+    telemetry::{Batch, CREATED_BY, Facts, Operation, Origin, Tracer, caller, now_nanos},
 };
 
 /// Settling under way: one batch a kind, with what is known of its messages.
 pub(super) type Settling<'t> = Vec<(Box<Batch<'t>>, Vec<Facts>)>;
 
 /// The context that a message was created in, if its publisher wrote it down.
-pub fn created(wire: &[u8]) -> Option<Context> {
-    EncodedMessage::attribute_of(wire, CREATED_BY).and_then(Context::parse)
+#[deprecated(since = "0.3.0", note = "read the attribute `telemetry::CREATED_BY` with `EncodedMessage::attribute_of`")]
+#[allow(deprecated)]
+pub fn created(wire: &[u8]) -> Option<crate::telemetry::Context> {
+    EncodedMessage::attribute_of(wire, CREATED_BY).and_then(crate::telemetry::Context::parse)
 }
 
 /// What spans tell of a stored message.

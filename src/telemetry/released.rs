@@ -1,5 +1,7 @@
 //! Public items of release 0.1.0 that the server no longer uses, as adapters over the OpenTelemetry types.
 
+#![allow(deprecated)]
+
 use std::sync::Arc;
 
 use opentelemetry::trace::{SpanContext, SpanId, TraceFlags, TraceId, TraceState};
@@ -21,6 +23,7 @@ const BATCH_SPANS: usize = 512;
 
 /// A span context without its `tracestate`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[deprecated(since = "0.3.0", note = "use `opentelemetry::trace::SpanContext`")]
 pub struct Context {
     pub trace_id: [u8; 16],
     pub span_id: [u8; 8],
@@ -52,17 +55,20 @@ impl Context {
 }
 
 /// Runs a future as part of the caller's trace.
+#[deprecated(since = "0.3.0", note = "use `opentelemetry::context::FutureExt::with_context`")]
 pub async fn under<F: Future>(parent: Option<Context>, future: F) -> F::Output {
     context::with_caller(parent.map(Context::span_context), future).await
 }
 
 /// The span that the current request named in its headers.
+#[deprecated(since = "0.3.0", note = "use `opentelemetry::Context::current`")]
 pub fn parent() -> Option<Context> {
     context::caller().map(Context::of)
 }
 
 impl Tracer {
     /// A tracer whose spans the caller exports. `ratio` is the fraction of new traces that is sampled.
+    #[deprecated(since = "0.3.0", note = "use a tracer of `opentelemetry_sdk`")]
     pub fn new(ratio: f64, counts: Arc<Counts>) -> (Arc<Self>, Spans) {
         let (sender, queue) = mpsc::channel(QUEUE_SPANS);
         let record = move |span| add(&counts.dropped, sender.try_send(span).is_err().into());
@@ -70,6 +76,7 @@ impl Tracer {
     }
 
     /// Starts an operation; `created` has each message's creation context. Returns `None` if nothing is sampled.
+    #[deprecated(since = "0.3.0", note = "use a tracer of `opentelemetry_sdk`")]
     pub fn begin(
         &self,
         operation: Operation,
@@ -81,6 +88,7 @@ impl Tracer {
     }
 
     /// The same with an explicit parent.
+    #[deprecated(since = "0.3.0", note = "use a tracer of `opentelemetry_sdk`")]
     pub fn begin_below(
         &self,
         parent: Option<Context>,
@@ -96,12 +104,14 @@ impl Tracer {
 
 impl Batch<'_> {
     /// The parent for the spans of a downstream process.
+    #[deprecated(since = "0.3.0", note = "use a tracer of `opentelemetry_sdk`")]
     pub fn context(&self) -> Option<Context> {
         self.span_context().map(Context::of)
     }
 }
 
 /// The finished spans of a tracer.
+#[deprecated(since = "0.3.0", note = "use a span processor of `opentelemetry_sdk`")]
 pub struct Spans {
     queue: mpsc::Receiver<SpanData>,
 }
@@ -124,6 +134,7 @@ impl Spans {
 }
 
 /// Sends [`wire`] messages to a collector.
+#[deprecated(since = "0.3.0", note = "use the exporters of `opentelemetry_otlp`")]
 pub struct Outlet {
     traces: Option<Collector>,
     metrics: Option<Collector>,
@@ -167,6 +178,7 @@ impl Outlet {
 }
 
 /// The resource of a node. The given attributes override the built-in ones.
+#[deprecated(since = "0.3.0", note = "use `opentelemetry_sdk::Resource`")]
 pub fn resource(node_id: &str, given: &[(String, String)]) -> wire::Resource {
     let own = environment::service_attributes(node_id).filter(|(key, _)| !given.iter().any(|(name, _)| name == key));
     wire::Resource { attributes: own.chain(given.to_vec()).map(|(key, value)| wire::text(&key, value)).collect() }

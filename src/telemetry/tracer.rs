@@ -326,7 +326,7 @@ impl Batch<'_> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
+#[allow(clippy::unwrap_used, deprecated)]
 mod tests {
     use std::sync::atomic::Ordering::Relaxed;
 

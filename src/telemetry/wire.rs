@@ -1,5 +1,7 @@
 //! The OTLP message types that release 0.1.0 made public. The server itself uses those of opentelemetry-proto.
 
+#![allow(deprecated)]
+
 use bytes::Bytes;
 use prost::{Message, Oneof};
 

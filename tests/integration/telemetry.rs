@@ -538,6 +538,7 @@ async fn spans_beyond_the_queue_are_counted_as_dropped(backend: Backend) {
 }
 
 #[tokio::test]
+#[allow(deprecated)]
 async fn the_released_tracer_and_outlet_still_export() {
     use landline::telemetry::{Facts, Operation, Options, Outlet, Tracer, resource, wire};
     let collector = Collector::start(Protocol::Grpc).await;

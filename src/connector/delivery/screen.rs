@@ -29,6 +29,7 @@ impl Connector {
     ///
     /// # Errors
     /// None from a server with transforms; one without refuses subscriptions that have some.
+    #[deprecated(since = "0.3.0", note = "use `Connector::pull`, which applies the filter and the transforms")]
     pub async fn deliverable(&self, entry: &SubscriptionEntry, leased: Vec<Leased>) -> Result<Vec<Leased>, Error> {
         let mut batch = Batch::new(&self.delivery.channel(&entry.queue), &PULL, leased, None);
         self.screen(entry, &mut batch).await?;

@@ -190,6 +190,7 @@ impl Fixture {
     }
 
     /// The service of a port, over a Publisher of its own.
+    #[allow(deprecated)]
     pub fn one_port() -> rest::OnePort<Routes> {
         rest::one_port(Self::grpc(&Shown::default())).unwrap()
     }
