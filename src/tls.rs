@@ -6,6 +6,7 @@ mod client;
 mod files;
 mod peer;
 mod server;
+mod system;
 
 pub use client::{Client, PROBES, Trust};
 pub(crate) use client::{client_config, pinned_config};
@@ -55,9 +56,10 @@ fn extra_roots(ca_file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError>
 
 /// An HTTP client that follows no redirects and trusts the system's CAs and those in `ca_file`, which may be empty.
 pub(crate) fn http_client(ca_file: &Path) -> Result<reqwest::ClientBuilder, TlsError> {
-    let roots: Result<Vec<_>, _> = extra_roots(ca_file)?.iter().map(|der| reqwest::Certificate::from_der(der)).collect();
+    let mut config = client::system_config(ca_file)?;
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(reqwest::Client::builder()
-        .tls_certs_merge(roots.map_err(|error| TlsError::Refused(ca_file.to_owned(), error.to_string()))?)
+        .tls_backend_preconfigured(config)
         .redirect(reqwest::redirect::Policy::none())
         .user_agent(concat!("landline/", env!("CARGO_PKG_VERSION"))))
 }

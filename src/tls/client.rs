@@ -18,7 +18,7 @@ use rustls::{
     crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature},
     pki_types::{CertificateDer, ServerName, UnixTime},
 };
-use rustls_platform_verifier::{BuilderVerifierExt, Verifier};
+use rustls_platform_verifier::BuilderVerifierExt;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
@@ -26,6 +26,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use super::{
     TlsError, certificates, extra_roots, private_key, provider, read, roots,
     server::{validity, validity_error},
+    system::LazyVerifier,
 };
 
 /// When an idle connection is first probed, how often then, and how many probes go unanswered before it counts as broken.
@@ -78,9 +79,7 @@ impl Client {
 
     /// Trusts the system's CAs and those in `ca_file`, which may be empty.
     pub(crate) fn with_extra_roots(ca_file: &Path) -> Result<Self, TlsError> {
-        let verifier =
-            Verifier::new_with_extra_roots(extra_roots(ca_file)?, provider()).map_err(|e| TlsError::Setup(e.to_string()))?;
-        Ok(Self::http2(builder()?.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth()))
+        system_config(ca_file).map(Self::http2)
     }
 
     /// An HTTP/1.1 client with the same trust and identity.
@@ -128,6 +127,12 @@ pub(crate) fn client_config(trust: &Trust, identity: Option<(&Path, &Path)>) -> 
         Trust::Exactly(path) => pinned(vec![certificates(path, &read(path)?)?.swap_remove(0)])?,
     };
     with_identity(builder, identity)
+}
+
+/// A configuration that trusts the system's CAs and those in `ca_file`, which may be empty.
+pub(super) fn system_config(ca_file: &Path) -> Result<ClientConfig, TlsError> {
+    let verifier = LazyVerifier::new(extra_roots(ca_file)?).map_err(|e| TlsError::Refused(ca_file.to_owned(), e.to_string()))?;
+    Ok(builder()?.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth())
 }
 
 /// A configuration that trusts any of the certificates in a file, regardless of name, issuer and expiry.
