@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::{
     client::{Connection, Dialer, Target},
     model::migration::{HELPER_LABEL, digest},
-    resources::{Caller, Remote},
+    resources::{Caller, Failure, Remote},
     retry::Backoff,
 };
 
@@ -97,9 +97,17 @@ impl Side {
     }
 
     /// Creates a helper resource unless it exists.
-    pub async fn create(&self, name: &str, purpose: &str, mut resource: Value) -> Result<(), String> {
+    pub async fn create(&self, name: &str, purpose: &str, resource: Value) -> Result<(), String> {
+        self.try_create(name, purpose, resource).await.map_err(|failure| failure.about(&self.locate(name)))
+    }
+
+    /// The same, for a caller that acts on the status.
+    pub async fn try_create(&self, name: &str, purpose: &str, mut resource: Value) -> Result<(), Failure> {
         resource["labels"][HELPER_LABEL] = purpose.into();
-        self.call(Method::PUT, name, Some(resource), "ALREADY_EXISTS").await.map(drop)
+        match self.api.call(&Method::PUT, name, Some(&resource)).await {
+            Err(failure) if failure.status != "ALREADY_EXISTS" => Err(failure),
+            _ => Ok(()),
+        }
     }
 
     /// Creates a helper resource in place of one that an interrupted run has left.

@@ -86,9 +86,9 @@ pub(super) async fn create(side: &Side, name: &str, topic: &str, destination: St
             GENERATION_LABEL: format!("{:016x}", rand::random::<u64>()),
         },
     });
-    let Err(error) = side.create(name, "mirror", subscription.clone()).await else { return Ok(()) };
-    if !error.contains("INVALID_ARGUMENT") {
-        return Err(error);
+    let Err(failure) = side.try_create(name, "mirror", subscription.clone()).await else { return Ok(()) };
+    if failure.status != "INVALID_ARGUMENT" {
+        return Err(failure.about(&side.locate(name)));
     }
     // Google's emulator allows only the default retention, for the other subscriptions too.
     subscription["messageRetentionDuration"].take();
