@@ -47,7 +47,7 @@ impl Rig {
         Self::with_topic_retention(None).await
     }
 
-    /// A node that only a notification wakes: a periodic round would make up for a missing one.
+    /// A node without periodic rounds, which would make up for a missing wakeup.
     pub async fn for_wakeups() -> Self {
         Self::notified_on(&server::empty_database()).await
     }

@@ -263,7 +263,7 @@ async fn a_user_needs_the_rights_that_are_documented_and_each_of_them() {
     session.woken().await;
     assert!(rig.lease(&queue, &session, 5).await.is_empty());
     rig.publish(&["m"]).await;
-    expect("a notification", session.woken()).await;
+    expect("a wakeup", session.woken()).await;
     drop(rig);
     // Only replication needs EVAL.
     allow(&[&RIGHTS[..], &["-eval", "-evalsha"]].concat());
