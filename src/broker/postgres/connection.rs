@@ -1,17 +1,20 @@
-//! One connection to the primary. It keeps no session state and names no statement, so it works through a transaction pooler.
+//! One connection to the primary. It keeps session state only if it has a server process of its own, so it works through a
+//! transaction pooler.
 
 use std::{
     borrow::Cow,
+    collections::HashMap,
     future::poll_fn,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio_postgres::{
-    AsyncMessage, Client, Row,
+    AsyncMessage, Client, Row, Statement,
     config::SslMode,
     error::{DbError, Severity, SqlState},
     types::{ToSql, Type},
@@ -23,11 +26,16 @@ use super::{
     pooler,
     url::Host,
 };
-use crate::{broker::BrokerError, model::meter::add};
+use crate::{
+    broker::BrokerError,
+    model::{budget::broker_buffer, meter::add},
+};
 
 /// Longer than the server's `lock_timeout`, whose error is more informative.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(15);
 const OLDEST_SERVER_VERSION: i32 = 14;
+/// A connection whose buffers are no larger than this is never closed to free them.
+const SMALL_BUFFER_BYTES: usize = 512 << 10;
 
 /// A node that freezes inside a transaction loses its connection, and with it its locks.
 const BEGIN: &str = "BEGIN; SET LOCAL idle_in_transaction_session_timeout = '5s'; SET LOCAL tcp_user_timeout = '5s'; \
@@ -37,28 +45,38 @@ const BEGIN_BRIEF: &str = "BEGIN; SET LOCAL lock_timeout = '2s'";
 /// A statement parameter that knows its SQL type, which saves the round trip of preparing the statement.
 pub trait Param: Send + Sync {
     fn typed(&self) -> (&(dyn ToSql + Sync), Type);
+
+    /// The size of the value, if it can be large.
+    fn bytes(&self) -> usize;
 }
 
 macro_rules! params {
-    ($($sql:ident: $($rust:ty),+;)+) => {$($(
+    ($($sql:ident: $($rust:ty),+ => $bytes:expr;)+) => {$($(
         impl Param for $rust {
             fn typed(&self) -> (&(dyn ToSql + Sync), Type) {
                 (self, Type::$sql)
+            }
+
+            fn bytes(&self) -> usize {
+                let bytes: fn(&Self) -> usize = $bytes;
+                bytes(self)
             }
         }
     )+)+};
 }
 
 params! {
-    BOOL: bool;
-    INT4: Option<i32>;
-    INT8: i64, Option<i64>;
-    TEXT: &str, Option<&str>, String;
-    BYTEA: &[u8], Option<&[u8]>, Vec<u8>;
-    BOOL_ARRAY: Vec<bool>;
-    INT8_ARRAY: Vec<i64>;
-    TEXT_ARRAY: &[String], Vec<Option<String>>;
-    BYTEA_ARRAY: Vec<&[u8]>, Vec<Vec<u8>>;
+    BOOL: bool => |_| 0;
+    INT4: Option<i32> => |_| 0;
+    INT8: i64, Option<i64> => |_| 0;
+    TEXT: &str, Option<&str>, String => |_| 0;
+    BYTEA: &[u8], Vec<u8> => |bytes| bytes.len();
+    BYTEA: Option<&[u8]> => |bytes| bytes.map_or(0, <[u8]>::len);
+    BOOL_ARRAY: Vec<bool> => |_| 0;
+    INT8_ARRAY: Vec<i64> => |numbers| size_of_val(numbers.as_slice());
+    TEXT_ARRAY: &[String] => |texts| texts.iter().map(String::len).sum();
+    TEXT_ARRAY: Vec<Option<String>> => |texts| texts.iter().flatten().map(String::len).sum();
+    BYTEA_ARRAY: Vec<&[u8]>, Vec<Vec<u8>> => |values| values.iter().map(|bytes| bytes.len()).sum();
 }
 
 /// Reads a `bigint` column that holds an unsigned number.
@@ -75,6 +93,11 @@ pub struct Connection {
     /// Cancelling it closes the socket. Statements are never cancelled on the server: see [`Connection::open`].
     closed: CancellationToken,
     in_transaction: AtomicBool,
+    is_direct: bool,
+    prepared: Mutex<HashMap<String, Statement>>,
+    /// The driver's buffers grow to the largest request and response, and never shrink.
+    write_buffer_bytes: AtomicUsize,
+    read_buffer_bytes: AtomicUsize,
     _driver: AbortOnDropHandle<()>,
 }
 
@@ -114,7 +137,9 @@ impl Connection {
         };
         let drive = closed.clone().run_until_cancelled_owned(drive);
         let driver = AbortOnDropHandle::new(tokio::spawn(async { drive.await.unwrap_or_default() }));
-        let check = "SELECT current_setting('server_version_num')::int / 10000, current_setting('transaction_read_only')::bool";
+        let check = "SELECT current_setting('server_version_num')::int / 10000, current_setting('transaction_read_only')::bool,
+                            pg_backend_pid()";
+        let mut is_direct = false;
         for row in client.query_typed(check, &[]).await.map_err(|error| describe(&error))? {
             if let Ok(version @ ..OLDEST_SERVER_VERSION) = row.try_get(0) {
                 return Err(format!("version {version} is too old; {OLDEST_SERVER_VERSION} or later is required"));
@@ -122,8 +147,20 @@ impl Connection {
             if let Ok(true) = row.try_get(1) {
                 return Err("the server is a standby or read-only; BROKER_URL must include the primary".into());
             }
+            is_direct = row.try_get(2).ok() == pooler::announced_process_id(&client).await;
         }
-        Ok(Self { client, server, closed, in_transaction: AtomicBool::new(false), _driver: driver })
+        let (in_transaction, prepared, write_buffer_bytes, read_buffer_bytes) = Default::default();
+        Ok(Self {
+            client,
+            server,
+            closed,
+            in_transaction,
+            is_direct,
+            prepared,
+            write_buffer_bytes,
+            read_buffer_bytes,
+            _driver: driver,
+        })
     }
 
     /// The `durability` argument of the functions that write.
@@ -143,9 +180,45 @@ impl Connection {
         self.closed.cancel();
     }
 
-    pub async fn query(&self, sql: &str, params: &[&dyn Param]) -> Result<Vec<Row>, BrokerError> {
+    /// Whether the connection has large buffers while those of all connections exceed their share of the memory.
+    pub fn should_free_buffers(&self) -> bool {
+        self.buffer_bytes() > SMALL_BUFFER_BYTES && self.server.buffer_bytes.load(Relaxed) > broker_buffer(usize::MAX)
+    }
+
+    fn buffer_bytes(&self) -> usize {
+        self.write_buffer_bytes.load(Relaxed) + self.read_buffer_bytes.load(Relaxed)
+    }
+
+    fn note_buffer(&self, buffer: &AtomicUsize, bytes: usize) {
+        self.server.buffer_bytes.fetch_add(bytes.saturating_sub(buffer.fetch_max(bytes, Relaxed)), Relaxed);
+    }
+
+    /// Only the few statements that run constantly are worth the server's memory and the round trip of `prepare`.
+    async fn execute(&self, sql: &str, params: &[&dyn Param], prepare: bool) -> Result<Vec<Row>, tokio_postgres::Error> {
+        // A request is encoded into one buffer and sent from another.
+        self.note_buffer(&self.write_buffer_bytes, 2 * params.iter().map(|param| param.bytes()).sum::<usize>());
         let params: Vec<_> = params.iter().map(|param| param.typed()).collect();
-        self.complete(self.client.query_typed(&self.in_schema(sql), &params)).await
+        let rows = if prepare && self.is_direct && self.server.url.listen != Some(false) {
+            let (values, types): (Vec<_>, Vec<_>) = params.into_iter().unzip();
+            self.client.query(&self.prepare(sql, &types).await?, &values).await?
+        } else {
+            self.client.query_typed(&self.in_schema(sql), &params).await?
+        };
+        self.note_buffer(&self.read_buffer_bytes, rows.iter().map(Row::raw_size_bytes).sum());
+        Ok(rows)
+    }
+
+    async fn prepare(&self, sql: &str, types: &[Type]) -> Result<Statement, tokio_postgres::Error> {
+        if let Some(statement) = self.prepared.lock().get(sql) {
+            return Ok(statement.clone());
+        }
+        let statement = self.client.prepare_typed(&self.in_schema(sql), types).await?;
+        self.prepared.lock().insert(sql.into(), statement.clone());
+        Ok(statement)
+    }
+
+    pub async fn query(&self, sql: &str, params: &[&dyn Param]) -> Result<Vec<Row>, BrokerError> {
+        self.complete(self.execute(sql, params, false)).await
     }
 
     /// The same for a statement that names tables itself; the schema's functions have their own `lock_timeout`. Without one,
@@ -154,11 +227,10 @@ impl Connection {
         if self.in_transaction() {
             return self.query(sql, params).await;
         }
-        let (sql, params): (_, Vec<_>) = (self.in_schema(sql), params.iter().map(|param| param.typed()).collect());
         // `join3` polls in order, so the three share a round trip.
         let statements = futures::future::join3(
             self.client.batch_execute(BEGIN_BRIEF),
-            self.client.query_typed(&sql, &params),
+            self.execute(sql, params, false),
             self.client.batch_execute("COMMIT"),
         );
         self.complete(async {
@@ -169,9 +241,8 @@ impl Connection {
     }
 
     /// Whether this connection has a server process of its own, which is not so behind a pooler.
-    pub async fn is_direct(&self) -> Result<bool, BrokerError> {
-        let actual: i32 = self.row("SELECT pg_backend_pid()", &[]).await?.try_get(0)?;
-        Ok(pooler::announced_process_id(&self.client).await == Some(actual))
+    pub fn is_direct(&self) -> bool {
+        self.is_direct
     }
 
     /// Returns the only row, or [`BrokerError::Gone`] if there is none.
@@ -180,12 +251,11 @@ impl Connection {
     }
 
     /// Returns `None` if a function raised an error, which has rolled the statement back. After any other error, the statement
-    /// may have been committed.
+    /// may have been committed. The statement is prepared if the connection is direct.
     pub async fn row_unless_raised(&self, sql: &str, params: &[&dyn Param]) -> Result<Option<Row>, BrokerError> {
-        let params: Vec<_> = params.iter().map(|param| param.typed()).collect();
         let is_raised = |error: &DbError| error.parsed_severity() == Some(Severity::Error) && error.where_().is_some();
         self.complete(async {
-            match self.client.query_typed(&self.in_schema(sql), &params).await {
+            match self.execute(sql, params, true).await {
                 Err(error) if error.as_db_error().is_some_and(is_raised) => {
                     tracing::debug!(error = describe(&error), "a batch was rolled back");
                     Ok(None)
@@ -194,6 +264,18 @@ impl Connection {
             }
         })
         .await
+    }
+
+    /// Sends a notification. If the server rejects it, the connection stays open.
+    pub async fn notify(&self, payload: &str) -> Result<(), BrokerError> {
+        let sql = "SELECT FROM set_config('synchronous_commit', 'off', true) a, set_config('lock_timeout', '1s', true) b, pg_notify($1, $2)";
+        let sent = self.complete(async {
+            match self.execute(sql, &[&self.server.url.schema, &payload], true).await {
+                Err(error) if error.as_db_error().is_some() => Ok(Err(error.into())),
+                rows => rows.map(|_| Ok(())),
+            }
+        });
+        sent.await?
     }
 
     /// Runs statements without parameters or results.
@@ -244,5 +326,11 @@ impl Connection {
             "landline" => sql.into(),
             schema => sql.replace("landline.", &format!("\"{schema}\".")).into(),
         }
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.server.buffer_bytes.fetch_sub(self.buffer_bytes(), Relaxed);
     }
 }

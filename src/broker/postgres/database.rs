@@ -67,6 +67,8 @@ pub struct Server {
     pub url: Url,
     pub durability: Durability,
     pub queries: AtomicU64,
+    /// The driver's buffers of all connections.
+    pub buffer_bytes: AtomicUsize,
     runtime: Handle,
     /// Index of the host that was last found to be the primary.
     primary: AtomicUsize,
@@ -149,7 +151,7 @@ impl Deref for Pooled {
 
 impl Drop for Pooled {
     fn drop(&mut self) {
-        if self.in_transaction() {
+        if self.in_transaction() || self.should_free_buffers() {
             self.close();
         }
     }
@@ -185,8 +187,8 @@ pub struct Database {
 
 impl Database {
     pub fn new(url: Url, durability: Durability, runtime: Handle) -> Result<Self, BrokerError> {
-        let (queries, primary, connections, refused_at) = Default::default();
-        let server = Arc::new(Server { url, durability, queries, runtime, primary, connections, refused_at });
+        let (queries, buffer_bytes, primary, connections, refused_at) = Default::default();
+        let server = Arc::new(Server { url, durability, queries, buffer_bytes, runtime, primary, connections, refused_at });
         let pool = Pool::builder(Manager(server.clone())).max_size(server.url.pool_size).queue_mode(QueueMode::Lifo).build();
         Ok(Self {
             pool: pool.map_err(|error| BrokerError::Unavailable(error.to_string()))?,
@@ -253,7 +255,7 @@ impl Database {
     /// Closes the connections that a burst left behind, so that other nodes can have them.
     pub fn close_idle(&self) {
         let limit = if self.server.connections_are_scarce() { SCARCE_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
-        drop(self.pool.retain(|_, metrics| metrics.last_used() <= limit));
+        drop(self.pool.retain(|connection, metrics| !connection.is_closed() && metrics.last_used() <= limit));
     }
 
     /// Starts or ends an outage and returns the previous state.

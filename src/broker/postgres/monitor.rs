@@ -1,4 +1,4 @@
-//! A connection outside the pool. It listens, polls for what notifications missed, and detects outages.
+//! A connection outside the pool. It carries notifications, polls for what they missed, and detects outages.
 
 use std::{
     sync::Arc,
@@ -35,7 +35,7 @@ pub fn pace(node: &Node) -> (Duration, usize) {
 
 pub struct Monitor {
     node: Arc<Node>,
-    connection: Connection,
+    connection: Arc<Connection>,
     /// The last record change that was announced; `None` before the first poll.
     seen: Option<u64>,
     /// Polls take the queues in turn, continuing after this one.
@@ -48,13 +48,11 @@ impl Monitor {
         let (server, receiver) = (node.database.server.clone(), node.clone());
         let connection = server.connect(Some(Arc::new(move |payload: &str| notifications::receive(&receiver, payload)))).await?;
         // Behind a pooler, LISTEN would stay behind on a session that other clients share.
-        let listens = match server.url.listen {
-            Some(listens) => listens,
-            None => connection.is_direct().await?,
-        };
-        if listens {
+        if server.url.listen.unwrap_or(connection.is_direct()) {
             connection.script(&format!("LISTEN \"{}\"", server.url.schema)).await?;
         }
+        let connection = Arc::new(connection);
+        node.notifications.send_on(&connection);
         let mut monitor = Self { node, connection, seen: None, last_queue: 0, durability_due: Instant::now() };
         monitor.poll(0).await?;
         monitor.node.activation.connected();

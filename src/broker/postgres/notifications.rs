@@ -6,14 +6,14 @@
 
 use std::{
     collections::BTreeMap,
-    sync::Arc,
+    sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{calls::Message, hints::Hint, node::Node};
+use super::{calls::Message, connection::Connection, database::closed, hints::Hint, node::Node};
 use crate::broker::BrokerError;
 
 const HEARTBEAT: Duration = Duration::from_secs(3);
@@ -23,6 +23,7 @@ const SILENCE: Duration = Duration::from_secs(10);
 const SPACING: Duration = Duration::from_millis(1);
 /// No item is added to a payload of this size. PostgreSQL's limit is 8000 bytes.
 const FULL_PAYLOAD_BYTES: usize = 6500;
+const MAX_SUBJECT_BYTES: usize = 1400;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
@@ -35,7 +36,9 @@ pub enum Subject {
 
 pub struct Notifications {
     sender: String,
-    /// The latest item of each subject.
+    /// The connection that listens. Sending on another would wake one more server process for every notification.
+    connection: Mutex<Weak<Connection>>,
+    /// The latest item of each subject, after as many hints for earlier chunks as fit.
     pending: Mutex<BTreeMap<Subject, String>>,
     posted: Notify,
     heard_self: Mutex<Option<Instant>>,
@@ -48,8 +51,12 @@ fn is_recent(heard: Option<Instant>) -> bool {
 
 impl Notifications {
     pub fn new() -> Self {
-        let (pending, posted, heard_self, heard_peer) = Default::default();
-        Self { sender: rand::random::<u64>().to_string(), pending, posted, heard_self, heard_peer }
+        let (connection, pending, posted, heard_self, heard_peer) = Default::default();
+        Self { sender: rand::random::<u64>().to_string(), connection, pending, posted, heard_self, heard_peer }
+    }
+
+    pub fn send_on(&self, connection: &Arc<Connection>) {
+        *self.connection.lock() = Arc::downgrade(connection);
     }
 
     /// Whether `LISTEN` works. Behind a transaction pooler it succeeds and receives nothing.
@@ -69,7 +76,12 @@ impl Notifications {
                 (Subject::Topic(id), None) => format!(" t:{id}:{value}"),
                 (Subject::Queue(id), _) => format!(" q:{id}:{value}"),
             };
-            self.pending.lock().insert(subject, item);
+            let mut pending = self.pending.lock();
+            let items = pending.entry(subject).or_default();
+            if hint.is_none() || items.len() + item.len() > MAX_SUBJECT_BYTES {
+                items.clear();
+            }
+            items.push_str(&item);
             self.posted.notify_one();
         }
     }
@@ -99,9 +111,8 @@ pub async fn run(node: Arc<Node>) {
 }
 
 async fn send(node: &Node) -> Result<(), BrokerError> {
-    let payload = node.notifications.take_payload();
-    let sql = "SELECT FROM set_config('synchronous_commit', 'off', true), pg_notify($1, $2)";
-    node.database.get().await?.query(sql, &[&node.database.server.url.schema, &payload]).await.map(drop)
+    let (payload, connection) = (node.notifications.take_payload(), node.notifications.connection.lock().upgrade());
+    connection.ok_or_else(closed)?.notify(&payload).await
 }
 
 pub fn receive(node: &Node, payload: &str) {
@@ -126,4 +137,24 @@ pub fn receive(node: &Node, payload: &str) {
 fn parse_item(item: &str) -> Option<(&str, u64, u64, Option<&str>)> {
     let mut parts = item.split(':');
     Some((parts.next()?, parts.next()?.parse().ok()?, parts.next()?.parse().ok()?, parts.next()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_payload_has_the_hints_of_consecutive_chunks_and_stays_within_the_limit() {
+        let notifications = Notifications::new();
+        *notifications.heard_peer.lock() = Some(Instant::now());
+        let hint = |bytes| Hint { published_ms: 1, directory: vec![1; bytes], exclusions: BTreeMap::new() };
+        (1..=3).for_each(|head| notifications.post(Subject::Topic(1), head, Some(&hint(5))));
+        let payload = notifications.take_payload();
+        assert_eq!(payload.split(' ').skip(1).filter_map(parse_item).map(|item| item.2).collect::<Vec<_>>(), [1, 2, 3]);
+
+        for topic in 0..20 {
+            (0..50).for_each(|head| notifications.post(Subject::Topic(topic), head, Some(&hint(480))));
+        }
+        assert!(notifications.take_payload().len() < 8000);
+    }
 }
