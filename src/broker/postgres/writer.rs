@@ -59,7 +59,10 @@ impl State {
     fn is_busy_with(&mut self, topic: u64, now: Instant) -> bool {
         self.topics.retain(|(other, at)| *other != topic && now - *at < BUSY_WITHIN);
         self.topics.push_back((topic, now));
-        self.topics.len() >= BUSY_TOPICS && self.topics.pop_front().is_some()
+        if self.topics.len() > BUSY_TOPICS {
+            self.topics.pop_front();
+        }
+        self.topics.len() == BUSY_TOPICS
     }
 
     fn take(&mut self) -> Batch {
@@ -144,5 +147,18 @@ pub async fn run(node: Arc<Node>) {
             statement::execute(&node, batch).await;
             drop(slot);
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_stays_busy_when_a_recent_topic_writes_again() {
+        let (mut state, now) = (State::default(), Instant::now());
+        assert!((1..BUSY_TOPICS as u64).all(|topic| !state.is_busy_with(topic, now)));
+        assert!([100, 100, 7, 101, 100].into_iter().all(|topic| state.is_busy_with(topic, now)));
+        assert!(!state.is_busy_with(100, now + BUSY_WITHIN));
     }
 }
