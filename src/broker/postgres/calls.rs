@@ -66,6 +66,15 @@ impl Call {
         matches!(self, Self::Seek(..) | Self::Change(..))
     }
 
+    /// Whether the call is an ack or an extension. If nothing waits to be delivered, no delivery depends on it.
+    pub fn can_wait(&self) -> bool {
+        match self {
+            Self::Settle(Settlement::Acknowledge(_), _) => true,
+            Self::Settle(Settlement::Modify(changes), _) => changes.iter().all(|change| change.deadline_ms > 0),
+            _ => false,
+        }
+    }
+
     /// Whether the call keeps the subscription from expiring.
     pub fn is_use(&self) -> bool {
         matches!(self, Self::Settle(..) | Self::Lease(..) | Self::Touch(..)) || self.is_exclusive()

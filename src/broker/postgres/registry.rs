@@ -8,7 +8,6 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
-use tracing::{Instrument, info_span};
 
 use super::{
     calls::{Call, Mailbox, Message, Reply},
@@ -61,8 +60,7 @@ impl Node {
         let mut workers = self.workers.0.lock();
         if workers.mailboxes.get(&queue.incarnation).is_none_or(Mailbox::is_closed) {
             let (mailbox, inbox) = mpsc::unbounded_channel();
-            let span = info_span!(parent: None, "postgres_queue", subscription = %queue.channel);
-            self.spawn(Worker::new(self.clone(), queue.clone(), mailbox.clone()).run(inbox).instrument(span));
+            self.spawn(Worker::new(self.clone(), queue.clone(), mailbox.clone()).run(inbox));
             let replaced = workers.mailboxes.insert(queue.incarnation, mailbox);
             debug_assert!(replaced.is_none() || self.stop.is_cancelled(), "the worker of {queue:?} panicked");
         }

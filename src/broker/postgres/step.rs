@@ -13,7 +13,7 @@ use super::{
     spill::Limits,
 };
 use crate::broker::{
-    BrokerError, LeaseRequest,
+    BrokerError, LeaseRequest, Outcome,
     queue::{Budget, SeqSet},
     room::DEAD_LETTER_BYTES,
 };
@@ -140,6 +140,9 @@ impl<'a> Step<'a> {
         let mut consumers = waiting + calls.iter().filter(|call| matches!(call, Call::Lease(..))).count();
         for call in calls {
             match call {
+                Call::Settle(Settlement::Modify(changes), reply) if self.replica.window.ignores(changes) => {
+                    reply.value = Ok(vec![Outcome::Done; changes.len()]);
+                }
                 // Written even if it changed nothing: "already acknowledged" may rest on a commit that no standby has yet.
                 Call::Settle(settlement, reply) => {
                     if let Settlement::Acknowledge(tokens) = settlement {

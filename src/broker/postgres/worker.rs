@@ -7,7 +7,7 @@
 //! A stream on a queue that no other node uses needs no read: new chunks are known from [hints](super::hints), and the write
 //! verifies them.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{collections::VecDeque, pin::pin, sync::Arc, time::Duration};
 
 use tokio::{sync::mpsc::UnboundedReceiver, time::Instant};
 
@@ -38,6 +38,8 @@ const CONTENTION_AFTER_CONFLICT: Duration = Duration::from_secs(60);
 const SHARING: Duration = Duration::from_secs(900);
 /// For this long after a step, the replica is assumed to be current.
 const FRESHNESS: Duration = Duration::from_millis(250);
+/// How long calls that delay no delivery wait for others to share their entry.
+const GATHERING: Duration = Duration::from_millis(3);
 /// The pause before work that no caller waits for is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// A worker without sessions, leases or calls ends after this long.
@@ -72,6 +74,7 @@ pub struct Worker {
     contended_until: Instant,
     shared_until: Instant,
     last_step: Instant,
+    /// When `calls` last stopped being empty.
     last_call: Instant,
 }
 
@@ -106,6 +109,8 @@ impl Worker {
     pub async fn run(mut self, mut inbox: UnboundedReceiver<Message>) {
         let (node, id) = (self.node.clone(), self.queue.incarnation);
         self.expired_leases = node.workers.expired_leases(id);
+        // Registering these anew for every message would cost more than most messages do.
+        let (mut timer, mut stopped) = (pin!(tokio::time::sleep(IDLE_TIMEOUT)), pin!(node.stop.cancelled()));
         loop {
             while let Ok(message) = inbox.try_recv() {
                 self.receive(message);
@@ -117,10 +122,15 @@ impl Worker {
             } else if node.stop.is_cancelled() || (self.is_idle() && node.workers.retire(id, &inbox)) {
                 return;
             } else {
+                let due = Instant::now() + wait.min(IDLE_TIMEOUT);
+                if timer.is_elapsed() || due < timer.deadline() {
+                    timer.as_mut().reset(due);
+                }
                 tokio::select! {
+                    biased;
                     Some(message) = inbox.recv() => self.receive(message),
-                    () = tokio::time::sleep(wait.min(IDLE_TIMEOUT)) => {}
-                    () = node.stop.cancelled() => {}
+                    () = &mut timer => {}
+                    () = &mut stopped => {}
                 }
             }
         }
@@ -129,6 +139,7 @@ impl Worker {
     fn time_to_next_step(&self) -> Duration {
         let has_work = !self.undelivered.is_empty() || (self.behind && !self.sessions.is_empty());
         match &self.replica {
+            _ if !self.calls.is_empty() && self.can_wait(&self.calls) => GATHERING.saturating_sub(self.last_call.elapsed()),
             _ if !self.calls.is_empty() => Duration::ZERO,
             Some(_) if has_work => Duration::ZERO,
             Some(replica) => {
@@ -141,6 +152,17 @@ impl Worker {
         }
     }
 
+    /// Whether no delivery depends on these calls: a consumer has room, and there is nothing for it. With exactly-once delivery, a
+    /// client waits for its deadline change before it processes a message.
+    fn can_wait<'c>(&self, calls: impl IntoIterator<Item = &'c Call>) -> bool {
+        let is_drained =
+            |replica: &Replica| !replica.state.config.exactly_once && replica.is_drained(self.head.max(self.hinted_head));
+        self.sessions.waiting() > 0
+            && calls.into_iter().all(Call::can_wait)
+            && self.replica.as_deref().is_some_and(is_drained)
+            && !self.node.stop.is_cancelled()
+    }
+
     fn is_idle(&self) -> bool {
         // An expiring lease may produce a dead letter, which some node has to notice.
         let has_leases = || self.replica.as_ref().is_some_and(|replica| replica.window.stats().outstanding_messages > 0);
@@ -150,7 +172,9 @@ impl Worker {
     fn receive(&mut self, message: Message) {
         match message {
             Message::Call(call) => {
-                self.last_call = Instant::now();
+                if self.calls.is_empty() {
+                    self.last_call = Instant::now();
+                }
                 self.calls.push_back(*call);
             }
             Message::Attach(session) => {
@@ -312,11 +336,6 @@ impl Worker {
         self.offer |= replica.wants_reload;
         self.hints.discard_to(replica.state.backlog.cursor());
         let known_head = head.max(self.hinted_head);
-        // With exactly-once delivery, a client waits for its deadline change before it processes a message.
-        let may_wait = calls.iter().all(|call| matches!(call, Call::Settle(..)))
-            && replica.is_drained(known_head)
-            && !replica.state.config.exactly_once
-            && !self.sessions.is_empty();
         // The other nodes find any other entry with their next poll.
         let concerns_others = self.sessions.is_empty()
             || self.shared_until > started
@@ -329,7 +348,7 @@ impl Worker {
             (None, Some(row)) => {
                 // The writer needs a connection too.
                 drop(connection);
-                writer::write_row(&node, row, may_wait).await?;
+                writer::write_row(&node, row, !calls.is_empty() && self.can_wait(&*calls)).await?;
             }
             (None, None) => {}
         }
@@ -353,7 +372,7 @@ impl Worker {
         let replica = self.replica.as_ref().filter(|_| !self.behind)?;
         let settles = |call: &Call| matches!(call, Call::Settle(..));
         if calls.iter().all(settles) {
-            // Settling always writes, and the write verifies that the replica was current.
+            // Settling writes unless it cannot matter, and the write verifies that the replica was current.
             let writes = !calls.is_empty() || !self.undelivered.is_empty();
             let is_timer = calls.is_empty() && replica.is_due(self.node.clock.now_ms());
             return (writes && !is_timer && (self.watching.is_some() || self.last_step.elapsed() < FRESHNESS)).then(Vec::new);

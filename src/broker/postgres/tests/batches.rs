@@ -138,3 +138,34 @@ async fn a_topic_whose_writes_fail_does_not_fail_its_batch() {
         assert_eq!(rig.backlog(queue).await, u64::from(result.is_ok()));
     }
 }
+
+#[tokio::test]
+async fn extending_an_acknowledged_message_writes_nothing() {
+    let mut rig = Rig::new().await;
+    let queue = rig.queue(1, |_| {}).await;
+    rig.publish(&["a", "b"]).await;
+    let leased = rig.pull(&queue, 2).await;
+    rig.ack(&queue, &leased[..1]).await;
+    let commits = || rig.broker.node.counters.journal_commits.load(Relaxed);
+    let before = commits();
+    rig.modify(&queue, &leased[..1], 20_000).await;
+    assert_eq!(commits(), before);
+    rig.modify(&queue, &leased, 20_000).await;
+    assert_eq!(commits(), before + 1);
+}
+
+#[tokio::test]
+async fn idle_connections_keep_only_their_share_of_large_buffers() {
+    let rig = Rig::new().await;
+    let (database, share) = (&rig.broker.node.database, crate::model::budget::broker_buffer(usize::MAX));
+    let mut connections = Vec::new();
+    for _ in 0..4 {
+        let connection = database.get().await.unwrap();
+        connection.query("SELECT length($1)", &[&vec![0_u8; share / 5]]).await.unwrap();
+        connections.push(connection);
+    }
+    assert!(database.server.buffer_bytes.load(Relaxed) > share);
+    drop(connections);
+    database.close_idle();
+    assert!(database.server.buffer_bytes.load(Relaxed) <= share);
+}

@@ -67,6 +67,13 @@ impl Window {
         (taken.into_iter().filter_map(|(token, attempts, _)| self.issue(token, attempts)).collect(), bytes)
     }
 
+    /// Whether these changes only extend the deadlines of acknowledged messages. Google's clients send the first extension and the
+    /// ack of a message at about the same time.
+    pub fn ignores(&self, changes: &[DeadlineChange]) -> bool {
+        let is_acknowledged = |token: LeaseToken| self.is_genuine(token) && !self.queue.is_unacked(token.sequence);
+        !self.queue.config.exactly_once && changes.iter().all(|change| change.deadline_ms > 0 && is_acknowledged(change.token))
+    }
+
     pub fn settle(&mut self, settlement: &Settlement) -> (Vec<Outcome>, Delivery) {
         self.prepare(Need::Nothing);
         match settlement {
