@@ -236,6 +236,10 @@ impl<S: Sink> Driver<S> {
         let (connector, entry) = (&*self.connector, &*self.entry);
         let calls = (0..count).map(|_| {
             let mut consumer = self.idle.pop().unwrap_or_else(|| Consumer::new(&self.shared.channel, S::PROFILE));
+            // A serial sink acts on an empty lease, so that must be exact.
+            if !S::SERIAL {
+                consumer.session().set_streaming();
+            }
             async move {
                 let found = consumer.lease(connector, entry, wanted).await;
                 (consumer, found)
