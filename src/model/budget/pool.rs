@@ -36,6 +36,9 @@ const DENIAL_PERIOD: Duration = Duration::from_secs(5);
 const LINGERING: Duration = Duration::from_millis(100);
 /// After this long, slow work gets the next free slot unless other slow work holds one. Quick work could otherwise starve it.
 const OVERDUE: Duration = Duration::from_secs(1);
+/// After using a slot, an owner waits behind others for this many times as long, so that turns are shared by time.
+const YIELD_FACTOR: u32 = 16;
+const MAX_YIELD: Duration = Duration::from_secs(2);
 /// Unused accounts are not removed from a smaller table.
 const MIN_PURGE_SIZE: usize = 1024;
 
@@ -89,7 +92,20 @@ struct Project {
     held: AtomicUsize,
     /// The part of `held` that belongs to resources which hold little.
     held_by_small: AtomicUsize,
-    served: AtomicU64,
+    served: Served,
+}
+
+/// An owner's place in the order of waiters.
+#[derive(Default)]
+struct Served {
+    turn: AtomicU64,
+    yields_until: Mutex<Option<Instant>>,
+}
+
+impl Served {
+    fn rank(&self, now: Instant) -> (Option<Instant>, u64) {
+        (self.yields_until.lock().filter(|until| *until > now), self.turn.load(Relaxed))
+    }
 }
 
 /// One resource's use of one pool.
@@ -100,7 +116,7 @@ struct Holdings {
     pool: &'static Pool,
     project: Arc<Project>,
     held: AtomicUsize,
-    served: AtomicU64,
+    served: Served,
     slow_until: Mutex<Option<Instant>>,
     /// When slow work was last reported.
     reported_at: Mutex<Option<Instant>>,
@@ -259,8 +275,8 @@ impl Pool {
         state.used = state.used + to - from;
         if to > from {
             state.turn += 1;
-            served.store(state.turn, Relaxed);
-            project.served.store(state.turn, Relaxed);
+            served.turn.store(state.turn, Relaxed);
+            project.served.turn.store(state.turn, Relaxed);
         }
     }
 
@@ -285,9 +301,9 @@ impl Pool {
             let rank = |(index, Waiter { account, size, is_slow, since, .. }): (usize, &Waiter)| {
                 let (Holdings { project, served, .. }, is_slow) = (&*account.0, *is_slow || account.is_slow_at(|| now));
                 let is_promoted = is_slow && may_promote && now - *since >= OVERDUE;
-                let project = (project.held.load(Relaxed), project.served.load(Relaxed));
+                let project = (project.held.load(Relaxed), project.served.rank(now));
                 self.fits(state, account, 0, *size, is_slow && !is_promoted)
-                    .then(|| (!is_promoted, is_slow, project, account.held(), served.load(Relaxed), index))
+                    .then(|| (!is_promoted, is_slow, project, account.held(), served.rank(now), index))
             };
             let Some((.., index)) = state.waiters.iter().enumerate().filter_map(rank).min() else { break };
             let Waiter { account, size, grant, is_slow, .. } = state.waiters.remove(index);
@@ -437,6 +453,13 @@ impl Permit {
             self.account.0.lingers.store(held_for > LINGERING, Relaxed);
             if held_for > pool.slow_after {
                 self.account.mark_slow();
+            }
+            if !pool.proportional {
+                let until = Some(Instant::now() + (held_for * YIELD_FACTOR).min(MAX_YIELD));
+                for served in [&self.account.0.served, &self.account.0.project.served] {
+                    let yields_until = &mut *served.yields_until.lock();
+                    *yields_until = until.max(*yields_until);
+                }
             }
         }
         pool.change(|state| pool.book(state, &self.account, std::mem::replace(&mut self.size, size), size));

@@ -64,7 +64,7 @@ async fn slow_holders_leave_a_quarter_of_the_pool_until_they_have_been_fast_for_
     assert_eq!(fill(pool, names(), 5 * MIB).len(), 18);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn waiters_are_served_in_turn_by_project_and_then_by_resource() {
     let pool = Box::leak(Box::new(Pool::of_slots("test", 1)));
     let first = pool.account("projects/a/topics/x").acquire(1).await;
@@ -208,4 +208,21 @@ async fn quick_work_does_not_starve_slow_work_and_yields_only_one_slot() {
     drop(second);
     let _quick = quick.now_or_never().expect("the other slot stays with quick work");
     assert!(slower.now_or_never().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_owner_that_used_a_slot_for_long_waits_behind_one_that_was_served_later() {
+    for other in ["projects/b/topics/long", "projects/a/topics/long"] {
+        let pool = Box::leak(Box::new(Pool::of_slots("test", 1).untimed()));
+        let [short, long] = ["projects/a/topics/short", other].map(|name| pool.account(name));
+        let permit = long.acquire(1).await;
+        tokio::time::advance(Duration::from_millis(50)).await;
+        drop(permit);
+        let permit = short.acquire(1).await;
+        let [mut long, mut short] = [&long, &short].map(|account| Box::pin(account.acquire(1)));
+        assert!([&mut long, &mut short].into_iter().all(|waiter| waiter.now_or_never().is_none()));
+        drop(permit);
+        assert!(short.now_or_never().is_some(), "{other}");
+        assert!(long.now_or_never().is_some());
+    }
 }
