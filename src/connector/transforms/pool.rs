@@ -137,7 +137,8 @@ impl Workers {
         })
     }
 
-    /// Other jobs often end their worker, so they leave one to quick jobs, with its loaded functions.
+    /// Other jobs often end their worker, so they leave one to quick jobs, with its loaded functions. A worker that had such a job
+    /// has a low priority, so a quick job replaces it.
     fn take_idle(&self, class: Class) -> Option<Worker> {
         let mut idle = self.idle.lock();
         let taken = match idle.front() {
@@ -145,7 +146,8 @@ impl Workers {
             Some((_, Class::Quick)) if idle.len() == 1 => None,
             _ => idle.pop_front(),
         };
-        taken.map(|(worker, _)| worker)
+        drop(idle);
+        taken.filter(|(_, last)| class != Class::Quick || *last == Class::Quick).map(|(worker, _)| worker)
     }
 
     fn run_on(&self, mut worker: Worker, job: &Job, class: Class) -> io::Result<Report> {

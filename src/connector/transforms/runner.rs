@@ -113,10 +113,13 @@ impl Runner {
 
     /// Leaves a stuck thread to run at the lowest priority.
     pub fn abandon(self) {
+        self.lower_priority(19);
+    }
+
+    /// An unprivileged process cannot raise the priority again. Only Linux has one per thread.
+    pub fn lower_priority(&self, niceness: i32) {
         #[cfg(target_os = "linux")]
-        if let Some(thread) = self.progress.thread.get() {
-            let _ = rustix::process::setpriority_process(Some(*thread), 19);
-        }
+        let _ = rustix::process::setpriority_process(Some(*self.progress.thread.wait()), niceness);
     }
 }
 
