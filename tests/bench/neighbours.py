@@ -60,7 +60,9 @@ def memory_of(pid: int) -> int:
     """Resident bytes of a process and its children, counting the executable that they share once."""
     private, shared = 0, 0
     children = [child for path in pathlib.Path(f"/proc/{pid}/task").glob("*/children") for child in read(path).split()]
-    for process in [pid, *children]:
+    # Until a new child has loaded its program, it reports its parent's memory.
+    workers = [child for child in children if "transform-worker" in read(pathlib.Path(f"/proc/{child}/cmdline"))]
+    for process in [pid, *workers]:
         pages = [int(number) for number in read(pathlib.Path(f"/proc/{process}/statm")).split()] or [0, 0, 0]
         private, shared = private + pages[1] - pages[2], max(shared, pages[2])
     return (private + shared) * resource.getpagesize()
