@@ -454,7 +454,8 @@ impl Permit {
             if held_for > pool.slow_after {
                 self.account.mark_slow();
             }
-            if !pool.proportional {
+            // Slow work waits behind other work anyway, and must not hold back the rest of its project.
+            if !pool.proportional && self._slow_work.is_none() {
                 let until = Some(Instant::now() + (held_for * YIELD_FACTOR).min(MAX_YIELD));
                 for served in [&self.account.0.served, &self.account.0.project.served] {
                     let yields_until = &mut *served.yields_until.lock();
