@@ -267,6 +267,7 @@ pub struct Session {
     /// The flow control window that ordering keys share, or 0.
     shared_window: AtomicU64,
     streaming: AtomicBool,
+    forgoes_handoffs: AtomicBool,
     drained: drained::Drained,
     ignores_credits: AtomicBool,
     pub(crate) grace: grace::Grace,
@@ -283,6 +284,7 @@ impl Session {
             outstanding_bytes,
             shared_window,
             streaming,
+            forgoes_handoffs: AtomicBool::new(false),
             drained,
             ignores_credits,
             grace,
@@ -294,6 +296,15 @@ impl Session {
     /// is nothing while a wake-up is still on its way, and lease for it in advance.
     pub(crate) fn set_streaming(&self) {
         self.streaming.store(true, Ordering::Release);
+    }
+
+    /// Keeps engines from leasing in advance. If this node freezes, such leases last until their deadline.
+    pub(crate) fn forgo_handoffs(&self) {
+        self.forgoes_handoffs.store(true, Ordering::Release);
+    }
+
+    fn takes_handoffs(&self) -> bool {
+        self.is_streaming() && !self.forgoes_handoffs.load(Ordering::Acquire)
     }
 
     fn is_streaming(&self) -> bool {

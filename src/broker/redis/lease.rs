@@ -272,7 +272,7 @@ impl Engine {
         let mut call = function("landline_lease", &[&queue.key]);
         call.arg(self.header(queue.seen())).arg(first.request.record_version);
         let session = &first.request.session;
-        let stands = asks.len() == 1 && session.is_streaming() && !self.shards.is_cluster() && queue.is_only_session(session);
+        let stands = asks.len() == 1 && session.takes_handoffs() && !self.shards.is_cluster() && queue.is_only_session(session);
         let standing = stands.then(|| (self.publish_number(), &first.request, first.mark.clone()));
         call.arg(others).arg(u8::from(idle)).arg(queue.handoff.lock().replace(standing));
         for (ask, waits) in asks.iter().zip(waits) {

@@ -239,6 +239,8 @@ impl<S: Sink> Driver<S> {
             // A serial sink acts on an empty lease, so that must be exact.
             if !S::SERIAL {
                 consumer.session().set_streaming();
+                // Another node takes over from a frozen one within seconds, and must find the messages.
+                consumer.session().forgo_handoffs();
             }
             async move {
                 let found = consumer.lease(connector, entry, wanted).await;

@@ -71,6 +71,21 @@ async fn a_publish_to_waiting_streams_costs_one_call_and_one_for_each_ack() {
     assert_eq!(function_calls(&server) - before, 10 * (1 + 3));
 }
 
+#[tokio::test]
+async fn nothing_is_leased_in_advance_to_a_session_that_forgoes_handoffs() {
+    let server = Server::start(&[]);
+    let mut rig = listening(quiet_rig(&server, None).await).await;
+    let queue = rig.queue(1, |_| {}).await;
+    let session = rig.session(&queue);
+    session.set_streaming();
+    session.forgo_handoffs();
+    session.woken().await;
+    assert!(rig.lease(&queue, &session, 10).await.is_empty());
+    rig.publish(&["a"]).await;
+    assert_eq!(outstanding(&rig, &queue).await, 0);
+    assert_eq!(receive(&rig, &queue, &session, 10).await.len(), 1);
+}
+
 /// Requests that the node has sent to Redis.
 fn round_trips(rig: &Rig) -> u64 {
     let measures = rig.broker.measures().into_iter().map(|measure| measure.value);
