@@ -62,7 +62,9 @@ def main() -> None:
     for page in ("README.md", "docs/performance.md"):
         (destination / page).write_text(markdown.fill((ROOT / page).read_text("utf-8"), sections), "utf-8")
     (destination / "docs/performance.svg").write_text(chart.draw(results), "utf-8")
-    print(f"{sections['against-nats']}\n\nAll results: {destination}/docs/performance.md")
+    report = OUTPUT / "report.md"
+    report.write_text("".join(f"## {name}\n\n{text}\n\n" for name, text in sections.items() if name != "chart"), "utf-8")
+    print(f"{sections['one-topic']}\n\nAll results: {report}")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The generated sections of docs/performance.md and the README."""
+"""The sections of the report. docs/performance.md and the README include some of them."""
 
 import statistics
 from collections.abc import Iterable
@@ -41,14 +41,28 @@ def by_system(results: Results, rows: Iterable[str], *figures: str) -> str:
     return table(["Workload", *ALL], ([row, *(cell(row, system) for system in ALL)] for row in rows))
 
 
-def against_nats(results: Results) -> str:
-    def cell(row: str, system: str, figure: str) -> str:
-        ratio = statistics.median(ratios(results, (row, system), (row, PEERS[system]), figure))
-        return f"**{ratio:.2f}**" if (ratio < 1 if figure == "rate" else ratio > 1) else f"{ratio:.2f}"
+def one_topic(results: Results) -> str:
+    """Bold marks where NATS with the same durability is better."""
 
-    rows = [(f"{row}, rate", row, "rate") for row in cases.THROUGHPUT]
-    rows += [(f"Latency, {figure}", cases.AFTER_START, figure) for figure in ("p50", "p99")]
-    return table(["Workload", *PEERS], ([text, *(cell(row, system, figure) for system in PEERS)] for text, row, figure in rows))
+    def cell(row: str, system: str, figure: str) -> str:
+        value, peer = (results.median(row, name, figure) for name in (system, PEERS.get(system, system)))
+        return f"**{number(value)}**" if (value < peer if figure == "rate" else value > peer) else number(value)
+
+    systems = [system for system in ALL if system != BASELINE]
+    rows = [(f"{row}, messages/s", row, "rate") for row in cases.THROUGHPUT]
+    rows += [(f"Latency at 1,000/s, {figure} in ms", cases.AFTER_START, figure) for figure in ("p50", "p99")]
+    return table(["Workload", *systems], ([text, *(cell(row, name, figure) for name in systems)] for text, row, figure in rows))
+
+
+def options(results: Results) -> str:
+    """The rate with each option, relative to the same load without it."""
+    groups = {cases.PLAIN: cases.DELIVERY, cases.ONE_SUBSCRIPTION: cases.SUBSCRIPTIONS}
+    columns = {row: reference for reference, rows in groups.items() for row in rows if row != reference}
+
+    def cell(row: str, broker: str) -> str:
+        return f"{statistics.median(ratios(results, (row, broker), (columns[row], broker))):.2f}"
+
+    return table(["Broker", *columns], ([broker, *(cell(row, broker) for row in columns)] for broker in BROKERS))
 
 
 def by_broker(results: Results, rows: Iterable[str], reference: str) -> str:
@@ -79,14 +93,15 @@ def headline(results: Results) -> str:
         [text, *(" / ".join(number(results.median(row, system, figure)) for figure in figures) for system in systems)]
         for text, row, figures in rows
     )
-    return table(["Workload", *systems], cells)
+    return table(["One topic", *systems], cells)
 
 
 def sections(results: Results) -> dict[str, str]:
     return {
         "headline": headline(results),
         "chart": "![Throughput and latency of Landline and NATS JetStream](performance.svg)",
-        "against-nats": against_nats(results),
+        "one-topic": one_topic(results),
+        "options": options(results),
         "shared-keys": shared_keys(results),
         "throughput": by_system(results, cases.THROUGHPUT, "rate"),
         # The CPU time of a drain includes publishing its backlog.
