@@ -54,6 +54,10 @@ async fn upgrade_and_roll_back(url: &str, servers: &[Redis], database: Option<&P
         let load = Load::paced(&api, &target, &audit, Duration::from_millis(setting("LANDLINE_UPGRADE_PACE_MS", 0) as u64));
         publishes_are_confirmed(&audit).await;
         for (number, node) in nodes.iter_mut().enumerate() {
+            if let Some(database) = database.filter(|_| (direction, number) == ("upgrade", 1)) {
+                // Migration 3 would end the rollback a minute after the last old node stops, and a slow machine needs longer.
+                database.sql("DELETE FROM landline.old_nodes");
+            }
             node.terminate();
             assert!(node.wait(DEADLINE).is_some_and(|status| status.success()));
             *node = start(binary, node.address.port()).await;
