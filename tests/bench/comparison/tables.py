@@ -56,7 +56,7 @@ def one_topic(results: Results) -> str:
 
 def options(results: Results) -> str:
     """The rate with each option, relative to the same load without it."""
-    groups = {cases.PLAIN: cases.DELIVERY, cases.ONE_SUBSCRIPTION: cases.SUBSCRIPTIONS}
+    groups: dict[str, Iterable[str]] = {cases.PLAIN: cases.DELIVERY, cases.ONE_SUBSCRIPTION: cases.SUBSCRIPTIONS}
     columns = {row: reference for reference, rows in groups.items() for row in rows if row != reference}
 
     def cell(row: str, broker: str) -> str:
