@@ -1,5 +1,5 @@
 # Envoy in front of two nodes. A ring hash routes each subscription to one node; the Lua filter normalizes the routing
-# header and REST paths. Not covered by the tests. See docs/kubernetes.md.
+# header and REST paths. Not covered by the tests. See docs/operating/kubernetes.md.
 static_resources:
   listeners:
     - address: {socket_address: {address: 0.0.0.0, port_value: 8085}}

@@ -1,5 +1,5 @@
 # Istio timeouts for streams, and sticky routing for EXACTLY_ONCE_SCOPE=node.
-# Not covered by the tests. See docs/kubernetes.md.
+# Not covered by the tests. See docs/operating/kubernetes.md.
 apiVersion: networking.istio.io/v1
 kind: DestinationRule
 metadata:

@@ -292,7 +292,7 @@ backup:
   resources: {}
   podAnnotations: {}
 
-# CronJobs that publish messages, in place of Cloud Scheduler. docs/recipes.md converts existing jobs.
+# CronJobs that publish messages, in place of Cloud Scheduler. docs/using/recipes.md converts existing jobs.
 scheduler:
   jobs: {}
   #  nightly-report:

@@ -1,4 +1,4 @@
-//! The JSON API that the console and the command line share. `docs/admin-api.md` is its reference.
+//! The JSON API that the console and the command line share. `docs/reference/admin-api.md` is its reference.
 //!
 //! A handler states the access it needs by taking [`Viewer`], [`Reader`] or [`Authorized`], and fails with [`ApiError`].
 

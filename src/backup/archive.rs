@@ -1,4 +1,4 @@
-//! The framing of an archive; see `docs/storage-formats.md`. It can be verified without decompressing anything.
+//! The framing of an archive; see `docs/contributing/storage-formats.md`. It can be verified without decompressing anything.
 
 use std::io::{self, Read};
 

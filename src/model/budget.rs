@@ -1,4 +1,4 @@
-//! The node's memory budget and its worker slots. See docs/memory.md.
+//! The node's memory budget and its worker slots. See docs/operating/memory.md.
 //!
 //! Whatever holds message bytes or occupies a worker has a [`Permit`] from one of the [`Pool`]s here. The pools are global,
 //! because the memory limit applies to the process.

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compares Landline on every broker with NATS JetStream, and writes the tables and the chart of docs/performance.md.
+"""Compares Landline on every broker with NATS JetStream, and writes the tables and the chart of docs/reference/performance.md.
 
 LANDLINE_BINARY names an optimised binary, and TMPDIR the disk to test. Needs Go, OpenSSL, redis-server and PostgreSQL.
 """
@@ -52,16 +52,16 @@ def main() -> None:
     if not BINARY.exists():
         parser.error(f"{BINARY} does not exist: run cargo build --profile optimized")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    (OUTPUT / "docs").mkdir(parents=True, exist_ok=True)
+    (OUTPUT / "docs/reference").mkdir(parents=True, exist_ok=True)
     install_nats()
     results, sections = Results(OUTPUT / "samples.json", options.resume), {"setup": setup(options.rounds, options.seconds)}
     with Systems() as systems:
         cases.measure(Runner(systems, results, options.rounds, options.seconds))
     sections |= tables.sections(results)
     destination = ROOT if options.update_docs else OUTPUT
-    for page in ("README.md", "docs/performance.md"):
+    for page in ("README.md", "docs/reference/performance.md"):
         (destination / page).write_text(markdown.fill((ROOT / page).read_text("utf-8"), sections), "utf-8")
-    (destination / "docs/performance.svg").write_text(chart.draw(results), "utf-8")
+    (destination / "docs/reference/performance.svg").write_text(chart.draw(results), "utf-8")
     report = OUTPUT / "report.md"
     report.write_text("".join(f"## {name}\n\n{text}\n\n" for name, text in sections.items() if name != "chart"), "utf-8")
     print(f"{sections['one-topic']}\n\nAll results: {report}")

@@ -373,7 +373,7 @@ class Chart(unittest.TestCase):
 
     def test_every_setting_can_be_set_but_for_those_the_chart_decides(self):
         # The manual's table is held against the program's own list by another test.
-        with open(os.path.join(ROOT, "docs", "configuration.md"), encoding="utf-8") as file:
+        with open(os.path.join(ROOT, "docs", "reference", "configuration.md"), encoding="utf-8") as file:
             keys = set(re.findall(r"^\| ([A-Z_]+) \| .*\| .*\| .*\|$", file.read(), re.MULTILINE))
         self.assertLess(OWN_SETTINGS, keys)
         settings = dict.fromkeys(keys - OWN_SETTINGS, "") | {"AUTH": "off", "ADMIN_HOSTS": "console.example"}

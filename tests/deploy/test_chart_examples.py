@@ -1,4 +1,4 @@
-"""Runs the examples of docs/kubernetes.md from their text, and then the pods that they describe.
+"""Runs the examples of docs/operating/kubernetes.md from their text, and then the pods that they describe.
 
 There is no cluster: kubectl and Helm print the objects instead of creating them.
 """
@@ -33,7 +33,7 @@ helm() { [ "$1" = install ] && command helm template "${@:2}"; } >>objects.yaml
 
 
 def commands(heading: str) -> str:
-    section = (ROOT / "docs/kubernetes.md").read_text(encoding="utf-8").split(f"\n#### {heading}\n")[1]
+    section = (ROOT / "docs/operating/kubernetes.md").read_text(encoding="utf-8").split(f"\n#### {heading}\n")[1]
     return re.findall(r"```sh\n(.*?)```", section, re.DOTALL)[0]
 
 

@@ -12,7 +12,7 @@ from local_release import LocalRelease
 from node import ROOT, serving
 from test_chart import one, render
 
-SECTION = (ROOT / "docs/kubernetes.md").read_text(encoding="utf-8").split("\n### Exports\n")[1]
+SECTION = (ROOT / "docs/operating/kubernetes.md").read_text(encoding="utf-8").split("\n### Exports\n")[1]
 EXAMPLE = yaml.safe_load(re.findall(r"```yaml\n(.*?)```", SECTION, re.DOTALL)[0])["exports"]
 ARCHIVE = {"archive": EXAMPLE["buckets"]["archive"]}
 WEB_IDENTITY = {

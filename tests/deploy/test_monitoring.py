@@ -16,7 +16,7 @@ RULES = os.path.join(FILES, "rules.yaml")
 
 def table():
     """The metrics by name: type, labels and Google's name."""
-    with open(os.path.join(ROOT, "docs", "metrics.md"), encoding="utf-8") as file:
+    with open(os.path.join(ROOT, "docs", "reference", "metrics.md"), encoding="utf-8") as file:
         text = file.read()
     full = re.findall(r"^\| `(\S+)` \| (\w+) \| ([^|`]*) \| (?:`([^`]*)`)? ?\| .* \|$", text, re.MULTILINE)
     short = re.findall(r"^\| `(landline_broker_\S+)` \| (\w+) \| [^|]* \|$", text, re.MULTILINE)

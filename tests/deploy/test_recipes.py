@@ -1,4 +1,4 @@
-"""The examples of docs/recipes.md, from their text. test_chart_scheduler.py and `tests/run kafka` have the others."""
+"""The examples of docs/using/recipes.md, from their text. test_chart_scheduler.py and `tests/run kafka` have the others."""
 
 import json
 import os
@@ -17,7 +17,7 @@ from pages import code_blocks  # noqa: E402
 
 
 def recipe(heading: str, language: str) -> list[str]:
-    return code_blocks("docs/recipes.md", language, heading)
+    return code_blocks("docs/using/recipes.md", language, heading)
 
 
 class Recipes(LocalRelease):

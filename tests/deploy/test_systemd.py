@@ -30,7 +30,7 @@ class Unit(unittest.TestCase):
         self.assertEqual(status, 0, output)
 
     def test_the_documented_export_directory_is_writable_and_no_temporary_one_is(self) -> None:
-        [directory] = re.findall(r"url: file://(\S+)", (ROOT / "docs/exports.md").read_text(encoding="utf-8"))
+        [directory] = re.findall(r"url: file://(\S+)", (ROOT / "docs/using/exports.md").read_text(encoding="utf-8"))
         self.assertIn(f"\nReadWritePaths=-{directory}\n", UNIT)
         self.assertIn("\nInaccessiblePaths=-/tmp -/var/tmp -/dev/shm\n", UNIT)
         self.assertNotRegex(UNIT, "(?m)^PrivateTmp")

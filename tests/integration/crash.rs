@@ -1,4 +1,4 @@
-//! Faults under load, with an audit of every promise that was confirmed. docs/fault-matrix.md gives an overview.
+//! Faults under load, with an audit of every promise that was confirmed. docs/contributing/fault-matrix.md gives an overview.
 
 mod audit;
 mod failovers;

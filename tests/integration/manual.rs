@@ -54,7 +54,7 @@ fn example(separator: &str) -> String {
 
 #[test]
 fn the_settings_table_is_current() {
-    check_table("docs/configuration.md", &keys::markdown());
+    check_table("docs/reference/configuration.md", &keys::markdown());
 }
 
 #[test]
@@ -66,7 +66,7 @@ fn the_settings_list_of_the_helm_chart_is_current() {
 
 #[test]
 fn the_metrics_table_is_current() {
-    check_table("docs/metrics.md", &admin::markdown());
+    check_table("docs/reference/metrics.md", &admin::markdown());
 }
 
 #[test]

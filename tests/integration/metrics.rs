@@ -190,7 +190,7 @@ async fn every_metric_is_in_the_table(backend: Backend) {
     told.sort();
     listed.sort();
     assert_eq!(told, listed);
-    let file = crate::manual::read("docs/metrics.md");
+    let file = crate::manual::read("docs/reference/metrics.md");
     let of_broker = |line: &str, what: &str| line.strip_prefix(what).map(|rest| rest.replace([' ', '`'], ""));
     let mut told: Vec<_> = scrape.text.lines().filter_map(|line| of_broker(line, "# TYPE landline_broker_")).collect();
     let heading = match backend {
@@ -203,7 +203,7 @@ async fn every_metric_is_in_the_table(backend: Backend) {
     let mut listed: Vec<_> = rows.map(|row| row.split('|').take(2).collect::<String>()).collect();
     told.sort();
     listed.sort();
-    assert_eq!(told, listed, "the engine's metrics and those in docs/metrics.md");
+    assert_eq!(told, listed, "the engine's metrics and those in docs/reference/metrics.md");
 }
 
 /// Series have the labels that the table says, and `le` in buckets.

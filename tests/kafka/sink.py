@@ -1,4 +1,4 @@
-"""Runs the Kafka recipe of docs/recipes.md with a real broker, Kafka Connect and Google's sink. Run it with `tests/run kafka`."""
+"""Runs the Kafka recipe of docs/using/recipes.md with a real broker, Kafka Connect and Google's sink. See `tests/run kafka`."""
 
 import base64
 import contextlib
@@ -111,7 +111,7 @@ def main(stack: contextlib.ExitStack) -> None:
     producer = ["org.apache.kafka.tools.ConsoleProducer", f"--bootstrap-server={broker}", "--topic=orders"]
     run(*JAVA, *producer, "--reader-property=parse.key=true", "--reader-property=parse.headers=true", text=lines)
 
-    [recipe] = code_blocks("docs/recipes.md", "properties", "Kafka")
+    [recipe] = code_blocks("docs/using/recipes.md", "properties", "Kafka")
     assert "cps.endpoint=landline.example:8085" in recipe
     Path("sink.properties").write_text(recipe.replace("landline.example:8085", f"localhost:{port}"))
     converter = "org.apache.kafka.connect.json.JsonConverter"

@@ -73,34 +73,36 @@ class Examples(unittest.TestCase):
                 self.assertRegex(output, r"DATA +MESSAGE_ID\nhello +\d+\n")
 
     def test_pubsub_commands(self):
-        output = self.shell(in_another_terminal("landline serve"), *code_blocks("docs/pubsub-commands.md", "sh"))
+        output = self.shell(in_another_terminal("landline serve"), *code_blocks("docs/using/pubsub-commands.md", "sh"))
         self.assertRegex(output, r"(?s)Acked the messages.*Published 3 messages.*snapshotId: projects/shop/snapshots/before")
 
     def test_security_setup(self):
-        output = self.shell(*code_blocks("docs/security.md", "sh", "Example setup"))
+        output = self.shell(*code_blocks("docs/operating/security.md", "sh", "Example setup"))
         self.assertRegex(output, r"(?s)UNAUTHENTICATED.*published \d+.*received b'hello'")
         key = json.loads((self.directory / "key.json").read_text(encoding="utf-8"))
         self.assertRegex(key["token_uri"], r"^https://localhost:\d+/token$")
 
     def test_python_client(self):
-        program = "".join(code_blocks("docs/clients.md", "python", "Python"))
+        program = "".join(code_blocks("docs/using/clients.md", "python", "Python"))
         run = f"PUBSUB_EMULATOR_HOST=localhost:8085 python3 - <<'EOF'\n{program}EOF"
         self.assertIn("received b'hello' {'kind': 'greeting'}", self.shell(in_another_terminal("landline serve"), run))
 
     def test_emulator(self):
-        serve, *waits = code_blocks("docs/emulator.md", "sh")
+        serve, *waits = code_blocks("docs/using/emulator.md", "sh")
         self.assertIn("projects/shop/subscriptions/billing", self.shell(in_another_terminal(serve), *waits))
 
     def test_redis_streams(self):
-        (self.directory / "resources.yaml").write_text(code_blocks("docs/redis-streams.md", "yaml")[0], encoding="utf-8")
+        (self.directory / "resources.yaml").write_text(
+            code_blocks("docs/operating/redis-streams.md", "yaml")[0], encoding="utf-8"
+        )
         redis = 'redis-server --bind 127.0.0.1 --port 6379 &\nredis-cli() { command redis-cli -p 6379 "$@"; }'
-        serve, *commands = code_blocks("docs/redis-streams.md", "sh")
+        serve, *commands = code_blocks("docs/operating/redis-streams.md", "sh")
         apply = "landline apply -f resources.yaml --endpoint localhost:8085"
         output = self.shell(redis, in_another_terminal(serve), apply, *commands)
         self.assertIn('data\nhello\nattributes\n{"region":"eu"}', output)
 
     def test_resource_file(self):
-        (self.directory / "resources.yaml").write_text(code_blocks("docs/resource-files.md", "yaml")[0], encoding="utf-8")
+        (self.directory / "resources.yaml").write_text(code_blocks("docs/using/resource-files.md", "yaml")[0], encoding="utf-8")
         apply = "landline apply -f resources.yaml --endpoint localhost:8085"
         output = self.shell(in_another_terminal("landline serve"), apply, f"{apply} --dry-run")
         self.assertIn("projects/shop/subscriptions/billing", output)

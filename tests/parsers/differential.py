@@ -78,7 +78,7 @@ option features.enum_type = OPEN;
 int32 a = 1 [features.nothing = OPEN];""".splitlines()
 WIRE_PIECES = [bytes.fromhex(piece) for piece in "0801 0807 0a00 0a0101 0a01ff 0a030a01ff 0a021200 0b0c 1200 1314 0b 80".split()]
 
-# The differences that docs/schemas-and-transforms.md lists.
+# The differences that docs/using/schemas-and-transforms.md lists.
 DOCUMENTED = {
     "avro binary": ["neither 0 nor 1", "a block (is not as long|can't be)"],
     "avro json": ["floating point", "out of range", r"u0100.*code points", 'no branch "null"', "(NaN|Inf).*accepted"],

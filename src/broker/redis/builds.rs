@@ -20,7 +20,7 @@ use super::{
 };
 use crate::broker::BrokerError;
 
-/// The newest revision of the stored layout that this build reads. See docs/storage-formats.md.
+/// The newest revision of the stored layout that this build reads. See docs/contributing/storage-formats.md.
 const REVISION: u32 = 3;
 const BUILD_CHANNELS: &str = "gcp.build:";
 /// A library is removed when two checks this far apart find it unused, so a node that reconnects keeps its library.

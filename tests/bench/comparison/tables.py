@@ -1,4 +1,4 @@
-"""The sections of the report. docs/performance.md and the README include some of them."""
+"""The sections of the report. docs/reference/performance.md and the README include some of them."""
 
 import statistics
 from collections.abc import Iterable

@@ -96,7 +96,7 @@ def ordered(run):
 
 def large(run):
     run.pair()
-    # With PUBSUB_EMULATOR_HOST alone the client takes no more than 4 MiB, see docs/clients.md.
+    # With PUBSUB_EMULATOR_HOST alone the client takes no more than 4 MiB, see docs/using/clients.md.
     run.clients.receive_without_limit()
     run.publish(["x" * 9_999_000])
     (message,) = run.open().take(1, SOON)

@@ -10,7 +10,7 @@ from conftest import Clients, Server
 
 LABELS = {"redis-stream": "true"}
 PAYLOADS = [bytes([number, 0, 255]) for number in range(200)]
-# The permissions that docs/redis.md lists for a node.
+# The permissions that docs/operating/redis.md lists for a node.
 NODE_ACL = "~gcp.* &gcp.* +@read +@write +@pubsub +@connection +@transaction +@scripting +time +info +role +wait +bgrewriteaof"
 
 

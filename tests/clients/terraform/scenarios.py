@@ -1,4 +1,4 @@
-"""Runs Terraform's Google provider with the configuration in docs/clients.md. TERRAFORM_PREFIX names their conda environment."""
+"""Runs Terraform's Google provider as configured in docs/using/clients.md. TERRAFORM_PREFIX names their conda environment."""
 
 import json
 import os
@@ -12,7 +12,7 @@ import tool
 
 HERE = Path(__file__).resolve().parent
 PREFIX = os.environ["TERRAFORM_PREFIX"]
-[EXAMPLE] = re.findall(r"```hcl\n(.*?)```", (HERE.parents[2] / "docs/clients.md").read_text(), re.DOTALL)
+[EXAMPLE] = re.findall(r"```hcl\n(.*?)```", (HERE.parents[2] / "docs/using/clients.md").read_text(), re.DOTALL)
 
 
 def terraform(*arguments: str, status: int = 0) -> str:

@@ -1,4 +1,4 @@
-//! The procedure of docs/migration.md under load, with the mirror, the cutover and the destination killed on the way.
+//! The procedure of docs/using/migration.md under load, with the mirror, the cutover and the destination killed on the way.
 
 use std::{
     collections::BTreeSet,

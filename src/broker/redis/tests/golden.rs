@@ -82,7 +82,7 @@ fn compare(file: &str, dump: &str) {
     }
     let golden = std::fs::read_to_string(file).unwrap();
     let difference = golden.lines().zip(dump.lines()).find(|(expected, actual)| expected != actual);
-    assert!(golden == dump, "a layout change needs a new revision (docs/storage-formats.md); first difference: {difference:#?}");
+    assert!(golden == dump, "a layout change needs a new revision (docs/contributing/storage-formats.md): {difference:#?}");
 }
 
 /// A standing request is not here, because no other build reads it.

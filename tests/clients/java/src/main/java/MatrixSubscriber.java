@@ -12,7 +12,7 @@ import io.grpc.ManagedChannel;
 import io.grpc.ManagedChannelBuilder;
 import java.util.Arrays;
 
-/** A subscriber with default settings for the fault matrix. docs/fault-matrix.md describes its arguments and output. */
+/** A subscriber with default settings. docs/contributing/fault-matrix.md describes its arguments and output. */
 public final class MatrixSubscriber {
   public static void main(String[] arguments) throws InterruptedException {
     ManagedChannel channel = ManagedChannelBuilder.forTarget(System.getenv("PUBSUB_EMULATOR_HOST")).usePlaintext().build();
