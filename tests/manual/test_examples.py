@@ -27,6 +27,10 @@ def in_another_terminal(serve: str) -> str:
     return f"{serve.strip()} &\nuntil landline healthcheck; do sleep 0.2; done"
 
 
+def without_message_ids(output: str) -> str:
+    return re.sub(r"\d{16}", "ID", output)
+
+
 class Examples(unittest.TestCase):
     def setUp(self):
         self.directory = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
@@ -71,6 +75,15 @@ class Examples(unittest.TestCase):
                 paste = f'until line=$(grep -s "export PUBSUB_EMULATOR_HOST=" log{number}); do sleep 0.2; done; eval "$line"'
                 output = self.shell(serve, paste, requests, "landline wait demo/billing")
                 self.assertRegex(output, r"DATA +MESSAGE_ID\nhello +\d+\n")
+
+    def test_tutorial(self) -> None:
+        page = "docs/using/tutorial.md"
+        # With a finding, diagnose exits with 2.
+        script = "".join(code_blocks(page, "sh")).replace("landline diagnose\n", "landline diagnose || test $? = 2\n")
+        output = without_message_ids(self.shell(script))
+        for shown in code_blocks(page, "text"):
+            _, found, output = output.partition(without_message_ids(shown))
+            self.assertTrue(found, f"missing from the output, or out of order:\n{shown}")
 
     def test_pubsub_commands(self):
         output = self.shell(in_another_terminal("landline serve"), *code_blocks("docs/using/pubsub-commands.md", "sh"))
