@@ -14,6 +14,7 @@ import subprocess
 import sys
 import tempfile
 
+import readme
 from comparison import cases, chart, markdown, tables
 from comparison.runner import Results, Runner
 from comparison.systems import NATS_VERSION, Systems, install_nats
@@ -59,8 +60,9 @@ def main() -> None:
         cases.measure(Runner(systems, results, options.rounds, options.seconds))
     sections |= tables.sections(results)
     destination = ROOT if options.update_docs else OUTPUT
-    for page in ("README.md", "docs/reference/performance.md"):
-        (destination / page).write_text(markdown.fill((ROOT / page).read_text("utf-8"), sections), "utf-8")
+    page = markdown.fill((ROOT / "docs/reference/performance.md").read_text("utf-8"), sections)
+    (destination / "docs/reference/performance.md").write_text(page, "utf-8")
+    (destination / "README.md").write_text(readme.updated(page), "utf-8")
     (destination / "docs/reference/performance.svg").write_text(chart.draw(results), "utf-8")
     report = OUTPUT / "report.md"
     report.write_text("".join(f"## {name}\n\n{text}\n\n" for name, text in sections.items() if name != "chart"), "utf-8")

@@ -1,4 +1,4 @@
-"""The sections of the report. docs/reference/performance.md and the README include some of them."""
+"""The sections of the report. docs/reference/performance.md includes some of them."""
 
 import statistics
 from collections.abc import Iterable
@@ -81,24 +81,8 @@ def raw_log(results: Results) -> str:
     return table(["Reference", "Records per second", f"{FSYNC} relative to it"], rows)
 
 
-def headline(results: Results) -> str:
-    systems = (*BROKERS, NATS_SYNC)
-    rows = [
-        ("Publish 1 KB messages one by one, per second", cases.SINGLE, ["rate"]),
-        ("Publish 100-byte messages in batches of 100, per second", cases.SMALL, ["rate"]),
-        ("Publish, deliver and acknowledge those, per second", cases.END_TO_END, ["rate"]),
-        ("Latency at 1,000 messages/s in ms, p50 / p99", cases.AFTER_START, ["p50", "p99"]),
-    ]
-    cells = (
-        [text, *(" / ".join(number(results.median(row, system, figure)) for figure in figures) for system in systems)]
-        for text, row, figures in rows
-    )
-    return table(["One topic", *systems], cells)
-
-
 def sections(results: Results) -> dict[str, str]:
     return {
-        "headline": headline(results),
         "chart": "![Throughput and latency of Landline and NATS JetStream](performance.svg)",
         "one-topic": one_topic(results),
         "options": options(results),
