@@ -1,9 +1,11 @@
-"""Runs the Kafka recipe of docs/using/recipes.md with a real broker, Kafka Connect and Google's sink. See `tests/run kafka`."""
+"""Runs the Kafka recipes of docs/using/recipes.md with a real broker and Google's connectors. Run it with `tests/run kafka`."""
 
 import base64
 import contextlib
 import json
 import os
+import shutil
+import socket
 import subprocess
 import sys
 import tempfile
@@ -18,7 +20,11 @@ from pages import code_blocks  # noqa: E402
 
 JARS = ROOT / "target/tools/kafka"
 JAVA = ["java", "-Xmx512m", "-XX:TieredStopAtLevel=1", "-cp", f"{JARS}/libs/*", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error"]
+# Java resolves only the names in this file, so a connector that ignores its endpoint cannot reach Google.
+JAVA += ["-Djdk.net.hosts.file=hosts"]
+PAGE = "docs/using/recipes.md"
 RECORDS = 300
+KEYS = 7
 
 
 def run(*command: str, text: str = "") -> None:
@@ -45,8 +51,8 @@ def download() -> None:
     plugin = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1"
     markers = f"-DmarkersDirectory={JARS}"
     run(*maven, f"{plugin}:copy-dependencies", f"-DoutputDirectory={JARS}/libs", markers)
-    sink = "-Dartifact=com.google.cloud:pubsub-group-kafka-connector:1.3.3"
-    run(*maven, f"{plugin}:copy", sink, f"-DoutputDirectory={JARS}/plugins", markers)
+    connectors = "-Dartifact=com.google.cloud:pubsub-group-kafka-connector:1.3.3"
+    run(*maven, f"{plugin}:copy", connectors, f"-DoutputDirectory={JARS}/plugins", markers)
 
 
 def start_kafka(stack: contextlib.ExitStack) -> str:
@@ -68,17 +74,20 @@ def start_kafka(stack: contextlib.ExitStack) -> str:
     return broker
 
 
-def start_landline(stack: contextlib.ExitStack) -> int:
+def start_landline(stack: contextlib.ExitStack) -> tuple[int, int]:
+    """Returns the API port and the admin port."""
     names = ["-subj=/CN=localhost", "-addext=subjectAltName=DNS:localhost", "-addext=basicConstraints=CA:FALSE"]
     run("openssl", "req", "-x509", "-newkey=rsa:2048", "-nodes", "-keyout=tls.key", "-out=tls.crt", *names)
     run("keytool", "-importcert", "-noprompt", "-file", "tls.crt", "-keystore", "trust.p12", "-storepass", "changeit")
-    Path("policy.yaml").write_text(
-        'projects: {shop: [{role: roles/pubsub.publisher, members: ["serviceAccount:kafka@shop.example"]}]}'
-    )
+    roles = ["roles/pubsub.publisher", "roles/pubsub.subscriber"]
+    bindings = [{"role": role, "members": ["serviceAccount:kafka@shop.example"]} for role in roles]
+    Path("policy.yaml").write_text(json.dumps({"projects": {"shop": bindings}}))
+    topics = {"billing": "projects/shop/topics/orders", "to-kafka": "projects/shop/topics/shipments"}
     resources = {
-        "topics": [{"name": "projects/shop/topics/orders"}],
+        "topics": [{"name": topic} for topic in topics.values()],
         "subscriptions": [
-            {"name": "projects/shop/subscriptions/billing", "topic": "projects/shop/topics/orders", "enableMessageOrdering": True}
+            {"name": f"projects/shop/subscriptions/{name}", "topic": topic, "enableMessageOrdering": True}
+            for name, topic in topics.items()
         ],
     }
     Path("resources.json").write_text(json.dumps(resources))
@@ -93,47 +102,85 @@ def start_landline(stack: contextlib.ExitStack) -> int:
     for name, file in (("admin", "admin.json"), ("kafka", "key.json")):
         options = [f"--email={name}@shop.example", f"--out={file}", f"--endpoint=https://localhost:{port}"]
         run(BINARY, "keys", "create", "--set=AUTH_KEYS_FILE=keys.json", *options)
-    stack.enter_context(serving([BINARY, "serve"], environment, port))
-    return port
+    return stack.enter_context(serving([BINARY, "serve"], environment, port))
 
 
-def pull(port: int) -> list[dict]:
-    command = [BINARY, "subscriptions", "pull", "shop/billing", "--limit=1000", "--auto-ack", "--format=json"]
-    command += [f"--endpoint=https://localhost:{port}", "--ca-file=tls.crt", "--key-file=admin.json"]
-    return [received["message"] for received in json.loads(subprocess.check_output(command))]
+def landline(port: int, *arguments: str, text: str = "") -> str:
+    connection = [f"--endpoint=https://localhost:{port}", "--ca-file=tls.crt", "--key-file=admin.json"]
+    return subprocess.check_output([BINARY, *arguments, *connection], input=text, text=True)
 
 
-def main(stack: contextlib.ExitStack) -> None:
-    download()
-    stack.enter_context(contextlib.chdir(stack.enter_context(tempfile.TemporaryDirectory())))
-    port, broker = start_landline(stack), start_kafka(stack)
-    lines = "".join(f"origin:till\tcustomer-{number % 7}\t{number}\n" for number in range(RECORDS))
-    producer = ["org.apache.kafka.tools.ConsoleProducer", f"--bootstrap-server={broker}", "--topic=orders"]
-    run(*JAVA, *producer, "--reader-property=parse.key=true", "--reader-property=parse.headers=true", text=lines)
+def start_connect(stack: contextlib.ExitStack, broker: str, port: int) -> subprocess.Popen:
+    """Builds the source connector as the recipe says, and starts a worker with both connectors."""
+    plugins = Path(shutil.copytree(JARS / "plugins", "plugins")).resolve()
+    [subclass] = code_blocks(PAGE, "java", "Kafka")
+    (plugins / "LandlineSource.java").write_text(subclass)
+    [build] = code_blocks(PAGE, "sh", "Kafka")
+    subprocess.run(["bash", "-e", "-c", build], cwd=plugins, env=os.environ | {"KAFKA_HOME": str(JARS)}, check=True)
 
-    [recipe] = code_blocks("docs/using/recipes.md", "properties", "Kafka")
-    assert "cps.endpoint=landline.example:8085" in recipe
-    Path("sink.properties").write_text(recipe.replace("landline.example:8085", f"localhost:{port}"))
     converter = "org.apache.kafka.connect.json.JsonConverter"
     worker: dict[str, object] = {"bootstrap.servers": broker, "key.converter": converter, "value.converter": converter}
-    worker |= {"offset.storage.file.filename": "offsets", "plugin.path": JARS / "plugins", "listeners": "http://127.0.0.1:0"}
+    worker |= {"offset.storage.file.filename": "offsets", "plugin.path": plugins, "listeners": "http://127.0.0.1:0"}
+    files = [properties("worker.properties", worker)]
+    for file, recipe in zip(["sink.properties", "source.properties"], code_blocks(PAGE, "properties", "Kafka"), strict=True):
+        assert "cps.endpoint=landline.example:8085" in recipe
+        Path(file).write_text(recipe.replace("landline.example:8085", f"localhost:{port}"))
+        files.append(file)
     trust = ["-Djavax.net.ssl.trustStore=trust.p12", "-Djavax.net.ssl.trustStorePassword=changeit"]
-    files = [properties("worker.properties", worker), "sink.properties"]
-    connect = stack.enter_context(java(*trust, "org.apache.kafka.connect.cli.ConnectStandalone", *files))
+    return stack.enter_context(java(*trust, "org.apache.kafka.connect.cli.ConnectStandalone", *files))
+
+
+def check_order(received: list[tuple[str, int]]) -> None:
+    """Each key has its numbers once and in order."""
+    for key in range(KEYS):
+        numbers = [number for name, number in received if name == f"customer-{key}"]
+        assert numbers == list(range(key, RECORDS, KEYS)), numbers
+
+
+def check_sink(broker: str, port: int, connect: subprocess.Popen) -> None:
+    lines = "".join(f"origin:till\tcustomer-{number % KEYS}\t{number}\n" for number in range(RECORDS))
+    producer = ["org.apache.kafka.tools.ConsoleProducer", f"--bootstrap-server={broker}", "--topic=orders"]
+    run(*JAVA, *producer, "--reader-property=parse.key=true", "--reader-property=parse.headers=true", text=lines)
 
     messages: list[dict] = []
     deadline = time.monotonic() + 600
     while len(messages) < RECORDS:
         assert connect.poll() is None and time.monotonic() < deadline, f"only {len(messages)} messages arrived"
-        messages += pull(port)
-    for key in range(7):
-        numbers = [int(base64.b64decode(message["data"])) for message in messages if message["orderingKey"] == f"customer-{key}"]
-        assert numbers == list(range(key, RECORDS, 7)), numbers
+        pulled = landline(port, "subscriptions", "pull", "shop/billing", "--limit=1000", "--auto-ack", "--format=json")
+        messages += [received["message"] for received in json.loads(pulled)]
+    check_order([(message["orderingKey"], int(base64.b64decode(message["data"]))) for message in messages])
     for message in messages:
         attributes = message["attributes"]
         assert (attributes["key"], attributes["origin"], attributes["kafka.topic"]) == (message["orderingKey"], "till", "orders")
         assert {"kafka.partition", "kafka.offset", "kafka.timestamp"} <= set(attributes), attributes
-    print(f"{len(messages)} records arrived, in order for each key")
+    print(f"{len(messages)} records arrived in Landline, in order for each key")
+
+
+def check_source(broker: str, port: int, admin_port: int) -> None:
+    for key in range(KEYS):
+        lines = "".join(f"{number}\n" for number in range(key, RECORDS, KEYS))
+        options = ["--lines", f"--ordering-key=customer-{key}", "--attribute=origin=depot"]
+        landline(port, "topics", "publish", "shop/shipments", *options, text=lines)
+    run(BINARY, "wait", "shop/to-kafka", f"--admin=127.0.0.1:{admin_port}", "--timeout-seconds=600")
+
+    consumer = ["org.apache.kafka.tools.consumer.ConsoleConsumer", f"--bootstrap-server={broker}", "--topic=shipments"]
+    consumer += ["--from-beginning", f"--max-messages={RECORDS}", "--timeout-ms=600000"]
+    consumer += ["--formatter-property=print.key=true", "--formatter-property=print.headers=true"]
+    records = [line.split("\t") for line in subprocess.check_output([*JAVA, *consumer], text=True).splitlines() if "\t" in line]
+    check_order([(key, int(value)) for _, key, value in records])
+    assert {headers for headers, _, _ in records} == {"origin:depot"}, records
+    print(f"{len(records)} messages arrived in Kafka, in order for each key, and were acknowledged")
+
+
+def main(stack: contextlib.ExitStack) -> None:
+    download()
+    stack.enter_context(contextlib.chdir(stack.enter_context(tempfile.TemporaryDirectory())))
+    Path("hosts").write_text(f"127.0.0.1 localhost {socket.gethostname()}\n")
+    port, admin_port = start_landline(stack)
+    broker = start_kafka(stack)
+    connect = start_connect(stack, broker, port)
+    check_sink(broker, port, connect)
+    check_source(broker, port, admin_port)
 
 
 if __name__ == "__main__":
