@@ -86,7 +86,8 @@ class Examples(unittest.TestCase):
             self.assertTrue(found, f"missing from the output, or out of order:\n{shown}")
 
     def test_pubsub_commands(self):
-        output = self.shell(in_another_terminal("landline serve"), *code_blocks("docs/using/pubsub-commands.md", "sh"))
+        commands = code_blocks("docs/reference/cli.md", "sh", "Topics, subscriptions, snapshots and schemas")
+        output = self.shell(in_another_terminal("landline serve"), *commands)
         self.assertRegex(output, r"(?s)Acked the messages.*Published 3 messages.*snapshotId: projects/shop/snapshots/before")
 
     def test_security_setup(self):
