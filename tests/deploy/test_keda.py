@@ -6,7 +6,7 @@ import unittest
 import yaml
 
 ROOT = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..")
-# What KEDA reads in a trigger of type external, and what the server does; docs/operating/kubernetes.md lists the latter.
+# What KEDA reads in a trigger of type external, and what the server does; docs/operating/autoscaling.md lists the latter.
 KEDA_KEYS = {"scalerAddress", "enableTLS", "unsafeSsl"}
 AUTH_PARAMETERS = {"caCert", "tlsClientCert", "tlsClientKey"}
 
@@ -40,7 +40,7 @@ class Keda(unittest.TestCase):
                     self.assertEqual({type(value) for value in trigger["metadata"].values()}, {str})
 
     def test_triggers_use_keys_that_are_documented(self):
-        table = text("docs", "operating", "kubernetes.md").split("## Autoscaling subscribers with KEDA")[1]
+        table = text("docs", "operating", "autoscaling.md").split("## Trigger metadata")[1]
         for item in documents("ScaledObject"):
             for trigger in item["spec"]["triggers"]:
                 for key in set(trigger["metadata"]) - KEDA_KEYS:

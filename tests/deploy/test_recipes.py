@@ -22,7 +22,8 @@ def recipe(heading: str, language: str) -> list[str]:
 
 class Recipes(LocalRelease):
     def test_the_keda_trigger_is_the_one_that_the_integration_tests_send_to_a_node(self) -> None:
-        tested, scaled = documents("ScaledObject")[0], yaml.safe_load(recipe("Autoscaling on the backlog", "yaml")[0])
+        tested = documents("ScaledObject")[0]
+        scaled = yaml.safe_load(code_blocks("docs/operating/autoscaling.md", "yaml")[0])
         self.assertLessEqual(set(scaled["spec"]), set(tested["spec"]))
         [trigger] = tested["spec"]["triggers"]
         self.assertEqual(trigger["metadata"].pop("activationValue"), "0")
