@@ -213,7 +213,7 @@ pub static SUBSCRIPTIONS: &[Family<SubscriptionRow>] = &[
         "landline_subscription_ack_messages_total",
         "",
         "subscription/ack_message_count",
-        "Messages acknowledged by pull subscribers",
+        "Messages acknowledged by subscribers, push endpoints, exports and Redis streams",
         |row| counted(&row.meter.acknowledged),
     ),
     counter("landline_subscription_nack_messages_total", "", "", "Messages nacked by pull subscribers", |row| {
