@@ -1,6 +1,7 @@
 """Runs the manual's examples from their own text. Only port numbers are replaced, so that a running node is not affected."""
 
 import contextlib
+import http.server
 import json
 import os
 import pathlib
@@ -9,6 +10,7 @@ import signal
 import socket
 import subprocess
 import tempfile
+import threading
 import unittest
 
 from pages import ROOT, code_blocks
@@ -89,6 +91,31 @@ class Examples(unittest.TestCase):
         commands = code_blocks("docs/reference/cli.md", "sh", "Topics, subscriptions, snapshots and schemas")
         output = self.shell(in_another_terminal("landline serve"), *commands)
         self.assertRegex(output, r"(?s)Acked the messages.*Published 3 messages.*snapshotId: projects/shop/snapshots/before")
+
+    def test_push_body(self) -> None:
+        bodies = []
+
+        class Endpoint(http.server.BaseHTTPRequestHandler):
+            def do_POST(self) -> None:
+                bodies.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+                self.send_response_only(204)
+                self.end_headers()
+
+        server = self.enterContext(http.server.HTTPServer(("127.0.0.1", 0), Endpoint))
+        threading.Thread(target=server.serve_forever).start()
+        self.addCleanup(server.shutdown)
+        # In a file, the address is safe from the replacement of port numbers.
+        subscribe = code_blocks("docs/using/push.md", "sh")[0].replace("localhost:3000", "$(cat endpoint)")
+        (self.directory / "endpoint").write_text(f"127.0.0.1:{server.server_port}")
+        publish = "landline topics publish demo/orders --message hello --attribute region=eu"
+        self.shell(
+            in_another_terminal("landline serve --set PRELOAD=demo,orders"), subscribe, publish, "landline wait demo/webhook"
+        )
+
+        shown = json.loads(code_blocks("docs/using/push.md", "json")[0])
+        for field in ("messageId", "message_id", "publishTime", "publish_time"):
+            del bodies[0]["message"][field], shown["message"][field]
+        self.assertEqual(bodies[0], shown)
 
     def test_security_setup(self):
         output = self.shell(*code_blocks("docs/operating/security.md", "sh", "Example setup"))
