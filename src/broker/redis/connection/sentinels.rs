@@ -201,12 +201,14 @@ impl Shards {
     }
 }
 
-/// Signals failovers until the Sentinel closes the connection.
+/// Signals failovers and returning servers until the Sentinel closes the connection.
 async fn subscribe(address: &Address, sentinel: &Endpoint, stale: &Notify) -> Result<(), BrokerError> {
     let mut channel = dial::pubsub(address, sentinel, &address.sentinel_login()).await?;
     channel.subscribe("+switch-master").await.map_err(|e| unavailable(sentinel, e))?;
     // The leader of a failover sends `+switch-master` only after it has reconfigured every replica.
     unless_denied(channel.subscribe("+promoted-slave").await).map_err(|e| unavailable(sentinel, e))?;
+    // A replica that was down during a failover is taken for a client that is not a server, until it responds to Sentinel.
+    unless_denied(channel.subscribe("-sdown").await).map_err(|e| unavailable(sentinel, e))?;
     let mut events = channel.on_message();
     stale.notify_one();
     while events.next().await.is_some() {

@@ -189,6 +189,28 @@ async fn a_frozen_replica_is_given_up_and_awaited_again_when_it_returns() {
 
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
+async fn a_replica_that_was_down_during_a_failover_is_awaited_as_soon_as_sentinel_reaches_it() {
+    let primary = Server::start(&[]);
+    let (frozen, _healthy) = (replica_of(&primary).await, replica_of(&primary).await);
+    eventually("both are online", async || primary.info("replication").matches("state=online").count() == 2).await;
+    frozen.pause(true);
+    // Like one that has just completed a failover, this Sentinel has no run ID for the frozen replica.
+    let (sentinel, _) = behind_sentinel(&primary, 1).await;
+    let replicas = || sentinel.command::<Vec<Vec<String>>>(0, &["SENTINEL", "REPLICAS", "main"]).concat();
+    eventually("it is marked as down", async || replicas().iter().any(|value| value.contains("s_down"))).await;
+    let mut rig = Rig::on(&format!("redis+sentinel://127.0.0.1:{}/main", sentinel.port), None).await;
+    rig.queue(2, |_| {}).await;
+    let awaits = async |count| publish(&rig, "m").await.is_ok() && rig.broker.guarantee().unwrap().replicas == count;
+    eventually("publishes are confirmed without it", async || awaits(1).await).await;
+    // The periodic poll would find the replica too, but only after seconds in which it can be promoted.
+    let listeners = || sentinel.command::<(String, u32)>(0, &["PUBSUB", "NUMSUB", "-sdown"]).1;
+    eventually("the node listens for returning servers", async || listeners() > 0).await;
+    frozen.pause(false);
+    eventually("it counts again", async || awaits(2).await).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
 async fn a_frozen_replica_with_priority_0_fails_no_publish_and_is_no_substitute() {
     let primary = Server::start(&[]);
     let (backup, promotable) = (replica_of(&primary).await, replica_of(&primary).await);
