@@ -18,7 +18,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Serialize};
 
 use super::jwt::{PublicKey, SigningKey};
-use crate::text_file;
+use crate::{platform, text_file};
 
 /// Format of the file of public keys written by this version.
 const FORMAT: u32 = 1;
@@ -143,7 +143,7 @@ impl Registry {
         text.push(b'\n');
         let next = path.with_extension("new");
         let mut file = File::create(&next).map_err(failed)?;
-        file.write_all(&text).and_then(|()| file.sync_all()).map_err(failed)?;
+        file.write_all(&text).and_then(|()| platform::sync_all(&file)).map_err(failed)?;
         fs::rename(&next, path).map_err(failed)
     }
 }
@@ -200,7 +200,7 @@ impl KeyFile {
         let mut text = serde_json::to_vec_pretty(self).map_err(|e| failed(e.into()))?;
         text.push(b'\n');
         let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map_err(failed)?;
-        file.write_all(&text).and_then(|()| file.sync_all()).map_err(failed)
+        file.write_all(&text).and_then(|()| platform::sync_all(&file)).map_err(failed)
     }
 
     /// Reads a file.

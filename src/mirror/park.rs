@@ -15,7 +15,7 @@ use rustix::fs::Access;
 use serde_json::json;
 
 use super::{Route, lanes::Item, side::timestamp};
-use crate::model::EncodedMessage;
+use crate::{model::EncodedMessage, platform};
 
 #[derive(Clone)]
 pub(super) struct ParkFile(Arc<Mutex<File>>);
@@ -24,8 +24,8 @@ impl ParkFile {
     pub fn open(path: &Path) -> Result<Self, String> {
         let open = || -> io::Result<File> {
             let file = File::options().create(true).read(true).append(true).mode(0o600).open(path)?;
-            file.sync_all()?;
-            File::open(path.canonicalize()?.parent().unwrap_or(path))?.sync_all()?;
+            platform::sync_all(&file)?;
+            platform::sync_all(&File::open(path.canonicalize()?.parent().unwrap_or(path))?)?;
             Ok(file)
         };
         open().map(|file| Self(Arc::new(Mutex::new(file)))).map_err(|error| format!("--park-file {}: {error}", path.display()))
@@ -70,5 +70,5 @@ fn append(file: &mut File, line: &str) -> io::Result<()> {
     // A crash or a full disk can leave an incomplete line, whose message was not acknowledged.
     let separator = if last[0] == b'\n' { "" } else { "\n" };
     file.write_all(format!("{separator}{line}\n").as_bytes())?;
-    file.sync_data()
+    platform::sync_data(file)
 }

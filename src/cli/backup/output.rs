@@ -11,6 +11,8 @@ use std::{
 
 use tempfile::TempPath;
 
+use crate::platform;
+
 /// The name of a dated archive; each 0 stands for a digit.
 const DATED: &str = "landline-00000000T000000Z.backup";
 const PARTIAL_PREFIX: &str = ".landline-partial-";
@@ -82,9 +84,9 @@ impl Output {
 
     pub fn finish(self) -> io::Result<PathBuf> {
         if let Some(temporary) = self.temporary {
-            self.file.sync_all().map_err(at(&self.path))?;
+            platform::sync_all(&self.file).map_err(at(&self.path))?;
             temporary.persist(&self.path).map_err(|failed| at(&self.path)(failed.error))?;
-            match File::open(directory_of(&self.path)).and_then(|directory| directory.sync_all()) {
+            match File::open(directory_of(&self.path)).and_then(|directory| platform::sync_all(&directory)) {
                 // Some network file systems cannot sync a directory.
                 Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => {}
                 synced => synced.map_err(at(&self.path))?,

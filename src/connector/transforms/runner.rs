@@ -117,6 +117,7 @@ impl Runner {
     }
 
     /// An unprivileged process cannot raise the priority again. Only Linux has one per thread.
+    #[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
     pub fn lower_priority(&self, niceness: i32) {
         #[cfg(target_os = "linux")]
         let _ = rustix::process::setpriority_process(Some(*self.progress.thread.wait()), niceness);

@@ -13,7 +13,10 @@ use rustix::fs::{Access, access};
 use tokio::sync::Semaphore;
 
 use super::s3::Bucket;
-use crate::model::export::{Fault, FaultKind};
+use crate::{
+    model::export::{Fault, FaultKind},
+    platform,
+};
 
 /// Limits the threads that a hung file system can hold.
 const DIRECTORY_THREADS: usize = 8;
@@ -87,7 +90,7 @@ fn open_directory(path: &Path) -> io::Result<File> {
 fn check_directory(root: &Path, name: &Path) -> io::Result<()> {
     let mut existing = directories(root, name);
     existing.truncate(existing.iter().rposition(|directory| directory.exists()).unwrap_or_default() + 1);
-    existing.iter().try_for_each(|directory| open_directory(directory)?.sync_all())?;
+    existing.iter().try_for_each(|directory| platform::sync_all(&open_directory(directory)?))?;
     Ok(access(existing.last().map_or(root, PathBuf::as_path), Access::WRITE_OK | Access::EXEC_OK)?)
 }
 
@@ -106,7 +109,7 @@ fn write(root: &Path, name: &Path, parts: &[Bytes]) -> io::Result<()> {
         .permissions(Permissions::from_mode(0o666))
         .tempfile_in(parent)?;
     parts.iter().try_for_each(|part| file.write_all(part))?;
-    file.as_file().sync_all()?;
+    platform::sync_all(file.as_file())?;
     let path = root.join(name);
     file.persist_noclobber(&path)?;
     opened.iter().rev().try_for_each(File::sync_all).inspect_err(|_| drop(fs::remove_file(&path)))
