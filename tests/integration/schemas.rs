@@ -264,13 +264,22 @@ async fn revisions_come_go_and_bound_a_topic(backend: Backend) {
         assert_eq!(api.ok(get(&second.revision_id)).await.definition, two.definition);
         assert_eq!(api.fails(get("00000000")).await, Code::NotFound);
 
+        // Only a revision without the field `g` accepts this message.
+        let outdated = || message(r#"{"f":"x","g":"text"}"#);
+        let mut narrow = Topic { name: api.topic("narrow"), ..with_schema(&api, &name, Encoding::Json) };
+        let range = narrow.schema_settings.as_mut().unwrap();
+        range.first_revision_id = second.revision_id.clone();
+        range.last_revision_id = second.revision_id.clone();
+        let narrow = api.ok(narrow).await.name;
+        assert_eq!(api.fails(publish_request(&narrow, [outdated()])).await, Code::InvalidArgument);
+
         // The topic takes the first revision up to the second, not the third.
         let mut topic = with_schema(&api, &name, Encoding::Json);
         let settings = topic.schema_settings.as_mut().unwrap();
         settings.first_revision_id = first.revision_id.clone();
         settings.last_revision_id = second.revision_id.clone();
         let topic = api.ok(topic).await.name;
-        api.publish(&topic, [message(r#"{"f":"x"}"#), message(r#"{"f":"x","g":1}"#)]).await;
+        api.publish(&topic, [outdated(), message(r#"{"f":"x","g":1}"#)]).await;
         api.ok(DeleteSchemaRevisionRequest { name: format!("{name}@{}", third.revision_id), ..Default::default() }).await;
         assert_eq!(api.fails(get(&third.revision_id)).await, Code::NotFound);
         let none = RollbackSchemaRequest { name: name.clone(), revision_id: String::new() };

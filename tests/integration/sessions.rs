@@ -320,5 +320,9 @@ async fn a_server_that_stops_ends_streams_with_unavailable_and_keeps_acks(backen
     assert!(status.success(), "{status}");
     fixture.nodes[0].restart();
     let api = fixture.api_of_node(0, &api).await;
-    api.assert_drained(&topic, &subscription).await;
+    // The nacks would bring back a message whose ack was dropped.
+    api.nack(&subscription, &received).await;
+    let mut redelivered = api.pull_now(&subscription, 1000).await;
+    redelivered.retain(|message| message.text() != "last");
+    assert!(redelivered.is_empty(), "{} acknowledged messages were redelivered", redelivered.len());
 }

@@ -119,8 +119,15 @@ async fn empty_follow_up_requests_change_nothing(backend: Backend) {
     stream.send(acks(&[&received[0].ack_id]));
     stream.send(EMPTY);
     stream.send(acks(&[&received[1].ack_id]));
+    // The nacks would bring back a message whose ack was ignored.
+    received.iter().for_each(|message| stream.nack(message));
     api.publish_texts(&topic, &["m3"]).await;
-    assert_eq!(stream.message().await.text(), "m3");
+    let last = stream.message().await;
+    assert_eq!(last.text(), "m3");
+    stream.send(acks(&[&last.ack_id]));
+    stream.half_close();
+    assert_eq!(stream.end_code().await, Code::Ok);
+    api.assert_drained(&topic, &subscription).await;
 }
 
 /// `subscription`, `protocol_version` or a flow control limit after the first request gets INVALID_ARGUMENT; `client_id` is
@@ -248,6 +255,8 @@ async fn acks_sent_before_a_half_close_count(backend: Backend) {
         stream.send(acks(&received.iter().map(|r| r.ack_id.as_str()).collect::<Vec<_>>()));
         stream.half_close();
         assert_eq!(stream.end_code().await, Code::Ok);
+        // The nacks would bring back a message whose ack was dropped.
+        api.nack(&subscription, &received).await;
         // Nothing is leased to the closed stream any more.
         api.assert_drained(&topic, &subscription).await;
     }
