@@ -14,15 +14,20 @@ use crate::{
 pub(crate) mod addressed;
 pub(crate) mod cluster;
 pub(crate) mod delivery;
+pub mod draft;
 mod emulation;
 pub mod error;
 pub mod meters;
+pub(crate) mod observer;
 pub(crate) mod operations;
 pub mod publish;
-mod resources;
+pub mod record;
+pub(crate) mod resources;
 #[cfg(test)]
 mod rig;
 pub(crate) mod secret;
+pub(crate) mod selector;
+pub(crate) mod supervisor;
 pub mod traces;
 pub(crate) mod traffic;
 #[cfg_attr(not(feature = "transforms"), path = "connector/transforms/off.rs")]
@@ -32,6 +37,7 @@ mod tries;
 pub use delivery::{
     ack_id, dead_letter, pull,
     screen::note_settled,
+    seek::SeekTo,
     session,
     settle::lane::{Acks, Lane},
 };
@@ -41,10 +47,8 @@ pub use operations::{peek, replay};
 pub(crate) use resources::subscriptions::export::{self, Described, Rejection};
 pub use resources::{
     catalog::{self, SubscriptionEntry, TopicEntry},
-    draft,
     listing::{Page, PageRequest},
-    record, schemas,
-    seek::SeekTo,
+    schemas,
     snapshots::SnapshotView,
     subscriptions::SubscriptionView,
     topics::TopicView,

@@ -25,10 +25,10 @@ use crate::{
     connector::{
         Connector,
         catalog::queue_ref,
-        delivery::supervisor::{Placement, Role},
         export::{Destinations, Stored},
         record,
         schemas::export::{SchemaLookup, TopicSchema},
+        supervisor::{Placement, Role},
     },
     model::{
         Subscription,

@@ -25,9 +25,8 @@ use self::{
 use crate::{
     broker::{Kind, Record},
     connector::{
-        Connector,
-        delivery::supervisor::{Placement, Role},
-        record,
+        Connector, record,
+        supervisor::{Placement, Role},
     },
 };
 

@@ -1,9 +1,7 @@
 //! Tools for operators: diagnosis, peek, tail and redrive.
 
-pub(crate) mod activity;
 pub(crate) mod decode;
 pub(crate) mod diagnosis;
 pub mod peek;
 pub mod replay;
-pub(crate) mod selector;
 pub(crate) mod tail;

@@ -17,10 +17,8 @@ use super::{
         pull::Delivered,
         session::{Opening, StreamRequest, StreamResponse},
     },
-    resources::{
-        catalog::{queue_ref, topic_ref},
-        record,
-    },
+    record,
+    resources::catalog::{queue_ref, topic_ref},
 };
 use crate::{
     broker::{

@@ -5,7 +5,7 @@ use std::fmt;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use rand::TryRngCore;
 
-use super::{Error, resources::record};
+use super::{Error, record};
 use crate::broker::{Broker, BrokerError, Change, Effect, Expect, Kind, Record};
 
 pub(crate) const RECORD: &str = "secret";

@@ -7,7 +7,7 @@ use std::sync::{
 
 use bytes::Bytes;
 
-use super::{Connector, Error, Options, PageRequest, SubscriptionView, resources::draft::*};
+use super::{Connector, Error, Options, PageRequest, SubscriptionView, draft::*};
 use crate::{
     broker::{
         Broker, LeaseRequest, Leased, QueueRef, Session,

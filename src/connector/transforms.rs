@@ -15,10 +15,8 @@ use bytes::Bytes;
 use super::{
     Connector, DefinitionError, Error, SubscriptionEntry,
     delivery::batch::Verdict,
-    resources::{
-        draft::{TransformDraft, TransformKind},
-        listing::check_project,
-    },
+    draft::{TransformDraft, TransformKind},
+    resources::listing::check_project,
 };
 use crate::{
     broker::{Backoff, DeadLetter, Leased},

@@ -19,11 +19,11 @@ use crate::{
             batch::{Batch, Verdict},
             channel::Channel,
             consumer::{Profile, Wanted},
-            export_status::Status,
             sink::{Limits, Sink, Supply},
         },
         export::is_cutover_record,
-        operations::activity::Registration,
+        observer::activity::Registration,
+        resources::export_status::Status,
     },
     model::{
         EncodedMessage, Subscription, SubscriptionName,

@@ -26,7 +26,7 @@ use crate::{
             sink::{Limits, Sink, Supply},
         },
         meters::PushAnswer,
-        operations::activity::Registration,
+        observer::activity::Registration,
         traces::facts,
     },
     model::{

@@ -14,12 +14,10 @@ use super::{ApiError, Authorized, Reader, Viewer, message};
 use crate::{
     admin::Admin,
     connector::{
-        operations::{
-            diagnosis::{Consumers, Diagnosis},
-            selector::{Criteria, Selector},
-        },
+        operations::diagnosis::{Consumers, Diagnosis},
         peek::MAX_FOUND,
         replay::{Destination, Redriven},
+        selector::{Criteria, Selector},
     },
     model::{SubscriptionName, TopicName},
 };

@@ -21,9 +21,9 @@ use tokio::{
 use super::{ApiError, Reader, Viewer, message};
 use crate::{
     admin::{Admin, auth},
-    connector::operations::{
+    connector::{
+        operations::tail::{Source, Tail},
         selector::Criteria,
-        tail::{Source, Tail},
     },
     model::{NameError, SubscriptionName, TopicName},
 };

@@ -19,11 +19,9 @@ use super::{
 use crate::{
     broker::Standing,
     connector::{
-        operations::{
-            decode::Decoded,
-            selector::{Criteria, Selector},
-        },
+        operations::decode::Decoded,
         peek::{Found, MAX_FOUND, PeekedMessage},
+        selector::{Criteria, Selector},
     },
     model::SubscriptionName,
 };

@@ -15,8 +15,8 @@ use super::{
 use crate::{
     connector::{
         Error,
-        operations::selector::{Criteria, Selector},
         replay::{CLOCK_MARGIN_MS, Destination, Replayed},
+        selector::{Criteria, Selector},
     },
     model::{SubscriptionName, TopicName},
 };

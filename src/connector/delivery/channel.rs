@@ -20,7 +20,7 @@ use crate::{
     connector::{
         Options, Secret,
         meters::{Meters, SubscriptionMeter},
-        operations::activity::{Activities, Activity},
+        observer::activity::{Activities, Activity},
         traffic::{Flow, Traffic},
     },
     model::budget::{Account, DELIVERIES},

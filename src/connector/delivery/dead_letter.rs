@@ -13,13 +13,18 @@ use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::supervisor::{Placement, Role};
 use crate::{
     broker::{
         BrokerError, DeadLetter, Kind, Record,
         room::{Cost, Room},
     },
-    connector::{Connector, Error, SubscriptionEntry, catalog::queue_ref, record, traffic::Flow},
+    connector::{
+        Connector, Error, SubscriptionEntry,
+        catalog::queue_ref,
+        record,
+        supervisor::{Placement, Role},
+        traffic::Flow,
+    },
     model::{
         EncodedMessage, Subscription, SubscriptionName, TopicName,
         budget::{DELIVERIES, Permit},

@@ -12,10 +12,12 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 use self::{inbound::Inbound, outbound::Outbound};
-use super::supervisor::{Placement, Role};
 use crate::{
     broker::{Kind, Record},
-    connector::{Connector, Error, record},
+    connector::{
+        Connector, Error, record,
+        supervisor::{Placement, Role},
+    },
     model::{Subscription, Topic, TopicName, resource::Labels},
 };
 

@@ -18,7 +18,7 @@ use tokio::{sync::oneshot, time::Instant};
 use self::{incoming::Incoming, outgoing::Outgoing, shared::Shared};
 use super::pull::Delivered;
 use crate::{
-    connector::{Connector, Error, operations::activity::Client},
+    connector::{Connector, Error, observer::activity::Client},
     model::{SubscriptionName, budget::Permit},
     rules::flow_control::Limits,
     telemetry,

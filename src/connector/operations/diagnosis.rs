@@ -16,17 +16,15 @@ use std::{sync::Arc, time::Duration};
 
 use serde::Serialize;
 
-use super::{
-    activity::{Consumer, RECENT_MS, Report},
-    peek::{PeekedMessage, no_memory},
-    selector::Selector,
-};
+use super::peek::{PeekedMessage, no_memory};
 use crate::{
     broker::{Kind, QueueStats},
     connector::{
         Connector, Error,
         cluster::peers::Query,
+        observer::activity::{Consumer, RECENT_MS, Report},
         resources::catalog::{queue_ref, topic_ref},
+        selector::Selector,
     },
     model::{Subscription, SubscriptionName, Topic, text::clipped},
 };

@@ -2,13 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use super::selector::Selector;
 use crate::{
     broker::{
         BrokerError, PeekRequest, Standing,
         room::{Cost, Room},
     },
-    connector::{Connector, Error},
+    connector::{Connector, Error, selector::Selector},
     model::{EncodedMessage, SubscriptionName, budget::DELIVERIES},
 };
 

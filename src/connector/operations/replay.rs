@@ -12,13 +12,13 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
-use super::selector::Selector;
 use crate::{
     broker::{LeaseToken, Leased, room::Cost},
     connector::{
         Connector, Error, SubscriptionEntry,
         delivery::consumer::{Consumer, Found, Profile, Wanted},
         note_settled,
+        selector::Selector,
         traffic::Flow,
     },
     model::{EncodedMessage, SubscriptionName, TopicName},

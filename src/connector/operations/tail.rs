@@ -17,10 +17,13 @@ use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::selector::{Criteria, Selector};
 use crate::{
     broker::{Appended, QueueRef, TopicRef},
-    connector::{Connector, Error, cluster::peers::Query},
+    connector::{
+        Connector, Error,
+        cluster::peers::Query,
+        selector::{Criteria, Selector},
+    },
     model::{EncodedMessage, SubscriptionName, TopicName},
     rules::filter::Filter,
 };

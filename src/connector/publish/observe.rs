@@ -8,7 +8,7 @@ use crate::{
         Appended, QueueRef, Target,
         deduplication::{Deduplicated, without},
     },
-    connector::{Connector, TopicEntry, operations::activity::Activity, resources::catalog::Route, traffic::Flow},
+    connector::{Connector, TopicEntry, observer::activity::Activity, resources::catalog::Route, traffic::Flow},
     model::{EncodedMessage, meter::add, text::clipped},
 };
 

@@ -19,14 +19,15 @@ use tokio_util::sync::CancellationToken;
 
 #[cfg(feature = "schemas")]
 use super::schemas::SchemaEntry;
-use super::{record, subscriptions::export::Stored};
+use super::subscriptions::export::Stored;
 use crate::{
     broker::{Broker, BrokerError, Change, Event, Kind, QueueRef, Record, TopicRef},
     connector::{
         Error,
         meters::{Meters, TopicMeter},
-        operations::activity::Activity,
+        observer::activity::Activity,
         publish::deduplication::Deduplication,
+        record,
         transforms::{Pipeline, pipeline},
     },
     model::{Schema, Snapshot, Subscription, SubscriptionName, Topic, TopicName, export::Export},

@@ -5,10 +5,10 @@ use std::{sync::Weak, time::Duration};
 
 use serde::de::DeserializeOwned;
 
-use super::{catalog::queue_ref, record};
+use super::catalog::queue_ref;
 use crate::{
     broker::{Broker, BrokerError, Kind, Record},
-    connector::{Connector, Error},
+    connector::{Connector, Error, record},
     model::{ExpirationPolicy, Snapshot, Subscription},
 };
 

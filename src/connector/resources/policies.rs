@@ -5,10 +5,9 @@ use std::collections::HashSet;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::record;
 use crate::{
     broker::{BrokerError, Change, Effect, Expect, Kind},
-    connector::{Connector, Error, tries::Tries},
+    connector::{Connector, Error, record, tries::Tries},
     model::{
         Name, NameError,
         access::{AccessPolicy, Binding, PERMISSIONS, PermissionSet, is_custom_role},

@@ -3,14 +3,12 @@
 use std::sync::Arc;
 
 use super::{
-    draft::DefinitionDraft,
     listing::{Listing, Page, PageRequest, Window, check_project},
-    record,
     topics::new_incarnation,
 };
 use crate::{
     broker::{BrokerError, Change, Effect, Expect, Kind},
-    connector::{Connector, DefinitionError, Error, tries::Tries},
+    connector::{Connector, DefinitionError, Error, draft::DefinitionDraft, record, tries::Tries},
     model::{
         Definition, NameError, Schema, SchemaName, SchemaRevision, SchemaType,
         budget::COMPILATIONS,

@@ -2,16 +2,19 @@
 
 use super::{
     catalog::{queue_ref, topic_ref},
-    draft::{SnapshotDraft, Span},
     listing::{Listing, Page, PageRequest, check_project},
     mask::{Paths, merge, path},
-    record,
     topics::new_incarnation,
     validate,
 };
 use crate::{
     broker::{BrokerError, Change, Effect, Expect, Kind},
-    connector::{Connector, Error, Options, tries::Tries},
+    connector::{
+        Connector, Error, Options,
+        draft::{SnapshotDraft, Span},
+        record,
+        tries::Tries,
+    },
     model::{
         Snapshot, SnapshotName, Subscription, SubscriptionName,
         limits::{MAX_SNAPSHOT_SECONDS, MIN_SNAPSHOT_SECONDS},

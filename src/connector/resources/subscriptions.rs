@@ -4,16 +4,15 @@ use std::{convert::Infallible, sync::Arc};
 
 use super::{
     catalog::{TopicEntry, queue_ref, topic_ref},
-    draft::SubscriptionDraft,
+    export_status::Status,
     listing::{Listing, Page, PageRequest, check_project},
     mask::merge,
-    record,
     topics::new_incarnation,
     validate,
 };
 use crate::{
     broker::{BrokerError, Change, Effect, Expect, Kind, QueueConfig, QueueStats},
-    connector::{Connector, DefinitionError, Error, delivery::export_status::Status, tries::Tries},
+    connector::{Connector, DefinitionError, Error, draft::SubscriptionDraft, record, tries::Tries},
     model::{ExpirationPolicy, PushConfig, Subscription, SubscriptionName, TopicName, export::Export, resource::Labels},
 };
 

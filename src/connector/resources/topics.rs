@@ -2,14 +2,18 @@
 
 use super::{
     catalog::topic_ref,
-    draft::{DELETED_SCHEMA, SchemaDraft, Span, TopicDraft},
     listing::{Listing, Page, PageRequest, Window, check_project},
     mask::{Path, Paths, copy_part, merge, path},
-    record, validate,
+    validate,
 };
 use crate::{
     broker::{BrokerError, Change, Effect, Expect, Kind, TopicConfig},
-    connector::{Connector, DefinitionError, Error, Options, tries::Tries},
+    connector::{
+        Connector, DefinitionError, Error, Options,
+        draft::{DELETED_SCHEMA, SchemaDraft, Span, TopicDraft},
+        record,
+        tries::Tries,
+    },
     model::{Snapshot, StoragePolicy, Topic, TopicName, resource::Labels},
 };
 

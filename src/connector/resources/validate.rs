@@ -3,9 +3,11 @@
 //!
 //! What this server does not honour is refused in [`unsupported`] and nowhere else.
 
-use super::draft::{DeadLetterDraft, RetryDraft, Span};
 use crate::{
-    connector::{Error, Options},
+    connector::{
+        Error, Options,
+        draft::{DeadLetterDraft, RetryDraft, Span},
+    },
     model::{
         DeadLetterPolicy, ExpirationPolicy, RetryPolicy, StoragePolicy, TopicName,
         limits::{

@@ -3,7 +3,7 @@ use std::time::Duration;
 use super::*;
 use crate::{
     connector::{
-        resources::draft::{SubscriptionDraft, TopicDraft},
+        draft::{SubscriptionDraft, TopicDraft},
         rig::{Rig, eventually, ids, texts},
     },
     model::{DeadLetterPolicy, RetryPolicy},

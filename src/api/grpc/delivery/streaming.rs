@@ -25,7 +25,7 @@ use crate::{
     },
     connector::{
         Connector, Error,
-        operations::activity::Client,
+        observer::activity::Client,
         session::{Opening, StreamRequest, StreamResponse},
     },
     model::{SubscriptionName, limits::MAX_ACK_REQUEST_BYTES, text::clipped},

@@ -3,7 +3,7 @@ use crate::{
     connector::{
         SeekTo,
         delivery::pull::Delivered,
-        resources::draft::Span,
+        draft::Span,
         rig::{Rig, eventually, ids, texts},
     },
     model::{DeadLetterPolicy, RetryPolicy},

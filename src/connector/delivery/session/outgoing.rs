@@ -21,7 +21,7 @@ use crate::{
             consumer::{Consumer, Found, Profile, Wanted},
         },
         meters::{StreamGauge, StreamState},
-        operations::activity::{Client, Registration},
+        observer::activity::{Client, Registration},
     },
     model::meter::add,
     rules::{

@@ -7,7 +7,7 @@ use crate::{
     broker::{Standing, fair_share::FairShare},
     connector::{
         delivery::redis_stream::is_labelled,
-        operations::activity::{Consumer, ConsumerKind},
+        observer::activity::{Consumer, ConsumerKind},
     },
     model::Subscription,
 };

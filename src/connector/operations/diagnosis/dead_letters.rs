@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{ERROR, Facts, Finding, WARNING, count, duration, export, failures};
-use crate::{connector::operations::activity::DeadLetters, rules::dead_letter};
+use crate::{connector::observer::activity::DeadLetters, rules::dead_letter};
 
 /// Fewer dead letters are the occasional bad message that a dead-letter policy is for.
 const MIN_DEAD_LETTERS: u64 = 3;

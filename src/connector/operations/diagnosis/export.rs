@@ -4,8 +4,8 @@ use super::{ERROR, Facts, Finding, WARNING, duration};
 use crate::{
     connector::{
         Connector, Error,
-        delivery::export_status::Status,
-        operations::activity::{Consumer, ConsumerKind},
+        observer::activity::{Consumer, ConsumerKind},
+        resources::export_status::Status,
     },
     model::{Subscription, SubscriptionName, export::FaultKind},
 };

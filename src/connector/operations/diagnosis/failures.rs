@@ -5,10 +5,8 @@ use crate::{
     broker::Standing,
     connector::{
         meters::PushAnswer,
-        operations::{
-            activity::{Failure, Report},
-            peek::PeekedMessage,
-        },
+        observer::activity::{Failure, Report},
+        operations::peek::PeekedMessage,
     },
 };
 

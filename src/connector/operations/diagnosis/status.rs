@@ -13,7 +13,7 @@ use crate::{
     connector::{
         Connector, Error,
         cluster::{liveness, peers::Query},
-        operations::activity::{Consumer, ConsumerKind, Report},
+        observer::activity::{Consumer, ConsumerKind, Report},
     },
     model::Subscription,
 };

@@ -8,10 +8,7 @@ use super::{
     CompiledSchema, check_definition, compiling, definition, entry::reason, invalid_schema, parse_revision_name, position,
 };
 use crate::{
-    connector::{
-        Connector, Error, SchemaViolation,
-        resources::{draft::DefinitionDraft, listing::check_project},
-    },
+    connector::{Connector, Error, SchemaViolation, draft::DefinitionDraft, resources::listing::check_project},
     model::{Definition, Encoding},
 };
 

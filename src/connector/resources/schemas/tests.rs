@@ -6,7 +6,7 @@ use super::{Detail, SchemaSpec, SchemaView, parse_revision_name};
 use crate::{
     connector::{
         Error, PageRequest,
-        resources::draft::{CompiledDraft, DefinitionDraft, SchemaDraft, TopicDraft},
+        draft::{CompiledDraft, DefinitionDraft, SchemaDraft, TopicDraft},
         rig::Rig,
     },
     model::{EncodedMessage, Encoding, SchemaName, SchemaType, TopicName, limits::MAX_SCHEMA_REVISIONS},

@@ -5,10 +5,7 @@ use std::sync::Arc;
 use super::{SchemaEntry, aside, compiling};
 use crate::{
     broker::{Kind, pages::Pages},
-    connector::{
-        Connector, Error,
-        resources::{draft::SchemaDraft, record},
-    },
+    connector::{Connector, Error, draft::SchemaDraft, record},
     model::{EncodedMessage, Schema, SchemaName, SchemaSettings, Topic},
 };
 

@@ -3,8 +3,8 @@
 use crate::{
     connector::{
         Error, Options,
+        draft::{DeadLetterDraft, RetryDraft, Span, SubscriptionDraft},
         resources::{
-            draft::{DeadLetterDraft, RetryDraft, Span, SubscriptionDraft},
             mask::{Path, Paths, copy_part, path},
             validate,
         },

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 pub(crate) use self::{newer::NewerRecords, unknown_fields::preserve_unknown_fields};
-use crate::{broker::Record, connector::Error};
+use super::Error;
+use crate::broker::Record;
 
 /// Format written by this version. Raise it when older servers must not read a record, and migrate in [`decode`].
 const FORMAT: u32 = 1;

@@ -4,11 +4,8 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    connector::{Connector, Error},
-    model::EncodedMessage,
-    rules::filter::Filter,
-};
+use super::{Connector, Error};
+use crate::{model::EncodedMessage, rules::filter::Filter};
 
 const MAX_MESSAGE_IDS: usize = 1000;
 const MAX_TEXT_BYTES: usize = 1024;

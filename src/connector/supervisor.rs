@@ -14,13 +14,13 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::channel::subscription_name;
+use super::{
+    Connector,
+    cluster::liveness::{self, Nodes},
+    delivery::channel::subscription_name,
+};
 use crate::{
     broker::{BrokerError, Event, Kind, Record, pages::Pages},
-    connector::{
-        Connector,
-        cluster::liveness::{self, Nodes},
-    },
     retry::Throttle,
 };
 

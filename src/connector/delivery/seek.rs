@@ -2,10 +2,13 @@
 
 use std::sync::Arc;
 
-use super::{catalog::queue_ref, draft::Span, validate};
 use crate::{
     broker::{BrokerError, Filter, SeekTarget},
-    connector::{Connector, Error, SubscriptionEntry, addressed},
+    connector::{
+        Connector, Error, SubscriptionEntry, addressed,
+        draft::Span,
+        resources::{catalog::queue_ref, validate},
+    },
     model::{Snapshot, SnapshotName, Subscription, SubscriptionName},
 };
 

@@ -13,13 +13,13 @@ use std::{
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::diagnosis::contention::Contention;
 use crate::{
     broker::{QueueRef, Session},
     connector::{
         Connector, SubscriptionEntry,
         delivery::channel::subscription_name,
         meters::{Meters, PushAnswer, SubscriptionMeter},
+        operations::diagnosis::contention::Contention,
     },
     model::{meter::add, text::clipped},
     rules::flow_control::Limits,

@@ -1,0 +1,3 @@
+//! What this node counts and observes.
+
+pub(crate) mod activity;
