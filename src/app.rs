@@ -237,7 +237,7 @@ impl Front<'_> {
         #[cfg(feature = "push")]
         self.dispatch.publish(core.push.issuer.clone());
         self.dispatch.open(services);
-        core.connector.start_bridge();
+        core.connector.delivery.start_bridge(&core.connector.supervisor);
         core.exports.start(&core.connector);
         if !settings.connector.emulator {
             tokio::spawn(durability::log_changes(Arc::downgrade(&core.broker)));

@@ -27,6 +27,7 @@ use crate::{
         catalog::queue_ref,
         export::{Destinations, Stored},
         record,
+        resources::Resources,
         schemas::export::{SchemaLookup, TopicSchema},
         supervisor::{Placement, Role},
     },
@@ -57,7 +58,7 @@ pub(crate) struct Exports {
 #[derive(Clone, Copy)]
 struct Job<'a> {
     exports: &'a Exports,
-    connector: &'a Connector,
+    resources: &'a Resources,
     subscription: &'a Subscription,
     export: &'a Export,
     stop: &'a CancellationToken,
@@ -72,7 +73,7 @@ impl Exports {
     pub fn start(self: &Arc<Self>, connector: &Arc<Connector>) {
         self.is_started.store(true, Relaxed);
         tokio::spawn(self.clone().follow());
-        connector.supervise_until_drain(Workers(self.clone()));
+        connector.supervisor.spawn_role(connector, Workers(self.clone()));
     }
 
     #[tracing::instrument(name = "exports_reload", skip_all)]
@@ -97,9 +98,9 @@ impl Exports {
 
 #[async_trait]
 impl Destinations for Exports {
-    async fn check(&self, connector: &Connector, Stored { subscription, export }: &Stored) -> Result<(), Fault> {
+    async fn check(&self, resources: &Resources, Stored { subscription, export }: &Stored) -> Result<(), Fault> {
         let stop = CancellationToken::new();
-        let job = Job { exports: self, connector, subscription, export, stop: &stop };
+        let job = Job { exports: self, resources, subscription, export, stop: &stop };
         if self.is_started.load(Relaxed) {
             return job.check(&mut History::default()).await;
         }
@@ -135,7 +136,7 @@ impl Job<'_> {
     }
 
     async fn find_schema(self, messages: &[Leased]) -> Result<SchemaLookup, Fault> {
-        let found = self.connector.topic_schema(self.subscription, messages).await;
+        let found = self.resources.topic_schema(self.subscription, messages).await;
         found.map_err(|error| FaultKind::Unavailable.because(format!("cannot read the topic's schema: {error}")))
     }
 
@@ -154,7 +155,7 @@ impl Job<'_> {
     /// Whether the broker confirms that a message is still leased. A seek ends every lease, so the message that was leased first
     /// stands for those after it.
     async fn is_leased(self, leased: &Leased) -> bool {
-        let outcomes = self.connector.broker().ack_order(&queue_ref(self.subscription), &[leased.token]).await;
+        let outcomes = self.resources.broker.ack_order(&queue_ref(self.subscription), &[leased.token]).await;
         outcomes.is_ok_and(|outcomes| !outcomes.contains(&Outcome::Invalid))
     }
 
@@ -179,11 +180,13 @@ async fn run_encoder<T: Send + 'static>(
 struct Workers(Arc<Exports>);
 
 impl Role for Workers {
+    type Owner = Connector;
+
     const NAME: &'static str = "exports";
     const PLACEMENT: Placement = Placement::OneExportingNode;
 
     async fn select(&self, connector: &Connector, _: Kind, records: Vec<Record>) -> Vec<String> {
-        let is_exported = |stored: Stored| !stored.export.is_none() && sink::serves(connector, &stored.subscription);
+        let is_exported = |stored: Stored| !stored.export.is_none() && sink::serves(connector.options(), &stored.subscription);
         records.into_iter().filter(|found| record::decode(found).is_ok_and(is_exported)).map(|found| found.name).collect()
     }
 
@@ -191,11 +194,11 @@ impl Role for Workers {
     async fn work(self: Arc<Self>, connector: Arc<Connector>, name: String, stop: CancellationToken) {
         // Each returns at once unless the subscription is of its kind.
         connector
-            .clone()
+            .delivery
             .drive(&name, stop.clone(), |channel| Some(Exporter::<true>::new(&self.0, &connector, channel, &stop)))
             .await;
         connector
-            .clone()
+            .delivery
             .drive(&name, stop.clone(), |channel| Some(Exporter::<false>::new(&self.0, &connector, channel, &stop)))
             .await;
     }

@@ -64,11 +64,13 @@ impl Pusher {
 
     /// Keeps one worker for every push subscription until told to stop; then waits for the requests under way.
     pub async fn run(self) {
-        self.connector.supervise(self.outside, self.stop).await;
+        self.connector.supervisor.run_role(&self.connector, self.outside, self.stop).await;
     }
 }
 
 impl Role for Outside {
+    type Owner = Connector;
+
     const NAME: &'static str = "push";
     const PLACEMENT: Placement = Placement::OneNode;
 
@@ -79,6 +81,6 @@ impl Role for Outside {
 
     #[tracing::instrument(name = "push", skip_all, fields(subscription = %name))]
     async fn work(self: Arc<Self>, connector: Arc<Connector>, name: String, stop: CancellationToken) {
-        connector.clone().drive(&name, stop, |channel| Some(Endpoint::new(connector, self, channel))).await;
+        connector.delivery.drive(&name, stop, |channel| Some(Endpoint::new(connector.clone(), self, channel))).await;
     }
 }

@@ -19,7 +19,7 @@ use crate::{
     connector::{
         Connector, Error, SubscriptionEntry,
         meters::{Meters, SubscriptionMeter, TopicMeter},
-        publish::deduplication::DeduplicationMeter,
+        observer::DeduplicationMeter,
     },
     model::meter::HistogramView,
     telemetry::Signal,
@@ -62,7 +62,7 @@ impl Saturation {
         Self {
             in_flight: stats.outstanding_messages as f64 / connector.options().max_inflight_per_subscription as f64,
             retention: age_ms as f64 / entry.subscription.message_retention_ms as f64,
-            largest_stream: connector.largest_stream(&entry.queue).unwrap_or_default(),
+            largest_stream: connector.observer.largest_stream(&entry.queue).unwrap_or_default(),
         }
     }
 
@@ -275,7 +275,7 @@ fn split(channel: &str) -> (String, String) {
 pub async fn topic_rows(connector: &Connector) -> Result<(Vec<TopicRow>, usize, usize), Error> {
     let Meters { topics: meters, .. } = connector.meters();
     let channels = channels(connector, broker::Kind::Topic, "/topics/").await?;
-    let deduplication = &connector.deduplication_meters;
+    let deduplication = &connector.observer.deduplication_meters;
     meters.retain(|channel| channels.contains(channel));
     deduplication.retain(|channel| channels.contains(channel));
     let mut beyond = 0;

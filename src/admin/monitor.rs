@@ -54,7 +54,7 @@ impl Monitor {
         let broker = connector.broker();
         if self.enabled.run_until_cancelled(reports::requested(broker.as_ref())).await.is_some() {
             // These counts accumulated over an unknown period.
-            connector.traffic.take();
+            connector.observer.traffic.take();
         }
         let mut reports = broker.capabilities().multiple_nodes.then(|| Reports::new(broker.clone()));
         let mut previous = broker.now_ms() / INTERVAL_MS;
@@ -66,7 +66,7 @@ impl Monitor {
             }
             let first = (previous + 1).clamp(last.saturating_sub(MAX_BATCH_INTERVALS), last);
             previous = last;
-            let batch = Batch { first, last, counts: connector.traffic.take() };
+            let batch = Batch { first, last, counts: connector.observer.traffic.take() };
             if let Some(reports) = &mut reports
                 && let Err(error) = reports.send(&batch).await
             {

@@ -34,8 +34,8 @@ pub(crate) async fn sandbox()
 -> Result<Caller<impl Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone>, Error> {
     let broker = BrokerUrl::Memory.engine().open(&Default::default()).await?;
     let connector = Connector::open(broker, Default::default()).await.map_err(start::broker_error)?;
-    connector.set_custom_roles(CustomRoles::Any);
-    connector.use_destinations(Arc::new(AnyDestination));
+    connector.resources.set_custom_roles(CustomRoles::Any);
+    connector.resources.use_destinations(Arc::new(AnyDestination));
     preload::caller(&connector)
 }
 

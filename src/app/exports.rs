@@ -25,7 +25,7 @@ impl Exports {
     /// cannot fail the preload.
     pub fn attach(&self, connector: &Connector) {
         if let Some(exports) = &self.0 {
-            connector.use_destinations(exports.clone());
+            connector.resources.use_destinations(exports.clone());
         }
     }
 

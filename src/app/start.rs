@@ -46,7 +46,7 @@ pub async fn open(settings: &Settings, port: u16) -> Result<Core, Error> {
     let connector = Connector::open(broker.clone(), Options { node_id, ..settings.connector.clone() }).await;
     let connector = connector.map_err(|error| Error::Broker(broker_error(error)))?;
     // Preloaded policies may bind them.
-    connector.set_custom_roles(CustomRoles::Defined(security::projects(&settings.auth)?.custom_roles()));
+    connector.resources.set_custom_roles(CustomRoles::Defined(security::projects(&settings.auth)?.custom_roles()));
     exports.attach(&connector);
     let preload_marker = preload::initial_marker(settings, &connector).await;
     match preload::create(settings, &connector).await {
@@ -55,7 +55,7 @@ pub async fn open(settings: &Settings, port: u16) -> Result<Core, Error> {
         created => created?,
     }
     let push = Pushing::start(settings, &connector, port)?;
-    connector.join_peers().await;
+    connector.peers.join(&connector.supervisor).await;
     Ok(Core { broker, connector, push, exports, preload_marker })
 }
 

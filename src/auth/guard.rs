@@ -86,7 +86,7 @@ impl Guard {
         // Preloading has a guard without policies, which must not remove the roles.
         let roles = projects.custom_roles();
         if !roles.is_empty() {
-            connector.set_custom_roles(CustomRoles::Defined(roles));
+            connector.resources.set_custom_roles(CustomRoles::Defined(roles));
         }
         let guard = Arc::new(Self {
             mode: options.mode(),
@@ -123,7 +123,7 @@ impl Guard {
 
     /// Takes over changed policies of projects.
     pub fn replace_projects(&self, projects: ProjectPolicies) {
-        self.connector.set_custom_roles(CustomRoles::Defined(projects.custom_roles()));
+        self.connector.resources.set_custom_roles(CustomRoles::Defined(projects.custom_roles()));
         *self.projects.write() = Arc::new(projects);
         // Resource policies were compiled with the previous roles.
         self.forget_all();

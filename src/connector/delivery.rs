@@ -13,3 +13,74 @@ pub(super) mod seek;
 pub mod session;
 pub(super) mod settle;
 pub(crate) mod sink;
+mod traces;
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use self::{
+    ack_id::AckIds,
+    channel::Channels,
+    dead_letter::{DeadLetterCounts, Forwarder},
+};
+use super::{
+    Options, observer::Observer, publish::Publisher, resources::Resources, supervisor::Supervisor, transforms::Transforms,
+};
+use crate::broker::Broker;
+
+/// What all deliveries of a node share. The state of each subscription is in its [`Channel`](channel::Channel).
+pub(crate) struct Delivery {
+    broker: Arc<dyn Broker>,
+    options: Arc<Options>,
+    resources: Arc<Resources>,
+    /// Publishes dead letters and the entries of Redis streams.
+    publisher: Arc<Publisher>,
+    transforms: Arc<Transforms>,
+    observer: Arc<Observer>,
+    ids: AckIds,
+    channels: Mutex<Channels>,
+    /// Cancelled when the node stops: streams end and long polls return.
+    pub(super) draining: CancellationToken,
+    /// Everything that must finish before the broker may be closed.
+    pub(super) tasks: TaskTracker,
+    pub(super) dead_letters: DeadLetterCounts,
+    pub(super) clock_moved: watch::Sender<()>,
+}
+
+impl Delivery {
+    pub(super) fn new(
+        resources: Arc<Resources>,
+        publisher: Arc<Publisher>,
+        transforms: Arc<Transforms>,
+        observer: Arc<Observer>,
+        supervisor: &Supervisor,
+    ) -> Self {
+        Self {
+            broker: resources.broker.clone(),
+            options: resources.options.clone(),
+            ids: AckIds::new(resources.secret.key("ack id"), &resources.options.node_id),
+            resources,
+            publisher,
+            transforms,
+            observer,
+            channels: Mutex::default(),
+            draining: supervisor.draining.clone(),
+            tasks: supervisor.tasks.clone(),
+            dead_letters: DeadLetterCounts::default(),
+            clock_moved: watch::Sender::default(),
+        }
+    }
+
+    /// Starts forwarding dead letters.
+    pub(super) fn start(self: &Arc<Self>, supervisor: &Supervisor) {
+        supervisor.spawn_role(self, Forwarder);
+    }
+
+    /// Signals each move of the emulator's clock, for delays that are measured outside the broker.
+    pub fn clock_moves(&self) -> watch::Receiver<()> {
+        self.clock_moved.subscribe()
+    }
+}

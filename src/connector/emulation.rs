@@ -1,74 +1,12 @@
-//! Operations that exist only in the emulator, and the checks that it relaxes.
+//! Operations that exist only in the emulator.
 
 use std::time::Duration;
 
-use bytes::Bytes;
-
-use super::{Connector, Error, Options, draft::Span, validate};
+use super::{Connector, Error};
 use crate::{
     broker::{Kind, pages::Pages},
-    model::{EncodedMessage, ExpirationPolicy, Name, PushConfig, limits::MIN_ACK_DEADLINE_SECONDS, resource::Labels},
-    retry::Throttle,
-    rules::lease::{self, DeadlineError},
+    model::Name,
 };
-
-const TOLERATED: &str = "accepted only by the emulator";
-
-impl Options {
-    /// For a check that Google's emulator does not make: the emulator logs the error and continues with `lenient`.
-    pub(super) fn tolerate<T>(&self, checked: Result<T, Error>, lenient: impl FnOnce() -> T) -> Result<T, Error> {
-        match checked {
-            Err(error) if self.emulator => {
-                tracing::warn!(%error, "{TOLERATED}");
-                Ok(lenient())
-            }
-            checked => checked,
-        }
-    }
-
-    pub(super) fn labels(&self, given: &Labels) -> Result<Labels, Error> {
-        self.tolerate(validate::labels(given), || given.clone())
-    }
-
-    pub(super) fn expiration(&self, given: Option<Option<Span>>) -> Result<ExpirationPolicy, Error> {
-        match given.flatten().filter(|ttl| ttl.is_legal()) {
-            Some(Span { seconds, nanos }) => {
-                self.tolerate(validate::expiration(given), || ExpirationPolicy::After { seconds, nanos })
-            }
-            None => validate::expiration(given),
-        }
-    }
-
-    /// The emulator drops a token that has no service account.
-    pub(super) fn push_config(&self, given: &PushConfig) -> Result<PushConfig, Error> {
-        let oidc_token = given.oidc_token.clone().filter(|token| !token.service_account_email.is_empty());
-        let usable = validate::push_config(&PushConfig { oidc_token, ..given.clone() })?;
-        self.tolerate(validate::push_config(given), || usable)
-    }
-
-    /// The emulator has no limits on attributes and ordering keys.
-    pub(super) fn scan(&self, wire: Bytes) -> Result<EncodedMessage, Error> {
-        static WARNINGS: Throttle = Throttle::new();
-        if !self.emulator {
-            return Ok(EncodedMessage::scan(wire)?);
-        }
-        EncodedMessage::scan(wire.clone()).or_else(|error| {
-            let message = EncodedMessage::scan_system(wire)?;
-            if WARNINGS.is_due() {
-                tracing::warn!(%error, "{TOLERATED}");
-            }
-            Ok(message)
-        })
-    }
-
-    pub(super) fn min_ack_deadline_seconds(&self) -> u32 {
-        if self.emulator { 1 } else { MIN_ACK_DEADLINE_SECONDS }
-    }
-
-    pub(super) fn stream_deadline_ms(&self, seconds: i32) -> Result<u64, DeadlineError> {
-        lease::bounded_deadline_ms(seconds, self.min_ack_deadline_seconds())
-    }
-}
 
 impl Connector {
     pub(crate) fn clock_offset(&self) -> Duration {
@@ -81,17 +19,12 @@ impl Connector {
         self.broker.now_ms().saturating_sub(self.clock_offset().as_millis() as u64)
     }
 
-    /// Signals each move of the clock, for delays that are measured outside the broker.
-    pub(crate) fn clock_moves(&self) -> tokio::sync::watch::Receiver<()> {
-        self.clock_moved.subscribe()
-    }
-
     /// Moves the clock, and removes the resources that have then expired.
     pub(crate) async fn set_clock_offset(&self, offset: Duration) -> Result<(), Error> {
         self.broker.controls().ok_or(Error::Unsupported("clock"))?.set_clock_offset(offset);
-        self.clock_moved.send_replace(());
-        self.remove_expired_snapshots().await?;
-        self.remove_idle_subscriptions().await
+        self.delivery.clock_moved.send_replace(());
+        self.resources.remove_expired_snapshots().await?;
+        self.resources.remove_idle_subscriptions().await
     }
 
     /// Deletes the resources of all projects.

@@ -1,3 +1,122 @@
-//! What this node counts and observes.
+//! What this node counts and observes: metrics, evidence for diagnosis, and copies of messages for tails.
 
 pub(crate) mod activity;
+pub(super) mod contention;
+pub(super) mod taps;
+
+use std::{
+    sync::{Arc, atomic::AtomicU64},
+    time::Instant,
+};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use self::{
+    activity::{Activities, Activity, ConsumerKind, Report},
+    contention::Contention,
+    taps::Taps,
+};
+use super::{
+    Options,
+    meters::{Meters, Names},
+    names::subscription_name,
+    traffic::Traffic,
+};
+use crate::broker::{Broker, QueueRef};
+
+pub(crate) struct Observer {
+    broker: Arc<dyn Broker>,
+    options: Arc<Options>,
+    pub meters: Meters,
+    /// Separate from `meters`, which programs construct field by field.
+    pub deduplication_meters: Names<DeduplicationMeter>,
+    pub traffic: Arc<Traffic>,
+    pub(super) taps: Arc<Taps>,
+    activities: Mutex<Activities>,
+    started: Instant,
+}
+
+/// The counters of a topic with duplicate detection.
+#[derive(Debug, Default)]
+pub(crate) struct DeduplicationMeter {
+    pub duplicates: AtomicU64,
+    pub forgotten_keys: AtomicU64,
+}
+
+/// The number of consumers of each kind.
+pub(in crate::connector) type ConsumerCounts = Vec<(ConsumerKind, usize)>;
+
+/// A node's reply to a survey.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(in crate::connector) struct NodeReport {
+    pub version: String,
+    pub uptime_seconds: u64,
+    /// By incarnation. Consumers are only counted, which keeps an entry under 100 bytes.
+    pub subscriptions: Vec<(u64, ConsumerCounts, Report)>,
+}
+
+impl Observer {
+    pub(super) fn new(broker: Arc<dyn Broker>, options: Arc<Options>) -> Self {
+        Self {
+            broker,
+            options,
+            meters: Meters::default(),
+            deduplication_meters: Names::default(),
+            traffic: Arc::default(),
+            taps: Arc::default(),
+            activities: Mutex::default(),
+            started: Instant::now(),
+        }
+    }
+
+    /// Where the observations of a subscription are recorded.
+    pub fn activity(&self, queue: &QueueRef) -> Arc<Activity> {
+        let now_ms = self.broker.now_ms();
+        self.activities.lock().get_or_create(queue, &self.meters, now_ms)
+    }
+
+    fn known_activity(&self, queue: &QueueRef) -> Option<Arc<Activity>> {
+        self.activities.lock().known.get(&queue.incarnation).cloned()
+    }
+
+    /// The most messages that one stream on this node has outstanding, or `None` if there is no stream.
+    pub fn largest_stream(&self, queue: &QueueRef) -> Option<u64> {
+        self.known_activity(queue)?.largest_stream()
+    }
+
+    pub(super) async fn report(&self, queue: &QueueRef) -> Report {
+        // An expired lease is counted by whichever node notices it, even one without consumers.
+        let expired_leases = self.broker.stats(queue).await.ok().and_then(|stats| stats.expired_leases).unwrap_or_default();
+        let report = self.known_activity(queue).map(|activity| activity.report(&self.options.node_id, self.broker.now_ms()));
+        let contention = Contention::on_this_node(&self.options.node_id, &subscription_name(queue));
+        Report { expired_leases, contention, ..report.unwrap_or_default() }
+    }
+
+    /// The reports of all subscriptions that this node has served, by incarnation, without expired leases and contention.
+    fn known_reports(&self) -> impl Iterator<Item = (u64, Report)> {
+        let known = self.activities.lock().known.clone();
+        let now_ms = self.broker.now_ms();
+        known.into_iter().map(move |(incarnation, activity)| (incarnation, activity.report(&self.options.node_id, now_ms)))
+    }
+
+    pub(super) fn node_report(&self) -> NodeReport {
+        let shorten = |(incarnation, mut report): (u64, Report)| {
+            let mut counts = ConsumerCounts::new();
+            for consumer in std::mem::take(&mut report.consumers) {
+                match counts.iter_mut().find(|(kind, _)| *kind == consumer.kind) {
+                    Some((_, count)) => *count += 1,
+                    None => counts.push((consumer.kind, 1)),
+                }
+            }
+            report.excluded_sample = None;
+            (incarnation, counts, report)
+        };
+        NodeReport {
+            version: env!("CARGO_PKG_VERSION").into(),
+            uptime_seconds: self.started.elapsed().as_secs(),
+            subscriptions: self.known_reports().map(shorten).collect(),
+        }
+    }
+}

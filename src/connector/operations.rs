@@ -5,3 +5,38 @@ pub(crate) mod diagnosis;
 pub mod peek;
 pub mod replay;
 pub(crate) mod tail;
+
+use std::sync::Arc;
+
+use super::{Options, cluster::peers::Peers, delivery::Delivery, observer::Observer, publish::Publisher, resources::Resources};
+use crate::broker::Broker;
+
+pub(crate) struct Operations {
+    broker: Arc<dyn Broker>,
+    options: Arc<Options>,
+    resources: Arc<Resources>,
+    publisher: Arc<Publisher>,
+    delivery: Arc<Delivery>,
+    peers: Arc<Peers>,
+    observer: Arc<Observer>,
+}
+
+impl Operations {
+    pub(super) fn new(
+        resources: Arc<Resources>,
+        publisher: Arc<Publisher>,
+        delivery: Arc<Delivery>,
+        peers: Arc<Peers>,
+        observer: Arc<Observer>,
+    ) -> Self {
+        Self {
+            broker: resources.broker.clone(),
+            options: resources.options.clone(),
+            resources,
+            publisher,
+            delivery,
+            peers,
+            observer,
+        }
+    }
+}

@@ -1,14 +1,115 @@
 //! Topics, subscriptions, snapshots, schemas and their policies: validation, storage, caching and expiration.
 
 pub mod catalog;
+pub(crate) mod deduplication;
 pub(crate) mod export_status;
-pub(super) mod janitor;
+mod janitor;
+mod lenient;
 pub(super) mod listing;
 mod mask;
 pub(super) mod policies;
+pub(super) mod redis_stream;
+pub(super) mod resolved;
 #[cfg_attr(not(feature = "schemas"), path = "resources/schemas/off.rs")]
 pub mod schemas;
 pub(super) mod snapshots;
 pub(super) mod subscriptions;
 pub(super) mod topics;
+#[cfg(feature = "transforms")]
+mod transforms;
 pub mod validate;
+
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+
+use self::{
+    catalog::{Catalog, SubscriptionEntry, TopicEntry},
+    policies::CustomRoles,
+    subscriptions::export::Destinations,
+};
+use super::{Error, Options, Secret, cluster::peers::Peers, supervisor::Supervisor, transforms::Transforms};
+use crate::{
+    broker::{Broker, Kind},
+    model::{SubscriptionName, TopicName},
+};
+
+/// Creates, reads, changes and deletes resources, and caches them for publishing and delivery.
+pub(crate) struct Resources {
+    pub broker: Arc<dyn Broker>,
+    pub(super) options: Arc<Options>,
+    pub(super) secret: Secret,
+    pub(super) catalog: Arc<Catalog>,
+    peers: Arc<Peers>,
+    transforms: Arc<Transforms>,
+    custom_roles: Mutex<CustomRoles>,
+    destinations: OnceLock<Arc<dyn Destinations>>,
+}
+
+impl Resources {
+    pub(super) fn new(
+        broker: Arc<dyn Broker>,
+        options: Arc<Options>,
+        secret: Secret,
+        peers: Arc<Peers>,
+        transforms: Arc<Transforms>,
+    ) -> Self {
+        Self {
+            catalog: Arc::new(Catalog::new(broker.clone())),
+            broker,
+            options,
+            secret,
+            peers,
+            transforms,
+            custom_roles: Mutex::new(CustomRoles::Defined(Default::default())),
+            destinations: OnceLock::new(),
+        }
+    }
+
+    /// Starts following the broker's events and removing expired resources.
+    pub(super) fn start(self: &Arc<Self>, supervisor: &Supervisor) {
+        supervisor.spawn_past_drain(catalog::follow(Arc::downgrade(&self.catalog), self.broker.events()));
+        supervisor.spawn_past_drain(janitor::run(Arc::downgrade(self)));
+    }
+
+    /// Finds a topic; remembered from earlier calls where possible.
+    pub async fn topic(&self, name: &TopicName) -> Result<Arc<TopicEntry>, Error> {
+        self.catalog.topic(name).await?.ok_or_else(|| Error::not_found(name))
+    }
+
+    /// Finds a subscription; remembered from earlier calls where possible. Hold the entry and watch
+    /// [`SubscriptionEntry::retired`] to hear when it must be looked up again.
+    pub async fn subscription(&self, name: &SubscriptionName) -> Result<Arc<SubscriptionEntry>, Error> {
+        self.catalog.subscription(name).await?.ok_or_else(|| Error::not_found(name))
+    }
+
+    /// Forgets what is remembered of a subscription, so that the next look-up reads its record. To be called when the broker
+    /// answers that the queue is gone.
+    pub fn forget_subscription(&self, name: &SubscriptionName) {
+        self.catalog.forget_subscription(name.as_str());
+    }
+
+    /// To be called when the broker answers that it knows of a later record than this entry's. It is forgotten, unless the
+    /// store lost the later record: then the entry is the latest there is, and its holder may ask again.
+    pub async fn outdated(&self, entry: &SubscriptionEntry) -> Result<(), Error> {
+        let name = &entry.subscription.name;
+        if self.catalog.version(Kind::Subscription, name.as_str()).await? == Some(entry.version) {
+            entry.set_latest();
+        } else {
+            self.forget_subscription(name);
+        }
+        Ok(())
+    }
+
+    /// The subscription as it is now where another node may have changed it a moment ago.
+    pub(super) async fn current(&self, entry: Arc<SubscriptionEntry>) -> Result<Arc<SubscriptionEntry>, Error> {
+        let name = &entry.subscription.name;
+        if !self.broker.capabilities().stale_caches
+            || self.catalog.version(Kind::Subscription, name.as_str()).await? == Some(entry.version)
+        {
+            return Ok(entry);
+        }
+        self.forget_subscription(name);
+        self.subscription(name).await
+    }
+}

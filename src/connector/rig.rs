@@ -138,8 +138,8 @@ impl Rig {
         let found = self.broker.get(kind, name).await.unwrap();
         let expect = found.map_or(Expect::Absent, |record| Expect::Version(record.version));
         self.broker.change(Change { kind, name: name.into(), expect, body, effect }).await.unwrap();
-        self.connector.catalog.forget_subscription(name);
-        self.connector.catalog.forget_topic(name);
+        self.connector.resources.catalog.forget_subscription(name);
+        self.connector.resources.catalog.forget_topic(name);
     }
 
     pub async fn publish(&self, texts: &[&str]) {

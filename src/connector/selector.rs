@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Connector, Error};
+use super::Error;
 use crate::{model::EncodedMessage, rules::filter::Filter};
 
 const MAX_MESSAGE_IDS: usize = 1000;
@@ -25,10 +25,10 @@ pub(crate) struct Criteria {
 /// Validated [`Criteria`]. The default selects every message.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Selector {
-    contains: String,
+    pub(super) contains: String,
     filter: Option<Filter>,
     ordering_key: String,
-    pub(in crate::connector) message_ids: BTreeSet<String>,
+    pub(super) message_ids: BTreeSet<String>,
 }
 
 impl Selector {
@@ -44,31 +44,21 @@ impl Selector {
         Ok(Self { contains, filter, ordering_key, message_ids: message_ids.into_iter().collect() })
     }
 
-    pub(in crate::connector) fn selects_all(&self) -> bool {
+    pub(super) fn selects_all(&self) -> bool {
         self.contains.is_empty() && self.filter.is_none() && self.ordering_key.is_empty() && self.message_ids.is_empty()
     }
 
     /// Applies the criteria that need neither the message ID nor a schema.
-    pub(in crate::connector) fn may_match(&self, message: &EncodedMessage) -> bool {
+    pub(super) fn may_match(&self, message: &EncodedMessage) -> bool {
         (self.ordering_key.is_empty() || self.ordering_key == message.ordering_key())
             && self.filter.as_ref().is_none_or(|filter| filter.matches(message))
             && (self.has_text(message) || message.attributes().any(|pair| pair == ("googclient_schemaencoding", "BINARY")))
     }
 
-    fn has_text(&self, message: &EncodedMessage) -> bool {
+    pub(super) fn has_text(&self, message: &EncodedMessage) -> bool {
         let text = self.contains.as_str();
         message.ordering_key().contains(text)
             || message.attributes().any(|(key, value)| key.contains(text) || value.contains(text))
             || message.data().utf8_chunks().any(|chunk| chunk.valid().contains(text))
-    }
-
-    pub(in crate::connector) async fn matches(&self, connector: &Connector, message_id: &str, message: &EncodedMessage) -> bool {
-        (self.message_ids.is_empty() || self.message_ids.contains(message_id))
-            && self.may_match(message)
-            && (self.has_text(message)
-                || connector
-                    .decode_message(message)
-                    .await
-                    .is_some_and(|decoded| decoded.json.is_ok_and(|json| json.contains(&self.contains))))
     }
 }

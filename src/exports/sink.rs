@@ -14,7 +14,7 @@ use super::{
 use crate::{
     broker::{self, DeadLetter, Leased, room::Cost},
     connector::{
-        Connector, Error, SubscriptionEntry,
+        Connector, Error, Options, SubscriptionEntry,
         delivery::{
             batch::{Batch, Verdict},
             channel::Channel,
@@ -94,8 +94,8 @@ struct Suspects {
 }
 
 /// An older node can add another delivery type without removing the export. That type then takes precedence.
-pub(super) fn serves(connector: &Connector, subscription: &Subscription) -> bool {
-    let has_other = !subscription.push_config.endpoint.is_empty() || connector.is_bridged(subscription);
+pub(super) fn serves(options: &Options, subscription: &Subscription) -> bool {
+    let has_other = !subscription.push_config.endpoint.is_empty() || options.is_bridged(subscription);
     !subscription.detached && !has_other && !is_cutover_record(subscription)
 }
 
@@ -105,10 +105,10 @@ impl<const FILES: bool> Sink for Exporter<FILES> {
     const OUTLASTS_LEASES: bool = true;
     const MAX_MEMORY_WAIT: Duration = Duration::ZERO;
 
-    fn serves(connector: &Connector, entry: &SubscriptionEntry) -> bool {
+    fn serves(options: &Options, entry: &SubscriptionEntry) -> bool {
         let is_configured =
             if FILES { entry.export.cloud_storage_config.is_some() } else { entry.export.bigquery_config.is_some() };
-        is_configured && serves(connector, &entry.subscription)
+        is_configured && serves(options, &entry.subscription)
     }
 
     async fn limits(&self, entry: &SubscriptionEntry, kept: &mut Batch) -> Limits {
@@ -119,7 +119,7 @@ impl<const FILES: bool> Sink for Exporter<FILES> {
             state.suspects = None;
             if !FILES && state.history_of.as_ref() != Some(&entry.export) {
                 // The previous worker may have left a fault.
-                let status = self.connector.export_status(&entry.subscription).await.unwrap_or_default();
+                let status = self.connector.resources.export_status(&entry.subscription).await.unwrap_or_default();
                 state.history = History::after(status.fault.as_ref());
                 state.history_of = Some(entry.export.clone());
             }
@@ -179,13 +179,13 @@ impl<const FILES: bool> Sink for Exporter<FILES> {
     async fn close(&self) {
         let Some((name, _)) = self.state.lock().await.checked.take() else { return };
         let incarnation = self.channel.queue.incarnation;
-        let is_over = match self.connector.read_stored(&name).await {
+        let is_over = match self.connector.resources.read_stored(&name).await {
             Ok((stored, _)) => {
                 stored.subscription.incarnation != incarnation || stored.subscription.detached || stored.export.is_none()
             }
             Err(error) => matches!(error, Error::NotFound(_)),
         };
-        if is_over && let Err(error) = self.connector.set_export_status(incarnation, &Status::default()).await {
+        if is_over && let Err(error) = self.connector.resources.set_export_status(incarnation, &Status::default()).await {
             tracing::debug!(%error, "cannot delete the status of an export");
         }
     }
@@ -238,7 +238,7 @@ impl<const FILES: bool> Exporter<FILES> {
 
     fn job<'a>(&'a self, entry: &'a SubscriptionEntry) -> Job<'a> {
         let SubscriptionEntry { subscription, export, .. } = entry;
-        Job { exports: &self.exports, connector: &self.connector, subscription, export, stop: &self.stop }
+        Job { exports: &self.exports, resources: &self.connector.resources, subscription, export, stop: &self.stop }
     }
 
     fn max_kept(&self) -> usize {
@@ -309,7 +309,7 @@ impl<const FILES: bool> Exporter<FILES> {
 
     async fn report(&self, state: &mut State) {
         if state.reported.as_ref() != Some(&state.status) && !self.stop.is_cancelled() {
-            match self.connector.set_export_status(self.channel.queue.incarnation, &state.status).await {
+            match self.connector.resources.set_export_status(self.channel.queue.incarnation, &state.status).await {
                 Ok(()) => state.reported = Some(state.status.clone()),
                 Err(error) => tracing::debug!(%error, "cannot store the status of the export"),
             }
@@ -367,7 +367,7 @@ impl<const FILES: bool> Exporter<FILES> {
                 }
             });
         }
-        if !letters.is_empty() && self.connector.forward_failed(entry, letters).await == Ok(true) {
+        if !letters.is_empty() && self.connector.delivery.forward_failed(entry, letters).await == Ok(true) {
             last_attempts.into_iter().for_each(|index| verdicts[index] = Verdict::Forwarded);
         }
         verdicts

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     broker::{Leased, room::Cost},
     connector::{
-        Connector, SubscriptionEntry,
+        Connector, Options, SubscriptionEntry,
         delivery::{
             batch::{Batch, Verdict},
             channel::Channel,
@@ -96,7 +96,7 @@ impl Sink for Endpoint {
     /// A message is briefly in memory as it was read and, in base64, as JSON.
     const PROFILE: &'static Profile = &Profile { label: Some("push"), cost: Cost { copies: 3, per_message: REQUEST_BYTES } };
 
-    fn serves(_: &Connector, entry: &SubscriptionEntry) -> bool {
+    fn serves(_: &Options, entry: &SubscriptionEntry) -> bool {
         is_pushed(&entry.subscription)
     }
 
@@ -144,7 +144,7 @@ impl Sink for Endpoint {
 
 impl Endpoint {
     pub fn new(connector: Arc<Connector>, outside: Arc<Outside>, channel: &Arc<Channel>) -> Self {
-        let (url, window, clock) = (String::new(), Window::default(), connector.clock_moves());
+        let (url, window, clock) = (String::new(), Window::default(), connector.delivery.clock_moves());
         let pacing = Mutex::new(Pacing { url, window, not_before: Instant::now(), clock });
         let registration = channel.activity.connect(None, connector.broker().now_ms());
         Self { connector, outside, channel: channel.clone(), pacing, _registration: registration }
@@ -168,7 +168,7 @@ impl Endpoint {
         meter.push_latency.observe(began.elapsed());
         meter.pushed(pushed.as_ref().map_or_else(|failed| failed.answer, |_| PushAnswer::Acknowledged));
         let Err(Failed { answer, status, why }) = pushed else { return Some(Sent::Acknowledged) };
-        self.channel.activity.push_failed(entry, answer, status, &why, self.connector.broker().now_ms());
+        self.channel.activity.push_failed(entry.version, answer, status, &why, self.connector.broker().now_ms());
         if self.channel.warnings.is_due() {
             tracing::warn!(subscription = %name, "pushes fail: {why}");
         } else {

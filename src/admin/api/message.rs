@@ -27,7 +27,7 @@ pub(super) async fn published(connector: &Connector, id: &str, publish_time_ms: 
     if let Ok(text) = str::from_utf8(message.data()) {
         value["text"] = text.into();
     }
-    if let Some(decoded) = connector.decode_message(message).await {
+    if let Some(decoded) = connector.operations.decode_message(message).await {
         let (field, text) = decoded.json.map_or_else(|error| ("error", error), |json| ("json", json));
         value["decoded"] = json!({"format": decoded.format, "schema": decoded.schema, field: text});
     }

@@ -36,12 +36,12 @@ pub(super) fn routes() -> Router<Arc<Admin>> {
 
 async fn diagnosis(viewer: Viewer, Path((project, id)): ResourcePath) -> Result<Json<Diagnosis>, ApiError> {
     let name = SubscriptionName::new(&project, &id)?;
-    Ok(Json(viewer.connector.diagnose(&name, viewer.operator.is_some()).await?))
+    Ok(Json(viewer.connector.operations.diagnose(&name, viewer.operator.is_some()).await?))
 }
 
 async fn consumers(viewer: Viewer, Path((project, id)): ResourcePath) -> Result<Json<Consumers>, ApiError> {
     let name = SubscriptionName::new(&project, &id)?;
-    Ok(Json(viewer.connector.consumers(&name).await?))
+    Ok(Json(viewer.connector.operations.consumers(&name).await?))
 }
 
 #[derive(Default, Deserialize)]
@@ -69,7 +69,7 @@ async fn messages(
     }
     let message_ids = message_id.split_terminator(',').map(str::to_owned).collect();
     let selector = Selector::new(Criteria { contains, filter, ordering_key, message_ids })?;
-    let found = caller.connector.search(&name, &selector, from, limit).await?;
+    let found = caller.connector.operations.search(&name, &selector, from, limit).await?;
     caller.audit("peek", name.as_str(), &format!("{} messages", found.messages.len()));
     let mut messages = Vec::with_capacity(found.messages.len());
     for peeked in &found.messages {
@@ -113,7 +113,8 @@ async fn redrive(
     let selector = Selector::new(Criteria { contains, filter, ordering_key, message_ids: message_ids.unwrap_or_default() })?;
     // A task, so that the audit entry is written even if the client disconnects.
     let task = tokio::spawn(async move {
-        let result = caller.connector.redrive_until(&name, destination, selector, limit.unwrap_or(usize::MAX), cutoff_ms).await;
+        let result =
+            caller.connector.operations.redrive_until(&name, destination, selector, limit.unwrap_or(usize::MAX), cutoff_ms).await;
         let outcome = match &result {
             Ok(done) => format!("{} moved to {to}, {} failed", done.moved, done.failed),
             Err(error) => format!("failed: {error}"),

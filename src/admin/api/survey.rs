@@ -28,5 +28,5 @@ async fn diagnosis(State(admin): State<Arc<Admin>>, viewer: Viewer) -> Result<Js
 }
 
 async fn nodes(viewer: Viewer) -> Result<Json<Value>, ApiError> {
-    Ok(Json(json!({"nodes": viewer.connector.observations().await?.nodes})))
+    Ok(Json(json!({"nodes": viewer.connector.operations.observations().await?.nodes})))
 }

@@ -74,8 +74,12 @@ async fn open(
     let busy = |_| ApiError::new(StatusCode::TOO_MANY_REQUESTS, format!("This node already serves {MAX_TAILS} tails."));
     let permit = TAILS.try_acquire().map_err(busy)?;
     let (Parameters { contains, filter, ordering_key }, name) = (parameters, source.name().to_owned());
-    let tail =
-        Tail::new(caller.connector.clone(), source, Criteria { contains, filter, ordering_key, ..Criteria::default() }).await?;
+    let tail = Tail::new(
+        caller.connector.operations.clone(),
+        source,
+        Criteria { contains, filter, ordering_key, ..Criteria::default() },
+    )
+    .await?;
     caller.audit("tail", &name, "started");
     let mut feed = Feed { admin, caller, headers, tail, unreachable_nodes: Vec::new(), _permit: permit };
     let first = feed.poll().await?;

@@ -189,12 +189,15 @@ pub async fn show_page(
         Ok(selector) => selector,
         Err(error) => return Ok(render(StatusCode::BAD_REQUEST, &Messages { problem: Some(error.to_string()), ..page })),
     };
-    let found = connector.search(name, &selector, from, count).await?;
+    let found = connector.operations.search(name, &selector, from, count).await?;
     super::audit(visit, "look at messages", name.as_str(), &format!("{} from {from}", found.messages.len()));
     let link = format!("{search}&as={chosen}");
     for peeked in &found.messages {
-        let decoded =
-            if matches!(wanted, None | Some(Form::Json)) { connector.decode_message(&peeked.message).await } else { None };
+        let decoded = if matches!(wanted, None | Some(Form::Json)) {
+            connector.operations.decode_message(&peeked.message).await
+        } else {
+            None
+        };
         page.offers_redrive |= peeked.message.attributes().any(|(key, _)| key.starts_with("CloudPubSubDeadLetterSource"));
         page.messages.push(show(peeked, decoded, wanted, most, connector.broker().now_ms(), &link));
     }
@@ -211,7 +214,7 @@ async fn count_matches(visit: &Visit, name: &SubscriptionName, selector: &Select
     let (mut matched, mut scanned, mut next, began) = (start.messages.len(), start.scanned, start.next, Instant::now());
     drop(start);
     while let Some(from) = next.filter(|_| began.elapsed() < COUNT_TIME) {
-        let Ok(found) = visit.connector.search(name, selector, from, MAX_FOUND).await else { break };
+        let Ok(found) = visit.connector.operations.search(name, selector, from, MAX_FOUND).await else { break };
         (matched, scanned, next) = (matched + found.messages.len(), scanned + found.scanned, found.next);
     }
     let (verb, messages) = (if matched == 1 { "matches" } else { "match" }, format::count(scanned as u64, "message"));

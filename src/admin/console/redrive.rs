@@ -118,7 +118,7 @@ async fn run(visit: &Visit, name: &SubscriptionName, form: &Form) -> Result<Answ
         }
         Ok((to, selector, limit, cutoff_ms)) => {
             let limit = limit.map_or(usize::MAX, |count| count as usize);
-            visit.connector.redrive_until(name, to, selector, limit, cutoff_ms).await.map_err(Failure::from)
+            visit.connector.operations.redrive_until(name, to, selector, limit, cutoff_ms).await.map_err(Failure::from)
         }
         Err(failure) => Err(failure),
     };

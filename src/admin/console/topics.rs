@@ -25,7 +25,7 @@ use crate::{
         inventory::{Resources, TopicSummary},
         survey::Survey,
     },
-    connector::{Connector, operations::diagnosis::status::State, publish::deduplication::Deduplication, traffic::Flow},
+    connector::{Connector, operations::diagnosis::status::State, resources::deduplication::Deduplication, traffic::Flow},
     model::{Topic, TopicName},
 };
 
@@ -173,7 +173,8 @@ fn counters(connector: &Connector, topic: &Topic) -> Vec<(&'static str, String)>
         ("requests rejected by this node", rejected.to_string()),
     ];
     if Deduplication::of(topic).is_some() {
-        let duplicates = connector.deduplication_meters.existing(&channel).map_or(0, |meter| meter.duplicates.load(Relaxed));
+        let duplicates =
+            connector.observer.deduplication_meters.existing(&channel).map_or(0, |meter| meter.duplicates.load(Relaxed));
         counters.push(("duplicates detected by this node", duplicates.to_string()));
     }
     counters

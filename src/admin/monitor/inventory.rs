@@ -151,7 +151,7 @@ impl Resources {
             let Some(Ok(topic)) = found.map(record::decode::<Topic>) else { return };
             let keywords = keywords(format!("{}/{}", topic.name.project(), topic.name.id()), &topic.labels);
             let summary = TopicSummary {
-                deduplicates: crate::connector::publish::deduplication::Deduplication::of(&topic).is_some(),
+                deduplicates: crate::connector::resources::deduplication::Deduplication::of(&topic).is_some(),
                 name: topic.name,
                 incarnation: topic.incarnation,
                 retention_ms: topic.message_retention_ms,

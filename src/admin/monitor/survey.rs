@@ -202,7 +202,7 @@ impl Memory {
 
 /// Checks `items` with one query to the other nodes.
 async fn check(inventory: &Inventory, connector: &Connector, items: &[Item]) -> Result<Survey, Error> {
-    let mut observations = connector.observations().await?;
+    let mut observations = connector.operations.observations().await?;
     let mut attached: HashMap<u64, usize> = HashMap::new();
     for item in items.iter().filter(|item| !item.summary.is_detached) {
         *attached.entry(item.summary.topic_incarnation).or_default() += 1;
@@ -233,7 +233,7 @@ async fn check(inventory: &Inventory, connector: &Connector, items: &[Item]) -> 
                         is_on_dead_letter_topic: dead_letter_topics.contains(summary.topic.as_str()),
                         stats: stats.clone(),
                     };
-                    connector.status(subject, &mut observations)
+                    connector.operations.status(subject, &mut observations)
                 }
             };
             statuses.insert(summary.queue.incarnation, Arc::new(status));
@@ -246,7 +246,8 @@ async fn check(inventory: &Inventory, connector: &Connector, items: &[Item]) -> 
 /// Runs full diagnoses, and returns those that end within `limit`. One that fails has no status.
 async fn diagnose(connector: &Connector, items: Vec<Item>, limit: Duration) -> Vec<(Item, Option<Arc<Status>>)> {
     let one = |item: Item| async move {
-        let status = connector.diagnose(&item.summary.name, false).await.ok().map(|diagnosis| Arc::new(Status::of(&diagnosis)));
+        let status =
+            connector.operations.diagnose(&item.summary.name, false).await.ok().map(|diagnosis| Arc::new(Status::of(&diagnosis)));
         (item, status)
     };
     stream::iter(items).map(one).buffer_unordered(CONCURRENT_DIAGNOSES).take_until(tokio::time::sleep(limit)).collect().await

@@ -13,7 +13,10 @@ use crate::{
         status::{to_status, with_details},
     },
     broker::PeekRequest,
-    connector::{Connector, Error, publish::copies::Mirrored},
+    connector::{
+        Connector, Error,
+        publish::{self, Destination, copies::Mirrored},
+    },
     model::{
         EncodedMessage, SubscriptionName, TopicName,
         access::Permission,
@@ -69,7 +72,7 @@ async fn handle(
     let PublishRequest { topic, messages } = request.into_inner();
     let name = convert::name(&topic)?;
     // A caller that may update the topic could also remove its transforms and its schema.
-    let bypasses = subscription.is_some() || connector.has_transforms(&name).await.map_err(to_status)?;
+    let bypasses = subscription.is_some() || connector.publisher.has_transforms(&name).await.map_err(to_status)?;
     if bypasses {
         gate.check(&caller, |ask| ask(Permission::TopicsUpdate, &topic)).await?;
     }
@@ -93,12 +96,12 @@ async fn handle(
     }
     if let Some(subscription) = &subscription {
         return Ok(response(
-            &connector.publish_backlog(&name, &convert::name(subscription)?, &messages).await.map_err(to_status)?,
+            &connector.publisher.publish_backlog(&name, &convert::name(subscription)?, &messages).await.map_err(to_status)?,
         ));
     }
     let mut may_bypass = bypasses;
     loop {
-        match connector.publish_mirrored(&name, &messages, may_bypass).await.map_err(to_status)? {
+        match connector.publisher.publish_mirrored(&name, &messages, may_bypass).await.map_err(to_status)? {
             Mirrored::Stored(ids) => return Ok(response(&ids)),
             Mirrored::Paused => return Err(with_details(Code::Unavailable, PAUSED.to_owned())),
             Mirrored::NeedsBypass => gate.check(&caller, |ask| ask(Permission::TopicsUpdate, &topic)).await?,
@@ -140,7 +143,7 @@ async fn audit_page(connector: &Connector, topic: &TopicName, name: &Subscriptio
     }
     let page = AuditPage { found: found.len() as u64, next, revisions: Some(revisions) };
     if audit.keep {
-        connector.publish_into(name, found).await?;
+        connector.publisher.publish(publish::PublishRequest::accepted(Destination::Subscription(name), &found)).await?;
     }
     Ok(page)
 }

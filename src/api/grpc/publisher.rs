@@ -16,7 +16,10 @@ use crate::{
         proto::pubsub::{self as pb, publisher_server::Publisher},
         status::{definition_status, to_status, with_details},
     },
-    connector::{Connector, Error, publish::check_request_size},
+    connector::{
+        Connector, Error,
+        publish::{Duplicates, PublishRequest, check_request_size},
+    },
     model::{access::Permission, migration::ORIGINALS_HEADER},
 };
 
@@ -50,7 +53,7 @@ impl Publisher for PublisherService {
     async fn create_topic(&self, request: Request<pb::Topic>) -> Result<Response<pb::Topic>, Status> {
         let (request, _creating) = self.gate.admit(request).await?;
         let draft = convert::topic_draft(request.into_inner());
-        let topic = self.connector.create_topic_detailed(draft).await.map_err(definition_status)?;
+        let topic = self.connector.resources.create_topic(draft).await.map_err(definition_status)?;
         Ok(Response::new(convert::topic(topic)))
     }
 
@@ -58,7 +61,8 @@ impl Publisher for PublisherService {
         let request = self.gate.admit(request).await?.0;
         let pb::UpdateTopicRequest { topic, update_mask } = request.into_inner();
         let draft = convert::topic_draft(topic.unwrap_or_default());
-        let topic = self.connector.update_topic_detailed(draft, &convert::paths(update_mask)).await.map_err(definition_status)?;
+        let topic =
+            self.connector.resources.update_topic(draft, &convert::paths(update_mask)).await.map_err(definition_status)?;
         Ok(Response::new(convert::topic(topic)))
     }
 
@@ -71,11 +75,10 @@ impl Publisher for PublisherService {
         let topic = convert::name(&request.topic)?;
         check_request_size(request.encoded_len()).map_err(to_status)?;
         let in_flight = PUBLISHES.begin(&request.messages, extensions.get().copied());
-        let published = if metadata.contains_key(ORIGINALS_HEADER) {
-            Box::pin(self.connector.publish_copies(&topic, request.messages)).await
-        } else {
-            self.connector.publish(&topic, request.messages).await
-        };
+        let duplicates =
+            if metadata.contains_key(ORIGINALS_HEADER) { Duplicates::SameKeyAndOriginal } else { Duplicates::SameKey };
+        let published =
+            self.connector.publisher.publish(PublishRequest::new(&topic, &request.messages).with_duplicates(duplicates)).await;
         let ids = match published {
             Ok(ids) => ids,
             Err(error) => {

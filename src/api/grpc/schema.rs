@@ -79,7 +79,7 @@ impl schema_service_server::SchemaService for SchemaService {
         let request = self.gate.admit(request).await?.0;
         let pb::CommitSchemaRequest { name, schema } = request.into_inner();
         let draft = convert::definition_draft(schema.unwrap_or_default());
-        let view = self.connector.commit_schema_detailed(&convert::name(&name)?, draft).await.map_err(definition_status)?;
+        let view = self.connector.resources.commit_schema(&convert::name(&name)?, draft).await.map_err(definition_status)?;
         Ok(Response::new(convert::schema(view)))
     }
 

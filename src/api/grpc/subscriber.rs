@@ -38,14 +38,14 @@ impl Subscriber for SubscriberService {
         let draft = convert::subscription_draft(request.into_inner());
         self.gate.check_push(&caller, &draft.push_config)?;
         self.gate.check_acting_as(&caller, export.service_account())?;
-        let created = self.connector.create_subscription_with(draft, Some(export)).await.map_err(definition_status)?;
+        let created = self.connector.resources.create_subscription_with(draft, Some(export)).await.map_err(definition_status)?;
         Ok(Response::new(convert::described(created.map_err(convert::rejection)?)))
     }
 
     async fn get_subscription(&self, request: Request<pb::GetSubscriptionRequest>) -> Result<Response<pb::Subscription>, Status> {
         let request = self.gate.admit(request).await?.0;
         let name = convert::name(&request.get_ref().subscription)?;
-        let described = self.connector.describe_subscription(&name).await.map_err(to_status)?;
+        let described = self.connector.resources.describe_subscription(&name).await.map_err(to_status)?;
         Ok(Response::new(convert::described(described)))
     }
 
@@ -59,7 +59,7 @@ impl Subscriber for SubscriberService {
         let export = subscription.as_ref().map(convert::export_draft);
         let draft = convert::subscription_draft(subscription.unwrap_or_default());
         let mask = convert::paths(update_mask);
-        let update = self.connector.update_subscription_if(draft, export, &mask, |push, export| {
+        let update = self.connector.resources.update_subscription_if(draft, export, &mask, |push, export| {
             self.gate.check_push(&caller, push)?;
             self.gate.check_acting_as(&caller, export.service_account())
         });
@@ -73,7 +73,7 @@ impl Subscriber for SubscriberService {
         let request = self.gate.admit(request).await?.0;
         let pb::ListSubscriptionsRequest { project, page_size, page_token } = request.into_inner();
         let page = convert::page(page_size, page_token);
-        let page = self.connector.describe_subscriptions(&project, &page).await.map_err(to_status)?;
+        let page = self.connector.resources.describe_subscriptions(&project, &page).await.map_err(to_status)?;
         let subscriptions = page.items.into_iter().map(convert::described).collect();
         Ok(Response::new(pb::ListSubscriptionsResponse { subscriptions, next_page_token: page.next_token }))
     }

@@ -46,7 +46,7 @@ impl message_transforms_server::MessageTransforms for MessageTransformsService {
         let request = self.gate.admit(request).await?.0;
         let pb::ValidateMessageTransformRequest { project, message_transform } = request.into_inner();
         let draft = convert::transform_draft(message_transform.unwrap_or_default());
-        self.connector.validate_transform_detailed(&project, &draft).await.map_err(definition_status)?;
+        self.connector.resources.validate_transform(&project, &draft).await.map_err(definition_status)?;
         Ok(Response::new(()))
     }
 
@@ -71,7 +71,7 @@ impl message_transforms_server::MessageTransforms for MessageTransformsService {
         let attributes = message.attributes.iter().map(|(key, value)| (key.as_str(), value.as_str()));
         let encoded = EncodedMessage::encode(&message.data, attributes, &message.ordering_key);
         let id = Some(message.message_id).filter(|id| !id.is_empty());
-        let tried = self.connector.try_transforms_detailed(&project, of, encoded, id).await.map_err(definition_status)?;
+        let tried = self.connector.resources.try_transforms(&project, of, encoded, id).await.map_err(definition_status)?;
         let transformed_messages = tried.into_iter().map(transformed).collect();
         Ok(Response::new(pb::TestMessageTransformsResponse { transformed_messages }))
     }

@@ -20,7 +20,7 @@ use super::{
 use crate::{
     api::proto::pubsub::{PublishRequest, PubsubMessage},
     cli::display::Format,
-    connector::publish::deduplication::Deduplication,
+    connector::resources::deduplication::Deduplication,
     model::limits::{MAX_PUBLISH_BYTES, MAX_PUBLISH_MESSAGES},
     resources::Failure,
     text_file,

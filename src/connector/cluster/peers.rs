@@ -16,10 +16,17 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-use super::records::{self, ABSENT, delete, write};
+use super::{
+    liveness,
+    records::{self, ABSENT, delete, write},
+};
 use crate::{
     broker::{Broker, BrokerError, Event, Kind, QueueRef, Record},
-    connector::{Connector, Error, operations::tail::TapRequest},
+    connector::{
+        Error, Options,
+        observer::{Observer, taps::TapRequest},
+        supervisor::Supervisor,
+    },
     retry::Backoff,
 };
 
@@ -88,22 +95,22 @@ async fn receive(broker: &dyn Broker, id: &str, node: Record, deadline: Instant)
 }
 
 /// Answers queries. Causes no broker traffic unless there are any.
-async fn serve(connector: Weak<Connector>, mut events: Receiver<Event>) {
+async fn serve(peers: Weak<Peers>, mut events: Receiver<Event>) {
     let mut maintain_at = Some(Instant::now());
     loop {
         let event = tokio::select! {
             event = events.recv() => Some(event),
             () = sleep_until(maintain_at.unwrap_or_else(Instant::now)), if maintain_at.is_some() => None,
         };
-        let Some(connector) = connector.upgrade() else { return };
+        let Some(peers) = peers.upgrade() else { return };
         match event {
-            None => maintain_at = connector.maintain_peers().await.unwrap_or(Some(RETRY_DELAY)).map(|wait| Instant::now() + wait),
+            None => maintain_at = peers.maintain().await.unwrap_or(Some(RETRY_DELAY)).map(|wait| Instant::now() + wait),
             Some(Ok(Event::RecordChanged { kind: Kind::System, name })) => {
-                if name == connector.registration() {
+                if name == peers.registration() {
                     maintain_at = Some(Instant::now());
                 } else if name.starts_with(QUERIES) {
                     maintain_at.get_or_insert(Instant::now() + ABANDONED);
-                    tokio::spawn(connector.reply(name));
+                    tokio::spawn(peers.reply(name));
                 }
             }
             Some(Ok(Event::Reset) | Err(RecvError::Lagged(_))) => maintain_at = Some(Instant::now()),
@@ -113,17 +120,30 @@ async fn serve(connector: Weak<Connector>, mut events: Receiver<Event>) {
     }
 }
 
-impl Connector {
+/// This node's side of the queries.
+pub(crate) struct Peers {
+    broker: Arc<dyn Broker>,
+    options: Arc<Options>,
+    observer: Arc<Observer>,
+    /// Identifies this process. Node IDs are not guaranteed to be unique.
+    instance: u64,
+}
+
+impl Peers {
+    pub fn new(broker: Arc<dyn Broker>, options: Arc<Options>, observer: Arc<Observer>) -> Self {
+        Self { broker, options, observer, instance: rand::random() }
+    }
+
     /// Makes this node answer other nodes' queries until it drains.
-    pub(crate) async fn join_peers(self: &Arc<Self>) {
+    pub async fn join(self: &Arc<Self>, supervisor: &Supervisor) {
         if !self.broker.capabilities().multiple_nodes {
             return;
         }
-        let serving = self.delivery.draining.clone().run_until_cancelled_owned(serve(Arc::downgrade(self), self.broker.events()));
+        let serving = supervisor.draining.clone().run_until_cancelled_owned(serve(Arc::downgrade(self), self.broker.events()));
         // `serve` retries if this fails.
         let _ = timeout(REGISTRATION_TIMEOUT, self.register()).await;
         let (broker, name) = (self.broker.clone(), self.registration());
-        let task = self.delivery.tasks.spawn(async move {
+        supervisor.spawn(async move {
             serving.await;
             let leave = async {
                 if let Ok(Some(record)) = broker.get(Kind::System, &name).await {
@@ -132,11 +152,10 @@ impl Connector {
             };
             let _ = timeout(REGISTRATION_TIMEOUT, leave).await;
         });
-        self.tasks.lock().push(task.abort_handle());
     }
 
     /// Runs a query on every node, including this one.
-    pub(in crate::connector) async fn query_nodes<T: DeserializeOwned>(&self, query: &Query) -> Result<Replies<T>, Error> {
+    pub(in crate::connector) async fn query<T: DeserializeOwned>(&self, query: &Query) -> Result<Replies<T>, Error> {
         let mut others = Vec::new();
         if self.broker.capabilities().multiple_nodes {
             others = records::list(self.broker.as_ref(), NODES).await?;
@@ -166,12 +185,21 @@ impl Connector {
         Ok(replies)
     }
 
+    /// Whether a node is running that does not detect duplicates.
+    pub async fn is_older_node_running(&self) -> Result<bool, Error> {
+        if liveness::is_any_without_deduplication(self.broker.as_ref()).await? {
+            return Ok(true);
+        }
+        // A node of release 0.2.0 that was built without push has no heartbeat, but replies that it does not know this query.
+        Ok(!self.query::<bool>(&Query::Deduplicates).await?.unsupported.is_empty())
+    }
+
     async fn evaluate(&self, query: &Query) -> Bytes {
         match query {
-            Query::Report(queue) => encode(&self.report(queue).await),
-            Query::Tap(request) => encode(&self.taps.drain(request)),
+            Query::Report(queue) => encode(&self.observer.report(queue).await),
+            Query::Tap(request) => encode(&self.observer.taps.drain(request)),
             Query::Deduplicates => encode(&true),
-            Query::Survey => encode(&self.node_report()),
+            Query::Survey => encode(&self.observer.node_report()),
         }
     }
 
@@ -201,7 +229,7 @@ impl Connector {
     }
 
     /// Restores the registration and deletes abandoned records. Returns when to do it again, if that is needed.
-    async fn maintain_peers(&self) -> Result<Option<Duration>, BrokerError> {
+    async fn maintain(&self) -> Result<Option<Duration>, BrokerError> {
         self.register().await?;
         let mut again = None;
         for prefix in [QUERIES, REPLIES] {

@@ -17,7 +17,6 @@ use crate::{
 pub(crate) enum Verdict {
     Ack,
     /// A failed delivery attempt.
-    #[cfg_attr(not(any(feature = "exports", feature = "push", feature = "transforms")), allow(dead_code))]
     Nack(Backoff),
     /// Available again at once, without counting an attempt.
     Release,

@@ -2,13 +2,12 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use parking_lot::Mutex;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    ack_id::{AckIds, Minter},
+    Delivery,
+    ack_id::Minter,
     consumer::Profile,
-    dead_letter::DeadLetterCounts,
     decided::Unwritten,
     settle::{
         in_order::InOrder,
@@ -18,9 +17,9 @@ use super::{
 use crate::{
     broker::{Broker, BrokerError, Outcome, QueueRef},
     connector::{
-        Options, Secret,
-        meters::{Meters, SubscriptionMeter},
-        observer::activity::{Activities, Activity},
+        meters::SubscriptionMeter,
+        names::subscription_name,
+        observer::activity::Activity,
         traffic::{Flow, Traffic},
     },
     model::budget::{Account, DELIVERIES},
@@ -53,47 +52,14 @@ pub(crate) struct Channel {
     pub activity: Arc<Activity>,
 }
 
-/// Everything that delivery shares on one node.
-pub(in crate::connector) struct Delivery {
-    broker: Arc<dyn Broker>,
-    ids: AckIds,
-    meters: Arc<Meters>,
-    traffic: Arc<Traffic>,
-    channels: Mutex<Channels>,
-    pub activities: Mutex<Activities>,
-    /// Set when the server stops: streams end, long polls answer.
-    pub draining: CancellationToken,
-    /// Everything that must be done before the broker may be closed.
-    pub tasks: TaskTracker,
-    pub dead_letters: DeadLetterCounts,
-}
-
 #[derive(Default)]
-struct Channels {
+pub(super) struct Channels {
     /// By the queue's incarnation.
     known: HashMap<u64, Arc<Channel>>,
     purge_at: usize,
 }
 
-pub(in crate::connector) fn subscription_name(queue: &QueueRef) -> String {
-    format!("projects/{}", queue.channel.replacen('/', "/subscriptions/", 1))
-}
-
 impl Delivery {
-    pub fn new(broker: Arc<dyn Broker>, options: &Options, secret: &Secret, meters: Arc<Meters>, traffic: Arc<Traffic>) -> Self {
-        Self {
-            broker,
-            ids: AckIds::new(secret.key("ack id"), &options.node_id),
-            meters,
-            traffic,
-            channels: Mutex::new(Channels { known: HashMap::new(), purge_at: FEW_CHANNELS }),
-            activities: Mutex::default(),
-            draining: CancellationToken::new(),
-            tasks: TaskTracker::new(),
-            dead_letters: DeadLetterCounts::default(),
-        }
-    }
-
     /// What is kept for this queue.
     pub fn channel(&self, queue: &QueueRef) -> Arc<Channel> {
         let mut channels = self.channels.lock();
@@ -110,33 +76,21 @@ impl Delivery {
             tasks: self.tasks.clone(),
             draining: self.draining.clone(),
             unwritten: Unwritten::default(),
-            traffic: self.traffic.clone(),
+            traffic: self.observer.traffic.clone(),
             memory: DELIVERIES.account(&name),
             name,
             warnings: Throttle::default(),
             dead_letter_warnings: Throttle::default(),
             queue: queue.clone(),
             minter: self.ids.minter(queue),
-            meter: self.meters.subscriptions.get(&queue.channel),
-            activity: self.activity(queue),
+            meter: self.observer.meters.subscriptions.get(&queue.channel),
+            activity: self.observer.activity(queue),
             acks: Lane::new(self.broker.clone(), queue.clone(), self.tasks.clone()),
             in_order: InOrder::new(self.broker.clone(), queue.clone(), self.tasks.clone(), self.draining.clone()),
             changes: Lane::new(self.broker.clone(), queue.clone(), self.tasks.clone()),
         });
         channels.known.insert(queue.incarnation, channel.clone());
         channel
-    }
-
-    pub fn activity(&self, queue: &QueueRef) -> Arc<Activity> {
-        let now_ms = self.broker.now_ms();
-        self.activities.lock().get_or_create(queue, &self.meters, now_ms)
-    }
-
-    /// Ends streams and long polls, and waits until everything received from clients is settled.
-    pub async fn drain(&self) {
-        self.draining.cancel();
-        self.tasks.close();
-        self.tasks.wait().await;
     }
 }
 

@@ -9,6 +9,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::{
+    Delivery,
     batch::{Batch, Verdict},
     channel::Channel,
 };
@@ -17,7 +18,7 @@ use crate::{
         BrokerError, LeaseRequest, Session, grace, next_session_id,
         room::{Cost, Room},
     },
-    connector::{Connector, Error, SubscriptionEntry, transforms::MAX_LEASED},
+    connector::{Error, SubscriptionEntry, transforms::MAX_LEASED},
     model::budget::Permit,
     retry::Backoff,
 };
@@ -109,7 +110,7 @@ impl Consumer {
 
     /// Dropping the future releases what it has leased. After an error the session may hold messages that it never saw, so on an
     /// ordered subscription the consumer must not be used again.
-    pub async fn lease(&mut self, connector: &Connector, entry: &SubscriptionEntry, wanted: Wanted) -> Result<Found, Error> {
+    pub async fn lease(&mut self, delivery: &Delivery, entry: &SubscriptionEntry, wanted: Wanted) -> Result<Found, Error> {
         if entry.subscription.enable_message_ordering {
             self.channel.write_pending(self.session.id).await?;
         }
@@ -127,9 +128,9 @@ impl Consumer {
         let (leased, permit) = Room::run(permit, self.profile.cost, Duration::ZERO, self.channel.broker.lease(request)).await;
         let leased = match leased {
             Ok(leased) => leased,
-            Err(BrokerError::Stale) => return connector.outdated(entry).await.map(|()| Found::Changed),
+            Err(BrokerError::Stale) => return delivery.resources.outdated(entry).await.map(|()| Found::Changed),
             Err(BrokerError::Gone) => {
-                connector.forget_subscription(&entry.subscription.name);
+                delivery.resources.forget_subscription(&entry.subscription.name);
                 return Ok(Found::Gone);
             }
             Err(error) => return Err(error.into()),
@@ -138,7 +139,7 @@ impl Consumer {
         let mut batch = Batch::new(&self.channel, self.profile, leased, permit.ok());
         batch.session = self.session.id;
         if missing.is_none() {
-            self.screen(connector, entry, &mut batch).await?;
+            self.screen(delivery, entry, &mut batch).await?;
             missing = batch.fit_permit().err();
         }
         let is_deferred = self.session.grace.take_deferred();
@@ -188,7 +189,7 @@ impl Consumer {
         Some((permit, messages.max(1), bytes.min(wanted.bytes).max(1)))
     }
 
-    async fn screen(&self, connector: &Connector, entry: &SubscriptionEntry, batch: &mut Batch) -> Result<(), Error> {
+    async fn screen(&self, delivery: &Delivery, entry: &SubscriptionEntry, batch: &mut Batch) -> Result<(), Error> {
         if let Some(withheld) = self.session.grace.withhold(&batch.messages, entry.subscription.enable_message_ordering) {
             self.channel.broker.rest(&self.channel.queue, &self.session);
             batch
@@ -196,7 +197,7 @@ impl Consumer {
                 .write()
                 .await;
         }
-        if self.profile.label.is_some() { connector.screen(entry, batch).await } else { Ok(()) }
+        if self.profile.label.is_some() { delivery.screen(entry, batch).await } else { Ok(()) }
     }
 
     /// Resolves when a lease may find something. The caller must then lease or [`rest`](Self::rest).

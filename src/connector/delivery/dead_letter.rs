@@ -13,14 +13,16 @@ use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use super::Delivery;
 use crate::{
     broker::{
         BrokerError, DeadLetter, Kind, Record,
         room::{Cost, Room},
     },
     connector::{
-        Connector, Error, SubscriptionEntry,
+        Error, SubscriptionEntry,
         catalog::queue_ref,
+        publish::{Destination, PublishRequest},
         record,
         supervisor::{Placement, Role},
         traffic::Flow,
@@ -83,11 +85,13 @@ enum Forwarded {
 pub(in crate::connector) struct Forwarder;
 
 impl Role for Forwarder {
+    type Owner = Delivery;
+
     const NAME: &'static str = "dead_letters";
     const PLACEMENT: Placement = Placement::OnDemand;
     const SCAN_INTERVAL: Duration = Duration::from_secs(300);
 
-    async fn select(&self, connector: &Connector, _: Kind, records: Vec<Record>) -> Vec<String> {
+    async fn select(&self, delivery: &Delivery, _: Kind, records: Vec<Record>) -> Vec<String> {
         let decode = |found: &Record| {
             let decoded =
                 record::decode::<Subscription>(found).inspect_err(|e| tracing::error!("{}", e.internal().unwrap_or_default()));
@@ -97,14 +101,14 @@ impl Role for Forwarder {
                 .map(|found| (found.name.to_string(), queue_ref(&found)))
         };
         let (names, queues): (Vec<_>, Vec<_>) = records.iter().filter_map(decode).unzip();
-        let quiet = connector.broker.quiet_stats(&queues).await.unwrap_or_default();
+        let quiet = delivery.broker.quiet_stats(&queues).await.unwrap_or_default();
         let mut busy: Vec<_> = names.into_iter().zip(queues).collect();
         busy.retain(|(_, queue)| {
             quiet.get(&queue.incarnation).is_none_or(|stats| stats.dead_letters + stats.outstanding_messages > 0)
         });
         // Reading the statistics also processes expired leases, which can produce dead letters.
         let check = |(name, queue)| async move {
-            connector.broker.stats(&queue).await.map_or(true, |s| s.dead_letters > 0).then_some(name)
+            delivery.broker.stats(&queue).await.map_or(true, |s| s.dead_letters > 0).then_some(name)
         };
         let checks: Vec<_> = busy.into_iter().map(check).collect();
         stream::iter(checks).buffer_unordered(CONCURRENCY).collect::<Vec<_>>().await.into_iter().flatten().collect()
@@ -112,10 +116,10 @@ impl Role for Forwarder {
 
     /// What cannot be published at all goes back to the subscription: it is redelivered, and forwarded after its next failure.
     #[tracing::instrument(name = "dead_letters", skip_all)]
-    async fn work(self: Arc<Self>, connector: Arc<Connector>, name: String, stop: CancellationToken) {
+    async fn work(self: Arc<Self>, delivery: Arc<Delivery>, name: String, stop: CancellationToken) {
         let Ok(name) = SubscriptionName::parse(&name) else { return };
         let warn = async |why: &str| {
-            let channel = connector.subscription(&name).await.map(|entry| connector.delivery.channel(&entry.queue));
+            let channel = delivery.resources.subscription(&name).await.map(|entry| delivery.channel(&entry.queue));
             if channel.is_ok_and(|channel| channel.dead_letter_warnings.is_due()) {
                 tracing::warn!(subscription = %name, "dead letters are not forwarded: {why}");
             }
@@ -124,7 +128,7 @@ impl Role for Forwarder {
         let (mut permit, mut backoff, mut stay_until) = (None, RETRY_BACKOFF, Instant::now());
         while !stop.is_cancelled() {
             let began = Instant::now();
-            match connector.forward_some(&name, permit.take()).await {
+            match delivery.forward_some(&name, permit.take()).await {
                 Ok(Forwarded::Done) => tokio::task::consume_budget().await,
                 Ok(Forwarded::Returned(why)) => warn(&why).await,
                 Ok(Forwarded::Nothing) if began < stay_until => _ = backoff.wait_unless(&stop).await,
@@ -146,17 +150,12 @@ impl Role for Forwarder {
     }
 }
 
-impl Connector {
-    /// Counts of dead letters since the start of this node.
-    pub fn dead_letters(&self) -> &DeadLetterCounts {
-        &self.delivery.dead_letters
-    }
-
+impl Delivery {
     /// Forwards the pending dead letters before a seek, which would treat them as backlog.
     pub(in crate::connector) async fn flush_dead_letters(&self, name: &SubscriptionName) -> Result<(), Error> {
         let (deadline, mut backoff) = (Instant::now() + FLUSH_TIMEOUT, FLUSH_BACKOFF);
         // Each batch counts for at least one, so that consumers that keep failing cannot delay the seek indefinitely.
-        let mut pending = self.backlog(name).await?.dead_letters;
+        let mut pending = self.resources.backlog(name).await?.dead_letters;
         while pending > 0 {
             if Instant::now() >= deadline {
                 return Err(Error::Unavailable(format!("{pending} dead letters of {name} must be forwarded before a seek")));
@@ -172,14 +171,14 @@ impl Connector {
                 }
                 Err(error) => return Err(error),
             }
-            pending = pending.min(self.backlog(name).await?.dead_letters);
+            pending = pending.min(self.resources.backlog(name).await?.dead_letters);
         }
         Ok(())
     }
 
     /// `permit` is memory that the caller has already waited for.
     async fn forward_some(&self, name: &SubscriptionName, permit: Option<Permit>) -> Result<Forwarded, Error> {
-        let entry = self.subscription(name).await?;
+        let entry = self.resources.subscription(name).await?;
         let permit = permit.unwrap_or_else(|| DELIVERIES.account(name.as_str()).permit());
         let (letters, _memory) =
             match Room::run(permit, COST, MEMORY_WAIT, self.broker.take_dead_letters(&entry.queue, BATCH, HOLD)).await {
@@ -191,24 +190,25 @@ impl Connector {
             return Ok(Forwarded::Nothing);
         }
         let tokens: Vec<_> = letters.iter().map(|letter| letter.token).collect();
-        let entry = self.current(entry).await?;
+        let entry = self.resources.current(entry).await?;
         let topic = entry.subscription.dead_letter_policy.as_ref().and_then(|policy| policy.dead_letter_topic.as_ref());
         let refused = match topic {
             None => Some("the subscription has no dead-letter topic any more".to_owned()),
             Some(topic) => {
-                let errors = self.transform_errors(&entry, &letters, REASONS).await;
+                let stored: Vec<_> = letters.iter().map(|letter| letter.message.clone()).collect();
+                let errors = self.transforms.errors_of(name.as_str(), &entry.transforms, &stored, REASONS).await;
                 self.publish_dead_letters(&entry, topic, letters, errors).await?
             }
         };
-        let counts = &self.delivery.dead_letters;
+        let counts = &self.dead_letters;
         let count = if refused.is_some() { &counts.failed } else { &counts.forwarded };
         count.fetch_add(tokens.len() as u64, Ordering::Relaxed);
-        let meter = self.meters.subscriptions.get(&entry.queue.channel);
+        let meter = self.observer.meters.subscriptions.get(&entry.queue.channel);
         let count = if refused.is_some() { &meter.dead_letters_returned } else { &meter.dead_lettered };
         count.fetch_add(tokens.len() as u64, Ordering::Relaxed);
         self.broker.settle_dead_letters(&entry.queue, &tokens, refused.is_none()).await?;
         if refused.is_none() {
-            self.traffic.add(entry.queue.incarnation, Flow::DeadLettered, tokens.len());
+            self.observer.traffic.add(entry.queue.incarnation, Flow::DeadLettered, tokens.len());
         }
         Ok(refused.map_or(Forwarded::Done, Forwarded::Returned))
     }
@@ -239,9 +239,9 @@ impl Connector {
         if self.publish_dead_letters(entry, topic, letters, errors).await?.is_some() {
             return Ok(false);
         }
-        self.delivery.dead_letters.forwarded.fetch_add(count as u64, Ordering::Relaxed);
-        self.meters.subscriptions.get(&entry.queue.channel).dead_lettered.fetch_add(count as u64, Ordering::Relaxed);
-        self.traffic.add(entry.queue.incarnation, Flow::DeadLettered, count);
+        self.dead_letters.forwarded.fetch_add(count as u64, Ordering::Relaxed);
+        self.observer.meters.subscriptions.get(&entry.queue.channel).dead_lettered.fetch_add(count as u64, Ordering::Relaxed);
+        self.observer.traffic.add(entry.queue.incarnation, Flow::DeadLettered, count);
         Ok(true)
     }
 
@@ -261,11 +261,16 @@ impl Connector {
             Ok(messages) => messages,
             Err(error) => return Ok(Some(format!("a stored message can't be read: {error}"))),
         };
-        match self.publish_forwarded(topic, messages).await {
+        match self.publisher.publish(PublishRequest::accepted(Destination::Topic(topic), &messages).using_reserve()).await {
             Ok(ids) => {
-                self.activity(&source.queue).dead_lettered(ids.len(), self.broker.now_ms());
-                if self.topic(topic).await.is_ok_and(|topic| topic.route().is_some_and(|route| route.targets.is_empty())) {
-                    let meter = self.meters.subscriptions.get(&source.queue.channel);
+                self.observer.activity(&source.queue).dead_lettered(ids.len(), self.broker.now_ms());
+                if self
+                    .resources
+                    .topic(topic)
+                    .await
+                    .is_ok_and(|topic| topic.route().is_some_and(|route| route.targets.is_empty()))
+                {
+                    let meter = self.observer.meters.subscriptions.get(&source.queue.channel);
                     meter.dead_letters_unsubscribed.fetch_add(ids.len() as u64, Ordering::Relaxed);
                 }
                 Ok(None)

@@ -12,13 +12,14 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{
+    Delivery,
     batch::Batch,
     channel::Channel,
     consumer::{Consumer, Found, Profile, Wanted},
 };
 use crate::{
     broker::{Kind, Leased, room::Cost},
-    connector::{Connector, Error, SubscriptionEntry},
+    connector::{Error, Options, SubscriptionEntry},
     model::{
         SubscriptionName,
         budget::Permit,
@@ -88,41 +89,37 @@ impl Drop for Receipt {
 ///
 /// # Errors
 /// [`Error::Detached`] or [`Error::NotPullable`].
-pub(in crate::connector) fn check_pullable(connector: &Connector, entry: &SubscriptionEntry) -> Result<(), Error> {
+pub(in crate::connector) fn check_pullable(options: &Options, entry: &SubscriptionEntry) -> Result<(), Error> {
     let subscription = &entry.subscription;
     if subscription.detached {
         return Err(Error::Detached(subscription.name.id().to_owned()));
     }
-    if !subscription.push_config.endpoint.is_empty() || connector.is_bridged(subscription) || !entry.export.is_none() {
+    if !subscription.push_config.endpoint.is_empty() || options.is_bridged(subscription) || !entry.export.is_none() {
         return Err(Error::NotPullable);
     }
     Ok(())
 }
 
-impl Connector {
+impl Delivery {
     /// The subscription, if messages may be pulled from it. Another node may have allowed it a moment ago, so nothing is
     /// refused for what is remembered: the record is looked at again.
     ///
     /// # Errors
     /// [`Error::NotFound`], [`Error::Detached`] or [`Error::NotPullable`].
     pub(in crate::connector) async fn pullable(&self, name: &SubscriptionName) -> Result<Arc<SubscriptionEntry>, Error> {
-        let entry = self.subscription(name).await?;
-        let Err(refusal) = check_pullable(self, &entry) else { return Ok(entry) };
+        let entry = self.resources.subscription(name).await?;
+        let Err(refusal) = check_pullable(&self.options, &entry) else { return Ok(entry) };
         let record = self.broker.get(Kind::Subscription, name.as_str()).await?;
         if record.is_some_and(|record| record.version == entry.version) {
             return Err(refusal);
         }
-        self.forget_subscription(name);
-        let entry = self.subscription(name).await?;
-        check_pullable(self, &entry).map(|()| entry)
+        self.resources.forget_subscription(name);
+        let entry = self.resources.subscription(name).await?;
+        check_pullable(&self.options, &entry).map(|()| entry)
     }
 
     /// Leases up to `max_messages` messages (at most 1000 and 10 MB), waiting for the first of them for up to `wait`. The
     /// answer is empty when none came. Dropping the future gives back what it leased.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`], [`Error::Detached`], [`Error::NotPullable`], also when the subscription becomes so meanwhile;
-    /// [`Error::Argument`] for `max_messages` below 1.
     pub async fn pull(&self, name: &SubscriptionName, max_messages: i32, wait: Duration) -> Result<Pulled, Error> {
         let max_messages = match usize::try_from(max_messages) {
             Ok(count) if count > 0 => count.min(MAX_PULL_MESSAGES),
@@ -133,7 +130,7 @@ impl Connector {
         let (mut restarts, mut counted) = (0, false);
         while restarts < MAX_RESTARTS {
             let entry = self.pullable(name).await?;
-            let channel = self.delivery.channel(&entry.queue);
+            let channel = self.channel(&entry.queue);
             if !std::mem::replace(&mut counted, true) {
                 add(&channel.meter.pulls, 1);
                 channel.activity.pulled(self.broker.now_ms());
@@ -189,7 +186,7 @@ impl Connector {
             tokio::select! {
                 () = consumer.ready() => {}
                 () = entry.retired() => return Ok(None),
-                () = self.delivery.draining.cancelled() => return Ok(Some(Found::Nothing)),
+                () = self.draining.cancelled() => return Ok(Some(Found::Nothing)),
                 () = tokio::time::sleep_until(ends) => return Ok(Some(Found::Nothing)),
             }
         }

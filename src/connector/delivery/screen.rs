@@ -1,37 +1,29 @@
-//! What of leased messages is for the client.
+//! Applies a subscription's filter and transforms to leased messages.
+
+use std::collections::HashSet;
+
+use bytes::Bytes;
 
 use super::{
+    Delivery,
     batch::{Batch, Verdict},
     pull::PULL,
 };
 use crate::{
-    broker::{BrokerError, Leased},
-    connector::{Connector, Error, SubscriptionEntry},
-    model::{
-        EncodedMessage,
-        migration::{BACKLOG_LABEL, digest},
-    },
+    broker::{Backoff, BrokerError, Leased},
+    connector::{Error, SubscriptionEntry, transforms::Transformed},
+    model::EncodedMessage,
 };
 
-impl SubscriptionEntry {
-    /// False for a stored message that was published to another subscription only. A seek can bring one into this backlog.
-    pub(crate) fn is_recipient(&self, stored: &[u8]) -> bool {
-        EncodedMessage::recipient_of(stored).is_none_or(|name| {
-            name == self.subscription.name.as_str() || self.subscription.labels.get(BACKLOG_LABEL) == Some(&digest(name))
-        })
-    }
-}
+/// Without a retry policy, the backoff after a failed transform doubles between these bounds, so that a faulty function does not
+/// keep the node busy.
+pub(in crate::connector) const MIN_BACKOFF_MS: u64 = 100;
+const MAX_BACKOFF_MS: u64 = 10_000;
 
-impl Connector {
-    /// What is left of leased messages after the subscription's filter and its transforms; everything else is settled. The
-    /// filter keeps messages out when they are published, but a seek may bring in what was published before the subscription
-    /// was there, or what a snapshot of another subscription held. Leases are given back when the future is dropped.
-    ///
-    /// # Errors
-    /// None from a server with transforms; one without refuses subscriptions that have some.
-    #[deprecated(since = "0.3.0", note = "use `Connector::pull`, which applies the filter and the transforms")]
+impl Delivery {
+    /// [`screen`](Self::screen) for messages that the caller has leased itself.
     pub async fn deliverable(&self, entry: &SubscriptionEntry, leased: Vec<Leased>) -> Result<Vec<Leased>, Error> {
-        let mut batch = Batch::new(&self.delivery.channel(&entry.queue), &PULL, leased, None);
+        let mut batch = Batch::new(&self.channel(&entry.queue), &PULL, leased, None);
         self.screen(entry, &mut batch).await?;
         Ok(batch.take())
     }
@@ -51,13 +43,56 @@ impl Connector {
             batch.decide(verdicts).write().await;
         }
         if !entry.transforms.is_empty() && !batch.is_empty() {
-            let verdicts = Box::pin(self.transform_leased(entry, &mut batch.messages)).await?;
+            let verdicts = Box::pin(self.transform(entry, &mut batch.messages)).await?;
             batch.decide(verdicts).write().await;
         }
         if batch.messages.len() < count {
-            self.traffic.mark_changed(entry.queue.incarnation);
+            self.observer.traffic.mark_changed(entry.queue.incarnation);
         }
         Ok(())
+    }
+
+    /// Replaces messages with the results of the subscription's transforms. A dropped message is acknowledged and a failed one is
+    /// nacked. Later messages with a failed one's ordering key are released, and so are those that got no turn in time.
+    async fn transform(&self, entry: &SubscriptionEntry, messages: &mut [Leased]) -> Result<Vec<Verdict>, Error> {
+        let name = entry.subscription.name.as_str();
+        let results = self.transforms.run_on_leased(name, &entry.transforms, messages).await?;
+        let mut failed_keys = HashSet::new();
+        let verdict = |(leased, result): (&mut Leased, Transformed)| {
+            let key = if entry.subscription.enable_message_ordering { key_of(&leased.message) } else { 0 };
+            if failed_keys.contains(&key) {
+                return Verdict::Release;
+            }
+            match result {
+                Transformed::Passed(message) => {
+                    leased.message = message;
+                    Verdict::Keep
+                }
+                Transformed::Dropped => Verdict::Ack,
+                Transformed::Failed { function, reason } => {
+                    tracing::debug!(subscription = %name, "message transform {function}: {reason}");
+                    let (id, _) = EncodedMessage::sealed(&leased.message).unwrap_or_default();
+                    let activity = self.observer.activity(&entry.queue);
+                    activity.transform_failed(name, entry.version, &function, &reason, id, self.broker.now_ms());
+                    failed_keys.extend((key != 0).then_some(key));
+                    Verdict::Nack(backoff(entry, leased.token.attempt))
+                }
+            }
+        };
+        Ok(messages.iter_mut().zip(results).map(verdict).collect())
+    }
+}
+
+/// The hash of a stored message's ordering key; 0 without one.
+fn key_of(stored: &Bytes) -> u64 {
+    EncodedMessage::scan_system(stored.clone()).map_or(0, |message| message.ordering_key_hash())
+}
+
+/// How long a message waits after a transform has failed on it.
+fn backoff(entry: &SubscriptionEntry, attempt: u32) -> Backoff {
+    match entry.subscription.retry_policy {
+        Some(_) => Backoff::Policy,
+        None => Backoff::AtLeast((MIN_BACKOFF_MS << attempt.saturating_sub(1).min(16)).min(MAX_BACKOFF_MS)),
     }
 }
 

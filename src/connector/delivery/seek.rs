@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use super::Delivery;
 use crate::{
     broker::{BrokerError, Filter, SeekTarget},
     connector::{
-        Connector, Error, SubscriptionEntry, addressed,
+        Error, SubscriptionEntry, addressed,
         draft::Span,
         resources::{catalog::queue_ref, validate},
     },
@@ -21,15 +22,11 @@ pub enum SeekTo {
     Snapshot(String),
 }
 
-impl Connector {
+impl Delivery {
     /// Seeks. Every lease ends, and ids from before settle nothing any more.
-    ///
-    /// # Errors
-    /// [`Error::NoSeekTarget`], [`Error::NotFound`] of the subscription or the snapshot, [`Error::Detached`], or a snapshot
-    /// of another topic.
     pub async fn seek(&self, name: &SubscriptionName, target: Option<SeekTo>) -> Result<(), Error> {
         let target = target.ok_or(Error::NoSeekTarget)?;
-        let (subscription, version) = self.read_subscription(name).await?;
+        let (subscription, version) = self.resources.read_subscription(name).await?;
         if subscription.detached {
             return Err(Error::Detached(name.id().to_owned()));
         }
@@ -38,7 +35,7 @@ impl Connector {
             // time counts as not acknowledged, one published a nanosecond earlier as acknowledged.
             SeekTo::Time(time) => SeekTarget::Time(validate::timestamp("time", time)?.ms_rounded_up()),
             SeekTo::Snapshot(name) => {
-                let snapshot = self.read_snapshot(&SnapshotName::parse(&name)?).await?.0;
+                let snapshot = self.resources.read_snapshot(&SnapshotName::parse(&name)?).await?.0;
                 check_topic(&subscription, &snapshot)?;
                 SeekTarget::Snapshot(snapshot.incarnation)
             }
@@ -47,13 +44,13 @@ impl Connector {
         if subscription.dead_letter_policy.is_some() {
             self.flush_dead_letters(name).await?;
         }
-        let outcome = self.broker().seek_filtered(&queue_ref(&subscription), target, filter).await;
-        self.traffic.mark_changed(subscription.incarnation);
+        let outcome = self.broker.seek_filtered(&queue_ref(&subscription), target, filter).await;
+        self.observer.traffic.mark_changed(subscription.incarnation);
         match (outcome, target) {
             (Ok(()), _) => Ok(()),
             (Err(BrokerError::Gone), SeekTarget::Time(_)) => Err(Error::not_found(name)),
             // The queue or the snapshot was deleted after it was read.
-            (Err(BrokerError::Gone), SeekTarget::Snapshot(_)) => match self.read_subscription(name).await {
+            (Err(BrokerError::Gone), SeekTarget::Snapshot(_)) => match self.resources.read_subscription(name).await {
                 Ok(_) => Err(Error::NotFound("snapshot".into())),
                 Err(error) => Err(error),
             },
@@ -63,7 +60,7 @@ impl Connector {
 
     /// Which of the messages that a seek reaches are for the subscription; `None` if all are.
     async fn seek_filter(&self, entry: SubscriptionEntry) -> Result<Option<Filter>, Error> {
-        if entry.filter.is_none() && !addressed::is_marked(self.broker().as_ref(), &entry.subscription.topic).await? {
+        if entry.filter.is_none() && !addressed::is_marked(self.broker.as_ref(), &entry.subscription.topic).await? {
             return Ok(None);
         }
         Ok(Some(Arc::new(move |message| {

@@ -11,14 +11,14 @@ mod sharing;
 
 use std::{sync::Arc, time::Duration};
 
-use futures::{Stream, TryStreamExt};
+use futures::Stream;
 use rand::Rng;
 use tokio::{sync::oneshot, time::Instant};
 
 use self::{incoming::Incoming, outgoing::Outgoing, shared::Shared};
-use super::pull::Delivered;
+use super::{Delivery, pull::Delivered};
 use crate::{
-    connector::{Connector, Error, observer::activity::Client},
+    connector::{Error, observer::activity::Client},
     model::{SubscriptionName, budget::Permit},
     rules::flow_control::Limits,
     telemetry,
@@ -117,22 +117,9 @@ impl Confirmation {
     }
 }
 
-impl Connector {
-    /// Opens a stream. `requests` are those after the first; an error among them ends the stream with it, its end ends the
-    /// stream well. The responses end with an error, or without one after the client has closed its side.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`], [`Error::Detached`], [`Error::NotPullable`], [`Error::AckDeadline`], [`Error::Closing`].
-    pub async fn stream(
-        self: &Arc<Self>,
-        opening: Opening,
-        requests: impl Stream<Item = Result<StreamRequest, Error>> + Send + 'static,
-    ) -> Result<impl Stream<Item = Result<StreamResponse, Error>> + Send + 'static, Error> {
-        Ok(self.stream_for(Client::default(), opening, requests).await?.map_ok(|(response, _)| response))
-    }
-
+impl Delivery {
     /// Opens a stream that operators see under the identity of `client`.
-    pub(crate) async fn stream_for(
+    pub(crate) async fn stream(
         self: &Arc<Self>,
         client: Client,
         opening: Opening,
@@ -140,16 +127,16 @@ impl Connector {
     ) -> Result<impl Stream<Item = Result<Response, Error>> + Send + 'static, Error> {
         let deadline_ms = self.options.stream_deadline_ms(opening.stream_ack_deadline_seconds)?;
         let entry = self.pullable(&opening.subscription).await?;
-        if self.delivery.draining.is_cancelled() {
+        if self.draining.is_cancelled() {
             return Err(Error::Closing);
         }
-        let channel = self.delivery.channel(&entry.queue);
+        let channel = self.channel(&entry.queue);
         let limits =
             Limits::new(opening.max_outstanding_messages, opening.max_outstanding_bytes, self.options.max_outstanding_messages);
         let shared = Arc::new(Shared::new(entry, deadline_ms));
         let (alive, gone) = oneshot::channel();
         let incoming = Incoming {
-            connector: self.clone(),
+            delivery: self.clone(),
             channel: channel.clone(),
             shared: shared.clone(),
             answers_pings: opening.protocol_version > 0,
@@ -157,7 +144,7 @@ impl Connector {
         };
         let parent = telemetry::caller();
         let incoming = incoming.run(opening.request, Box::pin(requests), gone);
-        self.delivery.tasks.spawn(telemetry::with_caller(parent.clone(), incoming));
+        self.tasks.spawn(telemetry::with_caller(parent.clone(), incoming));
         Ok(Outgoing::new(self.clone(), channel, shared, limits, alive, parent, client).into_stream())
     }
 

@@ -6,44 +6,39 @@ pub(in crate::connector) mod lane;
 use std::sync::Arc;
 
 use super::{
+    Delivery,
     ack_id::{AckId, AckIdError, is_of_later_version},
     channel::Channel,
+    traces::end_settling,
 };
 use crate::{
     broker::{BrokerError, DeadlineChange, LeaseToken, Outcome},
-    connector::{AckFailure, Connector, Error, Scope, SubscriptionEntry, traces::end_settling},
+    connector::{AckFailure, Error, Scope, SubscriptionEntry},
     model::{SubscriptionName, meter::add, text::clipped},
     rules::lease,
     telemetry::Operation,
 };
 
-impl Connector {
+impl Delivery {
     /// Acknowledges deliveries.
-    ///
-    /// # Errors
-    /// [`Error::NoAckIds`]; [`Error::AckId`] or [`Error::ForeignAckId`], and nothing happens; with exactly-once delivery
-    /// [`Error::AckIds`] instead, listing the ids that failed while the others were carried out.
     pub async fn acknowledge(&self, name: &SubscriptionName, ack_ids: &[String]) -> Result<(), Error> {
         if ack_ids.is_empty() {
             return Err(Error::NoAckIds);
         }
-        let entry = self.subscription(name).await?;
-        let channel = self.delivery.channel(&entry.queue);
+        let entry = self.resources.subscription(name).await?;
+        let channel = self.channel(&entry.queue);
         let outcomes = self.acknowledge_on(&entry, &channel, ack_ids).await?;
         self.verdict(entry, ack_ids, &outcomes).await
     }
 
     /// Moves the deadlines of deliveries to `seconds` from now; 0 gives the messages back as failed deliveries.
-    ///
-    /// # Errors
-    /// As [`acknowledge`](Self::acknowledge), and [`Error::AckDeadline`].
     pub async fn modify_ack_deadline(&self, name: &SubscriptionName, ack_ids: &[String], seconds: i32) -> Result<(), Error> {
         if ack_ids.is_empty() {
             return Err(Error::NoAckIds);
         }
         let deadline_ms = self.extension_ms(seconds)?;
-        let entry = self.subscription(name).await?;
-        let channel = self.delivery.channel(&entry.queue);
+        let entry = self.resources.subscription(name).await?;
+        let channel = self.channel(&entry.queue);
         let outcomes = self.modify_on(&entry, &channel, ack_ids, |_| deadline_ms).await?;
         self.verdict(entry, ack_ids, &outcomes).await
     }
@@ -160,7 +155,7 @@ impl Connector {
             return Ok(());
         }
         // The broker's part in it is that of the settings now.
-        if self.current(entry).await?.subscription.enable_exactly_once_delivery {
+        if self.resources.current(entry).await?.subscription.enable_exactly_once_delivery {
             let failed =
                 ack_ids.iter().zip(outcomes).filter_map(|(id, outcome)| Some((clipped(id).into_owned(), failure(*outcome)?)));
             return Err(Error::AckIds(failed.collect()));
@@ -176,7 +171,7 @@ impl Connector {
         match answer {
             Err(BrokerError::Gone) => {
                 let name = &entry.subscription.name;
-                self.forget_subscription(name);
+                self.resources.forget_subscription(name);
                 Err(Error::not_found(name))
             }
             answer => Ok(answer?),

@@ -21,13 +21,14 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use super::{
+    Delivery,
     batch::{Batch, Verdict},
     channel::Channel,
     consumer::{Consumer, Found, Profile, Wanted},
 };
 use crate::{
     broker::{BrokerError, Outcome},
-    connector::{Connector, Error, SubscriptionEntry},
+    connector::{Error, Options, SubscriptionEntry},
     model::SubscriptionName,
     retry::Backoff,
 };
@@ -52,7 +53,7 @@ pub(crate) trait Sink: Send + Sync + 'static {
     const MAX_MEMORY_WAIT: Duration = Duration::from_secs(30);
 
     /// Whether the subscription is still delivered to this kind of sink.
-    fn serves(connector: &Connector, entry: &SubscriptionEntry) -> bool;
+    fn serves(options: &Options, entry: &SubscriptionEntry) -> bool;
 
     /// What the destination accepts now. Called before every lease.
     fn limits(&self, entry: &SubscriptionEntry, kept: &mut Batch) -> impl Future<Output = Limits> + Send;
@@ -104,7 +105,7 @@ enum Next {
 }
 
 struct Driver<S> {
-    connector: Arc<Connector>,
+    delivery: Arc<Delivery>,
     entry: Arc<SubscriptionEntry>,
     shared: Arc<Shared<S>>,
     /// The last one leases next. An ordering key stays with the session that has one of its messages outstanding, so on an
@@ -118,31 +119,33 @@ struct Driver<S> {
     backoff: Backoff,
 }
 
-impl Connector {
+impl Delivery {
     /// Delivers a subscription to the sink that `open` makes, until it is deleted or no longer served or `stop` is cancelled.
     pub(crate) async fn drive<S: Sink>(
-        self: Arc<Self>,
+        self: &Arc<Self>,
         name: &str,
         stop: CancellationToken,
         open: impl FnOnce(&Arc<Channel>) -> Option<S>,
     ) {
         let Ok(name) = SubscriptionName::parse(name) else { return };
         // The cache follows the same events as the supervisor, and may be behind it.
-        self.forget_subscription(&name);
+        self.resources.forget_subscription(&name);
         let Some(entry) = self.served::<S>(&name, &stop).await else { return };
-        let channel = self.delivery.channel(&entry.queue);
+        let channel = self.channel(&entry.queue);
         let Some(sink) = open(&channel) else { return };
         let kept = Batch::new(&channel, S::PROFILE, Vec::new(), None);
         let shared = Arc::new(Shared { sink, channel, stop, delivering: AtomicUsize::new(0), delivered: Notify::new() });
         let (idle, tasks, ready_keys, lacking_since) = Default::default();
-        Driver { connector: self, entry, shared, idle, tasks, ready_keys, kept, lacking_since, backoff: BACKOFF }.run().await;
+        Driver { delivery: self.clone(), entry, shared, idle, tasks, ready_keys, kept, lacking_since, backoff: BACKOFF }
+            .run()
+            .await;
     }
 
     async fn served<S: Sink>(&self, name: &SubscriptionName, stop: &CancellationToken) -> Option<Arc<SubscriptionEntry>> {
         let mut backoff = BACKOFF;
         loop {
-            match stop.run_until_cancelled(self.subscription(name)).await? {
-                Ok(entry) => return S::serves(self, &entry).then_some(entry),
+            match stop.run_until_cancelled(self.resources.subscription(name)).await? {
+                Ok(entry) => return S::serves(&self.options, &entry).then_some(entry),
                 Err(Error::NotFound(_)) => return None,
                 Err(_) => _ = backoff.wait_unless(stop).await,
             }
@@ -152,7 +155,7 @@ impl Connector {
 
 impl<S: Sink> Driver<S> {
     async fn run(mut self) {
-        let (shared, mut clock) = (self.shared.clone(), self.connector.clock_moves());
+        let (shared, mut clock) = (self.shared.clone(), self.delivery.clock_moves());
         while !shared.stop.is_cancelled() && self.follow_subscription().await {
             while let Some(ended) = self.tasks.try_join_next() {
                 self.reap(ended.ok().flatten());
@@ -180,7 +183,7 @@ impl<S: Sink> Driver<S> {
                 Some(ended) = self.tasks.join_next() => self.reap(ended.ok().flatten()),
                 () = shared.delivered.notified(), if waits_for_capacity => {}
                 Some(()) = OptionFuture::from(at.map(sleep_until)) => {}
-                Ok(()) = clock.changed(), if self.connector.options.emulator => {}
+                Ok(()) = clock.changed(), if self.delivery.options.emulator => {}
                 () = self.entry.retired() => {}
                 () = shared.stop.cancelled() => {}
             }
@@ -194,7 +197,7 @@ impl<S: Sink> Driver<S> {
     /// Returns false when there is nothing more to deliver.
     async fn follow_subscription(&mut self) -> bool {
         if self.entry.is_retired() {
-            let current = self.connector.served::<S>(&self.entry.subscription.name, &self.shared.stop).await;
+            let current = self.delivery.served::<S>(&self.entry.subscription.name, &self.shared.stop).await;
             let Some(current) = current.filter(|current| current.queue == self.entry.queue) else { return false };
             if current.version != self.entry.version {
                 // They passed the previous transforms.
@@ -216,7 +219,7 @@ impl<S: Sink> Driver<S> {
         let Limits { deliveries, wanted, mut recheck_at } = self.shared.sink.limits(&self.entry, &mut self.kept).await;
         if let Some(deadline_at_ms) = self.kept.deadline_at_ms() {
             let interval_ms = wanted.deadline_ms / 3;
-            if deadline_at_ms < self.connector.broker.now_ms() + 2 * interval_ms {
+            if deadline_at_ms < self.delivery.broker.now_ms() + 2 * interval_ms {
                 self.kept.extend(wanted.deadline_ms).await?;
             }
             recheck_at = recheck_at.into_iter().chain([Instant::now() + Duration::from_millis(interval_ms)]).min();
@@ -233,7 +236,7 @@ impl<S: Sink> Driver<S> {
     /// Leases with `count` consumers at once. Those that get nothing are idle again, and the last of them waits for messages.
     /// Also returns whether to lease again at once.
     async fn lease(&mut self, count: usize, wanted: Wanted) -> Result<(Vec<(Consumer, Batch)>, bool), Error> {
-        let (connector, entry) = (&*self.connector, &*self.entry);
+        let (delivery, entry) = (&*self.delivery, &*self.entry);
         let calls = (0..count).map(|_| {
             let mut consumer = self.idle.pop().unwrap_or_else(|| Consumer::new(&self.shared.channel, S::PROFILE));
             // A serial sink acts on an empty lease, so that must be exact.
@@ -243,7 +246,7 @@ impl<S: Sink> Driver<S> {
                 consumer.session().forgo_handoffs();
             }
             async move {
-                let found = consumer.lease(connector, entry, wanted).await;
+                let found = consumer.lease(delivery, entry, wanted).await;
                 (consumer, found)
             }
         });

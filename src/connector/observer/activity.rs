@@ -13,14 +13,10 @@ use std::{
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::contention::Contention;
 use crate::{
     broker::{QueueRef, Session},
-    connector::{
-        Connector, SubscriptionEntry,
-        delivery::channel::subscription_name,
-        meters::{Meters, PushAnswer, SubscriptionMeter},
-        operations::diagnosis::contention::Contention,
-    },
+    connector::meters::{Meters, PushAnswer, SubscriptionMeter},
     model::{meter::add, text::clipped},
     rules::flow_control::Limits,
 };
@@ -279,12 +275,11 @@ impl Activity {
         }
     }
 
-    #[cfg_attr(not(feature = "transforms"), allow(dead_code))]
-    pub fn transform_failed(&self, entry: &SubscriptionEntry, function: &str, error: &str, message_id: &str, now_ms: u64) {
+    pub fn transform_failed(&self, subscription: &str, version: u64, function: &str, error: &str, message_id: &str, now_ms: u64) {
         add(&self.meter.transform_failures, 1);
         let failures = self.details.lock().transform.follow(Failure {
             at_ms: now_ms,
-            version: entry.version,
+            version,
             subject: clipped(function).into(),
             error: clipped(error).into(),
             message_id: message_id.into(),
@@ -292,22 +287,21 @@ impl Activity {
         });
         // Logs the 1st, 10th, 100th failure and so on. The error is left out because it can quote the message.
         if failures == 10u64.pow(failures.ilog10()) {
-            let subscription = entry.subscription.name.as_str();
             tracing::warn!(subscription, function, message_id, failures, "a message transform fails; run `landline diagnose`");
         }
     }
 
     #[cfg_attr(not(feature = "push"), allow(dead_code))]
-    pub fn push_failed(&self, entry: &SubscriptionEntry, class: PushAnswer, status: Option<u16>, error: &str, now_ms: u64) {
+    pub fn push_failed(&self, version: u64, class: PushAnswer, status: Option<u16>, error: &str, now_ms: u64) {
         let (subject, error) = (class.label().into(), clipped(error).into());
-        self.details.lock().push.follow(Failure {
-            at_ms: now_ms,
-            version: entry.version,
-            subject,
-            error,
-            status,
-            ..Failure::default()
-        });
+        self.details.lock().push.follow(Failure { at_ms: now_ms, version, subject, error, status, ..Failure::default() });
+    }
+
+    /// The most messages that one stream has outstanding, or `None` if there is no stream.
+    pub(super) fn largest_stream(&self) -> Option<u64> {
+        let details = self.details.lock();
+        let streams = details.connections.values().filter_map(|connection| connection.stream.as_ref());
+        streams.map(|(_, session, _)| session.outstanding_messages()).max()
     }
 
     fn is_recent(&self, now_ms: u64) -> bool {
@@ -317,7 +311,7 @@ impl Activity {
             || now_ms.saturating_sub(self.details.lock().dead_letters.last_ms) < RECENT_MS
     }
 
-    fn report(&self, node: &str, now_ms: u64) -> Report {
+    pub(super) fn report(&self, node: &str, now_ms: u64) -> Report {
         let (details, pulled_ms) = (self.details.lock(), self.pulled_ms.load(Relaxed));
         let mut consumers: Vec<_> = details.connections.values().map(|connection| connection.describe(node, now_ms)).collect();
         if now_ms.saturating_sub(pulled_ms) < PULL_MS {
@@ -344,8 +338,8 @@ impl Activity {
 
 /// The activity of every subscription that this node has served, by queue incarnation.
 #[derive(Default)]
-pub(in crate::connector) struct Activities {
-    known: HashMap<u64, Arc<Activity>>,
+pub(super) struct Activities {
+    pub known: HashMap<u64, Arc<Activity>>,
     purge_at: usize,
 }
 
@@ -357,36 +351,5 @@ impl Activities {
         }
         let create = || Arc::new(Activity { meter: meters.subscriptions.get(&queue.channel), ..Activity::default() });
         self.known.entry(queue.incarnation).or_insert_with(create).clone()
-    }
-}
-
-impl Connector {
-    pub(crate) fn activity(&self, queue: &QueueRef) -> Arc<Activity> {
-        self.delivery.activity(queue)
-    }
-
-    fn known_activity(&self, queue: &QueueRef) -> Option<Arc<Activity>> {
-        self.delivery.activities.lock().known.get(&queue.incarnation).cloned()
-    }
-
-    /// The most messages that one stream on this node has outstanding, or `None` if there is no stream.
-    pub(crate) fn largest_stream(&self, queue: &QueueRef) -> Option<u64> {
-        let activity = self.known_activity(queue)?;
-        let details = activity.details.lock();
-        details.connections.values().filter_map(|connection| Some(connection.stream.as_ref()?.1.outstanding_messages())).max()
-    }
-
-    /// The reports of all subscriptions that this node has served, by incarnation, without expired leases and contention.
-    pub(in crate::connector) fn known_reports(&self) -> impl Iterator<Item = (u64, Report)> {
-        let (known, now_ms) = (self.delivery.activities.lock().known.clone(), self.broker.now_ms());
-        known.into_iter().map(move |(incarnation, activity)| (incarnation, activity.report(&self.options.node_id, now_ms)))
-    }
-
-    pub(in crate::connector) async fn report(&self, queue: &QueueRef) -> Report {
-        // An expired lease is counted by whichever node notices it, even one without consumers.
-        let expired_leases = self.broker.stats(queue).await.ok().and_then(|stats| stats.expired_leases).unwrap_or_default();
-        let report = self.known_activity(queue).map(|activity| activity.report(&self.options.node_id, self.broker.now_ms()));
-        let contention = Contention::on_this_node(&self.options.node_id, &subscription_name(queue));
-        Report { expired_leases, contention, ..report.unwrap_or_default() }
     }
 }

@@ -4,7 +4,7 @@
 
 mod configuration;
 mod consumption;
-pub(super) mod contention;
+mod contention;
 mod dead_letters;
 mod export;
 mod failures;
@@ -16,11 +16,14 @@ use std::{sync::Arc, time::Duration};
 
 use serde::Serialize;
 
-use super::peek::{PeekedMessage, no_memory};
+use super::{
+    Operations,
+    peek::{PeekedMessage, no_memory},
+};
 use crate::{
     broker::{Kind, QueueStats},
     connector::{
-        Connector, Error,
+        Error,
         cluster::peers::Query,
         observer::activity::{Consumer, RECENT_MS, Report},
         resources::catalog::{queue_ref, topic_ref},
@@ -203,13 +206,13 @@ fn count(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
-impl Connector {
+impl Operations {
     /// Message contents and ordering keys appear in the result only if `reveal` is set.
     pub(crate) async fn diagnose(&self, name: &SubscriptionName, reveal: bool) -> Result<Diagnosis, Error> {
-        let (subscription, version) = self.read_subscription(name).await?;
+        let (subscription, version) = self.resources.read_subscription(name).await?;
         let (connected, reports) = self.reports(&subscription).await?;
-        let topic = self.catalog.read::<Topic>(Kind::Topic, subscription.topic.as_str()).await?;
-        let stats = self.backlog(name).await?;
+        let topic = self.resources.catalog.read::<Topic>(Kind::Topic, subscription.topic.as_str()).await?;
+        let stats = self.resources.backlog(name).await?;
         let now_ms = self.broker.now_ms();
         let sample = match stats.undelivered_messages {
             0 => Vec::new(),
@@ -241,11 +244,11 @@ impl Connector {
 
     /// Lists a subscription's consumers on all nodes.
     pub(crate) async fn consumers(&self, name: &SubscriptionName) -> Result<Consumers, Error> {
-        Ok(self.reports(&self.read_subscription(name).await?.0).await?.0)
+        Ok(self.reports(&self.resources.read_subscription(name).await?.0).await?.0)
     }
 
     async fn reports(&self, subscription: &Subscription) -> Result<(Consumers, Vec<Report>), Error> {
-        let replies = self.query_nodes::<Report>(&Query::Report(queue_ref(subscription))).await?;
+        let replies = self.peers.query::<Report>(&Query::Report(queue_ref(subscription))).await?;
         let (nodes, mut reports): (Vec<String>, Vec<Report>) = replies.received.into_iter().unzip();
         let mut consumers: Vec<Consumer> = reports.iter_mut().flat_map(|report| std::mem::take(&mut report.consumers)).collect();
         export::name_workers(subscription, &mut consumers);
@@ -261,7 +264,7 @@ impl Connector {
         let Some(name) = subscription.dead_letter_policy.as_ref().and_then(|policy| policy.dead_letter_topic.as_ref()) else {
             return Ok(None);
         };
-        let Some((topic, _)) = self.catalog.read::<Topic>(Kind::Topic, name.as_str()).await? else { return Ok(None) };
+        let Some((topic, _)) = self.resources.catalog.read::<Topic>(Kind::Topic, name.as_str()).await? else { return Ok(None) };
         let route = self.broker.route(&topic_ref(name, topic.incarnation)).await?;
         Ok(Some(DeadLetterTopic { retention_ms: topic.message_retention_ms, subscriptions: route.subscriptions.len() }))
     }

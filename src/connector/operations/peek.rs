@@ -2,12 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use super::Operations;
 use crate::{
     broker::{
         BrokerError, PeekRequest, Standing,
         room::{Cost, Room},
     },
-    connector::{Connector, Error, selector::Selector},
+    connector::{Error, selector::Selector},
     model::{EncodedMessage, SubscriptionName, budget::DELIVERIES},
 };
 
@@ -52,12 +53,9 @@ pub struct PeekedMessage {
     pub message: EncodedMessage,
 }
 
-impl Connector {
+impl Operations {
     /// Shows up to `max` unacknowledged messages (at most 100 and about 4 MiB) from a place on, and where to go on. Those
     /// that the subscription's filter keeps out, as a seek may bring back, are left out.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`], [`Error::Detached`].
     pub async fn peek(&self, name: &SubscriptionName, from: u64, max: usize) -> Result<(Vec<PeekedMessage>, Option<u64>), Error> {
         self.peek_page(name, from, max.clamp(1, MAX_MESSAGES)).await
     }
@@ -81,7 +79,7 @@ impl Connector {
                     return Ok(Found { next: Some(peeked.place), ..found });
                 }
                 found.scanned += 1;
-                if selector.matches(self, &peeked.message_id, &peeked.message).await {
+                if self.selects(selector, &peeked.message_id, &peeked.message).await {
                     // A copy, so that a match does not keep its whole page in memory.
                     peeked.message = EncodedMessage::scan_system(peeked.message.wire().to_vec().into())?;
                     bytes += peeked.message.wire().len() as u64;
@@ -102,17 +100,17 @@ impl Connector {
         from: u64,
         max_messages: usize,
     ) -> Result<(Vec<PeekedMessage>, Option<u64>), Error> {
-        let entry = self.subscription(name).await?;
+        let entry = self.resources.subscription(name).await?;
         if entry.subscription.detached {
             return Err(Error::Detached(name.id().to_owned()));
         }
         let request = PeekRequest { queue: entry.queue.clone(), from, max_messages, max_bytes: MAX_BYTES };
         let permit = DELIVERIES.account(OWNER).permit();
-        let (found, memory) = Room::run(permit, COST, MEMORY_WAIT, self.broker().peek(request)).await;
+        let (found, memory) = Room::run(permit, COST, MEMORY_WAIT, self.broker.peek(request)).await;
         let _memory = memory.map_err(|_| no_memory())?;
         let found = match found {
             Err(BrokerError::Gone) => {
-                self.forget_subscription(name);
+                self.resources.forget_subscription(name);
                 return Err(Error::not_found(name));
             }
             found => found?,

@@ -12,12 +12,14 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
+use super::Operations;
 use crate::{
     broker::{LeaseToken, Leased, room::Cost},
     connector::{
-        Connector, Error, SubscriptionEntry,
+        Error, SubscriptionEntry,
         delivery::consumer::{Consumer, Found, Profile, Wanted},
         note_settled,
+        publish::{self, Duplicates, PublishRequest},
         selector::Selector,
         traffic::Flow,
     },
@@ -87,12 +89,9 @@ impl Redriven {
     }
 }
 
-impl Connector {
+impl Operations {
     /// Moves up to `max` messages (1 to 1000) to `to`, or each to the topic of the subscription that gave it up, without what
     /// dead-lettering added. Goes on if the caller stops waiting.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`], [`Error::Detached`], a count out of bounds, or a target that would bring the messages back here.
     pub async fn replay(self: &Arc<Self>, name: &SubscriptionName, to: Option<TopicName>, max: usize) -> Result<Replayed, Error> {
         if !(1..=MAX_REPLAY).contains(&max) {
             let (low, high) = ("1".to_owned(), MAX_REPLAY.to_string());
@@ -125,12 +124,12 @@ impl Connector {
         if limit == 0 {
             return Err(Error::TooSmall { field: "limit", passed: "0".into(), minimum: "1".into() });
         }
-        let entry = self.subscription(name).await?;
+        let entry = self.resources.subscription(name).await?;
         if entry.subscription.detached {
             return Err(Error::Detached(name.id().to_owned()));
         }
         if let Destination::Topic(topic) = &to {
-            self.topic(topic).await?;
+            self.resources.topic(topic).await?;
             if *topic == entry.subscription.topic {
                 return Err(Error::argument(
                     "topic",
@@ -138,10 +137,10 @@ impl Connector {
                 ));
             }
         }
-        let backlog = self.backlog(name).await?.undelivered_messages as usize;
+        let backlog = self.resources.backlog(name).await?.undelivered_messages as usize;
         let cutoff_ms = cutoff_ms.unwrap_or_else(|| self.broker.now_ms() + CLOCK_MARGIN_MS);
         let redrive = Redrive {
-            connector: self.clone(),
+            operations: self.clone(),
             entry,
             to,
             unseen: selector.message_ids.clone(),
@@ -167,7 +166,7 @@ enum Target {
 }
 
 struct Redrive {
-    connector: Arc<Connector>,
+    operations: Arc<Operations>,
     entry: Arc<SubscriptionEntry>,
     to: Destination,
     selector: Selector,
@@ -185,7 +184,7 @@ struct Redrive {
 impl Redrive {
     async fn run(mut self) -> Result<Redriven, Error> {
         let scanned = self.scan().await;
-        let broker = self.connector.broker();
+        let broker = &self.operations.broker;
         // Released messages go to the front of the queue, so the last ones are released first.
         self.held.sort_unstable_by_key(|token| std::cmp::Reverse(token.sequence));
         for tokens in self.held.chunks(BATCH) {
@@ -201,12 +200,15 @@ impl Redrive {
     }
 
     async fn scan(&mut self) -> Result<(), Error> {
-        let connector = self.connector.clone();
-        let mut consumer = Consumer::new(&connector.delivery.channel(&self.entry.queue), &REDRIVE);
+        let operations = self.operations.clone();
+        let mut consumer = Consumer::new(&operations.delivery.channel(&self.entry.queue), &REDRIVE);
         let until = Instant::now() + LIMIT;
         while self.result.moved < self.backlog && (self.selector.message_ids.is_empty() || !self.unseen.is_empty()) {
             let wanted = self.limit.min(self.backlog) - self.result.moved;
-            if wanted == 0 || self.held.len() >= MAX_HELD || Instant::now() >= until || connector.delivery.draining.is_cancelled()
+            if wanted == 0
+                || self.held.len() >= MAX_HELD
+                || Instant::now() >= until
+                || operations.delivery.draining.is_cancelled()
             {
                 self.result.more = true;
                 break;
@@ -215,13 +217,13 @@ impl Redrive {
                 messages: if self.selector.selects_all() && self.held.is_empty() { BATCH.min(wanted) } else { BATCH },
                 bytes: BATCH_BYTES,
                 deadline_ms: LEASE_MS,
-                max_inflight: connector.options.max_inflight_per_subscription.saturating_add(MAX_HELD as u64),
+                max_inflight: operations.options.max_inflight_per_subscription.saturating_add(MAX_HELD as u64),
             };
-            match consumer.lease(&connector, &self.entry, limits).await? {
+            match consumer.lease(&operations.delivery, &self.entry, limits).await? {
                 Found::Messages(mut batch) => self.move_batch(batch.take(), wanted).await,
                 Found::Gone => return Err(Error::not_found(&self.entry.subscription.name)),
                 _ if consumer.lacks_memory() => {
-                    connector.delivery.draining.run_until_cancelled(timeout_at(until, consumer.ready())).await;
+                    operations.delivery.draining.run_until_cancelled(timeout_at(until, consumer.ready())).await;
                 }
                 _ => break,
             }
@@ -266,7 +268,7 @@ impl Redrive {
             return Ok(None);
         }
         self.unseen.remove(id);
-        if publish_time_ms > self.result.cutoff_ms || !self.selector.matches(&self.connector, id, &stored).await {
+        if publish_time_ms > self.result.cutoff_ms || !self.operations.selects(&self.selector, id, &stored).await {
             return Ok(None);
         }
         let (message, source) = dead_letter::original(leased.message.clone()).map_err(unreadable)?;
@@ -282,7 +284,7 @@ impl Redrive {
         let name = source.ok_or("no attribute names the subscription it came from")?;
         let target = Target::Subscription(name.clone());
         self.check(&target)?;
-        let source = self.connector.subscription(&name).await;
+        let source = self.operations.resources.subscription(&name).await;
         let source = source.map_err(|error| self.note_error(target.clone(), &error))?;
         match self.to {
             Destination::SourceTopic if source.subscription.topic == self.entry.subscription.topic => {
@@ -311,17 +313,22 @@ impl Redrive {
     }
 
     async fn transfer(&self, target: &Target, tokens: &[LeaseToken], messages: Vec<EncodedMessage>) -> Result<(), Error> {
-        let connector = &self.connector;
-        match target {
-            Target::Subscription(name) => connector.publish_into(name, messages).await?,
+        let operations = &self.operations;
+        let encoded: Vec<_>;
+        let request = match target {
+            Target::Subscription(name) => PublishRequest::accepted(publish::Destination::Subscription(name), &messages),
             // The source topic's transforms and schema were applied when the message was first published.
-            Target::Topic(name) if self.to == Destination::SourceTopic => connector.publish_checked(name, messages).await?,
+            Target::Topic(name) if self.to == Destination::SourceTopic => {
+                PublishRequest::accepted(publish::Destination::Topic(name), &messages)
+            }
             Target::Topic(name) => {
-                connector.publish_redriven(name, messages.iter().map(|message| message.wire().clone()).collect()).await?
+                encoded = messages.iter().map(|message| message.wire().clone()).collect();
+                PublishRequest::new(name, &encoded).with_duplicates(Duplicates::Never)
             }
         };
-        connector.broker.acknowledge(&self.entry.queue, tokens).await?;
-        connector.traffic.add(self.entry.queue.incarnation, Flow::Acknowledged, tokens.len());
+        operations.publisher.publish(request).await?;
+        operations.broker.acknowledge(&self.entry.queue, tokens).await?;
+        operations.observer.traffic.add(self.entry.queue.incarnation, Flow::Acknowledged, tokens.len());
         Ok(())
     }
 }

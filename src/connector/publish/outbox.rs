@@ -7,18 +7,19 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::{Instant, timeout_at};
 
-pub(crate) use self::schedule::run;
+pub(super) use self::schedule::run;
 use super::{
-    deduplication::{Batch, Hashes},
+    Prepared, Publisher,
+    deduplication::{Hashes, UniqueMessages},
     observe::Observation,
-    targets,
+    route::targets,
 };
 use crate::{
     broker::{
         Append, BrokerError,
         outbox::{Outbox, OutboxRow, Transfer},
     },
-    connector::{Connector, Error, TopicEntry, resources::schemas::Named},
+    connector::{Error, resources::resolved::ResolvedTopic},
     model::{EncodedMessage, TopicName, limits::MAX_PUBLISH_BYTES},
 };
 
@@ -35,7 +36,17 @@ pub(crate) fn reason(error: Error) -> Result<String, Error> {
     }
 }
 
-impl Connector {
+/// The rows that one turn has validated.
+#[derive(Default)]
+struct Validated {
+    /// For each row, the reason if it is rejected.
+    reasons: Vec<Option<String>>,
+    /// The messages to store, and their keys.
+    messages: Vec<EncodedMessage>,
+    hashes: Hashes,
+}
+
+impl Publisher {
     /// Publishes or rejects the first of a topic's rows, and as many more as fit one turn.
     async fn relay(&self, outbox: Arc<dyn Outbox>, name: &str, rows: &[OutboxRow]) -> Result<(), Error> {
         let transfer = |reasons: Vec<_>, append| Transfer {
@@ -43,7 +54,7 @@ impl Connector {
             append,
             keys: None,
         };
-        let (topic, named) = match self.topic_with_schema(name).await {
+        let resolved = match self.resolve_name(name).await {
             Ok(found) => found,
             Err(error) => {
                 let reason = reason(error)?;
@@ -51,77 +62,73 @@ impl Connector {
                 return Ok(outbox.transfer(transfer(reasons, None)).await.map(drop)?);
             }
         };
-        let (reasons, messages, hashes) = self.validate_rows(&topic, &named, rows).await?;
+        let topic = &resolved.entry;
+        let Validated { reasons, messages, hashes } = self.validate_rows(&resolved, rows).await?;
         if messages.is_empty() {
             // Without an append, the broker does not notice that the topic or its schema has changed.
-            if !self.is_current(&topic, &named).await? {
+            if !self.resources.is_current(&resolved).await? {
                 return Err(Error::Contended);
             }
             return Ok(outbox.transfer(transfer(reasons, None)).await.map(drop)?);
         }
-        let route = self.route(&topic, &named).await?.ok_or(Error::Contended)?;
-        let batch = Batch::new(&topic, &messages, hashes);
+        let route = self.route(&resolved).await?.ok_or(Error::Contended)?;
+        let unique = UniqueMessages::new(topic, &messages, hashes);
         let append = Append {
             topic: topic.reference.clone(),
-            targets: targets(&route, &batch.messages),
-            messages: batch.messages.to_vec(),
+            targets: targets(&route, &unique.messages),
+            messages: unique.messages.to_vec(),
             route_version: route.version,
         };
-        let observation = Observation::new(&route, &batch, &append.targets, None);
-        let result = outbox.transfer(Transfer { keys: batch.keys.clone(), ..transfer(reasons, Some(append)) }).await;
+        let observation = Observation::new(&route, &unique, &append.targets, None);
+        let result = outbox.transfer(Transfer { keys: unique.keys.clone(), ..transfer(reasons, Some(append)) }).await;
         if let Err(BrokerError::Stale | BrokerError::Gone) = result {
             topic.forget_route(route.version);
         }
         if let Some(stored) = result? {
-            observation.record(self, &topic, &stored);
+            observation.record(&self.observer, topic, &stored);
         }
         Ok(())
     }
 
-    async fn topic_with_schema(&self, name: &str) -> Result<(Arc<TopicEntry>, Named), Error> {
-        let topic = self.topic(&TopicName::parse(name)?).await?;
-        let named = self.named_schema(&topic.topic).await?;
-        Ok((topic, named))
+    async fn resolve_name(&self, name: &str) -> Result<ResolvedTopic, Error> {
+        self.resources.resolve(self.resources.topic(&TopicName::parse(name)?).await?).await
     }
 
-    /// Validates rows until the turn ends. Returns for each of them the reason if it is rejected, and the messages to store
-    /// with their keys.
-    async fn validate_rows(
-        &self,
-        topic: &TopicEntry,
-        named: &Named,
-        rows: &[OutboxRow],
-    ) -> Result<(Vec<Option<String>>, Vec<EncodedMessage>, Hashes), Error> {
+    /// Validates rows until the turn ends.
+    async fn validate_rows(&self, topic: &ResolvedTopic, rows: &[OutboxRow]) -> Result<Validated, Error> {
         let prepare = |rows: &[OutboxRow]| {
-            let scan = |row: &OutboxRow| self.scan(row.message.clone().map_err(Error::Text)?.wire().clone());
+            let scan = |row: &OutboxRow| self.options.scan(row.message.clone().map_err(Error::Text)?.wire().clone());
             let scanned = rows.iter().map(scan).collect::<Result<Vec<_>, _>>();
             async move {
                 let scanned = scanned?;
-                let hashes = Hashes::read(topic, &scanned);
-                let (kept, messages) = self.prepare(topic, named, scanned).await?;
+                let hashes = Hashes::read(&topic.entry, &scanned);
+                let Prepared { messages, kept } = self.prepare(topic, scanned).await?;
                 Ok::<_, Error>((hashes.of_kept(kept.as_deref()), messages))
             }
         };
-        let (mut reasons, mut messages, mut hashes, mut bytes) = (Vec::new(), Vec::new(), Hashes::default(), 0);
-        let (end, mut count) = (Instant::now() + TURN, 1);
+        let end = Instant::now() + TURN;
+        let mut validated = Validated::default();
+        let mut bytes = 0;
+        let mut group_size = 1;
         // Groups grow while they succeed. The rows come from unrelated transactions, so only a single row is ever rejected.
         // Transforms can enlarge messages, hence the limit on bytes.
-        while reasons.len() < rows.len() && bytes < MAX_PUBLISH_BYTES {
-            let group = &rows[reasons.len()..rows.len().min(reasons.len() + count)];
-            let result = if reasons.is_empty() { Ok(prepare(group).await) } else { timeout_at(end, prepare(group)).await };
+        while validated.reasons.len() < rows.len() && bytes < MAX_PUBLISH_BYTES {
+            let done = validated.reasons.len();
+            let group = &rows[done..rows.len().min(done + group_size)];
+            let result = if done == 0 { Ok(prepare(group).await) } else { timeout_at(end, prepare(group)).await };
             match result {
-                Ok(Ok((keys, prepared))) => {
-                    hashes.extend(keys);
-                    bytes += prepared.iter().map(|message| message.wire().len()).sum::<usize>();
-                    messages.extend(prepared);
-                    reasons.resize(reasons.len() + group.len(), None);
-                    count = group.len() * 4;
+                Ok(Ok((hashes, messages))) => {
+                    bytes += messages.iter().map(|message| message.wire().len()).sum::<usize>();
+                    validated.hashes.extend(hashes);
+                    validated.messages.extend(messages);
+                    validated.reasons.resize(done + group.len(), None);
+                    group_size = group.len() * 4;
                 }
-                Ok(Err(_)) if group.len() > 1 => count = 1,
-                Ok(Err(error)) => reasons.push(Some(reason(error)?)),
+                Ok(Err(_)) if group.len() > 1 => group_size = 1,
+                Ok(Err(error)) => validated.reasons.push(Some(reason(error)?)),
                 Err(_) => break,
             }
         }
-        Ok((reasons, messages, hashes))
+        Ok(validated)
     }
 }

@@ -19,18 +19,21 @@ use tokio_util::sync::CancellationToken;
 
 #[cfg(feature = "schemas")]
 use super::schemas::SchemaEntry;
-use super::subscriptions::export::Stored;
+use super::{deduplication::Deduplication, subscriptions::export::Stored};
 use crate::{
     broker::{Broker, BrokerError, Change, Event, Kind, QueueRef, Record, TopicRef},
     connector::{
         Error,
         meters::{Meters, TopicMeter},
         observer::activity::Activity,
-        publish::deduplication::Deduplication,
         record,
         transforms::{Pipeline, pipeline},
     },
-    model::{Schema, Snapshot, Subscription, SubscriptionName, Topic, TopicName, export::Export},
+    model::{
+        EncodedMessage, Schema, Snapshot, Subscription, SubscriptionName, Topic, TopicName,
+        export::Export,
+        migration::{BACKLOG_LABEL, digest},
+    },
     rules::filter::Filter,
 };
 
@@ -143,7 +146,7 @@ impl TopicEntry {
 }
 
 impl SubscriptionEntry {
-    pub(super) fn new(subscription: Subscription, version: u64) -> Result<Self, Error> {
+    pub(in crate::connector) fn new(subscription: Subscription, version: u64) -> Result<Self, Error> {
         let queue = queue_ref(&subscription);
         let filter = filter_of(&subscription)?;
         let transforms = pipeline(&subscription.message_transforms);
@@ -156,6 +159,13 @@ impl SubscriptionEntry {
             export: Export::default(),
             retired: CancellationToken::new(),
             latest: AtomicBool::new(false),
+        })
+    }
+
+    /// False for a stored message that was published to another subscription only. A seek can bring one into this backlog.
+    pub(crate) fn is_recipient(&self, stored: &[u8]) -> bool {
+        EncodedMessage::recipient_of(stored).is_none_or(|name| {
+            name == self.subscription.name.as_str() || self.subscription.labels.get(BACKLOG_LABEL) == Some(&digest(name))
         })
     }
 

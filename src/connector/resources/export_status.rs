@@ -3,10 +3,11 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::Resources;
 use crate::{
     broker::Kind,
     connector::{
-        Connector, Error,
+        Error,
         cluster::{liveness, records},
         record,
     },
@@ -31,7 +32,7 @@ fn record_name(incarnation: u64) -> String {
     format!("export-status/{incarnation:016x}")
 }
 
-impl Connector {
+impl Resources {
     pub(crate) async fn export_status(&self, subscription: &Subscription) -> Result<Status, Error> {
         if self.destinations.get().is_none() && !liveness::is_any_exporting(self.broker.as_ref()).await? {
             return Ok(Status {

@@ -5,10 +5,10 @@ use std::{sync::Weak, time::Duration};
 
 use serde::de::DeserializeOwned;
 
-use super::catalog::queue_ref;
+use super::{Resources, catalog::queue_ref};
 use crate::{
     broker::{Broker, BrokerError, Kind, Record},
-    connector::{Connector, Error, record},
+    connector::{Error, record},
     model::{ExpirationPolicy, Snapshot, Subscription},
 };
 
@@ -24,17 +24,17 @@ const BATCH: usize = 500;
 /// Every resource name begins with it.
 const EVERYTHING: &str = "projects/";
 
-/// Cleans until the connector is gone.
+/// Cleans until the resources are dropped.
 #[tracing::instrument(name = "cleanup", skip_all)]
-pub(in crate::connector) async fn run(connector: Weak<Connector>) {
+pub(super) async fn run(resources: Weak<Resources>) {
     for round in 0u32.. {
         let pause = if round == 0 { FIRST } else { PERIOD };
         // Nodes that were started together must not all come at the same moment.
         tokio::time::sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
-        let Some(connector) = connector.upgrade() else { return };
-        report(connector.remove_expired_snapshots().await);
+        let Some(resources) = resources.upgrade() else { return };
+        report(resources.remove_expired_snapshots().await);
         if round.is_multiple_of(ROUNDS) {
-            report(connector.remove_idle_subscriptions().await);
+            report(resources.remove_idle_subscriptions().await);
         }
     }
 }
@@ -77,16 +77,16 @@ fn readable<T: DeserializeOwned>(found: &Record) -> Option<T> {
     record::decode(found).map_err(report).ok()
 }
 
-impl Connector {
+impl Resources {
     /// Removes the snapshots whose time has come.
     ///
     /// # Errors
     /// What the broker answers; what was not reached is tried again in the next round.
     pub(in crate::connector) async fn remove_expired_snapshots(&self) -> Result<(), Error> {
         let mut records = Records::of(Kind::Snapshot);
-        while let Some(found) = records.next(self.broker().as_ref()).await? {
+        while let Some(found) = records.next(self.broker.as_ref()).await? {
             let Some(snapshot) = readable::<Snapshot>(&found) else { continue };
-            if snapshot.expire_time_ms <= self.broker().now_ms() && snapshot.expire_time_ms <= self.broker().cleanup_ms().await? {
+            if snapshot.expire_time_ms <= self.broker.now_ms() && snapshot.expire_time_ms <= self.broker.cleanup_ms().await? {
                 tracing::info!("removing the expired snapshot {}", snapshot.name);
                 self.delete_snapshot_at(&snapshot, found.version).await?;
             }
@@ -100,13 +100,13 @@ impl Connector {
     /// What the broker answers; what was not reached is tried again in the next round.
     pub(in crate::connector) async fn remove_idle_subscriptions(&self) -> Result<(), Error> {
         let mut records = Records::of(Kind::Subscription);
-        while let Some(first) = records.next(self.broker().as_ref()).await? {
+        while let Some(first) = records.next(self.broker.as_ref()).await? {
             let mut batch: Vec<(Subscription, u64)> = Vec::new();
             for found in std::iter::once(first).chain(&mut records.batch) {
                 batch.extend(readable(&found).map(|subscription| (subscription, found.version)));
             }
             let queues: Vec<_> = batch.iter().map(|(subscription, _)| queue_ref(subscription)).collect();
-            let quiet = self.broker().quiet_stats(&queues).await?;
+            let quiet = self.broker.quiet_stats(&queues).await?;
             for ((subscription, version), queue) in batch.into_iter().zip(queues) {
                 let used_ms = quiet.get(&queue.incarnation).map(|stats| stats.last_active_ms);
                 if self.is_idle(&subscription, used_ms).await? {
@@ -123,21 +123,21 @@ impl Connector {
         let ExpirationPolicy::After { seconds, .. } = subscription.expiration_policy else { return Ok(false) };
         // The emulator stores shorter times, which Google's emulator does not act on.
         let seconds = seconds.max(crate::model::limits::MIN_EXPIRATION_SECONDS);
-        let (queue, now_ms) = (queue_ref(subscription), self.broker().now_ms());
+        let (queue, now_ms) = (queue_ref(subscription), self.broker.now_ms());
         let is_expired = |since_ms: u64, now_ms: u64| i128::from(now_ms.saturating_sub(since_ms)) > i128::from(seconds) * 1000;
         if used_ms.is_some_and(|used_ms| !is_expired(used_ms, now_ms)) {
             return Ok(false);
         }
-        let last_active_ms = match self.broker().stats(&queue).await {
+        let last_active_ms = match self.broker.stats(&queue).await {
             Ok(stats) => stats.last_active_ms,
             // A broker that lost data reopens only attached queues. A detached subscription has no messages to lose.
             Err(BrokerError::Gone) => return Ok(subscription.detached),
             Err(error) => return Err(error.into()),
         };
-        if last_active_ms >= now_ms && !self.broker().capabilities().persists_idle_sessions {
+        if last_active_ms >= now_ms && !self.broker.capabilities().persists_idle_sessions {
             // A stream that waits is use, but leaves no trace in a store of this process alone: a crash would forget it.
-            self.broker().touch(&queue).await?;
+            self.broker.touch(&queue).await?;
         }
-        Ok(is_expired(last_active_ms, now_ms) && is_expired(last_active_ms, self.broker().cleanup_ms().await?))
+        Ok(is_expired(last_active_ms, now_ms) && is_expired(last_active_ms, self.broker.cleanup_ms().await?))
     }
 }

@@ -7,9 +7,10 @@ use std::hash::Hasher;
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use siphasher::sip128::{Hasher128, SipHasher24};
 
+use super::Resources;
 use crate::{
     broker::{Kind, Record},
-    connector::{Connector, Error, Secret},
+    connector::{Error, Secret},
     model::{NameError, limits::MAX_PAGE_SIZE, names::is_project_id},
 };
 
@@ -95,7 +96,7 @@ pub(in crate::connector) fn check_project(name: &str) -> Result<(), Error> {
     if legal { Ok(()) } else { Err(NameError::new(name).into()) }
 }
 
-impl Connector {
+impl Resources {
     /// Reads one page of the records whose names start with `prefix`, in byte order of their names. `read` turns a record
     /// into an item, or leaves it out.
     pub(in crate::connector) async fn list<T>(
@@ -106,16 +107,16 @@ impl Connector {
         prefix: &str,
         read: impl Fn(&Record) -> Result<Option<T>, Error>,
     ) -> Result<Page<T>, Error> {
-        let Window { size, mut after } = listing.open(self.secret(), request)?;
+        let Window { size, mut after } = listing.open(&self.secret, request)?;
         let (mut items, mut last, mut bytes) = (Vec::new(), String::new(), 0);
         loop {
             // One more than is wanted shows whether there is another page.
             let limit = (size - items.len() + 1).min(batch(kind));
-            let records = self.broker().list_confirmed(kind, prefix, &after, limit).await?;
+            let records = self.broker.list_confirmed(kind, prefix, &after, limit).await?;
             for record in &records {
                 let Some(item) = read(record)? else { continue };
                 if items.len() == size || bytes > MAX_PAGE_BYTES {
-                    return Ok(Page { items, next_token: listing.token(self.secret(), &last) });
+                    return Ok(Page { items, next_token: listing.token(&self.secret, &last) });
                 }
                 items.push(item);
                 bytes += record.body.len();

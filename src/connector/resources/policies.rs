@@ -5,9 +5,10 @@ use std::collections::HashSet;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::Resources;
 use crate::{
     broker::{BrokerError, Change, Effect, Expect, Kind},
-    connector::{Connector, Error, record, tries::Tries},
+    connector::{Error, record, retry_budget::RetryBudget},
     model::{
         Name, NameError,
         access::{AccessPolicy, Binding, PERMISSIONS, PermissionSet, is_custom_role},
@@ -120,7 +121,7 @@ fn without_duplicates(bindings: Vec<Binding>) -> Vec<Binding> {
     merged
 }
 
-impl Connector {
+impl Resources {
     pub(crate) fn set_custom_roles(&self, roles: CustomRoles) {
         *self.custom_roles.lock() = roles;
     }
@@ -144,7 +145,7 @@ impl Connector {
 
     /// The resource's incarnation; none when it does not exist.
     async fn incarnation(&self, resource: &Resource) -> Result<Option<u64>, Error> {
-        match self.broker().get(resource.kind, &resource.name).await? {
+        match self.broker.get(resource.kind, &resource.name).await? {
             Some(found) => Ok(Some(record::decode::<Identity>(&found)?.incarnation)),
             None => Ok(None),
         }
@@ -152,7 +153,7 @@ impl Connector {
 
     /// The stored policy, with the version of its record; an empty one and 0 where none was set on this incarnation.
     async fn stored_policy(&self, resource: &Resource, incarnation: u64) -> Result<(AccessPolicy, u64, Expect), Error> {
-        let Some(found) = self.broker().get(Kind::Policy, &resource.name).await? else {
+        let Some(found) = self.broker.get(Kind::Policy, &resource.name).await? else {
             return Ok((AccessPolicy::default(), 0, Expect::Absent));
         };
         let stored: Stored = record::decode(&found)?;
@@ -165,9 +166,6 @@ impl Connector {
     }
 
     /// Reads a resource's policy and its etag.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`] when there is no such resource.
     pub async fn get_policy(&self, resource: &str) -> Result<(AccessPolicy, Bytes), Error> {
         let resource = Resource::parse(resource)?;
         let incarnation = self.incarnation(&resource).await?.ok_or_else(|| Error::NotFound(resource.id.clone()))?;
@@ -176,9 +174,6 @@ impl Connector {
     }
 
     /// Replaces a resource's policy, or leaves it as it is without one; with an etag only if it is still the policy's.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`], [`Error::PolicyChanged`] when the etag is out of date, or a part of the policy that is not legal.
     pub async fn set_policy(
         &self,
         resource: &str,
@@ -188,7 +183,7 @@ impl Connector {
         let resource = Resource::parse(resource)?;
         policy.iter().try_for_each(check)?;
         let incarnation = self.incarnation(&resource).await?.ok_or_else(|| Error::NotFound(resource.id.clone()))?;
-        let mut tries = Tries::default();
+        let mut retries = RetryBudget::default();
         loop {
             let (stored, version, expect) = self.stored_policy(&resource, incarnation).await?;
             if !expected.is_empty() && etag(version) != expected {
@@ -199,21 +194,18 @@ impl Connector {
             policy.bindings = without_duplicates(policy.bindings);
             let body = Some(record::encode(&Stored { incarnation, policy: policy.clone() })?);
             let change = Change { kind: Kind::Policy, name: resource.name.clone(), expect, body, effect: Effect::None };
-            let change = record::preserve_unknown_fields::<Stored>(self.broker().as_ref(), change).await?;
-            match self.broker().change(change).await {
+            let change = record::preserve_unknown_fields::<Stored>(self.broker.as_ref(), change).await?;
+            match self.broker.change(change).await {
                 Ok(version) => return Ok((policy, etag(version))),
                 Err(BrokerError::Conflict(_)) => {}
                 Err(error) => return Err(error.into()),
             }
-            tries.next().await?;
+            retries.spend().await?;
         }
     }
 
     /// Which of these permissions the caller has: without authentication all of them on a resource that exists, and none on
     /// one that does not.
-    ///
-    /// # Errors
-    /// A permission that the API does not know.
     pub async fn test_permissions(&self, resource: &str, permissions: Vec<String>) -> Result<Vec<String>, Error> {
         let resource = Resource::parse(resource)?;
         if let Some(unknown) = permissions.iter().find(|p| !PERMISSIONS.contains(&p.as_str())) {

@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use super::{
+    Resources,
     listing::{Listing, Page, PageRequest, Window, check_project},
     topics::new_incarnation,
 };
 use crate::{
     broker::{BrokerError, Change, Effect, Expect, Kind},
-    connector::{Connector, DefinitionError, Error, draft::DefinitionDraft, record, tries::Tries},
+    connector::{DefinitionError, Error, draft::DefinitionDraft, record, retry_budget::RetryBudget},
     model::{
         Definition, NameError, Schema, SchemaName, SchemaRevision, SchemaType,
         budget::COMPILATIONS,
@@ -31,7 +32,6 @@ mod tests;
 
 pub use check::SchemaSpec;
 pub(in crate::connector) use entry::SchemaEntry;
-pub(in crate::connector) use topic::{Named, version};
 
 /// A revision of a schema as it is shown.
 #[derive(Debug, Clone, PartialEq)]
@@ -166,18 +166,15 @@ fn append(schema: &mut Schema, definition: Definition, now_ms: u64) -> Result<()
     Ok(())
 }
 
-impl Connector {
+impl Resources {
     /// Creates a schema with its first revision.
-    ///
-    /// # Errors
-    /// [`Error::Exists`], or a definition that is not legal.
     pub async fn create_schema(&self, project: &str, id: &str, draft: DefinitionDraft) -> Result<SchemaView, Error> {
         check_project(project)?;
         let name = SchemaName::parse(&format!("{project}/schemas/{id}"))?;
         let definition = Arc::new(definition(draft)?);
         check_definition(name.as_str(), &definition).await?;
         let mut schema = Schema { name: name.clone(), incarnation: new_incarnation(), last_sequence: 0, revisions: Vec::new() };
-        append(&mut schema, Arc::unwrap_or_clone(definition), self.broker().now_ms())?;
+        append(&mut schema, Arc::unwrap_or_clone(definition), self.broker.now_ms())?;
         match self.write_schema(&schema, Expect::Absent).await {
             Ok(_) => latest(&schema, Detail::Full),
             Err(BrokerError::Conflict(_)) => Err(Error::exists(&name)),
@@ -196,9 +193,6 @@ impl Connector {
     }
 
     /// Reads a schema: the revision that the name carries, or the newest.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`].
     pub async fn get_schema(&self, name: &str, detail: Detail) -> Result<SchemaView, Error> {
         let (name, revision) = parse_revision_name(name)?;
         let (schema, _) = self.read_schema(&name).await?;
@@ -209,9 +203,6 @@ impl Connector {
     }
 
     /// Lists the schemas of a project, `projects/{id}`, by name, each with its newest revision.
-    ///
-    /// # Errors
-    /// A bad project, page size or page token.
     pub async fn list_schemas(&self, project: &str, page: &PageRequest, detail: Detail) -> Result<Page<SchemaView>, Error> {
         check_project(project)?;
         let listing = Listing { list: "schemas", parent: project };
@@ -220,12 +211,9 @@ impl Connector {
     }
 
     /// Lists the revisions of a schema, the newest first.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`], a bad page size or page token.
     pub async fn list_revisions(&self, name: &SchemaName, page: &PageRequest, detail: Detail) -> Result<Page<SchemaView>, Error> {
         let listing = Listing { list: "schema revisions", parent: name.as_str() };
-        let Window { size, after } = listing.open(self.secret(), page)?;
+        let Window { size, after } = listing.open(&self.secret, page)?;
         let (schema, _) = self.read_schema(name).await?;
         let before = after.parse().unwrap_or(u64::MAX);
         // Full definitions in one answer: what clients take by default is 4 MiB.
@@ -234,53 +222,36 @@ impl Connector {
         let items = rest.iter().take(size).map(|at| view(&schema, *at, detail)).collect::<Result<Vec<_>, _>>()?;
         let last =
             rest.get(size.wrapping_sub(1)).filter(|_| rest.len() > size).map(|at| schema.revisions[*at].sequence.to_string());
-        let next_token = last.map(|last| listing.token(self.secret(), &last)).unwrap_or_default();
+        let next_token = last.map(|last| listing.token(&self.secret, &last)).unwrap_or_default();
         Ok(Page { items, next_token })
     }
 
     /// Adds a revision that must be compatible with all others.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`], [`Error::TooManyRevisions`], a definition that is not legal or not compatible.
-    pub async fn commit_schema(&self, name: &SchemaName, draft: DefinitionDraft) -> Result<SchemaView, Error> {
-        Ok(self.commit_schema_detailed(name, draft).await?)
-    }
-
-    pub(crate) async fn commit_schema_detailed(
-        &self,
-        name: &SchemaName,
-        draft: DefinitionDraft,
-    ) -> Result<SchemaView, DefinitionError> {
+    pub async fn commit_schema(&self, name: &SchemaName, draft: DefinitionDraft) -> Result<SchemaView, DefinitionError> {
         let definition = Arc::new(definition(draft)?);
         check_definition(name.as_str(), &definition).await?;
-        let mut tries = Tries::default();
+        let mut retries = RetryBudget::default();
         loop {
             let (mut schema, version) = self.read_schema(name).await?;
             check_follows(&schema, &definition).await?;
-            append(&mut schema, definition.as_ref().clone(), self.broker().now_ms())?;
+            append(&mut schema, definition.as_ref().clone(), self.broker.now_ms())?;
             if let Some(view) = self.replace_schema(schema, version).await? {
                 return Ok(view);
             }
-            tries.next().await?;
+            retries.spend().await?;
         }
     }
 
     /// Makes an older revision the newest by adding a copy of it.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`], [`Error::TooManyRevisions`].
     pub async fn rollback_schema(&self, name: &SchemaName, revision_id: &str) -> Result<SchemaView, Error> {
         self.change_schema(name, |schema| {
             let definition = schema.revisions[position(schema, revision_id)?].definition.clone();
-            append(schema, definition, self.broker().now_ms())
+            append(schema, definition, self.broker.now_ms())
         })
         .await
     }
 
     /// Deletes one revision and answers the schema's newest one after that.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`], [`Error::LastRevision`].
     pub async fn delete_revision(&self, name: &SchemaName, revision_id: &str) -> Result<SchemaView, Error> {
         self.change_schema(name, |schema| {
             let at = position(schema, revision_id)?;
@@ -299,14 +270,14 @@ impl Connector {
         name: &SchemaName,
         change: impl Fn(&mut Schema) -> Result<(), Error> + Send,
     ) -> Result<SchemaView, Error> {
-        let mut tries = Tries::default();
+        let mut retries = RetryBudget::default();
         loop {
             let (mut schema, version) = self.read_schema(name).await?;
             change(&mut schema)?;
             if let Some(view) = self.replace_schema(schema, version).await? {
                 return Ok(view);
             }
-            tries.next().await?;
+            retries.spend().await?;
         }
     }
 
@@ -323,17 +294,14 @@ impl Connector {
     }
 
     /// Deletes a schema with all of its revisions. Topics that use it refuse messages until their settings change.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`].
     pub async fn delete_schema(&self, name: &SchemaName) -> Result<(), Error> {
-        let mut tries = Tries::default();
+        let mut retries = RetryBudget::default();
         loop {
             let (_, version) = self.read_schema(name).await?;
             if self.delete_record(Kind::Schema, name.as_str(), version, Effect::None).await? {
                 return self.renew_topics_of(name).await;
             }
-            tries.next().await?;
+            retries.spend().await?;
         }
     }
 }

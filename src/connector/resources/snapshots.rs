@@ -1,6 +1,7 @@
 //! Snapshots: create, get, list, update, delete. One whose time has come is hidden at once and removed by the janitor.
 
 use super::{
+    Resources,
     catalog::{queue_ref, topic_ref},
     listing::{Listing, Page, PageRequest, check_project},
     mask::{Paths, merge, path},
@@ -10,10 +11,10 @@ use super::{
 use crate::{
     broker::{BrokerError, Change, Effect, Expect, Kind},
     connector::{
-        Connector, Error, Options,
+        Error, Options,
         draft::{SnapshotDraft, Span},
         record,
-        tries::Tries,
+        retry_budget::RetryBudget,
     },
     model::{
         Snapshot, SnapshotName, Subscription, SubscriptionName,
@@ -60,24 +61,20 @@ fn expire_time_ms(now_ms: u64, oldest_unacked_ms: Option<u64>) -> Result<u64, Er
     if life_ms < MIN_SNAPSHOT_SECONDS as u64 * 1000 { Err(Error::BacklogTooOld) } else { Ok(now_ms + life_ms) }
 }
 
-impl Connector {
+impl Resources {
     /// Creates a snapshot of a subscription's unacknowledged messages; an empty name has the server choose one in the
     /// subscription's project.
-    ///
-    /// # Errors
-    /// [`Error::Exists`], [`Error::NotFound`] of the subscription, [`Error::Detached`], [`Error::BacklogTooOld`], or a field
-    /// that is not legal.
     pub async fn create_snapshot(&self, draft: SnapshotDraft, source: &SubscriptionName) -> Result<SnapshotView, Error> {
         let name = match draft.name.as_str() {
             "" => SnapshotName::new(source.project(), &format!("snap-{:032x}", rand::random::<u128>()))?,
             name => SnapshotName::parse(name)?,
         };
-        let labels = self.options().labels(&draft.labels)?;
+        let labels = self.options.labels(&draft.labels)?;
         let (subscription, _) = self.read_subscription(source).await?;
         if subscription.detached {
             return Err(Error::Detached(source.id().to_owned()));
         }
-        let now_ms = self.broker().now_ms();
+        let now_ms = self.broker.now_ms();
         let oldest_unacked_ms = self.oldest_unacked_ms(&subscription).await?;
         let snapshot = Snapshot {
             name: name.clone(),
@@ -94,7 +91,7 @@ impl Connector {
             body: Some(record::encode(&snapshot)?),
             effect: Effect::TakeSnapshot { snapshot: snapshot.incarnation, queue: queue_ref(&subscription) },
         };
-        let mut tries = Tries::default();
+        let mut retries = RetryBudget::default();
         loop {
             match self.catalog.change(change.clone()).await {
                 Ok(_) => return self.snapshot_view(snapshot).await,
@@ -102,12 +99,12 @@ impl Connector {
                 Err(BrokerError::Gone) => return Err(Error::not_found(source)),
                 Err(error) => return Err(error.into()),
             }
-            tries.next().await?;
+            retries.spend().await?;
         }
     }
 
     async fn oldest_unacked_ms(&self, subscription: &Subscription) -> Result<Option<u64>, Error> {
-        match self.broker().stats(&queue_ref(subscription)).await {
+        match self.broker.stats(&queue_ref(subscription)).await {
             Ok(stats) => Ok(stats.oldest_unacked_ms),
             Err(BrokerError::Gone) => Err(Error::not_found(&subscription.name)),
             Err(error) => Err(error.into()),
@@ -117,7 +114,7 @@ impl Connector {
     /// The name of a new snapshot is taken: removes the one that has it if its time has come.
     async fn make_way(&self, name: &SnapshotName) -> Result<(), Error> {
         match self.catalog.read::<Snapshot>(Kind::Snapshot, name.as_str()).await? {
-            Some((old, version)) if old.expire_time_ms <= self.broker().now_ms() => {
+            Some((old, version)) if old.expire_time_ms <= self.broker.now_ms() => {
                 self.delete_snapshot_at(&old, version).await.map(|_| ())
             }
             Some(_) => Err(Error::exists(name)),
@@ -139,27 +136,21 @@ impl Connector {
 
     pub(in crate::connector) async fn read_snapshot(&self, name: &SnapshotName) -> Result<(Snapshot, u64), Error> {
         let found = self.catalog.read::<Snapshot>(Kind::Snapshot, name.as_str()).await?;
-        let now_ms = self.broker().now_ms();
+        let now_ms = self.broker.now_ms();
         found.filter(|(snapshot, _)| snapshot.expire_time_ms > now_ms).ok_or_else(|| Error::not_found(name))
     }
 
     /// Reads a snapshot.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`].
     pub async fn get_snapshot(&self, name: &SnapshotName) -> Result<SnapshotView, Error> {
         let (snapshot, _) = self.read_snapshot(name).await?;
         self.snapshot_view(snapshot).await
     }
 
     /// Lists the snapshots of a project, `projects/{id}`, by name.
-    ///
-    /// # Errors
-    /// A bad project, page size or page token.
     pub async fn list_snapshots(&self, project: &str, page: &PageRequest) -> Result<Page<SnapshotView>, Error> {
         check_project(project)?;
         let listing = Listing { list: "snapshots", parent: project };
-        let now_ms = self.broker().now_ms();
+        let now_ms = self.broker.now_ms();
         let read = |found: &_| Ok(Some(record::decode::<Snapshot>(found)?).filter(|s| s.expire_time_ms > now_ms));
         let found = self.list(&listing, page, Kind::Snapshot, &format!("{project}/snapshots/"), read).await?;
         let mut items = Vec::with_capacity(found.items.len());
@@ -170,13 +161,10 @@ impl Connector {
     }
 
     /// Changes the fields that `mask` names, all or none.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`], a bad mask, or a named field that is not legal.
     pub async fn update_snapshot(&self, draft: SnapshotDraft, mask: &[String]) -> Result<SnapshotView, Error> {
         let name = SnapshotName::parse(&draft.name)?;
         let paths = PATHS.resolve(mask)?;
-        let mut tries = Tries::default();
+        let mut retries = RetryBudget::default();
         loop {
             let (mut next, version) = self.read_snapshot(&name).await?;
             let mut merged = SnapshotDraft {
@@ -184,9 +172,9 @@ impl Connector {
                 labels: next.labels.clone(),
                 expire_time: Some(Span::from_ms(next.expire_time_ms)),
             };
-            let now_ms = self.broker().now_ms();
+            let now_ms = self.broker.now_ms();
             for field in merge(&paths, &mut merged, &draft) {
-                set(&mut next, field, &merged, now_ms, self.options())?;
+                set(&mut next, field, &merged, now_ms, &self.options)?;
             }
             let change = Change {
                 kind: Kind::Snapshot,
@@ -200,22 +188,19 @@ impl Connector {
                 Err(BrokerError::Conflict(_)) => {}
                 Err(error) => return Err(error.into()),
             }
-            tries.next().await?;
+            retries.spend().await?;
         }
     }
 
     /// Deletes a snapshot.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`].
     pub async fn delete_snapshot(&self, name: &SnapshotName) -> Result<(), Error> {
-        let mut tries = Tries::default();
+        let mut retries = RetryBudget::default();
         loop {
             let (snapshot, version) = self.read_snapshot(name).await?;
             if self.delete_snapshot_at(&snapshot, version).await? {
                 return Ok(());
             }
-            tries.next().await?;
+            retries.spend().await?;
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::{convert::Infallible, sync::Arc};
 
 use super::{
+    Resources,
     catalog::{TopicEntry, queue_ref, topic_ref},
     export_status::Status,
     listing::{Listing, Page, PageRequest, check_project},
@@ -12,7 +13,7 @@ use super::{
 };
 use crate::{
     broker::{BrokerError, Change, Effect, Expect, Kind, QueueConfig, QueueStats},
-    connector::{Connector, DefinitionError, Error, draft::SubscriptionDraft, record, tries::Tries},
+    connector::{DefinitionError, Error, draft::SubscriptionDraft, record, retry_budget::RetryBudget},
     model::{ExpirationPolicy, PushConfig, Subscription, SubscriptionName, TopicName, export::Export, resource::Labels},
 };
 
@@ -50,11 +51,8 @@ fn new_name(topic: &TopicName) -> Result<SubscriptionName, Error> {
     Ok(SubscriptionName::new(topic.project(), &format!("sub-{:032x}", rand::random::<u128>()))?)
 }
 
-impl Connector {
+impl Resources {
     /// Creates a subscription; an empty name has the server choose one.
-    ///
-    /// # Errors
-    /// [`Error::Exists`], [`Error::NotFound`] of the topic or the dead-letter topic, or a field that is not legal.
     pub async fn create_subscription(&self, draft: SubscriptionDraft) -> Result<SubscriptionView, Error> {
         without_export(self.create_subscription_with(draft, None).await?)
     }
@@ -128,9 +126,9 @@ impl Connector {
         draft: &SubscriptionDraft,
     ) -> Result<(), DefinitionError> {
         if field == fields::Field::Transforms {
-            sub.message_transforms = self.message_transforms(sub.name.as_str(), &draft.message_transforms).await?;
+            sub.message_transforms = self.transforms.check_all(sub.name.as_str(), &draft.message_transforms).await?;
         }
-        Ok(fields::set(sub, field, draft, self.options())?)
+        Ok(fields::set(sub, field, draft, &self.options)?)
     }
 
     async fn check_dead_letter_topic(&self, subscription: &Subscription) -> Result<(), Error> {
@@ -141,9 +139,6 @@ impl Connector {
     }
 
     /// Reads a subscription.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`].
     pub async fn get_subscription(&self, name: &SubscriptionName) -> Result<SubscriptionView, Error> {
         Ok(self.describe_subscription(name).await?.view)
     }
@@ -165,12 +160,9 @@ impl Connector {
     }
 
     /// The state of a subscription's queue at this moment, read past every cache. It does not count as use.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`].
     pub async fn backlog(&self, name: &SubscriptionName) -> Result<QueueStats, Error> {
         let (subscription, _) = self.read_subscription(name).await?;
-        match self.broker().stats(&queue_ref(&subscription)).await {
+        match self.broker.stats(&queue_ref(&subscription)).await {
             Err(BrokerError::Gone) if subscription.detached => Ok(QueueStats::default()),
             Err(BrokerError::Gone) => Err(Error::not_found(name)),
             stats => Ok(stats?),
@@ -180,7 +172,7 @@ impl Connector {
     /// Administration counts as use: it puts off the expiration of an idle subscription.
     async fn touch(&self, subscription: &Subscription) {
         // A failure leaves the older time, which the next use corrects; it must not fail what the caller asked for.
-        if let Err(error) = self.broker().touch(&queue_ref(subscription)).await {
+        if let Err(error) = self.broker.touch(&queue_ref(subscription)).await {
             tracing::debug!("cannot record activity on {}: {error}", subscription.name);
         }
     }
@@ -197,9 +189,6 @@ impl Connector {
     }
 
     /// Lists the subscriptions of a project, `projects/{id}`, by name.
-    ///
-    /// # Errors
-    /// A bad project, page size or page token.
     pub async fn list_subscriptions(&self, project: &str, page: &PageRequest) -> Result<Page<SubscriptionView>, Error> {
         let Page { items, next_token } = self.describe_subscriptions(project, page).await?;
         Ok(Page { items: items.into_iter().map(|described| described.view).collect(), next_token })
@@ -218,10 +207,6 @@ impl Connector {
     }
 
     /// Changes the fields that `mask` names, all or none.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`] of the subscription or a newly named dead-letter topic, a bad mask, or a named field that is not
-    /// legal.
     pub async fn update_subscription(&self, draft: SubscriptionDraft, mask: &[String]) -> Result<SubscriptionView, Error> {
         without_export(self.update_subscription_if(draft, None, mask, |_, _| Ok(())).await?)
     }
@@ -240,7 +225,7 @@ impl Connector {
         let name = SubscriptionName::parse(&draft.name)?;
         let paths = PATHS.resolve(mask)?;
         let names_dead_letter_topic = paths.iter().any(|p| matches!(p.path, fields::DEAD_LETTER | fields::DEAD_LETTER_TOPIC));
-        let mut tries = Tries::default();
+        let mut retries = RetryBudget::default();
         loop {
             let (before, version) = self.read_stored(&name).await?;
             let (mut next, mut merged) = (before.clone(), fields::to_draft(&before.subscription));
@@ -265,7 +250,7 @@ impl Connector {
             if self.write(&next, version).await? {
                 return Ok(Ok(self.describe(next).await?));
             }
-            tries.next().await?;
+            retries.spend().await?;
         }
     }
 
@@ -273,8 +258,8 @@ impl Connector {
     fn check_combination(&self, stored: &Stored) -> Result<(), Error> {
         let subscription = &stored.subscription;
         let (exactly_once, endpoint) = (subscription.enable_exactly_once_delivery, &subscription.push_config.endpoint);
-        self.options().tolerate(validate::unsupported::exactly_once_push(exactly_once, endpoint), || ())?;
-        self.check_bridge(subscription)?;
+        self.options.tolerate(validate::unsupported::exactly_once_push(exactly_once, endpoint), || ())?;
+        self.options.check_bridge(subscription)?;
         self.check_export_combination(stored)
     }
 
@@ -301,12 +286,9 @@ impl Connector {
     }
 
     /// Replaces the push configuration; one without endpoint makes a pull subscription. The backlog stays.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`] or a configuration that is not legal.
     pub async fn modify_push_config(&self, name: &SubscriptionName, push_config: &PushConfig) -> Result<(), Error> {
-        let push_config = self.options().push_config(push_config)?;
-        let mut tries = Tries::default();
+        let push_config = self.options.push_config(push_config)?;
+        let mut retries = RetryBudget::default();
         loop {
             let (mut next, version) = self.read_stored(name).await?;
             next.subscription.push_config = push_config.clone();
@@ -315,17 +297,14 @@ impl Connector {
             if self.write(&next, version).await? {
                 return Ok(());
             }
-            tries.next().await?;
+            retries.spend().await?;
         }
     }
 
     /// Takes a subscription off its topic for good: its backlog is dropped, it gets nothing new and can't be pulled. Doing it
     /// again changes nothing.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`].
     pub async fn detach_subscription(&self, name: &SubscriptionName) -> Result<(), Error> {
-        let mut tries = Tries::default();
+        let mut retries = RetryBudget::default();
         loop {
             let (mut next, version) = self.read_stored(name).await?;
             if next.subscription.detached {
@@ -335,22 +314,19 @@ impl Connector {
             if self.write_with(&next, version, Effect::DetachQueue(queue_ref(&next.subscription))).await? {
                 return Ok(());
             }
-            tries.next().await?;
+            retries.spend().await?;
         }
     }
 
     /// Deletes a subscription with its backlog.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`].
     pub async fn delete_subscription(&self, name: &SubscriptionName) -> Result<(), Error> {
-        let mut tries = Tries::default();
+        let mut retries = RetryBudget::default();
         loop {
             let (subscription, version) = self.read_subscription(name).await?;
             if self.delete_at(&subscription, version).await? {
                 return Ok(());
             }
-            tries.next().await?;
+            retries.spend().await?;
         }
     }
 

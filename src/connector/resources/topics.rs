@@ -1,6 +1,7 @@
 //! Topics: create, get, list, update, delete, and what hangs on a topic.
 
 use super::{
+    Resources,
     catalog::topic_ref,
     listing::{Listing, Page, PageRequest, Window, check_project},
     mask::{Path, Paths, copy_part, merge, path},
@@ -9,10 +10,10 @@ use super::{
 use crate::{
     broker::{BrokerError, Change, Effect, Expect, Kind, TopicConfig},
     connector::{
-        Connector, DefinitionError, Error, Options,
+        DefinitionError, Error, Options,
         draft::{DELETED_SCHEMA, SchemaDraft, Span, TopicDraft},
         record,
-        tries::Tries,
+        retry_budget::RetryBudget,
     },
     model::{Snapshot, StoragePolicy, Topic, TopicName, resource::Labels},
 };
@@ -105,7 +106,7 @@ pub struct TopicView {
 }
 
 /// Checks one field of a draft and sets it. Schema settings are read from the store and transforms are tried: see
-/// [`Connector::set_topic_field`].
+/// [`Resources::set_topic_field`].
 fn set(topic: &mut Topic, field: Field, draft: &TopicDraft, options: &Options) -> Result<(), Error> {
     match field {
         Field::Labels => topic.labels = options.labels(&draft.labels)?,
@@ -151,16 +152,9 @@ pub(in crate::connector) fn new_incarnation() -> u64 {
     rand::random::<u64>().max(1)
 }
 
-impl Connector {
+impl Resources {
     /// Creates a topic.
-    ///
-    /// # Errors
-    /// [`Error::Exists`], or a field that is not legal.
-    pub async fn create_topic(&self, draft: TopicDraft) -> Result<TopicView, Error> {
-        Ok(self.create_topic_detailed(draft).await?)
-    }
-
-    pub(crate) async fn create_topic_detailed(&self, draft: TopicDraft) -> Result<TopicView, DefinitionError> {
+    pub async fn create_topic(&self, draft: TopicDraft) -> Result<TopicView, DefinitionError> {
         let name = TopicName::parse(&draft.name)?;
         let mut topic = Topic {
             name: name.clone(),
@@ -184,9 +178,6 @@ impl Connector {
     }
 
     /// Reads a topic.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`].
     pub async fn get_topic(&self, name: &TopicName) -> Result<TopicView, Error> {
         self.topic_view(self.read_topic(name).await?.0).await
     }
@@ -203,9 +194,9 @@ impl Connector {
             topic.schema_settings = self.schema_settings(draft.schema_settings.as_ref()).await?;
         }
         if field == Field::Transforms {
-            topic.message_transforms = self.message_transforms(topic.name.as_str(), &draft.message_transforms).await?;
+            topic.message_transforms = self.transforms.check_all(topic.name.as_str(), &draft.message_transforms).await?;
         }
-        Ok(set(topic, field, draft, self.options())?)
+        Ok(set(topic, field, draft, &self.options)?)
     }
 
     pub(in crate::connector) async fn read_topic(&self, name: &TopicName) -> Result<(Topic, u64), Error> {
@@ -213,9 +204,6 @@ impl Connector {
     }
 
     /// Lists the topics of a project, `projects/{id}`, by name.
-    ///
-    /// # Errors
-    /// A bad project, page size or page token.
     pub async fn list_topics(&self, project: &str, page: &PageRequest) -> Result<Page<TopicView>, Error> {
         check_project(project)?;
         let listing = Listing { list: "topics", parent: project };
@@ -229,17 +217,10 @@ impl Connector {
     }
 
     /// Changes the fields that `mask` names, all or none.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`], a bad mask, or a named field that is not legal.
-    pub async fn update_topic(&self, draft: TopicDraft, mask: &[String]) -> Result<TopicView, Error> {
-        Ok(self.update_topic_detailed(draft, mask).await?)
-    }
-
-    pub(crate) async fn update_topic_detailed(&self, draft: TopicDraft, mask: &[String]) -> Result<TopicView, DefinitionError> {
+    pub async fn update_topic(&self, draft: TopicDraft, mask: &[String]) -> Result<TopicView, DefinitionError> {
         let name = TopicName::parse(&draft.name)?;
         let paths = PATHS.resolve(mask)?;
-        let mut tries = Tries::default();
+        let mut retries = RetryBudget::default();
         loop {
             let (current, version) = self.read_topic(&name).await?;
             let (mut merged, mut next) = (to_draft(&current), current);
@@ -257,7 +238,7 @@ impl Connector {
                 Err(BrokerError::Conflict(_) | BrokerError::Gone) => {}
                 Err(error) => return Err(error.into()),
             }
-            tries.next().await?;
+            retries.spend().await?;
         }
     }
 
@@ -276,18 +257,15 @@ impl Connector {
     }
 
     /// Deletes a topic. Its subscriptions live on with the messages they have and nothing new.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`].
     pub async fn delete_topic(&self, name: &TopicName) -> Result<(), Error> {
-        let mut tries = Tries::default();
+        let mut retries = RetryBudget::default();
         loop {
             let (topic, version) = self.read_topic(name).await?;
             let effect = Effect::CloseTopic(topic_ref(name, topic.incarnation));
             if self.delete_record(Kind::Topic, name.as_str(), version, effect).await? {
                 return Ok(());
             }
-            tries.next().await?;
+            retries.spend().await?;
         }
     }
 
@@ -313,14 +291,11 @@ impl Connector {
     }
 
     /// Lists the names of the subscriptions attached to a topic, wherever they are.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`], a bad page size or page token.
     pub async fn list_topic_subscriptions(&self, name: &TopicName, page: &PageRequest) -> Result<Page<String>, Error> {
         let listing = Listing { list: "topic subscriptions", parent: name.as_str() };
-        let Window { size, after } = listing.open(self.secret(), page)?;
+        let Window { size, after } = listing.open(&self.secret, page)?;
         let (topic, _) = self.read_topic(name).await?;
-        let route = match self.broker().route(&topic_ref(name, topic.incarnation)).await {
+        let route = match self.broker.route(&topic_ref(name, topic.incarnation)).await {
             Err(BrokerError::Gone) => return Err(Error::not_found(name)),
             route => route?,
         };
@@ -328,18 +303,15 @@ impl Connector {
         items.drain(..items.partition_point(|known| *known <= after));
         let more = items.len() > size;
         items.truncate(size);
-        let next_token = items.last().filter(|_| more).map(|last| listing.token(self.secret(), last)).unwrap_or_default();
+        let next_token = items.last().filter(|_| more).map(|last| listing.token(&self.secret, last)).unwrap_or_default();
         Ok(Page { items, next_token })
     }
 
     /// Lists the names of a topic's snapshots, wherever they are.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`], a bad page size or page token.
     pub async fn list_topic_snapshots(&self, name: &TopicName, page: &PageRequest) -> Result<Page<String>, Error> {
         let (topic, _) = self.read_topic(name).await?;
         let listing = Listing { list: "topic snapshots", parent: name.as_str() };
-        let now_ms = self.broker().now_ms();
+        let now_ms = self.broker.now_ms();
         let of_topic = |snapshot: &Snapshot| {
             snapshot.topic_incarnation == topic.incarnation && snapshot.topic == topic.name && snapshot.expire_time_ms > now_ms
         };

@@ -25,7 +25,7 @@ async fn a_topic_with_an_invalid_label_from_an_earlier_release_keeps_working() {
     let topic = Topic { labels: labelled(&invalid).labels, ..rig.topic("t11").await };
     let (name, body) = (topic.name.to_string(), Some(record::encode(&topic).unwrap()));
     let expect = Expect::Version(rig.broker.get(Kind::Topic, &name).await.unwrap().unwrap().version);
-    rig.connector.catalog.change(Change { kind: Kind::Topic, name, expect, body, effect: Effect::None }).await.unwrap();
+    rig.connector.resources.catalog.change(Change { kind: Kind::Topic, name, expect, body, effect: Effect::None }).await.unwrap();
     assert!(!is_detecting(&rig.connector).await);
 
     let update = async |draft, path| rig.connector.update_topic(draft, &mask(&[path])).await;
@@ -47,7 +47,7 @@ async fn detection_cannot_be_enabled_while_an_older_node_is_running() {
         records::write(broker.as_ref(), "push-nodes/0123456789abcdef", version, until_ms.to_string().into()).await.unwrap()
     };
     let version = beat(records::ABSENT, broker.now_ms() + 3_600_000).await;
-    let refusal = connector.create_topic_detailed(labelled(&[BY_ID])).await.unwrap_err();
+    let refusal = connector.resources.create_topic(labelled(&[BY_ID])).await.unwrap_err();
     assert_eq!(refusal, crate::connector::DefinitionError::OlderNode { label: BY_ID.0 });
     connector.create_topic(topic_draft("t11")).await.unwrap();
     let update = async |pairs: &[(&str, &str)]| connector.update_topic(labelled(pairs), &mask(&["labels"])).await.map(drop);
@@ -67,7 +67,7 @@ async fn forgotten_keys_are_counted_and_diagnosed() {
     rig.connector.create_topic(labelled(&[BY_ID])).await.unwrap();
     let subscription = rig.subscription("s11", "t11").await;
     let finding = async || {
-        let findings = rig.connector.diagnose(&subscription.name, false).await.unwrap().findings;
+        let findings = rig.connector.operations.diagnose(&subscription.name, false).await.unwrap().findings;
         findings.into_iter().find(|finding| finding.cause == "deduplication_key_limit").map(|finding| finding.evidence.concat())
     };
     let publish = async |keys: &[&str]| {
@@ -78,7 +78,7 @@ async fn forgotten_keys_are_counted_and_diagnosed() {
     assert_eq!(finding().await, None);
     publish(&["4", "5"]).await;
     assert!(finding().await.unwrap().contains("has forgotten 2 keys"));
-    assert_eq!(rig.connector.deduplication_meters.existing("p1/t11").unwrap().forgotten_keys.load(Ordering::Relaxed), 2);
+    assert_eq!(rig.connector.observer.deduplication_meters.existing("p1/t11").unwrap().forgotten_keys.load(Ordering::Relaxed), 2);
     rig.advance_ms(3_600_000);
     assert_eq!(finding().await, None);
 }

@@ -20,8 +20,8 @@ impl Nodes {
             Connector::open(broker, Options::default()).await.unwrap()
         };
         let (a, deaf) = (open().await, open().await);
-        // The task that follows the events is the first that a connector starts.
-        deaf.tasks.lock()[0].abort();
+        // One of these tasks follows the events.
+        deaf.supervisor.abort_all();
         Self { a, deaf }
     }
 

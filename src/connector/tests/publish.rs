@@ -92,9 +92,7 @@ async fn a_node_that_hears_of_no_change_still_loses_no_message() {
     let rig = Rig::new().await;
     let other = rig.second_node().await;
     // No events reach it: what it remembers is corrected by the broker alone.
-    for task in other.tasks.lock().drain(..) {
-        task.abort();
-    }
+    other.supervisor.abort_all();
     rig.topic("t11").await;
     // The other node remembers the topic without subscriptions.
     other.publish(&topic_name("t11"), vec![message("m0")]).await.unwrap();

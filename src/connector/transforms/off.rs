@@ -1,38 +1,27 @@
-//! Stands in for message transforms in a server built without them: whatever has one is refused.
+//! Stands in for message transforms in a server built without them: whatever has one is rejected.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
-use super::{Connector, DefinitionError, Error, SubscriptionEntry, delivery::batch::Verdict, draft::TransformDraft};
+use bytes::Bytes;
+
+use super::{Pipeline, Transformed, Transforms};
 use crate::{
-    broker::{DeadLetter, Leased},
+    broker::Leased,
+    connector::{DefinitionError, Error, draft::TransformDraft},
     model::{EncodedMessage, MessageTransform},
 };
 
 const REFUSED: Error = Error::Unsupported("message_transforms");
-/// Messages leased at once for a subscription with transforms.
-pub(super) const MAX_LEASED: usize = 1;
 
 /// Does nothing in a build without message transforms.
 pub fn use_worker_processes() {}
 
-/// The functions of one topic or subscription, in order.
-pub(super) type Pipeline = Arc<[MessageTransform]>;
-
-/// The enabled transforms of a resource, which another server may have set.
-pub(super) fn pipeline(transforms: &[MessageTransform]) -> Pipeline {
-    transforms.iter().filter(|transform| !transform.disabled).cloned().collect()
-}
-
-impl Connector {
-    pub(super) async fn message_transforms(
-        &self,
-        _: &str,
-        drafts: &[TransformDraft],
-    ) -> Result<Vec<MessageTransform>, DefinitionError> {
+impl Transforms {
+    pub async fn check_all(&self, _: &str, drafts: &[TransformDraft]) -> Result<Vec<MessageTransform>, DefinitionError> {
         if drafts.is_empty() { Ok(Vec::new()) } else { Err(REFUSED.into()) }
     }
 
-    pub(super) async fn transform_published(
+    pub async fn run_on_published(
         &self,
         _: &str,
         transforms: &Pipeline,
@@ -41,16 +30,11 @@ impl Connector {
         if transforms.is_empty() { Ok(messages.into_iter().map(Some).collect()) } else { Err(REFUSED) }
     }
 
-    pub(super) async fn transform_leased(&self, _: &SubscriptionEntry, _: &mut [Leased]) -> Result<Vec<Verdict>, Error> {
+    pub async fn run_on_leased(&self, _: &str, _: &Pipeline, _: &[Leased]) -> Result<Vec<Transformed>, Error> {
         Err(REFUSED)
     }
 
-    pub(super) async fn transform_errors(
-        &self,
-        _: &SubscriptionEntry,
-        letters: &[DeadLetter],
-        _: Duration,
-    ) -> Vec<Option<String>> {
-        vec![None; letters.len()]
+    pub async fn errors_of(&self, _: &str, _: &Pipeline, messages: &[Bytes], _: Duration) -> Vec<Option<String>> {
+        vec![None; messages.len()]
     }
 }

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use rustix::time::ClockId;
 
 use super::{
+    Pipeline,
     job::{Class, Input, Job, Outcome, Report},
     process::Process,
     runner::{Runner, SLICE_BYTES, TimeLimits},
@@ -31,16 +32,13 @@ const THREAD_LIMITS: TimeLimits =
 /// After this many threads have been abandoned, no further one is started.
 const MAX_ABANDONED: usize = 16;
 
-/// The functions of one topic or subscription, in order.
-pub type Pipeline = Arc<[MessageTransform]>;
-
 /// No worker became available in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Busy;
 
 /// Every job waits for a worker slot in the name of its `owner`, a resource or a project.
 #[derive(Default)]
-pub struct Pool {
+pub struct WorkerPool {
     workers: Arc<Workers>,
 }
 
@@ -57,7 +55,7 @@ enum Worker {
     Thread(Runner),
 }
 
-impl Pool {
+impl WorkerPool {
     /// Runs the first of `inputs`, and as many more as fit one job, through a pipeline. Returns their outcomes in order.
     pub async fn run(&self, owner: &str, pipeline: &Pipeline, inputs: &[Input], until: Instant) -> Result<Vec<Outcome>, Busy> {
         let mut bytes = 0;
@@ -193,7 +191,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_caller_waits_for_a_worker_only_until_its_deadline() {
-        let pool = Pool::default();
+        let pool = WorkerPool::default();
         let transform =
             MessageTransform { function_name: "f".into(), code: "function f() {}".into(), disabled: false, enabled: false };
         let mut all = TRANSFORMS.account("other").permit();

@@ -1,12 +1,14 @@
-use std::time::Duration;
+use std::{collections::HashSet, time::Duration};
 
 use super::*;
 use crate::{
     connector::{
-        draft::{SubscriptionDraft, TopicDraft},
+        Error,
+        delivery::screen::MIN_BACKOFF_MS,
+        draft::{SubscriptionDraft, TopicDraft, TransformDraft, TransformKind},
         rig::{Rig, eventually, ids, texts},
     },
-    model::{DeadLetterPolicy, RetryPolicy},
+    model::{DeadLetterPolicy, EncodedMessage, RetryPolicy, TopicName, limits::MAX_UDF_BYTES},
 };
 
 fn transform(code: &str) -> MessageTransform {
@@ -247,7 +249,7 @@ async fn a_failing_function_without_a_retry_policy_is_not_run_without_pause() {
     rig.update(&sub, |s| s.message_transforms = Vec::new()).await;
     assert!(rig.pull(&sub, 10).await.is_empty());
     assert_eq!(rig.outstanding(&sub).await, 0);
-    rig.pass(Duration::from_millis(FIRST_PAUSE_MS + 1));
+    rig.pass(Duration::from_millis(MIN_BACKOFF_MS + 1));
     assert_eq!(texts(&[rig.pull_soon(&sub).await]), ["bad"]);
 }
 

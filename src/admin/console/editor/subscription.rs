@@ -51,15 +51,15 @@ impl Editable for Stored {
     }
 
     async fn read(connector: &Connector, name: &str) -> Result<Self, Failure> {
-        Ok(connector.read_stored(&SubscriptionName::parse(name)?).await?.0)
+        Ok(connector.resources.read_stored(&SubscriptionName::parse(name)?).await?.0)
     }
 
     async fn save(connector: &Connector, name: &str, form: &Form, current: Option<&Self>) -> Result<(), Failure> {
         let draft = draft(&SubscriptionName::parse(name)?, form, current.map(|stored| &stored.subscription))?;
         let export = Some(export::parse(form, current.map(|stored| &stored.export))?);
         let saved = match current {
-            Some(_) => connector.update_subscription_if(draft, export, &form.update_mask(), |_, _| Ok(())).await,
-            None => connector.create_subscription_with(draft, export).await,
+            Some(_) => connector.resources.update_subscription_if(draft, export, &form.update_mask(), |_, _| Ok(())).await,
+            None => connector.resources.create_subscription_with(draft, export).await,
         };
         saved.map_err(Error::from)?.map(drop).map_err(export::rejected)
     }

@@ -63,7 +63,7 @@ pub async fn streaming_pull(
     let opening = opening(first).map_err(to_status)?;
     let requests = requests.map(|request| request.map_err(broken).and_then(later));
     let span = tracing::info_span!("stream", subscription = %opening.subscription);
-    let responses = connector.stream_for(client, opening, requests).instrument(span.clone()).await.map_err(ended)?;
+    let responses = connector.delivery.stream(client, opening, requests).instrument(span.clone()).await.map_err(ended)?;
     let responses = responses.then(move |response| {
         let quiet = pace.count();
         async move {

@@ -135,7 +135,7 @@ async fn a_seek_first_forwards_pending_dead_letters_even_those_of_a_failed_node(
     let sub = rig.subscription("sub", |s| s.dead_letter_policy = policy(&dead)).await;
     let watch = rig.subscription_on("watch", "dead", |_| {}).await;
     // Without the background forwarder, dead letters stay pending.
-    rig.connector.tasks.lock().iter().for_each(tokio::task::AbortHandle::abort);
+    rig.connector.supervisor.abort_all();
     for text in ["held", "pending"] {
         rig.publish(&[text]).await;
         exhaust(&rig, &sub).await;

@@ -13,8 +13,9 @@ use super::{
 use crate::{
     broker::streams::{Direction, Entry, Fields},
     connector::{
-        Connector, Error,
-        publish::{check_request_size, outbox::reason},
+        Error,
+        delivery::Delivery,
+        publish::{PublishRequest, check_request_size, outbox::reason},
     },
     model::{
         TopicName,
@@ -31,7 +32,7 @@ const MIN_BATCH_BYTES: usize = 16 * 1024;
 const MEMORY_WAIT: Duration = Duration::from_secs(2);
 
 pub(super) struct Inbound {
-    connector: Arc<Connector>,
+    delivery: Arc<Delivery>,
     name: TopicName,
     source: LockedStream,
     /// Invalid entries that are not in the rejects stream yet.
@@ -41,11 +42,11 @@ pub(super) struct Inbound {
 }
 
 impl Inbound {
-    pub fn open(connector: Arc<Connector>, name: TopicName) -> Option<Self> {
+    pub fn open(delivery: Arc<Delivery>, name: TopicName) -> Option<Self> {
         let channel: Arc<str> = format!("{}/{}", name.project(), name.id()).into();
-        let stream = connector.broker.native_stream(Direction::Inbound, &channel)?;
-        let source = LockedStream::new(stream, connector.meters.topics.get(&channel).redis_stream.clone());
-        Some(Self { connector, name, source, rejected: Vec::new(), finished: Vec::new() })
+        let stream = delivery.broker.native_stream(Direction::Inbound, &channel)?;
+        let source = LockedStream::new(stream, delivery.observer.meters.topics.get(&channel).redis_stream.clone());
+        Some(Self { delivery, name, source, rejected: Vec::new(), finished: Vec::new() })
     }
 
     pub async fn run(mut self, stop: CancellationToken) {
@@ -128,6 +129,6 @@ impl Inbound {
     async fn publish(&self, batch: &[Entry]) -> Result<(), Error> {
         let messages = batch.iter().map(entry::to_message).collect::<Result<Vec<_>, _>>().map_err(Error::Text)?;
         check_request_size(messages.iter().map(|message| message.len()).sum())?;
-        self.connector.publish(&self.name, messages).await.map(drop)
+        self.delivery.publisher.publish(PublishRequest::new(&self.name, &messages)).await.map(drop)
     }
 }

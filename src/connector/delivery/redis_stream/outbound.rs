@@ -23,8 +23,9 @@ use crate::{
         streams::Direction,
     },
     connector::{
-        Connector, SubscriptionEntry,
+        Options, SubscriptionEntry,
         delivery::{
+            Delivery,
             batch::{Batch, Verdict},
             channel::Channel,
             consumer::{Profile, Wanted},
@@ -43,7 +44,7 @@ const MAX_KEPT_MESSAGES: usize = 20_000;
 const MAX_KEPT_BYTES: usize = 64 << 20;
 
 pub(super) struct Outbound {
-    connector: Arc<Connector>,
+    delivery: Arc<Delivery>,
     target: LockedStream,
     state: Mutex<State>,
 }
@@ -69,8 +70,8 @@ impl Sink for Outbound {
     const PROFILE: &'static Profile = &Profile { label: Some("redis_stream"), cost: Cost { copies: 3, per_message: 512 } };
     const SERIAL: bool = true;
 
-    fn serves(connector: &Connector, entry: &SubscriptionEntry) -> bool {
-        connector.is_bridged(&entry.subscription)
+    fn serves(options: &Options, entry: &SubscriptionEntry) -> bool {
+        options.is_bridged(&entry.subscription)
     }
 
     async fn limits(&self, entry: &SubscriptionEntry, kept: &mut Batch) -> Limits {
@@ -104,9 +105,9 @@ impl Sink for Outbound {
 }
 
 impl Outbound {
-    pub fn open(connector: Arc<Connector>, channel: &Channel) -> Option<Self> {
-        let stream = connector.broker.native_stream(Direction::Outbound, &channel.queue.channel)?;
-        Some(Self { connector, target: LockedStream::new(stream, channel.meter.redis_stream.clone()), state: Mutex::default() })
+    pub fn open(delivery: Arc<Delivery>, channel: &Channel) -> Option<Self> {
+        let stream = delivery.broker.native_stream(Direction::Outbound, &channel.queue.channel)?;
+        Some(Self { delivery, target: LockedStream::new(stream, channel.meter.redis_stream.clone()), state: Mutex::default() })
     }
 
     /// Returns when to try again.
@@ -118,7 +119,7 @@ impl Outbound {
     }
 
     async fn messages_to_lease(&self, entry: &SubscriptionEntry, kept: &Batch) -> Result<usize, Halt> {
-        let capacity = self.connector.options.redis_streams_max_length.saturating_sub(self.target.lock().await?);
+        let capacity = self.delivery.options.redis_streams_max_length.saturating_sub(self.target.lock().await?);
         self.target.meter.paused.store(u64::from(capacity == 0), Relaxed);
         let capacity = capacity.min(BATCH_MESSAGES as u64) as usize;
         self.state.lock().capacity = capacity;
@@ -130,7 +131,7 @@ impl Outbound {
             Some(oldest) if is_leased(oldest) && is_kept(oldest) => Ok(0),
             Some(oldest) if !matches!(oldest.standing, Standing::Waiting | Standing::InLine) => {
                 // Unlike a peek, this processes expired leases and backoffs.
-                self.connector.broker.stats(&entry.queue).await?;
+                self.delivery.broker.stats(&entry.queue).await?;
                 Err(Halt::Blocked)
             }
             _ => Ok(if is_full(kept) { 0 } else { capacity }),
@@ -164,6 +165,6 @@ impl Outbound {
 
     async fn peek(&self, entry: &SubscriptionEntry, max_messages: usize) -> Result<Vec<Peeked>, Halt> {
         let request = PeekRequest { queue: entry.queue.clone(), from: 0, max_messages, max_bytes: 2 * BATCH_BYTES as u64 };
-        Ok(Room::without_contents(self.connector.broker.peek(request)).await?.messages)
+        Ok(Room::without_contents(self.delivery.broker.peek(request)).await?.messages)
     }
 }

@@ -16,8 +16,8 @@ use super::{Confirmation, StreamRequest, shared::Shared};
 use crate::{
     broker::Outcome,
     connector::{
-        Connector, Error, SubscriptionEntry,
-        delivery::{channel::Channel, pull::check_pullable, settle::undecided},
+        Error, SubscriptionEntry,
+        delivery::{Delivery, channel::Channel, pull::check_pullable, settle::undecided},
     },
 };
 
@@ -45,7 +45,7 @@ const MERGED_ACKS: usize = 1000;
 type Requests<S> = Pin<Box<Peekable<Fuse<Pin<Box<S>>>>>>;
 
 pub(super) struct Incoming {
-    pub connector: Arc<Connector>,
+    pub delivery: Arc<Delivery>,
     pub channel: Arc<Channel>,
     pub shared: Arc<Shared>,
     pub answers_pings: bool,
@@ -166,12 +166,12 @@ impl Incoming {
     /// The subscription as it is now.
     async fn look_up(&self, known: &SubscriptionEntry) -> Result<Arc<SubscriptionEntry>, Error> {
         let name = &known.subscription.name;
-        let entry = self.connector.subscription(name).await?;
+        let entry = self.delivery.resources.subscription(name).await?;
         if entry.queue != known.queue {
             // Deleted and created again: another subscription, although of the same name.
             return Err(Error::not_found(name));
         }
-        check_pullable(&self.connector, &entry)?;
+        check_pullable(&self.delivery.options, &entry)?;
         if entry.is_retired() {
             tokio::time::sleep(CHANGING_PAUSE).await;
         }
@@ -181,7 +181,7 @@ impl Incoming {
 
     /// Resolves some time after the server began to stop, on every stream at another time.
     async fn drain_turn(&self) {
-        self.connector.delivery.draining.cancelled().await;
+        self.delivery.draining.cancelled().await;
         let wait = rand::rng().random_range(Duration::ZERO..DRAIN_SPREAD);
         tokio::time::sleep(wait).await;
     }
@@ -193,7 +193,7 @@ impl Incoming {
     /// Carries out one request: first the acknowledgements, so that an id in both lists is acknowledged.
     async fn settle(&self, request: StreamRequest, first: bool) -> Result<(), Error> {
         if request.stream_ack_deadline_seconds != 0 {
-            self.shared.set_deadline_ms(self.connector.options.stream_deadline_ms(request.stream_ack_deadline_seconds)?);
+            self.shared.set_deadline_ms(self.delivery.options.stream_deadline_ms(request.stream_ack_deadline_seconds)?);
         }
         let is_ping = request.is_ping() && !first;
         let StreamRequest { ack_ids, modify_deadline_ack_ids: ids, modify_deadline_seconds: seconds, .. } = request;
@@ -201,15 +201,15 @@ impl Incoming {
             let why = format!("{} deadlines for {} ids of modify_deadline_ack_ids", seconds.len(), ids.len());
             return Err(Error::argument("modify_deadline_seconds", why));
         }
-        let deadlines = seconds.iter().map(|seconds| self.connector.extension_ms(*seconds)).collect::<Result<Vec<_>, _>>()?;
+        let deadlines = seconds.iter().map(|seconds| self.delivery.extension_ms(*seconds)).collect::<Result<Vec<_>, _>>()?;
         let entry = self.shared.entry();
         if !ack_ids.is_empty() {
-            let outcomes = self.connector.acknowledge_on(&entry, &self.channel, &ack_ids).await;
+            let outcomes = self.delivery.acknowledge_on(&entry, &self.channel, &ack_ids).await;
             self.confirm(&entry, ack_ids, outcomes, |acknowledged, _| acknowledged)?;
         }
         if !ids.is_empty() {
             let deadline_ms = |index: usize| deadlines.get(index).copied().unwrap_or_default();
-            let outcomes = self.connector.modify_on(&entry, &self.channel, &ids, deadline_ms).await;
+            let outcomes = self.delivery.modify_on(&entry, &self.channel, &ids, deadline_ms).await;
             self.confirm(&entry, ids, outcomes, |_, modified| modified)?;
         }
         if is_ping && self.answers_pings {

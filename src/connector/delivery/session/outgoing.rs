@@ -14,8 +14,9 @@ use super::{
 use crate::{
     broker::{BrokerError, fair_share::FairShare, room::Cost},
     connector::{
-        Connector, Error,
+        Error,
         delivery::{
+            Delivery,
             batch::Batch,
             channel::Channel,
             consumer::{Consumer, Found, Profile, Wanted},
@@ -37,7 +38,7 @@ static STREAM: Profile = Profile { label: Some("streaming_pull"), cost: Cost { c
 const MAX_GONE: u32 = 8;
 
 pub(super) struct Outgoing {
-    connector: Arc<Connector>,
+    delivery: Arc<Delivery>,
     channel: Arc<Channel>,
     shared: Arc<Shared>,
     limits: Limits,
@@ -57,7 +58,7 @@ pub(super) struct Outgoing {
 
 impl Outgoing {
     pub fn new(
-        connector: Arc<Connector>,
+        delivery: Arc<Delivery>,
         channel: Arc<Channel>,
         shared: Arc<Shared>,
         limits: Limits,
@@ -67,11 +68,10 @@ impl Outgoing {
     ) -> Self {
         let consumer = Consumer::new(&channel, &STREAM);
         consumer.session().set_streaming();
-        let registration =
-            channel.activity.connect(Some((client, consumer.session().clone(), limits)), connector.broker.now_ms());
+        let registration = channel.activity.connect(Some((client, consumer.session().clone(), limits)), delivery.broker.now_ms());
         let gauge = StreamGauge::open(channel.meter.clone());
         Self {
-            connector,
+            delivery,
             channel,
             shared,
             limits,
@@ -145,7 +145,7 @@ impl Outgoing {
         if !ordered {
             return budget;
         }
-        let window = self.limits.window(messages, bytes).min(self.connector.options.max_inflight_per_subscription);
+        let window = self.limits.window(messages, bytes).min(self.delivery.options.max_inflight_per_subscription);
         let unreserved = FairShare::new(window, messages).unreserved;
         let shared = self.sharing.update(window, unreserved == 0, Instant::now());
         session.share_window(shared.then_some(window));
@@ -161,11 +161,11 @@ impl Outgoing {
 
     /// `None` if the stream may not lease now.
     async fn lease(&mut self, deadline_ms: u64) -> Result<Option<Found>, Error> {
-        let is_live = |carried: &Batch| carried.deadline_at_ms() > Some(self.connector.broker.now_ms());
+        let is_live = |carried: &Batch| carried.deadline_at_ms() > Some(self.delivery.broker.now_ms());
         if let Some(carried) = self.shared.take_carried().filter(is_live) {
             return Ok(Some(Found::Messages(carried)));
         }
-        if self.connector.delivery.draining.is_cancelled() {
+        if self.delivery.draining.is_cancelled() {
             // The stream is about to end; the messages go to other nodes at once.
             return Ok(None);
         }
@@ -174,10 +174,10 @@ impl Outgoing {
             self.gauge.set(StreamState::Limited);
             return Ok(None);
         };
-        let deadline_ms = lease::first_deadline_ms(deadline_ms, self.connector.max_lease_life_ms());
-        let wanted = Wanted { messages, bytes, deadline_ms, max_inflight: self.connector.options.max_inflight_per_subscription };
+        let deadline_ms = lease::first_deadline_ms(deadline_ms, self.delivery.max_lease_life_ms());
+        let wanted = Wanted { messages, bytes, deadline_ms, max_inflight: self.delivery.options.max_inflight_per_subscription };
         let held_nothing = self.consumer.session().outstanding_messages() == 0;
-        let found = self.consumer.lease(&self.connector, &entry, wanted).await?;
+        let found = self.consumer.lease(&self.delivery, &entry, wanted).await?;
         self.gauge.set(StreamState::Waiting);
         match found {
             Found::Nothing if held_nothing => self.sharing = Sharing::default(),
@@ -194,15 +194,15 @@ impl Outgoing {
     fn respond(&mut self, mut batch: Batch) -> Response {
         let fitting = flow_control::fitting(batch.messages.iter().map(|l| l.message.len()), MAX_RESPONSE_BYTES);
         let carried = (fitting < batch.messages.len()).then(|| batch.split_off(fitting));
-        let left_ms = batch.deadline_at_ms().unwrap_or_default().saturating_sub(self.connector.broker.now_ms());
+        let left_ms = batch.deadline_at_ms().unwrap_or_default().saturating_sub(self.delivery.broker.now_ms());
         let (leased, permit) = batch.send();
         self.consumer.session().grace.record_delivery(&leased);
         self.sharing.record(leased.len());
         let expires = Some(Instant::now() + Duration::from_millis(left_ms));
         self.shared.hand(Unsent { handed: Some(batch), carried, expires, was_seen: false });
         let messages: Vec<_> = leased.into_iter().map(|l| self.channel.deliver(l)).collect();
-        if self.connector.tracer().is_some() {
-            self.connector.trace_receiving(&self.shared.entry().subscription.name, self.parent.clone(), None, &messages);
+        if self.delivery.options.tracer.is_some() {
+            self.delivery.trace_receiving(&self.shared.entry().subscription.name, self.parent.clone(), None, &messages);
         }
         (StreamResponse { messages, ..self.shared.response() }, Some(Handover { permit, unread: Unread(self.shared.clone()) }))
     }

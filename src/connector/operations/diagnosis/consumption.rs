@@ -6,8 +6,8 @@ use super::{ERROR, Facts, Finding, WARNING, count, dead_letters, duration};
 use crate::{
     broker::{Standing, fair_share::FairShare},
     connector::{
-        delivery::redis_stream::is_labelled,
         observer::activity::{Consumer, ConsumerKind},
+        resources::redis_stream::is_labelled,
     },
     model::Subscription,
 };

@@ -1,54 +1,7 @@
 //! Waits for a node's memory or transform workers, and who holds them.
 
-use bytesize::ByteSize;
-use serde::{Deserialize, Serialize};
-
 use super::{Facts, Finding, WARNING};
-use crate::model::budget::{DELIVERIES, LARGE_TRANSFORMS, Pool, TRANSFORMS, Usage};
-
-/// Holders, and waiters, that a finding names.
-const LISTED: usize = 5;
-
-/// A pool on one node that some resource waits for, and a subscription's part in that.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(in crate::connector) struct Contention {
-    node: String,
-    is_memory: bool,
-    usage: Usage,
-    waits: bool,
-    /// The subscription is one of the largest holders.
-    holds: bool,
-}
-
-impl Contention {
-    pub fn on_this_node(node: &str, subscription: &str) -> Vec<Self> {
-        let describe = |(pool, is_memory): (&Pool, bool)| {
-            let mut usage = pool.usage(usize::MAX);
-            let waits = usage.waiters.iter().any(|(name, _)| name == subscription);
-            usage.waiters.retain(|(name, _)| name != subscription);
-            usage.waiters.truncate(LISTED);
-            usage.holders.truncate(LISTED);
-            let holds = !usage.waiters.is_empty() && usage.holders.iter().any(|(name, _)| name == subscription);
-            (waits || holds).then(|| Self { node: node.to_owned(), is_memory, usage, waits, holds })
-        };
-        [(&*DELIVERIES, true), (&*TRANSFORMS, false), (&*LARGE_TRANSFORMS, false)].into_iter().filter_map(describe).collect()
-    }
-
-    fn amount(&self, amount: usize) -> String {
-        if self.is_memory { ByteSize(amount as u64).to_string() } else { amount.to_string() }
-    }
-
-    fn describe(&self) -> Vec<String> {
-        let Usage { pool, capacity, used, holders, waiters, .. } = &self.usage;
-        let list = |verb: &str, owners: &[(String, usize)]| {
-            let owners: Vec<_> = owners.iter().map(|(name, amount)| format!("{name} ({})", self.amount(*amount))).collect();
-            (!owners.is_empty()).then(|| format!("{verb}: {}.", owners.join(", ")))
-        };
-        let total = format!("Node {} uses {} of {} in the pool {pool}.", self.node, self.amount(*used), self.amount(*capacity));
-        [Some(total), list("Largest holders", holders), list("Others that wait", waiters)].into_iter().flatten().collect()
-    }
-}
+use crate::connector::observer::contention::Contention;
 
 fn evidence(facts: &Facts, applies: impl Fn(&Contention) -> bool) -> Option<Vec<String>> {
     let contended = facts.reports.iter().flat_map(|report| &report.contention).filter(|contention| applies(contention));

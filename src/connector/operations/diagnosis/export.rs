@@ -3,8 +3,9 @@
 use super::{ERROR, Facts, Finding, WARNING, duration};
 use crate::{
     connector::{
-        Connector, Error,
+        Error,
         observer::activity::{Consumer, ConsumerKind},
+        operations::Operations,
         resources::export_status::Status,
     },
     model::{Subscription, SubscriptionName, export::FaultKind},
@@ -23,13 +24,13 @@ pub(super) struct Export {
 
 impl Export {
     /// `None` unless it is an export subscription.
-    pub async fn of(connector: &Connector, name: &SubscriptionName) -> Result<Option<Self>, Error> {
-        let (stored, _) = connector.read_stored(name).await?;
+    pub async fn of(operations: &Operations, name: &SubscriptionName) -> Result<Option<Self>, Error> {
+        let (stored, _) = operations.resources.read_stored(name).await?;
         let Some((_, destination)) = stored.export.destination() else { return Ok(None) };
         Ok(Some(Self {
             destination: destination.to_owned(),
             max_duration_ms: stored.export.cloud_storage_config.as_ref().map_or(0, |config| config.max_duration.unsigned_abs()),
-            status: connector.export_status(&stored.subscription).await?,
+            status: operations.resources.export_status(&stored.subscription).await?,
         }))
     }
 }

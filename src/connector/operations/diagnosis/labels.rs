@@ -2,14 +2,14 @@
 
 use super::{ERROR, Facts, Finding};
 use crate::{
-    connector::{Connector, Error, publish::deduplication::Deduplication},
+    connector::{Error, operations::Operations, resources::deduplication::Deduplication},
     model::{Topic, migration::DEDUPLICATE_LABEL},
 };
 
-impl Connector {
+impl Operations {
     /// Whether the topic asks for duplicate detection while a node without it is running.
     pub(super) async fn is_deduplication_ignored(&self, topic: Option<&Topic>) -> Result<bool, Error> {
-        Ok(topic.and_then(Deduplication::of).is_some() && self.is_older_node_running().await?)
+        Ok(topic.and_then(Deduplication::of).is_some() && self.peers.is_older_node_running().await?)
     }
 }
 

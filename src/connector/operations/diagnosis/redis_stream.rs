@@ -6,7 +6,7 @@ use crate::{
         BrokerError,
         streams::{Direction, Status},
     },
-    connector::{Connector, resources::catalog::queue_ref},
+    connector::{operations::Operations, resources::catalog::queue_ref},
     model::{Subscription, text::clipped},
 };
 
@@ -20,16 +20,16 @@ pub(super) struct RedisStream {
 
 impl RedisStream {
     /// `None` unless the subscription is delivered to a stream.
-    pub async fn of(connector: &Connector, subscription: &Subscription) -> Option<Self> {
-        let queue = connector.is_bridged(subscription).then(|| queue_ref(subscription))?;
-        let stream = connector.broker.native_stream(Direction::Outbound, &queue.channel)?;
-        Some(Self { status: Some(stream.status().await), max_length: connector.options.redis_streams_max_length })
+    pub async fn of(operations: &Operations, subscription: &Subscription) -> Option<Self> {
+        let queue = operations.options.is_bridged(subscription).then(|| queue_ref(subscription))?;
+        let stream = operations.broker.native_stream(Direction::Outbound, &queue.channel)?;
+        Some(Self { status: Some(stream.status().await), max_length: operations.options.redis_streams_max_length })
     }
 
     /// The same without a request to the broker.
-    pub fn unread(connector: &Connector, subscription: &Subscription) -> Option<Self> {
-        let max_length = connector.options.redis_streams_max_length;
-        connector.is_bridged(subscription).then_some(Self { status: None, max_length })
+    pub fn unread(operations: &Operations, subscription: &Subscription) -> Option<Self> {
+        let max_length = operations.options.redis_streams_max_length;
+        operations.options.is_bridged(subscription).then_some(Self { status: None, max_length })
     }
 }
 

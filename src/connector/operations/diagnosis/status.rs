@@ -5,15 +5,19 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use super::{Consumers, DeadLetterTopic, Diagnosis, ERROR, Facts, Finding, redis_stream::RedisStream};
 use crate::{
     broker::QueueStats,
     connector::{
-        Connector, Error,
+        Error,
         cluster::{liveness, peers::Query},
-        observer::activity::{Consumer, ConsumerKind, Report},
+        observer::{
+            ConsumerCounts, NodeReport,
+            activity::{Consumer, ConsumerKind, Report},
+        },
+        operations::Operations,
     },
     model::Subscription,
 };
@@ -129,19 +133,6 @@ impl Node {
     }
 }
 
-/// The number of consumers of each kind.
-type ConsumerCounts = Vec<(ConsumerKind, usize)>;
-
-/// A node's reply to [`Query::Survey`].
-#[derive(Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(in crate::connector) struct NodeReport {
-    version: String,
-    uptime_seconds: u64,
-    /// By incarnation. Consumers are only counted, which keeps an entry under 100 bytes.
-    subscriptions: Vec<(u64, ConsumerCounts, Report)>,
-}
-
 /// What all nodes have observed of all subscriptions.
 pub(crate) struct Observations {
     pub nodes: Vec<Node>,
@@ -162,29 +153,10 @@ fn total(counts: &[(ConsumerKind, usize)]) -> usize {
     counts.iter().map(|(_, count)| count).sum()
 }
 
-impl Connector {
-    pub(in crate::connector) fn node_report(&self) -> NodeReport {
-        let shorten = |(incarnation, mut report): (u64, Report)| {
-            let mut counts = ConsumerCounts::new();
-            for consumer in std::mem::take(&mut report.consumers) {
-                match counts.iter_mut().find(|(kind, _)| *kind == consumer.kind) {
-                    Some((_, count)) => *count += 1,
-                    None => counts.push((consumer.kind, 1)),
-                }
-            }
-            report.excluded_sample = None;
-            (incarnation, counts, report)
-        };
-        NodeReport {
-            version: env!("CARGO_PKG_VERSION").into(),
-            uptime_seconds: self.started.elapsed().as_secs(),
-            subscriptions: self.known_reports().map(shorten).collect(),
-        }
-    }
-
+impl Operations {
     /// Queries every node once.
     pub(crate) async fn observations(&self) -> Result<Observations, Error> {
-        let replies = self.query_nodes::<NodeReport>(&Query::Survey).await?;
+        let replies = self.peers.query::<NodeReport>(&Query::Survey).await?;
         let has_older_node =
             !replies.unsupported.is_empty() || liveness::is_any_without_deduplication(self.broker.as_ref()).await?;
         let mut all = Observations {

@@ -17,7 +17,7 @@ use tokio::{
 use super::TURN;
 use crate::{
     broker::outbox::{Outbox, OutboxRow, Topics},
-    connector::{Connector, Error},
+    connector::{Error, publish::Publisher},
     model::budget::{Permit, REQUESTS},
     retry::{Backoff, Throttle},
 };
@@ -32,13 +32,13 @@ const FOLLOW_UP: Backoff = Backoff::new(Duration::from_millis(5), Duration::from
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Rows of one topic.
-struct Batch {
+struct TopicRows {
     topic: String,
     rows: Vec<OutboxRow>,
     memory: Permit,
 }
 
-impl Batch {
+impl TopicRows {
     fn new(topic: String, rows: Vec<OutboxRow>) -> Self {
         // Reads are bounded in size and number, so their rows are counted without a check.
         let mut memory = REQUESTS.account(&topic).permit();
@@ -54,20 +54,20 @@ struct Turn {
     is_slow: bool,
 }
 
-async fn take_turn(connector: Weak<Connector>, outbox: Arc<dyn Outbox>, batch: Batch) -> Turn {
+async fn take_turn(publisher: Weak<Publisher>, outbox: Arc<dyn Outbox>, batch: TopicRows) -> Turn {
     let started = Instant::now();
-    let result = match connector.upgrade() {
-        Some(connector) => connector.relay(outbox, &batch.topic, &batch.rows).await,
+    let result = match publisher.upgrade() {
+        Some(publisher) => publisher.relay(outbox, &batch.topic, &batch.rows).await,
         None => Err(Error::Closing),
     };
     Turn { topic: batch.topic, result, is_slow: started.elapsed() >= TURN }
 }
 
 /// A slow topic holds no rows while it waits, and reads them when its turn comes.
-async fn take_slow_turn(connector: Weak<Connector>, outbox: Arc<dyn Outbox>, topic: String) -> Turn {
+async fn take_slow_turn(publisher: Weak<Publisher>, outbox: Arc<dyn Outbox>, topic: String) -> Turn {
     let rows = outbox.rows(Topics::Only(&topic)).await;
     match rows {
-        Ok(Some(rows)) if !rows.is_empty() => take_turn(connector, outbox, Batch::new(topic, rows)).await,
+        Ok(Some(rows)) if !rows.is_empty() => take_turn(publisher, outbox, TopicRows::new(topic, rows)).await,
         other => Turn { topic, result: other.map(drop).map_err(Error::from), is_slow: false },
     }
 }
@@ -76,7 +76,7 @@ struct Schedule {
     outbox: Arc<dyn Outbox>,
     /// The topics that are waiting for a turn or taking one, with the memory of the ordinary ones.
     claimed: HashMap<String, usize>,
-    ready: VecDeque<Batch>,
+    ready: VecDeque<TopicRows>,
     slow: VecDeque<String>,
     failed: HashMap<String, Instant>,
     follow_up: Backoff,
@@ -84,7 +84,7 @@ struct Schedule {
     warning: Throttle,
 }
 
-pub(crate) async fn run(connector: Weak<Connector>, outbox: Arc<dyn Outbox>) {
+pub(crate) async fn run(publisher: Weak<Publisher>, outbox: Arc<dyn Outbox>) {
     let mut schedule = Schedule {
         outbox: outbox.clone(),
         claimed: HashMap::new(),
@@ -96,16 +96,16 @@ pub(crate) async fn run(connector: Weak<Connector>, outbox: Arc<dyn Outbox>) {
         warning: Throttle::default(),
     };
     let (mut ordinary, mut slow) = (JoinSet::new(), JoinSet::new());
-    while connector.strong_count() > 0 {
+    while publisher.strong_count() > 0 {
         while ordinary.len() < MAX_TOPICS
             && let Some(batch) = schedule.ready.pop_front()
         {
-            ordinary.spawn(take_turn(connector.clone(), outbox.clone(), batch));
+            ordinary.spawn(take_turn(publisher.clone(), outbox.clone(), batch));
         }
         if slow.is_empty()
             && let Some(topic) = schedule.slow.pop_front()
         {
-            slow.spawn(take_slow_turn(connector.clone(), outbox.clone(), topic));
+            slow.spawn(take_slow_turn(publisher.clone(), outbox.clone(), topic));
         }
         let has_room = ordinary.len() < MAX_TOPICS && schedule.claimed.values().sum::<usize>() < MAX_HELD_BYTES;
         let ended = tokio::select! {
@@ -147,7 +147,7 @@ impl Schedule {
         let pause = if topics.is_empty() { self.follow_up.next_delay().min(interval).max(started.elapsed()) } else { interval };
         self.next_read = Instant::now() + pause;
         for (topic, rows) in topics {
-            let batch = Batch::new(topic, rows);
+            let batch = TopicRows::new(topic, rows);
             self.claimed.insert(batch.topic.clone(), batch.memory.size());
             self.ready.push_back(batch);
         }

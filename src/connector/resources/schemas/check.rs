@@ -8,7 +8,11 @@ use super::{
     CompiledSchema, check_definition, compiling, definition, entry::reason, invalid_schema, parse_revision_name, position,
 };
 use crate::{
-    connector::{Connector, Error, SchemaViolation, draft::DefinitionDraft, resources::listing::check_project},
+    connector::{
+        Error, SchemaViolation,
+        draft::DefinitionDraft,
+        resources::{Resources, listing::check_project},
+    },
     model::{Definition, Encoding},
 };
 
@@ -20,20 +24,14 @@ pub enum SchemaSpec {
     Definition(DefinitionDraft),
 }
 
-impl Connector {
+impl Resources {
     /// Checks a definition.
-    ///
-    /// # Errors
-    /// A bad project, or what is wrong with the definition.
     pub async fn validate_schema(&self, project: &str, draft: DefinitionDraft) -> Result<(), Error> {
         check_project(project)?;
         check_definition(project, &Arc::new(definition(draft)?)).await
     }
 
     /// Checks a message.
-    ///
-    /// # Errors
-    /// [`Error::SchemaViolation`] when the message does not follow the schema, [`Error::SchemaEncoding`] without an encoding.
     pub async fn validate_message(
         &self,
         project: &str,

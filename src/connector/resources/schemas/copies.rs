@@ -5,25 +5,29 @@
 
 use std::collections::BTreeMap;
 
-use super::{Named, SchemaEntry, entry::encoding_name, position};
+use super::{SchemaEntry, entry::encoding_name, position};
 use crate::{
-    connector::{Connector, Error},
+    connector::{
+        Error,
+        resources::{Resources, resolved::ResolvedTopic},
+    },
     model::{
-        EncodedMessage, SchemaName, SchemaSettings, Topic,
+        EncodedMessage, SchemaName, SchemaSettings,
         migration::{Revision, is_dead_letter},
     },
 };
 
-impl Connector {
+impl Resources {
     /// Which messages a publisher could not have sent to the topic, although a topic can hold them: dead letters, and those of
     /// an existing revision that the topic's settings do not allow now.
     pub(in crate::connector) async fn exempt_from_schema(
         &self,
-        topic: &Topic,
-        named: &Named,
+        topic: &ResolvedTopic,
         messages: &[EncodedMessage],
     ) -> Result<Vec<bool>, Error> {
-        let (Some(settings), Some(entry)) = (&topic.schema_settings, named) else { return Ok(vec![false; messages.len()]) };
+        let (Some(settings), Some(entry)) = (&topic.entry.topic.schema_settings, &topic.schema) else {
+            return Ok(vec![false; messages.len()]);
+        };
         let mut existing = BTreeMap::new();
         let mut exempt = Vec::with_capacity(messages.len());
         for message in messages {
@@ -49,19 +53,19 @@ impl Connector {
             Err(error) => Err(error),
         }
     }
+}
 
+impl ResolvedTopic {
     /// Checks the copies that are not `exempt` against the schema of their topic, if it has one.
     pub(in crate::connector) async fn follow_revisions(
         &self,
-        topic: &Topic,
-        named: &Named,
         messages: Vec<EncodedMessage>,
         exempt: Vec<bool>,
     ) -> Result<Vec<EncodedMessage>, Error> {
         let check = move |entry: &SchemaEntry, settings: &SchemaSettings, index: usize, message: &EncodedMessage| {
             if exempt[index] { Ok(message.clone()) } else { entry.follow_revision(settings, message) }
         };
-        self.check_messages(topic, named, messages, check).await
+        self.check_messages(messages, check).await
     }
 }
 

@@ -2,11 +2,11 @@
 
 use super::{compiling, position};
 use crate::{
-    connector::{Connector, Error},
+    connector::{Error, resources::Resources},
     model::{EncodedMessage, SchemaName, SchemaType},
 };
 
-impl Connector {
+impl Resources {
     /// Returns the name of the format and the outcome of decoding.
     pub(in crate::connector) async fn decode_with(
         &self,

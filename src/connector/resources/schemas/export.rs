@@ -5,7 +5,7 @@ use std::{collections::HashSet, sync::Arc};
 use super::SchemaEntry;
 use crate::{
     broker::Leased,
-    connector::{Connector, Error},
+    connector::{Error, resources::Resources},
     model::{Definition, EncodedMessage, Encoding, SchemaName, Subscription},
     rules::schema::Decoder,
 };
@@ -30,7 +30,7 @@ pub(crate) enum SchemaLookup {
     TopicDeleted,
 }
 
-impl Connector {
+impl Resources {
     /// The backlog of a deleted topic is read with the schema that its messages name.
     pub(crate) async fn topic_schema(&self, subscription: &Subscription, messages: &[Leased]) -> Result<SchemaLookup, Error> {
         let topic = self.catalog.topic(&subscription.topic).await?;

@@ -1,20 +1,25 @@
 //! Stands in for schemas in a server built without them: whatever needs one is refused.
 
-use super::draft::SchemaDraft;
+use std::sync::Arc;
+
 use crate::{
-    connector::{Connector, Error},
+    connector::{
+        Error,
+        draft::SchemaDraft,
+        resources::{Resources, resolved::ResolvedTopic},
+    },
     model::{EncodedMessage, SchemaSettings, Topic},
 };
 
 const REFUSED: Error = Error::Unsupported("schema_settings");
 
-pub(in crate::connector) type Named = Option<std::convert::Infallible>;
-
-pub(in crate::connector) fn version(_named: &Named) -> Option<u64> {
-    None
+/// Never constructed.
+#[allow(dead_code)]
+pub(in crate::connector) struct SchemaEntry {
+    pub version: u64,
 }
 
-impl Connector {
+impl Resources {
     pub(in crate::connector) async fn decode_with(
         &self,
         _schema: &str,
@@ -35,40 +40,34 @@ impl Connector {
         Ok(false)
     }
 
-    pub(in crate::connector) async fn named_schema(&self, _topic: &Topic) -> Result<Named, Error> {
+    pub(in crate::connector) async fn schema_of(&self, _topic: &Topic) -> Result<Option<Arc<SchemaEntry>>, Error> {
         Ok(None)
     }
 
-    pub(in crate::connector) async fn is_named_still(&self, _topic: &Topic, _named: &Named) -> Result<bool, Error> {
+    pub(in crate::connector) async fn is_schema_current(&self, _topic: &ResolvedTopic) -> Result<bool, Error> {
         Ok(true)
     }
 
     pub(in crate::connector) async fn exempt_from_schema(
         &self,
-        _topic: &Topic,
-        _named: &Named,
+        _topic: &ResolvedTopic,
         messages: &[EncodedMessage],
     ) -> Result<Vec<bool>, Error> {
         Ok(vec![false; messages.len()])
     }
+}
 
+impl ResolvedTopic {
     pub(in crate::connector) async fn follow_revisions(
         &self,
-        topic: &Topic,
-        named: &Named,
         messages: Vec<EncodedMessage>,
         _exempt: Vec<bool>,
     ) -> Result<Vec<EncodedMessage>, Error> {
-        self.follow_schema(topic, named, messages).await
+        self.follow_schema(messages).await
     }
 
     /// The topic may have got its schema from a server that has them; its messages must not pass unchecked.
-    pub(in crate::connector) async fn follow_schema(
-        &self,
-        topic: &Topic,
-        _named: &Named,
-        messages: Vec<EncodedMessage>,
-    ) -> Result<Vec<EncodedMessage>, Error> {
-        if topic.schema_settings.is_none() { Ok(messages) } else { Err(REFUSED) }
+    pub(in crate::connector) async fn follow_schema(&self, messages: Vec<EncodedMessage>) -> Result<Vec<EncodedMessage>, Error> {
+        if self.entry.topic.schema_settings.is_none() { Ok(messages) } else { Err(REFUSED) }
     }
 }

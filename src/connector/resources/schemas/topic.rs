@@ -5,7 +5,12 @@ use std::sync::Arc;
 use super::{SchemaEntry, aside, compiling};
 use crate::{
     broker::{Kind, pages::Pages},
-    connector::{Connector, Error, draft::SchemaDraft, record},
+    connector::{
+        Error,
+        draft::SchemaDraft,
+        record,
+        resources::{Resources, resolved::ResolvedTopic},
+    },
     model::{EncodedMessage, Schema, SchemaName, SchemaSettings, Topic},
 };
 
@@ -13,19 +18,11 @@ use crate::{
 /// go to a thread that may take its time.
 const QUICK_BYTES: usize = 64 * 1024;
 
-/// A schema by the name that a topic's settings have. It may be another one of the same name.
-pub(in crate::connector) type Named = Option<Arc<SchemaEntry>>;
-
-/// The version of such a schema's record.
-pub(in crate::connector) fn version(named: &Named) -> Option<u64> {
-    named.as_ref().map(|entry| entry.version)
-}
-
 fn is_meant(entry: &SchemaEntry, settings: &SchemaSettings) -> bool {
     entry.schema.incarnation == settings.schema_incarnation
 }
 
-impl Connector {
+impl Resources {
     /// Checks a topic's schema settings: the schema and the revisions exist, in this order.
     ///
     /// # Errors
@@ -60,55 +57,67 @@ impl Connector {
     pub(in crate::connector) async fn schema_deleted(&self, topic: &Topic) -> Result<bool, Error> {
         match &topic.schema_settings {
             None => Ok(false),
-            Some(settings) => Ok(!self.named_schema(topic).await?.is_some_and(|entry| is_meant(&entry, settings))),
+            Some(settings) => Ok(!self.schema_of(topic).await?.is_some_and(|entry| is_meant(&entry, settings))),
         }
     }
 
     /// The schema by the name that a topic's settings have; none without settings or such a schema.
-    pub(in crate::connector) async fn named_schema(&self, topic: &Topic) -> Result<Named, Error> {
+    pub(in crate::connector) async fn schema_of(&self, topic: &Topic) -> Result<Option<Arc<SchemaEntry>>, Error> {
         match &topic.schema_settings {
             None => Ok(None),
             Some(settings) => self.catalog.schema(&settings.schema).await,
         }
     }
 
-    /// Whether the schema of that name is this one still. If not, it is forgotten.
-    pub(in crate::connector) async fn is_named_still(&self, topic: &Topic, named: &Named) -> Result<bool, Error> {
-        let Some(settings) = &topic.schema_settings else { return Ok(true) };
+    /// Whether the schema matches its record. If not, it is removed from the cache.
+    pub(in crate::connector) async fn is_schema_current(&self, topic: &ResolvedTopic) -> Result<bool, Error> {
+        let Some(settings) = &topic.entry.topic.schema_settings else { return Ok(true) };
         let name = settings.schema.as_str();
-        if self.catalog.version(Kind::Schema, name).await? == version(named) {
+        if self.catalog.version(Kind::Schema, name).await? == topic.schema_version() {
             return Ok(true);
         }
         self.catalog.forget_schema(name);
         Ok(false)
     }
 
+    /// After a change of a schema: makes every node look its topics up again before it takes their next message.
+    pub(super) async fn renew_topics_of(&self, schema: &SchemaName) -> Result<(), Error> {
+        if !self.broker.capabilities().stale_caches {
+            return Ok(());
+        }
+        let mut pages = Pages::new(self.broker.as_ref(), Kind::Topic, "projects/");
+        while let Some(found) = pages.next_record().await? {
+            // One that can't be read takes no messages.
+            let Ok(topic) = record::decode::<Topic>(&found) else { continue };
+            if topic.schema_settings.is_some_and(|settings| settings.schema == *schema) {
+                self.renew_topic(&topic.name).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl ResolvedTopic {
     /// Checks messages against the schema of their topic, if it has one.
     ///
     /// # Errors
     /// [`Error::SchemaViolation`] for the first that does not follow it, [`Error::SchemaDeleted`].
-    pub(in crate::connector) async fn follow_schema(
-        &self,
-        topic: &Topic,
-        named: &Named,
-        messages: Vec<EncodedMessage>,
-    ) -> Result<Vec<EncodedMessage>, Error> {
+    pub(in crate::connector) async fn follow_schema(&self, messages: Vec<EncodedMessage>) -> Result<Vec<EncodedMessage>, Error> {
         let check = |entry: &SchemaEntry, settings: &SchemaSettings, _, message: &EncodedMessage| {
             entry.apply(settings, message).map_err(|violation| Error::SchemaViolation(Box::new(violation)))
         };
-        self.check_messages(topic, named, messages, check).await
+        self.check_messages(messages, check).await
     }
 
     /// Runs `check` on each message and its index, if the topic has a schema.
     pub(super) async fn check_messages(
         &self,
-        topic: &Topic,
-        named: &Named,
         messages: Vec<EncodedMessage>,
         check: impl Fn(&SchemaEntry, &SchemaSettings, usize, &EncodedMessage) -> Result<EncodedMessage, Error> + Send + 'static,
     ) -> Result<Vec<EncodedMessage>, Error> {
+        let topic = &self.entry.topic;
         let Some(settings) = &topic.schema_settings else { return Ok(messages) };
-        let entry = named.clone().filter(|entry| is_meant(entry, settings)).ok_or(Error::SchemaDeleted)?;
+        let entry = self.schema.clone().filter(|entry| is_meant(entry, settings)).ok_or(Error::SchemaDeleted)?;
         let bytes: usize = messages.iter().map(|message| message.data().len()).sum();
         let warm = entry.is_warm(settings);
         let settings = settings.clone();
@@ -121,22 +130,6 @@ impl Connector {
             true => aside(work).await,
             false => compiling(topic.name.as_str(), work).await,
         }
-    }
-
-    /// After a change of a schema: makes every node look its topics up again before it takes their next message.
-    pub(super) async fn renew_topics_of(&self, schema: &SchemaName) -> Result<(), Error> {
-        if !self.broker().capabilities().stale_caches {
-            return Ok(());
-        }
-        let mut pages = Pages::new(self.broker().as_ref(), Kind::Topic, "projects/");
-        while let Some(found) = pages.next_record().await? {
-            // One that can't be read takes no messages.
-            let Ok(topic) = record::decode::<Topic>(&found) else { continue };
-            if topic.schema_settings.is_some_and(|settings| settings.schema == *schema) {
-                self.renew_topic(&topic.name).await?;
-            }
-        }
-        Ok(())
     }
 }
 

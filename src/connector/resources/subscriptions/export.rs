@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::SubscriptionView;
 use crate::{
-    connector::{Connector, Error, draft::SubscriptionDraft, validate},
+    connector::{Error, draft::SubscriptionDraft, resources::Resources, validate},
     model::{
         PushConfig, Subscription,
         export::{Export, Fault, FaultKind},
@@ -56,7 +56,7 @@ pub(crate) enum Rejection<E> {
 #[async_trait]
 pub(crate) trait Destinations: Send + Sync {
     /// Whether the subscription could be exported now.
-    async fn check(&self, connector: &Connector, stored: &Stored) -> Result<(), Fault>;
+    async fn check(&self, resources: &Resources, stored: &Stored) -> Result<(), Fault>;
 }
 
 /// For servers that only validate requests.
@@ -64,7 +64,7 @@ pub(crate) struct AnyDestination;
 
 #[async_trait]
 impl Destinations for AnyDestination {
-    async fn check(&self, _: &Connector, _: &Stored) -> Result<(), Fault> {
+    async fn check(&self, _: &Resources, _: &Stored) -> Result<(), Fault> {
         Ok(())
     }
 }
@@ -75,7 +75,7 @@ pub(crate) fn is_cutover_record(subscription: &Subscription) -> bool {
         && subscription.topic.id() == "landline-cutover"
 }
 
-impl Connector {
+impl Resources {
     /// Without this, new export subscriptions are rejected.
     pub(crate) fn use_destinations(&self, destinations: Arc<dyn Destinations>) {
         let _ = self.destinations.set(destinations);
@@ -108,7 +108,7 @@ impl Connector {
             return Ok(());
         }
         let has_both = export.bigquery_config.is_some() && export.cloud_storage_config.is_some();
-        if has_both || !subscription.push_config.endpoint.is_empty() || self.is_bridged(subscription) {
+        if has_both || !subscription.push_config.endpoint.is_empty() || self.options.is_bridged(subscription) {
             let text =
                 "A subscription can have only one of push_config, bigquery_config, cloud_storage_config and a Redis stream.";
             return Err(Error::Text(text.into()));

@@ -1,0 +1,143 @@
+//! Copies published messages for tails.
+//!
+//! Reading the backlog would miss messages that are acknowledged immediately. Instead, each node copies the matching messages
+//! that it publishes into a bounded buffer, a tap, which the tail polls. A full tap skips messages and never delays a publisher.
+
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use parking_lot::{Mutex, RwLock};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::{
+    broker::{Appended, QueueRef, TopicRef},
+    connector::selector::{Criteria, Selector},
+    model::EncodedMessage,
+    rules::filter::Filter,
+};
+
+/// A tap is full once it has this many messages or bytes.
+const MAX_MESSAGES: usize = 2000;
+const MAX_BYTES: usize = 2 << 20;
+const MAX_TAPS: usize = 64;
+/// A tap is removed if it is not polled for this long.
+pub(in crate::connector) const TAP_LIFETIME: Duration = Duration::from_secs(30);
+
+/// Creates a tap if necessary, and takes its messages.
+#[derive(Clone, Serialize, Deserialize)]
+pub(in crate::connector) struct TapRequest {
+    pub id: u64,
+    pub scope: TapScope,
+    pub criteria: Criteria,
+}
+
+/// The incarnations of a topic and, optionally, of one subscription with its filter.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::connector) struct TapScope {
+    pub topic: u64,
+    pub queue: Option<u64>,
+    pub filter: String,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(in crate::connector) struct TapReply {
+    pub instance: u64,
+    /// All messages that the tap has matched. A running total also accounts for lost replies.
+    pub matched: u64,
+    /// The publish time, ID and base64 encoding of each message.
+    pub messages: Vec<(u64, u64, String)>,
+}
+
+struct Tap {
+    instance: u64,
+    scope: TapScope,
+    filter: Option<Filter>,
+    selector: Selector,
+    buffer: Mutex<Buffer>,
+}
+
+struct Buffer {
+    polled: Instant,
+    matched: u64,
+    bytes: usize,
+    messages: Vec<(u64, u64, String)>,
+}
+
+impl Buffer {
+    fn new(matched: u64) -> Self {
+        Self { polled: Instant::now(), matched, bytes: 0, messages: Vec::new() }
+    }
+}
+
+#[derive(Default)]
+pub(in crate::connector) struct Taps {
+    /// Spares publishers the lock while there are no taps.
+    in_use: AtomicBool,
+    taps: RwLock<HashMap<u64, Tap>>,
+}
+
+impl Taps {
+    /// Copies stored messages to the taps that want them. `recipient` is their single recipient, if they have one.
+    pub fn offer(&self, topic: &TopicRef, recipient: Option<&QueueRef>, messages: &[EncodedMessage], appended: &Appended) {
+        if !self.in_use.load(Relaxed) {
+            return;
+        }
+        let applies = |tap: &&Tap| {
+            tap.scope.topic == topic.incarnation
+                && recipient.is_none_or(|recipient| tap.scope.queue == Some(recipient.incarnation))
+        };
+        for tap in self.taps.read().values().filter(applies) {
+            for (message, id) in messages.iter().zip(&appended.message_ids) {
+                if tap.filter.as_ref().is_none_or(|filter| filter.matches(message)) && tap.selector.may_match(message) {
+                    let mut buffer = tap.buffer.lock();
+                    buffer.matched += 1;
+                    if buffer.messages.len() < MAX_MESSAGES && buffer.bytes < MAX_BYTES {
+                        buffer.bytes += message.wire().len();
+                        buffer.messages.push((appended.publish_time_ms, *id, STANDARD.encode(message.wire())));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns `None` if the tap cannot be created.
+    pub fn drain(self: &Arc<Self>, request: &TapRequest) -> Option<TapReply> {
+        let mut taps = self.taps.write();
+        if taps.len() < MAX_TAPS && !taps.contains_key(&request.id) {
+            let (scope, selector) = (request.scope.clone(), Selector::new(request.criteria.clone()).ok()?);
+            let filter = (!scope.filter.is_empty()).then(|| Filter::parse(&scope.filter)).transpose().ok()?;
+            taps.insert(
+                request.id,
+                Tap { instance: rand::random(), scope, filter, selector, buffer: Mutex::new(Buffer::new(0)) },
+            );
+            self.in_use.store(true, Relaxed);
+            tokio::spawn(self.clone().expire(request.id));
+        }
+        let tap = taps.get_mut(&request.id)?;
+        let matched = tap.buffer.get_mut().matched;
+        let messages = std::mem::replace(tap.buffer.get_mut(), Buffer::new(matched)).messages;
+        Some(TapReply { instance: tap.instance, matched, messages })
+    }
+
+    async fn expire(self: Arc<Self>, id: u64) {
+        let expiry = || self.taps.read().get(&id).map(|tap| tap.buffer.lock().polled + TAP_LIFETIME);
+        while let Some(expiry) = expiry().filter(|expiry| *expiry > Instant::now()) {
+            tokio::time::sleep_until(expiry).await;
+        }
+        self.remove(id);
+    }
+
+    pub fn remove(&self, id: u64) {
+        let mut taps = self.taps.write();
+        taps.remove(&id);
+        self.in_use.store(!taps.is_empty(), Relaxed);
+    }
+}

@@ -1,0 +1,40 @@
+//! The checks of resources that the emulator relaxes.
+
+use super::validate;
+use crate::{
+    connector::{Error, Options, draft::Span, options::TOLERATED},
+    model::{ExpirationPolicy, PushConfig, resource::Labels},
+};
+
+impl Options {
+    /// For a check that Google's emulator does not make: the emulator logs the error and continues with `lenient`.
+    pub(super) fn tolerate<T>(&self, checked: Result<T, Error>, lenient: impl FnOnce() -> T) -> Result<T, Error> {
+        match checked {
+            Err(error) if self.emulator => {
+                tracing::warn!(%error, "{TOLERATED}");
+                Ok(lenient())
+            }
+            checked => checked,
+        }
+    }
+
+    pub(super) fn labels(&self, given: &Labels) -> Result<Labels, Error> {
+        self.tolerate(validate::labels(given), || given.clone())
+    }
+
+    pub(super) fn expiration(&self, given: Option<Option<Span>>) -> Result<ExpirationPolicy, Error> {
+        match given.flatten().filter(|ttl| ttl.is_legal()) {
+            Some(Span { seconds, nanos }) => {
+                self.tolerate(validate::expiration(given), || ExpirationPolicy::After { seconds, nanos })
+            }
+            None => validate::expiration(given),
+        }
+    }
+
+    /// The emulator drops a token that has no service account.
+    pub(super) fn push_config(&self, given: &PushConfig) -> Result<PushConfig, Error> {
+        let oidc_token = given.oidc_token.clone().filter(|token| !token.service_account_email.is_empty());
+        let usable = validate::push_config(&PushConfig { oidc_token, ..given.clone() })?;
+        self.tolerate(validate::push_config(given), || usable)
+    }
+}

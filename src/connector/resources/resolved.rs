@@ -1,0 +1,39 @@
+//! A topic together with its schema, as a publish sees them.
+
+use std::sync::Arc;
+
+use super::{Resources, catalog::TopicEntry, schemas::SchemaEntry};
+use crate::{broker::Kind, connector::Error};
+
+/// Both come from the cache, so another node may have changed either.
+pub(in crate::connector) struct ResolvedTopic {
+    pub entry: Arc<TopicEntry>,
+    /// The schema that now has the name in the topic's settings. It may have replaced the one that the settings mean.
+    pub(super) schema: Option<Arc<SchemaEntry>>,
+}
+
+impl ResolvedTopic {
+    /// The version of the schema's record.
+    pub fn schema_version(&self) -> Option<u64> {
+        self.schema.as_ref().map(|entry| entry.version)
+    }
+}
+
+impl Resources {
+    pub(in crate::connector) async fn resolve(&self, entry: Arc<TopicEntry>) -> Result<ResolvedTopic, Error> {
+        Ok(ResolvedTopic { schema: self.schema_of(&entry.topic).await?, entry })
+    }
+
+    /// Whether the topic and the schema match their records. One that does not is removed from the cache.
+    pub(in crate::connector) async fn is_current(&self, topic: &ResolvedTopic) -> Result<bool, Error> {
+        if !self.broker.capabilities().stale_caches {
+            return Ok(true);
+        }
+        let name = topic.entry.topic.name.as_str();
+        let is_latest = self.catalog.version(Kind::Topic, name).await? == Some(topic.entry.version);
+        if !is_latest {
+            self.catalog.forget_topic(name);
+        }
+        Ok(self.is_schema_current(topic).await? && is_latest)
+    }
+}

@@ -1,0 +1,35 @@
+//! Checks and trials of transforms that are not set on a resource.
+
+use super::{Resources, listing::check_project};
+use crate::{
+    connector::{
+        DefinitionError,
+        draft::TransformDraft,
+        transforms::{TrialOf, Tried, pipeline},
+    },
+    model::EncodedMessage,
+};
+
+impl Resources {
+    pub async fn validate_transform(&self, project: &str, draft: &TransformDraft) -> Result<(), DefinitionError> {
+        check_project(project)?;
+        self.transforms.check(project, "message_transform", &TransformDraft { disabled: false, ..draft.clone() }).await.map(drop)
+    }
+
+    pub async fn try_transforms(
+        &self,
+        project: &str,
+        of: TrialOf,
+        message: EncodedMessage,
+        message_id: Option<String>,
+    ) -> Result<Vec<Tried>, DefinitionError> {
+        check_project(project)?;
+        let message = self.options.scan(message.wire().clone())?;
+        let transforms = match of {
+            TrialOf::Topic(name) => self.topic(&name).await?.transforms.clone(),
+            TrialOf::Subscription(name) => self.subscription(&name).await?.transforms.clone(),
+            TrialOf::Transforms(drafts) => pipeline(&self.transforms.check_all(project, &drafts).await?),
+        };
+        Ok(self.transforms.trial(project, &transforms, message, message_id).await?)
+    }
+}

@@ -1,0 +1,53 @@
+//! Limits on what functions return, and the errors of a run.
+
+use bytes::Bytes;
+
+use super::{Pipeline, Transforms, job::Outcome, pool::Busy};
+use crate::{
+    connector::Error,
+    model::{EncodedMessage, MessageError, budget::Reservation},
+    rules::transform::{MAX_OUTPUT_BYTES, TransformError},
+};
+
+pub(super) fn busy() -> Error {
+    Error::Unavailable("timed out waiting for a message transform worker".into())
+}
+
+pub(super) fn failed(function: &str, error: &TransformError) -> String {
+    format!("message transform {function}: {error}")
+}
+
+impl From<Busy> for Error {
+    fn from(_: Busy) -> Self {
+        busy()
+    }
+}
+
+/// Adds an outcome to the `total` output of a request, and to the request's share of the memory budget.
+pub(super) fn count_output(owner: &str, total: &mut usize, outcome: &Outcome) -> Result<(), Error> {
+    *total += outcome.bytes();
+    if *total > MAX_OUTPUT_BYTES {
+        return Err(Error::Transform(format!(
+            "the transformed messages of the request are larger than {MAX_OUTPUT_BYTES} bytes"
+        )));
+    }
+    let reserved =
+        Reservation::current().map_or(Ok(()), |reservation| reservation.grow(outcome.bytes(), || Some(owner.to_owned())));
+    reserved.map_err(|error| Error::Unavailable(error.to_string()))
+}
+
+impl Transforms {
+    /// Turns a result that could not be published into a failure of the last function. It may keep as many attributes as the
+    /// `stored` message had, because the server adds some.
+    pub(super) fn reject_invalid(&self, transforms: &Pipeline, outcome: Outcome, stored: &Bytes) -> Outcome {
+        let Outcome::Passed(message) = &outcome else { return outcome };
+        let given = || EncodedMessage::scan_system(stored.clone()).map_or(0, |message| message.attribute_map().len());
+        let error = match self.options.scan(message.wire().clone()) {
+            Ok(_) => return outcome,
+            Err(Error::Message(MessageError::TooManyAttributes(count))) if count <= given() => return outcome,
+            Err(error) => error,
+        };
+        let function = transforms.last().map(|transform| transform.function_name.clone()).unwrap_or_default();
+        Outcome::Failed { function, error: TransformError::Shape(format!("the returned message is not valid: {error}")) }
+    }
+}
