@@ -80,7 +80,10 @@ def main(stack: contextlib.ExitStack) -> None:
     create_resources(port)
     run_traffic(port)
     # Each picture ends above the first section that it does not show.
-    pictures = [("console", "/subscriptions/shop/billing", "Consumers on all nodes"), ("console-overview", "/", "Largest backlogs")]
+    pictures = [
+        ("console", "/subscriptions/shop/billing", "Consumers on all nodes"),
+        ("console-overview", "/", "Largest backlogs"),
+    ]
     for name, path, next_heading in pictures:
         page.goto(path)
         page.locator("canvas").last.wait_for()
