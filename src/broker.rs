@@ -33,7 +33,7 @@ pub(crate) mod deduplication;
 mod drained;
 mod durability;
 pub mod embedded;
-pub(crate) mod engine;
+pub(crate) mod factory;
 pub(crate) mod fair_share;
 pub(crate) mod grace;
 mod merging;

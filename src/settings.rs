@@ -26,7 +26,7 @@ pub use self::{
     source::Given,
     value::{Bind, BrokerUrl, Durability, LogFormat, PreloadExisting},
 };
-use crate::{auth, broker::engine, connector, model::budget, telemetry, tls};
+use crate::{auth, broker::factory, connector, model::budget, telemetry, tls};
 
 /// Where metrics are served unless something else is said. On this address alone the server does without when it is taken,
 /// so that two servers run side by side on one machine.
@@ -312,7 +312,7 @@ impl Settings {
                 self.broker.to_string()
             )));
         }
-        if self.connector.redis_streams && !matches!(self.broker.engine(), engine::Engine::Redis(_)) {
+        if self.connector.redis_streams && !matches!(self.broker.engine(), factory::Location::Redis(_)) {
             wrong
                 .push(Wrong(format!("REDIS_STREAMS=true: requires a Redis or Valkey broker, but BROKER_URL is {}", self.broker)));
         }
@@ -374,9 +374,9 @@ impl Settings {
             && addresses.all(|address| address.to_canonical().is_loopback())
     }
 
-    pub(crate) fn engine_options(&self) -> engine::Options {
+    pub(crate) fn engine_options(&self) -> factory::Options {
         let is_set = self.durability_given || self.durability != Durability::Fsync;
-        engine::Options { durability: is_set.then_some(self.durability) }
+        factory::Options { durability: is_set.then_some(self.durability) }
     }
 
     /// Where the public halves of Landline-issued keys are; empty for nowhere. By default beside the embedded broker's data.

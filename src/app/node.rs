@@ -4,7 +4,7 @@ use std::{fs, io, path::Path};
 
 use rand::{Rng, distr::slice::Choose};
 
-use crate::broker::engine::create_data_directory;
+use crate::broker::factory::create_data_directory;
 
 /// File in the data folder that keeps a random name over restarts.
 const FILE: &str = "node_id";

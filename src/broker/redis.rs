@@ -40,7 +40,6 @@ mod compaction;
 mod connection;
 mod deduplication;
 mod durability;
-mod engine;
 mod format;
 mod full;
 mod handoff;
@@ -49,6 +48,7 @@ mod kept;
 mod lease;
 mod library;
 mod lost;
+mod node;
 mod payload;
 mod peek;
 mod publish;
@@ -73,7 +73,7 @@ use std::{
 use async_trait::async_trait;
 use tokio::sync::{broadcast, mpsc};
 
-use self::{address::Address, connection::Shards, engine::Engine, records::CATALOG, slots::slot_of};
+use self::{address::Address, connection::Shards, node::Node, records::CATALOG, slots::slot_of};
 use super::{
     Append, Appended, Broker, BrokerError, Capabilities, Change, DeadLetter, DeadlineChange, Event, Filter, Kind, LeaseRequest,
     LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, QueueRef, QueueStats, Record, Route, SeekTarget, Session, TopicRef,
@@ -108,7 +108,7 @@ pub struct Options {
 
 /// The engine.
 pub struct Redis {
-    engine: Arc<Engine>,
+    node: Arc<Node>,
 }
 
 impl Redis {
@@ -124,147 +124,147 @@ impl Redis {
     async fn start(url: &str, options: Options) -> Result<Arc<Self>, BrokerError> {
         let (told, happened) = mpsc::unbounded_channel();
         let shards = Shards::open(Address::parse(url).map_err(BrokerError::Unavailable)?, options.durability, told).await?;
-        let engine = Engine::new(shards, options.set_clock);
-        engine.learn_time().await?;
-        engine.check_format().await?;
-        engine.check_catalog().await?;
-        background::start(&engine, happened);
-        Ok(Arc::new(Self { engine }))
+        let node = Node::new(shards, options.set_clock);
+        node.learn_time().await?;
+        node.check_format().await?;
+        node.check_catalog().await?;
+        background::start(&node, happened);
+        Ok(Arc::new(Self { node }))
     }
 }
 
 impl Drop for Redis {
     fn drop(&mut self) {
-        self.engine.shards.close();
+        self.node.shards.close();
     }
 }
 
 #[async_trait]
 impl Broker for Redis {
     async fn get(&self, kind: Kind, name: &str) -> Result<Option<Record>, BrokerError> {
-        self.engine.get(kind, name).await
+        self.node.get(kind, name).await
     }
 
     async fn list(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, BrokerError> {
-        self.engine.list(kind, prefix, after, limit).await
+        self.node.list(kind, prefix, after, limit).await
     }
 
     async fn list_confirmed(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, BrokerError> {
         let slot = slot_of(CATALOG);
-        let mark = self.engine.mark(slot).await?;
-        let records = self.engine.list(kind, prefix, after, limit).await?;
-        self.engine.barrier(slot, CATALOG, mark).await?;
+        let mark = self.node.mark(slot).await?;
+        let records = self.node.list(kind, prefix, after, limit).await?;
+        self.node.barrier(slot, CATALOG, mark).await?;
         Ok(records)
     }
 
     async fn change(&self, change: Change) -> Result<u64, BrokerError> {
         // In a task of its own: a caller who goes away leaves no change half done.
-        let engine = self.engine.clone();
-        let changed = tokio::spawn(async move { engine.change(change).await }).await;
+        let node = self.node.clone();
+        let changed = tokio::spawn(async move { node.change(change).await }).await;
         changed.map_err(|_| BrokerError::Unavailable("the change was interrupted".into()))?
     }
 
     fn events(&self) -> broadcast::Receiver<Event> {
-        self.engine.events.subscribe()
+        self.node.events.subscribe()
     }
 
     fn now_ms(&self) -> u64 {
-        self.engine.now_ms()
+        self.node.now_ms()
     }
 
     async fn cleanup_ms(&self) -> Result<u64, BrokerError> {
-        self.engine.cleanup_ms().await
+        self.node.cleanup_ms().await
     }
 
     async fn ready(&self) -> Result<(), BrokerError> {
-        futures::future::try_join(self.engine.learn_time(), self.engine.check_format()).await?;
-        self.engine.shards.check_writable().await
+        futures::future::try_join(self.node.learn_time(), self.node.check_format()).await?;
+        self.node.shards.check_writable().await
     }
 
     async fn route(&self, topic: &TopicRef) -> Result<Route, BrokerError> {
-        self.engine.route(topic).await
+        self.node.route(topic).await
     }
 
     async fn append(&self, append: Append) -> Result<Appended, BrokerError> {
-        Ok(self.engine.append(append, None).await?.appended)
+        Ok(self.node.append(append, None).await?.appended)
     }
 
     async fn append_once(&self, append: Append, keys: Keys) -> Result<Deduplicated, BrokerError> {
-        self.engine.append(append, Some(keys)).await
+        self.node.append(append, Some(keys)).await
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {
-        let queue = self.engine.queue(queue);
-        queue.used(self.engine.now_ms());
+        let queue = self.node.queue(queue);
+        queue.used(self.node.now_ms());
         queue.attach(session);
         session.wake();
     }
 
     fn detach(&self, queue: &QueueRef, session: &Arc<Session>) {
-        let queue = self.engine.queue(queue);
-        queue.used(self.engine.now_ms());
+        let queue = self.node.queue(queue);
+        queue.used(self.node.now_ms());
         if queue.handoff.lock().is_for(session) {
-            self.engine.withdraw(&queue);
+            self.node.withdraw(&queue);
         }
         if queue.detach(session) && !queue.wake(1) {
-            self.engine.pass_on(queue);
+            self.node.pass_on(queue);
         }
     }
 
     fn rest(&self, queue: &QueueRef, session: &Arc<Session>) {
-        let queue = self.engine.queue(queue);
+        let queue = self.node.queue(queue);
         if queue.rest(session) && !queue.wake(1) {
-            self.engine.pass_on(queue);
+            self.node.pass_on(queue);
         }
     }
 
     async fn touch(&self, queue: &QueueRef) -> Result<(), BrokerError> {
-        self.engine.touch(queue).await
+        self.node.touch(queue).await
     }
 
     async fn lease(&self, request: LeaseRequest) -> Result<Vec<Leased>, BrokerError> {
-        self.engine.lease(request).await
+        self.node.lease(request).await
     }
 
     async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
-        self.engine.acknowledge(queue, tokens).await
+        self.node.acknowledge(queue, tokens).await
     }
 
     async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
-        self.engine.ack_order(queue, tokens).await
+        self.node.ack_order(queue, tokens).await
     }
 
     async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, BrokerError> {
-        self.engine.modify_deadlines(queue, changes).await
+        self.node.modify_deadlines(queue, changes).await
     }
 
     async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), BrokerError> {
-        self.engine.release(queue, tokens).await
+        self.node.release(queue, tokens).await
     }
 
     async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), BrokerError> {
-        self.engine.seek(queue, target, filter).await
+        self.node.seek(queue, target, filter).await
     }
 
     async fn take_dead_letters(&self, queue: &QueueRef, max: usize, hold: Duration) -> Result<Vec<DeadLetter>, BrokerError> {
-        self.engine.take_dead_letters(queue, max, hold.as_millis() as u64).await
+        self.node.take_dead_letters(queue, max, hold.as_millis() as u64).await
     }
 
     async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), BrokerError> {
-        self.engine.acknowledged.note(queue, tokens.iter().map(|token| token.transaction));
-        self.engine.settle_dead_letters(queue, tokens, forwarded).await
+        self.node.acknowledged.note(queue, tokens.iter().map(|token| token.transaction));
+        self.node.settle_dead_letters(queue, tokens, forwarded).await
     }
 
     async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, BrokerError> {
-        self.engine.stats(queue).await
+        self.node.stats(queue).await
     }
 
     async fn quiet_stats(&self, queues: &[QueueRef]) -> Result<HashMap<u64, QueueStats>, BrokerError> {
-        Ok(self.engine.quiet_stats(queues).await)
+        Ok(self.node.quiet_stats(queues).await)
     }
 
     async fn peek(&self, request: PeekRequest) -> Result<Peek, BrokerError> {
-        self.engine.peek(request).await
+        self.node.peek(request).await
     }
 
     fn capabilities(&self) -> Capabilities {
@@ -272,11 +272,11 @@ impl Broker for Redis {
     }
 
     fn guarantee(&self) -> Option<super::Guarantee> {
-        self.engine.shards.guarantee()
+        self.node.shards.guarantee()
     }
 
     fn native_stream(&self, direction: Direction, channel: &str) -> Option<Box<dyn NativeStream>> {
-        Some(Box::new(streams::RedisStream::new(self.engine.clone(), direction, channel)))
+        Some(Box::new(streams::RedisStream::new(self.node.clone(), direction, channel)))
     }
 
     fn is_shared(&self) -> bool {
@@ -284,11 +284,11 @@ impl Broker for Redis {
     }
 
     fn measures(&self) -> Vec<Measure> {
-        self.engine.shards.measures().into_iter().chain([self.engine.fullness.measure()]).collect()
+        self.node.shards.measures().into_iter().chain([self.node.fullness.measure()]).collect()
     }
 
     async fn largest_backlog(&self) -> Option<String> {
-        self.engine.fullness.largest_backlog().await
+        self.node.fullness.largest_backlog().await
     }
 
     fn bulk(&self) -> Option<&dyn super::bulk::Bulk> {
@@ -296,7 +296,7 @@ impl Broker for Redis {
     }
 
     async fn close(&self) {
-        self.engine.finish_withdrawals().await;
-        self.engine.shards.close();
+        self.node.finish_withdrawals().await;
+        self.node.shards.close();
     }
 }

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use super::Error;
 use crate::{
     auth::{KeyFile, KeysError, Registry},
-    broker::engine::create_data_directory,
+    broker::factory::create_data_directory,
     settings::Settings,
 };
 

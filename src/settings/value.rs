@@ -10,8 +10,8 @@ use std::{
 use http::{HeaderName, HeaderValue};
 use tracing_subscriber::filter::Targets;
 
-pub use crate::broker::engine::Durability;
-use crate::broker::engine::Engine;
+pub use crate::broker::factory::Durability;
+use crate::broker::factory::Location;
 use crate::{
     auth::{self, IssuerSpec, Mode},
     connector::Scope,
@@ -265,18 +265,18 @@ pub enum BrokerUrl {
 impl BrokerUrl {
     pub(super) fn parse(given: &str) -> Option<Self> {
         let given = text(given)?;
-        Some(match Engine::from_url(&given)? {
-            Engine::Embedded(path) => Self::Embedded(path.into()),
-            Engine::Memory => Self::Memory,
+        Some(match Location::from_url(&given)? {
+            Location::Embedded(path) => Self::Embedded(path.into()),
+            Location::Memory => Self::Memory,
             _ => Self::Redis(given),
         })
     }
 
-    pub(crate) fn engine(&self) -> Engine<'_> {
+    pub(crate) fn engine(&self) -> Location<'_> {
         match self {
-            Self::Embedded(path) => Engine::Embedded(path),
-            Self::Memory => Engine::Memory,
-            Self::Redis(url) => Engine::from_url(url).unwrap_or(Engine::Redis(url)),
+            Self::Embedded(path) => Location::Embedded(path),
+            Self::Memory => Location::Memory,
+            Self::Redis(url) => Location::from_url(url).unwrap_or(Location::Redis(url)),
         }
     }
 }

@@ -20,7 +20,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "api",
             "connector",
             "broker",
-            "engine",
+            "factory",
             "embedded",
             "model",
         ],
@@ -44,7 +44,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "rules",
             "broker",
             "telemetry",
-            "engine",
+            "factory",
             "model",
         ],
     ),
@@ -55,16 +55,16 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("mirror", &["resources", "admin", "client", "api", "model"]),
     ("resources", &["client", "api", "model"]),
     ("client", &["tls", "auth"]),
-    ("settings", &["engine", "tls", "auth", "connector", "telemetry", "model"]),
+    ("settings", &["factory", "tls", "auth", "connector", "telemetry", "model"]),
     ("api", &["auth", "connector", "rules", "broker", "model"]),
     ("push", &["tls", "auth", "connector", "rules", "broker", "telemetry", "model"]),
-    ("exports", &["tls", "connector", "rules", "engine", "broker", "model"]),
+    ("exports", &["tls", "connector", "rules", "factory", "broker", "model"]),
     ("backup", &["connector", "broker", "model"]),
     ("admin", &["backup", "tls", "auth", "connector", "rules", "broker", "telemetry", "model"]),
     ("auth", &["tls", "connector", "rules", "broker", "model"]),
     ("connector", &["rules", "broker", "telemetry", "model"]),
     ("rules", &["model"]),
-    ("engine", &["embedded", "postgres", "redis", "broker", "model"]),
+    ("factory", &["embedded", "postgres", "redis", "broker", "model"]),
     ("embedded", &["queue", "broker", "model"]),
     ("postgres", &["tls", "queue", "broker", "model"]),
     ("queue", &["broker", "model"]),
@@ -121,7 +121,7 @@ fn an_import_that_runs_outwards_is_found_however_it_is_written() {
 #[test]
 fn imports_that_run_inwards_pass() {
     for (file, text) in [
-        ("app/start.rs", "use crate::{broker::engine::{self, Engine}, settings::Settings};"),
+        ("app/start.rs", "use crate::{broker::factory::{self, Location}, settings::Settings};"),
         ("app.rs", "use self::{connection::Server}; use crate::api::grpc;"),
         ("broker/embedded.rs", "use super::{Append, Broker}; use self::queue::Queue;"),
         ("broker/embedded/queue/due.rs", "use super::super::super::Session; use crate::model::Name;"),
@@ -171,7 +171,7 @@ fn violations(file: &str, text: &str) -> Vec<String> {
 /// The layer of a module: its first part, but each engine is one of its own.
 fn layer<'p>(module: &[&'p str]) -> &'p str {
     match module {
-        ["broker", engine @ ("embedded" | "postgres" | "redis" | "queue" | "engine"), ..] => engine,
+        ["broker", engine @ ("embedded" | "postgres" | "redis" | "queue" | "factory"), ..] => engine,
         [first, ..] => first,
         [] => "",
     }

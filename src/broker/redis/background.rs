@@ -15,9 +15,9 @@ use super::{
     compaction::run_compaction,
     connection::{Happened, Request},
     deduplication::TRIM_INTERVAL_MS,
-    engine::{Engine, NEVER, Urgency},
     handoff::{LEASED, run_claim_timeouts},
     library::function,
+    node::{NEVER, Node, Urgency},
     queue::{QueueView, queue_of},
     records::{events_channel, kind_of},
     slots::slot_of,
@@ -34,7 +34,7 @@ const POLL_WHILE_FULL: Duration = Duration::from_secs(1);
 /// A queue that can't be reached is tried again after this long.
 const SWEEP_RETRY_MS: u64 = 200;
 
-impl Engine {
+impl Node {
     /// Carries out what is due at a queue.
     pub(super) async fn sweep(self: &Arc<Self>, queue: &Arc<QueueView>, what: &'static str) {
         let call = |call: &mut Cmd| {
@@ -73,26 +73,26 @@ impl Engine {
 
     /// Gives a turn that nobody here can use to another node.
     pub fn pass_on(self: &Arc<Self>, queue: Arc<QueueView>) {
-        let engine = self.clone();
+        let node = self.clone();
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(async move { engine.sweep(&queue, "2").await });
+            runtime.spawn(async move { node.sweep(&queue, "2").await });
         }
     }
 
     /// Removes in the background what a closed queue left, or what a topic need not keep any more.
     pub fn purge_later(self: &Arc<Self>, key: String) {
-        let engine = self.clone();
+        let node = self.clone();
         let name = if queue_of(&key).is_some() { "landline_purge" } else { "landline_trim" };
         tokio::spawn(async move {
             loop {
                 let mut call = function(name, &[&key]);
-                call.arg(engine.header(0));
-                match engine.shards.call(slot_of(&key), &Request::One(call)).await {
+                call.arg(node.header(0));
+                match node.shards.call(slot_of(&key), &Request::One(call)).await {
                     Ok(values) => match values.first() {
                         Some(Value::Int(1)) => {}
                         // When the topic's next key for duplicate detection expires.
                         Some(Value::Int(at @ 2..)) => {
-                            return engine.arm(&key.into(), (*at as u64).max(engine.now_ms() + TRIM_INTERVAL_MS));
+                            return node.arm(&key.into(), (*at as u64).max(node.now_ms() + TRIM_INTERVAL_MS));
                         }
                         _ => return,
                     },
@@ -182,14 +182,14 @@ impl Engine {
     /// Looks at every queue this node has something to do with.
     fn look_again(self: &Arc<Self>) {
         let queues: Vec<Arc<QueueView>> = self.queues.lock().values().filter(|q| q.is_in_use()).cloned().collect();
-        let engine = self.clone();
+        let node = self.clone();
         tokio::spawn(async move {
             for queue in queues {
-                engine.withdraw(&queue);
+                node.withdraw(&queue);
                 for session in queue.suspects() {
-                    let _ = engine.recover(&queue, session).await;
+                    let _ = node.recover(&queue, session).await;
                 }
-                let _ = engine.check_overdue(&queue, NEVER).await;
+                let _ = node.check_overdue(&queue, NEVER).await;
                 queue.wake(usize::MAX);
             }
         });
@@ -197,16 +197,16 @@ impl Engine {
 }
 
 /// Starts everything that runs beside the calls.
-pub fn start(engine: &Arc<Engine>, happened: mpsc::UnboundedReceiver<Happened>) {
-    let stop = engine.shards.stopped().clone();
+pub fn start(node: &Arc<Node>, happened: mpsc::UnboundedReceiver<Happened>) {
+    let stop = node.shards.stopped().clone();
     let tasks: [std::pin::Pin<Box<dyn Future<Output = ()> + Send>>; 7] = [
-        Box::pin(run_claim_timeouts(Arc::downgrade(engine))),
-        Box::pin(run_compaction(Arc::downgrade(engine))),
-        Box::pin(run_library_removal(Arc::downgrade(engine))),
-        Box::pin(run_timers(Arc::downgrade(engine))),
-        Box::pin(run_notices(Arc::downgrade(engine))),
-        Box::pin(run_recovery(Arc::downgrade(engine), happened)),
-        Box::pin(run_rounds(Arc::downgrade(engine))),
+        Box::pin(run_claim_timeouts(Arc::downgrade(node))),
+        Box::pin(run_compaction(Arc::downgrade(node))),
+        Box::pin(run_library_removal(Arc::downgrade(node))),
+        Box::pin(run_timers(Arc::downgrade(node))),
+        Box::pin(run_notices(Arc::downgrade(node))),
+        Box::pin(run_recovery(Arc::downgrade(node), happened)),
+        Box::pin(run_rounds(Arc::downgrade(node))),
     ];
     for task in tasks {
         let stop = stop.clone();
@@ -220,24 +220,24 @@ pub fn start(engine: &Arc<Engine>, happened: mpsc::UnboundedReceiver<Happened>) 
 }
 
 #[tracing::instrument(name = "redis_timers", skip_all)]
-async fn run_timers(engine: Weak<Engine>) {
+async fn run_timers(node: Weak<Node>) {
     loop {
-        let Some(engine) = engine.upgrade() else { return };
-        let now = engine.now_ms();
-        let due = engine.timers.lock().take_due(now);
+        let Some(node) = node.upgrade() else { return };
+        let now = node.now_ms();
+        let due = node.timers.lock().take_due(now);
         for key in due {
-            if let Some(queue) = engine.known_queue(&key) {
-                let engine = engine.clone();
-                tokio::spawn(async move { engine.sweep(&queue, "0").await });
+            if let Some(queue) = node.known_queue(&key) {
+                let node = node.clone();
+                tokio::spawn(async move { node.sweep(&queue, "0").await });
             } else if queue_of(&key).is_none() {
-                engine.purge_later(key.to_string());
+                node.purge_later(key.to_string());
             }
         }
-        let next = engine.timers.lock().next();
-        let changed = engine.timer_changed.notified();
+        let next = node.timers.lock().next();
+        let changed = node.timer_changed.notified();
         match next {
             Some(at) => {
-                let wait = Duration::from_millis(at.saturating_sub(engine.now_ms()).max(1));
+                let wait = Duration::from_millis(at.saturating_sub(node.now_ms()).max(1));
                 let _ = tokio::time::timeout(wait, changed).await;
             }
             None => changed.await,
@@ -246,40 +246,40 @@ async fn run_timers(engine: Weak<Engine>) {
 }
 
 #[tracing::instrument(name = "redis_notifications", skip_all)]
-pub(super) async fn run_notices(engine: Weak<Engine>) {
+pub(super) async fn run_notices(node: Weak<Node>) {
     let mut first = true;
     loop {
-        let Some(engine) = engine.upgrade() else { return };
-        if let Err(e) = engine.follow(first).await {
+        let Some(node) = node.upgrade() else { return };
+        if let Err(e) = node.follow(first).await {
             tracing::debug!(error = %e, "the notification channel is down");
             // Redis 8.8 rejects SUBSCRIBE while it is full, so the node polls until consumers have freed memory.
             if matches!(e, BrokerError::Full(_)) {
-                let _ = engine.events.send(Event::Reset);
-                engine.look_again();
+                let _ = node.events.send(Event::Reset);
+                node.look_again();
                 tokio::time::sleep(POLL_WHILE_FULL).await;
             }
         }
         first = false;
-        drop(engine);
+        drop(node);
         tokio::time::sleep(RESUBSCRIBE).await;
     }
 }
 
 #[tracing::instrument(name = "redis_recovery", skip_all)]
-async fn run_recovery(engine: Weak<Engine>, mut happened: mpsc::UnboundedReceiver<Happened>) {
+async fn run_recovery(node: Weak<Node>, mut happened: mpsc::UnboundedReceiver<Happened>) {
     while let Some(what) = happened.recv().await {
-        let Some(engine) = engine.upgrade() else { return };
+        let Some(node) = node.upgrade() else { return };
         match what {
             Happened::Lost => {}
             // Notices come from the new master.
-            Happened::Moved => engine.deaf.notify_one(),
+            Happened::Moved => node.deaf.notify_one(),
             Happened::Restored => {
-                let _ = engine.events.send(Event::Reset);
-                engine.look_again();
+                let _ = node.events.send(Event::Reset);
+                node.look_again();
                 // What could not be carried out while it was away is at once, before clients rely on how it was.
                 tokio::spawn(async move {
-                    let _ = engine.check_catalog().await;
-                    if let Err(error) = engine.complete_left_behind(0).await {
+                    let _ = node.check_catalog().await;
+                    if let Err(error) = node.complete_left_behind(0).await {
                         tracing::debug!(%error, "interrupted changes will be completed later");
                     }
                 });

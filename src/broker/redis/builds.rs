@@ -13,8 +13,8 @@ use redis::{Value, cmd};
 
 use super::{
     connection::Request,
-    engine::{Engine, array},
     library,
+    node::{Node, array},
     records::{CATALOG, text},
     watch::node_channel,
 };
@@ -47,7 +47,7 @@ fn library_name(description: &Value) -> Option<String> {
     text(name).ok()
 }
 
-impl Engine {
+impl Node {
     /// The build of each live node. A registered node that is disconnected counts as the oldest build.
     pub async fn live_builds(&self) -> Result<Vec<Build>, BrokerError> {
         let mut members = cmd("SMEMBERS");
@@ -99,12 +99,12 @@ impl Engine {
 }
 
 /// Removes the libraries of builds that no longer run.
-pub async fn run_library_removal(engine: Weak<Engine>) {
+pub async fn run_library_removal(node: Weak<Node>) {
     let mut unused = HashSet::new();
     loop {
         tokio::time::sleep(LIBRARY_CHECK_INTERVAL).await;
-        let Some(engine) = engine.upgrade() else { return };
-        let checked = engine.remove_unused_libraries(&unused).await;
+        let Some(node) = node.upgrade() else { return };
+        let checked = node.remove_unused_libraries(&unused).await;
         unused = checked.inspect_err(|error| tracing::debug!(%error, "cannot remove unused libraries")).unwrap_or_default();
     }
 }

@@ -14,7 +14,7 @@ use super::{
     Durability, Redis,
     address::Address,
     connection::Shards,
-    engine::Engine,
+    node::Node,
     queue::{queue_key, topic_key},
 };
 use crate::broker::{
@@ -31,9 +31,9 @@ impl Redis {
     pub(crate) async fn open_read_only(url: &str) -> Result<Arc<Self>, BrokerError> {
         let address = Address::parse(url).map_err(BrokerError::Unavailable)?;
         let shards = Shards::open(address, Durability::None, mpsc::unbounded_channel().0).await?;
-        let broker = Self { engine: Engine::new(shards, None) };
-        broker.engine.learn_time().await?;
-        broker.engine.check_format().await?;
+        let broker = Self { node: Node::new(shards, None) };
+        broker.node.learn_time().await?;
+        broker.node.check_format().await?;
         Ok(Arc::new(broker))
     }
 }
@@ -41,15 +41,15 @@ impl Redis {
 #[async_trait]
 impl Bulk for Redis {
     async fn export(&self, scope: Scope) -> Result<Box<dyn Export>, BrokerError> {
-        Ok(Box::new(export::Exporter::new(self.engine.clone(), &scope).await?))
+        Ok(Box::new(export::Exporter::new(self.node.clone(), &scope).await?))
     }
 
     fn import(&self, scope: Scope) -> Box<dyn Import> {
-        Box::new(import::Importer::new(self.engine.clone(), scope))
+        Box::new(import::Importer::new(self.node.clone(), scope))
     }
 
     async fn recover(&self) -> Result<(), BrokerError> {
-        self.engine.complete_left_behind(0).await
+        self.node.complete_left_behind(0).await
     }
 
     async fn reclaim(&self, deleted: &[Scope]) -> Result<(), BrokerError> {
@@ -57,7 +57,7 @@ impl Bulk for Redis {
             let mut steps: Vec<_> = scope.queues.iter().map(|(config, _)| (queue_key(&config.queue), "landline_purge")).collect();
             steps.push((topic_key(&scope.topic), "landline_trim"));
             for (key, function) in steps {
-                while self.engine.on_topic(&key, function, |_| {}).await? == [Value::Int(1)] {}
+                while self.node.on_topic(&key, function, |_| {}).await? == [Value::Int(1)] {}
             }
         }
         Ok(())

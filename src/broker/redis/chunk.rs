@@ -5,7 +5,7 @@ use redis::Value;
 
 use super::{
     codec::{FLAG_GAPS, Part, Reader},
-    engine::bytes,
+    node::bytes,
 };
 use crate::{
     broker::{BrokerError, Filter},

@@ -15,8 +15,8 @@ use tokio::time::Instant;
 
 use super::{
     connection::Request,
-    engine::{Engine, array},
     library::function,
+    node::{Node, array},
     queue::{queue_key, queue_of},
     records::text,
     slots::slot_of,
@@ -60,7 +60,7 @@ fn is_partly_acknowledged(chunk: &Value) -> bool {
     matches!(chunk, Value::BulkString(chunk) if chunk.get(8..10) != chunk.get(10..12))
 }
 
-impl Engine {
+impl Node {
     async fn query(&self, key: &str, command: Cmd) -> Result<Vec<Value>, BrokerError> {
         Ok(self.shards.call(slot_of(key), &Request::One(command)).await?)
     }
@@ -138,22 +138,22 @@ impl Engine {
 }
 
 /// Compacts until the engine is dropped.
-pub async fn run_compaction(engine: Weak<Engine>) {
+pub async fn run_compaction(node: Weak<Node>) {
     let (mut previous, mut scan_at) = (Chunks::new(), Instant::now() + EARLY_SCAN);
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let Some(engine) = engine.upgrade() else { return };
-        let current = std::mem::take(&mut *engine.acknowledged.0.lock());
+        let Some(node) = node.upgrade() else { return };
+        let current = std::mem::take(&mut *node.acknowledged.0.lock());
         let mut result = Ok(());
         for (queue, mut chunks) in previous {
             if let Some(active) = current.get(&queue) {
                 chunks = &chunks - active;
             }
-            result = result.and(engine.compact_noted(&queue, &Vec::from_iter(chunks)).await);
+            result = result.and(node.compact_noted(&queue, &Vec::from_iter(chunks)).await);
         }
         previous = current;
         if Instant::now() >= scan_at {
-            result = engine.compact_all().await;
+            result = node.compact_all().await;
             scan_at = Instant::now() + SCAN_INTERVAL;
         }
         if let Err(error) = result {

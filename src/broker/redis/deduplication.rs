@@ -12,7 +12,7 @@ use redis::Value;
 
 use super::{
     codec::{Reader, foreign_data},
-    engine::{Engine, NEVER, bytes},
+    node::{NEVER, Node, bytes},
     publish::{Attempt, Publisher, Receipt},
 };
 use crate::{
@@ -92,7 +92,7 @@ fn encode_keys(keys: &Keys, hashes: &[Option<u128>], abandoned_ms: u32) -> Vec<u
     out
 }
 
-impl Engine {
+impl Node {
     /// Publishes the messages that are not duplicates.
     ///
     /// # Errors

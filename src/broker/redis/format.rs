@@ -2,7 +2,7 @@
 
 use redis::{Value, cmd};
 
-use super::{codec::foreign_data, connection::Request, engine::Engine, records::CATALOG, slots::slot_of};
+use super::{codec::foreign_data, connection::Request, node::Node, records::CATALOG, slots::slot_of};
 use crate::broker::BrokerError;
 
 /// The same as `FORMAT` in `lua/library.lua`.
@@ -18,7 +18,7 @@ pub fn unsupported(key: &str, format: &str) -> BrokerError {
     }
 }
 
-impl Engine {
+impl Node {
     /// Checks the catalog, and the key that a function last rejected.
     ///
     /// # Errors

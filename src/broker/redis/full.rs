@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use redis::{Value, cmd};
 use tokio::time::Instant;
 
-use super::{codec::Reader, connection::Request, engine::Engine, queue::queue_of, slots::slot_of};
+use super::{codec::Reader, connection::Request, node::Node, queue::queue_of, slots::slot_of};
 use crate::broker::{BrokerError, Measure, MeasureValue};
 
 /// Rejected publishers retry at a high rate, so they share one search for this long.
@@ -44,7 +44,7 @@ impl Fullness {
     }
 }
 
-impl Engine {
+impl Node {
     /// The error for a publish that Redis had no memory for.
     pub async fn explain_full(self: &Arc<Self>, reason: String) -> BrokerError {
         *self.fullness.rejected_at.lock() = Some(Instant::now());

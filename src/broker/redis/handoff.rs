@@ -24,8 +24,8 @@ use tokio_util::task::TaskTracker;
 use super::{
     codec::Reader,
     connection::Mark,
-    engine::Engine,
     lease::Share,
+    node::Node,
     queue::{QueueView, queue_of},
 };
 use crate::broker::{BrokerError, LeaseRequest, Session};
@@ -149,7 +149,7 @@ pub struct Recent {
     withdrawals: TaskTracker,
 }
 
-impl Engine {
+impl Node {
     /// Passes a notification with leased messages to its stream.
     ///
     /// # Errors
@@ -199,11 +199,11 @@ impl Engine {
 
     fn withdraw_later(self: &Arc<Self>, queue: Arc<QueueView>, handoff: &mut Handoff) {
         handoff.standing = None;
-        let (engine, id, claimed) = (self.clone(), handoff.id, handoff.claimed);
+        let (node, id, claimed) = (self.clone(), handoff.id, handoff.claimed);
         let (1.., Ok(runtime)) = (id, tokio::runtime::Handle::try_current()) else { return };
         runtime.spawn(self.recent.withdrawals.track_future(async move {
             let arguments = |call: &mut Cmd| _ = call.arg(id).arg(claimed);
-            if let Err(error) = engine.on_queue(&queue, "landline_withdraw", arguments).await {
+            if let Err(error) = node.on_queue(&queue, "landline_withdraw", arguments).await {
                 tracing::debug!(queue = %queue.key, %error, "cannot withdraw a standing request");
             }
         }));
@@ -217,16 +217,16 @@ impl Engine {
 }
 
 /// Releases messages whose stream does not ask for them, for example because its client has stopped reading.
-pub async fn run_claim_timeouts(engine: Weak<Engine>) {
+pub async fn run_claim_timeouts(node: Weak<Node>) {
     loop {
-        let Some(engine) = engine.upgrade() else { return };
-        engine.recent.added.notified().await;
-        let recent = std::mem::take(&mut *engine.recent.handoffs.lock());
+        let Some(node) = node.upgrade() else { return };
+        node.recent.added.notified().await;
+        let recent = std::mem::take(&mut *node.recent.handoffs.lock());
         tokio::time::sleep(CLAIM_TIMEOUT).await;
         for (queue, id, chunk) in recent {
             let handoff = &mut *queue.handoff.lock();
             if handoff.has_unclaimed(id, chunk) {
-                engine.withdraw_later(queue.clone(), handoff);
+                node.withdraw_later(queue.clone(), handoff);
             }
         }
     }

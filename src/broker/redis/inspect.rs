@@ -10,7 +10,7 @@ use super::{
     codec::{Reader, Set},
     connection::{Request, Shards},
     durability::Durability,
-    engine::{Engine, array, bytes},
+    node::{Node, array, bytes},
     queue::queue_of,
     records::CATALOG,
     slots::slot_of,
@@ -44,22 +44,22 @@ pub async fn inspect(url: &str, subscription: &str) -> Result<String, BrokerErro
     let (told, _happened) = mpsc::unbounded_channel();
     let address = Address::parse(url).map_err(BrokerError::Unavailable)?;
     let shards = Shards::open(address, Durability::None, told).await?;
-    let engine = Engine::new(shards, None);
-    engine.learn_time().await?;
-    engine.check_format().await?;
+    let node = Node::new(shards, None);
+    node.learn_time().await?;
+    node.check_format().await?;
     let mut out = String::new();
-    for key in keys_of(&engine, subscription).await? {
-        describe(&engine, subscription, &key, &mut out).await?;
+    for key in keys_of(&node, subscription).await? {
+        describe(&node, subscription, &key, &mut out).await?;
     }
-    engine.shards.close();
+    node.shards.close();
     if out.is_empty() { Err(BrokerError::Gone) } else { Ok(out) }
 }
 
 /// The queues registered under a name: one, or two for a moment while one is deleted and made anew.
-async fn keys_of(engine: &Engine, subscription: &str) -> Result<Vec<String>, BrokerError> {
+async fn keys_of(node: &Node, subscription: &str) -> Result<Vec<String>, BrokerError> {
     let mut all = cmd("HGETALL");
     all.arg(format!("{CATALOG}:q"));
-    let list = array(engine.shards.call(slot_of(CATALOG), &Request::One(all)).await?)?;
+    let list = array(node.shards.call(slot_of(CATALOG), &Request::One(all)).await?)?;
     let mut keys = Vec::new();
     for pair in list.chunks_exact(2) {
         let (key, name) = (bytes(&pair[0])?, bytes(&pair[1])?);
@@ -71,10 +71,10 @@ async fn keys_of(engine: &Engine, subscription: &str) -> Result<Vec<String>, Bro
     Ok(keys)
 }
 
-async fn describe(engine: &Arc<Engine>, subscription: &str, key: &str, out: &mut String) -> Result<(), BrokerError> {
+async fn describe(node: &Arc<Node>, subscription: &str, key: &str, out: &mut String) -> Result<(), BrokerError> {
     let queue = queue_of(key).ok_or(BrokerError::Gone)?;
-    let (view, stats) = (engine.queue(&queue), engine.stats(&queue).await?);
-    let now_ms = engine.now_ms();
+    let (view, stats) = (node.queue(&queue), node.stats(&queue).await?);
+    let now_ms = node.now_ms();
     let mut line = |name: &str, value: String| {
         // Writing to a string does not fail.
         let _ = writeln!(out, "{name:<42} {value}");
@@ -91,12 +91,12 @@ async fn describe(engine: &Arc<Engine>, subscription: &str, key: &str, out: &mut
         command.arg(format!("{key}{end}"));
         command
     });
-    let counts = engine.shards.call(view.slot, &Request::Many(counts.into())).await?;
+    let counts = node.shards.call(view.slot, &Request::Many(counts.into())).await?;
     for ((end, what, _), count) in KEYS.iter().zip(&counts) {
         let count = if let Value::Int(count) = count { *count } else { 0 };
         line(what, format!("{count:<10} {key}{end}"));
     }
-    let mut leases = leases(engine, view.slot, key).await?;
+    let mut leases = leases(node, view.slot, key).await?;
     leases.sort();
     for lease in leases.iter().take(MAX_LEASES) {
         let left = lease.deadline_ms as i64 - now_ms as i64;
@@ -119,16 +119,16 @@ struct Lease {
     count: usize,
 }
 
-async fn leases(engine: &Engine, slot: u16, key: &str) -> Result<Vec<Lease>, BrokerError> {
+async fn leases(node: &Node, slot: u16, key: &str) -> Result<Vec<Lease>, BrokerError> {
     let mut first: Cmd = cmd("ZRANGE");
     first.arg(format!("{key}:ls")).arg(0).arg(MAX_LEASES);
-    let due = array(engine.shards.call(slot, &Request::One(first)).await?)?;
+    let due = array(node.shards.call(slot, &Request::One(first)).await?)?;
     let mut leases = Vec::new();
     for chunk in &due {
         let chunk = String::from_utf8_lossy(bytes(chunk)?).into_owned();
         let mut get = cmd("HGET");
         get.arg(format!("{key}:ch")).arg(&chunk);
-        if let Some(Value::BulkString(stored)) = engine.shards.call(slot, &Request::One(get)).await?.first() {
+        if let Some(Value::BulkString(stored)) = node.shards.call(slot, &Request::One(get)).await?.first() {
             read_leases(stored, chunk.parse().unwrap_or(0), &mut leases)?;
         }
     }

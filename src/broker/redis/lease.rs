@@ -9,9 +9,9 @@ use redis::{Cmd, Value};
 use super::{
     codec::{FLAG_GIVEN, Reader, Set, Stored},
     connection::{Failure, Mark, Request},
-    engine::{Engine, NEVER, array, bytes},
     handoff::Claim,
     library::function,
+    node::{NEVER, Node, array, bytes},
     payload::unread,
     queue::QueueView,
 };
@@ -37,7 +37,7 @@ const SKIPPED: u8 = 8;
 
 /// Leased messages on their way to the caller. Those that never arrive are given back.
 pub struct Delivery {
-    engine: Arc<Engine>,
+    node: Arc<Node>,
     queue: QueueRef,
     leased: Vec<Leased>,
     incomplete: bool,
@@ -54,7 +54,7 @@ impl Drop for Delivery {
     fn drop(&mut self) {
         if !self.leased.is_empty() {
             let tokens: Vec<LeaseToken> = self.leased.iter().map(|l| l.token).collect();
-            self.engine.release_later(self.queue.clone(), tokens);
+            self.node.release_later(self.queue.clone(), tokens);
         }
     }
 }
@@ -185,7 +185,7 @@ impl Ask {
     }
 }
 
-impl Engine {
+impl Node {
     /// Leases in a task of its own, so that a caller who goes away loses nothing.
     ///
     /// # Errors
@@ -228,7 +228,7 @@ impl Engine {
     ) -> Result<Delivery, BrokerError> {
         queue.fed(&request.session);
         let admitted = room::admits(shares.iter().map(Share::messages).sum(), shares.iter().map(|share| share.bytes).sum()).await;
-        let mut delivery = Delivery { engine: self.clone(), queue: request.queue.clone(), leased: Vec::new(), incomplete: false };
+        let mut delivery = Delivery { node: self.clone(), queue: request.queue.clone(), leased: Vec::new(), incomplete: false };
         for mut share in shares {
             let given = std::mem::take(&mut share.values);
             let wanted: Vec<_> = share.picked.iter().map(|picked| (&picked.stored, &picked.set)).collect();
@@ -251,8 +251,8 @@ impl Engine {
         let mut asking = Asking { queue, session: Some(request.session.clone()) };
         let (ticket, turn) = queue.leases.push(Ask { request, room: Room::current(), mark });
         if let Some(turn) = turn {
-            let (engine, queue) = (self.clone(), queue.clone());
-            tokio::spawn(async move { engine.work_off(&queue, turn).await });
+            let (node, queue) = (self.clone(), queue.clone());
+            tokio::spawn(async move { node.work_off(&queue, turn).await });
         }
         let delivery = ticket.await;
         asking.session = None;
@@ -314,8 +314,8 @@ impl Engine {
             Ok(shares) if shares.iter().all(|share| share.is_complete()) => self.hand_out(queue, asks, shares).await,
             // The next call need not wait for the payloads of this one.
             Ok(shares) => {
-                let (engine, queue) = (self.clone(), queue.clone());
-                tokio::spawn(async move { engine.hand_out(&queue, asks, shares).await });
+                let (node, queue) = (self.clone(), queue.clone());
+                tokio::spawn(async move { node.hand_out(&queue, asks, shares).await });
             }
             Err(e) => {
                 if let BrokerError::Gone = e
@@ -389,7 +389,7 @@ impl Engine {
                 }
             };
             let delivery = leased.map(|leased| Delivery {
-                engine: self.clone(),
+                node: self.clone(),
                 queue: ask.request.queue,
                 leased,
                 incomplete: share.flags & INCOMPLETE > 0,

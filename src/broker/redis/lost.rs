@@ -10,8 +10,8 @@ use redis::{Value, cmd};
 use super::{
     codec::foreign_data,
     connection::Request,
-    engine::Engine,
     library::essential_write,
+    node::Node,
     queue::topic_key,
     records::{CATALOG, Note, text},
     slots::slot_of,
@@ -22,7 +22,7 @@ fn opening_effect(note: &[u8]) -> Result<Effect, BrokerError> {
     Note::read(note).map(|note| note.effect).map_err(|_| foreign_data(&format!("{CATALOG}:e")))
 }
 
-impl Engine {
+impl Node {
     /// Opens a topic or a queue again if its server has lost it. Answers whether to try again what found it missing.
     ///
     /// # Errors
@@ -72,7 +72,7 @@ impl Engine {
     /// As [`reopen`](Self::reopen).
     pub async fn reopen_here(&self, key: &str) -> Result<bool, BrokerError> {
         match self.this.upgrade() {
-            Some(engine) => engine.reopen(key).await,
+            Some(node) => node.reopen(key).await,
             None => Ok(false),
         }
     }

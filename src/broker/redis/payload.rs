@@ -8,7 +8,7 @@ use redis::{Cmd, Value, cmd};
 use super::{
     codec::{FLAG_GAPS, FLAG_GIVEN, FLAG_PICKED, Set, Stored, foreign_data},
     connection::Request,
-    engine::Engine,
+    node::Node,
     queue::QueueView,
 };
 use crate::broker::{BrokerError, room};
@@ -116,7 +116,7 @@ pub(super) fn unread(set: &Set) -> Option<Vec<Bytes>> {
     Some(vec![Bytes::new(); set.len()])
 }
 
-impl Engine {
+impl Node {
     /// Like [`read`](Self::read), but the messages are empty if the caller has no room for their byte ranges.
     pub(super) async fn read_if_admitted(
         self: &Arc<Self>,

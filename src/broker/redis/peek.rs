@@ -8,8 +8,8 @@ use redis::Value;
 use super::{
     codec::{Reader, Set, Stored},
     connection::Request,
-    engine::{Engine, array, bytes},
     library::function,
+    node::{Node, array, bytes},
 };
 use crate::broker::{BrokerError, Peek, PeekRequest, Peeked, Standing};
 
@@ -43,7 +43,7 @@ impl Found {
     }
 }
 
-impl Engine {
+impl Node {
     /// Looks at messages.
     ///
     /// # Errors
@@ -52,9 +52,9 @@ impl Engine {
         let queue = self.queue(&request.queue);
         let mut call = function("landline_peek", &[&queue.key]);
         call.arg(self.header(queue.seen()))
-            .arg(request.from.min(super::engine::NEVER))
+            .arg(request.from.min(super::node::NEVER))
             .arg(request.max_messages)
-            .arg(request.max_bytes.min(super::engine::NEVER));
+            .arg(request.max_bytes.min(super::node::NEVER));
         let answer = array(self.shards.call(queue.slot, &Request::One(call)).await?)?;
         let next = match answer.first() {
             Some(Value::Int(next)) => u64::try_from(*next).ok().filter(|next| *next > 0),

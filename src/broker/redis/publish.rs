@@ -13,8 +13,8 @@ use super::{
     codec::{Part, Reader, encode_chunk},
     connection::{Failure, Request},
     deduplication::{Obstacle, encode_targets},
-    engine::{Engine, array, bytes},
     library::{function, function_over},
+    node::{Node, array, bytes},
     queue::{QueueView, queue_key, topic_key},
     records::CATALOG,
     slots::slot_of,
@@ -146,7 +146,7 @@ fn set(key: &str, id: u64, part: &Part) -> Cmd {
     set
 }
 
-impl Engine {
+impl Node {
     /// Appends, together with others where it can.
     ///
     /// # Errors
@@ -160,12 +160,12 @@ impl Engine {
         };
         let (ticket, turn) = publisher.batcher.push((append, keys));
         if let Some(mut turn) = turn {
-            let engine = self.clone();
+            let node = self.clone();
             tokio::spawn(async move {
                 while let Some(batch) = Batch::next(&mut turn) {
                     let result = match &batch.keys {
-                        Some(keys) => Box::pin(engine.publish_once(&publisher, &batch.append, keys)).await,
-                        None => engine.publish_all(&publisher, &batch.append).await,
+                        Some(keys) => Box::pin(node.publish_once(&publisher, &batch.append, keys)).await,
+                        None => node.publish_all(&publisher, &batch.append).await,
                     };
                     batch.settle(result);
                 }

@@ -12,8 +12,8 @@ use redis::Value;
 use super::{
     codec::{Reader, foreign_data},
     connection::{Mark, Request},
-    engine::{Engine, NEVER, array, bytes},
     library::function,
+    node::{NEVER, Node, array, bytes},
     queue::{queue_key, topic_key},
     slots::slot_of,
 };
@@ -110,7 +110,7 @@ pub fn text(value: &Value) -> Result<String, BrokerError> {
     String::from_utf8(bytes(value)?.to_vec()).map_err(|_| BrokerError::Damaged("a stored name is not UTF-8".into()))
 }
 
-impl Engine {
+impl Node {
     pub async fn catalog(&self, request: redis::Cmd) -> Result<Vec<Value>, BrokerError> {
         Ok(self.shards.call(slot_of(CATALOG), &Request::One(request)).await?)
     }

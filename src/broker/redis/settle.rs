@@ -6,7 +6,7 @@ use redis::{Cmd, Value};
 
 use super::{
     codec::{Group, Place, Reader, Set, group},
-    engine::{Engine, Urgency, bytes},
+    node::{Node, Urgency, bytes},
     queue::QueueView,
 };
 use crate::{
@@ -56,7 +56,7 @@ fn pack_token(token: &LeaseToken) -> Vec<u8> {
     text
 }
 
-impl Engine {
+impl Node {
     fn urgency(&self, queue: &QueueView, groups: &[Group], is_extension: bool) -> Urgency {
         let can_defer = groups.len() <= GROUPS_PER_CALL && queue.can_defer(groups, is_extension, self.now_ms() + DEFER_MARGIN_MS);
         if can_defer { Urgency::Batched } else { Urgency::Now }
@@ -194,13 +194,13 @@ impl Engine {
 
     /// Releases leases that nobody received, in the background and as soon as Redis is reachable.
     pub fn release_later(self: &Arc<Self>, queue: QueueRef, tokens: Vec<LeaseToken>) {
-        let engine = self.clone();
+        let node = self.clone();
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
-                let (queue, mut backoff) = (engine.queue(&queue), RELEASE_RETRIES);
-                while let Err(error) = engine.release_on_primary(&queue, &tokens).await {
+                let (queue, mut backoff) = (node.queue(&queue), RELEASE_RETRIES);
+                while let Err(error) = node.release_on_primary(&queue, &tokens).await {
                     tracing::debug!(queue = %queue.key, %error, "cannot release messages");
-                    if !matches!(error, BrokerError::Unavailable(_)) || !backoff.wait_unless(engine.shards.stopped()).await {
+                    if !matches!(error, BrokerError::Unavailable(_)) || !backoff.wait_unless(node.shards.stopped()).await {
                         return;
                     }
                 }

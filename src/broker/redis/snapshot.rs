@@ -18,8 +18,8 @@ use super::{
     chunk::{Chunk, Entry},
     codec::{Reader, Set, foreign_data},
     connection::Request,
-    engine::{Engine, NEVER, array, bytes},
     library::function,
+    node::{NEVER, Node, array, bytes},
     queue::{QueueView, topic_key},
     slots::slot_of,
 };
@@ -164,7 +164,7 @@ impl Kept<'_> {
     }
 }
 
-impl Engine {
+impl Node {
     /// Moves a queue.
     ///
     /// # Errors

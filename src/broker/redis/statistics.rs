@@ -6,8 +6,8 @@ use redis::{Value, cmd};
 
 use super::{
     codec::Reader,
-    engine::{Engine, NEVER, bytes},
     format::FORMAT,
+    node::{NEVER, Node, bytes},
     queue::QueueView,
 };
 use crate::broker::{BrokerError, QueueRef, QueueStats};
@@ -28,7 +28,7 @@ fn last_use_if_empty(fields: &Value) -> Option<u64> {
     (is_open && number(state, UNACKED_AT)? == 0 && number(state, STORED_AT)? == 0).then_some(number(state, USED_AT)?)
 }
 
-impl Engine {
+impl Node {
     fn stats_of_empty(&self, queue: &QueueView, used_ms: u64) -> QueueStats {
         let last_active_ms = if queue.has_sessions() { self.now_ms() } else { used_ms.max(queue.used_ms()) };
         QueueStats { expired_leases: Some(queue.expired()), last_active_ms, ..QueueStats::default() }

@@ -7,8 +7,8 @@ use redis::{Cmd, FromRedisValue, Value, cmd, from_redis_value};
 
 use super::{
     connection::{Dedicated, Request},
-    engine::Engine,
     library::function_over,
+    node::Node,
     slots::slot_of,
 };
 use crate::{
@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_FIELDS: usize = 1000;
 
 pub struct RedisStream {
-    engine: Arc<Engine>,
+    node: Arc<Node>,
     direction: Direction,
     key: String,
     lock: String,
@@ -47,17 +47,17 @@ fn decode<T: FromRedisValue>(value: Value) -> Result<T, BrokerError> {
 }
 
 impl RedisStream {
-    pub fn new(engine: Arc<Engine>, direction: Direction, channel: &str) -> Self {
+    pub fn new(node: Arc<Node>, direction: Direction, channel: &str) -> Self {
         let key = match direction {
             Direction::Inbound => format!("gcp.in.{channel}"),
             Direction::Outbound => format!("gcp.sub.{channel}"),
         };
         let (lock, rejects) = (lock_key(&key), format!("gcp.rejects.{channel}"));
-        Self { engine, direction, key, lock, rejects, owner: rand::random(), blocking: Dedicated::default() }
+        Self { node, direction, key, lock, rejects, owner: rand::random(), blocking: Dedicated::default() }
     }
 
     async fn call(&self, stream: &str, command: Cmd) -> Result<Value, BrokerError> {
-        Ok(self.engine.shards.call(slot_of(stream), &Request::One(command)).await?.pop().unwrap_or(Value::Nil))
+        Ok(self.node.shards.call(slot_of(stream), &Request::One(command)).await?.pop().unwrap_or(Value::Nil))
     }
 
     /// Waits for the replicas, because the caller next deletes its own copy, possibly on another shard.
@@ -69,9 +69,9 @@ impl RedisStream {
         for fields in entries {
             call.arg(fields.len()).arg(fields);
         }
-        let mark = self.engine.shards.mark_publish(slot, &lock).await?;
+        let mark = self.node.shards.mark_publish(slot, &lock).await?;
         let added = decode(self.call(stream, call).await?)?;
-        self.engine.barrier(slot, &lock, mark).await?;
+        self.node.barrier(slot, &lock, mark).await?;
         Ok(added)
     }
 }
@@ -124,7 +124,7 @@ impl NativeStream for RedisStream {
     async fn wait(&mut self) {
         let mut read = cmd("XREAD");
         read.arg("COUNT").arg(1).arg("BLOCK").arg(BLOCK_MS).arg("STREAMS").arg(&self.key).arg(0);
-        if let Err(error) = self.engine.shards.block(slot_of(&self.key), &mut self.blocking, read).await {
+        if let Err(error) = self.node.shards.block(slot_of(&self.key), &mut self.blocking, read).await {
             tracing::debug!(%error, "cannot block on the stream; polling instead");
             tokio::time::sleep(POLL_INTERVAL).await;
         }

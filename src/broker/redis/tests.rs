@@ -103,7 +103,7 @@ async fn listen(url: &str, channels: &[&str]) -> redis::aio::PubSub {
 /// A node without background tasks, so that Redis sees only the test's own calls.
 async fn quiet_node(url: &str, clock: &Arc<AtomicU64>) -> Arc<Redis> {
     let shards = Shards::open(Address::parse(url).unwrap(), Durability::None, mpsc::unbounded_channel().0).await.unwrap();
-    Arc::new(Redis { engine: Engine::new(shards, Some(clock.clone())) })
+    Arc::new(Redis { node: Node::new(shards, Some(clock.clone())) })
 }
 
 async fn quiet_rig(server: &server::Server, retention_ms: Option<u64>) -> Rig {

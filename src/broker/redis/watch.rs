@@ -14,8 +14,8 @@ use redis::{Cmd, Value, cmd};
 
 use super::{
     connection::Request,
-    engine::{Engine, array, bytes},
     library::essential_write,
+    node::{Node, array, bytes},
     queue::queue_of,
     records::{CATALOG, STALE_NOTE_SECONDS},
 };
@@ -57,7 +57,7 @@ pub struct Watch {
     pinged: Option<u64>,
 }
 
-impl Engine {
+impl Node {
     /// Looks for dead nodes, and at what is due to be looked at.
     ///
     /// # Errors
@@ -187,12 +187,12 @@ impl Engine {
 
 /// One round after the other.
 #[tracing::instrument(name = "redis_maintenance", skip_all)]
-pub async fn run_rounds(engine: Weak<Engine>) {
+pub async fn run_rounds(node: Weak<Node>) {
     let mut watch = Watch::default();
     loop {
         {
-            let Some(engine) = engine.upgrade() else { return };
-            if let Err(e) = engine.round(&mut watch).await {
+            let Some(node) = node.upgrade() else { return };
+            if let Err(e) = node.round(&mut watch).await {
                 tracing::debug!(error = %e, "the periodic queue check did not finish");
             }
         }

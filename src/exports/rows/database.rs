@@ -16,7 +16,7 @@ use tokio_postgres::{
 
 use super::{blame::Rejection, layout::Row, table::Table};
 use crate::{
-    broker::engine::external_postgres::{DURABLE_COMMIT, Server, Session, describe},
+    broker::factory::external_postgres::{DURABLE_COMMIT, Server, Session, describe},
     model::export::{Fault, FaultKind},
 };
 

@@ -16,8 +16,8 @@ use crate::broker::{
     redis::{
         chunk::{Chunk, Entry},
         codec::{Reader, foreign_data},
-        engine::{Engine, array, bytes},
         library::function,
+        node::{Node, array, bytes},
         queue::{queue_key, topic_key},
         records::text,
     },
@@ -86,7 +86,7 @@ fn size(copies: &Copies, measure: fn(&Entry) -> usize) -> usize {
 }
 
 pub struct Exporter {
-    engine: Arc<Engine>,
+    node: Arc<Node>,
     indexes: Vec<Index>,
     /// Topic retention covers the log from this time on.
     retained_from_ms: u64,
@@ -98,44 +98,44 @@ pub struct Exporter {
 }
 
 impl Exporter {
-    pub async fn new(engine: Arc<Engine>, scope: &Scope) -> Result<Self, BrokerError> {
+    pub async fn new(node: Arc<Node>, scope: &Scope) -> Result<Self, BrokerError> {
         let topic = topic_key(&scope.topic);
         let log = Index::new(Holder::Topic, topic.clone(), "cx");
         // The topic's clock can be ahead of the server's. Its state begins with the last ID and the last publish time.
-        let state = log.read(&engine, vec![cmd("HGET").arg(&topic).arg("s").clone()]).await?;
+        let state = log.read(&node, vec![cmd("HGET").arg(&topic).arg("s").clone()]).await?;
         let last_ms = match state.first() {
             Some(Value::BulkString(state)) => Reader(state.get(8..).unwrap_or_default()).u64()?,
             _ => 0,
         };
-        engine.learn_time().await?;
-        let (now_ms, mut indexes, mut boundaries) = (engine.now_ms(), vec![log], Vec::new());
-        let retained_from_ms = match topic_info(&engine, &topic, "").await?[..] {
+        node.learn_time().await?;
+        let (now_ms, mut indexes, mut boundaries) = (node.now_ms(), vec![log], Vec::new());
+        let retained_from_ms = match topic_info(&node, &topic, "").await?[..] {
             [Value::Int(retention @ 1..), Value::Int(since), _] => {
                 since.max(now_ms.cast_signed() + 1 - retention).cast_unsigned()
             }
             _ => u64::MAX,
         };
         for id in &scope.snapshots {
-            let info = topic_info(&engine, &topic, &format!("{id:x}")).await?;
+            let info = topic_info(&node, &topic, &format!("{id:x}")).await?;
             boundaries.extend(text(info.get(2).ok_or_else(unexpected)?)?.parse::<u64>().map(|boundary| (*id, boundary)));
             indexes.push(Index::new(Holder::Snapshot(*id), topic.clone(), &format!("sn:{id:x}")));
         }
         for (config, _) in &scope.queues {
             indexes.push(Index::new(Holder::Unacked(config.queue.incarnation), queue_key(&config.queue), "cx"));
         }
-        Ok(Self { engine, indexes, retained_from_ms, boundaries, until_ms: last_ms.max(now_ms), exported: (0, 0), merge: None })
+        Ok(Self { node, indexes, retained_from_ms, boundaries, until_ms: last_ms.max(now_ms), exported: (0, 0), merge: None })
     }
 
     /// After an error the next call makes a new merge, which continues after the last batch.
     async fn read_batch(&mut self) -> Result<Option<Batch>, BrokerError> {
         let mut merge = match self.merge.take() {
             Some(merge) => merge,
-            None => Merge::new(&self.engine, &mut self.indexes, self.exported, self.until_ms).await?,
+            None => Merge::new(&self.node, &mut self.indexes, self.exported, self.until_ms).await?,
         };
         let (mut publishes, mut entries) = (BTreeMap::new(), BTreeMap::<usize, Vec<Entry>>::new());
         let (mut messages, mut bytes) = (0, 0);
         while publishes.len() < BATCH_PUBLISHES && messages < BATCH_MESSAGES && bytes < BATCH_BYTES {
-            let Some((publish, copies)) = merge.next(&self.engine, &self.indexes).await? else { break };
+            let Some((publish, copies)) = merge.next(&self.node, &self.indexes).await? else { break };
             messages += size(&copies, |entry| entry.count.into());
             bytes += size(&copies, |entry| entry.bytes as usize);
             publishes.insert(publish, Combined::default());
@@ -163,13 +163,13 @@ impl Exporter {
         let mut commands: Vec<Cmd> = entries.iter().map(|entry| cmd("GET").arg(entry.payload_key(&index.key)).clone()).collect();
         if let Holder::Unacked(_) = index.holder {
             let mut call = function("landline_export_states", &[&index.key]);
-            call.arg(self.engine.header(0));
+            call.arg(self.node.header(0));
             for entry in entries {
                 call.arg(entry.sequence).arg(entry.count);
             }
             commands.push(call);
         }
-        let mut payloads = index.read(&self.engine, commands).await?;
+        let mut payloads = index.read(&self.node, commands).await?;
         let states = if payloads.len() > entries.len() { array(payloads.split_off(entries.len()))? } else { Vec::new() };
         for (at, (entry, payload)) in entries.iter().zip(payloads).enumerate() {
             // Otherwise the chunk was acknowledged or has expired.
@@ -191,8 +191,8 @@ impl Exporter {
     }
 }
 
-async fn topic_info(engine: &Engine, topic: &str, snapshot: &str) -> Result<Vec<Value>, BrokerError> {
-    array(engine.on_topic(topic, "landline_topic_info", |call| _ = call.arg(snapshot)).await?)
+async fn topic_info(node: &Node, topic: &str, snapshot: &str) -> Result<Vec<Value>, BrokerError> {
+    array(node.on_topic(topic, "landline_topic_info", |call| _ = call.arg(snapshot)).await?)
 }
 
 #[async_trait]

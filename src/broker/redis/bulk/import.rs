@@ -12,8 +12,8 @@ use crate::broker::{
     redis::{
         codec::{Set, encode_chunk},
         connection::Request,
-        engine::Engine,
         library::function,
+        node::Node,
         queue::{queue_key, topic_key},
         records::CATALOG,
         slots::slot_of,
@@ -24,7 +24,7 @@ use crate::broker::{
 const MAX_CLOCK_SKEW_MS: u64 = 300_000;
 
 pub struct Importer {
-    engine: Arc<Engine>,
+    node: Arc<Node>,
     scope: Scope,
     topic: String,
     last_id: u64,
@@ -35,14 +35,14 @@ pub struct Importer {
 }
 
 impl Importer {
-    pub fn new(engine: Arc<Engine>, scope: Scope) -> Self {
+    pub fn new(node: Arc<Node>, scope: Scope) -> Self {
         let topic = topic_key(&scope.topic);
-        Self { engine, scope, topic, last_id: 0, last_ms: 0, retained_from_ms: None, boundaries: HashMap::new() }
+        Self { node, scope, topic, last_id: 0, last_ms: 0, retained_from_ms: None, boundaries: HashMap::new() }
     }
 
     fn function(&self, name: &str, key: &str) -> Cmd {
         let mut call = function(name, &[key]);
-        call.arg(self.engine.header(0));
+        call.arg(self.node.header(0));
         call
     }
 
@@ -52,9 +52,9 @@ impl Importer {
             return Ok(None);
         }
         let slot = slot_of(key);
-        let mark = self.engine.mark(slot).await?;
-        let mut values = self.engine.shards.call(slot, &Request::Atomic(commands)).await?;
-        self.engine.barrier(slot, key, mark).await?;
+        let mark = self.node.mark(slot).await?;
+        let mut values = self.node.shards.call(slot, &Request::Atomic(commands)).await?;
+        self.node.barrier(slot, key, mark).await?;
         Ok(values.pop())
     }
 
@@ -62,7 +62,7 @@ impl Importer {
     /// and description to `call`.
     fn chunk(&self, key: &str, batch: &Batch, run: &Range<usize>, held: impl Fn(usize) -> bool, call: &mut Cmd) -> Option<Cmd> {
         let left_out: Vec<u32> = run.clone().filter(|at| !held(*at)).map(|at| (at - run.start) as u32).collect();
-        let id = self.engine.payload_id();
+        let id = self.node.payload_id();
         let part = encode_chunk(id, &batch.messages[run.clone()], &left_out)?;
         call.arg(batch.ids[run.start]).arg(batch.published_ms[run.start]).arg(part.description.as_slice());
         let mut set = cmd("SET");
@@ -150,7 +150,7 @@ impl Import for Importer {
     async fn write(&mut self, batch: &Batch) -> Result<(), BrokerError> {
         let runs = batch.runs();
         let log = self.log_commands(batch, &runs);
-        let skew_ms = self.last_ms.saturating_sub(self.engine.now_ms());
+        let skew_ms = self.last_ms.saturating_sub(self.node.now_ms());
         if skew_ms > MAX_CLOCK_SKEW_MS {
             let text = format!("the clock of Redis is {} seconds behind the publish times in the archive", skew_ms / 1000);
             return Err(BrokerError::Unavailable(text));

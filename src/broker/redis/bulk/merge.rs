@@ -14,7 +14,7 @@ use crate::broker::{
         chunk::Entry,
         codec::foreign_data,
         connection::Request,
-        engine::{Engine, array},
+        node::{Node, array},
         slots::slot_of,
     },
 };
@@ -42,16 +42,16 @@ impl Index {
     }
 
     /// Returns the responses to some commands, and the generation after them.
-    async fn call(&self, engine: &Engine, mut commands: Vec<Cmd>) -> Result<(Vec<Value>, Value), BrokerError> {
+    async fn call(&self, node: &Node, mut commands: Vec<Cmd>) -> Result<(Vec<Value>, Value), BrokerError> {
         commands.push(cmd("HGET").arg(&self.key).arg("sp").clone());
-        let mut values = engine.shards.call(slot_of(&self.key), &Request::Many(commands)).await?;
+        let mut values = node.shards.call(slot_of(&self.key), &Request::Many(commands)).await?;
         let generation = values.pop().unwrap_or(Value::Nil);
         Ok((values, generation))
     }
 
     /// Runs commands. Fails with [`BrokerError::Stale`] if the index was rebuilt after the first pass began.
-    pub async fn read(&self, engine: &Engine, commands: Vec<Cmd>) -> Result<Vec<Value>, BrokerError> {
-        let (values, generation) = self.call(engine, commands).await?;
+    pub async fn read(&self, node: &Node, commands: Vec<Cmd>) -> Result<Vec<Value>, BrokerError> {
+        let (values, generation) = self.call(node, commands).await?;
         if generation == self.generation { Ok(values) } else { Err(BrokerError::Stale) }
     }
 
@@ -60,9 +60,9 @@ impl Index {
         array(values)?.iter().map(|row| Entry::read(row, of_queue).map_err(|_| foreign_data(&self.stream))).collect()
     }
 
-    async fn page(&self, engine: &Engine, from: &str, to: &str) -> Result<Vec<(String, Entry)>, BrokerError> {
+    async fn page(&self, node: &Node, from: &str, to: &str) -> Result<Vec<(String, Entry)>, BrokerError> {
         let range = cmd("XRANGE").arg(&self.stream).arg(from).arg(to).arg("COUNT").arg(PAGE_ENTRIES).clone();
-        self.decode(self.read(engine, vec![range]).await?)
+        self.decode(self.read(node, vec![range]).await?)
     }
 }
 
@@ -83,15 +83,15 @@ pub struct Merge {
 
 impl Merge {
     /// Makes the first pass. The merge covers the publishes after `after` and up to a time.
-    pub async fn new(engine: &Engine, indexes: &mut [Index], after: Publish, until_ms: u64) -> Result<Self, BrokerError> {
+    pub async fn new(node: &Node, indexes: &mut [Index], after: Publish, until_ms: u64) -> Result<Self, BrokerError> {
         let mut merge = Self { pages: Vec::new(), loaded: BTreeMap::new(), after, until_ms };
         for (number, index) in indexes.iter_mut().enumerate() {
-            index.generation = index.call(engine, Vec::new()).await?.1;
+            index.generation = index.call(node, Vec::new()).await?.1;
             let newest = cmd("XREVRANGE").arg(&index.stream).arg("+").arg("-").arg("COUNT").arg(1).clone();
-            let Some((end, _)) = index.decode(index.read(engine, vec![newest]).await?)?.pop() else { continue };
+            let Some((end, _)) = index.decode(index.read(node, vec![newest]).await?)?.pop() else { continue };
             let mut from = String::from("-");
             loop {
-                let mut entries = index.page(engine, &from, &end).await?;
+                let mut entries = index.page(node, &from, &end).await?;
                 let oldest = entries.iter().filter_map(|(_, entry)| merge.covered(entry)).min();
                 let Some((to, _)) = entries.pop() else { break };
                 let from = std::mem::replace(&mut from, format!("({to}"));
@@ -106,13 +106,13 @@ impl Merge {
         Some((entry.publish_ms, entry.first_id)).filter(|publish| *publish > self.after && publish.0 <= self.until_ms)
     }
 
-    pub async fn next(&mut self, engine: &Engine, indexes: &[Index]) -> Result<Option<(Publish, Copies)>, BrokerError> {
+    pub async fn next(&mut self, node: &Node, indexes: &[Index]) -> Result<Option<(Publish, Copies)>, BrokerError> {
         loop {
             let first = self.loaded.keys().next().copied();
             let Some(page) = self.pages.pop_if(|page| first.is_none_or(|first| page.oldest <= first)) else {
                 return Ok(self.loaded.pop_first());
             };
-            for (_, entry) in indexes[page.index].page(engine, &page.from, &page.to).await? {
+            for (_, entry) in indexes[page.index].page(node, &page.from, &page.to).await? {
                 if let Some(publish) = self.covered(&entry) {
                     self.loaded.entry(publish).or_default().push((page.index, entry.without_details()));
                 }

@@ -32,7 +32,7 @@ async fn a_node_starts_and_every_way_to_free_memory_works() {
         rig.broker =
             Redis::start(&server.url(0), Options { set_clock: Some(rig.clock.clone()), ..Options::default() }).await.unwrap();
         rig.broker.ready().await.unwrap();
-        let is_member = ["SISMEMBER", "gcp.catalog.{landline}:nodes", &rig.broker.engine.node_hex()];
+        let is_member = ["SISMEMBER", "gcp.catalog.{landline}:nodes", &rig.broker.node.node_hex()];
         // A node joins once it has subscribed, which newer versions of Redis reject while full.
         if server.try_command::<()>(0, &["SUBSCRIBE", "probe"]).is_ok() {
             eventually("the node joins", async || server.command::<bool>(0, &is_member)).await;
@@ -114,7 +114,7 @@ async fn a_snapshot_that_does_not_fit_leaves_nothing_behind() {
     set_maxmemory(&server, used_memory(&server) + 3_000_000);
     let take = change(Kind::Snapshot, "large", Expect::Absent, true, Effect::TakeSnapshot { snapshot: 1, queue });
     assert!(matches!(rig.broker.change(take).await, Err(BrokerError::Full(_))));
-    assert_eq!(rig.broker.engine.catalog_hash("i").await, Ok(Vec::new()));
+    assert_eq!(rig.broker.node.catalog_hash("i").await, Ok(Vec::new()));
     rig.publish(&["not kept by the topic"]).await;
     assert_eq!(payloads(&server), 201);
 }

@@ -40,7 +40,7 @@ async fn write_every_structure(rig: &mut Rig) {
     let sparse = rig.queue(1, |_| {}).await;
     rig.publish(&[&"x".repeat(2000), "kept"]).await;
     rig.ack(&sparse, &rig.lease(&sparse, &session, 2).await[..1]).await;
-    rig.broker.engine.compact_queue(&sparse).await.unwrap();
+    rig.broker.node.compact_queue(&sparse).await.unwrap();
 
     let once = rig.queue(2, |c| (c.exactly_once, c.max_delivery_attempts) = (true, Some(2))).await;
     let ordered = rig.queue(3, |c| (c.ordered, c.retry, c.retain_acked) = (true, retry(5000, 9000), true)).await;
@@ -98,7 +98,7 @@ async fn the_additions_of_revision_3_match_the_golden_file() {
     let append = rig.routed(vec![EncodedMessage::encode(b"d", [], "k"); 2], filtered).await.unwrap();
     rig.broker.append_once(append, Keys { hashes: vec![None, Some(3)], window_ms: 60_000, limit: 10 }).await.unwrap_err();
     let dump: String = cluster.servers.iter().map(|server| dump(server, "*:d[ikpux]")).collect();
-    let dump = dump.replace(&hex(&rig.broker.engine.payload_id().to_be_bytes()[..4]), "<random>");
+    let dump = dump.replace(&hex(&rig.broker.node.payload_id().to_be_bytes()[..4]), "<random>");
     compare("tests/formats/redis-revision-3.txt", &dump);
 }
 
@@ -120,12 +120,12 @@ async fn stored_bytes_match_the_golden_file() {
     ] {
         writeln!(dump, "effect {}", show(&postcard::to_allocvec(&effect).unwrap())).unwrap();
     }
-    let engine = &rig.broker.engine;
-    let lane: Vec<u8> = server.command(0, &["HGET", &queue::topic_key(&rig.topic), &format!("w:{}", engine.node_hex())]);
+    let node = &rig.broker.node;
+    let lane: Vec<u8> = server.command(0, &["HGET", &queue::topic_key(&rig.topic), &format!("w:{}", node.node_hex())]);
     let dump = dump
-        .replace(&format!("  {} = ", show(&engine.node)), "  0x<node> = ")
-        .replace(&engine.node_hex(), "<node>")
-        .replace(&hex(&engine.payload_id().to_be_bytes()[..4]), "<random>")
+        .replace(&format!("  {} = ", show(&node.id)), "  0x<node> = ")
+        .replace(&node.node_hex(), "<node>")
+        .replace(&hex(&node.payload_id().to_be_bytes()[..4]), "<random>")
         .replace(&hex(&lane[..8]), "<publish number>");
     compare("tests/formats/redis-revision-2.txt", &dump);
 }

@@ -31,8 +31,8 @@ pub async fn receive(rig: &Rig, queue: &QueueRef, session: &Arc<Session>, window
 
 /// A node whose only background task receives notifications, so that Redis sees only the test's own calls.
 pub async fn listening(rig: Rig) -> Rig {
-    tokio::spawn(background::run_notices(Arc::downgrade(&rig.broker.engine)));
-    eventually("the subscription", async || rig.broker.engine.opened.load(Ordering::Acquire) > 0).await;
+    tokio::spawn(background::run_notices(Arc::downgrade(&rig.broker.node)));
+    eventually("the subscription", async || rig.broker.node.opened.load(Ordering::Acquire) > 0).await;
     // The node registers itself next, on the same connection.
     rig.broker.ready().await.unwrap();
     rig
@@ -129,7 +129,7 @@ async fn an_ack_that_a_delivery_depends_on_is_not_deferred() {
     let server = Server::start(&[]);
     let mut rig = listening(quiet_rig(&server, None).await).await;
     let queue = rig.queue(1, |_| {}).await;
-    let view = rig.broker.engine.queue(&queue);
+    let view = rig.broker.node.queue(&queue);
     let can_defer = |leased: &[Leased]| view.can_defer(&codec::group(leased.iter().map(|l| l.token)).0, false, 0);
     let session = stream(&rig, &queue, 3).await;
     rig.publish(&["a", "b"]).await;
@@ -174,7 +174,7 @@ async fn messages_that_a_stream_does_not_take_go_to_others_uncounted() {
         let url = server::empty_database();
         let mut a = Rig::on(&url, None).await;
         let b = second(&a, &url).await;
-        eventually("the subscription", async || b.broker.engine.opened.load(Ordering::Acquire) > 0).await;
+        eventually("the subscription", async || b.broker.node.opened.load(Ordering::Acquire) > 0).await;
         let queue = a.queue(1, |c| c.max_delivery_attempts = Some(5)).await;
         let session = stream(&b, &queue, 10).await;
         a.publish(&["m"]).await;
@@ -208,7 +208,7 @@ async fn a_lost_notification_does_not_reorder_or_lose_messages() {
     let proxy = Proxy::start(server.port);
     let mut a = Rig::on(&server.url(0), None).await;
     let b = second(&a, &proxy.url()).await;
-    eventually("the subscription", async || b.broker.engine.opened.load(Ordering::Acquire) > 0).await;
+    eventually("the subscription", async || b.broker.node.opened.load(Ordering::Acquire) > 0).await;
     let queue = a.queue(1, |c| c.ordered = true).await;
     let session = stream(&b, &queue, 10).await;
     proxy.lose_notices(true);

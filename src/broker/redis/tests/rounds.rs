@@ -43,13 +43,13 @@ async fn idle_queues_write_nothing_and_cost_next_to_nothing() {
     // In the first ones all queues are looked at.
     for _ in 0..2 {
         for (node, watch) in nodes.iter().zip(&mut watches) {
-            node.engine.round(watch).await.unwrap();
+            node.node.round(watch).await.unwrap();
         }
     }
     let (before, earlier) = (dirty(), commands(&server));
     for _ in 0..5 {
         for (node, watch) in nodes.iter().zip(&mut watches) {
-            node.engine.round(watch).await.unwrap();
+            node.node.round(watch).await.unwrap();
         }
     }
     assert_eq!(dirty(), before);
@@ -91,18 +91,18 @@ async fn what_a_dead_node_left_is_looked_at_by_the_others() {
     }
     let mut watch = watch::Watch::default();
     eventually("both nodes", async || server.command::<u64>(0, &["SCARD", "gcp.catalog.{landline}:nodes"]) == 2).await;
-    other.engine.round(&mut watch).await.unwrap();
+    other.node.round(&mut watch).await.unwrap();
     rig.publish(&["m"]).await;
     let leased = rig.pull(&queue, 1).await;
-    other.engine.timers.lock().take_due(u64::MAX);
-    let channel = watch::node_channel(&rig.broker.engine.node_hex());
+    other.node.timers.lock().take_due(u64::MAX);
+    let channel = watch::node_channel(&rig.broker.node.node_hex());
     let listeners = || server.command::<(String, u64)>(0, &["PUBSUB", "NUMSUB", &channel]).1;
-    other.engine.round(&mut watch).await.unwrap();
-    let armed = || other.engine.timers.lock().next().is_some_and(|at| at <= leased[0].deadline_at_ms);
+    other.node.round(&mut watch).await.unwrap();
+    let armed = || other.node.timers.lock().next().is_some_and(|at| at <= leased[0].deadline_at_ms);
     assert!(!armed(), "the node that gave the lease still watches over it");
     rig.broker.close().await;
     eventually("the end of the node", async || listeners() == 0).await;
-    other.engine.round(&mut watch).await.unwrap();
+    other.node.round(&mut watch).await.unwrap();
     assert!(armed());
     assert_eq!(server.command::<u64>(0, &["SCARD", "gcp.catalog.{landline}:nodes"]), 1);
 }
@@ -113,26 +113,26 @@ async fn a_notice_channel_that_went_silent_is_opened_again() {
     let server = Server::start(&[]);
     let proxy = Proxy::start(server.port);
     let rig = Rig::on(&proxy.url(), None).await;
-    let engine = &rig.broker.engine;
+    let node = &rig.broker.node;
     let mut watch = watch::Watch::default();
-    let channel = watch::node_channel(&engine.node_hex());
+    let channel = watch::node_channel(&node.node_hex());
     let listeners = || server.command::<(String, u64)>(0, &["PUBSUB", "NUMSUB", &channel]).1;
     eventually("the channel", async || listeners() == 1).await;
-    engine.round(&mut watch).await.unwrap();
-    eventually("the ping", async || engine.heard.load(Ordering::Acquire) == 1).await;
+    node.round(&mut watch).await.unwrap();
+    eventually("the ping", async || node.heard.load(Ordering::Acquire) == 1).await;
     let mut events = rig.broker.events();
     // The next ping gets lost on its way, though nothing is closed.
     proxy.lose_notices(true);
-    engine.round(&mut watch).await.unwrap();
+    node.round(&mut watch).await.unwrap();
     eventually("the loss", async || proxy.lost() > 0).await;
     proxy.lose_notices(false);
-    assert_eq!(engine.heard.load(Ordering::Acquire), 1);
-    engine.round(&mut watch).await.unwrap();
+    assert_eq!(node.heard.load(Ordering::Acquire), 1);
+    node.round(&mut watch).await.unwrap();
     while events.recv().await.unwrap() != Event::Reset {}
     eventually("the channel", async || listeners() == 1).await;
-    engine.round(&mut watch).await.unwrap();
-    eventually("the ping", async || engine.heard.load(Ordering::Acquire) == 3).await;
-    assert_eq!(engine.opened.load(Ordering::Acquire), 2);
+    node.round(&mut watch).await.unwrap();
+    eventually("the ping", async || node.heard.load(Ordering::Acquire) == 3).await;
+    assert_eq!(node.opened.load(Ordering::Acquire), 2);
 }
 
 #[tokio::test]
@@ -140,15 +140,15 @@ async fn a_notice_channel_that_went_silent_is_opened_again() {
 async fn a_notice_channel_that_works_stays_open_from_the_first_round_on() {
     let server = Server::start(&[]);
     let rig = Rig::on(&server.url(0), None).await;
-    let engine = &rig.broker.engine;
+    let node = &rig.broker.node;
     let mut watch = watch::Watch::default();
     // The first round may come before the channel is open.
     for number in 0..4 {
-        engine.round(&mut watch).await.unwrap();
-        eventually("the channel", async || engine.opened.load(Ordering::Acquire) > 0).await;
-        eventually("the ping", async || engine.heard.load(Ordering::Acquire) >= number).await;
+        node.round(&mut watch).await.unwrap();
+        eventually("the channel", async || node.opened.load(Ordering::Acquire) > 0).await;
+        eventually("the ping", async || node.heard.load(Ordering::Acquire) >= number).await;
     }
-    assert_eq!(engine.opened.load(Ordering::Acquire), 1);
+    assert_eq!(node.opened.load(Ordering::Acquire), 1);
 }
 
 #[tokio::test]
@@ -163,7 +163,7 @@ async fn nodes_that_start_together_do_not_take_each_other_for_dead() {
         for (node, watch) in nodes.iter().zip(&mut watches) {
             // Everyone who is announced can be reached.
             let all: Vec<String> = server.command(0, &["SMEMBERS", "gcp.catalog.{landline}:nodes"]);
-            node.engine.round(watch).await.unwrap();
+            node.node.round(watch).await.unwrap();
             let left: Vec<String> = server.command(0, &["SMEMBERS", "gcp.catalog.{landline}:nodes"]);
             assert!(all.iter().all(|node| left.contains(node)), "{all:?} became {left:?}");
         }

@@ -439,7 +439,7 @@ async fn an_expiry_is_noticed_within_a_quarter_second_without_any_call() {
     let leased = rig.broker.lease(request).await.unwrap();
     second.woken().await;
     assert!(rig.lease(&queue, &second, 1).await.is_empty());
-    let (deadline, timers) = (leased[0].deadline_at_ms, &rig.broker.engine.timers);
+    let (deadline, timers) = (leased[0].deadline_at_ms, &rig.broker.node.timers);
     let is_armed = || timers.lock().next().is_some_and(|at| (deadline..=deadline + 250).contains(&at));
     eventually("a timer for the deadline", async || is_armed()).await;
     rig.pass(deadline + 250 - rig.now_ms());
@@ -463,7 +463,7 @@ async fn what_a_dead_seek_kept_goes_in_time() {
     let begin = |call: &mut redis::Cmd| {
         call.arg("seek").arg("").arg("");
     };
-    rig.broker.engine.on_queue(&rig.broker.engine.queue(&queue), "landline_survey", begin).await.unwrap();
+    rig.broker.node.on_queue(&rig.broker.node.queue(&queue), "landline_survey", begin).await.unwrap();
     let leased = rig.pull(&queue, 999).await;
     rig.ack(&queue, &leased).await;
     assert_eq!(payloads(), 1000);
@@ -482,9 +482,9 @@ async fn a_change_that_a_dead_node_left_behind_is_completed() {
     let server = Server::start(&[]);
     let rig = Rig::on(&server.url(0), None).await;
     // What a node leaves that dies right after it noted the change.
-    let engine = &rig.broker.engine;
+    let node = &rig.broker.node;
     let config = rig.config(1);
-    engine.leave_behind(Kind::Subscription, "s1", &Effect::OpenQueue(config.clone())).await;
+    node.leave_behind(Kind::Subscription, "s1", &Effect::OpenQueue(config.clone())).await;
     assert_eq!(rig.broker.get(Kind::Subscription, "s1").await.unwrap(), None);
     let late = change(Kind::Subscription, "s1", Expect::Absent, true, Effect::OpenQueue(config.clone()));
     assert!(matches!(rig.broker.change(late).await, Err(BrokerError::Conflict(_))));

@@ -18,18 +18,16 @@ async fn a_library_is_removed_once_no_node_of_any_database_uses_it() {
         let text = format!("#!lua name={name}\nredis.register_function('{name}_publish', function() return 1 end)");
         let _: String = server.command(0, &["FUNCTION", "LOAD", &text]);
     }
-    let (engine, mut expected) = (&rig.broker.engine, libraries(&server));
+    let (node, mut expected) = (&rig.broker.node, libraries(&server));
     let released = listen(&server.url(1), &["gcp.node:aa"]).await;
     let later = listen(&server.url(1), &["gcp.build:bb:9:landline_0123456789abcdef:more", "gcp.node:bb"]).await;
-    assert_eq!(engine.remove_unused_libraries(&expected).await, Ok(HashSet::new()));
+    assert_eq!(node.remove_unused_libraries(&expected).await, Ok(HashSet::new()));
     for (node, name) in [(released, "landline1"), (later, "landline_0123456789abcdef")] {
         drop(node);
-        eventually("the library is unused", async || {
-            engine.remove_unused_libraries(&HashSet::new()).await.unwrap().contains(name)
-        })
-        .await;
+        eventually("the library is unused", async || node.remove_unused_libraries(&HashSet::new()).await.unwrap().contains(name))
+            .await;
         assert_eq!(libraries(&server), expected, "one check is not enough");
-        engine.remove_unused_libraries(&expected).await.unwrap();
+        node.remove_unused_libraries(&expected).await.unwrap();
         expected.remove(name);
         assert_eq!(libraries(&server), expected);
     }

@@ -38,14 +38,14 @@ pub(crate) struct Options {
 
 /// An engine and the location of its data. It has no `Debug`, because a URL may contain a password.
 #[derive(Clone, Copy)]
-pub(crate) enum Engine<'u> {
+pub(crate) enum Location<'u> {
     Embedded(&'u Path),
     Memory,
     Redis(&'u str),
     Postgres(&'u str),
 }
 
-impl<'u> Engine<'u> {
+impl<'u> Location<'u> {
     /// Selects the engine by the scheme of a broker URL. A string of libpq's keywords selects PostgreSQL.
     pub(crate) fn from_url(url: &'u str) -> Option<Self> {
         if url == "memory:" {

@@ -81,10 +81,10 @@ impl Timers {
 }
 
 /// The parts of the engine share this.
-pub struct Engine {
+pub struct Node {
     pub shards: Arc<Shards>,
     /// This process among those of the service; random.
-    pub node: [u8; 4],
+    pub id: [u8; 4],
     /// A test's own time in place of the servers'.
     pub set_clock: Option<Arc<AtomicU64>>,
     pub events: broadcast::Sender<Event>,
@@ -137,13 +137,13 @@ pub fn array(mut values: Vec<Value>) -> Result<Vec<Value>, BrokerError> {
     }
 }
 
-impl Engine {
+impl Node {
     pub fn new(shards: Arc<Shards>, set_clock: Option<Arc<AtomicU64>>) -> Arc<Self> {
         // The first half of a payload id is this process's own, so that ids of two nodes differ.
         let prefix = u64::from(rand::random::<u32>()) << 32;
         Arc::new_cyclic(|this| Self {
             shards,
-            node: rand::random::<u32>().max(1).to_le_bytes(),
+            id: rand::random::<u32>().max(1).to_le_bytes(),
             set_clock,
             events: broadcast::channel(EVENTS).0,
             timers: Mutex::default(),
@@ -167,13 +167,13 @@ impl Engine {
     }
 
     pub fn node_hex(&self) -> String {
-        self.node.iter().map(|b| format!("{b:02x}")).collect()
+        self.id.iter().map(|b| format!("{b:02x}")).collect()
     }
 
     /// The session's name in the cluster.
     pub fn session_name(&self, id: u64) -> [u8; 8] {
         let mut name = [0; 8];
-        name[..4].copy_from_slice(&self.node);
+        name[..4].copy_from_slice(&self.id);
         name[4..].copy_from_slice(&(id as u32).to_le_bytes());
         name
     }
@@ -192,7 +192,7 @@ impl Engine {
         let mut header = Vec::with_capacity(20);
         let set_ms = self.set_clock.as_ref().map_or(0, |clock| clock.load(Ordering::Acquire));
         header.extend_from_slice(&set_ms.to_le_bytes());
-        header.extend_from_slice(&self.node);
+        header.extend_from_slice(&self.id);
         header.extend_from_slice(&seen.to_le_bytes());
         header
     }
