@@ -1,0 +1,109 @@
+//! The arguments and results of leasing, acknowledging and seeking.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{records::QueueRef, session::Session};
+use crate::model::EncodedMessage;
+
+/// A request for messages.
+#[derive(Debug, Clone)]
+pub struct LeaseRequest {
+    pub queue: QueueRef,
+    pub session: Arc<Session>,
+    /// At most this many messages, at least 1.
+    pub max_messages: usize,
+    /// Stop once this many encoded bytes are reached; the first message is given whatever its size.
+    pub max_bytes: u64,
+    /// Length of the lease, milliseconds.
+    pub deadline_ms: u64,
+    /// Leased messages the queue may have at any time, over all sessions and nodes.
+    pub max_inflight: u64,
+    /// Version of the subscription's record that the caller acts on; 0 for any. Where [nodes share](super::Broker::is_shared) the
+    /// store, the engine answers [`BrokerError::Stale`] when it knows of a later one.
+    pub record_version: u64,
+}
+
+/// Identifies one delivery of one message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct LeaseToken {
+    /// The engine's transaction: the chunk or batch the message was leased from.
+    pub transaction: u64,
+    /// The message's sequence in its queue.
+    pub sequence: u64,
+    /// The lease; a later lease of the same message has a larger one.
+    pub lease: u64,
+    /// Which delivery of the message this is, from 1.
+    pub attempt: u32,
+}
+
+/// A leased message.
+#[derive(Debug, Clone)]
+pub struct Leased {
+    pub token: LeaseToken,
+    /// When the lease ends.
+    pub deadline_at_ms: u64,
+    /// What the client is told: 1 plus the deliveries that failed under a dead-letter policy; 0 without such a policy.
+    pub delivery_attempt: u32,
+    /// The stored encoding of the message, id and publish time included.
+    pub message: Bytes,
+}
+
+/// What became of one token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    /// Done, or had been done before.
+    Done,
+    /// The lease is over (expired, returned, replaced by a newer one, purged) and the queue is exactly-once, or the
+    /// message can't be found. Nothing changed.
+    Invalid,
+    /// The broker could not tell; the client should ask again.
+    Retry,
+}
+
+/// A change of one lease's deadline.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DeadlineChange {
+    pub token: LeaseToken,
+    /// The lease ends this long from now; 0 gives the message back as a failed delivery (nack).
+    pub deadline_ms: u64,
+    /// How long a message that is given back waits.
+    pub backoff: Backoff,
+    /// The lease ends at the latest this long after it was given; 0 sets no such bound.
+    pub max_life_ms: u64,
+}
+
+/// How long a failed message waits for its next delivery.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Backoff {
+    /// As the queue's retry policy says; without one, not at all.
+    #[default]
+    Policy,
+    /// Not at all.
+    None,
+    /// As the policy says, and at least this many milliseconds.
+    AtLeast(u64),
+}
+
+/// Which messages a queue may get.
+pub type Filter = Arc<dyn Fn(&EncodedMessage) -> bool + Send + Sync>;
+
+/// Where a seek goes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SeekTarget {
+    /// Messages published before this time count as acknowledged, the others as not. Milliseconds, rounded up.
+    Time(u64),
+    /// The state copied under this snapshot incarnation.
+    Snapshot(u64),
+}
+
+/// A message that reached its last delivery attempt.
+#[derive(Debug, Clone)]
+pub struct DeadLetter {
+    pub token: LeaseToken,
+    /// Deliveries that were tried.
+    pub attempts: u32,
+    pub message: Bytes,
+}

@@ -1,0 +1,51 @@
+//! The arguments and results of a publish.
+
+use super::records::{QueueRef, TopicRef};
+use crate::model::EncodedMessage;
+
+/// Messages for one topic and the queues that take them.
+#[derive(Debug, Clone)]
+pub struct Append {
+    pub topic: TopicRef,
+    pub messages: Vec<EncodedMessage>,
+    /// The queues attached to the topic as the caller knows them.
+    pub targets: Vec<Target>,
+    /// Version of the [`Route`] the caller used; the engine answers [`BrokerError::Stale`] when it is out of date.
+    pub route_version: u64,
+}
+
+/// One queue of an append.
+#[derive(Debug, Clone)]
+pub struct Target {
+    pub queue: QueueRef,
+    /// Indexes of the messages that the queue's filter keeps out, ascending. They never become backlog.
+    pub filtered: Vec<u32>,
+}
+
+/// The queues attached to a topic.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Route {
+    /// Grows whenever a queue is attached or taken away, and, where [nodes share](super::Broker::is_shared) the store, once another
+    /// record of the topic was written and before that change is answered.
+    pub version: u64,
+    /// The subscriptions, sorted by name.
+    pub subscriptions: Vec<Attached>,
+}
+
+/// A subscription whose queue is attached to a topic.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Attached {
+    /// Full name.
+    pub name: String,
+    /// Incarnation of its queue.
+    pub incarnation: u64,
+}
+
+/// What an append assigned.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Appended {
+    /// One id a message, in order; the wire form is the decimal number.
+    pub message_ids: Vec<u64>,
+    /// The publish time all of them share.
+    pub publish_time_ms: u64,
+}
