@@ -38,7 +38,7 @@ use crate::{
     admin::{Admin, ListenerTls, Requests},
     api::proto::FILE_DESCRIPTOR_SET,
     auth::KeysError,
-    broker::BrokerError,
+    broker::{BrokerError, EngineError},
     platform,
     server::{
         connection::Server,
@@ -101,6 +101,12 @@ pub enum Error {
     Push(String),
     #[error("{0}")]
     Telemetry(String),
+}
+
+impl From<EngineError> for Error {
+    fn from(error: EngineError) -> Self {
+        Self::Broker(error.into())
+    }
 }
 
 impl From<ListenError> for Error {

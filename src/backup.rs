@@ -16,7 +16,7 @@ pub(crate) use self::{
     restore::{Restored, rehearse, restore},
 };
 use crate::{
-    broker::{Broker, BrokerError, bulk::Bulk},
+    broker::{Engine, EngineError, bulk::Bulk},
     connector,
 };
 
@@ -37,7 +37,7 @@ pub(crate) enum Error {
     #[error("{0}; the restore is incomplete, and nodes will not start on this broker until it is run again")]
     Incomplete(Box<Error>),
     #[error(transparent)]
-    Broker(#[from] BrokerError),
+    Broker(#[from] EngineError),
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -89,6 +89,6 @@ impl fmt::Display for Summary {
     }
 }
 
-fn bulk(broker: &dyn Broker) -> Result<&dyn Bulk, Error> {
+fn bulk(broker: &dyn Engine) -> Result<&dyn Bulk, Error> {
     broker.bulk().ok_or_else(|| Error::Rejected("this broker does not support backups".into()))
 }

@@ -1,6 +1,6 @@
-//! The broker port: what the connector needs from a store of resources and message queues.
+//! The store of resources and message queues: the interface that the connector calls (`engine.rs`), and three engines.
 //!
-//! Three engines stand behind it. The port knows neither gRPC, HTTP nor JSON. Calls are batch-shaped, times are
+//! The interface knows nothing of gRPC, HTTP or JSON. Calls take batches, times are
 //! milliseconds since the epoch by the broker's own clock, and every answer that confirms something holds after a crash
 //! within the configured durability.
 
@@ -9,7 +9,7 @@ pub(crate) mod bulk;
 mod capabilities;
 pub(crate) mod clock;
 #[cfg(test)]
-pub mod conformance;
+pub(crate) mod conformance;
 pub(crate) mod controls;
 pub(crate) mod deduplication;
 mod drained;
@@ -36,11 +36,15 @@ pub(crate) mod streams;
 
 pub use self::{
     capabilities::{Capabilities, Guarantee},
-    engine::Broker,
-    error::BrokerError,
     inspection::{Measure, MeasureValue, Peek, PeekRequest, Peeked, QueueStats, Standing},
-    leasing::{Backoff, DeadLetter, DeadlineChange, Filter, LeaseRequest, LeaseToken, Leased, Outcome, SeekTarget},
+    leasing::{Backoff, DeadLetter, DeadlineChange, Filter, LeaseToken, Leased, Outcome, SeekTarget},
     publishing::{Append, Appended, Attached, Route, Target},
     records::{Change, Effect, Event, Expect, Kind, QueueConfig, QueueRef, Record, TopicConfig, TopicRef},
     session::{Session, next_session_id},
 };
+pub(crate) use self::{
+    engine::Engine,
+    error::EngineError,
+    leasing::{Demand, LeaseMode},
+};
+pub use crate::released::broker::{Broker, BrokerError, LeaseRequest};

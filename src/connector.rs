@@ -13,13 +13,13 @@
 //! | `Observer` | Metrics, evidence for diagnosis, and taps for tails |
 //! | `Supervisor` | Background tasks and the drain |
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use self::{
     cluster::peers::Peers, delivery::Delivery, observer::Observer, operations::Operations, publish::Publisher,
     resources::Resources, supervisor::Supervisor, transforms::Transforms,
 };
-use crate::{broker::Broker, telemetry::Tracer};
+use crate::{broker::Engine, telemetry::Tracer};
 
 pub(crate) mod addressed;
 pub(crate) mod cluster;
@@ -38,7 +38,7 @@ pub mod record;
 pub(crate) mod resources;
 mod retry_budget;
 #[cfg(test)]
-mod rig;
+pub(crate) mod rig;
 pub(crate) mod secret;
 pub(crate) mod selector;
 pub(crate) mod supervisor;
@@ -46,13 +46,8 @@ pub mod traces;
 pub(crate) mod traffic;
 pub mod transforms;
 
-pub use delivery::{
-    ack_id, dead_letter, pull,
-    screen::note_settled,
-    seek::SeekTo,
-    session,
-    settle::lane::{Acks, Lane},
-};
+pub use crate::released::connector::{Acks, Lane, note_settled};
+pub use delivery::{ack_id, dead_letter, pull, seek::SeekTo, session};
 pub(crate) use error::DefinitionError;
 pub use error::{AckFailure, Error, SchemaViolation};
 pub use operations::{peek, replay};
@@ -72,7 +67,9 @@ pub use secret::Secret;
 
 /// The Pub/Sub operations of one node, on one broker. The transports share it.
 pub struct Connector {
-    broker: Arc<dyn Broker>,
+    broker: Arc<dyn Engine>,
+    /// Only for [`Connector::broker`].
+    pub(crate) released_broker: OnceLock<Arc<dyn crate::broker::Broker>>,
     options: Arc<Options>,
     pub(crate) supervisor: Supervisor,
     pub(crate) observer: Arc<Observer>,
@@ -85,10 +82,7 @@ pub struct Connector {
 
 impl Connector {
     /// Reads the cluster secret, creating it in a new store, and starts the background tasks. Must be called on a tokio runtime.
-    ///
-    /// # Errors
-    /// [`Error::Unavailable`] when the broker can't be reached, [`Error::Internal`] when its records can't be read.
-    pub async fn open(broker: Arc<dyn Broker>, options: Options) -> Result<Arc<Self>, Error> {
+    pub(crate) async fn start(broker: Arc<dyn Engine>, options: Options) -> Result<Arc<Self>, Error> {
         let secret = Secret::load_or_create(broker.as_ref()).await?;
         let options = Arc::new(options);
         let supervisor = Supervisor::new(broker.clone());
@@ -103,7 +97,18 @@ impl Connector {
         resources.start(&supervisor);
         publisher.start(&supervisor);
         delivery.start(&supervisor);
-        Ok(Arc::new(Self { broker, options, supervisor, observer, peers, resources, publisher, delivery, operations }))
+        Ok(Arc::new(Self {
+            broker,
+            released_broker: OnceLock::new(),
+            options,
+            supervisor,
+            observer,
+            peers,
+            resources,
+            publisher,
+            delivery,
+            operations,
+        }))
     }
 
     /// Prepares for the end: streams end with UNAVAILABLE, long polls answer, and whatever clients have sent is settled when
@@ -117,8 +122,7 @@ impl Connector {
         self.supervisor.draining.cancelled().await;
     }
 
-    /// The broker behind the use cases.
-    pub fn broker(&self) -> &Arc<dyn Broker> {
+    pub(crate) fn engine(&self) -> &Arc<dyn Engine> {
         &self.broker
     }
 

@@ -20,6 +20,7 @@ pub mod model;
 mod platform;
 #[cfg(feature = "push")]
 pub mod push;
+mod released;
 pub mod resources;
 mod retry;
 pub mod rules;

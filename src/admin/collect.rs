@@ -116,12 +116,12 @@ impl Admin {
         self.exports(text);
         self.certificates(text);
         if let Some(connector) = self.connector.get() {
-            if let Some(guarantee) = connector.broker().guarantee() {
+            if let Some(guarantee) = connector.engine().guarantee() {
                 one(text, &families::DURABILITY_FSYNC, &[], f64::from(u8::from(guarantee.fsync)));
                 one(text, &families::DURABILITY_REPLICAS, &[], f64::from(guarantee.replicas));
                 one(text, &families::DURABILITY_RISKS, &[], guarantee.risks.len() as f64);
             }
-            broker_measures(text, &connector.broker().measures());
+            broker_measures(text, &connector.engine().measures());
             // A broker that is away shows in `landline_ready`; the rest is still worth having.
             if let Err(error) = resources(text, connector).await {
                 tracing::debug!(%error, "topics and subscriptions are left out of the metrics");
@@ -258,7 +258,7 @@ fn write<R: Row>(text: &mut dyn Sink, family: &Family<R>, id_label: &str, rows: 
 /// The names of all records of a kind, without their prefix: `project/id`.
 async fn channels(connector: &Connector, kind: broker::Kind, collection: &str) -> Result<HashSet<String>, Error> {
     let mut found = HashSet::new();
-    let mut pages = Pages::new(connector.broker().as_ref(), kind, "projects/");
+    let mut pages = Pages::new(connector.engine().as_ref(), kind, "projects/");
     while let Some(record) = pages.next_record().await? {
         let name = record.name.strip_prefix("projects/").and_then(|rest| rest.split_once(collection));
         found.extend(name.map(|(project, id)| format!("{project}/{id}")));
@@ -303,7 +303,7 @@ pub async fn subscription_rows(connector: &Connector) -> Result<(Vec<Subscriptio
     let Meters { subscriptions: meters, .. } = connector.meters();
     let channels = channels(connector, broker::Kind::Subscription, "/subscriptions/").await?;
     meters.retain(|channel| channels.contains(channel));
-    let now_ms = connector.broker().now_ms();
+    let now_ms = connector.engine().now_ms();
     let found = stats(connector, channels.iter().cloned().collect()).await;
     let mut rest = SubscriptionRow {
         project: String::new(),
@@ -361,7 +361,7 @@ async fn stats(connector: &Connector, channels: Vec<String>) -> Vec<Option<(Arc<
     let lookups: Vec<_> = channels.into_iter().map(|channel| entry_of(connector, channel)).collect();
     let entries: Vec<_> = stream::iter(lookups).buffer_unordered(CONCURRENCY).collect().await;
     let queues: Vec<QueueRef> = entries.iter().flatten().map(|entry| entry.queue.clone()).collect();
-    let mut quiet = connector.broker().quiet_stats(&queues).await.unwrap_or_default();
+    let mut quiet = connector.engine().quiet_stats(&queues).await.unwrap_or_default();
     let reads: Vec<_> =
         entries.into_iter().flatten().map(|entry| stats_of(connector, quiet.remove(&entry.queue.incarnation), entry)).collect();
     stream::iter(reads).buffer_unordered(CONCURRENCY).collect().await
@@ -380,7 +380,7 @@ async fn stats_of(
 ) -> Option<(Arc<SubscriptionEntry>, QueueStats)> {
     let stats = match known {
         Some(stats) => stats,
-        None => connector.broker().stats(&entry.queue).await.ok()?,
+        None => connector.engine().stats(&entry.queue).await.ok()?,
     };
     Some((entry, stats))
 }

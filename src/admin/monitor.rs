@@ -51,7 +51,7 @@ impl Monitor {
     }
 
     async fn sample_periodically(&self, connector: &Connector) {
-        let broker = connector.broker();
+        let broker = connector.engine();
         if self.enabled.run_until_cancelled(reports::requested(broker.as_ref())).await.is_some() {
             // These counts accumulated over an unknown period.
             connector.observer.traffic.take();

@@ -33,7 +33,7 @@ pub(crate) fn files(settings: &Settings) -> Result<(), Error> {
 pub(crate) async fn sandbox()
 -> Result<Caller<impl Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone>, Error> {
     let broker = BrokerUrl::Memory.engine().open(&Default::default()).await?;
-    let connector = Connector::open(broker, Default::default()).await.map_err(start::broker_error)?;
+    let connector = Connector::start(broker, Default::default()).await.map_err(start::broker_error)?;
     connector.resources.set_custom_roles(CustomRoles::Any);
     connector.resources.use_destinations(Arc::new(AnyDestination));
     preload::caller(&connector)

@@ -2,11 +2,11 @@
 
 use std::{sync::Weak, time::Duration};
 
-use crate::broker::{Broker, Guarantee};
+use crate::broker::{Engine, Guarantee};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
-pub(super) async fn log_changes(broker: Weak<dyn Broker>) {
+pub(super) async fn log_changes(broker: Weak<dyn Engine>) {
     let mut logged: Option<Guarantee> = None;
     while let Some(current) = broker.upgrade().map(|broker| broker.guarantee()) {
         if let Some(current) = current.filter(|current| logged.as_ref() != Some(current)) {

@@ -44,7 +44,7 @@ struct Emulator {
 /// The API with fault injection and the control routes. `POST /shutdown` cancels the token.
 pub(super) fn services(settings: &Settings, connector: &Arc<Connector>, gate: &Gate, shutdown: CancellationToken) -> Services {
     let faults = Arc::new(Faults::default());
-    if let Some(controls) = connector.broker().controls() {
+    if let Some(controls) = connector.engine().controls() {
         let faults = faults.clone();
         controls.duplicate_when(Box::new(move |queue, token| faults.take_duplicate(queue, token)));
     }
@@ -109,7 +109,7 @@ async fn shut_down(State(emulator): State<Arc<Emulator>>) -> &'static str {
 }
 
 async fn read_clock(State(emulator): State<Arc<Emulator>>) -> Json<Value> {
-    let now = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(emulator.connector.broker().now_ms()));
+    let now = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(emulator.connector.engine().now_ms()));
     Json(json!({ "now": now.to_string(), "offset": format!("{}s", emulator.connector.clock_offset().as_secs_f64()) }))
 }
 

@@ -92,12 +92,12 @@ pub async fn initial_marker(settings: &Settings, connector: &Connector) -> Optio
 /// Reads the marker, or writes a new one.
 async fn marker(connector: &Connector) -> Result<Bytes, Error> {
     let kind = broker::Kind::System;
-    if let Some(record) = connector.broker().get(kind, MARKER).await? {
+    if let Some(record) = connector.engine().get(kind, MARKER).await? {
         return Ok(record.body);
     }
     let marker = record::encode(&rand::random::<u64>()).map_err(|error| Error::Preload(MARKER.into(), error.to_string()))?;
     let change = Change { kind, name: MARKER.into(), expect: Expect::Absent, body: Some(marker.clone()), effect: Effect::None };
-    connector.broker().change(change).await?;
+    connector.engine().change(change).await?;
     Ok(marker)
 }
 

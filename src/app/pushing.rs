@@ -73,8 +73,8 @@ mod off {
 
     impl Pushing {
         pub fn start(_: &Settings, connector: &Arc<Connector>, _: u16) -> Result<Self, Error> {
-            let (stop, is_shared) = (CancellationToken::new(), connector.broker().capabilities().multiple_nodes);
-            let (stopped, mut nodes) = (stop.clone(), Nodes::not_pushing(connector.broker().clone()));
+            let (stop, is_shared) = (CancellationToken::new(), connector.engine().capabilities().multiple_nodes);
+            let (stopped, mut nodes) = (stop.clone(), Nodes::not_pushing(connector.engine().clone()));
             let task = tokio::spawn(async move {
                 while is_shared && stopped.run_until_cancelled(nodes.beat()).await.is_some() {
                     stopped.run_until_cancelled(tokio::time::sleep(BEAT)).await;

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     api::grpc::{self, Gate},
-    broker::{Broker, BrokerError},
+    broker::{BrokerError, Engine},
     connector::{self, Connector, CustomRoles, Options},
     retry::Backoff,
     server::dispatch::Services,
@@ -24,7 +24,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from
 
 /// The parts behind the API.
 pub struct Core {
-    pub broker: Arc<dyn Broker>,
+    pub broker: Arc<dyn Engine>,
     pub connector: Arc<Connector>,
     pub push: Pushing,
     pub exports: Exports,
@@ -43,7 +43,7 @@ pub async fn open(settings: &Settings, port: u16) -> Result<Core, Error> {
     let exports = Exports::load()?;
     let broker = engine.open(&settings.engine_options()).await?;
     let node_id = node::id(&settings.connector.node_id, engine.data_directory()).map_err(Error::NodeId)?;
-    let connector = Connector::open(broker.clone(), Options { node_id, ..settings.connector.clone() }).await;
+    let connector = Connector::start(broker.clone(), Options { node_id, ..settings.connector.clone() }).await;
     let connector = connector.map_err(|error| Error::Broker(broker_error(error)))?;
     // Preloaded policies may bind them.
     connector.resources.set_custom_roles(CustomRoles::Defined(security::projects(&settings.auth)?.custom_roles()));

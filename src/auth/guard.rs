@@ -82,7 +82,7 @@ impl Guard {
         projects: ProjectPolicies,
         connector: Arc<Connector>,
     ) -> Arc<Self> {
-        let events = connector.broker().events();
+        let events = connector.engine().events();
         // Preloading has a guard without policies, which must not remove the roles.
         let roles = projects.custom_roles();
         if !roles.is_empty() {

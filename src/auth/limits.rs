@@ -9,7 +9,7 @@ use std::{
 use parking_lot::Mutex;
 
 use crate::{
-    broker::{BrokerError, Kind, pages::Pages},
+    broker::{EngineError, Kind, pages::Pages},
     connector::{Connector, Error},
     model::SubscriptionName,
 };
@@ -172,11 +172,11 @@ impl Meter {
         if limit == 0 {
             return Ok(None);
         }
-        let failed = |e: BrokerError| Refused::Failed(e.into());
+        let failed = |e: EngineError| Refused::Failed(e.into());
         let creating = self.used(project, Instant::now(), |used| used.creating.clone()).lock_owned().await;
         let prefix = format!("projects/{project}/{segment}/");
         let wanted = usize::try_from(limit).unwrap_or(usize::MAX);
-        let broker = self.connector.broker();
+        let broker = self.connector.engine();
         let found = broker.list(kind, &prefix, "", wanted).await.map_err(failed)?;
         // What exists is not made once more, and whoever tries is told so.
         if found.len() < wanted || broker.get(kind, resource).await.map_err(failed)?.is_some() {
@@ -204,7 +204,7 @@ impl Meter {
     }
 
     async fn sum(&self, project: &str) -> Result<u64, Error> {
-        let broker = self.connector.broker();
+        let broker = self.connector.engine();
         let prefix = format!("projects/{project}/subscriptions/");
         let (mut sum, mut pages) = (0_u64, Pages::new(broker.as_ref(), Kind::Subscription, &prefix));
         while let Some(record) = pages.next_record().await? {

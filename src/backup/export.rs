@@ -14,7 +14,7 @@ use super::{
     item::Item,
 };
 use crate::{
-    broker::{Broker, Kind, pages::Pages},
+    broker::{Engine, Kind, pages::Pages},
     connector::secret,
 };
 
@@ -22,7 +22,7 @@ use crate::{
 pub(super) const SYSTEM_RECORDS: [&str; 2] = [secret::RECORD, "push-keys"];
 
 /// Starts a backup, which proceeds as fast as the stream is read and stops when it is dropped.
-pub(crate) fn export(broker: Arc<dyn Broker>) -> ReceiverStream<io::Result<Bytes>> {
+pub(crate) fn export(broker: Arc<dyn Engine>) -> ReceiverStream<io::Result<Bytes>> {
     let (sender, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
         let mut output = Output { writer: Writer::default(), sender };
@@ -52,7 +52,7 @@ impl Output {
     }
 }
 
-async fn write(broker: &dyn Broker, output: &mut Output) -> Result<(), Error> {
+async fn write(broker: &dyn Engine, output: &mut Output) -> Result<(), Error> {
     let (header, mut summary) = (output.writer.header(), Summary { started_ms: broker.now_ms(), ..Summary::default() });
     output.send(header).await?;
     let catalog = write_records(broker, output, &mut summary).await?;
@@ -72,7 +72,7 @@ async fn write(broker: &dyn Broker, output: &mut Output) -> Result<(), Error> {
     Ok(output.send(end).await?)
 }
 
-async fn write_records(broker: &dyn Broker, output: &mut Output, summary: &mut Summary) -> Result<Catalog, Error> {
+async fn write_records(broker: &dyn Engine, output: &mut Output, summary: &mut Summary) -> Result<Catalog, Error> {
     let secret = broker.get(Kind::System, secret::RECORD).await?;
     secret.iter().try_for_each(secret::check_restored)?;
     let mut catalog = Catalog::default();

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     broker::{
-        Broker, Kind, QueueConfig, Record,
+        Engine, Kind, QueueConfig, Record,
         bulk::{Attempts, Batch, Holder},
     },
     connector::{addressed, record},
@@ -30,7 +30,7 @@ pub(crate) struct Restored {
 }
 
 /// Restores an archive. The broker is not changed until the archive's topics, subscriptions and snapshots have been read.
-pub(crate) async fn restore(archive: Reader<impl Read + Send + 'static>, broker: &dyn Broker) -> Result<Restored, Error> {
+pub(crate) async fn restore(archive: Reader<impl Read + Send + 'static>, broker: &dyn Engine) -> Result<Restored, Error> {
     let source = Source::open(archive, broker.now_ms()).await?;
     let mut target = Target::claim(broker).await?;
     let result = copy(source, &mut target).await;

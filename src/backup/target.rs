@@ -13,7 +13,7 @@ use super::{
     export::SYSTEM_RECORDS,
 };
 use crate::{
-    broker::{Broker, BrokerError, Change, Effect, Expect, Kind, Record, TopicConfig, pages::Pages},
+    broker::{Change, Effect, Engine, EngineError, Expect, Kind, Record, TopicConfig, pages::Pages},
     connector::{catalog::queue_ref, cluster::liveness, queue_config, record, secret},
     model::{ExpirationPolicy, Subscription, limits::MIN_RETENTION_SECONDS},
 };
@@ -21,14 +21,14 @@ use crate::{
 const HEARTBEAT_POLL: Duration = Duration::from_millis(100);
 
 pub(super) struct Target<'b> {
-    pub broker: &'b dyn Broker,
+    pub broker: &'b dyn Engine,
     /// The version of this restore's marker.
     claim: u64,
     secret: Option<Bytes>,
 }
 
 /// Fails if a node renews its heartbeat. The heartbeat of a killed node expires within seconds.
-async fn require_stopped_nodes(broker: &dyn Broker) -> Result<(), Error> {
+async fn require_stopped_nodes(broker: &dyn Engine) -> Result<(), Error> {
     let mut versions = HashMap::new();
     loop {
         let live = liveness::heartbeats(broker).await?;
@@ -42,7 +42,7 @@ async fn require_stopped_nodes(broker: &dyn Broker) -> Result<(), Error> {
     }
 }
 
-async fn require_empty(broker: &dyn Broker) -> Result<(), Error> {
+async fn require_empty(broker: &dyn Engine) -> Result<(), Error> {
     for kind in [Kind::Topic, Kind::Subscription, Kind::Snapshot, Kind::Schema] {
         if let Some(Record { name, .. }) = broker.list(kind, "", "", 1).await?.pop() {
             return Err(Error::Rejected(format!(
@@ -55,7 +55,7 @@ async fn require_empty(broker: &dyn Broker) -> Result<(), Error> {
 
 impl<'b> Target<'b> {
     /// Marks a broker that is empty or holds an interrupted restore.
-    pub async fn claim(broker: &'b dyn Broker) -> Result<Self, Error> {
+    pub async fn claim(broker: &'b dyn Engine) -> Result<Self, Error> {
         let secret = broker.get(Kind::System, secret::RECORD).await?;
         if secret.iter().all(|secret| secret::check_restored(secret).is_ok()) {
             require_empty(broker).await?;
@@ -76,16 +76,16 @@ impl<'b> Target<'b> {
         version: Option<u64>,
         body: Option<Bytes>,
         effect: Effect,
-    ) -> Result<u64, BrokerError> {
+    ) -> Result<u64, EngineError> {
         let expect = version.map_or(Expect::Absent, Expect::Version);
         self.broker.change(Change { kind, name: name.to_owned(), expect, body, effect }).await
     }
 
-    async fn create(&self, kind: Kind, record: &Record, effect: Effect) -> Result<Record, BrokerError> {
+    async fn create(&self, kind: Kind, record: &Record, effect: Effect) -> Result<Record, EngineError> {
         Ok(Record { version: self.change(kind, &record.name, None, Some(record.body.clone()), effect).await?, ..record.clone() })
     }
 
-    async fn delete(&self, kind: Kind, record: &Record, effect: Effect) -> Result<(), BrokerError> {
+    async fn delete(&self, kind: Kind, record: &Record, effect: Effect) -> Result<(), EngineError> {
         self.change(kind, &record.name, Some(record.version), None, effect).await.map(drop)
     }
 
@@ -187,7 +187,7 @@ impl<'b> Target<'b> {
     }
 
     /// Deletes the topic again if it was deleted at the source.
-    pub async fn close(&self, group: &Group, topic: &Record) -> Result<(), BrokerError> {
+    pub async fn close(&self, group: &Group, topic: &Record) -> Result<(), EngineError> {
         if group.topic.is_some() {
             Ok(())
         } else {
@@ -196,7 +196,7 @@ impl<'b> Target<'b> {
     }
 
     /// Replaces the marker with the secret, which lets nodes start.
-    pub async fn commit(&self) -> Result<(), BrokerError> {
+    pub async fn commit(&self) -> Result<(), EngineError> {
         self.change(Kind::System, secret::RECORD, Some(self.claim), self.secret.clone(), Effect::None).await.map(drop)
     }
 }

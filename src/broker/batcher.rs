@@ -13,7 +13,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::BrokerError;
+use super::EngineError;
 use crate::model::budget::Reservation;
 
 /// Requests of type `T` with results of type `R`.
@@ -36,7 +36,7 @@ pub(crate) struct Entry<T, R> {
 
 /// Dropping it fails the request.
 pub(crate) struct Reply<R> {
-    sender: oneshot::Sender<Result<R, BrokerError>>,
+    sender: oneshot::Sender<Result<R, EngineError>>,
     _memory: Option<Arc<Reservation>>,
 }
 
@@ -45,7 +45,7 @@ pub(crate) struct Ticket<T, R> {
     /// `None` once the result has arrived.
     batcher: Option<Arc<Batcher<T, R>>>,
     number: u64,
-    result: oneshot::Receiver<Result<R, BrokerError>>,
+    result: oneshot::Receiver<Result<R, EngineError>>,
 }
 
 /// The duty to make the calls until no request waits. Dropping it earlier, as a panic does, fails the waiting requests.
@@ -132,19 +132,19 @@ impl<T, R> Drop for Turn<T, R> {
 }
 
 impl<R> Reply<R> {
-    pub fn send(self, result: Result<R, BrokerError>) {
+    pub fn send(self, result: Result<R, EngineError>) {
         // The caller may have left during the call.
         let _ = self.sender.send(result);
     }
 }
 
 impl<T, R> Future for Ticket<T, R> {
-    type Output = Result<R, BrokerError>;
+    type Output = Result<R, EngineError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let result = ready!(Pin::new(&mut self.result).poll(context));
         self.batcher = None;
-        Poll::Ready(result.unwrap_or_else(|_| Err(BrokerError::Unavailable("the broker is closed".into()))))
+        Poll::Ready(result.unwrap_or_else(|_| Err(EngineError::Unavailable("the broker is closed".into()))))
     }
 }
 
@@ -191,7 +191,7 @@ mod tests {
         let batcher = Arc::new(Batcher::<u32, ()>::default());
         let (ticket, turn) = batcher.push(1);
         drop(turn);
-        assert!(matches!(ticket.await, Err(BrokerError::Unavailable(_))));
+        assert!(matches!(ticket.await, Err(EngineError::Unavailable(_))));
         assert!(batcher.push(2).1.is_some());
     }
 }

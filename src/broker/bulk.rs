@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, ops::Range};
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 
-use super::{BrokerError, Filter, QueueConfig, TopicRef};
+use super::{EngineError, Filter, QueueConfig, TopicRef};
 use crate::model::{EncodedMessage, limits::MAX_PUBLISH_MESSAGES};
 
 /// An exported batch ends once it reaches one of these.
@@ -86,9 +86,9 @@ pub struct Batch {
 
 impl Batch {
     /// Adds a message in its wire encoding.
-    pub fn push(&mut self, id: u64, published_ms: u64, wire: bytes::Bytes) -> Result<(), BrokerError> {
+    pub fn push(&mut self, id: u64, published_ms: u64, wire: bytes::Bytes) -> Result<(), EngineError> {
         let message =
-            EncodedMessage::scan_stored(wire).map_err(|error| BrokerError::Damaged(format!("message {id}: {error}")))?;
+            EncodedMessage::scan_stored(wire).map_err(|error| EngineError::Damaged(format!("message {id}: {error}")))?;
         self.messages.push(message);
         self.ids.push(id);
         self.published_ms.push(published_ms);
@@ -122,10 +122,10 @@ impl Batch {
 pub trait Bulk: Send + Sync {
     /// Reads a topic that may be in use, without changing it. The export includes every message that is held from now until it
     /// is read. Queues and snapshots that no longer exist hold nothing.
-    async fn export(&self, scope: Scope) -> Result<Box<dyn Export>, BrokerError>;
+    async fn export(&self, scope: Scope) -> Result<Box<dyn Export>, EngineError>;
 
     /// Whether messages that were published with SQL may still wait for a node. An export does not include them.
-    async fn has_outbox_rows(&self) -> Result<bool, BrokerError> {
+    async fn has_outbox_rows(&self) -> Result<bool, EngineError> {
         Ok(false)
     }
 
@@ -133,12 +133,12 @@ pub trait Bulk: Send + Sync {
     fn import(&self, scope: Scope) -> Box<dyn Import>;
 
     /// Completes the record changes that a killed process left unfinished.
-    async fn recover(&self) -> Result<(), BrokerError> {
+    async fn recover(&self) -> Result<(), EngineError> {
         Ok(())
     }
 
     /// Frees the space of deleted topics and queues now, instead of in the background.
-    async fn reclaim(&self, _deleted: &[Scope]) -> Result<(), BrokerError> {
+    async fn reclaim(&self, _deleted: &[Scope]) -> Result<(), EngineError> {
         Ok(())
     }
 }
@@ -146,14 +146,14 @@ pub trait Bulk: Send + Sync {
 #[async_trait]
 pub trait Export: Send {
     /// Returns `None` at the end. A batch may be empty.
-    async fn next(&mut self) -> Result<Option<Batch>, BrokerError>;
+    async fn next(&mut self) -> Result<Option<Batch>, EngineError>;
 }
 
 #[async_trait]
 pub trait Import: Send {
     /// Publish times never decrease.
-    async fn write(&mut self, batch: &Batch) -> Result<(), BrokerError>;
+    async fn write(&mut self, batch: &Batch) -> Result<(), EngineError>;
 
     /// Makes the import durable. IDs that are assigned afterwards are above all imported ones.
-    async fn finish(self: Box<Self>) -> Result<(), BrokerError>;
+    async fn finish(self: Box<Self>) -> Result<(), EngineError>;
 }

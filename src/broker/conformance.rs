@@ -18,13 +18,15 @@ use std::{
     time::Duration,
 };
 
+use async_trait::async_trait;
 use bytes::Bytes;
 
 use super::{
-    Append, Appended, Backoff, Broker, BrokerError, Change, DeadlineChange, Effect, Expect, Kind, LeaseRequest, LeaseToken,
-    Leased, Outcome, QueueConfig, QueueRef, Session, Target, TopicConfig, TopicRef,
+    Append, Appended, Backoff, Change, DeadLetter, DeadlineChange, Demand, Effect, Engine, EngineError, Expect, Kind, LeaseMode,
+    LeaseToken, Leased, Outcome, Peek, PeekRequest, QueueConfig, QueueRef, Session, Target, TopicConfig, TopicRef,
     deduplication::{Deduplicated, Keys},
     next_session_id,
+    room::Room,
 };
 use crate::model::{EncodedMessage, RetryPolicy};
 
@@ -65,6 +67,24 @@ pub async fn expect<T>(what: &str, event: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(60), event).await.unwrap_or_else(|_| panic!("{what} did not happen"))
 }
 
+/// The calls that read messages, without a memory budget.
+#[async_trait]
+pub trait Unbudgeted: Engine {
+    async fn leased(&self, demand: Demand) -> Result<Vec<Leased>, EngineError> {
+        Ok(self.lease(demand, Room::unlimited()).await?.value)
+    }
+
+    async fn peeked(&self, request: PeekRequest) -> Result<Peek, EngineError> {
+        Ok(self.peek(request, Room::unlimited()).await?.value)
+    }
+
+    async fn dead_letters(&self, queue: &QueueRef, max: usize, hold: Duration) -> Result<Vec<DeadLetter>, EngineError> {
+        Ok(self.take_dead_letters(queue, max, hold, Room::unlimited()).await?.value)
+    }
+}
+
+impl<E: Engine + ?Sized> Unbudgeted for E {}
+
 /// A broker with one topic.
 pub struct Rig<B> {
     pub broker: Arc<B>,
@@ -74,7 +94,7 @@ pub struct Rig<B> {
     pub versions: HashMap<u64, u64>,
 }
 
-impl<B: Broker> Rig<B> {
+impl<B: Engine> Rig<B> {
     /// Creates the topic in an empty broker.
     pub async fn with_topic(broker: Arc<B>, clock: Arc<AtomicU64>, retention_ms: Option<u64>) -> Self {
         let topic = TopicRef { channel: "p/topic".into(), incarnation: 1 };
@@ -136,7 +156,7 @@ impl<B: Broker> Rig<B> {
     }
 
     /// Appends with the route as it is now; `filtered` are the targets that leave something out.
-    pub async fn append(&self, messages: Vec<EncodedMessage>, filtered: Vec<Target>) -> Result<Appended, BrokerError> {
+    pub async fn append(&self, messages: Vec<EncodedMessage>, filtered: Vec<Target>) -> Result<Appended, EngineError> {
         self.broker.append(self.routed(messages, filtered).await?).await
     }
 
@@ -148,7 +168,7 @@ impl<B: Broker> Rig<B> {
     }
 
     /// The request that [`append`](Self::append) makes.
-    pub async fn routed(&self, messages: Vec<EncodedMessage>, filtered: Vec<Target>) -> Result<Append, BrokerError> {
+    pub async fn routed(&self, messages: Vec<EncodedMessage>, filtered: Vec<Target>) -> Result<Append, EngineError> {
         let route = self.broker.route(&self.topic).await?;
         let targets = route.subscriptions.iter().map(|attached| {
             let queue = QueueRef { channel: format!("p/{}", attached.name).into(), incarnation: attached.incarnation };
@@ -166,7 +186,23 @@ impl<B: Broker> Rig<B> {
     }
 
     pub async fn lease(&self, queue: &QueueRef, session: &Arc<Session>, max_messages: usize) -> Vec<Leased> {
-        self.broker.lease(lease_request(queue, session, max_messages)).await.unwrap()
+        self.broker.leased(lease_request(queue, session, max_messages)).await.unwrap()
+    }
+
+    /// Leases as a StreamingPull stream does.
+    pub async fn lease_as_stream(&self, queue: &QueueRef, session: &Arc<Session>, max_messages: usize) -> Vec<Leased> {
+        self.broker.leased(stream_demand(queue, session, max_messages)).await.unwrap()
+    }
+
+    /// Leases with ordering keys sharing a window, if there is one.
+    pub async fn lease_shared(
+        &self,
+        queue: &QueueRef,
+        session: &Arc<Session>,
+        max_messages: usize,
+        window: Option<u64>,
+    ) -> Vec<Leased> {
+        self.broker.leased(Demand { shared_window: window, ..lease_request(queue, session, max_messages) }).await.unwrap()
     }
 
     pub async fn pull(&self, queue: &QueueRef, max_messages: usize) -> Vec<Leased> {
@@ -195,8 +231,8 @@ impl<B: Broker> Rig<B> {
     }
 }
 
-pub fn lease_request(queue: &QueueRef, session: &Arc<Session>, max_messages: usize) -> LeaseRequest {
-    LeaseRequest {
+pub fn lease_request(queue: &QueueRef, session: &Arc<Session>, max_messages: usize) -> Demand {
+    Demand {
         queue: queue.clone(),
         session: session.clone(),
         max_messages,
@@ -204,7 +240,14 @@ pub fn lease_request(queue: &QueueRef, session: &Arc<Session>, max_messages: usi
         deadline_ms: 10_000,
         max_inflight: 20_000,
         record_version: 0,
+        mode: LeaseMode::Polling,
+        shared_window: None,
+        grace: Arc::default(),
     }
+}
+
+pub fn stream_demand(queue: &QueueRef, session: &Arc<Session>, max_messages: usize) -> Demand {
+    Demand { mode: LeaseMode::Prefetching, ..lease_request(queue, session, max_messages) }
 }
 
 /// A key for duplicate detection with evenly distributed bits, as the connector's are.

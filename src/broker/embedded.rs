@@ -52,9 +52,9 @@ use self::{
     timer::Timer,
 };
 use super::{
-    Append, Appended, Attached, Broker, BrokerError, Change, DeadLetter, DeadlineChange, Event, Filter, Kind, LeaseRequest,
-    LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, Peeked, QueueRef, QueueStats, Record, Route, SeekTarget, Session,
-    TopicRef,
+    Append, Appended, Attached, Capabilities, Change, DeadLetter, DeadlineChange, Demand, Engine, EngineError, Event, Filter,
+    Kind, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, Peeked, QueueRef, QueueStats, Record, Route, SeekTarget,
+    Session, TopicRef,
     controls::{Controls, DuplicateFilter},
     deduplication::{Deduplicated, Keys},
     queue::{
@@ -62,6 +62,7 @@ use super::{
         bits::{self, BLOCK},
         topic_log,
     },
+    room::{DEAD_LETTER_BYTES, Fetched, Room},
 };
 use crate::model::EncodedMessage;
 
@@ -94,13 +95,10 @@ struct Shared {
     orderly: AtomicBool,
 }
 
-impl From<LogError> for BrokerError {
+/// [`LogError`] is public and has no variant for an unsupported version, so it converts through the public error.
+impl From<LogError> for EngineError {
     fn from(error: LogError) -> Self {
-        match error {
-            LogError::Full(text) => Self::Full(text),
-            LogError::Damaged(text) => Self::Damaged(text),
-            other => Self::Unavailable(other.to_string()),
-        }
+        super::BrokerError::from(error).into()
     }
 }
 
@@ -120,8 +118,8 @@ impl Shared {
         self.timer.stop();
     }
 
-    fn open(&self) -> Result<(), BrokerError> {
-        if self.closed.load(Ordering::Acquire) { Err(BrokerError::Unavailable("closed".into())) } else { Ok(()) }
+    fn open(&self) -> Result<(), EngineError> {
+        if self.closed.load(Ordering::Acquire) { Err(EngineError::Unavailable("closed".into())) } else { Ok(()) }
     }
 
     /// The time by the clock. What waits for a time does not wait longer because the clock was set back: it is set back too.
@@ -135,7 +133,7 @@ impl Shared {
         if by_ms > SET_BACK_MS {
             let op = Op::SetBack { now_ms: clock_ms, by_ms };
             let ready = self.log.admit(AppendKind::Control).and_then(|()| state.catch_up_all(clock_ms + by_ms));
-            match ready.map_err(BrokerError::from).and_then(|()| self.record(&op, false)) {
+            match ready.map_err(EngineError::from).and_then(|()| self.record(&op, false)) {
                 Ok(_) => {
                     tracing::warn!(by_ms, "the clock was set back");
                     state.set_back(clock_ms, by_ms);
@@ -149,13 +147,13 @@ impl Shared {
     }
 
     /// Takes those of a queue's messages out that its filter does not let pass.
-    async fn sift(&self, queue: &QueueRef, sequences: Vec<u64>, filter: &Filter) -> Result<(), BrokerError> {
+    async fn sift(&self, queue: &QueueRef, sequences: Vec<u64>, filter: &Filter) -> Result<(), EngineError> {
         let (found, _) = self.on_queue(queue, Need::Entries(&sequences), |q, log, _, _| {
             let there = sequences.iter().copied().filter(|sequence| q.is_unacked(*sequence));
             let found: Vec<(u64, Location)> = there.filter_map(|s| Some((s, log.entry(s)?.location))).collect();
             (found, Vec::new())
         })?;
-        let messages = self.read_messages(queue, found, |found| *found).await?;
+        let messages = self.read_messages(queue, found, |found| *found, &mut Room::unlimited()).await?;
         let passes = |message: &Bytes| EncodedMessage::scan_stored(message.clone()).map_or(true, |message| filter(&message));
         let refused: Vec<u64> = messages.filter(|(_, message)| !passes(message)).map(|((sequence, _), _)| sequence).collect();
         if refused.is_empty() {
@@ -176,7 +174,7 @@ impl Shared {
         queue: &QueueRef,
         need: Need<'_>,
         decide: impl FnOnce(&mut queue::Queue, &topic_log::TopicLog, u64, &mut Effects) -> (T, Vec<(Op, bool)>),
-    ) -> Result<(T, u64), BrokerError> {
+    ) -> Result<(T, u64), EngineError> {
         self.open()?;
         let mut state = self.state.lock();
         self.log.admit(AppendKind::Control)?;
@@ -196,7 +194,7 @@ impl Shared {
     }
 
     /// The state went ahead of the log, which had admitted the record before: nothing more may be confirmed on top of it.
-    fn fail(&self, error: &BrokerError) {
+    fn fail(&self, error: &EngineError) {
         tracing::error!(%error, "the log rejected a record although space was reserved; restart to recover from the log");
         self.stop();
     }
@@ -209,37 +207,37 @@ impl Shared {
     }
 
     /// Appends a record without bodies.
-    fn record(&self, op: &Op, sync: bool) -> Result<u64, BrokerError> {
+    fn record(&self, op: &Op, sync: bool) -> Result<u64, EngineError> {
         let header = encode(op)?;
         Ok(self.log.append(AppendKind::Control, sync, &header, &[])?.position)
     }
 }
 
-fn encode(op: &Op) -> Result<Vec<u8>, BrokerError> {
-    postcard::to_allocvec(op).map_err(|e| BrokerError::Unavailable(format!("record not encodable: {e}")))
+fn encode(op: &Op) -> Result<Vec<u8>, EngineError> {
+    postcard::to_allocvec(op).map_err(|e| EngineError::Unavailable(format!("record not encodable: {e}")))
 }
 
 #[async_trait]
-impl Broker for Embedded {
-    async fn get(&self, kind: Kind, name: &str) -> Result<Option<Record>, BrokerError> {
+impl Engine for Embedded {
+    async fn get(&self, kind: Kind, name: &str) -> Result<Option<Record>, EngineError> {
         self.shared.open()?;
         Ok(self.shared.state.lock().record(kind, name))
     }
 
-    async fn list(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, BrokerError> {
+    async fn list(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, EngineError> {
         self.shared.open()?;
         Ok(self.shared.state.lock().records(kind, prefix, after, limit))
     }
 
-    async fn list_confirmed(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, BrokerError> {
+    async fn list_confirmed(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, EngineError> {
         let records = self.list(kind, prefix, after, limit).await?;
         self.shared.confirm_records().await?;
         Ok(records)
     }
 
-    async fn change(&self, change: Change) -> Result<u64, BrokerError> {
+    async fn change(&self, change: Change) -> Result<u64, EngineError> {
         let changed = self.shared.change(change).await;
-        if let Err(BrokerError::Conflict(_) | BrokerError::Gone) = changed {
+        if let Err(EngineError::Conflict(_) | EngineError::Gone) = changed {
             self.shared.confirm_records().await?;
         }
         changed
@@ -253,24 +251,24 @@ impl Broker for Embedded {
         self.shared.clock.now_ms()
     }
 
-    async fn ready(&self) -> Result<(), BrokerError> {
+    async fn ready(&self) -> Result<(), EngineError> {
         self.shared.open()?;
         Ok(self.shared.log.admit(AppendKind::Control)?)
     }
 
-    async fn route(&self, topic: &TopicRef) -> Result<Route, BrokerError> {
+    async fn route(&self, topic: &TopicRef) -> Result<Route, EngineError> {
         let state = self.shared.state.lock();
-        let log = state.topics.get(&topic.incarnation).filter(|t| !t.closed).ok_or(BrokerError::Gone)?;
+        let log = state.topics.get(&topic.incarnation).filter(|t| !t.closed).ok_or(EngineError::Gone)?;
         let attached = |(name, incarnation): (&String, &u64)| Attached { name: name.clone(), incarnation: *incarnation };
         let subscriptions = log.attached.iter().map(attached).collect();
         Ok(Route { version: log.route_version, subscriptions })
     }
 
-    async fn append(&self, append: Append) -> Result<Appended, BrokerError> {
+    async fn append(&self, append: Append) -> Result<Appended, EngineError> {
         Ok(self.shared.append(append, None).await?.appended)
     }
 
-    async fn append_once(&self, append: Append, keys: Keys) -> Result<Deduplicated, BrokerError> {
+    async fn append_once(&self, append: Append, keys: Keys) -> Result<Deduplicated, EngineError> {
         self.shared.append(append, Some(keys)).await
     }
 
@@ -282,7 +280,7 @@ impl Broker for Embedded {
         self.shared.state.lock().detach(queue.incarnation, session);
     }
 
-    async fn touch(&self, queue: &QueueRef) -> Result<(), BrokerError> {
+    async fn touch(&self, queue: &QueueRef) -> Result<(), EngineError> {
         self.shared.on_queue(queue, Need::Nothing, |_, _, _, _| ((), Vec::new())).map(drop)
     }
 
@@ -290,11 +288,12 @@ impl Broker for Embedded {
         self.shared.state.lock().rest(queue.incarnation, session);
     }
 
-    async fn lease(&self, request: LeaseRequest) -> Result<Vec<Leased>, BrokerError> {
-        self.shared.lease(request).await
+    async fn lease(&self, demand: Demand, mut room: Room) -> Result<Fetched<Vec<Leased>>, EngineError> {
+        let leased = self.shared.lease(&demand, &mut room).await?;
+        Ok(room.finish(leased))
     }
 
-    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
+    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
         let remaining = match self.shared.duplicates.get() {
             Some(filter) => self.lose_acks(filter, queue, tokens).await?,
             None => None,
@@ -317,11 +316,11 @@ impl Broker for Embedded {
         Ok(if remaining.is_some() { vec![Outcome::Done; count] } else { outcomes })
     }
 
-    async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
+    async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
         Ok(self.shared.on_queue(queue, Need::Nothing, |target, _, _, _| (target.ack_order(tokens), Vec::new()))?.0)
     }
 
-    async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, BrokerError> {
+    async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, EngineError> {
         let (outcomes, position) = self.shared.on_queue(queue, Need::Nothing, |q, _, now_ms, fx| {
             let (id, mut ops) = (queue.incarnation, Vec::new());
             let outcomes = q.modify(changes, (0..changes.len()).collect(), q.config.ordered, now_ms, fx, |change, extended| {
@@ -341,12 +340,12 @@ impl Broker for Embedded {
         Ok(outcomes)
     }
 
-    async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), BrokerError> {
+    async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), EngineError> {
         let position = self.shared.release(queue, tokens)?;
         Ok(self.shared.log.written(position).await?)
     }
 
-    async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), BrokerError> {
+    async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError> {
         let shared = &self.shared;
         shared.open()?;
         let (position, adopted) = {
@@ -370,21 +369,28 @@ impl Broker for Embedded {
         Ok(shared.log.durable(position).await?)
     }
 
-    async fn take_dead_letters(&self, queue: &QueueRef, max: usize, hold: Duration) -> Result<Vec<DeadLetter>, BrokerError> {
+    async fn take_dead_letters(
+        &self,
+        queue: &QueueRef,
+        max: usize,
+        hold: Duration,
+        mut room: Room,
+    ) -> Result<Fetched<Vec<DeadLetter>>, EngineError> {
         // The forwarder polls idle subscriptions too. That must not count as use, or they would never expire.
         if self.stats(queue).await?.dead_letters == 0 {
-            return Ok(Vec::new());
+            return Ok(room.finish(Vec::new()));
         }
         let hold_ms = hold.as_millis() as u64;
         let (taken, _) = self.shared.on_queue(queue, Need::Dead { max }, |q, log, now_ms, _| {
-            (q.take_dead(log, max, super::room::DEAD_LETTER_BYTES, now_ms + hold_ms, now_ms), Vec::new())
+            (q.take_dead(log, max, DEAD_LETTER_BYTES, now_ms + hold_ms, now_ms), Vec::new())
         })?;
-        let messages = self.shared.read_messages(queue, taken, |(token, _, location)| (token.sequence, *location)).await?;
+        let messages =
+            self.shared.read_messages(queue, taken, |(token, _, location)| (token.sequence, *location), &mut room).await?;
         let dead = messages.map(|((token, attempts, _), message)| DeadLetter { token, attempts, message });
-        Ok(dead.collect())
+        Ok(room.finish(dead.collect()))
     }
 
-    async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), BrokerError> {
+    async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), EngineError> {
         let sequences: Vec<u64> = tokens.iter().map(|token| token.sequence).collect();
         let ((), position) = self.shared.on_queue(queue, Need::Settle(&sequences), |q, log, now_ms, fx| {
             let held = q.held_dead(tokens);
@@ -402,7 +408,7 @@ impl Broker for Embedded {
         Ok(self.shared.log.durable(position).await?)
     }
 
-    async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, BrokerError> {
+    async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, EngineError> {
         loop {
             if let Some(stats) = self.shared.stats(queue)? {
                 return Ok(stats);
@@ -411,17 +417,21 @@ impl Broker for Embedded {
         }
     }
 
-    async fn peek(&self, request: PeekRequest) -> Result<Peek, BrokerError> {
+    async fn peek(&self, request: PeekRequest, mut room: Room) -> Result<Fetched<Peek>, EngineError> {
         let shared = &self.shared;
         let (seen, next) = shared.look(&request)?;
-        let messages = shared.read_messages(&request.queue, seen, |seen| (seen.sequence, seen.location)).await?;
+        let messages = shared.read_messages(&request.queue, seen, |seen| (seen.sequence, seen.location), &mut room).await?;
         let peeked = |(seen, message): (Seen, Bytes)| Peeked {
             sequence: seen.sequence,
             standing: seen.standing,
             failures: seen.failures,
             message,
         };
-        Ok(Peek { messages: messages.map(peeked).collect(), next })
+        Ok(room.finish(Peek { messages: messages.map(peeked).collect(), next }))
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::local("embedded")
     }
 
     fn controls(&self) -> Option<&dyn Controls> {

@@ -1,4 +1,4 @@
-//! The interface that the connector calls and every engine implements.
+//! The interface that the connector calls and every engine implements. It is private, so it may change in any release.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -9,41 +9,41 @@ use super::{
     bulk,
     capabilities::{Capabilities, Guarantee},
     controls, deduplication,
-    error::BrokerError,
+    error::EngineError,
     inspection::{Measure, Peek, PeekRequest, QueueStats},
-    leasing::{DeadLetter, DeadlineChange, Filter, LeaseRequest, LeaseToken, Leased, Outcome, SeekTarget},
+    leasing::{DeadLetter, DeadlineChange, Demand, Filter, LeaseToken, Leased, Outcome, SeekTarget},
     outbox,
     publishing::{Append, Appended, Route},
     records::{Change, Event, Kind, QueueRef, Record, TopicRef},
+    room::{Fetched, Room},
     session::Session,
     streams,
 };
 
-/// A store of resources and queues. Every method may answer [`BrokerError::Unavailable`].
+/// A store of resources and queues. Every method may answer [`EngineError::Unavailable`].
 ///
 /// All futures may be dropped at any point: what was asked for then happens or not, and a lease that nobody received is
 /// given back uncounted.
 #[async_trait]
-pub trait Broker: Send + Sync + 'static {
+pub(crate) trait Engine: Send + Sync + 'static {
     /// Reads one record.
-    async fn get(&self, kind: Kind, name: &str) -> Result<Option<Record>, BrokerError>;
+    async fn get(&self, kind: Kind, name: &str) -> Result<Option<Record>, EngineError>;
 
     /// Reads up to `limit` records whose names start with `prefix` and sort after `after`, in byte order of their names.
-    async fn list(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, BrokerError>;
+    async fn list(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, EngineError>;
 
     /// The same as [`list`](Self::list), but returns only once the result is as durable as a confirmed change. A record can be
-    /// read, or be missing, because of a change that failed or is still in flight. Internal to this crate.
-    #[doc(hidden)]
-    async fn list_confirmed(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, BrokerError> {
+    /// read, or be missing, because of a change that failed or is still in flight.
+    async fn list_confirmed(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, EngineError> {
         self.list(kind, prefix, after, limit).await
     }
 
     /// Carries out one change and answers the record's new version.
     ///
     /// # Errors
-    /// [`BrokerError::Conflict`] when the expectation does not hold, which is as durable as a change; [`BrokerError::Gone`]
+    /// [`EngineError::Conflict`] when the expectation does not hold, which is as durable as a change; [`EngineError::Gone`]
     /// when the effect names something that does not exist.
-    async fn change(&self, change: Change) -> Result<u64, BrokerError>;
+    async fn change(&self, change: Change) -> Result<u64, EngineError>;
 
     /// Follows what happens. A receiver that falls behind must treat that as [`Event::Reset`].
     fn events(&self) -> broadcast::Receiver<Event>;
@@ -51,32 +51,29 @@ pub trait Broker: Send + Sync + 'static {
     /// The broker's clock.
     fn now_ms(&self) -> u64;
 
-    /// Reads the store's clock again, and returns the time by which expired resources may be deleted. Internal to this crate.
-    #[doc(hidden)]
-    async fn cleanup_ms(&self) -> Result<u64, BrokerError> {
+    /// Reads the store's clock again, and returns the time by which expired resources may be deleted.
+    async fn cleanup_ms(&self) -> Result<u64, EngineError> {
         Ok(self.now_ms())
     }
 
     /// Answers once the store has proved that it works.
-    async fn ready(&self) -> Result<(), BrokerError>;
+    async fn ready(&self) -> Result<(), EngineError>;
 
     /// Reads which subscriptions are attached to a topic.
-    async fn route(&self, topic: &TopicRef) -> Result<Route, BrokerError>;
+    async fn route(&self, topic: &TopicRef) -> Result<Route, EngineError>;
 
     /// Stores messages durably, all or none, and makes them available to the targets.
-    async fn append(&self, append: Append) -> Result<Appended, BrokerError>;
+    async fn append(&self, append: Append) -> Result<Appended, EngineError>;
 
     /// The same for forwarded dead letters, for which an engine may keep space in reserve.
-    async fn append_dead_letters(&self, append: Append) -> Result<Appended, BrokerError> {
+    async fn append_dead_letters(&self, append: Append) -> Result<Appended, EngineError> {
         self.append(append).await
     }
 
     /// The same as [`append`](Self::append), except that a message whose key the topic has already is not stored. A duplicate
     /// is confirmed only once its first copy is durable for all targets, and an append that is rejected records no key.
-    /// Internal to this crate.
-    #[doc(hidden)]
-    async fn append_once(&self, _append: Append, _keys: deduplication::Keys) -> Result<deduplication::Deduplicated, BrokerError> {
-        Err(BrokerError::Unavailable("this broker cannot detect duplicates".into()))
+    async fn append_once(&self, _append: Append, _keys: deduplication::Keys) -> Result<deduplication::Deduplicated, EngineError> {
+        Err(EngineError::Unavailable("this broker cannot detect duplicates".into()))
     }
 
     /// Tells the engine that a session waits on a queue. It is woken when a lease may give it something: fairly, in turn,
@@ -87,7 +84,7 @@ pub trait Broker: Send + Sync + 'static {
     fn detach(&self, queue: &QueueRef, session: &Arc<Session>);
 
     /// Counts as use of the queue, for the expiration of idle subscriptions.
-    async fn touch(&self, queue: &QueueRef) -> Result<(), BrokerError>;
+    async fn touch(&self, queue: &QueueRef) -> Result<(), EngineError>;
 
     /// The attached session will not lease for a while: until it does, it is not woken for messages, and a wake it was given
     /// goes to another. Engines that wake every session need not do anything.
@@ -95,79 +92,76 @@ pub trait Broker: Send + Sync + 'static {
 
     /// Leases available messages; an empty answer means that there are none for this session, which is woken later if it
     /// is attached.
-    async fn lease(&self, request: LeaseRequest) -> Result<Vec<Leased>, BrokerError>;
+    async fn lease(&self, demand: Demand, room: Room) -> Result<Fetched<Vec<Leased>>, EngineError>;
 
     /// Removes messages. One outcome a token, in order. On a queue that is not exactly-once a late token still removes its
     /// message, unless a seek came between.
-    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError>;
+    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError>;
 
     /// Tells whether acknowledging these tokens together would overtake an unacknowledged message of the same ordering key.
     /// Changes nothing. Each outcome is [`Outcome::Done`] if not, [`Outcome::Retry`] if so, and [`Outcome::Invalid`] if the
     /// token's lease is over.
-    async fn ack_order(&self, _queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
+    async fn ack_order(&self, _queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
         Ok(vec![Outcome::Done; tokens.len()])
     }
 
     /// Moves deadlines. One outcome a change, in order. Extending or shortening a lease that is over does nothing.
-    async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, BrokerError>;
+    async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, EngineError>;
 
     /// Gives back messages that never reached a consumer: available at once, and the delivery does not count.
-    async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), BrokerError>;
+    async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), EngineError>;
 
     /// Moves a queue to another point of its retained messages. Every lease ends, and late tokens no longer settle anything.
     ///
     /// # Errors
-    /// [`BrokerError::Gone`] for an unknown snapshot.
-    async fn seek(&self, queue: &QueueRef, target: SeekTarget) -> Result<(), BrokerError> {
+    /// [`EngineError::Gone`] for an unknown snapshot.
+    async fn seek(&self, queue: &QueueRef, target: SeekTarget) -> Result<(), EngineError> {
         self.seek_filtered(queue, target, None).await
     }
 
     /// The same for a queue that takes only some of its topic's messages. A seek may reach what was published before the queue
     /// was there, or what another one's snapshot held; of that it gets what the filter lets pass.
-    async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), BrokerError>;
+    async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError>;
 
     /// Takes up to `max` dead letters; each comes again after `hold` unless it is settled.
-    async fn take_dead_letters(&self, queue: &QueueRef, max: usize, hold: Duration) -> Result<Vec<DeadLetter>, BrokerError>;
+    async fn take_dead_letters(
+        &self,
+        queue: &QueueRef,
+        max: usize,
+        hold: Duration,
+        room: Room,
+    ) -> Result<Fetched<Vec<DeadLetter>>, EngineError>;
 
     /// Settles dead letters: forwarded ones are removed, the others go back into the queue for another delivery.
-    async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), BrokerError>;
+    async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), EngineError>;
 
     /// The queue's state now.
-    async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, BrokerError>;
+    async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, EngineError>;
 
     /// The statistics of those queues, by incarnation, that the engine can report in bulk. The others need
     /// [`stats`](Self::stats). The time of last use may lag by some minutes.
-    async fn quiet_stats(&self, _queues: &[QueueRef]) -> Result<HashMap<u64, QueueStats>, BrokerError> {
+    async fn quiet_stats(&self, _queues: &[QueueRef]) -> Result<HashMap<u64, QueueStats>, EngineError> {
         Ok(HashMap::new())
     }
 
     /// Looks at the unacknowledged messages of a queue, leased ones included, as they lie there now. No lease, count or time of
     /// the queue changes by it. Between two calls messages come, go and, by a seek, take other places.
-    async fn peek(&self, request: PeekRequest) -> Result<Peek, BrokerError>;
-
-    /// Whether other nodes may work on the same store.
-    fn is_shared(&self) -> bool {
-        false
-    }
+    async fn peek(&self, request: PeekRequest, room: Room) -> Result<Fetched<Peek>, EngineError>;
 
     /// The engine's name and fixed properties.
-    fn capabilities(&self) -> Capabilities {
-        if self.is_shared() { Capabilities::shared("external") } else { Capabilities::local("embedded") }
-    }
+    fn capabilities(&self) -> Capabilities;
 
     /// The durability in effect, as last observed; `None` if the engine does not report it. Does not block.
     fn guarantee(&self) -> Option<Guarantee> {
         None
     }
 
-    /// The controls that the emulator needs, if the engine has them. Internal to this crate.
-    #[doc(hidden)]
+    /// The controls that the emulator needs, if the engine has them.
     fn controls(&self) -> Option<&dyn controls::Controls> {
         None
     }
 
-    /// The plain stream of the topic or subscription `project/id`, if the store has streams. Internal to this crate.
-    #[doc(hidden)]
+    /// The plain stream of the topic or subscription `project/id`, if the store has streams.
     fn native_stream(&self, _direction: streams::Direction, _channel: &str) -> Option<Box<dyn streams::NativeStream>> {
         None
     }
@@ -177,25 +171,22 @@ pub trait Broker: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// The subscription that had the largest backlog when a publish was last rejected with [`BrokerError::Full`], if the engine
-    /// looks for it. It can be in any project. Internal to this crate.
-    #[doc(hidden)]
+    /// The subscription that had the largest backlog when a publish was last rejected with [`EngineError::Full`], if the engine
+    /// looks for it. It can be in any project.
     async fn largest_backlog(&self) -> Option<String> {
         None
     }
 
-    /// The messages that applications write directly into the store, if the engine offers that. Internal to this crate.
-    #[doc(hidden)]
+    /// The messages that applications write directly into the store, if the engine offers that.
     fn outbox(&self) -> Option<Arc<dyn outbox::Outbox>> {
         None
     }
 
-    /// Export and import for backups, if the engine offers them. Internal to this crate.
-    #[doc(hidden)]
+    /// Export and import for backups, if the engine offers them.
     fn bulk(&self) -> Option<&dyn bulk::Bulk> {
         None
     }
 
-    /// Writes what is pending and stops background work. Calls after it answer [`BrokerError::Unavailable`].
+    /// Writes what is pending and stops background work. Calls after it answer [`EngineError::Unavailable`].
     async fn close(&self);
 }

@@ -1,8 +1,8 @@
 //! Why an engine call failed.
 
-/// Why the broker did not do what was asked. The text is for the log; the connector chooses what callers see.
+/// The text is for the log; the connector chooses what callers see.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BrokerError {
+pub(crate) enum EngineError {
     /// The store can't be reached or is still recovering. Nothing is known to have changed; a repeat is safe.
     #[error("broker unavailable: {0}")]
     Unavailable(String),
@@ -19,22 +19,10 @@ pub enum BrokerError {
     /// and repeat.
     #[error("stale view of a record")]
     Stale,
-    /// Stored data is damaged or of an unknown format.
-    #[error("{prefix}{0}", prefix = if self.is_unsupported_version() { "" } else { "stored data damaged: " })]
+    /// Stored data is corrupt.
+    #[error("stored data damaged: {0}")]
     Damaged(String),
-}
-
-impl BrokerError {
-    /// Programs match on this enum, so an unsupported version is marked in the text instead of by a variant.
-    const UNSUPPORTED_VERSION: &str = "unsupported version: ";
-
-    /// Intact data in a format that a later release wrote.
-    pub fn unsupported_version(detail: impl std::fmt::Display) -> Self {
-        Self::Damaged(format!("{}{detail}", Self::UNSUPPORTED_VERSION))
-    }
-
-    /// Whether the data needs a later release, as opposed to being corrupt.
-    pub fn is_unsupported_version(&self) -> bool {
-        matches!(self, Self::Damaged(text) if text.starts_with(Self::UNSUPPORTED_VERSION))
-    }
+    /// Stored data is intact, but in a format that a later release wrote.
+    #[error("unsupported version: {0}")]
+    UnsupportedVersion(String),
 }

@@ -6,7 +6,7 @@ pub(crate) use super::embedded::log::create_data_directory;
 #[cfg(feature = "exports")]
 pub(crate) use super::postgres::external as external_postgres;
 use super::{
-    Broker, BrokerError, Guarantee, durability,
+    Engine, EngineError, Guarantee, durability,
     embedded::{self, Embedded},
     postgres::{self, Postgres},
     redis,
@@ -85,7 +85,7 @@ impl<'u> Location<'u> {
     }
 
     /// Finds out which guarantee a node would give, without changing anything in the broker.
-    pub(crate) async fn probe(self, options: &Options) -> Result<Guarantee, BrokerError> {
+    pub(crate) async fn probe(self, options: &Options) -> Result<Guarantee, EngineError> {
         match self {
             Self::Embedded(_) => Ok(Guarantee::local(Some(options.durability != Some(Durability::None)))),
             Self::Memory => Ok(Guarantee::local(None)),
@@ -94,30 +94,30 @@ impl<'u> Location<'u> {
         }
     }
 
-    /// Describes a subscription down to its stored keys, if the engine can say more than [`Broker::stats`] does.
-    pub(crate) async fn describe(self, subscription: &str) -> Option<Result<String, BrokerError>> {
-        if let Self::Redis(url) = self { Some(redis::inspect(url, subscription).await) } else { None }
+    /// Describes a subscription down to its stored keys, if the engine can say more than [`Engine::stats`] does.
+    pub(crate) async fn describe(self, subscription: &str) -> Option<Result<String, EngineError>> {
+        if let Self::Redis(url) = self { Some(redis::describe_subscription(url, subscription).await) } else { None }
     }
 
-    pub(crate) async fn open(self, options: &Options) -> Result<Arc<dyn Broker>, BrokerError> {
+    pub(crate) async fn open(self, options: &Options) -> Result<Arc<dyn Engine>, EngineError> {
         match self {
             Self::Embedded(path) => open_embedded(path, options).await,
             Self::Memory => Ok(Embedded::memory()),
             Self::Postgres(url) => Ok(Postgres::open(url, postgres_options(options)).await?),
-            Self::Redis(url) => redis::Redis::open(url, redis_options(options)).await,
+            Self::Redis(url) => Ok(redis::Redis::start(url, redis_options(options)).await?),
         }
     }
 
     /// Opens the stored data as it is, without migration, maintenance or durability checks.
-    pub(crate) async fn open_read_only(self) -> Result<ReadOnly, BrokerError> {
+    pub(crate) async fn open_read_only(self) -> Result<ReadOnly, EngineError> {
         match self {
             Self::Embedded(path) => {
                 let path = path.to_owned();
                 let opened = tokio::task::spawn_blocking(move || embedded::repair::open_read_only(&path)).await;
-                let (broker, lock) = opened.map_err(|error| BrokerError::Damaged(error.to_string()))??;
+                let (broker, lock) = opened.map_err(|error| EngineError::Damaged(error.to_string()))??;
                 Ok(ReadOnly { broker, lock: Some(lock) })
             }
-            Self::Memory => Err(BrokerError::Unavailable("BROKER_URL is memory:, which exists only inside a node".into())),
+            Self::Memory => Err(EngineError::Unavailable("BROKER_URL is memory:, which exists only inside a node".into())),
             Self::Postgres(url) => Ok(ReadOnly { broker: Postgres::open_read_only(url).await?, lock: None }),
             Self::Redis(url) => Ok(ReadOnly { broker: redis::Redis::open_read_only(url).await?, lock: None }),
         }
@@ -126,7 +126,7 @@ impl<'u> Location<'u> {
 
 /// A broker that may only be read.
 pub(crate) struct ReadOnly {
-    pub broker: Arc<dyn Broker>,
+    pub broker: Arc<dyn Engine>,
     /// Keeps nodes out of a data directory.
     lock: Option<embedded::log::Lock>,
 }
@@ -141,14 +141,14 @@ impl ReadOnly {
 }
 
 /// Recovery runs on a blocking thread, so that signals are handled while a large log is read.
-async fn open_embedded(path: &Path, options: &Options) -> Result<Arc<dyn Broker>, BrokerError> {
+async fn open_embedded(path: &Path, options: &Options) -> Result<Arc<dyn Engine>, EngineError> {
     let durability = match options.durability {
         Some(Durability::None) => embedded::Durability::None,
         _ => embedded::Durability::Fsync,
     };
     let path = path.to_owned();
-    let opened = tokio::task::spawn_blocking(move || Embedded::open(&path, durability)).await;
-    Ok(opened.map_err(|error| BrokerError::Damaged(error.to_string()))??)
+    let opened = tokio::task::spawn_blocking(move || Embedded::in_directory(&path, durability)).await;
+    Ok(opened.map_err(|error| EngineError::Damaged(error.to_string()))??)
 }
 
 fn server_durability(options: &Options) -> durability::Durability {

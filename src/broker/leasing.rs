@@ -5,12 +5,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{records::QueueRef, session::Session};
+use super::{fair_share::FairShare, grace::Grace, records::QueueRef, session::Session};
 use crate::model::EncodedMessage;
 
-/// A request for messages.
+/// What a consumer asks for in one lease call.
 #[derive(Debug, Clone)]
-pub struct LeaseRequest {
+pub(crate) struct Demand {
     pub queue: QueueRef,
     pub session: Arc<Session>,
     /// At most this many messages, at least 1.
@@ -21,9 +21,37 @@ pub struct LeaseRequest {
     pub deadline_ms: u64,
     /// Leased messages the queue may have at any time, over all sessions and nodes.
     pub max_inflight: u64,
-    /// Version of the subscription's record that the caller acts on; 0 for any. Where [nodes share](super::Broker::is_shared) the
-    /// store, the engine answers [`BrokerError::Stale`] when it knows of a later one.
+    /// Version of the subscription's record that the caller acts on; 0 for any. Where nodes share the
+    /// store, the engine answers [`EngineError::Stale`] when it knows of a later one.
     pub record_version: u64,
+    pub mode: LeaseMode,
+    /// Makes ordering keys share a window of this many messages. With `None`, messages are leased oldest first.
+    pub shared_window: Option<u64>,
+    /// Tells which redeliveries this consumer should leave to others for now.
+    pub grace: Arc<Grace>,
+}
+
+impl Demand {
+    pub(super) fn is_streaming(&self) -> bool {
+        self.mode != LeaseMode::Polling
+    }
+
+    pub(super) fn fair_share(&self) -> Option<FairShare> {
+        let window = self.shared_window.filter(|window| *window > 0)?;
+        Some(FairShare::new(window, self.session.outstanding_messages()))
+    }
+}
+
+/// What an engine may assume about a consumer's next lease call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LeaseMode {
+    /// Nothing. The consumer acts on an empty result, so that must be exact.
+    Polling,
+    /// The consumer leases again whenever it is woken, until it is detached. The engine may return nothing while a wake-up is
+    /// still on its way.
+    Streaming,
+    /// Like `Streaming`, and the engine may also lease in advance. If this node freezes, such leases last until their deadline.
+    Prefetching,
 }
 
 /// Identifies one delivery of one message.

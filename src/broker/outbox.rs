@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use async_trait::async_trait;
 
 use super::{
-    Append, BrokerError,
+    Append, EngineError,
     deduplication::{Deduplicated, Keys},
 };
 use crate::model::EncodedMessage;
@@ -51,11 +51,11 @@ pub trait Outbox: Send + Sync {
     fn poll_interval(&self) -> Duration;
 
     /// Returns the oldest rows of some topics, in order, or `None` while an application has locked the outbox.
-    async fn rows(&self, topics: Topics<'_>) -> Result<Option<Vec<OutboxRow>>, BrokerError>;
+    async fn rows(&self, topics: Topics<'_>) -> Result<Option<Vec<OutboxRow>>, EngineError>;
 
     /// Removes the rows and appends their messages, atomically.
     ///
     /// # Errors
-    /// [`BrokerError::Conflict`] if another node has removed or is removing any of the rows, and the errors of an append.
-    async fn transfer(self: Arc<Self>, transfer: Transfer) -> Result<Option<Deduplicated>, BrokerError>;
+    /// [`EngineError::Conflict`] if another node has removed or is removing any of the rows, and the errors of an append.
+    async fn transfer(self: Arc<Self>, transfer: Transfer) -> Result<Option<Deduplicated>, EngineError>;
 }

@@ -67,11 +67,12 @@ use self::{
 };
 pub use self::{durability::Durability, url::is_keyword_string};
 use super::{
-    Append, Appended, Broker, BrokerError, Capabilities, Change, DeadLetter, DeadlineChange, Event, Filter, Guarantee, Kind,
-    LeaseRequest, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, Peeked, QueueRef, QueueStats, Record, Route,
-    SeekTarget, Session, TopicRef,
+    Append, Appended, Capabilities, Change, DeadLetter, DeadlineChange, Demand, Engine, EngineError, Event, Filter, Guarantee,
+    Kind, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, Peeked, QueueRef, QueueStats, Record, Route, SeekTarget,
+    Session, TopicRef,
     deduplication::{Deduplicated, Keys},
     outbox::Outbox,
+    room::{Fetched, Room},
 };
 
 const MAX_THREADS: usize = 8;
@@ -93,8 +94,8 @@ pub fn check_url(url: &str) -> Result<(), String> {
 }
 
 /// Connects and reports the durability in effect, without writing anything.
-pub async fn probe(url: &str, durability: Durability) -> Result<Guarantee, BrokerError> {
-    let database = Database::new(Url::parse(url).map_err(BrokerError::Unavailable)?, durability, Handle::current())?;
+pub async fn probe(url: &str, durability: Durability) -> Result<Guarantee, EngineError> {
+    let database = Database::new(Url::parse(url).map_err(EngineError::Unavailable)?, durability, Handle::current())?;
     durability.check(&*database.get().await?).await
 }
 
@@ -107,14 +108,14 @@ pub struct Postgres {
 
 impl Postgres {
     /// Connects, checks the durability settings and migrates the schema.
-    pub async fn open(url: &str, options: Options) -> Result<Arc<Self>, BrokerError> {
+    pub async fn open(url: &str, options: Options) -> Result<Arc<Self>, EngineError> {
         let broker = Self::new(url, options, false)?;
         broker.node.start().await?;
         Ok(Arc::new(broker))
     }
 
     /// Connects for records, statistics, peeks and exports only. It migrates nothing and starts no task.
-    pub(crate) async fn open_read_only(url: &str) -> Result<Arc<Self>, BrokerError> {
+    pub(crate) async fn open_read_only(url: &str) -> Result<Arc<Self>, EngineError> {
         let broker = Self::new(url, Options::default(), true)?;
         broker.node.database.server.only_reads.store(true, Relaxed);
         let connection = broker.node.database.get().await?;
@@ -124,20 +125,20 @@ impl Postgres {
         Ok(Arc::new(broker))
     }
 
-    fn new(url: &str, options: Options, is_read_only: bool) -> Result<Self, BrokerError> {
-        let url = Url::parse(url).map_err(BrokerError::Unavailable)?;
+    fn new(url: &str, options: Options, is_read_only: bool) -> Result<Self, EngineError> {
+        let url = Url::parse(url).map_err(EngineError::Unavailable)?;
         let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get() / 2).clamp(1, MAX_THREADS);
         let runtime = runtime::Builder::new_multi_thread().worker_threads(threads).thread_name("postgres").enable_all().build();
-        let runtime = runtime.map_err(|error| BrokerError::Unavailable(format!("cannot start threads: {error}")))?;
+        let runtime = runtime.map_err(|error| EngineError::Unavailable(format!("cannot start threads: {error}")))?;
         Ok(Self { node: Node::new(url, options, runtime.handle())?, runtime: Some(runtime), is_read_only })
     }
 
     /// A worker would journal the expiry and the messages that it loads for such a call.
-    async fn inspect<T>(&self, queue: &QueueRef, call: impl FnOnce(Reply<T>) -> Call) -> Result<T, BrokerError> {
+    async fn inspect<T>(&self, queue: &QueueRef, call: impl FnOnce(Reply<T>) -> Call) -> Result<T, EngineError> {
         if self.is_read_only { Box::pin(reader::call(&self.node, queue, call)).await } else { self.node.call(queue, call).await }
     }
 
-    async fn settle(&self, queue: &QueueRef, settlement: Settlement) -> Result<Vec<Outcome>, BrokerError> {
+    async fn settle(&self, queue: &QueueRef, settlement: Settlement) -> Result<Vec<Outcome>, EngineError> {
         self.node.call(queue, |reply| Call::Settle(settlement, reply)).await
     }
 }
@@ -151,20 +152,20 @@ impl Drop for Postgres {
 }
 
 #[async_trait]
-impl Broker for Postgres {
-    async fn get(&self, kind: Kind, name: &str) -> Result<Option<Record>, BrokerError> {
+impl Engine for Postgres {
+    async fn get(&self, kind: Kind, name: &str) -> Result<Option<Record>, EngineError> {
         catalog::get(&*self.node.database.get_for(Purpose::Lookup).await?, kind, name).await
     }
 
-    async fn list(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, BrokerError> {
+    async fn list(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, EngineError> {
         catalog::list(&*self.node.database.get_for(Purpose::Lookup).await?, kind, prefix, after, limit).await
     }
 
-    async fn list_confirmed(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, BrokerError> {
+    async fn list_confirmed(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, EngineError> {
         catalog::list_confirmed(&self.node, kind, prefix, after, limit).await
     }
 
-    async fn change(&self, change: Change) -> Result<u64, BrokerError> {
+    async fn change(&self, change: Change) -> Result<u64, EngineError> {
         let (kind, name) = (change.kind, change.name.clone());
         let version = match catalog::journaled_queue(&change.effect).cloned() {
             Some(queue) => self.node.call(&queue, |reply| Call::Change(change, reply)).await?,
@@ -183,28 +184,28 @@ impl Broker for Postgres {
         self.node.clock.now_ms()
     }
 
-    async fn cleanup_ms(&self) -> Result<u64, BrokerError> {
+    async fn cleanup_ms(&self) -> Result<u64, EngineError> {
         self.node.clock.cleanup_ms(&*self.node.database.get().await?).await
     }
 
-    async fn ready(&self) -> Result<(), BrokerError> {
+    async fn ready(&self) -> Result<(), EngineError> {
         self.node.ready().await
     }
 
-    async fn route(&self, topic: &TopicRef) -> Result<Route, BrokerError> {
+    async fn route(&self, topic: &TopicRef) -> Result<Route, EngineError> {
         catalog::route(&*self.node.database.get_for(Purpose::Lookup).await?, topic).await
     }
 
-    async fn append(&self, append: Append) -> Result<Appended, BrokerError> {
+    async fn append(&self, append: Append) -> Result<Appended, EngineError> {
         self.node.usage.check_limit()?;
         self.append_dead_letters(append).await
     }
 
-    async fn append_dead_letters(&self, append: Append) -> Result<Appended, BrokerError> {
+    async fn append_dead_letters(&self, append: Append) -> Result<Appended, EngineError> {
         Ok(append::submit(&self.node, append, None).await?.appended)
     }
 
-    async fn append_once(&self, append: Append, keys: Keys) -> Result<Deduplicated, BrokerError> {
+    async fn append_once(&self, append: Append, keys: Keys) -> Result<Deduplicated, EngineError> {
         self.node.usage.check_limit()?;
         append::submit(&self.node, append, Some(keys)).await
     }
@@ -218,7 +219,7 @@ impl Broker for Postgres {
         self.node.send(queue, Message::Detach { session: session.id, at_ms: self.now_ms() });
     }
 
-    async fn touch(&self, queue: &QueueRef) -> Result<(), BrokerError> {
+    async fn touch(&self, queue: &QueueRef) -> Result<(), EngineError> {
         self.node.call(queue, Call::Touch).await
     }
 
@@ -227,73 +228,77 @@ impl Broker for Postgres {
         self.node.send(queue, Message::Rest(session.id));
     }
 
-    async fn lease(&self, request: LeaseRequest) -> Result<Vec<Leased>, BrokerError> {
-        if let Some(was_waiting) = request.session.drained.wait() {
+    async fn lease(&self, demand: Demand, mut room: Room) -> Result<Fetched<Vec<Leased>>, EngineError> {
+        if let Some(was_waiting) = demand.session.drained.wait() {
             if !was_waiting {
-                self.node.send(&request.queue, Message::Wait(request.session));
+                self.node.send(&demand.queue, Message::Wait(demand.session));
             }
-            return Ok(Vec::new());
+            return Ok(room.finish(Vec::new()));
         }
         let grant = loop {
-            let grant = self.node.call(&request.queue, |reply| Call::Lease(request.clone(), reply)).await?;
+            let grant = self.node.call(&demand.queue, |reply| Call::Lease(demand.clone(), reply)).await?;
             if !grant.incomplete || !grant.selection.messages.is_empty() {
                 break grant;
             }
         };
-        let messages = self.node.read_leased(&grant.selection).await?;
+        let messages = self.node.read_leased(&grant.selection, &mut room).await?;
         let deadline_at_ms = grant.deadline_at_ms;
         grant.accept();
         let leased = |((token, delivery_attempt), message)| Leased { token, deadline_at_ms, delivery_attempt, message };
-        Ok(messages.into_iter().map(leased).collect())
+        Ok(room.finish(messages.into_iter().map(leased).collect()))
     }
 
-    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
+    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
         self.settle(queue, Settlement::Acknowledge(tokens.to_vec())).await
     }
 
-    async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
+    async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
         self.node.call(queue, |reply| Call::AckOrder(tokens.to_vec(), reply)).await
     }
 
-    async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, BrokerError> {
+    async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, EngineError> {
         self.settle(queue, Settlement::Modify(changes.to_vec())).await
     }
 
-    async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), BrokerError> {
+    async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), EngineError> {
         self.settle(queue, Settlement::Release(tokens.to_vec())).await.map(drop)
     }
 
-    async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), BrokerError> {
+    async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError> {
         self.node.call(queue, |reply| Call::Seek(target, filter, reply)).await
     }
 
-    async fn take_dead_letters(&self, queue: &QueueRef, max: usize, hold: Duration) -> Result<Vec<DeadLetter>, BrokerError> {
+    async fn take_dead_letters(
+        &self,
+        queue: &QueueRef,
+        max: usize,
+        hold: Duration,
+        mut room: Room,
+    ) -> Result<Fetched<Vec<DeadLetter>>, EngineError> {
         let taken = self.node.call(queue, |reply| Call::TakeDead(max, hold, reply)).await?;
         let letter = |((token, attempts), message)| DeadLetter { token, attempts, message };
-        Ok(self.node.read_leased(&taken).await?.into_iter().map(letter).collect())
+        let messages = self.node.read_leased(&taken, &mut room).await?;
+        Ok(room.finish(messages.into_iter().map(letter).collect()))
     }
 
-    async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), BrokerError> {
+    async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), EngineError> {
         self.settle(queue, Settlement::Dead { tokens: tokens.to_vec(), forwarded }).await.map(drop)
     }
 
-    async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, BrokerError> {
+    async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, EngineError> {
         self.inspect(queue, Call::Stats).await
     }
 
-    async fn quiet_stats(&self, queues: &[QueueRef]) -> Result<HashMap<u64, QueueStats>, BrokerError> {
+    async fn quiet_stats(&self, queues: &[QueueRef]) -> Result<HashMap<u64, QueueStats>, EngineError> {
         statistics::of_quiet_queues(&self.node, queues).await
     }
 
-    async fn peek(&self, request: PeekRequest) -> Result<Peek, BrokerError> {
+    async fn peek(&self, request: PeekRequest, mut room: Room) -> Result<Fetched<Peek>, EngineError> {
         let queue = request.queue.clone();
         let (seen, next) = self.inspect(&queue, |reply| Call::Peek(request, reply)).await?;
         let peeked = |((sequence, standing, failures), message)| Peeked { sequence, standing, failures, message };
-        Ok(Peek { messages: self.node.read(&seen).await?.into_iter().map(peeked).collect(), next })
-    }
-
-    fn is_shared(&self) -> bool {
-        true
+        let messages = self.node.read(&seen, &mut room).await?;
+        Ok(room.finish(Peek { messages: messages.into_iter().map(peeked).collect(), next }))
     }
 
     fn capabilities(&self) -> Capabilities {

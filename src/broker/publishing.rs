@@ -10,7 +10,7 @@ pub struct Append {
     pub messages: Vec<EncodedMessage>,
     /// The queues attached to the topic as the caller knows them.
     pub targets: Vec<Target>,
-    /// Version of the [`Route`] the caller used; the engine answers [`BrokerError::Stale`] when it is out of date.
+    /// Version of the [`Route`] the caller used; the engine answers [`Stale`](super::BrokerError::Stale) when it is out of date.
     pub route_version: u64,
 }
 

@@ -43,7 +43,7 @@ use self::{
     seq_map::SeqMap,
     topic_log::TopicLog,
 };
-use crate::broker::{FairShare, LeaseRequest, LeaseToken, QueueConfig, QueueStats, grace::Grace};
+use crate::broker::{Demand, LeaseToken, QueueConfig, QueueStats, fair_share::FairShare, grace::Grace};
 pub use holdings::Holdings;
 use leasing::Pick;
 pub use location::Location;
@@ -171,15 +171,15 @@ pub struct Budget<'a> {
 
 impl<'a> Budget<'a> {
     /// The limits of a request, reduced to a `share` of the available messages.
-    pub fn new(request: &'a LeaseRequest, share: u64) -> Self {
+    pub fn new(request: &'a Demand, share: u64) -> Self {
         Self {
             session: request.session.id,
             max_messages: share.min(request.max_messages as u64) as usize,
             max_bytes: request.max_bytes,
             max_inflight: request.max_inflight,
             deadline_ms: request.deadline_ms,
-            fair_share: request.session.fair_share(),
-            grace: &request.session.grace,
+            fair_share: request.fair_share(),
+            grace: &request.grace,
         }
     }
 }

@@ -61,7 +61,7 @@ mod snapshot;
 mod statistics;
 mod streams;
 #[cfg(test)]
-pub mod tests;
+pub(crate) mod tests;
 mod watch;
 
 use std::{
@@ -75,14 +75,17 @@ use tokio::sync::{broadcast, mpsc};
 
 use self::{address::Address, connection::Shards, node::Node, records::CATALOG, slots::slot_of};
 use super::{
-    Append, Appended, Broker, BrokerError, Capabilities, Change, DeadLetter, DeadlineChange, Event, Filter, Kind, LeaseRequest,
+    Append, Appended, Capabilities, Change, DeadLetter, DeadlineChange, Demand, Engine, EngineError, Event, Filter, Kind,
     LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, QueueRef, QueueStats, Record, Route, SeekTarget, Session, TopicRef,
     deduplication::{Deduplicated, Keys},
+    room::{Fetched, Room},
     streams::{Direction, NativeStream},
 };
 
 pub use durability::Durability;
-pub use inspect::inspect;
+pub(crate) use inspect::describe_subscription;
+
+pub use crate::released::broker::inspect;
 
 /// Takes a broker URL apart without using it, and reads the files that it names.
 ///
@@ -93,8 +96,8 @@ pub fn check_url(url: &str) -> Result<(), String> {
 }
 
 /// Reads the guarantee that a node would give on these servers, without writing to them.
-pub(crate) async fn probe(url: &str, durability: Durability) -> Result<super::Guarantee, BrokerError> {
-    Shards::probe(Address::parse(url).map_err(BrokerError::Unavailable)?, durability).await
+pub(crate) async fn probe(url: &str, durability: Durability) -> Result<super::Guarantee, EngineError> {
+    Shards::probe(Address::parse(url).map_err(EngineError::Unavailable)?, durability).await
 }
 
 /// Settings of the engine.
@@ -112,18 +115,10 @@ pub struct Redis {
 }
 
 impl Redis {
-    /// Connects to the servers a URL names and gets them ready.
-    ///
-    /// # Errors
-    /// [`BrokerError::Unavailable`] when the URL is wrong, nothing answers, or the servers can't give the durability asked
-    /// for; [`BrokerError::Damaged`] when they hold data of a newer version.
-    pub async fn open(url: &str, options: Options) -> Result<Arc<dyn Broker>, BrokerError> {
-        Ok(Self::start(url, options).await?)
-    }
-
-    async fn start(url: &str, options: Options) -> Result<Arc<Self>, BrokerError> {
+    /// Connects to the servers that a URL names, checks them and starts the background tasks.
+    pub(crate) async fn start(url: &str, options: Options) -> Result<Arc<Self>, EngineError> {
         let (told, happened) = mpsc::unbounded_channel();
-        let shards = Shards::open(Address::parse(url).map_err(BrokerError::Unavailable)?, options.durability, told).await?;
+        let shards = Shards::open(Address::parse(url).map_err(EngineError::Unavailable)?, options.durability, told).await?;
         let node = Node::new(shards, options.set_clock);
         node.learn_time().await?;
         node.check_format().await?;
@@ -140,16 +135,16 @@ impl Drop for Redis {
 }
 
 #[async_trait]
-impl Broker for Redis {
-    async fn get(&self, kind: Kind, name: &str) -> Result<Option<Record>, BrokerError> {
+impl Engine for Redis {
+    async fn get(&self, kind: Kind, name: &str) -> Result<Option<Record>, EngineError> {
         self.node.get(kind, name).await
     }
 
-    async fn list(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, BrokerError> {
+    async fn list(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, EngineError> {
         self.node.list(kind, prefix, after, limit).await
     }
 
-    async fn list_confirmed(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, BrokerError> {
+    async fn list_confirmed(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, EngineError> {
         let slot = slot_of(CATALOG);
         let mark = self.node.mark(slot).await?;
         let records = self.node.list(kind, prefix, after, limit).await?;
@@ -157,11 +152,11 @@ impl Broker for Redis {
         Ok(records)
     }
 
-    async fn change(&self, change: Change) -> Result<u64, BrokerError> {
+    async fn change(&self, change: Change) -> Result<u64, EngineError> {
         // In a task of its own: a caller who goes away leaves no change half done.
         let node = self.node.clone();
         let changed = tokio::spawn(async move { node.change(change).await }).await;
-        changed.map_err(|_| BrokerError::Unavailable("the change was interrupted".into()))?
+        changed.map_err(|_| EngineError::Unavailable("the change was interrupted".into()))?
     }
 
     fn events(&self) -> broadcast::Receiver<Event> {
@@ -172,24 +167,24 @@ impl Broker for Redis {
         self.node.now_ms()
     }
 
-    async fn cleanup_ms(&self) -> Result<u64, BrokerError> {
+    async fn cleanup_ms(&self) -> Result<u64, EngineError> {
         self.node.cleanup_ms().await
     }
 
-    async fn ready(&self) -> Result<(), BrokerError> {
+    async fn ready(&self) -> Result<(), EngineError> {
         futures::future::try_join(self.node.learn_time(), self.node.check_format()).await?;
         self.node.shards.check_writable().await
     }
 
-    async fn route(&self, topic: &TopicRef) -> Result<Route, BrokerError> {
+    async fn route(&self, topic: &TopicRef) -> Result<Route, EngineError> {
         self.node.route(topic).await
     }
 
-    async fn append(&self, append: Append) -> Result<Appended, BrokerError> {
+    async fn append(&self, append: Append) -> Result<Appended, EngineError> {
         Ok(self.node.append(append, None).await?.appended)
     }
 
-    async fn append_once(&self, append: Append, keys: Keys) -> Result<Deduplicated, BrokerError> {
+    async fn append_once(&self, append: Append, keys: Keys) -> Result<Deduplicated, EngineError> {
         self.node.append(append, Some(keys)).await
     }
 
@@ -218,53 +213,61 @@ impl Broker for Redis {
         }
     }
 
-    async fn touch(&self, queue: &QueueRef) -> Result<(), BrokerError> {
+    async fn touch(&self, queue: &QueueRef) -> Result<(), EngineError> {
         self.node.touch(queue).await
     }
 
-    async fn lease(&self, request: LeaseRequest) -> Result<Vec<Leased>, BrokerError> {
-        self.node.lease(request).await
+    async fn lease(&self, demand: Demand, room: Room) -> Result<Fetched<Vec<Leased>>, EngineError> {
+        self.node.lease(demand, room).await
     }
 
-    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
+    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
         self.node.acknowledge(queue, tokens).await
     }
 
-    async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
+    async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
         self.node.ack_order(queue, tokens).await
     }
 
-    async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, BrokerError> {
+    async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, EngineError> {
         self.node.modify_deadlines(queue, changes).await
     }
 
-    async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), BrokerError> {
+    async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), EngineError> {
         self.node.release(queue, tokens).await
     }
 
-    async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), BrokerError> {
+    async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError> {
         self.node.seek(queue, target, filter).await
     }
 
-    async fn take_dead_letters(&self, queue: &QueueRef, max: usize, hold: Duration) -> Result<Vec<DeadLetter>, BrokerError> {
-        self.node.take_dead_letters(queue, max, hold.as_millis() as u64).await
+    async fn take_dead_letters(
+        &self,
+        queue: &QueueRef,
+        max: usize,
+        hold: Duration,
+        mut room: Room,
+    ) -> Result<Fetched<Vec<DeadLetter>>, EngineError> {
+        let letters = self.node.take_dead_letters(queue, max, hold.as_millis() as u64, &mut room).await?;
+        Ok(room.finish(letters))
     }
 
-    async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), BrokerError> {
+    async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), EngineError> {
         self.node.acknowledged.note(queue, tokens.iter().map(|token| token.transaction));
         self.node.settle_dead_letters(queue, tokens, forwarded).await
     }
 
-    async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, BrokerError> {
+    async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, EngineError> {
         self.node.stats(queue).await
     }
 
-    async fn quiet_stats(&self, queues: &[QueueRef]) -> Result<HashMap<u64, QueueStats>, BrokerError> {
+    async fn quiet_stats(&self, queues: &[QueueRef]) -> Result<HashMap<u64, QueueStats>, EngineError> {
         Ok(self.node.quiet_stats(queues).await)
     }
 
-    async fn peek(&self, request: PeekRequest) -> Result<Peek, BrokerError> {
-        self.node.peek(request).await
+    async fn peek(&self, request: PeekRequest, mut room: Room) -> Result<Fetched<Peek>, EngineError> {
+        let peek = self.node.peek(request, &mut room).await?;
+        Ok(room.finish(peek))
     }
 
     fn capabilities(&self) -> Capabilities {
@@ -277,10 +280,6 @@ impl Broker for Redis {
 
     fn native_stream(&self, direction: Direction, channel: &str) -> Option<Box<dyn NativeStream>> {
         Some(Box::new(streams::RedisStream::new(self.node.clone(), direction, channel)))
-    }
-
-    fn is_shared(&self) -> bool {
-        true
     }
 
     fn measures(&self) -> Vec<Measure> {

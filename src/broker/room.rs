@@ -1,20 +1,15 @@
 //! Lets a caller reserve memory after an engine has picked messages and before it reads them.
 //!
 //! The size of a message is unknown until it is picked, and reserving for the largest possible one would let only a few calls
-//! run at a time. The room travels in a task-local because the requests of [`Broker`](super::Broker) are public structs.
+//! run at a time. So a call takes a [`Room`], the engine asks it to [`admit`](Room::admit) what it picked, and the permit comes
+//! back with the messages in a [`Fetched`].
 
-use std::{sync::Arc, time::Duration};
-
-use parking_lot::Mutex;
+use std::time::Duration;
 
 use crate::model::budget::Permit;
 
 /// Engines stop taking dead letters once they have this many bytes.
 pub(super) const DEAD_LETTER_BYTES: u64 = 2 << 20;
-
-tokio::task_local! {
-    static CURRENT: Arc<Room>;
-}
 
 /// The peak memory of messages on their way to one kind of recipient.
 #[derive(Debug, Clone, Copy)]
@@ -30,64 +25,84 @@ impl Cost {
     }
 }
 
-/// The memory of one broker call.
+/// The memory that one engine call may use for the contents of messages.
 pub(crate) struct Room {
-    cost: Cost,
-    /// How long the engine may wait for memory while it holds the messages.
-    timeout: Duration,
-    /// `None` admits nothing.
-    permit: Mutex<Option<Permit>>,
-    missing: Mutex<Option<usize>>,
+    limit: Limit,
+    /// Set if the latest messages were not admitted.
+    shortfall: Option<Shortfall>,
+}
+
+enum Limit {
+    Unlimited,
+    NoContents,
+    Budget {
+        permit: Permit,
+        cost: Cost,
+        /// How long the engine may wait for memory while it holds the messages.
+        timeout: Duration,
+    },
+}
+
+/// The size of the permit that a call needed and did not get.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Shortfall {
+    pub bytes: usize,
+}
+
+/// The result of a call that reads messages.
+pub(crate) struct Fetched<T> {
+    pub value: T,
+    /// The permit that covers the messages, if the room had one. After a shortfall, the messages have no contents.
+    pub memory: Result<Option<Permit>, Shortfall>,
 }
 
 impl Room {
-    /// Runs a broker call, which may enlarge `permit`. Also returns the permit, or else the size that was denied: the call has
-    /// then returned its messages without their contents.
-    pub async fn run<T>(
-        permit: Permit,
-        cost: Cost,
-        timeout: Duration,
-        call: impl Future<Output = T>,
-    ) -> (T, Result<Permit, usize>) {
-        let room = Arc::new(Self { cost, timeout, permit: Mutex::new(Some(permit)), missing: Mutex::default() });
-        let result = CURRENT.scope(room.clone(), call).await;
-        let (permit, missing) = (room.permit.lock().take(), room.missing.lock().take());
-        (result, permit.filter(|_| missing.is_none()).ok_or(missing.unwrap_or_default()))
+    /// The call resizes `permit` to the cost of its messages, and waits up to `timeout` for that.
+    pub fn new(permit: Permit, cost: Cost, timeout: Duration) -> Self {
+        Self { limit: Limit::Budget { permit, cost, timeout }, shortfall: None }
     }
 
-    /// Runs a broker call whose caller does not need the contents of the messages. An engine may read them nevertheless.
-    pub async fn without_contents<T>(call: impl Future<Output = T>) -> T {
-        let (cost, permit, missing) = (Cost { copies: 0, per_message: 0 }, Mutex::default(), Mutex::default());
-        CURRENT.scope(Arc::new(Self { cost, timeout: Duration::ZERO, permit, missing }), call).await
+    /// For a caller outside the memory budget.
+    pub fn unlimited() -> Self {
+        Self { limit: Limit::Unlimited, shortfall: None }
     }
 
-    /// For an engine that serves the call on another task.
-    pub(super) fn current() -> Option<Arc<Self>> {
-        CURRENT.try_with(Arc::clone).ok()
+    /// For a caller that does not need the contents of the messages.
+    pub fn without_contents() -> Self {
+        Self { limit: Limit::NoContents, shortfall: None }
     }
 
     /// Whether the engine may read these messages. If not, it must return each with empty contents.
-    pub(super) async fn admits(room: Option<&Self>, messages: usize, bytes: u64) -> bool {
-        let Some(room) = room.filter(|_| messages > 0) else { return true };
-        let size = room.cost.of(messages, bytes as usize);
-        let account = match &mut *room.permit.lock() {
-            None => return false,
-            Some(permit) => {
-                if permit.try_resize(size) {
-                    return true;
-                }
-                permit.resize(0);
-                permit.account().clone()
-            }
+    pub async fn admit(&mut self, messages: usize, bytes: u64) -> bool {
+        let (permit, size, timeout) = match &mut self.limit {
+            _ if messages == 0 => return true,
+            Limit::Unlimited => return true,
+            Limit::NoContents => return false,
+            Limit::Budget { permit, cost, timeout } => (permit, cost.of(messages, bytes as usize), *timeout),
         };
-        let granted =
-            if room.timeout.is_zero() { None } else { tokio::time::timeout(room.timeout, account.acquire(size)).await.ok() };
-        *room.missing.lock() = granted.is_none().then_some(size);
-        granted.map(|permit| room.permit.lock().replace(permit)).is_some()
+        let is_admitted = permit.try_resize(size) || wait_for(permit, size, timeout).await;
+        self.shortfall = (!is_admitted).then_some(Shortfall { bytes: size });
+        is_admitted
+    }
+
+    /// Ends the call.
+    pub fn finish<T>(self, value: T) -> Fetched<T> {
+        let permit = match self.limit {
+            Limit::Budget { permit, .. } => Some(permit),
+            Limit::Unlimited | Limit::NoContents => None,
+        };
+        Fetched { value, memory: self.shortfall.map_or(Ok(permit), Err) }
     }
 }
 
-/// [`Room::admits`] for the call that the current task serves.
-pub(super) async fn admits(messages: usize, bytes: u64) -> bool {
-    Room::admits(Room::current().as_deref(), messages, bytes).await
+/// Replaces `permit` with one of `size`, and holds no memory while it waits.
+async fn wait_for(permit: &mut Permit, size: usize, timeout: Duration) -> bool {
+    permit.resize(0);
+    if timeout.is_zero() {
+        return false;
+    }
+    let account = permit.account().clone();
+    let Ok(granted) = tokio::time::timeout(timeout, account.acquire(size)).await else { return false };
+    *permit = granted;
+    true
 }

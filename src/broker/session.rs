@@ -7,7 +7,7 @@ use std::sync::{
 
 use tokio::sync::Notify;
 
-use super::{drained, fair_share::FairShare, grace};
+use super::drained;
 
 /// One consumer: a StreamingPull stream, a Pull call or a push worker. The engine counts what the consumer holds and
 /// signals when there may be more to lease.
@@ -17,61 +17,21 @@ pub struct Session {
     pub id: u64,
     outstanding_messages: AtomicI64,
     outstanding_bytes: AtomicI64,
-    /// The flow control window that ordering keys share, or 0.
-    shared_window: AtomicU64,
-    streaming: AtomicBool,
-    forgoes_handoffs: AtomicBool,
     pub(super) drained: drained::Drained,
     ignores_credits: AtomicBool,
-    pub(crate) grace: grace::Grace,
     wake: Notify,
 }
 
 impl Session {
     pub fn new(id: u64) -> Arc<Self> {
-        let (outstanding_messages, outstanding_bytes, shared_window, streaming, drained, ignores_credits, grace, wake) =
-            Default::default();
         Arc::new(Self {
             id,
-            outstanding_messages,
-            outstanding_bytes,
-            shared_window,
-            streaming,
-            forgoes_handoffs: AtomicBool::new(false),
-            drained,
-            ignores_credits,
-            grace,
-            wake,
+            outstanding_messages: AtomicI64::new(0),
+            outstanding_bytes: AtomicI64::new(0),
+            drained: drained::Drained::default(),
+            ignores_credits: AtomicBool::new(false),
+            wake: Notify::new(),
         })
-    }
-
-    /// Declares that the consumer leases again whenever it is woken, until it is detached. An engine may then answer that there
-    /// is nothing while a wake-up is still on its way, and lease for it in advance.
-    pub(crate) fn set_streaming(&self) {
-        self.streaming.store(true, Ordering::Release);
-    }
-
-    /// Keeps engines from leasing in advance. If this node freezes, such leases last until their deadline.
-    pub(crate) fn forgo_handoffs(&self) {
-        self.forgoes_handoffs.store(true, Ordering::Release);
-    }
-
-    pub(super) fn takes_handoffs(&self) -> bool {
-        self.is_streaming() && !self.forgoes_handoffs.load(Ordering::Acquire)
-    }
-
-    pub(super) fn is_streaming(&self) -> bool {
-        self.streaming.load(Ordering::Acquire)
-    }
-
-    /// Makes ordering keys share a window of this many messages. With `None`, messages are leased oldest first.
-    pub(crate) fn share_window(&self, messages: Option<u64>) {
-        self.shared_window.store(messages.unwrap_or(0), Ordering::Release);
-    }
-
-    pub(super) fn fair_share(&self) -> Option<FairShare> {
-        let window = self.shared_window.load(Ordering::Acquire);
-        (window > 0).then(|| FairShare::new(window, self.outstanding_messages()))
     }
 
     /// Messages leased to this session and not yet settled, returned or expired.

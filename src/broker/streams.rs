@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 
-use super::BrokerError;
+use super::EngineError;
 
 /// The names and values of an entry's fields.
 pub type Fields = Vec<(Vec<u8>, Vec<u8>)>;
@@ -38,25 +38,25 @@ pub struct Group {
 pub trait NativeStream: Send + Sync {
     /// Takes or renews the lock and returns the stream's length, or `None` if another handle has the lock. An outbound stream is
     /// first trimmed to the entries that some consumer group has not acknowledged.
-    async fn lock(&self) -> Result<Option<u64>, BrokerError>;
+    async fn lock(&self) -> Result<Option<u64>, EngineError>;
 
     /// Needs no lock.
-    async fn status(&self) -> Result<Status, BrokerError>;
+    async fn status(&self) -> Result<Status, EngineError>;
 
     /// Lets another node take over at once.
-    async fn unlock(&self) -> Result<(), BrokerError>;
+    async fn unlock(&self) -> Result<(), EngineError>;
 
     /// Adds entries durably. Returns false, and adds none, if the lock has been lost.
-    async fn append(&self, entries: &[Fields]) -> Result<bool, BrokerError>;
+    async fn append(&self, entries: &[Fields]) -> Result<bool, EngineError>;
 
     /// Reads the oldest entries that fit both limits. If the first does not, the inner error is its size.
-    async fn read(&self, max_entries: usize, max_bytes: usize) -> Result<Result<Vec<Entry>, usize>, BrokerError>;
+    async fn read(&self, max_entries: usize, max_bytes: usize) -> Result<Result<Vec<Entry>, usize>, EngineError>;
 
     /// Returns when the stream may have entries, and in time to renew the lock.
     async fn wait(&mut self);
 
     /// Adds entries durably to the rejects stream that belongs to this one.
-    async fn reject(&self, entries: &[Fields]) -> Result<(), BrokerError>;
+    async fn reject(&self, entries: &[Fields]) -> Result<(), EngineError>;
 
-    async fn remove(&self, ids: &[String]) -> Result<(), BrokerError>;
+    async fn remove(&self, ids: &[String]) -> Result<(), EngineError>;
 }

@@ -26,7 +26,7 @@ use self::output::Output;
 use super::admin_client::{AdminClient, AdminOptions};
 use crate::{
     backup::{self, Error, Restored, Summary, archive::Reader},
-    broker::{Broker, BrokerError},
+    broker::{Engine, EngineError},
     settings::{Settings, masked},
 };
 
@@ -104,10 +104,10 @@ fn progress(label: &'static str, length: Option<u64>) -> ProgressBar {
     bar.with_style(style).with_message(label).with_finish(ProgressFinish::AndClear)
 }
 
-async fn open(settings: &Settings) -> Result<Arc<dyn Broker>, BrokerError> {
+async fn open(settings: &Settings) -> Result<Arc<dyn Engine>, EngineError> {
     let engine = settings.broker.engine();
     if !engine.is_external() && engine.data_directory().is_none() {
-        return Err(BrokerError::Unavailable("BROKER_URL is memory:, which exists only inside a node".into()));
+        return Err(EngineError::Unavailable("BROKER_URL is memory:, which exists only inside a node".into()));
     }
     engine.open(&settings.engine_options()).await
 }
@@ -116,7 +116,7 @@ fn write(options: &Backup, settings: &Settings) -> Result<(), Error> {
     let (runtime, engine) = (runtime()?, settings.broker.engine());
     let is_direct = options.admin.endpoint.explicit().is_none();
     let opened = is_direct.then(|| runtime.block_on(engine.open_read_only())).transpose().map_err(|error| match error {
-        BrokerError::Unavailable(text) if !engine.is_external() => {
+        EngineError::Unavailable(text) if !engine.is_external() => {
             Error::Rejected(format!("{text}; check BROKER_URL, or use --admin to back up a running node"))
         }
         error => error.into(),

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use crate::{
-    broker::{Broker, BrokerError, Change, Effect, Expect, Kind},
+    broker::{Change, Effect, Engine, EngineError, Expect, Kind},
     model::TopicName,
 };
 
@@ -14,12 +14,12 @@ fn name(topic: &TopicName) -> String {
     format!("addressed/{topic}")
 }
 
-pub(crate) async fn is_marked(broker: &dyn Broker, topic: &TopicName) -> Result<bool, BrokerError> {
+pub(crate) async fn is_marked(broker: &dyn Engine, topic: &TopicName) -> Result<bool, EngineError> {
     Ok(broker.get(Kind::System, &name(topic)).await?.is_some())
 }
 
 /// Call before such a message is stored.
-pub(crate) async fn mark(broker: &dyn Broker, topic: &TopicName) -> Result<(), BrokerError> {
+pub(crate) async fn mark(broker: &dyn Engine, topic: &TopicName) -> Result<(), EngineError> {
     if is_marked(broker, topic).await? {
         return Ok(());
     }
@@ -28,7 +28,7 @@ pub(crate) async fn mark(broker: &dyn Broker, topic: &TopicName) -> Result<(), B
         .change(Change { kind: Kind::System, name: name(topic), expect: Expect::Absent, body, effect: Effect::None })
         .await
     {
-        Ok(_) | Err(BrokerError::Conflict(_)) => Ok(()),
+        Ok(_) | Err(EngineError::Conflict(_)) => Ok(()),
         Err(error) => Err(error),
     }
 }

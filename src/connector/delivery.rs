@@ -8,10 +8,10 @@ pub mod dead_letter;
 mod decided;
 pub mod pull;
 pub(super) mod redis_stream;
-pub(super) mod screen;
+pub(crate) mod screen;
 pub(super) mod seek;
 pub mod session;
-pub(super) mod settle;
+pub(crate) mod settle;
 pub(crate) mod sink;
 mod traces;
 
@@ -29,11 +29,11 @@ use self::{
 use super::{
     Options, observer::Observer, publish::Publisher, resources::Resources, supervisor::Supervisor, transforms::Transforms,
 };
-use crate::broker::Broker;
+use crate::broker::Engine;
 
 /// What all deliveries of a node share. The state of each subscription is in its [`Channel`](channel::Channel).
 pub(crate) struct Delivery {
-    broker: Arc<dyn Broker>,
+    broker: Arc<dyn Engine>,
     options: Arc<Options>,
     resources: Arc<Resources>,
     /// Publishes dead letters and the entries of Redis streams.

@@ -4,7 +4,7 @@
 use std::fmt;
 
 use crate::{
-    broker::BrokerError,
+    broker::EngineError,
     model::{MessageError, Name, NameError, limits::MAX_SCHEMA_REVISIONS, names::Collection},
 };
 
@@ -178,13 +178,14 @@ impl Error {
 }
 
 /// The conflicts that a use case expects, it handles itself; one that comes through means that others kept winning.
-impl From<BrokerError> for Error {
-    fn from(error: BrokerError) -> Self {
+impl From<EngineError> for Error {
+    fn from(error: EngineError) -> Self {
         match error {
-            BrokerError::Unavailable(text) => Self::Unavailable(text),
-            BrokerError::Full(text) => Self::Full(text),
-            BrokerError::Damaged(text) => Self::Internal(text),
-            BrokerError::Gone | BrokerError::Conflict(_) | BrokerError::Stale => Self::Contended,
+            EngineError::Unavailable(text) => Self::Unavailable(text),
+            EngineError::Full(text) => Self::Full(text),
+            EngineError::Damaged(text) => Self::Internal(text),
+            EngineError::UnsupportedVersion(_) => Self::Internal(error.to_string()),
+            EngineError::Gone | EngineError::Conflict(_) | EngineError::Stale => Self::Contended,
         }
     }
 }
@@ -216,8 +217,8 @@ impl From<NameError> for DefinitionError {
     }
 }
 
-impl From<BrokerError> for DefinitionError {
-    fn from(error: BrokerError) -> Self {
+impl From<EngineError> for DefinitionError {
+    fn from(error: EngineError) -> Self {
         Self::Other(error.into())
     }
 }

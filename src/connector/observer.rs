@@ -23,10 +23,10 @@ use super::{
     names::subscription_name,
     traffic::Traffic,
 };
-use crate::broker::{Broker, QueueRef};
+use crate::broker::{Engine, QueueRef};
 
 pub(crate) struct Observer {
-    broker: Arc<dyn Broker>,
+    broker: Arc<dyn Engine>,
     options: Arc<Options>,
     pub meters: Meters,
     /// Separate from `meters`, which programs construct field by field.
@@ -58,7 +58,7 @@ pub(in crate::connector) struct NodeReport {
 }
 
 impl Observer {
-    pub(super) fn new(broker: Arc<dyn Broker>, options: Arc<Options>) -> Self {
+    pub(super) fn new(broker: Arc<dyn Engine>, options: Arc<Options>) -> Self {
         Self {
             broker,
             options,

@@ -9,10 +9,10 @@ pub(crate) mod tail;
 use std::sync::Arc;
 
 use super::{Options, cluster::peers::Peers, delivery::Delivery, observer::Observer, publish::Publisher, resources::Resources};
-use crate::broker::Broker;
+use crate::broker::Engine;
 
 pub(crate) struct Operations {
-    broker: Arc<dyn Broker>,
+    broker: Arc<dyn Engine>,
     options: Arc<Options>,
     resources: Arc<Resources>,
     publisher: Arc<Publisher>,

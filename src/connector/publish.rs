@@ -27,12 +27,12 @@ use super::{
     transforms::Transforms,
 };
 use crate::{
-    broker::{Append, Broker, BrokerError, QueueRef, deduplication::Deduplicated},
+    broker::{Append, Engine, EngineError, QueueRef, deduplication::Deduplicated},
     model::{EncodedMessage, SubscriptionName, meter::add},
 };
 
 pub(crate) struct Publisher {
-    broker: Arc<dyn Broker>,
+    broker: Arc<dyn Engine>,
     options: Arc<Options>,
     resources: Arc<Resources>,
     transforms: Arc<Transforms>,
@@ -198,8 +198,8 @@ impl Publisher {
                     observation.record(&self.observer, topic, &stored);
                     return Ok(Some(unique.all_ids(stored.appended.message_ids)));
                 }
-                Err(BrokerError::Stale) => topic.forget_route(route.version),
-                Err(BrokerError::Gone) => {
+                Err(EngineError::Stale) => topic.forget_route(route.version),
+                Err(EngineError::Gone) => {
                     self.resources.catalog.forget_topic(topic.topic.name.as_str());
                     return Ok(None);
                 }

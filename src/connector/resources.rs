@@ -30,13 +30,13 @@ use self::{
 };
 use super::{Error, Options, Secret, cluster::peers::Peers, supervisor::Supervisor, transforms::Transforms};
 use crate::{
-    broker::{Broker, Kind},
+    broker::{Engine, Kind},
     model::{SubscriptionName, TopicName},
 };
 
 /// Creates, reads, changes and deletes resources, and caches them for publishing and delivery.
 pub(crate) struct Resources {
-    pub broker: Arc<dyn Broker>,
+    pub broker: Arc<dyn Engine>,
     pub(super) options: Arc<Options>,
     pub(super) secret: Secret,
     pub(super) catalog: Arc<Catalog>,
@@ -48,7 +48,7 @@ pub(crate) struct Resources {
 
 impl Resources {
     pub(super) fn new(
-        broker: Arc<dyn Broker>,
+        broker: Arc<dyn Engine>,
         options: Arc<Options>,
         secret: Secret,
         peers: Arc<Peers>,

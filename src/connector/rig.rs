@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     broker::{
-        Append, Broker, Change, Effect, Expect, Kind, QueueConfig, Target, TopicConfig,
+        Append, Change, Effect, Engine, Expect, Kind, QueueConfig, Target, TopicConfig,
         embedded::{Clock, Embedded},
     },
     model::{EncodedMessage, Subscription, SubscriptionName, Topic, TopicName},

@@ -2,11 +2,11 @@
 
 use std::fmt;
 
-use base64::{Engine, engine::general_purpose::STANDARD};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use rand::TryRngCore;
 
 use super::{Error, record};
-use crate::broker::{Broker, BrokerError, Change, Effect, Expect, Kind, Record};
+use crate::broker::{Change, Effect, Engine, EngineError, Expect, Kind, Record};
 
 pub(crate) const RECORD: &str = "secret";
 /// The record's body during a restore. No release can read a secret from it, so none starts.
@@ -29,7 +29,7 @@ pub struct Secret([u8; SECRET_BYTES]);
 
 impl Secret {
     /// Reads the secret, or creates it in a new store. When several nodes start at once, one creates it and the others read.
-    pub(super) async fn load_or_create(broker: &dyn Broker) -> Result<Self, Error> {
+    pub(super) async fn load_or_create(broker: &dyn Engine) -> Result<Self, Error> {
         if let Some(found) = broker.get(Kind::System, RECORD).await? {
             return Self::read(&found);
         }
@@ -44,7 +44,7 @@ impl Secret {
         };
         match broker.change(change).await {
             Ok(_) => Ok(Self(bytes)),
-            Err(BrokerError::Conflict(_)) => match broker.get(Kind::System, RECORD).await? {
+            Err(EngineError::Conflict(_)) => match broker.get(Kind::System, RECORD).await? {
                 Some(found) => Self::read(&found),
                 None => Err(Error::Internal("the cluster secret was deleted while it was read".into())),
             },

@@ -9,11 +9,11 @@ use tokio::task::AbortHandle;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 pub(crate) use self::role::{Placement, Role};
-use crate::broker::Broker;
+use crate::broker::Engine;
 
 /// Dropping the supervisor aborts the tasks that it has spawned.
 pub(crate) struct Supervisor {
-    broker: Arc<dyn Broker>,
+    broker: Arc<dyn Engine>,
     /// Cancelled when the node stops.
     pub(super) draining: CancellationToken,
     /// Everything that must finish before the broker may be closed.
@@ -22,7 +22,7 @@ pub(crate) struct Supervisor {
 }
 
 impl Supervisor {
-    pub fn new(broker: Arc<dyn Broker>) -> Self {
+    pub fn new(broker: Arc<dyn Engine>) -> Self {
         Self { broker, draining: CancellationToken::new(), tasks: TaskTracker::new(), spawned: Mutex::default() }
     }
 

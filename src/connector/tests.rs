@@ -8,9 +8,11 @@ use std::sync::{
 use bytes::Bytes;
 
 use super::{Connector, Error, Options, PageRequest, SubscriptionView, draft::*};
+use crate::broker::conformance::Unbudgeted;
 use crate::{
     broker::{
-        Broker, LeaseRequest, Leased, QueueRef, Session,
+        Demand, Engine, Leased, QueueRef, Session,
+        conformance::lease_request,
         embedded::{Clock, Embedded},
         next_session_id,
         redis::{Options as StoreOptions, Redis, tests::server::empty_database},
@@ -38,13 +40,13 @@ impl Rig {
     async fn new() -> Self {
         let clock = Arc::new(AtomicU64::new(START_MS));
         let broker = Embedded::memory_with_clock(Clock::Manual(clock.clone()));
-        let connector = Connector::open(broker.clone(), Options::default()).await.unwrap();
+        let connector = Connector::start(broker.clone(), Options::default()).await.unwrap();
         Self { connector, broker, clock }
     }
 
     /// Another node on the same store.
     async fn second_node(&self) -> Arc<Connector> {
-        Connector::open(self.broker.clone(), Options::default()).await.unwrap()
+        Connector::start(self.broker.clone(), Options::default()).await.unwrap()
     }
 
     fn advance_ms(&self, ms: u64) {
@@ -70,16 +72,8 @@ impl Rig {
 
     async fn lease_from(&self, queue: QueueRef) -> Vec<Leased> {
         let session = Session::new(next_session_id());
-        let request = LeaseRequest {
-            queue,
-            session,
-            max_messages: 100,
-            max_bytes: 1 << 20,
-            deadline_ms: 10_000,
-            max_inflight: 1000,
-            record_version: 0,
-        };
-        self.broker.lease(request).await.unwrap()
+        let request = Demand { max_bytes: 1 << 20, max_inflight: 1000, ..lease_request(&queue, &session, 100) };
+        self.broker.leased(request).await.unwrap()
     }
 
     /// The payloads that are available now, leased by asking.
@@ -131,13 +125,13 @@ fn page(size: i32, token: &str) -> PageRequest {
 
 #[tokio::test]
 async fn nodes_that_start_together_agree_on_the_secret() {
-    let broker: Arc<dyn Broker> = Embedded::memory();
-    let open = || Connector::open(broker.clone(), Options::default());
+    let broker: Arc<dyn Engine> = Embedded::memory();
+    let open = || Connector::start(broker.clone(), Options::default());
     let (a, b, c) = tokio::join!(open(), open(), open());
     let secret = a.unwrap().secret().clone();
     assert_eq!(b.unwrap().secret(), &secret);
     assert_eq!(c.unwrap().secret(), &secret);
-    let other = Connector::open(Embedded::memory(), Options::default()).await.unwrap();
+    let other = Connector::start(Embedded::memory(), Options::default()).await.unwrap();
     assert_ne!(other.secret(), &secret);
 }
 

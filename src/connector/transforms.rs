@@ -40,7 +40,7 @@ pub use self::{
     trial::{TrialOf, Tried},
 };
 use super::Options;
-use crate::{broker::Broker, model::MessageTransform};
+use crate::{broker::Engine, model::MessageTransform};
 
 /// The most messages that are leased at once for a subscription with transforms. Those that get no turn in time are released.
 pub(super) const MAX_LEASED: usize = 100;
@@ -67,14 +67,14 @@ pub(super) enum Transformed {
 /// Runs functions on a pool of workers. The `owner` of a call is the resource or project whose share of the pool it uses.
 #[cfg_attr(not(feature = "transforms"), allow(dead_code))]
 pub(super) struct Transforms {
-    broker: Arc<dyn Broker>,
+    broker: Arc<dyn Engine>,
     options: Arc<Options>,
     #[cfg(feature = "transforms")]
     pool: pool::WorkerPool,
 }
 
 impl Transforms {
-    pub fn new(broker: Arc<dyn Broker>, options: Arc<Options>) -> Self {
+    pub fn new(broker: Arc<dyn Engine>, options: Arc<Options>) -> Self {
         Self {
             broker,
             options,

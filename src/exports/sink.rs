@@ -232,7 +232,7 @@ impl<const FILES: bool> Exporter<FILES> {
             stop: stop.clone(),
             touches: Throttle::default(),
             state: Mutex::new(state),
-            _consumer: channel.activity.connect(None, connector.broker().now_ms()),
+            _consumer: channel.activity.connect(None, connector.engine().now_ms()),
         }
     }
 
@@ -277,7 +277,7 @@ impl<const FILES: bool> Exporter<FILES> {
 
     /// Runs while no message is leased, so an outage costs no attempts and no memory.
     async fn check(&self, entry: &SubscriptionEntry, state: &mut State) {
-        let broker = self.connector.broker();
+        let broker = self.connector.engine();
         if let Err(fault) = self.job(entry).check(&mut state.history).await {
             state.is_write_fault = false;
             self.pause(state, fault);
@@ -322,7 +322,7 @@ impl<const FILES: bool> Exporter<FILES> {
         if supply == Supply::Exhausted {
             state.lease_after = Instant::now() + LEASE_INTERVAL;
             if entry.subscription.enable_message_ordering
-                && let Ok(stats) = self.connector.broker().stats(&entry.queue).await
+                && let Ok(stats) = self.connector.engine().stats(&entry.queue).await
             {
                 is_blocked =
                     stats.undelivered_messages > stats.outstanding_messages + stats.delayed_messages + stats.dead_letters;
@@ -343,7 +343,7 @@ impl<const FILES: bool> Exporter<FILES> {
     ) -> Vec<Verdict> {
         let policy = entry.subscription.dead_letter_policy.as_ref().filter(|policy| policy.dead_letter_topic.is_some());
         let (mut verdicts, mut last_attempts, mut letters) = (Vec::with_capacity(messages.len()), Vec::new(), Vec::new());
-        let now_ms = self.connector.broker().now_ms();
+        let now_ms = self.connector.engine().now_ms();
         for (index, (leased, outcome)) in messages.iter().zip(&outcomes.all).enumerate() {
             verdicts.push(match outcome {
                 Outcome::Written => Verdict::Ack,

@@ -146,7 +146,7 @@ impl Endpoint {
     pub fn new(connector: Arc<Connector>, outside: Arc<Outside>, channel: &Arc<Channel>) -> Self {
         let (url, window, clock) = (String::new(), Window::default(), connector.delivery.clock_moves());
         let pacing = Mutex::new(Pacing { url, window, not_before: Instant::now(), clock });
-        let registration = channel.activity.connect(None, connector.broker().now_ms());
+        let registration = channel.activity.connect(None, connector.engine().now_ms());
         Self { connector, outside, channel: channel.clone(), pacing, _registration: registration }
     }
 
@@ -168,7 +168,7 @@ impl Endpoint {
         meter.push_latency.observe(began.elapsed());
         meter.pushed(pushed.as_ref().map_or_else(|failed| failed.answer, |_| PushAnswer::Acknowledged));
         let Err(Failed { answer, status, why }) = pushed else { return Some(Sent::Acknowledged) };
-        self.channel.activity.push_failed(entry.version, answer, status, &why, self.connector.broker().now_ms());
+        self.channel.activity.push_failed(entry.version, answer, status, &why, self.connector.engine().now_ms());
         if self.channel.warnings.is_due() {
             tracing::warn!(subscription = %name, "pushes fail: {why}");
         } else {

@@ -10,14 +10,14 @@ use aws_lc_rs::{
     encoding::{AsDer, Pkcs8V1Der},
     rsa::{KeyPair, KeySize},
 };
-use base64::{Engine, engine::general_purpose::STANDARD};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use jsonwebtoken::jwk::Jwk;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
 use crate::{
     auth::jwt::SigningKey,
-    broker::{BrokerError, Change, Effect, Expect, Kind},
+    broker::{Change, Effect, EngineError, Expect, Kind},
     connector::{Connector, Error, record},
 };
 
@@ -92,7 +92,7 @@ impl Keys {
     }
 
     async fn load(&self) -> Result<KeySet, Error> {
-        let broker = self.connector.broker();
+        let broker = self.connector.engine();
         for _ in 0..TRIES {
             let now_ms = self.connector.real_time_ms();
             let (stored, expect) = match broker.get(Kind::System, RECORD).await? {
@@ -105,7 +105,7 @@ impl Keys {
             match broker.change(record::preserve_unknown_fields::<Vec<Stored>>(broker.as_ref(), change).await?).await {
                 Ok(_) => return KeySet::read(&next),
                 // Another node was first.
-                Err(BrokerError::Conflict(_)) => {}
+                Err(EngineError::Conflict(_)) => {}
                 Err(error) => return Err(error.into()),
             }
         }
@@ -220,8 +220,8 @@ mod tests {
     #[tokio::test]
     async fn all_nodes_of_a_store_have_the_same_keys() {
         let broker = crate::broker::embedded::Embedded::memory();
-        let one = Keys::new(Connector::open(broker.clone(), Default::default()).await.unwrap());
-        let other = Keys::new(Connector::open(broker, Default::default()).await.unwrap());
+        let one = Keys::new(Connector::start(broker.clone(), Default::default()).await.unwrap());
+        let other = Keys::new(Connector::start(broker, Default::default()).await.unwrap());
         let (one, other) = tokio::join!(one.current(), other.current());
         let shown = |keys: Arc<KeySet>| serde_json::to_string(&keys.jwks()).unwrap();
         assert_eq!(shown(one.unwrap()), shown(other.unwrap()));

@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus, health_server};
 
 use crate::{
-    broker::{Broker, BrokerError},
+    broker::{Engine, EngineError},
     connector::record::NewerRecords,
     model::text::clipped,
 };
@@ -36,7 +36,7 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Whether the server serves; cheap to clone.
 #[derive(Clone)]
 pub struct Readiness {
-    broker: Arc<OnceLock<Arc<dyn Broker>>>,
+    broker: Arc<OnceLock<Arc<dyn Engine>>>,
     draining: Arc<watch::Sender<bool>>,
     newer_records: NewerRecords,
     /// Whether the last check found corrupt data or an unsupported version, which is logged only once.
@@ -56,7 +56,7 @@ impl Default for Readiness {
 
 impl Readiness {
     /// From now on the broker decides.
-    pub fn open(&self, broker: Arc<dyn Broker>) {
+    pub fn open(&self, broker: Arc<dyn Engine>) {
         tokio::spawn(self.newer_records.clone().watch(Arc::downgrade(&broker)));
         let _ = self.broker.set(broker);
     }
@@ -74,7 +74,7 @@ impl Readiness {
         }
         let Ok(ready) = tokio::time::timeout(READY_TIMEOUT, broker.ready()).await else { return false };
         let ready = ready.and(self.newer_records.check());
-        let unreadable = matches!(ready, Err(BrokerError::Damaged(_)));
+        let unreadable = matches!(ready, Err(EngineError::Damaged(_) | EngineError::UnsupportedVersion(_)));
         if !self.unreadable.swap(unreadable, Ordering::Relaxed)
             && unreadable
             && let Err(error) = &ready

@@ -136,6 +136,9 @@ fn collect(folder: &Path, files: &mut Vec<String>) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
+        if path == root.join("released") {
+            continue;
+        }
         if path.is_dir() {
             collect(&path, files);
         } else if path.extension().is_some_and(|e| e == "rs")

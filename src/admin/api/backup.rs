@@ -15,7 +15,7 @@ pub(super) fn routes() -> Router<Arc<Admin>> {
 
 async fn download(caller: Authorized) -> impl IntoResponse {
     caller.audit("backup", "*", "started");
-    let archive = backup::export(caller.connector.broker().clone()).then(|chunk| async move {
+    let archive = backup::export(caller.connector.engine().clone()).then(|chunk| async move {
         if let Err(error) = &chunk {
             tracing::error!(%error, "a backup failed");
             // The error closes the connection. This lets the frame that explains it go out first.

@@ -93,7 +93,7 @@ pub async fn replay(Path((project, id)): ResourcePath, visit: Visit) -> Result<A
         };
         let done = visit.connector.replay(&name, to, max).await?;
         let left = match visit.connector.subscription(&name).await {
-            Ok(entry) => visit.connector.broker().stats(&entry.queue).await.map(|stats| stats.undelivered_messages).ok(),
+            Ok(entry) => visit.connector.engine().stats(&entry.queue).await.map(|stats| stats.undelivered_messages).ok(),
             Err(_) => None,
         };
         Ok(Done::moved(&done, left))
@@ -146,7 +146,7 @@ pub async fn purge(Path((project, id)): ResourcePath, visit: Visit) -> Result<An
     let back = names::path_of("subscriptions", name.as_str());
     change(&visit, "purge", name.as_str(), back, async {
         check_sure(&visit)?;
-        let now = Span::from_ms(visit.connector.broker().now_ms());
+        let now = Span::from_ms(visit.connector.engine().now_ms());
         visit.connector.seek(&name, Some(SeekTo::Time(now))).await?;
         Ok("Everything published before now counts as acknowledged.".to_owned())
     })

@@ -199,7 +199,7 @@ pub async fn show_page(
             None
         };
         page.offers_redrive |= peeked.message.attributes().any(|(key, _)| key.starts_with("CloudPubSubDeadLetterSource"));
-        page.messages.push(show(peeked, decoded, wanted, most, connector.broker().now_ms(), &link));
+        page.messages.push(show(peeked, decoded, wanted, most, connector.engine().now_ms(), &link));
     }
     let next = found.next.map(|next| format!("{link}&from={next}{alone}"));
     if !page.query.is_empty() && !is_alone {

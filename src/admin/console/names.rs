@@ -129,7 +129,7 @@ pub async fn find<T: DeserializeOwned>(
     };
     let (mut items, mut after, mut looked_at) = (Vec::new(), search.after.clone(), 0);
     loop {
-        let records = connector.broker().list(kind, &prefix, &after, batch).await?;
+        let records = connector.engine().list(kind, &prefix, &after, batch).await?;
         for (at, found) in records.iter().enumerate() {
             if wanted(&found.name) {
                 items.push(record::decode(found)?);

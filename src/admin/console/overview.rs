@@ -130,7 +130,7 @@ pub async fn page(visit: Visit) -> Result<Answer, Failure> {
     let totals = tokio::time::timeout(BROKER_TIMEOUT, totals(&visit)).await.ok().and_then(Result::ok);
     let process = process::read();
     let since = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |now| now.as_secs_f64());
-    let measures = connector.broker().measures();
+    let measures = connector.engine().measures();
     let mut totals = totals.filter(|_| ready);
     let mut alerts: Vec<_> = broker::alerts(&measures).collect();
     alerts.extend(totals.iter_mut().flat_map(|totals| std::mem::take(&mut totals.node_alerts)));
@@ -141,8 +141,8 @@ pub async fn page(visit: Visit) -> Result<Answer, Failure> {
         connections: admin.open_connections(),
         uptime: process.map_or_else(String::new, |process| format::duration(since - process.started_at)),
         memory: process.map_or_else(String::new, |process| format::size(process.resident_bytes)),
-        broker: connector.broker().capabilities().name,
-        guarantee: connector.broker().guarantee(),
+        broker: connector.engine().capabilities().name,
+        guarantee: connector.engine().guarantee(),
         measures: broker::rows(&measures),
         alerts,
         totals,
@@ -173,7 +173,7 @@ async fn totals(visit: &Visit) -> Result<Totals, Failure> {
         size: format::size(stats().map(|stats| stats.backlog_bytes).sum()),
         delayed: stats().map(|stats| stats.delayed_messages).sum(),
         dead_letters: stats().map(|stats| stats.dead_letters).sum(),
-        oldest: format::age(backlog.oldest_ms, visit.connector.broker().now_ms()),
+        oldest: format::age(backlog.oldest_ms, visit.connector.engine().now_ms()),
         published: format::rate(visit.rate(TOTAL, Flow::Published)),
         acknowledged: format::rate(visit.rate(TOTAL, Flow::Acknowledged)),
         largest,

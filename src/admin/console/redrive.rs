@@ -158,7 +158,7 @@ async fn confirm(
         Destination::SourceTopic => "all subscriptions of its source topic, including those that already processed it".into(),
         Destination::Topic(topic) => format!("all subscriptions of {topic}"),
     };
-    let cutoff_ms = visit.connector.broker().now_ms() + CLOCK_MARGIN_MS;
+    let cutoff_ms = visit.connector.engine().now_ms() + CLOCK_MARGIN_MS;
     let (frame, messages) = (visit.frame("subscriptions", "Confirm the redrive"), format::count(count, "message"));
     Ok(render(StatusCode::OK, &Confirmation { frame, resource, form, count, cutoff_ms, messages, destination }))
 }

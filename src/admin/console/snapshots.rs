@@ -33,7 +33,7 @@ struct List {
 pub async fn list(visit: Visit) -> Result<Answer, Failure> {
     let search = Search::new(&visit.ask.query);
     let found: Found<Snapshot> = names::find(&visit.connector, Kind::Snapshot, "snapshots", &search).await?;
-    let now_ms = visit.connector.broker().now_ms();
+    let now_ms = visit.connector.engine().now_ms();
     let row = |snapshot: &Snapshot| Row {
         path: names::path_of("snapshots", snapshot.name.as_str()),
         project: snapshot.name.project().to_owned(),

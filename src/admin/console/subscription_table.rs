@@ -48,7 +48,7 @@ pub struct Row {
 impl Row {
     pub fn new(visit: &Visit, item: Item, status: Option<Arc<Status>>) -> Self {
         let acknowledged = visit.rate(item.summary.queue.incarnation, Flow::Acknowledged);
-        Self { item, status, acknowledged, now_ms: visit.connector.broker().now_ms() }
+        Self { item, status, acknowledged, now_ms: visit.connector.engine().now_ms() }
     }
 
     pub fn state(&self) -> State {
@@ -99,7 +99,7 @@ impl Row {
 
 /// Chooses a page of `items` by their last known backlogs, then reads the current backlogs of that page.
 pub async fn table(visit: &Visit, path: &str, query: &HashMap<String, String>, survey: &Survey, items: Vec<Item>) -> Table<Row> {
-    let now_ms = visit.connector.broker().now_ms();
+    let now_ms = visit.connector.engine().now_ms();
     let row = |item: Item| {
         let status = survey.status(&item).cloned();
         Row { now_ms, ..Row::new(visit, item, status) }

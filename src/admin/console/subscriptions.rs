@@ -74,7 +74,7 @@ pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Ans
     let page = Page {
         frame: visit.frame("subscriptions", name.id()),
         resource: Resource::new("subscriptions", &project, &id, ""),
-        idle: format::age(row.item.stats.as_ref().map(|stats| stats.last_active_ms), connector.broker().now_ms()),
+        idle: format::age(row.item.stats.as_ref().map(|stats| stats.last_active_ms), connector.engine().now_ms()),
         diagram: Diagram::of_subscription(&visit, &survey, &row),
         row,
         consumers: diagnosis.as_ref().map(consumers).unwrap_or_default(),

@@ -12,7 +12,7 @@ use tokio::sync::broadcast::{Receiver, error::TryRecvError};
 
 use super::history::{Backlog, TOTAL};
 use crate::{
-    broker::{BrokerError, Event, Kind, QueueRef, QueueStats, Record, pages::Pages},
+    broker::{EngineError, Event, Kind, QueueRef, QueueStats, Record, pages::Pages},
     connector::{Connector, Error, catalog::queue_ref, export::Stored, record},
     model::{Subscription, SubscriptionName, Topic, TopicName, export::Export, resource::Labels},
 };
@@ -210,7 +210,7 @@ impl Inventory {
     pub async fn sync(&self, connector: &Connector) -> Result<(), Error> {
         let mut changes = self.changes.lock().await;
         let Changes { events, records, is_loaded } = &mut *changes;
-        for event in pending_events(events.get_or_insert_with(|| connector.broker().events())) {
+        for event in pending_events(events.get_or_insert_with(|| connector.engine().events())) {
             match event {
                 Event::RecordChanged { kind: kind @ (Kind::Topic | Kind::Subscription), name } => {
                     _ = records.insert((kind, name))
@@ -229,7 +229,7 @@ impl Inventory {
             *is_loaded = true;
         }
         while let Some((kind, name)) = records.first() {
-            let found = connector.broker().get(*kind, name).await?;
+            let found = connector.engine().get(*kind, name).await?;
             self.resources().put(*kind, name, found.as_ref());
             records.pop_first();
         }
@@ -238,7 +238,7 @@ impl Inventory {
 
     /// Stores all records of a kind and returns their names.
     async fn load(&self, connector: &Connector, kind: Kind) -> Result<HashSet<String>, Error> {
-        let (mut names, mut pages) = (HashSet::new(), Pages::new(connector.broker().as_ref(), kind, "projects/"));
+        let (mut names, mut pages) = (HashSet::new(), Pages::new(connector.engine().as_ref(), kind, "projects/"));
         while let Some(found) = pages.next_record().await? {
             self.resources().put(kind, &found.name, Some(&found));
             names.insert(found.name);
@@ -248,7 +248,7 @@ impl Inventory {
 
     /// Reads the backlogs of `items` from the broker and remembers them.
     pub async fn refresh(&self, connector: &Connector, items: &mut [Item]) -> Result<(), Error> {
-        let (broker, read_at) = (connector.broker(), Some(Instant::now()));
+        let (broker, read_at) = (connector.engine(), Some(Instant::now()));
         let queues: Vec<_> = items.iter().map(|item| item.summary.queue.clone()).collect();
         let mut quiet = broker.quiet_stats(&queues).await?;
         let reads: Vec<_> = queues.into_iter().map(|queue| read(connector, quiet.remove(&queue.incarnation), queue)).collect();
@@ -261,7 +261,7 @@ impl Inventory {
             if let Some(known) = &mut known {
                 known.is_unreadable = result.is_err();
             }
-            if let Err(error @ BrokerError::Unavailable(_)) = result {
+            if let Err(error @ EngineError::Unavailable(_)) = result {
                 outcome = Err(error.into());
             } else if let Some(known) = known {
                 (known.stats, known.read_at) = (item.stats.clone(), read_at);
@@ -282,8 +282,8 @@ impl Inventory {
 
     /// Reads the backlogs that are unknown or may have changed.
     pub(super) async fn refresh_changed(&self, connector: &Connector) -> Result<(), Error> {
-        let limit = if connector.broker().capabilities().multiple_nodes { MAX_CHANGED_READS } else { usize::MAX };
-        let mut due = self.due(connector.broker().now_ms(), limit);
+        let limit = if connector.engine().capabilities().multiple_nodes { MAX_CHANGED_READS } else { usize::MAX };
+        let mut due = self.due(connector.engine().now_ms(), limit);
         for items in due.chunks_mut(MAX_CHANGED_READS) {
             self.refresh(connector, items).await?;
             tokio::task::yield_now().await;
@@ -324,10 +324,10 @@ impl Inventory {
     }
 }
 
-async fn read(connector: &Connector, known: Option<QueueStats>, queue: QueueRef) -> Result<QueueStats, BrokerError> {
+async fn read(connector: &Connector, known: Option<QueueStats>, queue: QueueRef) -> Result<QueueStats, EngineError> {
     let Some(stats) = known else {
-        return match connector.broker().stats(&queue).await {
-            Err(BrokerError::Gone) => Ok(QueueStats::default()),
+        return match connector.engine().stats(&queue).await {
+            Err(EngineError::Gone) => Ok(QueueStats::default()),
             result => result,
         };
     };

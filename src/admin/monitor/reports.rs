@@ -8,7 +8,7 @@ use tokio::sync::broadcast::{Receiver, error::RecvError};
 
 use super::{history::INTERVAL_MS, inventory::pending_events};
 use crate::{
-    broker::{Broker, BrokerError, Event, Kind},
+    broker::{Engine, EngineError, Event, Kind},
     connector::{
         cluster::records::{self, ABSENT},
         traffic::Counts,
@@ -33,7 +33,7 @@ pub struct Batch {
 }
 
 /// Resolves once another node wants reports.
-pub async fn requested(broker: &dyn Broker) {
+pub async fn requested(broker: &dyn Engine) {
     let mut events = broker.events();
     while matches!(broker.get(Kind::System, REQUEST).await, Ok(None)) {
         loop {
@@ -48,7 +48,7 @@ pub async fn requested(broker: &dyn Broker) {
 }
 
 pub struct Reports {
-    broker: Arc<dyn Broker>,
+    broker: Arc<dyn Engine>,
     events: Receiver<Event>,
     /// Random, because two nodes can be configured with the same ID.
     name: String,
@@ -62,7 +62,7 @@ pub struct Reports {
 }
 
 impl Reports {
-    pub fn new(broker: Arc<dyn Broker>) -> Self {
+    pub fn new(broker: Arc<dyn Engine>) -> Self {
         Self {
             events: broker.events(),
             broker,
@@ -77,7 +77,7 @@ impl Reports {
     }
 
     /// Writes this node's counts, unless it is idle.
-    pub async fn send(&mut self, batch: &Batch) -> Result<(), BrokerError> {
+    pub async fn send(&mut self, batch: &Batch) -> Result<(), EngineError> {
         self.recent.retain(|earlier| earlier.last + REPEATED_INTERVALS > batch.last);
         if !batch.counts.is_empty() {
             self.recent.push(batch.clone());
@@ -86,10 +86,10 @@ impl Reports {
         if !self.has_unsent {
             return Ok(());
         }
-        let body = Bytes::from(postcard::to_stdvec(&self.recent).map_err(|error| BrokerError::Damaged(error.to_string()))?);
+        let body = Bytes::from(postcard::to_stdvec(&self.recent).map_err(|error| EngineError::Damaged(error.to_string()))?);
         self.version = match records::write(self.broker.as_ref(), &self.name, self.version, body.clone()).await {
             // The record expired, or the response to the previous write was lost.
-            Err(BrokerError::Conflict(current)) => records::write(self.broker.as_ref(), &self.name, current, body).await?,
+            Err(EngineError::Conflict(current)) => records::write(self.broker.as_ref(), &self.name, current, body).await?,
             written => written?,
         };
         self.has_unsent = false;
@@ -97,7 +97,7 @@ impl Reports {
     }
 
     /// Returns each batch of the other nodes once. Does not query the broker while they are idle.
-    pub async fn receive(&mut self) -> Result<Vec<Batch>, BrokerError> {
+    pub async fn receive(&mut self) -> Result<Vec<Batch>, EngineError> {
         for event in pending_events(&mut self.events) {
             match event {
                 Event::RecordChanged { name, .. } => self.has_unread |= name.starts_with(PREFIX) && name != self.name,
@@ -107,7 +107,7 @@ impl Reports {
         }
         if !self.has_requested {
             let written = records::write(self.broker.as_ref(), REQUEST, ABSENT, Bytes::from_static(b"1")).await;
-            self.has_requested = matches!(written, Ok(_) | Err(BrokerError::Conflict(_)));
+            self.has_requested = matches!(written, Ok(_) | Err(EngineError::Conflict(_)));
         }
         if !self.has_unread {
             return Ok(Vec::new());

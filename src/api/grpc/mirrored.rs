@@ -12,7 +12,7 @@ use crate::{
         proto::pubsub::{PublishRequest, PublishResponse},
         status::{to_status, with_details},
     },
-    broker::PeekRequest,
+    broker::{PeekRequest, room::Room},
     connector::{
         Connector, Error,
         publish::{self, Destination, copies::Mirrored},
@@ -118,7 +118,7 @@ async fn audit_page(connector: &Connector, topic: &TopicName, name: &Subscriptio
     }
     let request =
         PeekRequest { queue: entry.queue.clone(), from: audit.position, max_messages: AUDIT_MESSAGES, max_bytes: AUDIT_BYTES };
-    let page = connector.broker().peek(request).await?;
+    let page = connector.engine().peek(request, Room::unlimited()).await?.value;
     let (mut found, mut next) = (Vec::new(), page.next);
     let mut revisions = BTreeSet::new();
     for peeked in page.messages.into_iter().filter(|peeked| entry.is_recipient(&peeked.message)) {

@@ -37,7 +37,7 @@ impl PublisherService {
     /// The status of a failed publish. On a full broker it names the largest backlog, if the caller may see that name.
     async fn publish_failure(&self, request: &Request<()>, topic: &str, error: Error) -> Status {
         let names = match error {
-            Error::Full(_) => Vec::from_iter(self.connector.broker().largest_backlog().await),
+            Error::Full(_) => Vec::from_iter(self.connector.engine().largest_backlog().await),
             _ => Vec::new(),
         };
         let status = to_status(error);

@@ -68,7 +68,7 @@ async fn value(connector: &Connector, trigger: &Trigger) -> Result<f64, Error> {
         Err(Error::NotFound(id)) => return trigger.if_null.ok_or(Error::NotFound(id)),
         Err(error) => return Err(error),
     };
-    let broker = connector.broker();
+    let broker = connector.engine();
     let stats = broker.stats(&queue_ref(&entry.subscription)).await?;
     Ok(trigger.mode.of(&stats, broker.now_ms()))
 }

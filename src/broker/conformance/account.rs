@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 
 use super::*;
+use crate::broker::conformance::Unbudgeted;
 use crate::broker::{Filter, SeekTarget};
 
 /// An expiry is noticed this much late at most.
@@ -101,18 +102,16 @@ struct Attempts {
     returned: bool,
 }
 
-/// Sessions of a queue: one that leases oldest first and two that share their window among keys.
-pub fn sessions<B: Broker>(rig: &Rig<B>, queue: &QueueRef) -> [Arc<Session>; 3] {
-    [None, Some(16), Some(64)].map(|window| {
-        let session = rig.session(queue);
-        session.share_window(window);
-        session
-    })
+/// Of the sessions of a queue, one leases oldest first and two share a window among keys.
+const SHARED_WINDOWS: [Option<u64>; 3] = [None, Some(16), Some(64)];
+
+fn sessions<B: Engine>(rig: &Rig<B>, queue: &QueueRef) -> [Arc<Session>; 3] {
+    SHARED_WINDOWS.map(|_| rig.session(queue))
 }
 
 impl Account {
     /// Makes a queue of the kind.
-    pub async fn open<B: Broker>(rig: &mut Rig<B>, kinds: Kinds, text: String) -> Self {
+    pub async fn open<B: Engine>(rig: &mut Rig<B>, kinds: Kinds, text: String) -> Self {
         let config = |c: &mut QueueConfig| {
             c.ordered = kinds.ordered;
             c.exactly_once = kinds.exactly_once;
@@ -139,22 +138,22 @@ impl Account {
     }
 
     /// The sessions again, after the broker was started anew.
-    pub fn attach<B: Broker>(&mut self, rig: &Rig<B>) {
+    pub fn attach<B: Engine>(&mut self, rig: &Rig<B>) {
         self.sessions = sessions(rig, &self.queue);
     }
 
     /// Compares the backlog with the account.
-    pub async fn check<B: Broker>(&self, rig: &Rig<B>) {
+    pub async fn check<B: Engine>(&self, rig: &Rig<B>) {
         let stats = rig.broker.stats(&self.queue).await.unwrap();
         assert_eq!(stats.undelivered_messages, self.unacked.len() as u64);
     }
 
     /// Does one step and notes what it should have done.
-    pub async fn take<B: Broker>(&mut self, rig: &Rig<B>, step: Step) {
+    pub async fn take<B: Engine>(&mut self, rig: &Rig<B>, step: Step) {
         match step {
             Step::Publish(keys) => self.publish(rig, &keys).await,
             Step::Pull { session, max } => {
-                let leased = rig.lease(&self.queue, &self.sessions[session], max).await;
+                let leased = rig.lease_shared(&self.queue, &self.sessions[session], max, SHARED_WINDOWS[session]).await;
                 self.receive(rig, self.sessions[session].id, leased);
             }
             Step::Ack(n) => self.ack(rig, n).await,
@@ -194,15 +193,15 @@ impl Account {
         }
     }
 
-    async fn seek<B: Broker>(&mut self, rig: &Rig<B>, target: SeekTarget) {
+    async fn seek<B: Engine>(&mut self, rig: &Rig<B>, target: SeekTarget) {
         let filter = self.kinds.filtered.then(|| -> Filter { Arc::new(|message| message.data() != REJECTED.as_bytes()) });
         rig.broker.seek_filtered(&self.queue, target, filter).await.unwrap();
         self.leased_until.clear();
         self.attempts.clear();
     }
 
-    async fn settle_dead_letters<B: Broker>(&mut self, rig: &Rig<B>, forwarded: bool) {
-        let letters = rig.broker.take_dead_letters(&self.queue, 1000, std::time::Duration::from_secs(60)).await.unwrap();
+    async fn settle_dead_letters<B: Engine>(&mut self, rig: &Rig<B>, forwarded: bool) {
+        let letters = rig.broker.dead_letters(&self.queue, 1000, std::time::Duration::from_secs(60)).await.unwrap();
         for letter in &letters {
             let id = id(&letter.message);
             assert!(self.kinds.dead_letters && self.unacked.contains(&id), "{id} must not be a dead letter");
@@ -225,7 +224,7 @@ impl Account {
         assert!(allowed.contains(&attempt), "{id} has delivery attempt {attempt} after {attempts:?}");
     }
 
-    async fn publish<B: Broker>(&mut self, rig: &Rig<B>, keys: &[u8]) {
+    async fn publish<B: Engine>(&mut self, rig: &Rig<B>, keys: &[u8]) {
         let names: Vec<String> = keys.iter().map(|k| if *k == 0 { String::new() } else { k.to_string() }).collect();
         let filtered: Vec<u32> =
             (0..keys.len() as u32).filter(|n| self.kinds.filtered && (n + u32::from(keys[0])).is_multiple_of(3)).collect();
@@ -261,7 +260,7 @@ impl Account {
         }
     }
 
-    fn receive<B: Broker>(&mut self, rig: &Rig<B>, session: u64, leased: Vec<Leased>) {
+    fn receive<B: Engine>(&mut self, rig: &Rig<B>, session: u64, leased: Vec<Leased>) {
         self.expire_keys(rig.now_ms());
         for leased in leased {
             let id = id(&leased.message);
@@ -294,7 +293,7 @@ impl Account {
         Some(self.held[at].clone())
     }
 
-    async fn ack<B: Broker>(&mut self, rig: &Rig<B>, n: usize) {
+    async fn ack<B: Engine>(&mut self, rig: &Rig<B>, n: usize) {
         let Some((id, leased)) = self.pick(n) else { return };
         let before = rig.broker.stats(&self.queue).await.unwrap().undelivered_messages;
         let outcome = rig.ack(&self.queue, &[leased]).await[0];
@@ -314,7 +313,7 @@ impl Account {
         }
     }
 
-    async fn give_back<B: Broker>(&mut self, rig: &Rig<B>, n: usize, failed: bool) {
+    async fn give_back<B: Engine>(&mut self, rig: &Rig<B>, n: usize, failed: bool) {
         let Some((id, leased)) = self.pick(n) else { return };
         let before = rig.broker.stats(&self.queue).await.unwrap();
         if failed {
@@ -332,7 +331,7 @@ impl Account {
     }
 
     /// Everything unacknowledged comes out, in order by key, and nothing else.
-    pub async fn drain<B: Broker>(mut self, rig: &Rig<B>) {
+    pub async fn drain<B: Engine>(mut self, rig: &Rig<B>) {
         rig.pass(20_000);
         let mut idle = 0;
         while idle < 3 {

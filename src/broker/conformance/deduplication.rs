@@ -3,7 +3,7 @@
 use super::Rig;
 use crate::{
     broker::{
-        Append, Broker, BrokerError, Effect, Expect, Kind, QueueRef, SeekTarget, Target, TopicConfig, TopicRef,
+        Append, Effect, Engine, EngineError, Expect, Kind, QueueRef, SeekTarget, Target, TopicConfig, TopicRef,
         conformance::{change, key_hash, text},
         deduplication::{Deduplicated, Keys},
     },
@@ -190,7 +190,7 @@ async fn a_rejected_append_records_no_key() {
     let old = rig.queue(1, |_| {}).await;
     let stale = request(&rig, &["rejected"], Vec::new()).await;
     let new = rig.queue(2, |_| {}).await;
-    assert_eq!(rig.broker.append_once(stale, keys(&[1])).await, Err(BrokerError::Stale));
+    assert_eq!(rig.broker.append_once(stale, keys(&[1])).await, Err(EngineError::Stale));
     assert_eq!(once(&rig, &[("retried", Some(1))]).await.duplicates, [0; 0]);
     assert_eq!(drain_texts(&rig, &old).await, ["retried"]);
     assert_eq!(drain_texts(&rig, &new).await, ["retried"]);
@@ -209,7 +209,7 @@ async fn keys_belong_to_one_generation_of_one_topic() {
     create(&mut rig, "other", 7).await;
     let version = rig.broker.get(Kind::Topic, "topic").await.unwrap().unwrap().version;
     rig.broker.change(change(Kind::Topic, "topic", Expect::Version(version), false, Effect::CloseTopic(first))).await.unwrap();
-    assert_eq!(rig.broker.append_once(late, keys(&[1])).await, Err(BrokerError::Gone));
+    assert_eq!(rig.broker.append_once(late, keys(&[1])).await, Err(EngineError::Gone));
     create(&mut rig, "topic", 8).await;
 }
 

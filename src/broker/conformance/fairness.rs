@@ -6,6 +6,7 @@ use std::{
 };
 
 use super::*;
+use crate::broker::conformance::Unbudgeted;
 use crate::broker::{Leased, QueueRef, Session};
 
 super::conformance_tests!(
@@ -30,13 +31,12 @@ struct Consumer {
 impl Consumer {
     fn new(rig: &Rig, queue: &QueueRef) -> Self {
         let session = rig.session(queue);
-        session.share_window(Some(WINDOW));
         Self { queue: queue.clone(), session, held: BTreeMap::new() }
     }
 
     async fn fill(&mut self, rig: &Rig) {
         while let room @ 1.. = WINDOW - self.session.outstanding_messages() {
-            let leased = rig.lease(&self.queue, &self.session, room as usize).await;
+            let leased = rig.lease_shared(&self.queue, &self.session, room as usize, Some(WINDOW)).await;
             if leased.is_empty() {
                 return;
             }
@@ -89,7 +89,7 @@ async fn other_keys_flow_beside(hot_keys: usize) {
     }
     assert_eq!(prompt, 3996, "events processed within a second");
     assert!(hot_done.len() == hot_keys && hot_done.values().all(|count| *count >= TICKS * 4 / 5), "{hot_done:?}");
-    let dead = rig.broker.take_dead_letters(&queue, 100, Duration::from_secs(60)).await.unwrap();
+    let dead = rig.broker.dead_letters(&queue, 100, Duration::from_secs(60)).await.unwrap();
     assert_eq!(dead.iter().map(|letter| letter.attempts).collect::<Vec<_>>(), [5; 4]);
 }
 

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::{account::MAX_ATTEMPTS, *};
+use crate::broker::conformance::Unbudgeted;
 
 /// How long a dead letter stays with the caller that took it.
 const HOLD_MS: u64 = 15_000;
@@ -109,7 +110,7 @@ impl Book {
     }
 }
 
-impl<B: Broker> Ledger<B> {
+impl<B: Engine> Ledger<B> {
     /// Makes a queue of the plan's kind. All brokers work on the store of the rig's.
     pub async fn open(rig: &mut Rig<B>, more: &[Arc<B>], plan: Plan) -> Arc<Self> {
         let config = |c: &mut QueueConfig| {
@@ -191,8 +192,8 @@ impl<B: Broker> Ledger<B> {
                     }
                     return;
                 }
-                Err(BrokerError::Stale) => {}
-                Err(BrokerError::Unavailable(_)) => return,
+                Err(EngineError::Stale) => {}
+                Err(EngineError::Unavailable(_)) => return,
                 Err(e) => panic!("{e}"),
             }
         }
@@ -201,7 +202,7 @@ impl<B: Broker> Ledger<B> {
     /// Answers how many came, or nothing when the call failed.
     async fn lease(&self, broker: &Arc<B>, caller: usize, session: &Arc<Session>, max: usize) -> Option<usize> {
         let begun = self.book.lock().now();
-        let leased = broker.lease(lease_request(&self.queue, session, max)).await;
+        let leased = broker.leased(lease_request(&self.queue, session, max)).await;
         let mut book = self.book.lock();
         let ended = book.now();
         match leased {
@@ -216,7 +217,7 @@ impl<B: Broker> Ledger<B> {
                 }
                 Some(leased.len())
             }
-            Err(BrokerError::Unavailable(_)) => {
+            Err(EngineError::Unavailable(_)) => {
                 book.lost = true;
                 None
             }
@@ -312,7 +313,7 @@ impl<B: Broker> Ledger<B> {
         };
         let outcomes = match broker.acknowledge(&self.queue, &tokens).await {
             Ok(outcomes) => outcomes,
-            Err(BrokerError::Unavailable(_)) => return,
+            Err(EngineError::Unavailable(_)) => return,
             Err(e) => panic!("{e}"),
         };
         let now_ms = self.now_ms();
@@ -362,7 +363,7 @@ impl<B: Broker> Ledger<B> {
             } else {
                 broker.release(&self.queue, &tokens).await
             };
-            assert!(matches!(done, Ok(()) | Err(BrokerError::Unavailable(_))), "{done:?}");
+            assert!(matches!(done, Ok(()) | Err(EngineError::Unavailable(_))), "{done:?}");
         }
         let mut book = self.book.lock();
         let ended = book.now();
@@ -374,8 +375,8 @@ impl<B: Broker> Ledger<B> {
 
     async fn forward_dead_letters(&self, broker: &Arc<B>) {
         let (begun, held_until_ms) = (self.book.lock().now(), self.now_ms() + HOLD_MS);
-        let letters = match broker.take_dead_letters(&self.queue, 1000, Duration::from_millis(HOLD_MS)).await {
-            Err(BrokerError::Unavailable(_)) => return,
+        let letters = match broker.dead_letters(&self.queue, 1000, Duration::from_millis(HOLD_MS)).await {
+            Err(EngineError::Unavailable(_)) => return,
             letters => letters.unwrap(),
         };
         let expires = self.plan.expires || self.draining.load(Ordering::Acquire);
@@ -392,7 +393,7 @@ impl<B: Broker> Ledger<B> {
         }
         let tokens: Vec<_> = letters.iter().map(|letter| letter.token).collect();
         let done = broker.settle_dead_letters(&self.queue, &tokens, true).await;
-        assert!(matches!(done, Ok(()) | Err(BrokerError::Unavailable(_))), "{done:?}");
+        assert!(matches!(done, Ok(()) | Err(EngineError::Unavailable(_))), "{done:?}");
         if done.is_ok() && self.now_ms() < held_until_ms {
             let mut book = self.book.lock();
             let ended = book.now();
@@ -405,7 +406,7 @@ impl<B: Broker> Ledger<B> {
         let extend = |token| DeadlineChange { token, deadline_ms: 12_000, backoff: Backoff::Policy, max_life_ms: 0 };
         let changes: Vec<_> = tokens.into_iter().map(extend).collect();
         let done = broker.modify_deadlines(&self.queue, &changes).await;
-        assert!(matches!(done, Ok(_) | Err(BrokerError::Unavailable(_))), "{done:?}");
+        assert!(matches!(done, Ok(_) | Err(EngineError::Unavailable(_))), "{done:?}");
     }
 
     /// When all callers are done: everything that was confirmed and not acknowledged comes, and then there is nothing.
@@ -447,7 +448,7 @@ pub fn seeds() -> impl Iterator<Item = u64> {
 
 /// Runs a plan on the rig's broker and further nodes of the same store. `disturb` is told when the callers begin, and that
 /// they are done before the rest is counted.
-pub async fn run<B: Broker>(rig: &mut Rig<B>, more: &[Arc<B>], plan: Plan, seed: u64, disturb: impl Fn(bool)) {
+pub async fn run<B: Engine>(rig: &mut Rig<B>, more: &[Arc<B>], plan: Plan, seed: u64, disturb: impl Fn(bool)) {
     println!("PROPTEST_RNG_SEED={seed}: {plan:?}");
     let ledger = Ledger::open(rig, more, plan).await;
     disturb(true);

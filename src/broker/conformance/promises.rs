@@ -1,6 +1,7 @@
 //! One promise of the port a test.
 
 use super::*;
+use crate::broker::conformance::Unbudgeted;
 use crate::broker::conformance::expect;
 
 super::conformance_tests!(
@@ -184,14 +185,14 @@ async fn the_last_attempt_makes_a_dead_letter() {
     assert!(rig.pull(&queue, 1).await.is_empty());
     while events.recv().await.unwrap() != Event::DeadLetters(queue.clone()) {}
     let hold = Duration::from_secs(30);
-    let dead = rig.broker.take_dead_letters(&queue, 10, hold).await.unwrap();
+    let dead = rig.broker.dead_letters(&queue, 10, hold).await.unwrap();
     assert_eq!((dead.len(), dead[0].attempts), (1, 2));
-    assert!(rig.broker.take_dead_letters(&queue, 10, hold).await.unwrap().is_empty());
+    assert!(rig.broker.dead_letters(&queue, 10, hold).await.unwrap().is_empty());
     rig.broker.settle_dead_letters(&queue, &[dead[0].token], false).await.unwrap();
     let third = rig.pull(&queue, 1).await;
     assert_eq!(third[0].delivery_attempt, 3);
     rig.modify(&queue, &third, 0).await;
-    let dead = rig.broker.take_dead_letters(&queue, 10, hold).await.unwrap();
+    let dead = rig.broker.dead_letters(&queue, 10, hold).await.unwrap();
     rig.broker.settle_dead_letters(&queue, &[dead[0].token], true).await.unwrap();
     assert_eq!(rig.broker.stats(&queue).await.unwrap().undelivered_messages, 0);
 }
@@ -209,7 +210,7 @@ async fn exactly_once_delivery_confirms_no_ack_of_a_dead_letter() {
     rig.modify(&queue, &first, 0).await;
     let second = rig.pull(&queue, 1).await;
     rig.modify(&queue, &second, 0).await;
-    let dead = rig.broker.take_dead_letters(&queue, 10, Duration::from_secs(10)).await.unwrap();
+    let dead = rig.broker.dead_letters(&queue, 10, Duration::from_secs(10)).await.unwrap();
     rig.broker.settle_dead_letters(&queue, &[dead[0].token], true).await.unwrap();
     assert_eq!(rig.ack(&queue, &first).await, [Outcome::Invalid]);
     assert_eq!(rig.ack(&queue, &second).await, [Outcome::Invalid]);
@@ -367,7 +368,7 @@ async fn a_dead_letter_that_can_not_be_forwarded_comes_back_into_its_key() {
     rig.publish_keyed(&[("k1", "k")]).await;
     let leased = rig.pull(&queue, 1).await;
     rig.modify(&queue, &leased, 0).await;
-    let dead = rig.broker.take_dead_letters(&queue, 10, Duration::from_secs(30)).await.unwrap();
+    let dead = rig.broker.dead_letters(&queue, 10, Duration::from_secs(30)).await.unwrap();
     rig.broker.settle_dead_letters(&queue, &[dead[0].token], false).await.unwrap();
     assert_eq!(rig.texts(&queue, 5).await, ["k1"]);
 }
@@ -510,7 +511,7 @@ async fn a_detached_queue_reports_how_long_it_has_been_idle() {
     rig.broker.change(detach).await.unwrap();
     for _ in 0..2 {
         rig.pass(86_400_000);
-        assert!(rig.broker.take_dead_letters(&queue, 1, Duration::from_secs(20)).await.unwrap().is_empty());
+        assert!(rig.broker.dead_letters(&queue, 1, Duration::from_secs(20)).await.unwrap().is_empty());
         assert_eq!(rig.broker.stats(&queue).await.unwrap().last_active_ms, START_MS);
     }
 }
@@ -532,7 +533,7 @@ async fn a_snapshot_brings_back_exactly_what_was_unacked_and_came_later() {
     let back = rig.texts(&queue, 5000).await;
     assert_eq!(back[..2], ["a", "c"]);
     assert_eq!(back[2..], texts);
-    assert_eq!(rig.broker.seek(&queue, SeekTarget::Snapshot(78)).await, Err(BrokerError::Gone));
+    assert_eq!(rig.broker.seek(&queue, SeekTarget::Snapshot(78)).await, Err(EngineError::Gone));
 }
 
 /// A queue that takes every other message, and one that takes all.
@@ -744,19 +745,11 @@ async fn budgets_and_the_inflight_cap_bound_a_lease() {
     let queue = rig.queue(1, |_| {}).await;
     rig.publish(&["aaaaaaaaaa", "b", "c", "d"]).await;
     let session = rig.session(&queue);
-    let request = LeaseRequest {
-        queue: queue.clone(),
-        session: session.clone(),
-        max_messages: 10,
-        max_bytes: 1,
-        deadline_ms: 10_000,
-        max_inflight: 3,
-        record_version: 0,
-    };
-    assert_eq!(rig.broker.lease(request.clone()).await.unwrap().len(), 1);
-    let request = LeaseRequest { max_bytes: u64::MAX, ..request };
-    assert_eq!(rig.broker.lease(request.clone()).await.unwrap().len(), 2);
-    assert!(rig.broker.lease(request).await.unwrap().is_empty());
+    let request = Demand { max_bytes: 1, max_inflight: 3, ..crate::broker::conformance::lease_request(&queue, &session, 10) };
+    assert_eq!(rig.broker.leased(request.clone()).await.unwrap().len(), 1);
+    let request = Demand { max_bytes: u64::MAX, ..request };
+    assert_eq!(rig.broker.leased(request.clone()).await.unwrap().len(), 2);
+    assert!(rig.broker.leased(request).await.unwrap().is_empty());
     assert_eq!(session.outstanding_messages(), 3);
 }
 
@@ -765,16 +758,16 @@ async fn room_under_the_inflight_cap_goes_to_whoever_waits_for_it() {
     let queue = rig.queue(1, |c| c.retry = retry(60_000, 60_000)).await;
     rig.publish(&["a", "b", "c", "d"]).await;
     let (one, other) = (rig.session(&queue), rig.session(&queue));
-    let capped = |session| LeaseRequest { max_inflight: 2, ..crate::broker::conformance::lease_request(&queue, session, 10) };
-    let leased = rig.broker.lease(capped(&one)).await.unwrap();
+    let capped = |session| Demand { max_inflight: 2, ..crate::broker::conformance::lease_request(&queue, session, 10) };
+    let leased = rig.broker.leased(capped(&one)).await.unwrap();
     assert_eq!(leased.len(), 2);
     other.woken().await;
-    assert!(rig.broker.lease(capped(&other)).await.unwrap().is_empty());
+    assert!(rig.broker.leased(capped(&other)).await.unwrap().is_empty());
     // By an ack, and by an expiry into a long backoff.
     rig.ack(&queue, &leased[..1]).await;
     expect("a wakeup after the ack", other.woken()).await;
-    assert_eq!(rig.broker.lease(capped(&other)).await.unwrap().len(), 1);
-    assert!(rig.broker.lease(capped(&other)).await.unwrap().is_empty());
+    assert_eq!(rig.broker.leased(capped(&other)).await.unwrap().len(), 1);
+    assert!(rig.broker.leased(capped(&other)).await.unwrap().is_empty());
     rig.pass(10_050);
     rig.broker.stats(&queue).await.unwrap();
     expect("a wakeup after the expiry", other.woken()).await;
@@ -817,11 +810,11 @@ async fn a_stale_route_is_refused_and_a_closed_queue_is_gone() {
         targets: Vec::new(),
         route_version: version,
     };
-    assert_eq!(rig.broker.append(append).await, Err(BrokerError::Stale));
+    assert_eq!(rig.broker.append(append).await, Err(EngineError::Stale));
     let record = rig.broker.get(Kind::Subscription, "s1").await.unwrap().unwrap();
     let close = change(Kind::Subscription, "s1", Expect::Version(record.version), false, Effect::CloseQueue(queue.clone()));
     rig.broker.change(close).await.unwrap();
-    assert_eq!(rig.broker.stats(&queue).await, Err(BrokerError::Gone));
+    assert_eq!(rig.broker.stats(&queue).await, Err(EngineError::Gone));
     assert_eq!(rig.broker.get(Kind::Subscription, "s1").await.unwrap(), None);
 }
 

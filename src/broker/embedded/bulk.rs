@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     broker::{
-        BrokerError,
+        EngineError,
         bulk::{BATCH_BYTES, BATCH_MESSAGES, Batch, Bulk, Export, Holder, Import, Scope},
         queue::{
             Effects, Holdings, Need, SeqSet,
@@ -31,7 +31,7 @@ use crate::{
 
 #[async_trait]
 impl Bulk for Embedded {
-    async fn export(&self, scope: Scope) -> Result<Box<dyn Export>, BrokerError> {
+    async fn export(&self, scope: Scope) -> Result<Box<dyn Export>, EngineError> {
         let (state, topic) = (self.shared.state.lock(), scope.topic.incarnation);
         let (mut holdings, mut end) = (Holdings::default(), 0);
         if let Some(log) = state.topics.get(&topic) {
@@ -63,7 +63,7 @@ struct Exporter {
 
 impl Exporter {
     /// The sequences and locations of the next batch. Holds the lock for one block at a time.
-    fn locate(&mut self) -> Result<Vec<(u64, Location)>, BrokerError> {
+    fn locate(&mut self) -> Result<Vec<(u64, Location)>, EngineError> {
         let (mut found, mut bytes) = (Vec::new(), 0);
         for index in self.held.indexes_from(self.rest.start) {
             let mut state = self.shared.state.lock();
@@ -85,7 +85,7 @@ impl Exporter {
     }
 
     /// Returns the new locations of those unreadable messages that are still needed. One that has not moved is corrupt.
-    fn relocate(&self, unreadable: Vec<(u64, Location)>, corrupt: &mut u64) -> Result<Vec<(u64, Location)>, BrokerError> {
+    fn relocate(&self, unreadable: Vec<(u64, Location)>, corrupt: &mut u64) -> Result<Vec<(u64, Location)>, EngineError> {
         let (mut state, mut moved) = (self.shared.state.lock(), Vec::new());
         let needed = state.needed().remove(&self.topic).unwrap_or_default();
         for (sequence, old) in unreadable.into_iter().filter(|(sequence, _)| needed.contains(*sequence)) {
@@ -108,7 +108,7 @@ impl Exporter {
 
 #[async_trait]
 impl Export for Exporter {
-    async fn next(&mut self) -> Result<Option<Batch>, BrokerError> {
+    async fn next(&mut self) -> Result<Option<Batch>, EngineError> {
         self.shared.open()?;
         if self.rest.is_empty() {
             return Ok(None);
@@ -130,7 +130,7 @@ impl Export for Exporter {
         let mut sequences = Vec::with_capacity(read.len());
         for (sequence, message) in read {
             let seal = EncodedMessage::sealed(&message).and_then(|(id, time_ms)| Some((id.parse().ok()?, time_ms)));
-            let (id, time_ms) = seal.ok_or_else(|| BrokerError::Damaged("a stored message has no ID".into()))?;
+            let (id, time_ms) = seal.ok_or_else(|| EngineError::Damaged("a stored message has no ID".into()))?;
             batch.push(id, time_ms, message)?;
             sequences.push(sequence);
         }
@@ -149,21 +149,21 @@ struct Importer {
 
 impl Importer {
     /// Logs and applies the record that `op` makes from the time and the topic's next sequence. Returns that sequence.
-    async fn apply(&self, bodies: &[Body<'_>], op: impl Fn(u64, u64) -> Op + Send + Sync) -> Result<u64, BrokerError> {
-        let attempt = || -> Result<u64, BrokerError> {
+    async fn apply(&self, bodies: &[Body<'_>], op: impl Fn(u64, u64) -> Op + Send + Sync) -> Result<u64, EngineError> {
+        let attempt = || -> Result<u64, EngineError> {
             let mut state = self.shared.state.lock();
-            let sequence = state.topics.get(&self.topic).ok_or(BrokerError::Gone)?.next_sequence();
+            let sequence = state.topics.get(&self.topic).ok_or(EngineError::Gone)?.next_sequence();
             let op = op(self.shared.tick(&mut state), sequence);
             let placed = self.shared.log.append(AppendKind::Data, bodies.is_empty(), &encode(&op)?, bodies)?;
             // Not retried, because the record is in the log.
-            state.replay(op, &placed.bodies).map_err(|error| BrokerError::Damaged(error.to_string()))?;
+            state.replay(op, &placed.bodies).map_err(|error| EngineError::Damaged(error.to_string()))?;
             Ok(sequence)
         };
         let deadline = Instant::now() + 3 * BEHIND_PATIENCE;
         loop {
             match attempt() {
                 // The log may be preparing a segment, or freeing those of an interrupted restore.
-                Err(BrokerError::Unavailable(_) | BrokerError::Full(_)) if Instant::now() < deadline => {}
+                Err(EngineError::Unavailable(_) | EngineError::Full(_)) if Instant::now() < deadline => {}
                 result => return result,
             }
             tokio::time::sleep(BEHIND_PAUSE).await;
@@ -173,7 +173,7 @@ impl Importer {
 
 #[async_trait]
 impl Import for Importer {
-    async fn write(&mut self, batch: &Batch) -> Result<(), BrokerError> {
+    async fn write(&mut self, batch: &Batch) -> Result<(), EngineError> {
         let (topic, mut sequences) = (self.topic, Vec::with_capacity(batch.messages.len()));
         for run in batch.runs() {
             let (first_id, published_ms, count) = (batch.ids[run.start], batch.published_ms[run.start], run.len() as u64);
@@ -205,7 +205,7 @@ impl Import for Importer {
         Ok(self.shared.log.durable(previous).await?)
     }
 
-    async fn finish(self: Box<Self>) -> Result<(), BrokerError> {
+    async fn finish(self: Box<Self>) -> Result<(), EngineError> {
         Ok(self.shared.log.durable(self.position).await?)
     }
 }

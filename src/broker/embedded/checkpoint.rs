@@ -12,7 +12,7 @@ use super::{
     op::Op,
     state::{State, StoredState},
 };
-use crate::broker::BrokerError;
+use crate::broker::EngineError;
 
 /// The newest format.
 pub(super) const FORMAT: u32 = 4;
@@ -34,8 +34,8 @@ pub(super) struct Written {
 }
 
 /// Reads a directory's checkpoint: the state, and the log position after it.
-pub(super) fn read(volume: &Volume, directory: &Path) -> Result<(State, Option<u64>), BrokerError> {
-    let undecodable = |error| BrokerError::Damaged(format!("the checkpoint in {}: {error}", directory.display()));
+pub(super) fn read(volume: &Volume, directory: &Path) -> Result<(State, Option<u64>), EngineError> {
+    let undecodable = |error| EngineError::Damaged(format!("the checkpoint in {}: {error}", directory.display()));
     let (mut state, position) = match checkpoint_file::read(volume, directory, FORMAT)? {
         Some(file) => {
             let (stored, keys) = StoredState::decode(file.format, &file.body).map_err(undecodable)?;
@@ -50,13 +50,13 @@ pub(super) fn read(volume: &Volume, directory: &Path) -> Result<(State, Option<u
 }
 
 /// Moves inline pages of the index and of keys to the log, as long as that leaves `keep_free` bytes for control records on a full disk.
-pub(super) async fn write_pages(shared: &Shared, keep_free: u64) -> Result<(), BrokerError> {
+pub(super) async fn write_pages(shared: &Shared, keep_free: u64) -> Result<(), EngineError> {
     let pages = shared.state.lock().index.unwritten();
     write_copies(shared, keep_free, &pages, |state, id, page, copies| state.index.written(id, page, copies)).await?;
     let keys = shared.state.lock().keys.unwritten();
     for batch in keys.chunks(KEY_BATCH_PAGES) {
         let pages = batch.iter().map(|(id, keys)| Ok((*id, postcard::to_allocvec(keys)?.into())));
-        let pages = pages.collect::<postcard::Result<Vec<_>>>().map_err(|e| BrokerError::Unavailable(e.to_string()))?;
+        let pages = pages.collect::<postcard::Result<Vec<_>>>().map_err(|e| EngineError::Unavailable(e.to_string()))?;
         write_copies(shared, keep_free, &pages, |state, id, _, copies| state.keys.written(id, copies)).await?;
     }
     Ok(())
@@ -68,7 +68,7 @@ async fn write_copies<Id: Copy>(
     keep_free: u64,
     pages: &[(Id, Arc<[u8]>)],
     written: impl Fn(&mut State, Id, &Arc<[u8]>, [Location; 2]),
-) -> Result<(), BrokerError> {
+) -> Result<(), EngineError> {
     let (log, header) = (&shared.log, encode(&Op::Pages)?);
     let (mut rest, limit) = (pages, PAGE_BATCH_BYTES.min(log.segment_bytes() as usize / 16));
     while !rest.is_empty() {
@@ -101,7 +101,7 @@ async fn write_copies<Id: Copy>(
 
 /// Writes the state to the directory of `headroom`, if there is one, and frees the segments that it does not refer to.
 /// A checkpoint that `frees` a segment may take the space of a reserved one, or else the end of the current one.
-pub(super) async fn write(shared: &Shared, headroom: Option<&mut Headroom>, frees: bool) -> Result<Written, BrokerError> {
+pub(super) async fn write(shared: &Shared, headroom: Option<&mut Headroom>, frees: bool) -> Result<Written, EngineError> {
     let log = &shared.log;
     let (stored, live, mut written) = {
         let mut state = shared.state.lock();
@@ -112,7 +112,7 @@ pub(super) async fn write(shared: &Shared, headroom: Option<&mut Headroom>, free
     };
     log.preempt().await;
     if let Some((headroom, (stored, keys))) = headroom.zip(stored) {
-        let (format, body) = stored.encode(&keys).map_err(|e| BrokerError::Unavailable(e.to_string()))?;
+        let (format, body) = stored.encode(&keys).map_err(|e| EngineError::Unavailable(e.to_string()))?;
         let has_keys = !keys.is_empty();
         drop((stored, keys));
         log.durable(written.position).await?;
@@ -129,7 +129,7 @@ pub(super) async fn write(shared: &Shared, headroom: Option<&mut Headroom>, free
         };
         headroom
             .with_space(log, written.bytes, replace, last_resort)
-            .map_err(|e| BrokerError::Full(format!("checkpoint: {e}")))?;
+            .map_err(|e| EngineError::Full(format!("checkpoint: {e}")))?;
         shared.state.lock().keys.in_checkpoint = has_keys;
         log.preempt().await;
     }

@@ -10,7 +10,7 @@ use std::{io, path::Path};
 use crc32c::{crc32c, crc32c_append};
 
 use super::log::{Damage, Volume, correct_bit};
-use crate::broker::BrokerError;
+use crate::broker::EngineError;
 
 pub(super) const NAMES: [&str; 2] = ["checkpoint", "checkpoint.copy"];
 const TEMPORARY: &str = "checkpoint.new";
@@ -30,7 +30,7 @@ pub(super) struct Stored {
 }
 
 /// Reads the later of the valid copies and restores a corrupt one from it. The caller holds the directory's lock.
-pub(super) fn read(volume: &Volume, directory: &Path, newest_format: u32) -> Result<Option<Stored>, BrokerError> {
+pub(super) fn read(volume: &Volume, directory: &Path, newest_format: u32) -> Result<Option<Stored>, EngineError> {
     let (mut best, mut corrupt) = (None::<Stored>, Vec::new());
     for name in NAMES {
         let path = directory.join(name);
@@ -40,9 +40,9 @@ pub(super) fn read(volume: &Volume, directory: &Path, newest_format: u32) -> Res
             Err(error) if volume.salvage && error.raw_os_error() == Some(libc::EIO) => Vec::new(),
             Err(error) if error.raw_os_error() == Some(libc::EIO) => {
                 let text = format!("cannot read {}: {error}; if this persists, run `landline repair`", path.display());
-                return Err(BrokerError::Unavailable(text));
+                return Err(EngineError::Unavailable(text));
             }
-            Err(error) => return Err(BrokerError::Unavailable(format!("{}: {error}", path.display()))),
+            Err(error) => return Err(EngineError::Unavailable(format!("{}: {error}", path.display()))),
         };
         check_format(volume, &path, &bytes, newest_format)?;
         match decode(bytes) {
@@ -107,7 +107,7 @@ fn decode(mut bytes: Vec<u8>) -> Result<Stored, Vec<u8>> {
     Ok(Stored { format, position, body: bytes })
 }
 
-fn check_format(volume: &Volume, path: &Path, bytes: &[u8], newest: u32) -> Result<(), BrokerError> {
+fn check_format(volume: &Volume, path: &Path, bytes: &[u8], newest: u32) -> Result<(), EngineError> {
     let newer = fields(bytes).filter(|(format, _)| bytes.starts_with(MAGIC) && (newest + 1..=MAX_FORMAT).contains(format));
     let Some((format, position)) = newer else { return Ok(()) };
     // If the checksum fits a known format, the format field itself may be what is corrupt.
@@ -117,7 +117,7 @@ fn check_format(volume: &Volume, path: &Path, bytes: &[u8], newest: u32) -> Resu
     }
     let advice = if suspect { ". If no later release wrote it, run `landline repair`" } else { "" };
     let path = path.display();
-    Err(BrokerError::unsupported_version(format!(
+    Err(EngineError::UnsupportedVersion(format!(
         "{path} has format {format}, and this release reads formats up to {newest}{advice}"
     )))
 }

@@ -9,7 +9,7 @@ use super::{
     op::Op,
     page,
 };
-use crate::broker::{BrokerError, queue::bits::Bits};
+use crate::broker::{EngineError, queue::bits::Bits};
 
 /// Bytes moved in one record, unless one message is larger.
 const RECORD_BYTES: u32 = 1 << 20;
@@ -100,7 +100,7 @@ pub(super) fn close_if_sparse(shared: &Shared, size: u64, used: u64) {
 ///
 /// # Errors
 /// What the log returns; messages moved until then stay moved.
-pub(super) async fn compact(shared: &Shared, segments: &[u32]) -> Result<bool, BrokerError> {
+pub(super) async fn compact(shared: &Shared, segments: &[u32]) -> Result<bool, EngineError> {
     if segments.is_empty() {
         return Ok(false);
     }
@@ -138,7 +138,7 @@ pub(super) async fn compact(shared: &Shared, segments: &[u32]) -> Result<bool, B
 
 /// Moves messages of a block, and marks its other messages in the `emptied` segments as absent. That includes corrupt ones,
 /// which delivery drops and reports.
-async fn move_messages(shared: &Shared, id: BlockId, places: &[(usize, Location)], emptied: &[u32]) -> Result<(), BrokerError> {
+async fn move_messages(shared: &Shared, id: BlockId, places: &[(usize, Location)], emptied: &[u32]) -> Result<(), EngineError> {
     let log = &shared.log;
     let messages = log.read_each(&places.iter().map(|(_, place)| *place).collect::<Vec<_>>()).await?;
     let (mut moved, mut bodies) = (Bits::default(), Vec::<Body<'_>>::new());

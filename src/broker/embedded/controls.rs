@@ -7,7 +7,7 @@ use std::{
 
 use super::{Clock, Embedded, timer};
 use crate::broker::{
-    Backoff, Broker, BrokerError, DeadlineChange, LeaseToken, Outcome, QueueRef,
+    Backoff, DeadlineChange, Engine, EngineError, LeaseToken, Outcome, QueueRef,
     controls::{Controls, DuplicateFilter},
     queue::Need,
 };
@@ -57,7 +57,7 @@ impl Embedded {
         filter: &DuplicateFilter,
         queue: &QueueRef,
         tokens: &[LeaseToken],
-    ) -> Result<Option<Vec<LeaseToken>>, BrokerError> {
+    ) -> Result<Option<Vec<LeaseToken>>, EngineError> {
         let (exactly_once, _) = self.shared.on_queue(queue, Need::Nothing, |q, _, _, _| (q.config.exactly_once, Vec::new()))?;
         if exactly_once {
             return Ok(None);

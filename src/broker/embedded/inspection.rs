@@ -2,13 +2,13 @@
 
 use super::Shared;
 use crate::broker::{
-    BrokerError, Measure, MeasureValue, PeekRequest, QueueRef, QueueStats,
+    EngineError, Measure, MeasureValue, PeekRequest, QueueRef, QueueStats,
     queue::{Effects, Need, Seen},
 };
 
 impl Shared {
     /// `None` if there are more index pages to read, as after a seek in a long filtered backlog.
-    pub(super) fn stats(&self, queue: &QueueRef) -> Result<Option<QueueStats>, BrokerError> {
+    pub(super) fn stats(&self, queue: &QueueRef) -> Result<Option<QueueStats>, EngineError> {
         self.open()?;
         let mut state = self.state.lock();
         let now_ms = self.tick(&mut state);
@@ -26,7 +26,7 @@ impl Shared {
     }
 
     /// Finds messages and changes nothing beyond what is due anyway.
-    pub(super) fn look(&self, request: &PeekRequest) -> Result<(Vec<Seen>, Option<u64>), BrokerError> {
+    pub(super) fn look(&self, request: &PeekRequest) -> Result<(Vec<Seen>, Option<u64>), EngineError> {
         self.open()?;
         let mut state = self.state.lock();
         let now_ms = self.tick(&mut state);

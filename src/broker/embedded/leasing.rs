@@ -8,8 +8,9 @@ use super::{
     op::{Op, Ranges},
 };
 use crate::broker::{
-    BrokerError, LeaseRequest, LeaseToken, Leased, QueueRef,
+    Demand, EngineError, LeaseToken, Leased, QueueRef,
     queue::{Budget, Effects, Need, Picked},
+    room::Room,
 };
 
 /// A queue is quiet if its acks are this far apart. Google's clients send theirs every 100 ms.
@@ -40,10 +41,10 @@ impl Drop for Undelivered<'_> {
 }
 
 impl Shared {
-    pub(super) async fn lease(&self, request: LeaseRequest) -> Result<Vec<Leased>, BrokerError> {
-        let queue = &request.queue;
+    pub(super) async fn lease(&self, demand: &Demand, room: &mut Room) -> Result<Vec<Leased>, EngineError> {
+        let queue = &demand.queue;
         loop {
-            let Some(PendingLease { picked, deadline_at_ms, position, first_lease }) = self.pick(&request)? else {
+            let Some(PendingLease { picked, deadline_at_ms, position, first_lease }) = self.pick(demand)? else {
                 tokio::task::coop::consume_budget().await;
                 continue;
             };
@@ -54,7 +55,7 @@ impl Shared {
             self.log.written(position).await?;
             self.log.durable(first_lease).await?;
             let mut delivered = Vec::with_capacity(picked.len());
-            let messages = self.read_messages(queue, picked, |p| (p.token.sequence, p.location)).await?;
+            let messages = self.read_messages(queue, picked, |p| (p.token.sequence, p.location), room).await?;
             guard.tokens.clear();
             let leased = |(p, message): (Picked, Bytes)| Leased {
                 token: p.token,
@@ -80,7 +81,7 @@ impl Shared {
     }
 
     /// Gives messages back uncounted, without waiting.
-    pub(super) fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<u64, BrokerError> {
+    pub(super) fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<u64, EngineError> {
         let ((), position) = self.on_queue(queue, Need::Nothing, |q, _, now_ms, fx| {
             let leases: Vec<_> = tokens.iter().filter(|t| q.release(**t, fx)).map(|t| (t.sequence, t.lease)).collect();
             let op = Op::Release { now_ms, queue: queue.incarnation, leases };
@@ -91,27 +92,27 @@ impl Shared {
 
     /// Leases in memory and in the log's buffer; the caller waits for the log. `None` if the call only parked messages
     /// behind their ordering keys and must be repeated for the next blocks.
-    fn pick(&self, request: &LeaseRequest) -> Result<Option<PendingLease>, BrokerError> {
+    fn pick(&self, demand: &Demand) -> Result<Option<PendingLease>, EngineError> {
         self.open()?;
         let mut state = self.state.lock();
         self.log.admit(AppendKind::Control)?;
         let now_ms = self.tick(&mut state);
-        let (id, session) = (request.queue.incarnation, &request.session);
+        let (id, session) = (demand.queue.incarnation, &demand.session);
         let mut fx = Effects::default();
         let waiting = state.waiting(id);
-        let need = Need::Lease { session: session.id, max_messages: request.max_messages };
+        let need = Need::Lease { session: session.id, max_messages: demand.max_messages };
         let (queue, log) = state.used(id, need, now_ms, &mut fx)?;
         // Others wait too: leave them their share.
         let share = if waiting == 0 { u64::MAX } else { queue.available(log).div_ceil(waiting as u64 + 1).max(1) };
-        let picked = queue.lease(log, Budget::new(request, share), now_ms, &mut fx);
+        let picked = queue.lease(log, Budget::new(demand, share), now_ms, &mut fx);
         // On an ordered queue, what a session may lease depends on what it holds.
         session.ignore_credits(picked.is_empty() && !queue.config.ordered);
         if picked.is_empty() && fx.stalled {
-            self.finish(&mut state, &request.queue, fx);
+            self.finish(&mut state, &demand.queue, fx);
             return Ok(None);
         }
         let log_use = queue.is_use_to_log(now_ms);
-        let deadline_at_ms = now_ms + request.deadline_ms;
+        let deadline_at_ms = now_ms + demand.deadline_ms;
         let (mut position, mut first_lease) = (0, 0);
         if let Some(first) = picked.first() {
             let op = Op::Lease {
@@ -132,7 +133,7 @@ impl Shared {
             }
             state.wait(id, session);
         }
-        self.finish(&mut state, &request.queue, fx);
+        self.finish(&mut state, &demand.queue, fx);
         Ok(Some(PendingLease { picked, deadline_at_ms, position, first_lease }))
     }
 }

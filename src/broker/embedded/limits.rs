@@ -3,7 +3,7 @@
 use super::keys::KEY_BYTES;
 use crate::{
     broker::{
-        BrokerError,
+        EngineError,
         queue::{Packing, Queue},
     },
     model::budget::broker_state,
@@ -69,17 +69,17 @@ impl Limits {
         queue.enable_packing(self.packing);
     }
 
-    pub fn admit_publish(&self) -> Result<(), BrokerError> {
+    pub fn admit_publish(&self) -> Result<(), EngineError> {
         let (used, limit) = (self.backlog, self.total() / BACKLOG_SHARE);
         if used > limit {
-            return Err(BrokerError::Full(format!(
+            return Err(EngineError::Full(format!(
                 "the backlog's index uses {used} bytes, and the memory limit allows it {limit}"
             )));
         }
         Ok(())
     }
 
-    pub fn admit_resource(&self) -> Result<(), BrokerError> {
-        if self.reserve_incomplete { Err(BrokerError::Full("no disk space for more resources".into())) } else { Ok(()) }
+    pub fn admit_resource(&self) -> Result<(), EngineError> {
+        if self.reserve_incomplete { Err(EngineError::Full("no disk space for more resources".into())) } else { Ok(()) }
     }
 }

@@ -19,7 +19,7 @@ use super::{
     log::Volume,
     state::Reclaimed,
 };
-use crate::broker::BrokerError;
+use crate::broker::EngineError;
 
 const PERIOD: Duration = Duration::from_secs(1);
 /// While disk space is short. Control records must not fill the reserved segments between two steps.
@@ -46,7 +46,7 @@ pub(super) struct Maintenance {
 }
 
 /// Does the background work that is due. Returns whether it compacted segments, in which case there may be more to do.
-pub(super) async fn step(shared: &Shared) -> Result<bool, BrokerError> {
+pub(super) async fn step(shared: &Shared) -> Result<bool, EngineError> {
     let mut maintenance = shared.maintenance.lock().await;
     let result = maintenance.step(shared).await;
     maintenance.reserve_space(shared);
@@ -54,7 +54,7 @@ pub(super) async fn step(shared: &Shared) -> Result<bool, BrokerError> {
 }
 
 /// Writes a checkpoint now.
-pub(super) async fn checkpoint(shared: &Shared) -> Result<(), BrokerError> {
+pub(super) async fn checkpoint(shared: &Shared) -> Result<(), EngineError> {
     let mut maintenance = shared.maintenance.lock().await;
     survey(shared).await;
     let result = maintenance.checkpoint(shared).await;
@@ -126,7 +126,7 @@ impl Maintenance {
         }
     }
 
-    async fn step(&mut self, shared: &Shared) -> Result<bool, BrokerError> {
+    async fn step(&mut self, shared: &Shared) -> Result<bool, EngineError> {
         let log = &shared.log;
         shared.state.lock().shrink_caches();
         self.steps_since_checkpoint += 1;
@@ -174,7 +174,7 @@ impl Maintenance {
         compacted
     }
 
-    async fn checkpoint(&mut self, shared: &Shared) -> Result<(), BrokerError> {
+    async fn checkpoint(&mut self, shared: &Shared) -> Result<(), EngineError> {
         let (log, current) = (&shared.log, shared.log.current_segment());
         let live = shared.state.lock().live_bytes();
         let frees = log.segment_sizes().range(..current).any(|(segment, _)| !live.contains_key(segment));

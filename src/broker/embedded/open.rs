@@ -21,7 +21,7 @@ use super::{
     state::State,
     timer::{self, Timer},
 };
-use crate::broker::{BrokerError, Guarantee};
+use crate::broker::{EngineError, Guarantee};
 
 /// Below this volume size the reserve of default segments would be too large a share.
 const SMALL_VOLUME_BYTES: u64 = 2 << 30;
@@ -37,15 +37,9 @@ pub(super) fn segment_bytes(directory: &Path) -> u32 {
 
 impl Embedded {
     /// Opens or creates the broker in a directory.
-    ///
-    /// # Errors
-    /// [`BrokerError::Damaged`] when what is stored there is damaged or of a newer format, naming the file;
-    /// [`BrokerError::Unavailable`] when the directory can't be used, for example because another process has it.
-    pub fn open(directory: &Path, durability: Durability) -> Result<Arc<Self>, BrokerError> {
-        Self::start(
-            LogOptions { segment_bytes: segment_bytes(directory), ..LogOptions::on_disk(directory, durability) },
-            Clock::System,
-        )
+    pub(crate) fn in_directory(directory: &Path, durability: Durability) -> Result<Arc<Self>, EngineError> {
+        let options = LogOptions { segment_bytes: segment_bytes(directory), ..LogOptions::on_disk(directory, durability) };
+        Self::start_on(&Volume::os(), options, Clock::System)
     }
 
     /// A broker that keeps everything in memory and forgets it at the end.
@@ -55,22 +49,14 @@ impl Embedded {
 
     /// The same with a clock of the caller's.
     pub fn memory_with_clock(clock: Clock) -> Arc<Self> {
-        match Self::start(LogOptions::in_memory(), clock) {
+        match Self::start_on(&Volume::os(), LogOptions::in_memory(), clock) {
             Ok(broker) => broker,
             Err(error) => unreachable!("a log in memory has nothing to fail on: {error}"),
         }
     }
 
-    /// Opens the broker with every option in hand.
-    ///
-    /// # Errors
-    /// As [`open`](Self::open).
-    pub fn start(options: LogOptions, clock: Clock) -> Result<Arc<Self>, BrokerError> {
-        Self::start_on(&Volume::os(), options, clock)
-    }
-
-    /// [`start`](Self::start) on a given volume.
-    pub(super) fn start_on(volume: &Volume, options: LogOptions, clock: Clock) -> Result<Arc<Self>, BrokerError> {
+    /// Recovers what the volume holds and starts the background threads.
+    pub(crate) fn start_on(volume: &Volume, options: LogOptions, clock: Clock) -> Result<Arc<Self>, EngineError> {
         let directory = options.directory.clone();
         let guarantee = Guarantee::local(directory.is_some().then_some(options.durability == Durability::Fsync));
         let (mut state, from) = match &directory {

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     broker::{
-        Append, Appended, BrokerError,
+        Append, Appended, EngineError,
         deduplication::{Deduplicated, Keys},
     },
     model::{EncodedMessage, Seal},
@@ -37,7 +37,7 @@ enum Placed {
 }
 
 impl Shared {
-    pub(super) async fn append(&self, append: Append, once: Option<Keys>) -> Result<Deduplicated, BrokerError> {
+    pub(super) async fn append(&self, append: Append, once: Option<Keys>) -> Result<Deduplicated, EngineError> {
         self.open()?;
         let count = append.messages.len() as u64;
         let first_id = self.next_message_id.fetch_add(count, Ordering::Relaxed);
@@ -68,7 +68,7 @@ impl Shared {
                     publish_time_ms = time_ms;
                     seals_now = seals(count, first_id, publish_time_ms);
                 }
-                Err(BrokerError::Unavailable(_)) if self.log.is_behind() && tokio::time::Instant::now() < until => {
+                Err(EngineError::Unavailable(_)) if self.log.is_behind() && tokio::time::Instant::now() < until => {
                     tokio::time::sleep(BEHIND_PAUSE).await;
                     self.open()?;
                 }
@@ -92,16 +92,16 @@ impl Shared {
         publish_time_ms: u64,
         bodies: &[Body<'_>],
         once: Option<&Keys>,
-    ) -> Result<Placed, BrokerError> {
+    ) -> Result<Placed, EngineError> {
         let Op::Append { now_ms, published_ms, topic, first_id, first_sequence, .. } = op else {
             unreachable!("only appends are placed")
         };
         let (topic, first_id) = (*topic, *first_id);
         let mut state = self.state.lock();
         let time_ms = self.tick(&mut state);
-        let log = state.topics.get(&topic).filter(|t| !t.closed).ok_or(BrokerError::Gone)?;
+        let log = state.topics.get(&topic).filter(|t| !t.closed).ok_or(EngineError::Gone)?;
         if log.route_version != route_version {
-            return Err(BrokerError::Stale);
+            return Err(EngineError::Stale);
         }
         if publish_time_ms < log.earliest_publish_ms() {
             return Ok(Placed::Before(log.earliest_publish_ms()));
@@ -122,7 +122,7 @@ impl Shared {
         state.limits.admit_publish()?;
         let mut header = encode(if bodies.is_empty() { &Op::Pages } else { op })?;
         if let Some(recorded) = &recorded {
-            header = recorded.encode(header).map_err(|e| BrokerError::Unavailable(format!("record not encodable: {e}")))?;
+            header = recorded.encode(header).map_err(|e| EngineError::Unavailable(format!("record not encodable: {e}")))?;
         }
         let placed = self.log.append(AppendKind::Data, true, &header, bodies)?;
         let forgotten = recorded.map_or(0, |recorded| state.keys.record(&recorded));

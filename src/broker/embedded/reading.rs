@@ -7,7 +7,7 @@ use super::{
     log::Location,
     op::{Op, Ranges},
 };
-use crate::broker::{BrokerError, QueueRef, queue::Need, room};
+use crate::broker::{EngineError, QueueRef, queue::Need, room::Room};
 
 impl Shared {
     /// Pairs each item with its message. Leaves out messages that are corrupt, or were acknowledged and deleted meanwhile.
@@ -17,10 +17,11 @@ impl Shared {
         queue: &QueueRef,
         items: Vec<T>,
         place: fn(&T) -> (u64, Location),
-    ) -> Result<impl Iterator<Item = (T, Bytes)> + use<T>, BrokerError> {
+        room: &mut Room,
+    ) -> Result<impl Iterator<Item = (T, Bytes)> + use<T>, EngineError> {
         let locations: Vec<Location> = items.iter().map(|item| place(item).1).collect();
         let bytes = locations.iter().map(|location| u64::from(location.length)).sum();
-        let mut messages = if room::admits(locations.len(), bytes).await {
+        let mut messages = if room.admit(locations.len(), bytes).await {
             self.log.read_each(&locations).await?
         } else {
             vec![Some(Bytes::new()); locations.len()]
@@ -35,7 +36,7 @@ impl Shared {
     }
 
     /// The read ran outside the lock, so compaction may have moved the message. It is corrupt only if it has not moved.
-    async fn read_again(&self, queue: &QueueRef, sequence: u64, mut failed: Location) -> Result<Option<Bytes>, BrokerError> {
+    async fn read_again(&self, queue: &QueueRef, sequence: u64, mut failed: Location) -> Result<Option<Bytes>, EngineError> {
         while let Some(moved) = self.drop_if_at(queue, sequence, failed)? {
             if let Some(message) = self.log.read_each(&[moved]).await?.pop().flatten() {
                 return Ok(Some(message));
@@ -46,7 +47,7 @@ impl Shared {
     }
 
     /// Drops an unacknowledged message that is stored at `corrupt`. Returns its location if that is another one.
-    fn drop_if_at(&self, queue: &QueueRef, sequence: u64, corrupt: Location) -> Result<Option<Location>, BrokerError> {
+    fn drop_if_at(&self, queue: &QueueRef, sequence: u64, corrupt: Location) -> Result<Option<Location>, EngineError> {
         let (moved, _) = self.on_queue(queue, Need::Entries(&[sequence]), |q, topic, now_ms, fx| {
             let current = topic.entry(sequence).filter(|_| q.is_unacked(sequence)).map(|entry| entry.location);
             if current != Some(corrupt) {

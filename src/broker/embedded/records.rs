@@ -7,15 +7,15 @@ use super::{
     log::{AppendKind, LogError},
     op::Op,
 };
-use crate::broker::{BrokerError, Change, Effect, Event, Expect, Kind, queue::Effects};
+use crate::broker::{Change, Effect, EngineError, Event, Expect, Kind, queue::Effects};
 
 impl Shared {
     /// Returns once every change that can be read is durable.
-    pub(super) async fn confirm_records(&self) -> Result<(), BrokerError> {
+    pub(super) async fn confirm_records(&self) -> Result<(), EngineError> {
         Ok(self.log.durable(self.last_change.load(Ordering::Acquire)).await?)
     }
 
-    pub(super) async fn change(&self, change: Change) -> Result<u64, BrokerError> {
+    pub(super) async fn change(&self, change: Change) -> Result<u64, EngineError> {
         self.open()?;
         let (version, position) = {
             let mut state = self.state.lock();

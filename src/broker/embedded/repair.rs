@@ -17,7 +17,7 @@ use super::{
     log::{Damage, FileSystem, Lock, LogOptions, Os, Volume},
     maintenance, open,
 };
-use crate::broker::{Broker, BrokerError};
+use crate::broker::{Engine, EngineError};
 
 /// Sequence numbers that a repair skips: more than a topic assigns between two checkpoints, and a whole number of blocks.
 const SEQUENCE_GAP: u64 = 1 << 26;
@@ -34,14 +34,14 @@ pub(crate) struct Report {
 }
 
 /// Reports what [`repair`] would do. Needs only read access.
-pub(crate) fn verify(directory: &Path) -> Result<Report, BrokerError> {
+pub(crate) fn verify(directory: &Path) -> Result<Report, EngineError> {
     let _lock = lock_for_reading(directory)?;
     preview(Arc::new(Os), options(directory), Clock::System)
 }
 
 /// Opens a copy-on-write view for an export, which leaves the directory and its format unchanged. The broker has no background
 /// threads, so it must be dropped, not closed. No node can start until the lock is dropped.
-pub(crate) fn open_read_only(directory: &Path) -> Result<(Arc<dyn Broker>, Lock), BrokerError> {
+pub(crate) fn open_read_only(directory: &Path) -> Result<(Arc<dyn Engine>, Lock), EngineError> {
     let lock = lock_for_reading(directory)?;
     let broker = Embedded::start_on(&Volume::stepped(Arc::new(Overlay::new(Arc::new(Os)))), options(directory), Clock::System)?;
     let log = &broker.shared.log;
@@ -49,8 +49,8 @@ pub(crate) fn open_read_only(directory: &Path) -> Result<(Arc<dyn Broker>, Lock)
     Ok((broker, lock))
 }
 
-fn lock_for_reading(directory: &Path) -> Result<Lock, BrokerError> {
-    let failed = |error| BrokerError::Unavailable(format!("data directory {}: {error}", directory.display()));
+fn lock_for_reading(directory: &Path) -> Result<Lock, EngineError> {
+    let failed = |error| EngineError::Unavailable(format!("data directory {}: {error}", directory.display()));
     let names = Os.list(directory).map_err(failed)?;
     if !names.iter().any(|name| is_segment(name) || name == "watermark" || checkpoint_file::NAMES.contains(&name.as_str())) {
         return Err(failed(std::io::Error::other("it contains no data of the embedded broker")));
@@ -59,7 +59,7 @@ fn lock_for_reading(directory: &Path) -> Result<Lock, BrokerError> {
 }
 
 /// Drops what is corrupt, so that the directory starts.
-pub(crate) fn repair(directory: &Path) -> Result<Report, BrokerError> {
+pub(crate) fn repair(directory: &Path) -> Result<Report, EngineError> {
     apply(Volume::stepped(Arc::new(Os)), options(directory), Clock::System)
 }
 
@@ -71,11 +71,11 @@ fn options(directory: &Path) -> LogOptions {
     LogOptions { segment_bytes: open::segment_bytes(directory), ..LogOptions::on_disk(directory, Durability::Fsync) }
 }
 
-pub(super) fn preview(fs: Arc<dyn FileSystem>, options: LogOptions, clock: Clock) -> Result<Report, BrokerError> {
+pub(super) fn preview(fs: Arc<dyn FileSystem>, options: LogOptions, clock: Clock) -> Result<Report, EngineError> {
     salvage(Volume::stepped(Arc::new(Overlay::new(fs))), options, clock).map(|(_, report)| report)
 }
 
-pub(super) fn apply(volume: Volume, options: LogOptions, clock: Clock) -> Result<Report, BrokerError> {
+pub(super) fn apply(volume: Volume, options: LogOptions, clock: Clock) -> Result<Report, EngineError> {
     let (broker, report) = salvage(volume, options, clock)?;
     let log = &broker.shared.log;
     // Clients may hold ack IDs of lost messages, which must not match new ones.
@@ -88,7 +88,7 @@ pub(super) fn apply(volume: Volume, options: LogOptions, clock: Clock) -> Result
     Ok(report)
 }
 
-fn salvage(mut volume: Volume, options: LogOptions, clock: Clock) -> Result<(Arc<Embedded>, Report), BrokerError> {
+fn salvage(mut volume: Volume, options: LogOptions, clock: Clock) -> Result<(Arc<Embedded>, Report), EngineError> {
     volume.salvage = true;
     let broker = Embedded::start_on(&volume, options, clock)?;
     let log = &broker.shared.log;

@@ -22,7 +22,7 @@ use super::{
     log::{Location, LogError},
 };
 use crate::broker::{
-    BrokerError, Change, Effect, Expect, Kind, QueueConfig, QueueRef, Record, SeekTarget, Session, TopicRef,
+    Change, Effect, EngineError, Expect, Kind, QueueConfig, QueueRef, Record, SeekTarget, Session, TopicRef,
     queue::{Effects, Need, Queue, SeqSet, Sessions, SnapshotState, topic_log::TopicLog},
 };
 
@@ -117,12 +117,12 @@ impl State {
     }
 
     /// Whether a change can be carried out. Answers the version it will have.
-    pub fn check(&self, change: &Change) -> Result<u64, BrokerError> {
+    pub fn check(&self, change: &Change) -> Result<u64, EngineError> {
         let current = self.records.get(&(change.kind, change.name.clone())).map(|(version, _)| *version);
         match (change.expect, current) {
             (Expect::Absent, None) => {}
             (Expect::Version(expected), Some(version)) if expected == version => {}
-            (_, version) => return Err(BrokerError::Conflict(version.unwrap_or(0))),
+            (_, version) => return Err(EngineError::Conflict(version.unwrap_or(0))),
         }
         let topic_open = |topic: &TopicRef| self.topics.get(&topic.incarnation).is_some_and(|t| !t.closed);
         let queue_known = |queue: &QueueRef| self.queues.contains_key(&queue.incarnation);
@@ -134,7 +134,7 @@ impl State {
             Effect::TakeSnapshot { queue, .. } => queue_known(queue),
             Effect::DropSnapshot { snapshot, .. } => self.snapshots.contains_key(snapshot),
         };
-        if possible { Ok(self.version + 1) } else { Err(BrokerError::Gone) }
+        if possible { Ok(self.version + 1) } else { Err(EngineError::Gone) }
     }
 
     /// Carries out what is due under the settings before a change. It may read index pages, which the change itself does not.
@@ -315,7 +315,7 @@ impl State {
         need: Need<'_>,
         now_ms: u64,
         fx: &mut Effects,
-    ) -> Result<(&mut Queue, &TopicLog), BrokerError> {
+    ) -> Result<(&mut Queue, &TopicLog), EngineError> {
         let (queue, log) = self.at(queue, need, now_ms, fx)?;
         queue.active_ms = now_ms;
         Ok((queue, log))
@@ -328,14 +328,14 @@ impl State {
         need: Need<'_>,
         now_ms: u64,
         fx: &mut Effects,
-    ) -> Result<(&mut Queue, &TopicLog), BrokerError> {
+    ) -> Result<(&mut Queue, &TopicLog), EngineError> {
         while !self.prepare(queue, need, now_ms, fx)? {}
         self.queue(queue)
     }
 
-    pub fn queue(&mut self, queue: u64) -> Result<(&mut Queue, &TopicLog), BrokerError> {
-        let slot = self.queues.get_mut(&queue).ok_or(BrokerError::Gone)?;
-        let log = self.topics.get(&slot.queue.config.topic.incarnation).ok_or(BrokerError::Gone)?;
+    pub fn queue(&mut self, queue: u64) -> Result<(&mut Queue, &TopicLog), EngineError> {
+        let slot = self.queues.get_mut(&queue).ok_or(EngineError::Gone)?;
+        let log = self.topics.get(&slot.queue.config.topic.incarnation).ok_or(EngineError::Gone)?;
         Ok((&mut slot.queue, log))
     }
 
@@ -511,15 +511,15 @@ impl State {
     }
 
     /// Seeks a queue that was prepared for it.
-    pub fn seek(&mut self, queue: u64, target: SeekTarget, now_ms: u64, fx: &mut Effects) -> Result<(), BrokerError> {
-        let slot = self.queues.get_mut(&queue).ok_or(BrokerError::Gone)?;
+    pub fn seek(&mut self, queue: u64, target: SeekTarget, now_ms: u64, fx: &mut Effects) -> Result<(), EngineError> {
+        let slot = self.queues.get_mut(&queue).ok_or(EngineError::Gone)?;
         slot.queue.active_ms = now_ms;
         let topic = slot.queue.config.topic.incarnation;
-        let log = self.topics.get_mut(&topic).ok_or(BrokerError::Gone)?;
+        let log = self.topics.get_mut(&topic).ok_or(EngineError::Gone)?;
         match target {
             SeekTarget::Time(time_ms) => slot.queue.seek_time(log, time_ms, now_ms, fx),
             SeekTarget::Snapshot(snapshot) => {
-                let state = self.snapshots.get(&snapshot).filter(|s| s.topic == topic).ok_or(BrokerError::Gone)?;
+                let state = self.snapshots.get(&snapshot).filter(|s| s.topic == topic).ok_or(EngineError::Gone)?;
                 slot.queue.seek_snapshot(log, state, fx);
             }
         }

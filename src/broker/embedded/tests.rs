@@ -95,7 +95,7 @@ impl Rig {
             let segments: Vec<u32> =
                 live.range(..current).filter(|(_, used)| **used <= sparse).map(|(segment, _)| *segment).collect();
             while let Err(error) = compaction::compact(shared, &segments).await {
-                assert!(matches!(error, BrokerError::Unavailable(_)), "{error}");
+                assert!(matches!(error, EngineError::Unavailable(_)), "{error}");
             }
         });
         self.checkpoint();

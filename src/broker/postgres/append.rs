@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     broker::{
-        Append, Appended, BrokerError,
+        Append, Appended, EngineError,
         batcher::{Batcher, Turn},
         deduplication::{Deduplicated, Keys},
         merging::{Merger, Publish},
@@ -40,7 +40,7 @@ type ExclusionColumns<'a> = (Vec<i64>, Vec<i64>, Vec<i64>, Vec<&'a [u8]>);
 #[derive(Default)]
 pub struct Batches(Mutex<HashMap<u64, Arc<Batcher<Publish, Deduplicated>>>>);
 
-pub async fn submit(node: &Arc<Node>, append: Append, keys: Option<Keys>) -> Result<Deduplicated, BrokerError> {
+pub async fn submit(node: &Arc<Node>, append: Append, keys: Option<Keys>) -> Result<Deduplicated, EngineError> {
     let topic = append.topic.incarnation;
     let (ticket, turn) = {
         let mut topics = node.batches.0.lock();
@@ -75,7 +75,7 @@ async fn write_batches(node: Arc<Node>, topic: u64, mut turn: Turn<Publish, Dedu
 /// The result of each publish, and what was stored unless all messages were duplicates.
 type Written = (Vec<Deduplicated>, Option<Stored>);
 
-async fn write_batch(node: &Node, publishes: Vec<Publish>, shares: &mut bool) -> Result<Written, BrokerError> {
+async fn write_batch(node: &Node, publishes: Vec<Publish>, shares: &mut bool) -> Result<Written, EngineError> {
     node.usage.check_reserve()?;
     if publishes.iter().any(|(_, keys)| keys.is_some()) {
         return write(node, &*node.database.get_for(Purpose::KeyedPublish).await?, &publishes).await;
@@ -125,8 +125,8 @@ impl Stored {
 
 /// Appends publishes of one topic and route, in a commit with other topics if they are small. `shares` becomes false if that
 /// did not work, usually because another node publishes to the topic too.
-async fn write_shared(node: &Node, appends: &[Append], shares: &mut bool) -> Result<Stored, BrokerError> {
-    let (first, drafts) = (appends.first().ok_or(BrokerError::Gone)?, drafts(appends));
+async fn write_shared(node: &Node, appends: &[Append], shares: &mut bool) -> Result<Stored, EngineError> {
+    let (first, drafts) = (appends.first().ok_or(EngineError::Gone)?, drafts(appends));
     if let [draft] = drafts.as_slice()
         && *shares
         && draft.body.len() <= MAX_ITEM_BYTES
@@ -159,7 +159,7 @@ async fn call(
     first: &Append,
     drafts: &[Draft],
     key_params: &[&dyn Param],
-) -> Result<Row, BrokerError> {
+) -> Result<Row, EngineError> {
     let column = |value: fn(&Draft) -> usize| drafts.iter().map(|draft| value(draft) as i64).collect::<Vec<_>>();
     let directories = drafts.iter().map(|draft| encode(&draft.directory)).collect::<Result<Vec<_>, _>>()?;
     let bodies: Vec<&[u8]> = drafts.iter().map(|draft| draft.body.as_slice()).collect();
@@ -193,14 +193,14 @@ async fn call(
     connection.row(sql, &[&params, key_params].concat()).await
 }
 
-fn placement(row: &Row) -> Result<Placement, BrokerError> {
+fn placement(row: &Row) -> Result<Placement, EngineError> {
     match row.try_get("outcome")? {
         "ok" => Ok(Placement {
             first_position: unsigned(row, "first_pos")?,
             first_id: unsigned(row, "first_id")?,
             published_ms: unsigned(row, "at_ms")?,
         }),
-        "stale" => Err(BrokerError::Stale),
-        _ => Err(BrokerError::Gone),
+        "stale" => Err(EngineError::Stale),
+        _ => Err(EngineError::Gone),
     }
 }

@@ -17,14 +17,14 @@ use super::{
     reader,
 };
 use crate::broker::{
-    BrokerError,
+    EngineError,
     bulk::{BATCH_MESSAGES, Batch, Bulk, Export, Holder, Import, Members, Scope},
     queue::{Holdings, SeqSet},
 };
 
 #[async_trait]
 impl Bulk for Postgres {
-    async fn export(&self, scope: Scope) -> Result<Box<dyn Export>, BrokerError> {
+    async fn export(&self, scope: Scope) -> Result<Box<dyn Export>, EngineError> {
         let (connection, topic) = (self.node.database.get().await?, scope.topic.incarnation.cast_signed());
         let head = reader::head(&connection, topic).await?;
         let retained = reader::first_retained(&connection, topic, head, self.node.clock.now_ms()).await?;
@@ -48,7 +48,7 @@ impl Bulk for Postgres {
         Ok(Box::new(Exporter { node: self.node.clone(), topic, queues, held: holdings.all(), holdings, rest: 0..head }))
     }
 
-    async fn has_outbox_rows(&self) -> Result<bool, BrokerError> {
+    async fn has_outbox_rows(&self) -> Result<bool, EngineError> {
         let rows = self.node.database.get().await?.query_tables("SELECT FROM landline.outbox LIMIT 1", &[]).await;
         // An outbox that is locked, or that this role may not read, may have rows.
         Ok(rows.map_or(true, |rows| !rows.is_empty()))
@@ -58,7 +58,7 @@ impl Bulk for Postgres {
         Box::new(Importer::new(self.node.clone(), scope))
     }
 
-    async fn reclaim(&self, _deleted: &[Scope]) -> Result<(), BrokerError> {
+    async fn reclaim(&self, _deleted: &[Scope]) -> Result<(), EngineError> {
         while maintenance::round(&self.node).await?.is_zero() {}
         Ok(())
     }
@@ -76,7 +76,7 @@ struct Exporter {
 
 impl Exporter {
     /// The positions in some chunks that were excluded from each queue.
-    async fn exclusions(&self, connection: &Connection, chunks: &[Chunk]) -> Result<BTreeMap<u64, SeqSet>, BrokerError> {
+    async fn exclusions(&self, connection: &Connection, chunks: &[Chunk]) -> Result<BTreeMap<u64, SeqSet>, EngineError> {
         let mut excluded: BTreeMap<u64, SeqSet> = BTreeMap::new();
         let ends: Vec<i64> = chunks.iter().map(|chunk| chunk.positions.end.cast_signed()).collect();
         let sql = "SELECT queue, end_pos, bitmap FROM landline.exclusions WHERE queue = ANY ($1) AND end_pos = ANY ($2)";
@@ -92,7 +92,7 @@ impl Exporter {
 
 #[async_trait]
 impl Export for Exporter {
-    async fn next(&mut self) -> Result<Option<Batch>, BrokerError> {
+    async fn next(&mut self) -> Result<Option<Batch>, EngineError> {
         let mut wanted: Vec<i64> = self.held.iter_from(self.rest.start).take(BATCH_MESSAGES).map(u64::cast_signed).collect();
         wanted.retain(|position| position.cast_unsigned() < self.rest.end);
         if wanted.is_empty() {

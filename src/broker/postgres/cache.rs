@@ -16,7 +16,7 @@ use super::{
     node::Node,
 };
 use crate::{
-    broker::{BrokerError, room},
+    broker::{EngineError, room::Room},
     model::{Seal, budget::broker_buffer},
 };
 
@@ -76,7 +76,7 @@ impl Chunk {
 }
 
 /// The chunks at the first of some ascending positions. A trimmed position yields the next chunk that is stored.
-pub async fn fetch(connection: &Connection, topic: i64, positions: Vec<i64>) -> Result<Vec<Chunk>, BrokerError> {
+pub async fn fetch(connection: &Connection, topic: i64, positions: Vec<i64>) -> Result<Vec<Chunk>, EngineError> {
     let mut chunks = Vec::new();
     let sql = format!("SELECT * FROM {READ_TIMEOUT}, landline.bodies($1, $2, $3)");
     for row in connection.query(&sql, &[&topic, &positions, &FETCH_BYTES]).await? {
@@ -123,8 +123,12 @@ impl Cache {
 
 impl Node {
     /// The same as [`Self::read`] for messages that were just leased, which should all be stored.
-    pub async fn read_leased<T: Copy + Sync>(&self, selection: &Selection<T>) -> Result<Vec<(T, Bytes)>, BrokerError> {
-        let found = self.read(selection).await?;
+    pub async fn read_leased<T: Copy + Sync>(
+        &self,
+        selection: &Selection<T>,
+        room: &mut Room,
+    ) -> Result<Vec<(T, Bytes)>, EngineError> {
+        let found = self.read(selection, room).await?;
         let missing = (selection.messages.len() - found.len()) as u64;
         if missing > 0 {
             // A lost message is leased again and again, so this is logged each time the count doubles.
@@ -137,9 +141,9 @@ impl Node {
     }
 
     /// Reads the selected messages, in order. Any that were acknowledged and trimmed meanwhile are left out.
-    pub async fn read<T: Copy + Sync>(&self, selection: &Selection<T>) -> Result<Vec<(T, Bytes)>, BrokerError> {
+    pub async fn read<T: Copy + Sync>(&self, selection: &Selection<T>, room: &mut Room) -> Result<Vec<(T, Bytes)>, EngineError> {
         let Selection { topic, messages, bytes } = selection;
-        if !room::admits(messages.len(), *bytes).await {
+        if !room.admit(messages.len(), *bytes).await {
             return Ok(messages.iter().map(|(_, detail)| (*detail, Bytes::new())).collect());
         }
         let mut sorted: Vec<(Address, usize)> = messages.iter().map(|(address, _)| *address).zip(0..).collect();

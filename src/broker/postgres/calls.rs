@@ -6,7 +6,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{hints::Hint, log::Selection};
 use crate::broker::{
-    BrokerError, Change, DeadlineChange, Filter, LeaseRequest, LeaseToken, Outcome, PeekRequest, QueueStats, SeekTarget, Session,
+    Change, DeadlineChange, Demand, EngineError, Filter, LeaseToken, Outcome, PeekRequest, QueueStats, SeekTarget, Session,
     Standing, queue::SeqSet,
 };
 
@@ -50,7 +50,7 @@ pub enum Settlement {
 pub enum Call {
     Settle(Settlement, Reply<Vec<Outcome>>),
     AckOrder(Vec<LeaseToken>, Reply<Vec<Outcome>>),
-    Lease(LeaseRequest, Reply<Grant>),
+    Lease(Demand, Reply<Grant>),
     TakeDead(usize, Duration, Reply<Selection<Attempt>>),
     Touch(Reply<()>),
     Stats(Reply<QueueStats>),
@@ -81,7 +81,7 @@ impl Call {
     }
 
     /// Responds with what was decided, or with the error of the step.
-    pub fn finish(self, step: Result<(), BrokerError>) {
+    pub fn finish(self, step: Result<(), EngineError>) {
         match self {
             Self::Settle(_, reply) | Self::AckOrder(_, reply) => reply.send(step),
             Self::Lease(_, reply) => reply.send(step),
@@ -97,21 +97,21 @@ impl Call {
 
 /// A response that is held back until its step has committed.
 pub struct Reply<T> {
-    sender: oneshot::Sender<Result<T, BrokerError>>,
-    pub value: Result<T, BrokerError>,
+    sender: oneshot::Sender<Result<T, EngineError>>,
+    pub value: Result<T, EngineError>,
 }
 
 impl<T> Reply<T> {
-    pub fn new() -> (Self, oneshot::Receiver<Result<T, BrokerError>>) {
+    pub fn new() -> (Self, oneshot::Receiver<Result<T, EngineError>>) {
         let (sender, receiver) = oneshot::channel();
-        (Self { sender, value: Err(BrokerError::Gone) }, receiver)
+        (Self { sender, value: Err(EngineError::Gone) }, receiver)
     }
 
     pub fn is_abandoned(&self) -> bool {
         self.sender.is_closed()
     }
 
-    fn send(self, step: Result<(), BrokerError>) {
+    fn send(self, step: Result<(), EngineError>) {
         let _ = self.sender.send(step.and(self.value));
     }
 }

@@ -12,7 +12,7 @@ use super::{
     log::Tally,
     node::Node,
 };
-use crate::broker::{Attached, BrokerError, Change, Effect, Expect, Kind, QueueRef, Record, Route, TopicRef};
+use crate::broker::{Attached, Change, Effect, EngineError, Expect, Kind, QueueRef, Record, Route, TopicRef};
 
 fn kind_name(kind: Kind) -> &'static str {
     match kind {
@@ -30,12 +30,12 @@ pub fn parse_kind(name: &str) -> Option<Kind> {
     kinds.into_iter().find(|kind| kind_name(*kind) == name)
 }
 
-fn record(row: &Row) -> Result<Record, BrokerError> {
+fn record(row: &Row) -> Result<Record, EngineError> {
     let name = String::from_utf8_lossy(row.try_get("name")?).into();
     Ok(Record { name, version: unsigned(row, "version")?, body: Bytes::copy_from_slice(row.try_get("body")?) })
 }
 
-pub async fn get(connection: &Connection, kind: Kind, name: &str) -> Result<Option<Record>, BrokerError> {
+pub async fn get(connection: &Connection, kind: Kind, name: &str) -> Result<Option<Record>, EngineError> {
     let sql = "SELECT name, version, body FROM landline.records WHERE kind = $1 AND name = $2";
     connection.query_tables(sql, &[&kind_name(kind), &name.as_bytes()]).await?.first().map(record).transpose()
 }
@@ -46,7 +46,7 @@ pub async fn list(
     prefix: &str,
     after: &str,
     limit: usize,
-) -> Result<Vec<Record>, BrokerError> {
+) -> Result<Vec<Record>, EngineError> {
     let sql = "SELECT name, version, body FROM landline.records
                WHERE kind = $1 AND name >= $2 AND name < $3 AND name > $4 ORDER BY name LIMIT $5";
     // UTF-8 never contains this byte.
@@ -67,7 +67,7 @@ pub async fn list_confirmed(
     prefix: &str,
     after: &str,
     limit: usize,
-) -> Result<Vec<Record>, BrokerError> {
+) -> Result<Vec<Record>, EngineError> {
     let connection = node.database.get_for(Purpose::Lookup).await?;
     let records = list(&connection, kind, prefix, after, limit).await?;
     if node.guarantee.lock().replicas > 0 {
@@ -76,12 +76,12 @@ pub async fn list_confirmed(
     Ok(records)
 }
 
-pub async fn route(connection: &Connection, topic: &TopicRef) -> Result<Route, BrokerError> {
+pub async fn route(connection: &Connection, topic: &TopicRef) -> Result<Route, EngineError> {
     let sql =
         "SELECT route_version, q.id, q.name FROM landline.topics t LEFT JOIN landline.queues q ON q.topic = t.id AND attached
                WHERE t.id = $1 AND NOT deleted ORDER BY q.name";
     let rows = connection.query_tables(sql, &[&topic.incarnation.cast_signed()]).await?;
-    let mut route = Route { version: unsigned(rows.first().ok_or(BrokerError::Gone)?, "route_version")?, ..Route::default() };
+    let mut route = Route { version: unsigned(rows.first().ok_or(EngineError::Gone)?, "route_version")?, ..Route::default() };
     for row in &rows {
         if let Some(name) = row.try_get("name")? {
             route.subscriptions.push(Attached { name, incarnation: unsigned(row, "id")? });
@@ -100,7 +100,7 @@ pub fn journaled_queue(effect: &Effect) -> Option<&QueueRef> {
 }
 
 /// Carries out a change that has no [`journaled_queue`].
-pub async fn change(node: Arc<Node>, change: Change) -> Result<u64, BrokerError> {
+pub async fn change(node: Arc<Node>, change: Change) -> Result<u64, EngineError> {
     let connection = node.database.get_for(Purpose::Change).await?;
     let written = begin_change(&connection, &change).await?;
     connection.commit().await?;
@@ -118,7 +118,7 @@ pub struct Written {
 
 /// Writes a record and its effect on the catalog, and leaves the transaction open. A record without an effect, such as a
 /// heartbeat, takes one statement and is committed at once.
-pub async fn begin_change(connection: &Connection, change: &Change) -> Result<Written, BrokerError> {
+pub async fn begin_change(connection: &Connection, change: &Change) -> Result<Written, EngineError> {
     let expected = if let Expect::Version(version) = change.expect { Some(version.cast_signed()) } else { None };
     let params: [&dyn Param; 5] =
         [&connection.durability(), &kind_name(change.kind), &change.name.as_bytes(), &expected, &change.body.as_deref()];
@@ -129,13 +129,13 @@ pub async fn begin_change(connection: &Connection, change: &Change) -> Result<Wr
     let version = unsigned(&row, "result")?;
     if !row.try_get::<_, bool>("written")? {
         connection.commit().await?;
-        return Err(BrokerError::Conflict(version));
+        return Err(EngineError::Conflict(version));
     }
     Ok(Written { version, queue_start: apply(connection, &change.name, &change.effect).await? })
 }
 
 /// Each statement returns no row if its target does not exist.
-async fn apply(connection: &Connection, name: &str, effect: &Effect) -> Result<Option<Tally>, BrokerError> {
+async fn apply(connection: &Connection, name: &str, effect: &Effect) -> Result<Option<Tally>, EngineError> {
     let (sql, id) = match effect {
         Effect::None | Effect::TakeSnapshot { .. } => return Ok(None),
         Effect::OpenTopic(config) => {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use super::connection::{Connection, unsigned};
-use crate::broker::{BrokerError, clock::StoreClock};
+use crate::broker::{EngineError, clock::StoreClock};
 
 /// How soon a waiter notices that a manual clock was moved.
 const MANUAL_RESOLUTION: Duration = Duration::from_millis(20);
@@ -39,7 +39,7 @@ impl Clock {
     }
 
     /// Reads the database's clock, and returns the time by which cleanup may delete.
-    pub async fn cleanup_ms(&self, connection: &Connection) -> Result<u64, BrokerError> {
+    pub async fn cleanup_ms(&self, connection: &Connection) -> Result<u64, EngineError> {
         if let Some(now_ms) = self.manual_ms() {
             return Ok(now_ms.cast_unsigned());
         }

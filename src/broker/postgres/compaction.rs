@@ -20,7 +20,7 @@ use super::{
     node::Node,
 };
 use crate::{
-    broker::{BrokerError, QueueRef, queue::SeqSet},
+    broker::{EngineError, QueueRef, queue::SeqSet},
     model::meter::add,
 };
 
@@ -60,7 +60,7 @@ pub async fn run(node: Arc<Node>) {
     }
 }
 
-async fn due_topics(node: &Node) -> Result<Vec<(i64, i64)>, BrokerError> {
+async fn due_topics(node: &Node) -> Result<Vec<(i64, i64)>, EngineError> {
     let Criteria { min_bytes, min_age_ms, interval_ms } = if node.usage.is_nearly_full() { NEARLY_FULL } else { USUAL };
     if !node.usage.stores_at_least(min_bytes.cast_unsigned()) {
         return Ok(Vec::new());
@@ -72,7 +72,7 @@ async fn due_topics(node: &Node) -> Result<Vec<(i64, i64)>, BrokerError> {
 }
 
 /// Makes one pass over a topic. Returns whether the pass was complete.
-pub async fn compact(node: &Arc<Node>, topic: i64, progress: i64) -> Result<bool, BrokerError> {
+pub async fn compact(node: &Arc<Node>, topic: i64, progress: i64) -> Result<bool, EngineError> {
     let Some(pass) = Pass::begin(node, topic).await? else { return Ok(false) };
     let result = async { pass.rewrite(&pass.needs().await?).await }.await;
     let began_at = (result == Ok(true)).then_some(progress);
@@ -91,7 +91,7 @@ pub struct Pass<'n> {
 }
 
 impl<'n> Pass<'n> {
-    pub async fn begin(node: &'n Arc<Node>, topic: i64) -> Result<Option<Self>, BrokerError> {
+    pub async fn begin(node: &'n Arc<Node>, topic: i64) -> Result<Option<Self>, EngineError> {
         let (connection, ticket, may_write) = (node.database.get().await?, rand::random::<i64>(), node.activation.is_active());
         let cleanup_ms = node.clock.cleanup_ms(&connection).await?;
         // The database's clock has jumped, and reading a queue would expire its messages by the new time.
@@ -104,7 +104,7 @@ impl<'n> Pass<'n> {
         Ok(Some(Self { node, topic, ticket, low: unsigned(row, "low")?, high: unsigned(row, "high")?, may_write }))
     }
 
-    pub async fn needs(&self) -> Result<Needs, BrokerError> {
+    pub async fn needs(&self) -> Result<Needs, EngineError> {
         let mut needs = Needs::default();
         if self.low >= self.high {
             return Ok(needs);
@@ -118,7 +118,7 @@ impl<'n> Pass<'n> {
             match self.node.call(&queue, Call::Needed).await {
                 Ok(needed) if row.try_get("filtered")? => _ = needs.filtered.insert(queue.incarnation, needed),
                 Ok(needed) => needs.certain.insert_all(&needed),
-                Err(BrokerError::Gone) => {}
+                Err(EngineError::Gone) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -132,7 +132,7 @@ impl<'n> Pass<'n> {
     }
 
     /// Returns whether the pass was complete.
-    pub async fn rewrite(&self, needs: &Needs) -> Result<bool, BrokerError> {
+    pub async fn rewrite(&self, needs: &Needs) -> Result<bool, EngineError> {
         let mut candidates = SeqSet::default();
         candidates.insert_range(self.low..self.high);
         candidates.remove_all(&needs.certain);
@@ -156,7 +156,7 @@ impl<'n> Pass<'n> {
         Ok(true)
     }
 
-    async fn survey(&self, position: u64, needs: &Needs) -> Result<Vec<Surveyed>, BrokerError> {
+    async fn survey(&self, position: u64, needs: &Needs) -> Result<Vec<Surveyed>, EngineError> {
         let (connection, mut chunks) = (self.node.database.get().await?, Vec::new());
         let sql = "SELECT * FROM landline.survey($1, $2, $3)";
         for row in connection.query(sql, &[&self.topic, &position.cast_signed(), &self.high.cast_signed()]).await? {
@@ -188,7 +188,7 @@ impl<'n> Pass<'n> {
     }
 
     /// Returns the result of `landline.compact`. An empty plan only renews the ticket.
-    async fn write(&self, plan: &Plan) -> Result<Option<bool>, BrokerError> {
+    async fn write(&self, plan: &Plan) -> Result<Option<bool>, EngineError> {
         let column = |value: fn(&Piece) -> i64| plan.pieces.iter().map(value).collect::<Vec<_>>();
         let (starts, ends): (Vec<_>, Vec<_>) =
             plan.ranges.iter().map(|at| (at.start.cast_signed(), at.end.cast_signed())).unzip();

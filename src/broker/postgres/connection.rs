@@ -27,7 +27,7 @@ use super::{
     url::Host,
 };
 use crate::{
-    broker::BrokerError,
+    broker::EngineError,
     model::{budget::broker_buffer, meter::add},
 };
 
@@ -79,7 +79,7 @@ params! {
 }
 
 /// Reads a `bigint` column that holds an unsigned number.
-pub fn unsigned(row: &Row, column: &str) -> Result<u64, BrokerError> {
+pub fn unsigned(row: &Row, column: &str) -> Result<u64, EngineError> {
     Ok(row.try_get::<_, i64>(column)?.cast_unsigned())
 }
 
@@ -223,13 +223,13 @@ impl Connection {
         Ok(statement)
     }
 
-    pub async fn query(&self, sql: &str, params: &[&dyn Param]) -> Result<Vec<Row>, BrokerError> {
+    pub async fn query(&self, sql: &str, params: &[&dyn Param]) -> Result<Vec<Row>, EngineError> {
         self.complete(self.execute(sql, params, false)).await
     }
 
     /// The same for a statement that names tables itself; the schema's functions have their own `lock_timeout`. Without one,
     /// each abandoned statement would keep a server process waiting for as long as a table is locked.
-    pub async fn query_tables(&self, sql: &str, params: &[&dyn Param]) -> Result<Vec<Row>, BrokerError> {
+    pub async fn query_tables(&self, sql: &str, params: &[&dyn Param]) -> Result<Vec<Row>, EngineError> {
         if self.in_transaction() {
             return self.query(sql, params).await;
         }
@@ -251,14 +251,14 @@ impl Connection {
         self.is_direct
     }
 
-    /// Returns the only row, or [`BrokerError::Gone`] if there is none.
-    pub async fn row(&self, sql: &str, params: &[&dyn Param]) -> Result<Row, BrokerError> {
-        self.query(sql, params).await?.pop().ok_or(BrokerError::Gone)
+    /// Returns the only row, or [`EngineError::Gone`] if there is none.
+    pub async fn row(&self, sql: &str, params: &[&dyn Param]) -> Result<Row, EngineError> {
+        self.query(sql, params).await?.pop().ok_or(EngineError::Gone)
     }
 
     /// Returns `None` if a function raised an error, which has rolled the statement back. After any other error, the statement
     /// may have been committed. The statement is prepared if the connection is direct.
-    pub async fn row_unless_raised(&self, sql: &str, params: &[&dyn Param]) -> Result<Option<Row>, BrokerError> {
+    pub async fn row_unless_raised(&self, sql: &str, params: &[&dyn Param]) -> Result<Option<Row>, EngineError> {
         let is_raised = |error: &DbError| error.parsed_severity() == Some(Severity::Error) && error.where_().is_some();
         self.complete(async {
             match self.execute(sql, params, true).await {
@@ -273,7 +273,7 @@ impl Connection {
     }
 
     /// Sends a notification. If the server rejects it, the connection stays open.
-    pub async fn notify(&self, payload: &str) -> Result<(), BrokerError> {
+    pub async fn notify(&self, payload: &str) -> Result<(), EngineError> {
         let sql = "SELECT FROM set_config('synchronous_commit', 'off', true) a, set_config('lock_timeout', '1s', true) b, pg_notify($1, $2)";
         let sent = self.complete(async {
             match self.execute(sql, &[&self.server.url.schema, &payload], true).await {
@@ -285,26 +285,26 @@ impl Connection {
     }
 
     /// Runs statements without parameters or results.
-    pub async fn script(&self, sql: &str) -> Result<(), BrokerError> {
+    pub async fn script(&self, sql: &str) -> Result<(), EngineError> {
         self.complete(self.client.batch_execute(&self.in_schema(sql))).await
     }
 
     /// Starts a transaction, unless one is open, and runs `statements` in the same round trip.
-    pub async fn begin(&self, statements: &str) -> Result<(), BrokerError> {
+    pub async fn begin(&self, statements: &str) -> Result<(), EngineError> {
         let begin = if self.in_transaction.swap(true, Relaxed) { "" } else { BEGIN };
         self.script(&format!("{begin}{statements}")).await
     }
 
     /// Commits the open transaction, if any.
-    pub async fn commit(&self) -> Result<(), BrokerError> {
+    pub async fn commit(&self) -> Result<(), EngineError> {
         self.end("COMMIT").await
     }
 
-    pub async fn rollback(&self) -> Result<(), BrokerError> {
+    pub async fn rollback(&self) -> Result<(), EngineError> {
         self.end("ROLLBACK").await
     }
 
-    async fn end(&self, statement: &str) -> Result<(), BrokerError> {
+    async fn end(&self, statement: &str) -> Result<(), EngineError> {
         if self.in_transaction() {
             self.script(statement).await?;
             self.in_transaction.store(false, Relaxed);
@@ -312,15 +312,15 @@ impl Connection {
         Ok(())
     }
 
-    async fn complete<T>(&self, request: impl Future<Output = Result<T, tokio_postgres::Error>>) -> Result<T, BrokerError> {
+    async fn complete<T>(&self, request: impl Future<Output = Result<T, tokio_postgres::Error>>) -> Result<T, EngineError> {
         add(&self.server.queries, 1);
         let result = match tokio::time::timeout(STATEMENT_TIMEOUT, request).await {
             // The server is working, and connections may be scarce.
             Ok(Err(error)) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) && !self.in_transaction() => {
                 return Err(error.into());
             }
-            Ok(result) => result.map_err(BrokerError::from),
-            Err(_) => Err(BrokerError::Unavailable(format!("PostgreSQL did not respond within {STATEMENT_TIMEOUT:?}"))),
+            Ok(result) => result.map_err(EngineError::from),
+            Err(_) => Err(EngineError::Unavailable(format!("PostgreSQL did not respond within {STATEMENT_TIMEOUT:?}"))),
         };
         // The server may have been demoted, so the next attempt looks for the primary again.
         result.inspect_err(|_| self.close())

@@ -25,7 +25,7 @@ use super::{
     connection::{Connection, Listener},
     url::{Host, Url},
 };
-use crate::broker::BrokerError;
+use crate::broker::EngineError;
 
 const POOL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Firewalls and load balancers silently drop connections that are idle for a few minutes.
@@ -53,7 +53,7 @@ pub fn describe(error: &tokio_postgres::Error) -> String {
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
-impl From<tokio_postgres::Error> for BrokerError {
+impl From<tokio_postgres::Error> for EngineError {
     fn from(error: tokio_postgres::Error) -> Self {
         let text = format!("PostgreSQL: {}", describe(&error));
         match error.code() {
@@ -64,8 +64,8 @@ impl From<tokio_postgres::Error> for BrokerError {
     }
 }
 
-pub fn closed() -> BrokerError {
-    BrokerError::Unavailable("the broker is closed".into())
+pub fn closed() -> EngineError {
+    EngineError::Unavailable("the broker is closed".into())
 }
 
 /// What all connections share.
@@ -112,7 +112,7 @@ impl Server {
     }
 
     /// Connects on the engine's runtime, because a socket stops working when the runtime that created it ends.
-    pub async fn connect(self: &Arc<Self>, listener: Option<Listener>) -> Result<Connection, BrokerError> {
+    pub async fn connect(self: &Arc<Self>, listener: Option<Listener>) -> Result<Connection, EngineError> {
         self.runtime.spawn(self.clone().find_primary(listener)).await.map_err(|_| closed())?
     }
 
@@ -124,7 +124,7 @@ impl Server {
         Ok(connection)
     }
 
-    async fn find_primary(self: Arc<Self>, listener: Option<Listener>) -> Result<Connection, BrokerError> {
+    async fn find_primary(self: Arc<Self>, listener: Option<Listener>) -> Result<Connection, EngineError> {
         let (hosts, mut errors) = (&self.url.hosts, Vec::new());
         for (index, host) in hosts.iter().enumerate().cycle().skip(self.primary.load(Relaxed)).take(hosts.len()) {
             match timeout(self.url.connect_timeout, self.open(host, listener.clone())).await {
@@ -136,7 +136,7 @@ impl Server {
                 Err(_) => errors.push(format!("{host}: no response within {:?}", self.url.connect_timeout)),
             }
         }
-        Err(BrokerError::Unavailable(format!("PostgreSQL at {}", errors.join("; "))))
+        Err(EngineError::Unavailable(format!("PostgreSQL at {}", errors.join("; "))))
     }
 }
 
@@ -144,13 +144,13 @@ struct Manager(Arc<Server>);
 
 impl managed::Manager for Manager {
     type Type = Connection;
-    type Error = BrokerError;
+    type Error = EngineError;
 
-    async fn create(&self) -> Result<Connection, BrokerError> {
+    async fn create(&self) -> Result<Connection, EngineError> {
         self.0.connect(None).await
     }
 
-    async fn recycle(&self, connection: &mut Connection, metrics: &Metrics) -> RecycleResult<BrokerError> {
+    async fn recycle(&self, connection: &mut Connection, metrics: &Metrics) -> RecycleResult<EngineError> {
         if connection.is_closed() || metrics.last_used() > IDLE_TIMEOUT { Err(RecycleError::message("closed")) } else { Ok(()) }
     }
 }
@@ -215,7 +215,7 @@ pub struct LazyConnection<'d> {
 }
 
 impl LazyConnection<'_> {
-    pub async fn get(&self) -> Result<&Connection, BrokerError> {
+    pub async fn get(&self) -> Result<&Connection, EngineError> {
         Ok(self.pooled.get_or_try_init(|| Box::pin(self.database.get_for(self.purpose))).await?)
     }
 
@@ -235,11 +235,11 @@ pub struct Database {
     /// How many of the `pool_size` permits are withheld because the server refused their connections, and when that changed.
     withheld: Mutex<(usize, Instant)>,
     /// While set, calls fail at once instead of each waiting for a timeout.
-    outage: Mutex<Option<BrokerError>>,
+    outage: Mutex<Option<EngineError>>,
 }
 
 impl Database {
-    pub fn new(url: Url, durability: Durability, runtime: Handle) -> Result<Self, BrokerError> {
+    pub fn new(url: Url, durability: Durability, runtime: Handle) -> Result<Self, EngineError> {
         let (queries, buffer_bytes, primary, connections, refused_at) = Default::default();
         let rejection = Mutex::default();
         let server = Arc::new(Server {
@@ -256,7 +256,7 @@ impl Database {
         });
         let pool = Pool::builder(Manager(server.clone())).max_size(server.url.pool_size).queue_mode(QueueMode::Lifo).build();
         Ok(Self {
-            pool: pool.map_err(|error| BrokerError::Unavailable(error.to_string()))?,
+            pool: pool.map_err(|error| EngineError::Unavailable(error.to_string()))?,
             slots: Arc::new(Semaphore::new(server.url.pool_size)),
             shares: Purpose::ALL.map(|purpose| Arc::new(Semaphore::new(purpose.max_connections(server.url.pool_size)))),
             withheld: Mutex::new((0, Instant::now())),
@@ -266,7 +266,7 @@ impl Database {
     }
 
     /// Fails during an outage and after closing.
-    pub fn check_available(&self) -> Result<(), BrokerError> {
+    pub fn check_available(&self) -> Result<(), EngineError> {
         self.outage.lock().clone().or_else(|| self.pool.is_closed().then(closed)).map_or(Ok(()), Err)
     }
 
@@ -275,23 +275,23 @@ impl Database {
     }
 
     /// Waits for a connection, also if the server grants fewer than `pool_size`. For tasks of which a node has only a few.
-    pub async fn get(&self) -> Result<Pooled, BrokerError> {
+    pub async fn get(&self) -> Result<Pooled, EngineError> {
         self.wait_for(None).await
     }
 
     /// The same for a request.
-    pub async fn get_for(&self, purpose: Purpose) -> Result<Pooled, BrokerError> {
+    pub async fn get_for(&self, purpose: Purpose) -> Result<Pooled, EngineError> {
         self.wait_for(Some(purpose)).await
     }
 
-    async fn wait_for(&self, purpose: Option<Purpose>) -> Result<Pooled, BrokerError> {
+    async fn wait_for(&self, purpose: Option<Purpose>) -> Result<Pooled, EngineError> {
         let mut refusal = None;
         let result = timeout(POOL_TIMEOUT, self.acquire(purpose, &mut refusal)).await;
-        let busy = || BrokerError::Unavailable(format!("no PostgreSQL connection became free within {POOL_TIMEOUT:?}"));
+        let busy = || EngineError::Unavailable(format!("no PostgreSQL connection became free within {POOL_TIMEOUT:?}"));
         result.unwrap_or_else(|_| Err(refusal.unwrap_or_else(busy)))
     }
 
-    async fn acquire(&self, purpose: Option<Purpose>, refusal: &mut Option<BrokerError>) -> Result<Pooled, BrokerError> {
+    async fn acquire(&self, purpose: Option<Purpose>, refusal: &mut Option<EngineError>) -> Result<Pooled, EngineError> {
         self.check_available()?;
         let share = match purpose {
             Some(purpose) => Some(self.shares[purpose as usize].clone().acquire_owned().await.map_err(|_| closed())?),
@@ -339,7 +339,7 @@ impl Database {
     }
 
     /// Starts or ends an outage and returns the previous state.
-    pub fn set_outage(&self, outage: Option<BrokerError>) -> Option<BrokerError> {
+    pub fn set_outage(&self, outage: Option<EngineError>) -> Option<EngineError> {
         std::mem::replace(&mut self.outage.lock(), outage)
     }
 

@@ -4,7 +4,7 @@ use tokio_postgres::Row;
 
 use super::connection::{Connection, unsigned};
 pub use crate::broker::durability::Durability;
-use crate::broker::{BrokerError, Guarantee};
+use crate::broker::{EngineError, Guarantee};
 
 /// Uses only what an unprivileged role can see.
 const SETTINGS: &str = "
@@ -32,12 +32,12 @@ impl Durability {
     }
 
     /// Fails if the server cannot confirm writes at this level now.
-    pub(super) async fn check(self, connection: &Connection) -> Result<Guarantee, BrokerError> {
+    pub(super) async fn check(self, connection: &Connection) -> Result<Guarantee, EngineError> {
         self.guarantee(&connection.row(self.settings_query(), &[]).await?)
     }
 
     /// The same for a row that has the columns of [`Self::settings_query`].
-    pub(super) fn guarantee(self, row: &Row) -> Result<Guarantee, BrokerError> {
+    pub(super) fn guarantee(self, row: &Row) -> Result<Guarantee, EngineError> {
         if self == Self::None {
             let risk = "DURABILITY is none, so a crash or failover of PostgreSQL can lose confirmed messages; unset DURABILITY";
             return Ok(Guarantee { risks: vec![risk.into()], ..Guarantee::default() });
@@ -57,7 +57,7 @@ impl Durability {
             }
             _ => return Ok(Guarantee { fsync, replicas, risks: risks(fsync, replicas == 0 && unsigned(row, "standbys")? > 0) }),
         };
-        Err(BrokerError::Unavailable(format!("PostgreSQL: {problem}")))
+        Err(EngineError::Unavailable(format!("PostgreSQL: {problem}")))
     }
 }
 

@@ -12,7 +12,7 @@ use super::{
     database::{Database, Pooled},
     url::Url,
 };
-use crate::{broker::BrokerError, retry::Throttle};
+use crate::{broker::EngineError, retry::Throttle};
 
 /// The first with `pg_partition_tree` and generated columns.
 const OLDEST_SERVER_VERSION: i32 = 12;
@@ -59,9 +59,9 @@ impl Server {
     /// Fails while a commit would wait for a standby that does not respond.
     pub async fn session(&self) -> Result<Session, ConnectError> {
         let began = Instant::now();
-        let failed = |error: BrokerError| {
+        let failed = |error: EngineError| {
             let rejection = self.database.server.rejection.lock().clone();
-            let message = if let BrokerError::Unavailable(text) = error { text } else { error.to_string() };
+            let message = if let EngineError::Unavailable(text) = error { text } else { error.to_string() };
             ConnectError { sql_state: rejection.filter(|(at, _)| *at >= began).map(|(_, code)| code), message }
         };
         self.database.close_idle();
@@ -73,11 +73,11 @@ impl Server {
         Ok(session)
     }
 
-    async fn check_durability(&self, connection: &Pooled) -> Result<(), BrokerError> {
+    async fn check_durability(&self, connection: &Pooled) -> Result<(), EngineError> {
         let (guarantee, stalled) =
             futures::try_join!(Durability::AsConfigured.check(connection), connection.query(STALLED_COMMITS, &[]))?;
         if !stalled.is_empty() {
-            return Err(BrokerError::Unavailable("PostgreSQL: an earlier commit still waits for a synchronous standby".into()));
+            return Err(EngineError::Unavailable("PostgreSQL: an earlier commit still waits for a synchronous standby".into()));
         }
         if !guarantee.risks.is_empty() && self.risk_warnings.is_due_every(RISK_INTERVAL) {
             tracing::warn!("the destination of an export: {}", guarantee.risks.join("; "));

@@ -13,35 +13,35 @@ use super::{
     log::{Header, Tally},
     spill::{Resume, Unload},
 };
-use crate::broker::{Backoff, BrokerError, QueueConfig, queue::SeqSet};
+use crate::broker::{Backoff, EngineError, QueueConfig, queue::SeqSet};
 
 /// The first byte of a value that every release can read.
 const FORMAT: u8 = 1;
 /// The first byte of a value that needs [activation](super::activation).
 const FORMAT_2: u8 = 2;
 
-pub fn encode(value: &impl Serialize) -> Result<Vec<u8>, BrokerError> {
+pub fn encode(value: &impl Serialize) -> Result<Vec<u8>, EngineError> {
     encode_as(FORMAT, value)
 }
 
-pub fn encode_format_2(value: &impl Serialize) -> Result<Vec<u8>, BrokerError> {
+pub fn encode_format_2(value: &impl Serialize) -> Result<Vec<u8>, EngineError> {
     encode_as(FORMAT_2, value)
 }
 
-fn encode_as(format: u8, value: &impl Serialize) -> Result<Vec<u8>, BrokerError> {
-    postcard::to_extend(value, vec![format]).map_err(|error| BrokerError::Unavailable(format!("encoding failed: {error}")))
+fn encode_as(format: u8, value: &impl Serialize) -> Result<Vec<u8>, EngineError> {
+    postcard::to_extend(value, vec![format]).map_err(|error| EngineError::Unavailable(format!("encoding failed: {error}")))
 }
 
 pub fn is_format_2(bytes: &[u8]) -> bool {
     bytes.first() == Some(&FORMAT_2)
 }
 
-pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BrokerError> {
-    let corrupt = || BrokerError::Damaged("a value stored in PostgreSQL cannot be decoded".into());
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, EngineError> {
+    let corrupt = || EngineError::Damaged("a value stored in PostgreSQL cannot be decoded".into());
     match bytes {
         [FORMAT | FORMAT_2, rest @ ..] => postcard::from_bytes(rest).map_err(|_| corrupt()),
         [] | [0, ..] => Err(corrupt()),
-        [format, ..] => Err(BrokerError::unsupported_version(format_args!(
+        [format, ..] => Err(EngineError::UnsupportedVersion(format!(
             "PostgreSQL holds data of format {format}, and this release supports up to {FORMAT_2}; upgrade Landline"
         ))),
     }
@@ -200,7 +200,7 @@ pub async fn read(
     cursor: u64,
     wanted: u64,
     lock: bool,
-) -> Result<Update, BrokerError> {
+) -> Result<Update, EngineError> {
     let numbers = [queue, seen.version, seen.stamp, cursor, wanted].map(u64::cast_signed);
     let params = numbers.each_ref().map(|number| number as &dyn Param);
     let sql = format!("SELECT *, landline.now_ms() AS clock_ms FROM {READ_TIMEOUT}, landline.read_journal($1, $2, $3, $4, $5)");
@@ -269,9 +269,9 @@ impl NewRow {
     }
 }
 
-/// Writes a row that relies on no hint, and commits. Fails with [`BrokerError::Stale`] if another node wrote first, if one of
+/// Writes a row that relies on no hint, and commits. Fails with [`EngineError::Stale`] if another node wrote first, if one of
 /// the row's assumptions is wrong, or if `clock_ms` is not the database's time.
-pub async fn write(connection: &Connection, row: &NewRow, clock_ms: Option<i64>) -> Result<(), BrokerError> {
+pub async fn write(connection: &Connection, row: &NewRow, clock_ms: Option<i64>) -> Result<(), EngineError> {
     let column = |value: fn(&Assumption) -> u64| row.assumptions.iter().map(value).map(u64::cast_signed).collect::<Vec<_>>();
     let params: [&dyn Param; 19] = [
         &connection.durability(),
@@ -299,5 +299,5 @@ pub async fn write(connection: &Connection, row: &NewRow, clock_ms: Option<i64>)
     let write = connection.row(sql, &params);
     // `try_join` polls in order, so both statements go out in that order and share a round trip.
     let (written, ()) = futures::future::try_join(write, connection.commit()).await?;
-    if written.try_get(0)? { Ok(()) } else { Err(BrokerError::Stale) }
+    if written.try_get(0)? { Ok(()) } else { Err(EngineError::Stale) }
 }

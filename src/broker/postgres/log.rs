@@ -12,7 +12,7 @@ use super::{
     journal::{decode, is_format_2},
 };
 use crate::broker::{
-    BrokerError,
+    EngineError,
     queue::{SeqSet, bits::block_of},
 };
 
@@ -61,7 +61,7 @@ pub struct Directory {
 
 impl Directory {
     /// Returns the number of positions too. A gap has positions and no messages.
-    pub fn decode(bytes: &[u8]) -> Result<(Self, u64), BrokerError> {
+    pub fn decode(bytes: &[u8]) -> Result<(Self, u64), EngineError> {
         if is_format_2(bytes) {
             return Ok((Self::default(), decode(bytes)?));
         }
@@ -104,14 +104,14 @@ pub struct Member {
 }
 
 impl Header {
-    pub fn new(end: i64, published_ms: i64, directory: &[u8], excluded: Option<Vec<u8>>) -> Result<Self, BrokerError> {
+    pub fn new(end: i64, published_ms: i64, directory: &[u8], excluded: Option<Vec<u8>>) -> Result<Self, EngineError> {
         let (end, (directory, count)) = (end.cast_unsigned(), Directory::decode(directory)?);
         let positions = end.saturating_sub(count)..end;
         let (published_ms, excluded) = (published_ms.cast_unsigned(), excluded.unwrap_or_default());
         Ok(Self { positions, published_ms, directory, excluded, unverified: Vec::new() })
     }
 
-    fn from_row(row: &Row) -> Result<Self, BrokerError> {
+    fn from_row(row: &Row) -> Result<Self, EngineError> {
         Self::new(row.try_get("end_pos")?, row.try_get("published_ms")?, row.try_get("directory")?, row.try_get("excluded")?)
     }
 
@@ -149,7 +149,7 @@ pub struct Log<'c> {
 
 impl Log<'_> {
     /// Consecutive chunks from a position on, with about `wanted` members.
-    pub async fn scan(&mut self, from: u64, wanted: u64) -> Result<Vec<Header>, BrokerError> {
+    pub async fn scan(&mut self, from: u64, wanted: u64) -> Result<Vec<Header>, EngineError> {
         let sql = "SELECT * FROM landline.scan($1, $2, $3, $4)";
         let rows = self
             .connection
@@ -163,7 +163,7 @@ impl Log<'_> {
     }
 
     /// The first stored position published at or after a time, or the head.
-    pub async fn locate(&mut self, time_ms: u64) -> Result<u64, BrokerError> {
+    pub async fn locate(&mut self, time_ms: u64) -> Result<u64, EngineError> {
         let time_ms = i64::try_from(time_ms).unwrap_or(i64::MAX);
         let row = self.connection.get().await?.row("SELECT landline.locate($1, 0, $2) AS pos", &[&self.topic, &time_ms]).await?;
         let position = unsigned(&row, "pos")?;
@@ -172,23 +172,23 @@ impl Log<'_> {
     }
 
     /// The chunks at some ascending positions, each with the queue's running total at its end.
-    pub async fn chunks_at(&self, positions: Vec<u64>) -> Result<Vec<(Header, Tally)>, BrokerError> {
+    pub async fn chunks_at(&self, positions: Vec<u64>) -> Result<Vec<(Header, Tally)>, EngineError> {
         let (sql, positions) =
             ("SELECT * FROM landline.totals($1, $2, $3)", positions.into_iter().map(u64::cast_signed).collect::<Vec<_>>());
         let rows = self.connection.get().await?.query(sql, &[&self.topic, &self.queue, &positions]).await?;
         let total =
-            |row: &Row| Ok::<_, BrokerError>(Tally { messages: row.try_get("end_messages")?, bytes: row.try_get("end_bytes")? });
+            |row: &Row| Ok::<_, EngineError>(Tally { messages: row.try_get("end_messages")?, bytes: row.try_get("end_bytes")? });
         rows.iter().map(|row| Ok((Header::from_row(row)?, total(row)?))).collect()
     }
 
     /// The queue's running total at the head.
-    pub async fn total(&self) -> Result<Tally, BrokerError> {
+    pub async fn total(&self) -> Result<Tally, EngineError> {
         let Some(last) = self.head.checked_sub(1) else { return Ok(Tally::default()) };
         Ok(self.totals_before(&[(last, self.head)]).await?.pop().unwrap_or_default())
     }
 
     /// The queue's messages among a set of stored positions. The cost depends on the set's runs, not on its size.
-    pub async fn count(&self, set: &SeqSet) -> Result<Tally, BrokerError> {
+    pub async fn count(&self, set: &SeqSet) -> Result<Tally, EngineError> {
         let (mut rest, mut sum) = (set.clone(), Tally::default());
         rest.remove_range(self.head..END);
         if let Some(first) = rest.next(0) {
@@ -204,7 +204,7 @@ impl Log<'_> {
     }
 
     /// The queue's running totals before some ascending positions. Each comes after a position in the chunk to compute it from.
-    async fn totals_before(&self, bounds: &[(u64, u64)]) -> Result<Vec<Tally>, BrokerError> {
+    async fn totals_before(&self, bounds: &[(u64, u64)]) -> Result<Vec<Tally>, EngineError> {
         let (mut totals, inside) =
             (Vec::with_capacity(bounds.len()), bounds.iter().map(|(inside, _)| *inside).collect::<Vec<_>>());
         for (header, end) in self.chunks_at(inside).await? {
@@ -221,7 +221,7 @@ impl Log<'_> {
             }
         }
         // These chunks have been trimmed or compacted since this node read the queue.
-        if totals.len() < bounds.len() { Err(BrokerError::Stale) } else { Ok(totals) }
+        if totals.len() < bounds.len() { Err(EngineError::Stale) } else { Ok(totals) }
     }
 }
 
@@ -236,7 +236,7 @@ fn first_bounds(set: &SeqSet) -> Vec<(u64, u64)> {
 }
 
 /// The positions in the gaps that end after a position.
-pub async fn gaps(connection: &Connection, topic: i64, from: u64) -> Result<SeqSet, BrokerError> {
+pub async fn gaps(connection: &Connection, topic: i64, from: u64) -> Result<SeqSet, EngineError> {
     let sql = "SELECT coalesce(array_agg(start_pos), '{}'), coalesce(array_agg(end_pos), '{}')
                FROM landline.gaps WHERE topic = $1 AND end_pos > $2";
     let mut gaps = SeqSet::default();

@@ -12,7 +12,7 @@ use super::{
     connection::{Connection, unsigned},
     node::Node,
 };
-use crate::broker::BrokerError;
+use crate::broker::EngineError;
 
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
@@ -48,7 +48,7 @@ impl Usage {
         Self { limit, ..Self::default() }
     }
 
-    pub async fn refresh(&self, connection: &Connection) -> Result<(), BrokerError> {
+    pub async fn refresh(&self, connection: &Connection) -> Result<(), EngineError> {
         let before = self.stored_bytes.load(Relaxed);
         let sql = "SELECT *, CASE WHEN $1 THEN landline.journal_bytes() + landline.key_bytes() ELSE 0 END AS other_bytes
                    FROM landline.usage()";
@@ -70,19 +70,19 @@ impl Usage {
         self.limit.is_some_and(|limit| self.stored_bytes.load(Relaxed) + self.pinned_bytes.load(Relaxed) > limit / 2)
     }
 
-    pub fn check_limit(&self) -> Result<(), BrokerError> {
+    pub fn check_limit(&self) -> Result<(), EngineError> {
         self.check(0)
     }
 
     /// The limit for dead letters. Forwarding one may be the only way to free its topic's log.
-    pub fn check_reserve(&self) -> Result<(), BrokerError> {
+    pub fn check_reserve(&self) -> Result<(), EngineError> {
         self.check(self.limit.unwrap_or_default() / RESERVE_DIVISOR)
     }
 
-    fn check(&self, reserve: u64) -> Result<(), BrokerError> {
+    fn check(&self, reserve: u64) -> Result<(), EngineError> {
         let (stored, pinned) = (self.stored_bytes.load(Relaxed), self.pinned_bytes.load(Relaxed));
         match self.limit {
-            Some(limit) if stored + pinned >= limit.saturating_add(reserve) => Err(BrokerError::Full(format!(
+            Some(limit) if stored + pinned >= limit.saturating_add(reserve) => Err(EngineError::Full(format!(
                 "max_size is {limit} bytes; messages and delivery state take {stored}, and open transactions keep {pinned} from being reused"
             ))),
             _ => Ok(()),
@@ -126,12 +126,12 @@ pub async fn run(node: Arc<Node>) {
 }
 
 /// Returns the pause before the next round.
-pub async fn round(node: &Node) -> Result<Duration, BrokerError> {
+pub async fn round(node: &Node) -> Result<Duration, EngineError> {
     trim(node, 0).await
 }
 
 /// A round for the topics that store at least `min_bytes`.
-async fn trim(node: &Node, min_bytes: i64) -> Result<Duration, BrokerError> {
+async fn trim(node: &Node, min_bytes: i64) -> Result<Duration, EngineError> {
     let connection = node.database.get().await?;
     let at_ms = node.clock.cleanup_ms(&connection).await?.saturating_sub(EXPIRY_GRACE_MS).cast_signed();
     let more: bool =
@@ -149,7 +149,7 @@ async fn trim(node: &Node, min_bytes: i64) -> Result<Duration, BrokerError> {
     Ok(if more { Duration::ZERO } else { (started.elapsed() * IDLE_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL) })
 }
 
-async fn report_streams(node: &Node, now_ms: u64) -> Result<(), BrokerError> {
+async fn report_streams(node: &Node, now_ms: u64) -> Result<(), EngineError> {
     let sql = "UPDATE landline.queues SET streaming_ms = $2
                WHERE id IN (SELECT id FROM landline.queues WHERE id = ANY ($1) FOR UPDATE SKIP LOCKED)";
     node.database.get().await?.query_tables(sql, &[&node.workers.with_sessions(), &now_ms.cast_signed()]).await.map(drop)

@@ -1,7 +1,7 @@
 //! Creates and upgrades the schema.
 
 use super::connection::{Connection, unsigned};
-use crate::broker::BrokerError;
+use crate::broker::EngineError;
 
 /// Migration N is at index N - 1.
 pub const MIGRATIONS: [&str; 2] = [include_str!("migrations/0001_broker.sql"), include_str!("migrations/0002_sql_interface.sql")];
@@ -28,7 +28,7 @@ pub const CREATE_TABLE: &str = "CREATE TABLE landline.migrations (
     version bigint CONSTRAINT landline_migrations_pkey PRIMARY KEY, applied_at timestamptz NOT NULL DEFAULT now())";
 
 /// Applies the missing migrations and revisions in one transaction. Nodes that start together take turns.
-pub async fn run(connection: &Connection, schema: &str) -> Result<(), BrokerError> {
+pub async fn run(connection: &Connection, schema: &str) -> Result<(), EngineError> {
     connection.begin(LOCK).await?;
     let applied = applied_version(connection, schema).await?;
     check_supported(applied, schema)?;
@@ -44,31 +44,31 @@ pub async fn run(connection: &Connection, schema: &str) -> Result<(), BrokerErro
 }
 
 /// Fails unless this release can read the schema as it is.
-pub async fn check(connection: &Connection, schema: &str) -> Result<(), BrokerError> {
+pub async fn check(connection: &Connection, schema: &str) -> Result<(), EngineError> {
     let sql = "SELECT FROM pg_indexes WHERE schemaname = $1 AND indexname = 'landline_migrations_pkey'";
     if connection.query(sql, &[&schema]).await?.is_empty() {
-        return Err(BrokerError::Unavailable(format!("the PostgreSQL schema {schema} has no Landline data; check BROKER_URL")));
+        return Err(EngineError::Unavailable(format!("the PostgreSQL schema {schema} has no Landline data; check BROKER_URL")));
     }
     check_supported(stored_version(connection).await?, schema)
 }
 
-fn check_supported(version: usize, schema: &str) -> Result<(), BrokerError> {
+fn check_supported(version: usize, schema: &str) -> Result<(), EngineError> {
     if version > LATEST {
-        return Err(BrokerError::unsupported_version(format_args!(
+        return Err(EngineError::UnsupportedVersion(format!(
             "the PostgreSQL schema {schema} has version {version}, and this release supports up to {LATEST}; upgrade Landline"
         )));
     }
     Ok(())
 }
 
-async fn stored_version(connection: &Connection) -> Result<usize, BrokerError> {
+async fn stored_version(connection: &Connection) -> Result<usize, EngineError> {
     let row = connection.row("SELECT coalesce(max(version), 0) AS version FROM landline.migrations", &[]).await?;
     Ok(unsigned(&row, "version")? as usize)
 }
 
 /// Applies migration 3, unless a node of 0.2.0 has polled within `absence_ms`; with `None`, unless one ever has. Returns whether
 /// the schema has the migration.
-pub async fn activate(connection: &Connection, schema: &str, absence_ms: Option<i64>) -> Result<bool, BrokerError> {
+pub async fn activate(connection: &Connection, schema: &str, absence_ms: Option<i64>) -> Result<bool, EngineError> {
     connection.begin(LOCK).await?;
     let mut active = applied_version(connection, schema).await? >= LATEST;
     let absent = "SELECT FROM landline.old_nodes WHERE seen_ms = 0 OR abs(landline.now_ms() - seen_ms) > $1";
@@ -85,7 +85,7 @@ pub async fn activate(connection: &Connection, schema: &str, absence_ms: Option<
     connection.commit().await.map(|()| active)
 }
 
-async fn revise(connection: &Connection, schema: &str) -> Result<(), BrokerError> {
+async fn revise(connection: &Connection, schema: &str) -> Result<(), EngineError> {
     let exists = "SELECT FROM pg_tables WHERE schemaname = $1 AND tablename = 'revisions'";
     if connection.query(exists, &[&schema]).await?.is_empty() {
         let create =
@@ -101,7 +101,7 @@ async fn revise(connection: &Connection, schema: &str) -> Result<(), BrokerError
 }
 
 /// Creates the schema and the table of migrations where they are missing.
-async fn applied_version(connection: &Connection, schema: &str) -> Result<usize, BrokerError> {
+async fn applied_version(connection: &Connection, schema: &str) -> Result<usize, EngineError> {
     let sql = "SELECT n.oid IS NOT NULL AS has_schema,
                       EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname = 'landline_migrations_pkey') AS has_table,
                       EXISTS (SELECT FROM pg_depend WHERE refclassid = n.tableoid AND refobjid = n.oid AND deptype = 'n') AS in_use,
@@ -113,14 +113,14 @@ async fn applied_version(connection: &Connection, schema: &str) -> Result<usize,
         return stored_version(connection).await;
     }
     if is("in_use")? {
-        return Err(BrokerError::Unavailable(format!(
+        return Err(EngineError::Unavailable(format!(
             "PostgreSQL: the schema {schema} contains other objects; name an empty or new one with ?schema= in BROKER_URL"
         )));
     }
     if !is("has_schema")? {
         if !is("may_create")? {
             let role: &str = found.try_get("role")?;
-            return Err(BrokerError::Unavailable(format!(
+            return Err(EngineError::Unavailable(format!(
                 "PostgreSQL: {role} may not create a schema; as the database owner, run CREATE SCHEMA {schema} AUTHORIZATION {role}"
             )));
         }

@@ -16,7 +16,7 @@ use super::{
     notifications,
 };
 use crate::{
-    broker::{BrokerError, Event},
+    broker::{EngineError, Event},
     retry::Backoff,
 };
 
@@ -44,7 +44,7 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    pub async fn connect(node: Arc<Node>) -> Result<Self, BrokerError> {
+    pub async fn connect(node: Arc<Node>) -> Result<Self, EngineError> {
         let (server, receiver) = (node.database.server.clone(), node.clone());
         let connection = server.connect(Some(Arc::new(move |payload: &str| notifications::receive(&receiver, payload)))).await?;
         // Behind a pooler, LISTEN would stay behind on a session that other clients share.
@@ -66,7 +66,7 @@ impl Monitor {
             match timeout(POLL_TIMEOUT, self.poll(queues)).await {
                 Ok(Ok(())) => continue,
                 Ok(Err(error)) => tracing::debug!(%error, "a poll failed"),
-                Err(_) => self.report(BrokerError::Unavailable(format!("PostgreSQL did not respond within {POLL_TIMEOUT:?}"))),
+                Err(_) => self.report(EngineError::Unavailable(format!("PostgreSQL did not respond within {POLL_TIMEOUT:?}"))),
             }
             self.reconnect().await;
         }
@@ -90,14 +90,14 @@ impl Monitor {
         self.node.emit(Event::Reset);
     }
 
-    fn report(&self, error: BrokerError) {
+    fn report(&self, error: EngineError) {
         if self.node.database.set_outage(Some(error.clone())).as_ref() != Some(&error) {
             tracing::warn!("{error}");
         }
         self.node.database.disconnect();
     }
 
-    async fn poll(&mut self, max_queues: usize) -> Result<(), BrokerError> {
+    async fn poll(&mut self, max_queues: usize) -> Result<(), EngineError> {
         let node = self.node.clone();
         let queues = node.workers.next_watched(&mut self.last_queue, max_queues);
         let (durability, checks_durability) = (node.database.server.durability, self.durability_due <= Instant::now());
@@ -122,7 +122,7 @@ impl Monitor {
         Ok(())
     }
 
-    fn announce_changes(&mut self, row: &Row) -> Result<(), BrokerError> {
+    fn announce_changes(&mut self, row: &Row) -> Result<(), EngineError> {
         let (kinds, names): (Vec<&str>, Vec<&[u8]>) = (row.try_get("kinds")?, row.try_get("names")?);
         let latest = unsigned(row, "latest")?;
         let seen = self.seen.replace(latest).unwrap_or(latest);

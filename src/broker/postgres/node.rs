@@ -36,7 +36,7 @@ use super::{
     writer::{self, Writer},
 };
 use crate::{
-    broker::{BrokerError, Event, Guarantee, Kind, Measure, MeasureValue},
+    broker::{EngineError, Event, Guarantee, Kind, Measure, MeasureValue},
     model::meter::{Histogram, add},
 };
 
@@ -86,7 +86,7 @@ pub struct Node {
 }
 
 impl Node {
-    pub fn new(url: Url, options: Options, runtime: &Handle) -> Result<Arc<Self>, BrokerError> {
+    pub fn new(url: Url, options: Options, runtime: &Handle) -> Result<Arc<Self>, EngineError> {
         Ok(Arc::new(Self {
             usage: Usage::new(url.max_size),
             database: Database::new(url, options.durability, runtime.clone())?,
@@ -110,7 +110,7 @@ impl Node {
         }))
     }
 
-    pub async fn start(self: &Arc<Self>) -> Result<(), BrokerError> {
+    pub async fn start(self: &Arc<Self>) -> Result<(), EngineError> {
         let (server, connection) = (&self.database.server, self.database.get().await?);
         for warning in &server.url.warnings {
             tracing::warn!("{warning}");
@@ -130,7 +130,7 @@ impl Node {
         Ok(())
     }
 
-    pub async fn ready(&self) -> Result<(), BrokerError> {
+    pub async fn ready(&self) -> Result<(), EngineError> {
         let connection = self.database.get().await?;
         connection.query("SELECT FROM landline.begin_write($1)", &[&connection.durability()]).await.map(drop)
     }

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::{calls::Message, connection::Connection, database::closed, hints::Hint, node::Node};
-use crate::broker::BrokerError;
+use crate::broker::EngineError;
 
 const HEARTBEAT: Duration = Duration::from_secs(3);
 /// A node that has not been heard for this long is taken to be absent.
@@ -110,7 +110,7 @@ pub async fn run(node: Arc<Node>) {
     }
 }
 
-async fn send(node: &Node) -> Result<(), BrokerError> {
+async fn send(node: &Node) -> Result<(), EngineError> {
     let (payload, connection) = (node.notifications.take_payload(), node.notifications.connection.lock().upgrade());
     connection.ok_or_else(closed)?.notify(&payload).await
 }

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     broker::{
-        BrokerError,
+        EngineError,
         deduplication::Deduplicated,
         outbox::{Outbox, OutboxRow, RowKey, Topics, Transfer},
     },
@@ -24,7 +24,7 @@ use crate::{
 const MAX_ROWS: i64 = 1000;
 const MAX_BYTES: i64 = 4 << 20;
 
-fn outbox_row(row: &Row) -> Result<OutboxRow, BrokerError> {
+fn outbox_row(row: &Row) -> Result<OutboxRow, EngineError> {
     let message = if row.try_get("readable")? {
         match serde_json::from_str::<BTreeMap<String, String>>(row.try_get("attributes")?) {
             Ok(attributes) => {
@@ -40,7 +40,7 @@ fn outbox_row(row: &Row) -> Result<OutboxRow, BrokerError> {
     Ok(OutboxRow { key, topic: row.try_get("topic")?, message })
 }
 
-async fn write(node: Arc<Node>, transfer: Transfer) -> Result<Option<Deduplicated>, BrokerError> {
+async fn write(node: Arc<Node>, transfer: Transfer) -> Result<Option<Deduplicated>, EngineError> {
     if transfer.append.is_some() {
         node.usage.check_limit()?;
     }
@@ -59,8 +59,8 @@ async fn write(node: Arc<Node>, transfer: Transfer) -> Result<Option<Deduplicate
     let taken: Option<bool> = row.try_get(0)?;
     if taken != Some(true) {
         connection.rollback().await?;
-        let locked = || BrokerError::Unavailable("another transaction has locked the table outbox or rejected".into());
-        return Err(taken.map_or_else(locked, |_| BrokerError::Conflict(0)));
+        let locked = || EngineError::Unavailable("another transaction has locked the table outbox or rejected".into());
+        return Err(taken.map_or_else(locked, |_| EngineError::Conflict(0)));
     }
     match transfer.append {
         Some(append) => {
@@ -78,7 +78,7 @@ impl Outbox for Node {
         monitor::pace(self).0
     }
 
-    async fn rows(&self, topics: Topics<'_>) -> Result<Option<Vec<OutboxRow>>, BrokerError> {
+    async fn rows(&self, topics: Topics<'_>) -> Result<Option<Vec<OutboxRow>>, EngineError> {
         let (only, skipped): (Option<&str>, &[String]) = match topics {
             Topics::Only(topic) => (Some(topic), &[]),
             Topics::Except(skipped) => (None, skipped),
@@ -105,7 +105,7 @@ impl Outbox for Node {
         rows.iter().map(outbox_row).collect::<Result<_, _>>().map(Some)
     }
 
-    async fn transfer(self: Arc<Self>, transfer: Transfer) -> Result<Option<Deduplicated>, BrokerError> {
+    async fn transfer(self: Arc<Self>, transfer: Transfer) -> Result<Option<Deduplicated>, EngineError> {
         self.runtime.spawn(write(self.clone(), transfer)).await.map_err(|_| closed())?
     }
 }

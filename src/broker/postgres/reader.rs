@@ -13,25 +13,25 @@ use super::{
     replica::Replica,
     step::Step,
 };
-use crate::broker::{BrokerError, QueueRef, bulk::BATCH_BYTES};
+use crate::broker::{EngineError, QueueRef, bulk::BATCH_BYTES};
 
 /// Starts a transaction that sees one snapshot, and reads by index whatever the table statistics say.
 pub const SNAPSHOT: &str = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY; SET LOCAL enable_seqscan = off; \
                             SET LOCAL enable_bitmapscan = off; SET LOCAL jit = off";
 
-pub async fn now_ms(connection: &Connection) -> Result<u64, BrokerError> {
+pub async fn now_ms(connection: &Connection) -> Result<u64, EngineError> {
     let sql = "SELECT floor(date_part('epoch', clock_timestamp()) * 1000)::bigint AS clock_ms";
     unsigned(&connection.row(sql, &[]).await?, "clock_ms")
 }
 
 /// The position after a topic's last message.
-pub async fn head(connection: &Connection, topic: i64) -> Result<u64, BrokerError> {
+pub async fn head(connection: &Connection, topic: i64) -> Result<u64, EngineError> {
     let sql = "SELECT end_pos FROM landline.chunks WHERE topic = $1 ORDER BY end_pos DESC LIMIT 1";
     connection.query_tables(sql, &[&topic]).await?.first().map_or(Ok(0), |row| unsigned(row, "end_pos"))
 }
 
 /// The first position that topic retention covers, or `head` if there is none.
-pub async fn first_retained(connection: &Connection, topic: i64, head: u64, now_ms: u64) -> Result<u64, BrokerError> {
+pub async fn first_retained(connection: &Connection, topic: i64, head: u64, now_ms: u64) -> Result<u64, EngineError> {
     let sql = "SELECT greatest(t.retained_from, f.pos) AS low, t.retention_ms FROM landline.topics t, landline.floors f
                WHERE t.id = $1 AND f.topic = $1 AND t.retention_ms IS NOT NULL";
     let Some(row) = connection.query_tables(sql, &[&topic]).await?.pop() else { return Ok(head) };
@@ -49,7 +49,7 @@ pub async fn first_retained(connection: &Connection, topic: i64, head: u64, now_
 }
 
 /// A queue's last checkpoint with the later entries applied; `None` if the queue does not exist.
-pub async fn replica(connection: &Connection, queue: u64) -> Result<Option<Replica>, BrokerError> {
+pub async fn replica(connection: &Connection, queue: u64) -> Result<Option<Replica>, EngineError> {
     let sql = "SELECT CASE WHEN j.version = newest.checkpoint_version THEN j.checkpoint ELSE j.entry END
                FROM (SELECT checkpoint_version FROM landline.journal WHERE queue = $1 ORDER BY version DESC LIMIT 1) newest
                JOIN landline.journal j ON j.queue = $1 AND j.version >= newest.checkpoint_version
@@ -64,7 +64,7 @@ pub async fn replica(connection: &Connection, queue: u64) -> Result<Option<Repli
 }
 
 /// The chunks at the first of some ascending positions, up to the size of a batch. A trimmed position yields the next chunk.
-pub async fn chunks(connection: &Connection, topic: i64, positions: Vec<i64>) -> Result<Vec<Chunk>, BrokerError> {
+pub async fn chunks(connection: &Connection, topic: i64, positions: Vec<i64>) -> Result<Vec<Chunk>, EngineError> {
     // `width_bucket` counts the positions that the chunks found so far have passed.
     let sql = "WITH RECURSIVE found (end_pos, bytes) AS (
                    SELECT 0::bigint, 0::bigint
@@ -87,9 +87,9 @@ pub async fn chunks(connection: &Connection, topic: i64, positions: Vec<i64>) ->
 
 /// Decides a call on a private copy of the queue's state, and discards what a worker would write to the journal. Unlike the
 /// other reads, this one uses the schema's functions.
-pub async fn call<T>(node: &Node, queue: &QueueRef, call: impl FnOnce(Reply<T>) -> Call) -> Result<T, BrokerError> {
+pub async fn call<T>(node: &Node, queue: &QueueRef, call: impl FnOnce(Reply<T>) -> Call) -> Result<T, EngineError> {
     let connection = node.database.lazy(Purpose::Delivery);
-    let mut replica = replica(connection.get().await?, queue.incarnation).await?.ok_or(BrokerError::Gone)?;
+    let mut replica = replica(connection.get().await?, queue.incarnation).await?.ok_or(EngineError::Gone)?;
     let head = head(connection.get().await?, replica.state.config.topic.incarnation.cast_signed()).await?;
     let (reply, response) = Reply::new();
     let mut calls = [call(reply)];

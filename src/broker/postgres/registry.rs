@@ -16,7 +16,7 @@ use super::{
     node::Node,
     worker::Worker,
 };
-use crate::broker::{BrokerError, QueueRef};
+use crate::broker::{EngineError, QueueRef};
 
 #[derive(Default)]
 pub struct Registry(Mutex<Workers>);
@@ -46,7 +46,7 @@ impl Workers {
 
 impl Node {
     /// Passes a call to the queue's worker and waits for the commit.
-    pub async fn call<T>(self: &Arc<Self>, queue: &QueueRef, call: impl FnOnce(Reply<T>) -> Call) -> Result<T, BrokerError> {
+    pub async fn call<T>(self: &Arc<Self>, queue: &QueueRef, call: impl FnOnce(Reply<T>) -> Call) -> Result<T, EngineError> {
         let (reply, response) = Reply::new();
         self.send(queue, Message::Call(Box::new(call(reply))));
         response.await.map_err(|_| closed())?

@@ -11,7 +11,7 @@ use super::{
     spill::{Limits, Resume, Spill},
     window::{StoredWindow, Traces, Window},
 };
-use crate::broker::{BrokerError, QueueConfig, bulk::Attempts, queue::SeqSet};
+use crate::broker::{EngineError, QueueConfig, bulk::Attempts, queue::SeqSet};
 
 /// A checkpoint is written once the entries since the last one outweigh both this and that checkpoint.
 const MIN_JOURNAL_BYTES: u64 = 64 << 10;
@@ -47,7 +47,7 @@ impl Replica {
         Self { state, window, revision: Revision::default(), checkpoint_in: 0, unspillable: 0, wants_reload: false }
     }
 
-    pub fn restore(checkpoint: &[u8]) -> Result<Self, BrokerError> {
+    pub fn restore(checkpoint: &[u8]) -> Result<Self, EngineError> {
         let (mut state, window, spill, traces): (State, StoredWindow, Spill, Traces) = if is_format_2(checkpoint) {
             decode(checkpoint)?
         } else {
@@ -59,7 +59,7 @@ impl Replica {
         Ok(Self { state, window, revision: Revision::default(), checkpoint_in, unspillable: 0, wants_reload: false })
     }
 
-    pub fn checkpoint(&mut self) -> Result<Vec<u8>, BrokerError> {
+    pub fn checkpoint(&mut self) -> Result<Vec<u8>, EngineError> {
         let window = self.window.store();
         let (spill, traces) = (&self.state.backlog.spill, &self.window.traces);
         if spill.is_empty() && traces.is_empty() {
@@ -69,7 +69,7 @@ impl Replica {
         }
     }
 
-    pub fn replay(&mut self, bytes: &[u8]) -> Result<(), BrokerError> {
+    pub fn replay(&mut self, bytes: &[u8]) -> Result<(), EngineError> {
         let entry: Entry = decode(bytes)?;
         self.window.advance(entry.now_ms);
         entry.ops.iter().for_each(|op| self.apply(op));
@@ -141,7 +141,7 @@ impl Replica {
     }
 
     /// The journal row for operations that have been applied.
-    pub fn row(&mut self, ops: Vec<Op>) -> Result<NewRow, BrokerError> {
+    pub fn row(&mut self, ops: Vec<Op>) -> Result<NewRow, EngineError> {
         let checkpoint = self.needs_checkpoint().then(|| self.checkpoint()).transpose()?;
         let checkpoint_bytes = checkpoint.as_ref().map(|bytes| bytes.len() as u64);
         let entry = Entry { now_ms: self.window.now_ms, active_ms: self.state.active_ms, checkpoint_bytes, ops };

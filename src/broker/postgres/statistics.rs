@@ -3,12 +3,12 @@
 use std::collections::HashMap;
 
 use super::{connection::unsigned, database::Purpose, node::Node};
-use crate::broker::{BrokerError, QueueRef, QueueStats};
+use crate::broker::{EngineError, QueueRef, QueueStats};
 
 const QUEUES_PER_QUERY: usize = 5000;
 
 /// The statistics of those queues for which the journal's plain columns are exact. The others need their replica.
-pub async fn of_quiet_queues(node: &Node, queues: &[QueueRef]) -> Result<HashMap<u64, QueueStats>, BrokerError> {
+pub async fn of_quiet_queues(node: &Node, queues: &[QueueRef]) -> Result<HashMap<u64, QueueStats>, EngineError> {
     let sql = "SELECT * FROM landline.quiet_queues($1, $2)";
     let (mut found, now_ms) = (HashMap::new(), node.clock.now_ms());
     for queues in queues.chunks(QUEUES_PER_QUERY) {

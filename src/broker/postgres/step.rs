@@ -13,7 +13,7 @@ use super::{
     spill::Limits,
 };
 use crate::broker::{
-    BrokerError, LeaseRequest, Outcome,
+    Demand, EngineError, Outcome,
     queue::{Budget, SeqSet},
     room::DEAD_LETTER_BYTES,
 };
@@ -35,7 +35,7 @@ const SET_BACK_MS: u64 = 5000;
 /// How many fresh messages some calls can use.
 pub fn demand(calls: &[Call]) -> u64 {
     let wanted = |call: &Call| match call {
-        Call::Lease(request, _) if request.session.fair_share().is_some() => SEARCH_MESSAGES,
+        Call::Lease(request, _) if request.fair_share().is_some() => SEARCH_MESSAGES,
         Call::Lease(request, _) => MAX_DEMAND.min(request.max_messages as u64),
         _ => 0,
     };
@@ -134,7 +134,7 @@ impl<'a> Step<'a> {
         waiting: usize,
         active_ms: u64,
         expired_before: u64,
-    ) -> Result<(), BrokerError> {
+    ) -> Result<(), EngineError> {
         self.must_write |= calls.iter().any(Call::is_use) && active_ms >= self.replica.state.active_ms + ACTIVITY_RESOLUTION_MS;
         self.supply(demand(calls)).await?;
         let mut consumers = waiting + calls.iter().filter(|call| matches!(call, Call::Lease(..))).count();
@@ -154,7 +154,7 @@ impl<'a> Step<'a> {
                 }
                 Call::Lease(request, reply) => {
                     let outdated = (1..self.replica.state.record_version).contains(&request.record_version);
-                    reply.value = if outdated { Err(BrokerError::Stale) } else { Ok(self.lease(request, consumers).await?) };
+                    reply.value = if outdated { Err(EngineError::Stale) } else { Ok(self.lease(request, consumers).await?) };
                     consumers -= 1;
                 }
                 Call::TakeDead(max, hold, reply) => {
@@ -171,7 +171,7 @@ impl<'a> Step<'a> {
                 Call::Needed(reply) => reply.value = Ok(self.needed().await?),
                 Call::Peek(request, reply) => reply.value = Ok(self.peek(request).await?),
                 Call::Seek(target, filter, reply) => {
-                    reply.value = self.seek(*target, filter.as_ref()).await?.then_some(()).ok_or(BrokerError::Gone);
+                    reply.value = self.seek(*target, filter.as_ref()).await?.then_some(()).ok_or(EngineError::Gone);
                 }
                 Call::Change(change, reply) => self.change(&change.effect, reply.value.clone()?).await?,
             }
@@ -179,7 +179,7 @@ impl<'a> Step<'a> {
         Ok(())
     }
 
-    async fn lease(&mut self, request: &LeaseRequest, consumers: usize) -> Result<Grant, BrokerError> {
+    async fn lease(&mut self, request: &Demand, consumers: usize) -> Result<Grant, EngineError> {
         // One entry among the free keys may stand for many messages, and the keys that a session holds are not counted. A share
         // would therefore only split its batch, unless there are several consumers and several entries to divide.
         let available = self.replica.available(self.log.head);
@@ -209,7 +209,7 @@ impl<'a> Step<'a> {
     }
 
     /// Makes room in the window, and brings in what lease calls for `wanted` messages can use.
-    async fn supply(&mut self, wanted: u64) -> Result<(), BrokerError> {
+    async fn supply(&mut self, wanted: u64) -> Result<(), EngineError> {
         if wanted > 0 {
             self.unload();
             self.fill(wanted).await?;
@@ -223,7 +223,7 @@ impl<'a> Step<'a> {
     }
 
     /// Moves messages from the backlog into the window until that has `wanted` fresh ones.
-    async fn fill(&mut self, wanted: u64) -> Result<(), BrokerError> {
+    async fn fill(&mut self, wanted: u64) -> Result<(), EngineError> {
         while self.replica.window.fresh() < wanted && self.can_load() && self.scans < MAX_SCANS {
             self.scans += 1;
             let cursor = self.replica.state.backlog.cursor();
@@ -292,7 +292,7 @@ impl<'a> Step<'a> {
     }
 
     /// Drops the expired part of the backlog.
-    async fn expire(&mut self) -> Result<(), BrokerError> {
+    async fn expire(&mut self) -> Result<(), EngineError> {
         let end = self.log.locate(self.live_since_ms()).await?;
         let backlog = &self.replica.state.backlog;
         let (mut passed, mut spilled) = (backlog.passed, None);
@@ -312,7 +312,7 @@ impl<'a> Step<'a> {
     }
 
     /// The row that records the step, if it decided anything.
-    pub fn finish(self, active_ms: u64) -> Result<Option<NewRow>, BrokerError> {
+    pub fn finish(self, active_ms: u64) -> Result<Option<NewRow>, EngineError> {
         let Self { replica, log, ops, assumptions, must_write, .. } = self;
         if ops.is_empty() && !must_write {
             return Ok(None);

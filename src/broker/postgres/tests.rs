@@ -76,7 +76,7 @@ impl Rig {
         Self { broker, clock: self.clock.clone(), topic: self.topic.clone(), versions: self.versions.clone() }
     }
 
-    async fn try_publish(&self, text: &str) -> Result<Appended, BrokerError> {
+    async fn try_publish(&self, text: &str) -> Result<Appended, EngineError> {
         self.append(vec![EncodedMessage::encode(text.as_bytes(), [], "")], Vec::new()).await
     }
 

@@ -26,7 +26,7 @@ use super::{
     writer,
 };
 use crate::{
-    broker::{BrokerError, Effect, Event, QueueRef, queue::Sessions},
+    broker::{Effect, EngineError, Event, QueueRef, queue::Sessions},
     model::meter::add,
 };
 
@@ -248,7 +248,7 @@ impl Worker {
     async fn step(&mut self) {
         let mut calls = self.next_calls();
         let (seen, mut result) = (self.version(), self.attempt(&mut calls).await);
-        if result == Err(BrokerError::Stale) {
+        if result == Err(EngineError::Stale) {
             add(&self.node.counters.conflicts, 1);
             (self.replica, self.hints) = (None, Hints::default());
             self.contended_until = self.contended_until.max(Instant::now() + CONTENTION);
@@ -282,8 +282,8 @@ impl Worker {
         (self.contended_until, self.shared_until) = (self.contended_until.max(now + contention), now + SHARING);
     }
 
-    /// Fails with [`BrokerError::Stale`] if the attempt must be repeated under the queue's lock.
-    async fn attempt(&mut self, calls: &mut [Call]) -> Result<(), BrokerError> {
+    /// Fails with [`EngineError::Stale`] if the attempt must be repeated under the queue's lock.
+    async fn attempt(&mut self, calls: &mut [Call]) -> Result<(), EngineError> {
         let node = self.node.clone();
         let contended = self.contended_until > Instant::now();
         let limits = node.spill_limits();
@@ -319,11 +319,11 @@ impl Worker {
                 None => self.catch_up(connection.get().await?, calls, contended).await?,
             },
         };
-        let replica = self.replica.as_deref_mut().ok_or(BrokerError::Gone)?;
+        let replica = self.replica.as_deref_mut().ok_or(EngineError::Gone)?;
         let now_ms = node.clock.now_ms();
         // Setting a queue's time back shortens its leases, so it takes a reading that was made under the lock.
         if step::sets_back(replica, now_ms) && connection.transaction().is_none() {
-            return Err(BrokerError::Stale);
+            return Err(EngineError::Stale);
         }
         if calls.iter().any(Call::is_use) || !self.sessions.is_empty() {
             self.active_ms = now_ms;
@@ -379,7 +379,7 @@ impl Worker {
             let is_timer = calls.is_empty() && replica.is_due(self.node.clock.now_ms());
             return (writes && !is_timer && (self.watching.is_some() || self.last_step.elapsed() < FRESHNESS)).then(Vec::new);
         }
-        let streams = |call: &Call| matches!(call, Call::Lease(request, _) if request.session.is_streaming());
+        let streams = |call: &Call| matches!(call, Call::Lease(request, _) if request.is_streaming());
         let is_informed = self.watching.is_some() && !self.head_unknown && !replica.needs_checkpoint();
         if !is_informed || !calls.iter().all(|call| settles(call) || streams(call)) {
             return None;
@@ -388,7 +388,7 @@ impl Worker {
     }
 
     /// Updates the replica as far as ordinary calls require, taking the lock if another node is likely to write.
-    async fn catch_up(&mut self, connection: &Connection, calls: &[Call], contended: bool) -> Result<Vec<Header>, BrokerError> {
+    async fn catch_up(&mut self, connection: &Connection, calls: &[Call], contended: bool) -> Result<Vec<Header>, EngineError> {
         let Some(replica) = &self.replica else { return self.read(connection, step::demand(calls), contended).await };
         let (seen, wanted) = (replica.revision, step::demand(calls).saturating_sub(replica.window.fresh()));
         // Every node's timer fires at the same moment.
@@ -403,7 +403,7 @@ impl Worker {
     }
 
     /// Replays what other nodes wrote, and returns the headers of about `wanted` messages of the backlog.
-    async fn read(&mut self, connection: &Connection, wanted: u64, lock: bool) -> Result<Vec<Header>, BrokerError> {
+    async fn read(&mut self, connection: &Connection, wanted: u64, lock: bool) -> Result<Vec<Header>, EngineError> {
         let known = self.replica.as_ref().map(|replica| (replica.revision, replica.state.backlog.cursor()));
         let (seen, cursor) = known.unwrap_or_default();
         let sent = Instant::now();
@@ -413,7 +413,7 @@ impl Worker {
         if let Some(checkpoint) = &update.checkpoint {
             self.install(Replica::restore(checkpoint)?);
         }
-        let replica = self.replica.as_mut().ok_or(BrokerError::Gone)?;
+        let replica = self.replica.as_mut().ok_or(EngineError::Gone)?;
         update.entries.iter().try_for_each(|entry| replica.replay(entry))?;
         replica.revision = update.revision;
         if update.revision != seen {
@@ -446,7 +446,7 @@ impl Worker {
         for call in calls {
             let Call::Lease(request, reply) = call else { continue };
             let Ok(grant) = &reply.value else { continue };
-            if is_drained && !grant.incomplete && request.session.is_streaming() {
+            if is_drained && !grant.incomplete && request.is_streaming() {
                 request.session.drained.set();
             }
             match grant.selection.messages.len() {
@@ -474,9 +474,9 @@ impl Worker {
         }
     }
 
-    fn failed(&mut self, error: &BrokerError) {
+    fn failed(&mut self, error: &EngineError) {
         (self.replica, self.hints) = (None, Hints::default());
-        self.behind = *error != BrokerError::Gone;
+        self.behind = *error != EngineError::Gone;
         if self.behind {
             tracing::debug!(queue = &*self.queue.channel, %error, "a step failed");
             // Taking the lock makes the next read wait for a commit that is still in flight.

@@ -19,7 +19,7 @@ use super::{
     journal::{self, NewRow},
     node::Node,
 };
-use crate::broker::BrokerError;
+use crate::broker::EngineError;
 
 /// Larger chunks and entries are written separately.
 pub const MAX_ITEM_BYTES: usize = 64 << 10;
@@ -37,7 +37,7 @@ const SPACING: Duration = Duration::from_millis(2);
 const MAX_DEFERRAL: Duration = Duration::from_millis(8);
 
 /// Has `None` if the item was not written.
-type Response<T> = oneshot::Sender<Result<Option<T>, BrokerError>>;
+type Response<T> = oneshot::Sender<Result<Option<T>, EngineError>>;
 
 #[derive(Default)]
 struct Batch {
@@ -86,7 +86,7 @@ pub struct Writer {
 
 impl Writer {
     /// Appends a chunk and commits. Returns `None` if the topic is locked, deleted or has another route.
-    pub async fn append(&self, chunk: NewChunk) -> Result<Option<Placement>, BrokerError> {
+    pub async fn append(&self, chunk: NewChunk) -> Result<Option<Placement>, EngineError> {
         self.submit(chunk.topic, false, |batch, response| batch.chunks.push((chunk, response))).await
     }
 
@@ -95,7 +95,7 @@ impl Writer {
         topic: u64,
         may_wait: bool,
         add: impl FnOnce(&mut Batch, Response<T>),
-    ) -> Result<Option<T>, BrokerError> {
+    ) -> Result<Option<T>, EngineError> {
         let (sender, response) = oneshot::channel();
         {
             let (state, now) = (&mut *self.state.lock(), Instant::now());
@@ -115,7 +115,7 @@ impl Writer {
 }
 
 /// Writes a row outside a transaction, with the errors of [`journal::write`]. `may_wait` says that no delivery depends on it.
-pub async fn write_row(node: &Node, row: NewRow, may_wait: bool) -> Result<(), BrokerError> {
+pub async fn write_row(node: &Node, row: NewRow, may_wait: bool) -> Result<(), EngineError> {
     let row = Arc::new(row);
     if row.checkpoint.is_none() && row.entry.len() <= MAX_ITEM_BYTES {
         let add = |batch: &mut Batch, response| batch.entries.push((row.clone(), response));
@@ -124,7 +124,7 @@ pub async fn write_row(node: &Node, row: NewRow, may_wait: bool) -> Result<(), B
         }
     }
     if row.relies_on_hints() {
-        return Err(BrokerError::Stale);
+        return Err(EngineError::Stale);
     }
     let connection = node.database.get_for(Purpose::Delivery).await?;
     journal::write(&connection, &row, node.clock.estimate_ms()).await

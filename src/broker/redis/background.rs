@@ -23,7 +23,7 @@ use super::{
     slots::slot_of,
     watch::{PING, node_channel, run_rounds},
 };
-use crate::broker::{BrokerError, Event};
+use crate::broker::{EngineError, Event};
 
 /// A lease that this node believes over for this long, without having been told how it ended, is looked up.
 const OVERDUE_MS: u64 = 1000;
@@ -51,7 +51,7 @@ impl Node {
                     self.arm(&queue.key, deadline.max(now) + OVERDUE_MS + 1);
                 }
             }
-            Err(BrokerError::Gone) => {
+            Err(EngineError::Gone) => {
                 // Nobody holds anything of a queue that is no more.
                 let _ = self.check_overdue(queue, NEVER).await;
                 self.queues.lock().remove(&queue.key);
@@ -63,7 +63,7 @@ impl Node {
         }
     }
 
-    pub async fn touch(&self, queue: &crate::broker::QueueRef) -> Result<(), BrokerError> {
+    pub async fn touch(&self, queue: &crate::broker::QueueRef) -> Result<(), EngineError> {
         let queue = self.queue(queue);
         let call = |call: &mut Cmd| {
             call.arg("4");
@@ -107,7 +107,7 @@ impl Node {
 
     // ---- notices
 
-    fn notice(self: &Arc<Self>, message: &[u8]) -> Result<(), BrokerError> {
+    fn notice(self: &Arc<Self>, message: &[u8]) -> Result<(), EngineError> {
         let mut from = Reader(message);
         let what = from.u8()?;
         if what == PING {
@@ -139,10 +139,10 @@ impl Node {
         Ok(())
     }
 
-    async fn follow(self: &Arc<Self>, first: bool) -> Result<(), BrokerError> {
+    async fn follow(self: &Arc<Self>, first: bool) -> Result<(), EngineError> {
         let failed = |e: redis::RedisError| match e.to_string() {
-            reply if reply.contains("maxmemory") => BrokerError::Full(reply),
-            reply => BrokerError::Unavailable(reply),
+            reply if reply.contains("maxmemory") => EngineError::Full(reply),
+            reply => EngineError::Unavailable(reply),
         };
         let mut channel = self.shards.pubsub().await?;
         let events = events_channel(self.shards.database());
@@ -161,7 +161,7 @@ impl Node {
         loop {
             let message = tokio::select! {
                 message = messages.next() => message,
-                () = self.deaf.notified() => return Err(BrokerError::Unavailable("notifications have stopped arriving".into())),
+                () = self.deaf.notified() => return Err(EngineError::Unavailable("notifications have stopped arriving".into())),
             };
             let Some(message) = message else { break };
             let payload = message.get_payload_bytes();
@@ -176,7 +176,7 @@ impl Node {
                 tracing::warn!(error = %e, "cannot decode a notification");
             }
         }
-        Err(BrokerError::Unavailable("the notification channel was closed".into()))
+        Err(EngineError::Unavailable("the notification channel was closed".into()))
     }
 
     /// Looks at every queue this node has something to do with.
@@ -253,7 +253,7 @@ pub(super) async fn run_notices(node: Weak<Node>) {
         if let Err(e) = node.follow(first).await {
             tracing::debug!(error = %e, "the notification channel is down");
             // Redis 8.8 rejects SUBSCRIBE while it is full, so the node polls until consumers have freed memory.
-            if matches!(e, BrokerError::Full(_)) {
+            if matches!(e, EngineError::Full(_)) {
                 let _ = node.events.send(Event::Reset);
                 node.look_again();
                 tokio::time::sleep(POLL_WHILE_FULL).await;

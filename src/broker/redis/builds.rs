@@ -18,7 +18,7 @@ use super::{
     records::{CATALOG, text},
     watch::node_channel,
 };
-use crate::broker::BrokerError;
+use crate::broker::EngineError;
 
 /// The newest revision of the stored layout that this build reads. See docs/contributing/storage-formats.md.
 const REVISION: u32 = 3;
@@ -49,7 +49,7 @@ fn library_name(description: &Value) -> Option<String> {
 
 impl Node {
     /// The build of each live node. A registered node that is disconnected counts as the oldest build.
-    pub async fn live_builds(&self) -> Result<Vec<Build>, BrokerError> {
+    pub async fn live_builds(&self) -> Result<Vec<Build>, EngineError> {
         let mut members = cmd("SMEMBERS");
         members.arg(format!("{CATALOG}:nodes"));
         let mut nodes: Vec<String> = array(self.catalog(members).await?)?.iter().filter_map(|node| text(node).ok()).collect();
@@ -70,12 +70,12 @@ impl Node {
     }
 
     /// Whether data of this revision may be written.
-    pub async fn every_node_reads(&self, revision: u32) -> Result<bool, BrokerError> {
+    pub async fn every_node_reads(&self, revision: u32) -> Result<bool, EngineError> {
         Ok(self.live_builds().await?.iter().all(|build| build.revision >= revision))
     }
 
     /// Returns the libraries that no live node uses, after removing those of them that are also in `unused_before`.
-    pub async fn remove_unused_libraries(&self, unused_before: &HashSet<String>) -> Result<HashSet<String>, BrokerError> {
+    pub async fn remove_unused_libraries(&self, unused_before: &HashSet<String>) -> Result<HashSet<String>, EngineError> {
         let builds = self.live_builds().await?;
         let used: HashSet<String> = builds.into_iter().map(|build| build.library).chain([library::name()]).collect();
         let mut unused = HashSet::new();

@@ -18,18 +18,18 @@ use super::{
     queue::{queue_key, topic_key},
 };
 use crate::broker::{
-    BrokerError,
+    EngineError,
     bulk::{Bulk, Export, Import, Scope},
 };
 
-fn unexpected() -> BrokerError {
-    BrokerError::Damaged("unexpected response from Redis during a backup or restore".into())
+fn unexpected() -> EngineError {
+    EngineError::Damaged("unexpected response from Redis during a backup or restore".into())
 }
 
 impl Redis {
     /// Connects for records and exports only. It does not register as a node, and starts no timers, compaction or recovery.
-    pub(crate) async fn open_read_only(url: &str) -> Result<Arc<Self>, BrokerError> {
-        let address = Address::parse(url).map_err(BrokerError::Unavailable)?;
+    pub(crate) async fn open_read_only(url: &str) -> Result<Arc<Self>, EngineError> {
+        let address = Address::parse(url).map_err(EngineError::Unavailable)?;
         let shards = Shards::open(address, Durability::None, mpsc::unbounded_channel().0).await?;
         let broker = Self { node: Node::new(shards, None) };
         broker.node.learn_time().await?;
@@ -40,7 +40,7 @@ impl Redis {
 
 #[async_trait]
 impl Bulk for Redis {
-    async fn export(&self, scope: Scope) -> Result<Box<dyn Export>, BrokerError> {
+    async fn export(&self, scope: Scope) -> Result<Box<dyn Export>, EngineError> {
         Ok(Box::new(export::Exporter::new(self.node.clone(), &scope).await?))
     }
 
@@ -48,11 +48,11 @@ impl Bulk for Redis {
         Box::new(import::Importer::new(self.node.clone(), scope))
     }
 
-    async fn recover(&self) -> Result<(), BrokerError> {
+    async fn recover(&self) -> Result<(), EngineError> {
         self.node.complete_left_behind(0).await
     }
 
-    async fn reclaim(&self, deleted: &[Scope]) -> Result<(), BrokerError> {
+    async fn reclaim(&self, deleted: &[Scope]) -> Result<(), EngineError> {
         for scope in deleted {
             let mut steps: Vec<_> = scope.queues.iter().map(|(config, _)| (queue_key(&config.queue), "landline_purge")).collect();
             steps.push((topic_key(&scope.topic), "landline_trim"));

@@ -8,7 +8,7 @@ use super::{
     node::bytes,
 };
 use crate::{
-    broker::{BrokerError, Filter},
+    broker::{EngineError, Filter},
     model::EncodedMessage,
 };
 
@@ -31,9 +31,9 @@ impl Entry {
     /// Reads a row of `XRANGE`; answers its id too.
     ///
     /// # Errors
-    /// [`BrokerError::Damaged`].
-    pub fn read(row: &Value, of_queue: bool) -> Result<(String, Self), BrokerError> {
-        let unknown = || BrokerError::Damaged("an index has a malformed entry".into());
+    /// [`EngineError::Damaged`].
+    pub fn read(row: &Value, of_queue: bool) -> Result<(String, Self), EngineError> {
+        let unknown = || EngineError::Damaged("an index has a malformed entry".into());
         let Value::Array(parts) = row else { return Err(unknown()) };
         let [id, Value::Array(fields)] = parts.as_slice() else { return Err(unknown()) };
         let [_, description] = fields.as_slice() else { return Err(unknown()) };
@@ -111,9 +111,9 @@ impl Chunk {
     /// Takes a payload apart.
     ///
     /// # Errors
-    /// [`BrokerError::Damaged`].
-    pub fn read(entry: &Entry, payload: Bytes) -> Result<Self, BrokerError> {
-        let broken = || BrokerError::Damaged(format!("chunk {:016x} has an inconsistent payload", entry.payload));
+    /// [`EngineError::Damaged`].
+    pub fn read(entry: &Entry, payload: Bytes) -> Result<Self, EngineError> {
+        let broken = || EngineError::Damaged(format!("chunk {:016x} has an inconsistent payload", entry.payload));
         let count = usize::from(entry.count);
         let data = count * if entry.has_gaps() { 6 } else { 4 };
         let (mut messages, mut start) = (Vec::with_capacity(count), data);

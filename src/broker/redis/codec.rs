@@ -3,7 +3,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::{
-    broker::{BrokerError, LeaseToken},
+    broker::{EngineError, LeaseToken},
     model::{EncodedMessage, Seal},
 };
 
@@ -19,39 +19,39 @@ pub const FLAG_GIVEN: u8 = 64;
 /// Reads little-endian fields one after the other.
 pub struct Reader<'a>(pub &'a [u8]);
 
-fn damaged() -> BrokerError {
-    BrokerError::Damaged("a response from the function library is too short".into())
+fn damaged() -> EngineError {
+    EngineError::Damaged("a response from the function library is too short".into())
 }
 
 /// The error for a key whose contents cannot be decoded.
-pub fn foreign_data(key: &str) -> BrokerError {
-    BrokerError::Damaged(format!("Redis key {key} holds data that Landline did not write"))
+pub fn foreign_data(key: &str) -> EngineError {
+    EngineError::Damaged(format!("Redis key {key} holds data that Landline did not write"))
 }
 
 impl<'a> Reader<'a> {
-    pub fn bytes(&mut self, count: usize) -> Result<&'a [u8], BrokerError> {
+    pub fn bytes(&mut self, count: usize) -> Result<&'a [u8], EngineError> {
         let (head, rest) = self.0.split_at_checked(count).ok_or_else(damaged)?;
         self.0 = rest;
         Ok(head)
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], BrokerError> {
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], EngineError> {
         self.bytes(N)?.try_into().map_err(|_| damaged())
     }
 
-    pub fn u8(&mut self) -> Result<u8, BrokerError> {
+    pub fn u8(&mut self) -> Result<u8, EngineError> {
         Ok(self.array::<1>()?[0])
     }
 
-    pub fn u16(&mut self) -> Result<u16, BrokerError> {
+    pub fn u16(&mut self) -> Result<u16, EngineError> {
         Ok(u16::from_le_bytes(self.array()?))
     }
 
-    pub fn u32(&mut self) -> Result<u32, BrokerError> {
+    pub fn u32(&mut self) -> Result<u32, EngineError> {
         Ok(u32::from_le_bytes(self.array()?))
     }
 
-    pub fn u64(&mut self) -> Result<u64, BrokerError> {
+    pub fn u64(&mut self) -> Result<u64, EngineError> {
         Ok(u64::from_le_bytes(self.array()?))
     }
 
@@ -104,7 +104,7 @@ impl Set {
         (self.lo..=self.hi).filter(|index| self.contains(*index))
     }
 
-    pub fn read(from: &mut Reader) -> Result<Self, BrokerError> {
+    pub fn read(from: &mut Reader) -> Result<Self, EngineError> {
         let (lo, hi, length) = (from.u16()?, from.u16()?, usize::from(from.u16()?));
         let bits = (length > 0).then(|| from.bytes(length).map(<[u8]>::to_vec)).transpose()?;
         Ok(Self { lo, hi, bits })
@@ -255,7 +255,7 @@ pub struct Stored {
 }
 
 impl Stored {
-    pub fn read(from: &mut Reader) -> Result<Self, BrokerError> {
+    pub fn read(from: &mut Reader) -> Result<Self, EngineError> {
         Ok(Self {
             chunk: from.u64()?,
             payload: u64::from_be_bytes(from.array()?),
@@ -281,10 +281,10 @@ impl Stored {
     /// the bytes from `from` on.
     ///
     /// # Errors
-    /// [`BrokerError::Damaged`] when the tables don't fit the data.
-    pub fn seal(&self, header: &[u8], data: &[u8], set: &Set) -> Result<Vec<Bytes>, BrokerError> {
-        let broken = || BrokerError::Damaged(format!("chunk {:016x} has an inconsistent payload", self.payload));
-        let end_of = |index: usize| -> Result<usize, BrokerError> {
+    /// [`EngineError::Damaged`] when the tables don't fit the data.
+    pub fn seal(&self, header: &[u8], data: &[u8], set: &Set) -> Result<Vec<Bytes>, EngineError> {
+        let broken = || EngineError::Damaged(format!("chunk {:016x} has an inconsistent payload", self.payload));
+        let end_of = |index: usize| -> Result<usize, EngineError> {
             let bytes = header.get(index * 4..index * 4 + 4).ok_or_else(broken)?;
             Ok(u32::from_le_bytes(bytes.try_into().map_err(|_| broken())?) as usize)
         };
@@ -307,8 +307,8 @@ impl Stored {
     ///
     /// # Errors
     /// As [`seal`](Self::seal).
-    pub fn seal_picked(&self, ends: &[u8], data: &[u8], set: &Set) -> Result<Vec<Bytes>, BrokerError> {
-        let broken = || BrokerError::Damaged(format!("chunk {:016x} has an inconsistent payload", self.payload));
+    pub fn seal_picked(&self, ends: &[u8], data: &[u8], set: &Set) -> Result<Vec<Bytes>, EngineError> {
+        let broken = || EngineError::Damaged(format!("chunk {:016x} has an inconsistent payload", self.payload));
         let (mut ends, mut start) = (Reader(ends), 0);
         self.seal_each(set, data.len(), |index, out| {
             let end = ends.u32()? as usize;
@@ -323,8 +323,8 @@ impl Stored {
         &self,
         set: &Set,
         bytes: usize,
-        mut put: impl FnMut(u16, &mut BytesMut) -> Result<u64, BrokerError>,
-    ) -> Result<Vec<Bytes>, BrokerError> {
+        mut put: impl FnMut(u16, &mut BytesMut) -> Result<u64, EngineError>,
+    ) -> Result<Vec<Bytes>, EngineError> {
         let mut out = BytesMut::with_capacity(bytes + usize::from(set.hi - set.lo + 1) * Seal::BYTES);
         let seal = Seal::new(self.publish_ms);
         let mut ends = Vec::with_capacity(usize::from(set.hi - set.lo + 1));

@@ -21,7 +21,7 @@ use super::{
     records::text,
     slots::slot_of,
 };
-use crate::broker::{BrokerError, QueueRef};
+use crate::broker::{EngineError, QueueRef};
 
 /// The layout revision that introduced compacted payloads.
 const REVISION: u32 = 2;
@@ -61,11 +61,11 @@ fn is_partly_acknowledged(chunk: &Value) -> bool {
 }
 
 impl Node {
-    async fn query(&self, key: &str, command: Cmd) -> Result<Vec<Value>, BrokerError> {
+    async fn query(&self, key: &str, command: Cmd) -> Result<Vec<Value>, EngineError> {
         Ok(self.shards.call(slot_of(key), &Request::One(command)).await?)
     }
 
-    async fn compact_noted(&self, queue: &QueueRef, noted: &[u64]) -> Result<(), BrokerError> {
+    async fn compact_noted(&self, queue: &QueueRef, noted: &[u64]) -> Result<(), EngineError> {
         let (key, mut partial) = (queue_key(queue), Vec::new());
         for batch in noted.chunks(BATCH) {
             let mut get = cmd("HMGET");
@@ -77,14 +77,14 @@ impl Node {
     }
 
     /// Compacts every sparse chunk of a subscription.
-    pub async fn compact_queue(&self, queue: &QueueRef) -> Result<(), BrokerError> {
+    pub async fn compact_queue(&self, queue: &QueueRef) -> Result<(), EngineError> {
         let (key, mut cursor) = (queue_key(queue), String::from("0"));
         loop {
             let mut scan = cmd("HSCAN");
             scan.arg(format!("{key}:ch")).arg(&cursor).arg("COUNT").arg(BATCH);
             let page = array(self.query(&key, scan).await?)?;
             let [next, Value::Array(pairs)] = page.as_slice() else {
-                return Err(BrokerError::Damaged("unexpected response to HSCAN".into()));
+                return Err(EngineError::Damaged("unexpected response to HSCAN".into()));
             };
             let partial: Vec<u64> = pairs
                 .chunks_exact(2)
@@ -99,34 +99,34 @@ impl Node {
         }
     }
 
-    async fn compact(&self, queue: &QueueRef, mut chunks: &[u64]) -> Result<(), BrokerError> {
+    async fn compact(&self, queue: &QueueRef, mut chunks: &[u64]) -> Result<(), EngineError> {
         // After a rollback, release 0.1.0 would replay a snapshot from the subscription's own chunks.
         if chunks.is_empty() || self.topic_has_snapshots(queue).await? {
             return Ok(());
         }
         if !self.every_node_reads(REVISION).await? {
-            return Err(BrokerError::Unavailable("an older node is running".into()));
+            return Err(EngineError::Unavailable("an older node is running".into()));
         }
         let key = queue_key(queue);
         while !chunks.is_empty() {
             let mut call = function("landline_compact", &[&key]);
             call.arg(self.header(0)).arg(&chunks[..chunks.len().min(BATCH)]);
             let Some(Value::Int(handled @ 1..)) = self.query(&key, call).await?.pop() else {
-                return Err(BrokerError::Damaged("unexpected response to a compaction".into()));
+                return Err(EngineError::Damaged("unexpected response to a compaction".into()));
             };
             chunks = chunks.get(handled as usize..).unwrap_or_default();
         }
         Ok(())
     }
 
-    async fn topic_has_snapshots(&self, queue: &QueueRef) -> Result<bool, BrokerError> {
-        let (topic, _) = self.topic_of(queue).await?.ok_or(BrokerError::Gone)?;
+    async fn topic_has_snapshots(&self, queue: &QueueRef) -> Result<bool, EngineError> {
+        let (topic, _) = self.topic_of(queue).await?.ok_or(EngineError::Gone)?;
         let mut exists = cmd("EXISTS");
         exists.arg(format!("{topic}:sns"));
         Ok(self.query(&topic, exists).await? != [Value::Int(0)])
     }
 
-    async fn compact_all(&self) -> Result<(), BrokerError> {
+    async fn compact_all(&self) -> Result<(), EngineError> {
         let mut result = Ok(());
         for key in self.registered().await? {
             if let Some(queue) = queue_of(&key) {

@@ -40,7 +40,7 @@ use super::{
     slots::{SlotMap, slot_of},
 };
 use crate::{
-    broker::{BrokerError, Guarantee, Measure, MeasureValue},
+    broker::{EngineError, Guarantee, Measure, MeasureValue},
     model::meter::{Histogram, add},
 };
 
@@ -103,13 +103,13 @@ impl Shards {
     /// once.
     ///
     /// # Errors
-    /// [`BrokerError::Unavailable`] when a server is rejected or that of the catalog is unreachable; [`BrokerError::Damaged`]
+    /// [`EngineError::Unavailable`] when a server is rejected or that of the catalog is unreachable; [`EngineError::Damaged`]
     /// when one holds newer data.
     pub async fn open(
         address: Address,
         durability: Durability,
         happened: mpsc::UnboundedSender<Happened>,
-    ) -> Result<Arc<Self>, BrokerError> {
+    ) -> Result<Arc<Self>, EngineError> {
         let shards = Self::new(address, durability, happened);
         let stop_on_error = shards.stop.clone().drop_guard();
         if shards.is_cluster() {
@@ -135,8 +135,8 @@ impl Shards {
     /// Reads the guarantee that a node would give, without writing anything to Redis.
     ///
     /// # Errors
-    /// [`BrokerError::Unavailable`] if a primary is unreachable or a node would reject its settings.
-    pub async fn probe(address: Address, durability: Durability) -> Result<Guarantee, BrokerError> {
+    /// [`EngineError::Unavailable`] if a primary is unreachable or a node would reject its settings.
+    pub async fn probe(address: Address, durability: Durability) -> Result<Guarantee, EngineError> {
         let shards = Self::new(address, durability, mpsc::unbounded_channel().0);
         if shards.is_cluster() {
             shards.refresh_slots().await?;
@@ -245,10 +245,10 @@ impl Shards {
     /// Opens a connection for notifications, to any reachable primary.
     ///
     /// # Errors
-    /// [`BrokerError::Unavailable`].
-    pub async fn pubsub(&self) -> Result<PubSub, BrokerError> {
+    /// [`EngineError::Unavailable`].
+    pub async fn pubsub(&self) -> Result<PubSub, EngineError> {
         let connected = self.connected();
-        let (link, live) = connected.first().ok_or_else(|| BrokerError::Unavailable("not connected to Redis".into()))?;
+        let (link, live) = connected.first().ok_or_else(|| EngineError::Unavailable("not connected to Redis".into()))?;
         // On an idle node, this is the first sign that the server has failed.
         dial::pubsub(&self.address, &live.server, &self.address.login()).await.inspect_err(|_| link.suspect())
     }
@@ -257,13 +257,13 @@ impl Shards {
     /// and subscriptions, and all nodes alike, so it must not take them out of the load balancer.
     ///
     /// # Errors
-    /// [`BrokerError::Unavailable`] if it does not.
-    pub async fn check_writable(&self) -> Result<(), BrokerError> {
+    /// [`EngineError::Unavailable`] if it does not.
+    pub async fn check_writable(&self) -> Result<(), EngineError> {
         let server = self.owner(slot_of(CATALOG))?;
         self.call_at(&server, &Request::One(library::function_over("landline_writable", &[])), false).await?;
         let Durability::Replicas(wanted) = self.durability else { return Ok(()) };
         let online = self.count_replicas(&self.link(&server)).await?;
-        let few = || BrokerError::Unavailable(format!("{server}: {online} of {wanted} replicas are connected"));
+        let few = || EngineError::Unavailable(format!("{server}: {online} of {wanted} replicas are connected"));
         if online < wanted { Err(few()) } else { Ok(()) }
     }
 

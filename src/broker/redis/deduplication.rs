@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     broker::{
-        Append, Appended, BrokerError, QueueRef, Target,
+        Append, Appended, EngineError, QueueRef, Target,
         deduplication::{Deduplicated, Keys, without},
     },
     model::EncodedMessage,
@@ -38,8 +38,8 @@ pub enum Obstacle {
 
 impl Obstacle {
     /// # Errors
-    /// [`BrokerError::Damaged`] if the response cannot be decoded.
-    pub fn read(topic: &str, values: &[Value]) -> Result<Self, BrokerError> {
+    /// [`EngineError::Damaged`] if the response cannot be decoded.
+    pub fn read(topic: &str, values: &[Value]) -> Result<Self, EngineError> {
         let mut from = Reader(bytes(values.first().unwrap_or(&Value::Nil))?);
         if from.u8()? == b'D' {
             let (now_ms, mut duplicates) = (from.u64()?, Vec::new());
@@ -60,9 +60,9 @@ impl Obstacle {
 }
 
 /// What another node needs to finish a publish, in addition to the payload.
-pub fn encode_targets(append: &Append) -> Result<Vec<u8>, BrokerError> {
+pub fn encode_targets(append: &Append) -> Result<Vec<u8>, EngineError> {
     let targets: Vec<_> = append.targets.iter().map(|target| (&target.queue, &target.filtered)).collect();
-    postcard::to_allocvec(&(append.messages.len(), targets)).map_err(|error| BrokerError::Damaged(error.to_string()))
+    postcard::to_allocvec(&(append.messages.len(), targets)).map_err(|error| EngineError::Damaged(error.to_string()))
 }
 
 /// Reverses `encode_chunk` for a chunk that leaves nothing out.
@@ -96,8 +96,8 @@ impl Node {
     /// Publishes the messages that are not duplicates.
     ///
     /// # Errors
-    /// As [`Broker::append_once`](crate::broker::Broker::append_once).
-    pub async fn publish_once(&self, publisher: &Publisher, append: &Append, keys: &Keys) -> Result<Deduplicated, BrokerError> {
+    /// As [`Engine::append_once`](crate::broker::Engine::append_once).
+    pub async fn publish_once(&self, publisher: &Publisher, append: &Append, keys: &Keys) -> Result<Deduplicated, EngineError> {
         let mut message_ids = vec![0; append.messages.len()];
         // The messages that are not known to be duplicates, with their keys and original indexes.
         let (mut rest, mut hashes) = (Cow::Borrowed(append), Cow::Borrowed(&keys.hashes));

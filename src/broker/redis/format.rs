@@ -3,15 +3,15 @@
 use redis::{Value, cmd};
 
 use super::{codec::foreign_data, connection::Request, node::Node, records::CATALOG, slots::slot_of};
-use crate::broker::BrokerError;
+use crate::broker::EngineError;
 
 /// The same as `FORMAT` in `lua/library.lua`.
 pub const FORMAT: &str = "1";
 
 /// The error for a key whose `v` field is not [`FORMAT`].
-pub fn unsupported(key: &str, format: &str) -> BrokerError {
+pub fn unsupported(key: &str, format: &str) -> EngineError {
     match format.parse::<u32>() {
-        Ok(_) => BrokerError::unsupported_version(format!(
+        Ok(_) => EngineError::UnsupportedVersion(format!(
             "Redis key {key} has format {format}, and this release reads format {FORMAT}; upgrade Landline"
         )),
         Err(_) => foreign_data(key),
@@ -23,7 +23,7 @@ impl Node {
     ///
     /// # Errors
     /// An unsupported version for as long as one of them has a newer format.
-    pub async fn check_format(&self) -> Result<(), BrokerError> {
+    pub async fn check_format(&self) -> Result<(), EngineError> {
         let rejected = self.shards.unsupported_key.lock().clone();
         if let Some(key) = rejected {
             self.check_format_of(&key).await?;
@@ -32,7 +32,7 @@ impl Node {
         self.check_format_of(CATALOG).await
     }
 
-    async fn check_format_of(&self, key: &str) -> Result<(), BrokerError> {
+    async fn check_format_of(&self, key: &str) -> Result<(), EngineError> {
         let mut get = cmd("HGET");
         get.arg(key).arg("v");
         match self.shards.call(slot_of(key), &Request::One(get)).await?.pop() {

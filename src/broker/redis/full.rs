@@ -8,7 +8,7 @@ use redis::{Value, cmd};
 use tokio::time::Instant;
 
 use super::{codec::Reader, connection::Request, node::Node, queue::queue_of, slots::slot_of};
-use crate::broker::{BrokerError, Measure, MeasureValue};
+use crate::broker::{EngineError, Measure, MeasureValue};
 
 /// Rejected publishers retry at a high rate, so they share one search for this long.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
@@ -46,7 +46,7 @@ impl Fullness {
 
 impl Node {
     /// The error for a publish that Redis had no memory for.
-    pub async fn explain_full(self: &Arc<Self>, reason: String) -> BrokerError {
+    pub async fn explain_full(self: &Arc<Self>, reason: String) -> EngineError {
         *self.fullness.rejected_at.lock() = Some(Instant::now());
         let mut largest = self.fullness.largest.lock().await;
         if largest.as_ref().is_none_or(|(at, _)| at.elapsed() >= SEARCH_INTERVAL) {
@@ -63,9 +63,9 @@ impl Node {
         }
         match &*largest {
             Some((_, Some((bytes, subscription)))) => {
-                BrokerError::Full(format!("{reason}; the largest backlog is in {subscription} ({bytes} bytes)"))
+                EngineError::Full(format!("{reason}; the largest backlog is in {subscription} ({bytes} bytes)"))
             }
-            _ => BrokerError::Full(reason),
+            _ => EngineError::Full(reason),
         }
     }
 

@@ -28,7 +28,7 @@ use super::{
     node::Node,
     queue::{QueueView, queue_of},
 };
-use crate::broker::{BrokerError, LeaseRequest, Session};
+use crate::broker::{Demand, EngineError, Session};
 
 /// Marks a notification with leased messages.
 pub const LEASED: u8 = b'L';
@@ -38,7 +38,7 @@ const CLAIM_TIMEOUT: Duration = Duration::from_millis(250);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct Standing {
-    request: LeaseRequest,
+    demand: Demand,
     /// The connection that stored the request. Only that Redis process uses it.
     mark: Option<Mark>,
     unclaimed: VecDeque<Share>,
@@ -69,11 +69,11 @@ pub enum Claim {
 
 impl Handoff {
     /// Replaces the standing request with `next`, which has a higher ID than any before. Returns the lease call's argument.
-    pub fn replace(&mut self, next: Option<(u64, &LeaseRequest, Option<Mark>)>) -> Vec<u8> {
+    pub fn replace(&mut self, next: Option<(u64, &Demand, Option<Mark>)>) -> Vec<u8> {
         let next_id = next.as_ref().map_or(0, |(id, ..)| *id);
         self.id = self.id.max(next_id);
-        self.standing = next.map(|(_, request, mark)| Standing {
-            request: request.clone(),
+        self.standing = next.map(|(_, demand, mark)| Standing {
+            demand: demand.clone(),
             mark,
             unclaimed: VecDeque::new(),
             received: 0,
@@ -96,16 +96,16 @@ impl Handoff {
     }
 
     pub fn is_for(&self, session: &Session) -> bool {
-        self.standing.as_ref().is_some_and(|standing| standing.request.session.id == session.id)
+        self.standing.as_ref().is_some_and(|standing| standing.demand.session.id == session.id)
     }
 
     /// Takes as many of the messages that were handed off as the request allows.
-    pub fn claim(&mut self, request: &LeaseRequest, now_ms: u64) -> Claim {
-        let Some(standing) = self.standing.as_mut().filter(|standing| standing.request.session.id == request.session.id) else {
+    pub fn claim(&mut self, demand: &Demand, now_ms: u64) -> Claim {
+        let Some(standing) = self.standing.as_mut().filter(|standing| standing.demand.session.id == demand.session.id) else {
             return Claim::Nothing;
         };
-        let terms = |request: &LeaseRequest| (request.deadline_ms, request.record_version);
-        if standing.broken || terms(&standing.request) != terms(request) {
+        let terms = |demand: &Demand| (demand.deadline_ms, demand.record_version);
+        if standing.broken || terms(&standing.demand) != terms(demand) {
             return Claim::Withdraw;
         }
         if standing.unclaimed.is_empty() {
@@ -115,8 +115,8 @@ impl Handoff {
         let fits = |share: &&Share| {
             (messages, bytes) = (messages + share.messages(), bytes + share.bytes);
             // After a pause of this process, the lease may be over and the message acknowledged elsewhere.
-            let is_fresh = share.deadline_at_ms > now_ms.saturating_add(request.deadline_ms / 2);
-            is_fresh && messages <= request.max_messages && bytes <= request.max_bytes
+            let is_fresh = share.deadline_at_ms > now_ms.saturating_add(demand.deadline_ms / 2);
+            is_fresh && messages <= demand.max_messages && bytes <= demand.max_bytes
         };
         let count = standing.unclaimed.iter().take_while(fits).count();
         if count == 0 || standing.mark.as_ref().is_some_and(|mark| !mark.is_current()) {
@@ -128,11 +128,11 @@ impl Handoff {
 
     /// A lease has ended that no session of this node holds.
     pub fn ended_unheld(&mut self, session: u32, chunk: u64) {
-        if let Some(standing) = self.standing.as_mut().filter(|standing| standing.request.session.id as u32 == session)
+        if let Some(standing) = self.standing.as_mut().filter(|standing| standing.demand.session.id as u32 == session)
             && chunk > self.claimed
         {
             standing.broken = true;
-            standing.request.session.wake();
+            standing.demand.session.wake();
         }
     }
 
@@ -153,8 +153,8 @@ impl Node {
     /// Passes a notification with leased messages to its stream.
     ///
     /// # Errors
-    /// [`BrokerError::Damaged`] if it cannot be decoded.
-    pub fn receive_handoff(self: &Arc<Self>, key: &str, mut from: Reader) -> Result<(), BrokerError> {
+    /// [`EngineError::Damaged`] if it cannot be decoded.
+    pub fn receive_handoff(self: &Arc<Self>, key: &str, mut from: Reader) -> Result<(), EngineError> {
         let Some(queue) = self.known_queue(key).or_else(|| queue_of(key).map(|queue| self.queue(&queue))) else { return Ok(()) };
         let (id, previous) = (from.u64()?, from.u64()?);
         self.observe(from.u64()?);
@@ -175,7 +175,7 @@ impl Node {
             Some(standing) if handoff.id == id => {
                 standing.broken |= std::mem::replace(&mut standing.received, chunk) != previous;
                 standing.unclaimed.push_back(share);
-                standing.request.session.wake();
+                standing.demand.session.wake();
                 let mut recent = self.recent.handoffs.lock();
                 if recent.is_empty() {
                     self.recent.added.notify_one();
@@ -239,10 +239,10 @@ mod tests {
 
     #[test]
     fn a_claim_counts_until_redis_has_the_next_request() {
-        let request = lease_request(&QueueRef { channel: "p/s".into(), incarnation: 1 }, &Session::new(1), 10);
+        let demand = lease_request(&QueueRef { channel: "p/s".into(), incarnation: 1 }, &Session::new(1), 10);
         for (is_confirmed, claimed) in [(false, 105), (true, 0)] {
             let mut handoff = Handoff { id: 1, claimed: 105, standing: None };
-            handoff.replace(Some((2, &request, None)));
+            handoff.replace(Some((2, &demand, None)));
             if is_confirmed {
                 handoff.confirm();
             }

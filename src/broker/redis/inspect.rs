@@ -15,7 +15,7 @@ use super::{
     records::CATALOG,
     slots::slot_of,
 };
-use crate::broker::BrokerError;
+use crate::broker::EngineError;
 
 /// The keys of a queue by the end of their names, what they hold, and the command that counts it.
 const KEYS: [(&str, &str, &str); 13] = [
@@ -39,10 +39,10 @@ const MAX_LEASES: usize = 50;
 /// Describes a subscription, named in full.
 ///
 /// # Errors
-/// [`BrokerError::Gone`] when there is none of this name, otherwise what keeps the servers from being read.
-pub async fn inspect(url: &str, subscription: &str) -> Result<String, BrokerError> {
+/// [`EngineError::Gone`] when there is none of this name, otherwise what keeps the servers from being read.
+pub(crate) async fn describe_subscription(url: &str, subscription: &str) -> Result<String, EngineError> {
     let (told, _happened) = mpsc::unbounded_channel();
-    let address = Address::parse(url).map_err(BrokerError::Unavailable)?;
+    let address = Address::parse(url).map_err(EngineError::Unavailable)?;
     let shards = Shards::open(address, Durability::None, told).await?;
     let node = Node::new(shards, None);
     node.learn_time().await?;
@@ -52,11 +52,11 @@ pub async fn inspect(url: &str, subscription: &str) -> Result<String, BrokerErro
         describe(&node, subscription, &key, &mut out).await?;
     }
     node.shards.close();
-    if out.is_empty() { Err(BrokerError::Gone) } else { Ok(out) }
+    if out.is_empty() { Err(EngineError::Gone) } else { Ok(out) }
 }
 
 /// The queues registered under a name: one, or two for a moment while one is deleted and made anew.
-async fn keys_of(node: &Node, subscription: &str) -> Result<Vec<String>, BrokerError> {
+async fn keys_of(node: &Node, subscription: &str) -> Result<Vec<String>, EngineError> {
     let mut all = cmd("HGETALL");
     all.arg(format!("{CATALOG}:q"));
     let list = array(node.shards.call(slot_of(CATALOG), &Request::One(all)).await?)?;
@@ -71,8 +71,8 @@ async fn keys_of(node: &Node, subscription: &str) -> Result<Vec<String>, BrokerE
     Ok(keys)
 }
 
-async fn describe(node: &Arc<Node>, subscription: &str, key: &str, out: &mut String) -> Result<(), BrokerError> {
-    let queue = queue_of(key).ok_or(BrokerError::Gone)?;
+async fn describe(node: &Arc<Node>, subscription: &str, key: &str, out: &mut String) -> Result<(), EngineError> {
+    let queue = queue_of(key).ok_or(EngineError::Gone)?;
     let (view, stats) = (node.queue(&queue), node.stats(&queue).await?);
     let now_ms = node.now_ms();
     let mut line = |name: &str, value: String| {
@@ -119,7 +119,7 @@ struct Lease {
     count: usize,
 }
 
-async fn leases(node: &Node, slot: u16, key: &str) -> Result<Vec<Lease>, BrokerError> {
+async fn leases(node: &Node, slot: u16, key: &str) -> Result<Vec<Lease>, EngineError> {
     let mut first: Cmd = cmd("ZRANGE");
     first.arg(format!("{key}:ls")).arg(0).arg(MAX_LEASES);
     let due = array(node.shards.call(slot, &Request::One(first)).await?)?;
@@ -136,7 +136,7 @@ async fn leases(node: &Node, slot: u16, key: &str) -> Result<Vec<Lease>, BrokerE
 }
 
 /// Reads what `lua/queue.lua` writes as `CHUNK` and `LEASE`.
-fn read_leases(stored: &[u8], chunk: u64, into: &mut Vec<Lease>) -> Result<(), BrokerError> {
+fn read_leases(stored: &[u8], chunk: u64, into: &mut Vec<Lease>) -> Result<(), EngineError> {
     let mut from = Reader(stored);
     from.bytes(8 + 2 + 2 + 4 + 8 + 8 + 1)?;
     let keys = usize::from(from.u16()?);

@@ -16,9 +16,9 @@ use super::{
     queue::QueueView,
 };
 use crate::broker::{
-    BrokerError, DeadLetter, LeaseRequest, LeaseToken, Leased, QueueRef, Session,
+    DeadLetter, Demand, EngineError, LeaseMode, LeaseToken, Leased, QueueRef, Session,
     batcher::{Entry, Turn},
-    room::{self, DEAD_LETTER_BYTES, Room},
+    room::{DEAD_LETTER_BYTES, Fetched, Room},
 };
 
 /// Messages asked for in one call by several sessions together: about 2 ms of the server's time where each is of another
@@ -68,7 +68,7 @@ struct Picked {
 }
 
 impl Picked {
-    fn read(answer: &[u8]) -> Result<Self, BrokerError> {
+    fn read(answer: &[u8]) -> Result<Self, EngineError> {
         let mut from = Reader(answer);
         let stored = Stored::read(&mut from)?;
         let redelivered_bytes = usize::from(from.u16()?);
@@ -97,7 +97,7 @@ pub struct Share {
 }
 
 impl Share {
-    pub fn read(answer: Value) -> Result<Self, BrokerError> {
+    pub fn read(answer: Value) -> Result<Self, EngineError> {
         let mut parts = array(vec![answer])?;
         let mut from = Reader(parts.first().map(bytes).transpose()?.unwrap_or_default());
         let (lease, deadline_at_ms, max_attempts) = (from.u64()?, from.u64()?, from.u32()?);
@@ -139,13 +139,19 @@ impl Share {
 
 /// A session that waits for a call.
 pub struct Ask {
-    request: LeaseRequest,
-    room: Option<Arc<Room>>,
+    demand: Demand,
+    room: Room,
     mark: Option<Mark>,
 }
 
 /// An [`Ask`] that is part of a call.
-type Asked = Entry<Ask, Delivery>;
+type Asked = Entry<Ask, Response>;
+
+/// The response to an [`Ask`], which also returns its room.
+pub struct Response {
+    delivery: Delivery,
+    room: Room,
+}
 
 /// Takes a session off the list of those with a call to come if its caller leaves, because there may then be no call.
 struct Asking<'q> {
@@ -167,14 +173,14 @@ impl Ask {
     fn encode(&self, name: [u8; 8], waits: bool, in_grace: &[(u32, u64)]) -> Vec<u8> {
         // Numbers stay below what the library can count with.
         let most = |n: u64| n.min(NEVER);
-        let request = &self.request;
+        let demand = &self.demand;
         let mut out = name.to_vec();
-        out.extend_from_slice(&u32::try_from(request.max_messages).unwrap_or(u32::MAX).to_le_bytes());
-        for number in [most(request.max_bytes), most(request.deadline_ms), most(request.max_inflight)] {
+        out.extend_from_slice(&u32::try_from(demand.max_messages).unwrap_or(u32::MAX).to_le_bytes());
+        for number in [most(demand.max_bytes), most(demand.deadline_ms), most(demand.max_inflight)] {
             out.extend_from_slice(&number.to_le_bytes());
         }
-        out.push(if waits { 1 + u8::from(request.session.is_streaming()) } else { 0 });
-        for number in request.session.fair_share().map_or([0, 0], |fair| [fair.per_key, fair.unreserved]) {
+        out.push(if waits { 1 + u8::from(demand.is_streaming()) } else { 0 });
+        for number in demand.fair_share().map_or([0, 0], |fair| [fair.per_key, fair.unreserved]) {
             out.extend_from_slice(&most(number as u64).to_le_bytes());
         }
         for (attempt, sequence) in in_grace {
@@ -190,45 +196,48 @@ impl Node {
     ///
     /// # Errors
     /// What the port says.
-    pub async fn lease(self: &Arc<Self>, request: LeaseRequest) -> Result<Vec<Leased>, BrokerError> {
-        let queue = self.queue(&request.queue);
-        if request.session.is_streaming() && !queue.is_suspect(request.session.id) {
-            let claim = queue.handoff.lock().claim(&request, self.now_ms());
+    pub async fn lease(self: &Arc<Self>, demand: Demand, mut room: Room) -> Result<Fetched<Vec<Leased>>, EngineError> {
+        let queue = self.queue(&demand.queue);
+        if demand.is_streaming() && !queue.is_suspect(demand.session.id) {
+            let claim = queue.handoff.lock().claim(&demand, self.now_ms());
             match claim {
                 Claim::Messages(shares, mark) => {
-                    let delivery = self.deliver_claimed(&queue, &request, shares).await?;
+                    let delivery = self.deliver_claimed(&queue, &demand, shares, &mut room).await?;
                     self.barrier(queue.slot, &queue.key, mark).await?;
-                    return Ok(delivery.take());
+                    return Ok(room.finish(delivery.take()));
                 }
-                Claim::Nothing if queue.wait_if_drained(&request.session) => return Ok(Vec::new()),
+                Claim::Nothing if queue.wait_if_drained(&demand.session) => return Ok(room.finish(Vec::new())),
                 Claim::Nothing | Claim::Withdraw => {}
             }
         }
         let mark = self.mark(queue.slot).await?;
         for _ in 0..MAX_SEARCH_CALLS {
-            let delivery = self.ask(&queue, request.clone(), mark.clone()).await?;
+            let response = self.ask(&queue, Ask { demand: demand.clone(), room, mark: mark.clone() }).await?;
+            let delivery = response.delivery;
+            room = response.room;
             if !delivery.leased.is_empty() {
                 // After a failover, the sequence of an unreplicated message is reused, and its ack would remove another message.
                 self.barrier(queue.slot, &queue.key, mark).await?;
-                return Ok(delivery.take());
+                return Ok(room.finish(delivery.take()));
             }
             if !delivery.incomplete {
                 break;
             }
         }
-        Ok(Vec::new())
+        Ok(room.finish(Vec::new()))
     }
 
     /// The payloads came with the notifications, so this makes no call.
     async fn deliver_claimed(
         self: &Arc<Self>,
         queue: &QueueView,
-        request: &LeaseRequest,
+        demand: &Demand,
         shares: Vec<Share>,
-    ) -> Result<Delivery, BrokerError> {
-        queue.fed(&request.session);
-        let admitted = room::admits(shares.iter().map(Share::messages).sum(), shares.iter().map(|share| share.bytes).sum()).await;
-        let mut delivery = Delivery { node: self.clone(), queue: request.queue.clone(), leased: Vec::new(), incomplete: false };
+        room: &mut Room,
+    ) -> Result<Delivery, EngineError> {
+        queue.fed(&demand.session);
+        let admitted = room.admit(shares.iter().map(Share::messages).sum(), shares.iter().map(|share| share.bytes).sum()).await;
+        let mut delivery = Delivery { node: self.clone(), queue: demand.queue.clone(), leased: Vec::new(), incomplete: false };
         for mut share in shares {
             let given = std::mem::take(&mut share.values);
             let wanted: Vec<_> = share.picked.iter().map(|picked| (&picked.stored, &picked.set)).collect();
@@ -236,40 +245,35 @@ impl Node {
                 true => self.read(queue, &wanted, given).await?,
                 false => wanted.iter().map(|(_, set)| unread(set)).collect(),
             };
-            delivery.leased.extend(share.hand_out(queue, &request.session, messages));
+            delivery.leased.extend(share.hand_out(queue, &demand.session, messages));
         }
         Ok(delivery)
     }
 
-    async fn ask(
-        self: &Arc<Self>,
-        queue: &Arc<QueueView>,
-        request: LeaseRequest,
-        mark: Option<Mark>,
-    ) -> Result<Delivery, BrokerError> {
-        queue.wants(&request.session);
-        let mut asking = Asking { queue, session: Some(request.session.clone()) };
-        let (ticket, turn) = queue.leases.push(Ask { request, room: Room::current(), mark });
+    async fn ask(self: &Arc<Self>, queue: &Arc<QueueView>, ask: Ask) -> Result<Response, EngineError> {
+        queue.wants(&ask.demand.session);
+        let mut asking = Asking { queue, session: Some(ask.demand.session.clone()) };
+        let (ticket, turn) = queue.leases.push(ask);
         if let Some(turn) = turn {
             let (node, queue) = (self.clone(), queue.clone());
             tokio::spawn(async move { node.work_off(&queue, turn).await });
         }
-        let delivery = ticket.await;
+        let response = ticket.await;
         asking.session = None;
-        delivery
+        response
     }
 
-    async fn work_off(self: &Arc<Self>, queue: &Arc<QueueView>, mut turn: Turn<Ask, Delivery>) {
+    async fn work_off(self: &Arc<Self>, queue: &Arc<QueueView>, mut turn: Turn<Ask, Response>) {
         loop {
             let (mut total, mut version) = (0, None);
-            let joins = |Ask { request, .. }: &Ask| {
-                total = request.max_messages.saturating_add(total);
-                *version.get_or_insert(request.record_version) == request.record_version && total <= MESSAGES_PER_CALL
+            let joins = |Ask { demand, .. }: &Ask| {
+                total = demand.max_messages.saturating_add(total);
+                *version.get_or_insert(demand.record_version) == demand.record_version && total <= MESSAGES_PER_CALL
             };
             let Some(batch) = turn.next_batch(joins) else { return };
             let mut asks = Vec::with_capacity(batch.len());
             for asked in batch {
-                let session = &asked.item.request.session;
+                let session = &asked.item.demand.session;
                 if queue.is_suspect(session.id)
                     && let Err(e) = self.recover(queue, session.id).await
                 {
@@ -286,17 +290,20 @@ impl Node {
 
     async fn lease_for(self: &Arc<Self>, queue: &Arc<QueueView>, asks: Vec<Asked>) {
         let Some(Asked { item: first, .. }) = asks.first() else { return };
-        let sessions: Vec<Arc<Session>> = asks.iter().map(|asked| asked.item.request.session.clone()).collect();
+        let sessions: Vec<Arc<Session>> = asks.iter().map(|asked| asked.item.demand.session.clone()).collect();
         let (others, idle, waits) = queue.asking(&sessions);
         let mut call = function("landline_lease", &[&queue.key]);
-        call.arg(self.header(queue.seen())).arg(first.request.record_version);
-        let session = &first.request.session;
-        let stands = asks.len() == 1 && session.takes_handoffs() && !self.shards.is_cluster() && queue.is_only_session(session);
-        let standing = stands.then(|| (self.publish_number(), &first.request, first.mark.clone()));
+        call.arg(self.header(queue.seen())).arg(first.demand.record_version);
+        let session = &first.demand.session;
+        let stands = asks.len() == 1
+            && first.demand.mode == LeaseMode::Prefetching
+            && !self.shards.is_cluster()
+            && queue.is_only_session(session);
+        let standing = stands.then(|| (self.publish_number(), &first.demand, first.mark.clone()));
         call.arg(others).arg(u8::from(idle)).arg(queue.handoff.lock().replace(standing));
         for (Asked { item: ask, .. }, waits) in asks.iter().zip(waits) {
-            let session = &ask.request.session;
-            call.arg(ask.encode(self.session_name(session.id), waits, &queue.in_grace(session)));
+            let session = &ask.demand.session;
+            call.arg(ask.encode(self.session_name(session.id), waits, &queue.in_grace(&ask.demand)));
         }
         let wakes = queue.begin_lease();
         let called = self.shards.call(queue.slot, &Request::One(call)).await;
@@ -310,7 +317,7 @@ impl Node {
                 }
             }
         }
-        match called.map_err(BrokerError::from).and_then(|values| self.take_shares(queue, &sessions, wakes, values)) {
+        match called.map_err(EngineError::from).and_then(|values| self.take_shares(queue, &sessions, wakes, values)) {
             Ok(shares) if shares.iter().all(|share| share.is_complete()) => self.hand_out(queue, asks, shares).await,
             // The next call need not wait for the payloads of this one.
             Ok(shares) => {
@@ -318,7 +325,7 @@ impl Node {
                 tokio::spawn(async move { node.hand_out(&queue, asks, shares).await });
             }
             Err(e) => {
-                if let BrokerError::Gone = e
+                if let EngineError::Gone = e
                     && let Err(error) = self.reopen(&queue.key).await
                 {
                     tracing::debug!(queue = %queue.key, %error, "could not find out whether a queue is lost");
@@ -334,12 +341,12 @@ impl Node {
         sessions: &[Arc<Session>],
         wakes: u64,
         values: Vec<Value>,
-    ) -> Result<Vec<Share>, BrokerError> {
+    ) -> Result<Vec<Share>, EngineError> {
         let read = || {
             let mut answer = array(values)?;
             let shares = answer.split_off(answer.len().min(3)).into_iter().map(Share::read).collect::<Result<Vec<_>, _>>()?;
             if shares.len() != sessions.len() {
-                return Err(BrokerError::Damaged("the function library returned results for other sessions".into()));
+                return Err(EngineError::Damaged("the function library returned results for other sessions".into()));
             }
             for (session, share) in sessions.iter().zip(&shares) {
                 // A session that skipped messages asks again by itself, and must not take the turn for them.
@@ -366,10 +373,10 @@ impl Node {
     }
 
     /// Reads what is not there yet, and answers those who asked.
-    async fn hand_out(self: &Arc<Self>, queue: &QueueView, asks: Vec<Asked>, mut shares: Vec<Share>) {
+    async fn hand_out(self: &Arc<Self>, queue: &QueueView, mut asks: Vec<Asked>, mut shares: Vec<Share>) {
         let (mut admitted, mut given) = (Vec::with_capacity(asks.len()), Vec::new());
-        for (Asked { item: ask, .. }, share) in asks.iter().zip(&mut shares) {
-            let admits = Room::admits(ask.room.as_deref(), share.messages(), share.bytes).await;
+        for (Asked { item: ask, .. }, share) in asks.iter_mut().zip(&mut shares) {
+            let admits = ask.room.admit(share.messages(), share.bytes).await;
             given.extend(share.values.drain(..).filter(|_| admits));
             admitted.push(admits);
         }
@@ -377,7 +384,7 @@ impl Node {
         let wanted: Vec<_> = to_read.flat_map(|(share, _)| &share.picked).map(|p| (&p.stored, &p.set)).collect();
         let mut read = self.read(queue, &wanted, given).await.map(Vec::into_iter);
         for ((Asked { item: ask, reply, .. }, share), admitted) in asks.into_iter().zip(&shares).zip(admitted) {
-            let session = &ask.request.session;
+            let session = &ask.demand.session;
             let leased = match &mut read {
                 _ if !admitted => Ok(share.hand_out(queue, session, share.picked.iter().map(|p| unread(&p.set)).collect())),
                 Ok(messages) => Ok(share.hand_out(queue, session, messages.take(share.picked.len()).collect())),
@@ -390,16 +397,16 @@ impl Node {
             };
             let delivery = leased.map(|leased| Delivery {
                 node: self.clone(),
-                queue: ask.request.queue,
+                queue: ask.demand.queue,
                 leased,
                 incomplete: share.flags & INCOMPLETE > 0,
             });
-            reply.send(delivery);
+            reply.send(delivery.map(|delivery| Response { delivery, room: ask.room }));
         }
     }
 
     /// Gives back what a session was given by a call whose answer was lost.
-    pub async fn recover(self: &Arc<Self>, queue: &QueueView, session: u64) -> Result<(), BrokerError> {
+    pub async fn recover(self: &Arc<Self>, queue: &QueueView, session: u64) -> Result<(), EngineError> {
         let _one = queue.recovery.lock().await;
         if !queue.is_suspect(session) {
             return Ok(());
@@ -410,7 +417,7 @@ impl Node {
             call.arg(&name[..]).arg(known);
         };
         match self.on_queue(queue, "landline_recover", call).await {
-            Ok(_) | Err(BrokerError::Gone) => queue.cleared(session),
+            Ok(_) | Err(EngineError::Gone) => queue.cleared(session),
             Err(e) => return Err(e),
         }
         Ok(())
@@ -425,7 +432,8 @@ impl Node {
         queue: &QueueRef,
         max: usize,
         hold_ms: u64,
-    ) -> Result<Vec<DeadLetter>, BrokerError> {
+        room: &mut Room,
+    ) -> Result<Vec<DeadLetter>, EngineError> {
         let queue = self.queue(queue);
         let call = |call: &mut Cmd| {
             call.arg(max).arg(hold_ms).arg(DEAD_LETTER_BYTES);
@@ -446,7 +454,7 @@ impl Node {
             self.barrier(queue.slot, &queue.key, mark).await?;
         }
         let wanted: Vec<_> = taken.iter().map(|(stored, set, _, _)| (stored, set)).collect();
-        let messages = self.read_if_admitted(&queue, &wanted).await?;
+        let messages = self.read_if_admitted(&queue, &wanted, room).await?;
         let letters = taken.into_iter().zip(messages).filter_map(|((stored, _, token, attempts), messages)| match messages {
             Some(mut messages) => Some(DeadLetter { token, attempts, message: messages.pop()? }),
             None => {

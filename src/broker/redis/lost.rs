@@ -16,9 +16,9 @@ use super::{
     records::{CATALOG, Note, text},
     slots::slot_of,
 };
-use crate::broker::{BrokerError, Change, Effect, Expect, Kind};
+use crate::broker::{Change, Effect, EngineError, Expect, Kind};
 
-fn opening_effect(note: &[u8]) -> Result<Effect, BrokerError> {
+fn opening_effect(note: &[u8]) -> Result<Effect, EngineError> {
     Note::read(note).map(|note| note.effect).map_err(|_| foreign_data(&format!("{CATALOG}:e")))
 }
 
@@ -26,8 +26,8 @@ impl Node {
     /// Opens a topic or a queue again if its server has lost it. Answers whether to try again what found it missing.
     ///
     /// # Errors
-    /// [`BrokerError::Unavailable`].
-    pub fn reopen<'a>(self: &'a Arc<Self>, key: &'a str) -> BoxFuture<'a, Result<bool, BrokerError>> {
+    /// [`EngineError::Unavailable`].
+    pub fn reopen<'a>(self: &'a Arc<Self>, key: &'a str) -> BoxFuture<'a, Result<bool, EngineError>> {
         async move {
             let mut name = cmd("HGET");
             name.arg(format!("{CATALOG}:q")).arg(key);
@@ -58,8 +58,8 @@ impl Node {
                     Ok(true)
                 }
                 // Somebody else was faster, or it was deleted.
-                Err(BrokerError::Conflict(_)) => Ok(true),
-                Err(BrokerError::Gone) => Ok(false),
+                Err(EngineError::Conflict(_)) => Ok(true),
+                Err(EngineError::Gone) => Ok(false),
                 Err(e) => Err(e),
             }
         }
@@ -70,7 +70,7 @@ impl Node {
     ///
     /// # Errors
     /// As [`reopen`](Self::reopen).
-    pub async fn reopen_here(&self, key: &str) -> Result<bool, BrokerError> {
+    pub async fn reopen_here(&self, key: &str) -> Result<bool, EngineError> {
         match self.this.upgrade() {
             Some(node) => node.reopen(key).await,
             None => Ok(false),
@@ -81,7 +81,7 @@ impl Node {
     ///
     /// # Errors
     /// What the port says.
-    pub async fn lost_route(&self, topic: &str) -> Result<Vec<(String, String)>, BrokerError> {
+    pub async fn lost_route(&self, topic: &str) -> Result<Vec<(String, String)>, EngineError> {
         if self.exists(topic).await? {
             return Ok(Vec::new());
         }
@@ -102,7 +102,7 @@ impl Node {
     ///
     /// # Errors
     /// What the port says.
-    pub async fn check_catalog(&self) -> Result<(), BrokerError> {
+    pub async fn check_catalog(&self) -> Result<(), EngineError> {
         let mut read = cmd("HGET");
         read.arg(CATALOG).arg("id");
         let mut answer = self.catalog(read.clone()).await?;
@@ -121,7 +121,7 @@ impl Node {
         Ok(())
     }
 
-    async fn exists(&self, key: &str) -> Result<bool, BrokerError> {
+    async fn exists(&self, key: &str) -> Result<bool, EngineError> {
         let mut exists = cmd("EXISTS");
         exists.arg(key);
         let answer = self.shards.call(slot_of(key), &Request::One(exists)).await?;

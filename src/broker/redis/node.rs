@@ -23,7 +23,7 @@ use super::{
     publish::Publisher,
     queue::{QueueView, queue_key},
 };
-use crate::broker::{BrokerError, Event, QueueRef, clock::StoreClock};
+use crate::broker::{EngineError, Event, QueueRef, clock::StoreClock};
 
 /// A due time that never comes: the largest number the library can tell.
 pub const NEVER: u64 = (1 << 53) - 1;
@@ -118,11 +118,11 @@ fn local_ms() -> i64 {
 /// The bytes of an answer.
 ///
 /// # Errors
-/// [`BrokerError::Damaged`] when it is something else.
-pub fn bytes(value: &Value) -> Result<&[u8], BrokerError> {
+/// [`EngineError::Damaged`] when it is something else.
+pub fn bytes(value: &Value) -> Result<&[u8], EngineError> {
     match value {
         Value::BulkString(bytes) => Ok(bytes),
-        other => Err(BrokerError::Damaged(format!("the function library returned {other:?}"))),
+        other => Err(EngineError::Damaged(format!("the function library returned {other:?}"))),
     }
 }
 
@@ -130,10 +130,10 @@ pub fn bytes(value: &Value) -> Result<&[u8], BrokerError> {
 ///
 /// # Errors
 /// As [`bytes`].
-pub fn array(mut values: Vec<Value>) -> Result<Vec<Value>, BrokerError> {
+pub fn array(mut values: Vec<Value>) -> Result<Vec<Value>, EngineError> {
     match values.pop() {
         Some(Value::Array(list)) => Ok(list),
-        other => Err(BrokerError::Damaged(format!("the function library returned {other:?}"))),
+        other => Err(EngineError::Damaged(format!("the function library returned {other:?}"))),
     }
 }
 
@@ -216,8 +216,8 @@ impl Node {
     /// Reads a server's clock, and returns the time by which cleanup may delete.
     ///
     /// # Errors
-    /// [`BrokerError::Unavailable`].
-    pub async fn cleanup_ms(&self) -> Result<u64, BrokerError> {
+    /// [`EngineError::Unavailable`].
+    pub async fn cleanup_ms(&self) -> Result<u64, EngineError> {
         if self.set_clock.is_some() {
             return Ok(self.now_ms());
         }
@@ -228,20 +228,20 @@ impl Node {
     /// Asks a server for the time, which also proves that it works.
     ///
     /// # Errors
-    /// [`BrokerError::Unavailable`].
-    pub async fn learn_time(&self) -> Result<(), BrokerError> {
+    /// [`EngineError::Unavailable`].
+    pub async fn learn_time(&self) -> Result<(), EngineError> {
         let slot = super::slots::slot_of(super::records::CATALOG);
         let values = self.shards.call(slot, &Request::One(redis::cmd("TIME"))).await?;
         let number = |value: &Value| std::str::from_utf8(bytes(value).ok()?).ok()?.parse::<u64>().ok();
         match array(values)?.as_slice() {
             [seconds, micros] => {
                 let (Some(s), Some(us)) = (number(seconds), number(micros)) else {
-                    return Err(BrokerError::Damaged("unexpected response to TIME".into()));
+                    return Err(EngineError::Damaged("unexpected response to TIME".into()));
                 };
                 self.observe(s * 1000 + us / 1000);
                 Ok(())
             }
-            other => Err(BrokerError::Damaged(format!("TIME returned {other:?}"))),
+            other => Err(EngineError::Damaged(format!("TIME returned {other:?}"))),
         }
     }
 
@@ -273,10 +273,10 @@ impl Node {
     /// Reads what every queue function answers first, and passes on what it says.
     ///
     /// # Errors
-    /// [`BrokerError::Damaged`] when it can't be read.
-    pub fn take_head(&self, queue: &QueueView, answer: &[Value]) -> Result<(), BrokerError> {
+    /// [`EngineError::Damaged`] when it can't be read.
+    pub fn take_head(&self, queue: &QueueView, answer: &[Value]) -> Result<(), EngineError> {
         let [head, ended, owners, ..] = answer else {
-            return Err(BrokerError::Damaged("the function library returned too few values".into()));
+            return Err(EngineError::Damaged("the function library returned too few values".into()));
         };
         self.take_short_head(queue, bytes(head)?)?;
         queue.ended(bytes(ended)?)?;
@@ -290,7 +290,7 @@ impl Node {
     ///
     /// # Errors
     /// As [`take_head`](Self::take_head).
-    pub fn take_short_head(&self, queue: &QueueView, head: &[u8]) -> Result<(), BrokerError> {
+    pub fn take_short_head(&self, queue: &QueueView, head: &[u8]) -> Result<(), EngineError> {
         let mut from = super::codec::Reader(head);
         let (now, due, operation, wakes, dead) = (from.u64()?, from.u64()?, from.u64()?, from.u32()?, from.u8()?);
         self.observe(now);
@@ -314,7 +314,7 @@ impl Node {
     ///
     /// # Errors
     /// What the port says.
-    pub async fn on_queue(&self, queue: &QueueView, name: &str, build: impl Fn(&mut Cmd)) -> Result<Vec<Value>, BrokerError> {
+    pub async fn on_queue(&self, queue: &QueueView, name: &str, build: impl Fn(&mut Cmd)) -> Result<Vec<Value>, EngineError> {
         self.on_queue_with(Urgency::Now, queue, name, build).await
     }
 
@@ -328,7 +328,7 @@ impl Node {
         queue: &QueueView,
         name: &str,
         build: impl Fn(&mut Cmd),
-    ) -> Result<Vec<Value>, BrokerError> {
+    ) -> Result<Vec<Value>, EngineError> {
         let (mut repeated, mut reopened) = (false, false);
         let started = tokio::time::Instant::now();
         loop {
@@ -367,16 +367,16 @@ impl Node {
     /// To be taken before something is written that must be durable.
     ///
     /// # Errors
-    /// [`BrokerError::Unavailable`] when there is no connection.
-    pub async fn mark(&self, slot: u16) -> Result<Option<Mark>, BrokerError> {
+    /// [`EngineError::Unavailable`] when there is no connection.
+    pub async fn mark(&self, slot: u16) -> Result<Option<Mark>, EngineError> {
         self.shards.mark(slot).await
     }
 
     /// Answers once what was written since the mark is as durable as was asked for.
     ///
     /// # Errors
-    /// [`BrokerError::Unavailable`] when too few replicas have it in time.
-    pub async fn barrier(&self, slot: u16, key: &str, mark: Option<Mark>) -> Result<(), BrokerError> {
+    /// [`EngineError::Unavailable`] when too few replicas have it in time.
+    pub async fn barrier(&self, slot: u16, key: &str, mark: Option<Mark>) -> Result<(), EngineError> {
         match mark {
             Some(mark) => self.shards.wait_for_replicas(slot, key, &mark).await,
             None => Ok(()),

@@ -11,7 +11,7 @@ use super::{
     node::Node,
     queue::QueueView,
 };
-use crate::broker::{BrokerError, room};
+use crate::broker::{EngineError, room::Room};
 
 /// The commands that read what is wanted of a chunk.
 fn reads(key: &str, stored: &Stored, set: &Set, into: &mut Vec<Cmd>) {
@@ -67,14 +67,14 @@ fn lacks_messages(stored: &Stored, set: &Set, ends: &[u8], data: &[u8]) -> bool 
 }
 
 /// Puts what was read together; nothing when the payload is gone.
-fn assemble(stored: &Stored, set: &Set, values: Vec<Option<Bytes>>) -> Result<Option<Vec<Bytes>>, BrokerError> {
+fn assemble(stored: &Stored, set: &Set, values: Vec<Option<Bytes>>) -> Result<Option<Vec<Bytes>>, EngineError> {
     let mut values = values.into_iter();
     let mut next = || values.next().flatten();
     if stored.is_whole() {
         let Some(payload) = next() else { return Ok(None) };
         let header = stored.header_bytes();
         let (header, data) =
-            payload.split_at_checked(header).ok_or_else(|| BrokerError::Damaged("a payload is truncated".into()))?;
+            payload.split_at_checked(header).ok_or_else(|| EngineError::Damaged("a payload is truncated".into()))?;
         if lacks_messages(stored, set, header, data) {
             return Ok(None);
         }
@@ -91,7 +91,7 @@ fn assemble(stored: &Stored, set: &Set, values: Vec<Option<Bytes>>) -> Result<Op
     // The tables as if they had been read whole, so that sealing finds each entry at its place.
     let mut header = vec![0; stored.header_bytes()];
     let first = usize::from(set.lo.saturating_sub(1)) * 4;
-    let damaged = || BrokerError::Damaged("a payload's tables are truncated".into());
+    let damaged = || EngineError::Damaged("a payload's tables are truncated".into());
     header.get_mut(first..first + ends.len()).ok_or_else(damaged)?.copy_from_slice(&ends);
     if let Some(Some(gaps)) = gaps {
         let at = usize::from(stored.count) * 4 + usize::from(set.lo) * 2;
@@ -122,9 +122,10 @@ impl Node {
         self: &Arc<Self>,
         queue: &QueueView,
         chunks: &[(&Stored, &Set)],
-    ) -> Result<Vec<Option<Vec<Bytes>>>, BrokerError> {
+        room: &mut Room,
+    ) -> Result<Vec<Option<Vec<Bytes>>>, EngineError> {
         let bytes = chunks.iter().map(|(stored, _)| u64::from(stored.to.saturating_sub(stored.from))).sum();
-        if room::admits(chunks.iter().map(|(_, set)| set.len()).sum(), bytes).await {
+        if room.admit(chunks.iter().map(|(_, set)| set.len()).sum(), bytes).await {
             self.read(queue, chunks, Vec::new()).await
         } else {
             Ok(chunks.iter().map(|(_, set)| unread(set)).collect())
@@ -136,13 +137,13 @@ impl Node {
     /// stands for a chunk whose payload is gone.
     ///
     /// # Errors
-    /// [`BrokerError::Unavailable`], and [`BrokerError::Damaged`] when what was read can't be taken apart.
+    /// [`EngineError::Unavailable`], and [`EngineError::Damaged`] when what was read can't be taken apart.
     pub(super) async fn read(
         self: &Arc<Self>,
         queue: &QueueView,
         chunks: &[(&Stored, &Set)],
         given: Vec<Value>,
-    ) -> Result<Vec<Option<Vec<Bytes>>>, BrokerError> {
+    ) -> Result<Vec<Option<Vec<Bytes>>>, EngineError> {
         let (mut commands, mut whole) = (Vec::new(), HashMap::new());
         let mut given = given.into_iter().map(text);
         let mut places = Vec::with_capacity(chunks.len());

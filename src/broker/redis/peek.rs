@@ -11,7 +11,7 @@ use super::{
     library::function,
     node::{Node, array, bytes},
 };
-use crate::broker::{BrokerError, Peek, PeekRequest, Peeked, Standing};
+use crate::broker::{EngineError, Peek, PeekRequest, Peeked, Standing, room::Room};
 
 /// A chunk's messages as the library found them.
 struct Found {
@@ -22,7 +22,7 @@ struct Found {
 }
 
 impl Found {
-    fn read(answer: &[u8]) -> Result<Self, BrokerError> {
+    fn read(answer: &[u8]) -> Result<Self, EngineError> {
         let mut from = Reader(answer);
         let stored = Stored::read(&mut from)?;
         let count = from.u16()?;
@@ -48,7 +48,7 @@ impl Node {
     ///
     /// # Errors
     /// What the port says.
-    pub async fn peek(self: &Arc<Self>, request: PeekRequest) -> Result<Peek, BrokerError> {
+    pub async fn peek(self: &Arc<Self>, request: PeekRequest, room: &mut Room) -> Result<Peek, EngineError> {
         let queue = self.queue(&request.queue);
         let mut call = function("landline_peek", &[&queue.key]);
         call.arg(self.header(queue.seen()))
@@ -58,11 +58,11 @@ impl Node {
         let answer = array(self.shards.call(queue.slot, &Request::One(call)).await?)?;
         let next = match answer.first() {
             Some(Value::Int(next)) => u64::try_from(*next).ok().filter(|next| *next > 0),
-            _ => return Err(BrokerError::Damaged("unexpected response to a peek request".into())),
+            _ => return Err(EngineError::Damaged("unexpected response to a peek request".into())),
         };
         let found = answer.iter().skip(1).map(|value| Found::read(bytes(value)?)).collect::<Result<Vec<_>, _>>()?;
         let wanted: Vec<_> = found.iter().map(|found| (&found.stored, &found.set)).collect();
-        let read = self.read_if_admitted(&queue, &wanted).await?;
+        let read = self.read_if_admitted(&queue, &wanted, room).await?;
         let mut messages = Vec::new();
         for (found, read) in found.iter().zip(read) {
             // Acknowledged between the two steps.

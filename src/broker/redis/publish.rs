@@ -20,7 +20,7 @@ use super::{
     slots::slot_of,
 };
 use crate::broker::{
-    Append, Appended, BrokerError, Target,
+    Append, Appended, EngineError, Target,
     batcher::{Batcher, Entry, Reply, Turn},
     deduplication::{Deduplicated, Keys},
     merging::{Merger, Publish},
@@ -94,7 +94,7 @@ impl Batch {
         Some(Self { appends, append, keys })
     }
 
-    fn settle(self, mut result: Result<Deduplicated, BrokerError>) {
+    fn settle(self, mut result: Result<Deduplicated, EngineError>) {
         let mut from = 0;
         for (count, reply) in self.appends {
             let own = result.as_mut().map_err(|error| error.clone()).map(|all| Deduplicated {
@@ -136,8 +136,8 @@ fn late_for(last: &Value, number: u64) -> Option<Vec<String>> {
     (words.next()? == number.to_string()).then(|| words.collect())
 }
 
-fn whole_chunk(id: u64, append: &Append) -> Result<Part, BrokerError> {
-    encode_chunk(id, &append.messages, &[]).ok_or_else(|| BrokerError::Damaged("an empty publish".into()))
+fn whole_chunk(id: u64, append: &Append) -> Result<Part, EngineError> {
+    encode_chunk(id, &append.messages, &[]).ok_or_else(|| EngineError::Damaged("an empty publish".into()))
 }
 
 fn set(key: &str, id: u64, part: &Part) -> Cmd {
@@ -151,7 +151,7 @@ impl Node {
     ///
     /// # Errors
     /// What the port says.
-    pub async fn append(self: &Arc<Self>, append: Append, keys: Option<Keys>) -> Result<Deduplicated, BrokerError> {
+    pub async fn append(self: &Arc<Self>, append: Append, keys: Option<Keys>) -> Result<Deduplicated, EngineError> {
         let key: Arc<str> = topic_key(&append.topic).into();
         let publisher = {
             let mut publishers = self.publishers.lock();
@@ -172,14 +172,14 @@ impl Node {
             });
         }
         match ticket.await {
-            Err(BrokerError::Full(reason)) => Err(Box::pin(self.explain_full(reason)).await),
+            Err(EngineError::Full(reason)) => Err(Box::pin(self.explain_full(reason)).await),
             result => result,
         }
     }
 
-    async fn publish_all(&self, publisher: &Publisher, append: &Append) -> Result<Deduplicated, BrokerError> {
+    async fn publish_all(&self, publisher: &Publisher, append: &Append) -> Result<Deduplicated, EngineError> {
         let published = self.publish(publisher, &Attempt { number: self.publish_number(), append, keys: None }).await?;
-        let receipt = published.map_err(|_| BrokerError::Damaged("unexpected response to a publish".into()))?;
+        let receipt = published.map_err(|_| EngineError::Damaged("unexpected response to a publish".into()))?;
         let message_ids = (receipt.first_id..).take(append.messages.len()).collect();
         Ok(Appended { message_ids, publish_time_ms: receipt.ms }.into())
     }
@@ -189,7 +189,7 @@ impl Node {
         &self,
         publisher: &Publisher,
         attempt: &Attempt<'_>,
-    ) -> Result<Result<Receipt, Obstacle>, BrokerError> {
+    ) -> Result<Result<Receipt, Obstacle>, EngineError> {
         let published = if self.shards.is_cluster() {
             self.publish_in_steps(publisher, attempt).await
         } else {
@@ -197,7 +197,7 @@ impl Node {
         };
         match published {
             // It has other versions of its route now.
-            Err(BrokerError::Gone) if self.reopen_here(&publisher.key).await? => Err(BrokerError::Stale),
+            Err(EngineError::Gone) if self.reopen_here(&publisher.key).await? => Err(EngineError::Stale),
             published => published,
         }
     }
@@ -207,7 +207,7 @@ impl Node {
         publisher: &Publisher,
         attempt: &Attempt,
         (head, rest): &(Bytes, Vec<Value>),
-    ) -> Result<Result<Receipt, Obstacle>, BrokerError> {
+    ) -> Result<Result<Receipt, Obstacle>, EngineError> {
         if head.is_empty() {
             return Obstacle::read(&publisher.key, rest).map(Err);
         }
@@ -224,7 +224,7 @@ impl Node {
         &self,
         publisher: &Publisher,
         attempt: &Attempt<'_>,
-    ) -> Result<Result<Receipt, Obstacle>, BrokerError> {
+    ) -> Result<Result<Receipt, Obstacle>, EngineError> {
         let append = attempt.append;
         let mark = self.shards.mark_publish(publisher.slot, &publisher.key).await?;
         let id = self.payload_id();
@@ -273,7 +273,7 @@ impl Node {
     /// Sends a publish; when its answer is lost, asks whether it happened before it is sent again.
     async fn send_once(&self, publisher: &Publisher, number: u64, request: &Request) -> Result<(Bytes, Vec<Value>), Failure> {
         let started = tokio::time::Instant::now();
-        let malformed = |error: BrokerError| Failure::Lost(error.to_string());
+        let malformed = |error: EngineError| Failure::Lost(error.to_string());
         let mut lost = false;
         loop {
             if lost {
@@ -310,7 +310,7 @@ impl Node {
     }
 
     /// Gets IDs and a publish time from the topic, reserving a new block of IDs if it needs one. See `lua/ids.lua`.
-    async fn begin_publish(&self, publisher: &Publisher, attempt: &Attempt<'_>) -> Result<(Bytes, Vec<Value>), BrokerError> {
+    async fn begin_publish(&self, publisher: &Publisher, attempt: &Attempt<'_>) -> Result<(Bytes, Vec<Value>), EngineError> {
         let (append, count) = (attempt.append, attempt.append.messages.len());
         let (mut first, mut size) = (0, 0);
         for _ in 0..RESERVATION_ATTEMPTS {
@@ -335,15 +335,15 @@ impl Node {
                 response => return Ok(response?),
             }
         }
-        Err(BrokerError::Unavailable(format!("cannot reserve message IDs for {}", publisher.key)))
+        Err(EngineError::Unavailable(format!("cannot reserve message IDs for {}", publisher.key)))
     }
 
-    async fn reserve_ids(&self, last_id: &str, size: usize) -> Result<i64, BrokerError> {
+    async fn reserve_ids(&self, last_id: &str, size: usize) -> Result<i64, EngineError> {
         let mark = self.mark(slot_of(CATALOG)).await?;
         let mut call = function("landline_reserve_ids", &[CATALOG]);
         call.arg(self.header(0)).arg(last_id).arg(size);
         let Some(Value::Int(first)) = self.catalog(call).await?.pop() else {
-            return Err(BrokerError::Damaged("unexpected response to a reservation of message IDs".into()));
+            return Err(EngineError::Damaged("unexpected response to a reservation of message IDs".into()));
         };
         self.barrier(slot_of(CATALOG), CATALOG, mark).await?;
         Ok(first)
@@ -354,7 +354,7 @@ impl Node {
         &self,
         publisher: &Publisher,
         attempt: &Attempt<'_>,
-    ) -> Result<Result<Receipt, Obstacle>, BrokerError> {
+    ) -> Result<Result<Receipt, Obstacle>, EngineError> {
         let mut mark = self.shards.mark_publish(publisher.slot, &publisher.key).await?;
         let receipt = self.read_receipt(publisher, attempt, &self.begin_publish(publisher, attempt).await?)?;
         if attempt.keys.is_some() {
@@ -378,7 +378,7 @@ impl Node {
         append: &Append,
         number: u64,
         receipt: &Receipt,
-    ) -> Result<(), BrokerError> {
+    ) -> Result<(), EngineError> {
         let (mut first, mut rest) = (Vec::new(), Vec::new());
         for target in &append.targets {
             let (id, queue) = (self.payload_id(), self.queue(&target.queue));
@@ -405,7 +405,7 @@ impl Node {
     }
 
     /// Adds a publish to the topic's log if that keeps it, and ends it if it is unfinished.
-    async fn end_publish(&self, publisher: &Publisher, append: &Append, receipt: &Receipt) -> Result<(), BrokerError> {
+    async fn end_publish(&self, publisher: &Publisher, append: &Append, receipt: &Receipt) -> Result<(), EngineError> {
         let is_unfinished = receipt.oldest_unfinished.is_some();
         let request = if receipt.logged {
             let id = self.payload_id();
@@ -433,7 +433,7 @@ impl Node {
         (id, mut part): (u64, Part),
         number: u64,
         receipt: &Receipt,
-    ) -> Result<(), BrokerError> {
+    ) -> Result<(), EngineError> {
         let mark = self.shards.mark_publish(queue.slot, &queue.key).await?;
         let lane = self.node_hex();
         let mut call = function("landline_put", &[&queue.key]);
@@ -456,7 +456,7 @@ impl Node {
                 Ok(values) => {
                     let list = array(values)?;
                     self.take_head(queue, &list)?;
-                    let unknown = || BrokerError::Damaged("unexpected response to a put request".into());
+                    let unknown = || EngineError::Damaged("unexpected response to a put request".into());
                     break list.get(3).and_then(|last| late_for(last, number)).ok_or_else(unknown)?;
                 }
                 // A queue that was deleted meanwhile takes nothing.

@@ -14,10 +14,10 @@ use tokio::sync::Notify;
 use super::{
     codec::{Group, Reader, Set},
     handoff::Handoff,
-    lease::{Ask, Delivery},
+    lease::{Ask, Response},
     slots::slot_of,
 };
-use crate::broker::{BrokerError, LeaseToken, QueueRef, Session, TopicRef, batcher::Batcher};
+use crate::broker::{Demand, EngineError, LeaseToken, QueueRef, Session, TopicRef, batcher::Batcher};
 
 /// Returned messages that are remembered per session. Others are leased and released during their grace period.
 const MAX_RETURNED: usize = 2000;
@@ -99,7 +99,7 @@ pub struct QueueView {
     /// Serialises the recovery of lost lease calls.
     pub recovery: tokio::sync::Mutex<()>,
     /// Sessions that want messages while a lease call is under way.
-    pub leases: Arc<Batcher<Ask, Delivery>>,
+    pub leases: Arc<Batcher<Ask, Response>>,
     pub handoff: Mutex<Handoff>,
     /// Signalled when there may be messages to lease.
     pub woken: Notify,
@@ -294,8 +294,8 @@ impl QueueView {
     /// Counts ended leases out. `notes` are the library's, of sessions of this node.
     ///
     /// # Errors
-    /// [`BrokerError::Damaged`] when they can't be read.
-    pub fn ended(&self, notes: &[u8]) -> Result<(), BrokerError> {
+    /// [`EngineError::Damaged`] when they can't be read.
+    pub fn ended(&self, notes: &[u8]) -> Result<(), EngineError> {
         let mut from = Reader(notes);
         while !from.is_empty() {
             let (_node, session, chunk, lease) = (from.u32()?, from.u32()?, from.u64()?, from.u64()?);
@@ -339,7 +339,6 @@ impl QueueView {
         // With exactly-once delivery, clients hold a message back until its first extension is confirmed.
         view.drained
             && !(is_extension && view.exactly_once)
-            && session.is_streaming()
             && view.hungry.iter().any(|hungry| hungry.id == session.id)
             && groups.iter().all(|group| held(group).is_some_and(|held| held.session.id == session.id))
             && groups.iter().map(|group| group.set.len() as u64).sum::<u64>() >= session.outstanding_messages()
@@ -374,12 +373,12 @@ impl QueueView {
     }
 
     /// The attempts and sequences that are in their grace period for this session.
-    pub fn in_grace(&self, session: &Session) -> Vec<(u32, u64)> {
+    pub fn in_grace(&self, demand: &Demand) -> Vec<(u32, u64)> {
         let mut view = self.view.lock();
-        let Some(mut returned) = view.returned.remove(&session.id) else { return Vec::new() };
-        returned.retain(|(attempt, sequence)| session.grace.defers(*attempt, *sequence));
+        let Some(mut returned) = view.returned.remove(&demand.session.id) else { return Vec::new() };
+        returned.retain(|(attempt, sequence)| demand.grace.defers(*attempt, *sequence));
         if !returned.is_empty() {
-            view.returned.insert(session.id, returned.clone());
+            view.returned.insert(demand.session.id, returned.clone());
         }
         returned
     }

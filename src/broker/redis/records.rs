@@ -18,7 +18,7 @@ use super::{
     slots::slot_of,
 };
 use crate::broker::{
-    Attached, BrokerError, Change, Effect, Expect, Kind, QueueConfig, QueueRef, Record, Route, TopicConfig, TopicRef,
+    Attached, Change, Effect, EngineError, Expect, Kind, QueueConfig, QueueRef, Record, Route, TopicConfig, TopicRef,
 };
 
 /// Where all records lie.
@@ -65,20 +65,20 @@ impl Note {
     /// Reads one as it is stored.
     ///
     /// # Errors
-    /// [`BrokerError::Damaged`].
-    pub fn read(stored: &[u8]) -> Result<Self, BrokerError> {
+    /// [`EngineError::Damaged`].
+    pub fn read(stored: &[u8]) -> Result<Self, EngineError> {
         postcard::from_bytes(stored)
-            .map_err(|e| BrokerError::Damaged(format!("cannot decode the intent record of a change: {e}")))
+            .map_err(|e| EngineError::Damaged(format!("cannot decode the intent record of a change: {e}")))
     }
 }
 
 /// Decodes a change in progress: its record version, when it began in seconds, and its effect.
-fn read_pending(name: &str, pending: &[u8]) -> Result<(u64, u64, Note), BrokerError> {
+fn read_pending(name: &str, pending: &[u8]) -> Result<(u64, u64, Note), EngineError> {
     let read = |mut from: Reader| {
         let (version, seconds, _has_body, length) = (from.u64()?, from.u64()?, from.u8()?, from.u32()?);
         Ok((version, seconds, Note::read(from.bytes(length as usize)?)?))
     };
-    read(Reader(pending)).map_err(|_: BrokerError| foreign_data(&format!("{CATALOG}:i (for {name})")))
+    read(Reader(pending)).map_err(|_: EngineError| foreign_data(&format!("{CATALOG}:i (for {name})")))
 }
 
 /// The keys a change leaves something at, one a slot that may be on a server of its own.
@@ -96,7 +96,7 @@ fn touched(effect: &Effect) -> Vec<String> {
     keys
 }
 
-fn record(kind: Kind, name: String, stored: &[u8]) -> Result<Record, BrokerError> {
+fn record(kind: Kind, name: String, stored: &[u8]) -> Result<Record, EngineError> {
     let mut from = Reader(stored);
     let version = from.u64().map_err(|_| foreign_data(&format!("{CATALOG}:b:{} (field {name})", code(kind))))?;
     Ok(Record { name, version, body: Bytes::copy_from_slice(from.0) })
@@ -105,13 +105,13 @@ fn record(kind: Kind, name: String, stored: &[u8]) -> Result<Record, BrokerError
 /// A name among an answer.
 ///
 /// # Errors
-/// [`BrokerError::Damaged`] when it is not UTF-8.
-pub fn text(value: &Value) -> Result<String, BrokerError> {
-    String::from_utf8(bytes(value)?.to_vec()).map_err(|_| BrokerError::Damaged("a stored name is not UTF-8".into()))
+/// [`EngineError::Damaged`] when it is not UTF-8.
+pub fn text(value: &Value) -> Result<String, EngineError> {
+    String::from_utf8(bytes(value)?.to_vec()).map_err(|_| EngineError::Damaged("a stored name is not UTF-8".into()))
 }
 
 impl Node {
-    pub async fn catalog(&self, request: redis::Cmd) -> Result<Vec<Value>, BrokerError> {
+    pub async fn catalog(&self, request: redis::Cmd) -> Result<Vec<Value>, EngineError> {
         Ok(self.shards.call(slot_of(CATALOG), &Request::One(request)).await?)
     }
 
@@ -119,7 +119,7 @@ impl Node {
     ///
     /// # Errors
     /// What the port says, for all functions here.
-    pub async fn get(&self, kind: Kind, name: &str) -> Result<Option<Record>, BrokerError> {
+    pub async fn get(&self, kind: Kind, name: &str) -> Result<Option<Record>, EngineError> {
         let mut get = redis::cmd("HGET");
         get.arg(format!("{CATALOG}:b:{}", code(kind))).arg(name);
         match self.catalog(get).await?.pop() {
@@ -128,12 +128,12 @@ impl Node {
         }
     }
 
-    pub async fn list(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, BrokerError> {
+    pub async fn list(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, EngineError> {
         let mut call = function("landline_list", &[CATALOG]);
         call.arg(code(kind)).arg(prefix).arg(after).arg(limit);
         let answer = array(self.catalog(call).await?)?;
         let [Value::Array(names), Value::Array(bodies)] = answer.as_slice() else {
-            return Err(BrokerError::Damaged("unexpected response to a list request".into()));
+            return Err(EngineError::Damaged("unexpected response to a list request".into()));
         };
         let found = names.iter().zip(bodies).filter(|(_, body)| matches!(body, Value::BulkString(_)));
         found.map(|(name, body)| record(kind, text(name)?, bytes(body)?)).collect()
@@ -141,16 +141,16 @@ impl Node {
 
     /// Carries out a change. Returns once it is durable, or the state that ruled it out is: a retry conflicts with its own
     /// first attempt, which the replicas may lack.
-    pub async fn change(self: &Arc<Self>, change: Change) -> Result<u64, BrokerError> {
+    pub async fn change(self: &Arc<Self>, change: Change) -> Result<u64, EngineError> {
         let marks = self.marks(touched(&change.effect)).await?;
         let changed = self.change_now(change).await;
-        if matches!(changed, Ok(_) | Err(BrokerError::Conflict(_) | BrokerError::Gone)) {
+        if matches!(changed, Ok(_) | Err(EngineError::Conflict(_) | EngineError::Gone)) {
             self.barriers(marks).await?;
         }
         changed
     }
 
-    async fn marks(&self, keys: Vec<String>) -> Result<Marks, BrokerError> {
+    async fn marks(&self, keys: Vec<String>) -> Result<Marks, EngineError> {
         let mut marks = Vec::with_capacity(keys.len());
         for key in keys {
             let mark = self.mark(slot_of(&key)).await?;
@@ -159,20 +159,20 @@ impl Node {
         Ok(marks)
     }
 
-    async fn barriers(&self, marks: Marks) -> Result<(), BrokerError> {
+    async fn barriers(&self, marks: Marks) -> Result<(), EngineError> {
         for (key, mark) in marks {
             self.barrier(slot_of(&key), &key, mark).await?;
         }
         Ok(())
     }
 
-    async fn change_now(self: &Arc<Self>, change: Change) -> Result<u64, BrokerError> {
+    async fn change_now(self: &Arc<Self>, change: Change) -> Result<u64, EngineError> {
         let kind = code(change.kind);
         let creates = change.expect == Expect::Absent;
         let note = match &change.effect {
             Effect::None => Vec::new(),
             effect => postcard::to_allocvec(&Note { effect: effect.clone(), creates })
-                .map_err(|e| BrokerError::Damaged(format!("an effect can't be encoded: {e}")))?,
+                .map_err(|e| EngineError::Damaged(format!("an effect can't be encoded: {e}")))?,
         };
         // A full Redis rejects only new resources. Anything else may be needed to free memory or to keep a node running.
         let essential = !creates || matches!(change.kind, Kind::Policy | Kind::System);
@@ -188,10 +188,10 @@ impl Node {
             begin.arg(events_channel(self.shards.database()));
             let begun = self.catalog(begin).await;
             // Many consumers create their subscription at startup, and go on if it exists.
-            if let Err(BrokerError::Full(_)) = begun
+            if let Err(EngineError::Full(_)) = begun
                 && let Some(existing) = self.get(change.kind, &change.name).await?
             {
-                return Err(BrokerError::Conflict(existing.version));
+                return Err(EngineError::Conflict(existing.version));
             }
             let answer = array(begun?)?;
             match answer.as_slice() {
@@ -204,10 +204,10 @@ impl Node {
                 }
                 // Another change of this record is under way, or was left behind: it comes first.
                 [Value::Int(1), pending] => self.complete_note(kind, &change.name, bytes(pending)?).await?,
-                _ => return Err(BrokerError::Damaged("unexpected response to a change request".into())),
+                _ => return Err(EngineError::Damaged("unexpected response to a change request".into())),
             }
         }
-        Err(BrokerError::Unavailable(format!("too many changes of {} at once", change.name)))
+        Err(EngineError::Unavailable(format!("too many changes of {} at once", change.name)))
     }
 
     /// Notes a change and does no more, as a node that dies then.
@@ -219,16 +219,16 @@ impl Node {
         self.catalog(begin).await.unwrap();
     }
 
-    async fn complete_note(self: &Arc<Self>, kind: &str, name: &str, pending: &[u8]) -> Result<(), BrokerError> {
+    async fn complete_note(self: &Arc<Self>, kind: &str, name: &str, pending: &[u8]) -> Result<(), EngineError> {
         let (version, _, note) = read_pending(name, pending)?;
         match self.complete(kind, name, version, &note.effect, note.creates).await {
-            Ok(()) | Err(BrokerError::Gone) => Ok(()),
+            Ok(()) | Err(EngineError::Gone) => Ok(()),
             Err(e) => Err(e),
         }
     }
 
     /// Completes the changes that nodes left behind when they died, or when a server was away: those that are so old.
-    pub async fn complete_left_behind(self: &Arc<Self>, seconds: u64) -> Result<(), BrokerError> {
+    pub async fn complete_left_behind(self: &Arc<Self>, seconds: u64) -> Result<(), EngineError> {
         for (name, pending) in self.catalog_hash("i").await? {
             // One foreign entry must not stop the node's other periodic work.
             let read = read_pending(&name, &pending).inspect_err(|error| tracing::error!(%error, "cannot complete a change"));
@@ -245,7 +245,7 @@ impl Node {
     ///
     /// # Errors
     /// What the port says.
-    pub async fn catalog_hash(&self, name: &str) -> Result<Vec<(String, Bytes)>, BrokerError> {
+    pub async fn catalog_hash(&self, name: &str) -> Result<Vec<(String, Bytes)>, EngineError> {
         let mut all = redis::cmd("HGETALL");
         all.arg(format!("{CATALOG}:{name}"));
         let list = match self.catalog(all).await?.pop() {
@@ -263,7 +263,7 @@ impl Node {
         version: u64,
         effect: &Effect,
         creates: bool,
-    ) -> Result<(), BrokerError> {
+    ) -> Result<(), EngineError> {
         // A record must imply its effect after any failover. On a single server, the order of the writes ensures that.
         let marks = if self.shards.is_cluster() { self.marks(touched(effect)).await? } else { Marks::new() };
         let done = self.carry_out(name, effect, creates).await;
@@ -271,7 +271,7 @@ impl Node {
             self.barriers(marks).await?;
         }
         let (registered, given_up) = match (&done, effect) {
-            (Err(BrokerError::Gone), _) | (Err(BrokerError::Full(_)), Effect::TakeSnapshot { .. }) => (String::new(), true),
+            (Err(EngineError::Gone), _) | (Err(EngineError::Full(_)), Effect::TakeSnapshot { .. }) => (String::new(), true),
             (Err(e), _) => return Err(e.clone()),
             (Ok(()), Effect::OpenQueue(config)) => (format!("+{}", queue_key(&config.queue)), false),
             (Ok(()), Effect::DetachQueue(queue)) => (format!("={}", queue_key(queue)), false),
@@ -283,7 +283,7 @@ impl Node {
         let mut end = function("landline_end_change", &[CATALOG]);
         end.arg(kind).arg(name).arg(version).arg(registered).arg(events_channel(self.shards.database())).arg(u8::from(given_up));
         let ended = self.catalog(end).await? == [Value::Int(1)];
-        if ended && let (Err(BrokerError::Full(_)), Effect::TakeSnapshot { snapshot, queue }) = (&done, effect) {
+        if ended && let (Err(EngineError::Full(_)), Effect::TakeSnapshot { snapshot, queue }) = (&done, effect) {
             self.abandon_snapshot(*snapshot, queue).await?;
         }
         if done.is_ok() && !creates {
@@ -294,7 +294,7 @@ impl Node {
 
     /// Tells queue or topic that a record was written, so that nodes that act on an older one are refused there. Only now,
     /// because they read the record then, and before the change is answered.
-    async fn renew(&self, version: u64, effect: &Effect) -> Result<(), BrokerError> {
+    async fn renew(&self, version: u64, effect: &Effect) -> Result<(), EngineError> {
         let renewed = match effect {
             Effect::OpenTopic(config) => self.on_topic(&topic_key(&config.topic), "landline_renew_topic", |_| {}).await,
             Effect::OpenQueue(QueueConfig { queue, .. }) | Effect::DetachQueue(queue) => self.renew_queue(queue, version).await,
@@ -303,12 +303,12 @@ impl Node {
         };
         match renewed {
             // It was deleted meanwhile, or is purged already.
-            Ok(_) | Err(BrokerError::Gone) => Ok(()),
+            Ok(_) | Err(EngineError::Gone) => Ok(()),
             Err(e) => Err(e),
         }
     }
 
-    async fn renew_queue(&self, queue: &QueueRef, version: u64) -> Result<Vec<Value>, BrokerError> {
+    async fn renew_queue(&self, queue: &QueueRef, version: u64) -> Result<Vec<Value>, EngineError> {
         let call = |call: &mut redis::Cmd| {
             call.arg(version);
         };
@@ -316,7 +316,7 @@ impl Node {
     }
 
     /// Carries out a change's effect. May be repeated.
-    async fn carry_out(self: &Arc<Self>, name: &str, effect: &Effect, creates: bool) -> Result<(), BrokerError> {
+    async fn carry_out(self: &Arc<Self>, name: &str, effect: &Effect, creates: bool) -> Result<(), EngineError> {
         match effect {
             Effect::None => Ok(()),
             Effect::OpenTopic(config) => self.open_topic(config, creates).await,
@@ -338,14 +338,14 @@ impl Node {
         topic: &str,
         name: &str,
         build: impl FnOnce(&mut redis::Cmd),
-    ) -> Result<Vec<Value>, BrokerError> {
+    ) -> Result<Vec<Value>, EngineError> {
         let mut call = function(name, &[topic]);
         call.arg(self.header(0));
         build(&mut call);
         Ok(self.shards.call(slot_of(topic), &Request::One(call)).await?)
     }
 
-    async fn open_topic(self: &Arc<Self>, config: &TopicConfig, creates: bool) -> Result<(), BrokerError> {
+    async fn open_topic(self: &Arc<Self>, config: &TopicConfig, creates: bool) -> Result<(), EngineError> {
         let (key, retention) = (topic_key(&config.topic), config.retention_ms.unwrap_or(0));
         let lost = if creates { Vec::new() } else { self.lost_route(&key).await? };
         self.on_topic(&key, "landline_open_topic", |call| {
@@ -359,7 +359,7 @@ impl Node {
         Ok(())
     }
 
-    async fn close_topic(self: &Arc<Self>, topic: &TopicRef) -> Result<(), BrokerError> {
+    async fn close_topic(self: &Arc<Self>, topic: &TopicRef) -> Result<(), EngineError> {
         let key = topic_key(topic);
         self.on_topic(&key, "landline_close_topic", |_| {}).await?;
         self.publishers.lock().remove(key.as_str());
@@ -367,7 +367,7 @@ impl Node {
         Ok(())
     }
 
-    async fn open_queue(self: &Arc<Self>, name: &str, config: &QueueConfig, creates: bool) -> Result<(), BrokerError> {
+    async fn open_queue(self: &Arc<Self>, name: &str, config: &QueueConfig, creates: bool) -> Result<(), EngineError> {
         let (queue, topic) = (self.queue(&config.queue), topic_key(&config.topic));
         let known = if creates { false } else { self.topic_of(&config.queue).await?.is_some() };
         if !known {
@@ -390,7 +390,7 @@ impl Node {
                 call.arg(name).arg(&*queue.key).arg("1");
             })
             .await;
-        if let Err(BrokerError::Gone) = attached {
+        if let Err(EngineError::Gone) = attached {
             // The topic went away meanwhile, so there is nothing this queue could hold.
             self.on_queue(&queue, "landline_detach_queue", |_| {}).await?;
         }
@@ -398,7 +398,7 @@ impl Node {
     }
 
     /// The topic a queue was made for, and the subscription's name; nothing when there is no such queue.
-    pub async fn topic_of(&self, queue: &QueueRef) -> Result<Option<(String, String)>, BrokerError> {
+    pub async fn topic_of(&self, queue: &QueueRef) -> Result<Option<(String, String)>, EngineError> {
         let key = queue_key(queue);
         let mut get = redis::cmd("HMGET");
         get.arg(&key).arg("t").arg("n");
@@ -408,8 +408,8 @@ impl Node {
         }
     }
 
-    async fn detach_queue(&self, queue: &QueueRef) -> Result<(), BrokerError> {
-        let (topic, name) = self.topic_of(queue).await?.ok_or(BrokerError::Gone)?;
+    async fn detach_queue(&self, queue: &QueueRef) -> Result<(), EngineError> {
+        let (topic, name) = self.topic_of(queue).await?.ok_or(EngineError::Gone)?;
         let view = self.queue(queue);
         // First off the topic, so that no publish that starts from now on finds it.
         self.on_topic(&topic, "landline_attach", |call| {
@@ -420,21 +420,21 @@ impl Node {
     }
 
     /// Fails unless the topic is open. Listing its subscriptions takes time proportional to their number.
-    async fn read_route(self: &Arc<Self>, key: &str, list: bool) -> Result<Vec<Value>, BrokerError> {
+    async fn read_route(self: &Arc<Self>, key: &str, list: bool) -> Result<Vec<Value>, EngineError> {
         let call = |call: &mut redis::Cmd| {
             call.arg(u8::from(list));
         };
         match self.on_topic(key, "landline_route", call).await {
-            Err(BrokerError::Gone) if self.reopen(key).await? => self.on_topic(key, "landline_route", call).await,
+            Err(EngineError::Gone) if self.reopen(key).await? => self.on_topic(key, "landline_route", call).await,
             values => values,
         }
     }
 
-    pub async fn route(self: &Arc<Self>, topic: &TopicRef) -> Result<Route, BrokerError> {
+    pub async fn route(self: &Arc<Self>, topic: &TopicRef) -> Result<Route, EngineError> {
         let key = topic_key(topic);
         let answer = array(self.read_route(&key, true).await?)?;
         let [Value::Int(version), Value::Array(pairs)] = answer.as_slice() else {
-            return Err(BrokerError::Damaged("unexpected response to a route request".into()));
+            return Err(EngineError::Damaged("unexpected response to a route request".into()));
         };
         let mut subscriptions = Vec::new();
         for pair in pairs.chunks_exact(2) {
@@ -446,7 +446,7 @@ impl Node {
     }
 
     /// The keys of all queues and topics there are.
-    pub async fn registered(&self) -> Result<Vec<String>, BrokerError> {
+    pub async fn registered(&self) -> Result<Vec<String>, EngineError> {
         let mut keys = redis::cmd("HKEYS");
         keys.arg(format!("{CATALOG}:q"));
         array(self.catalog(keys).await?)?.iter().map(text).collect()

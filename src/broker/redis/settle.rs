@@ -10,7 +10,7 @@ use super::{
     queue::QueueView,
 };
 use crate::{
-    broker::{Backoff, BrokerError, DeadlineChange, LeaseToken, Outcome, QueueRef},
+    broker::{Backoff, DeadlineChange, EngineError, LeaseToken, Outcome, QueueRef},
     retry,
 };
 
@@ -25,7 +25,7 @@ const FINISHED: &[u8] = b"F";
 /// For each group, the part that was too late; nothing where all is done.
 type Late = Vec<Option<Set>>;
 
-fn read_late(answers: &[Value]) -> Result<Late, BrokerError> {
+fn read_late(answers: &[Value]) -> Result<Late, EngineError> {
     let mut late = Vec::with_capacity(answers.len());
     for answer in answers {
         let text = bytes(answer)?;
@@ -70,7 +70,7 @@ impl Node {
         name: &str,
         options: &[u8],
         groups: &[Group],
-    ) -> Result<Vec<Value>, BrokerError> {
+    ) -> Result<Vec<Value>, EngineError> {
         let mut results = Vec::with_capacity(groups.len());
         for part in groups.chunks(GROUPS_PER_CALL) {
             let call = |call: &mut Cmd| {
@@ -88,7 +88,7 @@ impl Node {
     ///
     /// # Errors
     /// What the port says.
-    pub async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
+    pub async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
         let queue = self.queue(queue);
         let (groups, places) = group(tokens.iter().copied());
         let mark = self.mark(queue.slot).await?;
@@ -101,7 +101,7 @@ impl Node {
     }
 
     /// Tells which acks would overtake an earlier message of their ordering key.
-    pub async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
+    pub async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
         let call = |call: &mut Cmd| tokens.iter().for_each(|token| _ = call.arg(pack_token(token)));
         let reply = self.on_queue(&self.queue(queue), "landline_ack_order", call).await?;
         let outcome = |letter: &u8| match letter {
@@ -116,7 +116,7 @@ impl Node {
     ///
     /// # Errors
     /// What the port says.
-    pub async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, BrokerError> {
+    pub async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, EngineError> {
         let queue = self.queue(queue);
         // Google's clients send the first extension and the ack of a message at about the same time.
         if queue.has_acknowledged(changes.iter().map(|change| change.token)) {
@@ -178,7 +178,7 @@ impl Node {
     ///
     /// # Errors
     /// What the port says.
-    pub async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), BrokerError> {
+    pub async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), EngineError> {
         let queue = self.queue(queue);
         // If a failover lost the release, the session would get the later messages of an ordering key first.
         let mark = self.mark(queue.slot).await?;
@@ -186,7 +186,7 @@ impl Node {
         self.barrier(queue.slot, &queue.key, mark).await
     }
 
-    async fn release_on_primary(&self, queue: &QueueView, tokens: &[LeaseToken]) -> Result<(), BrokerError> {
+    async fn release_on_primary(&self, queue: &QueueView, tokens: &[LeaseToken]) -> Result<(), EngineError> {
         let (groups, _) = group(tokens.iter().copied());
         queue.note_returned(tokens.iter().copied(), false);
         self.settle(Urgency::Now, queue, "landline_release", b"", &groups).await.map(drop)
@@ -200,7 +200,7 @@ impl Node {
                 let (queue, mut backoff) = (node.queue(&queue), RELEASE_RETRIES);
                 while let Err(error) = node.release_on_primary(&queue, &tokens).await {
                     tracing::debug!(queue = %queue.key, %error, "cannot release messages");
-                    if !matches!(error, BrokerError::Unavailable(_)) || !backoff.wait_unless(node.shards.stopped()).await {
+                    if !matches!(error, EngineError::Unavailable(_)) || !backoff.wait_unless(node.shards.stopped()).await {
                         return;
                     }
                 }
@@ -212,7 +212,7 @@ impl Node {
     ///
     /// # Errors
     /// What the port says.
-    pub async fn check_overdue(&self, queue: &QueueView, before_ms: u64) -> Result<(), BrokerError> {
+    pub async fn check_overdue(&self, queue: &QueueView, before_ms: u64) -> Result<(), EngineError> {
         let groups = queue.overdue(before_ms);
         for part in groups.chunks(GROUPS_PER_CALL) {
             let call = |call: &mut Cmd| {
@@ -223,7 +223,7 @@ impl Node {
             };
             let answers = match self.on_queue(queue, "landline_check", call).await {
                 Ok(answers) => answers,
-                Err(BrokerError::Gone) => Vec::new(),
+                Err(EngineError::Gone) => Vec::new(),
                 Err(e) => return Err(e),
             };
             for (at, group) in part.iter().enumerate() {
@@ -244,7 +244,7 @@ impl Node {
     ///
     /// # Errors
     /// What the port says.
-    pub async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), BrokerError> {
+    pub async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), EngineError> {
         let queue = self.queue(queue);
         let mark = self.mark(queue.slot).await?;
         for part in tokens.chunks(GROUPS_PER_CALL) {

@@ -3,7 +3,7 @@
 use redis::Value;
 
 use super::address::Endpoint;
-use crate::broker::BrokerError;
+use crate::broker::EngineError;
 
 /// Slots of a cluster.
 pub const SLOTS: u16 = 16384;
@@ -52,9 +52,9 @@ impl SlotMap {
     /// Parses the response to `CLUSTER SLOTS`.
     ///
     /// # Errors
-    /// [`BrokerError::Unavailable`] if it is malformed or a slot has no server.
-    pub fn parse(response: &Value, from: &Endpoint) -> Result<Self, BrokerError> {
-        let malformed = || BrokerError::Unavailable(format!("{from}: malformed response to CLUSTER SLOTS"));
+    /// [`EngineError::Unavailable`] if it is malformed or a slot has no server.
+    pub fn parse(response: &Value, from: &Endpoint) -> Result<Self, EngineError> {
+        let malformed = || EngineError::Unavailable(format!("{from}: malformed response to CLUSTER SLOTS"));
         let server = |entry: &Value| {
             let [host, port, ..] = entry.as_sequence()? else { return None };
             let host = text(host).filter(|host| !host.is_empty()).unwrap_or_else(|| from.host.clone());
@@ -69,7 +69,7 @@ impl SlotMap {
             map.owners.get_mut(usize::from(first)..=usize::from(last)).ok_or_else(malformed)?.fill(shard);
         }
         if map.owners.contains(&usize::MAX) {
-            return Err(BrokerError::Unavailable(format!("{from}: some slots have no server")));
+            return Err(EngineError::Unavailable(format!("{from}: some slots have no server")));
         }
         Ok(map)
     }

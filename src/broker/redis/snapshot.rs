@@ -23,7 +23,7 @@ use super::{
     queue::{QueueView, topic_key},
     slots::slot_of,
 };
-use crate::broker::{BrokerError, Filter, QueueRef, SeekTarget, TopicRef};
+use crate::broker::{EngineError, Filter, QueueRef, SeekTarget, TopicRef};
 
 /// Entries read at once: a few megabytes of descriptions at most.
 const PAGE: usize = 500;
@@ -59,8 +59,8 @@ struct Survey {
 }
 
 impl Survey {
-    fn read(answer: &[Value]) -> Result<Self, BrokerError> {
-        let unknown = || BrokerError::Damaged("unexpected response to a snapshot scan".into());
+    fn read(answer: &[Value]) -> Result<Self, EngineError> {
+        let unknown = || EngineError::Damaged("unexpected response to a snapshot scan".into());
         let [_, _, _, state, Value::Array(started), late] = answer else { return Err(unknown()) };
         let mut from = Reader(bytes(state)?);
         let mut survey = Self {
@@ -169,10 +169,10 @@ impl Node {
     ///
     /// # Errors
     /// What the port says, for all functions here.
-    pub async fn seek(self: &Arc<Self>, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), BrokerError> {
+    pub async fn seek(self: &Arc<Self>, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError> {
         let view = self.queue(queue);
         let mark = self.mark(view.slot).await?;
-        let (topic, _) = self.topic_of(queue).await?.ok_or(BrokerError::Gone)?;
+        let (topic, _) = self.topic_of(queue).await?.ok_or(EngineError::Gone)?;
         let snapshot = if let SeekTarget::Snapshot(id) = target { format!("{id:x}") } else { String::new() };
         let info = array(
             self.on_topic(&topic, "landline_topic_info", |call| {
@@ -208,7 +208,7 @@ impl Node {
                     Some(Value::BulkString(text)) => std::str::from_utf8(text).ok().and_then(|t| t.parse().ok()),
                     _ => None,
                 };
-                let boundary: u64 = boundary.ok_or(BrokerError::Gone)?;
+                let boundary: u64 = boundary.ok_or(EngineError::Gone)?;
                 let mut sources = Vec::new();
                 let mut held = HashSet::new();
                 for (turn, entry) in self.entries(&format!("{topic}:sn:{snapshot}"), &topic, NEVER).await?.into_iter().enumerate()
@@ -229,7 +229,7 @@ impl Node {
     }
 
     /// The chunks of an index, oldest first, up to the sequence `end`.
-    async fn entries(&self, name: &str, key: &str, end: u64) -> Result<Vec<Entry>, BrokerError> {
+    async fn entries(&self, name: &str, key: &str, end: u64) -> Result<Vec<Entry>, EngineError> {
         let of_queue = name.ends_with(":cx") && key.starts_with("gcp.sub.");
         let (mut entries, mut from) = (Vec::new(), String::from("-"));
         loop {
@@ -251,7 +251,7 @@ impl Node {
     }
 
     /// The part of a topic's log that satisfies `wanted`, without what the queue's filter left out.
-    async fn log_since(&self, topic: &str, queue: u64, wanted: impl Fn(&Entry, u64) -> bool) -> Result<Vec<Source>, BrokerError> {
+    async fn log_since(&self, topic: &str, queue: u64, wanted: impl Fn(&Entry, u64) -> bool) -> Result<Vec<Source>, EngineError> {
         let now = self.now_ms();
         let entries = self.entries(&format!("{topic}:cx"), topic, NEVER).await?;
         let chosen = entries.into_iter().filter(|entry| wanted(entry, now)).map(|entry| {
@@ -262,7 +262,7 @@ impl Node {
     }
 
     /// The message ids of a chunk, in order.
-    async fn ids(&self, key: &str, entry: &Entry) -> Result<Vec<u64>, BrokerError> {
+    async fn ids(&self, key: &str, entry: &Entry) -> Result<Vec<u64>, EngineError> {
         if !entry.has_gaps() {
             return Ok((entry.first_id..entry.first_id + u64::from(entry.count)).collect());
         }
@@ -282,7 +282,7 @@ impl Node {
         holder: &str,
         snapshot: &str,
         boundary: Option<u64>,
-    ) -> Result<Survey, BrokerError> {
+    ) -> Result<Survey, EngineError> {
         let boundary = boundary.map(|id| id.to_string()).unwrap_or_default();
         let patience = tokio::time::Instant::now() + TURN_PATIENCE;
         let call = |call: &mut Cmd| {
@@ -302,7 +302,7 @@ impl Node {
     }
 
     /// Reads masks. What is acknowledged while they are read counts as either.
-    async fn masks(&self, queue: &QueueView, name: &str) -> Result<HashMap<u64, Set>, BrokerError> {
+    async fn masks(&self, queue: &QueueView, name: &str) -> Result<HashMap<u64, Set>, EngineError> {
         let unknown = || foreign_data(&format!("{}:{name}", queue.key));
         let (mut masks, mut cursor) = (HashMap::new(), String::from("0"));
         loop {
@@ -326,7 +326,7 @@ impl Node {
     }
 
     /// Lets go of an index. Answers whether it was held until now.
-    async fn release_index(&self, queue: &QueueView, holder: &str) -> Result<bool, BrokerError> {
+    async fn release_index(&self, queue: &QueueView, holder: &str) -> Result<bool, EngineError> {
         let call = |call: &mut Cmd| {
             call.arg(holder);
         };
@@ -334,7 +334,7 @@ impl Node {
         Ok(matches!(answer.get(3), Some(Value::Int(1))))
     }
 
-    async fn carry_out_plan(self: &Arc<Self>, queue: &QueueView, topic: &str, wanted: Wanted) -> Result<(), BrokerError> {
+    async fn carry_out_plan(self: &Arc<Self>, queue: &QueueView, topic: &str, wanted: Wanted) -> Result<(), EngineError> {
         self.tidy(queue).await?;
         let name = format!("{:016x}", rand::random::<u64>());
         let holder = format!("s{name}");
@@ -363,7 +363,7 @@ impl Node {
         name: &str,
         survey: &Survey,
         wanted: Wanted,
-    ) -> Result<Vec<Vec<u8>>, BrokerError> {
+    ) -> Result<Vec<Vec<u8>>, EngineError> {
         let now = self.now_ms();
         // In the order of the message ids, so that the queue is again in the order of publishing.
         let mut steps: BTreeMap<Rank, Vec<u8>> = BTreeMap::new();
@@ -439,7 +439,7 @@ impl Node {
         topic: &str,
         own: &HashMap<u64, Rank>,
         wanted: Wanted,
-    ) -> Result<Vec<(Source, Vec<u64>)>, BrokerError> {
+    ) -> Result<Vec<(Source, Vec<u64>)>, EngineError> {
         let mut lacking = Vec::new();
         for (turn, mut source) in wanted.sources.into_iter().enumerate() {
             if turn % TURN == 0 {
@@ -463,7 +463,7 @@ impl Node {
     }
 
     /// Appends to a list of the plan.
-    async fn push(&self, queue: &QueueView, name: &str, values: &[Vec<u8>]) -> Result<(), BrokerError> {
+    async fn push(&self, queue: &QueueView, name: &str, values: &[Vec<u8>]) -> Result<(), EngineError> {
         for part in values.chunks(PAGE) {
             let mut push = function("landline_seek_push", &[&queue.key]);
             push.arg(name);
@@ -483,10 +483,10 @@ impl Node {
         survey: &Survey,
         plan: Vec<Vec<u8>>,
         floor: u64,
-    ) -> Result<(), BrokerError> {
+    ) -> Result<(), EngineError> {
         self.push(queue, &format!("{}:sg:{name}", queue.key), &plan).await?;
         let superseded =
-            || BrokerError::Unavailable("another seek of the subscription has begun, or this one took too long".into());
+            || EngineError::Unavailable("another seek of the subscription has begun, or this one took too long".into());
         let part = |call: &mut Cmd| {
             call.arg(survey.next_seq).arg(floor).arg(name);
         };
@@ -504,7 +504,7 @@ impl Node {
     }
 
     /// Removes the payloads that a new index left without an entry.
-    async fn tidy(&self, queue: &QueueView) -> Result<(), BrokerError> {
+    async fn tidy(&self, queue: &QueueView) -> Result<(), EngineError> {
         while let Some(Value::Int(1)) = self.on_queue(queue, "landline_seek_tidy", |_| {}).await?.get(3) {}
         Ok(())
     }
@@ -516,7 +516,7 @@ impl Node {
         topic: &str,
         sources: &[(u64, Source)],
         steps: &mut BTreeMap<Rank, Vec<u8>>,
-    ) -> Result<(), BrokerError> {
+    ) -> Result<(), EngineError> {
         let mut writes = Vec::new();
         for ((first, source), chunk) in sources.iter().zip(self.chunks(topic, sources.iter().map(|(_, s)| &s.entry)).await?) {
             let Some(chunk) = chunk else { continue };
@@ -542,7 +542,7 @@ impl Node {
         &self,
         key: &str,
         entries: impl Iterator<Item = &'a Entry> + Clone,
-    ) -> Result<Vec<Option<Chunk>>, BrokerError> {
+    ) -> Result<Vec<Option<Chunk>>, EngineError> {
         let gets: Vec<Cmd> = entries
             .clone()
             .map(|entry| {
@@ -565,8 +565,8 @@ impl Node {
     }
 
     /// Copies a queue's unacknowledged messages.
-    pub async fn take_snapshot(self: &Arc<Self>, snapshot: u64, queue: &QueueRef) -> Result<(), BrokerError> {
-        let (topic, _) = self.topic_of(queue).await?.ok_or(BrokerError::Gone)?;
+    pub async fn take_snapshot(self: &Arc<Self>, snapshot: u64, queue: &QueueRef) -> Result<(), EngineError> {
+        let (topic, _) = self.topic_of(queue).await?.ok_or(EngineError::Gone)?;
         let mark = self.mark(slot_of(&topic)).await?;
         let view = self.queue(queue);
         let id = format!("{snapshot:x}");
@@ -577,7 +577,7 @@ impl Node {
             })
             .await?;
         let boundary = opened.first().map(bytes).transpose()?.and_then(|t| std::str::from_utf8(t).ok()?.parse::<u64>().ok());
-        let boundary = boundary.ok_or_else(|| BrokerError::Damaged("a snapshot has no boundary".into()))?;
+        let boundary = boundary.ok_or_else(|| EngineError::Damaged("a snapshot has no boundary".into()))?;
         for _ in 0..SNAPSHOT_TRIES {
             // What an attempt that was broken off left.
             self.remove_snapshot(&topic, &id, true).await?;
@@ -590,7 +590,7 @@ impl Node {
                 return self.barrier(slot_of(&topic), &topic, mark).await;
             }
         }
-        Err(BrokerError::Unavailable("repeatedly interrupted by seeks of the subscription".into()))
+        Err(EngineError::Unavailable("repeatedly interrupted by seeks of the subscription".into()))
     }
 
     async fn copy_out(
@@ -600,7 +600,7 @@ impl Node {
         name: &str,
         survey: &Survey,
         boundary: u64,
-    ) -> Result<(), BrokerError> {
+    ) -> Result<(), EngineError> {
         let mut wanted = Vec::new();
         for entry in self.entries(&format!("{}:cx", queue.key), &queue.key, survey.next_seq).await? {
             if entry.first_id > boundary {
@@ -631,7 +631,7 @@ impl Node {
     }
 
     /// Forgets a snapshot, and what the topic kept only for it.
-    pub async fn drop_snapshot(self: &Arc<Self>, snapshot: u64, topic: &TopicRef) -> Result<(), BrokerError> {
+    pub async fn drop_snapshot(self: &Arc<Self>, snapshot: u64, topic: &TopicRef) -> Result<(), EngineError> {
         let key = topic_key(topic);
         self.remove_snapshot(&key, &format!("{snapshot:x}"), false).await?;
         self.purge_later(key);
@@ -639,15 +639,15 @@ impl Node {
     }
 
     /// Removes what was stored for a snapshot that could not be completed.
-    pub async fn abandon_snapshot(self: &Arc<Self>, snapshot: u64, queue: &QueueRef) -> Result<(), BrokerError> {
-        let (topic, _) = self.topic_of(queue).await?.ok_or(BrokerError::Gone)?;
+    pub async fn abandon_snapshot(self: &Arc<Self>, snapshot: u64, queue: &QueueRef) -> Result<(), EngineError> {
+        let (topic, _) = self.topic_of(queue).await?.ok_or(EngineError::Gone)?;
         self.remove_snapshot(&topic, &format!("{snapshot:x}"), false).await?;
         self.purge_later(topic);
         Ok(())
     }
 
     /// Removes a snapshot, or only what was copied for it.
-    async fn remove_snapshot(&self, topic: &str, snapshot: &str, only_copies: bool) -> Result<(), BrokerError> {
+    async fn remove_snapshot(&self, topic: &str, snapshot: &str, only_copies: bool) -> Result<(), EngineError> {
         let call = |call: &mut Cmd| {
             call.arg(snapshot).arg(u8::from(only_copies));
         };

@@ -10,7 +10,7 @@ use super::{
     node::{NEVER, Node, bytes},
     queue::QueueView,
 };
-use crate::broker::{BrokerError, QueueRef, QueueStats};
+use crate::broker::{EngineError, QueueRef, QueueStats};
 
 /// Queues read in one round trip.
 const BATCH: usize = 500;
@@ -57,11 +57,11 @@ impl Node {
     ///
     /// # Errors
     /// What the port says.
-    pub async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, BrokerError> {
+    pub async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, EngineError> {
         let queue = self.queue(queue);
         let answer = self.on_queue(&queue, "landline_stats", |_| {}).await?;
         let Some(Value::Array(numbers)) = answer.get(3) else {
-            return Err(BrokerError::Damaged("unexpected response to a statistics request".into()));
+            return Err(EngineError::Damaged("unexpected response to a statistics request".into()));
         };
         let number = |at: usize| if let Some(Value::Int(n)) = numbers.get(at) { (*n).max(0) as u64 } else { 0 };
         Ok(QueueStats {

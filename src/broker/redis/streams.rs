@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     broker::{
-        BrokerError,
+        EngineError,
         streams::{Direction, Entry, Fields, Group, NativeStream, Status},
     },
     model::limits::MAX_REQUEST_BYTES,
@@ -42,8 +42,8 @@ fn lock_key(stream: &str) -> String {
     format!("gcp.lock.{{{stream}}}")
 }
 
-fn decode<T: FromRedisValue>(value: Value) -> Result<T, BrokerError> {
-    from_redis_value(value).map_err(|_| BrokerError::Damaged("unexpected response to a stream command".into()))
+fn decode<T: FromRedisValue>(value: Value) -> Result<T, EngineError> {
+    from_redis_value(value).map_err(|_| EngineError::Damaged("unexpected response to a stream command".into()))
 }
 
 impl RedisStream {
@@ -56,12 +56,12 @@ impl RedisStream {
         Self { node, direction, key, lock, rejects, owner: rand::random(), blocking: Dedicated::default() }
     }
 
-    async fn call(&self, stream: &str, command: Cmd) -> Result<Value, BrokerError> {
+    async fn call(&self, stream: &str, command: Cmd) -> Result<Value, EngineError> {
         Ok(self.node.shards.call(slot_of(stream), &Request::One(command)).await?.pop().unwrap_or(Value::Nil))
     }
 
     /// Waits for the replicas, because the caller next deletes its own copy, possibly on another shard.
-    async fn add(&self, stream: &str, needs_lock: bool, entries: &[Fields]) -> Result<bool, BrokerError> {
+    async fn add(&self, stream: &str, needs_lock: bool, entries: &[Fields]) -> Result<bool, EngineError> {
         let (slot, lock) = (slot_of(stream), lock_key(stream));
         let keys = [stream, lock.as_str()];
         let mut call = function_over("landline_stream_append", if needs_lock { &keys[..] } else { &keys[..1] });
@@ -78,13 +78,13 @@ impl RedisStream {
 
 #[async_trait]
 impl NativeStream for RedisStream {
-    async fn lock(&self) -> Result<Option<u64>, BrokerError> {
+    async fn lock(&self) -> Result<Option<u64>, EngineError> {
         let mut call = function_over("landline_stream_lock", &[&self.key, &self.lock]);
         call.arg(self.owner).arg(LOCK_TTL_MS).arg(self.direction == Direction::Outbound);
         decode(self.call(&self.key, call).await?)
     }
 
-    async fn status(&self) -> Result<Status, BrokerError> {
+    async fn status(&self) -> Result<Status, EngineError> {
         let (mut count, mut list) = (cmd("XLEN"), cmd("XINFO"));
         count.arg(&self.key);
         list.arg("GROUPS").arg(&self.key);
@@ -101,17 +101,17 @@ impl NativeStream for RedisStream {
         Ok(Status { length, groups })
     }
 
-    async fn unlock(&self) -> Result<(), BrokerError> {
+    async fn unlock(&self) -> Result<(), EngineError> {
         let mut call = function_over("landline_stream_unlock", &[&self.key, &self.lock]);
         call.arg(self.owner);
         self.call(&self.key, call).await.map(drop)
     }
 
-    async fn append(&self, entries: &[Fields]) -> Result<bool, BrokerError> {
+    async fn append(&self, entries: &[Fields]) -> Result<bool, EngineError> {
         self.add(&self.key, true, entries).await
     }
 
-    async fn read(&self, max_entries: usize, max_bytes: usize) -> Result<Result<Vec<Entry>, usize>, BrokerError> {
+    async fn read(&self, max_entries: usize, max_bytes: usize) -> Result<Result<Vec<Entry>, usize>, EngineError> {
         let mut call = function_over("landline_stream_read", &[&self.key]);
         call.arg(max_entries).arg(max_bytes).arg(MAX_FIELDS).arg(MAX_REQUEST_BYTES);
         let rows: Vec<Value> = match self.call(&self.key, call).await? {
@@ -130,11 +130,11 @@ impl NativeStream for RedisStream {
         }
     }
 
-    async fn reject(&self, entries: &[Fields]) -> Result<(), BrokerError> {
+    async fn reject(&self, entries: &[Fields]) -> Result<(), EngineError> {
         self.add(&self.rejects, false, entries).await.map(drop)
     }
 
-    async fn remove(&self, ids: &[String]) -> Result<(), BrokerError> {
+    async fn remove(&self, ids: &[String]) -> Result<(), EngineError> {
         // By ID rather than by range: after a failover, new entries can have lower IDs than those that were read.
         let mut delete = cmd("XDEL");
         delete.arg(&self.key).arg(ids);

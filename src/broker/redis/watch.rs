@@ -19,7 +19,7 @@ use super::{
     queue::queue_of,
     records::{CATALOG, STALE_NOTE_SECONDS},
 };
-use crate::broker::BrokerError;
+use crate::broker::EngineError;
 
 /// Marks a notice by which a node tests its own channel; a number follows that grows.
 pub const PING: u8 = b'P';
@@ -61,15 +61,15 @@ impl Node {
     /// Looks for dead nodes, and at what is due to be looked at.
     ///
     /// # Errors
-    /// [`BrokerError::Unavailable`]; the rest is done in the next round.
-    pub async fn round(self: &Arc<Self>, watch: &mut Watch) -> Result<(), BrokerError> {
+    /// [`EngineError::Unavailable`]; the rest is done in the next round.
+    pub async fn round(self: &Arc<Self>, watch: &mut Watch) -> Result<(), EngineError> {
         self.complete_left_behind(STALE_NOTE_SECONDS).await?;
         self.check_catalog().await?;
         self.forget_idle_publishers();
         self.test_channel(watch).await?;
         let somebody_died = match self.find_dead(watch).await {
             Ok(died) => died,
-            Err(BrokerError::Unavailable(reason)) => {
+            Err(EngineError::Unavailable(reason)) => {
                 tracing::debug!(reason, "cannot list the live nodes");
                 true
             }
@@ -89,7 +89,7 @@ impl Node {
     }
 
     /// Opens the notice channel again when the last ping over it has not come back.
-    async fn test_channel(&self, watch: &mut Watch) -> Result<(), BrokerError> {
+    async fn test_channel(&self, watch: &mut Watch) -> Result<(), EngineError> {
         let opened = self.opened.load(Ordering::Acquire);
         let last = watch.pinged.take();
         if opened == 0 {
@@ -109,14 +109,14 @@ impl Node {
     }
 
     /// Tells the others that this node is there. Its channel has to be open: without it they would take it for dead.
-    pub(super) async fn join(&self) -> Result<(), BrokerError> {
+    pub(super) async fn join(&self) -> Result<(), EngineError> {
         let mut join = essential_write("SADD", &format!("{CATALOG}:nodes"));
         join.arg(self.node_hex());
         self.catalog(join).await.map(drop)
     }
 
     /// Answers whether a node has died since the last round, or this is the first.
-    async fn find_dead(&self, watch: &mut Watch) -> Result<bool, BrokerError> {
+    async fn find_dead(&self, watch: &mut Watch) -> Result<bool, EngineError> {
         let members = array(self.catalog(on_nodes("SMEMBERS")).await?)?;
         let mut others = HashSet::new();
         for member in &members {
@@ -140,7 +140,7 @@ impl Node {
     }
 
     /// The nodes that nobody is for on any server.
-    async fn without_listener(&self, nodes: &HashSet<String>) -> Result<HashSet<String>, BrokerError> {
+    async fn without_listener(&self, nodes: &HashSet<String>) -> Result<HashSet<String>, EngineError> {
         let mut silent = nodes.clone();
         if nodes.is_empty() {
             return Ok(silent);
@@ -163,7 +163,7 @@ impl Node {
     }
 
     /// Looks at queues and topics, a batch at a time.
-    async fn look_at(self: &Arc<Self>, keys: &[String]) -> Result<(), BrokerError> {
+    async fn look_at(self: &Arc<Self>, keys: &[String]) -> Result<(), EngineError> {
         for batch in keys.chunks(BATCH) {
             batch.iter().filter(|key| queue_of(key).is_none()).for_each(|topic| self.purge_later(topic.clone()));
             let looks = batch.iter().filter_map(|key| queue_of(key)).map(|queue| {

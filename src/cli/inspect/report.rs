@@ -5,7 +5,7 @@ use std::{net::SocketAddr, time::Duration};
 use serde_json::Value;
 
 use crate::{
-    broker::{Broker, BrokerError, Kind, PeekRequest, Standing},
+    broker::{Engine, EngineError, Kind, PeekRequest, Standing, room::Room},
     cli::admin_client::{AdminClient, AdminEndpoint, escape},
     connector::{catalog::queue_ref, record},
     model::{EncodedMessage, Subscription},
@@ -20,7 +20,7 @@ const ADMIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reads the broker, or asks the node's admin endpoint where only that node can open the data.
 pub(super) async fn describe(settings: &Settings, name: &str) -> Result<String, String> {
-    let explain = |error: BrokerError| if error == BrokerError::Gone { NOT_FOUND.to_owned() } else { error.to_string() };
+    let explain = |error: EngineError| if error == EngineError::Gone { NOT_FOUND.to_owned() } else { error.to_string() };
     let engine = settings.broker.engine();
     if let Some(described) = engine.describe(name).await {
         return described.map_err(explain);
@@ -35,7 +35,7 @@ pub(super) async fn describe(settings: &Settings, name: &str) -> Result<String, 
             opened.close().await;
             described.map_err(explain)
         }
-        (Err(error @ BrokerError::Unavailable(_)), Some(admin)) if !engine.is_external() => from_node(settings, admin, name)
+        (Err(error @ EngineError::Unavailable(_)), Some(admin)) if !engine.is_external() => from_node(settings, admin, name)
             .await
             .map_err(|why| format!("{error}; admin endpoint {admin}: {why}"))?
             .ok_or(NOT_FOUND.into()),
@@ -47,10 +47,10 @@ fn row(label: &str, value: impl std::fmt::Display) -> String {
     format!("{label:<42} {value}\n")
 }
 
-async fn from_broker(broker: &dyn Broker, name: &str) -> Result<String, BrokerError> {
-    let found = broker.get(Kind::Subscription, name).await?.ok_or(BrokerError::Gone)?;
+async fn from_broker(broker: &dyn Engine, name: &str) -> Result<String, EngineError> {
+    let found = broker.get(Kind::Subscription, name).await?.ok_or(EngineError::Gone)?;
     let subscription: Subscription =
-        record::decode(&found).map_err(|error| BrokerError::Damaged(error.internal().unwrap_or_default().to_owned()))?;
+        record::decode(&found).map_err(|error| EngineError::Damaged(error.internal().unwrap_or_default().to_owned()))?;
     let queue = queue_ref(&subscription);
     let (stats, now_ms) = (broker.stats(&queue).await?, broker.now_ms());
     let oldest = stats.oldest_unacked_ms.map(|ms| format!("published {} s ago", now_ms.saturating_sub(ms) / 1000));
@@ -64,7 +64,7 @@ async fn from_broker(broker: &dyn Broker, name: &str) -> Result<String, BrokerEr
         row("dead letters", stats.dead_letters),
     ];
     let request = PeekRequest { queue, from: 0, max_messages: MAX_MESSAGES, max_bytes: MAX_PEEKED_BYTES };
-    for peeked in broker.peek(request).await?.messages {
+    for peeked in broker.peek(request, Room::unlimited()).await?.value.messages {
         let state = match peeked.standing {
             Standing::Waiting => "available".to_owned(),
             Standing::InLine => "queued behind its ordering key".to_owned(),

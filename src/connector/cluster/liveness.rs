@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 
 use super::records::{self, ABSENT};
-use crate::broker::{Broker, BrokerError, Record};
+use crate::broker::{Engine, EngineError, Record};
 
 /// How often a node says that it is alive.
 pub const BEAT: Duration = Duration::from_secs(2);
@@ -27,7 +27,7 @@ const DEDUPLICATES: &str = "+deduplication";
 
 /// The nodes that push, as this one knows them.
 pub struct Nodes {
-    broker: Arc<dyn Broker>,
+    broker: Arc<dyn Engine>,
     prefix: &'static str,
     /// This node's record: its name is new in every run, because a node id may be configured twice.
     own: String,
@@ -36,20 +36,20 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    pub fn pushing(broker: Arc<dyn Broker>) -> Self {
+    pub fn pushing(broker: Arc<dyn Engine>) -> Self {
         Self::new(broker, PUSHING)
     }
 
-    pub fn exporting(broker: Arc<dyn Broker>) -> Self {
+    pub fn exporting(broker: Arc<dyn Engine>) -> Self {
         Self::new(broker, EXPORTING)
     }
 
     #[cfg(not(feature = "push"))]
-    pub fn not_pushing(broker: Arc<dyn Broker>) -> Self {
+    pub fn not_pushing(broker: Arc<dyn Engine>) -> Self {
         Self::new(broker, NOT_PUSHING)
     }
 
-    fn new(broker: Arc<dyn Broker>, prefix: &'static str) -> Self {
+    fn new(broker: Arc<dyn Engine>, prefix: &'static str) -> Self {
         let own = format!("{prefix}{:016x}{DEDUPLICATES}", rand::random::<u64>());
         Self { broker, prefix, alive: vec![own.clone()], own, version: ABSENT }
     }
@@ -64,11 +64,11 @@ impl Nodes {
     ///
     /// # Errors
     /// The broker's; what was known stays.
-    pub async fn beat(&mut self) -> Result<bool, BrokerError> {
+    pub async fn beat(&mut self) -> Result<bool, EngineError> {
         let (broker, now_ms) = (self.broker.as_ref(), self.broker.now_ms());
         match records::write(broker, &self.own, self.version, Bytes::from((now_ms + LIFE_MS).to_string())).await {
             // A conflict means that the store lost data, or that this record was taken for a dead node's.
-            Ok(version) | Err(BrokerError::Conflict(version)) => self.version = version,
+            Ok(version) | Err(EngineError::Conflict(version)) => self.version = version,
             Err(error) => return Err(error),
         }
         let mut alive = Vec::new();
@@ -97,18 +97,18 @@ impl Nodes {
 }
 
 /// The heartbeats that have not expired. That of a killed node expires within seconds.
-pub async fn heartbeats(broker: &dyn Broker) -> Result<Vec<Record>, BrokerError> {
+pub async fn heartbeats(broker: &dyn Engine) -> Result<Vec<Record>, EngineError> {
     let mut live = records::list(broker, PUSHING).await?;
     live.extend(records::list(broker, NOT_PUSHING).await?);
     live.retain(|record| until_ms(record) > broker.now_ms());
     Ok(live)
 }
 
-pub async fn is_any_without_deduplication(broker: &dyn Broker) -> Result<bool, BrokerError> {
+pub async fn is_any_without_deduplication(broker: &dyn Engine) -> Result<bool, EngineError> {
     Ok(heartbeats(broker).await?.iter().any(|record| !record.name.contains(DEDUPLICATES)))
 }
 
-pub async fn is_any_exporting(broker: &dyn Broker) -> Result<bool, BrokerError> {
+pub async fn is_any_exporting(broker: &dyn Engine) -> Result<bool, EngineError> {
     Ok(records::list(broker, EXPORTING).await?.iter().any(|record| until_ms(record) > broker.now_ms()))
 }
 
@@ -131,7 +131,7 @@ mod tests {
 
     #[tokio::test]
     async fn every_subscription_has_one_owner_and_moves_when_its_node_leaves() {
-        let broker: Arc<dyn Broker> = Embedded::memory();
+        let broker: Arc<dyn Engine> = Embedded::memory();
         let mut nodes: Vec<Nodes> = (0..3).map(|_| Nodes::pushing(broker.clone())).collect();
         for _ in 0..2 {
             for node in &mut nodes {

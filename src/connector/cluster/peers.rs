@@ -21,7 +21,7 @@ use super::{
     records::{self, ABSENT, delete, write},
 };
 use crate::{
-    broker::{Broker, BrokerError, Event, Kind, QueueRef, Record},
+    broker::{Engine, EngineError, Event, Kind, QueueRef, Record},
     connector::{
         Error, Options,
         observer::{Observer, taps::TapRequest},
@@ -71,7 +71,7 @@ fn encode(value: &impl Serialize) -> Bytes {
 }
 
 /// Returns each node's reply, which is empty if it did not arrive in time.
-async fn exchange(broker: Arc<dyn Broker>, query: Bytes, nodes: Vec<Record>) -> Result<Vec<Bytes>, BrokerError> {
+async fn exchange(broker: Arc<dyn Engine>, query: Bytes, nodes: Vec<Record>) -> Result<Vec<Bytes>, EngineError> {
     let broker = broker.as_ref();
     let id = format!("{:016}-{:016x}", broker.now_ms(), rand::random::<u64>());
     let version = write(broker, &format!("{QUERIES}{id}"), ABSENT, query).await?;
@@ -81,7 +81,7 @@ async fn exchange(broker: Arc<dyn Broker>, query: Bytes, nodes: Vec<Record>) -> 
     Ok(replies)
 }
 
-async fn receive(broker: &dyn Broker, id: &str, node: Record, deadline: Instant) -> Bytes {
+async fn receive(broker: &dyn Engine, id: &str, node: Record, deadline: Instant) -> Bytes {
     let (name, mut poll) = (format!("{REPLIES}{id}/{}", node.name.trim_start_matches(NODES)), REPLY_POLL);
     while Instant::now() < deadline {
         poll.wait().await;
@@ -122,7 +122,7 @@ async fn serve(peers: Weak<Peers>, mut events: Receiver<Event>) {
 
 /// This node's side of the queries.
 pub(crate) struct Peers {
-    broker: Arc<dyn Broker>,
+    broker: Arc<dyn Engine>,
     options: Arc<Options>,
     observer: Arc<Observer>,
     /// Identifies this process. Node IDs are not guaranteed to be unique.
@@ -130,7 +130,7 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    pub fn new(broker: Arc<dyn Broker>, options: Arc<Options>, observer: Arc<Observer>) -> Self {
+    pub fn new(broker: Arc<dyn Engine>, options: Arc<Options>, observer: Arc<Observer>) -> Self {
         Self { broker, options, observer, instance: rand::random() }
     }
 
@@ -221,7 +221,7 @@ impl Peers {
         format!("{NODES}{:016x}", self.instance)
     }
 
-    async fn register(&self) -> Result<(), BrokerError> {
+    async fn register(&self) -> Result<(), EngineError> {
         if self.broker.get(Kind::System, &self.registration()).await?.is_none() {
             write(self.broker.as_ref(), &self.registration(), ABSENT, self.options.node_id.clone().into()).await?;
         }
@@ -229,7 +229,7 @@ impl Peers {
     }
 
     /// Restores the registration and deletes abandoned records. Returns when to do it again, if that is needed.
-    async fn maintain(&self) -> Result<Option<Duration>, BrokerError> {
+    async fn maintain(&self) -> Result<Option<Duration>, EngineError> {
         self.register().await?;
         let mut again = None;
         for prefix in [QUERIES, REPLIES] {

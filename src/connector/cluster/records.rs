@@ -2,25 +2,25 @@
 
 use bytes::Bytes;
 
-use crate::broker::{Broker, BrokerError, Change, Effect, Expect, Kind, Record};
+use crate::broker::{Change, Effect, Engine, EngineError, Expect, Kind, Record};
 
 const MAX_NODES: usize = 1000;
-/// The version of a record that does not exist, as in [`BrokerError::Conflict`].
+/// The version of a record that does not exist, as in [`EngineError::Conflict`].
 pub const ABSENT: u64 = 0;
 
 /// Creates or renews a record that has `version`. Returns its new version.
-pub async fn write(broker: &dyn Broker, name: &str, version: u64, body: Bytes) -> Result<u64, BrokerError> {
+pub async fn write(broker: &dyn Engine, name: &str, version: u64, body: Bytes) -> Result<u64, EngineError> {
     broker.change(change(name, version, Some(body))).await
 }
 
 /// A failure is only logged: another node has deleted the record already, or will later.
-pub async fn delete(broker: &dyn Broker, name: &str, version: u64) {
+pub async fn delete(broker: &dyn Engine, name: &str, version: u64) {
     if let Err(error) = broker.change(change(name, version, None)).await {
         tracing::debug!(%error, name, "cannot delete a node's record");
     }
 }
 
-pub async fn list(broker: &dyn Broker, prefix: &str) -> Result<Vec<Record>, BrokerError> {
+pub async fn list(broker: &dyn Engine, prefix: &str) -> Result<Vec<Record>, EngineError> {
     broker.list(Kind::System, prefix, "", MAX_NODES).await
 }
 

@@ -8,7 +8,7 @@ use super::{
     decided::{Decided, Verdicts},
 };
 use crate::{
-    broker::{Backoff, BrokerError, DeadlineChange, LeaseToken, Leased},
+    broker::{Backoff, DeadlineChange, EngineError, LeaseToken, Leased},
     model::budget::Permit,
 };
 
@@ -98,7 +98,7 @@ impl Batch {
     }
 
     /// Sets all ack deadlines to `deadline_ms` from now.
-    pub(super) async fn extend(&mut self, deadline_ms: u64) -> Result<(), BrokerError> {
+    pub(super) async fn extend(&mut self, deadline_ms: u64) -> Result<(), EngineError> {
         let change =
             |leased: &Leased| DeadlineChange { token: leased.token, deadline_ms, backoff: Backoff::None, max_life_ms: 0 };
         let deadline_at_ms = self.channel.broker.now_ms() + deadline_ms;

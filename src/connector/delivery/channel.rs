@@ -15,7 +15,7 @@ use super::{
     },
 };
 use crate::{
-    broker::{Broker, BrokerError, Outcome, QueueRef},
+    broker::{Engine, EngineError, Outcome, QueueRef},
     connector::{
         meters::SubscriptionMeter,
         names::subscription_name,
@@ -31,7 +31,7 @@ const FEW_CHANNELS: usize = 1024;
 
 /// One incarnation of a subscription, as this node delivers it.
 pub(crate) struct Channel {
-    pub(super) broker: Arc<dyn Broker>,
+    pub(super) broker: Arc<dyn Engine>,
     pub(super) tasks: TaskTracker,
     pub(super) draining: CancellationToken,
     traffic: Arc<Traffic>,
@@ -112,8 +112,8 @@ impl Channel {
         }
     }
 
-    pub(super) fn log_failure<T>(&self, result: Result<T, BrokerError>) {
-        if let Some(error) = result.err().filter(|error| *error != BrokerError::Gone && self.warnings.is_due()) {
+    pub(super) fn log_failure<T>(&self, result: Result<T, EngineError>) {
+        if let Some(error) = result.err().filter(|error| *error != EngineError::Gone && self.warnings.is_due()) {
             tracing::warn!(%error, subscription = self.name, "cannot ack, nack or extend messages; retrying");
         }
     }

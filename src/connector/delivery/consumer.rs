@@ -1,4 +1,4 @@
-//! The only caller of [`Broker::lease`](crate::broker::Broker::lease): it reserves memory, leases, and applies the
+//! The only caller of [`Engine::lease`](crate::broker::Engine::lease): it reserves memory, leases, and applies the
 //! subscription's filter and transforms.
 //!
 //! A consumer holds no memory while it waits for messages, and no messages while it waits for memory. If the messages that the
@@ -15,8 +15,10 @@ use super::{
 };
 use crate::{
     broker::{
-        BrokerError, LeaseRequest, Session, grace, next_session_id,
-        room::{Cost, Room},
+        Demand, EngineError, LeaseMode, Session,
+        grace::{self, Grace},
+        next_session_id,
+        room::{Cost, Fetched, Room},
     },
     connector::{Error, SubscriptionEntry, transforms::MAX_LEASED},
     model::budget::Permit,
@@ -77,6 +79,11 @@ pub(crate) struct Consumer {
     channel: Arc<Channel>,
     profile: &'static Profile,
     session: Arc<Session>,
+    pub mode: LeaseMode,
+    /// See [`Demand::shared_window`].
+    pub shared_window: Option<u64>,
+    /// Has an effect only if the owner records its deliveries.
+    pub grace: Arc<Grace>,
     wait: Wait,
     probes: Backoff,
     /// The broker may pick this session for the next wake-up.
@@ -93,6 +100,9 @@ impl Consumer {
             channel: channel.clone(),
             profile,
             session,
+            mode: LeaseMode::Polling,
+            shared_window: None,
+            grace: Arc::default(),
             wait: Wait::Messages,
             probes: PROBES,
             is_hungry: false,
@@ -115,7 +125,7 @@ impl Consumer {
             self.channel.write_pending(self.session.id).await?;
         }
         let Some((permit, messages, bytes)) = self.reserve(entry, wanted) else { return Ok(Found::Nothing) };
-        let request = LeaseRequest {
+        let demand = Demand {
             queue: self.channel.queue.clone(),
             session: self.session.clone(),
             max_messages: messages,
@@ -123,26 +133,30 @@ impl Consumer {
             deadline_ms: wanted.deadline_ms,
             max_inflight: wanted.max_inflight,
             record_version: self.profile.label.map_or(0, |_| entry.lease_version()),
+            mode: self.mode,
+            shared_window: self.shared_window,
+            grace: self.grace.clone(),
         };
         let held_nothing = self.session.outstanding_messages() == 0;
-        let (leased, permit) = Room::run(permit, self.profile.cost, Duration::ZERO, self.channel.broker.lease(request)).await;
-        let leased = match leased {
-            Ok(leased) => leased,
-            Err(BrokerError::Stale) => return delivery.resources.outdated(entry).await.map(|()| Found::Changed),
-            Err(BrokerError::Gone) => {
+        let room = Room::new(permit, self.profile.cost, Duration::ZERO);
+        let Fetched { value: leased, memory } = match self.channel.broker.lease(demand, room).await {
+            Ok(fetched) => fetched,
+            Err(EngineError::Stale) => return delivery.resources.outdated(entry).await.map(|()| Found::Changed),
+            Err(EngineError::Gone) => {
                 delivery.resources.forget_subscription(&entry.subscription.name);
                 return Ok(Found::Gone);
             }
             Err(error) => return Err(error.into()),
         };
-        let (was_empty, mut missing) = (leased.is_empty(), permit.as_ref().err().copied());
-        let mut batch = Batch::new(&self.channel, self.profile, leased, permit.ok());
+        let was_empty = leased.is_empty();
+        let mut missing = memory.as_ref().err().map(|shortfall| shortfall.bytes);
+        let mut batch = Batch::new(&self.channel, self.profile, leased, memory.ok().flatten());
         batch.session = self.session.id;
         if missing.is_none() {
             self.screen(delivery, entry, &mut batch).await?;
             missing = batch.fit_permit().err();
         }
-        let is_deferred = self.session.grace.take_deferred();
+        let is_deferred = self.grace.take_deferred();
         self.is_hungry |= was_empty;
         let was_caught_up = std::mem::replace(&mut self.was_caught_up, was_empty);
         if let Some(size) = missing {
@@ -155,7 +169,7 @@ impl Consumer {
         if !batch.is_empty() {
             // The engine may not have woken the session for its last ack.
             if held_nothing && was_caught_up && !is_deferred && batch.messages.iter().all(|leased| leased.token.attempt <= 1) {
-                self.session.grace.reset();
+                self.grace.reset();
             }
             return Ok(Found::Messages(batch));
         } else if is_deferred {
@@ -164,7 +178,7 @@ impl Consumer {
         } else if !was_empty {
             return Ok(Found::Screened);
         } else if held_nothing {
-            self.session.grace.reset();
+            self.grace.reset();
         }
         Ok(Found::Nothing)
     }
@@ -190,7 +204,7 @@ impl Consumer {
     }
 
     async fn screen(&self, delivery: &Delivery, entry: &SubscriptionEntry, batch: &mut Batch) -> Result<(), Error> {
-        if let Some(withheld) = self.session.grace.withhold(&batch.messages, entry.subscription.enable_message_ordering) {
+        if let Some(withheld) = self.grace.withhold(&batch.messages, entry.subscription.enable_message_ordering) {
             self.channel.broker.rest(&self.channel.queue, &self.session);
             batch
                 .decide(withheld.into_iter().map(|withheld| if withheld { Verdict::Release } else { Verdict::Keep }))

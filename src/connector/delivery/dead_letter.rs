@@ -16,8 +16,8 @@ use tokio_util::sync::CancellationToken;
 use super::Delivery;
 use crate::{
     broker::{
-        BrokerError, DeadLetter, Kind, Record,
-        room::{Cost, Room},
+        DeadLetter, EngineError, Kind, Record,
+        room::{Cost, Fetched, Room},
     },
     connector::{
         Error, SubscriptionEntry,
@@ -180,12 +180,14 @@ impl Delivery {
     async fn forward_some(&self, name: &SubscriptionName, permit: Option<Permit>) -> Result<Forwarded, Error> {
         let entry = self.resources.subscription(name).await?;
         let permit = permit.unwrap_or_else(|| DELIVERIES.account(name.as_str()).permit());
-        let (letters, _memory) =
-            match Room::run(permit, COST, MEMORY_WAIT, self.broker.take_dead_letters(&entry.queue, BATCH, HOLD)).await {
-                (Err(BrokerError::Gone), _) => return Ok(Forwarded::Nothing),
-                (_, Err(size)) => return Ok(Forwarded::NoMemory(size)),
-                (letters, Ok(permit)) => (letters?, permit),
-            };
+        let room = Room::new(permit, COST, MEMORY_WAIT);
+        let Fetched { value: letters, memory } = match self.broker.take_dead_letters(&entry.queue, BATCH, HOLD, room).await {
+            Err(EngineError::Gone) => return Ok(Forwarded::Nothing),
+            fetched => fetched?,
+        };
+        if let Err(shortfall) = memory {
+            return Ok(Forwarded::NoMemory(shortfall.bytes));
+        }
         if letters.is_empty() {
             return Ok(Forwarded::Nothing);
         }
@@ -230,7 +232,8 @@ impl Delivery {
             let from = letter.token.sequence;
             let request =
                 crate::broker::PeekRequest { queue: entry.queue.clone(), from, max_messages: 1, max_bytes: u64::from(u32::MAX) };
-            let Some(stored) = self.broker.peek(request).await?.messages.pop().filter(|found| found.sequence == from) else {
+            let mut peek = self.broker.peek(request, Room::unlimited()).await?.value;
+            let Some(stored) = peek.messages.pop().filter(|found| found.sequence == from) else {
                 return Ok(false);
             };
             letter.message = stored.message;

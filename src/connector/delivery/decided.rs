@@ -11,7 +11,7 @@ use tokio::{runtime::Handle, sync::OnceCell};
 
 use super::channel::Channel;
 use crate::{
-    broker::{BrokerError, DeadlineChange, LeaseToken, Outcome},
+    broker::{DeadlineChange, EngineError, LeaseToken, Outcome},
     retry::Backoff,
 };
 
@@ -52,15 +52,15 @@ impl Verdicts {
     }
 
     /// Fails if the verdicts must be written again.
-    async fn write(&self, channel: &Channel) -> Result<(), BrokerError> {
+    async fn write(&self, channel: &Channel) -> Result<(), EngineError> {
         let acked = channel.acks.run([&self.acks[..], &self.forwarded].concat()).await;
         let nacked = channel.changes.run(self.nacks.clone()).await;
         // Releases come last, so that a released message cannot overtake a failed one of its ordering key.
         let released =
             if self.releases.is_empty() { Ok(()) } else { channel.broker.release(&channel.queue, &self.releases).await };
         match acked.and_then(all_known).and(nacked.and_then(all_known)).and(released) {
-            Ok(()) | Err(BrokerError::Gone) => Ok(()),
-            Err(error @ BrokerError::Unavailable(_)) => Err(error),
+            Ok(()) | Err(EngineError::Gone) => Ok(()),
+            Err(error @ EngineError::Unavailable(_)) => Err(error),
             // This error may be permanent, and the expired leases no longer hold their keys.
             Err(_) if channel.broker.now_ms() > self.deadline_at_ms => Ok(()),
             Err(error) => Err(error),
@@ -68,9 +68,9 @@ impl Verdicts {
     }
 }
 
-fn all_known(outcomes: Vec<Outcome>) -> Result<(), BrokerError> {
+fn all_known(outcomes: Vec<Outcome>) -> Result<(), EngineError> {
     if outcomes.contains(&Outcome::Retry) {
-        return Err(BrokerError::Unavailable("the outcome for some messages is unknown".into()));
+        return Err(EngineError::Unavailable("the outcome for some messages is unknown".into()));
     }
     Ok(())
 }
@@ -99,7 +99,7 @@ impl Drop for Decided {
 }
 
 impl Pending {
-    async fn write(&self, channel: &Channel) -> Result<(), BrokerError> {
+    async fn write(&self, channel: &Channel) -> Result<(), EngineError> {
         self.written.get_or_try_init(|| self.verdicts.write(channel)).await.copied()
     }
 
@@ -117,7 +117,7 @@ impl Pending {
 
 impl Channel {
     /// Returns once the broker has every verdict of a session.
-    pub(super) async fn write_pending(&self, session: u64) -> Result<(), BrokerError> {
+    pub(super) async fn write_pending(&self, session: u64) -> Result<(), EngineError> {
         let own: Vec<_> = self.unwritten.0.lock().iter().filter(|pending| pending.verdicts.session == session).cloned().collect();
         for pending in own {
             Box::pin(pending.write(self)).await?;

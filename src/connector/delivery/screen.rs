@@ -10,7 +10,7 @@ use super::{
     pull::PULL,
 };
 use crate::{
-    broker::{Backoff, BrokerError, Leased},
+    broker::{Backoff, EngineError, Leased},
     connector::{Error, SubscriptionEntry, transforms::Transformed},
     model::EncodedMessage,
 };
@@ -97,7 +97,7 @@ fn backoff(entry: &SubscriptionEntry, attempt: u32) -> Backoff {
 }
 
 /// A fault of the broker is as good as a lost answer: the leases run out.
-pub fn note_settled<T>(entry: &SubscriptionEntry, settled: Result<T, BrokerError>) {
+pub(crate) fn note_settled<T>(entry: &SubscriptionEntry, settled: Result<T, EngineError>) {
     if let Err(error) = settled {
         tracing::warn!(%error, subscription = %entry.subscription.name, "cannot ack or nack messages; they will be redelivered after their ack deadline");
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::Delivery;
 use crate::{
-    broker::{BrokerError, Filter, SeekTarget},
+    broker::{EngineError, Filter, SeekTarget},
     connector::{
         Error, SubscriptionEntry, addressed,
         draft::Span,
@@ -48,9 +48,9 @@ impl Delivery {
         self.observer.traffic.mark_changed(subscription.incarnation);
         match (outcome, target) {
             (Ok(()), _) => Ok(()),
-            (Err(BrokerError::Gone), SeekTarget::Time(_)) => Err(Error::not_found(name)),
+            (Err(EngineError::Gone), SeekTarget::Time(_)) => Err(Error::not_found(name)),
             // The queue or the snapshot was deleted after it was read.
-            (Err(BrokerError::Gone), SeekTarget::Snapshot(_)) => match self.resources.read_subscription(name).await {
+            (Err(EngineError::Gone), SeekTarget::Snapshot(_)) => match self.resources.read_subscription(name).await {
                 Ok(_) => Err(Error::NotFound("snapshot".into())),
                 Err(error) => Err(error),
             },

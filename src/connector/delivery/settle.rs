@@ -1,7 +1,7 @@
 //! Acknowledge and ModifyAckDeadline, by unary calls and on streams.
 
 pub(in crate::connector) mod in_order;
-pub(in crate::connector) mod lane;
+pub(crate) mod lane;
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::{
     traces::end_settling,
 };
 use crate::{
-    broker::{BrokerError, DeadlineChange, LeaseToken, Outcome},
+    broker::{DeadlineChange, EngineError, LeaseToken, Outcome},
     connector::{AckFailure, Error, Scope, SubscriptionEntry},
     model::{SubscriptionName, meter::add, text::clipped},
     rules::lease,
@@ -167,9 +167,9 @@ impl Delivery {
     }
 
     /// The broker's answer; a queue that is gone means a subscription that was deleted.
-    fn known(&self, entry: &SubscriptionEntry, answer: Result<Vec<Outcome>, BrokerError>) -> Result<Vec<Outcome>, Error> {
+    fn known(&self, entry: &SubscriptionEntry, answer: Result<Vec<Outcome>, EngineError>) -> Result<Vec<Outcome>, Error> {
         match answer {
-            Err(BrokerError::Gone) => {
+            Err(EngineError::Gone) => {
                 let name = &entry.subscription.name;
                 self.resources.forget_subscription(name);
                 Err(Error::not_found(name))

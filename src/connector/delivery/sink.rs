@@ -27,7 +27,7 @@ use super::{
     consumer::{Consumer, Found, Profile, Wanted},
 };
 use crate::{
-    broker::{BrokerError, Outcome},
+    broker::{EngineError, LeaseMode, Outcome},
     connector::{Error, Options, SubscriptionEntry},
     model::SubscriptionName,
     retry::Backoff,
@@ -241,9 +241,8 @@ impl<S: Sink> Driver<S> {
             let mut consumer = self.idle.pop().unwrap_or_else(|| Consumer::new(&self.shared.channel, S::PROFILE));
             // A serial sink acts on an empty lease, so that must be exact.
             if !S::SERIAL {
-                consumer.session().set_streaming();
-                // Another node takes over from a frozen one within seconds, and must find the messages.
-                consumer.session().forgo_handoffs();
+                // Not `Prefetching`: another node takes over from a frozen one within seconds, and must find the messages.
+                consumer.mode = LeaseMode::Streaming;
             }
             async move {
                 let found = consumer.lease(delivery, entry, wanted).await;
@@ -373,7 +372,7 @@ impl<S: Sink> Shared<S> {
                     let mut outcomes = outcomes.into_iter();
                     acks.retain(|_| outcomes.next() == Some(Outcome::Retry) && may_retry());
                 }
-                Err(BrokerError::Unavailable(_)) if may_retry() => {}
+                Err(EngineError::Unavailable(_)) if may_retry() => {}
                 Err(_) => decided.verdicts.acks = std::mem::take(&mut acks),
             }
             if !acks.is_empty() {

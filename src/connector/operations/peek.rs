@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use super::Operations;
 use crate::{
     broker::{
-        BrokerError, PeekRequest, Standing,
-        room::{Cost, Room},
+        EngineError, PeekRequest, Standing,
+        room::{Cost, Fetched, Room},
     },
     connector::{Error, selector::Selector},
     model::{EncodedMessage, SubscriptionName, budget::DELIVERIES},
@@ -106,15 +106,14 @@ impl Operations {
         }
         let request = PeekRequest { queue: entry.queue.clone(), from, max_messages, max_bytes: MAX_BYTES };
         let permit = DELIVERIES.account(OWNER).permit();
-        let (found, memory) = Room::run(permit, COST, MEMORY_WAIT, self.broker.peek(request)).await;
-        let _memory = memory.map_err(|_| no_memory())?;
-        let found = match found {
-            Err(BrokerError::Gone) => {
+        let Fetched { value: found, memory } = match self.broker.peek(request, Room::new(permit, COST, MEMORY_WAIT)).await {
+            Err(EngineError::Gone) => {
                 self.resources.forget_subscription(name);
                 return Err(Error::not_found(name));
             }
-            found => found?,
+            fetched => fetched?,
         };
+        let _memory = memory.map_err(|_| no_memory())?;
         let mut messages = Vec::with_capacity(found.messages.len());
         for peeked in found.messages.into_iter().filter(|peeked| entry.is_recipient(&peeked.message)) {
             let sealed = EncodedMessage::sealed(&peeked.message).map(|(id, time_ms)| (id.to_owned(), time_ms));

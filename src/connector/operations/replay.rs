@@ -18,7 +18,7 @@ use crate::{
     connector::{
         Error, SubscriptionEntry,
         delivery::consumer::{Consumer, Found, Profile, Wanted},
-        note_settled,
+        delivery::screen::note_settled,
         publish::{self, Duplicates, PublishRequest},
         selector::Selector,
         traffic::Flow,

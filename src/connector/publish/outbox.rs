@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     broker::{
-        Append, BrokerError,
+        Append, EngineError,
         outbox::{Outbox, OutboxRow, Transfer},
     },
     connector::{Error, resources::resolved::ResolvedTopic},
@@ -81,7 +81,7 @@ impl Publisher {
         };
         let observation = Observation::new(&route, &unique, &append.targets, None);
         let result = outbox.transfer(Transfer { keys: unique.keys.clone(), ..transfer(reasons, Some(append)) }).await;
-        if let Err(BrokerError::Stale | BrokerError::Gone) = result {
+        if let Err(EngineError::Stale | EngineError::Gone) = result {
             topic.forget_route(route.version);
         }
         if let Some(stored) = result? {

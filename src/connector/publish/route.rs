@@ -6,7 +6,7 @@ use futures::{StreamExt, TryStreamExt};
 
 use super::Publisher;
 use crate::{
-    broker::{Attached, BrokerError, Target},
+    broker::{Attached, EngineError, Target},
     connector::{
         Error, SubscriptionEntry,
         resources::{
@@ -35,7 +35,7 @@ impl Publisher {
         }
         let found = match self.broker.route(&topic.reference).await {
             Ok(found) => found,
-            Err(BrokerError::Gone) => {
+            Err(EngineError::Gone) => {
                 self.resources.catalog.forget_topic(topic.topic.name.as_str());
                 return Ok(None);
             }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::{FORMAT, Format};
-use crate::broker::{Broker, BrokerError, Kind, Record, pages::Pages};
+use crate::broker::{Engine, EngineError, Kind, Record, pages::Pages};
 
 /// Notified when any code in this process fails to decode a newer record.
 pub(super) static SEEN: Notify = Notify::const_new();
@@ -17,20 +17,20 @@ pub(super) static SEEN: Notify = Notify::const_new();
 /// Time between checks while there is a newer record or the broker is unreachable.
 const RECHECK: Duration = Duration::from_secs(2);
 
-pub(super) fn unsupported(record: &Record, format: u32) -> BrokerError {
-    BrokerError::unsupported_version(format!(
+pub(super) fn unsupported(record: &Record, format: u32) -> EngineError {
+    EngineError::UnsupportedVersion(format!(
         "record {} has format {format}, and this release reads formats up to {FORMAT}; upgrade Landline",
         record.name
     ))
 }
 
-fn check(record: &Record) -> Option<BrokerError> {
+fn check(record: &Record) -> Option<EngineError> {
     let Format { format } = serde_json::from_slice(&record.body).ok()?;
     (format > FORMAT).then(|| unsupported(record, format))
 }
 
 /// Finds a newer record, trying the one that was found last before reading them all.
-async fn find(broker: &dyn Broker, last: Option<&(Kind, Record)>) -> Result<Option<(Kind, Record)>, BrokerError> {
+async fn find(broker: &dyn Engine, last: Option<&(Kind, Record)>) -> Result<Option<(Kind, Record)>, EngineError> {
     if let Some((kind, last)) = last
         && let Some(record) = broker.get(*kind, &last.name).await?.filter(|record| check(record).is_some())
     {
@@ -49,16 +49,16 @@ async fn find(broker: &dyn Broker, last: Option<&(Kind, Record)>) -> Result<Opti
 
 /// Whether a broker holds a record of a newer format.
 #[derive(Clone, Default)]
-pub(crate) struct NewerRecords(Arc<Mutex<Option<BrokerError>>>);
+pub(crate) struct NewerRecords(Arc<Mutex<Option<EngineError>>>);
 
 impl NewerRecords {
     /// Fails with an unsupported version while there is one.
-    pub(crate) fn check(&self) -> Result<(), BrokerError> {
+    pub(crate) fn check(&self) -> Result<(), EngineError> {
         self.0.lock().clone().map_or(Ok(()), Err)
     }
 
     /// Searches now, and again whenever a newer record is encountered.
-    pub(crate) async fn watch(self, broker: Weak<dyn Broker>) {
+    pub(crate) async fn watch(self, broker: Weak<dyn Engine>) {
         let mut found = None;
         while let Some(broker) = broker.upgrade() {
             let seen = SEEN.notified();

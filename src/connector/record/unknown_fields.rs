@@ -5,13 +5,13 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
 use super::{decode, encode};
-use crate::broker::{Broker, BrokerError, Change, Expect, Record};
+use crate::broker::{Change, Engine, EngineError, Expect, Record};
 
 /// Adds the stored record's unknown fields to an update. `T` is the type of the record's resource.
 pub(crate) async fn preserve_unknown_fields<T: Serialize + DeserializeOwned>(
-    broker: &dyn Broker,
+    broker: &dyn Engine,
     mut change: Change,
-) -> Result<Change, BrokerError> {
+) -> Result<Change, EngineError> {
     // If the stored version is not the expected one, the broker rejects the change anyway.
     if let (Expect::Version(_), Some(body)) = (change.expect, &change.body)
         && let Some(stored) = broker.get(change.kind, &change.name).await?

@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::schemas::SchemaEntry;
 use super::{deduplication::Deduplication, subscriptions::export::Stored};
 use crate::{
-    broker::{Broker, BrokerError, Change, Event, Kind, QueueRef, Record, TopicRef},
+    broker::{Change, Engine, EngineError, Event, Kind, QueueRef, Record, TopicRef},
     connector::{
         Error,
         meters::{Meters, TopicMeter},
@@ -169,7 +169,7 @@ impl SubscriptionEntry {
         })
     }
 
-    /// What a [lease request](crate::broker::LeaseRequest) names as the record's version.
+    /// What a [lease request](crate::broker::Demand) names as the record's version.
     pub fn lease_version(&self) -> u64 {
         if self.latest.load(Ordering::Acquire) { 0 } else { self.version }
     }
@@ -299,7 +299,7 @@ impl<E: Entry> State<E> {
 
 /// What the connector remembers of resources.
 pub(in crate::connector) struct Catalog {
-    broker: Arc<dyn Broker>,
+    broker: Arc<dyn Engine>,
     topics: Cache<TopicEntry>,
     subscriptions: Cache<SubscriptionEntry>,
     #[cfg(feature = "schemas")]
@@ -309,7 +309,7 @@ pub(in crate::connector) struct Catalog {
 }
 
 impl Catalog {
-    pub fn new(broker: Arc<dyn Broker>) -> Self {
+    pub fn new(broker: Arc<dyn Engine>) -> Self {
         Self {
             broker,
             topics: Cache::new(MAX_ENTRIES),
@@ -409,7 +409,7 @@ impl Catalog {
 
     /// Carries out a change and forgets the resource. The change goes on if the caller stops waiting, so that a remembered
     /// entry can't outlive it.
-    pub async fn change(self: &Arc<Self>, change: Change) -> Result<u64, BrokerError> {
+    pub async fn change(self: &Arc<Self>, change: Change) -> Result<u64, EngineError> {
         let broker = self.broker.as_ref();
         let change = match change.kind {
             Kind::Topic => record::preserve_unknown_fields::<Topic>(broker, change).await?,
@@ -431,7 +431,7 @@ impl Catalog {
             catalog.apply(&Event::RecordChanged { kind, name });
             outcome
         });
-        task.await.unwrap_or_else(|e| Err(BrokerError::Unavailable(format!("the change was interrupted: {e}"))))
+        task.await.unwrap_or_else(|e| Err(EngineError::Unavailable(format!("the change was interrupted: {e}"))))
     }
 
     pub fn forget_topic(&self, name: &str) {

@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 
 use super::{Resources, catalog::queue_ref};
 use crate::{
-    broker::{Broker, BrokerError, Kind, Record},
+    broker::{Engine, EngineError, Kind, Record},
     connector::{Error, record},
     model::{ExpirationPolicy, Snapshot, Subscription},
 };
@@ -59,7 +59,7 @@ impl Records {
         Self { kind, batch: Vec::new().into_iter(), after: Some(String::new()) }
     }
 
-    async fn next(&mut self, broker: &dyn Broker) -> Result<Option<Record>, BrokerError> {
+    async fn next(&mut self, broker: &dyn Engine) -> Result<Option<Record>, EngineError> {
         if self.batch.len() == 0
             && let Some(after) = self.after.take()
         {
@@ -131,7 +131,7 @@ impl Resources {
         let last_active_ms = match self.broker.stats(&queue).await {
             Ok(stats) => stats.last_active_ms,
             // A broker that lost data reopens only attached queues. A detached subscription has no messages to lose.
-            Err(BrokerError::Gone) => return Ok(subscription.detached),
+            Err(EngineError::Gone) => return Ok(subscription.detached),
             Err(error) => return Err(error.into()),
         };
         if last_active_ms >= now_ms && !self.broker.capabilities().persists_idle_sessions {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Resources;
 use crate::{
-    broker::{BrokerError, Change, Effect, Expect, Kind},
+    broker::{Change, Effect, EngineError, Expect, Kind},
     connector::{Error, record, retry_budget::RetryBudget},
     model::{
         Name, NameError,
@@ -197,7 +197,7 @@ impl Resources {
             let change = record::preserve_unknown_fields::<Stored>(self.broker.as_ref(), change).await?;
             match self.broker.change(change).await {
                 Ok(version) => return Ok((policy, etag(version))),
-                Err(BrokerError::Conflict(_)) => {}
+                Err(EngineError::Conflict(_)) => {}
                 Err(error) => return Err(error.into()),
             }
             retries.spend().await?;

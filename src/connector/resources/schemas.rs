@@ -8,7 +8,7 @@ use super::{
     topics::new_incarnation,
 };
 use crate::{
-    broker::{BrokerError, Change, Effect, Expect, Kind},
+    broker::{Change, Effect, EngineError, Expect, Kind},
     connector::{DefinitionError, Error, draft::DefinitionDraft, record, retry_budget::RetryBudget},
     model::{
         Definition, NameError, Schema, SchemaName, SchemaRevision, SchemaType,
@@ -177,13 +177,13 @@ impl Resources {
         append(&mut schema, Arc::unwrap_or_clone(definition), self.broker.now_ms())?;
         match self.write_schema(&schema, Expect::Absent).await {
             Ok(_) => latest(&schema, Detail::Full),
-            Err(BrokerError::Conflict(_)) => Err(Error::exists(&name)),
+            Err(EngineError::Conflict(_)) => Err(Error::exists(&name)),
             Err(error) => Err(error.into()),
         }
     }
 
-    async fn write_schema(&self, schema: &Schema, expect: Expect) -> Result<u64, BrokerError> {
-        let body = record::encode(schema).map_err(|e| BrokerError::Damaged(e.to_string()))?;
+    async fn write_schema(&self, schema: &Schema, expect: Expect) -> Result<u64, EngineError> {
+        let body = record::encode(schema).map_err(|e| EngineError::Damaged(e.to_string()))?;
         let name = schema.name.to_string();
         self.catalog.change(Change { kind: Kind::Schema, name, expect, body: Some(body), effect: Effect::None }).await
     }
@@ -288,7 +288,7 @@ impl Resources {
                 self.renew_topics_of(&schema.name).await?;
                 latest(&schema, Detail::Full).map(Some)
             }
-            Err(BrokerError::Conflict(_)) => Ok(None),
+            Err(EngineError::Conflict(_)) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }

@@ -9,7 +9,7 @@ use super::{
     validate,
 };
 use crate::{
-    broker::{BrokerError, Change, Effect, Expect, Kind},
+    broker::{Change, Effect, EngineError, Expect, Kind},
     connector::{
         Error, Options,
         draft::{SnapshotDraft, Span},
@@ -95,8 +95,8 @@ impl Resources {
         loop {
             match self.catalog.change(change.clone()).await {
                 Ok(_) => return self.snapshot_view(snapshot).await,
-                Err(BrokerError::Conflict(_)) => self.make_way(&name).await?,
-                Err(BrokerError::Gone) => return Err(Error::not_found(source)),
+                Err(EngineError::Conflict(_)) => self.make_way(&name).await?,
+                Err(EngineError::Gone) => return Err(Error::not_found(source)),
                 Err(error) => return Err(error.into()),
             }
             retries.spend().await?;
@@ -106,7 +106,7 @@ impl Resources {
     async fn oldest_unacked_ms(&self, subscription: &Subscription) -> Result<Option<u64>, Error> {
         match self.broker.stats(&queue_ref(subscription)).await {
             Ok(stats) => Ok(stats.oldest_unacked_ms),
-            Err(BrokerError::Gone) => Err(Error::not_found(&subscription.name)),
+            Err(EngineError::Gone) => Err(Error::not_found(&subscription.name)),
             Err(error) => Err(error.into()),
         }
     }
@@ -185,7 +185,7 @@ impl Resources {
             };
             match self.catalog.change(change).await {
                 Ok(_) => return self.snapshot_view(next).await,
-                Err(BrokerError::Conflict(_)) => {}
+                Err(EngineError::Conflict(_)) => {}
                 Err(error) => return Err(error.into()),
             }
             retries.spend().await?;

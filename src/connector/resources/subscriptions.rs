@@ -12,7 +12,7 @@ use super::{
     validate,
 };
 use crate::{
-    broker::{BrokerError, Change, Effect, Expect, Kind, QueueConfig, QueueStats},
+    broker::{Change, Effect, EngineError, Expect, Kind, QueueConfig, QueueStats},
     connector::{DefinitionError, Error, draft::SubscriptionDraft, record, retry_budget::RetryBudget},
     model::{ExpirationPolicy, PushConfig, Subscription, SubscriptionName, TopicName, export::Export, resource::Labels},
 };
@@ -90,8 +90,8 @@ impl Resources {
         };
         match self.catalog.change(change).await {
             Ok(_) => Ok(Ok(self.describe(stored).await?)),
-            Err(BrokerError::Conflict(_)) => Err(Error::exists(&name).into()),
-            Err(BrokerError::Gone) => Err(Error::not_found(&topic).into()),
+            Err(EngineError::Conflict(_)) => Err(Error::exists(&name).into()),
+            Err(EngineError::Gone) => Err(Error::not_found(&topic).into()),
             Err(error) => Err(error.into()),
         }
     }
@@ -163,8 +163,8 @@ impl Resources {
     pub async fn backlog(&self, name: &SubscriptionName) -> Result<QueueStats, Error> {
         let (subscription, _) = self.read_subscription(name).await?;
         match self.broker.stats(&queue_ref(&subscription)).await {
-            Err(BrokerError::Gone) if subscription.detached => Ok(QueueStats::default()),
-            Err(BrokerError::Gone) => Err(Error::not_found(name)),
+            Err(EngineError::Gone) if subscription.detached => Ok(QueueStats::default()),
+            Err(EngineError::Gone) => Err(Error::not_found(name)),
             stats => Ok(stats?),
         }
     }
@@ -280,7 +280,7 @@ impl Resources {
         };
         match self.catalog.change(change).await {
             Ok(_) => Ok(true),
-            Err(BrokerError::Conflict(_) | BrokerError::Gone) => Ok(false),
+            Err(EngineError::Conflict(_) | EngineError::Gone) => Ok(false),
             Err(error) => Err(error.into()),
         }
     }

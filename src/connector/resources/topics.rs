@@ -8,7 +8,7 @@ use super::{
     validate,
 };
 use crate::{
-    broker::{BrokerError, Change, Effect, Expect, Kind, TopicConfig},
+    broker::{Change, Effect, EngineError, Expect, Kind, TopicConfig},
     connector::{
         DefinitionError, Error, Options,
         draft::{DELETED_SCHEMA, SchemaDraft, Span, TopicDraft},
@@ -172,7 +172,7 @@ impl Resources {
         let change = written(&topic, Expect::Absent)?;
         match self.catalog.change(change).await {
             Ok(_) => Ok(self.topic_view(topic).await?),
-            Err(BrokerError::Conflict(_)) => Err(Error::exists(&name).into()),
+            Err(EngineError::Conflict(_)) => Err(Error::exists(&name).into()),
             Err(error) => Err(error.into()),
         }
     }
@@ -235,7 +235,7 @@ impl Resources {
             }
             match self.catalog.change(written(&next, Expect::Version(version))?).await {
                 Ok(_) => return Ok(self.topic_view(next).await?),
-                Err(BrokerError::Conflict(_) | BrokerError::Gone) => {}
+                Err(EngineError::Conflict(_) | EngineError::Gone) => {}
                 Err(error) => return Err(error.into()),
             }
             retries.spend().await?;
@@ -251,7 +251,7 @@ impl Resources {
             found => found?,
         };
         match self.catalog.change(written(&topic, Expect::Version(version))?).await {
-            Ok(_) | Err(BrokerError::Gone | BrokerError::Conflict(_)) => Ok(()),
+            Ok(_) | Err(EngineError::Gone | EngineError::Conflict(_)) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
@@ -282,8 +282,8 @@ impl Resources {
             let change = Change { kind, name: name.to_owned(), expect: Expect::Version(version), body: None, effect };
             match self.catalog.change(change).await {
                 Ok(_) => return Ok(true),
-                Err(BrokerError::Gone) => {}
-                Err(BrokerError::Conflict(_)) => return Ok(false),
+                Err(EngineError::Gone) => {}
+                Err(EngineError::Conflict(_)) => return Ok(false),
                 Err(error) => return Err(error.into()),
             }
         }
@@ -296,7 +296,7 @@ impl Resources {
         let Window { size, after } = listing.open(&self.secret, page)?;
         let (topic, _) = self.read_topic(name).await?;
         let route = match self.broker.route(&topic_ref(name, topic.incarnation)).await {
-            Err(BrokerError::Gone) => return Err(Error::not_found(name)),
+            Err(EngineError::Gone) => return Err(Error::not_found(name)),
             route => route?,
         };
         let mut items: Vec<_> = route.subscriptions.into_iter().map(|attached| attached.name).collect();

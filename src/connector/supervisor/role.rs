@@ -15,7 +15,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    broker::{Broker, BrokerError, Event, Kind, Record, pages::Pages},
+    broker::{Engine, EngineError, Event, Kind, Record, pages::Pages},
     connector::{
         cluster::liveness::{self, Nodes},
         names::subscription_name,
@@ -84,7 +84,7 @@ enum Job {
 
 /// Runs the workers of a role until `stop` is cancelled, and then waits for them.
 pub(super) fn run<R: Role>(
-    broker: &Arc<dyn Broker>,
+    broker: &Arc<dyn Engine>,
     owner: &Arc<R::Owner>,
     role: R,
     stop: CancellationToken,
@@ -109,7 +109,7 @@ pub(super) fn run<R: Role>(
 
 impl<R: Role> RoleRunner<R> {
     #[tracing::instrument(name = "supervisor", skip_all, fields(role = R::NAME))]
-    async fn run(mut self, owner: Weak<R::Owner>, broker: Weak<dyn Broker>, mut events: Receiver<Event>) {
+    async fn run(mut self, owner: Weak<R::Owner>, broker: Weak<dyn Engine>, mut events: Receiver<Event>) {
         let stop = self.stop.clone();
         let mut beat_at = self.nodes.as_ref().map(|_| Instant::now());
         loop {
@@ -143,7 +143,7 @@ impl<R: Role> RoleRunner<R> {
         }
     }
 
-    async fn carry_out(&mut self, owner: &Arc<R::Owner>, broker: &dyn Broker, job: Job) -> Result<(), BrokerError> {
+    async fn carry_out(&mut self, owner: &Arc<R::Owner>, broker: &dyn Engine, job: Job) -> Result<(), EngineError> {
         let on_demand = R::PLACEMENT == Placement::OnDemand;
         match job {
             Job::Beat => match OptionFuture::from(self.nodes.as_mut().map(Nodes::beat)).await {
@@ -182,7 +182,7 @@ impl<R: Role> RoleRunner<R> {
         self.role.select(owner, kind, records).await
     }
 
-    async fn scan(&mut self, owner: &Arc<R::Owner>, broker: &dyn Broker) -> Result<(), BrokerError> {
+    async fn scan(&mut self, owner: &Arc<R::Owner>, broker: &dyn Engine) -> Result<(), EngineError> {
         let mut wanted = HashSet::new();
         for &kind in R::KINDS {
             let mut pages = Pages::new(broker, kind, "projects/");

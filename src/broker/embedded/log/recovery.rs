@@ -19,7 +19,7 @@ use super::{
     watermark::Watermark,
     window::Window,
 };
-use crate::broker::BrokerError;
+use crate::broker::EngineError;
 
 /// A log after recovery.
 pub(super) struct Recovered {
@@ -64,7 +64,7 @@ fn failed(directory: &Directory) -> impl Fn(io::Error) -> LogError {
 
 fn unsupported(segment: &Segment, format: u32, advice: &str) -> LogError {
     let detail = format!("{} has format {format}, and this release reads formats up to {VERSION}{advice}", segment.display());
-    LogError::Damaged(BrokerError::unsupported_version(detail).to_string())
+    LogError::Damaged(EngineError::UnsupportedVersion(detail).to_string())
 }
 
 struct Scan<'a> {

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, path::Path};
 
 use super::seals;
 use crate::broker::{
-    BrokerError,
+    EngineError,
     embedded::{
         Shared,
         index::BlockId,
@@ -25,7 +25,7 @@ const MESSAGES_PER_READ: usize = 16;
 
 /// Reads every needed message and drops the corrupt ones from the state, without log records: a checkpoint must follow.
 /// Returns the numbers of intact and of corrupt messages.
-pub(super) async fn scrub(shared: &Shared) -> Result<(u64, u64), BrokerError> {
+pub(super) async fn scrub(shared: &Shared) -> Result<(u64, u64), EngineError> {
     let needed = {
         let mut state = shared.state.lock();
         let now_ms = state.now_ms;
@@ -65,7 +65,7 @@ pub(super) async fn scrub(shared: &Shared) -> Result<(u64, u64), BrokerError> {
 }
 
 /// Returns how many of the messages had not been dropped before. A snapshot goes on listing a dropped message.
-fn drop_messages(log: &Log, state: &mut State, id: BlockId, unreadable: &Bits) -> Result<u64, BrokerError> {
+fn drop_messages(log: &Log, state: &mut State, id: BlockId, unreadable: &Bits) -> Result<u64, EngineError> {
     let sequence = |at: usize| id.1 * BLOCK + at as u64;
     let sequences: Vec<u64> = unreadable.iter().map(sequence).collect();
     let of_topic = state.queues.iter().filter(|(_, slot)| slot.queue.config.topic.incarnation == id.0);
@@ -77,7 +77,7 @@ fn drop_messages(log: &Log, state: &mut State, id: BlockId, unreadable: &Bits) -
         unreadable.iter().filter(|at| queue.is_unacked(sequence(*at))).for_each(|at| in_backlog.set(at));
         queue.leave_out(topic, sequences.clone(), &mut fx);
     }
-    let topic = state.topics.get(&id.0).ok_or(BrokerError::Gone)?.channel.clone();
+    let topic = state.topics.get(&id.0).ok_or(EngineError::Gone)?.channel.clone();
     let Some(block) = state.block(id)? else { return Ok(0) };
     let mut dropped = 0;
     for (at, entry) in block.entries.iter_mut().enumerate() {

@@ -114,7 +114,7 @@ impl Rig {
     fn maintain_on_full_disk(&self) {
         let shared = &self.broker.shared;
         let result = shared.log.block_on(maintenance::step(shared));
-        assert!(matches!(result, Ok(_) | Err(BrokerError::Full(_))), "{result:?}");
+        assert!(matches!(result, Ok(_) | Err(EngineError::Full(_))), "{result:?}");
         (0..20).for_each(|_| shared.log.step_pool());
     }
 
@@ -139,7 +139,7 @@ impl Rig {
             let filtered = (0..12).filter(|at| !(count + u64::from(*at)).is_multiple_of(every)).collect();
             match self.append(messages, vec![Target { queue: sparse.clone(), filtered }]).await {
                 Ok(_) => count += 12,
-                Err(BrokerError::Full(_)) => return count,
+                Err(EngineError::Full(_)) => return count,
                 Err(error) => panic!("{error}"),
             }
             self.maintain(1);
@@ -227,7 +227,7 @@ async fn new_resources_are_rejected_before_the_checkpoint_stops_fitting() {
         created += 1;
         rig.maintain(1);
     }
-    assert!(matches!(rig.broker.change(create(created)).await, Err(BrokerError::Full(_))));
+    assert!(matches!(rig.broker.change(create(created)).await, Err(EngineError::Full(_))));
     rig.end(Effect::CloseQueue(first)).await;
     rig.drain_numbers(&second).await;
     rig.maintain(5);

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use super::{paging::number, *};
+use crate::broker::conformance::Unbudgeted;
 use crate::broker::{
     QueueConfig, Standing,
     bulk::{Attempts, Bulk, Scope},
@@ -28,7 +29,7 @@ impl Rig {
         for batch in messages.chunks(1000) {
             // The next of these small segments may not be ready yet.
             while let Err(error) = self.append(batch.to_vec(), Vec::new()).await {
-                assert!(matches!(error, BrokerError::Unavailable(_)), "{error}");
+                assert!(matches!(error, EngineError::Unavailable(_)), "{error}");
             }
         }
     }
@@ -39,7 +40,7 @@ impl Rig {
 
     async fn standings(&self, queue: &QueueRef, from: u64, max_messages: usize) -> Vec<(Standing, u32)> {
         let request = PeekRequest { queue: queue.clone(), from, max_messages, max_bytes: u64::MAX };
-        self.broker.peek(request).await.unwrap().messages.iter().map(|peeked| (peeked.standing, peeked.failures)).collect()
+        self.broker.peeked(request).await.unwrap().messages.iter().map(|peeked| (peeked.standing, peeked.failures)).collect()
     }
 
     /// Nacks every available message once, and returns the last batch.
@@ -113,8 +114,7 @@ async fn a_stream_that_shares_its_window_finds_other_keys_behind_its_own() {
     let queue = rig.queue(1, |c| c.ordered = true).await;
     rig.publish_with(0..BACKLOG + 1, |n| if n < BACKLOG { "busy" } else { "other" }.into()).await;
     let (session, mut held) = (rig.session(&queue), Vec::new());
-    session.share_window(Some(40));
-    while let leased @ [_, ..] = &rig.lease(&queue, &session, 40 - held.len()).await[..] {
+    while let leased @ [_, ..] = &rig.lease_shared(&queue, &session, 40 - held.len(), Some(40)).await[..] {
         held.extend(leased.iter().map(number));
     }
     held.sort_unstable();

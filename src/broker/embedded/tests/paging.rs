@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::*;
+use crate::broker::conformance::Unbudgeted;
 
 const RETENTION_MS: u64 = 600_000;
 
@@ -38,7 +39,7 @@ impl Rig {
         let (mut bytes, mut next) = (0, Some(0));
         while let Some(from) = next {
             let request = PeekRequest { queue: queue.clone(), from, max_messages: 900, max_bytes: u64::MAX };
-            let peek = self.broker.peek(request).await.unwrap();
+            let peek = self.broker.peeked(request).await.unwrap();
             bytes += peek.messages.iter().map(|peeked| peeked.message.len() as u64).sum::<u64>();
             next = peek.next;
         }
@@ -213,7 +214,7 @@ async fn publishes_are_rejected_while_the_index_is_at_the_memory_limit() {
     rig.broker.shared.state.lock().limits.memory = 4000;
     rig.checkpoint();
     let rejected = rig.append(vec![EncodedMessage::encode(b"1", [], "")], Vec::new()).await;
-    assert!(matches!(&rejected, Err(BrokerError::Full(text)) if text.contains("memory limit")), "{rejected:?}");
+    assert!(matches!(&rejected, Err(EngineError::Full(text)) if text.contains("memory limit")), "{rejected:?}");
     rig.broker.seek(&queue, SeekTarget::Time(rig.now_ms())).await.unwrap();
     rig.checkpoint();
     rig.publish(&["1"]).await;

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use super::{Draft, drafts};
 use crate::{
     broker::{
-        Append, BrokerError, QueueConfig, Target,
+        Append, EngineError, QueueConfig, Target,
         bulk::{BATCH_MESSAGES, Batch, Holder, Import, Scope},
         postgres::{
             backlog::END,
@@ -106,7 +106,7 @@ impl Importer {
     }
 
     /// Replaces a queue's journal.
-    async fn write_queue(&self, config: &QueueConfig) -> Result<(), BrokerError> {
+    async fn write_queue(&self, config: &QueueConfig) -> Result<(), EngineError> {
         let connection = &self.node.database.lazy(Purpose::Publish);
         let (id, now_ms) = (config.queue.incarnation, self.node.clock.now_ms());
         let mut log = Log { connection, topic: config.topic.incarnation.cast_signed(), queue: id.cast_signed(), head: self.head };
@@ -130,7 +130,7 @@ impl Importer {
                 let (backlog, cursor) = (&replica.state.backlog, replica.state.backlog.cursor());
                 let headers = log.scan(cursor, (end - cursor).min(BATCH_MESSAGES as u64)).await?;
                 let chunks = headers.iter().filter_map(|header| backlog.select(header, config.ordered, |_| true)).collect();
-                replica.apply(&Op::Load { end: headers.last().ok_or(BrokerError::Gone)?.positions.end, chunks });
+                replica.apply(&Op::Load { end: headers.last().ok_or(EngineError::Gone)?.positions.end, chunks });
             }
             replica.window.set_attempts(attempts);
         }
@@ -142,7 +142,7 @@ impl Importer {
 
 #[async_trait]
 impl Import for Importer {
-    async fn write(&mut self, batch: &Batch) -> Result<(), BrokerError> {
+    async fn write(&mut self, batch: &Batch) -> Result<(), EngineError> {
         self.node.usage.check_limit()?;
         let (chunks, head) = (self.chunks(batch), self.head);
         let (mut numbers, mut directories, mut bodies) = (<[Vec<i64>; 6]>::default(), Vec::new(), Vec::new());
@@ -174,12 +174,12 @@ impl Import for Importer {
         params.extend(exclusions.iter().map(|column| column as &dyn Param));
         params.push(&bitmaps);
         if unsigned(&connection.row(INSERT, &params).await?, "pos")? != head {
-            return Err(BrokerError::Unavailable("PostgreSQL lost committed rows, as in a failover".into()));
+            return Err(EngineError::Unavailable("PostgreSQL lost committed rows, as in a failover".into()));
         }
         Ok(())
     }
 
-    async fn finish(self: Box<Self>) -> Result<(), BrokerError> {
+    async fn finish(self: Box<Self>) -> Result<(), EngineError> {
         let connection = self.node.database.get().await?;
         for id in &self.scope.snapshots {
             let held = self.with_future(&[Holder::Snapshot(*id), Holder::SnapshotTail(*id)]);

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use super::{Publish, Stored, Written, call, drafts, placement};
 use crate::broker::{
-    Append, Appended, BrokerError,
+    Append, Appended, EngineError,
     deduplication::Deduplicated,
     postgres::{
         connection::{Connection, Param, unsigned},
@@ -18,8 +18,8 @@ fn duplicates(ids: &[Option<u64>]) -> Vec<u32> {
 }
 
 /// Appends publishes of one topic with the same route and settings, and commits. They need not have keys.
-pub async fn write(node: &Node, connection: &Connection, publishes: &[Publish]) -> Result<Written, BrokerError> {
-    let ((first, settings), started) = (publishes.first().ok_or(BrokerError::Gone)?, Instant::now());
+pub async fn write(node: &Node, connection: &Connection, publishes: &[Publish]) -> Result<Written, EngineError> {
+    let ((first, settings), started) = (publishes.first().ok_or(EngineError::Gone)?, Instant::now());
     let [window_ms, limit] = settings.as_ref().map_or([0; 2], |keys| [keys.window_ms, keys.limit].map(u64::cast_signed));
     // For each message that is a duplicate, the ID of its first copy.
     let mut originals: Vec<Vec<Option<u64>>> = publishes.iter().map(|(append, _)| vec![None; append.messages.len()]).collect();

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, ops::Range};
 
 use crate::broker::{
-    BrokerError,
+    EngineError,
     postgres::{
         journal::{encode, encode_format_2},
         log::{Directory, SEAL_BYTES, Tally, is_set},
@@ -73,7 +73,7 @@ impl Piece {
         if self.live.is_some() { 0 } else { self.size - GAP_BYTES }
     }
 
-    pub fn directory(&self) -> Result<Vec<u8>, BrokerError> {
+    pub fn directory(&self) -> Result<Vec<u8>, EngineError> {
         self.live.as_ref().map_or_else(|| encode_format_2(&self.count()), |live| encode(&live.directory))
     }
 

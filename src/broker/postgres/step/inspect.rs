@@ -2,7 +2,7 @@
 
 use super::{MAX_SCANS, Step};
 use crate::broker::{
-    BrokerError, PeekRequest, QueueStats, Standing,
+    EngineError, PeekRequest, QueueStats, Standing,
     postgres::{
         calls::Page,
         log::{Address, Selection},
@@ -12,7 +12,7 @@ use crate::broker::{
 
 impl Step<'_> {
     /// Returns the publish time of the oldest message, which it loads if necessary. Nothing in the backlog has expired then.
-    async fn load_oldest(&mut self) -> Result<Option<u64>, BrokerError> {
+    async fn load_oldest(&mut self) -> Result<Option<u64>, EngineError> {
         let spilled_ms = self.oldest_spilled_ms().await?;
         if spilled_ms.is_none() && self.replica.window.stats().undelivered_messages == 0 {
             self.fill(1).await?;
@@ -20,7 +20,7 @@ impl Step<'_> {
         Ok(self.replica.window.oldest().map(|oldest| oldest.published_ms).into_iter().chain(spilled_ms).min())
     }
 
-    pub(super) async fn stats(&mut self, active_ms: u64, expired_before: u64) -> Result<QueueStats, BrokerError> {
+    pub(super) async fn stats(&mut self, active_ms: u64, expired_before: u64) -> Result<QueueStats, EngineError> {
         let oldest_unacked_ms = self.load_oldest().await?;
         let (window, state) = (&self.replica.window, &self.replica.state);
         let mut stats = QueueStats {
@@ -46,7 +46,7 @@ impl Step<'_> {
     }
 
     /// The positions that the queue may still deliver. Expiry is journaled first, so that no count relies on any others.
-    pub(super) async fn needed(&mut self) -> Result<SeqSet, BrokerError> {
+    pub(super) async fn needed(&mut self) -> Result<SeqSet, EngineError> {
         let backlog = &self.replica.state.backlog;
         let first = backlog.pending.next(0).into_iter().chain(backlog.retained.next(0)).min();
         if let Some(first) = first.filter(|first| *first < self.log.head)
@@ -59,7 +59,7 @@ impl Step<'_> {
         Ok(needed)
     }
 
-    pub(super) async fn peek(&mut self, request: &PeekRequest) -> Result<Page, BrokerError> {
+    pub(super) async fn peek(&mut self, request: &PeekRequest) -> Result<Page, EngineError> {
         self.load_oldest().await?;
         // One more than requested shows where the next page begins.
         let count = request.max_messages.saturating_add(1);

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::Step;
 use crate::{
     broker::{
-        BrokerError, Effect, Filter, SeekTarget,
+        Effect, EngineError, Filter, SeekTarget,
         postgres::{
             backlog::{Backlog, END},
             cache,
@@ -26,7 +26,7 @@ const SIFT_MESSAGES: usize = 1000;
 const MAX_SNAPSHOT_EXCLUSIONS: i64 = 2000;
 
 impl Step<'_> {
-    pub(super) async fn change(&mut self, effect: &Effect, record_version: u64) -> Result<(), BrokerError> {
+    pub(super) async fn change(&mut self, effect: &Effect, record_version: u64) -> Result<(), EngineError> {
         self.must_write = true;
         match effect {
             Effect::OpenQueue(config) if record_version != self.replica.state.record_version => {
@@ -44,7 +44,7 @@ impl Step<'_> {
         Ok(())
     }
 
-    async fn take_snapshot(&mut self, snapshot: u64) -> Result<(), BrokerError> {
+    async fn take_snapshot(&mut self, snapshot: u64) -> Result<(), EngineError> {
         self.expire().await?;
         let (log, mut unacked) = (&self.log, self.replica.unacked());
         unacked.insert_range(log.head..END);
@@ -66,7 +66,7 @@ impl Step<'_> {
     }
 
     /// Returns false if the snapshot does not exist.
-    pub(super) async fn seek(&mut self, target: SeekTarget, filter: Option<&Filter>) -> Result<bool, BrokerError> {
+    pub(super) async fn seek(&mut self, target: SeekTarget, filter: Option<&Filter>) -> Result<bool, EngineError> {
         if self.replica.state.backlog.pending.is_empty() {
             return Ok(true);
         }
@@ -95,7 +95,7 @@ impl Step<'_> {
     }
 
     /// What the subscription has not acknowledged, what it retains, and what its topic retains.
-    async fn reachable(&self) -> Result<SeqSet, BrokerError> {
+    async fn reachable(&self) -> Result<SeqSet, EngineError> {
         let mut reachable = self.replica.unacked();
         reachable.insert_all(&self.replica.state.backlog.retained);
         let sql = "SELECT landline.locate(id, retained_from, $2 + 1 - retention_ms) AS pos
@@ -107,7 +107,7 @@ impl Step<'_> {
     }
 
     /// Removes the messages from before the subscription's creation that its filter rejects.
-    async fn sift(&self, set: &mut SeqSet, filter: &Filter) -> Result<(), BrokerError> {
+    async fn sift(&self, set: &mut SeqSet, filter: &Filter) -> Result<(), EngineError> {
         let rejects =
             |wire: &[u8]| EncodedMessage::scan_stored(Bytes::copy_from_slice(wire)).is_ok_and(|message| !filter(&message));
         let (mut from, end) = (0, self.replica.state.filtered_from);

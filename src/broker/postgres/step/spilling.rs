@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{MAX_DEMAND, MAX_RELOADS, Step};
 use crate::broker::{
-    BrokerError, LeaseToken,
+    EngineError, LeaseToken,
     postgres::{
         backlog::END,
         journal::{Op, SpillOp},
@@ -34,7 +34,7 @@ impl Step<'_> {
         self.replica.unspillable = self.replica.unspillable.min(self.replica.window.waiting());
     }
 
-    pub(super) async fn reload(&mut self) -> Result<(), BrokerError> {
+    pub(super) async fn reload(&mut self) -> Result<(), EngineError> {
         while self.reloads < MAX_RELOADS && self.replica.can_reload(self.limits) {
             self.reloads += 1;
             self.reload_retries().await?;
@@ -43,14 +43,14 @@ impl Step<'_> {
         Ok(())
     }
 
-    async fn reload_retries(&mut self) -> Result<(), BrokerError> {
+    async fn reload_retries(&mut self) -> Result<(), EngineError> {
         let mut due = SeqSet::default();
         self.replica.due_retries(self.limits).for_each(|position| due.insert(position));
         self.reload_at(&due, |_| true).await.map(drop)
     }
 
     /// Brings back the spilled messages that late acks are about to remove.
-    pub(super) async fn recall(&mut self, tokens: &[LeaseToken]) -> Result<(), BrokerError> {
+    pub(super) async fn recall(&mut self, tokens: &[LeaseToken]) -> Result<(), EngineError> {
         if self.replica.state.backlog.spill.is_empty() || self.replica.state.config.exactly_once {
             return Ok(());
         }
@@ -63,12 +63,12 @@ impl Step<'_> {
                 return Ok(());
             }
         }
-        Err(BrokerError::Stale)
+        Err(EngineError::Stale)
     }
 
     /// Reloads the messages at some spilled positions that `wanted` accepts. If any have expired, drops those instead and returns
     /// false.
-    async fn reload_at(&mut self, positions: &SeqSet, wanted: impl Fn(Address) -> bool) -> Result<bool, BrokerError> {
+    async fn reload_at(&mut self, positions: &SeqSet, wanted: impl Fn(Address) -> bool) -> Result<bool, EngineError> {
         let Some(first) = positions.next(0) else { return Ok(true) };
         let found = self.log.chunks_at(positions.iter_from(0).collect()).await?;
         let headers: Vec<Header> = found.into_iter().map(|(header, _)| header).collect();
@@ -87,7 +87,7 @@ impl Step<'_> {
     }
 
     /// Scans the log once for all hungry keys, from where the earliest of them continues.
-    async fn reload_keys(&mut self) -> Result<(), BrokerError> {
+    async fn reload_keys(&mut self) -> Result<(), EngineError> {
         // With the sequences that each key's messages get.
         let mut hungry: BTreeMap<u64, (Resume, Vec<u64>)> =
             self.replica.hungry_keys().map(|(key, resume)| (key, (resume, Vec::new()))).collect();
@@ -126,7 +126,7 @@ impl Step<'_> {
     }
 
     /// The spilled messages from a stored position on; `None` if nothing is spilled.
-    pub(super) async fn spilled_from(&self, position: u64) -> Result<Option<Tally>, BrokerError> {
+    pub(super) async fn spilled_from(&self, position: u64) -> Result<Option<Tally>, EngineError> {
         let backlog = &self.replica.state.backlog;
         if backlog.spill.is_empty() {
             return Ok(None);
@@ -143,7 +143,7 @@ impl Step<'_> {
     }
 
     /// The publish time of the oldest spilled message, after any that have expired are dropped.
-    pub(super) async fn oldest_spilled_ms(&mut self) -> Result<Option<u64>, BrokerError> {
+    pub(super) async fn oldest_spilled_ms(&mut self) -> Result<Option<u64>, EngineError> {
         for _ in 0..2 {
             let Some(first) = self.replica.state.backlog.next_spilled(0) else { return Ok(None) };
             let headers = self.log.scan(first, 1).await?;
@@ -152,6 +152,6 @@ impl Step<'_> {
             }
             self.expire().await?;
         }
-        Err(BrokerError::Stale)
+        Err(EngineError::Stale)
     }
 }

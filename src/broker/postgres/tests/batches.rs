@@ -11,11 +11,10 @@ const NO_POLLS: &str = "poll_ms=65000";
 /// A streaming session that has found its queue empty.
 async fn stream(rig: &Rig, queue: &QueueRef) -> Arc<Session> {
     let session = rig.session(queue);
-    session.set_streaming();
     for _ in 0..3 {
         session.wake();
         session.woken().await;
-        assert!(rig.lease(queue, &session, 10).await.is_empty());
+        assert!(rig.lease_as_stream(queue, &session, 10).await.is_empty());
     }
     session
 }
@@ -23,7 +22,7 @@ async fn stream(rig: &Rig, queue: &QueueRef) -> Arc<Session> {
 async fn receive(rig: &Rig, queue: &QueueRef, session: &Arc<Session>) -> Vec<Leased> {
     soon(async {
         loop {
-            let leased = rig.lease(queue, session, 10).await;
+            let leased = rig.lease_as_stream(queue, session, 10).await;
             if !leased.is_empty() {
                 return leased;
             }
@@ -64,7 +63,7 @@ async fn streams_on_either_node_receive_without_reading() {
         for ((rig, queue, session), expected) in streams.iter().zip([&["one", "both"][..], &["both"]]) {
             let leased = receive(rig, queue, session).await;
             assert_eq!(leased.iter().map(text).collect::<Vec<_>>(), expected);
-            assert!(rig.lease(queue, session, 10).await.is_empty());
+            assert!(rig.lease_as_stream(queue, session, 10).await.is_empty());
             rig.modify(queue, &leased, 20_000).await;
             rig.ack(queue, &leased).await;
         }

@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::broker::conformance::Unbudgeted;
 use crate::broker::{
     bulk::{Bulk, Scope},
     postgres::compaction::Pass,
@@ -209,7 +210,7 @@ async fn history(steps: &[Step], compacts: bool) -> (Vec<String>, u64) {
     other.compact().await;
     for queue in &queues {
         let request = PeekRequest { queue: queue.clone(), from: 0, max_messages: 5000, max_bytes: u64::MAX };
-        let page = other.broker.peek(request).await.unwrap();
+        let page = other.broker.peeked(request).await.unwrap();
         seen.extend(page.messages.iter().map(|at| format!("{} {:?} {:?}", at.sequence, at.standing, &at.message[..12])));
     }
     scope.snapshots.extend(has_snapshot.then_some(9));

@@ -5,6 +5,7 @@
 use std::path::Path;
 
 use super::*;
+use crate::broker::conformance::Unbudgeted;
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/postgres-1.sql");
 const FIXTURE_2: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/postgres-2.sql");
@@ -38,7 +39,7 @@ async fn fill(rig: &mut Rig) -> LeaseToken {
     rig.broker.modify_deadlines(&queue, &[nack(&leased[1])]).await.unwrap();
     for revive in [true, false] {
         rig.modify(&queue, &rig.lease(&queue, &session, 1).await, 0).await;
-        let dead = rig.broker.take_dead_letters(&queue, 1, HOLD).await.unwrap();
+        let dead = rig.broker.dead_letters(&queue, 1, HOLD).await.unwrap();
         if revive {
             rig.broker.settle_dead_letters(&queue, &[dead[0].token], false).await.unwrap();
         }
@@ -116,10 +117,10 @@ async fn format_1_opens_whole_from_its_entries_and_from_its_checkpoint() {
         let (rig, queue) = open_fixture(&server, edit).await;
         assert_eq!(rig.backlog(&queue).await, 5);
         assert_eq!(rig.consume(&queue).await, ["not loaded"]);
-        assert!(rig.broker.take_dead_letters(&queue, 5, HOLD).await.unwrap().is_empty());
+        assert!(rig.broker.dead_letters(&queue, 5, HOLD).await.unwrap().is_empty());
         rig.pass(30_000);
         assert_eq!(rig.consume(&queue).await, ["delayed"]);
-        assert_eq!(rig.broker.take_dead_letters(&queue, 5, HOLD).await.unwrap()[0].attempts, 3);
+        assert_eq!(rig.broker.dead_letters(&queue, 5, HOLD).await.unwrap()[0].attempts, 3);
         assert_eq!(rig.broker.acknowledge(&queue, &[OPEN_LEASE]).await.unwrap(), [Outcome::Done]);
         assert_eq!(rig.consume(&queue).await, ["behind its key"]);
         let all = ["acked", "dead", "delayed", "leased", "behind its key", "not loaded"];
@@ -135,7 +136,7 @@ async fn format_1_opens_whole_from_its_entries_and_from_its_checkpoint() {
 async fn an_entry_of_a_later_format_is_an_unsupported_version() {
     let server = Server::start("");
     let (rig, queue) = open_fixture(&server, "UPDATE landline.journal SET entry = set_byte(entry, 0, 200)").await;
-    assert!(rig.broker.stats(&queue).await.unwrap_err().is_unsupported_version());
+    assert!(matches!(rig.broker.stats(&queue).await, Err(EngineError::UnsupportedVersion(_))));
 }
 
 /// Leaves a gap, spilled messages with and without a key, messages that have returned, and a key for duplicate detection.

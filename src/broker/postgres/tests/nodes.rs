@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use futures::{FutureExt, future::join_all};
 
 use super::*;
+use crate::broker::conformance::Unbudgeted;
 
 /// A publish, an ack and a record change on one node each reach a waiter on the other.
 async fn changes_reach_the_other_node(mut a: Rig, b: &Rig) {
@@ -135,12 +136,12 @@ async fn an_outdated_record_is_rejected_on_any_node() {
     let url = empty_schema();
     let mut a = Rig::on(&url).await;
     let (b, queue) = (a.peer(&url).await, a.queue(1, |_| {}).await);
-    let request = LeaseRequest { record_version: a.versions[&1], ..lease_request(&queue, &b.session(&queue), 1) };
-    assert!(b.broker.lease(request.clone()).await.is_ok());
+    let request = Demand { record_version: a.versions[&1], ..lease_request(&queue, &b.session(&queue), 1) };
+    assert!(b.broker.leased(request.clone()).await.is_ok());
     a.queue(1, |config| config.exactly_once = true).await;
-    assert_eq!(b.broker.lease(request).await.map(drop), Err(BrokerError::Stale));
+    assert_eq!(b.broker.leased(request).await.map(drop), Err(EngineError::Stale));
     let again = change(Kind::Subscription, "s1", Expect::Absent, true, Effect::OpenQueue(a.config(2)));
-    assert_eq!(b.broker.change(again).await, Err(BrokerError::Conflict(a.versions[&1])));
+    assert_eq!(b.broker.change(again).await, Err(EngineError::Conflict(a.versions[&1])));
     assert_eq!(b.broker.route(&b.topic).await.unwrap().subscriptions.len(), 1);
 }
 

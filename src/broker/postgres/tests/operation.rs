@@ -118,7 +118,7 @@ async fn confirmed_writes_survive_a_crash_although_the_server_commits_asynchrono
     let leased = rig.pull(&queue, 2).await;
     rig.ack(&queue, &leased[..1]).await;
     server.kill();
-    assert!(matches!(rig.try_publish("lost").await, Err(BrokerError::Unavailable(_))));
+    assert!(matches!(rig.try_publish("lost").await, Err(EngineError::Unavailable(_))));
     assert!(rig.broker.ready().await.is_err() && rig.broker.stats(&queue).await.is_err());
     rig.recovers_from(async || server.restart()).await;
     assert_eq!(rig.consume(&queue).await, ["waiting"]);
@@ -133,7 +133,7 @@ async fn a_server_that_stops_responding_fails_calls_and_is_used_again_later() {
     let proxy = Proxy::start(server.port);
     let rig = Rig::on(&server::url(&[proxy.port])).await;
     proxy.swallow_answers(true);
-    assert!(matches!(soon(rig.try_publish("m")).await, Err(BrokerError::Unavailable(_))));
+    assert!(matches!(soon(rig.try_publish("m")).await, Err(EngineError::Unavailable(_))));
     rig.recovers_from(async || {
         proxy.swallow_answers(false);
         proxy.cut();

@@ -1,4 +1,4 @@
-//! Two nodes behind one `Broker`, which take calls in turn. Each call is thus decided on state that was replayed.
+//! Two nodes behind one `Engine`, which take calls in turn. Each call is thus decided on state that was replayed.
 
 #[allow(clippy::duplicate_mod)]
 #[path = "../../conformance/deduplication.rs"]
@@ -59,16 +59,16 @@ impl Pair {
 }
 
 #[async_trait]
-impl Broker for Pair {
-    async fn get(&self, kind: Kind, name: &str) -> Result<Option<Record>, BrokerError> {
+impl Engine for Pair {
+    async fn get(&self, kind: Kind, name: &str) -> Result<Option<Record>, EngineError> {
         self.next().get(kind, name).await
     }
 
-    async fn list(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, BrokerError> {
+    async fn list(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, EngineError> {
         self.next().list(kind, prefix, after, limit).await
     }
 
-    async fn change(&self, change: Change) -> Result<u64, BrokerError> {
+    async fn change(&self, change: Change) -> Result<u64, EngineError> {
         self.next().change(change).await
     }
 
@@ -89,19 +89,19 @@ impl Broker for Pair {
         self.nodes[0].now_ms()
     }
 
-    async fn ready(&self) -> Result<(), BrokerError> {
+    async fn ready(&self) -> Result<(), EngineError> {
         self.next().ready().await
     }
 
-    async fn route(&self, topic: &TopicRef) -> Result<Route, BrokerError> {
+    async fn route(&self, topic: &TopicRef) -> Result<Route, EngineError> {
         self.nodes[0].route(topic).await
     }
 
-    async fn append(&self, append: Append) -> Result<Appended, BrokerError> {
+    async fn append(&self, append: Append) -> Result<Appended, EngineError> {
         self.next().append(append).await
     }
 
-    async fn append_once(&self, append: Append, keys: Keys) -> Result<Deduplicated, BrokerError> {
+    async fn append_once(&self, append: Append, keys: Keys) -> Result<Deduplicated, EngineError> {
         self.next().append_once(append, keys).await
     }
 
@@ -118,44 +118,50 @@ impl Broker for Pair {
         self.of(session).rest(queue, session);
     }
 
-    async fn touch(&self, queue: &QueueRef) -> Result<(), BrokerError> {
+    async fn touch(&self, queue: &QueueRef) -> Result<(), EngineError> {
         self.next().touch(queue).await
     }
 
-    async fn lease(&self, request: LeaseRequest) -> Result<Vec<Leased>, BrokerError> {
-        self.of(&request.session).lease(request).await
+    async fn lease(&self, demand: Demand, room: Room) -> Result<Fetched<Vec<Leased>>, EngineError> {
+        self.of(&demand.session).lease(demand, room).await
     }
 
-    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
+    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
         self.synced(queue, self.next().acknowledge(queue, tokens).await).await
     }
 
-    async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
+    async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
         self.next().ack_order(queue, tokens).await
     }
 
-    async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, BrokerError> {
+    async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, EngineError> {
         self.synced(queue, self.next().modify_deadlines(queue, changes).await).await
     }
 
-    async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), BrokerError> {
+    async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), EngineError> {
         self.synced(queue, self.next().release(queue, tokens).await).await
     }
 
-    async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), BrokerError> {
+    async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError> {
         self.next().seek_filtered(queue, target, filter).await
     }
 
-    async fn take_dead_letters(&self, queue: &QueueRef, max: usize, hold: Duration) -> Result<Vec<DeadLetter>, BrokerError> {
-        self.next().take_dead_letters(queue, max, hold).await
+    async fn take_dead_letters(
+        &self,
+        queue: &QueueRef,
+        max: usize,
+        hold: Duration,
+        room: Room,
+    ) -> Result<Fetched<Vec<DeadLetter>>, EngineError> {
+        self.next().take_dead_letters(queue, max, hold, room).await
     }
 
-    async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), BrokerError> {
+    async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), EngineError> {
         self.next().settle_dead_letters(queue, tokens, forwarded).await
     }
 
     /// Also checks that the replicas agree with each other and with the plain columns.
-    async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, BrokerError> {
+    async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, EngineError> {
         let (one, other) = (self.nodes[0].stats(queue).await?, self.nodes[1].stats(queue).await?);
         let expired_leases = Some(one.expired_leases.unwrap() + other.expired_leases.unwrap());
         let last_active_ms = one.last_active_ms.max(other.last_active_ms);
@@ -167,8 +173,12 @@ impl Broker for Pair {
         Ok(one)
     }
 
-    async fn peek(&self, request: PeekRequest) -> Result<Peek, BrokerError> {
-        self.next().peek(request).await
+    async fn peek(&self, request: PeekRequest, room: Room) -> Result<Fetched<Peek>, EngineError> {
+        self.next().peek(request, room).await
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.nodes[0].capabilities()
     }
 
     async fn close(&self) {

@@ -43,12 +43,12 @@ impl Cluster {
     }
 
     /// Cancels a call's commit while it waits for the standby.
-    async fn assert_unconfirmed<T: std::fmt::Debug>(&self, call: impl Future<Output = Result<T, BrokerError>>) {
+    async fn assert_unconfirmed<T: std::fmt::Debug>(&self, call: impl Future<Output = Result<T, EngineError>>) {
         let (result, _) = tokio::join!(call, async {
             self.waiting_commits(1).await;
             self.primary.sql(&format!("SELECT pg_cancel_backend(pid) {WAITING}"))
         });
-        assert!(matches!(result, Err(BrokerError::Unavailable(_))), "{result:?}");
+        assert!(matches!(result, Err(EngineError::Unavailable(_))), "{result:?}");
     }
 }
 

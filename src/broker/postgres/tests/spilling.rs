@@ -1,6 +1,7 @@
 //! More waiting messages than the window holds. Two nodes take the calls in turn, so every decision is replayed.
 
 use super::{pair::Rig, *};
+use crate::broker::conformance::Unbudgeted;
 use crate::broker::{
     Standing,
     bulk::{Bulk, Scope},
@@ -54,7 +55,7 @@ async fn peek_all(rig: &Rig, queue: &QueueRef) -> Vec<Peeked> {
     let (mut all, mut next) = (Vec::new(), Some(0));
     while let Some(from) = next {
         let page =
-            rig.broker.peek(PeekRequest { queue: queue.clone(), from, max_messages: 333, max_bytes: u64::MAX }).await.unwrap();
+            rig.broker.peeked(PeekRequest { queue: queue.clone(), from, max_messages: 333, max_bytes: u64::MAX }).await.unwrap();
         all.extend(page.messages);
         next = page.next;
     }

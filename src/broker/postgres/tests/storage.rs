@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::broker::Standing;
+use crate::broker::conformance::Unbudgeted;
 
 const OLD_SNAPSHOT: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM landline.chunks, landline.journal";
 
@@ -86,11 +87,11 @@ async fn the_size_limit_stops_publishers_and_counts_what_an_old_snapshot_pins() 
     let report = server.connect("landline").await;
     report.batch_execute(OLD_SNAPSHOT).await.unwrap();
     rig.publish(&["x".repeat(100_000).as_str(); 11]).await;
-    assert!(matches!(rig.try_publish("m").await, Err(BrokerError::Full(_))));
+    assert!(matches!(rig.try_publish("m").await, Err(EngineError::Full(_))));
     assert_eq!(rig.consume(&queue).await.len(), 11);
     // Deleting does not wait for the reader, as dropping a partition would.
     assert_stored(&rig, &server, 0).await;
-    assert!(matches!(rig.try_publish("m").await, Err(BrokerError::Full(_))));
+    assert!(matches!(rig.try_publish("m").await, Err(EngineError::Full(_))));
     assert!(rig.broker.node.usage.horizon_age.load(Relaxed) > 0);
     drop(report);
     eventually("publishing resumes", async || rig.try_publish("m").await.is_ok()).await;
@@ -154,7 +155,7 @@ async fn a_backlog_is_counted_sought_and_snapshotted_without_being_loaded() {
         assert_eq!(server.sql(&view), format!("{count}|{}|1", count * 36));
     }
     assert!(number(&server, "SELECT sum(length(entry)) + sum(length(checkpoint)) FROM landline.journal") < 10_000);
-    let page = rig.broker.peek(PeekRequest { queue: all, from: 998, max_messages: 4, max_bytes: u64::MAX }).await.unwrap();
+    let page = rig.broker.peeked(PeekRequest { queue: all, from: 998, max_messages: 4, max_bytes: u64::MAX }).await.unwrap();
     assert!(page.messages.iter().map(|seen| (seen.sequence, seen.standing)).eq((998..1002).map(|at| (at, Standing::Waiting))));
     assert_eq!(page.next, Some(1002));
 }
@@ -277,7 +278,7 @@ async fn the_size_limit_counts_the_journal() {
         usage.check_limit().is_err()
     })
     .await;
-    assert!(matches!(rig.try_publish("m").await, Err(BrokerError::Full(_))));
+    assert!(matches!(rig.try_publish("m").await, Err(EngineError::Full(_))));
     remove(&rig, Kind::Subscription, "s1", Effect::CloseQueue(queue)).await;
     eventually("publishing resumes", async || {
         server.sql("VACUUM landline.journal");

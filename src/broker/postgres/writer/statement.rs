@@ -10,7 +10,7 @@ use tokio_postgres::Row;
 use super::Batch;
 use crate::{
     broker::{
-        BrokerError,
+        EngineError,
         postgres::{
             cache::Chunk,
             connection::Param,
@@ -77,7 +77,7 @@ fn numbers<'b, T: Copy>(items: &[T], value: impl Fn(T) -> u64) -> Box<dyn Param 
 }
 
 /// An array that the function left NULL is empty.
-fn array(row: &Row, name: &str) -> Result<Vec<u64>, BrokerError> {
+fn array(row: &Row, name: &str) -> Result<Vec<u64>, EngineError> {
     Ok(row.try_get::<_, Option<Vec<i64>>>(name)?.unwrap_or_default().into_iter().map(i64::cast_unsigned).collect())
 }
 
@@ -140,7 +140,7 @@ fn entry_params<'b>(node: &Node, rows: &[&'b NewRow], checks: &[Check<'b>]) -> V
 }
 
 /// Saves the leases that loaded these chunks a query each.
-fn cache_fetched(node: &Node, result: &Row, checks: &[Check]) -> Result<(), BrokerError> {
+fn cache_fetched(node: &Node, result: &Row, checks: &[Check]) -> Result<(), EngineError> {
     let bytes = |name| result.try_get::<_, Option<Vec<&[u8]>>>(name).map(Option::unwrap_or_default);
     let contents = bytes("fetched_directories")?.into_iter().zip(bytes("fetched_bodies")?);
     for ((number, first_id), (directory, body)) in
@@ -156,7 +156,7 @@ fn cache_fetched(node: &Node, result: &Row, checks: &[Check]) -> Result<(), Brok
 /// The end position, first ID and publish time by topic, and the queues, that were written.
 type Written = (BTreeMap<u64, (u64, u64, u64)>, Vec<u64>);
 
-async fn write(node: &Node, batch: &Batch) -> Result<Written, BrokerError> {
+async fn write(node: &Node, batch: &Batch) -> Result<Written, EngineError> {
     let chunks: Vec<&NewChunk> = batch.chunks.iter().map(|(chunk, _)| chunk).collect();
     let rows: Vec<&NewRow> = batch.entries.iter().map(|(row, _)| &**row).collect();
     let mut checks: Vec<Check> = Vec::new();

@@ -11,7 +11,7 @@ use super::{
     unexpected,
 };
 use crate::broker::{
-    BrokerError,
+    EngineError,
     bulk::{Attempts, BATCH_BYTES, BATCH_MESSAGES, Batch, Export, Holder, Members, Scope},
     redis::{
         chunk::{Chunk, Entry},
@@ -48,7 +48,7 @@ impl Combined {
     }
 
     /// `state` is a result of `landline_export_states`.
-    fn add_queue(&mut self, queue: u64, chunk: &Chunk, state: &[u8]) -> Result<(), BrokerError> {
+    fn add_queue(&mut self, queue: u64, chunk: &Chunk, state: &[u8]) -> Result<(), EngineError> {
         let (mut from, offsets) = (Reader(state), chunk.messages().map(|(offset, _)| offset).collect::<Vec<_>>());
         let letters = from.bytes(offsets.len())?;
         self.add(Holder::Unacked(queue), chunk, |index| letters[index] == b'U');
@@ -61,7 +61,7 @@ impl Combined {
         Ok(())
     }
 
-    fn append_to(self, batch: &mut Batch, (time_ms, first_id): Publish) -> Result<(), BrokerError> {
+    fn append_to(self, batch: &mut Batch, (time_ms, first_id): Publish) -> Result<(), EngineError> {
         let mut indexes = Vec::with_capacity(self.messages.len());
         for (id, message) in (first_id..).zip(self.messages) {
             indexes.push(message.is_some().then_some(batch.messages.len()));
@@ -98,7 +98,7 @@ pub struct Exporter {
 }
 
 impl Exporter {
-    pub async fn new(node: Arc<Node>, scope: &Scope) -> Result<Self, BrokerError> {
+    pub async fn new(node: Arc<Node>, scope: &Scope) -> Result<Self, EngineError> {
         let topic = topic_key(&scope.topic);
         let log = Index::new(Holder::Topic, topic.clone(), "cx");
         // The topic's clock can be ahead of the server's. Its state begins with the last ID and the last publish time.
@@ -127,7 +127,7 @@ impl Exporter {
     }
 
     /// After an error the next call makes a new merge, which continues after the last batch.
-    async fn read_batch(&mut self) -> Result<Option<Batch>, BrokerError> {
+    async fn read_batch(&mut self) -> Result<Option<Batch>, EngineError> {
         let mut merge = match self.merge.take() {
             Some(merge) => merge,
             None => Merge::new(&self.node, &mut self.indexes, self.exported, self.until_ms).await?,
@@ -144,7 +144,7 @@ impl Exporter {
         let Some(&last) = publishes.keys().next_back() else { return Ok(None) };
         for (index, entries) in entries {
             match self.read_chunks(&self.indexes[index], &entries, &mut publishes).await {
-                Err(BrokerError::Gone) => {}
+                Err(EngineError::Gone) => {}
                 result => result?,
             }
         }
@@ -159,7 +159,7 @@ impl Exporter {
         index: &Index,
         entries: &[Entry],
         into: &mut BTreeMap<Publish, Combined>,
-    ) -> Result<(), BrokerError> {
+    ) -> Result<(), EngineError> {
         let mut commands: Vec<Cmd> = entries.iter().map(|entry| cmd("GET").arg(entry.payload_key(&index.key)).clone()).collect();
         if let Holder::Unacked(_) = index.holder {
             let mut call = function("landline_export_states", &[&index.key]);
@@ -191,19 +191,19 @@ impl Exporter {
     }
 }
 
-async fn topic_info(node: &Node, topic: &str, snapshot: &str) -> Result<Vec<Value>, BrokerError> {
+async fn topic_info(node: &Node, topic: &str, snapshot: &str) -> Result<Vec<Value>, EngineError> {
     array(node.on_topic(topic, "landline_topic_info", |call| _ = call.arg(snapshot)).await?)
 }
 
 #[async_trait]
 impl Export for Exporter {
-    async fn next(&mut self) -> Result<Option<Batch>, BrokerError> {
+    async fn next(&mut self) -> Result<Option<Batch>, EngineError> {
         for _ in 0..MAX_RESTARTS {
             match self.read_batch().await {
-                Err(BrokerError::Stale) => {}
+                Err(EngineError::Stale) => {}
                 result => return result,
             }
         }
-        Err(BrokerError::Unavailable("repeatedly interrupted by seeks".into()))
+        Err(EngineError::Unavailable("repeatedly interrupted by seeks".into()))
     }
 }

@@ -7,7 +7,7 @@ use redis::{Cmd, Value, cmd};
 
 use super::unexpected;
 use crate::broker::{
-    BrokerError, QueueRef,
+    EngineError, QueueRef,
     bulk::{Batch, Holder, Import, Scope},
     redis::{
         codec::{Set, encode_chunk},
@@ -47,7 +47,7 @@ impl Importer {
     }
 
     /// Runs a transaction, waits until it is durable, and returns its last result.
-    async fn commit(&self, key: &str, commands: Vec<Cmd>) -> Result<Option<Value>, BrokerError> {
+    async fn commit(&self, key: &str, commands: Vec<Cmd>) -> Result<Option<Value>, EngineError> {
         if commands.is_empty() {
             return Ok(None);
         }
@@ -70,7 +70,7 @@ impl Importer {
         Some(set)
     }
 
-    async fn write_queue(&self, queue: &QueueRef, batch: &Batch, runs: &[Range<usize>]) -> Result<(), BrokerError> {
+    async fn write_queue(&self, queue: &QueueRef, batch: &Batch, runs: &[Range<usize>]) -> Result<(), EngineError> {
         let (id, key) = (queue.incarnation, queue_key(queue));
         let (unacked, acked) = (batch.held_by(Holder::Unacked(id)), batch.held_by(Holder::Acked(id)));
         let held = |at: usize| unacked.contains(at) || acked.contains(at);
@@ -147,13 +147,13 @@ impl Importer {
 
 #[async_trait]
 impl Import for Importer {
-    async fn write(&mut self, batch: &Batch) -> Result<(), BrokerError> {
+    async fn write(&mut self, batch: &Batch) -> Result<(), EngineError> {
         let runs = batch.runs();
         let log = self.log_commands(batch, &runs);
         let skew_ms = self.last_ms.saturating_sub(self.node.now_ms());
         if skew_ms > MAX_CLOCK_SKEW_MS {
             let text = format!("the clock of Redis is {} seconds behind the publish times in the archive", skew_ms / 1000);
-            return Err(BrokerError::Unavailable(text));
+            return Err(EngineError::Unavailable(text));
         }
         self.commit(&self.topic, log).await?;
         for id in &self.scope.snapshots {
@@ -165,7 +165,7 @@ impl Import for Importer {
         Ok(())
     }
 
-    async fn finish(self: Box<Self>) -> Result<(), BrokerError> {
+    async fn finish(self: Box<Self>) -> Result<(), EngineError> {
         let mut call = self.function("landline_import_topic", &self.topic);
         call.arg(self.last_id).arg(self.last_ms).arg(self.retained_from_ms.unwrap_or(0));
         for id in &self.scope.snapshots {

@@ -8,7 +8,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 use redis::{Cmd, Value, cmd};
 
 use crate::broker::{
-    BrokerError,
+    EngineError,
     bulk::Holder,
     redis::{
         chunk::Entry,
@@ -42,25 +42,25 @@ impl Index {
     }
 
     /// Returns the responses to some commands, and the generation after them.
-    async fn call(&self, node: &Node, mut commands: Vec<Cmd>) -> Result<(Vec<Value>, Value), BrokerError> {
+    async fn call(&self, node: &Node, mut commands: Vec<Cmd>) -> Result<(Vec<Value>, Value), EngineError> {
         commands.push(cmd("HGET").arg(&self.key).arg("sp").clone());
         let mut values = node.shards.call(slot_of(&self.key), &Request::Many(commands)).await?;
         let generation = values.pop().unwrap_or(Value::Nil);
         Ok((values, generation))
     }
 
-    /// Runs commands. Fails with [`BrokerError::Stale`] if the index was rebuilt after the first pass began.
-    pub async fn read(&self, node: &Node, commands: Vec<Cmd>) -> Result<Vec<Value>, BrokerError> {
+    /// Runs commands. Fails with [`EngineError::Stale`] if the index was rebuilt after the first pass began.
+    pub async fn read(&self, node: &Node, commands: Vec<Cmd>) -> Result<Vec<Value>, EngineError> {
         let (values, generation) = self.call(node, commands).await?;
-        if generation == self.generation { Ok(values) } else { Err(BrokerError::Stale) }
+        if generation == self.generation { Ok(values) } else { Err(EngineError::Stale) }
     }
 
-    fn decode(&self, values: Vec<Value>) -> Result<Vec<(String, Entry)>, BrokerError> {
+    fn decode(&self, values: Vec<Value>) -> Result<Vec<(String, Entry)>, EngineError> {
         let of_queue = matches!(self.holder, Holder::Unacked(_));
         array(values)?.iter().map(|row| Entry::read(row, of_queue).map_err(|_| foreign_data(&self.stream))).collect()
     }
 
-    async fn page(&self, node: &Node, from: &str, to: &str) -> Result<Vec<(String, Entry)>, BrokerError> {
+    async fn page(&self, node: &Node, from: &str, to: &str) -> Result<Vec<(String, Entry)>, EngineError> {
         let range = cmd("XRANGE").arg(&self.stream).arg(from).arg(to).arg("COUNT").arg(PAGE_ENTRIES).clone();
         self.decode(self.read(node, vec![range]).await?)
     }
@@ -83,7 +83,7 @@ pub struct Merge {
 
 impl Merge {
     /// Makes the first pass. The merge covers the publishes after `after` and up to a time.
-    pub async fn new(node: &Node, indexes: &mut [Index], after: Publish, until_ms: u64) -> Result<Self, BrokerError> {
+    pub async fn new(node: &Node, indexes: &mut [Index], after: Publish, until_ms: u64) -> Result<Self, EngineError> {
         let mut merge = Self { pages: Vec::new(), loaded: BTreeMap::new(), after, until_ms };
         for (number, index) in indexes.iter_mut().enumerate() {
             index.generation = index.call(node, Vec::new()).await?.1;
@@ -106,7 +106,7 @@ impl Merge {
         Some((entry.publish_ms, entry.first_id)).filter(|publish| *publish > self.after && publish.0 <= self.until_ms)
     }
 
-    pub async fn next(&mut self, node: &Node, indexes: &[Index]) -> Result<Option<(Publish, Copies)>, BrokerError> {
+    pub async fn next(&mut self, node: &Node, indexes: &[Index]) -> Result<Option<(Publish, Copies)>, EngineError> {
         loop {
             let first = self.loaded.keys().next().copied();
             let Some(page) = self.pages.pop_if(|page| first.is_none_or(|first| page.oldest <= first)) else {

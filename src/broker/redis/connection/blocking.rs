@@ -9,7 +9,7 @@ use super::{
     dial::{self, Connection},
     request::send,
 };
-use crate::{broker::BrokerError, model::meter::add};
+use crate::{broker::EngineError, model::meter::add};
 
 /// A caller's own connection, with the run ID of its server. It is opened on first use, and again after a failure or failover.
 #[derive(Default)]
@@ -17,7 +17,7 @@ pub struct Dedicated(Option<(Arc<str>, Connection)>);
 
 impl Shards {
     /// Runs a command on the slot's primary and discards the response. It must return within the response timeout.
-    pub async fn block(&self, slot: u16, dedicated: &mut Dedicated, command: Cmd) -> Result<(), BrokerError> {
+    pub async fn block(&self, slot: u16, dedicated: &mut Dedicated, command: Cmd) -> Result<(), EngineError> {
         let live = self.link(&self.owner(slot)?).live().await?;
         let mut connection = match dedicated.0.take() {
             Some((run, connection)) if run == live.run => connection,

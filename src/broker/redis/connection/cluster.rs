@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     broker::{
-        BrokerError,
+        EngineError,
         redis::{address::Endpoint, slots::SlotMap},
     },
     retry::Backoff,
@@ -94,7 +94,7 @@ impl Shards {
     }
 
     /// Rereads the slot map and disconnects from servers that are no longer primaries.
-    pub(super) async fn refresh_slots(&self) -> Result<(), BrokerError> {
+    pub(super) async fn refresh_slots(&self) -> Result<(), EngineError> {
         let slots = self.fetch_slots().await?;
         let primaries = slots.primaries();
         // Linked before the map is replaced, because only the old one knows the other replicas of their shards.
@@ -110,8 +110,8 @@ impl Shards {
     }
 
     /// Asks over the open connections, and opens new ones only if none of them responds.
-    async fn fetch_slots(&self) -> Result<SlotMap, BrokerError> {
-        let mut error = BrokerError::Unavailable("no server of the Cluster responds".into());
+    async fn fetch_slots(&self) -> Result<SlotMap, EngineError> {
+        let mut error = EngineError::Unavailable("no server of the Cluster responds".into());
         let mut connected = self.connected();
         // A partitioned server keeps an outdated map, so it must not always be the one asked.
         connected.shuffle(&mut rand::rng());
@@ -138,7 +138,7 @@ impl Shards {
         Err(error)
     }
 
-    pub(super) async fn read_slots(&self, connection: &mut Connection, server: &Endpoint) -> Result<SlotMap, BrokerError> {
+    pub(super) async fn read_slots(&self, connection: &mut Connection, server: &Endpoint) -> Result<SlotMap, EngineError> {
         let read = async { cmd("CLUSTER").arg("SLOTS").query_async(&mut **connection).await.map_err(|e| unavailable(server, e)) };
         SlotMap::parse(&dial::bounded(&self.address, server, read).await?, server)
     }

@@ -17,7 +17,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::{either::Either, task::AbortOnDropHandle};
 
 use crate::broker::{
-    BrokerError,
+    EngineError,
     redis::address::{Address, Endpoint},
 };
 
@@ -56,26 +56,26 @@ impl DerefMut for Connection {
     }
 }
 
-pub(super) fn unavailable(server: &Endpoint, error: impl Display) -> BrokerError {
-    BrokerError::Unavailable(format!("{server}: {error}"))
+pub(super) fn unavailable(server: &Endpoint, error: impl Display) -> EngineError {
+    EngineError::Unavailable(format!("{server}: {error}"))
 }
 
 /// Applies the connection timeout to a step.
 pub(super) async fn bounded<T>(
     address: &Address,
     server: &Endpoint,
-    step: impl Future<Output = Result<T, BrokerError>>,
-) -> Result<T, BrokerError> {
+    step: impl Future<Output = Result<T, EngineError>>,
+) -> Result<T, EngineError> {
     let timeout = if address.tls.is_some() { TLS_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
     tokio::time::timeout(timeout, step).await.map_err(|_| unavailable(server, "timed out"))?
 }
 
-async fn socket(address: &Address, server: &Endpoint) -> Result<Either<TcpStream, Box<TlsStream<TcpStream>>>, BrokerError> {
+async fn socket(address: &Address, server: &Endpoint) -> Result<Either<TcpStream, Box<TlsStream<TcpStream>>>, EngineError> {
     let tcp = TcpStream::connect((server.host.as_str(), server.port)).await.map_err(|e| unavailable(server, e))?;
     tcp.set_nodelay(true).map_err(|e| unavailable(server, e))?;
     let Some(tls) = &address.tls else { return Ok(Either::Left(tcp)) };
-    let connector = TlsConnector::from(Arc::new(tls.config().map_err(BrokerError::Unavailable)?));
-    let name = tls.server_name(server).map_err(BrokerError::Unavailable)?;
+    let connector = TlsConnector::from(Arc::new(tls.config().map_err(EngineError::Unavailable)?));
+    let name = tls.server_name(server).map_err(EngineError::Unavailable)?;
     let stream = connector.connect(name, tcp).await.map_err(|e| unavailable(server, format!("{e}{}", tls_hint(&e))))?;
     Ok(Either::Right(Box::new(stream)))
 }
@@ -97,7 +97,7 @@ pub(super) async fn connect(
     address: &Address,
     server: &Endpoint,
     login: &RedisConnectionInfo,
-) -> Result<Connection, BrokerError> {
+) -> Result<Connection, EngineError> {
     let open = async {
         let config = AsyncConnectionConfig::new().set_response_timeout(Some(RESPONSE_TIMEOUT));
         let opened = MultiplexedConnection::new_with_config(login, socket(address, server).await?, config).await;
@@ -108,7 +108,7 @@ pub(super) async fn connect(
     bounded(address, server, Box::pin(open)).await
 }
 
-pub(super) async fn pubsub(address: &Address, server: &Endpoint, login: &RedisConnectionInfo) -> Result<PubSub, BrokerError> {
+pub(super) async fn pubsub(address: &Address, server: &Endpoint, login: &RedisConnectionInfo) -> Result<PubSub, EngineError> {
     let open = async { PubSub::new(login, socket(address, server).await?).await.map_err(|e| unavailable(server, e)) };
     bounded(address, server, open).await
 }

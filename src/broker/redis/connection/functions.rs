@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 use redis::{Arg, Cmd, Value, aio::MultiplexedConnection, cmd};
 
 use super::request::{self, Failure, Request};
-use crate::broker::{BrokerError, redis::library};
+use crate::broker::{EngineError, redis::library};
 
 type Response = Result<Vec<Value>, Failure>;
 
@@ -89,12 +89,12 @@ async fn run_as_script(connection: &mut MultiplexedConnection, call: &Cmd, force
 }
 
 /// Checks that a new connection can call the library, and that its user has the required ACL permissions.
-pub(super) async fn verify(connection: &mut MultiplexedConnection, server: &str) -> Result<(), BrokerError> {
+pub(super) async fn verify(connection: &mut MultiplexedConnection, server: &str) -> Result<(), EngineError> {
     let reason = match send(connection, &Request::One(library::function_over("landline_writable", &[])), false).await {
         Ok(_) => return Ok(()),
         Err(Failure::Refused(_, text)) if text.contains("unknown command") => format!("Redis 7 or newer is required: {text}"),
         Err(Failure::Refused(code, text)) => format!("{code} {text}"),
         Err(Failure::Lost(text) | Failure::Unsent(text)) => text,
     };
-    Err(BrokerError::Unavailable(format!("{server}: {reason}")))
+    Err(EngineError::Unavailable(format!("{server}: {reason}")))
 }

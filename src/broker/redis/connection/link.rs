@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     broker::{
-        BrokerError,
+        EngineError,
         redis::{
             address::{Arrangement, Endpoint},
             durability::Status,
@@ -49,7 +49,7 @@ pub(super) struct Live {
 enum State {
     Connecting,
     Connected(Live),
-    Failed(BrokerError),
+    Failed(EngineError),
 }
 
 impl State {
@@ -86,12 +86,12 @@ impl Link {
         match &*self.state.borrow() {
             State::Connected(live) => Ok(live.clone()),
             State::Connecting => Err(Failure::Unsent(format!("{}: not connected yet", self.endpoint))),
-            State::Failed(BrokerError::Unavailable(reason)) => Err(Failure::Unsent(reason.clone())),
+            State::Failed(EngineError::Unavailable(reason)) => Err(Failure::Unsent(reason.clone())),
             State::Failed(error) => Err(Failure::Unsent(format!("{}: {error}", self.endpoint))),
         }
     }
 
-    pub(super) async fn first_attempt(&self) -> Result<(), BrokerError> {
+    pub(super) async fn first_attempt(&self) -> Result<(), EngineError> {
         self.until(|state| !matches!(state, State::Connecting)).await;
         if let State::Failed(error) = &*self.state.borrow() { Err(error.clone()) } else { Ok(()) }
     }
@@ -156,7 +156,7 @@ impl Shards {
     }
 
     /// Connects to the primary behind an endpoint and checks its settings.
-    pub(super) async fn dial_primary(&self, endpoint: &Endpoint) -> Result<(Endpoint, Connection, Status), BrokerError> {
+    pub(super) async fn dial_primary(&self, endpoint: &Endpoint) -> Result<(Endpoint, Connection, Status), EngineError> {
         let server = match &self.address.arrangement {
             Arrangement::Sentinel(name) => self.ask_sentinels(name).await?.primary,
             _ => endpoint.clone(),
@@ -168,7 +168,7 @@ impl Shards {
         Ok((server, connection, status))
     }
 
-    async fn connect(&self, link: &Link, generation: u64) -> Result<Live, BrokerError> {
+    async fn connect(&self, link: &Link, generation: u64) -> Result<Live, EngineError> {
         let (server, mut connection, status) = self.dial_primary(&link.endpoint).await?;
         status.rewrite_inherited_file(&mut connection).await.map_err(|e| unavailable(&server, e))?;
         functions::verify(&mut connection, &server.to_string()).await?;

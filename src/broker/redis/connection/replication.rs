@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     broker::{
-        BrokerError,
+        EngineError,
         redis::{
             address::{Arrangement, Endpoint},
             durability::{Durability, Status},
@@ -132,8 +132,8 @@ impl Shards {
     /// Call before a write that must be replicated. Returns `None` if the durability setting opts out.
     ///
     /// # Errors
-    /// [`BrokerError::Unavailable`] if there is no connection.
-    pub async fn mark(&self, slot: u16) -> Result<Option<Mark>, BrokerError> {
+    /// [`EngineError::Unavailable`] if there is no connection.
+    pub async fn mark(&self, slot: u16) -> Result<Option<Mark>, EngineError> {
         if self.durability == Durability::None {
             return Ok(None);
         }
@@ -146,8 +146,8 @@ impl Shards {
     /// confirmed would store another copy.
     ///
     /// # Errors
-    /// [`BrokerError::Unavailable`].
-    pub async fn mark_publish(&self, slot: u16, key: &str) -> Result<Option<Mark>, BrokerError> {
+    /// [`EngineError::Unavailable`].
+    pub async fn mark_publish(&self, slot: u16, key: &str) -> Result<Option<Mark>, EngineError> {
         let mark = self.mark(slot).await?;
         if let Some(mark) = mark.as_ref().filter(|mark| mark.link.replicas.behind.load(Ordering::Relaxed)) {
             self.wait_for_replicas(slot, key, mark).await?;
@@ -158,8 +158,8 @@ impl Shards {
     /// Waits until the replicas of the slot's primary have everything written since the mark. `key` is any key of the slot.
     ///
     /// # Errors
-    /// [`BrokerError::Unavailable`] if too few have it in time, or the primary has changed.
-    pub async fn wait_for_replicas(&self, slot: u16, key: &str, mark: &Mark) -> Result<(), BrokerError> {
+    /// [`EngineError::Unavailable`] if too few have it in time, or the primary has changed.
+    pub async fn wait_for_replicas(&self, slot: u16, key: &str, mark: &Mark) -> Result<(), EngineError> {
         let owner = self.link(&self.owner(slot)?);
         if mark.standalone && self.is_standalone(&owner).await {
             return Ok(());
@@ -225,7 +225,7 @@ impl Shards {
     }
 
     /// Asks whoever performs failovers. Fails unless they still regard this server as the primary.
-    async fn candidates(&self, link: &Link, live: &Live) -> Result<Candidates, BrokerError> {
+    async fn candidates(&self, link: &Link, live: &Live) -> Result<Candidates, EngineError> {
         let server: &Endpoint = &live.server;
         match &self.address.arrangement {
             Arrangement::Single => Ok(Candidates::default()),
@@ -258,7 +258,7 @@ impl Shards {
         match (replicas.behind.swap(result.is_err(), Ordering::Relaxed), &result) {
             (false, Err(failure)) => {
                 link.suspect();
-                tracing::warn!(error = %BrokerError::from(failure.clone()), "writes fail until the Redis replicas catch up");
+                tracing::warn!(error = %EngineError::from(failure.clone()), "writes fail until the Redis replicas catch up");
             }
             (true, Ok(())) => tracing::info!(server = %live.server, "writes are confirmed again"),
             _ => {}
@@ -301,7 +301,7 @@ impl Shards {
         }
     }
 
-    async fn wait_connection(&self, link: &Link, live: &Live) -> Result<Connection, BrokerError> {
+    async fn wait_connection(&self, link: &Link, live: &Live) -> Result<Connection, EngineError> {
         let open = link.replicas.connection.lock().clone();
         if let Some((_, connection)) = open.filter(|(generation, open)| *generation == live.generation && !open.is_closed()) {
             return Ok(connection);

@@ -2,7 +2,7 @@
 
 use redis::{Cmd, Pipeline, RedisError, Value, aio::MultiplexedConnection};
 
-use crate::broker::{BrokerError, redis::format::unsupported};
+use crate::broker::{EngineError, redis::format::unsupported};
 
 /// Why a call failed.
 #[derive(Debug, Clone)]
@@ -22,7 +22,7 @@ impl Failure {
     }
 }
 
-impl From<Failure> for BrokerError {
+impl From<Failure> for EngineError {
     fn from(failure: Failure) -> Self {
         match failure {
             _ if failure.is_full() => Self::Full("Redis has reached its maxmemory".into()),

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     broker::{
-        BrokerError,
+        EngineError,
         redis::{
             address::{Address, Endpoint},
             durability::Status,
@@ -88,7 +88,7 @@ fn unless_denied<T: Default>(response: RedisResult<T>) -> RedisResult<T> {
     response.or_else(|error| if error.code().is_some() { Ok(T::default()) } else { Err(error) })
 }
 
-async fn ask(address: &Address, sentinel: &Endpoint, name: &str) -> Result<View, BrokerError> {
+async fn ask(address: &Address, sentinel: &Endpoint, name: &str) -> Result<View, EngineError> {
     let mut connection = dial::connect(address, sentinel, &address.sentinel_login()).await?;
     let connection = &mut *connection;
     let read = async {
@@ -105,7 +105,7 @@ async fn ask(address: &Address, sentinel: &Endpoint, name: &str) -> Result<View,
         }))
     };
     let view = dial::bounded(address, sentinel, async { read.await.map_err(|e| unavailable(sentinel, e)) }).await?;
-    view.ok_or_else(|| BrokerError::Unavailable(format!("{sentinel} knows no master '{name}'")))
+    view.ok_or_else(|| EngineError::Unavailable(format!("{sentinel} knows no master '{name}'")))
 }
 
 fn votes(views: &[View], view: &View) -> usize {
@@ -130,11 +130,11 @@ fn candidates(views: &[View], listed: usize, known_epoch: u64) -> Vec<View> {
 }
 
 impl Shards {
-    pub(super) async fn ask_sentinels(&self, name: &str) -> Result<View, BrokerError> {
+    pub(super) async fn ask_sentinels(&self, name: &str) -> Result<View, EngineError> {
         let listed = self.address.endpoints.len();
         let mut pending: FuturesUnordered<_> = self.address.endpoints.iter().map(|at| ask(&self.address, at, name)).collect();
         let mut views = Vec::new();
-        let mut error = BrokerError::Unavailable(format!("the Sentinels disagree about the master '{name}'"));
+        let mut error = EngineError::Unavailable(format!("the Sentinels disagree about the master '{name}'"));
         loop {
             let agreed = views.iter().any(|view| votes(&views, view) > listed / 2);
             match tokio::time::timeout(if agreed { STRAGGLER_WAIT } else { Duration::MAX }, pending.next()).await {
@@ -160,7 +160,7 @@ impl Shards {
 
     /// Updates the candidates, or disconnects from a deposed primary. That accepts writes for several more seconds, and all of
     /// them are discarded.
-    async fn poll_sentinels(&self, name: &str) -> Result<(), BrokerError> {
+    async fn poll_sentinels(&self, name: &str) -> Result<(), EngineError> {
         for (link, live) in self.connected() {
             let View { primary, candidates, .. } = self.ask_sentinels(name).await?;
             if *live.server == primary {
@@ -202,7 +202,7 @@ impl Shards {
 }
 
 /// Signals failovers and returning servers until the Sentinel closes the connection.
-async fn subscribe(address: &Address, sentinel: &Endpoint, stale: &Notify) -> Result<(), BrokerError> {
+async fn subscribe(address: &Address, sentinel: &Endpoint, stale: &Notify) -> Result<(), EngineError> {
     let mut channel = dial::pubsub(address, sentinel, &address.sentinel_login()).await?;
     channel.subscribe("+switch-master").await.map_err(|e| unavailable(sentinel, e))?;
     // The leader of a failover sends `+switch-master` only after it has reconfigured every replica.

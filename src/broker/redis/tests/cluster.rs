@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{server::Server, *};
+use crate::broker::conformance::Unbudgeted;
 use crate::broker::redis::{queue::queue_key, slots::slot_of};
 
 /// A cluster without shared fate: every server may be killed.
@@ -124,7 +125,7 @@ async fn what_a_server_has_lost_is_there_again_empty() {
     // A consumer does.
     lose(&cluster, &queue_key(&two));
     let session = rig.session(&two);
-    assert_eq!(rig.broker.lease(lease_request(&two, &session, 5)).await.unwrap_err(), BrokerError::Gone);
+    assert_eq!(rig.broker.leased(lease_request(&two, &session, 5)).await.unwrap_err(), EngineError::Gone);
     assert!(rig.lease(&two, &session, 5).await.is_empty());
     // The topic, and a queue with it.
     lose(&cluster, &queue_key(&one));
@@ -187,15 +188,15 @@ impl Confirmed {
             Ok(_) => {
                 self.published.insert(name);
             }
-            Err(BrokerError::Unavailable(_)) => self.failed().await,
+            Err(EngineError::Unavailable(_)) => self.failed().await,
             Err(e) => panic!("{e}"),
         }
         if number.is_multiple_of(2) {
             return;
         }
-        match rig.broker.lease(lease_request(queue, &Session::new(next_session_id()), 1)).await {
+        match rig.broker.leased(lease_request(queue, &Session::new(next_session_id()), 1)).await {
             Ok(leased) => self.acknowledge(rig, queue, &leased).await,
-            Err(BrokerError::Unavailable(_)) => self.failed().await,
+            Err(EngineError::Unavailable(_)) => self.failed().await,
             Err(e) => panic!("{e}"),
         }
     }
@@ -209,7 +210,7 @@ impl Confirmed {
                     self.acked.insert(name);
                 }
                 Ok(_) => {}
-                Err(BrokerError::Unavailable(_)) => {
+                Err(EngineError::Unavailable(_)) => {
                     self.doubtful.insert(name);
                     self.failed().await;
                 }
@@ -229,7 +230,7 @@ impl Confirmed {
         rig.pass(20_000);
         let mut idle = 0;
         while idle < 3 {
-            let leased = rig.broker.lease(lease_request(queue, &Session::new(next_session_id()), 100)).await.unwrap_or_default();
+            let leased = rig.broker.leased(lease_request(queue, &Session::new(next_session_id()), 100)).await.unwrap_or_default();
             idle = if leased.is_empty() { idle + 1 } else { 0 };
             if leased.is_empty() {
                 rig.pass(11_000);
@@ -295,7 +296,7 @@ async fn a_lost_primary_is_replaced_by_its_replica() {
     assert_eq!(rig.ack(&queue, &leased[..1]).await, [Outcome::Done]);
     has_everything(&cluster.servers[3], &cluster.servers[0]).await;
     cluster.servers[0].kill();
-    assert!(matches!(rig.broker.stats(&queue).await, Err(BrokerError::Unavailable(_))));
+    assert!(matches!(rig.broker.stats(&queue).await, Err(EngineError::Unavailable(_))));
     eventually("the replica takes over", async || rig.broker.stats(&queue).await.is_ok()).await;
     // Nothing was lost: leases are what they were, and what was acknowledged stays away.
     assert_eq!(rig.ack(&queue, &leased).await, [Outcome::Done, Outcome::Done]);
@@ -396,7 +397,7 @@ async fn a_write_is_confirmed_when_every_connected_replica_has_it() {
     replicas[1].pause(true);
     let publish = async |text: &str| rig.append(vec![EncodedMessage::encode(text.as_bytes(), [], "")], Vec::new()).await;
     let refused = publish("b").await.unwrap_err();
-    assert!(matches!(&refused, BrokerError::Unavailable(text) if text.contains("of 2 replicas have")), "{refused}");
+    assert!(matches!(&refused, EngineError::Unavailable(text) if text.contains("of 2 replicas have")), "{refused}");
     replicas[1].pause(false);
     eventually("the replica has caught up", async || publish("c").await.is_ok()).await;
     // One that has left is done without, after a while.

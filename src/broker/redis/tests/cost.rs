@@ -1,6 +1,7 @@
 //! Redis memory and traffic are proportional to the work.
 
 use super::{server::Server, *};
+use crate::broker::conformance::Unbudgeted;
 
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
@@ -100,7 +101,7 @@ async fn compaction_keeps_unacknowledged_messages_in_every_state() {
         assert!(stored_bytes(&server) < 7000);
         assert_eq!(rig.broker.stats(&queue).await.unwrap(), before);
 
-        let dead = rig.broker.take_dead_letters(&queue, 5, Duration::from_secs(60)).await.unwrap();
+        let dead = rig.broker.dead_letters(&queue, 5, Duration::from_secs(60)).await.unwrap();
         assert_eq!(dead[0].message, all[0].message);
         rig.pass(20_000);
         let again = leave(&rig, &queue, &[3]).await;

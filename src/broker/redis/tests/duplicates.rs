@@ -6,7 +6,7 @@ use crate::broker::redis::{queue::topic_key, slots::slot_of};
 const WINDOW_MS: u64 = 600_000;
 
 /// Each message is its text and its key.
-async fn publish(rig: &Rig, messages: &[(&str, u128)]) -> Result<Deduplicated, BrokerError> {
+async fn publish(rig: &Rig, messages: &[(&str, u128)]) -> Result<Deduplicated, EngineError> {
     let encoded = messages.iter().map(|(text, _)| EncodedMessage::encode(text.as_bytes(), [], "")).collect();
     let keys = Keys { hashes: messages.iter().map(|(_, key)| Some(*key)).collect(), window_ms: WINDOW_MS, limit: 1_000_000 };
     rig.broker.append_once(rig.routed(encoded, Vec::new()).await?, keys).await
@@ -57,7 +57,7 @@ async fn a_full_server_records_no_key() {
     let mut rig = Rig::on(&server.url(0), None).await;
     let queue = rig.queue(1, |_| {}).await;
     fill(&server, true);
-    assert!(matches!(publish(&rig, &[("rejected", 1)]).await, Err(BrokerError::Full(_))));
+    assert!(matches!(publish(&rig, &[("rejected", 1)]).await, Err(EngineError::Full(_))));
     fill(&server, false);
     publish(&rig, &[("retried", 1)]).await.unwrap();
     assert_eq!(rig.texts(&queue, 5).await, ["retried"]);

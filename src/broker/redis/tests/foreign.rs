@@ -1,12 +1,13 @@
 //! Another program wrote to one of Landline's keys.
 
 use super::{server::Server, *};
+use crate::broker::conformance::Unbudgeted;
 
 /// Reads a record, publishes, leases and seeks.
-async fn exercise(rig: &Rig, queue: &QueueRef) -> Result<(), BrokerError> {
+async fn exercise(rig: &Rig, queue: &QueueRef) -> Result<(), EngineError> {
     rig.broker.get(Kind::Topic, "topic").await?;
     rig.append(vec![EncodedMessage::encode(b"m", [], "")], Vec::new()).await?;
-    rig.broker.lease(lease_request(queue, &Session::new(next_session_id()), 5)).await?;
+    rig.broker.leased(lease_request(queue, &Session::new(next_session_id()), 5)).await?;
     rig.pass(60_000);
     rig.broker.stats(queue).await?;
     rig.broker.seek(queue, SeekTarget::Time(0)).await?;
@@ -46,7 +47,7 @@ async fn the_error_names_the_key() {
         let _: redis::Value = server.command(0, &words);
         let result = exercise(&rig, &queue).await;
         let named = format!("key {} ", words[1]);
-        assert!(matches!(&result, Err(BrokerError::Damaged(text)) if text.contains(&named)), "{command}: {result:?}");
+        assert!(matches!(&result, Err(EngineError::Damaged(text)) if text.contains(&named)), "{command}: {result:?}");
     }
 }
 

@@ -40,8 +40,8 @@ async fn a_node_starts_and_every_way_to_free_memory_works() {
         rig.broker.change(change(Kind::System, "heartbeat", Expect::Absent, true, Effect::None)).await.unwrap();
         let create =
             |n: u64| change(Kind::Subscription, &format!("s{n}"), Expect::Absent, true, Effect::OpenQueue(rig.config(n)));
-        assert!(matches!(rig.broker.change(create(1)).await, Err(BrokerError::Conflict(_))));
-        assert!(matches!(rig.broker.change(create(5)).await, Err(BrokerError::Full(_))));
+        assert!(matches!(rig.broker.change(create(1)).await, Err(EngineError::Conflict(_))));
+        assert!(matches!(rig.broker.change(create(5)).await, Err(EngineError::Full(_))));
         assert_eq!(payloads(&server), 6);
 
         rig.pass(700_000);
@@ -113,7 +113,7 @@ async fn a_snapshot_that_does_not_fit_leaves_nothing_behind() {
     }
     set_maxmemory(&server, used_memory(&server) + 3_000_000);
     let take = change(Kind::Snapshot, "large", Expect::Absent, true, Effect::TakeSnapshot { snapshot: 1, queue });
-    assert!(matches!(rig.broker.change(take).await, Err(BrokerError::Full(_))));
+    assert!(matches!(rig.broker.change(take).await, Err(EngineError::Full(_))));
     assert_eq!(rig.broker.node.catalog_hash("i").await, Ok(Vec::new()));
     rig.publish(&["not kept by the topic"]).await;
     assert_eq!(payloads(&server), 201);

@@ -8,20 +8,21 @@ use super::{
     server::Server,
     *,
 };
+use crate::broker::conformance::Unbudgeted;
+use crate::broker::{LeaseMode, conformance::stream_demand};
 
 /// A stream that has found its queue empty.
 pub async fn stream(rig: &Rig, queue: &QueueRef, window: usize) -> Arc<Session> {
     let session = rig.session(queue);
-    session.set_streaming();
     session.woken().await;
-    assert!(rig.lease(queue, &session, window).await.is_empty());
+    assert!(rig.lease_as_stream(queue, &session, window).await.is_empty());
     session
 }
 
 /// Waits for messages as a stream does.
 pub async fn receive(rig: &Rig, queue: &QueueRef, session: &Arc<Session>, window: usize) -> Vec<Leased> {
     loop {
-        let leased = rig.lease(queue, session, window).await;
+        let leased = rig.lease_as_stream(queue, session, window).await;
         if !leased.is_empty() {
             return leased;
         }
@@ -61,12 +62,12 @@ async fn a_publish_to_waiting_streams_costs_one_call_and_one_for_each_ack() {
         for (session, queue) in &streams {
             let leased = receive(&rig, queue, session, 1000).await;
             assert_eq!(leased.iter().map(text).collect::<Vec<_>>(), [number.to_string()]);
-            assert!(rig.lease(queue, session, 999).await.is_empty());
+            assert!(rig.lease_as_stream(queue, session, 999).await.is_empty());
             assert_eq!(rig.ack(queue, &leased).await, [Outcome::Done]);
             if queue.incarnation < 3 {
                 assert_eq!(rig.modify(queue, &leased, 10_000).await, [Outcome::Done]);
             }
-            assert!(rig.lease(queue, session, 1000).await.is_empty());
+            assert!(rig.lease_as_stream(queue, session, 1000).await.is_empty());
         }
     }
     assert_eq!(function_calls(&server) - before, 10 * (1 + 3));
@@ -79,10 +80,9 @@ async fn nothing_is_leased_in_advance_to_a_session_that_forgoes_handoffs() {
     let mut rig = listening(quiet_rig(&server, None).await).await;
     let queue = rig.queue(1, |_| {}).await;
     let session = rig.session(&queue);
-    session.set_streaming();
-    session.forgo_handoffs();
+    let demand = Demand { mode: LeaseMode::Streaming, ..lease_request(&queue, &session, 10) };
     session.woken().await;
-    assert!(rig.lease(&queue, &session, 10).await.is_empty());
+    assert!(rig.broker.leased(demand).await.unwrap().is_empty());
     rig.publish(&["a"]).await;
     assert_eq!(outstanding(&rig, &queue).await, 0);
     assert_eq!(receive(&rig, &queue, &session, 10).await.len(), 1);
@@ -110,7 +110,7 @@ async fn acks_of_idle_streams_share_a_round_trip_and_fail_separately() {
     let mut held = Vec::new();
     for (session, queue) in &streams {
         held.push((queue, conformance::tokens(&receive(&rig, queue, session, 10).await)));
-        assert!(rig.lease(queue, session, 9).await.is_empty());
+        assert!(rig.lease_as_stream(queue, session, 9).await.is_empty());
     }
     let _: String = server.command(0, &["SET", "gcp.sub.{p/s7}:7:ch", "foreign"]);
     let before = round_trips(&rig);
@@ -134,7 +134,7 @@ async fn an_ack_that_a_delivery_depends_on_is_not_deferred() {
     let session = stream(&rig, &queue, 3).await;
     rig.publish(&["a", "b"]).await;
     let mut held = receive(&rig, &queue, &session, 3).await;
-    assert!(rig.lease(&queue, &session, 1).await.is_empty());
+    assert!(rig.lease_as_stream(&queue, &session, 1).await.is_empty());
     assert!(can_defer(&held));
     assert!(!can_defer(&held[..1]), "the client may acknowledge one at a time");
     rig.publish(&["c"]).await;
@@ -231,8 +231,7 @@ async fn nothing_is_leased_to_a_node_that_is_gone_or_has_an_outdated_subscriptio
         }
         let queue = rig.queue(1, |_| {}).await;
         let session = rig.session(&queue);
-        session.set_streaming();
-        rig.broker.lease(LeaseRequest { record_version: rig.versions[&1], ..lease_request(&queue, &session, 5) }).await.unwrap();
+        rig.broker.leased(Demand { record_version: rig.versions[&1], ..stream_demand(&queue, &session, 5) }).await.unwrap();
         if !is_gone {
             rig.queue(1, |c| c.exactly_once = true).await;
         }
@@ -265,14 +264,15 @@ async fn a_message_in_its_grace_period_is_skipped_and_offered_to_another_stream(
         let session = stream(&rig, &queue, 10).await;
         rig.publish_keyed(&[("a", "key"), ("b", "key")]).await;
         let leased = receive(&rig, &queue, &session, 10).await;
-        session.grace.record_delivery(&leased);
-        assert!(rig.lease(&queue, &session, 10).await.is_empty());
+        let demand = stream_demand(&queue, &session, 10);
+        demand.grace.record_delivery(&leased);
+        assert!(rig.broker.leased(demand.clone()).await.unwrap().is_empty());
         let other = stream(&rig, &queue, 10).await;
         rig.modify(&queue, &leased, 0).await;
         // The grace period begins with this request, before it is sent.
-        assert!(rig.lease(&queue, &session, 10).await.is_empty());
-        assert!(session.grace.take_deferred());
+        assert!(rig.broker.leased(demand.clone()).await.unwrap().is_empty());
+        assert!(demand.grace.take_deferred());
         tokio::time::timeout(Duration::from_secs(20), other.woken()).await.unwrap();
-        assert_eq!(rig.lease(&queue, &other, 10).await.iter().map(text).collect::<Vec<_>>(), ["a", "b"]);
+        assert_eq!(rig.lease_as_stream(&queue, &other, 10).await.iter().map(text).collect::<Vec<_>>(), ["a", "b"]);
     }
 }

@@ -3,6 +3,7 @@
 use ledger::Plan;
 
 use super::{proxy::Proxy, server::Server, *};
+use crate::broker::conformance::Unbudgeted;
 
 /// A second node on the same data and clock.
 pub async fn second(rig: &Rig, url: &str) -> Rig {
@@ -91,7 +92,7 @@ async fn a_queue_made_on_one_node_gets_what_is_published_on_another_afterwards()
     let message = EncodedMessage::encode(b"m", [], "");
     let append =
         Append { topic: b.topic.clone(), messages: vec![message.clone()], targets: Vec::new(), route_version: stale.version };
-    assert_eq!(b.broker.append(append).await, Err(BrokerError::Stale));
+    assert_eq!(b.broker.append(append).await, Err(EngineError::Stale));
     b.append(vec![message], Vec::new()).await.unwrap();
     assert_eq!(a.texts(&queue, 5).await, ["m"]);
     let told =
@@ -107,10 +108,10 @@ async fn ordering_and_the_inflight_cap_hold_over_nodes() {
     a.publish_keyed(&[("k1", "k"), ("k2", "k"), ("free1", ""), ("free2", "")]).await;
     let (here, there) = (a.session(&queue), b.session(&queue));
     assert_eq!(a.lease(&queue, &here, 1).await.iter().map(text).collect::<Vec<_>>(), ["k1"]);
-    let request = LeaseRequest { max_inflight: 2, ..lease_request(&queue, &there, 5) };
-    let leased = b.broker.lease(request.clone()).await.unwrap();
+    let request = Demand { max_inflight: 2, ..lease_request(&queue, &there, 5) };
+    let leased = b.broker.leased(request.clone()).await.unwrap();
     assert_eq!(leased.iter().map(text).collect::<Vec<_>>(), ["free1"]);
-    assert!(b.broker.lease(request).await.unwrap().is_empty());
+    assert!(b.broker.leased(request).await.unwrap().is_empty());
     assert_eq!(a.lease(&queue, &here, 1).await.iter().map(text).collect::<Vec<_>>(), ["k2"]);
 }
 
@@ -124,7 +125,7 @@ async fn a_record_is_changed_once_by_whoever_comes_first() {
     };
     let (one, two) = tokio::join!(make(&a), make(&b));
     let version = one.clone().or(two.clone()).unwrap();
-    assert!(one == Err(BrokerError::Conflict(version)) || two == Err(BrokerError::Conflict(version)), "{one:?} {two:?}");
+    assert!(one == Err(EngineError::Conflict(version)) || two == Err(EngineError::Conflict(version)), "{one:?} {two:?}");
     let drop = change(Kind::Schema, "schema", Expect::Version(version), false, Effect::None);
     let gone = a.broker.change(drop).await.unwrap();
     assert!(gone > version);
@@ -246,23 +247,23 @@ async fn who_acts_on_an_older_record_is_refused() {
     let queue = a.queue(1, |_| {}).await;
     let session = b.session(&queue);
     a.publish(&["m"]).await;
-    let request = |record_version| LeaseRequest { record_version, ..lease_request(&queue, &session, 5) };
+    let request = |record_version| Demand { record_version, ..lease_request(&queue, &session, 5) };
     let (made, route) = (a.versions[&1], b.broker.route(&b.topic).await.unwrap().version);
     a.queue(1, |c| c.exactly_once = true).await;
-    assert_eq!(b.broker.lease(request(made)).await.map(drop), Err(BrokerError::Stale));
+    assert_eq!(b.broker.leased(request(made)).await.map(drop), Err(EngineError::Stale));
     let changed = a.versions[&1];
-    assert_eq!(b.broker.lease(request(changed)).await.map(|leased| leased.len()), Ok(1));
+    assert_eq!(b.broker.leased(request(changed)).await.map(|leased| leased.len()), Ok(1));
     let (topic, record) = (TopicConfig { topic: a.topic.clone(), retention_ms: None }, a.broker.get(Kind::Topic, "topic").await);
     let expect = Expect::Version(record.unwrap().unwrap().version);
     a.broker.change(change(Kind::Topic, "topic", expect, true, Effect::OpenTopic(topic))).await.unwrap();
     let targets = vec![Target { queue: queue.clone(), filtered: Vec::new() }];
     let messages = vec![EncodedMessage::encode(b"m", [], "")];
     let append = Append { topic: b.topic.clone(), messages, targets, route_version: route };
-    assert_eq!(b.broker.append(append).await, Err(BrokerError::Stale));
+    assert_eq!(b.broker.append(append).await, Err(EngineError::Stale));
     b.publish(&["again"]).await;
     let gone = change(Kind::Subscription, "s1", Expect::Version(changed), false, Effect::CloseQueue(queue.clone()));
     a.broker.change(gone).await.unwrap();
-    assert_eq!(b.broker.lease(request(0)).await.map(drop), Err(BrokerError::Gone));
+    assert_eq!(b.broker.leased(request(0)).await.map(drop), Err(EngineError::Gone));
 }
 
 /// How often a function of the library was called.
@@ -338,10 +339,10 @@ async fn of_sessions_that_ask_together_only_those_with_an_older_record_are_refus
     let sessions: Vec<_> = (0..6).map(|_| rig.session(&queue)).collect();
     let leases = sessions.iter().enumerate().map(|(at, session)| {
         let record_version = if at % 2 == 0 { made } else { 0 };
-        rig.broker.lease(LeaseRequest { record_version, ..lease_request(&queue, session, 1) })
+        rig.broker.leased(Demand { record_version, ..lease_request(&queue, session, 1) })
     });
     for (at, answer) in futures::future::join_all(leases).await.into_iter().enumerate() {
-        let expected = if at % 2 == 0 { Err(BrokerError::Stale) } else { Ok(1) };
+        let expected = if at % 2 == 0 { Err(EngineError::Stale) } else { Ok(1) };
         assert_eq!(answer.map(|leased| leased.len()), expected, "session {at}");
     }
 }

@@ -4,6 +4,7 @@ use std::io::{Read, Write};
 
 use super::{server::Server, *};
 use crate::broker::Guarantee;
+use crate::broker::conformance::Unbudgeted;
 
 const SYNCED: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "always"];
 
@@ -21,7 +22,7 @@ pub async fn replica_of(primary: &Server) -> Server {
     replica
 }
 
-async fn publish(rig: &Rig, text: &str) -> Result<Appended, BrokerError> {
+async fn publish(rig: &Rig, text: &str) -> Result<Appended, EngineError> {
     rig.append(vec![EncodedMessage::encode(text.as_bytes(), [], "")], Vec::new()).await
 }
 
@@ -65,7 +66,7 @@ async fn an_unreplicated_message_is_neither_delivered_nor_stored_again_by_retrie
     for _ in 0..2 {
         assert!(publish(&rig, "m").await.unwrap_err().to_string().contains("0 of 1 replicas"));
     }
-    assert!(rig.broker.lease(lease_request(&queue, &rig.session(&queue), 5)).await.is_err());
+    assert!(rig.broker.leased(lease_request(&queue, &rig.session(&queue), 5)).await.is_err());
     replica.pause(false);
     eventually("the release", async || rig.broker.stats(&queue).await.unwrap().outstanding_messages == 0).await;
     assert_eq!(rig.texts(&queue, 5).await, ["m"]);
@@ -284,7 +285,7 @@ async fn a_full_primary_replicates_leases_and_acks() {
     let queue = rig.queue(1, |_| {}).await;
     rig.publish(&["m"]).await;
     run(&primary, "CONFIG SET maxmemory 1");
-    assert!(matches!(publish(&rig, "more").await, Err(BrokerError::Full(_))));
+    assert!(matches!(publish(&rig, "more").await, Err(EngineError::Full(_))));
     let leased = rig.pull(&queue, 1).await;
     assert_eq!(rig.ack(&queue, &leased).await, [Outcome::Done]);
 }

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::{proxy::Proxy, server::Server, *};
+use crate::broker::conformance::Unbudgeted;
 
 /// Commands that a server has carried out, those of functions included.
 fn commands(server: &Server) -> u64 {
@@ -30,7 +31,7 @@ async fn idle_queues_write_nothing_and_cost_next_to_nothing() {
             (broker, session)
         });
         for (broker, session) in &waiting {
-            assert!(broker.lease(lease_request(&queue, session, 5)).await.unwrap().is_empty());
+            assert!(broker.leased(lease_request(&queue, session, 5)).await.unwrap().is_empty());
         }
         sessions.push((queue, waiting));
     }
@@ -62,7 +63,7 @@ async fn idle_queues_write_nothing_and_cost_next_to_nothing() {
         expect("a delivery", async {
             loop {
                 for (broker, session) in waiting {
-                    if !broker.lease(lease_request(queue, session, 5)).await.unwrap().is_empty() {
+                    if !broker.leased(lease_request(queue, session, 5)).await.unwrap().is_empty() {
                         return;
                     }
                 }

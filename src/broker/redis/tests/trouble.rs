@@ -1,8 +1,9 @@
 //! Lost connections, lost data, and servers that are not fit.
 
 use super::{proxy::Proxy, server::Server, *};
+use crate::broker::conformance::Unbudgeted;
 
-async fn start(url: &str) -> Result<Arc<Redis>, BrokerError> {
+async fn start(url: &str) -> Result<Arc<Redis>, EngineError> {
     Redis::start(url, Options::default()).await
 }
 
@@ -18,8 +19,8 @@ async fn calls_fail_while_a_server_is_unreachable_and_succeed_when_it_is_back() 
     let mut events = rig.broker.events();
     server.kill();
     // The server returns only afterwards, so a call that waited for it would hang.
-    assert!(matches!(expect("a failure", rig.broker.stats(&queue)).await, Err(BrokerError::Unavailable(_))));
-    assert!(matches!(rig.broker.ready().await, Err(BrokerError::Unavailable(_))));
+    assert!(matches!(expect("a failure", rig.broker.stats(&queue)).await, Err(EngineError::Unavailable(_))));
+    assert!(matches!(rig.broker.ready().await, Err(EngineError::Unavailable(_))));
     server.start_again();
     eventually("recovery", async || rig.broker.ready().await.is_ok()).await;
     while events.recv().await.unwrap() != Event::Reset {}
@@ -70,7 +71,7 @@ async fn leases_are_given_back_when_the_server_lost_data() {
     eventually("recovery", async || rig.broker.ready().await.is_ok()).await;
     let mut again = Vec::new();
     eventually("both messages", async || {
-        again.extend(rig.broker.lease(lease_request(&queue, &Session::new(next_session_id()), 5)).await.unwrap_or_default());
+        again.extend(rig.broker.leased(lease_request(&queue, &Session::new(next_session_id()), 5)).await.unwrap_or_default());
         again.len() == 2
     })
     .await;
@@ -166,7 +167,7 @@ async fn a_publish_during_a_short_stop_is_stored_once() {
     eventually("the messages", async || {
         texts.extend(
             rig.broker
-                .lease(lease_request(&queue, &Session::new(next_session_id()), 50))
+                .leased(lease_request(&queue, &Session::new(next_session_id()), 50))
                 .await
                 .unwrap_or_default()
                 .iter()
@@ -218,7 +219,7 @@ async fn a_full_server_refuses_messages_and_still_settles() {
             break;
         }
     }
-    assert!(matches!(refused, Some(BrokerError::Full(_))), "{refused:?}");
+    assert!(matches!(refused, Some(EngineError::Full(_))), "{refused:?}");
     let leased = rig.pull(&queue, 100).await;
     assert!(rig.ack(&queue, &leased).await.iter().all(|o| *o == Outcome::Done));
     rig.append(vec![big], Vec::new()).await.unwrap();
@@ -238,7 +239,7 @@ async fn an_unfit_server_is_refused_at_the_start_with_the_reason() {
     let refused = Redis::start(&server.url(0), options).await.err().unwrap().to_string();
     assert!(refused.contains("replicas:2 needs 2 connected replicas; found 0"), "{refused}");
     let nobody = format!("redis://127.0.0.1:{}", server::free_port());
-    assert!(matches!(start(&nobody).await, Err(BrokerError::Unavailable(_))));
+    assert!(matches!(start(&nobody).await, Err(EngineError::Unavailable(_))));
 }
 
 /// What the README says that a user of Redis needs.
@@ -292,7 +293,7 @@ async fn a_server_that_takes_no_writes_is_not_ready() {
     let broker = start(&server.url(0)).await.unwrap();
     broker.ready().await.unwrap();
     let _: String = server.command(0, &["CONFIG", "SET", "min-replicas-to-write", "1"]);
-    assert!(matches!(broker.ready().await, Err(BrokerError::Unavailable(text)) if text.contains("NOREPLICAS")));
+    assert!(matches!(broker.ready().await, Err(EngineError::Unavailable(text)) if text.contains("NOREPLICAS")));
 }
 
 #[tokio::test]
@@ -406,11 +407,11 @@ async fn calls_cut_off_before_their_answer_are_carried_out_once() {
     assert_eq!(rig.broker.stats(&queue).await.unwrap().undelivered_messages, 2);
 
     // Nobody has what was leased: it comes again, uncounted.
-    let lost = cut_off(&server, &proxy, rig.broker.lease(lease_request(&queue, &session, 2))).await;
-    assert!(matches!(lost, Err(BrokerError::Unavailable(_))), "{lost:?}");
+    let lost = cut_off(&server, &proxy, rig.broker.leased(lease_request(&queue, &session, 2))).await;
+    assert!(matches!(lost, Err(EngineError::Unavailable(_))), "{lost:?}");
     let mut leased = Vec::new();
     eventually("the lease", async || {
-        leased.extend(rig.broker.lease(lease_request(&queue, &session, 2)).await.unwrap_or_default());
+        leased.extend(rig.broker.leased(lease_request(&queue, &session, 2)).await.unwrap_or_default());
         leased.len() == 2
     })
     .await;
@@ -435,8 +436,8 @@ async fn an_expiry_is_noticed_within_a_quarter_second_without_any_call() {
     let queue = rig.queue(1, |_| {}).await;
     rig.publish(&["m"]).await;
     let (first, second) = (rig.session(&queue), rig.session(&queue));
-    let request = LeaseRequest { deadline_ms: 400, ..lease_request(&queue, &first, 1) };
-    let leased = rig.broker.lease(request).await.unwrap();
+    let request = Demand { deadline_ms: 400, ..lease_request(&queue, &first, 1) };
+    let leased = rig.broker.leased(request).await.unwrap();
     second.woken().await;
     assert!(rig.lease(&queue, &second, 1).await.is_empty());
     let (deadline, timers) = (leased[0].deadline_at_ms, &rig.broker.node.timers);
@@ -487,7 +488,7 @@ async fn a_change_that_a_dead_node_left_behind_is_completed() {
     node.leave_behind(Kind::Subscription, "s1", &Effect::OpenQueue(config.clone())).await;
     assert_eq!(rig.broker.get(Kind::Subscription, "s1").await.unwrap(), None);
     let late = change(Kind::Subscription, "s1", Expect::Absent, true, Effect::OpenQueue(config.clone()));
-    assert!(matches!(rig.broker.change(late).await, Err(BrokerError::Conflict(_))));
+    assert!(matches!(rig.broker.change(late).await, Err(EngineError::Conflict(_))));
     assert!(rig.broker.get(Kind::Subscription, "s1").await.unwrap().is_some());
     rig.publish(&["m"]).await;
     assert_eq!(rig.texts(&config.queue, 5).await, ["m"]);

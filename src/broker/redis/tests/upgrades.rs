@@ -22,8 +22,8 @@ async fn a_library_is_removed_once_no_node_of_any_database_uses_it() {
     let released = listen(&server.url(1), &["gcp.node:aa"]).await;
     let later = listen(&server.url(1), &["gcp.build:bb:9:landline_0123456789abcdef:more", "gcp.node:bb"]).await;
     assert_eq!(node.remove_unused_libraries(&expected).await, Ok(HashSet::new()));
-    for (node, name) in [(released, "landline1"), (later, "landline_0123456789abcdef")] {
-        drop(node);
+    for (listener, name) in [(released, "landline1"), (later, "landline_0123456789abcdef")] {
+        drop(listener);
         eventually("the library is unused", async || node.remove_unused_libraries(&HashSet::new()).await.unwrap().contains(name))
             .await;
         assert_eq!(libraries(&server), expected, "one check is not enough");

@@ -1,4 +1,5 @@
 use super::*;
+use crate::broker::conformance::Unbudgeted;
 use crate::{
     connector::{
         SeekTo,
@@ -141,7 +142,7 @@ async fn a_seek_first_forwards_pending_dead_letters_even_those_of_a_failed_node(
         exhaust(&rig, &sub).await;
     }
     let queue = rig.connector.subscription(&sub).await.unwrap().queue.clone();
-    assert_eq!(rig.connector.broker.take_dead_letters(&queue, 1, HOLD).await.unwrap().len(), 1);
+    assert_eq!(rig.connector.broker.dead_letters(&queue, 1, HOLD).await.unwrap().len(), 1);
     let purge = rig.connector.seek(&sub, Some(SeekTo::Time(Span::seconds(4_000_000_000))));
     let hold_expires = async {
         eventually(|| async { rig.backlog(&watch).await == 1 }).await;

@@ -165,6 +165,6 @@ impl Outbound {
 
     async fn peek(&self, entry: &SubscriptionEntry, max_messages: usize) -> Result<Vec<Peeked>, Halt> {
         let request = PeekRequest { queue: entry.queue.clone(), from: 0, max_messages, max_bytes: 2 * BATCH_BYTES as u64 };
-        Ok(Room::without_contents(self.delivery.broker.peek(request)).await?.messages)
+        Ok(self.delivery.broker.peek(request, Room::without_contents()).await?.value.messages)
     }
 }

@@ -12,7 +12,7 @@ use super::{
     sharing::Sharing,
 };
 use crate::{
-    broker::{BrokerError, fair_share::FairShare, room::Cost},
+    broker::{EngineError, LeaseMode, fair_share::FairShare, room::Cost},
     connector::{
         Error,
         delivery::{
@@ -66,8 +66,8 @@ impl Outgoing {
         parent: Option<SpanContext>,
         client: Client,
     ) -> Self {
-        let consumer = Consumer::new(&channel, &STREAM);
-        consumer.session().set_streaming();
+        let mut consumer = Consumer::new(&channel, &STREAM);
+        consumer.mode = LeaseMode::Prefetching;
         let registration = channel.activity.connect(Some((client, consumer.session().clone(), limits)), delivery.broker.now_ms());
         let gauge = StreamGauge::open(channel.meter.clone());
         Self {
@@ -148,7 +148,7 @@ impl Outgoing {
         let window = self.limits.window(messages, bytes).min(self.delivery.options.max_inflight_per_subscription);
         let unreserved = FairShare::new(window, messages).unreserved;
         let shared = self.sharing.update(window, unreserved == 0, Instant::now());
-        session.share_window(shared.then_some(window));
+        self.consumer.shared_window = shared.then_some(window);
         if shared {
             budget
         } else if unreserved == 0 {
@@ -185,7 +185,7 @@ impl Outgoing {
             Found::Changed if entry.is_retired() => {}
             Found::Changed | Found::Screened => self.consumer.session().wake(),
             Found::Gone if self.gone < MAX_GONE => self.gone += 1,
-            Found::Gone => return Err(BrokerError::Gone.into()),
+            Found::Gone => return Err(EngineError::Gone.into()),
             Found::Nothing | Found::Messages(_) => {}
         }
         Ok(Some(found))
@@ -196,7 +196,7 @@ impl Outgoing {
         let carried = (fitting < batch.messages.len()).then(|| batch.split_off(fitting));
         let left_ms = batch.deadline_at_ms().unwrap_or_default().saturating_sub(self.delivery.broker.now_ms());
         let (leased, permit) = batch.send();
-        self.consumer.session().grace.record_delivery(&leased);
+        self.consumer.grace.record_delivery(&leased);
         self.sharing.record(leased.len());
         let expires = Some(Instant::now() + Duration::from_millis(left_ms));
         self.shared.hand(Unsent { handed: Some(batch), carried, expires, was_seen: false });

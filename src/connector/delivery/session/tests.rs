@@ -4,7 +4,7 @@ use futures::StreamExt;
 
 use super::*;
 use crate::{
-    broker::{Broker, SeekTarget},
+    broker::{Engine, SeekTarget},
     connector::rig::{Rig, eventually, ids, texts},
     model::{DeadLetterPolicy, EncodedMessage, RetryPolicy, budget::DELIVERIES},
 };

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use crate::broker::{Backoff, Broker, BrokerError, DeadlineChange, LeaseToken, Outcome, QueueRef};
+use crate::broker::{Backoff, DeadlineChange, Engine, EngineError, LeaseToken, Outcome, QueueRef};
 
 /// The ack deadline of a message whose ack is deferred. It is renewed at every check.
 const DEADLINE_MS: u64 = 10_000;
@@ -23,7 +23,7 @@ const BATCH: usize = 1000;
 
 /// The deferred acks of one subscription. They are valid leases, so the in-flight limit bounds them.
 pub(in crate::connector) struct InOrder {
-    broker: Arc<dyn Broker>,
+    broker: Arc<dyn Engine>,
     queue: QueueRef,
     tasks: TaskTracker,
     draining: CancellationToken,
@@ -33,11 +33,11 @@ pub(in crate::connector) struct InOrder {
 }
 
 impl InOrder {
-    pub fn new(broker: Arc<dyn Broker>, queue: QueueRef, tasks: TaskTracker, draining: CancellationToken) -> Arc<Self> {
+    pub fn new(broker: Arc<dyn Engine>, queue: QueueRef, tasks: TaskTracker, draining: CancellationToken) -> Arc<Self> {
         Arc::new(Self { broker, queue, tasks, draining, deferred: Mutex::default(), acknowledged: Notify::new() })
     }
 
-    pub async fn acknowledge(self: &Arc<Self>, mut tokens: Vec<LeaseToken>) -> Result<Vec<Outcome>, BrokerError> {
+    pub async fn acknowledge(self: &Arc<Self>, mut tokens: Vec<LeaseToken>) -> Result<Vec<Outcome>, EngineError> {
         let blocked = self.acknowledge_unblocked(&mut tokens).await?;
         let mut deferred = self.deferred.lock();
         if deferred.is_empty() && !blocked.is_empty() {
@@ -49,7 +49,7 @@ impl InOrder {
     }
 
     /// Returns the tokens that wait for an earlier message. Those of expired or revoked leases are dropped.
-    async fn acknowledge_unblocked(&self, tokens: &mut [LeaseToken]) -> Result<HashSet<LeaseToken>, BrokerError> {
+    async fn acknowledge_unblocked(&self, tokens: &mut [LeaseToken]) -> Result<HashSet<LeaseToken>, EngineError> {
         tokens.sort_unstable_by_key(|token| token.sequence);
         let mut blocked = HashSet::new();
         for batch in tokens.chunks(BATCH) {
@@ -83,7 +83,7 @@ impl InOrder {
             let blocked = match self.acknowledge_unblocked(&mut tokens).await {
                 _ if self.draining.is_cancelled() => HashSet::new(),
                 Ok(blocked) => blocked,
-                Err(BrokerError::Gone) => HashSet::new(),
+                Err(EngineError::Gone) => HashSet::new(),
                 Err(_) => continue,
             };
             let mut deferred = self.deferred.lock();

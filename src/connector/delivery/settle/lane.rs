@@ -7,7 +7,7 @@ use tokio::{runtime::Handle, sync::Semaphore};
 use tokio_util::task::TaskTracker;
 
 use crate::broker::{
-    Broker, BrokerError, DeadlineChange, LeaseToken, Outcome, QueueRef,
+    DeadlineChange, Engine, EngineError, LeaseToken, Outcome, QueueRef,
     batcher::{Batcher, Turn},
 };
 
@@ -17,27 +17,27 @@ const MAX_BATCH: usize = 10_000;
 /// Items that wait or are under way; whoever brings more waits outside. A hundred of the clients' usual requests.
 const MAX_WAITING: usize = 100_000;
 
-type Answer = Result<Vec<Outcome>, BrokerError>;
+type Answer = Result<Vec<Outcome>, EngineError>;
 
 /// A call of the broker that takes any number of items.
-pub trait Operation: Send + Sync + 'static {
+pub(crate) trait Operation: Send + Sync + 'static {
     type Item: Copy + Send + Sync + 'static;
 
     fn run<'a>(
-        broker: &'a dyn Broker,
+        broker: &'a dyn Engine,
         queue: &'a QueueRef,
         items: &'a [Self::Item],
     ) -> Pin<Box<dyn Future<Output = Answer> + Send + 'a>>;
 }
 
 /// Acknowledgements.
-pub struct Acks;
+pub(crate) struct Acks;
 
 impl Operation for Acks {
     type Item = LeaseToken;
 
     fn run<'a>(
-        broker: &'a dyn Broker,
+        broker: &'a dyn Engine,
         queue: &'a QueueRef,
         items: &'a [LeaseToken],
     ) -> Pin<Box<dyn Future<Output = Answer> + Send + 'a>> {
@@ -46,13 +46,13 @@ impl Operation for Acks {
 }
 
 /// Changes of deadlines, nacks included.
-pub struct Changes;
+pub(crate) struct Changes;
 
 impl Operation for Changes {
     type Item = DeadlineChange;
 
     fn run<'a>(
-        broker: &'a dyn Broker,
+        broker: &'a dyn Engine,
         queue: &'a QueueRef,
         items: &'a [DeadlineChange],
     ) -> Pin<Box<dyn Future<Output = Answer> + Send + 'a>> {
@@ -61,8 +61,8 @@ impl Operation for Changes {
 }
 
 /// One subscription's calls of one kind.
-pub struct Lane<O: Operation> {
-    broker: Arc<dyn Broker>,
+pub(crate) struct Lane<O: Operation> {
+    broker: Arc<dyn Engine>,
     queue: QueueRef,
     tasks: TaskTracker,
     room: Semaphore,
@@ -70,7 +70,7 @@ pub struct Lane<O: Operation> {
 }
 
 impl<O: Operation> Lane<O> {
-    pub fn new(broker: Arc<dyn Broker>, queue: QueueRef, tasks: TaskTracker) -> Arc<Self> {
+    pub fn new(broker: Arc<dyn Engine>, queue: QueueRef, tasks: TaskTracker) -> Arc<Self> {
         Arc::new(Self { broker, queue, tasks, room: Semaphore::new(MAX_WAITING), batcher: Arc::default() })
     }
 
@@ -124,7 +124,7 @@ fn share(answer: &Answer, part: std::ops::Range<usize>) -> Answer {
     match answer {
         Ok(outcomes) => {
             let outcomes = outcomes.get(part).map(<[Outcome]>::to_vec);
-            outcomes.ok_or_else(|| BrokerError::Unavailable("fewer outcomes than items".into()))
+            outcomes.ok_or_else(|| EngineError::Unavailable("fewer outcomes than items".into()))
         }
         Err(error) => Err(error.clone()),
     }

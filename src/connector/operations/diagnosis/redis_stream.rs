@@ -3,7 +3,7 @@
 use super::{ERROR, Facts, Finding, WARNING, count};
 use crate::{
     broker::{
-        BrokerError,
+        EngineError,
         streams::{Direction, Status},
     },
     connector::{operations::Operations, resources::catalog::queue_ref},
@@ -14,7 +14,7 @@ const MAX_LISTED_GROUPS: usize = 5;
 
 pub(super) struct RedisStream {
     /// `None` if it was not read.
-    status: Option<Result<Status, BrokerError>>,
+    status: Option<Result<Status, EngineError>>,
     max_length: u64,
 }
 

@@ -172,7 +172,7 @@ fn copy_path(to: &mut Value, from: &Value, path: &str) {
 mod tests {
     use super::*;
     use crate::{
-        broker::{Broker, Change, Effect, Expect, Kind, embedded::Embedded},
+        broker::{Change, Effect, Engine, Expect, Kind, embedded::Embedded},
         connector::record,
         model::{SubscriptionName, TopicName, export::BigQuery},
     };

@@ -199,7 +199,7 @@ fn a_segment_of_a_newer_format_is_refused_with_both_versions() {
     fs::write(&path, bytes).unwrap();
     let text = damage(open_after(options(directory.path()), 0));
     assert!(text.contains("has format 3, and this release reads formats up to 2"), "{text}");
-    assert!(crate::broker::BrokerError::from(LogError::Damaged(text)).is_unsupported_version());
+    assert!(matches!(LogError::Damaged(text).into(), crate::broker::EngineError::UnsupportedVersion(_)));
 }
 
 #[test]

@@ -10,7 +10,7 @@ use super::{
     world::{DIRECTORY, SEGMENT_BYTES, World},
 };
 use crate::broker::{
-    Broker, BrokerError,
+    Engine, EngineError,
     embedded::{Durability, log::FileSystem, timer},
 };
 
@@ -110,7 +110,7 @@ impl World {
         self.oracle.forget_leases();
         for id in self.subscription_ids() {
             match self.backlog(id).await {
-                Err(BrokerError::Gone) => self.oracle.check_complete(id, &BTreeSet::new()),
+                Err(EngineError::Gone) => self.oracle.check_complete(id, &BTreeSet::new()),
                 backlog => {
                     let backlog = backlog.unwrap();
                     self.oracle.check_complete(id, &backlog);

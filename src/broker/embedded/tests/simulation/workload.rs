@@ -20,9 +20,10 @@ use super::{
     oracle::{ACK_DEADLINE_MS, Fact, Message, Oracle, Subscription, number_of},
     world::{Completion, World},
 };
+use crate::broker::conformance::Unbudgeted;
 use crate::{
     broker::{
-        Append, Backoff, Broker, BrokerError, DeadlineChange, Effect, Expect, Filter, Kind, LeaseRequest, LeaseToken, Outcome,
+        Append, Backoff, DeadlineChange, Demand, Effect, Engine, EngineError, Expect, Filter, Kind, LeaseToken, Outcome,
         PeekRequest, QueueConfig, QueueRef, SeekTarget, Session, Target, TopicConfig, TopicRef,
         conformance::{START_MS, change, lease_request, retry},
         deduplication::Deduplicated,
@@ -124,7 +125,7 @@ impl World {
     /// Adds a call. `confirmed` runs if it succeeds.
     fn call<T: 'static>(
         &mut self,
-        call: impl Future<Output = Result<T, BrokerError>> + 'static,
+        call: impl Future<Output = Result<T, EngineError>> + 'static,
         confirmed: impl FnOnce(&mut Self, T) + 'static,
     ) {
         let complete = |result| -> Completion {
@@ -137,10 +138,10 @@ impl World {
         self.calls.push(call.map(complete).boxed_local());
     }
 
-    fn success<T>(&self, result: Result<T, BrokerError>) -> Option<T> {
+    fn success<T>(&self, result: Result<T, EngineError>) -> Option<T> {
         if let Err(error) = &result {
             self.note(format_args!("a call failed: {error}"));
-            assert!(matches!(error, BrokerError::Unavailable(_) | BrokerError::Full(_)), "{error}");
+            assert!(matches!(error, EngineError::Unavailable(_) | EngineError::Full(_)), "{error}");
         }
         result.ok()
     }
@@ -187,7 +188,7 @@ impl World {
                 None => broker.append(append).await.map(Deduplicated::from),
             };
             match result {
-                Err(BrokerError::Full(_)) => Ok(None),
+                Err(EngineError::Full(_)) => Ok(None),
                 other => other.map(Some),
             }
         };
@@ -219,8 +220,8 @@ impl World {
             broker.attach(&queue, &session);
             session
         });
-        let request = LeaseRequest { deadline_ms: ACK_DEADLINE_MS, ..lease_request(&queue, &session, count) };
-        self.call(async move { broker.lease(request).await }, move |world, leased| {
+        let request = Demand { deadline_ms: ACK_DEADLINE_MS, ..lease_request(&queue, &session, count) };
+        self.call(async move { broker.leased(request).await }, move |world, leased| {
             world.count("messages delivered", leased.len());
             for leased in leased {
                 let number = world.oracle.check_delivery(id, &leased, begun);
@@ -277,7 +278,7 @@ impl World {
         if Rc::strong_count(&forwarder) > 2 {
             return;
         }
-        let take = async move { broker.take_dead_letters(&queue_ref(id), count, Duration::from_secs(5)).await };
+        let take = async move { broker.dead_letters(&queue_ref(id), count, Duration::from_secs(5)).await };
         self.call(take, move |world, letters| {
             let limit = world.oracle.subscriptions[&id].config.max_delivery_attempts;
             let mut removed = Vec::new();
@@ -403,11 +404,11 @@ impl World {
     }
 
     /// Reads a subscription's backlog and compares it with the broker's own counters.
-    pub async fn backlog(&mut self, id: u64) -> Result<BTreeSet<usize>, BrokerError> {
+    pub async fn backlog(&mut self, id: u64) -> Result<BTreeSet<usize>, EngineError> {
         let (mut backlog, mut bytes, mut next) = (BTreeSet::new(), 0, Some(0));
         while let Some(from) = next {
             let request = PeekRequest { queue: queue_ref(id), from, max_messages: 1000, max_bytes: u64::MAX };
-            let page = self.wait(self.broker().peek(request)).await?;
+            let page = self.wait(self.broker().peeked(request)).await?;
             for peeked in page.messages {
                 assert!(backlog.insert(self.oracle.identify(&peeked.message)), "subscription {id} has a message twice");
                 bytes += peeked.message.len() as u64;

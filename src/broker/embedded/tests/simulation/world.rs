@@ -15,7 +15,7 @@ use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 
 use super::{Counts, duplicates::Attempts, oracle::Oracle, workload::Clients};
 use crate::broker::{
-    Broker, BrokerError,
+    Engine, EngineError,
     conformance::START_MS,
     embedded::{
         Clock, Durability, Embedded,
@@ -320,7 +320,7 @@ impl World {
         self.failed_syncs = self.disk.state().failed_syncs;
         let (volume, options, clock) = self.options();
         let mut started = Embedded::start_on(&volume, options.clone(), clock.clone());
-        if let Err(BrokerError::Damaged(text)) = &started {
+        if let Err(EngineError::Damaged(text)) = &started {
             assert!(self.corruption.is_some() && text.contains("`landline repair`"), "the broker does not start: {text}");
             self.note(format_args!("{text}"));
             self.repair();

@@ -3,8 +3,9 @@ use std::cell::Cell;
 use futures::FutureExt;
 
 use super::*;
+use crate::broker::conformance::Unbudgeted;
 use crate::{
-    broker::{LeaseRequest, Session},
+    broker::{Session, conformance::lease_request},
     connector::rig::Rig,
 };
 
@@ -19,7 +20,7 @@ impl Operation for Counted {
     type Item = LeaseToken;
 
     fn run<'a>(
-        broker: &'a dyn Broker,
+        broker: &'a dyn Engine,
         queue: &'a QueueRef,
         items: &'a [LeaseToken],
     ) -> Pin<Box<dyn Future<Output = Answer> + Send + 'a>> {
@@ -35,16 +36,8 @@ async fn leased(rig: &Rig, count: usize) -> (QueueRef, Vec<LeaseToken>) {
     let sub = rig.subscription("sub", |s| s.enable_exactly_once_delivery = true).await;
     rig.publish(&vec!["x"; count]).await;
     let queue = rig.connector.subscription(&sub).await.unwrap().queue.clone();
-    let request = LeaseRequest {
-        queue: queue.clone(),
-        session: Session::new(1),
-        max_messages: count,
-        max_bytes: u64::MAX,
-        deadline_ms: 10_000,
-        max_inflight: 1000,
-        record_version: 0,
-    };
-    let tokens = rig.broker.lease(request).await.unwrap().iter().map(|l| l.token).collect();
+    let request = lease_request(&queue, &Session::new(1), count);
+    let tokens = rig.broker.leased(request).await.unwrap().iter().map(|l| l.token).collect();
     (queue, tokens)
 }
 
@@ -87,7 +80,7 @@ async fn a_fault_of_the_broker_reaches_everyone() {
     let lane = Lane::<Counted>::new(rig.broker.clone(), queue, TaskTracker::new());
     rig.broker.close().await;
     let answers = futures::future::join(lane.run(vec![tokens[0]]), lane.run(vec![tokens[1]])).await;
-    assert!(matches!(answers, (Err(BrokerError::Unavailable(_)), Err(BrokerError::Unavailable(_)))));
+    assert!(matches!(answers, (Err(EngineError::Unavailable(_)), Err(EngineError::Unavailable(_)))));
 }
 
 #[tokio::test]
