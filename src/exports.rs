@@ -33,7 +33,7 @@ use crate::{
     },
     model::{
         Subscription,
-        budget::Pool,
+        budget::WorkerPool,
         export::{Export, Fault, FaultKind},
     },
     tls::Watched,
@@ -46,7 +46,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 const METADATA: [&str; 4] = ["subscription_name", "message_id", "publish_time", "attributes"];
 
 /// Threads that encode messages. Each project has one account, so the last thread is kept for a project that has none.
-static ENCODERS: LazyLock<Pool> = LazyLock::new(|| Pool::of_slots("export_encoders", 4).untimed());
+static ENCODERS: LazyLock<WorkerPool> = LazyLock::new(|| WorkerPool::untimed("export_encoders", 4));
 
 pub(crate) struct Exports {
     path: PathBuf,
@@ -169,7 +169,7 @@ async fn run_encoder<T: Send + 'static>(
     project: &str,
     work: impl FnOnce() -> Result<T, Fault> + Send + 'static,
 ) -> Result<T, Fault> {
-    let permit = ENCODERS.account(&format!("projects/{project}")).acquire(1).await;
+    let permit = ENCODERS.account(&format!("projects/{project}")).acquire().await;
     let task = tokio::task::spawn_blocking(move || {
         let _permit = permit;
         work()

@@ -4,7 +4,7 @@ use super::{
     exposition::{Kind, Sink},
     families::{Fixed, fixed},
 };
-use crate::model::budget::{self, Pool, Usage};
+use crate::model::budget::{self, Usage};
 
 /// Holders, and waiters, that have samples of their own in each pool.
 const LISTED: usize = 20;
@@ -38,13 +38,12 @@ pub(super) fn families() -> impl Iterator<Item = &'static Fixed> {
 pub(super) fn collect(text: &mut dyn Sink) {
     text.head(LIMIT.name, LIMIT.kind, LIMIT.about);
     text.sample(LIMIT.name, &[], budget::limit::planned() as f64);
-    let memory = write(text, &MEMORY, &budget::memory_pools());
+    let memory = write(text, &MEMORY, budget::memory_pools().map(|pool| pool.usage(LISTED)).into());
     totals(text, &STALLED, &memory, |usage| usage.revoked as f64);
-    write(text, &WORKERS, &budget::worker_pools());
+    write(text, &WORKERS, budget::worker_pools().map(|pool| pool.usage(LISTED)).into());
 }
 
-fn write(text: &mut dyn Sink, [capacity, used, denied, held, waiting]: &Families, pools: &[&Pool]) -> Vec<Usage> {
-    let pools: Vec<_> = pools.iter().map(|pool| pool.usage(LISTED)).collect();
+fn write(text: &mut dyn Sink, [capacity, used, denied, held, waiting]: &Families, pools: Vec<Usage>) -> Vec<Usage> {
     totals(text, capacity, &pools, |usage| usage.capacity as f64);
     totals(text, used, &pools, |usage| usage.used as f64);
     totals(text, denied, &pools, |usage| usage.denied as f64);

@@ -70,7 +70,7 @@ pub(super) struct Transforms {
     broker: Arc<dyn Engine>,
     options: Arc<Options>,
     #[cfg(feature = "transforms")]
-    pool: pool::WorkerPool,
+    pool: pool::Interpreters,
 }
 
 impl Transforms {
@@ -79,7 +79,7 @@ impl Transforms {
             broker,
             options,
             #[cfg(feature = "transforms")]
-            pool: pool::WorkerPool::default(),
+            pool: pool::Interpreters::default(),
         }
     }
 }

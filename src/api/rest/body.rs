@@ -136,7 +136,7 @@ pub async fn offload<T: Send + 'static>(
         return work();
     }
     let owner = Reservation::current().map(|reservation| reservation.owner()).unwrap_or_default();
-    let permit = CONVERSIONS.account(&owner).acquire(1).await;
+    let permit = CONVERSIONS.account(&owner).acquire().await;
     let work = move || {
         let _permit = permit;
         work()

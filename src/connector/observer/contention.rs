@@ -3,7 +3,7 @@
 use bytesize::ByteSize;
 use serde::{Deserialize, Serialize};
 
-use crate::model::budget::{DELIVERIES, LARGE_TRANSFORMS, Pool, TRANSFORMS, Usage};
+use crate::model::budget::{DELIVERIES, LARGE_TRANSFORMS, TRANSFORMS, Usage};
 
 /// Holders, and waiters, that a finding names.
 const LISTED: usize = 5;
@@ -22,8 +22,7 @@ pub(in crate::connector) struct Contention {
 
 impl Contention {
     pub fn on_this_node(node: &str, subscription: &str) -> Vec<Self> {
-        let describe = |(pool, is_memory): (&Pool, bool)| {
-            let mut usage = pool.usage(usize::MAX);
+        let describe = |mut usage: Usage, is_memory: bool| {
             let waits = usage.waiters.iter().any(|(name, _)| name == subscription);
             usage.waiters.retain(|(name, _)| name != subscription);
             usage.waiters.truncate(LISTED);
@@ -31,7 +30,8 @@ impl Contention {
             let holds = !usage.waiters.is_empty() && usage.holders.iter().any(|(name, _)| name == subscription);
             (waits || holds).then(|| Self { node: node.to_owned(), is_memory, usage, waits, holds })
         };
-        [(&*DELIVERIES, true), (&*TRANSFORMS, false), (&*LARGE_TRANSFORMS, false)].into_iter().filter_map(describe).collect()
+        let workers = [&TRANSFORMS, &LARGE_TRANSFORMS].into_iter().filter_map(|pool| describe(pool.usage(usize::MAX), false));
+        describe(DELIVERIES.usage(usize::MAX), true).into_iter().chain(workers).collect()
     }
 
     fn amount(&self, amount: usize) -> String {

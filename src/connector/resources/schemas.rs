@@ -115,7 +115,7 @@ async fn aside<T: Send + 'static>(work: impl FnOnce() -> Result<T, Error> + Send
 
 /// Runs work that compiles definitions. The permit goes with the work, which continues when its request is cancelled.
 async fn compiling<T: Send + 'static>(owner: &str, work: impl FnOnce() -> Result<T, Error> + Send + 'static) -> Result<T, Error> {
-    let permit = COMPILATIONS.account(owner).acquire(1).await;
+    let permit = COMPILATIONS.account(owner).acquire().await;
     aside(move || {
         let _permit = permit;
         work()

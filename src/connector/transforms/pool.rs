@@ -38,7 +38,7 @@ pub struct Busy;
 
 /// Every job waits for a worker slot in the name of its `owner`, a resource or a project.
 #[derive(Default)]
-pub struct WorkerPool {
+pub struct Interpreters {
     workers: Arc<Workers>,
 }
 
@@ -55,7 +55,7 @@ enum Worker {
     Thread(Runner),
 }
 
-impl WorkerPool {
+impl Interpreters {
     /// Runs the first of `inputs`, and as many more as fit one job, through a pipeline. Returns their outcomes in order.
     pub async fn run(&self, owner: &str, pipeline: &Pipeline, inputs: &[Input], until: Instant) -> Result<Vec<Outcome>, Busy> {
         let mut bytes = 0;
@@ -91,7 +91,7 @@ impl WorkerPool {
             }
             let account = if class == Class::Large { LARGE_TRANSFORMS.account(owner) } else { TRANSFORMS.account(owner) };
             let slot =
-                tokio::time::timeout_at(until.into(), account.acquire_for(1, class == Class::Slow)).await.map_err(|_| Busy)?;
+                tokio::time::timeout_at(until.into(), account.acquire_for(class == Class::Slow)).await.map_err(|_| Busy)?;
             if class == Class::Quick && account.is_slow() {
                 class = Class::Slow;
             }
@@ -191,11 +191,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_caller_waits_for_a_worker_only_until_its_deadline() {
-        let pool = WorkerPool::default();
+        let pool = Interpreters::default();
         let transform =
             MessageTransform { function_name: "f".into(), code: "function f() {}".into(), disabled: false, enabled: false };
-        let mut all = TRANSFORMS.account("other").permit();
-        all.resize(TRANSFORMS.usage(0).capacity);
+        let mut all = Vec::new();
+        for number in 0..TRANSFORMS.usage(0).capacity {
+            all.push(TRANSFORMS.account(&format!("other{number}")).acquire().await);
+        }
         assert_eq!(pool.check("own", transform.clone(), Instant::now() + Duration::from_millis(50)).await, Err(Busy));
         drop(all);
         assert_eq!(pool.check("own", transform, Instant::now() + Duration::from_secs(60)).await, Ok(Ok(())));
