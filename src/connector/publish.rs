@@ -61,8 +61,8 @@ impl Publisher {
     /// Starts publishing from the broker's outbox, if it has one.
     pub(super) fn start(self: &Arc<Self>, supervisor: &Supervisor) {
         if let Some(outbox) = self.broker.outbox() {
-            let relay = supervisor.draining.clone().run_until_cancelled_owned(outbox::run(Arc::downgrade(self), outbox));
-            supervisor.spawn(async { _ = relay.await });
+            let publisher = Arc::downgrade(self);
+            supervisor.spawn_service("outbox", move || outbox::run(publisher.clone(), outbox.clone()));
         }
     }
 

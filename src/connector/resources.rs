@@ -69,7 +69,8 @@ impl Resources {
     /// Starts following the broker's events and removing expired resources.
     pub(super) fn start(self: &Arc<Self>, supervisor: &Supervisor) {
         supervisor.spawn_past_drain(catalog::follow(Arc::downgrade(&self.catalog), self.broker.events()));
-        supervisor.spawn_past_drain(janitor::run(Arc::downgrade(self)));
+        let resources = Arc::downgrade(self);
+        supervisor.spawn_service("cleanup", move || janitor::run(resources.clone()));
     }
 
     /// Finds a topic; remembered from earlier calls where possible.

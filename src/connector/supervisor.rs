@@ -1,5 +1,6 @@
 //! The node's background tasks: which are running, and when they end.
 
+mod restart;
 mod role;
 
 use std::sync::Arc;
@@ -36,6 +37,17 @@ impl Supervisor {
         self.spawned.lock().push(tokio::spawn(task).abort_handle());
     }
 
+    /// Runs the future that `start` makes until the node drains, and starts it again if it panics.
+    pub(super) fn spawn_service<F>(&self, name: &'static str, start: impl Fn() -> F + Send + Sync + 'static)
+    where
+        F: Future<Output = ()> + Send,
+    {
+        let draining = self.draining.clone();
+        self.spawn(async move {
+            draining.run_until_cancelled(restart::after_panics(name, &draining, start)).await;
+        });
+    }
+
     /// Runs the workers of a role until the node drains.
     pub fn spawn_role<R: Role>(&self, owner: &Arc<R::Owner>, role: R) {
         self.spawn(self.run_role(owner, role, self.draining.clone()));
@@ -68,3 +80,6 @@ impl Drop for Supervisor {
         self.abort_all();
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -14,6 +14,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+use super::restart;
 use crate::{
     broker::{Engine, EngineError, Event, Kind, Record, pages::Pages},
     connector::{
@@ -52,7 +53,7 @@ pub(crate) trait Role: Send + Sync + 'static {
     /// The names of the records that need a worker.
     fn select(&self, owner: &Self::Owner, kind: Kind, records: Vec<Record>) -> impl Future<Output = Vec<String>> + Send;
 
-    /// A worker that returns is started again when its resource is next selected.
+    /// A worker that returns is started again when its resource is next selected, and one that panics after a backoff.
     fn work(self: Arc<Self>, owner: Arc<Self::Owner>, name: String, stop: CancellationToken) -> impl Future<Output = ()> + Send;
 }
 
@@ -206,10 +207,14 @@ impl<R: Role> RoleRunner<R> {
             return;
         }
         let stop = self.stop.child_token();
-        let task = self.tasks.spawn(self.role.clone().work(owner.clone(), name.clone(), stop.clone()));
+        let task = self.tasks.spawn(run_worker(self.role.clone(), owner.clone(), name.clone(), stop.clone()));
         self.names.insert(task.id(), name.clone());
         self.workers.insert(name, Worker { stop, restart: false });
     }
+}
+
+async fn run_worker<R: Role>(role: Arc<R>, owner: Arc<R::Owner>, name: String, stop: CancellationToken) {
+    restart::after_panics(R::NAME, &stop, || role.clone().work(owner.clone(), name.clone(), stop.clone())).await;
 }
 
 impl Worker {

@@ -5,10 +5,12 @@
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
+    panic::AssertUnwindSafe,
     sync::{Arc, Weak},
     time::Duration,
 };
 
+use futures::FutureExt;
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep_until},
@@ -72,6 +74,12 @@ async fn take_slow_turn(publisher: Weak<Publisher>, outbox: Arc<dyn Outbox>, top
     }
 }
 
+/// Turns a panic into a failure of this topic's turn, so that the other topics continue.
+async fn contain_panic(topic: String, turn: impl Future<Output = Turn>) -> Turn {
+    let failed = |_| Turn { topic, result: Err(Error::Internal("the task panicked".into())), is_slow: false };
+    AssertUnwindSafe(turn).catch_unwind().await.unwrap_or_else(failed)
+}
+
 struct Schedule {
     outbox: Arc<dyn Outbox>,
     /// The topics that are waiting for a turn or taking one, with the memory of the ordinary ones.
@@ -95,17 +103,18 @@ pub(crate) async fn run(publisher: Weak<Publisher>, outbox: Arc<dyn Outbox>) {
         next_read: Instant::now(),
         warning: Throttle::default(),
     };
-    let (mut ordinary, mut slow) = (JoinSet::new(), JoinSet::new());
+    let mut ordinary = JoinSet::new();
+    let mut slow = JoinSet::new();
     while publisher.strong_count() > 0 {
         while ordinary.len() < MAX_TOPICS
             && let Some(batch) = schedule.ready.pop_front()
         {
-            ordinary.spawn(take_turn(publisher.clone(), outbox.clone(), batch));
+            ordinary.spawn(contain_panic(batch.topic.clone(), take_turn(publisher.clone(), outbox.clone(), batch)));
         }
         if slow.is_empty()
             && let Some(topic) = schedule.slow.pop_front()
         {
-            slow.spawn(take_slow_turn(publisher.clone(), outbox.clone(), topic));
+            slow.spawn(contain_panic(topic.clone(), take_slow_turn(publisher.clone(), outbox.clone(), topic)));
         }
         let has_room = ordinary.len() < MAX_TOPICS && schedule.claimed.values().sum::<usize>() < MAX_HELD_BYTES;
         let ended = tokio::select! {
@@ -117,11 +126,9 @@ pub(crate) async fn run(publisher: Weak<Publisher>, outbox: Arc<dyn Outbox>) {
                 continue;
             }
         };
-        match ended {
-            Ok(turn) => schedule.end(turn),
-            Err(error) if error.is_cancelled() => return,
-            Err(error) => return tracing::error!(%error, "this node has stopped publishing from the outbox"),
-        }
+        // A turn is cancelled only when the runtime shuts down.
+        let Ok(turn) = ended else { return };
+        schedule.end(turn);
     }
 }
 
@@ -174,5 +181,82 @@ impl Schedule {
             self.claimed.insert(topic.clone(), 0);
             self.slow.push_back(topic);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+
+    use async_trait::async_trait;
+    use parking_lot::Mutex;
+
+    use super::*;
+    use crate::{
+        broker::{
+            EngineError,
+            deduplication::Deduplicated,
+            outbox::{RowKey, Transfer},
+        },
+        connector::rig::{Rig, eventually},
+        model::{EncodedMessage, TopicName},
+    };
+
+    const POISON: u64 = 1;
+
+    /// Panics in the transfer of the row [`POISON`] until it is repaired.
+    #[derive(Default)]
+    struct Table {
+        rows: Mutex<Vec<OutboxRow>>,
+        published: Mutex<Vec<u64>>,
+        panics: AtomicUsize,
+        is_repaired: AtomicBool,
+    }
+
+    impl Table {
+        fn insert(&self, id: u64, topic: &TopicName) {
+            let message = Ok(EncodedMessage::encode(b"m", [], ""));
+            self.rows.lock().push(OutboxRow { key: RowKey { id, stamp: 0 }, topic: topic.to_string(), message });
+        }
+    }
+
+    #[async_trait]
+    impl Outbox for Table {
+        fn poll_interval(&self) -> Duration {
+            Duration::from_millis(10)
+        }
+
+        async fn rows(&self, topics: Topics<'_>) -> Result<Option<Vec<OutboxRow>>, EngineError> {
+            let is_selected = |row: &&OutboxRow| match topics {
+                Topics::Only(topic) => row.topic == topic,
+                Topics::Except(skipped) => !skipped.contains(&row.topic),
+            };
+            Ok(Some(self.rows.lock().iter().filter(is_selected).cloned().collect()))
+        }
+
+        async fn transfer(self: Arc<Self>, transfer: Transfer) -> Result<Option<Deduplicated>, EngineError> {
+            for (key, rejection) in transfer.rows {
+                if key.id == POISON && !self.is_repaired.load(SeqCst) {
+                    self.panics.fetch_add(1, SeqCst);
+                    panic!("an intended panic");
+                }
+                self.rows.lock().retain(|row| row.key.id != key.id);
+                self.published.lock().extend(rejection.is_none().then_some(key.id));
+            }
+            Ok(None)
+        }
+    }
+
+    #[tokio::test]
+    async fn a_panic_in_one_turn_delays_only_its_topic() {
+        let rig = Rig::new().await;
+        let table = Arc::new(Table::default());
+        table.insert(POISON, &rig.topic("bad").await);
+        tokio::spawn(run(Arc::downgrade(&rig.connector.publisher), table.clone()));
+        eventually(|| async { table.panics.load(SeqCst) > 0 }).await;
+        table.insert(2, &rig.topic("good").await);
+        eventually(|| async { *table.published.lock() == [2] }).await;
+        table.is_repaired.store(true, SeqCst);
+        eventually(|| async { *table.published.lock() == [2, POISON] }).await;
     }
 }
