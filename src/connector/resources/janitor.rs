@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 
 use super::{Resources, catalog::queue_ref};
 use crate::{
-    broker::{Engine, EngineError, Kind, Record},
+    broker::{EngineError, Kind, Record, pages::Pages},
     connector::{Error, record},
     model::{ExpirationPolicy, Snapshot, Subscription},
 };
@@ -19,8 +19,6 @@ const PERIOD: Duration = Duration::from_secs(60);
 const ROUNDS: u32 = 15;
 /// From the start to the first round, over everything: a server that is restarted often cleans as well.
 const FIRST: Duration = Duration::from_secs(2);
-/// Records read at a time.
-const BATCH: usize = 500;
 /// Every resource name begins with it.
 const EVERYTHING: &str = "projects/";
 
@@ -46,31 +44,6 @@ fn report(outcome: Result<(), Error>) {
     }
 }
 
-/// A walk over all records of a kind.
-struct Records {
-    kind: Kind,
-    batch: std::vec::IntoIter<Record>,
-    /// Name of the last record read; none when the last batch has been read.
-    after: Option<String>,
-}
-
-impl Records {
-    fn of(kind: Kind) -> Self {
-        Self { kind, batch: Vec::new().into_iter(), after: Some(String::new()) }
-    }
-
-    async fn next(&mut self, broker: &dyn Engine) -> Result<Option<Record>, EngineError> {
-        if self.batch.len() == 0
-            && let Some(after) = self.after.take()
-        {
-            let batch = broker.list(self.kind, EVERYTHING, &after, BATCH).await?;
-            self.after = batch.last().filter(|_| batch.len() == BATCH).map(|last| last.name.clone());
-            self.batch = batch.into_iter();
-        }
-        Ok(self.batch.next())
-    }
-}
-
 /// Decodes a record. One that can't be read is left to the operator, and does not keep the others from being looked at.
 fn readable<T: DeserializeOwned>(found: &Record) -> Option<T> {
     let report = |error: Error| tracing::error!("{}", error.internal().unwrap_or_default());
@@ -83,8 +56,8 @@ impl Resources {
     /// # Errors
     /// What the broker answers; what was not reached is tried again in the next round.
     pub(in crate::connector) async fn remove_expired_snapshots(&self) -> Result<(), Error> {
-        let mut records = Records::of(Kind::Snapshot);
-        while let Some(found) = records.next(self.broker.as_ref()).await? {
+        let mut records = Pages::new(self.broker.as_ref(), Kind::Snapshot, EVERYTHING);
+        while let Some(found) = records.next_record().await? {
             let Some(snapshot) = readable::<Snapshot>(&found) else { continue };
             if snapshot.expire_time_ms <= self.broker.now_ms() && snapshot.expire_time_ms <= self.broker.cleanup_ms().await? {
                 tracing::info!("removing the expired snapshot {}", snapshot.name);
@@ -99,12 +72,10 @@ impl Resources {
     /// # Errors
     /// What the broker answers; what was not reached is tried again in the next round.
     pub(in crate::connector) async fn remove_idle_subscriptions(&self) -> Result<(), Error> {
-        let mut records = Records::of(Kind::Subscription);
-        while let Some(first) = records.next(self.broker.as_ref()).await? {
-            let mut batch: Vec<(Subscription, u64)> = Vec::new();
-            for found in std::iter::once(first).chain(&mut records.batch) {
-                batch.extend(readable(&found).map(|subscription| (subscription, found.version)));
-            }
+        let mut pages = Pages::new(self.broker.as_ref(), Kind::Subscription, EVERYTHING);
+        while let Some(page) = pages.next().await? {
+            let batch: Vec<(Subscription, u64)> =
+                page.iter().filter_map(|found| Some((readable(found)?, found.version))).collect();
             let queues: Vec<_> = batch.iter().map(|(subscription, _)| queue_ref(subscription)).collect();
             let quiet = self.broker.quiet_stats(&queues).await?;
             for ((subscription, version), queue) in batch.into_iter().zip(queues) {
