@@ -9,10 +9,12 @@ pub(crate) mod exposition;
 mod families;
 mod monitor;
 mod otlp;
+mod peer;
 mod pools;
 mod process;
 mod requests;
 mod response;
+mod rows;
 mod server;
 
 use std::sync::{

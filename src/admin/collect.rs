@@ -9,18 +9,15 @@ use futures::{StreamExt, stream};
 
 use super::{
     Admin,
-    exposition::{Kind, Labels, Sink, Text},
-    families::{self, Family, Fixed, Values},
+    exposition::{Fixed, Kind, Labels, Sink, Text},
+    families::{self, Family, Values},
     process,
     requests::CODES,
+    rows::{Saturation, SubscriptionRow, TopicRow},
 };
 use crate::{
     broker::{self, MeasureValue, QueueRef, QueueStats, pages::Pages},
-    connector::{
-        Connector, Error, SubscriptionEntry,
-        meters::{Meters, SubscriptionMeter, TopicMeter},
-        observer::DeduplicationMeter,
-    },
+    connector::{Connector, Error, SubscriptionEntry, meters::Meters},
     model::meter::HistogramView,
     telemetry::Signal,
 };
@@ -29,49 +26,6 @@ use crate::{
 const CONCURRENCY: usize = 64;
 /// Stands for the id of what has no samples of its own; no id begins like this.
 const OTHER: &str = "_other";
-
-/// A topic's numbers, or those of several that share a sample.
-pub struct TopicRow {
-    pub project: String,
-    pub id: String,
-    pub meter: Arc<TopicMeter>,
-    /// `None` if nothing was published with duplicate detection.
-    pub(crate) deduplication: Option<Arc<DeduplicationMeter>>,
-}
-
-/// A subscription's numbers, or those of several that share a sample.
-pub struct SubscriptionRow {
-    pub project: String,
-    pub id: String,
-    pub meter: Arc<SubscriptionMeter>,
-    pub stats: QueueStats,
-    pub oldest_age_seconds: f64,
-    pub saturation: Saturation,
-}
-
-/// How close a subscription is to its limits. A shared row has the maximum of its subscriptions.
-#[derive(Clone, Copy, Default)]
-pub struct Saturation {
-    pub in_flight: f64,
-    pub retention: f64,
-    pub largest_stream: u64,
-}
-
-impl Saturation {
-    fn of(connector: &Connector, entry: &SubscriptionEntry, stats: &QueueStats, age_ms: u64) -> Self {
-        Self {
-            in_flight: stats.outstanding_messages as f64 / connector.options().max_inflight_per_subscription as f64,
-            retention: age_ms as f64 / entry.subscription.message_retention_ms as f64,
-            largest_stream: connector.observer.largest_stream(&entry.queue).unwrap_or_default(),
-        }
-    }
-
-    fn include(&mut self, other: Self) {
-        self.in_flight = self.in_flight.max(other.in_flight);
-        self.retention = self.retention.max(other.retention);
-        self.largest_stream = self.largest_stream.max(other.largest_stream);
-    }
-}
 
 /// Where samples say which resource they are of.
 trait Row {

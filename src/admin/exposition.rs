@@ -98,6 +98,22 @@ impl Text {
     }
 }
 
+/// A metric of the server itself.
+pub struct Fixed {
+    pub name: &'static str,
+    pub kind: Kind,
+    /// Its labels, separated by commas.
+    pub labels: &'static str,
+    /// The name of the same metric in Google Cloud, after `pubsub.googleapis.com/`; empty where there is none.
+    pub google: &'static str,
+    /// One sentence without its full stop.
+    pub about: &'static str,
+}
+
+pub(super) const fn fixed(name: &'static str, kind: Kind, labels: &'static str, about: &'static str) -> Fixed {
+    Fixed { name, kind, labels, google: "", about }
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;

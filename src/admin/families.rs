@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use super::{
-    collect::{SubscriptionRow, TopicRow},
-    exposition::Kind,
+    exposition::{Fixed, Kind, fixed},
+    rows::{SubscriptionRow, TopicRow},
 };
 use crate::connector::meters::{PushAnswer, RedisStreamMeter, StreamState, SubscriptionMeter};
 
@@ -296,22 +296,6 @@ pub static SUBSCRIPTIONS: &[Family<SubscriptionRow>] = &[
         |row| Values::Each(PushAnswer::ALL.map(|(answer, label)| (label, row.meter.pushed_so_far(answer) as f64)).to_vec()),
     ),
 ];
-
-/// A metric of the server itself.
-pub struct Fixed {
-    pub name: &'static str,
-    pub kind: Kind,
-    /// Its labels, separated by commas.
-    pub labels: &'static str,
-    /// As [`Family::google`].
-    pub google: &'static str,
-    /// One sentence without its full stop.
-    pub about: &'static str,
-}
-
-pub(super) const fn fixed(name: &'static str, kind: Kind, labels: &'static str, about: &'static str) -> Fixed {
-    Fixed { name, kind, labels, google: "", about }
-}
 
 pub static PUSH_LATENCY: Fixed = Fixed {
     name: "landline_subscription_push_request_latency_seconds",

@@ -1,9 +1,6 @@
 //! Metrics of the memory budget and the worker slots.
 
-use super::{
-    exposition::{Kind, Sink},
-    families::{Fixed, fixed},
-};
+use super::exposition::{Fixed, Kind, Sink, fixed};
 use crate::model::budget::{self, Usage};
 
 /// Holders, and waiters, that have samples of their own in each pool.

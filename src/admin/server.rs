@@ -20,6 +20,7 @@ use tower_http::{CompressionLevel, compression::CompressionLayer};
 
 use super::{
     Admin, api, console, exposition,
+    peer::Peer,
     response::{Answer, TEXT, answer},
 };
 use crate::tls::Acceptor;
@@ -33,13 +34,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 const JSON: &str = "application/json";
-
-/// The connection that a request arrived on; an extension of every request.
-#[derive(Clone, Copy)]
-pub struct Peer {
-    pub address: IpAddr,
-    pub tls: bool,
-}
 
 impl Admin {
     /// Answers on the listener for as long as this is polled.

@@ -10,12 +10,12 @@ use axum::{
 };
 use http::{StatusCode, request::Parts};
 
-use super::ApiError;
 use crate::{
     admin::{
         Admin, Console,
         auth::{self, operators::Operator},
-        server::Peer,
+        peer::Peer,
+        response::Failure as ApiError,
     },
     connector::Connector,
 };

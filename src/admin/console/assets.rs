@@ -5,7 +5,8 @@ use std::sync::Arc;
 use axum::{Router, routing::get};
 use http::{HeaderValue, StatusCode, header};
 
-use super::{Admin, exchange::answer};
+use super::exchange::answer;
+use crate::admin::Admin;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 const STYLE: &str = "text/css; charset=utf-8";

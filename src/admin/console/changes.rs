@@ -4,9 +4,9 @@ use axum::extract::Path;
 use http::StatusCode;
 
 use super::{
-    ResourcePath, Visit, audit,
     exchange::{Answer, Failure, TEXT, answer, see_other},
     gate, names,
+    visit::{ResourcePath, Visit, audit},
 };
 use crate::{
     connector::{

@@ -19,12 +19,12 @@ use http::{Method, StatusCode};
 
 use self::form::{Field, Form};
 use super::{
-    Admin, ResourcePath, Visit,
     changes::change,
     exchange::{Answer, Failure, Frame, render},
     names,
+    visit::{ResourcePath, Visit},
 };
-use crate::{broker::Kind, connector::Connector};
+use crate::{admin::Admin, broker::Kind, connector::Connector};
 
 /// A kind of resource that has a form. Names are full resource names.
 trait Editable: Sized + Send + Sync + 'static {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
 pub use crate::admin::response::{Answer, Failure, TEXT, answer};
-use crate::admin::{auth::operators::Operator, server::Peer};
+use crate::admin::{auth::operators::Operator, peer::Peer};
 
 /// Bytes of a form: a test message of some size.
 pub const MAX_FORM_BYTES: usize = 1024 * 1024;

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use askama::Template;
 
-use super::{Visit, format, names, subscription_table::Row};
+use super::{format, names, subscription_table::Row, visit::Visit};
 use crate::{
     admin::monitor::{
         inventory::{Item, Resources},

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::admin::{
     auth::{Console, SIGN_IN, check_csrf, check_host, identify, operators::Operator, refused, session},
-    server::Peer,
+    peer::Peer,
 };
 
 /// The field of forms that must hold the session's token.

@@ -7,11 +7,11 @@ use axum::extract::State;
 use http::{Method, StatusCode};
 
 use super::{
-    Admin, Visit,
     exchange::{Answer, Ask, Failure, Frame, render, see_other},
     gate,
+    visit::Visit,
 };
-use crate::admin::auth;
+use crate::admin::{Admin, auth};
 
 #[derive(Template)]
 #[template(path = "login.html")]

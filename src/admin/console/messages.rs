@@ -10,11 +10,11 @@ use axum::extract::Path;
 use http::StatusCode;
 
 use super::{
-    ResourcePath, Visit,
     exchange::{Answer, Failure, Frame, render},
     format, json,
     names::Resource,
-    redrive,
+    redrive_form,
+    visit::{ResourcePath, Visit},
 };
 use crate::{
     broker::Standing,
@@ -127,7 +127,7 @@ struct Messages {
     messages: Vec<Shown>,
     /// How many messages the search matches; empty without a search.
     matches: String,
-    form: redrive::Form,
+    form: redrive_form::Form,
     formats: Vec<FormatLink>,
     offers_redrive: bool,
     from: u64,
@@ -140,7 +140,7 @@ pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Ans
     visit.require_operator()?;
     let name = SubscriptionName::new(&project, &id)?;
     let scope = if MessageQuery::new(&visit.ask.query).is_empty() { "all" } else { "filtered" };
-    let form = redrive::Form { scope: scope.into(), ..redrive::Form::default() };
+    let form = redrive_form::Form { scope: scope.into(), ..redrive_form::Form::default() };
     show_page(&visit, &name, &visit.ask.query, form, StatusCode::OK).await
 }
 
@@ -149,7 +149,7 @@ pub async fn show_page(
     visit: &Visit,
     name: &SubscriptionName,
     parameters: &HashMap<String, String>,
-    form: redrive::Form,
+    form: redrive_form::Form,
     status: StatusCode,
 ) -> Result<Answer, Failure> {
     let (connector, project, id) = (&visit.connector, name.project(), name.id());
@@ -190,7 +190,7 @@ pub async fn show_page(
         Err(error) => return Ok(render(StatusCode::BAD_REQUEST, &Messages { problem: Some(error.to_string()), ..page })),
     };
     let found = connector.operations.search(name, &selector, from, count).await?;
-    super::audit(visit, "look at messages", name.as_str(), &format!("{} from {from}", found.messages.len()));
+    super::visit::audit(visit, "look at messages", name.as_str(), &format!("{} from {from}", found.messages.len()));
     let link = format!("{search}&as={chosen}");
     for peeked in &found.messages {
         let decoded = if matches!(wanted, None | Some(Form::Json)) {

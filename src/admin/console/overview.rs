@@ -9,11 +9,12 @@ use askama::Template;
 use http::StatusCode;
 
 use super::{
-    BROKER_TIMEOUT, Visit, broker,
+    broker,
     exchange::{Answer, Failure, Frame, render},
     format,
     subscription_table::{self, Row},
     table::Table,
+    visit::{BROKER_TIMEOUT, Visit},
 };
 use crate::{
     admin::{

@@ -7,11 +7,11 @@ use axum::{Router, extract::Path, routing::get};
 use http::StatusCode;
 
 use super::{
-    Admin, ResourcePath, Visit,
     exchange::{Answer, Failure, Frame, render},
     names::Resource,
+    visit::{ResourcePath, Visit},
 };
-use crate::model::access::Binding;
+use crate::{admin::Admin, model::access::Binding};
 
 #[derive(Template)]
 #[template(path = "policy.html")]

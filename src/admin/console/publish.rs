@@ -4,10 +4,10 @@ use askama::Template;
 use axum::extract::Path;
 
 use super::{
-    ResourcePath, Visit,
     changes::change,
     exchange::{Answer, Failure, Frame, render},
     names::Resource,
+    visit::{ResourcePath, Visit},
 };
 use crate::{
     connector::Error,

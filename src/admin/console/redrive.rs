@@ -5,12 +5,13 @@ use axum::extract::Path;
 use http::StatusCode;
 
 use super::{
-    ResourcePath, Visit,
     changes::{Done, audited, full, respond},
     exchange::{Answer, Ask, Failure, Frame, render},
     format,
     messages::{self, MessageQuery},
     names::Resource,
+    redrive_form::Form,
+    visit::{ResourcePath, Visit},
 };
 use crate::{
     connector::{
@@ -21,31 +22,7 @@ use crate::{
     model::{SubscriptionName, TopicName},
 };
 
-/// The choices in the form, and why they were rejected.
-#[derive(Default)]
-pub struct Form {
-    pub scope: String,
-    pub to: String,
-    pub topic: String,
-    pub selected: Vec<String>,
-    pub problem: Option<String>,
-}
-
 impl Form {
-    fn new(ask: &Ask) -> Self {
-        Self {
-            scope: ask.field("scope").into(),
-            to: ask.field("to").into(),
-            topic: ask.field("topic").trim().into(),
-            selected: ask.form.keys().filter_map(|key| key.strip_prefix("selected.")).map(str::to_owned).collect(),
-            problem: None,
-        }
-    }
-
-    pub fn is_selected(&self, message_id: &str) -> bool {
-        self.selected.iter().any(|id| id == message_id)
-    }
-
     /// Empty criteria select everything, so an empty selection or search must not get that far.
     fn criteria(&self, query: &MessageQuery) -> Result<Criteria, Failure> {
         match self.scope.as_str() {

@@ -5,10 +5,10 @@ use axum::extract::Path;
 use http::StatusCode;
 
 use super::{
-    ResourcePath, Visit,
     exchange::{Answer, Failure, Frame, render},
     format,
     names::{self, Found, Resource, Search},
+    visit::{ResourcePath, Visit},
 };
 use crate::{
     broker::Kind,

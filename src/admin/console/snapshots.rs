@@ -4,10 +4,10 @@ use askama::Template;
 use http::StatusCode;
 
 use super::{
-    Visit,
     exchange::{Answer, Failure, Frame, render},
     format,
     names::{self, Found, Search},
+    visit::Visit,
 };
 use crate::{broker::Kind, model::Snapshot};
 

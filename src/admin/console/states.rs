@@ -2,7 +2,7 @@
 
 use askama::Template;
 
-use super::{Visit, exchange::Failure, table};
+use super::{exchange::Failure, table, visit::Visit};
 use crate::{
     admin::monitor::{inventory::Item, survey::Survey},
     connector::operations::diagnosis::status::State,

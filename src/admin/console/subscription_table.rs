@@ -6,12 +6,12 @@ use askama::Template;
 use http::StatusCode;
 
 use super::{
-    Visit,
     exchange::{Answer, Failure, Frame, render},
     format,
     names::{self, Search},
     states::StateFilter,
     table::{Column, Key, Table},
+    visit::Visit,
 };
 use crate::{
     admin::monitor::{inventory::Item, survey::Survey},

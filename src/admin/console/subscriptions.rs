@@ -7,12 +7,12 @@ use axum::extract::Path;
 use http::StatusCode;
 
 use super::{
-    ResourcePath, Visit,
     exchange::{Answer, Failure, Frame, render},
     flow::Diagram,
     format,
     names::{PAGE, Resource},
     subscription_table::Row,
+    visit::{ResourcePath, Visit},
 };
 use crate::{
     admin::monitor::inventory::Item,

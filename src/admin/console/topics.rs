@@ -10,7 +10,6 @@ use axum::extract::Path;
 use http::StatusCode;
 
 use super::{
-    ResourcePath, Visit,
     exchange::{Answer, Failure, Frame, render},
     flow::Diagram,
     format,
@@ -19,6 +18,7 @@ use super::{
     states::StateFilter,
     subscription_table,
     table::{Column, Key, Table},
+    visit::{ResourcePath, Visit},
 };
 use crate::{
     admin::monitor::{

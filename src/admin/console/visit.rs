@@ -1,0 +1,115 @@
+//! What every handler of the console receives.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::extract::{FromRequest, Path, Request};
+use http::{Method, StatusCode};
+
+use super::{
+    exchange::{Ask, Failure, Frame},
+    gate,
+};
+use crate::{
+    admin::{
+        Admin,
+        auth::{
+            Console,
+            operators::{Operator, Operators},
+        },
+        monitor::{
+            inventory::{Inventory, Item},
+            survey::Survey,
+        },
+    },
+    connector::{Connector, traffic::Flow},
+};
+
+/// How long a page waits for backlogs before it does without them.
+pub(super) const BROKER_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Console {
+    pub(super) fn frame(&self, section: &'static str, title: impl Into<String>, operator: Option<Operator>) -> Frame {
+        Frame {
+            title: title.into(),
+            section,
+            operator,
+            has_password: self.operators.as_ref().is_some_and(Operators::has_password),
+        }
+    }
+}
+
+/// A request that was let in, and what it is about.
+pub(super) struct Visit {
+    pub admin: Arc<Admin>,
+    pub console: Arc<Console>,
+    pub connector: Arc<Connector>,
+    pub ask: Ask,
+    pub operator: Option<Operator>,
+}
+
+/// The project and the ID in a resource's URL.
+pub(super) type ResourcePath = Path<(String, String)>;
+
+impl Visit {
+    pub fn frame(&self, section: &'static str, title: impl Into<String>) -> Frame {
+        self.console.frame(section, title, self.operator.clone())
+    }
+
+    pub fn require_operator(&self) -> Result<(), Failure> {
+        let text = "This page requires signing in. Set CONNECTORS_GCP_ADMIN_PASSWORD_FILE to enable it.";
+        if self.operator.is_some() { Ok(()) } else { Err(Failure::new(StatusCode::FORBIDDEN, text)) }
+    }
+
+    /// False for a script that sends the password with each request.
+    pub fn is_browser(&self) -> bool {
+        self.operator.as_ref().is_some_and(|operator| operator.csrf.is_some())
+    }
+
+    /// The inventory, with every change that this node knows of.
+    pub async fn inventory(&self) -> Result<&Inventory, Failure> {
+        self.admin.monitor.inventory.sync(&self.connector).await?;
+        Ok(&self.admin.monitor.inventory)
+    }
+
+    /// The recent state of every subscription. Also brings the inventory up to date.
+    pub async fn survey(&self) -> Result<Arc<Survey>, Failure> {
+        self.inventory().await?;
+        Ok(self.admin.monitor.survey(&self.connector).await)
+    }
+
+    /// Reads the current backlogs. Those that cannot be read are shown as unavailable.
+    pub async fn refreshed(&self, mut items: Vec<Item>) -> Vec<Item> {
+        items.iter_mut().for_each(|item| item.stats = None);
+        let _ = tokio::time::timeout(BROKER_TIMEOUT, self.admin.monitor.inventory.refresh(&self.connector, &mut items)).await;
+        items
+    }
+
+    /// Messages per second on all nodes.
+    pub fn rate(&self, incarnation: u64, flow: Flow) -> f64 {
+        self.admin.monitor.history.lock().rate(incarnation, flow)
+    }
+}
+
+/// Rejects a POST unless it comes from an operator and passes the CSRF check, so no handler can forget either.
+impl FromRequest<Arc<Admin>> for Visit {
+    type Rejection = Failure;
+
+    async fn from_request(mut request: Request, admin: &Arc<Admin>) -> Result<Self, Failure> {
+        let operator = request.extensions_mut().remove::<Operator>();
+        let ask = Ask::from_request(request, admin).await?;
+        let Some(connector) = admin.connector.get().cloned() else {
+            return Err(Failure::new(StatusCode::SERVICE_UNAVAILABLE, "The broker is not ready yet."));
+        };
+        if ask.method == Method::POST {
+            let text = "The console is read-only. Set CONNECTORS_GCP_ADMIN_PASSWORD_FILE to allow changes.";
+            gate::check_form(&ask, operator.as_ref().ok_or_else(|| Failure::new(StatusCode::FORBIDDEN, text))?)?;
+        }
+        Ok(Self { admin: admin.clone(), console: admin.console.clone(), connector, ask, operator })
+    }
+}
+
+/// Notes in the log what an operator did, and to what.
+pub(super) fn audit(visit: &Visit, action: &str, name: &str, outcome: &str) {
+    let operator = visit.operator.as_ref().map_or("", |operator| operator.name.as_str());
+    tracing::info!(operator, peer = %visit.ask.peer, action, resource = name, outcome, "console");
+}
