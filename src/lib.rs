@@ -1,7 +1,58 @@
-//! Landline: a server for the Google Cloud Pub/Sub API that keeps messages on the operator's own ground.
+//! Landline is a server for the Google Cloud Pub/Sub API that stores messages on PostgreSQL, Redis or local disk.
 //!
-//! The layers, from the edge inwards: `app`, `api` (transports), `connector` (use cases), `rules` (pure decisions),
-//! `broker` (the port and its engines) and `model` (the vocabulary); beside them `telemetry` and `tls`. Imports run inwards only.
+//! # Where to start
+//!
+//! | To | Use |
+//! |---|---|
+//! | Run a node in your process and call it directly | [`connector::Connector`], with [`connector::Options`] and the requests in [`connector::draft`] |
+//! | Keep its data in memory or in a directory | [`broker::embedded::Embedded`] |
+//! | Build and read names and messages | [`model::TopicName`], [`model::SubscriptionName`], [`model::EncodedMessage`] |
+//! | Serve gRPC and REST until the process is signalled | [`app::serve`], with the settings from [`settings::load`] |
+//! | Provide the whole `landline` command | [`run`] |
+//! | Run message transforms in child processes, which can be stopped if they hang | [`use_worker_processes`], first in `main` |
+//!
+//! The other public items are the server's own parts. They stay available and compatible, but few programs need them.
+//!
+//! # A node for a test
+//!
+//! This node keeps its data in memory and opens no port, so each test can have its own.
+//!
+//! ```
+//! use std::time::Duration;
+//!
+//! use landline::{
+//!     broker::embedded::Embedded,
+//!     connector::{
+//!         Connector, Options,
+//!         draft::{SubscriptionDraft, TopicDraft},
+//!     },
+//!     model::{EncodedMessage, SubscriptionName, TopicName},
+//! };
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let node = Connector::open(Embedded::memory(), Options::default()).await?;
+//!
+//! let topic = TopicName::new("shop", "orders")?;
+//! let subscription = SubscriptionName::new("shop", "billing")?;
+//! node.create_topic(TopicDraft { name: topic.to_string(), ..Default::default() }).await?;
+//! let draft = SubscriptionDraft { name: subscription.to_string(), topic: topic.to_string(), ..Default::default() };
+//! node.create_subscription(draft).await?;
+//!
+//! let order = EncodedMessage::encode(b"order 1", [("region", "eu")], "");
+//! node.publish(&topic, vec![order.wire().clone()]).await?;
+//!
+//! let pulled = node.pull(&subscription, 10, Duration::from_secs(5)).await?;
+//! let delivered = &pulled.messages[0];
+//! assert_eq!(EncodedMessage::scan(delivered.message.clone())?.data(), b"order 1");
+//!
+//! node.acknowledge(&subscription, &[delivered.ack_id.clone()]).await?;
+//! assert_eq!(node.backlog(&subscription).await?.undelivered_messages, 0);
+//!
+//! node.drain().await;
+//! # Ok(())
+//! # }
+//! ```
 
 pub mod admin;
 pub mod api;
