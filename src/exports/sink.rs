@@ -16,7 +16,7 @@ use crate::{
     connector::{
         Connector, Error, Options, SubscriptionEntry,
         delivery::{
-            batch::{Batch, Verdict},
+            batch::{LeaseBatch, Verdict},
             channel::Channel,
             consumer::{Profile, Wanted},
             sink::{Limits, Sink, Supply},
@@ -111,7 +111,7 @@ impl<const FILES: bool> Sink for Exporter<FILES> {
         is_configured && serves(options, &entry.subscription)
     }
 
-    async fn limits(&self, entry: &SubscriptionEntry, kept: &mut Batch) -> Limits {
+    async fn limits(&self, entry: &SubscriptionEntry, kept: &mut LeaseBatch) -> Limits {
         let state = &mut *self.state.lock().await;
         if kept.is_empty() {
             // The driver releases kept messages when the subscription changes.
@@ -149,7 +149,7 @@ impl<const FILES: bool> Sink for Exporter<FILES> {
         Limits { deliveries, wanted, recheck_at: Some(recheck_at) }
     }
 
-    async fn deliver(&self, entry: &SubscriptionEntry, batch: &mut Batch, supply: Supply) -> Vec<Verdict> {
+    async fn deliver(&self, entry: &SubscriptionEntry, batch: &mut LeaseBatch, supply: Supply) -> Vec<Verdict> {
         let (state, job) = (&mut *self.state.lock().await, self.job(entry));
         let mut outcomes = Outcomes::new(batch.messages.len(), entry.subscription.enable_message_ordering);
         let written = match &entry.export {
@@ -245,7 +245,7 @@ impl<const FILES: bool> Exporter<FILES> {
         self.connector.options().max_inflight_per_subscription.min(MAX_KEPT_MESSAGES) as usize
     }
 
-    fn is_full(&self, kept: &Batch) -> bool {
+    fn is_full(&self, kept: &LeaseBatch) -> bool {
         kept.bytes() >= MAX_KEPT_BYTES || kept.messages.len() >= self.max_kept()
     }
 
@@ -254,7 +254,7 @@ impl<const FILES: bool> Exporter<FILES> {
         job: Job<'_>,
         config: &BigQuery,
         state: &mut State,
-        batch: &Batch,
+        batch: &LeaseBatch,
         supply: Supply,
         outcomes: &mut Outcomes,
     ) -> Result<(), Fault> {
@@ -317,7 +317,7 @@ impl<const FILES: bool> Exporter<FILES> {
     }
 
     /// Whether the open files must be written before they reach their own limits.
-    async fn must_close(&self, entry: &SubscriptionEntry, state: &mut State, batch: &Batch, supply: Supply) -> bool {
+    async fn must_close(&self, entry: &SubscriptionEntry, state: &mut State, batch: &LeaseBatch, supply: Supply) -> bool {
         let mut is_blocked = false;
         if supply == Supply::Exhausted {
             state.lease_after = Instant::now() + LEASE_INTERVAL;

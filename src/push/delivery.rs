@@ -20,7 +20,7 @@ use crate::{
     connector::{
         Connector, Options, SubscriptionEntry,
         delivery::{
-            batch::{Batch, Verdict},
+            batch::{LeaseBatch, Verdict},
             channel::Channel,
             consumer::{Profile, Wanted},
             sink::{Limits, Sink, Supply},
@@ -100,7 +100,7 @@ impl Sink for Endpoint {
         is_pushed(&entry.subscription)
     }
 
-    async fn limits(&self, entry: &SubscriptionEntry, _: &mut Batch) -> Limits {
+    async fn limits(&self, entry: &SubscriptionEntry, _: &mut LeaseBatch) -> Limits {
         let (pacing, now) = (&mut *self.pacing.lock(), Instant::now());
         let url = &entry.subscription.push_config.endpoint;
         if pacing.url != *url {
@@ -119,7 +119,7 @@ impl Sink for Endpoint {
         Limits { deliveries: if recheck_at.is_some() { 0 } else { pacing.window.size() }, wanted, recheck_at }
     }
 
-    async fn deliver(&self, entry: &SubscriptionEntry, batch: &mut Batch, _: Supply) -> Vec<Verdict> {
+    async fn deliver(&self, entry: &SubscriptionEntry, batch: &mut LeaseBatch, _: Supply) -> Vec<Verdict> {
         // A backoff may have begun during the lease call.
         if self.pacing.lock().not_before > Instant::now() {
             return vec![Verdict::Release];

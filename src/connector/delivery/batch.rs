@@ -28,7 +28,7 @@ pub(crate) enum Verdict {
 }
 
 /// Leased messages that their recipient does not have yet. Dropping the batch releases them and their memory.
-pub(crate) struct Batch {
+pub(crate) struct LeaseBatch {
     channel: Arc<Channel>,
     profile: &'static Profile,
     /// The session that leased the messages, or 0.
@@ -37,7 +37,7 @@ pub(crate) struct Batch {
     permit: Permit,
 }
 
-impl Batch {
+impl LeaseBatch {
     pub(super) fn new(channel: &Arc<Channel>, profile: &'static Profile, messages: Vec<Leased>, permit: Option<Permit>) -> Self {
         let permit = permit.unwrap_or_else(|| channel.memory.permit());
         Self { channel: channel.clone(), profile, session: 0, messages, permit }
@@ -144,7 +144,7 @@ impl Batch {
     }
 }
 
-impl Drop for Batch {
+impl Drop for LeaseBatch {
     fn drop(&mut self) {
         if !self.is_empty() {
             drop(self.decide([]));

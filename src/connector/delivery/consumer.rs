@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::{
     Delivery,
-    batch::{Batch, Verdict},
+    batch::{LeaseBatch, Verdict},
     channel::Channel,
 };
 use crate::{
@@ -47,7 +47,7 @@ pub(crate) struct Wanted {
 }
 
 pub(crate) enum Found {
-    Messages(Batch),
+    Messages(LeaseBatch),
     /// The messages were not for the recipient, but there may be others.
     Screened,
     /// [`Consumer::ready`] tells when to try again.
@@ -150,7 +150,7 @@ impl Consumer {
         };
         let was_empty = leased.is_empty();
         let mut missing = memory.as_ref().err().map(|shortfall| shortfall.bytes);
-        let mut batch = Batch::new(&self.channel, self.profile, leased, memory.ok().flatten());
+        let mut batch = LeaseBatch::new(&self.channel, self.profile, leased, memory.ok().flatten());
         batch.session = self.session.id;
         if missing.is_none() {
             self.screen(delivery, entry, &mut batch).await?;
@@ -203,7 +203,7 @@ impl Consumer {
         Some((permit, messages.max(1), bytes.min(wanted.bytes).max(1)))
     }
 
-    async fn screen(&self, delivery: &Delivery, entry: &SubscriptionEntry, batch: &mut Batch) -> Result<(), Error> {
+    async fn screen(&self, delivery: &Delivery, entry: &SubscriptionEntry, batch: &mut LeaseBatch) -> Result<(), Error> {
         if let Some(withheld) = self.grace.withhold(&batch.messages, entry.subscription.enable_message_ordering) {
             self.channel.broker.rest(&self.channel.queue, &self.session);
             batch

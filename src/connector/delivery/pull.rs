@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::{
     Delivery,
-    batch::Batch,
+    batch::LeaseBatch,
     channel::Channel,
     consumer::{Consumer, Found, Profile, Wanted},
 };
@@ -59,7 +59,7 @@ pub struct Pulled {
 /// Gives messages back, as if they had not been delivered, if their response could not be sent: while it is
 /// [armed](Self::arm), until it is [marked as sent](Self::sent).
 pub struct Receipt {
-    batch: Batch,
+    batch: LeaseBatch,
     /// The memory of the response.
     pub(crate) permit: Option<Permit>,
     armed: AtomicBool,
@@ -144,7 +144,7 @@ impl Delivery {
             };
             let mut batch = match self.pull_from(&entry, &channel, wanted, until, search_until).await? {
                 Some(Found::Messages(batch)) => batch,
-                Some(Found::Nothing | Found::Screened) => Batch::new(&channel, &PULL, Vec::new(), None),
+                Some(Found::Nothing | Found::Screened) => LeaseBatch::new(&channel, &PULL, Vec::new(), None),
                 Some(Found::Changed | Found::Gone) => {
                     restarts += 1;
                     continue;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{
     Delivery,
-    batch::{Batch, Verdict},
+    batch::{LeaseBatch, Verdict},
     pull::PULL,
 };
 use crate::{
@@ -23,13 +23,13 @@ const MAX_BACKOFF_MS: u64 = 10_000;
 impl Delivery {
     /// [`screen`](Self::screen) for messages that the caller has leased itself.
     pub async fn deliverable(&self, entry: &SubscriptionEntry, leased: Vec<Leased>) -> Result<Vec<Leased>, Error> {
-        let mut batch = Batch::new(&self.channel(&entry.queue), &PULL, leased, None);
+        let mut batch = LeaseBatch::new(&self.channel(&entry.queue), &PULL, leased, None);
         self.screen(entry, &mut batch).await?;
         Ok(batch.take())
     }
 
     /// Acknowledges messages that the filter excludes or that are for other subscriptions, and transforms the rest.
-    pub(super) async fn screen(&self, entry: &SubscriptionEntry, batch: &mut Batch) -> Result<(), Error> {
+    pub(super) async fn screen(&self, entry: &SubscriptionEntry, batch: &mut LeaseBatch) -> Result<(), Error> {
         let count = batch.messages.len();
         let matches = |leased: &Leased| {
             entry.is_recipient(&leased.message)

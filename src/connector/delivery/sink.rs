@@ -22,7 +22,7 @@ use tracing::Instrument;
 
 use super::{
     Delivery,
-    batch::{Batch, Verdict},
+    batch::{LeaseBatch, Verdict},
     channel::Channel,
     consumer::{Consumer, Found, Profile, Wanted},
 };
@@ -56,10 +56,15 @@ pub(crate) trait Sink: Send + Sync + 'static {
     fn serves(options: &Options, entry: &SubscriptionEntry) -> bool;
 
     /// What the destination accepts now. Called before every lease.
-    fn limits(&self, entry: &SubscriptionEntry, kept: &mut Batch) -> impl Future<Output = Limits> + Send;
+    fn limits(&self, entry: &SubscriptionEntry, kept: &mut LeaseBatch) -> impl Future<Output = Limits> + Send;
 
     /// Returns a verdict for each message. A message without one is released.
-    fn deliver(&self, entry: &SubscriptionEntry, batch: &mut Batch, supply: Supply) -> impl Future<Output = Vec<Verdict>> + Send;
+    fn deliver(
+        &self,
+        entry: &SubscriptionEntry,
+        batch: &mut LeaseBatch,
+        supply: Supply,
+    ) -> impl Future<Output = Vec<Verdict>> + Send;
 
     /// Called when the last delivery has ended.
     fn close(&self) -> impl Future<Output = ()> + Send {
@@ -114,7 +119,7 @@ struct Driver<S> {
     tasks: JoinSet<Option<Consumer>>,
     /// An estimate of how many ordering keys have a message ready.
     ready_keys: usize,
-    kept: Batch,
+    kept: LeaseBatch,
     lacking_since: Option<Instant>,
     backoff: Backoff,
 }
@@ -133,7 +138,7 @@ impl Delivery {
         let Some(entry) = self.served::<S>(&name, &stop).await else { return };
         let channel = self.channel(&entry.queue);
         let Some(sink) = open(&channel) else { return };
-        let kept = Batch::new(&channel, S::PROFILE, Vec::new(), None);
+        let kept = LeaseBatch::new(&channel, S::PROFILE, Vec::new(), None);
         let shared = Arc::new(Shared { sink, channel, stop, delivering: AtomicUsize::new(0), delivered: Notify::new() });
         let (idle, tasks, ready_keys, lacking_since) = Default::default();
         Driver { delivery: self.clone(), entry, shared, idle, tasks, ready_keys, kept, lacking_since, backoff: BACKOFF }
@@ -235,7 +240,7 @@ impl<S: Sink> Driver<S> {
 
     /// Leases with `count` consumers at once. Those that get nothing are idle again, and the last of them waits for messages.
     /// Also returns whether to lease again at once.
-    async fn lease(&mut self, count: usize, wanted: Wanted) -> Result<(Vec<(Consumer, Batch)>, bool), Error> {
+    async fn lease(&mut self, count: usize, wanted: Wanted) -> Result<(Vec<(Consumer, LeaseBatch)>, bool), Error> {
         let (delivery, entry) = (&*self.delivery, &*self.entry);
         let calls = (0..count).map(|_| {
             let mut consumer = self.idle.pop().unwrap_or_else(|| Consumer::new(&self.shared.channel, S::PROFILE));
@@ -310,7 +315,7 @@ impl<S: Sink> Driver<S> {
         Ok(progressed)
     }
 
-    fn spawn(&mut self, mut batch: Batch, consumer: Option<Consumer>) {
+    fn spawn(&mut self, mut batch: LeaseBatch, consumer: Option<Consumer>) {
         let (shared, entry) = (self.shared.clone(), self.entry.clone());
         shared.delivering.fetch_add(1, SeqCst);
         let delivery = async move {
@@ -354,9 +359,9 @@ impl<S: Sink> Driver<S> {
 }
 
 impl<S: Sink> Shared<S> {
-    async fn write(&self, batch: &mut Batch, verdicts: Vec<Verdict>) {
+    async fn write(&self, batch: &mut LeaseBatch, verdicts: Vec<Verdict>) {
         let channel = &self.channel;
-        // Messages that the sink took with `Batch::send` are counted already.
+        // Messages that the sink took with `LeaseBatch::send` are counted already.
         let attempted =
             batch.messages.iter().zip(&verdicts).filter(|(_, verdict)| matches!(verdict, Verdict::Ack | Verdict::Nack(_)));
         let sizes: Vec<_> = attempted.map(|(leased, _)| leased.message.len()).filter(|size| *size > 0).collect();

@@ -26,7 +26,7 @@ use crate::{
         Options, SubscriptionEntry,
         delivery::{
             Delivery,
-            batch::{Batch, Verdict},
+            batch::{LeaseBatch, Verdict},
             channel::Channel,
             consumer::{Profile, Wanted},
             sink::{Limits, Sink, Supply},
@@ -57,7 +57,7 @@ struct State {
     not_before: Option<Instant>,
 }
 
-fn is_full(kept: &Batch) -> bool {
+fn is_full(kept: &LeaseBatch) -> bool {
     kept.messages.len() >= MAX_KEPT_MESSAGES || kept.bytes() >= MAX_KEPT_BYTES
 }
 
@@ -74,7 +74,7 @@ impl Sink for Outbound {
         options.is_bridged(&entry.subscription)
     }
 
-    async fn limits(&self, entry: &SubscriptionEntry, kept: &mut Batch) -> Limits {
+    async fn limits(&self, entry: &SubscriptionEntry, kept: &mut LeaseBatch) -> Limits {
         let not_before = self.state.lock().not_before.filter(|at| *at > Instant::now());
         let (deliveries, messages, recheck_at) = match not_before {
             Some(at) => (0, 0, at),
@@ -89,7 +89,7 @@ impl Sink for Outbound {
         Limits { deliveries, wanted, recheck_at: Some(recheck_at) }
     }
 
-    async fn deliver(&self, entry: &SubscriptionEntry, batch: &mut Batch, supply: Supply) -> Vec<Verdict> {
+    async fn deliver(&self, entry: &SubscriptionEntry, batch: &mut LeaseBatch, supply: Supply) -> Vec<Verdict> {
         // After a seek a message can be here twice, and only its later lease is valid.
         batch.messages.sort_by_key(|leased| (leased.token.sequence, Reverse(leased.token.lease)));
         batch.messages.dedup_by_key(|leased| leased.token.sequence);
@@ -111,14 +111,14 @@ impl Outbound {
     }
 
     /// Returns when to try again.
-    fn halt(&self, halt: &Halt, kept: &mut Batch) -> Instant {
+    fn halt(&self, halt: &Halt, kept: &mut LeaseBatch) -> Instant {
         if matches!(halt, Halt::Standby) {
             kept.release();
         }
         *self.state.lock().not_before.insert(Instant::now() + self.target.halted(halt))
     }
 
-    async fn messages_to_lease(&self, entry: &SubscriptionEntry, kept: &Batch) -> Result<usize, Halt> {
+    async fn messages_to_lease(&self, entry: &SubscriptionEntry, kept: &LeaseBatch) -> Result<usize, Halt> {
         let capacity = self.delivery.options.redis_streams_max_length.saturating_sub(self.target.lock().await?);
         self.target.meter.paused.store(u64::from(capacity == 0), Relaxed);
         let capacity = capacity.min(BATCH_MESSAGES as u64) as usize;
@@ -139,7 +139,12 @@ impl Outbound {
     }
 
     /// `batch` is sorted by sequence.
-    async fn append_oldest(&self, entry: &SubscriptionEntry, batch: &mut Batch, supply: Supply) -> Result<Vec<Verdict>, Halt> {
+    async fn append_oldest(
+        &self,
+        entry: &SubscriptionEntry,
+        batch: &mut LeaseBatch,
+        supply: Supply,
+    ) -> Result<Vec<Verdict>, Halt> {
         let capacity = self.state.lock().capacity;
         let oldest = self.peek(entry, batch.messages.len().min(capacity)).await?;
         // A seek or retention has removed the earlier ones.

@@ -17,7 +17,7 @@ use crate::{
         Error,
         delivery::{
             Delivery,
-            batch::Batch,
+            batch::LeaseBatch,
             channel::Channel,
             consumer::{Consumer, Found, Profile, Wanted},
         },
@@ -161,7 +161,7 @@ impl Outgoing {
 
     /// `None` if the stream may not lease now.
     async fn lease(&mut self, deadline_ms: u64) -> Result<Option<Found>, Error> {
-        let is_live = |carried: &Batch| carried.deadline_at_ms() > Some(self.delivery.broker.now_ms());
+        let is_live = |carried: &LeaseBatch| carried.deadline_at_ms() > Some(self.delivery.broker.now_ms());
         if let Some(carried) = self.shared.take_carried().filter(is_live) {
             return Ok(Some(Found::Messages(carried)));
         }
@@ -191,7 +191,7 @@ impl Outgoing {
         Ok(Some(found))
     }
 
-    fn respond(&mut self, mut batch: Batch) -> Response {
+    fn respond(&mut self, mut batch: LeaseBatch) -> Response {
         let fitting = flow_control::fitting(batch.messages.iter().map(|l| l.message.len()), MAX_RESPONSE_BYTES);
         let carried = (fitting < batch.messages.len()).then(|| batch.split_off(fitting));
         let left_ms = batch.deadline_at_ms().unwrap_or_default().saturating_sub(self.delivery.broker.now_ms());

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
 use super::{Confirmation, StreamResponse};
-use crate::connector::{Error, SubscriptionEntry, delivery::batch::Batch};
+use crate::connector::{Error, SubscriptionEntry, delivery::batch::LeaseBatch};
 
 /// Confirmed ids that may wait for the client to read them before no more of its requests are read: about 700 KB.
 const MAX_CONFIRMATIONS: usize = 4000;
@@ -40,9 +40,9 @@ struct State {
 #[derive(Default)]
 pub(super) struct Unsent {
     /// The leases of the response that was last given to the transport.
-    pub handed: Option<Batch>,
+    pub handed: Option<LeaseBatch>,
     /// Too large for that response.
-    pub carried: Option<Batch>,
+    pub carried: Option<LeaseBatch>,
     /// When the first of these leases ends.
     pub expires: Option<Instant>,
     /// The incoming half has looked at this before.
@@ -198,7 +198,7 @@ impl Shared {
     }
 
     /// Takes what was left over from the last response.
-    pub fn take_carried(&self) -> Option<Batch> {
+    pub fn take_carried(&self) -> Option<LeaseBatch> {
         self.state.lock().unsent.carried.take()
     }
 
