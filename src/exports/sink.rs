@@ -12,7 +12,7 @@ use super::{
     rows::{self, blame::History},
 };
 use crate::{
-    broker::{self, DeadLetter, Leased, room::Cost},
+    broker::{self, Leased, room::Cost},
     connector::{
         Connector, Error, Options, SubscriptionEntry,
         delivery::{
@@ -356,13 +356,12 @@ impl<const FILES: bool> Exporter<FILES> {
                         state.status.failure = Some((now_ms, reason.clone()));
                         state.status.failed_message_id = EncodedMessage::sealed(&leased.message).map_or("", |(id, _)| id).into();
                     }
-                    let Leased { token, delivery_attempt: attempts, message, .. } = leased.clone();
-                    if policy.is_some_and(|policy| attempts >= policy.max_delivery_attempts) {
+                    if policy.is_some_and(|policy| leased.delivery_attempt >= policy.max_delivery_attempts) {
                         last_attempts.push(index);
-                        letters.push((DeadLetter { token, attempts, message }, reason.clone()));
+                        letters.push((leased.clone(), reason.clone()));
                     }
                     // From 100 ms to a minute, unless the attempts are limited.
-                    let doublings = if policy.is_some() { 0 } else { token.attempt.saturating_sub(1).min(10) };
+                    let doublings = if policy.is_some() { 0 } else { leased.token.attempt.saturating_sub(1).min(10) };
                     Verdict::Nack(broker::Backoff::AtLeast((100_u64 << doublings).min(60_000)))
                 }
             });

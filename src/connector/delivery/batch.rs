@@ -8,7 +8,7 @@ use super::{
     decided::{Decided, Verdicts},
 };
 use crate::{
-    broker::{Backoff, DeadlineChange, EngineError, LeaseToken, Leased},
+    broker::{Backoff, DeadLetter, DeadlineChange, EngineError, LeaseToken, Leased},
     model::budget::Permit,
 };
 
@@ -20,17 +20,25 @@ pub(crate) enum Verdict {
     Nack(Backoff),
     /// Available again at once, without counting an attempt.
     Release,
-    /// The sink has published it to the dead-letter topic.
-    #[cfg_attr(not(feature = "exports"), allow(dead_code))]
+    /// It has been published to the dead-letter topic.
     Forwarded,
     /// Stays in the batch.
     Keep,
+}
+
+/// How the broker has given out a message.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Hold {
+    Lease,
+    /// A nack returns a dead letter to its subscription. One that is released is offered again when its hold expires.
+    DeadLetter,
 }
 
 /// Leased messages that their recipient does not have yet. Dropping the batch releases them and their memory.
 pub(crate) struct LeaseBatch {
     channel: Arc<Channel>,
     profile: &'static Profile,
+    hold: Hold,
     /// The session that leased the messages, or 0.
     pub(super) session: u64,
     pub messages: Vec<Leased>,
@@ -40,7 +48,22 @@ pub(crate) struct LeaseBatch {
 impl LeaseBatch {
     pub(super) fn new(channel: &Arc<Channel>, profile: &'static Profile, messages: Vec<Leased>, permit: Option<Permit>) -> Self {
         let permit = permit.unwrap_or_else(|| channel.memory.permit());
-        Self { channel: channel.clone(), profile, session: 0, messages, permit }
+        Self { channel: channel.clone(), profile, hold: Hold::Lease, session: 0, messages, permit }
+    }
+
+    /// Dead letters that the broker holds for this node until `deadline_at_ms`.
+    pub(super) fn of_dead_letters(
+        channel: &Arc<Channel>,
+        profile: &'static Profile,
+        letters: Vec<DeadLetter>,
+        deadline_at_ms: u64,
+        permit: Option<Permit>,
+    ) -> Self {
+        let leased =
+            |DeadLetter { token, attempts, message }| Leased { token, deadline_at_ms, delivery_attempt: attempts, message };
+        let mut batch = Self::new(channel, profile, letters.into_iter().map(leased).collect(), permit);
+        batch.hold = Hold::DeadLetter;
+        batch
     }
 
     pub fn is_empty(&self) -> bool {
@@ -69,6 +92,7 @@ impl LeaseBatch {
     /// Moves the messages from index `at` on into a batch of their own.
     pub fn split_off(&mut self, at: usize) -> Self {
         let mut rest = Self::new(&self.channel, self.profile, self.messages.split_off(at), None);
+        rest.hold = self.hold;
         rest.session = self.session;
         rest.permit = self.permit.split(rest.cost());
         rest
@@ -111,9 +135,13 @@ impl LeaseBatch {
     pub fn decide(&mut self, verdicts: impl IntoIterator<Item = Verdict>) -> Decided {
         let mut verdicts = verdicts.into_iter();
         let mut decided = Verdicts { session: self.session, ..Verdicts::default() };
+        let is_dead_letter = self.hold == Hold::DeadLetter;
         self.messages.retain(|&Leased { token, deadline_at_ms, .. }| {
             match verdicts.next().unwrap_or(Verdict::Release) {
                 Verdict::Keep => return true,
+                Verdict::Ack | Verdict::Forwarded if is_dead_letter => decided.removed_dead_letters.push(token),
+                Verdict::Nack(_) if is_dead_letter => decided.returned_dead_letters.push(token),
+                Verdict::Release if is_dead_letter => {}
                 Verdict::Ack => decided.acks.push(token),
                 Verdict::Forwarded => decided.forwarded.push(token),
                 Verdict::Nack(backoff) => decided.nacks.push(DeadlineChange { token, deadline_ms: 0, backoff, max_life_ms: 0 }),
@@ -130,7 +158,8 @@ impl LeaseBatch {
     /// Extends the leases for as long as it is polled.
     pub(super) fn keep_leased(&self, deadline_ms: u64) -> impl Future<Output = Infallible> + use<> {
         let change = |token| DeadlineChange { token, deadline_ms, backoff: Backoff::None, max_life_ms: 0 };
-        let (channel, changes): (_, Vec<_>) = (self.channel.clone(), self.tokens().into_iter().map(change).collect());
+        let changes: Vec<_> = self.tokens().into_iter().map(change).collect();
+        let channel = self.channel.clone();
         async move {
             loop {
                 tokio::time::sleep(Duration::from_millis(deadline_ms / 4)).await;

@@ -13,10 +13,14 @@ use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::Delivery;
+use super::{
+    Delivery,
+    batch::{LeaseBatch, Verdict},
+    consumer::Profile,
+};
 use crate::{
     broker::{
-        DeadLetter, EngineError, Kind, Record,
+        self, EngineError, Kind, Leased, Record,
         room::{Cost, Fetched, Room},
     },
     connector::{
@@ -30,6 +34,7 @@ use crate::{
     model::{
         EncodedMessage, Subscription, SubscriptionName, TopicName,
         budget::{DELIVERIES, Permit},
+        meter::add,
     },
     retry::Backoff,
     rules::dead_letter,
@@ -38,7 +43,7 @@ use crate::{
 /// Dead letters per publish. The broker also limits their bytes.
 const BATCH: usize = 16;
 /// A dead letter is in memory as it was read, with its added attributes, and as the broker writes it.
-const COST: Cost = Cost { copies: 3, per_message: 512 };
+static FORWARDING: Profile = Profile { label: None, cost: Cost { copies: 3, per_message: 512 } };
 /// Subscriptions whose statistics a scan reads at a time.
 const CONCURRENCY: usize = 16;
 /// How long the broker gives a dead letter to nobody else. Much longer than a publish takes, because a letter that is given
@@ -125,7 +130,9 @@ impl Role for Forwarder {
             }
         };
         // After a failure, the worker stays until the broker offers the held messages again.
-        let (mut permit, mut backoff, mut stay_until) = (None, RETRY_BACKOFF, Instant::now());
+        let mut stay_until = Instant::now();
+        let mut backoff = RETRY_BACKOFF;
+        let mut permit = None;
         while !stop.is_cancelled() {
             let began = Instant::now();
             match delivery.forward_some(&name, permit.take()).await {
@@ -138,7 +145,8 @@ impl Role for Forwarder {
                         sleep(HOLD - MEMORY_WAIT).await;
                         DELIVERIES.account(name.as_str()).acquire(size).await
                     };
-                    (permit, stay_until) = (stop.run_until_cancelled(wait).await, began + 2 * HOLD);
+                    permit = stop.run_until_cancelled(wait).await;
+                    stay_until = began + 2 * HOLD;
                 }
                 Err(error) => {
                     warn(error.internal().unwrap_or("the broker is busy")).await;
@@ -153,7 +161,8 @@ impl Role for Forwarder {
 impl Delivery {
     /// Forwards the pending dead letters before a seek, which would treat them as backlog.
     pub(in crate::connector) async fn flush_dead_letters(&self, name: &SubscriptionName) -> Result<(), Error> {
-        let (deadline, mut backoff) = (Instant::now() + FLUSH_TIMEOUT, FLUSH_BACKOFF);
+        let deadline = Instant::now() + FLUSH_TIMEOUT;
+        let mut backoff = FLUSH_BACKOFF;
         // Each batch counts for at least one, so that consumers that keep failing cannot delay the seek indefinitely.
         let mut pending = self.resources.backlog(name).await?.dead_letters;
         while pending > 0 {
@@ -179,109 +188,93 @@ impl Delivery {
     /// `permit` is memory that the caller has already waited for.
     async fn forward_some(&self, name: &SubscriptionName, permit: Option<Permit>) -> Result<Forwarded, Error> {
         let entry = self.resources.subscription(name).await?;
-        let permit = permit.unwrap_or_else(|| DELIVERIES.account(name.as_str()).permit());
-        let room = Room::new(permit, COST, MEMORY_WAIT);
+        let channel = self.channel(&entry.queue);
+        let room = Room::new(permit.unwrap_or_else(|| channel.memory.permit()), FORWARDING.cost, MEMORY_WAIT);
         let Fetched { value: letters, memory } = match self.broker.take_dead_letters(&entry.queue, BATCH, HOLD, room).await {
             Err(EngineError::Gone) => return Ok(Forwarded::Nothing),
             fetched => fetched?,
         };
-        if let Err(shortfall) = memory {
-            return Ok(Forwarded::NoMemory(shortfall.bytes));
-        }
-        if letters.is_empty() {
-            return Ok(Forwarded::Nothing);
-        }
-        let tokens: Vec<_> = letters.iter().map(|letter| letter.token).collect();
+        let permit = match memory {
+            Ok(_) if letters.is_empty() => return Ok(Forwarded::Nothing),
+            Ok(permit) => permit,
+            Err(shortfall) => return Ok(Forwarded::NoMemory(shortfall.bytes)),
+        };
+        let held_until_ms = self.broker.now_ms() + HOLD.as_millis() as u64;
+        let mut batch = LeaseBatch::of_dead_letters(&channel, &FORWARDING, letters, held_until_ms, permit);
         let entry = self.resources.current(entry).await?;
-        let topic = entry.subscription.dead_letter_policy.as_ref().and_then(|policy| policy.dead_letter_topic.as_ref());
-        let refused = match topic {
+        let rejection = match dead_letter_topic(&entry) {
             None => Some("the subscription has no dead-letter topic any more".to_owned()),
             Some(topic) => {
-                let stored: Vec<_> = letters.iter().map(|letter| letter.message.clone()).collect();
-                let errors = self.transforms.errors_of(name.as_str(), &entry.transforms, &stored, REASONS).await;
-                self.publish_dead_letters(&entry, topic, letters, errors).await?
+                let errors = self.transforms.errors_of(name.as_str(), &entry.transforms, &batch.messages, REASONS).await;
+                self.publish_dead_letters(&entry, topic, &batch.messages, errors).await?
             }
         };
-        let counts = &self.dead_letters;
-        let count = if refused.is_some() { &counts.failed } else { &counts.forwarded };
-        count.fetch_add(tokens.len() as u64, Ordering::Relaxed);
-        let meter = self.observer.meters.subscriptions.get(&entry.queue.channel);
-        let count = if refused.is_some() { &meter.dead_letters_returned } else { &meter.dead_lettered };
-        count.fetch_add(tokens.len() as u64, Ordering::Relaxed);
-        self.broker.settle_dead_letters(&entry.queue, &tokens, refused.is_none()).await?;
-        if refused.is_none() {
-            self.observer.traffic.add(entry.queue.incarnation, Flow::DeadLettered, tokens.len());
+        if rejection.is_some() {
+            add(&self.dead_letters.failed, batch.messages.len() as u64);
+            add(&channel.meter.dead_letters_returned, batch.messages.len() as u64);
         }
-        Ok(refused.map_or(Forwarded::Done, Forwarded::Returned))
+        let verdict = if rejection.is_some() { Verdict::Nack(broker::Backoff::None) } else { Verdict::Forwarded };
+        batch.decide(std::iter::repeat(verdict)).try_write().await?;
+        // The backlog changes only now, after the messages were counted.
+        self.observer.traffic.mark_changed(entry.queue.incarnation);
+        Ok(rejection.map_or(Forwarded::Done, Forwarded::Returned))
     }
 
     /// Publishes messages that failed their last attempt, each with its reason, which the broker does not store. They are still
     /// leased: the caller removes them if this returns true, and otherwise nacks them, which leaves them to the forwarder.
     #[cfg(feature = "exports")]
-    pub(crate) async fn forward_failed(
-        &self,
-        entry: &SubscriptionEntry,
-        failed: Vec<(DeadLetter, String)>,
-    ) -> Result<bool, Error> {
-        let policy = entry.subscription.dead_letter_policy.as_ref();
-        let Some(topic) = policy.and_then(|policy| policy.dead_letter_topic.as_ref()) else { return Ok(false) };
+    pub(crate) async fn forward_failed(&self, entry: &SubscriptionEntry, failed: Vec<(Leased, String)>) -> Result<bool, Error> {
+        let Some(topic) = dead_letter_topic(entry) else { return Ok(false) };
         let (mut letters, errors): (Vec<_>, Vec<_>) = failed.into_iter().map(|(letter, reason)| (letter, Some(reason))).unzip();
         // A dead letter is the message as it was before the subscription's transforms.
         let transformed = if entry.transforms.is_empty() { 0 } else { letters.len() };
         for letter in &mut letters[..transformed] {
             let from = letter.token.sequence;
             let request =
-                crate::broker::PeekRequest { queue: entry.queue.clone(), from, max_messages: 1, max_bytes: u64::from(u32::MAX) };
+                broker::PeekRequest { queue: entry.queue.clone(), from, max_messages: 1, max_bytes: u64::from(u32::MAX) };
             let mut peek = self.broker.peek(request, Room::unlimited()).await?.value;
-            let Some(stored) = peek.messages.pop().filter(|found| found.sequence == from) else {
-                return Ok(false);
-            };
+            let Some(stored) = peek.messages.pop().filter(|found| found.sequence == from) else { return Ok(false) };
             letter.message = stored.message;
         }
-        let count = letters.len();
-        if self.publish_dead_letters(entry, topic, letters, errors).await?.is_some() {
-            return Ok(false);
-        }
-        self.dead_letters.forwarded.fetch_add(count as u64, Ordering::Relaxed);
-        self.observer.meters.subscriptions.get(&entry.queue.channel).dead_lettered.fetch_add(count as u64, Ordering::Relaxed);
-        self.observer.traffic.add(entry.queue.incarnation, Flow::DeadLettered, count);
-        Ok(true)
+        Ok(self.publish_dead_letters(entry, topic, &letters, errors).await?.is_none())
     }
 
-    /// Answers why the letters can't be published, if that is not for the broker's momentary state.
+    /// Publishes and counts dead letters. Returns the reason if they cannot be published and a retry would not help.
     async fn publish_dead_letters(
         &self,
         source: &SubscriptionEntry,
         topic: &TopicName,
-        letters: Vec<DeadLetter>,
+        letters: &[Leased],
         errors: Vec<Option<String>>,
     ) -> Result<Option<String>, Error> {
         let name = &source.subscription.name;
-        let forwarded = |(letter, error): (DeadLetter, Option<String>)| {
-            dead_letter::forwarded(letter.message, name, letter.attempts, error.as_deref())
+        let forwarded = |(letter, error): (&Leased, Option<String>)| {
+            dead_letter::forwarded(letter.message.clone(), name, letter.delivery_attempt, error.as_deref())
         };
-        let messages: Vec<EncodedMessage> = match letters.into_iter().zip(errors).map(forwarded).collect() {
+        let messages: Vec<EncodedMessage> = match letters.iter().zip(errors).map(forwarded).collect() {
             Ok(messages) => messages,
             Err(error) => return Ok(Some(format!("a stored message can't be read: {error}"))),
         };
         match self.publisher.publish(PublishRequest::accepted(Destination::Topic(topic), &messages).using_reserve()).await {
-            Ok(ids) => {
-                self.observer.activity(&source.queue).dead_lettered(ids.len(), self.broker.now_ms());
-                if self
-                    .resources
-                    .topic(topic)
-                    .await
-                    .is_ok_and(|topic| topic.route().is_some_and(|route| route.targets.is_empty()))
-                {
-                    let meter = self.observer.meters.subscriptions.get(&source.queue.channel);
-                    meter.dead_letters_unsubscribed.fetch_add(ids.len() as u64, Ordering::Relaxed);
-                }
-                Ok(None)
-            }
-            Err(Error::NotFound(_)) => Ok(Some(format!("the topic {topic} does not exist"))),
-            Err(error) => Err(error),
+            Ok(_) => {}
+            Err(Error::NotFound(_)) => return Ok(Some(format!("the topic {topic} does not exist"))),
+            Err(error) => return Err(error),
         }
+        let channel = self.channel(&source.queue);
+        let count = messages.len();
+        add(&self.dead_letters.forwarded, count as u64);
+        add(&channel.meter.dead_lettered, count as u64);
+        channel.activity.dead_lettered(count, self.broker.now_ms());
+        self.observer.traffic.add(source.queue.incarnation, Flow::DeadLettered, count);
+        if self.resources.topic(topic).await.is_ok_and(|topic| topic.route().is_some_and(|route| route.targets.is_empty())) {
+            add(&channel.meter.dead_letters_unsubscribed, count as u64);
+        }
+        Ok(None)
     }
+}
+
+fn dead_letter_topic(entry: &SubscriptionEntry) -> Option<&TopicName> {
+    entry.subscription.dead_letter_policy.as_ref()?.dead_letter_topic.as_ref()
 }
 
 #[cfg(test)]

@@ -26,6 +26,9 @@ pub(super) struct Verdicts {
     pub forwarded: Vec<LeaseToken>,
     pub nacks: Vec<DeadlineChange>,
     pub releases: Vec<LeaseToken>,
+    /// Dead letters that were forwarded, and those that go back to the subscription.
+    pub removed_dead_letters: Vec<LeaseToken>,
+    pub returned_dead_letters: Vec<LeaseToken>,
     /// When the last of the leases ends.
     pub deadline_at_ms: u64,
 }
@@ -48,7 +51,8 @@ struct Pending {
 
 impl Verdicts {
     fn is_empty(&self) -> bool {
-        self.acks.is_empty() && self.forwarded.is_empty() && self.nacks.is_empty() && self.releases.is_empty()
+        let lists = [&self.acks, &self.forwarded, &self.releases, &self.removed_dead_letters, &self.returned_dead_letters];
+        self.nacks.is_empty() && lists.iter().all(|tokens| tokens.is_empty())
     }
 
     /// Fails if the verdicts must be written again.
@@ -58,13 +62,23 @@ impl Verdicts {
         // Releases come last, so that a released message cannot overtake a failed one of its ordering key.
         let released =
             if self.releases.is_empty() { Ok(()) } else { channel.broker.release(&channel.queue, &self.releases).await };
-        match acked.and_then(all_known).and(nacked.and_then(all_known)).and(released) {
+        let settled = self.settle_dead_letters(channel).await;
+        match acked.and_then(all_known).and(nacked.and_then(all_known)).and(released).and(settled) {
             Ok(()) | Err(EngineError::Gone) => Ok(()),
             Err(error @ EngineError::Unavailable(_)) => Err(error),
             // This error may be permanent, and the expired leases no longer hold their keys.
             Err(_) if channel.broker.now_ms() > self.deadline_at_ms => Ok(()),
             Err(error) => Err(error),
         }
+    }
+
+    async fn settle_dead_letters(&self, channel: &Channel) -> Result<(), EngineError> {
+        for (tokens, forwarded) in [(&self.removed_dead_letters, true), (&self.returned_dead_letters, false)] {
+            if !tokens.is_empty() {
+                channel.broker.settle_dead_letters(&channel.queue, tokens, forwarded).await?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -82,6 +96,13 @@ impl Decided {
             Ok(()) => self.verdicts = Verdicts::default(),
             failed => self.channel.log_failure(failed),
         }
+    }
+
+    /// The same for a caller that handles the failure.
+    pub async fn try_write(mut self) -> Result<(), EngineError> {
+        self.verdicts.write(&self.channel).await?;
+        self.verdicts = Verdicts::default();
+        Ok(())
     }
 }
 

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use super::{Pipeline, Transformed, Transforms};
 use crate::{
     broker::Leased,
@@ -34,7 +32,7 @@ impl Transforms {
         Err(REFUSED)
     }
 
-    pub async fn errors_of(&self, _: &str, _: &Pipeline, messages: &[Bytes], _: Duration) -> Vec<Option<String>> {
+    pub async fn errors_of(&self, _: &str, _: &Pipeline, messages: &[Leased], _: Duration) -> Vec<Option<String>> {
         vec![None; messages.len()]
     }
 }

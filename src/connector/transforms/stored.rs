@@ -66,13 +66,19 @@ impl Transforms {
 
     /// The error of each message that the transforms fail on. A failed delivery stores no reason, so the functions run again.
     /// Messages that get no turn within `time` have no error.
-    pub async fn errors_of(&self, owner: &str, transforms: &Pipeline, messages: &[Bytes], time: Duration) -> Vec<Option<String>> {
+    pub async fn errors_of(
+        &self,
+        owner: &str,
+        transforms: &Pipeline,
+        messages: &[Leased],
+        time: Duration,
+    ) -> Vec<Option<String>> {
         let mut errors = vec![None; messages.len()];
         if transforms.is_empty() {
             return errors;
         }
         let until = Instant::now() + time;
-        for (message, slot) in messages.iter().zip(&mut errors) {
+        for (Leased { message, .. }, slot) in messages.iter().zip(&mut errors) {
             let Some(input) = input(message) else { continue };
             let run = self.pool.run(owner, transforms, std::slice::from_ref(&input), until);
             // The pool itself waits longer for a function that does not end.

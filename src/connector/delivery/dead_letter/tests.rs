@@ -152,3 +152,29 @@ async fn a_seek_first_forwards_pending_dead_letters_even_those_of_a_failed_node(
     assert_eq!(rig.texts(&watch).await, ["pending", "held"]);
     assert_eq!(rig.backlog(&sub).await, 0);
 }
+
+#[tokio::test]
+async fn a_dropped_batch_stays_held_and_an_unwritten_verdict_still_removes_it() {
+    let rig = Rig::new().await;
+    let dead = rig.topic("dead").await;
+    let sub = rig.subscription("sub", |s| s.dead_letter_policy = policy(&dead)).await;
+    rig.connector.supervisor.abort_all();
+    rig.publish(&["poison"]).await;
+    exhaust(&rig, &sub).await;
+    let delivery = &rig.connector.delivery;
+    let channel = delivery.channel(&rig.connector.subscription(&sub).await.unwrap().queue);
+    let take = async || {
+        let letters = delivery.broker.take_dead_letters(&channel.queue, BATCH, HOLD, Room::unlimited()).await.unwrap().value;
+        LeaseBatch::of_dead_letters(&channel, &FORWARDING, letters, u64::MAX, None)
+    };
+
+    let dropped = take().await;
+    assert_eq!(dropped.messages.len(), 1);
+    drop(dropped);
+    channel.write_pending(0).await.unwrap();
+    assert!(take().await.is_empty() && rig.texts(&sub).await.is_empty());
+
+    rig.pass(HOLD);
+    drop(take().await.decide([Verdict::Forwarded]));
+    eventually(|| async { rig.backlog(&sub).await == 0 }).await;
+}
