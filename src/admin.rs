@@ -65,20 +65,17 @@ pub struct Admin {
 impl Admin {
     /// Answers from now on, first without what lies behind the API.
     pub fn new(ready: Ready, requests: Arc<Requests>, console: Arc<Console>) -> Arc<Self> {
-        let turn = tokio::sync::Mutex::new(());
-        let (connector, connections, authenticator, exports) =
-            (OnceLock::new(), OnceLock::new(), OnceLock::new(), OnceLock::new());
         Arc::new(Self {
             ready,
             requests,
             console,
             monitor: Arc::default(),
-            connector,
-            connections,
-            authenticator,
-            exports,
+            connector: OnceLock::new(),
+            connections: OnceLock::new(),
+            authenticator: OnceLock::new(),
+            exports: OnceLock::new(),
             tls: OnceLock::new(),
-            turn,
+            turn: tokio::sync::Mutex::new(()),
         })
     }
 

@@ -125,9 +125,11 @@ impl Delivery {
             Ok(count) if count > 0 => count.min(MAX_PULL_MESSAGES),
             _ => return Err(Error::Argument("max_messages".into())),
         };
-        let (until, began) = (Instant::now() + wait, self.traced_now());
+        let until = Instant::now() + wait;
+        let began = self.traced_now();
         let search_until = if wait.is_zero() { until + SEARCH } else { until };
-        let (mut restarts, mut counted) = (0, false);
+        let mut restarts = 0;
+        let mut counted = false;
         while restarts < MAX_RESTARTS {
             let entry = self.pullable(name).await?;
             let channel = self.channel(&entry.queue);

@@ -140,10 +140,19 @@ impl Delivery {
         let Some(sink) = open(&channel) else { return };
         let kept = LeaseBatch::new(&channel, S::PROFILE, Vec::new(), None);
         let shared = Arc::new(Shared { sink, channel, stop, delivering: AtomicUsize::new(0), delivered: Notify::new() });
-        let (idle, tasks, ready_keys, lacking_since) = Default::default();
-        Driver { delivery: self.clone(), entry, shared, idle, tasks, ready_keys, kept, lacking_since, backoff: BACKOFF }
-            .run()
-            .await;
+        Driver {
+            delivery: self.clone(),
+            entry,
+            shared,
+            idle: Vec::new(),
+            tasks: JoinSet::new(),
+            ready_keys: 0,
+            kept,
+            lacking_since: None,
+            backoff: BACKOFF,
+        }
+        .run()
+        .await;
     }
 
     async fn served<S: Sink>(&self, name: &SubscriptionName, stop: &CancellationToken) -> Option<Arc<SubscriptionEntry>> {
@@ -160,7 +169,8 @@ impl Delivery {
 
 impl<S: Sink> Driver<S> {
     async fn run(mut self) {
-        let (shared, mut clock) = (self.shared.clone(), self.delivery.clock_moves());
+        let shared = self.shared.clone();
+        let mut clock = self.delivery.clock_moves();
         while !shared.stop.is_cancelled() && self.follow_subscription().await {
             while let Some(ended) = self.tasks.try_join_next() {
                 self.reap(ended.ok().flatten());
@@ -241,7 +251,8 @@ impl<S: Sink> Driver<S> {
     /// Leases with `count` consumers at once. Those that get nothing are idle again, and the last of them waits for messages.
     /// Also returns whether to lease again at once.
     async fn lease(&mut self, count: usize, wanted: Wanted) -> Result<(Vec<(Consumer, LeaseBatch)>, bool), Error> {
-        let (delivery, entry) = (&*self.delivery, &*self.entry);
+        let delivery = &*self.delivery;
+        let entry = &*self.entry;
         let calls = (0..count).map(|_| {
             let mut consumer = self.idle.pop().unwrap_or_else(|| Consumer::new(&self.shared.channel, S::PROFILE));
             // A serial sink acts on an empty lease, so that must be exact.
@@ -254,7 +265,10 @@ impl<S: Sink> Driver<S> {
                 (consumer, found)
             }
         });
-        let (mut leased, mut empty, mut again, mut failure) = (Vec::new(), Vec::new(), false, None);
+        let mut leased = Vec::new();
+        let mut empty = Vec::new();
+        let mut again = false;
+        let mut failure = None;
         for (consumer, found) in join_all(calls).await {
             match found {
                 Ok(Found::Messages(batch)) => {
@@ -316,7 +330,8 @@ impl<S: Sink> Driver<S> {
     }
 
     fn spawn(&mut self, mut batch: LeaseBatch, consumer: Option<Consumer>) {
-        let (shared, entry) = (self.shared.clone(), self.entry.clone());
+        let shared = self.shared.clone();
+        let entry = self.entry.clone();
         shared.delivering.fetch_add(1, SeqCst);
         let delivery = async move {
             // After a change, the delivery could go to the previous destination.
@@ -368,7 +383,9 @@ impl<S: Sink> Shared<S> {
         channel.count_sent(S::PROFILE, sizes.len(), sizes.iter().sum());
 
         let mut decided = batch.decide(verdicts);
-        let (mut acks, mut backoff, began) = (std::mem::take(&mut decided.verdicts.acks), BACKOFF, Instant::now());
+        let mut acks = std::mem::take(&mut decided.verdicts.acks);
+        let mut backoff = BACKOFF;
+        let began = Instant::now();
         while !acks.is_empty() {
             let may_retry = || !self.stop.is_cancelled() || began.elapsed() < MIN_ACK_RETRY;
             match channel.acks.run(acks.clone()).await {

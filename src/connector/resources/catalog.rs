@@ -115,7 +115,8 @@ pub struct SubscriptionEntry {
 
 impl TopicEntry {
     fn new(topic: Topic, version: u64) -> Self {
-        let (reference, transforms) = (topic_ref(&topic.name, topic.incarnation), pipeline(&topic.message_transforms));
+        let reference = topic_ref(&topic.name, topic.incarnation);
+        let transforms = pipeline(&topic.message_transforms);
         let deduplication = Deduplication::of(&topic);
         Self { reference, transforms, deduplication, topic, version, meter: OnceLock::new(), route: RwLock::new(None) }
     }

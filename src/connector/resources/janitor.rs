@@ -94,7 +94,8 @@ impl Resources {
         let ExpirationPolicy::After { seconds, .. } = subscription.expiration_policy else { return Ok(false) };
         // The emulator stores shorter times, which Google's emulator does not act on.
         let seconds = seconds.max(crate::model::limits::MIN_EXPIRATION_SECONDS);
-        let (queue, now_ms) = (queue_ref(subscription), self.broker.now_ms());
+        let queue = queue_ref(subscription);
+        let now_ms = self.broker.now_ms();
         let is_expired = |since_ms: u64, now_ms: u64| i128::from(now_ms.saturating_sub(since_ms)) > i128::from(seconds) * 1000;
         if used_ms.is_some_and(|used_ms| !is_expired(used_ms, now_ms)) {
             return Ok(false);

@@ -112,7 +112,8 @@ impl Reservation {
     /// Returns all bytes. The owner stays.
     pub fn release(&self) {
         let state = &mut *self.state.lock();
-        (state.bytes, state.permit) = (0, None);
+        state.bytes = 0;
+        state.permit = None;
     }
 }
 
