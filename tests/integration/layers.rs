@@ -80,6 +80,18 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("text_file", &[]),
 ];
 
+/// The connector's parts from top to bottom, as module and type. None may name a part above it, or the facade.
+const CONNECTOR_PARTS: &[(&str, &str)] = &[
+    ("facade", "Connector"),
+    ("operations", "Operations"),
+    ("delivery", "Delivery"),
+    ("publish", "Publisher"),
+    ("resources", "Resources"),
+    ("transforms", "Transforms"),
+    ("cluster", "Peers"),
+    ("observer", "Observer"),
+];
+
 /// Layers that import nothing of ours and that every layer may import.
 const UTILITIES: &[&str] = &["platform", "retry", "text_file"];
 
@@ -97,6 +109,33 @@ fn imports_run_inwards_only() {
     assert!(files.len() > 20, "the sources are at {}", root.display());
     let wrong: Vec<_> = files.iter().flat_map(|file| violations(file, &fs::read_to_string(root.join(file)).unwrap())).collect();
     assert!(wrong.is_empty(), "imports that run outwards:\n{}", wrong.join("\n"));
+}
+
+#[test]
+fn the_connectors_parts_use_only_those_below_them() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let mut files = Vec::new();
+    collect(&root.join("connector"), &mut files);
+    let mut wrong = Vec::new();
+    for file in files {
+        let module: Vec<_> = file.trim_end_matches(".rs").split('/').collect();
+        // The emulator's controls belong to the facade.
+        if ["tests", "emulation"].contains(&module[1]) {
+            continue;
+        }
+        // A file outside every part is below them all.
+        let above: Vec<_> = CONNECTOR_PARTS.iter().take_while(|(part, _)| *part != module[1]).collect();
+        let text = fs::read_to_string(root.join(&file)).unwrap();
+        for path in paths(&module, text.split(TESTS).next().unwrap_or_default()) {
+            if let [layer, name, ..] = &path[..]
+                && layer == "connector"
+                && above.iter().any(|(part, of_type)| name == part || name == of_type)
+            {
+                wrong.push(format!("{file}: {}", path.join("::")));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "imports that run upwards:\n{}", wrong.join("\n"));
 }
 
 #[test]
