@@ -256,7 +256,7 @@ impl Node {
         list.chunks_exact(2).map(|pair| Ok((text(&pair[0])?, Bytes::copy_from_slice(bytes(&pair[1])?)))).collect()
     }
 
-    async fn complete(
+    pub(super) async fn complete(
         self: &Arc<Self>,
         kind: &str,
         name: &str,
@@ -286,10 +286,20 @@ impl Node {
         if ended && let (Err(EngineError::Full(_)), Effect::TakeSnapshot { snapshot, queue }) = (&done, effect) {
             self.abandon_snapshot(*snapshot, queue).await?;
         }
+        // Another caller ended the change. It gave the change up if it found the effect's queue or topic already removed.
+        if !ended && done.is_ok() && self.is_older_than(kind, name, version).await? {
+            return Err(EngineError::Gone);
+        }
         if done.is_ok() && !creates {
             self.renew(version, effect).await?;
         }
         done
+    }
+
+    /// Whether a record exists with a lower version.
+    async fn is_older_than(&self, code: &str, name: &str, version: u64) -> Result<bool, EngineError> {
+        let Some(kind) = code.bytes().next().and_then(kind_of) else { return Ok(false) };
+        Ok(self.get(kind, name).await?.is_some_and(|record| record.version < version))
     }
 
     /// Tells queue or topic that a record was written, so that nodes that act on an older one are refused there. Only now,

@@ -493,3 +493,15 @@ async fn a_change_that_a_dead_node_left_behind_is_completed() {
     rig.publish(&["m"]).await;
     assert_eq!(rig.texts(&config.queue, 5).await, ["m"]);
 }
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn a_deletion_that_a_concurrent_attempt_gave_up_is_not_reported_as_done() {
+    let server = Server::start(&[]);
+    let mut rig = Rig::on(&server.url(0), None).await;
+    let queue = rig.queue(1, |_| {}).await;
+    let version = rig.broker.get(Kind::Subscription, "s1").await.unwrap().unwrap().version;
+    // No intent with the next version exists, as after another attempt has ended it without deleting the record.
+    let completed = rig.broker.node.complete("s", "s1", version + 1, &Effect::CloseQueue(queue), false).await;
+    assert!(matches!(completed, Err(EngineError::Gone)), "{completed:?}");
+}
