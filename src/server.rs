@@ -8,6 +8,7 @@ pub(crate) mod dispatch;
 mod exchange;
 pub(crate) mod health;
 pub(crate) mod listen;
+mod overload;
 mod pings;
 mod plaintext;
 pub(crate) mod reflection;

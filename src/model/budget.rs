@@ -7,6 +7,7 @@ mod idle;
 mod ledger;
 pub(crate) mod limit;
 mod memory;
+mod publish_queue;
 mod request;
 mod transfer;
 mod workers;

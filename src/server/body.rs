@@ -103,7 +103,7 @@ pub struct Counted<B: RequestBody> {
 
 /// Follows the boundaries of the gRPC messages in a stream.
 #[derive(Default)]
-struct Messages {
+pub struct Messages {
     prefix: [u8; PREFIX_BYTES],
     /// Bytes of the current message, including its prefix.
     received: usize,
@@ -111,7 +111,7 @@ struct Messages {
 
 impl Messages {
     /// Returns whether a message ended within `data`.
-    fn advance(&mut self, mut data: &[u8]) -> bool {
+    pub fn advance(&mut self, mut data: &[u8]) -> bool {
         let mut ended = false;
         while let [first, ..] = data {
             let mut taken = 1;

@@ -27,7 +27,7 @@ use tokio_util::io::poll_read_buf;
 use super::{
     authority::AuthorityRepair,
     pings::{ProbeReplies, REPLY},
-    turns,
+    turns::{self, Work},
 };
 use crate::model::budget::REQUESTS;
 
@@ -279,7 +279,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Coalesce<S> {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            self.next_turn = Some(turns::next());
+            self.next_turn = Some(turns::next(Work::Read));
         }
         if let Some(turn) = &mut self.next_turn {
             let _ = ready!(Pin::new(turn).poll(cx));

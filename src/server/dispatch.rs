@@ -36,6 +36,7 @@ use crate::{
         body::{self, Client},
         connection::HEADER_LIST_BYTES,
         exchange,
+        overload::PublishBody,
     },
     settings::Settings,
 };
@@ -172,7 +173,12 @@ impl Dispatch {
             request.extensions_mut().insert(address);
         }
         let (request, reservation) = body::count(request, grpc, self.client.clone());
-        Box::pin(reservation.scope(self.admit(grpc, request.map(Body::new))))
+        let request = if reservation.is_publish() {
+            request.map(|body| Body::new(PublishBody::new(body, grpc, reservation.clone())))
+        } else {
+            request.map(Body::new)
+        };
+        Box::pin(reservation.scope(self.admit(grpc, request)))
     }
 
     fn forward(&self, grpc: bool, request: Request<Body>) -> Answer {

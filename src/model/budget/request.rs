@@ -7,7 +7,10 @@ use std::sync::{
 
 use parking_lot::Mutex;
 
-use super::{ACKS, Permit, REQUESTS};
+use super::{
+    ACKS, Permit, REQUESTS,
+    publish_queue::{PUBLISH_QUEUE, Queued},
+};
 use crate::model::limits::MAX_ACK_REQUEST_BYTES;
 
 /// A request that needs no more than this is not counted: its task and buffers are larger. That exempts health checks.
@@ -54,6 +57,7 @@ struct State {
     owner: Option<String>,
     bytes: usize,
     permit: Option<Permit>,
+    queued: Option<Queued>,
 }
 
 impl Reservation {
@@ -106,6 +110,17 @@ impl Reservation {
             }
         }
         state.bytes = total;
+        Ok(())
+    }
+
+    pub fn is_publish(&self) -> bool {
+        self.kind == RequestKind::Publish
+    }
+
+    /// Counts a large publish that has arrived in full as in flight, unless its topic is overloaded.
+    pub fn queue_publish(&self) -> Result<(), Exhausted> {
+        let queued = PUBLISH_QUEUE.join(self.owner()).ok_or(Exhausted(self.kind))?;
+        self.state.lock().queued = Some(queued);
         Ok(())
     }
 
