@@ -1,6 +1,7 @@
 //! What an operator runs: a load balancer, nodes under a memory limit, a broker and the destinations of exports.
 
 pub mod balancer;
+pub mod cores;
 pub mod process;
 pub mod relay;
 pub mod store;

@@ -5,21 +5,29 @@ use std::{
     time::{Duration, Instant},
 };
 
+use bytes::{Buf, BufMut, Bytes};
 use futures::future::join_all;
-use landline::api::proto::pubsub::PublishRequest;
+use http::uri::PathAndQuery;
+use prost::Message;
 use tokio::{runtime::Handle, task::JoinSet, time::timeout};
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, transport::Channel};
+use tonic::{
+    Code, Request, Status,
+    client::Grpc,
+    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
+    transport::Channel,
+};
 
 use super::{clients::create_pair, inject::Repair};
 use crate::{
     crash::{
+        installation::cores::SeparateCores,
         rule::{Breach, Rule},
         run::{Bounds, Run},
     },
     fixture::{
-        api::{channel, publish_request, unary},
-        code, message,
+        api::{channel, publish_request},
+        message,
     },
 };
 
@@ -33,25 +41,28 @@ const TICK: Duration = Duration::from_millis(10);
 
 pub async fn start(run: &Run) -> Repair {
     let topic = create_pair(&run.workload.scratch, "flood").await.0;
-    // Many small messages cost the node far more than the client, which shares its cores.
-    let request = publish_request(&topic, vec![message([b'x'; 50]); 500]);
+    // Many small messages cost the node far more than the client.
+    let request = Bytes::from(publish_request(&topic, vec![message([b'x'; 10]); 1000]).encode_to_vec());
     let channels: Vec<_> = (0..CONNECTIONS).map(|_| channel(run.site.balancer.address)).collect();
+    // Otherwise the work of sending three times as much would be taken from the node.
+    let cores = SeparateCores::new(run.site.balancer.id());
     let best = measure(&channels, &request, run.bounds.measurement).await;
     let stop = CancellationToken::new();
     let flood = tokio::spawn(offer(channels, request, best, run.bounds, stop.clone()));
     Box::new(move |run| {
         stop.cancel();
         run.breaches.extend(tokio::task::block_in_place(|| Handle::current().block_on(flood)).unwrap());
+        drop(cores);
     })
 }
 
 /// Confirmed requests per second.
-async fn measure(channels: &[Channel], request: &PublishRequest, duration: Duration) -> f64 {
+async fn measure(channels: &[Channel], request: &Bytes, duration: Duration) -> f64 {
     let start = Instant::now();
     let publisher = async |number: usize| {
         let mut confirmed = 0;
         while start.elapsed() < duration {
-            confirmed += u32::from(unary(channels[number % CONNECTIONS].clone(), request.clone(), None).await.is_ok());
+            confirmed += u32::from(publish(channels[number % CONNECTIONS].clone(), request.clone()).await == Code::Ok);
         }
         confirmed
     };
@@ -61,20 +72,14 @@ async fn measure(channels: &[Channel], request: &PublishRequest, duration: Durat
 }
 
 /// Sends requests on a schedule, whether or not earlier ones have returned.
-async fn offer(
-    channels: Vec<Channel>,
-    request: PublishRequest,
-    best: f64,
-    bounds: Bounds,
-    stop: CancellationToken,
-) -> Vec<Breach> {
+async fn offer(channels: Vec<Channel>, request: Bytes, best: f64, bounds: Bounds, stop: CancellationToken) -> Vec<Breach> {
     let start = Instant::now();
     let mut requests = JoinSet::new();
     while !stop.is_cancelled() || start.elapsed() < bounds.measurement {
         while (requests.len() as f64) < start.elapsed().as_secs_f64() * best * FACTOR {
-            let call = unary(channels[requests.len() % CONNECTIONS].clone(), request.clone(), None);
+            let call = publish(channels[requests.len() % CONNECTIONS].clone(), request.clone());
             requests.spawn(async move {
-                let outcome = timeout(bounds.stall, call).await.map_or(Code::DeadlineExceeded, |result| code(&result));
+                let outcome = timeout(bounds.stall, call).await.unwrap_or(Code::DeadlineExceeded);
                 (outcome, Instant::now())
             });
         }
@@ -97,4 +102,51 @@ async fn offer(
         breaches.push(Rule::Overload.breach(what));
     }
     breaches
+}
+
+async fn publish(channel: Channel, request: Bytes) -> Code {
+    let mut grpc = Grpc::new(channel);
+    if grpc.ready().await.is_err() {
+        return Code::Unavailable;
+    }
+    let path = PathAndQuery::from_static("/google.pubsub.v1.Publisher/Publish");
+    grpc.unary(Request::new(request), path, Verbatim).await.map_or_else(|status| status.code(), |_| Code::Ok)
+}
+
+/// Sends an encoded request and discards the response, so that the client takes little CPU time from the node.
+struct Verbatim;
+
+impl Codec for Verbatim {
+    type Encode = Bytes;
+    type Decode = ();
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for Verbatim {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, request: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.put_slice(&request);
+        Ok(())
+    }
+}
+
+impl Decoder for Verbatim {
+    type Item = ();
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<()>, Status> {
+        buffer.advance(buffer.remaining());
+        Ok(Some(()))
+    }
 }
