@@ -18,6 +18,8 @@ use super::installation::{Layout, balancer::BalancerKind, store::StoreKind};
 pub enum Part {
     Node(usize),
     AllNodes,
+    /// The first node, while PostgreSQL is sending it a large message.
+    Reader,
     Balancer,
     /// In a Redis Cluster, that of one shard.
     Primary,
@@ -102,6 +104,7 @@ impl Fault {
         if store.is_postgres() {
             add(Part::Table, &[Locked]);
             add(Part::Row, &[Locked]);
+            add(Part::Reader, &[Frozen]);
         }
         add(Part::Endpoint, &[Killed, Frozen, Slow, Dropped, Full, Reconfigured]);
         add(Part::OtherEndpoints, &[Frozen]);
@@ -121,8 +124,10 @@ impl Fault {
             (Part::Node(_), Failure::Slow) => Reach::Everything,
             (Part::Node(_), _) if layout.store.nodes() == 1 => Reach::Everything,
             // nginx has no health checks, as the manual says.
-            (Part::Node(_), Failure::Frozen | Failure::Dropped) if layout.balancer == BalancerKind::Nginx => Reach::Everything,
-            (Part::Node(_), _) | (Part::Balancer, Failure::Reconfigured) => Reach::UntilTakeover,
+            (Part::Node(_) | Part::Reader, Failure::Frozen | Failure::Dropped) if layout.balancer == BalancerKind::Nginx => {
+                Reach::Everything
+            }
+            (Part::Node(_) | Part::Reader, _) | (Part::Balancer, Failure::Reconfigured) => Reach::UntilTakeover,
             (Part::Replica, Failure::Reconfigured) => Reach::Nothing,
             // Commits wait for the only synchronous standby. Redis waits for a replica while it could be promoted.
             (Part::Replica, _) => Reach::Everything,
@@ -138,7 +143,8 @@ impl Fault {
 
     /// Whether a message can be held up after it was leased and before the audit sees it.
     pub fn delays_deliveries(self) -> bool {
-        let carries_deliveries = matches!(self.part, Part::Node(_) | Part::Balancer | Part::Primary | Part::Client(_));
+        let carries_deliveries =
+            matches!(self.part, Part::Node(_) | Part::Reader | Part::Balancer | Part::Primary | Part::Client(_));
         (carries_deliveries && matches!(self.failure, Failure::Frozen | Failure::Slow)) || self.failure == Failure::Overloaded
     }
 
@@ -146,14 +152,14 @@ impl Fault {
     fn rank(self) -> u8 {
         match (self.part, self.failure) {
             (Part::Table | Part::Row | Part::OtherEndpoints | Part::Stream | Part::Publishers | Part::Endpoint, _) => 0,
-            (Part::Node(_), Failure::Restarted | Failure::Reconfigured) => 1,
+            (Part::Node(_), Failure::Restarted | Failure::Reconfigured) | (Part::Reader, _) => 1,
             _ => 2,
         }
     }
 
     fn can_overlap(self, other: Self) -> bool {
         let group = |part| match part {
-            Part::Node(_) => Part::AllNodes,
+            Part::Node(_) | Part::Reader => Part::AllNodes,
             Part::Replica | Part::Table | Part::Row => Part::Primary,
             other => other,
         };

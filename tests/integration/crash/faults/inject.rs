@@ -44,6 +44,7 @@ pub async fn inject(fault: Fault, run: &mut Run) -> Repair {
         Part::Replica => servers::replica(failure, run),
         Part::Table => servers::lock_table(run).await,
         Part::Row => servers::lock_row(run).await,
+        Part::Reader => servers::freeze_reader(run).await,
         Part::Warehouse => servers::warehouse(failure, run).await,
         Part::Endpoint => endpoint(failure, run).await,
         Part::OtherEndpoints => clients::hang_other_endpoints(run).await,

@@ -1,6 +1,6 @@
 //! Faults of Redis and PostgreSQL servers.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::{task::JoinSet, time::sleep};
 use tokio_postgres::Client;
@@ -13,13 +13,17 @@ use super::{
 };
 use crate::{
     crash::{
-        installation::store::{Server, Store},
+        installation::{
+            process::Frozen,
+            store::{Server, Store},
+        },
+        rule::Rule,
         run::Run,
         workload::catalog::until_done,
     },
     deduplication::{deduplicating, keyed},
     fixture::{
-        api::{channel, publish_request, unary},
+        api::{channel, publish_request, pull, unary},
         message,
         postgres::Postgres,
         redis::Redis,
@@ -29,6 +33,10 @@ use crate::{
 
 /// As many as a node has connections to PostgreSQL.
 const BLOCKED_TOPICS: usize = 16;
+/// More than the buffers of a connection hold.
+const LARGE_MESSAGE_BYTES: usize = 7_400_000;
+/// A node is let run this often, for an instant, to catch it in a read.
+const FREEZE_ATTEMPTS: usize = 200;
 
 pub async fn primary(failure: Failure, run: &mut Run) -> Repair {
     let failover = match failure {
@@ -188,4 +196,46 @@ pub async fn lock_row(run: &mut Run) -> Repair {
     api.publish(&topic, [message(vec![b'x'; 2_000_000])]).await;
     api.take(&subscription).await;
     dropping(session)
+}
+
+/// Freezes the first node while PostgreSQL sends it a message. Its session must end, because the locks that it holds keep every
+/// node from reusing space.
+pub async fn freeze_reader(run: &mut Run) -> Repair {
+    let (topic, subscription) = create_pair(&run.workload.scratch, "reader").await;
+    // Through the other node, so that the first one does not have the message in its cache.
+    let publish = publish_request(&topic, [message(rand::random_iter().take(LARGE_MESSAGE_BYTES).collect::<Vec<u8>>())]);
+    while unary(channel(run.site.nodes[1].address), publish.clone(), None).await.is_err() {
+        sleep(Duration::from_millis(200)).await;
+    }
+    let session = run.site.store.postgres().connect("postgres").await;
+    let query = "SELECT FROM pg_stat_activity WHERE usename = 'landline' AND wait_event = 'ClientWrite'";
+    let is_blocked = async || !session.query(query, &[]).await.unwrap().is_empty();
+
+    let node = &run.site.nodes[0];
+    let mut frozen = Frozen::new(node.id());
+    let mut reader = JoinSet::new();
+    reader.spawn(unary(channel(node.address), pull(&subscription, 1), None));
+    let mut is_caught = false;
+    for _ in 0..FREEZE_ATTEMPTS {
+        drop(frozen);
+        std::thread::sleep(Duration::from_micros(500));
+        frozen = Frozen::new(node.id());
+        sleep(Duration::from_millis(100)).await;
+        is_caught = is_blocked().await;
+        if is_caught {
+            break;
+        }
+    }
+    if !is_caught {
+        eprintln!("the node was frozen, but not in a read");
+    }
+    let deadline = Instant::now() + run.bounds.recovery;
+    while is_blocked().await {
+        if Instant::now() > deadline {
+            run.breaches.push(Rule::Isolation.breach("a frozen node's session still holds its locks".to_owned()));
+            break;
+        }
+        sleep(Duration::from_millis(500)).await;
+    }
+    dropping((frozen, reader))
 }
