@@ -334,7 +334,11 @@ impl Node {
             Effect::OpenQueue(config) => self.open_queue(name, config, creates).await,
             Effect::DetachQueue(queue) => self.detach_queue(queue).await,
             Effect::CloseQueue(queue) => {
-                self.detach_queue(queue).await?;
+                match self.detach_queue(queue).await {
+                    // The queue is purged before the record is deleted, so a repetition may find none.
+                    Err(EngineError::Gone) if self.topic_of(queue).await?.is_none() => {}
+                    detached => detached?,
+                }
                 self.purge_later(queue_key(queue));
                 Ok(())
             }

@@ -505,3 +505,20 @@ async fn a_deletion_that_a_concurrent_attempt_gave_up_is_not_reported_as_done() 
     let completed = rig.broker.node.complete("s", "s1", version + 1, &Effect::CloseQueue(queue), false).await;
     assert!(matches!(completed, Err(EngineError::Gone)), "{completed:?}");
 }
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn a_deletion_whose_queue_is_already_purged_is_completed_and_not_reopened() {
+    let server = Server::start(&[]);
+    let mut rig = Rig::on(&server.url(0), None).await;
+    let queue = rig.queue(1, |_| {}).await;
+    let key = crate::broker::redis::queue::queue_key(&queue);
+    server.command::<()>(0, &["DEL", &key]);
+    let version = rig.broker.get(Kind::Subscription, "s1").await.unwrap().unwrap().version;
+    rig.broker
+        .change(change(Kind::Subscription, "s1", Expect::Version(version), false, Effect::CloseQueue(queue)))
+        .await
+        .unwrap();
+    assert!(!rig.broker.node.reopen(&key).await.unwrap());
+    assert_eq!(rig.broker.get(Kind::Subscription, "s1").await.unwrap(), None);
+}
