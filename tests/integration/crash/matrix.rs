@@ -49,10 +49,10 @@ async fn redis_behind_haproxy_in_node_scope() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs nginx, Redis and PostgreSQL; run tests/crash short"]
+#[ignore = "needs nginx, Redis, PostgreSQL and Google's clients; run tests/crash short"]
 async fn redis_behind_nginx() {
     let layout = Layout { store: StoreKind::Redis, balancer: BalancerKind::Nginx, node_scope: false };
-    survives(layout, &[], &["endpoint:full+primary:killed", "primary:frozen", "balancer:killed"]).await;
+    survives(layout, &["go"], &["all-nodes:killed@3", "endpoint:full+primary:killed", "primary:frozen", "balancer:killed"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
