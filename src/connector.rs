@@ -16,8 +16,8 @@
 use std::sync::{Arc, OnceLock};
 
 use self::{
-    cluster::peers::Peers, delivery::Delivery, observer::Observer, operations::Operations, publish::Publisher,
-    resources::Resources, supervisor::Supervisor, transforms::Transforms,
+    delivery::Delivery, observer::Observer, operations::Operations, peers::Peers, publish::Publisher, resources::Resources,
+    supervisor::Supervisor, transforms::Transforms,
 };
 use crate::{broker::Engine, telemetry::Tracer};
 
@@ -33,6 +33,7 @@ mod names;
 pub(crate) mod observer;
 pub(crate) mod operations;
 mod options;
+mod peers;
 pub mod publish;
 pub mod record;
 pub(crate) mod resources;

@@ -1,5 +1,4 @@
 //! What the nodes of a shared broker know of each other.
 
 pub(crate) mod liveness;
-pub(super) mod peers;
 pub(crate) mod records;

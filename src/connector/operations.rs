@@ -8,7 +8,7 @@ pub(crate) mod tail;
 
 use std::sync::Arc;
 
-use super::{Options, cluster::peers::Peers, delivery::Delivery, observer::Observer, publish::Publisher, resources::Resources};
+use super::{Options, delivery::Delivery, observer::Observer, peers::Peers, publish::Publisher, resources::Resources};
 use crate::broker::Engine;
 
 pub(crate) struct Operations {

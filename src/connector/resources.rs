@@ -28,7 +28,7 @@ use self::{
     policies::CustomRoles,
     subscriptions::export::Destinations,
 };
-use super::{Error, Options, Secret, cluster::peers::Peers, supervisor::Supervisor, transforms::Transforms};
+use super::{Error, Options, Secret, peers::Peers, supervisor::Supervisor, transforms::Transforms};
 use crate::{
     broker::{Engine, Kind},
     model::{SubscriptionName, TopicName},

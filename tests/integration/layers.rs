@@ -88,7 +88,7 @@ const CONNECTOR_PARTS: &[(&str, &str)] = &[
     ("publish", "Publisher"),
     ("resources", "Resources"),
     ("transforms", "Transforms"),
-    ("cluster", "Peers"),
+    ("peers", "Peers"),
     ("observer", "Observer"),
 ];
 

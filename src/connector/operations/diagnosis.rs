@@ -24,8 +24,8 @@ use crate::{
     broker::{Kind, QueueStats},
     connector::{
         Error,
-        cluster::peers::Query,
         observer::activity::{Consumer, RECENT_MS, Report},
+        peers::Query,
         resources::catalog::{queue_ref, topic_ref},
         selector::Selector,
     },

@@ -9,8 +9,8 @@ use super::Operations;
 use crate::{
     connector::{
         Error,
-        cluster::peers::Query,
         observer::taps::{TAP_LIFETIME, TapReply, TapRequest, TapScope},
+        peers::Query,
         resources::Resources,
         selector::{Criteria, Selector},
     },

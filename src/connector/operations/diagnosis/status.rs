@@ -12,12 +12,13 @@ use crate::{
     broker::QueueStats,
     connector::{
         Error,
-        cluster::{liveness, peers::Query},
+        cluster::liveness,
         observer::{
             ConsumerCounts, NodeReport,
             activity::{Consumer, ConsumerKind, Report},
         },
         operations::Operations,
+        peers::Query,
     },
     model::Subscription,
 };

@@ -17,16 +17,16 @@ use tokio::{
 };
 
 use super::{
-    liveness,
-    records::{self, ABSENT, delete, write},
+    Error, Options,
+    cluster::{
+        liveness,
+        records::{self, ABSENT, delete, write},
+    },
+    observer::{Observer, taps::TapRequest},
+    supervisor::Supervisor,
 };
 use crate::{
     broker::{Engine, EngineError, Event, Kind, QueueRef, Record},
-    connector::{
-        Error, Options,
-        observer::{Observer, taps::TapRequest},
-        supervisor::Supervisor,
-    },
     retry::Backoff,
 };
 
