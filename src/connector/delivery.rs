@@ -6,6 +6,7 @@ pub(crate) mod channel;
 pub(crate) mod consumer;
 pub mod dead_letter;
 mod decided;
+pub(crate) mod profile;
 pub mod pull;
 pub(super) mod redis_stream;
 pub(crate) mod screen;

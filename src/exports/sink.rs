@@ -18,7 +18,8 @@ use crate::{
         delivery::{
             batch::{LeaseBatch, Verdict},
             channel::Channel,
-            consumer::{Profile, Wanted},
+            consumer::Wanted,
+            profile::Profile,
             sink::{Limits, Sink, Supply},
         },
         export::is_cutover_record,

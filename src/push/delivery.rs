@@ -22,7 +22,8 @@ use crate::{
         delivery::{
             batch::{LeaseBatch, Verdict},
             channel::Channel,
-            consumer::{Profile, Wanted},
+            consumer::Wanted,
+            profile::Profile,
             sink::{Limits, Sink, Supply},
         },
         meters::PushAnswer,

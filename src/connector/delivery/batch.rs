@@ -4,8 +4,8 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use super::{
     channel::Channel,
-    consumer::Profile,
     decided::{Decided, Verdicts},
+    profile::Profile,
 };
 use crate::{
     broker::{Backoff, DeadLetter, DeadlineChange, EngineError, LeaseToken, Leased},

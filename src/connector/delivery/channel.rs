@@ -7,8 +7,8 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{
     Delivery,
     ack_id::Minter,
-    consumer::Profile,
     decided::Unwritten,
+    profile::Profile,
     settle::{
         in_order::InOrder,
         lane::{Acks, Changes, Lane},

@@ -12,13 +12,14 @@ use super::{
     Delivery,
     batch::{LeaseBatch, Verdict},
     channel::Channel,
+    profile::Profile,
 };
 use crate::{
     broker::{
         Demand, EngineError, LeaseMode, Session,
         grace::{self, Grace},
         next_session_id,
-        room::{Cost, Fetched, Room},
+        room::{Fetched, Room},
     },
     connector::{Error, SubscriptionEntry, transforms::MAX_LEASED},
     model::budget::Permit,
@@ -27,13 +28,6 @@ use crate::{
 
 /// How long a consumer waits for memory before it leases again regardless. Each time may cost a lease and a release.
 const PROBES: Backoff = Backoff::new(Duration::from_secs(4), Duration::from_secs(30));
-
-/// What distinguishes the kinds of consumer.
-pub(crate) struct Profile {
-    /// The `delivery_type` in metrics. `None` takes messages as they are stored, whatever the subscription's settings.
-    pub label: Option<&'static str>,
-    pub cost: Cost,
-}
 
 /// The limits of one lease call.
 #[derive(Debug, Clone, Copy)]

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Delivery,
     batch::{LeaseBatch, Verdict},
-    consumer::Profile,
+    profile::Profile,
 };
 use crate::{
     broker::{

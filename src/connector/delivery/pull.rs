@@ -15,7 +15,8 @@ use super::{
     Delivery,
     batch::LeaseBatch,
     channel::Channel,
-    consumer::{Consumer, Found, Profile, Wanted},
+    consumer::{Consumer, Found, Wanted},
+    profile::Profile,
 };
 use crate::{
     broker::{Kind, Leased, room::Cost},

@@ -24,7 +24,8 @@ use super::{
     Delivery,
     batch::{LeaseBatch, Verdict},
     channel::Channel,
-    consumer::{Consumer, Found, Profile, Wanted},
+    consumer::{Consumer, Found, Wanted},
+    profile::Profile,
 };
 use crate::{
     broker::{EngineError, LeaseMode, Outcome},

@@ -17,8 +17,11 @@ use crate::{
     broker::{LeaseToken, Leased, room::Cost},
     connector::{
         Error, SubscriptionEntry,
-        delivery::consumer::{Consumer, Found, Profile, Wanted},
-        delivery::screen::note_settled,
+        delivery::{
+            consumer::{Consumer, Found, Wanted},
+            profile::Profile,
+            screen::note_settled,
+        },
         publish::{self, Duplicates, PublishRequest},
         selector::Selector,
         traffic::Flow,

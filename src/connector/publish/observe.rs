@@ -51,7 +51,8 @@ impl<'a> Observation<'a> {
     pub fn record(mut self, observer: &Observer, topic: &TopicEntry, result: &Deduplicated) {
         let unique = self.unique;
         let Deduplicated { appended, duplicates, forgotten } = result;
-        if let Some(meter) = topic.deduplication_meter(observer) {
+        if let Some(settings) = &topic.deduplication {
+            let meter = settings.meter(observer, &topic.reference.channel);
             add(&meter.duplicates, (unique.repeats() + duplicates.len()) as u64);
             add(&meter.forgotten_keys, *forgotten);
         }

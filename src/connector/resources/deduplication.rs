@@ -7,7 +7,7 @@ use std::{
 
 use siphasher::sip128::SipHasher24;
 
-use super::{Resources, catalog::TopicEntry};
+use super::Resources;
 use crate::{
     connector::{
         DefinitionError, Error,
@@ -51,6 +51,14 @@ impl Deduplication {
         Self::parse(&topic.labels).ok().flatten()
     }
 
+    /// The counters of the topic that the broker knows as `channel`, looked up once.
+    pub fn meter(&self, observer: &Observer, channel: &Arc<str>) -> &DeduplicationMeter {
+        let meters = &observer.deduplication_meters;
+        self.meter.get_or_init(|| {
+            if observer.meters.topics.own(channel).is_some() { meters.get(channel) } else { meters.rest().clone() }
+        })
+    }
+
     fn matches(&self, name: &str) -> bool {
         if name.is_ascii() { name.eq_ignore_ascii_case(&self.attribute) } else { name.to_lowercase() == self.attribute }
     }
@@ -75,16 +83,6 @@ impl Resources {
             return Err(DefinitionError::OlderNode { label: BY_LABEL });
         }
         Ok(())
-    }
-}
-
-impl TopicEntry {
-    /// `None` for a topic without detection.
-    pub(in crate::connector) fn deduplication_meter(&self, observer: &Observer) -> Option<&DeduplicationMeter> {
-        let meters = &observer.deduplication_meters;
-        let channel = &self.reference.channel;
-        let find = || if observer.meters.topics.own(channel).is_some() { meters.get(channel) } else { meters.rest().clone() };
-        Some(self.deduplication.as_ref()?.meter.get_or_init(find))
     }
 }
 
