@@ -112,15 +112,10 @@ pub(crate) trait Engine: Send + Sync + 'static {
     async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), EngineError>;
 
     /// Moves a queue to another point of its retained messages. Every lease ends, and late tokens no longer settle anything.
+    /// A seek may reach messages from before the queue existed, or from another queue's snapshot; `filter` selects among those.
     ///
     /// # Errors
     /// [`EngineError::Gone`] for an unknown snapshot.
-    async fn seek(&self, queue: &QueueRef, target: SeekTarget) -> Result<(), EngineError> {
-        self.seek_filtered(queue, target, None).await
-    }
-
-    /// The same for a queue that takes only some of its topic's messages. A seek may reach what was published before the queue
-    /// was there, or what another one's snapshot held; of that it gets what the filter lets pass.
     async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError>;
 
     /// Takes up to `max` dead letters; each comes again after `hold` unless it is settled.

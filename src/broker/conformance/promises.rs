@@ -402,7 +402,7 @@ async fn keys_stay_with_their_sessions_after_a_seek() {
     let mut rig = Rig::new().await;
     let queue = rig.queue(1, |c| c.ordered = true).await;
     let (one, other) = (rig.session(&queue), rig.session(&queue));
-    rig.broker.seek(&queue, SeekTarget::Time(0)).await.unwrap();
+    rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
     rig.publish_keyed(&[("k1", "k"), ("k2", "k")]).await;
     assert_eq!(rig.lease(&queue, &one, 1).await.len(), 1);
     assert!(rig.lease(&queue, &other, 10).await.is_empty());
@@ -431,7 +431,7 @@ async fn filtered_messages_are_not_backlog() {
     let leased = rig.pull(&queue, 5).await;
     assert_eq!(leased.iter().map(text).collect::<Vec<_>>(), ["yes"]);
     rig.ack(&queue, &leased).await;
-    rig.broker.seek(&queue, SeekTarget::Time(0)).await.unwrap();
+    rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
     assert_eq!(rig.texts(&queue, 5).await, ["yes"]);
 }
 
@@ -447,7 +447,7 @@ async fn a_seek_back_replays_what_is_retained_and_voids_old_leases() {
         let leased = rig.pull(queue, 2).await;
         rig.ack(queue, &leased).await;
         let open = rig.pull(queue, 1).await;
-        rig.broker.seek(queue, SeekTarget::Time(at)).await.unwrap();
+        rig.broker.seek_filtered(queue, SeekTarget::Time(at), None).await.unwrap();
         rig.ack(queue, &open).await;
     }
     assert_eq!(rig.texts(&kept, 5).await, ["b", "c"]);
@@ -461,7 +461,7 @@ async fn retention_that_begins_later_brings_nothing_back_from_before() {
     let leased = rig.pull(&queue, 2).await;
     rig.ack(&queue, &leased[..1]).await;
     let queue = rig.queue(1, |c| c.retain_acked = true).await;
-    rig.broker.seek(&queue, SeekTarget::Time(0)).await.unwrap();
+    rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
     let again = rig.pull(&queue, 5).await;
     assert_eq!(again.iter().map(text).collect::<Vec<_>>(), ["open"]);
     rig.ack(&queue, &again).await;
@@ -469,9 +469,9 @@ async fn retention_that_begins_later_brings_nothing_back_from_before() {
     rig.retain_by_topic(600_000).await;
     rig.publish(&["later"]).await;
     let new = rig.queue(2, |_| {}).await;
-    rig.broker.seek(&new, SeekTarget::Time(0)).await.unwrap();
+    rig.broker.seek_filtered(&new, SeekTarget::Time(0), None).await.unwrap();
     assert_eq!(rig.texts(&new, 5).await, ["later"]);
-    rig.broker.seek(&queue, SeekTarget::Time(0)).await.unwrap();
+    rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
     assert_eq!(rig.texts(&queue, 5).await, ["open", "later"]);
 }
 
@@ -480,7 +480,7 @@ async fn a_seek_to_the_future_purges_only_what_is_retained_at_that_moment() {
         let mut rig = Rig::new().await;
         let queue = rig.queue(1, |c| c.retain_acked = retain_acked).await;
         rig.publish(&["old"]).await;
-        rig.broker.seek(&queue, SeekTarget::Time(START_MS + 5000)).await.unwrap();
+        rig.broker.seek_filtered(&queue, SeekTarget::Time(START_MS + 5000), None).await.unwrap();
         rig.publish(&["early"]).await;
         rig.pass(5000);
         rig.publish(&["late"]).await;
@@ -529,11 +529,11 @@ async fn a_snapshot_brings_back_exactly_what_was_unacked_and_came_later() {
     let later = rig.pull(&queue, 5000).await;
     assert_eq!(later.len(), 3000);
     rig.ack(&queue, &later).await;
-    rig.broker.seek(&queue, SeekTarget::Snapshot(77)).await.unwrap();
+    rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(77), None).await.unwrap();
     let back = rig.texts(&queue, 5000).await;
     assert_eq!(back[..2], ["a", "c"]);
     assert_eq!(back[2..], texts);
-    assert_eq!(rig.broker.seek(&queue, SeekTarget::Snapshot(78)).await, Err(EngineError::Gone));
+    assert_eq!(rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(78), None).await, Err(EngineError::Gone));
 }
 
 /// A queue that takes every other message, and one that takes all.
@@ -586,7 +586,7 @@ async fn a_topic_retains_what_comes_after_its_retention_begins() {
     rig.retain_by_topic(600_000).await;
     rig.publish(&["after"]).await;
     let new = rig.queue(2, |_| {}).await;
-    rig.broker.seek(&new, SeekTarget::Time(0)).await.unwrap();
+    rig.broker.seek_filtered(&new, SeekTarget::Time(0), None).await.unwrap();
     assert_eq!(drain(&rig, &new).await, ["after"]);
 }
 
@@ -598,7 +598,8 @@ async fn seeks_at_once_take_turns() {
     }
     rig.snapshot(9, &queue).await;
     for _ in 0..5 {
-        let seeks = [SeekTarget::Time(0), SeekTarget::Snapshot(9), SeekTarget::Time(0)].map(|to| rig.broker.seek(&queue, to));
+        let seeks = [SeekTarget::Time(0), SeekTarget::Snapshot(9), SeekTarget::Time(0)]
+            .map(|to| rig.broker.seek_filtered(&queue, to, None));
         futures::future::try_join_all(seeks).await.unwrap();
         assert_eq!(drain(&rig, &queue).await.len(), 100);
     }
@@ -610,7 +611,7 @@ async fn a_seek_to_anothers_snapshot_keeps_the_order_of_keys() {
     rig.publish_keyed(&["0", "1", "2", "3", "4", "5"].map(|text| (text, "k"))).await;
     rig.snapshot(9, &plain).await;
     drain(&rig, &ordered).await;
-    rig.broker.seek(&ordered, SeekTarget::Snapshot(9)).await.unwrap();
+    rig.broker.seek_filtered(&ordered, SeekTarget::Snapshot(9), None).await.unwrap();
     let leased = rig.pull(&ordered, 3).await;
     rig.modify(&ordered, &leased, 0).await;
     assert_eq!(drain(&rig, &ordered).await, ["0", "1", "2", "3", "4", "5"]);
@@ -624,8 +625,8 @@ async fn what_comes_back_by_the_topics_retention_comes_once() {
     rig.ack(&queue, &leased).await;
     let queue = rig.queue(1, |c| c.retain_acked = true).await;
     for _ in 0..2 {
-        rig.broker.seek(&queue, SeekTarget::Time(0)).await.unwrap();
-        rig.broker.seek(&queue, SeekTarget::Time(0)).await.unwrap();
+        rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
+        rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
         assert_eq!(drain(&rig, &queue).await, ["a", "b", "c", "d"]);
     }
 }
@@ -643,7 +644,7 @@ async fn what_is_acknowledged_once_retention_is_on_again_is_retained() {
     rig.pass(1000);
     rig.broker.stats(&queue).await.unwrap();
     for _ in 0..2 {
-        rig.broker.seek(&queue, SeekTarget::Time(0)).await.unwrap();
+        rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
         assert_eq!(drain(&rig, &queue).await, ["on"]);
     }
 }
@@ -689,11 +690,11 @@ pub async fn snapshots_miss_nothing(rig: &mut Rig, text: &str) {
         let (first, second) = (2 * round, 2 * round + 1);
         let ((), mut sent) = publish_during(rig, &format!("{text} 1"), rig.snapshot(first, &queue)).await;
         assert!(drain(rig, &queue).await == sent);
-        rig.broker.seek(&queue, SeekTarget::Snapshot(first)).await.unwrap();
+        rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(first), None).await.unwrap();
         // And what becomes of those that are on their way when it is sought.
         let seek = async {
             rig.snapshot(second, &queue).await;
-            rig.broker.seek(&queue, SeekTarget::Snapshot(second)).await.unwrap();
+            rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(second), None).await.unwrap();
         };
         sent.extend(publish_during(rig, &format!("{text} 2"), seek).await.1);
         let back = drain(rig, &queue).await;
@@ -710,7 +711,8 @@ async fn a_seek_to_the_future_takes_effect_at_one_point_among_concurrent_publish
     for n in 1..=10 {
         let queue = rig.queue(n, |_| {}).await;
         rig.publish(&["before"]).await;
-        let (sought, during) = publish_during(&rig, "during", rig.broker.seek(&queue, SeekTarget::Time(START_MS + 5000))).await;
+        let (sought, during) =
+            publish_during(&rig, "during", rig.broker.seek_filtered(&queue, SeekTarget::Time(START_MS + 5000), None)).await;
         sought.unwrap();
         rig.publish(&["after"]).await;
         let mut delivered = drain(&rig, &queue).await;
@@ -724,7 +726,7 @@ async fn topic_retention_lets_a_new_queue_look_back() {
     rig.publish(&["a", "b"]).await;
     let queue = rig.queue(1, |_| {}).await;
     assert!(rig.pull(&queue, 5).await.is_empty());
-    rig.broker.seek(&queue, SeekTarget::Time(START_MS)).await.unwrap();
+    rig.broker.seek_filtered(&queue, SeekTarget::Time(START_MS), None).await.unwrap();
     assert_eq!(rig.texts(&queue, 5).await, ["a", "b"]);
 }
 
@@ -778,10 +780,10 @@ async fn purged_messages_that_are_retained_return_with_an_earlier_seek() {
     let queue = rig.queue(1, |c| c.retain_acked = true).await;
     let begun = rig.now_ms();
     rig.publish(&["purged"]).await;
-    rig.broker.seek(&queue, SeekTarget::Time(begun + 5_000)).await.unwrap();
+    rig.broker.seek_filtered(&queue, SeekTarget::Time(begun + 5_000), None).await.unwrap();
     rig.publish(&["after"]).await;
     assert_eq!(rig.texts(&queue, 5).await, ["after"]);
-    rig.broker.seek(&queue, SeekTarget::Time(begun)).await.unwrap();
+    rig.broker.seek_filtered(&queue, SeekTarget::Time(begun), None).await.unwrap();
     assert_eq!(rig.texts(&queue, 5).await, ["purged", "after"]);
 }
 
@@ -848,14 +850,14 @@ async fn what_was_acknowledged_does_not_come_back_once_it_is_retained_no_longer(
     assert_eq!(leased.len(), 1103);
     let (kept, rest): (Vec<_>, Vec<_>) = leased.into_iter().partition(|l| ["b", "m500", "m1099"].contains(&text(l).as_str()));
     rig.ack(&queue, &rest).await;
-    rig.broker.seek(&queue, SeekTarget::Time(1)).await.unwrap();
+    rig.broker.seek_filtered(&queue, SeekTarget::Time(1), None).await.unwrap();
     let leased = rig.pull(&queue, 2000).await;
     assert_eq!(leased.len(), 1103);
     let rest: Vec<_> = leased.into_iter().filter(|l| !kept.iter().any(|k| text(k) == text(l))).collect();
     rig.ack(&queue, &rest).await;
 
     rig.queue(1, |c| c.retain_acked = false).await;
-    rig.broker.seek(&queue, SeekTarget::Time(1)).await.unwrap();
+    rig.broker.seek_filtered(&queue, SeekTarget::Time(1), None).await.unwrap();
     assert_eq!(rig.texts(&queue, 2000).await, ["b", "m500", "m1099"]);
 }
 

@@ -114,10 +114,6 @@ impl Engine for Foreign {
         Ok(self.0.release(queue, tokens).await?)
     }
 
-    async fn seek(&self, queue: &QueueRef, target: SeekTarget) -> Result<(), EngineError> {
-        Ok(self.0.seek(queue, target).await?)
-    }
-
     async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError> {
         Ok(self.0.seek_filtered(queue, target, filter).await?)
     }

@@ -167,7 +167,7 @@ async fn nacks_and_updates_never_exhaust_the_reserve() {
             break;
         }
     }
-    rig.broker.seek(&first, SeekTarget::Time(u64::MAX)).await.unwrap();
+    rig.broker.seek_filtered(&first, SeekTarget::Time(u64::MAX), None).await.unwrap();
     assert!(rig.drain_numbers(&second).await.into_iter().eq(0..count));
     rig.maintain(5);
     assert!(rig.fill(&second, 1).await > count * 2 / 3);
@@ -182,7 +182,7 @@ async fn interleaved_data_becomes_free_space_however_it_ends() {
         disk.fill();
         match way {
             "acknowledged" => assert_eq!(rig.drain_numbers(&first).await.len() as u64, count),
-            "purged" => rig.broker.seek(&first, SeekTarget::Time(u64::MAX)).await.unwrap(),
+            "purged" => rig.broker.seek_filtered(&first, SeekTarget::Time(u64::MAX), None).await.unwrap(),
             "deleted" => rig.end(Effect::CloseQueue(first)).await,
             _ => rig.pass(RETENTION_MS),
         }

@@ -141,7 +141,7 @@ async fn a_publish_that_reached_only_some_shards_is_finished_once_by_any_node() 
     assert_eq!(marks, 2, "the floor and the latest publish");
 
     let late = a.queue(1000, |_| {}).await;
-    a.broker.seek(&late, SeekTarget::Time(0)).await.unwrap();
+    a.broker.seek_filtered(&late, SeekTarget::Time(0), None).await.unwrap();
     assert_eq!(drain(&a, &late).await, ["a", "b", "c", "abandoned", "d"], "the topic retains one copy");
 }
 

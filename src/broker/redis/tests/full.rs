@@ -46,7 +46,7 @@ async fn a_node_starts_and_every_way_to_free_memory_works() {
 
         rig.pass(700_000);
         assert_eq!(rig.ack(&acked, &rig.pull(&acked, 1).await).await, [Outcome::Done]);
-        rig.broker.seek(&purged, SeekTarget::Time(rig.now_ms())).await.unwrap();
+        rig.broker.seek_filtered(&purged, SeekTarget::Time(rig.now_ms()), None).await.unwrap();
         rig.queue(shortened.incarnation, |config| config.retention_ms = 600_000).await;
         let snapshot = Effect::DropSnapshot { snapshot: 7, topic: rig.topic.clone() };
         for (kind, name, effect) in

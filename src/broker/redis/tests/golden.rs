@@ -58,7 +58,7 @@ async fn write_every_structure(rig: &mut Rig) {
     rig.broker.attach(&ordered, &waiting);
     rig.lease(&ordered, &waiting, 1).await;
     rig.snapshot(9, &once).await;
-    rig.broker.seek(&sparse, SeekTarget::Time(0)).await.unwrap();
+    rig.broker.seek_filtered(&sparse, SeekTarget::Time(0), None).await.unwrap();
 }
 
 fn dump(server: &Server, pattern: &str) -> String {
