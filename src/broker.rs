@@ -32,6 +32,7 @@ mod records;
 pub mod redis;
 pub(crate) mod room;
 mod session;
+mod sessions;
 pub(crate) mod streams;
 
 pub use self::{

@@ -10,6 +10,7 @@
 
 mod backlog;
 pub mod bits;
+mod credits;
 mod dead;
 mod due;
 pub mod format1;
@@ -24,7 +25,6 @@ mod prepare;
 mod seek;
 mod seq_map;
 mod seq_set;
-mod sessions;
 mod settling;
 mod spill;
 mod stored;
@@ -54,7 +54,6 @@ pub use peek::Seen;
 pub use prepare::Need;
 pub use seek::SnapshotState;
 pub use seq_set::SeqSet;
-pub use sessions::Sessions;
 pub use spill::Redelivery;
 pub use stored::{StoredPacked, StoredQueue};
 

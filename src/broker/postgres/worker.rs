@@ -26,7 +26,7 @@ use super::{
     writer,
 };
 use crate::{
-    broker::{Effect, EngineError, Event, QueueRef, queue::Sessions},
+    broker::{Effect, EngineError, Event, QueueRef, sessions::Sessions},
     model::meter::add,
 };
 

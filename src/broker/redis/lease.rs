@@ -235,7 +235,7 @@ impl Node {
         shares: Vec<Share>,
         room: &mut Room,
     ) -> Result<Delivery, EngineError> {
-        queue.fed(&demand.session);
+        queue.stop_waiting(&demand.session);
         let admitted = room.admit(shares.iter().map(Share::messages).sum(), shares.iter().map(|share| share.bytes).sum()).await;
         let mut delivery = Delivery { node: self.clone(), queue: demand.queue.clone(), leased: Vec::new(), incomplete: false };
         for mut share in shares {
@@ -278,7 +278,7 @@ impl Node {
                     && let Err(e) = self.recover(queue, session.id).await
                 {
                     queue.answered(session);
-                    queue.fed(session);
+                    queue.stop_waiting(session);
                     asked.reply.send(Err(e));
                     continue;
                 }
@@ -291,7 +291,7 @@ impl Node {
     async fn lease_for(self: &Arc<Self>, queue: &Arc<QueueView>, asks: Vec<Asked>) {
         let Some(Asked { item: first, .. }) = asks.first() else { return };
         let sessions: Vec<Arc<Session>> = asks.iter().map(|asked| asked.item.demand.session.clone()).collect();
-        let (others, idle, waits) = queue.asking(&sessions);
+        let waiters = queue.asking(&sessions);
         let mut call = function("landline_lease", &[&queue.key]);
         call.arg(self.header(queue.seen())).arg(first.demand.record_version);
         let session = &first.demand.session;
@@ -300,8 +300,8 @@ impl Node {
             && !self.shards.is_cluster()
             && queue.is_only_session(session);
         let standing = stands.then(|| (self.publish_number(), &first.demand, first.mark.clone()));
-        call.arg(others).arg(u8::from(idle)).arg(queue.handoff.lock().replace(standing));
-        for (Asked { item: ask, .. }, waits) in asks.iter().zip(waits) {
+        call.arg(waiters.other_count).arg(u8::from(waiters.has_idle_other)).arg(queue.handoff.lock().replace(standing));
+        for (Asked { item: ask, .. }, waits) in asks.iter().zip(waiters.waits) {
             let session = &ask.demand.session;
             call.arg(ask.encode(self.session_name(session.id), waits, &queue.in_grace(&ask.demand)));
         }
@@ -311,7 +311,7 @@ impl Node {
         if let Err(failure) = &called {
             self.withdraw(queue);
             for session in &sessions {
-                queue.fed(session);
+                queue.stop_waiting(session);
                 if let Failure::Lost(_) = failure {
                     queue.suspect(session.id);
                 }
@@ -351,7 +351,7 @@ impl Node {
             for (session, share) in sessions.iter().zip(&shares) {
                 // A session that skipped messages asks again by itself, and must not take the turn for them.
                 if !share.picked.is_empty() || share.flags & SKIPPED > 0 {
-                    queue.fed(session);
+                    queue.stop_waiting(session);
                 }
             }
             match shares.iter().find(|share| share.flags & DRAINED > 0) {

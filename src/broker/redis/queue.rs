@@ -1,7 +1,7 @@
 //! What this node knows of a queue: the sessions that wait on it and the leases they hold.
 
 use std::{
-    collections::{HashMap, HashSet, VecDeque},
+    collections::{HashMap, HashSet},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -17,7 +17,7 @@ use super::{
     lease::{Ask, Response},
     slots::slot_of,
 };
-use crate::broker::{Demand, EngineError, LeaseToken, QueueRef, Session, TopicRef, batcher::Batcher};
+use crate::broker::{Demand, EngineError, LeaseToken, QueueRef, Session, TopicRef, batcher::Batcher, sessions::Sessions};
 
 /// Returned messages that are remembered per session. Others are leased and released during their grace period.
 const MAX_RETURNED: usize = 2000;
@@ -53,13 +53,12 @@ struct Held {
 
 #[derive(Default)]
 struct View {
-    attached: HashMap<u64, Arc<Session>>,
-    /// Sessions that found nothing, or whose lease call is under way or to come, in the order in which they asked.
-    hungry: VecDeque<Arc<Session>>,
-    /// Sessions with a lease call under way or to come.
-    asking: HashSet<u64>,
-    /// Sessions that were woken and have not leased since: each has a turn that must not be lost.
-    woken: HashSet<u64>,
+    /// A session waits from the start of its lease call, so that a notification that overtakes the response finds it.
+    sessions: Sessions,
+    /// Sessions whose lease call is queued or in flight.
+    calling: HashSet<u64>,
+    /// Sessions that were woken and have not leased since. If one leaves, its turn must go to another.
+    with_turn: HashSet<u64>,
     held: HashMap<(u64, u64), Held>,
     /// Sessions whose last lease call got no answer.
     suspects: HashSet<u64>,
@@ -81,14 +80,22 @@ impl View {
         self.drained = false;
     }
 
-    fn wants(&mut self, session: &Arc<Session>) -> bool {
-        self.asking.insert(session.id);
-        let attached = self.attached.contains_key(&session.id);
-        if attached && !self.hungry.iter().any(|s| s.id == session.id) {
-            self.hungry.push_back(session.clone());
-        }
-        attached
+    /// Returns whether the session waits, which only an attached one does.
+    fn wants(&mut self, session: &Session) -> bool {
+        self.calling.insert(session.id);
+        self.sessions.wait(session.id);
+        self.sessions.get(session.id).is_some()
     }
+}
+
+/// What a lease call tells Redis about the sessions that wait on this node.
+pub struct Waiters {
+    /// Waiting sessions that are not part of the call.
+    pub other_count: usize,
+    /// One of those has no call of its own that would register the node as waiting.
+    pub has_idle_other: bool,
+    /// For each session of the call, whether it waits if it gets nothing.
+    pub waits: Vec<bool>,
 }
 
 /// A queue as this node sees it.
@@ -160,14 +167,14 @@ impl QueueView {
     // ---- sessions
 
     pub fn attach(&self, session: &Arc<Session>) {
-        self.view.lock().attached.insert(session.id, session.clone());
+        self.view.lock().sessions.attach(session.clone());
     }
 
     /// The session is over. Answers whether it leaves a turn that another should have.
     pub fn detach(&self, session: &Arc<Session>) -> bool {
         {
             let mut view = self.view.lock();
-            view.attached.remove(&session.id);
+            view.sessions.detach(session.id);
             view.returned.remove(&session.id);
         }
         self.rest(session)
@@ -176,8 +183,8 @@ impl QueueView {
     /// The session does not wait any more. Answers whether it leaves a turn that another should have.
     pub fn rest(&self, session: &Arc<Session>) -> bool {
         let mut view = self.view.lock();
-        view.hungry.retain(|s| s.id != session.id);
-        view.woken.remove(&session.id)
+        view.sessions.stop_waiting(session.id);
+        view.with_turn.remove(&session.id)
     }
 
     /// A session asks for messages, with a call to come. It counts as waiting already, so that a wake that overtakes the answer
@@ -189,11 +196,11 @@ impl QueueView {
     /// Lets a session wait without a lease call, if that would find nothing.
     pub fn wait_if_drained(&self, session: &Arc<Session>) -> bool {
         let mut view = self.view.lock();
-        let waits = view.drained && view.attached.contains_key(&session.id);
+        let waits = view.drained && view.sessions.get(session.id).is_some();
         if waits {
             view.wants(session);
-            view.asking.remove(&session.id);
-            view.woken.remove(&session.id);
+            view.calling.remove(&session.id);
+            view.with_turn.remove(&session.id);
         }
         waits
     }
@@ -213,69 +220,66 @@ impl QueueView {
 
     pub fn is_only_session(&self, session: &Session) -> bool {
         let view = self.view.lock();
-        view.attached.len() == 1 && view.attached.contains_key(&session.id)
+        view.sessions.iter().len() == 1 && view.sessions.get(session.id).is_some()
     }
 
-    /// A lease call for sessions begins. Answers how many others wait, whether one of those has no call under way or to come,
-    /// and which of the sessions wait.
-    pub fn asking(&self, sessions: &[Arc<Session>]) -> (usize, bool, Vec<bool>) {
+    /// A lease call for these sessions begins.
+    pub fn asking(&self, sessions: &[Arc<Session>]) -> Waiters {
         let mut view = self.view.lock();
         for session in sessions {
-            view.woken.remove(&session.id);
+            view.with_turn.remove(&session.id);
         }
-        let is_other = |s: &&Arc<Session>| sessions.iter().all(|session| session.id != s.id);
-        let others = view.hungry.iter().filter(is_other).count();
-        let idle = view.hungry.iter().filter(is_other).any(|s| !view.asking.contains(&s.id));
-        // A wake that came meanwhile took it out of those who wait.
+        let others = || view.sessions.waiting_ids().filter(|id| sessions.iter().all(|session| session.id != *id));
+        let other_count = others().count();
+        let has_idle_other = others().any(|id| !view.calling.contains(&id));
+        // A wake-up since the call was queued has taken its session out of the line.
         let waits = sessions.iter().map(|session| view.wants(session)).collect();
-        (others, idle, waits)
+        Waiters { other_count, has_idle_other, waits }
     }
 
     /// A lease call is over.
     pub fn answered(&self, session: &Arc<Session>) {
-        self.view.lock().asking.remove(&session.id);
+        self.view.lock().calling.remove(&session.id);
     }
 
-    pub fn fed(&self, session: &Arc<Session>) {
-        self.view.lock().hungry.retain(|s| s.id != session.id);
+    pub fn stop_waiting(&self, session: &Arc<Session>) {
+        self.view.lock().sessions.stop_waiting(session.id);
     }
 
     /// Wakes up to `count` waiting sessions in turn; answers whether there were any.
     pub fn wake(&self, count: usize) -> bool {
         self.woken.notify_waiters();
-        let mut view = self.view.lock();
+        let view = &mut *self.view.lock();
         view.note_wake();
-        let woken: Vec<Arc<Session>> = {
-            let count = count.min(view.hungry.len());
-            view.hungry.drain(..count).collect()
-        };
-        for session in &woken {
-            view.woken.insert(session.id);
+        let mut has_woken = false;
+        for session in view.sessions.take_waiting(count as u64) {
+            view.with_turn.insert(session.id);
             session.wake();
+            has_woken = true;
         }
-        !woken.is_empty()
+        has_woken
     }
 
     pub fn wake_session(&self, id: u32) {
         self.woken.notify_waiters();
         let mut view = self.view.lock();
         view.note_wake();
-        if let Some(session) = view.attached.values().find(|s| s.id as u32 == id) {
+        if let Some(session) = view.sessions.iter().find(|s| s.id as u32 == id) {
             session.wake();
         }
     }
 
     pub fn has_sessions(&self) -> bool {
-        !self.view.lock().attached.is_empty()
+        !self.view.lock().sessions.is_empty()
     }
 
-    pub fn is_hungry(&self) -> bool {
-        !self.view.lock().hungry.is_empty()
+    pub fn has_waiting_sessions(&self) -> bool {
+        self.view.lock().sessions.waiting() > 0
     }
 
     pub fn is_in_use(&self) -> bool {
         let view = self.view.lock();
-        !view.attached.is_empty() || !view.held.is_empty() || !view.suspects.is_empty()
+        !view.sessions.is_empty() || !view.held.is_empty() || !view.suspects.is_empty()
     }
 
     // ---- leases
@@ -339,7 +343,7 @@ impl QueueView {
         // With exactly-once delivery, clients hold a message back until its first extension is confirmed.
         view.drained
             && !(is_extension && view.exactly_once)
-            && view.hungry.iter().any(|hungry| hungry.id == session.id)
+            && view.sessions.waiting_ids().any(|id| id == session.id)
             && groups.iter().all(|group| held(group).is_some_and(|held| held.session.id == session.id))
             && groups.iter().map(|group| group.set.len() as u64).sum::<u64>() >= session.outstanding_messages()
     }
@@ -363,7 +367,7 @@ impl QueueView {
         let view = &mut *self.view.lock();
         for token in tokens {
             let session = view.held.get(&(token.transaction, token.lease)).map(|held| held.session.id);
-            if let Some(session) = session.filter(|session| view.attached.contains_key(session)) {
+            if let Some(session) = session.filter(|session| view.sessions.get(*session).is_some()) {
                 let returned = view.returned.entry(session).or_default();
                 if returned.len() < MAX_RETURNED {
                     returned.push((token.attempt.saturating_add(u32::from(failed)), token.sequence));

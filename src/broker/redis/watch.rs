@@ -169,7 +169,7 @@ impl Node {
             let looks = batch.iter().filter_map(|key| queue_of(key)).map(|queue| {
                 let queue = self.queue(&queue);
                 async move {
-                    let what = if queue.is_hungry() {
+                    let what = if queue.has_waiting_sessions() {
                         "1"
                     } else if queue.is_in_use() {
                         "3"

@@ -1,12 +1,11 @@
-//! The consumers of one queue on this node: their flow control, and whose turn it is.
+//! The consumers of one queue on this node, and whose turn it is. Every engine wakes its consumers through this.
 
 use std::{
     collections::{HashMap, VecDeque},
     sync::Arc,
 };
 
-use super::{Effects, Queue};
-use crate::broker::Session;
+use super::session::Session;
 
 /// Messages that one woken session is expected to take, so that a burst wakes few sessions and a trickle one at a time.
 const MESSAGES_PER_WAKE: u64 = 100;
@@ -27,8 +26,20 @@ impl Sessions {
         self.attached.keys().copied()
     }
 
+    pub fn get(&self, id: u64) -> Option<&Arc<Session>> {
+        self.attached.get(&id)
+    }
+
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<Session>> {
+        self.attached.values()
+    }
+
     pub fn waiting(&self) -> usize {
         self.waiting.len()
+    }
+
+    pub fn waiting_ids(&self) -> impl Iterator<Item = u64> + '_ {
+        self.waiting.iter().copied()
     }
 
     pub fn attach(&mut self, session: Arc<Session>) {
@@ -57,33 +68,12 @@ impl Sessions {
 
     /// As [`offer`](Self::offer), but the caller wakes the sessions.
     pub fn choose(&mut self, messages: u64) -> impl Iterator<Item = &Arc<Session>> {
-        let count = messages.div_ceil(MESSAGES_PER_WAKE).min(self.waiting.len() as u64) as usize;
+        self.take_waiting(messages.div_ceil(MESSAGES_PER_WAKE))
+    }
+
+    /// Removes up to `count` sessions from the front of the line. The caller must wake them.
+    pub fn take_waiting(&mut self, count: u64) -> impl Iterator<Item = &Arc<Session>> {
+        let count = count.min(self.waiting.len() as u64) as usize;
         self.waiting.drain(..count).filter_map(|id| self.attached.get(&id))
-    }
-
-    pub fn apply(&self, effects: &Effects) {
-        for (id, messages, bytes) in &effects.credits {
-            if let Some(session) = self.attached.get(id) {
-                session.credit(*messages, *bytes);
-            }
-        }
-        effects.wake.iter().filter_map(|id| self.attached.get(id)).for_each(|session| session.wake());
-    }
-
-    /// Sets what each session has outstanding from the queue's leases, after a reload has skipped journal entries.
-    pub fn recount(&self, queue: Option<&Queue>) {
-        let mut held: HashMap<u64, (u64, u64)> = HashMap::new();
-        for lease in queue.into_iter().flat_map(Queue::leases) {
-            let (messages, bytes) = held.entry(lease.session).or_default();
-            (*messages, *bytes) = (*messages + 1, *bytes + u64::from(lease.length));
-        }
-        for (id, session) in &self.attached {
-            let counted = (session.outstanding_messages(), session.outstanding_bytes());
-            let actual = held.remove(id).unwrap_or_default();
-            if actual != counted {
-                session.charge(actual.0 as usize, actual.1);
-                session.credit(counted.0 as usize, counted.1);
-            }
-        }
     }
 }
