@@ -12,7 +12,6 @@ pub(crate) mod clock;
 pub(crate) mod conformance;
 pub(crate) mod controls;
 pub(crate) mod deduplication;
-mod drained;
 mod durability;
 pub mod embedded;
 mod engine;

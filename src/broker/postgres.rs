@@ -224,15 +224,12 @@ impl Engine for Postgres {
     }
 
     fn rest(&self, queue: &QueueRef, session: &Arc<Session>) {
-        session.drained.rest();
         self.node.send(queue, Message::Rest(session.id));
     }
 
     async fn lease(&self, demand: Demand, mut room: Room) -> Result<Fetched<Vec<Leased>>, EngineError> {
-        if let Some(was_waiting) = demand.session.drained.wait() {
-            if !was_waiting {
-                self.node.send(&demand.queue, Message::Wait(demand.session));
-            }
+        if demand.is_streaming() && demand.session.is_drained() {
+            self.node.send(&demand.queue, Message::Wait(demand.session));
             return Ok(room.finish(Vec::new()));
         }
         let grant = loop {

@@ -369,6 +369,11 @@ impl Queue {
         self.leases.iter()
     }
 
+    /// Whether every unacknowledged message is outstanding.
+    pub fn is_all_leased(&self) -> bool {
+        self.unacked.len() <= self.leases.len() as u64
+    }
+
     /// Roughly how many messages a session could get now.
     pub fn available(&self, topic: &TopicLog) -> u64 {
         let fresh = topic.visible_end.saturating_sub(self.cursor).min(self.unacked.len());

@@ -5,9 +5,8 @@ use std::sync::{
     atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
 };
 
+use futures::FutureExt;
 use tokio::sync::Notify;
-
-use super::drained;
 
 /// One consumer: a StreamingPull stream, a Pull call or a push worker. The engine counts what the consumer holds and
 /// signals when there may be more to lease.
@@ -17,9 +16,9 @@ pub struct Session {
     pub id: u64,
     outstanding_messages: AtomicI64,
     outstanding_bytes: AtomicI64,
-    pub(super) drained: drained::Drained,
-    ignores_credits: AtomicBool,
+    drained: AtomicBool,
     wake: Notify,
+    credit: Notify,
 }
 
 impl Session {
@@ -28,9 +27,9 @@ impl Session {
             id,
             outstanding_messages: AtomicI64::new(0),
             outstanding_bytes: AtomicI64::new(0),
-            drained: drained::Drained::default(),
-            ignores_credits: AtomicBool::new(false),
+            drained: AtomicBool::new(false),
             wake: Notify::new(),
+            credit: Notify::new(),
         })
     }
 
@@ -46,6 +45,7 @@ impl Session {
 
     /// For engines: counts leased messages in.
     pub fn charge(&self, messages: usize, bytes: u64) {
+        self.drained.store(false, Ordering::Release);
         self.outstanding_messages.fetch_add(messages as i64, Ordering::AcqRel);
         self.outstanding_bytes.fetch_add(bytes as i64, Ordering::AcqRel);
     }
@@ -54,26 +54,45 @@ impl Session {
     pub fn credit(&self, messages: usize, bytes: u64) {
         self.outstanding_messages.fetch_sub(messages as i64, Ordering::AcqRel);
         self.outstanding_bytes.fetch_sub(bytes as i64, Ordering::AcqRel);
-        if !self.ignores_credits.load(Ordering::Acquire) {
-            self.wake.notify_one();
-        }
+        self.credit.notify_one();
     }
 
-    /// For engines: whether a [`credit`](Self::credit) leaves the session asleep. That suits one that had room, found nothing, and
-    /// will be woken when there is something.
-    pub(crate) fn ignore_credits(&self, ignore: bool) {
-        self.ignores_credits.store(ignore, Ordering::Release);
+    /// For engines: the lease call that is ending left nothing that the session could get, even with a larger budget. This holds
+    /// until the session is next woken or charged.
+    pub(super) fn set_drained(&self) {
+        self.drained.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_drained(&self) -> bool {
+        self.drained.load(Ordering::Acquire)
     }
 
     /// For engines: there may be something to lease.
     pub fn wake(&self) {
-        self.drained.clear();
+        self.drained.store(false, Ordering::Release);
         self.wake.notify_one();
     }
 
     /// Resolves after a [`wake`](Self::wake) or [`credit`](Self::credit) that has not been waited for yet.
     pub async fn woken(&self) {
+        tokio::select! {
+            biased;
+            () = self.wake.notified() => {}
+            () = self.credit.notified() => {}
+        }
+        self.forget_signals();
+    }
+
+    /// Like [`woken`](Self::woken), but a credit does not end the wait.
+    pub(crate) async fn offered(&self) {
         self.wake.notified().await;
+        self.forget_signals();
+    }
+
+    /// The caller is about to lease, which covers every signal so far.
+    fn forget_signals(&self) {
+        self.wake.notified().now_or_never();
+        self.credit.notified().now_or_never();
     }
 }
 

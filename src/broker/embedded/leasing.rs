@@ -105,11 +105,13 @@ impl Shared {
         // Others wait too: leave them their share.
         let share = if waiting == 0 { u64::MAX } else { queue.available(log).div_ceil(waiting as u64 + 1).max(1) };
         let picked = queue.lease(log, Budget::new(demand, share), now_ms, &mut fx);
-        // On an ordered queue, what a session may lease depends on what it holds.
-        session.ignore_credits(picked.is_empty() && !queue.config.ordered);
         if picked.is_empty() && fx.stalled {
             self.finish(&mut state, &demand.queue, fx);
             return Ok(None);
+        }
+        // On an ordered queue, an ack can free the next message of its key.
+        if picked.is_empty() && (!queue.config.ordered || queue.is_all_leased()) {
+            session.set_drained();
         }
         let log_use = queue.is_use_to_log(now_ms);
         let deadline_at_ms = now_ms + demand.deadline_ms;

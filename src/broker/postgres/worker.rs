@@ -446,9 +446,6 @@ impl Worker {
         for call in calls {
             let Call::Lease(request, reply) = call else { continue };
             let Ok(grant) = &reply.value else { continue };
-            if is_drained && !grant.incomplete && request.is_streaming() {
-                request.session.drained.set();
-            }
             match grant.selection.messages.len() {
                 // The caller continues its search.
                 0 if grant.incomplete => {}
@@ -458,6 +455,9 @@ impl Worker {
                     self.sessions.stop_waiting(grant.session);
                     self.offer = true;
                 }
+            }
+            if is_drained && !grant.incomplete {
+                request.session.set_drained();
             }
         }
         if std::mem::take(&mut self.reloaded) {

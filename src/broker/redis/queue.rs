@@ -198,6 +198,7 @@ impl QueueView {
         let mut view = self.view.lock();
         let waits = view.drained && view.sessions.get(session.id).is_some();
         if waits {
+            session.set_drained();
             view.wants(session);
             view.calling.remove(&session.id);
             view.with_turn.remove(&session.id);
@@ -215,7 +216,11 @@ impl QueueView {
     /// A lease call left nothing to deliver. That is outdated if a notification has overtaken the response.
     pub fn drained(&self, wakes: u64, exactly_once: bool) {
         let mut view = self.view.lock();
-        (view.drained, view.exactly_once) = (view.wakes == wakes, exactly_once);
+        view.drained = view.wakes == wakes;
+        view.exactly_once = exactly_once;
+        if view.drained {
+            view.sessions.waiting_ids().filter_map(|id| view.sessions.get(id)).for_each(|session| session.set_drained());
+        }
     }
 
     pub fn is_only_session(&self, session: &Session) -> bool {

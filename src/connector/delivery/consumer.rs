@@ -84,6 +84,8 @@ pub(crate) struct Consumer {
     is_hungry: bool,
     /// The last lease found no messages.
     was_caught_up: bool,
+    /// Whether the subscription has ordering keys, as of the last lease.
+    is_ordered: bool,
 }
 
 impl Consumer {
@@ -101,6 +103,7 @@ impl Consumer {
             probes: PROBES,
             is_hungry: false,
             was_caught_up: false,
+            is_ordered: false,
         }
     }
 
@@ -115,7 +118,8 @@ impl Consumer {
     /// Dropping the future releases what it has leased. After an error the session may hold messages that it never saw, so on an
     /// ordered subscription the consumer must not be used again.
     pub async fn lease(&mut self, delivery: &Delivery, entry: &SubscriptionEntry, wanted: Wanted) -> Result<Found, Error> {
-        if entry.subscription.enable_message_ordering {
+        self.is_ordered = entry.subscription.enable_message_ordering;
+        if self.is_ordered {
             self.channel.write_pending(self.session.id).await?;
         }
         let Some((permit, messages, bytes)) = self.reserve(entry, wanted) else { return Ok(Found::Nothing) };
@@ -210,7 +214,10 @@ impl Consumer {
 
     /// Resolves when a lease may find something. The caller must then lease or [`rest`](Self::rest).
     pub async fn ready(&mut self) {
+        // An ack gives nothing to a consumer that had room and found the queue empty, unless it frees an ordering key.
+        let ignores_acks = self.is_hungry && self.was_caught_up && self.session.is_drained() && !self.is_ordered;
         match &mut self.wait {
+            Wait::Messages if ignores_acks => self.session.offered().await,
             Wait::Messages => self.session.woken().await,
             Wait::Memory { size, granted: granted @ None, until, .. } => {
                 *granted = timeout_at(*until, self.channel.memory.acquire(*size)).await.ok();

@@ -20,19 +20,20 @@ async fn only_an_occasional_ack_beside_an_idle_consumer_may_wait_for_a_shared_sy
 }
 
 #[tokio::test]
-async fn an_ack_wakes_a_session_unless_it_found_nothing() {
+async fn a_session_is_drained_from_an_empty_lease_until_there_is_a_message() {
     let mut rig = Rig::new().await;
     let queue = rig.queue(1, |_| {}).await;
     let session = rig.session(&queue);
-    let was_woken = || session.woken().now_or_never().is_some();
-    for is_idle in [true, false] {
-        rig.publish(&["a"]).await;
-        assert!(was_woken());
-        let leased = rig.lease(&queue, &session, 1).await;
-        if is_idle {
-            rig.lease(&queue, &session, 1).await;
-        }
-        rig.ack(&queue, &leased).await;
-        assert_eq!(was_woken(), !is_idle);
-    }
+    rig.publish(&["a"]).await;
+    session.woken().await;
+    let leased = rig.lease(&queue, &session, 1).await;
+    assert!(!session.is_drained());
+    rig.lease(&queue, &session, 1).await;
+    rig.ack(&queue, &leased).await;
+    assert!(session.is_drained());
+    assert!(session.offered().now_or_never().is_none(), "an ack is no offer");
+    assert!(session.woken().now_or_never().is_some());
+    rig.publish(&["b"]).await;
+    session.offered().await;
+    assert!(!session.is_drained());
 }
