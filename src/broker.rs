@@ -45,6 +45,6 @@ pub use self::{
 pub(crate) use self::{
     engine::Engine,
     error::EngineError,
-    leasing::{Demand, LeaseMode},
+    leasing::{Demand, LeaseMode, Urgency},
 };
 pub use crate::released::broker::{Broker, BrokerError, LeaseRequest};

@@ -28,6 +28,7 @@ use super::{
     next_session_id,
     room::Room,
 };
+use crate::broker::Urgency;
 use crate::model::{EncodedMessage, RetryPolicy};
 
 /// Makes a test of each function, with an attribute. The files of the suite list their functions in `conformance_tests!`, which
@@ -214,12 +215,12 @@ impl<B: Engine> Rig<B> {
     }
 
     pub async fn ack(&self, queue: &QueueRef, leased: &[Leased]) -> Vec<Outcome> {
-        self.broker.acknowledge(queue, &tokens(leased)).await.unwrap()
+        self.broker.acknowledge(queue, &tokens(leased), Urgency::Now).await.unwrap()
     }
 
     pub async fn modify(&self, queue: &QueueRef, leased: &[Leased], deadline_ms: u64) -> Vec<Outcome> {
         let change = |l: &Leased| DeadlineChange { token: l.token, deadline_ms, backoff: Backoff::Policy, max_life_ms: 0 };
-        self.broker.modify_deadlines(queue, &leased.iter().map(change).collect::<Vec<_>>()).await.unwrap()
+        self.broker.modify_deadlines(queue, &leased.iter().map(change).collect::<Vec<_>>(), Urgency::Now).await.unwrap()
     }
 
     pub fn pass(&self, ms: u64) {

@@ -54,7 +54,7 @@ use self::{
 use super::{
     Append, Appended, Attached, Capabilities, Change, DeadLetter, DeadlineChange, Demand, Engine, EngineError, Event, Filter,
     Kind, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, Peeked, QueueRef, QueueStats, Record, Route, SeekTarget,
-    Session, TopicRef,
+    Session, TopicRef, Urgency,
     controls::{Controls, DuplicateFilter},
     deduplication::{Deduplicated, Keys},
     queue::{
@@ -293,14 +293,14 @@ impl Engine for Embedded {
         Ok(room.finish(leased))
     }
 
-    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
+    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken], urgency: Urgency) -> Result<Vec<Outcome>, EngineError> {
         let remaining = match self.shared.duplicates.get() {
             Some(filter) => self.lose_acks(filter, queue, tokens).await?,
             None => None,
         };
         let (count, tokens) = (tokens.len(), remaining.as_deref().unwrap_or(tokens));
         let sequences: Vec<u64> = tokens.iter().map(|token| token.sequence).collect();
-        let may_defer = self.shared.may_defer_ack(queue);
+        let may_defer = urgency == Urgency::CanWait;
         let (outcomes, position) = self.shared.on_queue(queue, Need::Settle(&sequences), |q, log, now_ms, fx| {
             let mut removed = Removed::default();
             let outcomes: Vec<_> = tokens.iter().map(|token| q.acknowledge(log, *token, now_ms, &mut removed, fx)).collect();
@@ -320,7 +320,12 @@ impl Engine for Embedded {
         Ok(self.shared.on_queue(queue, Need::Nothing, |target, _, _, _| (target.ack_order(tokens), Vec::new()))?.0)
     }
 
-    async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, EngineError> {
+    async fn modify_deadlines(
+        &self,
+        queue: &QueueRef,
+        changes: &[DeadlineChange],
+        _: Urgency,
+    ) -> Result<Vec<Outcome>, EngineError> {
         let (outcomes, position) = self.shared.on_queue(queue, Need::Nothing, |q, _, now_ms, fx| {
             let (id, mut ops) = (queue.incarnation, Vec::new());
             let outcomes = q.modify(changes, (0..changes.len()).collect(), q.config.ordered, now_ms, fx, |change, extended| {

@@ -11,7 +11,7 @@ use super::{
     controls, deduplication,
     error::EngineError,
     inspection::{Measure, Peek, PeekRequest, QueueStats},
-    leasing::{DeadLetter, DeadlineChange, Demand, Filter, LeaseToken, Leased, Outcome, SeekTarget},
+    leasing::{DeadLetter, DeadlineChange, Demand, Filter, LeaseToken, Leased, Outcome, SeekTarget, Urgency},
     outbox,
     publishing::{Append, Appended, Route},
     records::{Change, Event, Kind, QueueRef, Record, TopicRef},
@@ -96,7 +96,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
 
     /// Removes messages. One outcome a token, in order. On a queue that is not exactly-once a late token still removes its
     /// message, unless a seek came between.
-    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError>;
+    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken], urgency: Urgency) -> Result<Vec<Outcome>, EngineError>;
 
     /// Tells whether acknowledging these tokens together would overtake an unacknowledged message of the same ordering key.
     /// Changes nothing. Each outcome is [`Outcome::Done`] if not, [`Outcome::Retry`] if so, and [`Outcome::Invalid`] if the
@@ -106,7 +106,12 @@ pub(crate) trait Engine: Send + Sync + 'static {
     }
 
     /// Moves deadlines. One outcome a change, in order. Extending or shortening a lease that is over does nothing.
-    async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, EngineError>;
+    async fn modify_deadlines(
+        &self,
+        queue: &QueueRef,
+        changes: &[DeadlineChange],
+        urgency: Urgency,
+    ) -> Result<Vec<Outcome>, EngineError>;
 
     /// Gives back messages that never reached a consumer: available at once, and the delivery does not count.
     async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), EngineError>;

@@ -79,6 +79,14 @@ pub struct Leased {
     pub message: Bytes,
 }
 
+/// Whether an engine may hold back an ack or a deadline change. The connector decides.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Urgency {
+    Now,
+    /// No delivery depends on the call, so it may wait some milliseconds to share a sync, a statement or a round trip.
+    CanWait,
+}
+
 /// What became of one token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {

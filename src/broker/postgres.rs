@@ -69,7 +69,7 @@ pub use self::{durability::Durability, url::is_keyword_string};
 use super::{
     Append, Appended, Capabilities, Change, DeadLetter, DeadlineChange, Demand, Engine, EngineError, Event, Filter, Guarantee,
     Kind, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, Peeked, QueueRef, QueueStats, Record, Route, SeekTarget,
-    Session, TopicRef,
+    Session, TopicRef, Urgency,
     deduplication::{Deduplicated, Keys},
     outbox::Outbox,
     room::{Fetched, Room},
@@ -138,8 +138,8 @@ impl Postgres {
         if self.is_read_only { Box::pin(reader::call(&self.node, queue, call)).await } else { self.node.call(queue, call).await }
     }
 
-    async fn settle(&self, queue: &QueueRef, settlement: Settlement) -> Result<Vec<Outcome>, EngineError> {
-        self.node.call(queue, |reply| Call::Settle(settlement, reply)).await
+    async fn settle(&self, queue: &QueueRef, settlement: Settlement, urgency: Urgency) -> Result<Vec<Outcome>, EngineError> {
+        self.node.call(queue, |reply| Call::Settle(settlement, urgency, reply)).await
     }
 }
 
@@ -245,20 +245,25 @@ impl Engine for Postgres {
         Ok(room.finish(messages.into_iter().map(leased).collect()))
     }
 
-    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
-        self.settle(queue, Settlement::Acknowledge(tokens.to_vec())).await
+    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken], urgency: Urgency) -> Result<Vec<Outcome>, EngineError> {
+        self.settle(queue, Settlement::Acknowledge(tokens.to_vec()), urgency).await
     }
 
     async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
         self.node.call(queue, |reply| Call::AckOrder(tokens.to_vec(), reply)).await
     }
 
-    async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, EngineError> {
-        self.settle(queue, Settlement::Modify(changes.to_vec())).await
+    async fn modify_deadlines(
+        &self,
+        queue: &QueueRef,
+        changes: &[DeadlineChange],
+        urgency: Urgency,
+    ) -> Result<Vec<Outcome>, EngineError> {
+        self.settle(queue, Settlement::Modify(changes.to_vec()), urgency).await
     }
 
     async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), EngineError> {
-        self.settle(queue, Settlement::Release(tokens.to_vec())).await.map(drop)
+        self.settle(queue, Settlement::Release(tokens.to_vec()), Urgency::Now).await.map(drop)
     }
 
     async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError> {
@@ -279,7 +284,7 @@ impl Engine for Postgres {
     }
 
     async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), EngineError> {
-        self.settle(queue, Settlement::Dead { tokens: tokens.to_vec(), forwarded }).await.map(drop)
+        self.settle(queue, Settlement::Dead { tokens: tokens.to_vec(), forwarded }, Urgency::Now).await.map(drop)
     }
 
     async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, EngineError> {

@@ -77,6 +77,7 @@ use self::{address::Address, connection::Shards, node::Node, records::CATALOG, s
 use super::{
     Append, Appended, Capabilities, Change, DeadLetter, DeadlineChange, Demand, Engine, EngineError, Event, Filter, Kind,
     LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, QueueRef, QueueStats, Record, Route, SeekTarget, Session, TopicRef,
+    Urgency,
     deduplication::{Deduplicated, Keys},
     room::{Fetched, Room},
     streams::{Direction, NativeStream},
@@ -221,16 +222,21 @@ impl Engine for Redis {
         self.node.lease(demand, room).await
     }
 
-    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
-        self.node.acknowledge(queue, tokens).await
+    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken], urgency: Urgency) -> Result<Vec<Outcome>, EngineError> {
+        self.node.acknowledge(queue, tokens, urgency).await
     }
 
     async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
         self.node.ack_order(queue, tokens).await
     }
 
-    async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, EngineError> {
-        self.node.modify_deadlines(queue, changes).await
+    async fn modify_deadlines(
+        &self,
+        queue: &QueueRef,
+        changes: &[DeadlineChange],
+        urgency: Urgency,
+    ) -> Result<Vec<Outcome>, EngineError> {
+        self.node.modify_deadlines(queue, changes, urgency).await
     }
 
     async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), EngineError> {

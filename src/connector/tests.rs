@@ -8,7 +8,7 @@ use std::sync::{
 use bytes::Bytes;
 
 use super::{Connector, Error, Options, PageRequest, SubscriptionView, draft::*};
-use crate::broker::conformance::Unbudgeted;
+use crate::broker::{Urgency, conformance::Unbudgeted};
 use crate::{
     broker::{
         Demand, Engine, Leased, QueueRef, Session,
@@ -83,7 +83,7 @@ impl Rig {
 
     async fn acknowledge_all(&self, subscription: &Subscription) {
         let tokens: Vec<_> = self.lease(subscription).await.iter().map(|leased| leased.token).collect();
-        self.broker.acknowledge(&super::catalog::queue_ref(subscription), &tokens).await.unwrap();
+        self.broker.acknowledge(&super::catalog::queue_ref(subscription), &tokens, Urgency::Now).await.unwrap();
     }
 }
 

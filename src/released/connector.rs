@@ -53,7 +53,10 @@ pub struct Lane<O> {
 
 impl Lane<Acks> {
     pub fn new(broker: Arc<dyn Broker>, queue: QueueRef, tasks: TaskTracker) -> Arc<Self> {
-        Arc::new(Self { acks: lane::Lane::new(broker::into_engine(broker), queue, tasks), operation: PhantomData })
+        Arc::new(Self {
+            acks: lane::Lane::new(broker::into_engine(broker), queue, tasks, Arc::default()),
+            operation: PhantomData,
+        })
     }
 
     /// Acknowledges the tokens and returns one outcome for each, in order. If the future is dropped, they may or may not be

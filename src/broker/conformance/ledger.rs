@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::{account::MAX_ATTEMPTS, *};
+use crate::broker::Urgency;
 use crate::broker::conformance::Unbudgeted;
 
 /// How long a dead letter stays with the caller that took it.
@@ -311,7 +312,7 @@ impl<B: Engine> Ledger<B> {
             }
             book.now()
         };
-        let outcomes = match broker.acknowledge(&self.queue, &tokens).await {
+        let outcomes = match broker.acknowledge(&self.queue, &tokens, Urgency::Now).await {
             Ok(outcomes) => outcomes,
             Err(EngineError::Unavailable(_)) => return,
             Err(e) => panic!("{e}"),
@@ -359,7 +360,7 @@ impl<B: Engine> Ledger<B> {
             let done = if failed {
                 let nack = |token| DeadlineChange { token, deadline_ms: 0, backoff: Backoff::Policy, max_life_ms: 0 };
                 let changes: Vec<_> = tokens.iter().copied().map(nack).collect();
-                broker.modify_deadlines(&self.queue, &changes).await.map(drop)
+                broker.modify_deadlines(&self.queue, &changes, Urgency::Now).await.map(drop)
             } else {
                 broker.release(&self.queue, &tokens).await
             };
@@ -405,7 +406,7 @@ impl<B: Engine> Ledger<B> {
         let tokens = self.tokens(&self.pick(random));
         let extend = |token| DeadlineChange { token, deadline_ms: 12_000, backoff: Backoff::Policy, max_life_ms: 0 };
         let changes: Vec<_> = tokens.into_iter().map(extend).collect();
-        let done = broker.modify_deadlines(&self.queue, &changes).await;
+        let done = broker.modify_deadlines(&self.queue, &changes, Urgency::Now).await;
         assert!(matches!(done, Ok(_) | Err(EngineError::Unavailable(_))), "{done:?}");
     }
 

@@ -7,7 +7,7 @@ use std::{
 
 use super::{Clock, Embedded, timer};
 use crate::broker::{
-    Backoff, DeadlineChange, Engine, EngineError, LeaseToken, Outcome, QueueRef,
+    Backoff, DeadlineChange, Engine, EngineError, LeaseToken, Outcome, QueueRef, Urgency,
     controls::{Controls, DuplicateFilter},
     queue::Need,
 };
@@ -69,7 +69,7 @@ impl Embedded {
         if nacks.is_empty() {
             return Ok(None);
         }
-        self.modify_deadlines(queue, &nacks).await?;
+        self.modify_deadlines(queue, &nacks, Urgency::Now).await?;
         // A nack also ends the leases of later messages with its ordering key. They must follow the duplicate.
         let after = self.ack_order(queue, tokens).await?;
         let unaffected = (0..tokens.len()).filter(|at| before[*at] == Outcome::Invalid || after[*at] != Outcome::Invalid);

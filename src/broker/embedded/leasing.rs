@@ -13,9 +13,6 @@ use crate::broker::{
     room::Room,
 };
 
-/// A queue is quiet if its acks are this far apart. Google's clients send theirs every 100 ms.
-const QUIET_MS: u64 = 80;
-
 /// Messages that may be delivered once the log is written up to `position` and durable up to `first_lease`.
 struct PendingLease {
     picked: Vec<Picked>,
@@ -70,14 +67,6 @@ impl Shared {
             // All of them were corrupt. An empty result would mean that nothing is waiting.
             tokio::task::coop::consume_budget().await;
         }
-    }
-
-    /// Notes an ack, and returns whether its sync can wait for another. That requires a quiet queue with an idle consumer, so a
-    /// caller that acks in a loop or works through a backlog is not slowed down.
-    pub(super) fn may_defer_ack(&self, queue: &QueueRef) -> bool {
-        let (mut state, now_ms) = (self.state.lock(), self.clock.now_ms());
-        let previous_ms = state.queues.get_mut(&queue.incarnation).map(|slot| std::mem::replace(&mut slot.acked_at_ms, now_ms));
-        previous_ms.is_some_and(|previous_ms| previous_ms + QUIET_MS <= now_ms) && state.waiting(queue.incarnation) > 0
     }
 
     /// Gives messages back uncounted, without waiting.

@@ -35,8 +35,6 @@ pub struct QueueSlot {
     pub queue: Queue,
     sessions: Sessions,
     due_at_ms: u64,
-    /// When the last ack arrived.
-    pub acked_at_ms: u64,
     /// The queue's part of [`Limits::delivery`].
     memory_bytes: u64,
     /// The log position of the first lease after recovery: `None` until there is one, and 0 in a queue created since. Nothing is
@@ -46,7 +44,7 @@ pub struct QueueSlot {
 
 impl QueueSlot {
     fn new(queue: Queue) -> Self {
-        Self { queue, sessions: Sessions::default(), due_at_ms: u64::MAX, acked_at_ms: 0, memory_bytes: 0, first_lease: Some(0) }
+        Self { queue, sessions: Sessions::default(), due_at_ms: u64::MAX, memory_bytes: 0, first_lease: Some(0) }
     }
 }
 

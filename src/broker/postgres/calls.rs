@@ -7,7 +7,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::{hints::Hint, log::Selection};
 use crate::broker::{
     Change, DeadlineChange, Demand, EngineError, Filter, LeaseToken, Outcome, PeekRequest, QueueStats, SeekTarget, Session,
-    Standing, queue::SeqSet,
+    Standing, Urgency, queue::SeqSet,
 };
 
 /// Holds at most one call per waiting caller, and the hints of one step's duration.
@@ -48,7 +48,7 @@ pub enum Settlement {
 }
 
 pub enum Call {
-    Settle(Settlement, Reply<Vec<Outcome>>),
+    Settle(Settlement, Urgency, Reply<Vec<Outcome>>),
     AckOrder(Vec<LeaseToken>, Reply<Vec<Outcome>>),
     Lease(Demand, Reply<Grant>),
     TakeDead(usize, Duration, Reply<Selection<Attempt>>),
@@ -66,13 +66,8 @@ impl Call {
         matches!(self, Self::Seek(..) | Self::Change(..))
     }
 
-    /// Whether the call is an ack or an extension. If nothing waits to be delivered, no delivery depends on it.
     pub fn can_wait(&self) -> bool {
-        match self {
-            Self::Settle(Settlement::Acknowledge(_), _) => true,
-            Self::Settle(Settlement::Modify(changes), _) => changes.iter().all(|change| change.deadline_ms > 0),
-            _ => false,
-        }
+        matches!(self, Self::Settle(_, Urgency::CanWait, _))
     }
 
     /// Whether the call keeps the subscription from expiring.
@@ -83,7 +78,7 @@ impl Call {
     /// Responds with what was decided, or with the error of the step.
     pub fn finish(self, step: Result<(), EngineError>) {
         match self {
-            Self::Settle(_, reply) | Self::AckOrder(_, reply) => reply.send(step),
+            Self::Settle(.., reply) | Self::AckOrder(_, reply) => reply.send(step),
             Self::Lease(_, reply) => reply.send(step),
             Self::TakeDead(.., reply) => reply.send(step),
             Self::Touch(reply) | Self::Seek(.., reply) => reply.send(step),

@@ -140,11 +140,11 @@ impl<'a> Step<'a> {
         let mut consumers = waiting + calls.iter().filter(|call| matches!(call, Call::Lease(..))).count();
         for call in calls {
             match call {
-                Call::Settle(Settlement::Modify(changes), reply) if self.replica.window.ignores(changes) => {
+                Call::Settle(Settlement::Modify(changes), _, reply) if self.replica.window.ignores(changes) => {
                     reply.value = Ok(vec![Outcome::Done; changes.len()]);
                 }
                 // Written even if it changed nothing: "already acknowledged" may rest on a commit that no standby has yet.
-                Call::Settle(settlement, reply) => {
+                Call::Settle(settlement, _, reply) => {
                     if let Settlement::Acknowledge(tokens) = settlement {
                         self.recall(tokens).await?;
                     }

@@ -153,15 +153,8 @@ impl Worker {
         }
     }
 
-    /// Whether no delivery depends on these calls: a consumer has room, and there is nothing for it. With exactly-once delivery, a
-    /// client waits for its deadline change before it processes a message.
     fn can_wait<'c>(&self, calls: impl IntoIterator<Item = &'c Call>) -> bool {
-        let is_drained =
-            |replica: &Replica| !replica.state.config.exactly_once && replica.is_drained(self.head.max(self.hinted_head));
-        self.sessions.waiting() > 0
-            && calls.into_iter().all(Call::can_wait)
-            && self.replica.as_deref().is_some_and(is_drained)
-            && !self.node.stop.is_cancelled()
+        calls.into_iter().all(Call::can_wait) && !self.node.stop.is_cancelled()
     }
 
     fn is_idle(&self) -> bool {

@@ -17,13 +17,13 @@ use super::{
     deduplication::TRIM_INTERVAL_MS,
     handoff::{LEASED, run_claim_timeouts},
     library::function,
-    node::{NEVER, Node, Urgency},
+    node::{NEVER, Node},
     queue::{QueueView, queue_of},
     records::{events_channel, kind_of},
     slots::slot_of,
     watch::{PING, node_channel, run_rounds},
 };
-use crate::broker::{EngineError, Event};
+use crate::broker::{EngineError, Event, Urgency};
 
 /// A lease that this node believes over for this long, without having been told how it ended, is looked up.
 const OVERDUE_MS: u64 = 1000;
@@ -41,7 +41,7 @@ impl Node {
             call.arg(what);
         };
         // A node that waits for messages or passes them on must not be delayed.
-        let urgency = if what == "0" { Urgency::Batched } else { Urgency::Now };
+        let urgency = if what == "0" { Urgency::CanWait } else { Urgency::Now };
         match self.on_queue_with(urgency, queue, "landline_sweep", call).await {
             Ok(_) => {
                 let now = self.now_ms();

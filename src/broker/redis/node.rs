@@ -23,7 +23,7 @@ use super::{
     publish::Publisher,
     queue::{QueueView, queue_key},
 };
-use crate::broker::{EngineError, Event, QueueRef, clock::StoreClock};
+use crate::broker::{EngineError, Event, QueueRef, Urgency, clock::StoreClock};
 
 /// A due time that never comes: the largest number the library can tell.
 pub const NEVER: u64 = (1 << 53) - 1;
@@ -35,14 +35,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 const EVENTS: usize = 4096;
 /// Queues remembered before those not in use are forgotten.
 const MAX_IDLE_QUEUES: usize = 100_000;
-
-/// Whether somebody waits for the effect of a call.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Urgency {
-    Now,
-    /// The call may wait for a shared round trip, until its queue has messages to deliver.
-    Batched,
-}
 
 /// When each queue has something due.
 #[derive(Default)]
@@ -335,7 +327,7 @@ impl Node {
             let mut call = function(name, &[&queue.key]);
             call.arg(self.header(queue.seen()));
             build(&mut call);
-            let response = if urgency == Urgency::Batched && !repeated {
+            let response = if urgency == Urgency::CanWait && !repeated {
                 self.shards.call_batched(queue.slot, call, queue.woken.notified()).await
             } else {
                 self.shards.call(queue.slot, &Request::One(call)).await

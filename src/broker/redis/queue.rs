@@ -339,20 +339,6 @@ impl QueueView {
         true
     }
 
-    /// Whether no delivery waits for these messages to be acknowledged, or for their deadlines to be extended: they are all that
-    /// a stream holds, it has room for more, and the queue is empty. Their leases must last until `valid_ms`.
-    pub fn can_defer(&self, groups: &[Group], is_extension: bool, valid_ms: u64) -> bool {
-        let view = self.view.lock();
-        let held = |group: &Group| view.held.get(&(group.chunk, group.lease)).filter(|held| held.deadline_at_ms >= valid_ms);
-        let Some(Held { session, .. }) = groups.first().and_then(held) else { return false };
-        // With exactly-once delivery, clients hold a message back until its first extension is confirmed.
-        view.drained
-            && !(is_extension && view.exactly_once)
-            && view.sessions.waiting_ids().any(|id| id == session.id)
-            && groups.iter().all(|group| held(group).is_some_and(|held| held.session.id == session.id))
-            && groups.iter().map(|group| group.set.len() as u64).sum::<u64>() >= session.outstanding_messages()
-    }
-
     pub fn note_acknowledged(&self, tokens: &[LeaseToken]) {
         let mut view = self.view.lock();
         view.acknowledged.clear();

@@ -6,18 +6,16 @@ use redis::{Cmd, Value};
 
 use super::{
     codec::{Group, Place, Reader, Set, group},
-    node::{Node, Urgency, bytes},
+    node::{Node, bytes},
     queue::QueueView,
 };
 use crate::{
-    broker::{Backoff, DeadlineChange, EngineError, LeaseToken, Outcome, QueueRef},
+    broker::{Backoff, DeadlineChange, EngineError, LeaseToken, Outcome, QueueRef, Urgency},
     retry,
 };
 
 /// Groups one call carries: bounds the time it holds the server up, to about a millisecond.
 const GROUPS_PER_CALL: usize = 200;
-/// A call waits for a shared round trip only if its leases last this much longer.
-const DEFER_MARGIN_MS: u64 = 1000;
 const RELEASE_RETRIES: retry::Backoff = retry::Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 /// The result for a group whose chunk has no unacknowledged message left.
 const FINISHED: &[u8] = b"F";
@@ -57,11 +55,6 @@ fn pack_token(token: &LeaseToken) -> Vec<u8> {
 }
 
 impl Node {
-    fn urgency(&self, queue: &QueueView, groups: &[Group], is_extension: bool) -> Urgency {
-        let can_defer = groups.len() <= GROUPS_PER_CALL && queue.can_defer(groups, is_extension, self.now_ms() + DEFER_MARGIN_MS);
-        if can_defer { Urgency::Batched } else { Urgency::Now }
-    }
-
     /// Returns the library's result for each group.
     async fn settle(
         &self,
@@ -71,6 +64,8 @@ impl Node {
         options: &[u8],
         groups: &[Group],
     ) -> Result<Vec<Value>, EngineError> {
+        // Each part would wait again.
+        let urgency = if groups.len() > GROUPS_PER_CALL { Urgency::Now } else { urgency };
         let mut results = Vec::with_capacity(groups.len());
         for part in groups.chunks(GROUPS_PER_CALL) {
             let call = |call: &mut Cmd| {
@@ -88,11 +83,16 @@ impl Node {
     ///
     /// # Errors
     /// What the port says.
-    pub async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
+    pub async fn acknowledge(
+        &self,
+        queue: &QueueRef,
+        tokens: &[LeaseToken],
+        urgency: Urgency,
+    ) -> Result<Vec<Outcome>, EngineError> {
         let queue = self.queue(queue);
         let (groups, places) = group(tokens.iter().copied());
         let mark = self.mark(queue.slot).await?;
-        let results = self.settle(self.urgency(&queue, &groups, false), &queue, "landline_acknowledge", b"", &groups).await?;
+        let results = self.settle(urgency, &queue, "landline_acknowledge", b"", &groups).await?;
         let unfinished = groups.iter().zip(&results).filter(|(_, result)| bytes(result) != Ok(FINISHED));
         self.acknowledged.note(&queue.queue, unfinished.map(|(group, _)| group.chunk));
         self.barrier(queue.slot, &queue.key, mark).await?;
@@ -116,7 +116,12 @@ impl Node {
     ///
     /// # Errors
     /// What the port says.
-    pub async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, EngineError> {
+    pub async fn modify_deadlines(
+        &self,
+        queue: &QueueRef,
+        changes: &[DeadlineChange],
+        urgency: Urgency,
+    ) -> Result<Vec<Outcome>, EngineError> {
         let queue = self.queue(queue);
         // Google's clients send the first extension and the ack of a message at about the same time.
         if queue.has_acknowledged(changes.iter().map(|change| change.token)) {
@@ -160,7 +165,7 @@ impl Node {
             } else {
                 let mut options = deadline_ms.to_le_bytes().to_vec();
                 options.extend_from_slice(&life_ms.to_le_bytes());
-                self.settle(self.urgency(&queue, &groups, true), &queue, "landline_extend", &options, &groups).await?
+                self.settle(urgency, &queue, "landline_extend", &options, &groups).await?
             };
             let late = read_late(&results)?;
             for (at, outcome) in list.iter().zip(outcomes(&places, &late, Outcome::Invalid)) {

@@ -12,6 +12,7 @@ use super::{
     settle::{
         in_order::InOrder,
         lane::{Acks, Changes, Lane},
+        urgency::IdleConsumers,
     },
 };
 use crate::{
@@ -47,6 +48,7 @@ pub(crate) struct Channel {
     pub(super) acks: Arc<Lane<Acks>>,
     pub(super) in_order: Arc<InOrder>,
     pub(super) changes: Arc<Lane<Changes>>,
+    pub(super) idle: Arc<IdleConsumers>,
     pub(super) unwritten: Unwritten,
     pub meter: Arc<SubscriptionMeter>,
     pub activity: Arc<Activity>,
@@ -71,6 +73,7 @@ impl Delivery {
             channels.purge_at = FEW_CHANNELS.max(channels.known.len() * 2);
         }
         let name = subscription_name(queue);
+        let idle = Arc::new(IdleConsumers::default());
         let channel = Arc::new(Channel {
             broker: self.broker.clone(),
             tasks: self.tasks.clone(),
@@ -85,9 +88,10 @@ impl Delivery {
             minter: self.ids.minter(queue),
             meter: self.observer.meters.subscriptions.get(&queue.channel),
             activity: self.observer.activity(queue),
-            acks: Lane::new(self.broker.clone(), queue.clone(), self.tasks.clone()),
+            acks: Lane::new(self.broker.clone(), queue.clone(), self.tasks.clone(), idle.clone()),
             in_order: InOrder::new(self.broker.clone(), queue.clone(), self.tasks.clone(), self.draining.clone()),
-            changes: Lane::new(self.broker.clone(), queue.clone(), self.tasks.clone()),
+            changes: Lane::new(self.broker.clone(), queue.clone(), self.tasks.clone(), idle.clone()),
+            idle,
         });
         channels.known.insert(queue.incarnation, channel.clone());
         channel

@@ -156,6 +156,11 @@ impl Consumer {
         }
         let is_deferred = self.grace.take_deferred();
         self.is_hungry |= was_empty;
+        if was_empty {
+            self.channel.idle.insert(&self.session, entry.subscription.enable_exactly_once_delivery);
+        } else {
+            self.channel.idle.remove(&self.session);
+        }
         let was_caught_up = std::mem::replace(&mut self.was_caught_up, was_empty);
         if let Some(size) = missing {
             self.wait = Wait::Memory { size, messages, bytes, granted: None, until: Instant::now() + self.probes.next_delay() };
@@ -247,12 +252,14 @@ impl Consumer {
 
     fn pass_turn(&mut self) {
         self.is_hungry = false;
+        self.channel.idle.remove(&self.session);
         self.channel.broker.rest(&self.channel.queue, &self.session);
     }
 }
 
 impl Drop for Consumer {
     fn drop(&mut self) {
+        self.channel.idle.remove(&self.session);
         self.channel.broker.detach(&self.channel.queue, &self.session);
     }
 }

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Operations;
 use crate::{
-    broker::{LeaseToken, Leased, room::Cost},
+    broker::{LeaseToken, Leased, Urgency, room::Cost},
     connector::{
         Error, SubscriptionEntry,
         delivery::{
@@ -330,7 +330,7 @@ impl Redrive {
             }
         };
         operations.publisher.publish(request).await?;
-        operations.broker.acknowledge(&self.entry.queue, tokens).await?;
+        operations.broker.acknowledge(&self.entry.queue, tokens, Urgency::Now).await?;
         operations.observer.traffic.add(self.entry.queue.incarnation, Flow::Acknowledged, tokens.len());
         Ok(())
     }

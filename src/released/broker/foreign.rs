@@ -10,7 +10,7 @@ use super::{Broker, LeaseRequest};
 use crate::broker::{
     Append, Appended, Capabilities, Change, DeadLetter, DeadlineChange, Demand, Engine, EngineError, Event, Filter, Guarantee,
     Kind, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, QueueRef, QueueStats, Record, Route, SeekTarget, Session,
-    TopicRef,
+    TopicRef, Urgency,
     room::{Fetched, Room},
 };
 
@@ -98,7 +98,7 @@ impl Engine for Foreign {
         Ok(room.finish(leased))
     }
 
-    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
+    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken], _: Urgency) -> Result<Vec<Outcome>, EngineError> {
         Ok(self.0.acknowledge(queue, tokens).await?)
     }
 
@@ -106,7 +106,12 @@ impl Engine for Foreign {
         Ok(self.0.ack_order(queue, tokens).await?)
     }
 
-    async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, EngineError> {
+    async fn modify_deadlines(
+        &self,
+        queue: &QueueRef,
+        changes: &[DeadlineChange],
+        _: Urgency,
+    ) -> Result<Vec<Outcome>, EngineError> {
         Ok(self.0.modify_deadlines(queue, changes).await?)
     }
 

@@ -9,6 +9,7 @@ use super::{Broker, BrokerError, LeaseRequest, Native};
 use crate::broker::{
     self, Append, Appended, Capabilities, Change, DeadLetter, DeadlineChange, Demand, Event, Filter, Guarantee, Kind, LeaseMode,
     LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, QueueRef, QueueStats, Record, Route, SeekTarget, Session, TopicRef,
+    Urgency,
     embedded::{
         Clock, Durability, Embedded,
         log::{LogError, LogOptions, Volume},
@@ -177,7 +178,7 @@ macro_rules! implement_broker {
             }
 
             async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
-                Ok(self.engine().acknowledge(queue, tokens).await?)
+                Ok(self.engine().acknowledge(queue, tokens, Urgency::Now).await?)
             }
 
             async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, BrokerError> {
@@ -185,7 +186,7 @@ macro_rules! implement_broker {
             }
 
             async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, BrokerError> {
-                Ok(self.engine().modify_deadlines(queue, changes).await?)
+                Ok(self.engine().modify_deadlines(queue, changes, Urgency::Now).await?)
             }
 
             async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), BrokerError> {

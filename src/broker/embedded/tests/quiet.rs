@@ -5,21 +5,6 @@ use futures::FutureExt;
 use super::*;
 
 #[tokio::test]
-async fn only_an_occasional_ack_beside_an_idle_consumer_may_wait_for_a_shared_sync() {
-    let mut rig = Rig::new().await;
-    let queue = rig.queue(1, |_| {}).await;
-    let (session, may_defer) = (rig.session(&queue), || rig.broker.shared.may_defer_ack(&queue));
-    rig.publish(&["a"]).await;
-    rig.lease(&queue, &session, 1).await;
-    assert!(!may_defer(), "the consumer may be waiting for the ack");
-    rig.lease(&queue, &session, 1).await;
-    rig.pass(10);
-    assert!(!may_defer(), "acks arrive in a loop");
-    rig.pass(100);
-    assert!(may_defer());
-}
-
-#[tokio::test]
 async fn a_session_is_drained_from_an_empty_lease_until_there_is_a_message() {
     let mut rig = Rig::new().await;
     let queue = rig.queue(1, |_| {}).await;

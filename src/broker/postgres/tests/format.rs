@@ -5,6 +5,7 @@
 use std::path::Path;
 
 use super::*;
+use crate::broker::Urgency;
 use crate::broker::conformance::Unbudgeted;
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/postgres-1.sql");
@@ -36,7 +37,7 @@ async fn fill(rig: &mut Rig) -> LeaseToken {
         backoff: crate::broker::Backoff::None,
         max_life_ms: 0,
     };
-    rig.broker.modify_deadlines(&queue, &[nack(&leased[1])]).await.unwrap();
+    rig.broker.modify_deadlines(&queue, &[nack(&leased[1])], Urgency::Now).await.unwrap();
     for revive in [true, false] {
         rig.modify(&queue, &rig.lease(&queue, &session, 1).await, 0).await;
         let dead = rig.broker.dead_letters(&queue, 1, HOLD).await.unwrap();
@@ -121,7 +122,7 @@ async fn format_1_opens_whole_from_its_entries_and_from_its_checkpoint() {
         rig.pass(30_000);
         assert_eq!(rig.consume(&queue).await, ["delayed"]);
         assert_eq!(rig.broker.dead_letters(&queue, 5, HOLD).await.unwrap()[0].attempts, 3);
-        assert_eq!(rig.broker.acknowledge(&queue, &[OPEN_LEASE]).await.unwrap(), [Outcome::Done]);
+        assert_eq!(rig.broker.acknowledge(&queue, &[OPEN_LEASE], Urgency::Now).await.unwrap(), [Outcome::Done]);
         assert_eq!(rig.consume(&queue).await, ["behind its key"]);
         let all = ["acked", "dead", "delayed", "leased", "behind its key", "not loaded"];
         for (target, expected) in [(SeekTarget::Snapshot(9), &all[1..]), (SeekTarget::Time(0), &all[..])] {

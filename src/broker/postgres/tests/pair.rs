@@ -126,16 +126,21 @@ impl Engine for Pair {
         self.of(&demand.session).lease(demand, room).await
     }
 
-    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
-        self.synced(queue, self.next().acknowledge(queue, tokens).await).await
+    async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken], urgency: Urgency) -> Result<Vec<Outcome>, EngineError> {
+        self.synced(queue, self.next().acknowledge(queue, tokens, urgency).await).await
     }
 
     async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
         self.next().ack_order(queue, tokens).await
     }
 
-    async fn modify_deadlines(&self, queue: &QueueRef, changes: &[DeadlineChange]) -> Result<Vec<Outcome>, EngineError> {
-        self.synced(queue, self.next().modify_deadlines(queue, changes).await).await
+    async fn modify_deadlines(
+        &self,
+        queue: &QueueRef,
+        changes: &[DeadlineChange],
+        urgency: Urgency,
+    ) -> Result<Vec<Outcome>, EngineError> {
+        self.synced(queue, self.next().modify_deadlines(queue, changes, urgency).await).await
     }
 
     async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), EngineError> {

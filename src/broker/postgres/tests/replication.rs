@@ -1,6 +1,7 @@
 //! A primary with a real standby.
 
 use super::*;
+use crate::broker::Urgency;
 use crate::broker::{TopicConfig, conformance::tokens};
 
 const WAITING: &str = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
@@ -84,7 +85,7 @@ async fn a_cancelled_commit_is_not_confirmed_and_neither_is_its_retry() {
         let append = rig.routed(vec![EncodedMessage::encode(b"once", [], "")], Vec::new()).await.unwrap();
         let keys = Keys { hashes: vec![Some(1)], window_ms: 600_000, limit: 10 };
         cluster.assert_unconfirmed(rig.broker.append_once(append, keys)).await;
-        cluster.assert_unconfirmed(rig.broker.acknowledge(&queue, &tokens)).await;
+        cluster.assert_unconfirmed(rig.broker.acknowledge(&queue, &tokens, Urgency::Now)).await;
         cluster.assert_unconfirmed(rig.broker.change(change(Kind::Schema, "s", Expect::Absent, true, Effect::None))).await;
         cluster.assert_unconfirmed(rig.broker.list_confirmed(Kind::Schema, "", "", 1)).await;
     }

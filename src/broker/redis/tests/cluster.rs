@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{server::Server, *};
+use crate::broker::Urgency;
 use crate::broker::conformance::Unbudgeted;
 use crate::broker::redis::{queue::queue_key, slots::slot_of};
 
@@ -205,7 +206,7 @@ impl Confirmed {
         for leased in leased {
             let name = text(leased);
             assert!(!self.acked.contains(&name), "{name} came after its confirmed acknowledgement");
-            match rig.broker.acknowledge(queue, &[leased.token]).await {
+            match rig.broker.acknowledge(queue, &[leased.token], Urgency::Now).await {
                 Ok(outcomes) if outcomes == [Outcome::Done] => {
                     self.acked.insert(name);
                 }

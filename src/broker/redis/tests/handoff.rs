@@ -8,6 +8,7 @@ use super::{
     server::Server,
     *,
 };
+use crate::broker::Urgency;
 use crate::broker::conformance::Unbudgeted;
 use crate::broker::{LeaseMode, conformance::stream_demand};
 
@@ -114,34 +115,13 @@ async fn acks_of_idle_streams_share_a_round_trip_and_fail_separately() {
     }
     let _: String = server.command(0, &["SET", "gcp.sub.{p/s7}:7:ch", "foreign"]);
     let before = round_trips(&rig);
-    let acks = held.iter().map(|(queue, tokens)| rig.broker.acknowledge(queue, tokens));
+    let acks = held.iter().map(|(queue, tokens)| rig.broker.acknowledge(queue, tokens, Urgency::CanWait));
     for (number, result) in (1..).zip(futures::future::join_all(acks).await) {
         assert_eq!(result.is_ok(), number != 7, "{number}: {result:?}");
     }
     // The first ack, the batch, and the ack that failed in it. A stall of this process can add one.
     let trips = round_trips(&rig) - before;
     assert!(trips <= 5, "20 acks took {trips} round trips");
-}
-
-#[tokio::test]
-#[ignore = "needs Redis; run tests/run"]
-async fn an_ack_that_a_delivery_depends_on_is_not_deferred() {
-    let server = Server::start(&[]);
-    let mut rig = listening(quiet_rig(&server, None).await).await;
-    let queue = rig.queue(1, |_| {}).await;
-    let view = rig.broker.node.queue(&queue);
-    let can_defer = |leased: &[Leased]| view.can_defer(&codec::group(leased.iter().map(|l| l.token)).0, false, 0);
-    let session = stream(&rig, &queue, 3).await;
-    rig.publish(&["a", "b"]).await;
-    let mut held = receive(&rig, &queue, &session, 3).await;
-    assert!(rig.lease_as_stream(&queue, &session, 1).await.is_empty());
-    assert!(can_defer(&held));
-    assert!(!can_defer(&held[..1]), "the client may acknowledge one at a time");
-    rig.publish(&["c"]).await;
-    held.extend(receive(&rig, &queue, &session, 1).await);
-    assert!(!can_defer(&held), "the window is full");
-    rig.publish(&["d"]).await;
-    assert!(!can_defer(&rig.pull(&queue, 1).await), "a Pull loop waits for its ack");
 }
 
 #[tokio::test]

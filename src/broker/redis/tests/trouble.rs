@@ -1,6 +1,7 @@
 //! Lost connections, lost data, and servers that are not fit.
 
 use super::{proxy::Proxy, server::Server, *};
+use crate::broker::Urgency;
 use crate::broker::conformance::Unbudgeted;
 
 async fn start(url: &str) -> Result<Arc<Redis>, EngineError> {
@@ -339,7 +340,7 @@ async fn a_slow_server_is_waited_for() {
         rig.broker.append(Append { topic: rig.topic.clone(), messages: vec![message], targets, route_version })
     }));
     let tokens = [leased[0].token];
-    let acknowledged = rig.broker.acknowledge(&queue, &tokens);
+    let acknowledged = rig.broker.acknowledge(&queue, &tokens, Urgency::Now);
     let resumed = async {
         // Less than the time after which a server is given up.
         tokio::time::sleep(Duration::from_millis(1500)).await;
@@ -418,8 +419,11 @@ async fn calls_cut_off_before_their_answer_are_carried_out_once() {
     assert!(leased.iter().all(|l| l.token.attempt == 1), "{leased:?}");
 
     let nack = DeadlineChange { token: leased[0].token, deadline_ms: 0, backoff: Backoff::None, max_life_ms: 0 };
-    assert_eq!(cut_off(&server, &proxy, rig.broker.modify_deadlines(&queue, &[nack])).await, Ok(vec![Outcome::Done]));
-    let acked = cut_off(&server, &proxy, rig.broker.acknowledge(&queue, &[leased[1].token])).await;
+    assert_eq!(
+        cut_off(&server, &proxy, rig.broker.modify_deadlines(&queue, &[nack], Urgency::Now)).await,
+        Ok(vec![Outcome::Done])
+    );
+    let acked = cut_off(&server, &proxy, rig.broker.acknowledge(&queue, &[leased[1].token], Urgency::Now)).await;
     assert_eq!(acked, Ok(vec![Outcome::Done]));
     let again = rig.lease(&queue, &session, 5).await;
     assert_eq!(again.iter().map(|l| l.token.attempt).collect::<Vec<_>>(), [2]);

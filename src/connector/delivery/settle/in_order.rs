@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use crate::broker::{Backoff, DeadlineChange, Engine, EngineError, LeaseToken, Outcome, QueueRef};
+use crate::broker::{Backoff, DeadlineChange, Engine, EngineError, LeaseToken, Outcome, QueueRef, Urgency};
 
 /// The ack deadline of a message whose ack is deferred. It is renewed at every check.
 const DEADLINE_MS: u64 = 10_000;
@@ -56,7 +56,7 @@ impl InOrder {
             // Extending first also keeps a lease from expiring between the check and the ack.
             let extend = |token| DeadlineChange { token, deadline_ms: DEADLINE_MS, backoff: Backoff::Policy, max_life_ms: 0 };
             let extensions: Vec<_> = batch.iter().copied().map(extend).collect();
-            self.broker.modify_deadlines(&self.queue, &extensions).await?;
+            self.broker.modify_deadlines(&self.queue, &extensions, Urgency::Now).await?;
             let mut ready = Vec::new();
             for (outcome, &token) in self.broker.ack_order(&self.queue, batch).await?.into_iter().zip(batch) {
                 match outcome {
@@ -66,7 +66,7 @@ impl InOrder {
                 }
             }
             if !ready.is_empty() {
-                let outcomes = self.broker.acknowledge(&self.queue, &ready).await?;
+                let outcomes = self.broker.acknowledge(&self.queue, &ready, Urgency::Now).await?;
                 blocked.extend(
                     ready.into_iter().zip(outcomes).filter(|(_, outcome)| *outcome == Outcome::Retry).map(|(token, _)| token),
                 );

@@ -6,8 +6,9 @@ use std::{future::Future, pin::Pin, sync::Arc};
 use tokio::{runtime::Handle, sync::Semaphore};
 use tokio_util::task::TaskTracker;
 
+use super::urgency::{IdleConsumers, Pace, Purpose};
 use crate::broker::{
-    DeadlineChange, Engine, EngineError, LeaseToken, Outcome, QueueRef,
+    DeadlineChange, Engine, EngineError, LeaseToken, Outcome, QueueRef, Urgency,
     batcher::{Batcher, Turn},
 };
 
@@ -23,10 +24,13 @@ type Answer = Result<Vec<Outcome>, EngineError>;
 pub(crate) trait Operation: Send + Sync + 'static {
     type Item: Copy + Send + Sync + 'static;
 
+    fn purpose(items: &[Self::Item]) -> Purpose;
+
     fn run<'a>(
         broker: &'a dyn Engine,
         queue: &'a QueueRef,
         items: &'a [Self::Item],
+        urgency: Urgency,
     ) -> Pin<Box<dyn Future<Output = Answer> + Send + 'a>>;
 }
 
@@ -36,12 +40,17 @@ pub(crate) struct Acks;
 impl Operation for Acks {
     type Item = LeaseToken;
 
+    fn purpose(_: &[LeaseToken]) -> Purpose {
+        Purpose::Ack
+    }
+
     fn run<'a>(
         broker: &'a dyn Engine,
         queue: &'a QueueRef,
         items: &'a [LeaseToken],
+        urgency: Urgency,
     ) -> Pin<Box<dyn Future<Output = Answer> + Send + 'a>> {
-        broker.acknowledge(queue, items)
+        broker.acknowledge(queue, items, urgency)
     }
 }
 
@@ -51,12 +60,17 @@ pub(crate) struct Changes;
 impl Operation for Changes {
     type Item = DeadlineChange;
 
+    fn purpose(items: &[DeadlineChange]) -> Purpose {
+        if items.iter().any(|change| change.deadline_ms == 0) { Purpose::Nack } else { Purpose::Extend }
+    }
+
     fn run<'a>(
         broker: &'a dyn Engine,
         queue: &'a QueueRef,
         items: &'a [DeadlineChange],
+        urgency: Urgency,
     ) -> Pin<Box<dyn Future<Output = Answer> + Send + 'a>> {
-        broker.modify_deadlines(queue, items)
+        broker.modify_deadlines(queue, items, urgency)
     }
 }
 
@@ -65,13 +79,14 @@ pub(crate) struct Lane<O: Operation> {
     broker: Arc<dyn Engine>,
     queue: QueueRef,
     tasks: TaskTracker,
+    pace: Pace,
     room: Semaphore,
     batcher: Arc<Batcher<Vec<O::Item>, Vec<Outcome>>>,
 }
 
 impl<O: Operation> Lane<O> {
-    pub fn new(broker: Arc<dyn Engine>, queue: QueueRef, tasks: TaskTracker) -> Arc<Self> {
-        Arc::new(Self { broker, queue, tasks, room: Semaphore::new(MAX_WAITING), batcher: Arc::default() })
+    pub fn new(broker: Arc<dyn Engine>, queue: QueueRef, tasks: TaskTracker, idle: Arc<IdleConsumers>) -> Arc<Self> {
+        Arc::new(Self { broker, queue, tasks, pace: Pace::new(idle), room: Semaphore::new(MAX_WAITING), batcher: Arc::default() })
     }
 
     /// Runs the operation on the items, alone or with others'. Answers one outcome an item, in order.
@@ -84,11 +99,16 @@ impl<O: Operation> Lane<O> {
         let _room = self.room.acquire_many(items.len().min(MAX_WAITING) as u32).await;
         if let Some(turn) = self.batcher.try_turn() {
             let _own = OwnCall { lane: self, turn: Some(turn) };
-            return O::run(&*self.broker, &self.queue, &items).await;
+            return self.call_engine(&items).await;
         }
         let (ticket, turn) = self.batcher.push(items);
         self.serve_waiting(turn);
         ticket.await
+    }
+
+    async fn call_engine(&self, items: &[O::Item]) -> Answer {
+        let urgency = self.pace.next_call(O::purpose(items));
+        O::run(&*self.broker, &self.queue, items, urgency).await
     }
 
     fn serve_waiting(self: &Arc<Self>, turn: Option<Turn<Vec<O::Item>, Vec<Outcome>>>) {
@@ -109,7 +129,7 @@ impl<O: Operation> Lane<O> {
             };
             let Some(batch) = turn.next_batch(fits) else { return };
             let items: Vec<_> = batch.iter().flat_map(|entry| &entry.item).copied().collect();
-            let answer = O::run(&*self.broker, &self.queue, &items).await;
+            let answer = self.call_engine(&items).await;
             let mut from = 0;
             for entry in batch {
                 let to = from + entry.item.len();

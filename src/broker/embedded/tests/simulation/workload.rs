@@ -20,6 +20,7 @@ use super::{
     oracle::{ACK_DEADLINE_MS, Fact, Message, Oracle, Subscription, number_of},
     world::{Completion, World},
 };
+use crate::broker::Urgency;
 use crate::broker::conformance::Unbudgeted;
 use crate::{
     broker::{
@@ -248,7 +249,7 @@ impl World {
         }
         self.note(format_args!("subscription {id}: ack {numbers:?}"));
         numbers.iter().for_each(|number| self.oracle.begin_ack(id, *number));
-        self.call(async move { broker.acknowledge(&queue_ref(id), &tokens).await }, move |world, outcomes| {
+        self.call(async move { broker.acknowledge(&queue_ref(id), &tokens, Urgency::Now).await }, move |world, outcomes| {
             world.note(format_args!("subscription {id}: acked {numbers:?}: {outcomes:?}"));
             for (number, _) in numbers.into_iter().zip(outcomes).filter(|(_, outcome)| *outcome == Outcome::Done) {
                 world.oracle.confirm_ack(id, number, world.step);
@@ -267,7 +268,10 @@ impl World {
         let call = async move {
             let Some(deadline_ms) = deadline else { return broker.release(&queue_ref(id), &tokens).await };
             let change = |token| DeadlineChange { token, deadline_ms, backoff: Backoff::Policy, max_life_ms: 0 };
-            broker.modify_deadlines(&queue_ref(id), &tokens.into_iter().map(change).collect::<Vec<_>>()).await.map(drop)
+            broker
+                .modify_deadlines(&queue_ref(id), &tokens.into_iter().map(change).collect::<Vec<_>>(), Urgency::Now)
+                .await
+                .map(drop)
         };
         self.call(call, |_, ()| {});
     }

@@ -19,15 +19,20 @@ thread_local! {
 impl Operation for Counted {
     type Item = LeaseToken;
 
+    fn purpose(_: &[LeaseToken]) -> Purpose {
+        Purpose::Ack
+    }
+
     fn run<'a>(
         broker: &'a dyn Engine,
         queue: &'a QueueRef,
         items: &'a [LeaseToken],
+        urgency: Urgency,
     ) -> Pin<Box<dyn Future<Output = Answer> + Send + 'a>> {
         Box::pin(async move {
             CALLS.set(CALLS.get() + 1);
             tokio::task::yield_now().await;
-            broker.acknowledge(queue, items).await
+            broker.acknowledge(queue, items, urgency).await
         })
     }
 }
@@ -45,7 +50,7 @@ async fn leased(rig: &Rig, count: usize) -> (QueueRef, Vec<LeaseToken>) {
 async fn requests_that_arrive_during_a_call_go_together_and_get_their_own_outcomes() {
     let rig = Rig::new().await;
     let (queue, tokens) = leased(&rig, 100).await;
-    let lane = Lane::<Counted>::new(rig.broker.clone(), queue, TaskTracker::new());
+    let lane = Lane::<Counted>::new(rig.broker.clone(), queue, TaskTracker::new(), Arc::default());
     CALLS.set(0);
     let unknown = LeaseToken { lease: u64::MAX, ..tokens[7] };
     let mut requests: Vec<Vec<LeaseToken>> = tokens.iter().map(|token| vec![*token]).collect();
@@ -62,7 +67,7 @@ async fn requests_that_arrive_during_a_call_go_together_and_get_their_own_outcom
 async fn a_caller_that_goes_away_leaves_the_lane_working() {
     let rig = Rig::new().await;
     let (queue, tokens) = leased(&rig, 3).await;
-    let lane = Lane::<Acks>::new(rig.broker.clone(), queue, TaskTracker::new());
+    let lane = Lane::<Acks>::new(rig.broker.clone(), queue, TaskTracker::new(), Arc::default());
     let mut first = Box::pin(lane.run(vec![tokens[0]]));
     let _ = futures::poll!(first.as_mut());
     let mut second = Box::pin(lane.run(vec![tokens[1]]));
@@ -77,7 +82,7 @@ async fn a_caller_that_goes_away_leaves_the_lane_working() {
 async fn a_fault_of_the_broker_reaches_everyone() {
     let rig = Rig::new().await;
     let (queue, tokens) = leased(&rig, 2).await;
-    let lane = Lane::<Counted>::new(rig.broker.clone(), queue, TaskTracker::new());
+    let lane = Lane::<Counted>::new(rig.broker.clone(), queue, TaskTracker::new(), Arc::default());
     rig.broker.close().await;
     let answers = futures::future::join(lane.run(vec![tokens[0]]), lane.run(vec![tokens[1]])).await;
     assert!(matches!(answers, (Err(EngineError::Unavailable(_)), Err(EngineError::Unavailable(_)))));
@@ -87,6 +92,6 @@ async fn a_fault_of_the_broker_reaches_everyone() {
 async fn nothing_to_do_is_done_at_once() {
     let rig = Rig::new().await;
     let (queue, _) = leased(&rig, 1).await;
-    let lane = Lane::<Acks>::new(rig.broker.clone(), queue, TaskTracker::new());
+    let lane = Lane::<Acks>::new(rig.broker.clone(), queue, TaskTracker::new(), Arc::default());
     assert_eq!(lane.run(Vec::new()).now_or_never(), Some(Ok(Vec::new())));
 }
