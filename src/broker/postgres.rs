@@ -11,6 +11,7 @@
 mod activation;
 mod append;
 mod backlog;
+mod bodies;
 mod bulk;
 mod cache;
 mod calls;
@@ -19,6 +20,7 @@ mod clock;
 mod compaction;
 mod connection;
 mod database;
+mod dispatch;
 mod durability;
 #[cfg(feature = "exports")]
 pub(crate) mod external;
@@ -36,12 +38,15 @@ mod reader;
 mod registry;
 mod replica;
 mod spill;
+mod startup;
 mod statistics;
 mod step;
 mod tls;
 mod url;
+mod usage;
 mod window;
 mod worker;
+mod write_queue;
 mod writer;
 
 use std::{
@@ -61,6 +66,7 @@ use tokio::{
 
 use self::{
     calls::{Call, Message, Reply, Settlement},
+    clock::Clock,
     database::{Database, Purpose, closed},
     node::Node,
     url::Url,
@@ -130,7 +136,9 @@ impl Postgres {
         let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get() / 2).clamp(1, MAX_THREADS);
         let runtime = runtime::Builder::new_multi_thread().worker_threads(threads).thread_name("postgres").enable_all().build();
         let runtime = runtime.map_err(|error| EngineError::Unavailable(format!("cannot start threads: {error}")))?;
-        Ok(Self { node: Node::new(url, options, runtime.handle())?, runtime: Some(runtime), is_read_only })
+        let database = Database::new(url, options.durability, runtime.handle().clone())?;
+        let node = Node::new(database, Clock::new(options.manual_clock), runtime.handle());
+        Ok(Self { node, runtime: Some(runtime), is_read_only })
     }
 
     /// A worker would journal the expiry and the messages that it loads for such a call.

@@ -4,9 +4,8 @@ mod draft;
 mod import;
 mod once;
 
-use std::{collections::HashMap, sync::Arc, time::Instant};
+use std::{sync::Arc, time::Instant};
 
-use parking_lot::Mutex;
 use tokio_postgres::Row;
 
 use self::draft::{Draft, drafts};
@@ -19,12 +18,12 @@ use super::{
     journal::encode,
     node::Node,
     notifications::Subject,
-    writer::{MAX_ITEM_BYTES, NewChunk, Placement},
+    write_queue::{MAX_ITEM_BYTES, NewChunk, Placement},
 };
 use crate::{
     broker::{
         Append, Appended, EngineError,
-        batcher::{Batcher, Turn},
+        batcher::Turn,
         deduplication::{Deduplicated, Keys},
         merging::{Merger, Publish},
     },
@@ -36,14 +35,10 @@ const BATCH_BYTES: usize = 8 << 20;
 /// Queue, end of the chunk, excluded bytes and bitmap.
 type ExclusionColumns<'a> = (Vec<i64>, Vec<i64>, Vec<i64>, Vec<&'a [u8]>);
 
-/// Waiting publishes by topic. A topic never has two batchers, because the writer takes one chunk per topic at a time.
-#[derive(Default)]
-pub struct Batches(Mutex<HashMap<u64, Arc<Batcher<Publish, Deduplicated>>>>);
-
 pub async fn submit(node: &Arc<Node>, append: Append, keys: Option<Keys>) -> Result<Deduplicated, EngineError> {
     let topic = append.topic.incarnation;
     let (ticket, turn) = {
-        let mut topics = node.batches.0.lock();
+        let mut topics = node.publishes.lock();
         topics.entry(topic).or_default().push((append, keys))
     };
     if let Some(turn) = turn {
@@ -66,7 +61,7 @@ async fn write_batches(node: Arc<Node>, topic: u64, mut turn: Turn<Publish, Dedu
             Err(error) => replies.into_iter().for_each(|reply| reply.send(Err(error.clone()))),
         }
     }
-    let mut topics = node.batches.0.lock();
+    let mut topics = node.publishes.lock();
     if topics.get(&topic).is_some_and(|batcher| !batcher.is_busy()) {
         topics.remove(&topic);
     }
@@ -142,7 +137,7 @@ async fn write_shared(node: &Node, appends: &[Append], shares: &mut bool) -> Res
             body: draft.body.clone(),
             exclusions: draft.exclusions.clone(),
         };
-        match node.writer.append(chunk).await? {
+        match node.writes.append(chunk).await? {
             Some(placement) => return Ok(Stored::new(node, topic, placement, drafts, started)),
             None => *shares = false,
         }

@@ -21,8 +21,8 @@ use tokio_postgres::error::SqlState;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Durability,
     connection::{Connection, Listener},
+    durability::Durability,
     url::{Host, Url},
 };
 use crate::broker::EngineError;

@@ -8,8 +8,8 @@ use tokio_postgres::{Client, error::SqlState};
 
 pub use super::database::describe;
 use super::{
-    Durability,
     database::{Database, Pooled},
+    durability::Durability,
     url::Url,
 };
 use crate::{broker::EngineError, retry::Throttle};

@@ -13,7 +13,6 @@ use super::{
     catalog,
     connection::{Connection, unsigned},
     node::Node,
-    notifications,
 };
 use crate::{
     broker::{EngineError, Event},
@@ -46,7 +45,8 @@ pub struct Monitor {
 impl Monitor {
     pub async fn connect(node: Arc<Node>) -> Result<Self, EngineError> {
         let (server, receiver) = (node.database.server.clone(), node.clone());
-        let connection = server.connect(Some(Arc::new(move |payload: &str| notifications::receive(&receiver, payload)))).await?;
+        let receive = move |payload: &str| receiver.notifications.receive(payload, &receiver.workers, &receiver.poll_now);
+        let connection = server.connect(Some(Arc::new(receive))).await?;
         // Behind a pooler, LISTEN would stay behind on a session that other clients share.
         if server.url.listen.unwrap_or(connection.is_direct()) {
             connection.script(&format!("LISTEN \"{}\"", server.url.schema)).await?;

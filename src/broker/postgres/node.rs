@@ -1,7 +1,7 @@
 //! The state that all tasks of one node share.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeSet, HashMap},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -15,28 +15,24 @@ use tokio::{
     sync::{Notify, broadcast},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use tracing::{Instrument, info_span};
 
 use super::{
-    Options,
     activation::Activation,
-    append::Batches,
     cache::Cache,
     clock::Clock,
-    compaction,
     connection::Connection,
     database::Database,
-    maintenance::{self, Usage},
-    migrations,
-    monitor::Monitor,
-    notifications::{self, Notifications, Subject},
+    notifications::{Notifications, Subject},
     registry::Registry,
     spill,
-    url::Url,
-    writer::{self, Writer},
+    usage::Usage,
+    write_queue::WriteQueue,
 };
 use crate::{
-    broker::{EngineError, Event, Guarantee, Kind, Measure, MeasureValue},
+    broker::{
+        EngineError, Event, Guarantee, Kind, Measure, MeasureValue, batcher::Batcher, deduplication::Deduplicated,
+        merging::Publish,
+    },
     model::meter::{Histogram, add},
 };
 
@@ -67,8 +63,9 @@ pub struct Node {
     /// Tests lower it.
     pub spill_threshold: AtomicU64,
     pub events: broadcast::Sender<Event>,
-    pub batches: Batches,
-    pub writer: Writer,
+    /// Waiting publishes by topic. A topic never has two batchers, because the writer takes one chunk per topic at a time.
+    pub publishes: Mutex<HashMap<u64, Arc<Batcher<Publish, Deduplicated>>>>,
+    pub writes: WriteQueue,
     pub cache: Cache,
     pub workers: Registry,
     pub notifications: Notifications,
@@ -86,16 +83,16 @@ pub struct Node {
 }
 
 impl Node {
-    pub fn new(url: Url, options: Options, runtime: &Handle) -> Result<Arc<Self>, EngineError> {
-        Ok(Arc::new(Self {
-            usage: Usage::new(url.max_size),
-            database: Database::new(url, options.durability, runtime.clone())?,
-            clock: Clock::new(options.manual_clock),
+    pub fn new(database: Database, clock: Clock, runtime: &Handle) -> Arc<Self> {
+        Arc::new(Self {
+            usage: Usage::new(database.server.url.max_size),
+            database,
+            clock,
             activation: Activation::default(),
             spill_threshold: AtomicU64::new(spill::THRESHOLD),
             events: broadcast::Sender::new(EVENT_BUFFER),
-            batches: Batches::default(),
-            writer: Writer::default(),
+            publishes: Mutex::default(),
+            writes: WriteQueue::default(),
             cache: Cache::default(),
             workers: Registry::default(),
             notifications: Notifications::new(),
@@ -107,27 +104,7 @@ impl Node {
             runtime: runtime.clone(),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
-        }))
-    }
-
-    pub async fn start(self: &Arc<Self>) -> Result<(), EngineError> {
-        let (server, connection) = (&self.database.server, self.database.get().await?);
-        for warning in &server.url.warnings {
-            tracing::warn!("{warning}");
-        }
-        // Before the first commit, which would hang without its standby.
-        server.durability.check(&connection).await?;
-        migrations::run(&connection, &server.url.schema).await?;
-        self.usage.refresh(&connection).await?;
-        drop(connection);
-        self.ready().await?;
-        let monitor = Monitor::connect(self.clone()).await?;
-        self.runtime.spawn(writer::run(self.clone()).instrument(info_span!("postgres_writer")));
-        self.spawn_until_stopped(monitor.run().instrument(info_span!("postgres_monitor")));
-        self.spawn_until_stopped(notifications::run(self.clone()).instrument(info_span!("postgres_notifications")));
-        self.spawn_until_stopped(maintenance::run(self.clone()).instrument(info_span!("postgres_maintenance")));
-        self.spawn_until_stopped(compaction::run(self.clone()).instrument(info_span!("postgres_compaction")));
-        Ok(())
+        })
     }
 
     pub async fn ready(&self) -> Result<(), EngineError> {
@@ -142,10 +119,6 @@ impl Node {
     /// Runs a task that closing waits for.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.tasks.spawn_on(task, &self.runtime);
-    }
-
-    fn spawn_until_stopped(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.runtime.spawn(self.stop.clone().run_until_cancelled_owned(task));
     }
 
     pub fn emit(&self, event: Event) {

@@ -13,7 +13,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{calls::Message, connection::Connection, database::closed, hints::Hint, node::Node};
+use super::{calls::Message, connection::Connection, database::closed, hints::Hint, registry::Registry};
 use crate::broker::EngineError;
 
 const HEARTBEAT: Duration = Duration::from_secs(3);
@@ -98,38 +98,41 @@ impl Notifications {
         }
         payload
     }
-}
 
-pub async fn run(node: Arc<Node>) {
-    loop {
-        if let Err(error) = send(&node).await {
-            tracing::debug!(%error, "a notification was not sent");
+    /// Sends what is posted, and heartbeats.
+    pub async fn run(&self) {
+        loop {
+            if let Err(error) = self.send().await {
+                tracing::debug!(%error, "a notification was not sent");
+            }
+            tokio::time::sleep(SPACING).await;
+            let _ = tokio::time::timeout(HEARTBEAT, self.posted.notified()).await;
         }
-        tokio::time::sleep(SPACING).await;
-        let _ = tokio::time::timeout(HEARTBEAT, node.notifications.posted.notified()).await;
     }
-}
 
-async fn send(node: &Node) -> Result<(), EngineError> {
-    let (payload, connection) = (node.notifications.take_payload(), node.notifications.connection.lock().upgrade());
-    connection.ok_or_else(closed)?.notify(&payload).await
-}
+    async fn send(&self) -> Result<(), EngineError> {
+        let payload = self.take_payload();
+        let connection = self.connection.lock().upgrade().ok_or_else(closed)?;
+        connection.notify(&payload).await
+    }
 
-pub fn receive(node: &Node, payload: &str) {
-    let (notifications, mut words) = (&node.notifications, payload.split(' '));
-    if words.next() == Some(&notifications.sender) {
-        *notifications.heard_self.lock() = Some(Instant::now());
-        return;
-    }
-    if !is_recent(notifications.heard_peer.lock().replace(Instant::now())) {
-        // The new node posts nothing until it has heard of another.
-        notifications.posted.notify_one();
-    }
-    for item in words.filter_map(parse_item) {
-        match item {
-            ("t", topic, head, hint) => node.workers.appended(topic, head, hint.and_then(Hint::from_text).map(Arc::new).as_ref()),
-            ("q", queue, stamp, _) => node.workers.hint(queue, Message::Journal(Some(stamp))),
-            _ => node.poll_now.notify_one(),
+    /// Passes the items of a payload to the workers. Any other item signals `poll_now`.
+    pub fn receive(&self, payload: &str, workers: &Registry, poll_now: &Notify) {
+        let mut words = payload.split(' ');
+        if words.next() == Some(&self.sender) {
+            *self.heard_self.lock() = Some(Instant::now());
+            return;
+        }
+        if !is_recent(self.heard_peer.lock().replace(Instant::now())) {
+            // The new node posts nothing until it has heard of another.
+            self.posted.notify_one();
+        }
+        for item in words.filter_map(parse_item) {
+            match item {
+                ("t", topic, head, hint) => workers.appended(topic, head, hint.and_then(Hint::from_text).map(Arc::new).as_ref()),
+                ("q", queue, stamp, _) => workers.hint(queue, Message::Journal(Some(stamp))),
+                _ => poll_now.notify_one(),
+            }
         }
     }
 }

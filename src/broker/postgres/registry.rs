@@ -10,13 +10,9 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use super::{
-    calls::{Call, Mailbox, Message, Reply},
-    database::closed,
+    calls::{Mailbox, Message},
     hints::Hint,
-    node::Node,
-    worker::Worker,
 };
-use crate::broker::{EngineError, QueueRef};
 
 #[derive(Default)]
 pub struct Registry(Mutex<Workers>);
@@ -44,31 +40,26 @@ impl Workers {
     }
 }
 
-impl Node {
-    /// Passes a call to the queue's worker and waits for the commit.
-    pub async fn call<T>(self: &Arc<Self>, queue: &QueueRef, call: impl FnOnce(Reply<T>) -> Call) -> Result<T, EngineError> {
-        let (reply, response) = Reply::new();
-        self.send(queue, Message::Call(Box::new(call(reply))));
-        response.await.map_err(|_| closed())?
-    }
-
-    /// Sends a message to a queue's worker, starting one if necessary. After closing, the message is dropped.
-    pub fn send(self: &Arc<Self>, queue: &QueueRef, message: Message) {
-        if self.stop.is_cancelled() {
-            return;
-        }
-        let mut workers = self.workers.0.lock();
-        if workers.mailboxes.get(&queue.incarnation).is_none_or(Mailbox::is_closed) {
-            let (mailbox, inbox) = mpsc::unbounded_channel();
-            self.spawn(Worker::new(self.clone(), queue.clone(), mailbox.clone()).run(inbox));
-            let replaced = workers.mailboxes.insert(queue.incarnation, mailbox);
-            debug_assert!(replaced.is_none() || self.stop.is_cancelled(), "the worker of {queue:?} panicked");
-        }
-        workers.hint(queue.incarnation, message);
-    }
-}
-
 impl Registry {
+    /// Sends a message to a queue's worker, after calling `start` if there is none. Returns whether that replaced a worker that
+    /// had ended without retiring.
+    pub fn send_or_start(
+        &self,
+        queue: u64,
+        message: Message,
+        start: impl FnOnce(Mailbox, mpsc::UnboundedReceiver<Message>),
+    ) -> bool {
+        let mut workers = self.0.lock();
+        let mut has_replaced = false;
+        if workers.mailboxes.get(&queue).is_none_or(Mailbox::is_closed) {
+            let (mailbox, inbox) = mpsc::unbounded_channel();
+            start(mailbox.clone(), inbox);
+            has_replaced = workers.mailboxes.insert(queue, mailbox).is_some();
+        }
+        workers.hint(queue, message);
+        has_replaced
+    }
+
     /// Sends a message to a queue's worker, if there is one.
     pub fn hint(&self, queue: u64, message: Message) {
         self.0.lock().hint(queue, message);

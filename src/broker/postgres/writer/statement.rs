@@ -7,7 +7,6 @@ use std::{
 
 use tokio_postgres::Row;
 
-use super::Batch;
 use crate::{
     broker::{
         EngineError,
@@ -17,6 +16,7 @@ use crate::{
             journal::{Assumption, NewRow},
             log::{Address, Directory},
             node::Node,
+            write_queue::{NewChunk, Placement, Writes},
         },
     },
     model::meter::add,
@@ -25,27 +25,6 @@ use crate::{
 /// The bodies that one batch may return. They must fit into the socket's buffers, because the database sends them while it holds
 /// the batch's locks, and this node may freeze.
 const MAX_FETCHED_BYTES: u64 = 32 << 10;
-
-/// The columns of a chunk that do not depend on its position.
-pub struct NewChunk {
-    pub topic: u64,
-    pub route_version: u64,
-    pub messages: u64,
-    pub bytes: u64,
-    pub disk_bytes: u64,
-    pub directory: Vec<u8>,
-    pub body: Vec<u8>,
-    /// By queue: the bitmap of the messages that its filter rejected, and their bytes.
-    pub exclusions: BTreeMap<u64, (Vec<u8>, i64)>,
-}
-
-/// What the database assigned to the messages of an append.
-#[derive(Clone, Copy)]
-pub struct Placement {
-    pub first_position: u64,
-    pub first_id: u64,
-    pub published_ms: u64,
-}
 
 /// Selects from one or more functions.
 #[derive(Default)]
@@ -156,7 +135,7 @@ fn cache_fetched(node: &Node, result: &Row, checks: &[Check]) -> Result<(), Engi
 /// The end position, first ID and publish time by topic, and the queues, that were written.
 type Written = (BTreeMap<u64, (u64, u64, u64)>, Vec<u64>);
 
-async fn write(node: &Node, batch: &Batch) -> Result<Written, EngineError> {
+async fn write(node: &Node, batch: &Writes) -> Result<Written, EngineError> {
     let chunks: Vec<&NewChunk> = batch.chunks.iter().map(|(chunk, _)| chunk).collect();
     let rows: Vec<&NewRow> = batch.entries.iter().map(|(row, _)| &**row).collect();
     let mut checks: Vec<Check> = Vec::new();
@@ -186,7 +165,7 @@ async fn write(node: &Node, batch: &Batch) -> Result<Written, EngineError> {
 }
 
 /// Writes a batch and responds to each of its items.
-pub(super) async fn execute(node: &Node, batch: Batch) {
+pub(super) async fn execute(node: &Node, batch: Writes) {
     let result = write(node, &batch).await;
     for (chunk, response) in batch.chunks {
         let placement = |&(end, first_id, published_ms): &(u64, u64, u64)| Placement {
