@@ -33,7 +33,7 @@ const ACTIVITY_RESOLUTION_MS: u64 = 600_000;
 const SET_BACK_MS: u64 = 5000;
 
 /// How many fresh messages some calls can use.
-pub fn demand(calls: &[Call]) -> u64 {
+pub fn wanted_messages(calls: &[Call]) -> u64 {
     let wanted = |call: &Call| match call {
         Call::Lease(request, _) if request.fair_share().is_some() => SEARCH_MESSAGES,
         Call::Lease(request, _) => MAX_DEMAND.min(request.max_messages as u64),
@@ -136,7 +136,7 @@ impl<'a> Step<'a> {
         expired_before: u64,
     ) -> Result<(), EngineError> {
         self.must_write |= calls.iter().any(Call::is_use) && active_ms >= self.replica.state.active_ms + ACTIVITY_RESOLUTION_MS;
-        self.supply(demand(calls)).await?;
+        self.supply(wanted_messages(calls)).await?;
         let mut consumers = waiting + calls.iter().filter(|call| matches!(call, Call::Lease(..))).count();
         for call in calls {
             match call {

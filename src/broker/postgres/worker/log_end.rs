@@ -1,0 +1,28 @@
+//! What a worker knows about the end of its topic's log.
+
+use crate::broker::postgres::hints::Hints;
+
+#[derive(Default)]
+pub struct LogEnd {
+    /// The position at the last read.
+    pub read: u64,
+    /// The position according to hints since then.
+    pub hinted: u64,
+    /// The chunks that those hints described.
+    pub hints: Hints,
+    /// No hint has been missed since the last read.
+    pub has_all_hints: bool,
+    /// The topic that hints are requested for.
+    pub watched_topic: Option<u64>,
+}
+
+impl LogEnd {
+    pub fn known(&self) -> u64 {
+        self.read.max(self.hinted)
+    }
+
+    /// Records the position that a read or a write found. Returns whether it has changed.
+    pub fn set_read(&mut self, position: u64) -> bool {
+        std::mem::replace(&mut self.read, position) != position
+    }
+}
