@@ -14,8 +14,8 @@ use super::{
     Durability, Redis,
     address::Address,
     connection::Shards,
+    keys::{queue_key, topic_key},
     node::Node,
-    queue::{queue_key, topic_key},
 };
 use crate::broker::{
     EngineError,

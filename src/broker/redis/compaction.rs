@@ -15,9 +15,9 @@ use tokio::time::Instant;
 
 use super::{
     connection::Request,
+    keys::{queue_key, queue_of},
     library::function,
     node::{Node, array},
-    queue::{queue_key, queue_of},
     records::text,
     slots::slot_of,
 };

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use redis::{Value, cmd};
 use tokio::time::Instant;
 
-use super::{codec::Reader, connection::Request, node::Node, queue::queue_of, slots::slot_of};
+use super::{codec::Reader, connection::Request, keys::queue_of, node::Node, slots::slot_of};
 use crate::broker::{EngineError, Measure, MeasureValue};
 
 /// Rejected publishers retry at a high rate, so they share one search for this long.

@@ -21,13 +21,7 @@ use redis::{Cmd, Value};
 use tokio::sync::Notify;
 use tokio_util::task::TaskTracker;
 
-use super::{
-    codec::Reader,
-    connection::Mark,
-    lease::Share,
-    node::Node,
-    queue::{QueueView, queue_of},
-};
+use super::{codec::Reader, connection::Mark, keys::queue_of, lease::Share, node::Node, queue::QueueView};
 use crate::broker::{Demand, EngineError, Session};
 
 /// Marks a notification with leased messages.

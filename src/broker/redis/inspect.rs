@@ -10,8 +10,8 @@ use super::{
     codec::{Reader, Set},
     connection::{Request, Shards},
     durability::Durability,
+    keys::queue_of,
     node::{Node, array, bytes},
-    queue::queue_of,
     records::CATALOG,
     slots::slot_of,
 };

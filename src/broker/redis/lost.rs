@@ -10,9 +10,9 @@ use redis::{Value, cmd};
 use super::{
     codec::foreign_data,
     connection::Request,
+    keys::topic_key,
     library::essential_write,
     node::Node,
-    queue::topic_key,
     records::{CATALOG, Note, text},
     slots::slot_of,
 };

@@ -19,9 +19,10 @@ use super::{
     full::Fullness,
     handoff::Recent,
     kept::Kept,
+    keys::queue_key,
     library::function,
     publish::Publisher,
-    queue::{QueueView, queue_key},
+    queue::QueueView,
 };
 use crate::broker::{EngineError, Event, QueueRef, Urgency, clock::StoreClock};
 

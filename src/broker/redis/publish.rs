@@ -1,40 +1,30 @@
 //! Appending: small publishes that arrive while another is under way go out together as one chunk.
 
-use std::{
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+mod cluster;
+mod merged;
+
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures::future::{join, join_all};
 use redis::{Cmd, Value, cmd};
 
+use self::merged::MergedPublish;
 use super::{
     codec::{Part, Reader, encode_chunk},
     connection::{Failure, Request},
-    deduplication::{Obstacle, encode_targets},
+    deduplication::Obstacle,
+    keys::{queue_key, topic_key},
     library::{function, function_over},
     node::{Node, array, bytes},
-    queue::{QueueView, queue_key, topic_key},
-    records::CATALOG,
     slots::slot_of,
 };
 use crate::broker::{
     Append, Appended, EngineError, Target,
-    batcher::{Batcher, Entry, Reply, Turn},
+    batcher::Batcher,
     deduplication::{Deduplicated, Keys},
-    merging::{Merger, Publish},
+    merging::Publish,
 };
 
-/// Messages gathered into one chunk: the most one publish may bring, and few enough for a message that stays behind not to
-/// hold much memory.
-const MAX_GATHERED: usize = 1000;
-/// Bytes gathered into one chunk.
-const MAX_GATHERED_BYTES: usize = 1 << 20;
-/// In a Cluster, a topic reserves IDs for this many publishes like the current one, and at least `MIN_BLOCK`.
-const PUBLISHES_PER_BLOCK: usize = 64;
-const MIN_BLOCK: usize = 4096;
-const RESERVATION_ATTEMPTS: usize = 8;
 const RETRY_FOR: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
@@ -43,14 +33,6 @@ pub struct Publisher {
     pub key: Arc<str>,
     slot: u16,
     batcher: Arc<Batcher<Publish, Deduplicated>>,
-}
-
-/// Several publishes as one.
-struct Batch {
-    /// The number of messages of each publish.
-    appends: Vec<(usize, Reply<Deduplicated>)>,
-    append: Append,
-    keys: Option<Keys>,
 }
 
 /// One request to a topic to store messages.
@@ -74,48 +56,6 @@ pub struct Receipt {
     pub oldest_unfinished: Option<u64>,
 }
 
-impl Batch {
-    fn next(turn: &mut Turn<Publish, Deduplicated>) -> Option<Self> {
-        let mut merger = Merger::new(MAX_GATHERED, MAX_GATHERED_BYTES);
-        let mut entries = turn.next_batch(|publish| merger.accepts(publish))?.into_iter();
-        let Entry { item: (mut append, mut keys), reply, .. } = entries.next()?;
-        let mut appends = vec![(append.messages.len(), reply)];
-        for Entry { item: (next, next_keys), reply, .. } in entries {
-            if let (Some(keys), Some(next)) = (&mut keys, next_keys) {
-                keys.hashes.extend(next.hashes);
-            }
-            let shift = append.messages.len() as u32;
-            appends.push((next.messages.len(), reply));
-            append.messages.extend(next.messages);
-            for (into, from) in append.targets.iter_mut().zip(next.targets) {
-                into.filtered.extend(from.filtered.into_iter().map(|index| index + shift));
-            }
-        }
-        Some(Self { appends, append, keys })
-    }
-
-    fn settle(self, mut result: Result<Deduplicated, EngineError>) {
-        let mut from = 0;
-        for (count, reply) in self.appends {
-            let own = result.as_mut().map_err(|error| error.clone()).map(|all| Deduplicated {
-                appended: Appended {
-                    message_ids: all.appended.message_ids[from..from + count].to_vec(),
-                    publish_time_ms: all.appended.publish_time_ms,
-                },
-                duplicates: all
-                    .duplicates
-                    .iter()
-                    .filter_map(|at| at.checked_sub(from as u32))
-                    .filter(|at| *at < count as u32)
-                    .collect(),
-                forgotten: std::mem::take(&mut all.forgotten),
-            });
-            reply.send(own);
-            from += count;
-        }
-    }
-}
-
 /// The topic's log keeps which queues left out which messages, for seeking: count, then incarnation, count and indexes each.
 fn left_out(targets: &[Target]) -> Vec<u8> {
     let mut out = Vec::new();
@@ -127,13 +67,6 @@ fn left_out(targets: &[Target]) -> Vec<u8> {
         }
     }
     out
-}
-
-/// Which snapshots the last publish of a lane came too late for, where it is this one; `landline_put` says how it is noted.
-fn late_for(last: &Value, number: u64) -> Option<Vec<String>> {
-    let Value::BulkString(last) = last else { return None };
-    let mut words = std::str::from_utf8(last).ok()?.split(' ').map(str::to_string);
-    (words.next()? == number.to_string()).then(|| words.collect())
 }
 
 fn whole_chunk(id: u64, append: &Append) -> Result<Part, EngineError> {
@@ -162,7 +95,7 @@ impl Node {
         if let Some(mut turn) = turn {
             let node = self.clone();
             tokio::spawn(async move {
-                while let Some(batch) = Batch::next(&mut turn) {
+                while let Some(batch) = MergedPublish::next(&mut turn) {
                     let result = match &batch.keys {
                         Some(keys) => Box::pin(node.publish_once(&publisher, &batch.append, keys)).await,
                         None => node.publish_all(&publisher, &batch.append).await,
@@ -307,181 +240,6 @@ impl Node {
                 Err(failure) => return Err(failure),
             }
         }
-    }
-
-    /// Gets IDs and a publish time from the topic, reserving a new block of IDs if it needs one. See `lua/ids.lua`.
-    async fn begin_publish(&self, publisher: &Publisher, attempt: &Attempt<'_>) -> Result<(Bytes, Vec<Value>), EngineError> {
-        let (append, count) = (attempt.append, attempt.append.messages.len());
-        let (mut first, mut size) = (0, 0);
-        for _ in 0..RESERVATION_ATTEMPTS {
-            let mut call = function("landline_begin_publish", &[&publisher.key]);
-            call.arg(self.header(0)).arg(append.route_version).arg(count).arg(self.node_hex()).arg(attempt.number);
-            call.arg(first).arg(size);
-            let request = if let Some(keys) = &attempt.keys {
-                let id = self.payload_id();
-                let mut store = cmd("HSET");
-                store.arg(format!("{}:di", publisher.key)).arg(format!("p:{id:016x}")).arg(whole_chunk(id, append)?.payload);
-                call.arg(keys).arg(&id.to_be_bytes()[..]).arg(encode_targets(append)?);
-                Request::Atomic(vec![store, call])
-            } else {
-                Request::One(call)
-            };
-            match self.send_once(publisher, attempt.number, &request).await {
-                Err(Failure::Refused(code, last_id)) if code == "LLIDS" => {
-                    // Nodes of release 0.1.0 take IDs from the clock, and can overtake a small block before it arrives.
-                    size = (count * PUBLISHES_PER_BLOCK).max(MIN_BLOCK).max(size * 4);
-                    first = self.reserve_ids(&last_id, size).await?;
-                }
-                response => return Ok(response?),
-            }
-        }
-        Err(EngineError::Unavailable(format!("cannot reserve message IDs for {}", publisher.key)))
-    }
-
-    async fn reserve_ids(&self, last_id: &str, size: usize) -> Result<i64, EngineError> {
-        let mark = self.mark(slot_of(CATALOG)).await?;
-        let mut call = function("landline_reserve_ids", &[CATALOG]);
-        call.arg(self.header(0)).arg(last_id).arg(size);
-        let Some(Value::Int(first)) = self.catalog(call).await?.pop() else {
-            return Err(EngineError::Damaged("unexpected response to a reservation of message IDs".into()));
-        };
-        self.barrier(slot_of(CATALOG), CATALOG, mark).await?;
-        Ok(first)
-    }
-
-    /// Publishes in a Cluster: the topic assigns IDs and a time, and then each queue gets its copy.
-    async fn publish_in_steps(
-        &self,
-        publisher: &Publisher,
-        attempt: &Attempt<'_>,
-    ) -> Result<Result<Receipt, Obstacle>, EngineError> {
-        let mut mark = self.shards.mark_publish(publisher.slot, &publisher.key).await?;
-        let receipt = self.read_receipt(publisher, attempt, &self.begin_publish(publisher, attempt).await?)?;
-        if attempt.keys.is_some() {
-            // If a failover lost the keys after a queue had got its copy, a retry would add another.
-            self.barrier(publisher.slot, &publisher.key, mark.take()).await?;
-        }
-        if let Ok(receipt) = &receipt {
-            self.distribute(publisher, attempt.append, attempt.number, receipt).await?;
-        }
-        self.barrier(publisher.slot, &publisher.key, mark).await?;
-        Ok(receipt)
-    }
-
-    /// Gives each queue of a Cluster, and the topic's log, its copy.
-    ///
-    /// The publish fails if any queue does, and the client's retry has new IDs. So that retries do not pile copies into the healthy
-    /// queues, a queue that failed last time gets its copy first, and the others only if that succeeds.
-    pub(super) async fn distribute(
-        &self,
-        publisher: &Publisher,
-        append: &Append,
-        number: u64,
-        receipt: &Receipt,
-    ) -> Result<(), EngineError> {
-        let (mut first, mut rest) = (Vec::new(), Vec::new());
-        for target in &append.targets {
-            let (id, queue) = (self.payload_id(), self.queue(&target.queue));
-            if let Some(part) = encode_chunk(id, &append.messages, &target.filtered) {
-                let steps = if queue.put_failed.load(Ordering::Relaxed) { &mut first } else { &mut rest };
-                steps.push(async move {
-                    let put = self.put(publisher, &queue, (id, part), number, receipt).await;
-                    queue.put_failed.store(put.is_err(), Ordering::Relaxed);
-                    put
-                });
-            }
-        }
-        join_all(first).await.into_iter().collect::<Result<(), _>>()?;
-        let puts = async { join_all(rest).await.into_iter().collect::<Result<(), _>>() };
-        if receipt.oldest_unfinished.is_none() {
-            let (puts, log) = join(puts, self.end_publish(publisher, append, receipt)).await;
-            return puts.and(log);
-        }
-        puts.await?;
-        // Without a log entry this step need not be durable: at worst, the publish is finished once more.
-        let mark = if receipt.logged { self.mark(publisher.slot).await? } else { None };
-        self.end_publish(publisher, append, receipt).await?;
-        self.barrier(publisher.slot, &publisher.key, mark).await
-    }
-
-    /// Adds a publish to the topic's log if that keeps it, and ends it if it is unfinished.
-    async fn end_publish(&self, publisher: &Publisher, append: &Append, receipt: &Receipt) -> Result<(), EngineError> {
-        let is_unfinished = receipt.oldest_unfinished.is_some();
-        let request = if receipt.logged {
-            let id = self.payload_id();
-            let whole = whole_chunk(id, append)?;
-            let mut call = function("landline_put_log", &[&publisher.key]);
-            call.arg(self.header(0)).arg(receipt.first_id).arg(receipt.ms).arg(whole.description.as_slice());
-            call.arg(left_out(&append.targets)).arg(is_unfinished);
-            Request::Atomic(vec![set(&publisher.key, id, &whole), call])
-        } else if is_unfinished {
-            let mut call = function("landline_finish_publish", &[&publisher.key]);
-            call.arg(self.header(0)).arg(receipt.first_id);
-            Request::One(call)
-        } else {
-            return Ok(());
-        };
-        self.shards.call(publisher.slot, &request).await?;
-        Ok(())
-    }
-
-    /// Puts a chunk, which is named by its payload, into a queue.
-    async fn put(
-        &self,
-        publisher: &Publisher,
-        queue: &QueueView,
-        (id, mut part): (u64, Part),
-        number: u64,
-        receipt: &Receipt,
-    ) -> Result<(), EngineError> {
-        let mark = self.shards.mark_publish(queue.slot, &queue.key).await?;
-        let lane = self.node_hex();
-        let mut call = function("landline_put", &[&queue.key]);
-        call.arg(self.header(queue.seen())).arg(&lane).arg(number).arg(receipt.first_id).arg(receipt.ms);
-        call.arg(part.description.as_slice()).arg(receipt.oldest_unfinished);
-        let request = Request::Atomic(vec![set(&queue.key, id, &part), call]);
-        let started = tokio::time::Instant::now();
-        let (mut lost, mut reopened) = (false, false);
-        let snapshots = loop {
-            if lost {
-                let mut asked = cmd("HGET");
-                asked.arg(format!("{}:w", queue.key)).arg(&lane);
-                if let Ok(values) = self.shards.call(queue.slot, &Request::One(asked)).await
-                    && let Some(snapshots) = values.first().and_then(|last| late_for(last, number))
-                {
-                    break snapshots;
-                }
-            }
-            match self.shards.call(queue.slot, &request).await {
-                Ok(values) => {
-                    let list = array(values)?;
-                    self.take_head(queue, &list)?;
-                    let unknown = || EngineError::Damaged("unexpected response to a put request".into());
-                    break list.get(3).and_then(|last| late_for(last, number)).ok_or_else(unknown)?;
-                }
-                // A queue that was deleted meanwhile takes nothing.
-                Err(Failure::Refused(code, _)) if code == "LLGONE" => {
-                    if reopened || !self.reopen_here(&queue.key).await? {
-                        return Ok(());
-                    }
-                    reopened = true;
-                }
-                Err(Failure::Lost(_)) if started.elapsed() < RETRY_FOR => {
-                    lost = true;
-                    tokio::time::sleep(RETRY_PAUSE).await;
-                }
-                Err(failure) => return Err(failure.into()),
-            }
-        };
-        for snapshot in snapshots {
-            let id = self.payload_id();
-            part.rename(id);
-            let mut call = function("landline_put_snapshot", &[&publisher.key]);
-            call.arg(self.header(0)).arg(receipt.first_id).arg(receipt.ms).arg(part.description.as_slice()).arg(snapshot);
-            call.arg(receipt.oldest_unfinished.is_some());
-            self.shards.call(publisher.slot, &Request::Atomic(vec![set(&publisher.key, id, &part), call])).await?;
-        }
-        self.barrier(queue.slot, &queue.key, mark).await
     }
 
     /// Forgets the publishers of topics nobody publishes to.

@@ -12,9 +12,9 @@ use redis::Value;
 use super::{
     codec::{Reader, foreign_data},
     connection::{Mark, Request},
+    keys::{queue_key, topic_key},
     library::function,
     node::{NEVER, Node, array, bytes},
-    queue::{queue_key, topic_key},
     slots::slot_of,
 };
 use crate::broker::{
@@ -452,7 +452,7 @@ impl Node {
         };
         let mut subscriptions = Vec::new();
         for pair in pairs.chunks_exact(2) {
-            let queue = super::queue::queue_of(&text(&pair[1])?).ok_or_else(|| foreign_data(&format!("{key}:rt")))?;
+            let queue = super::keys::queue_of(&text(&pair[1])?).ok_or_else(|| foreign_data(&format!("{key}:rt")))?;
             subscriptions.push(Attached { name: text(&pair[0])?, incarnation: queue.incarnation });
         }
         subscriptions.sort_by(|a, b| a.name.cmp(&b.name));

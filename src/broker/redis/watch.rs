@@ -14,9 +14,9 @@ use redis::{Cmd, Value, cmd};
 
 use super::{
     connection::Request,
+    keys::queue_of,
     library::essential_write,
     node::{Node, array, bytes},
-    queue::queue_of,
     records::{CATALOG, STALE_NOTE_SECONDS},
 };
 use crate::broker::EngineError;

@@ -16,9 +16,9 @@ use crate::broker::{
     redis::{
         chunk::{Chunk, Entry},
         codec::{Reader, foreign_data},
+        keys::{queue_key, topic_key},
         library::function,
         node::{Node, array, bytes},
-        queue::{queue_key, topic_key},
         records::text,
     },
 };

@@ -12,9 +12,9 @@ use crate::broker::{
     redis::{
         codec::{Set, encode_chunk},
         connection::Request,
+        keys::{queue_key, topic_key},
         library::function,
         node::Node,
-        queue::{queue_key, topic_key},
         records::CATALOG,
         slots::slot_of,
     },

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::{server::Server, *};
 use crate::broker::Urgency;
 use crate::broker::conformance::Unbudgeted;
-use crate::broker::redis::{queue::queue_key, slots::slot_of};
+use crate::broker::redis::{keys::queue_key, slots::slot_of};
 
 /// A cluster without shared fate: every server may be killed.
 pub struct Cluster {
@@ -130,7 +130,7 @@ async fn what_a_server_has_lost_is_there_again_empty() {
     assert!(rig.lease(&two, &session, 5).await.is_empty());
     // The topic, and a queue with it.
     lose(&cluster, &queue_key(&one));
-    let topic = crate::broker::redis::queue::topic_key(&rig.topic);
+    let topic = crate::broker::redis::keys::topic_key(&rig.topic);
     lose(&cluster, &topic);
     let later = rig.publish(&["d"]).await;
     assert!(later[0] > first[1]);
@@ -148,7 +148,7 @@ async fn a_failed_shard_neither_multiplies_messages_elsewhere_nor_stops_the_node
     }
     let mut rig = Rig::on(&cluster.url(), None).await;
     let home = |key: &str| Cluster::home(slot_of(key));
-    let needed = [home(records::CATALOG), home(&queue::topic_key(&rig.topic))];
+    let needed = [home(records::CATALOG), home(&keys::topic_key(&rig.topic))];
     let failing = (0..3).find(|server| !needed.contains(server)).unwrap();
     let on = |server| (1..).find(|n| home(&queue_key(&rig.config(*n).queue)) == server).unwrap();
     let (healthy, affected) = (on(needed[0]), on(failing));
@@ -442,7 +442,7 @@ async fn a_shard_that_lost_its_latest_writes_does_not_repeat_message_ids() {
     let mut cluster = Cluster::start(false).await;
     let rig = Rig::on(&cluster.url(), None).await;
     rig.publish(&["saved"]).await;
-    let server = &mut cluster.servers[Cluster::home(slot_of(&queue::topic_key(&rig.topic)))];
+    let server = &mut cluster.servers[Cluster::home(slot_of(&keys::topic_key(&rig.topic)))];
     let _: String = server.command(0, &["SAVE"]);
     let lost = rig.publish(&["lost"]).await;
     server.kill();

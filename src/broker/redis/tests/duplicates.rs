@@ -1,7 +1,7 @@
 //! Duplicate detection: memory, replicas, and publishes that stop halfway in a Cluster.
 
 use super::{cluster::Cluster, nodes::second, proxy::Proxy, replication::replica_of, server::Server, *};
-use crate::broker::redis::{queue::topic_key, slots::slot_of};
+use crate::broker::redis::{keys::topic_key, slots::slot_of};
 
 const WINDOW_MS: u64 = 600_000;
 
@@ -102,7 +102,7 @@ async fn a_publish_that_reached_only_some_shards_is_finished_once_by_any_node() 
     let mut a = Rig::on(&cluster.url(), Some(WINDOW_MS)).await;
     let home = Cluster::home(slot_of(&topic_key(&a.topic)));
     let on =
-        |rig: &Rig, server| (1..).find(|n| Cluster::home(slot_of(&queue::queue_key(&rig.config(*n).queue))) == server).unwrap();
+        |rig: &Rig, server| (1..).find(|n| Cluster::home(slot_of(&keys::queue_key(&rig.config(*n).queue))) == server).unwrap();
     let other = (0..3).find(|server| ![home, Cluster::home(slot_of(records::CATALOG))].contains(server)).unwrap();
     let (healthy, failing) = (a.queue(on(&a, home), |_| {}).await, a.queue(on(&a, other), |_| {}).await);
     let (b, c) = (second(&a, &cluster.url()).await, second(&a, &cluster.url()).await);
@@ -137,7 +137,7 @@ async fn a_publish_that_reached_only_some_shards_is_finished_once_by_any_node() 
         assert_eq!(drain(&a, queue).await, ["abandoned", "d"]);
     }
     assert_eq!(stored(&cluster.servers[home]).len(), 2, "only the keys remain");
-    let marks: u64 = cluster.servers[home].command(0, &["ZCARD", &format!("{}:dp", queue::queue_key(&healthy))]);
+    let marks: u64 = cluster.servers[home].command(0, &["ZCARD", &format!("{}:dp", keys::queue_key(&healthy))]);
     assert_eq!(marks, 2, "the floor and the latest publish");
 
     let late = a.queue(1000, |_| {}).await;

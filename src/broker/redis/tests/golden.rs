@@ -121,7 +121,7 @@ async fn stored_bytes_match_the_golden_file() {
         writeln!(dump, "effect {}", show(&postcard::to_allocvec(&effect).unwrap())).unwrap();
     }
     let node = &rig.broker.node;
-    let lane: Vec<u8> = server.command(0, &["HGET", &queue::topic_key(&rig.topic), &format!("w:{}", node.node_hex())]);
+    let lane: Vec<u8> = server.command(0, &["HGET", &keys::topic_key(&rig.topic), &format!("w:{}", node.node_hex())]);
     let dump = dump
         .replace(&format!("  {} = ", show(&node.id)), "  0x<node> = ")
         .replace(&node.node_hex(), "<node>")
