@@ -22,7 +22,7 @@ pub(crate) struct Demand {
     /// Leased messages the queue may have at any time, over all sessions and nodes.
     pub max_inflight: u64,
     /// Version of the subscription's record that the caller acts on; 0 for any. Where nodes share the
-    /// store, the engine answers [`EngineError::Stale`] when it knows of a later one.
+    /// store, the engine answers [`Stale`](super::EngineError::Stale) when it knows of a later one.
     pub record_version: u64,
     pub mode: LeaseMode,
     /// Makes ordering keys share a window of this many messages. With `None`, messages are leased oldest first.

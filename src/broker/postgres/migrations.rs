@@ -12,7 +12,7 @@ const LATEST: usize = MIGRATIONS.len() + 1;
 const LOCK: &str = "SELECT pg_advisory_xact_lock(hashtextextended('landline.migrations', 0))";
 
 /// Revision N is at index N - 1. Earlier releases still run on the schema after a revision.
-const REVISIONS: [&str; 8] = [
+pub const REVISIONS: [&str; 8] = [
     include_str!("revisions/0001_write_checks.sql"),
     include_str!("revisions/0002_outbox.sql"),
     include_str!("revisions/0003_trimming.sql"),
