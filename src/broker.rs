@@ -46,5 +46,6 @@ pub(crate) use self::{
     engine::Engine,
     error::EngineError,
     leasing::{Demand, LeaseMode, Urgency},
+    publishing::AppendOptions,
 };
 pub use crate::released::broker::{Broker, BrokerError, LeaseRequest};

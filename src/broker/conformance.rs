@@ -22,14 +22,17 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 use super::{
-    Append, Appended, Backoff, Change, DeadLetter, DeadlineChange, Demand, Effect, Engine, EngineError, Expect, Kind, LeaseMode,
-    LeaseToken, Leased, Outcome, Peek, PeekRequest, QueueConfig, QueueRef, Session, Target, TopicConfig, TopicRef,
+    Append, AppendOptions, Appended, Backoff, Change, DeadLetter, DeadlineChange, Demand, Effect, Engine, EngineError, Expect,
+    Kind, LeaseMode, LeaseToken, Leased, Outcome, Peek, PeekRequest, QueueConfig, QueueRef, Session, Target, TopicConfig,
+    TopicRef,
     deduplication::{Deduplicated, Keys},
     next_session_id,
     room::Room,
 };
-use crate::broker::Urgency;
-use crate::model::{EncodedMessage, RetryPolicy};
+use crate::{
+    broker::Urgency,
+    model::{EncodedMessage, RetryPolicy},
+};
 
 /// Makes a test of each function, with an attribute. The files of the suite list their functions in `conformance_tests!`, which
 /// each engine imports as one of the three macros below.
@@ -68,9 +71,17 @@ pub async fn expect<T>(what: &str, event: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(60), event).await.unwrap_or_else(|_| panic!("{what} did not happen"))
 }
 
-/// The calls that read messages, without a memory budget.
+/// Calls without the arguments that most tests have no use for.
 #[async_trait]
-pub trait Unbudgeted: Engine {
+pub trait Shorthand: Engine {
+    async fn appended(&self, append: Append) -> Result<Appended, EngineError> {
+        Ok(self.append(append, AppendOptions::default()).await?.appended)
+    }
+
+    async fn append_once(&self, append: Append, keys: Keys) -> Result<Deduplicated, EngineError> {
+        self.append(append, AppendOptions { keys: Some(keys), ..AppendOptions::default() }).await
+    }
+
     async fn leased(&self, demand: Demand) -> Result<Vec<Leased>, EngineError> {
         Ok(self.lease(demand, Room::unlimited()).await?.value)
     }
@@ -84,7 +95,7 @@ pub trait Unbudgeted: Engine {
     }
 }
 
-impl<E: Engine + ?Sized> Unbudgeted for E {}
+impl<E: Engine + ?Sized> Shorthand for E {}
 
 /// A broker with one topic.
 pub struct Rig<B> {
@@ -158,7 +169,7 @@ impl<B: Engine> Rig<B> {
 
     /// Appends with the route as it is now; `filtered` are the targets that leave something out.
     pub async fn append(&self, messages: Vec<EncodedMessage>, filtered: Vec<Target>) -> Result<Appended, EngineError> {
-        self.broker.append(self.routed(messages, filtered).await?).await
+        self.broker.appended(self.routed(messages, filtered).await?).await
     }
 
     /// Appends messages with duplicate detection. Each is its text and the number of its key.

@@ -52,11 +52,11 @@ use self::{
     timer::Timer,
 };
 use super::{
-    Append, Appended, Attached, Capabilities, Change, DeadLetter, DeadlineChange, Demand, Engine, EngineError, Event, Filter,
-    Kind, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, Peeked, QueueRef, QueueStats, Record, Route, SeekTarget,
-    Session, TopicRef, Urgency,
+    Append, AppendOptions, Attached, Capabilities, Change, DeadLetter, DeadlineChange, Demand, Engine, EngineError, Event,
+    Filter, Kind, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, Peeked, QueueRef, QueueStats, Record, Route,
+    SeekTarget, Session, TopicRef, Urgency,
     controls::{Controls, DuplicateFilter},
-    deduplication::{Deduplicated, Keys},
+    deduplication::Deduplicated,
     queue::{
         self, Effects, Need, Removed, Seen,
         bits::{self, BLOCK},
@@ -264,12 +264,8 @@ impl Engine for Embedded {
         Ok(Route { version: log.route_version, subscriptions })
     }
 
-    async fn append(&self, append: Append) -> Result<Appended, EngineError> {
-        Ok(self.shared.append(append, None).await?.appended)
-    }
-
-    async fn append_once(&self, append: Append, keys: Keys) -> Result<Deduplicated, EngineError> {
-        self.shared.append(append, Some(keys)).await
+    async fn append(&self, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {
+        self.shared.append(append, options.keys).await
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {

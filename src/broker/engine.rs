@@ -8,12 +8,13 @@ use tokio::sync::broadcast;
 use super::{
     bulk,
     capabilities::{Capabilities, Guarantee},
-    controls, deduplication,
+    controls,
+    deduplication::Deduplicated,
     error::EngineError,
     inspection::{Measure, Peek, PeekRequest, QueueStats},
     leasing::{DeadLetter, DeadlineChange, Demand, Filter, LeaseToken, Leased, Outcome, SeekTarget, Urgency},
     outbox,
-    publishing::{Append, Appended, Route},
+    publishing::{Append, AppendOptions, Route},
     records::{Change, Event, Kind, QueueRef, Record, TopicRef},
     room::{Fetched, Room},
     session::Session,
@@ -63,18 +64,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
     async fn route(&self, topic: &TopicRef) -> Result<Route, EngineError>;
 
     /// Stores messages durably, all or none, and makes them available to the targets.
-    async fn append(&self, append: Append) -> Result<Appended, EngineError>;
-
-    /// The same for forwarded dead letters, for which an engine may keep space in reserve.
-    async fn append_dead_letters(&self, append: Append) -> Result<Appended, EngineError> {
-        self.append(append).await
-    }
-
-    /// The same as [`append`](Self::append), except that a message whose key the topic has already is not stored. A duplicate
-    /// is confirmed only once its first copy is durable for all targets, and an append that is rejected records no key.
-    async fn append_once(&self, _append: Append, _keys: deduplication::Keys) -> Result<deduplication::Deduplicated, EngineError> {
-        Err(EngineError::Unavailable("this broker cannot detect duplicates".into()))
-    }
+    async fn append(&self, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError>;
 
     /// Tells the engine that a session waits on a queue. It is woken when a lease may give it something: fairly, in turn,
     /// and only as many sessions as there is work for.

@@ -73,10 +73,10 @@ use self::{
 };
 pub use self::{durability::Durability, url::is_keyword_string};
 use super::{
-    Append, Appended, Capabilities, Change, DeadLetter, DeadlineChange, Demand, Engine, EngineError, Event, Filter, Guarantee,
-    Kind, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, Peeked, QueueRef, QueueStats, Record, Route, SeekTarget,
-    Session, TopicRef, Urgency,
-    deduplication::{Deduplicated, Keys},
+    Append, AppendOptions, Capabilities, Change, DeadLetter, DeadlineChange, Demand, Engine, EngineError, Event, Filter,
+    Guarantee, Kind, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, Peeked, QueueRef, QueueStats, Record, Route,
+    SeekTarget, Session, TopicRef, Urgency,
+    deduplication::Deduplicated,
     outbox::Outbox,
     room::{Fetched, Room},
 };
@@ -204,18 +204,11 @@ impl Engine for Postgres {
         catalog::route(&*self.node.database.get_for(Purpose::Lookup).await?, topic).await
     }
 
-    async fn append(&self, append: Append) -> Result<Appended, EngineError> {
-        self.node.usage.check_limit()?;
-        self.append_dead_letters(append).await
-    }
-
-    async fn append_dead_letters(&self, append: Append) -> Result<Appended, EngineError> {
-        Ok(append::submit(&self.node, append, None).await?.appended)
-    }
-
-    async fn append_once(&self, append: Append, keys: Keys) -> Result<Deduplicated, EngineError> {
-        self.node.usage.check_limit()?;
-        append::submit(&self.node, append, Some(keys)).await
+    async fn append(&self, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {
+        if !options.may_use_reserve {
+            self.node.usage.check_limit()?;
+        }
+        append::submit(&self.node, append, options.keys).await
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {

@@ -1,6 +1,9 @@
 //! The arguments and results of a publish.
 
-use super::records::{QueueRef, TopicRef};
+use super::{
+    deduplication::Keys,
+    records::{QueueRef, TopicRef},
+};
 use crate::model::EncodedMessage;
 
 /// Messages for one topic and the queues that take them.
@@ -12,6 +15,16 @@ pub struct Append {
     pub targets: Vec<Target>,
     /// Version of the [`Route`] the caller used; the engine answers [`Stale`](super::BrokerError::Stale) when it is out of date.
     pub route_version: u64,
+}
+
+/// The private part of a publish. Unlike [`Append`], it can gain fields.
+#[derive(Default)]
+pub(crate) struct AppendOptions {
+    /// With keys, a message whose key the topic already has is not stored. A duplicate is confirmed only once its first copy is
+    /// durable for all targets, and an append that is rejected records no key.
+    pub keys: Option<Keys>,
+    /// The messages are forwarded dead letters, for which an engine may keep space in reserve.
+    pub may_use_reserve: bool,
 }
 
 /// One queue of an append.

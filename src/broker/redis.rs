@@ -78,10 +78,10 @@ use tokio::sync::{broadcast, mpsc};
 
 use self::{address::Address, connection::Shards, node::Node, records::CATALOG, slots::slot_of};
 use super::{
-    Append, Appended, Capabilities, Change, DeadLetter, DeadlineChange, Demand, Engine, EngineError, Event, Filter, Kind,
+    Append, AppendOptions, Capabilities, Change, DeadLetter, DeadlineChange, Demand, Engine, EngineError, Event, Filter, Kind,
     LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, QueueRef, QueueStats, Record, Route, SeekTarget, Session, TopicRef,
     Urgency,
-    deduplication::{Deduplicated, Keys},
+    deduplication::Deduplicated,
     room::{Fetched, Room},
     streams::{Direction, NativeStream},
 };
@@ -184,12 +184,8 @@ impl Engine for Redis {
         self.node.route(topic).await
     }
 
-    async fn append(&self, append: Append) -> Result<Appended, EngineError> {
-        Ok(self.node.append(append, None).await?.appended)
-    }
-
-    async fn append_once(&self, append: Append, keys: Keys) -> Result<Deduplicated, EngineError> {
-        self.node.append(append, Some(keys)).await
+    async fn append(&self, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {
+        self.node.append(append, options.keys).await
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {

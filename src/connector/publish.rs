@@ -27,7 +27,7 @@ use super::{
     transforms::Transforms,
 };
 use crate::{
-    broker::{Append, Engine, EngineError, QueueRef, deduplication::Deduplicated},
+    broker::{Append, AppendOptions, Engine, EngineError, QueueRef},
     model::{EncodedMessage, SubscriptionName, meter::add},
 };
 
@@ -188,11 +188,8 @@ impl Publisher {
             let append =
                 Append { topic: topic.reference.clone(), messages: messages.to_vec(), targets, route_version: route.version };
             let observation = Observation::new(&route, unique, &append.targets, recipient);
-            let stored = match &unique.keys {
-                Some(keys) => self.broker.append_once(append, keys.clone()).await,
-                None if request.may_use_reserve => self.broker.append_dead_letters(append).await.map(Deduplicated::from),
-                None => self.broker.append(append).await.map(Deduplicated::from),
-            };
+            let options = AppendOptions { keys: unique.keys.clone(), may_use_reserve: request.may_use_reserve };
+            let stored = self.broker.append(append, options).await;
             match stored {
                 Ok(stored) => {
                     observation.record(&self.observer, topic, &stored);

@@ -8,11 +8,10 @@ use std::sync::{
 use bytes::Bytes;
 
 use super::{Connector, Error, Options, PageRequest, SubscriptionView, draft::*};
-use crate::broker::{Urgency, conformance::Unbudgeted};
 use crate::{
     broker::{
-        Demand, Engine, Leased, QueueRef, Session,
-        conformance::lease_request,
+        Demand, Engine, Leased, QueueRef, Session, Urgency,
+        conformance::{Shorthand, lease_request},
         embedded::{Clock, Embedded},
         next_session_id,
         redis::{Options as StoreOptions, Redis, tests::server::empty_database},

@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 
 use super::*;
-use crate::broker::conformance::Unbudgeted;
-use crate::broker::{Filter, SeekTarget};
+use crate::broker::{Filter, SeekTarget, conformance::Shorthand};
 
 /// An expiry is noticed this much late at most.
 const NOTICE_MS: u64 = 50;

@@ -4,7 +4,7 @@ use super::Rig;
 use crate::{
     broker::{
         Append, Effect, Engine, EngineError, Expect, Kind, QueueRef, SeekTarget, Target, TopicConfig, TopicRef,
-        conformance::{change, key_hash, text},
+        conformance::{Shorthand, change, key_hash, text},
         deduplication::{Deduplicated, Keys},
     },
     model::EncodedMessage,

@@ -6,8 +6,7 @@ use std::{
 };
 
 use super::*;
-use crate::broker::conformance::Unbudgeted;
-use crate::broker::{Leased, QueueRef, Session};
+use crate::broker::{Leased, QueueRef, Session, conformance::Shorthand};
 
 super::conformance_tests!(
     a_hot_key_does_not_delay_the_others,

@@ -15,8 +15,7 @@ use parking_lot::Mutex;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::{account::MAX_ATTEMPTS, *};
-use crate::broker::Urgency;
-use crate::broker::conformance::Unbudgeted;
+use crate::broker::{Urgency, conformance::Shorthand};
 
 /// How long a dead letter stays with the caller that took it.
 const HOLD_MS: u64 = 15_000;
@@ -185,7 +184,7 @@ impl<B: Engine> Ledger<B> {
                 targets: vec![Target { queue: self.queue.clone(), filtered: filtered.clone() }],
                 route_version: route.version,
             };
-            match broker.append(append).await {
+            match broker.appended(append).await {
                 Ok(_) => {
                     let mut book = self.book.lock();
                     for (text, _) in &messages {

@@ -1,8 +1,7 @@
 //! One promise of the port a test.
 
 use super::*;
-use crate::broker::conformance::Unbudgeted;
-use crate::broker::conformance::expect;
+use crate::broker::conformance::{Shorthand, expect};
 
 super::conformance_tests!(
     every_queue_gets_every_message_in_order,
@@ -812,7 +811,7 @@ async fn a_stale_route_is_refused_and_a_closed_queue_is_gone() {
         targets: Vec::new(),
         route_version: version,
     };
-    assert_eq!(rig.broker.append(append).await, Err(EngineError::Stale));
+    assert_eq!(rig.broker.appended(append).await, Err(EngineError::Stale));
     let record = rig.broker.get(Kind::Subscription, "s1").await.unwrap().unwrap();
     let close = change(Kind::Subscription, "s1", Expect::Version(record.version), false, Effect::CloseQueue(queue.clone()));
     rig.broker.change(close).await.unwrap();

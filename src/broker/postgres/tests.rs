@@ -39,8 +39,9 @@ use super::*;
 use crate::broker::conformance::ports;
 use crate::{
     broker::{
-        Effect, Expect, Target,
+        Appended, Effect, Expect, Target,
         conformance::{self, START_MS, change, lease_request, postgres_tests as conformance_tests, retry, text},
+        deduplication::Keys,
     },
     model::EncodedMessage,
 };

@@ -33,10 +33,11 @@ use std::sync::atomic::AtomicU64;
 use super::*;
 use crate::{
     broker::{
-        Backoff, Effect, Expect, QueueConfig, Target, TopicConfig,
+        Appended, Backoff, Effect, Expect, QueueConfig, Target, TopicConfig,
         conformance::{
             self, START_MS, account, change, expect, lease_request, ledger, redis_tests as conformance_tests, retry, text,
         },
+        deduplication::Keys,
         next_session_id,
     },
     model::EncodedMessage,

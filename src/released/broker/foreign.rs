@@ -8,9 +8,10 @@ use tokio::sync::broadcast;
 
 use super::{Broker, LeaseRequest};
 use crate::broker::{
-    Append, Appended, Capabilities, Change, DeadLetter, DeadlineChange, Demand, Engine, EngineError, Event, Filter, Guarantee,
-    Kind, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, QueueRef, QueueStats, Record, Route, SeekTarget, Session,
-    TopicRef, Urgency,
+    Append, AppendOptions, Capabilities, Change, DeadLetter, DeadlineChange, Demand, Engine, EngineError, Event, Filter,
+    Guarantee, Kind, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, QueueRef, QueueStats, Record, Route, SeekTarget,
+    Session, TopicRef, Urgency,
+    deduplication::Deduplicated,
     room::{Fetched, Room},
 };
 
@@ -59,12 +60,15 @@ impl Engine for Foreign {
         Ok(self.0.route(topic).await?)
     }
 
-    async fn append(&self, append: Append) -> Result<Appended, EngineError> {
-        Ok(self.0.append(append).await?)
-    }
-
-    async fn append_dead_letters(&self, append: Append) -> Result<Appended, EngineError> {
-        Ok(self.0.append_dead_letters(append).await?)
+    async fn append(&self, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {
+        let appended = match options {
+            AppendOptions { keys: Some(_), .. } => {
+                return Err(EngineError::Unavailable("this broker cannot detect duplicates".into()));
+            }
+            AppendOptions { may_use_reserve: true, .. } => self.0.append_dead_letters(append).await?,
+            AppendOptions { .. } => self.0.append(append).await?,
+        };
+        Ok(appended.into())
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {

@@ -7,9 +7,9 @@ use tokio::sync::broadcast;
 
 use super::{Broker, BrokerError, LeaseRequest, Native};
 use crate::broker::{
-    self, Append, Appended, Capabilities, Change, DeadLetter, DeadlineChange, Demand, Event, Filter, Guarantee, Kind, LeaseMode,
-    LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, QueueRef, QueueStats, Record, Route, SeekTarget, Session, TopicRef,
-    Urgency,
+    self, Append, AppendOptions, Appended, Capabilities, Change, DeadLetter, DeadlineChange, Demand, Event, Filter, Guarantee,
+    Kind, LeaseMode, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, QueueRef, QueueStats, Record, Route, SeekTarget,
+    Session, TopicRef, Urgency,
     embedded::{
         Clock, Durability, Embedded,
         log::{LogError, LogOptions, Volume},
@@ -150,11 +150,12 @@ macro_rules! implement_broker {
             }
 
             async fn append(&self, append: Append) -> Result<Appended, BrokerError> {
-                Ok(self.engine().append(append).await?)
+                Ok(self.engine().append(append, AppendOptions::default()).await?.appended)
             }
 
             async fn append_dead_letters(&self, append: Append) -> Result<Appended, BrokerError> {
-                Ok(self.engine().append_dead_letters(append).await?)
+                let options = AppendOptions { may_use_reserve: true, ..AppendOptions::default() };
+                Ok(self.engine().append(append, options).await?.appended)
             }
 
             fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {

@@ -3,10 +3,10 @@
 use std::ops::Range;
 
 use super::{paging::number, *};
-use crate::broker::conformance::Unbudgeted;
 use crate::broker::{
     QueueConfig, Standing,
     bulk::{Attempts, Bulk, Scope},
+    conformance::Shorthand,
     queue::Packing,
 };
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::*;
-use crate::broker::conformance::Unbudgeted;
+use crate::broker::conformance::Shorthand;
 
 const RETENTION_MS: u64 = 600_000;
 

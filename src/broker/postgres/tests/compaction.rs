@@ -3,9 +3,9 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::broker::conformance::Unbudgeted;
 use crate::broker::{
     bulk::{Bulk, Scope},
+    conformance::Shorthand,
     postgres::compaction::Pass,
 };
 

@@ -5,8 +5,7 @@
 use std::path::Path;
 
 use super::*;
-use crate::broker::Urgency;
-use crate::broker::conformance::Unbudgeted;
+use crate::broker::{Urgency, conformance::Shorthand};
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/postgres-1.sql");
 const FIXTURE_2: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/postgres-2.sql");

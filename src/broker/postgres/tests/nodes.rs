@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use futures::{FutureExt, future::join_all};
 
 use super::*;
-use crate::broker::conformance::Unbudgeted;
+use crate::broker::conformance::Shorthand;
 
 /// A publish, an ack and a record change on one node each reach a waiter on the other.
 async fn changes_reach_the_other_node(mut a: Rig, b: &Rig) {
@@ -90,7 +90,7 @@ async fn publishes_that_wait_together_share_a_commit() {
         .map(|n| {
             let targets = vec![Target { queue: queue.clone(), filtered: vec![0; n % 2] }];
             let messages = vec![EncodedMessage::encode(format!("{n:2000}").as_bytes(), [], "")];
-            rig.broker.append(Append { topic: rig.topic.clone(), messages, targets, route_version })
+            rig.broker.appended(Append { topic: rig.topic.clone(), messages, targets, route_version })
         })
         .collect();
     assert!(publishes.iter_mut().all(|publish| publish.now_or_never().is_none()));

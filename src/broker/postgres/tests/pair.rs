@@ -97,12 +97,8 @@ impl Engine for Pair {
         self.nodes[0].route(topic).await
     }
 
-    async fn append(&self, append: Append) -> Result<Appended, EngineError> {
-        self.next().append(append).await
-    }
-
-    async fn append_once(&self, append: Append, keys: Keys) -> Result<Deduplicated, EngineError> {
-        self.next().append_once(append, keys).await
+    async fn append(&self, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {
+        self.next().append(append, options).await
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {

@@ -1,8 +1,10 @@
 //! A primary with a real standby.
 
 use super::*;
-use crate::broker::Urgency;
-use crate::broker::{TopicConfig, conformance::tokens};
+use crate::broker::{
+    TopicConfig, Urgency,
+    conformance::{Shorthand, tokens},
+};
 
 const WAITING: &str = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
 

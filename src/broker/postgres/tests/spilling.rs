@@ -1,10 +1,10 @@
 //! More waiting messages than the window holds. Two nodes take the calls in turn, so every decision is replayed.
 
 use super::{pair::Rig, *};
-use crate::broker::conformance::Unbudgeted;
 use crate::broker::{
     Standing,
     bulk::{Bulk, Scope},
+    conformance::Shorthand,
 };
 
 const THRESHOLD: u64 = 200;

@@ -1,8 +1,7 @@
 //! What is stored and for how long, and what reading it costs.
 
 use super::*;
-use crate::broker::Standing;
-use crate::broker::conformance::Unbudgeted;
+use crate::broker::{Standing, conformance::Shorthand};
 
 const OLD_SNAPSHOT: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM landline.chunks, landline.journal";
 

@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 
 use super::{server::Server, *};
-use crate::broker::Urgency;
-use crate::broker::conformance::Unbudgeted;
-use crate::broker::redis::{keys::queue_key, slots::slot_of};
+use crate::broker::{
+    Urgency,
+    conformance::Shorthand,
+    redis::{keys::queue_key, slots::slot_of},
+};
 
 /// A cluster without shared fate: every server may be killed.
 pub struct Cluster {
@@ -426,7 +428,7 @@ async fn message_ids_are_unique_across_topics_and_increase_within_one() {
             {
                 let messages = vec![EncodedMessage::encode(b"m", [], ""); count];
                 let append = Append { topic: topic.clone(), messages, targets: Vec::new(), route_version };
-                ids.extend(node.append(append).await.unwrap().message_ids);
+                ids.extend(node.appended(append).await.unwrap().message_ids);
             }
             assert!(ids.is_sorted());
             ids

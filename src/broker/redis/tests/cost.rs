@@ -1,7 +1,7 @@
 //! Redis memory and traffic are proportional to the work.
 
 use super::{server::Server, *};
-use crate::broker::conformance::Unbudgeted;
+use crate::broker::conformance::Shorthand;
 
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]

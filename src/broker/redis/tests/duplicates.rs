@@ -1,7 +1,10 @@
 //! Duplicate detection: memory, replicas, and publishes that stop halfway in a Cluster.
 
 use super::{cluster::Cluster, nodes::second, proxy::Proxy, replication::replica_of, server::Server, *};
-use crate::broker::redis::{keys::topic_key, slots::slot_of};
+use crate::broker::{
+    conformance::Shorthand,
+    redis::{keys::topic_key, slots::slot_of},
+};
 
 const WINDOW_MS: u64 = 600_000;
 

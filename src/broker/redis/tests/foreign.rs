@@ -1,7 +1,7 @@
 //! Another program wrote to one of Landline's keys.
 
 use super::{server::Server, *};
-use crate::broker::conformance::Unbudgeted;
+use crate::broker::conformance::Shorthand;
 
 /// Reads a record, publishes, leases and seeks.
 async fn exercise(rig: &Rig, queue: &QueueRef) -> Result<(), EngineError> {

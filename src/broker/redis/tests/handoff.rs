@@ -8,9 +8,10 @@ use super::{
     server::Server,
     *,
 };
-use crate::broker::Urgency;
-use crate::broker::conformance::Unbudgeted;
-use crate::broker::{LeaseMode, conformance::stream_demand};
+use crate::broker::{
+    LeaseMode, Urgency,
+    conformance::{Shorthand, stream_demand},
+};
 
 /// A stream that has found its queue empty.
 pub async fn stream(rig: &Rig, queue: &QueueRef, window: usize) -> Arc<Session> {
@@ -59,7 +60,10 @@ async fn a_publish_to_waiting_streams_costs_one_call_and_one_for_each_ack() {
     let before = function_calls(&server);
     for number in 0..10 {
         let messages = vec![EncodedMessage::encode(number.to_string().as_bytes(), [], "key")];
-        rig.broker.append(Append { topic: rig.topic.clone(), messages, targets: targets.clone(), route_version }).await.unwrap();
+        rig.broker
+            .appended(Append { topic: rig.topic.clone(), messages, targets: targets.clone(), route_version })
+            .await
+            .unwrap();
         for (session, queue) in &streams {
             let leased = receive(&rig, queue, session, 1000).await;
             assert_eq!(leased.iter().map(text).collect::<Vec<_>>(), [number.to_string()]);

@@ -3,7 +3,7 @@
 use ledger::Plan;
 
 use super::{proxy::Proxy, server::Server, *};
-use crate::broker::conformance::Unbudgeted;
+use crate::broker::conformance::Shorthand;
 
 /// A second node on the same data and clock.
 pub async fn second(rig: &Rig, url: &str) -> Rig {
@@ -92,7 +92,7 @@ async fn a_queue_made_on_one_node_gets_what_is_published_on_another_afterwards()
     let message = EncodedMessage::encode(b"m", [], "");
     let append =
         Append { topic: b.topic.clone(), messages: vec![message.clone()], targets: Vec::new(), route_version: stale.version };
-    assert_eq!(b.broker.append(append).await, Err(EngineError::Stale));
+    assert_eq!(b.broker.appended(append).await, Err(EngineError::Stale));
     b.append(vec![message], Vec::new()).await.unwrap();
     assert_eq!(a.texts(&queue, 5).await, ["m"]);
     let told =
@@ -259,7 +259,7 @@ async fn who_acts_on_an_older_record_is_refused() {
     let targets = vec![Target { queue: queue.clone(), filtered: Vec::new() }];
     let messages = vec![EncodedMessage::encode(b"m", [], "")];
     let append = Append { topic: b.topic.clone(), messages, targets, route_version: route };
-    assert_eq!(b.broker.append(append).await, Err(EngineError::Stale));
+    assert_eq!(b.broker.appended(append).await, Err(EngineError::Stale));
     b.publish(&["again"]).await;
     let gone = change(Kind::Subscription, "s1", Expect::Version(changed), false, Effect::CloseQueue(queue.clone()));
     a.broker.change(gone).await.unwrap();

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::{proxy::Proxy, server::Server, *};
-use crate::broker::conformance::Unbudgeted;
+use crate::broker::conformance::Shorthand;
 
 /// Commands that a server has carried out, those of functions included.
 fn commands(server: &Server) -> u64 {

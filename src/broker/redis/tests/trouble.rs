@@ -1,8 +1,7 @@
 //! Lost connections, lost data, and servers that are not fit.
 
 use super::{proxy::Proxy, server::Server, *};
-use crate::broker::Urgency;
-use crate::broker::conformance::Unbudgeted;
+use crate::broker::{Urgency, conformance::Shorthand};
 
 async fn start(url: &str) -> Result<Arc<Redis>, EngineError> {
     Redis::start(url, Options::default()).await
@@ -154,7 +153,7 @@ async fn a_publish_during_a_short_stop_is_stored_once() {
             targets: vec![Target { queue: queue.clone(), filtered: Vec::new() }],
             route_version: 2,
         };
-        rig.broker.append(append)
+        rig.broker.appended(append)
     }));
     let resume = async {
         tokio::time::sleep(Duration::from_millis(300)).await;
@@ -337,7 +336,7 @@ async fn a_slow_server_is_waited_for() {
     let publishes = futures::future::join_all((0..10).map(|n| {
         let message = EncodedMessage::encode(format!("m{n}").as_bytes(), [], "");
         let targets = vec![Target { queue: queue.clone(), filtered: Vec::new() }];
-        rig.broker.append(Append { topic: rig.topic.clone(), messages: vec![message], targets, route_version })
+        rig.broker.appended(Append { topic: rig.topic.clone(), messages: vec![message], targets, route_version })
     }));
     let tokens = [leased[0].token];
     let acknowledged = rig.broker.acknowledge(&queue, &tokens, Urgency::Now);
@@ -403,7 +402,7 @@ async fn calls_cut_off_before_their_answer_are_carried_out_once() {
         targets: vec![Target { queue: queue.clone(), filtered: Vec::new() }],
         route_version: rig.broker.route(&rig.topic).await.unwrap().version,
     };
-    let ids = cut_off(&server, &proxy, rig.broker.append(append)).await.unwrap().message_ids;
+    let ids = cut_off(&server, &proxy, rig.broker.appended(append)).await.unwrap().message_ids;
     assert_eq!(ids.len(), 2);
     assert_eq!(rig.broker.stats(&queue).await.unwrap().undelivered_messages, 2);
 

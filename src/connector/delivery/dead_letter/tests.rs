@@ -1,6 +1,6 @@
 use super::*;
-use crate::broker::conformance::Unbudgeted;
 use crate::{
+    broker::conformance::Shorthand,
     connector::{
         SeekTo,
         delivery::pull::Delivered,

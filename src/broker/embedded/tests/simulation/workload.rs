@@ -20,13 +20,11 @@ use super::{
     oracle::{ACK_DEADLINE_MS, Fact, Message, Oracle, Subscription, number_of},
     world::{Completion, World},
 };
-use crate::broker::Urgency;
-use crate::broker::conformance::Unbudgeted;
 use crate::{
     broker::{
         Append, Backoff, DeadlineChange, Demand, Effect, Engine, EngineError, Expect, Filter, Kind, LeaseToken, Outcome,
-        PeekRequest, QueueConfig, QueueRef, SeekTarget, Session, Target, TopicConfig, TopicRef,
-        conformance::{START_MS, change, lease_request, retry},
+        PeekRequest, QueueConfig, QueueRef, SeekTarget, Session, Target, TopicConfig, TopicRef, Urgency,
+        conformance::{START_MS, Shorthand, change, lease_request, retry},
         deduplication::Deduplicated,
     },
     model::EncodedMessage,
@@ -186,7 +184,7 @@ impl World {
             let append = Append { topic, messages, targets, route_version };
             let result = match keys {
                 Some(keys) => broker.append_once(append, keys).await,
-                None => broker.append(append).await.map(Deduplicated::from),
+                None => broker.appended(append).await.map(Deduplicated::from),
             };
             match result {
                 Err(EngineError::Full(_)) => Ok(None),

@@ -3,9 +3,11 @@ use std::cell::Cell;
 use futures::FutureExt;
 
 use super::*;
-use crate::broker::conformance::Unbudgeted;
 use crate::{
-    broker::{Session, conformance::lease_request},
+    broker::{
+        Session,
+        conformance::{Shorthand, lease_request},
+    },
     connector::rig::Rig,
 };
 
