@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, LazyLock,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
@@ -21,7 +21,7 @@ use crate::{
         room::{Cost, Room},
     },
     connector::{Connector, Options, rig::Rig},
-    model::budget::DELIVERIES,
+    model::budget::MemoryPool,
 };
 
 /// A program's own broker. It implements only the required methods, by calling one of ours through the public trait.
@@ -145,24 +145,26 @@ async fn a_connector_delivers_from_a_foreign_broker() {
 
 #[tokio::test]
 async fn messages_of_a_foreign_broker_count_against_the_memory_budget() {
+    const CAPACITY: usize = 1 << 20;
+    static POOL: LazyLock<MemoryPool> = LazyLock::new(|| MemoryPool::new("test", CAPACITY));
     let rig = Rig::new().await;
     let name = rig.subscription("sub", |_| {}).await;
     let queue = rig.connector.subscription(&name).await.unwrap().queue.clone();
     let engine = into_engine(Counting::new(rig.broker.clone()));
     rig.publish(&["a", "b"]).await;
-    let lease = |per_message| {
-        let room = Room::new(DELIVERIES.account("foreign").permit(), Cost { copies: 0, per_message }, Duration::ZERO);
+    let lease = || {
+        let room = Room::new(POOL.account("foreign").permit(), Cost { copies: 0, per_message: 1000 }, Duration::ZERO);
         engine.lease(lease_request(&queue, &Session::new(1), 1), room)
     };
 
-    let fetched = lease(1000).await.unwrap();
+    let fetched = lease().await.unwrap();
     assert_eq!(fetched.memory.unwrap().unwrap().size(), 1000);
     assert!(!fetched.value[0].message.is_empty());
 
-    // A pool lets one oversized permit through while it is otherwise empty.
-    let _other = DELIVERIES.account("foreign").acquire(1).await;
-    let fetched = lease(1 << 50).await.unwrap();
-    assert_eq!(fetched.memory.err().unwrap().bytes, 1 << 50);
+    let mut everything = POOL.account("other").permit();
+    everything.resize(CAPACITY);
+    let fetched = lease().await.unwrap();
+    assert_eq!(fetched.memory.err().unwrap().bytes, 1000);
     assert!(fetched.value[0].message.is_empty());
 }
 
