@@ -76,8 +76,35 @@ mod tests {
     use super::*;
     use crate::{
         broker::{Engine, conformance::lease_request, room::Room},
-        connector::rig::Rig,
+        connector::{
+            delivery::{
+                consumer::{Consumer, Wanted},
+                pull::PULL,
+            },
+            rig::Rig,
+        },
     };
+
+    #[tokio::test]
+    async fn a_consumer_is_idle_from_an_empty_lease_until_it_rests_or_ends() {
+        let rig = Rig::new().await;
+        let name = rig.subscription("sub", |_| {}).await;
+        let entry = rig.connector.subscription(&name).await.unwrap();
+        let delivery = &rig.connector.delivery;
+        let channel = delivery.channel(&entry.queue);
+        let is_idle = || !channel.idle.delivery_may_depend_on(Purpose::Ack);
+        let wanted = Wanted { messages: 1, bytes: 1000, deadline_ms: 10_000, max_inflight: 10 };
+        let mut consumer = Consumer::new(&channel, &PULL);
+        assert!(!is_idle());
+        consumer.lease(delivery, &entry, wanted).await.unwrap();
+        assert!(is_idle());
+        consumer.rest();
+        assert!(!is_idle());
+        consumer.lease(delivery, &entry, wanted).await.unwrap();
+        assert!(is_idle());
+        drop(consumer);
+        assert!(!is_idle());
+    }
 
     #[tokio::test(start_paused = true)]
     async fn only_an_occasional_call_that_delays_no_delivery_can_wait() {
