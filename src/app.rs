@@ -14,7 +14,6 @@ pub mod logs;
 mod node;
 mod preload;
 mod pushing;
-mod released;
 mod security;
 pub(crate) mod signals;
 mod start;
@@ -32,8 +31,8 @@ use tokio::{net::TcpListener, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 use tonic_health::pb::health_server::HealthServer;
 
-pub use self::released::*;
 use self::{exporting::Exporting, security::Security, signals::Signals, start::Core};
+pub use crate::released::app::*;
 use crate::{
     admin::{Admin, ListenerTls, Requests},
     api::proto::FILE_DESCRIPTOR_SET,

@@ -2,5 +2,6 @@
 //!
 //! Their shape cannot change. The server itself does not use them, so a change to the server seldom needs to come here.
 
+pub(crate) mod app;
 pub(crate) mod broker;
 pub(crate) mod connector;

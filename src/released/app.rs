@@ -1,4 +1,4 @@
-//! Released `landline::app` paths of items that are defined elsewhere. This is the only file that may import a higher layer.
+//! Released `landline::app` paths of items that are defined elsewhere.
 
 pub use crate::cli::{apply, healthcheck, import, keys, mirror, reset, wait};
 
