@@ -21,10 +21,10 @@ use super::{
     streams,
 };
 
-/// A store of resources and queues. Every method may answer [`EngineError::Unavailable`].
+/// A store of resources and queues. Every method may return [`EngineError::Unavailable`].
 ///
-/// All futures may be dropped at any point: what was asked for then happens or not, and a lease that nobody received is
-/// given back uncounted.
+/// Any future may be dropped at any point. The call then takes effect or not, and a lease that nobody received is released
+/// without counting an attempt.
 #[async_trait]
 pub(crate) trait Engine: Send + Sync + 'static {
     /// Reads one record.
@@ -39,14 +39,14 @@ pub(crate) trait Engine: Send + Sync + 'static {
         self.list(kind, prefix, after, limit).await
     }
 
-    /// Carries out one change and answers the record's new version.
+    /// Applies one change and returns the record's new version.
     ///
     /// # Errors
     /// [`EngineError::Conflict`] when the expectation does not hold, which is as durable as a change; [`EngineError::Gone`]
     /// when the effect names something that does not exist.
     async fn change(&self, change: Change) -> Result<u64, EngineError>;
 
-    /// Follows what happens. A receiver that falls behind must treat that as [`Event::Reset`].
+    /// Subscribes to events. A receiver that falls behind must treat that as [`Event::Reset`].
     fn events(&self) -> broadcast::Receiver<Event>;
 
     /// The broker's clock.
@@ -57,7 +57,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
         Ok(self.now_ms())
     }
 
-    /// Answers once the store has proved that it works.
+    /// Returns once the store has shown that it works.
     async fn ready(&self) -> Result<(), EngineError>;
 
     /// Reads which subscriptions are attached to a topic.
@@ -70,7 +70,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// and only as many sessions as there is work for.
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>);
 
-    /// The session is over: its outstanding messages keep their leases but count for nobody.
+    /// Ends the session. Its outstanding messages keep their leases, but count against no flow control.
     fn detach(&self, queue: &QueueRef, session: &Arc<Session>);
 
     /// Counts as use of the queue, for the expiration of idle subscriptions.
@@ -80,11 +80,11 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// goes to another. Engines that wake every session need not do anything.
     fn rest(&self, _queue: &QueueRef, _session: &Arc<Session>) {}
 
-    /// Leases available messages; an empty answer means that there are none for this session, which is woken later if it
+    /// Leases available messages; an empty result means that there are none for this session, which is woken later if it
     /// is attached.
     async fn lease(&self, demand: Demand, room: Room) -> Result<Fetched<Vec<Leased>>, EngineError>;
 
-    /// Removes messages. One outcome a token, in order. On a queue that is not exactly-once a late token still removes its
+    /// Removes messages. Returns one outcome per token, in order. On a queue that is not exactly-once a late token still removes its
     /// message, unless a seek came between.
     async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken], urgency: Urgency) -> Result<Vec<Outcome>, EngineError>;
 
@@ -95,7 +95,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
         Ok(vec![Outcome::Done; tokens.len()])
     }
 
-    /// Moves deadlines. One outcome a change, in order. Extending or shortening a lease that is over does nothing.
+    /// Moves deadlines. Returns one outcome per change, in order. Extending or shortening a lease that is over does nothing.
     async fn modify_deadlines(
         &self,
         queue: &QueueRef,
@@ -103,7 +103,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
         urgency: Urgency,
     ) -> Result<Vec<Outcome>, EngineError>;
 
-    /// Gives back messages that never reached a consumer: available at once, and the delivery does not count.
+    /// Releases messages that never reached a consumer. They are available at once, and no attempt is counted.
     async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), EngineError>;
 
     /// Moves a queue to another point of its retained messages. Every lease ends, and late tokens no longer settle anything.
@@ -113,7 +113,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// [`EngineError::Gone`] for an unknown snapshot.
     async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError>;
 
-    /// Takes up to `max` dead letters; each comes again after `hold` unless it is settled.
+    /// Takes up to `max` dead letters; each is returned again after `hold` unless it is settled.
     async fn take_dead_letters(
         &self,
         queue: &QueueRef,
@@ -134,8 +134,8 @@ pub(crate) trait Engine: Send + Sync + 'static {
         Ok(HashMap::new())
     }
 
-    /// Looks at the unacknowledged messages of a queue, leased ones included, as they lie there now. No lease, count or time of
-    /// the queue changes by it. Between two calls messages come, go and, by a seek, take other places.
+    /// Reads a queue's unacknowledged messages, including outstanding ones, and changes nothing. Between two calls, messages may
+    /// arrive and leave, and a seek may change their offsets.
     async fn peek(&self, request: PeekRequest, room: Room) -> Result<Fetched<Peek>, EngineError>;
 
     /// The engine's name and fixed properties.
@@ -156,7 +156,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
         None
     }
 
-    /// The engine's own state on this node. Takes no time.
+    /// The engine's own state on this node. Does not block.
     fn measures(&self) -> Vec<Measure> {
         Vec::new()
     }
@@ -177,6 +177,6 @@ pub(crate) trait Engine: Send + Sync + 'static {
         None
     }
 
-    /// Writes what is pending and stops background work. Calls after it answer [`EngineError::Unavailable`].
+    /// Writes what is pending and stops background work. Later calls return [`EngineError::Unavailable`].
     async fn close(&self);
 }
