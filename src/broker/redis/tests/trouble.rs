@@ -515,7 +515,7 @@ async fn a_deletion_whose_queue_is_already_purged_is_completed_and_not_reopened(
     let server = Server::start(&[]);
     let mut rig = Rig::on(&server.url(0), None).await;
     let queue = rig.queue(1, |_| {}).await;
-    let key = crate::broker::redis::queue::queue_key(&queue);
+    let key = crate::broker::redis::keys::queue_key(&queue);
     server.command::<()>(0, &["DEL", &key]);
     let version = rig.broker.get(Kind::Subscription, "s1").await.unwrap().unwrap().version;
     rig.broker
