@@ -23,7 +23,8 @@ mod published;
 mod runner;
 #[cfg(feature = "transforms")]
 mod stored;
-#[cfg(all(test, feature = "transforms"))]
+#[cfg(test)]
+#[cfg(feature = "transforms")]
 mod tests;
 #[cfg(feature = "transforms")]
 mod trial;
