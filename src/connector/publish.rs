@@ -1,6 +1,6 @@
 //! Publishing: check the messages, find the subscriptions that receive them, and append them once.
 //!
-//! A request passes through [`Publisher::publish`], `store`, `attempt` and `append`, in this order.
+//! A request passes through `Publisher::publish`, `store`, `attempt` and `append`, in this order.
 
 pub(crate) mod copies;
 pub(crate) mod deduplication;

@@ -170,7 +170,7 @@ impl SubscriptionEntry {
         })
     }
 
-    /// What a [lease request](crate::broker::Demand) names as the record's version.
+    /// What a lease request names as the record's version.
     pub fn lease_version(&self) -> u64 {
         if self.latest.load(Ordering::Acquire) { 0 } else { self.version }
     }
