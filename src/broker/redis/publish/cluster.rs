@@ -8,7 +8,7 @@ use redis::{Value, cmd};
 
 use super::{Attempt, Publisher, RETRY_FOR, RETRY_PAUSE, Receipt, left_out, set, whole_chunk};
 use crate::broker::{
-    Append, EngineError,
+    Append, EngineError, Target,
     redis::{
         codec::{Part, encode_chunk},
         connection::{Failure, Request},
@@ -25,6 +25,8 @@ use crate::broker::{
 const PUBLISHES_PER_BLOCK: usize = 64;
 const MIN_BLOCK: usize = 4096;
 const RESERVATION_ATTEMPTS: usize = 8;
+/// Each subscription gets a copy of the messages, and the memory budget counts only the request.
+const COPIES_IN_FLIGHT_BYTES: usize = 4 << 20;
 
 /// Which snapshots the last publish of a lane came too late for, where it is this one; `landline_put` says how it is noted.
 fn late_for(last: &Value, number: u64) -> Option<Vec<String>> {
@@ -104,20 +106,10 @@ impl Node {
         number: u64,
         receipt: &Receipt,
     ) -> Result<(), EngineError> {
-        let (mut first, mut rest) = (Vec::new(), Vec::new());
-        for target in &append.targets {
-            let (id, queue) = (self.payload_id(), self.queue(&target.queue));
-            if let Some(part) = encode_chunk(id, &append.messages, &target.filtered) {
-                let steps = if queue.put_failed.load(Ordering::Relaxed) { &mut first } else { &mut rest };
-                steps.push(async move {
-                    let put = self.put(publisher, &queue, (id, part), number, receipt).await;
-                    queue.put_failed.store(put.is_err(), Ordering::Relaxed);
-                    put
-                });
-            }
-        }
-        join_all(first).await.into_iter().collect::<Result<(), _>>()?;
-        let puts = async { join_all(rest).await.into_iter().collect::<Result<(), _>>() };
+        let has_failed = |target: &&Target| self.queue(&target.queue).put_failed.load(Ordering::Relaxed);
+        let (first, rest): (Vec<_>, Vec<_>) = append.targets.iter().partition(has_failed);
+        self.put_copies(publisher, append, &first, number, receipt).await?;
+        let puts = self.put_copies(publisher, append, &rest, number, receipt);
         if receipt.oldest_unfinished.is_none() {
             let (puts, log) = join(puts, self.end_publish(publisher, append, receipt)).await;
             return puts.and(log);
@@ -127,6 +119,33 @@ impl Node {
         let mark = if receipt.logged { self.mark(publisher.slot).await? } else { None };
         self.end_publish(publisher, append, receipt).await?;
         self.barrier(publisher.slot, &publisher.key, mark).await
+    }
+
+    /// Writes as many copies at once as [`COPIES_IN_FLIGHT_BYTES`] allows.
+    async fn put_copies(
+        &self,
+        publisher: &Publisher,
+        append: &Append,
+        targets: &[&Target],
+        number: u64,
+        receipt: &Receipt,
+    ) -> Result<(), EngineError> {
+        let bytes: usize = append.messages.iter().map(|message| message.wire().len()).sum();
+        for group in targets.chunks((COPIES_IN_FLIGHT_BYTES / bytes.max(1)).max(1)) {
+            let mut puts = Vec::with_capacity(group.len());
+            for target in group {
+                let id = self.payload_id();
+                let Some(part) = encode_chunk(id, &append.messages, &target.filtered) else { continue };
+                let queue = self.queue(&target.queue);
+                puts.push(async move {
+                    let put = self.put(publisher, &queue, (id, part), number, receipt).await;
+                    queue.put_failed.store(put.is_err(), Ordering::Relaxed);
+                    put
+                });
+            }
+            join_all(puts).await.into_iter().collect::<Result<(), _>>()?;
+        }
+        Ok(())
     }
 
     /// Adds a publish to the topic's log if that keeps it, and ends it if it is unfinished.
