@@ -14,7 +14,7 @@ use super::{
     installation::{Installation, Layout, check_memory, wait_until_served},
     load::{Load, Pace},
     rule::{Breach, Rule, describe},
-    workload::{Size, Workload},
+    workload::{LIBRARY_LEASE, Size, Workload},
 };
 use crate::fixture::within;
 
@@ -26,8 +26,6 @@ const STAGGER: Duration = Duration::from_millis(2500);
 const LONG_DELAY: Duration = Duration::from_secs(5);
 /// For steps that retry without a limit of their own.
 const HANG: Duration = Duration::from_secs(180);
-/// Google's libraries ask for leases of this length, so a message that one lost returns only then.
-const LIBRARY_LEASE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy)]
 pub struct Bounds {

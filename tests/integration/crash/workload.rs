@@ -83,6 +83,11 @@ impl Lane {
     }
 }
 
+/// Google's libraries ask for leases of this length, so a message that one lost returns only then.
+pub const LIBRARY_LEASE: Duration = Duration::from_secs(60);
+/// That of all other consumers, which the bounds include.
+const ACK_DEADLINE: Duration = Duration::from_secs(10);
+
 pub struct Workload {
     pub lanes: Vec<Lane>,
     pub libraries: Vec<Library>,
@@ -176,9 +181,9 @@ impl Workload {
     /// Returns those that have not within `bound`.
     pub async fn wait_until_served(&self, except: &[String], bound: Duration) -> Vec<&'static str> {
         let first = next_number();
-        join_all(self.lanes.iter().filter(|lane| !except.contains(&lane.name)).map(|lane| lane.wait_until_served(first, bound)))
-            .await
-            .concat()
+        let bound_of = |lane: &Lane| if lane.name.starts_with("client-") { bound + LIBRARY_LEASE - ACK_DEADLINE } else { bound };
+        let lanes = self.lanes.iter().filter(|lane| !except.contains(&lane.name));
+        join_all(lanes.map(|lane| lane.wait_until_served(first, bound_of(lane)))).await.concat()
     }
 }
 
