@@ -4,7 +4,8 @@ use std::collections::HashSet;
 
 use super::{Append, deduplication::Keys};
 
-/// With its keys if the topic detects duplicates.
+/// A publish that waits for a batch on Redis or PostgreSQL, with its keys if the topic detects duplicates. The rest of its
+/// `AppendOptions` does not reach the write.
 pub type Publish = (Append, Option<Keys>);
 
 /// What the publishes of a batch have in common.

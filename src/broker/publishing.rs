@@ -17,7 +17,8 @@ pub struct Append {
     pub route_version: u64,
 }
 
-/// The private part of a publish. Unlike [`Append`], it can gain fields.
+/// The private part of a publish. Unlike [`Append`], it can gain fields. Each engine's `append` picks the fields that it
+/// uses, so the compiler does not report one that is ignored.
 #[derive(Default)]
 pub(crate) struct AppendOptions {
     /// With keys, a message whose key the topic already has is not stored. A duplicate is confirmed only once its first copy is

@@ -156,7 +156,7 @@ pub struct Removed {
     pub settled: Vec<(u64, u64)>,
 }
 
-/// What [`Queue::lease`] needs to know.
+/// The part of a [`Demand`] that [`Queue::lease`] needs. It is unrelated to the memory budget.
 #[derive(Debug, Clone, Copy)]
 pub struct Budget<'a> {
     pub session: u64,

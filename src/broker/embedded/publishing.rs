@@ -84,7 +84,8 @@ impl Shared {
         Ok(Deduplicated { appended: Appended { message_ids, publish_time_ms }, duplicates, forgotten })
     }
 
-    /// Appends messages, which say that they were published at `publish_time_ms`, and hands them to the topic's queues.
+    /// Appends messages, which say that they were published at `publish_time_ms`, and hands them to the topic's queues. `once`
+    /// holds the keys for duplicate detection; the `keys` of `op` are hashes of ordering keys.
     fn place(
         &self,
         route_version: u64,

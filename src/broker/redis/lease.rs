@@ -169,7 +169,7 @@ impl Drop for Asking<'_> {
 }
 
 impl Ask {
-    /// What the library is told of it.
+    /// Encodes the part of the demand that the Lua function `landline_lease` receives.
     fn encode(&self, name: [u8; 8], waits: bool, in_grace: &[(u32, u64)]) -> Vec<u8> {
         // Numbers stay below what the library can count with.
         let most = |n: u64| n.min(NEVER);
@@ -195,7 +195,7 @@ impl Node {
     /// Leases in a task of its own, so that a caller who goes away loses nothing.
     ///
     /// # Errors
-    /// What the port says.
+    /// Those of the `Engine` trait.
     pub async fn lease(self: &Arc<Self>, demand: Demand, mut room: Room) -> Result<Fetched<Vec<Leased>>, EngineError> {
         let queue = self.queue(&demand.queue);
         if demand.is_streaming() && !queue.is_suspect(demand.session.id) {
@@ -426,7 +426,7 @@ impl Node {
     /// Takes dead letters for forwarding.
     ///
     /// # Errors
-    /// What the port says.
+    /// Those of the `Engine` trait.
     pub async fn take_dead_letters(
         self: &Arc<Self>,
         queue: &QueueRef,

@@ -80,7 +80,7 @@ impl Node {
     /// The subscriptions of a topic that is missing: names and queue keys.
     ///
     /// # Errors
-    /// What the port says.
+    /// Those of the `Engine` trait.
     pub async fn lost_route(&self, topic: &str) -> Result<Vec<(String, String)>, EngineError> {
         if self.exists(topic).await? {
             return Ok(Vec::new());
@@ -101,7 +101,7 @@ impl Node {
     /// Looks whether the records are those of before, by a name that their store has. Nothing else says what there was.
     ///
     /// # Errors
-    /// What the port says.
+    /// Those of the `Engine` trait.
     pub async fn check_catalog(&self) -> Result<(), EngineError> {
         let mut read = cmd("HGET");
         read.arg(CATALOG).arg("id");

@@ -306,7 +306,7 @@ impl Node {
     /// Calls a queue function that may be repeated. `build` adds the arguments after the header.
     ///
     /// # Errors
-    /// What the port says.
+    /// Those of the `Engine` trait.
     pub async fn on_queue(&self, queue: &QueueView, name: &str, build: impl Fn(&mut Cmd)) -> Result<Vec<Value>, EngineError> {
         self.on_queue_with(Urgency::Now, queue, name, build).await
     }

@@ -47,7 +47,7 @@ impl Node {
     /// Looks at messages.
     ///
     /// # Errors
-    /// What the port says.
+    /// Those of the `Engine` trait.
     pub async fn peek(self: &Arc<Self>, request: PeekRequest, room: &mut Room) -> Result<Peek, EngineError> {
         let queue = self.queue(&request.queue);
         let mut call = function("landline_peek", &[&queue.key]);

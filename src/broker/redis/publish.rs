@@ -83,7 +83,7 @@ impl Node {
     /// Appends, together with others where it can.
     ///
     /// # Errors
-    /// What the port says.
+    /// Those of the `Engine` trait.
     pub async fn append(self: &Arc<Self>, append: Append, keys: Option<Keys>) -> Result<Deduplicated, EngineError> {
         let key: Arc<str> = topic_key(&append.topic).into();
         let publisher = {

@@ -118,7 +118,7 @@ impl Node {
     /// Reads one record.
     ///
     /// # Errors
-    /// What the port says, for all functions here.
+    /// Those of the `Engine` trait, for all functions here.
     pub async fn get(&self, kind: Kind, name: &str) -> Result<Option<Record>, EngineError> {
         let mut get = redis::cmd("HGET");
         get.arg(format!("{CATALOG}:b:{}", code(kind))).arg(name);
@@ -244,7 +244,7 @@ impl Node {
     /// One of the catalog's hashes.
     ///
     /// # Errors
-    /// What the port says.
+    /// Those of the `Engine` trait.
     pub async fn catalog_hash(&self, name: &str) -> Result<Vec<(String, Bytes)>, EngineError> {
         let mut all = redis::cmd("HGETALL");
         all.arg(format!("{CATALOG}:{name}"));

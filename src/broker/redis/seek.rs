@@ -19,7 +19,7 @@ impl Node {
     /// Moves a queue.
     ///
     /// # Errors
-    /// What the port says, for all functions here.
+    /// Those of the `Engine` trait, for all functions here.
     pub async fn seek(self: &Arc<Self>, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError> {
         let view = self.queue(queue);
         let mark = self.mark(view.slot).await?;

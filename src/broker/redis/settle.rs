@@ -82,7 +82,7 @@ impl Node {
     /// Removes messages.
     ///
     /// # Errors
-    /// What the port says.
+    /// Those of the `Engine` trait.
     pub async fn acknowledge(
         &self,
         queue: &QueueRef,
@@ -115,7 +115,7 @@ impl Node {
     /// Moves deadlines: nacks and extensions, in runs of the same kind, in the order of the changes.
     ///
     /// # Errors
-    /// What the port says.
+    /// Those of the `Engine` trait.
     pub async fn modify_deadlines(
         &self,
         queue: &QueueRef,
@@ -182,7 +182,7 @@ impl Node {
     /// Gives messages back uncounted.
     ///
     /// # Errors
-    /// What the port says.
+    /// Those of the `Engine` trait.
     pub async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), EngineError> {
         let queue = self.queue(queue);
         // If a failover lost the release, the session would get the later messages of an ordering key first.
@@ -216,7 +216,7 @@ impl Node {
     /// Compares leases that should be over with what the server has.
     ///
     /// # Errors
-    /// What the port says.
+    /// Those of the `Engine` trait.
     pub async fn check_overdue(&self, queue: &QueueView, before_ms: u64) -> Result<(), EngineError> {
         let groups = queue.overdue(before_ms);
         for part in groups.chunks(GROUPS_PER_CALL) {
@@ -248,7 +248,7 @@ impl Node {
     /// Settles dead letters.
     ///
     /// # Errors
-    /// What the port says.
+    /// Those of the `Engine` trait.
     pub async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), EngineError> {
         let queue = self.queue(queue);
         let mark = self.mark(queue.slot).await?;

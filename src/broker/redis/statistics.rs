@@ -56,7 +56,7 @@ impl Node {
     /// A queue's state now.
     ///
     /// # Errors
-    /// What the port says.
+    /// Those of the `Engine` trait.
     pub async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, EngineError> {
         let queue = self.queue(queue);
         let answer = self.on_queue(&queue, "landline_stats", |_| {}).await?;

@@ -10,6 +10,7 @@ use crate::{
     },
 };
 
+/// The arguments of `Publisher::publish`. The protobuf message of the same name stays in the API layer.
 #[derive(Clone, Copy)]
 pub(crate) struct PublishRequest<'a> {
     pub(super) destination: Destination<'a>,
