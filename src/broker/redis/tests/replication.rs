@@ -195,11 +195,11 @@ async fn a_replica_that_was_down_during_a_failover_is_awaited_as_soon_as_sentine
     eventually("both are online", async || primary.info("replication").matches("state=online").count() == 2).await;
     frozen.pause(true);
     // Like one that has just completed a failover, this Sentinel has no run ID for the frozen replica.
-    let (sentinel, _) = behind_sentinel(&primary, 1).await;
+    let (sentinel, mut rig) = behind_sentinel(&primary, 1).await;
     let replicas = || sentinel.command::<Vec<Vec<String>>>(0, &["SENTINEL", "REPLICAS", "main"]).concat();
     eventually("it is marked as down", async || replicas().iter().any(|value| value.contains("s_down"))).await;
-    let mut rig = Rig::on(&format!("redis+sentinel://127.0.0.1:{}/main", sentinel.port), None).await;
-    rig.queue(2, |_| {}).await;
+    let options = Options { set_clock: Some(rig.clock.clone()), ..Options::default() };
+    rig.broker = Redis::start(&format!("redis+sentinel://127.0.0.1:{}/main", sentinel.port), options).await.unwrap();
     let awaits = async |count| publish(&rig, "m").await.is_ok() && rig.broker.guarantee().unwrap().replicas == count;
     eventually("publishes are confirmed without it", async || awaits(1).await).await;
     // The periodic poll would find the replica too, but only after seconds in which it can be promoted.
