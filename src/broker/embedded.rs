@@ -265,7 +265,8 @@ impl Engine for Embedded {
     }
 
     async fn append(&self, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {
-        self.shared.append(append, options.keys).await
+        let AppendOptions { keys, may_use_reserve: _ } = options;
+        self.shared.append(append, keys).await
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {

@@ -205,10 +205,11 @@ impl Engine for Postgres {
     }
 
     async fn append(&self, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {
-        if !options.may_use_reserve {
+        let AppendOptions { keys, may_use_reserve } = options;
+        if !may_use_reserve {
             self.node.usage.check_limit()?;
         }
-        append::submit(&self.node, append, options.keys).await
+        append::submit(&self.node, append, keys).await
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {

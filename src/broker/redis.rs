@@ -185,7 +185,8 @@ impl Engine for Redis {
     }
 
     async fn append(&self, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {
-        self.node.append(append, options.keys).await
+        let AppendOptions { keys, may_use_reserve: _ } = options;
+        self.node.append(append, keys).await
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {

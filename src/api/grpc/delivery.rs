@@ -48,7 +48,7 @@ pub async fn pull(connector: &Arc<Connector>, request: Request<PullRequest>) -> 
     #[allow(deprecated)]
     let wait = if request.return_immediately { Duration::ZERO } else { wait };
     let name = SubscriptionName::parse(&request.subscription).map_err(Error::from).map_err(to_status)?;
-    let pulled = connector.pull(&name, request.max_messages, wait).await.map_err(to_status)?;
+    let pulled = connector.delivery.pull(&name, request.max_messages, wait).await.map_err(to_status)?;
     let mut response = Response::new(PullResponse { received_messages: pulled.messages.into_iter().map(received).collect() });
     if let Some(transcoded) = extensions.remove::<Transcoded>() {
         pulled.receipt.arm();

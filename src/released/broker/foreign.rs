@@ -62,11 +62,11 @@ impl Engine for Foreign {
 
     async fn append(&self, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {
         let appended = match options {
-            AppendOptions { keys: Some(_), .. } => {
+            AppendOptions { keys: Some(_), may_use_reserve: _ } => {
                 return Err(EngineError::Unavailable("this broker cannot detect duplicates".into()));
             }
-            AppendOptions { may_use_reserve: true, .. } => self.0.append_dead_letters(append).await?,
-            AppendOptions { .. } => self.0.append(append).await?,
+            AppendOptions { keys: None, may_use_reserve: true } => self.0.append_dead_letters(append).await?,
+            AppendOptions { keys: None, may_use_reserve: false } => self.0.append(append).await?,
         };
         Ok(appended.into())
     }
