@@ -10,16 +10,27 @@ use redis::{Value, cmd};
 use super::{
     codec::foreign_data,
     connection::Request,
-    keys::topic_key,
+    keys::{queue_key, topic_key},
     library::essential_write,
     node::Node,
     records::{CATALOG, Note, text},
     slots::slot_of,
 };
-use crate::broker::{Change, Effect, EngineError, Expect, Kind};
+use crate::broker::{Change, Effect, EngineError, Expect, Kind, QueueRef, Record};
 
 fn opening_effect(note: &[u8]) -> Result<Effect, EngineError> {
     Note::read(note).map(|note| note.effect).map_err(|_| foreign_data(&format!("{CATALOG}:e")))
+}
+
+/// Whether a record belongs to a later resource of the same name than the one that `effect` opened.
+fn is_of_successor(record: &Record, effect: &Effect) -> bool {
+    let opened = match effect {
+        Effect::OpenQueue(config) => config.queue.incarnation,
+        Effect::OpenTopic(config) => config.topic.incarnation,
+        _ => return false,
+    };
+    let body: serde_json::Value = serde_json::from_slice(&record.body).unwrap_or_default();
+    body["resource"]["incarnation"].as_u64().is_some_and(|current| current != opened)
 }
 
 impl Node {
@@ -50,6 +61,16 @@ impl Node {
                 _ => Kind::Topic,
             };
             let Some(record) = self.get(kind, &name).await? else { return Ok(false) };
+            // Earlier releases left a lost queue registered when its subscription was deleted. Reopening it would take the
+            // topic's messages from a new subscription of that name.
+            if is_of_successor(&record, &effect) {
+                for registry in ["e", "q"] {
+                    let mut unregister = essential_write("HDEL", &format!("{CATALOG}:{registry}"));
+                    unregister.arg(key);
+                    self.catalog(unregister).await?;
+                }
+                return Ok(false);
+            }
             let change = Change { kind, name, expect: Expect::Version(record.version), body: Some(record.body), effect };
             let name = change.name.clone();
             match self.change(change).await {
@@ -75,6 +96,19 @@ impl Node {
             Some(node) => node.reopen(key).await,
             None => Ok(false),
         }
+    }
+
+    /// Removes a queue that no longer exists from its topic's route, if it is still registered.
+    pub(super) async fn detach_lost_queue(&self, name: &str, queue: &QueueRef) -> Result<(), EngineError> {
+        let key = queue_key(queue);
+        let mut read = cmd("HGET");
+        read.arg(format!("{CATALOG}:e")).arg(&key);
+        let Some(Value::BulkString(note)) = self.catalog(read).await?.pop() else { return Ok(()) };
+        let Effect::OpenQueue(config) = opening_effect(&note)? else { return Ok(()) };
+        let detach = |call: &mut redis::Cmd| {
+            call.arg(name).arg(&key).arg("0");
+        };
+        self.on_topic(&topic_key(&config.topic), "landline_attach", detach).await.map(drop)
     }
 
     /// The subscriptions of a topic that is missing: names and queue keys.

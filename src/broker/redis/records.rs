@@ -336,7 +336,9 @@ impl Node {
             Effect::CloseQueue(queue) => {
                 match self.detach_queue(queue).await {
                     // The queue is purged before the record is deleted, so a repetition may find none.
-                    Err(EngineError::Gone) if self.topic_of(queue).await?.is_none() => {}
+                    Err(EngineError::Gone) if self.topic_of(queue).await?.is_none() => {
+                        self.detach_lost_queue(name, queue).await?
+                    }
                     detached => detached?,
                 }
                 self.purge_later(queue_key(queue));

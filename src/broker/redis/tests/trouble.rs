@@ -524,4 +524,24 @@ async fn a_deletion_whose_queue_is_already_purged_is_completed_and_not_reopened(
         .unwrap();
     assert!(!rig.broker.node.reopen(&key).await.unwrap());
     assert_eq!(rig.broker.get(Kind::Subscription, "s1").await.unwrap(), None);
+    assert!(rig.broker.route(&rig.topic).await.unwrap().subscriptions.is_empty());
+}
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn a_lost_queue_of_a_deleted_subscription_does_not_replace_that_of_its_successor() {
+    let server = Server::start(&[]);
+    let mut rig = Rig::on(&server.url(0), None).await;
+    let key = crate::broker::redis::keys::queue_key(&rig.queue(1, |_| {}).await);
+    server.command::<()>(0, &["DEL", &key]);
+    // Release 0.3.0 deletes the subscription of a lost queue in this way.
+    let version = rig.broker.get(Kind::Subscription, "s1").await.unwrap().unwrap().version;
+    rig.broker.change(change(Kind::Subscription, "s1", Expect::Version(version), false, Effect::None)).await.unwrap();
+    let mut successor = change(Kind::Subscription, "s1", Expect::Absent, true, Effect::OpenQueue(rig.config(2)));
+    successor.body = Some(r#"{"format":1,"resource":{"incarnation":2}}"#.into());
+    rig.broker.change(successor).await.unwrap();
+
+    assert!(!rig.broker.node.reopen(&key).await.unwrap());
+    assert_eq!(rig.broker.route(&rig.topic).await.unwrap().subscriptions[0].incarnation, 2);
+    assert!(!rig.broker.node.registered().await.unwrap().contains(&key));
 }
