@@ -130,22 +130,24 @@ impl Node {
         number: u64,
         receipt: &Receipt,
     ) -> Result<(), EngineError> {
-        let bytes: usize = append.messages.iter().map(|message| message.wire().len()).sum();
-        for group in targets.chunks((COPIES_IN_FLIGHT_BYTES / bytes.max(1)).max(1)) {
-            let mut puts = Vec::with_capacity(group.len());
-            for target in group {
-                let id = self.payload_id();
-                let Some(part) = encode_chunk(id, &append.messages, &target.filtered) else { continue };
-                let queue = self.queue(&target.queue);
-                puts.push(async move {
-                    let put = self.put(publisher, &queue, (id, part), number, receipt).await;
-                    queue.put_failed.store(put.is_err(), Ordering::Relaxed);
-                    put
-                });
+        let mut puts = Vec::new();
+        let mut bytes = 0;
+        for target in targets {
+            let id = self.payload_id();
+            let Some(part) = encode_chunk(id, &append.messages, &target.filtered) else { continue };
+            let queue = self.queue(&target.queue);
+            bytes += part.payload.len();
+            puts.push(async move {
+                let put = self.put(publisher, &queue, (id, part), number, receipt).await;
+                queue.put_failed.store(put.is_err(), Ordering::Relaxed);
+                put
+            });
+            if bytes >= COPIES_IN_FLIGHT_BYTES {
+                join_all(std::mem::take(&mut puts)).await.into_iter().collect::<Result<(), _>>()?;
+                bytes = 0;
             }
-            join_all(puts).await.into_iter().collect::<Result<(), _>>()?;
         }
-        Ok(())
+        join_all(puts).await.into_iter().collect()
     }
 
     /// Adds a publish to the topic's log if that keeps it, and ends it if it is unfinished.
