@@ -50,11 +50,17 @@ pub async fn streaming_pull(
     let (connection, mut pace) = (request.extensions().get::<SocketAddr>().copied(), Pace::new());
     let mut requests = request.into_inner();
     let first = tokio::select! {
+        biased;
+        () = connector.stopping() => {
+            // The connection is closed only after the drain. Until then each retry would come here, and Google's Python client
+            // pauses for ten seconds after five.
+            connector.drain().await;
+            return Err(to_status(Error::Closing));
+        }
         first = tokio::time::timeout(FIRST_REQUEST_WAIT, requests.message()) => match first {
             Ok(first) => first?.ok_or_else(|| to_status(Error::Argument("subscription".into())))?,
             Err(_) => return Err(to_status(Error::Closing)),
         },
-        () = connector.stopping() => return Err(to_status(Error::Closing)),
     };
     gate.admit_stream(&caller, &first).await?;
     let subscription = StreamingPullRequest { subscription: first.subscription.clone(), ..Default::default() };
