@@ -43,7 +43,7 @@ impl PublishQueue {
         Self { state: Mutex::new(State { arrivals: BTreeMap::new(), next_number: 0 }) }
     }
 
-    /// Returns `None` if the topic is overloaded. A topic whose writes are blocked therefore affects no other.
+    /// Returns `None` if the topic is overloaded. One whose own publishes are quick never is.
     pub fn join(&'static self, topic: String) -> Option<Queued> {
         let now = Instant::now();
         let mut key = Key { topic, number: 0 };
