@@ -21,7 +21,7 @@ use tonic::Status;
 use crate::{
     api::admission::{exhausted, resource_in, resource_named},
     model::{
-        budget::{CHUNK_BYTES, Idle, REQUESTS, RequestKind, Reservation, UNCOUNTED_BYTES},
+        budget::{CHUNK_BYTES, Exhausted, Idle, Permit, REQUESTS, RequestKind, Reservation, UNCOUNTED_BYTES},
         limits::MAX_REQUEST_BYTES,
     },
 };
@@ -77,6 +77,7 @@ pub fn count<B: RequestBody>(request: Request<B>, is_grpc: bool, client: Arc<Cli
         messages,
         unreported: 0,
         deadline: None,
+        awaiting_data: None,
         lingers,
     };
     (request.map(counted), reservation)
@@ -98,6 +99,8 @@ pub struct Counted<B: RequestBody> {
     /// Bytes since the deadline was last extended.
     unreported: usize,
     deadline: Option<(Idle, BoxFuture<'static, ()>)>,
+    /// The overhead of a request that has had to wait for its body.
+    awaiting_data: Option<Permit>,
     lingers: bool,
 }
 
@@ -142,8 +145,23 @@ impl<B: RequestBody> Counted<B> {
     fn owner(&self, data: &[u8]) -> Option<String> {
         let in_message = || resource_in(data.strip_prefix(b"\0")?.get(PREFIX_BYTES - 1..)?);
         let in_header = || form_urlencoded::parse(self.routing.as_ref()?.as_bytes()).find_map(|(_, name)| resource_named(&name));
-        let address = || self.client.address.map(|address| format!("clients/{}/{}", address.ip(), address.port()));
-        in_message().or_else(in_header).or_else(address)
+        in_message().or_else(in_header).or_else(|| self.connection_name())
+    }
+
+    fn connection_name(&self) -> Option<String> {
+        self.client.address.map(|address| format!("clients/{}/{}", address.ip(), address.port()))
+    }
+
+    /// Flow control does not hold back headers, so an overloaded proxy opens thousands of requests long before their bodies
+    /// arrive. They name no topic yet, and count against the connection.
+    fn count_wait(&mut self) -> Result<(), Status> {
+        let overhead = self.reservation.overhead();
+        if overhead == 0 || self.awaiting_data.is_some() {
+            return Ok(());
+        }
+        let Some(connection) = self.connection_name() else { return Ok(()) };
+        let permit = self.awaiting_data.insert(REQUESTS.account(&connection).permit());
+        if permit.try_resize(overhead) { Ok(()) } else { Err(exhausted(&Exhausted(RequestKind::Publish))) }
     }
 
     fn hold(&mut self, data: &[u8]) -> Result<(), Status> {
@@ -201,7 +219,10 @@ impl<B: RequestBody> Body for Counted<B> {
                 self.inner = None;
                 Poll::Ready(last)
             }
-            Poll::Pending => self.poll_deadline(cx).map(|status| Some(Err(status.into()))),
+            Poll::Pending => {
+                self.count_wait()?;
+                self.poll_deadline(cx).map(|status| Some(Err(status.into())))
+            }
         }
     }
 

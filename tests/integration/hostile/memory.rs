@@ -1,12 +1,16 @@
 //! No request adds more than 100 MiB to a node's peak memory. Each case has a node of its own, because the allocator keeps
 //! freed memory for a while.
 
+use futures::{StreamExt, stream};
+use http::uri::PathAndQuery;
 use landline::api::proto::FILE_DESCRIPTOR_SET;
 use prost_reflect::{DescriptorPool, MessageDescriptor};
 use serde_json::{Map, Value, json};
+use tonic::client::Grpc;
+use tonic_prost::ProstCodec;
 
 use crate::{
-    fixture::{Backend, Fixture, rest},
+    fixture::{Backend, Fixture, api::channel, rest},
     for_one_backend,
 };
 
@@ -14,6 +18,7 @@ for_one_backend!(
     #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
     no_list_of_any_method_is_decoded_past_the_limit,
     costly_rest_requests_take_bounded_memory,
+    publishes_whose_bodies_have_not_arrived_are_limited,
 );
 
 const MAX_GROWTH_MIB: u64 = 100;
@@ -96,4 +101,21 @@ async fn costly_rest_requests_take_bounded_memory(backend: Backend) {
         let growth = peak_mib(&fixture) - before;
         assert!(growth <= MAX_GROWTH_MIB, "{path} ({expected}): {growth} MiB");
     }
+}
+
+/// Without a limit, the first response would be DEADLINE_EXCEEDED, when a body has not arrived in time.
+async fn publishes_whose_bodies_have_not_arrived_are_limited(backend: Backend) {
+    let fixture = Fixture::start_with(backend, &[("MEMORY_LIMIT_BYTES", "256MiB")]).await;
+    let channel = channel(fixture.nodes[0].address);
+    let open = async |_| {
+        let mut grpc = Grpc::new(channel.clone());
+        grpc.ready().await.unwrap();
+        let path = PathAndQuery::from_static("/google.pubsub.v1.Publisher/Publish");
+        grpc.client_streaming(tonic::Request::new(stream::pending::<()>()), path, ProstCodec::<(), ()>::default()).await
+    };
+    let mut responses: stream::FuturesUnordered<_> = (0..5000).map(open).collect();
+    assert_eq!(responses.next().await.unwrap().unwrap_err().code(), tonic::Code::ResourceExhausted);
+    let api = fixture.api().await;
+    let topic = api.create_topic("neighbour").await;
+    api.publish_texts(&topic, &["served"]).await;
 }
