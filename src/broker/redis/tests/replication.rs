@@ -203,8 +203,9 @@ async fn a_replica_that_was_down_during_a_failover_is_awaited_as_soon_as_sentine
     let awaits = async |count| publish(&rig, "m").await.is_ok() && rig.broker.guarantee().unwrap().replicas == count;
     eventually("publishes are confirmed without it", async || awaits(1).await).await;
     // The periodic poll would find the replica too, but only after seconds in which it can be promoted.
-    let listeners = || sentinel.command::<(String, u32)>(0, &["PUBSUB", "NUMSUB", "-sdown"]).1;
-    eventually("the node listens for returning servers", async || listeners() > 0).await;
+    let clients = || sentinel.command::<String>(0, &["CLIENT", "LIST"]);
+    eventually("the node listens for two failover events and for returning servers", async || clients().contains(" sub=3 "))
+        .await;
     frozen.pause(false);
     eventually("it counts again", async || awaits(2).await).await;
 }
