@@ -193,9 +193,12 @@ async fn a_replica_that_was_down_during_a_failover_is_awaited_as_soon_as_sentine
     let primary = Server::start(&[]);
     let (frozen, _healthy) = (replica_of(&primary).await, replica_of(&primary).await);
     eventually("both are online", async || primary.info("replication").matches("state=online").count() == 2).await;
+    let mut rig = Rig::on(&primary.url(0), None).await;
+    rig.queue(1, |_| {}).await;
     frozen.pause(true);
     // Like one that has just completed a failover, this Sentinel has no run ID for the frozen replica.
-    let (sentinel, mut rig) = behind_sentinel(&primary, 1).await;
+    let sentinel = Server::sentinel(primary.port);
+    run(&sentinel, "SENTINEL SET main quorum 2");
     let replicas = || sentinel.command::<Vec<Vec<String>>>(0, &["SENTINEL", "REPLICAS", "main"]).concat();
     eventually("it is marked as down", async || replicas().iter().any(|value| value.contains("s_down"))).await;
     let options = Options { set_clock: Some(rig.clock.clone()), ..Options::default() };
