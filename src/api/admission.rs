@@ -147,6 +147,12 @@ mod tests {
 
     #[test]
     fn requests_that_pile_up_are_rejected_with_a_code_that_clients_retry() {
+        if crate::isolation::passed_in_own_process(
+            module_path!(),
+            "requests_that_pile_up_are_rejected_with_a_code_that_clients_retry",
+        ) {
+            return;
+        }
         let publish = PublishRequest { topic: "projects/piled/topics/t11".into(), messages: vec![Default::default()] };
         let (admitted, code) = fill("/google.pubsub.v1.Publisher/Publish", RequestKind::Publish, &publish.encode_to_vec());
         assert!(admitted > 1000 && code == Code::ResourceExhausted, "{admitted}, {code:?}");

@@ -294,6 +294,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_body_is_given_up_when_it_stops_however_much_has_arrived() {
+        if crate::isolation::passed_in_own_process(module_path!(), "a_body_is_given_up_when_it_stops_however_much_has_arrived") {
+            return;
+        }
         let late = |after: u32| (Err(Code::DeadlineExceeded), after * SECOND);
         assert_eq!(read("/", vec![(Duration::ZERO, vec![0; 9_000_000])]).await, late(30));
         assert_eq!(read("/", vec![(SECOND * 7, vec![0]); 100]).await, late(30));

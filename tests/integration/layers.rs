@@ -76,6 +76,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     // The edge of the process: certificates, and nothing of Pub/Sub.
     ("tls", &[]),
     ("platform", &[]),
+    ("isolation", &[]),
     ("retry", &[]),
     ("text_file", &[]),
 ];
@@ -93,7 +94,7 @@ const CONNECTOR_PARTS: &[(&str, &str)] = &[
 ];
 
 /// Layers that import nothing of ours and that every layer may import.
-const UTILITIES: &[&str] = &["platform", "retry", "text_file"];
+const UTILITIES: &[&str] = &["isolation", "platform", "retry", "text_file"];
 
 /// The crate's root and the released paths name everything; the others are compiled for tests only, which stand on a real engine.
 const SKIPPED: &[&str] = &["lib.rs", "released.rs", "tests.rs", "rig.rs"];

@@ -149,6 +149,12 @@ mod tests {
 
     #[test]
     fn acks_and_tiny_requests_pass_when_their_owner_has_used_up_its_share() {
+        if crate::isolation::passed_in_own_process(
+            module_path!(),
+            "acks_and_tiny_requests_pass_when_their_owner_has_used_up_its_share",
+        ) {
+            return;
+        }
         let owner = || Some("projects/full/subscriptions/s".to_owned());
         let grow = |kind, bytes| Some(Reservation::new(kind)).filter(|reservation| reservation.grow(bytes, owner).is_ok());
         let held: Vec<_> = std::iter::from_fn(|| grow(Other, MAX_ACK_REQUEST_BYTES)).collect();

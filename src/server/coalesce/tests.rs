@@ -99,6 +99,9 @@ async fn the_shutdown_writes_out_what_is_left() {
 
 #[tokio::test]
 async fn an_idle_connection_holds_no_buffer() {
+    if crate::isolation::passed_in_own_process(module_path!(), "an_idle_connection_holds_no_buffer") {
+        return;
+    }
     let (near, mut far) = duplex(1 << 20);
     let (mut io, flusher) = coalesce(near);
     let mut into = [0; 3];
@@ -163,6 +166,9 @@ async fn a_client_that_goes_without_a_word_is_an_error() {
 
 #[tokio::test]
 async fn a_fast_sender_does_not_keep_the_turn() {
+    if crate::isolation::passed_in_own_process(module_path!(), "a_fast_sender_does_not_keep_the_turn") {
+        return;
+    }
     let (mut io, _flusher) = coalesce(tokio::io::repeat(1));
     let (mut buffer, mut cx) = (vec![0; TURN_BYTES / 4], Context::from_waker(std::task::Waker::noop()));
     let reads = [(); 6].map(|()| Pin::new(&mut io).poll_read(&mut cx, &mut ReadBuf::new(&mut buffer)).is_ready());
