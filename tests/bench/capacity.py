@@ -65,11 +65,11 @@ def ping_ms(connection: socket.socket) -> float:
 
 def trips(_systems: Systems, scale: float) -> Table:
     yield ["Redis PING, ms", "Publish to receipt, p50 ms"]
-    for delay in (0.005, 0.015):
+    for round_trip in (0.01, 0.03):
         with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
             redis = Redis(directory)
             stack.callback(redis.kill)
-            port = delaying_relay(redis.port, delay)
+            port = delaying_relay(redis.port, round_trip)
             target = Target(landline(f"redis://127.0.0.1:{port}", {"DURABILITY": "none"}), pathlib.Path(directory))
             stack.callback(target.server.kill)
             wait_until_ready(target)

@@ -17,7 +17,8 @@ import tempfile
 import readme
 from comparison import cases, chart, markdown, tables
 from comparison.runner import Results, Runner
-from comparison.systems import NATS_VERSION, Systems, install_nats
+from comparison.systems import Systems
+from programs import NATS_VERSION
 from servers import BINARY, ROOT
 
 sys.path.append(str(ROOT / "tests" / "clients"))
@@ -54,7 +55,6 @@ def main() -> None:
         parser.error(f"{BINARY} does not exist: run cargo build --profile optimized")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     (OUTPUT / "docs/reference").mkdir(parents=True, exist_ok=True)
-    install_nats()
     results, sections = Results(OUTPUT / "samples.json", options.resume), {"setup": setup(options.rounds, options.seconds)}
     with Systems() as systems:
         cases.measure(Runner(systems, results, options.rounds, options.seconds))

@@ -1,47 +1,29 @@
 #!/usr/bin/env python3
 """Compares with NATS on a typical load: many topics with three subscriptions each, single messages, Google's Go client.
 
-Every system syncs to disk, and Redis and PostgreSQL serve two nodes. LANDLINE_BINARY names the binary. Results are medians over
-the rounds, and ratios compare them within one run.
+Every system but nats-no-sync syncs to disk, and Redis and PostgreSQL serve two nodes. clusterN is a Redis Cluster of N shards.
+redis-far and postgres-far respond 2.5 ms late, and postgres-standby-far has a synchronous standby at that distance.
+LANDLINE_BINARY names the binary. Results are medians over the rounds, and ratios compare them within one run.
 """
 
 import argparse
-import contextlib
 import dataclasses
 import functools
-import json
 import math
 import os
 import pathlib
-import re
+import signal
 import statistics
-import subprocess
 import sys
-import tempfile
-import time
-from collections.abc import Callable, Iterator
 
-from comparison.systems import NATS_VERSION, Postgres
-from comparison.target import TOOLS, cpu_seconds
-from servers import BINARY, ROOT, Failed, Process, Redis, free_port
+from comparison.deployment import DISTANT, LOCAL, ROUND_TRIP_MS, SHARDS, SYSTEMS, Load, Result, System, deploy
+from servers import free_port
 
-LOAD = ROOT / "target" / "bench" / "manytopics"
-SYSTEMS = ["nats", "embedded", "redis", "postgres"]
 P99_LIMIT_MS = 100
-Result = dict[str, float]
-
-
-@dataclasses.dataclass(frozen=True)
-class Load:
-    topics: int = 200
-    subscriptions: int = 3
-    rate: int = 300
-    feature: str = ""
-
-
 BASE = Load()
 SCENARIOS = {
     "base": BASE,
+    "quiet": Load(rate=100),
     "max-rate": BASE,
     "2000-topics": Load(topics=2000),
     "idle": Load(rate=0),
@@ -50,102 +32,6 @@ SCENARIOS = {
     "push": Load(feature="push"),
     "one-topic": Load(topics=1, subscriptions=1, rate=1000),
 }
-
-
-@dataclasses.dataclass(frozen=True)
-class System:
-    broker: str
-    binary: pathlib.Path = BINARY
-
-    def __str__(self) -> str:
-        return self.broker + ("" if self.binary == BINARY else ", before")
-
-
-class Deployment(contextlib.ExitStack):
-    """A system with an empty store, and the load program connected to it."""
-
-    def start(self, system: System, load: Load) -> None:
-        self.directory = pathlib.Path(self.enter_context(tempfile.TemporaryDirectory()))
-        self.broker_pid: int | None = None
-        self.broker_calls: Callable[[], int] = lambda: 0
-        if system.broker == "nats":
-            self.nodes = [self.start_nats()]
-            endpoints = f"nats://127.0.0.1:{self.nodes[0].port}"
-        else:
-            url = self.start_broker(system.broker)
-            self.nodes = [self.start_node(system.binary, url) for _ in range(1 if system.broker == "embedded" else 2)]
-            endpoints = ",".join(f"127.0.0.1:{node.port}" for node in self.nodes)
-        flags = {"endpoints": endpoints, "topics": load.topics, "subscriptions": load.subscriptions, "feature": load.feature}
-        command = [str(LOAD), *(f"-{name}={value}" for name, value in flags.items())]
-        self.client = self.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True))
-        self.callback(self.client.kill)
-        self.read_line()
-
-    def start_nats(self) -> Process:
-        config = self.directory / "nats.conf"
-        config.write_text(f'jetstream {{\n store_dir: "{self.directory}"\n sync_interval: always\n}}\n')
-        server = Process(["nats-server", "-a", "127.0.0.1", "-p", "PORT", "-c", str(config)])
-        self.callback(server.kill)
-        return server
-
-    def start_broker(self, name: str) -> str:
-        if name == "embedded":
-            return f"embedded:{self.directory / 'data'}"
-        if name == "redis":
-            redis = Redis(self.directory / "redis", sync="always")
-            self.callback(redis.kill)
-            self.broker_pid, self.broker_calls = redis.pid, lambda: function_calls(redis)
-            return f"redis://127.0.0.1:{redis.port}"
-        postgres = Postgres(free_port(), self.directory / "postgres.log", ("shared_preload_libraries=pg_stat_statements",))
-        self.callback(postgres.kill)
-        postgres.sql("CREATE EXTENSION pg_stat_statements")
-        self.broker_pid = postgres.process.pid
-        self.broker_calls = lambda: int(postgres.sql("SELECT sum(calls) FROM pg_stat_statements(false)"))
-        return postgres.url
-
-    def start_node(self, binary: pathlib.Path, url: str) -> Process:
-        settings = {"PORT": "PORT", "BIND": "127.0.0.1", "ADMIN_ADDRESS": "", "BROKER_URL": url}
-        node = Process([str(binary), "serve"], {f"CONNECTORS_GCP_{name}": value for name, value in settings.items()})
-        self.callback(node.kill)
-        check, deadline = [str(binary), "healthcheck", f"--address=127.0.0.1:{node.port}"], time.monotonic() + 60
-        while subprocess.run(check, capture_output=True, check=False).returncode:
-            if time.monotonic() > deadline:
-                raise Failed("the node did not become ready")
-            time.sleep(0.1)
-        return node
-
-    def read_line(self) -> str:
-        line = self.client.stdout.readline() if self.client.stdout else ""
-        if not line:
-            raise Failed("the load program failed")
-        return line
-
-    def cpu_seconds(self) -> Result:
-        nodes, broker = sum(cpu_seconds(node.pid) for node in self.nodes), cpu_seconds(self.broker_pid)
-        return {"nodes": nodes, "broker": broker, "servers": nodes + broker, "client": cpu_seconds(self.client.pid)}
-
-    def run(self, rate: int, seconds: int) -> Result:
-        """CPU time is in µs per delivery and broker calls are per publish. At rate 0, both are per second."""
-        calls, before, start = self.broker_calls(), self.cpu_seconds(), time.monotonic()
-        print(rate, seconds, file=self.client.stdin, flush=True)
-        report = json.loads(self.read_line())
-        elapsed, after = time.monotonic() - start, self.cpu_seconds()
-        for text, count in report.pop("errors").items():
-            print(f"{count} publishes failed: {text}", file=sys.stderr)
-        times = {part: (after[part] - before[part]) * 1e6 / (report["delivered"] or elapsed) for part in after}
-        return report | times | {"calls": (self.broker_calls() - calls) / (report["published"] or elapsed)}
-
-
-def function_calls(redis: Redis) -> int:
-    stats = subprocess.check_output(["redis-cli", "-p", str(redis.port), "info", "commandstats"], text=True)
-    return sum(map(int, re.findall(r"^cmdstat_(?:fcall|eval)\w*:calls=(\d+)", stats, re.MULTILINE)))
-
-
-@contextlib.contextmanager
-def deploy(system: System, load: Load) -> Iterator[Deployment]:
-    with Deployment() as deployment:
-        deployment.start(system, load)
-        yield deployment
 
 
 @functools.cache
@@ -208,7 +94,7 @@ def report_costs(systems: list[System], load: Load, seconds: int, rounds: int) -
     is_complete = True
     for system in systems:
         # NATS has no counterpart to the features, and runs the base load.
-        result = measure(system, BASE if load.feature and system.broker == "nats" else load, seconds, rounds)
+        result = measure(system, BASE if load.feature and system.is_nats else load, seconds, rounds)
         nats = result if system.broker == "nats" else nats
         cells = [cell(result[name], nats.get(name)) for name in ("p50_ms", "p99_ms", "servers")]
         cells += [cell(result[name], nats.get("servers")) if result[name] else "" for name in ("nodes", "broker")]
@@ -221,32 +107,46 @@ def report_costs(systems: list[System], load: Load, seconds: int, rounds: int) -
     return is_complete
 
 
-def install_programs(systems: list[str]) -> None:
-    os.environ["PATH"] = f"{TOOLS}:{os.environ['PATH']}"
-    subprocess.run(["go", "build", "-buildvcs=false", "-o", LOAD, "./manytopics"], cwd=ROOT / "tests/clients/go", check=True)
-    version = subprocess.run("nats-server -v", shell=True, capture_output=True, text=True, check=False).stdout
-    if "nats" in systems and NATS_VERSION not in version:
-        package = f"github.com/nats-io/nats-server/v2@{NATS_VERSION}"
-        subprocess.run(["go", "install", package], env={**os.environ, "GOBIN": str(TOOLS), "CGO_ENABLED": "0"}, check=True)
+def report_scale(systems: list[System], load: Load, seconds: int, rounds: int) -> None:
+    """Compares each cluster with one Redis server, and each distant broker with a local one."""
+
+    def pair(system: System, reference: str) -> tuple[Result, Result]:
+        other = dataclasses.replace(system, broker=reference)
+        return measure(system, load, seconds, rounds), measure(other, load, seconds, rounds)
+
+    if clusters := [system for system in systems if system.broker in SHARDS]:
+        print()
+        print_header("Function calls per publish, against one Redis", "Busiest shard's CPU µs per delivery, against one Redis")
+        for system in clusters:
+            cluster, single = pair(system, "redis")
+            print_row(system, *(cell(cluster[name], single[name]) for name in ("calls", "busiest_shard")))
+    if distant := [system for system in systems if system.broker in DISTANT]:
+        print()
+        print_header(f"Round trips of {ROUND_TRIP_MS} ms added to p50", "To p99")
+        for system in distant:
+            far, near = pair(system, DISTANT[system.broker])
+            print_row(system, *(cell((far[name] - near[name]) / ROUND_TRIP_MS) for name in ("p50_ms", "p99_ms")))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, default=list(SCENARIOS))
-    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=SYSTEMS)
+    parser.add_argument(
+        "--systems", nargs="+", choices=SYSTEMS, help="default: all for base, and the single local servers elsewhere"
+    )
     parser.add_argument("--before", type=pathlib.Path, help="an older binary to measure as well")
     parser.add_argument("--seconds", type=int, default=3, help="length of a round")
     parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
     # The client library must not look for Google's metadata server.
     os.environ["GCE_METADATA_HOST"] = f"127.0.0.1:{free_port()}"
-    install_programs(options.systems)
-    systems = []
-    for broker in (broker for broker in SYSTEMS if broker in options.systems):
-        systems += [System(broker, options.before)] if options.before and broker != "nats" else []
-        systems += [System(broker)]
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     is_complete = True
     for name in options.scenarios:
+        chosen = options.systems or (SYSTEMS if name == "base" else LOCAL)
+        systems = []
+        for system in (System(broker) for broker in SYSTEMS if broker in chosen):
+            systems += [System(system.broker, options.before), system] if options.before and not system.is_nats else [system]
         load = SCENARIOS[name]
         rate = "" if name == "max-rate" else f", {load.rate} publishes/s"
         print(f"\n{name}: {load.topics} topics, {load.topics * load.subscriptions} subscriptions{rate}\n")
@@ -254,6 +154,7 @@ def main() -> None:
             report_rates(systems, load, options.seconds)
         else:
             is_complete &= report_costs(systems, load, options.seconds, options.rounds)
+            report_scale(systems, load, options.seconds, options.rounds)
     sys.exit(0 if is_complete else 1)
 
 

@@ -131,7 +131,7 @@ def throughput(setup: Setup, options: argparse.Namespace) -> None:
 
 def standby(setup: Setup, _options: argparse.Namespace) -> None:
     """Group commit and latency with a synchronous standby at a round trip of 5 ms."""
-    setup.postgres(delaying_relay(setup.database.port, 0.0025))
+    setup.postgres(delaying_relay(setup.database.port, 0.005))
     setup.database.sql("ALTER SYSTEM SET synchronous_standby_names = '*'")
     wait_until(lambda: setup.database.sql("SELECT state FROM pg_stat_replication") == "streaming")
     setup.database.sql("SELECT pg_reload_conf()")

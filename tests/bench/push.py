@@ -104,7 +104,7 @@ def main() -> None:
         for number, ms in enumerate(ROUND_TRIPS_MS * options.rounds):
             redis = Redis(f"{directory}/{number}")
             stack.callback(redis.kill)
-            url = f"redis://127.0.0.1:{delaying_relay(redis.port, ms / 2000)}"
+            url = f"redis://127.0.0.1:{delaying_relay(redis.port, ms / 1000)}"
             results[ms].append(asyncio.run(asyncio.wait_for(measure(redis, url, options.messages, options.keys), 600)))
     print("| Round trip | Messages/s | Ratio | Duplicates | Longest pause | Node CPU per message | Redis CPU per message |")
     print("|---|---|---|---|---|---|---|")

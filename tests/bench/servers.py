@@ -93,8 +93,8 @@ class Process:
 class Redis(RedisProcess):
     """A Redis with an append-only file in `folder`; `sync` is its appendfsync."""
 
-    def __init__(self, folder, sync="no"):
-        super().__init__(pathlib.Path(folder), ["--appendfsync", sync])
+    def __init__(self, folder, sync="no", options=()):
+        super().__init__(pathlib.Path(folder), ["--appendfsync", sync, *options])
         self.pid = self.process.pid
 
     stop = Process.stop
@@ -108,8 +108,8 @@ class Redis(RedisProcess):
         return int(done.stdout)
 
 
-def landline(broker_url, settings=None, log=subprocess.DEVNULL, seconds=60):
+def landline(broker_url, settings=None, log=subprocess.DEVNULL, seconds=60, binary=BINARY):
     """A running Landline; the address of its metrics is off unless a setting gives one."""
     environment = {"PORT": "PORT", "BIND": "127.0.0.1", "ADMIN_ADDRESS": "", "BROKER_URL": broker_url, **(settings or {})}
     environment = {f"CONNECTORS_GCP_{name}": value for name, value in environment.items()}
-    return Process([str(BINARY), "serve"], environment, log, seconds)
+    return Process([str(binary), "serve"], environment, log, seconds)

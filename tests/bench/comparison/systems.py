@@ -1,7 +1,6 @@
 """Starts the systems under test. Every measurement gets a new server and an empty store."""
 
 import contextlib
-import os
 import pathlib
 import subprocess
 import sys
@@ -9,9 +8,10 @@ import tempfile
 import time
 from collections.abc import Iterator
 
+from programs import nats_server
 from servers import BINARY, ROOT, Failed, Process, Redis, free_port, landline
 
-from .target import TOOLS, Target
+from .target import Target
 
 sys.path.append(str(ROOT / "tests" / "clients"))
 from postgres_server import Postgres
@@ -20,13 +20,12 @@ BASELINE, NO_SYNC, FSYNC = "Transport baseline", "Embedded, no sync", "Embedded,
 NATS, NATS_SYNC, REDIS, POSTGRES = "NATS, no sync", "NATS, fsync", "Redis, fsync", "PostgreSQL, fsync"
 BROKERS = (FSYNC, REDIS, POSTGRES)
 ALL = (BASELINE, NO_SYNC, NATS, FSYNC, NATS_SYNC, REDIS, POSTGRES)
-NATS_VERSION = "v2.15.3"
 
 
-def install_nats() -> None:
-    environment = {**os.environ, "GOBIN": str(TOOLS), "CGO_ENABLED": "0"}
-    for package in (f"github.com/nats-io/nats-server/v2@{NATS_VERSION}", "."):
-        subprocess.run(["go", "install", "-buildvcs=false", package], cwd=ROOT / "tests/bench/nats", env=environment, check=True)
+def start_nats(directory: pathlib.Path, fsync: bool) -> Process:
+    config, sync = directory / "nats.conf", "sync_interval: always" if fsync else ""
+    config.write_text(f'jetstream {{\n store_dir: "{directory}"\n {sync}\n}}\n')
+    return Process([str(nats_server()), "-a", "127.0.0.1", "-p", "PORT", "-c", str(config)])
 
 
 def secure(directory: pathlib.Path) -> dict[str, str]:
@@ -61,9 +60,7 @@ class Systems(contextlib.ExitStack):
             if name == BASELINE:
                 server = Process([str(BINARY), "floor"], {"CONNECTORS_GCP_PORT": "PORT", "CONNECTORS_GCP_BIND": "127.0.0.1"})
             elif name in (NATS, NATS_SYNC):
-                config, sync = directory / "nats.conf", "sync_interval: always" if name == NATS_SYNC else ""
-                config.write_text(f'jetstream {{\n store_dir: "{directory}"\n {sync}\n}}\n')
-                server = Process([str(TOOLS / "nats-server"), "-a", "127.0.0.1", "-p", "PORT", "-c", str(config)])
+                server = start_nats(directory, fsync=name == NATS_SYNC)
             else:
                 url, broker_pid = self.broker(name, directory, stack)
                 settings |= {"DURABILITY": "none"} if name == NO_SYNC else {}

@@ -8,9 +8,9 @@ import subprocess
 import time
 from typing import Any
 
-from servers import BINARY, ROOT, TICKS, Failed, Process
+from programs import go_program
+from servers import BINARY, TICKS, Failed, Process
 
-TOOLS = ROOT / "target" / "tools" / "bin"
 Report = dict[str, Any]
 
 
@@ -40,7 +40,7 @@ class Target:
         scheme = "nats" if self.nats else "https" if self.tls else "http"
         flags += [f"--messages={messages}", f"--endpoint={scheme}://127.0.0.1:{self.server.port}"]
         if self.nats:
-            return [str(TOOLS / "nats-bench"), *flags, scenario]
+            return [str(go_program("tests/bench/nats")), *flags, scenario]
         if self.tls:
             flags += [f"--ca-file={self.directory}/server.pem", f"--key-file={self.directory}/key.json"]
         return [str(BINARY), "bench", scenario, f"--pid={self.server.pid}", *flags]

@@ -1,0 +1,3 @@
+module landline.test/bench-tools
+
+go 1.26.0
