@@ -52,9 +52,9 @@ use self::{
     timer::Timer,
 };
 use super::{
-    Append, AppendOptions, Attached, Capabilities, Change, DeadLetter, DeadlineChange, Demand, Engine, EngineError, Event,
-    Filter, Kind, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, Peeked, QueueRef, QueueStats, Record, Route,
-    SeekTarget, Session, TopicRef, Urgency,
+    Append, AppendOptions, Attached, Capabilities, Change, DeadLetter, DeadlineChange, Deferral, Demand, Engine, EngineError,
+    Event, Filter, Kind, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, Peeked, QueueRef, QueueStats, Record, Route,
+    ScheduleStats, SeekTarget, Session, TopicRef, Urgency,
     controls::{Controls, DuplicateFilter},
     deduplication::Deduplicated,
     queue::{
@@ -214,7 +214,7 @@ impl Shared {
 }
 
 fn encode(op: &Op) -> Result<Vec<u8>, EngineError> {
-    postcard::to_allocvec(op).map_err(|e| EngineError::Unavailable(format!("record not encodable: {e}")))
+    op.encode().map_err(|e| EngineError::Unavailable(format!("record not encodable: {e}")))
 }
 
 #[async_trait]
@@ -347,6 +347,11 @@ impl Engine for Embedded {
         Ok(self.shared.log.written(position).await?)
     }
 
+    async fn defer(&self, queue: &QueueRef, deferrals: &[Deferral], record_version: u64) -> Result<(), EngineError> {
+        let position = self.shared.defer(queue, deferrals, record_version)?;
+        Ok(self.shared.log.written(position).await?)
+    }
+
     async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError> {
         let shared = &self.shared;
         shared.open()?;
@@ -411,12 +416,16 @@ impl Engine for Embedded {
     }
 
     async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, EngineError> {
-        loop {
-            if let Some(stats) = self.shared.stats(queue)? {
-                return Ok(stats);
-            }
-            tokio::task::coop::consume_budget().await;
-        }
+        self.shared.inspect(queue, |stats, _, _| stats).await
+    }
+
+    async fn schedule_stats(&self, queue: &QueueRef) -> Result<ScheduleStats, EngineError> {
+        let describe = |stats, q: &queue::Queue, log: &topic_log::TopicLog| ScheduleStats {
+            stats,
+            scheduled: q.scheduled(),
+            first_unscheduled: q.unscheduled(log).min(),
+        };
+        self.shared.inspect(queue, describe).await
     }
 
     async fn peek(&self, request: PeekRequest, mut room: Room) -> Result<Fetched<Peek>, EngineError> {

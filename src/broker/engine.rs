@@ -11,8 +11,8 @@ use super::{
     controls,
     deduplication::Deduplicated,
     error::EngineError,
-    inspection::{Measure, Peek, PeekRequest, QueueStats},
-    leasing::{DeadLetter, DeadlineChange, Demand, Filter, LeaseToken, Leased, Outcome, SeekTarget, Urgency},
+    inspection::{Measure, Peek, PeekRequest, QueueStats, ScheduleStats},
+    leasing::{DeadLetter, DeadlineChange, Deferral, Demand, Filter, LeaseToken, Leased, Outcome, SeekTarget, Urgency},
     outbox,
     publishing::{Append, AppendOptions, Route},
     records::{Change, Event, Kind, QueueRef, Record, TopicRef},
@@ -106,6 +106,13 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// Releases messages that never reached a consumer. They are available at once, and no attempt is counted.
     async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), EngineError>;
 
+    /// Ends leases without counting an attempt, and keeps each message and the later ones of its ordering key until a time. A
+    /// message may be offered earlier, and all are offered when the queue's retention period changes.
+    ///
+    /// The times follow from the subscription's record of `record_version`. If the engine knows a later one, it releases the
+    /// messages instead. 0 stands for any version.
+    async fn defer(&self, queue: &QueueRef, deferrals: &[Deferral], record_version: u64) -> Result<(), EngineError>;
+
     /// Moves a queue to another point of its retained messages. Every lease ends, and late tokens no longer settle anything.
     /// A seek may reach messages from before the queue existed, or from another queue's snapshot; `filter` selects among those.
     ///
@@ -127,6 +134,9 @@ pub(crate) trait Engine: Send + Sync + 'static {
 
     /// The queue's state now.
     async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, EngineError>;
+
+    /// The same with the deferred messages told apart. It takes longer.
+    async fn schedule_stats(&self, queue: &QueueRef) -> Result<ScheduleStats, EngineError>;
 
     /// The statistics of those queues, by incarnation, that the engine can report in bulk. The others need
     /// [`stats`](Self::stats). The time of last use may lag by some minutes.

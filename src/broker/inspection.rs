@@ -79,6 +79,17 @@ pub struct QueueStats {
     pub last_active_ms: u64,
 }
 
+/// The state of a queue whose messages may be deferred.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct ScheduleStats {
+    /// Scheduled messages count as undelivered here, but not as delayed.
+    pub stats: QueueStats,
+    /// Messages that are deferred, or wait behind a deferred message of their ordering key.
+    pub scheduled: u64,
+    /// The offset of the oldest other message, for a [`PeekRequest`]. With many messages in backoff it may be of a later one.
+    pub first_unscheduled: Option<u64>,
+}
+
 /// Something an engine tells of itself, for operators.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Measure {

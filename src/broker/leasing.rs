@@ -111,6 +111,13 @@ pub struct DeadlineChange {
     pub max_life_ms: u64,
 }
 
+/// A leased message whose time has not come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Deferral {
+    pub token: LeaseToken,
+    pub until_ms: u64,
+}
+
 /// How long a failed message waits for its next delivery.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Backoff {

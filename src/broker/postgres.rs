@@ -73,9 +73,9 @@ use self::{
 };
 pub use self::{durability::Durability, url::is_keyword_string};
 use super::{
-    Append, AppendOptions, Capabilities, Change, DeadLetter, DeadlineChange, Demand, Engine, EngineError, Event, Filter,
-    Guarantee, Kind, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, Peeked, QueueRef, QueueStats, Record, Route,
-    SeekTarget, Session, TopicRef, Urgency,
+    Append, AppendOptions, Capabilities, Change, DeadLetter, DeadlineChange, Deferral, Demand, Engine, EngineError, Event,
+    Filter, Guarantee, Kind, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, Peeked, QueueRef, QueueStats, Record,
+    Route, ScheduleStats, SeekTarget, Session, TopicRef, Urgency,
     deduplication::Deduplicated,
     outbox::Outbox,
     room::{Fetched, Room},
@@ -268,6 +268,10 @@ impl Engine for Postgres {
         self.settle(queue, Settlement::Release(tokens.to_vec()), Urgency::Now).await.map(drop)
     }
 
+    async fn defer(&self, queue: &QueueRef, deferrals: &[Deferral], record_version: u64) -> Result<(), EngineError> {
+        self.settle(queue, Settlement::Defer { deferrals: deferrals.to_vec(), record_version }, Urgency::Now).await.map(drop)
+    }
+
     async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError> {
         self.node.call(queue, |reply| Call::Seek(target, filter, reply)).await
     }
@@ -291,6 +295,10 @@ impl Engine for Postgres {
 
     async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, EngineError> {
         self.inspect(queue, Call::Stats).await
+    }
+
+    async fn schedule_stats(&self, queue: &QueueRef) -> Result<ScheduleStats, EngineError> {
+        self.inspect(queue, Call::ScheduleStats).await
     }
 
     async fn quiet_stats(&self, queues: &[QueueRef]) -> Result<HashMap<u64, QueueStats>, EngineError> {

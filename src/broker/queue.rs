@@ -2,7 +2,7 @@
 //! nothing is read or written here, so the same code serves live calls, recovery from the log and the property tests.
 //!
 //! A message of the queue is in exactly one place: acknowledged; fresh (not looked at yet, at or after `cursor`); leased;
-//! ready or delayed for redelivery; parked in the line of its ordering key; or dead, waiting to be forwarded.
+//! ready or delayed for redelivery; deferred until its time; parked in the line of its ordering key; or dead, waiting to be forwarded.
 //!
 //! Fresh messages are ranges in a [`SeqSet`] and take no memory of their own. With [`Packing`], neither do most of those that wait
 //! behind a key or for redelivery. Every operation is preceded by [`Queue::prepare`], which tells the engine which blocks of the
@@ -12,6 +12,7 @@ mod backlog;
 pub mod bits;
 mod credits;
 mod dead;
+mod deferring;
 mod due;
 pub mod format1;
 mod holdings;
@@ -22,6 +23,7 @@ mod ordering;
 mod packed;
 mod peek;
 mod prepare;
+mod schedule;
 mod seek;
 mod seq_map;
 mod seq_set;
@@ -44,6 +46,7 @@ use self::{
     topic_log::TopicLog,
 };
 use crate::broker::{Demand, LeaseToken, QueueConfig, QueueStats, fair_share::FairShare, grace::Grace};
+pub use deferring::{Deferred, StoredDeferred};
 pub use holdings::Holdings;
 use leasing::Pick;
 pub use location::Location;
@@ -52,6 +55,7 @@ use packed::Packed;
 pub use packed::Packing;
 pub use peek::Seen;
 pub use prepare::Need;
+pub use schedule::Schedule;
 pub use seek::SnapshotState;
 pub use seq_set::SeqSet;
 pub use spill::Redelivery;
@@ -187,6 +191,8 @@ impl<'a> Budget<'a> {
 #[derive(Debug, Clone)]
 pub struct Queue {
     pub config: QueueConfig,
+    /// The version of the record that last changed `config`, if the engine notes it here. It is not stored.
+    pub record_version: u64,
     pub detached: bool,
     unacked: SeqSet,
     /// With `retain_acked`, every message that a seek can reach, acknowledged or not. Otherwise empty.
@@ -209,6 +215,7 @@ pub struct Queue {
     ready_back: i64,
     delayed: BTreeSet<(u64, u64)>,
     packed: Packed,
+    schedule: Schedule,
     dead: BTreeMap<u64, Dead>,
     /// When dead letters that were taken and not settled are offered again.
     dead_due_ms: Option<u64>,
@@ -252,6 +259,7 @@ impl Queue {
     fn starting_at(config: QueueConfig, cursor: u64) -> Self {
         Self {
             config,
+            record_version: 0,
             detached: false,
             unacked: SeqSet::default(),
             retained: SeqSet::default(),
@@ -269,6 +277,7 @@ impl Queue {
             ready_back: 0,
             delayed: BTreeSet::new(),
             packed: Packed::default(),
+            schedule: Schedule::default(),
             dead: BTreeMap::new(),
             dead_due_ms: None,
             keys: Keys::default(),
@@ -292,6 +301,9 @@ impl Queue {
         }
         if self.config.retry.is_some() && config.retry.is_none() {
             self.end_backoffs(u64::MAX, fx);
+        }
+        if config.retention_ms != self.config.retention_ms {
+            self.wake_deferred(fx);
         }
         self.config = config;
         if self.config.max_delivery_attempts.is_none() {
@@ -345,12 +357,12 @@ impl Queue {
 
     /// The unacknowledged messages before the cursor that are tracked individually.
     fn listed(&self) -> u64 {
-        self.passed.saturating_sub(self.packed.len() + self.keys.overflowed.messages)
+        self.passed.saturating_sub(self.packed.len() + self.keys.overflowed.messages + self.schedule.len())
     }
 
     /// Estimated heap bytes of the backlog.
     pub fn backlog_memory_bytes(&self) -> u64 {
-        self.unacked.memory_bytes() + self.retained.memory_bytes()
+        self.unacked.memory_bytes() + self.retained.memory_bytes() + self.schedule.memory_bytes()
     }
 
     /// Stops the cursor while [`memory_bytes`](Self::memory_bytes) exceeds a limit. Messages before it are still delivered.
@@ -377,7 +389,7 @@ impl Queue {
     /// Roughly how many messages a session could get now.
     pub fn available(&self, topic: &TopicLog) -> u64 {
         let fresh = topic.visible_end.saturating_sub(self.cursor).min(self.unacked.len());
-        fresh + self.ready.len() as u64 + self.packed.ready() + self.keys.free() as u64
+        fresh + self.ready.len() as u64 + self.packed.ready() + self.schedule.woken().len() + self.keys.free() as u64
     }
 
     /// Leases that ran out before this time are not counted.

@@ -78,9 +78,9 @@ use tokio::sync::{broadcast, mpsc};
 
 use self::{address::Address, connection::Shards, node::Node, records::CATALOG, slots::slot_of};
 use super::{
-    Append, AppendOptions, Capabilities, Change, DeadLetter, DeadlineChange, Demand, Engine, EngineError, Event, Filter, Kind,
-    LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, QueueRef, QueueStats, Record, Route, SeekTarget, Session, TopicRef,
-    Urgency,
+    Append, AppendOptions, Capabilities, Change, DeadLetter, DeadlineChange, Deferral, Demand, Engine, EngineError, Event,
+    Filter, Kind, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, QueueRef, QueueStats, Record, Route, ScheduleStats,
+    SeekTarget, Session, TopicRef, Urgency,
     deduplication::Deduplicated,
     room::{Fetched, Room},
     streams::{Direction, NativeStream},
@@ -243,6 +243,10 @@ impl Engine for Redis {
         self.node.release(queue, tokens).await
     }
 
+    async fn defer(&self, queue: &QueueRef, deferrals: &[Deferral], record_version: u64) -> Result<(), EngineError> {
+        self.node.defer(queue, deferrals, record_version).await
+    }
+
     async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError> {
         self.node.seek(queue, target, filter).await
     }
@@ -265,6 +269,10 @@ impl Engine for Redis {
 
     async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, EngineError> {
         self.node.stats(queue).await
+    }
+
+    async fn schedule_stats(&self, queue: &QueueRef) -> Result<ScheduleStats, EngineError> {
+        self.node.schedule_stats(queue, true).await
     }
 
     async fn quiet_stats(&self, queues: &[QueueRef]) -> Result<HashMap<u64, QueueStats>, EngineError> {

@@ -15,7 +15,7 @@ use super::{
 use crate::broker::EngineError;
 
 /// The newest format.
-pub(super) const FORMAT: u32 = 4;
+pub(super) const FORMAT: u32 = 5;
 /// Bytes of index pages in one record, not counting their copies.
 const PAGE_BATCH_BYTES: usize = 256 << 10;
 /// Pages of keys that are encoded at a time.

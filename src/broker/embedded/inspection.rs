@@ -3,12 +3,30 @@
 use super::Shared;
 use crate::broker::{
     EngineError, Measure, MeasureValue, PeekRequest, QueueRef, QueueStats,
-    queue::{Effects, Need, Seen},
+    queue::{Effects, Need, Queue, Seen, topic_log::TopicLog},
 };
 
 impl Shared {
+    /// Passes a queue and its statistics to `describe`.
+    pub(super) async fn inspect<T>(
+        &self,
+        queue: &QueueRef,
+        describe: impl Fn(QueueStats, &Queue, &TopicLog) -> T + Copy,
+    ) -> Result<T, EngineError> {
+        loop {
+            if let Some(found) = self.try_inspect(queue, describe)? {
+                return Ok(found);
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+    }
+
     /// `None` if there are more index pages to read, as after a seek in a long filtered backlog.
-    pub(super) fn stats(&self, queue: &QueueRef) -> Result<Option<QueueStats>, EngineError> {
+    fn try_inspect<T>(
+        &self,
+        queue: &QueueRef,
+        describe: impl Fn(QueueStats, &Queue, &TopicLog) -> T,
+    ) -> Result<Option<T>, EngineError> {
         self.open()?;
         let mut state = self.state.lock();
         let now_ms = self.tick(&mut state);
@@ -21,8 +39,9 @@ impl Shared {
         if target.has_sessions() {
             stats.last_active_ms = now_ms;
         }
+        let found = ready.then(|| describe(stats, target, log));
         self.finish(&mut state, queue, fx);
-        Ok(ready.then_some(stats))
+        Ok(found)
     }
 
     /// Finds messages and changes nothing beyond what is due anyway.

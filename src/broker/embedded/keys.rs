@@ -52,9 +52,12 @@ pub fn decode_record(header: &[u8]) -> Result<(Op, Option<Recorded>), LogError> 
     if rest.is_empty() {
         return Ok((op, None));
     }
-    match postcard::take_from_bytes(rest).map_err(unreadable)? {
-        (FORMAT, keys) => Ok((op, Some(postcard::from_bytes(keys).map_err(unreadable)?))),
-        (format, _) => Err(LogError::Unavailable(format!("unsupported version: the log has a record of format {format}"))),
+    match (op, postcard::take_from_bytes(rest).map_err(unreadable)?) {
+        (op, (FORMAT, keys)) => Ok((op, Some(postcard::from_bytes(keys).map_err(unreadable)?))),
+        (Op::Use { now_ms, queue }, (super::op::DEFER_FORMAT, messages)) => {
+            Ok((Op::Defer { now_ms, queue, messages: postcard::from_bytes(messages).map_err(unreadable)? }, None))
+        }
+        (_, (format, _)) => Err(LogError::Unavailable(format!("unsupported version: the log has a record of format {format}"))),
     }
 }
 

@@ -8,8 +8,8 @@ use super::{
     op::{Op, Ranges},
 };
 use crate::broker::{
-    Demand, EngineError, LeaseToken, Leased, QueueRef,
-    queue::{Budget, Effects, Need, Picked},
+    Deferral, Demand, EngineError, LeaseToken, Leased, QueueRef,
+    queue::{Budget, Deferred, Effects, Need, Picked},
     room::Room,
 };
 
@@ -76,6 +76,22 @@ impl Shared {
             let op = Op::Release { now_ms, queue: queue.incarnation, leases };
             ((), vec![(op, false)])
         })?;
+        Ok(position)
+    }
+
+    /// Defers messages, without waiting.
+    pub(super) fn defer(&self, queue: &QueueRef, deferrals: &[Deferral], record_version: u64) -> Result<u64, EngineError> {
+        let (is_outdated, position) = self.on_queue(queue, Need::Nothing, |q, _, now_ms, fx| {
+            if (1..q.record_version).contains(&record_version) {
+                return (true, Vec::new());
+            }
+            let messages: Vec<_> = deferrals.iter().map(Deferred::from).collect();
+            messages.iter().for_each(|deferred| q.defer(*deferred, fx));
+            (false, vec![(Op::Defer { now_ms, queue: queue.incarnation, messages }, false)])
+        })?;
+        if is_outdated {
+            return self.release(queue, &deferrals.iter().map(|deferral| deferral.token).collect::<Vec<_>>());
+        }
         Ok(position)
     }
 

@@ -5,7 +5,13 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::bits::Bits;
-use crate::broker::{Backoff, Effect, Kind, SeekTarget, queue::Holdings};
+use crate::broker::{
+    Backoff, Effect, Kind, SeekTarget,
+    queue::{Deferred, Holdings},
+};
+
+/// The format that introduced [`Op::Defer`].
+pub const DEFER_FORMAT: u32 = 5;
 
 /// One record of the log. Every operation carries the time it happened.
 #[derive(Debug, Serialize, Deserialize)]
@@ -109,6 +115,24 @@ pub enum Op {
         sequences: std::ops::Range<u64>,
         holdings: Holdings,
     },
+    /// Format 5. [`encode`](Op::encode) writes it in a form that earlier releases report as an unsupported version.
+    #[serde(skip)]
+    Defer {
+        now_ms: u64,
+        queue: u64,
+        messages: Vec<Deferred>,
+    },
+}
+
+impl Op {
+    pub fn encode(&self) -> postcard::Result<Vec<u8>> {
+        match *self {
+            Self::Defer { now_ms, queue, ref messages } => {
+                postcard::to_allocvec(&(Self::Use { now_ms, queue }, DEFER_FORMAT, messages))
+            }
+            _ => postcard::to_allocvec(self),
+        }
+    }
 }
 
 /// Sequences, as (distance from the end of the range before, length).

@@ -161,7 +161,7 @@ impl State {
                 log.set_retention(config.retention_ms);
             }
             Effect::CloseTopic(topic) => self.close_topic(topic.incarnation),
-            Effect::OpenQueue(config) => self.open_queue(name, config, fx),
+            Effect::OpenQueue(config) => self.open_queue(name, version, config, fx),
             Effect::DetachQueue(queue) => self.detach_queue(queue.incarnation, fx),
             Effect::CloseQueue(queue) => self.close_queue(queue.incarnation, fx),
             Effect::TakeSnapshot { snapshot, queue } => {
@@ -205,13 +205,14 @@ impl State {
         }
     }
 
-    fn open_queue(&mut self, name: &str, config: &QueueConfig, fx: &mut Effects) {
+    fn open_queue(&mut self, name: &str, version: u64, config: &QueueConfig, fx: &mut Effects) {
         let id = config.queue.incarnation;
         let Some(log) = self.topics.get_mut(&config.topic.incarnation) else { return };
         let now_ms = self.now_ms;
         match self.queues.get_mut(&id) {
             Some(slot) => {
                 slot.queue.configure(config.clone(), fx);
+                slot.queue.record_version = version;
                 slot.queue.active_ms = now_ms;
             }
             None => {

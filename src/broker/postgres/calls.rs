@@ -6,8 +6,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{hints::Hint, log::Selection};
 use crate::broker::{
-    Change, DeadlineChange, Demand, EngineError, Filter, LeaseToken, Outcome, PeekRequest, QueueStats, SeekTarget, Session,
-    Standing, Urgency, queue::SeqSet,
+    Change, DeadlineChange, Deferral, Demand, EngineError, Filter, LeaseToken, Outcome, PeekRequest, QueueStats, ScheduleStats,
+    SeekTarget, Session, Standing, Urgency, queue::SeqSet,
 };
 
 /// Holds at most one call per waiting caller, and the hints of one step's duration.
@@ -44,6 +44,7 @@ pub enum Settlement {
     Acknowledge(Vec<LeaseToken>),
     Modify(Vec<DeadlineChange>),
     Release(Vec<LeaseToken>),
+    Defer { deferrals: Vec<Deferral>, record_version: u64 },
     Dead { tokens: Vec<LeaseToken>, forwarded: bool },
 }
 
@@ -54,6 +55,7 @@ pub enum Call {
     TakeDead(usize, Duration, Reply<Selection<Attempt>>),
     Touch(Reply<()>),
     Stats(Reply<QueueStats>),
+    ScheduleStats(Reply<ScheduleStats>),
     Needed(Reply<SeqSet>),
     Peek(PeekRequest, Reply<Page>),
     Seek(SeekTarget, Option<Filter>, Reply<()>),
@@ -83,6 +85,7 @@ impl Call {
             Self::TakeDead(.., reply) => reply.send(step),
             Self::Touch(reply) | Self::Seek(.., reply) => reply.send(step),
             Self::Stats(reply) => reply.send(step),
+            Self::ScheduleStats(reply) => reply.send(step),
             Self::Needed(reply) => reply.send(step),
             Self::Peek(_, reply) => reply.send(step),
             Self::Change(_, reply) => reply.send(step),

@@ -13,12 +13,17 @@ use super::{
     log::{Header, Tally},
     spill::{Resume, Unload},
 };
-use crate::broker::{Backoff, EngineError, QueueConfig, queue::SeqSet};
+use crate::broker::{
+    Backoff, EngineError, QueueConfig,
+    queue::{Deferred, SeqSet},
+};
 
 /// The first byte of a value that every release can read.
 const FORMAT: u8 = 1;
 /// The first byte of a value that needs [activation](super::activation).
 const FORMAT_2: u8 = 2;
+/// The first byte of a value with deferred messages. Only a label causes those, and it is refused while an older node is live.
+const FORMAT_3: u8 = 3;
 
 pub fn encode(value: &impl Serialize) -> Result<Vec<u8>, EngineError> {
     encode_as(FORMAT, value)
@@ -26,6 +31,10 @@ pub fn encode(value: &impl Serialize) -> Result<Vec<u8>, EngineError> {
 
 pub fn encode_format_2(value: &impl Serialize) -> Result<Vec<u8>, EngineError> {
     encode_as(FORMAT_2, value)
+}
+
+pub fn encode_format_3(value: &impl Serialize) -> Result<Vec<u8>, EngineError> {
+    encode_as(FORMAT_3, value)
 }
 
 fn encode_as(format: u8, value: &impl Serialize) -> Result<Vec<u8>, EngineError> {
@@ -36,13 +45,17 @@ pub fn is_format_2(bytes: &[u8]) -> bool {
     bytes.first() == Some(&FORMAT_2)
 }
 
+pub fn is_format_3(bytes: &[u8]) -> bool {
+    bytes.first() == Some(&FORMAT_3)
+}
+
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, EngineError> {
     let corrupt = || EngineError::Damaged("a value stored in PostgreSQL cannot be decoded".into());
     match bytes {
-        [FORMAT | FORMAT_2, rest @ ..] => postcard::from_bytes(rest).map_err(|_| corrupt()),
+        [FORMAT | FORMAT_2 | FORMAT_3, rest @ ..] => postcard::from_bytes(rest).map_err(|_| corrupt()),
         [] | [0, ..] => Err(corrupt()),
         [format, ..] => Err(EngineError::UnsupportedVersion(format!(
-            "PostgreSQL holds data of format {format}, and this release supports up to {FORMAT_2}; upgrade Landline"
+            "PostgreSQL holds data of format {format}, and this release supports up to {FORMAT_3}; upgrade Landline"
         ))),
     }
 }
@@ -139,6 +152,8 @@ pub enum Op {
     SetBack(u64),
     /// Only in format 2.
     Spill(SpillOp),
+    /// Only in format 3.
+    Defer(Vec<Deferred>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -6,12 +6,16 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     backlog::{Backlog, END},
-    journal::{Entry, NewRow, Op, Revision, SpillOp, decode, encode, encode_format_2, is_format_2},
+    journal::{Entry, NewRow, Op, Revision, SpillOp, decode, encode, encode_format_2, encode_format_3, is_format_2, is_format_3},
     log::Tally,
     spill::{Limits, Resume, Spill},
     window::{StoredWindow, Traces, Window},
 };
-use crate::broker::{EngineError, QueueConfig, bulk::Attempts, queue::SeqSet};
+use crate::broker::{
+    EngineError, QueueConfig,
+    bulk::Attempts,
+    queue::{Deferred, Schedule, SeqSet, StoredDeferred},
+};
 
 /// A checkpoint is written once the entries since the last one outweigh both this and that checkpoint.
 const MIN_JOURNAL_BYTES: u64 = 64 << 10;
@@ -48,13 +52,21 @@ impl Replica {
     }
 
     pub fn restore(checkpoint: &[u8]) -> Result<Self, EngineError> {
-        let (mut state, window, spill, traces): (State, StoredWindow, Spill, Traces) = if is_format_2(checkpoint) {
+        let mut deferred = <(Schedule, StoredDeferred)>::default();
+        let (mut state, window, spill, traces): (State, StoredWindow, Spill, Traces) = if is_format_3(checkpoint) {
+            let earlier_parts;
+            (earlier_parts, deferred) = decode(checkpoint)?;
+            earlier_parts
+        } else if is_format_2(checkpoint) {
             decode(checkpoint)?
         } else {
             decode(checkpoint).map(|(state, window)| (state, window, Spill::default(), Traces::default()))?
         };
         let mut window = Window::restore(&state.config, window);
-        (state.backlog.spill, window.traces) = (spill, traces);
+        let (schedule, deferred_keys) = deferred;
+        state.backlog.spill = Spill { schedule, ..spill };
+        window.traces = traces;
+        window.queue.load_deferred(deferred_keys);
         let checkpoint_in = MIN_JOURNAL_BYTES.max(checkpoint.len() as u64);
         Ok(Self { state, window, revision: Revision::default(), checkpoint_in, unspillable: 0, wants_reload: false })
     }
@@ -62,7 +74,10 @@ impl Replica {
     pub fn checkpoint(&mut self) -> Result<Vec<u8>, EngineError> {
         let window = self.window.store();
         let (spill, traces) = (&self.state.backlog.spill, &self.window.traces);
-        if spill.is_empty() && traces.is_empty() {
+        let deferred_keys = self.window.queue.store_deferred();
+        if deferred_keys.is_some() || !spill.schedule.is_empty() {
+            encode_format_3(&((&self.state, window, spill, traces), (&spill.schedule, deferred_keys.unwrap_or_default())))
+        } else if spill.is_empty() && traces.is_empty() {
             encode(&(&self.state, window))
         } else {
             encode_format_2(&(&self.state, window, spill, traces))
@@ -103,8 +118,19 @@ impl Replica {
                 self.state.backlog.spill.set_back(*by_ms);
             }
             Op::Spill(op) => self.apply_spill(op),
+            Op::Defer(messages) => self.defer(messages),
         }
         self.window.advance(self.window.now_ms);
+    }
+
+    fn defer(&mut self, messages: &[Deferred]) {
+        let backlog = &mut self.state.backlog;
+        let leaving = self.window.defer(messages, &mut backlog.spill.schedule);
+        if !leaving.is_empty() {
+            let (positions, tally) = self.window.unload(&leaving);
+            backlog.add_spilled(&positions, tally);
+            backlog.passed = backlog.passed - tally;
+        }
     }
 
     fn apply_spill(&mut self, op: &SpillOp) {
@@ -145,8 +171,13 @@ impl Replica {
         let checkpoint = self.needs_checkpoint().then(|| self.checkpoint()).transpose()?;
         let checkpoint_bytes = checkpoint.as_ref().map(|bytes| bytes.len() as u64);
         let entry = Entry { now_ms: self.window.now_ms, active_ms: self.state.active_ms, checkpoint_bytes, ops };
-        let spills = entry.ops.iter().any(|op| matches!(op, Op::Spill(_)));
-        let bytes = if spills { encode_format_2(&entry) } else { encode(&entry) }?;
+        let bytes = if entry.ops.iter().any(|op| matches!(op, Op::Defer(_))) {
+            encode_format_3(&entry)
+        } else if entry.ops.iter().any(|op| matches!(op, Op::Spill(_))) {
+            encode_format_2(&entry)
+        } else {
+            encode(&entry)
+        }?;
         self.count(&entry, &bytes);
         let (backlog, loaded) = (&self.state.backlog, self.window.stats());
         let first_unacked = self.window.oldest().map_or(END, |address| address.position).min(backlog.first());
@@ -193,9 +224,11 @@ impl Replica {
         self.window.next_due_ms().is_some_and(|due_ms| due_ms <= now_ms)
     }
 
-    /// When the backoff of the next spilled message ends.
+    /// When the next spilled message is due.
     pub fn next_reload_ms(&self) -> Option<u64> {
-        self.state.backlog.spill.retries.after(self.window.now_ms).next().map(|(due_ms, _)| due_ms)
+        let spill = &self.state.backlog.spill;
+        let retry_ms = spill.retries.after(self.window.now_ms).next().map(|(due_ms, _)| due_ms);
+        retry_ms.into_iter().chain(spill.schedule.next_wake_ms()).min()
     }
 
     /// Failed deliveries by position.
@@ -221,8 +254,9 @@ impl Replica {
     /// The positions of the spilled messages without a key that should return to the window now.
     pub fn due_retries(&self, limits: Limits) -> impl Iterator<Item = u64> + '_ {
         let count = if self.window.has_fresh_retries() { 0 } else { limits.page() };
-        let due = self.state.backlog.spill.retries.iter().take_while(|(_, spilled)| spilled.due_ms <= self.window.now_ms);
-        due.map(|(position, _)| position).take(count)
+        let spill = &self.state.backlog.spill;
+        let due = spill.retries.iter().take_while(|(_, spilled)| spilled.due_ms <= self.window.now_ms);
+        due.map(|(position, _)| position).chain(spill.schedule.woken().iter_from(0)).take(count)
     }
 
     pub fn can_reload(&self, limits: Limits) -> bool {

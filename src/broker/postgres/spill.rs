@@ -1,4 +1,5 @@
-//! Messages that have left a crowded window, or were never loaded into it, because they wait for their key or their backoff.
+//! Messages that have left a crowded window, or were never loaded into it, because they wait for their key, their backoff or
+//! their time.
 //!
 //! They stay in [`Backlog::pending`](super::backlog::Backlog::pending), so counts, snapshots, seeks and compaction treat them like
 //! any other. Memory depends on the number of such keys and on the runs of positions, not on the number of messages.
@@ -10,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::log::Tally;
 use crate::broker::{
     QueueConfig,
-    queue::{Redelivery, SeqSet},
+    queue::{Redelivery, Schedule, SeqSet},
 };
 
 /// The window spills once this many of its messages are waiting.
@@ -56,6 +57,14 @@ pub struct Classes(BTreeMap<Redelivery, SeqSet>);
 impl Classes {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    pub fn count(&self) -> u64 {
+        self.0.values().map(SeqSet::len).sum()
+    }
+
+    pub fn first(&self) -> Option<u64> {
+        self.0.values().filter_map(|positions| positions.next(0)).min()
     }
 
     pub fn insert(&mut self, position: u64, redelivery: Redelivery) {
@@ -113,8 +122,11 @@ pub struct Spill {
     pub keys: BTreeMap<u64, Resume>,
     /// The spilled messages with a key whose deliveries have failed.
     pub failed: Classes,
-    /// The spilled messages without a key.
+    /// The spilled messages without a key, unless they are deferred.
     pub retries: Classes,
+    /// The deferred messages without a key. Checkpoints of format 3 store this separately.
+    #[serde(skip)]
+    pub schedule: Schedule,
 }
 
 impl Spill {
@@ -122,21 +134,26 @@ impl Spill {
         self.tally.messages == 0 && self.keys.is_empty()
     }
 
-    /// The state of a spilled message that has been delivered before.
+    /// The state of a spilled message that has been leased before.
     pub fn redelivery(&self, position: u64) -> Option<Redelivery> {
-        self.retries.get(position).or_else(|| self.failed.get(position))
+        let deferred = || self.schedule.wake_ms(position).map(|due_ms| Redelivery { due_ms, ..Redelivery::default() });
+        self.retries.get(position).or_else(|| self.failed.get(position)).or_else(deferred)
     }
 
     pub fn expire(&mut self, end: u64, tally: Tally) {
         self.tally = tally;
         self.failed.remove_before(end);
         self.retries.remove_before(end);
+        self.schedule.remove_before(end);
     }
 
     /// Does to spilled messages what the queue does to its own.
     pub fn configure(&mut self, old: &QueueConfig, new: &QueueConfig) {
         if old.retry.is_some() && new.retry.is_none() {
             self.retries.reclassify(|class| Redelivery { due_ms: 0, ..class });
+        }
+        if old.retention_ms != new.retention_ms {
+            self.schedule.advance(u64::MAX);
         }
         if new.max_delivery_attempts.is_none() {
             for classes in [&mut self.retries, &mut self.failed] {

@@ -1,5 +1,6 @@
 //! One transaction of a queue: deciding a batch of calls on an up-to-date replica, and writing the decisions as one entry.
 
+mod deferring;
 mod inspect;
 mod seek;
 mod spilling;
@@ -81,6 +82,8 @@ impl<'a> Step<'a> {
         let must_write = replica.is_due(now_ms);
         replica.window.queue.count_from(0);
         replica.window.advance(now_ms);
+        // This needs no entry: the operation that reloads messages names them.
+        replica.state.backlog.spill.schedule.advance(now_ms);
         let (expired_leases, config) = (replica.window.stats().expired_leases.unwrap_or_default(), &replica.state.config);
         let log = Log {
             connection,
@@ -116,6 +119,11 @@ impl<'a> Step<'a> {
         self.replica.window.now_ms
     }
 
+    /// Whether a caller acts on an earlier version of the subscription's record.
+    fn is_outdated(&self, record_version: u64) -> bool {
+        (1..self.replica.state.record_version).contains(&record_version)
+    }
+
     fn apply(&mut self, op: Op) {
         self.replica.apply(&op);
         self.ops.push(op);
@@ -143,6 +151,10 @@ impl<'a> Step<'a> {
                 Call::Settle(Settlement::Modify(changes), _, reply) if self.replica.window.ignores(changes) => {
                     reply.value = Ok(vec![Outcome::Done; changes.len()]);
                 }
+                Call::Settle(Settlement::Defer { deferrals, record_version }, _, reply) if !self.is_outdated(*record_version) => {
+                    self.defer(deferrals);
+                    reply.value = Ok(Vec::new());
+                }
                 // Written even if it changed nothing: "already acknowledged" may rest on a commit that no standby has yet.
                 Call::Settle(settlement, _, reply) => {
                     if let Settlement::Acknowledge(tokens) = settlement {
@@ -153,7 +165,7 @@ impl<'a> Step<'a> {
                     reply.value = Ok(outcomes);
                 }
                 Call::Lease(request, reply) => {
-                    let outdated = (1..self.replica.state.record_version).contains(&request.record_version);
+                    let outdated = self.is_outdated(request.record_version);
                     reply.value = if outdated { Err(EngineError::Stale) } else { Ok(self.lease(request, consumers).await?) };
                     consumers -= 1;
                 }
@@ -168,6 +180,7 @@ impl<'a> Step<'a> {
                 Call::AckOrder(tokens, reply) => reply.value = Ok(self.replica.window.queue.ack_order(tokens)),
                 Call::Touch(reply) => reply.value = Ok(()),
                 Call::Stats(reply) => reply.value = Ok(self.stats(active_ms, expired_before).await?),
+                Call::ScheduleStats(reply) => reply.value = Ok(self.schedule_stats(active_ms, expired_before).await?),
                 Call::Needed(reply) => reply.value = Ok(self.needed().await?),
                 Call::Peek(request, reply) => reply.value = Ok(self.peek(request).await?),
                 Call::Seek(target, filter, reply) => {

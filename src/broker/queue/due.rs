@@ -12,6 +12,7 @@ impl Queue {
             }
         }
         self.end_backoffs(now_ms, fx);
+        fx.available |= self.schedule.advance(now_ms);
         let missing = self.expire_messages(topic, now_ms, fx);
         if missing.is_some() {
             return missing;
@@ -64,7 +65,8 @@ impl Queue {
     pub fn next_due_ms(&self) -> Option<u64> {
         let retention = self.next_expiry_ms();
         let delayed = self.delayed.first().map(|(at, _)| *at).into_iter().chain(self.packed.next_due_ms()).min();
-        [self.leases.next_due_ms(), delayed, self.keys.next_due_ms(), retention, self.dead_due_ms].into_iter().flatten().min()
+        let waits = [delayed, self.keys.next_due_ms(), self.schedule.next_wake_ms()];
+        [self.leases.next_due_ms(), retention, self.dead_due_ms].into_iter().chain(waits).flatten().min()
     }
 
     pub(super) fn expire(&mut self, lease: Lease, fx: &mut Effects) {

@@ -54,7 +54,7 @@ impl Queue {
             (true, false) => pick.left.div_ceil(2),
             (true, true) => pick.left / 2,
         };
-        let ready_waits = !self.ready.is_empty() || self.packed.ready() > 0;
+        let ready_waits = !self.ready.is_empty() || self.packed.ready() > 0 || !self.schedule.woken().is_empty();
         self.redelivered_last = fresh_waits && !self.redelivered_last && ready_waits && share > 0;
         self.lease_ready(topic, pick, share);
         self.lease_fresh(topic, pick, fx);
@@ -98,7 +98,9 @@ impl Queue {
         let mut from = i64::MIN;
         while share > 0 && pick.wants() {
             let Some((&order, &sequence)) = self.ready.range(from..).next() else {
-                return self.lease_packed(topic, pick, share);
+                let before = pick.picked.len();
+                self.lease_packed(topic, pick, share);
+                return self.lease_woken(topic, pick, share - (pick.picked.len() - before));
             };
             from = order + 1;
             if self.is_deferred(sequence, pick) {

@@ -8,6 +8,7 @@
 //! valid lease goes on instead: the failed message comes again by itself, to anybody, and what is behind the outstanding
 //! ones waits for them.
 
+mod deferred;
 mod overflow;
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
@@ -94,6 +95,9 @@ pub struct Keys {
     sessions: HashSet<u64>,
     #[serde(skip)]
     pub(super) overflowed: Totals,
+    /// The blocked keys whose first message waits for its time, not for a backoff.
+    #[serde(skip)]
+    pub(super) deferred: BTreeSet<u64>,
 }
 
 /// 0 says that a key is not blocked, and stays.
@@ -125,7 +129,15 @@ impl Keys {
 
     /// How many keys are in backoff.
     pub(super) fn blocked(&self) -> usize {
-        self.blocked.len()
+        self.blocked.len() - self.deferred.len()
+    }
+
+    /// Ends a key's backoff or deferral.
+    pub(super) fn unblock(&mut self, key: u64) {
+        if let Some(state) = self.keys.get_mut(&key) {
+            self.blocked.remove(&(std::mem::take(&mut state.blocked_until_ms), key));
+        }
+        self.deferred.remove(&key);
     }
 
     /// The state of a message of the key that is waiting to be delivered.
@@ -188,6 +200,7 @@ impl Keys {
 
     /// An outstanding message goes back to the line uncounted.
     pub fn give_back(&mut self, key: u64, sequence: u64) {
+        self.make_way(key, sequence);
         let state = self.keys.entry(key).or_default();
         remove_sorted(&mut state.out, sequence);
         state.enqueue(sequence, &mut self.overflowed);
@@ -200,11 +213,10 @@ impl Keys {
 
     /// Takes a message out of its line. The backoff of the first one ends with it.
     pub fn withdraw(&mut self, key: u64, sequence: u64) -> bool {
-        let Some(state) = self.keys.get_mut(&key) else { return false };
-        if state.line.front() == Some(&sequence) {
-            self.blocked.remove(&(std::mem::take(&mut state.blocked_until_ms), key));
+        if self.keys.get(&key).is_some_and(|state| state.line.front() == Some(&sequence)) {
+            self.unblock(key);
         }
-        remove_sorted(&mut state.line, sequence)
+        self.keys.get_mut(&key).is_some_and(|state| remove_sorted(&mut state.line, sequence))
     }
 }
 
@@ -267,12 +279,13 @@ impl Queue {
 
     /// Decides anew to whom a key's line is offered.
     pub(super) fn key_changed(&mut self, key: u64, fx: &mut Effects) {
-        let Keys { keys, free, owned, blocked, sessions, .. } = &mut self.keys;
+        let Keys { keys, free, owned, blocked, sessions, deferred, .. } = &mut self.keys;
         let Some(state) = keys.get_mut(&key) else { return };
         if state.out.is_empty() {
             (state.owner, state.gap) = (NOBODY, Gap::None);
             if state.first().is_none() {
                 blocked.remove(&(state.blocked_until_ms, key));
+                deferred.remove(&key);
                 keys.remove(&key);
                 return;
             }
@@ -313,6 +326,7 @@ impl Queue {
     /// Puts a failed message back at the head of its line, and, unless each is delivered exactly once, every later outstanding
     /// one behind it. They were only taken back, and that does not count; those that ended at the same moment fail by themselves.
     pub(super) fn bring_back(&mut self, failed: Lease, at_ms: u64, blocked_until_ms: u64, fx: &mut Effects) {
+        self.keys.make_way(failed.key, failed.sequence);
         let Some(state) = self.keys.keys.get_mut(&failed.key) else { return };
         remove_sorted(&mut state.out, failed.sequence);
         state.enqueue(failed.sequence, &mut self.keys.overflowed);
@@ -351,9 +365,7 @@ impl Queue {
     pub(super) fn advance_keys(&mut self, now_ms: u64, fx: &mut Effects) {
         while let Some((at, key)) = self.keys.blocked.first().copied().filter(|(at, _)| *at <= now_ms) {
             self.keys.blocked.remove(&(at, key));
-            if let Some(state) = self.keys.keys.get_mut(&key) {
-                state.blocked_until_ms = 0;
-            }
+            self.keys.unblock(key);
             self.key_changed(key, fx);
         }
     }

@@ -86,6 +86,12 @@ impl Packed {
         self.ready
     }
 
+    /// A message of the first block.
+    pub fn first(&self) -> Option<u64> {
+        let (group, members) = self.groups.first_key_value()?;
+        Some(group.block * BLOCK + members.next(0)? as u64)
+    }
+
     pub fn memory_bytes(&self) -> u64 {
         self.groups.len() as u64 * GROUP_BYTES
     }

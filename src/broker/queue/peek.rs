@@ -36,7 +36,7 @@ impl Queue {
         if let Some(slot) = self.slot(sequence) {
             return Standing::Leased { deadline_at_ms: self.leases.get(slot).deadline_at_ms };
         }
-        match place {
+        match place.or_else(|| self.schedule.wake_ms(sequence).map(Place::Delayed)) {
             Some(Place::Delayed(until_ms)) => Standing::Delayed { until_ms },
             Some(Place::Dead) => Standing::Dead,
             _ => {

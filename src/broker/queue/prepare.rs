@@ -86,6 +86,7 @@ impl Queue {
                 first_blocks_of(keyed(session))
                     .chain(first_blocks_of(keyed(NOBODY)))
                     .chain(first_blocks_of(self.ready.values().copied().chain(self.packed.in_turn()).take(max_messages)))
+                    .chain(first_blocks_of(self.schedule.woken().iter_from(0).take(max_messages)))
                     .chain(self.next_fresh(topic).into_iter().flat_map(|from| self.blocks_ahead(from, max_messages)))
                     .collect()
             }

@@ -1,7 +1,8 @@
 //! What becomes of leased messages: acknowledged, extended, failed, given back.
 
 use super::{
-    Dead, Effects, Lease, Leases, Packed, Place, Queue, Removed, Retry, bits::block_of, seq_map::SeqMap, topic_log::TopicLog,
+    Dead, Effects, Lease, Leases, Packed, Place, Queue, Removed, Retry, Schedule, bits::block_of, seq_map::SeqMap,
+    topic_log::TopicLog,
 };
 use crate::broker::{Backoff, DeadlineChange, LeaseToken, Outcome};
 
@@ -249,6 +250,7 @@ impl Queue {
             return Some(lease);
         }
         self.unpack(sequence);
+        self.schedule.remove(sequence);
         match self.retries.get(&sequence).map(|r| r.place) {
             Some(Place::Ready(order)) => {
                 self.ready.remove(&order);
@@ -297,6 +299,7 @@ impl Queue {
         self.ready.clear();
         self.delayed.clear();
         self.packed = Packed::default();
+        self.schedule = Schedule::default();
         self.settled.clear();
         self.settled_order.clear();
         self.keys.clear();

@@ -11,6 +11,7 @@ const PARTS: &[&str] = &[
     include_str!("lua/queue.lua"),
     include_str!("lua/ordering.lua"),
     include_str!("lua/time.lua"),
+    include_str!("lua/defer.lua"),
     include_str!("lua/lease.lua"),
     include_str!("lua/deliver.lua"),
     include_str!("lua/handoff.lua"),

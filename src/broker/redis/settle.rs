@@ -1,16 +1,20 @@
 //! Settling: tokens are grouped by chunk and lease, so that the library handles whole ranges at once.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+    time::Duration,
+};
 
 use redis::{Cmd, Value};
 
 use super::{
     codec::{Group, Place, Reader, Set, group},
-    node::{Node, bytes},
+    node::{NEVER, Node, bytes},
     queue::QueueView,
 };
 use crate::{
-    broker::{Backoff, DeadlineChange, EngineError, LeaseToken, Outcome, QueueRef, Urgency},
+    broker::{Backoff, DeadlineChange, Deferral, EngineError, LeaseToken, Outcome, QueueRef, Urgency},
     retry,
 };
 
@@ -195,6 +199,28 @@ impl Node {
         let (groups, _) = group(tokens.iter().copied());
         queue.note_returned(tokens.iter().copied(), false);
         self.settle(Urgency::Now, queue, "landline_release", b"", &groups).await.map(drop)
+    }
+
+    /// Defers messages. Each group is followed by the times of its messages, in the order of their indexes.
+    pub async fn defer(&self, queue: &QueueRef, deferrals: &[Deferral], record_version: u64) -> Result<(), EngineError> {
+        let queue = self.queue(queue);
+        let (groups, places) = group(deferrals.iter().map(|deferral| deferral.token));
+        let mut encoded: Vec<Vec<u8>> = groups.iter().map(Group::encode).collect();
+        let times: BTreeMap<_, _> =
+            places.into_iter().zip(deferrals).filter_map(|(place, deferral)| Some((place?, deferral.until_ms))).collect();
+        for ((at, _), until_ms) in times {
+            encoded[at].extend_from_slice(&until_ms.min(NEVER - 1).to_le_bytes());
+        }
+        // If a failover lost the deferral, the session would get the later messages of an ordering key first.
+        let mark = self.mark(queue.slot).await?;
+        for part in encoded.chunks(GROUPS_PER_CALL) {
+            let call = |call: &mut Cmd| {
+                call.arg(record_version);
+                part.iter().for_each(|group| _ = call.arg(&group[..]));
+            };
+            self.on_queue(&queue, "landline_defer", call).await?;
+        }
+        self.barrier(queue.slot, &queue.key, mark).await
     }
 
     /// Releases leases that nobody received, in the background and as soon as Redis is reachable.

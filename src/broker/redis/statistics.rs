@@ -10,7 +10,7 @@ use super::{
     node::{NEVER, Node, bytes},
     queue::QueueView,
 };
-use crate::broker::{EngineError, QueueRef, QueueStats};
+use crate::broker::{EngineError, QueueRef, QueueStats, ScheduleStats};
 
 /// Queues read in one round trip.
 const BATCH: usize = 500;
@@ -58,13 +58,18 @@ impl Node {
     /// # Errors
     /// Those of the `Engine` trait.
     pub async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, EngineError> {
+        Ok(self.schedule_stats(queue, false).await?.stats)
+    }
+
+    /// The first message that is not scheduled is looked for only with `wants_first`.
+    pub async fn schedule_stats(&self, queue: &QueueRef, wants_first: bool) -> Result<ScheduleStats, EngineError> {
         let queue = self.queue(queue);
-        let answer = self.on_queue(&queue, "landline_stats", |_| {}).await?;
+        let answer = self.on_queue(&queue, "landline_stats", |call| _ = call.arg(u8::from(wants_first))).await?;
         let Some(Value::Array(numbers)) = answer.get(3) else {
             return Err(EngineError::Damaged("unexpected response to a statistics request".into()));
         };
         let number = |at: usize| if let Some(Value::Int(n)) = numbers.get(at) { (*n).max(0) as u64 } else { 0 };
-        Ok(QueueStats {
+        let stats = QueueStats {
             undelivered_messages: number(0),
             backlog_bytes: number(1),
             oldest_unacked_ms: Some(number(2)).filter(|ms| *ms > 0),
@@ -74,6 +79,7 @@ impl Node {
             dead_letters: number(5),
             retained_acked_messages: number(6),
             ..self.stats_of_empty(&queue, number(7))
-        })
+        };
+        Ok(ScheduleStats { stats, scheduled: number(9), first_unscheduled: Some(number(10)).filter(|offset| *offset > 0) })
     }
 }

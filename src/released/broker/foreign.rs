@@ -8,9 +8,9 @@ use tokio::sync::broadcast;
 
 use super::{Broker, LeaseRequest};
 use crate::broker::{
-    Append, AppendOptions, Capabilities, Change, DeadLetter, DeadlineChange, Demand, Engine, EngineError, Event, Filter,
-    Guarantee, Kind, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, QueueRef, QueueStats, Record, Route, SeekTarget,
-    Session, TopicRef, Urgency,
+    Append, AppendOptions, Backoff, Capabilities, Change, DeadLetter, DeadlineChange, Deferral, Demand, Engine, EngineError,
+    Event, Filter, Guarantee, Kind, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, QueueRef, QueueStats, Record, Route,
+    ScheduleStats, SeekTarget, Session, TopicRef, Urgency,
     deduplication::Deduplicated,
     room::{Fetched, Room},
 };
@@ -141,6 +141,23 @@ impl Engine for Foreign {
 
     async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), EngineError> {
         Ok(self.0.settle_dead_letters(queue, tokens, forwarded).await?)
+    }
+
+    /// The public trait can hold a message back only as a failed delivery.
+    async fn defer(&self, queue: &QueueRef, deferrals: &[Deferral], _: u64) -> Result<(), EngineError> {
+        let now_ms = self.0.now_ms();
+        let nack = |&Deferral { token, until_ms }: &Deferral| DeadlineChange {
+            token,
+            deadline_ms: 0,
+            backoff: Backoff::AtLeast(until_ms.saturating_sub(now_ms)),
+            max_life_ms: 0,
+        };
+        self.0.modify_deadlines(queue, &deferrals.iter().map(nack).collect::<Vec<_>>()).await?;
+        Ok(())
+    }
+
+    async fn schedule_stats(&self, queue: &QueueRef) -> Result<ScheduleStats, EngineError> {
+        Ok(ScheduleStats { stats: self.0.stats(queue).await?, scheduled: 0, first_unscheduled: Some(0) })
     }
 
     async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, EngineError> {

@@ -107,6 +107,17 @@ impl State {
         let (queues, mut pages) = (queues.collect(), Vec::new());
         let topics = topics.into_iter().map(|(id, topic)| (id, topic.upgrade(id, &mut pages))).collect();
         let snapshots = snapshots.into_iter().map(|(id, snapshot)| (id, snapshot.into())).collect();
-        StoredState { now_ms, next_message_id, version, records, topics, queues, snapshots, pages, packed: BTreeMap::new() }
+        StoredState {
+            now_ms,
+            next_message_id,
+            version,
+            records,
+            topics,
+            queues,
+            snapshots,
+            pages,
+            packed: BTreeMap::new(),
+            deferred: BTreeMap::new(),
+        }
     }
 }

@@ -70,6 +70,9 @@ impl State {
                     q.release(token(sequence, lease), fx);
                 }
             })?,
+            Op::Defer { now_ms, queue, messages } => self.replay_on(queue, Need::Nothing, now_ms, |q, _, fx| {
+                messages.into_iter().for_each(|deferred| q.defer(deferred, fx));
+            })?,
             Op::Seek { now_ms, queue, target } => {
                 self.replay_on(queue, target.into(), now_ms, |_, _, _| {})?;
                 let _ = self.seek(queue, target, now_ms, &mut fx);

@@ -11,7 +11,7 @@ use crate::broker::{
         index::{BlockId, Index, Page},
         keys::StoredKeys,
     },
-    queue::{Queue, SnapshotState, StoredPacked, StoredQueue, topic_log::TopicLog},
+    queue::{Queue, SnapshotState, StoredDeferred, StoredPacked, StoredQueue, topic_log::TopicLog},
 };
 
 // Typical encoded sizes: the fixed fields of a resource, an entry and a key hash in a topic's tail, and any other block.
@@ -34,6 +34,9 @@ pub struct StoredState {
     /// By queue. Follows the other parts in format 4.
     #[serde(skip)]
     pub(super) packed: BTreeMap<u64, StoredPacked>,
+    /// By queue. Follows those in format 5.
+    #[serde(skip)]
+    pub(super) deferred: BTreeMap<u64, StoredDeferred>,
 }
 
 impl StoredState {
@@ -43,13 +46,15 @@ impl StoredState {
             1 => Ok((postcard::from_bytes::<format1::State>(body)?.upgrade(), StoredKeys::default())),
             2 => Ok((postcard::from_bytes(body)?, StoredKeys::default())),
             3 => postcard::from_bytes(body),
-            _ => postcard::from_bytes(body).map(|(state, keys, packed)| (Self { packed, ..state }, keys)),
+            4 => postcard::from_bytes(body).map(|(state, keys, packed)| (Self { packed, ..state }, keys)),
+            _ => postcard::from_bytes(body).map(|(state, keys, packed, deferred)| (Self { packed, deferred, ..state }, keys)),
         }
     }
 
     /// The format and body of a checkpoint. It is the oldest format that can hold the state; release 0.2.0 reads format 2.
     pub fn encode(&self, keys: &StoredKeys) -> postcard::Result<(u32, Vec<u8>)> {
         Ok(match (keys.is_empty(), self.packed.is_empty()) {
+            _ if !self.deferred.is_empty() => (5, postcard::to_allocvec(&(self, keys, &self.packed, &self.deferred))?),
             (true, true) => (2, postcard::to_allocvec(self)?),
             (false, true) => (3, postcard::to_allocvec(&(self, keys))?),
             (_, false) => (4, postcard::to_allocvec(&(self, keys, &self.packed))?),
@@ -71,6 +76,7 @@ impl State {
             snapshots: self.snapshots.iter().map(|(id, s)| (*id, s.clone())).collect(),
             pages: self.index.store(&self.topics),
             packed: self.queues.iter().filter_map(|(id, slot)| Some((*id, slot.queue.store_packed()?))).collect(),
+            deferred: self.queues.iter().filter_map(|(id, slot)| Some((*id, slot.queue.store_deferred()?))).collect(),
         }
     }
 
@@ -81,14 +87,16 @@ impl State {
         let tails = tails.map(|tail| tail.entries.len() * ENTRY_BYTES + tail.keys.len() * KEY_BYTES);
         // Unlike other delivery state, bitmaps are not much smaller when encoded.
         let packed: u64 = self.queues.values().map(|slot| slot.queue.packed_memory_bytes() / 2).sum();
+        let deferred: u64 = self.queues.values().map(|slot| slot.queue.schedule_memory_bytes()).sum();
         let fixed = records.chain(tails).sum::<usize>() + self.index.len() * BLOCK_BYTES;
-        fixed as u64 + self.limits.delivery / 3 + packed + self.keys.checkpoint_bytes()
+        fixed as u64 + self.limits.delivery / 3 + packed + deferred + self.keys.checkpoint_bytes()
     }
 
     pub fn load(mut stored: StoredState) -> Self {
         let queue = |(config, queue): (QueueConfig, _)| {
             let (id, mut queue) = (config.queue.incarnation, Queue::load(config, queue));
             stored.packed.remove(&id).into_iter().for_each(|packed| queue.load_packed(packed));
+            stored.deferred.remove(&id).into_iter().for_each(|deferred| queue.load_deferred(deferred));
             (id, QueueSlot::new(queue))
         };
         Self {

@@ -4,6 +4,9 @@
 #[path = "../../conformance/deduplication.rs"]
 mod deduplication;
 #[allow(clippy::duplicate_mod)]
+#[path = "../../conformance/deferral.rs"]
+mod deferral;
+#[allow(clippy::duplicate_mod)]
 #[path = "../../conformance/promises.rs"]
 mod promises;
 
@@ -141,6 +144,14 @@ impl Engine for Pair {
 
     async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), EngineError> {
         self.synced(queue, self.next().release(queue, tokens).await).await
+    }
+
+    async fn defer(&self, queue: &QueueRef, deferrals: &[Deferral], record_version: u64) -> Result<(), EngineError> {
+        self.synced(queue, self.next().defer(queue, deferrals, record_version).await).await
+    }
+
+    async fn schedule_stats(&self, queue: &QueueRef) -> Result<ScheduleStats, EngineError> {
+        self.next().schedule_stats(queue).await
     }
 
     async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError> {

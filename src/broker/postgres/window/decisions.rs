@@ -32,7 +32,7 @@ impl Window {
         Some((address, (LeaseToken { transaction: fingerprint(address), ..token }, attempt)))
     }
 
-    fn is_genuine(&self, token: LeaseToken) -> bool {
+    pub fn is_genuine(&self, token: LeaseToken) -> bool {
         token.sequence < self.index.next_sequence()
             && self.former_position(token).is_none()
             && (!self.queue.is_unacked(token.sequence)
@@ -80,6 +80,8 @@ impl Window {
             Settlement::Acknowledge(tokens) => self.acknowledge(tokens),
             Settlement::Modify(changes) => self.modify(changes),
             Settlement::Release(tokens) => (Vec::new(), self.release(tokens.iter().copied())),
+            // The step defers messages itself, unless their times are outdated.
+            Settlement::Defer { deferrals, .. } => (Vec::new(), self.release(deferrals.iter().map(|deferral| deferral.token))),
             Settlement::Dead { tokens, forwarded } => (Vec::new(), self.settle_dead(tokens, *forwarded)),
         }
     }

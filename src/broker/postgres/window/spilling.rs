@@ -13,7 +13,7 @@ use crate::broker::{
         log::{Address, Tally},
         spill::{Limits, Resume, Spill, Unload},
     },
-    queue::{Need, Redelivery, SeqSet, bits::block_of},
+    queue::{Deferred, Need, Redelivery, Schedule, SeqSet, bits::block_of},
 };
 
 /// What spilling leaves in the window. Stored in checkpoints of format 2.
@@ -107,6 +107,25 @@ impl Window {
         unload
     }
 
+    /// Defers the messages that have a key. Adds the others to `schedule` by position, and returns them to be unloaded.
+    pub fn defer(&mut self, messages: &[Deferred], schedule: &mut Schedule) -> SeqSet {
+        let mut leaving = SeqSet::default();
+        for deferred in messages.iter().copied() {
+            if self.queue.leased_key(deferred) != Some(0) {
+                self.queue.defer(deferred, &mut self.effects);
+            } else if let Some(address) = self.address(deferred.sequence).filter(|_| !leaving.contains(deferred.sequence)) {
+                schedule.insert(address.position, deferred.until_ms);
+                leaving.insert(deferred.sequence);
+            }
+        }
+        leaving
+    }
+
+    /// The position of the oldest message that does not wait for its time or behind one that does.
+    pub fn first_unscheduled(&self) -> Option<u64> {
+        self.queue.unscheduled(&self.index).filter_map(|sequence| Some(self.address(sequence)?.position)).min()
+    }
+
     /// Removes messages, and returns their positions and their tally.
     pub fn unload(&mut self, sequences: &SeqSet) -> (SeqSet, Tally) {
         let (mut positions, mut tally, mut delivered) = (SeqSet::default(), Tally::default(), Vec::new());
@@ -136,6 +155,7 @@ impl Window {
                 &mut spill.failed
             } else {
                 self.traces.retries_end = sequence + 1;
+                spill.schedule.remove(position);
                 &mut spill.retries
             };
             classes.remove(position).into_iter().for_each(|redelivery| self.queue.restore(sequence, redelivery));

@@ -41,6 +41,10 @@ impl Overflow {
         self.range.start
     }
 
+    pub(super) fn messages(&self) -> u64 {
+        self.len
+    }
+
     /// The start of each block, once for each message that it probably has. The first block may be nearly used up.
     pub(super) fn estimate(&self) -> impl Iterator<Item = u64> + '_ {
         let average = (self.len / self.blocks.len().max(1)).max(1) as usize;

@@ -25,7 +25,7 @@ local LAYOUTS = {
         { ':dd', 'zset', place }, { ':ky', 'hash', read_key }, { ':kf', 'list', sized(8) }, { ':kb', 'zset', sized(8) },
         { ':gm', 'hash', numbered(read_mask) }, { ':mk', 'hash', numbered(read_mask) }, { ':sd', 'hash', numbered(number) },
         { ':so', 'zset', number }, { ':wt', 'zset', sized(4) }, { ':pn', 'zset', any }, { ':sb', 'hash', any },
-        { ':w', 'hash', any }, { ':dp', 'zset', any },
+        { ':w', 'hash', any }, { ':dw', 'zset', place }, { ':dp', 'zset', any },
     },
     topic = {
         { '', 'hash', any }, { ':rt', 'hash', any }, { ':cx', 'stream', log_entry }, { ':sns', 'hash', number },

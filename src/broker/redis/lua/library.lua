@@ -17,6 +17,8 @@ local SETTLED_MS = 600000
 local MESSAGES_PER_WAKE = 100
 -- Due messages that one call handles: about 1 ms of server time.
 local DUE_PER_CALL = 200
+-- A call does not list more chunks than this. Each deferred message can be a chunk of its own.
+local MANY_CHUNKS = 1000
 -- Moved deadlines are rounded up to this, so that extensions of one lease fall together again.
 local SPAN_MS = 50
 -- Lease and sequence numbers left out after data loss, more than were given since the last write that survived.

@@ -84,16 +84,6 @@ local function put_back_dead(q, places)
     bulk('ZREM', q.key .. ':dd', places)
 end
 
--- Makes every delayed message and blocked ordering key due now.
-local function cancel_backoffs(q)
-    for _, key in ipairs({ q.key .. ':dl', q.key .. ':kb' }) do
-        local scored = {}
-        for at, member in ipairs(redis.call('ZRANGE', key, 0, -1)) do scored[2 * at - 1], scored[2 * at] = q.now, member end
-        bulk('ZADD', key, scored)
-    end
-    q.due = q.now
-end
-
 -- args: header, ordered, exactly once, retry min, retry max, attempts, retention, retain acked, topic key, subscription name
 local function open_queue(keys, args)
     local set_ms, node = struct.unpack('<i8c4', args[1])
@@ -101,6 +91,8 @@ local function open_queue(keys, args)
     local retained, had_retry_policy = false, false
     if q then
         retained, had_retry_policy = q.retain, q.retry_min ~= INFINITE
+        -- Nodes may defer by the previous record until the queue is renewed, so that is when deferrals end.
+        if q.retention ~= tonumber(args[7]) then redis.call('HSET', q.key, 'dr', 1) end
     else
         if redis.call('EXISTS', keys[1]) == 1 then return err end
         local now = clock(set_ms)
@@ -113,7 +105,7 @@ local function open_queue(keys, args)
     q.ordered, q.once, q.retry_min, q.retry_max = args[2] == '1', args[3] == '1', tonumber(args[4]), tonumber(args[5])
     q.max_attempts, q.retention, q.retain = tonumber(args[6]), tonumber(args[7]), args[8] == '1'
     write_config(q)
-    if had_retry_policy and q.retry_min == INFINITE then cancel_backoffs(q) end
+    if had_retry_policy and q.retry_min == INFINITE then deferring.end_all(q) end
     q.used = q.now
     advance(q)
     -- What was acknowledged and kept is kept no longer; what was not kept does not come back when the next one is.
@@ -168,6 +160,7 @@ local function renew_queue(keys, args)
     if not q then return err end
     q.version = max(q.version, tonumber(args[2]))
     write_config(q)
+    if redis.call('HDEL', q.key, 'dr') == 1 and deferring.read(q, 'du') + deferring.read(q, 'dk') > 0 then deferring.end_all(q) end
     return { finish(q, false) }
 end
 register('landline_renew_queue', renew_queue, 'allow-oom')
@@ -278,8 +271,20 @@ end
 register('landline_take_dead', take_dead, 'allow-oom')
 register('landline_settle_dead', settle_dead, 'allow-oom')
 
+-- With many chunks, the index tells the oldest one. Where acknowledged entries are retained, the result may then be too early.
+local function oldest_of_many(q)
+    local e
+    for _, row in ipairs(redis.call('XRANGE', q.key .. ':cx', '-', '+', 'COUNT', DUE_PER_CALL)) do
+        e = read_entry(row)
+        if redis.call('HEXISTS', q.key .. ':ch', e.c) == 1 then return e.ms end
+    end
+    return e and deferring.read(q, 'du') + deferring.read(q, 'dk') > 0 and e.ms
+end
+
 local function oldest_unacked(q)
-    local first = INFINITE
+    local first = q.unacked > MANY_CHUNKS and redis.call('HLEN', q.key .. ':ch') > MANY_CHUNKS and oldest_of_many(q)
+    if first then return first end
+    first = INFINITE
     for _, text in ipairs(redis.call('HVALS', q.key .. ':ch')) do
         local _, _, _, _, ms = struct.unpack(CHUNK, text)
         first = min(first, ms)
@@ -298,16 +303,18 @@ local function oldest_unacked(q)
     return first == INFINITE and 0 or first
 end
 
+-- args: header, '1' to find the first message that is not deferred
 local function stats(keys, args)
     local q, err = open_at(keys[1], args[1])
     if not q then return err end
     local is_due = q.now >= q.due or q.seen > q.op
     advance(q)
-    flush_retries(q)
-    flush_chunks(q)
+    write_back(q)
     local key = q.key
-    local numbers = { q.unacked, q.bytes, oldest_unacked(q), q.out, redis.call('ZCARD', key .. ':dl'), redis.call('ZCARD', key .. ':dd'),
-        q.retain and max(q.stored - q.unacked, 0) or 0, q.used, q.ordered and redis.call('ZCARD', key .. ':kb') or 0 }
+    local delayed, blocked, scheduled, first = deferring.stats(q, redis.call('ZCARD', key .. ':dl'),
+        q.ordered and redis.call('ZCARD', key .. ':kb') or 0, args[2] == '1')
+    local numbers = { q.unacked, q.bytes, oldest_unacked(q), q.out, delayed, redis.call('ZCARD', key .. ':dd'),
+        q.retain and max(q.stored - q.unacked, 0) or 0, q.used, blocked, scheduled, first }
     local head, ended, owners = (is_due and finish or unchanged)(q, false)
     return { head, ended, owners, numbers }
 end

@@ -23,8 +23,11 @@ local function read_key(text)
         out[i], out[i + 1], at = struct.unpack('<I8I4', text, at)
         count = count + out[i + 1]
     end
-    return { owner = owner, blocked = blocked, offered = offered, line = line, gap = gap, out = out, count = count, stored = true,
-        dirty = false }
+    local key = { owner = owner, blocked = blocked, offered = offered, line = line, gap = gap, out = out, count = count,
+        stored = true, dirty = false }
+    -- A last byte of 1 says that the key is blocked by a deferred message. `counted` is its part of the counters in defer.lua.
+    if blocked > 0 and byte(text, at) == 1 then key.deferred, key.counted = true, line end
+    return key
 end
 
 local function copy_key(key)
@@ -113,6 +116,7 @@ local function pack_key(key)
         local last = min(at + 999, #out)
         text = text .. struct.pack('<' .. string.rep('I8I4', (last - at + 1) / 2), unpack(out, at, last))
     end
+    if key.deferred then text = text .. '\1' end
     return #text < KEY_BYTES and text .. string.rep('\0', KEY_BYTES - #text) or text
 end
 
@@ -121,6 +125,10 @@ local function flush_keys(q)
     local put, gone, at = {}, {}, 0
     for k, key in pairs(q.keys) do
         if key.dirty then
+            if key.deferred or key.counted then
+                deferring.count(q, 'dk', (key.deferred and 1 or 0) - (key.counted and 1 or 0))
+                deferring.count(q, 'dm', (key.deferred and key.line or 0) - (key.counted or 0))
+            end
             if key.count == 0 and key.line == 0 then
                 if key.stored then gone[#gone + 1] = k end
             else
@@ -163,16 +171,19 @@ local function next_owner(q, k, key)
     return key.gap == GAP and key.owner or NONE
 end
 
+-- Ends a key's backoff or deferral.
+local function unblock(q, k, key)
+    redis.call('ZREM', q.key .. ':kb', k)
+    key.blocked, key.deferred = 0, nil
+end
+
 -- Decides anew to whom a key's line is offered.
 local function key_changed(q, k, key)
     key.dirty = true
     if key.count == 0 then
         key.owner, key.gap = ZERO, 0
         if key.line == 0 then
-            if key.blocked > 0 then
-                redis.call('ZREM', q.key .. ':kb', k)
-                key.blocked = 0
-            end
+            if key.blocked > 0 then unblock(q, k, key) end
             key.offered = NONE
             return
         end
@@ -288,17 +299,17 @@ local function keys_settled(q, c, chunk, set)
 end
 
 local function to_line(q, k, key, c, index)
-    key.line = key.line + redis.call('ZADD', q.key .. ':kl:' .. hex(k), c + index, struct.pack(PLACE, c, index))
+    local name, place = q.key .. ':kl:' .. hex(k), struct.pack(PLACE, c, index)
+    key.line = key.line + redis.call('ZADD', name, c + index, place)
     key.dirty = true
+    -- It must not wait for the time of a later message.
+    if key.deferred and redis.call('ZRANGE', name, 0, 0)[1] == place then unblock(q, k, key) end
 end
 
 -- Takes a waiting message out of its key's line. The backoff of the first one ends with it.
 local function leave_line(q, k, c, index)
     local key, name, place = get_key(q, k), q.key .. ':kl:' .. hex(k), struct.pack(PLACE, c, index)
-    if key.blocked > 0 and redis.call('ZRANGE', name, 0, 0)[1] == place then
-        redis.call('ZREM', q.key .. ':kb', k)
-        key.blocked = 0
-    end
+    if key.blocked > 0 and redis.call('ZRANGE', name, 0, 0)[1] == place then unblock(q, k, key) end
     key.line = key.line - redis.call('ZREM', name, place)
     key_changed(q, k, key)
 end

@@ -8,9 +8,16 @@ do -- see library.lua
 -- Entries of the index that one call looks at: about 1 ms of server time.
 local PEEK_ENTRIES = 200
 
--- Chunks before the cursor, or at it, that have unacknowledged messages, from `from` on in their order.
+-- Chunks before the cursor, or at it, that have unacknowledged messages, from `from` on in their order. If there are many, it
+-- returns some entries of the index instead, and where to go on.
 local function passed_chunks(q, from)
     local list = {}
+    if redis.call('HLEN', q.key .. ':ch') > MANY_CHUNKS then
+        local start = redis.call('XREVRANGE', q.key .. ':cx', from, '-', 'COUNT', 1)[1]
+        local rows = redis.call('XRANGE', q.key .. ':cx', start and start[1] or '-', q.cur, 'COUNT', PEEK_ENTRIES + 1)
+        for at, row in ipairs(rows) do list[at] = read_entry(row).c end
+        return list, #list > PEEK_ENTRIES and table.remove(list) or nil
+    end
     for _, text in ipairs(redis.call('HKEYS', q.key .. ':ch')) do
         local c = tonumber(text)
         if c + 65535 >= from then list[#list + 1] = c end
@@ -99,7 +106,8 @@ local function show(q, look, c, chunk, lo, fresh, known)
 end
 
 local function peek_passed(q, look, from)
-    for _, c in ipairs(passed_chunks(q, from)) do
+    local list, more = passed_chunks(q, from)
+    for _, c in ipairs(list) do
         local chunk = get_chunk(q, c)
         if chunk and c + chunk.n > from then
             if look.left == 0 then return c end
@@ -109,7 +117,7 @@ local function peek_passed(q, look, from)
         end
         q.chunks[c] = nil
     end
-    return nil
+    return more
 end
 
 local function peek_fresh(q, look, from)

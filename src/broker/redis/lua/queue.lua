@@ -41,11 +41,19 @@ local current = {
     total = 0, op = 0, due = INFINITE, told = INFINITE, waiting = 0, redelivered = 0, holes = 0, masked = 0, pinned = 0,
     trim = 0, last = 0, used = 0,
     chunks = {}, retries = {}, keys = {}, same = {}, ended = {}, remote = {}, owners = {},
-    to_front = {}, to_back = {}, to_free = {}, to_owned = {}, to_park = {},
+    to_front = {}, to_back = {}, to_free = {}, to_owned = {}, to_park = {}, counts = {},
 }
 -- What of it is filled by a call.
 local FILLED = { 'chunks', 'retries', 'keys', 'same', 'ended', 'remote', 'owners', 'to_front', 'to_back', 'to_free', 'to_owned',
-    'to_park' }
+    'to_park', 'counts' }
+
+-- What defer.lua offers to the other files.
+local deferring = {}
+
+-- Changes one of the counters of deferred messages when the queue is written back.
+function deferring.count(q, field, change)
+    if change ~= 0 then q.counts[field] = (q.counts[field] or 0) + change end
+end
 
 -- Makes room for a queue whose configuration and state are read next.
 local function begin_queue(key, node, seen)

@@ -11,14 +11,16 @@ end
 
 -- Ends every delivery and forgets what was remembered of single messages.
 function drop_deliveries(q)
-    for _, text in ipairs(redis.call('HKEYS', q.key .. ':ch')) do
+    flush_chunks(q)
+    for _, text in ipairs(redis.call('ZRANGE', q.key .. ':ls', 0, -1)) do
         local c = tonumber(text)
         for _, lease in ipairs((get_chunk(q, c) or { leases = {} }).leases) do end_lease(q, c, lease, lease.set) end
     end
-    local names = { 'ch', 'ls', 'rt', 'rd', 'dl', 'dd', 'ky', 'kf', 'kb', 'sd', 'so', 'mk' }
+    local names = { 'ch', 'ls', 'rt', 'rd', 'dl', 'dw', 'dd', 'ky', 'kf', 'kb', 'sd', 'so', 'mk' }
     for _, k in ipairs(redis.call('HKEYS', q.key .. ':ky')) do redis.call('UNLINK', q.key .. ':kl:' .. hex(k)) end
     for _, name in ipairs(names) do redis.call('UNLINK', q.key .. ':' .. name) end
-    q.chunks, q.retries, q.keys = {}, {}, {}
+    redis.call('HDEL', q.key, 'du', 'dk', 'dm')
+    q.chunks, q.retries, q.keys, q.counts = {}, {}, {}, {}
     q.to_front, q.to_back, q.to_free, q.to_owned, q.to_park = {}, {}, {}, {}, {}
     q.out = 0
 end

@@ -263,6 +263,24 @@ local function release_group(q, text)
     return 'D'
 end
 
+-- args[2]: the version of the record that the times follow from, or 0. The times are at the end of the group.
+local function defer_group(q, text, version)
+    if tonumber(version) > 0 and tonumber(version) < q.version then return release_group(q, text) end
+    local c, number, _, set = read_group(text)
+    local chunk = not q.detached and get_chunk(q, c)
+    if not chunk then return 'D' end
+    local times, at = {}, #text - size_of(set) * 8 + 1
+    each(set, function(index) times[index], at = struct.unpack('<I8', text, at) end)
+    local parts = {}
+    take(q, c, chunk, number, set, function(lease, part)
+        end_lease(q, c, lease, part)
+        parts[#parts + 1] = part
+    end)
+    for _, part in ipairs(parts) do deferring.add(q, chunk, c, part, times) end
+    return 'D'
+end
+
+register('landline_defer', settle(defer_group), 'allow-oom')
 register('landline_acknowledge', settle(acknowledge_group), 'allow-oom')
 register('landline_extend', settle(extend_group), 'allow-oom')
 register('landline_nack', settle(nack_group), 'allow-oom')
@@ -271,7 +289,7 @@ register('landline_release', settle(release_group), 'allow-oom')
 -- Releases a session's leases that have a number above `known`, in the chunks after `after`.
 function handoff.revoke(q, session, known, after)
     local list = {}
-    for _, text in ipairs(redis.call('HKEYS', q.key .. ':ch')) do
+    for _, text in ipairs(redis.call('ZRANGE', q.key .. ':ls', 0, -1)) do
         if tonumber(text) > after then list[#list + 1] = tonumber(text) end
     end
     -- Each goes to the front of the queue, so the oldest must go last.

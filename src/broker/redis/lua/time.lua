@@ -47,7 +47,8 @@ end
 local function withdraw(q, chunk, c, index, retry)
     local place = struct.pack(PLACE, c, index)
     if retry.place == 'D' then
-        redis.call('ZREM', q.key .. ':dl', place)
+        if redis.call('ZREM', q.key .. ':dl', place) == 0 then redis.call('ZREM', q.key .. ':dw', place) end
+        if retry.failures == 0 then deferring.count(q, 'du', -1) end
     elseif retry.place == 'X' then
         redis.call('ZREM', q.key .. ':dd', place)
     elseif retry.place == 'N' then
@@ -99,19 +100,27 @@ local function expire_leases(q, left)
     return left
 end
 
-local function end_backoffs(q, left)
-    local due = redis.call('ZRANGEBYSCORE', q.key .. ':dl', '-inf', q.now, 'LIMIT', 0, DUE_PER_CALL)
-    for _, place in ipairs(due) do
-        local c, index = struct.unpack(PLACE, place)
-        local retry = live_retry(q, c + index)
-        if retry and retry.place == 'D' then make_ready(q, c, index, false) end
+local function end_backoffs(q)
+    -- `:dw` has the messages that were made due all at once.
+    for _, name in ipairs({ q.key .. ':dl', q.key .. ':dw' }) do
+        local limit = name == q.key .. ':dl' and q.now or '+inf'
+        local due = redis.call('ZRANGEBYSCORE', name, '-inf', limit, 'LIMIT', 0, DUE_PER_CALL)
+        for _, place in ipairs(due) do
+            local c, index = struct.unpack(PLACE, place)
+            local retry = live_retry(q, c + index)
+            if retry and retry.place == 'D' then
+                if retry.failures == 0 then deferring.count(q, 'du', -1) end
+                make_ready(q, c, index, false)
+            end
+        end
+        bulk('ZREM', name, due)
+        if #due == DUE_PER_CALL then by(q, q.now) end
     end
-    bulk('ZREM', q.key .. ':dl', due)
-    due = redis.call('ZRANGEBYSCORE', q.key .. ':kb', '-inf', q.now, 'LIMIT', 0, DUE_PER_CALL)
+    local due = redis.call('ZRANGEBYSCORE', q.key .. ':kb', '-inf', q.now, 'LIMIT', 0, DUE_PER_CALL)
     bulk('ZREM', q.key .. ':kb', due)
     for _, k in ipairs(due) do
         local key = get_key(q, k)
-        key.blocked = 0
+        key.blocked, key.deferred = 0, nil
         key_changed(q, k, key)
     end
 end
@@ -251,7 +260,7 @@ local function advance(q)
         -- Tokens of messages that are lost must not name others.
         q.next_seq = q.next_seq + LEASE_GAP
         q.holes = q.next_seq
-        local all = redis.call('HKEYS', q.key .. ':ch')
+        local all = redis.call('ZRANGE', q.key .. ':ls', 0, -1)
         for _, text in ipairs(all) do
             local c = tonumber(text)
             local chunk = get_chunk(q, c)
@@ -269,8 +278,8 @@ local function advance(q)
     if q.now < q.due then return end
     q.due = INFINITE
     local key = q.key
-    local left = expire_leases(q, DUE_PER_CALL)
-    end_backoffs(q, left)
+    expire_leases(q, DUE_PER_CALL)
+    end_backoffs(q)
     local head = end_retention(q)
     local freed = redis.call('ZRANGEBYSCORE', key .. ':dd', '(0', q.now, 'LIMIT', 0, DUE_PER_CALL)
     for _, place in ipairs(freed) do
@@ -347,6 +356,10 @@ local function finish(q, offering)
     flush_retries(q)
     flush_chunks(q)
     flush_keys(q)
+    for field, change in pairs(q.counts) do
+        redis.call('HINCRBY', q.key, field, text_of(change))
+        q.counts[field] = nil
+    end
     if (q.available or offering) and q.waiting > 0 and not q.detached then offer(q) end
     local due = q.due
     if due < q.told then

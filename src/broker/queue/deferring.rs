@@ -1,0 +1,103 @@
+//! Leased messages that go back to wait for their time. One without an ordering key joins the [`Schedule`]; one with a key blocks
+//! that key, as a backoff does.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Effects, Pick, Place, Queue, Schedule, topic_log::TopicLog};
+use crate::broker::{Deferral, LeaseToken};
+
+/// A [`Deferral`] in a log or journal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Deferred {
+    pub sequence: u64,
+    pub lease: u64,
+    pub until_ms: u64,
+}
+
+/// What deferral adds to a [`StoredQueue`](super::StoredQueue). The encoding is positional.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct StoredDeferred {
+    schedule: Schedule,
+    keys: Vec<u64>,
+}
+
+impl From<&Deferral> for Deferred {
+    fn from(deferral: &Deferral) -> Self {
+        Self { sequence: deferral.token.sequence, lease: deferral.token.lease, until_ms: deferral.until_ms }
+    }
+}
+
+impl Queue {
+    /// The ordering key of a message that is still under this lease; 0 if it has none.
+    pub fn leased_key(&self, Deferred { sequence, lease, .. }: Deferred) -> Option<u64> {
+        let slot = self.current(LeaseToken { transaction: 0, sequence, lease, attempt: 0 })?;
+        Some(self.leases.get(slot).key)
+    }
+
+    /// Does nothing if the lease is over. The message has never reached a consumer, so any failed deliveries were leases that
+    /// expired before they could be deferred, and are forgotten.
+    pub fn defer(&mut self, deferred: Deferred, fx: &mut Effects) {
+        let Some(lease) = self.leased_key(deferred).and_then(|_| self.take_lease(deferred.sequence, fx)) else { return };
+        if lease.key == 0 {
+            self.schedule.insert(lease.sequence, deferred.until_ms);
+        } else {
+            self.bring_back(lease, 0, 0, fx);
+            self.keys.defer(lease.key, lease.sequence, deferred.until_ms);
+        }
+        self.retries.remove(&lease.sequence);
+    }
+
+    /// Makes every deferred message available.
+    pub(super) fn wake_deferred(&mut self, fx: &mut Effects) {
+        fx.available |= self.schedule.advance(u64::MAX);
+        for key in self.keys.deferred.clone() {
+            self.keys.unblock(key);
+            self.key_changed(key, fx);
+        }
+    }
+
+    /// Leases up to `share` messages that the schedule has woken.
+    pub(super) fn lease_woken(&mut self, topic: &TopicLog, pick: &mut Pick, share: usize) {
+        for _ in 0..share {
+            let Some(sequence) = self.schedule.woken().next(0).filter(|next| pick.wants() && pick.can_read(*next, topic)) else {
+                return;
+            };
+            self.schedule.remove(sequence);
+            self.give(sequence, 0, topic, pick);
+        }
+    }
+
+    /// The messages that wait for their time, or behind such a message of their key. Takes time in proportion to those keys.
+    pub fn scheduled(&self) -> u64 {
+        self.schedule.waiting() + self.keys.deferred_messages()
+    }
+
+    pub fn is_key_deferred(&self, key: u64) -> bool {
+        self.keys.deferred.contains(&key)
+    }
+
+    /// Some of the other unacknowledged messages, among them the first.
+    pub fn unscheduled<'a>(&'a self, topic: &TopicLog) -> impl Iterator<Item = u64> + use<'a> {
+        let retries = self.retries.iter().filter(|(_, retry)| retry.place != Place::Line).map(|(sequence, _)| *sequence);
+        let firsts = [self.packed.first(), self.schedule.woken().next(0), self.next_fresh(topic)];
+        let leased = self.leases.iter().map(|lease| lease.sequence);
+        leased.chain(retries).chain(self.keys.firsts_of_undeferred()).chain(firsts.into_iter().flatten())
+    }
+
+    /// Estimated heap bytes of the schedule.
+    pub fn schedule_memory_bytes(&self) -> u64 {
+        self.schedule.memory_bytes()
+    }
+
+    /// `None` if nothing is deferred.
+    pub fn store_deferred(&self) -> Option<StoredDeferred> {
+        let stored = || StoredDeferred { schedule: self.schedule.clone(), keys: self.keys.deferred.iter().copied().collect() };
+        (!self.schedule.is_empty() || !self.keys.deferred.is_empty()).then(stored)
+    }
+
+    /// Completes a queue that was [loaded](Self::load) from the same checkpoint.
+    pub fn load_deferred(&mut self, stored: StoredDeferred) {
+        self.schedule = stored.schedule;
+        self.keys.deferred = stored.keys.into_iter().collect();
+    }
+}

@@ -1,0 +1,33 @@
+//! Keys that are blocked because their first message waits for its time.
+
+use super::Keys;
+
+impl Keys {
+    /// Blocks a key until the time of a message in its line, if that is the first. Otherwise the message is leased again in its turn.
+    pub fn defer(&mut self, key: u64, sequence: u64, until_ms: u64) {
+        let Some(state) = self.keys.get_mut(&key).filter(|state| state.line.front() == Some(&sequence)) else { return };
+        self.blocked.remove(&(state.blocked_until_ms, key));
+        state.blocked_until_ms = state.blocked_until_ms.max(until_ms).max(1);
+        state.offered_to = None;
+        self.blocked.insert((state.blocked_until_ms, key));
+        self.deferred.insert(key);
+    }
+
+    /// A message is about to return to its key's line. It must not wait for the time of a later one.
+    pub(super) fn make_way(&mut self, key: u64, sequence: u64) {
+        if self.deferred.contains(&key) && self.keys.get(&key).is_some_and(|state| Some(sequence) < state.first()) {
+            self.unblock(key);
+        }
+    }
+
+    /// The messages in the lines of deferred keys.
+    pub fn deferred_messages(&self) -> u64 {
+        let states = self.deferred.iter().filter_map(|key| self.keys.get(key));
+        states.map(|state| state.line.len() as u64 + state.overflow.as_ref().map_or(0, |overflow| overflow.messages())).sum()
+    }
+
+    /// The first message in the line of each other key.
+    pub fn firsts_of_undeferred(&self) -> impl Iterator<Item = u64> + '_ {
+        self.keys.iter().filter(|(key, _)| !self.deferred.contains(key)).filter_map(|(_, state)| state.first())
+    }
+}

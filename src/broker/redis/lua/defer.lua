@@ -1,0 +1,109 @@
+-- --------------------------------------------------------------------------------------------------------------- deferring
+-- A deferred message is in backoff without having failed: in `:dl`, or at the head of a blocked key's line. Three fields of the
+-- queue's hash count them: `du` those without a key, `dk` the keys, and `dm` the messages in those keys' lines.
+do -- see library.lua
+
+-- Members of a set or list that are examined to find the first message that is not deferred.
+local SAMPLE = 100
+
+local function defer_key(q, chunk, c, index, k, until_ms)
+    bring_back(q, chunk, c, index, k, 0, 0)
+    local retry = need_retry(q, c, index)
+    retry.failures, retry.counted = 0, 0
+    -- A message that is not the first is leased again in its turn.
+    if redis.call('ZRANGE', q.key .. ':kl:' .. hex(k), 0, 0)[1] ~= struct.pack(PLACE, c, index) then return end
+    local key = get_key(q, k)
+    key.blocked, key.deferred, key.offered = max(key.blocked, until_ms, 1), true, NONE
+    redis.call('ZADD', q.key .. ':kb', key.blocked, k)
+end
+
+-- `times` has the time of each message by its index. The messages have left their lease.
+function deferring.add(q, chunk, c, set, times)
+    local scored = {}
+    each(set, function(index)
+        local k, until_ms = key_of(q, chunk, index), times[index]
+        by(q, until_ms)
+        if k then return defer_key(q, chunk, c, index, k, until_ms) end
+        q.retries[c + index] = { failures = 0, counted = 0, place = 'D', aux = until_ms, chunk = c, nacked = 0, dirty = true }
+        scored[#scored + 1] = text_of(until_ms)
+        scored[#scored + 1] = struct.pack(PLACE, c, index)
+    end)
+    bulk('ZADD', q.key .. ':dl', scored)
+    deferring.count(q, 'du', #scored / 2)
+end
+
+-- Makes every member of a sorted set of times due now.
+local function make_due(q, name)
+    local scored = {}
+    for at, member in ipairs(redis.call('ZRANGE', name, 0, -1)) do scored[2 * at - 1], scored[2 * at] = q.now, member end
+    bulk('ZADD', name, scored)
+end
+
+-- Ends every backoff and every deferral. There can be millions of deferred messages, so later calls take them from `:dw` in parts.
+function deferring.end_all(q)
+    local delayed, woken = q.key .. ':dl', q.key .. ':dw'
+    if deferring.read(q, 'du') > 0 and redis.call('EXISTS', delayed) == 1 and redis.call('EXISTS', woken) == 0 then
+        redis.call('RENAME', delayed, woken)
+    end
+    make_due(q, delayed)
+    make_due(q, q.key .. ':kb')
+    q.due = q.now
+end
+
+function deferring.read(q, field)
+    return (tonumber(redis.call('HGET', q.key, field)) or 0) + (q.counts[field] or 0)
+end
+
+-- A counter, which is too high if an earlier release has served the queue meanwhile.
+local function corrected(q, field, most)
+    local found = deferring.read(q, field)
+    local count = max(min(found, most), 0)
+    if count ~= found then redis.call('HINCRBY', q.key, field, text_of(count - found)) end
+    return count
+end
+
+local function sample(command, name)
+    return redis.call(command, name, 0, SAMPLE - 1)
+end
+
+-- The first of the messages that are next in each place, leaving out the deferred ones; 0 if there is none.
+local function first_unscheduled(q)
+    local first = q.cur + q.skip < q.next_seq and q.cur + q.skip or INFINITE
+    for _, text in ipairs(sample('ZRANGE', q.key .. ':ls')) do
+        local c = tonumber(text)
+        for _, lease in ipairs((get_chunk(q, c) or { leases = {} }).leases) do first = min(first, c + lease.set.lo) end
+    end
+    for suffix, command in pairs({ [':rd'] = 'LRANGE', [':dl'] = 'ZRANGE', [':dd'] = 'ZRANGE' }) do
+        for _, place in ipairs(sample(command, q.key .. suffix)) do
+            local c, index = struct.unpack(PLACE, place)
+            local retry = live_retry(q, c + index)
+            if retry and (retry.place ~= 'D' or retry.failures > 0) then first = min(first, c + index) end
+        end
+    end
+    for suffix, command in pairs({ [':kf'] = 'LRANGE', [':kb'] = 'ZRANGE' }) do
+        for _, k in ipairs(sample(command, q.key .. suffix)) do
+            local place = not get_key(q, k).deferred and redis.call('ZRANGE', q.key .. ':kl:' .. hex(k), 0, 0)[1]
+            if place then
+                local c, index = struct.unpack(PLACE, place)
+                first = min(first, c + index)
+            end
+        end
+    end
+    return first < INFINITE and first or 0
+end
+
+-- Takes the sizes of `:dl` and `:kb`. Returns how many of their members are not deferred, the messages that wait for their time or
+-- behind one that does, and the first other message if `wants_first` is set.
+function deferring.stats(q, delayed, blocked, wants_first)
+    local first = wants_first and first_unscheduled(q) or 0
+    if delayed + blocked == 0 and not wants_first then return 0, 0, 0, 0 end
+    local woken = redis.call('ZCARD', q.key .. ':dw')
+    local unkeyed_count = max(corrected(q, 'du', delayed + woken) - woken, 0)
+    local keys = corrected(q, 'dk', blocked)
+    local keyed_count = corrected(q, 'dm', keys > 0 and q.unacked or 0)
+    -- A call wakes only some of the messages that are due.
+    local overdue = unkeyed_count > 0 and min(redis.call('ZCOUNT', q.key .. ':dl', '-inf', q.now), unkeyed_count) or 0
+    return delayed - unkeyed_count, blocked - keys, unkeyed_count - overdue + keyed_count, first
+end
+
+end
