@@ -3,6 +3,8 @@
 mod clock;
 #[path = "../conformance/deduplication.rs"]
 mod deduplication;
+#[path = "../conformance/deferral.rs"]
+mod deferral;
 #[path = "../conformance/fairness.rs"]
 mod fairness;
 mod format;

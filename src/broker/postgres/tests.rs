@@ -21,6 +21,9 @@ mod certificates;
 #[path = "../conformance/deduplication.rs"]
 mod deduplication;
 #[allow(clippy::duplicate_mod)]
+#[path = "../conformance/deferral.rs"]
+mod deferral;
+#[allow(clippy::duplicate_mod)]
 #[path = "../conformance/fairness.rs"]
 mod fairness;
 #[allow(clippy::duplicate_mod)]

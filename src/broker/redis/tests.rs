@@ -22,6 +22,9 @@ mod upgrades;
 #[path = "../conformance/deduplication.rs"]
 mod deduplication;
 #[allow(clippy::duplicate_mod)]
+#[path = "../conformance/deferral.rs"]
+mod deferral;
+#[allow(clippy::duplicate_mod)]
 #[path = "../conformance/fairness.rs"]
 mod fairness;
 #[allow(clippy::duplicate_mod)]

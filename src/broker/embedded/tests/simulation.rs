@@ -59,6 +59,7 @@ fn the_engine_is_safe_under_faults_and_live_after_them() {
         "clock jumps back",
         "publishes rejected as full",
         "messages delivered",
+        "messages deferred",
         "duplicates",
         "duplicates of unconfirmed messages",
         "pages of keys recovered",

@@ -22,8 +22,8 @@ use super::{
 };
 use crate::{
     broker::{
-        Append, Backoff, DeadlineChange, Demand, Effect, Engine, EngineError, Expect, Filter, Kind, LeaseToken, Outcome,
-        PeekRequest, QueueConfig, QueueRef, SeekTarget, Session, Target, TopicConfig, TopicRef, Urgency,
+        Append, Backoff, DeadlineChange, Deferral, Demand, Effect, Engine, EngineError, Expect, Filter, Kind, LeaseToken,
+        Outcome, PeekRequest, QueueConfig, QueueRef, SeekTarget, Session, Target, TopicConfig, TopicRef, Urgency,
         conformance::{START_MS, Shorthand, change, lease_request, retry},
         deduplication::Deduplicated,
     },
@@ -60,7 +60,7 @@ struct Subscriber {
 impl Clients {
     /// With `fill_blocks`, the workload is one that makes the broker write index pages.
     pub fn new(random: &mut SmallRng, fill_blocks: bool) -> Self {
-        let weights = [40, 50, 50, 20, 10, 2, 3].map(|weight| weight * random.random_range(1..5));
+        let weights = [40, 50, 50, 20, 10, 2, 3, 10, 2].map(|weight| weight * random.random_range(1..5));
         Self {
             mix: WeightedIndex::new(weights).unwrap(),
             small_batches: if fill_blocks { 0.4 } else { *[0.0, 0.02, 0.15].choose(random).unwrap() },
@@ -117,7 +117,9 @@ impl World {
             3 => self.modify(id, count),
             4 => self.forward_dead_letters(id, count, forward),
             5 => self.seek(id).await,
-            _ => self.administer(topic, id).await,
+            6 => self.administer(topic, id).await,
+            7 => self.defer(id, count),
+            _ => self.pull_paused(id, count),
         }
     }
 
@@ -272,6 +274,27 @@ impl World {
                 .map(drop)
         };
         self.call(call, |_, ()| {});
+    }
+
+    /// Defers messages to scattered times within two minutes.
+    fn defer(&mut self, id: u64, count: usize) {
+        let (broker, (numbers, tokens)) = (self.broker(), self.take_received(id, count));
+        self.note(format_args!("subscription {id}: defer {numbers:?}"));
+        self.count("messages deferred", numbers.len());
+        numbers.iter().zip(&tokens).for_each(|(number, token)| self.oracle.end_lease(id, *number, token.lease));
+        let now_ms = self.now_ms();
+        let defer = |token| Deferral { token, until_ms: now_ms + self.random.random_range(0..120_000) };
+        let deferrals: Vec<_> = tokens.into_iter().map(defer).collect();
+        self.call(async move { broker.defer(&queue_ref(id), &deferrals, 0).await }, |_, ()| {});
+    }
+
+    /// Leases as the consumer of a paused subscription does.
+    fn pull_paused(&mut self, id: u64, count: usize) {
+        let (broker, session) = (self.broker(), Session::new(self.clients.new_id()));
+        let request = Demand { max_inflight: 0, ..lease_request(&queue_ref(id), &session, count) };
+        self.call(async move { broker.leased(request).await }, move |_, leased| {
+            assert!(leased.is_empty(), "subscription {id} delivered although it is paused");
+        });
     }
 
     /// Takes dead letters, and removes them if `forwarded` or else returns them to the backlog.

@@ -1,0 +1,253 @@
+//! Deferred messages, and the limit on outstanding ones.
+
+use std::collections::HashMap;
+
+use rand::{Rng, SeedableRng, rngs::StdRng};
+
+use super::*;
+use crate::broker::{
+    Deferral, Demand, Leased, Outcome, PeekRequest, QueueRef, SeekTarget, Session, Standing,
+    conformance::{Shorthand, expect, lease_request, retry, text},
+    next_session_id,
+};
+
+super::conformance_tests!(
+    a_deferred_message_returns_at_its_time_and_costs_nothing_meanwhile,
+    a_waiting_session_is_woken_when_a_deferred_message_is_due,
+    a_deferred_message_holds_back_only_the_later_ones_of_its_key,
+    deferring_forgets_a_lease_that_expired_before_and_ignores_one_that_is_over,
+    a_new_retention_period_wakes_every_deferred_message,
+    times_from_an_outdated_record_are_not_applied,
+    deferred_messages_are_in_snapshots_and_are_purged_and_expire_like_others,
+    scattered_messages_arrive_once_each_and_none_late,
+    a_session_at_the_limit_is_woken_by_the_ack_of_another,
+);
+
+const HOUR_MS: u64 = 3_600_000;
+
+async fn defer(rig: &Rig, queue: &QueueRef, leased: &[Leased], by_ms: u64) {
+    let deferral = |leased: &Leased| Deferral { token: leased.token, until_ms: rig.now_ms() + by_ms };
+    rig.broker.defer(queue, &leased.iter().map(deferral).collect::<Vec<_>>(), 0).await.unwrap();
+}
+
+/// The unacknowledged and the scheduled messages, and the text of the first other one.
+async fn state(rig: &Rig, queue: &QueueRef) -> (u64, u64, Option<String>) {
+    let found = rig.broker.schedule_stats(queue).await.unwrap();
+    let mut first = None;
+    if let Some(from) = found.first_unscheduled {
+        let peek = rig.broker.peeked(PeekRequest { queue: queue.clone(), from, max_messages: 1, max_bytes: 1 }).await.unwrap();
+        let message = crate::model::EncodedMessage::scan(peek.messages[0].message.clone()).unwrap();
+        first = String::from_utf8(message.data().to_vec()).ok();
+    }
+    (found.stats.undelivered_messages, found.scheduled, first)
+}
+
+async fn a_deferred_message_returns_at_its_time_and_costs_nothing_meanwhile() {
+    let mut rig = Rig::new().await;
+    let queue = rig.queue(1, |c| (c.max_delivery_attempts, c.retry) = (Some(5), retry(600_000, 600_000))).await;
+    let other = rig.queue(2, |_| {}).await;
+    rig.publish(&["late", "soon", "now"]).await;
+    let session = rig.session(&queue);
+    let leased = rig.lease(&queue, &session, 2).await;
+    defer(&rig, &queue, &leased[..1], 72 * HOUR_MS).await;
+    defer(&rig, &queue, &leased[1..], 1000).await;
+    assert_eq!(state(&rig, &queue).await, (3, 2, Some("now".into())));
+    let stats = rig.broker.stats(&queue).await.unwrap();
+    assert_eq!((stats.outstanding_messages, stats.delayed_messages), (0, 0));
+    let request = PeekRequest { queue: queue.clone(), from: 0, max_messages: 1, max_bytes: 1 };
+    let standing = rig.broker.peeked(request).await.unwrap().messages[0].standing;
+    assert_eq!(standing, Standing::Delayed { until_ms: rig.now_ms() + 72 * HOUR_MS });
+    assert_eq!(rig.texts(&other, 10).await, ["late", "soon", "now"]);
+
+    for (after_ms, expected) in [(999, Some("now")), (1, Some("soon")), (72 * HOUR_MS - 1001, None), (1, Some("late"))] {
+        rig.pass(after_ms);
+        let leased = rig.lease(&queue, &session, 10).await;
+        assert_eq!(leased.iter().map(text).collect::<Vec<_>>(), Vec::from_iter(expected));
+        assert!(leased.iter().all(|leased| (leased.token.attempt, leased.delivery_attempt) == (1, 1)));
+        rig.ack(&queue, &leased).await;
+    }
+    assert_eq!(state(&rig, &queue).await, (0, 0, None));
+    while session.outstanding_messages() > 0 {
+        expect("the session's credit", session.woken()).await;
+    }
+}
+
+async fn a_waiting_session_is_woken_when_a_deferred_message_is_due() {
+    for key in ["", "k"] {
+        let mut rig = Rig::for_wakeups().await;
+        let queue = rig.queue(1, |c| c.ordered = true).await;
+        rig.publish_keyed(&[("a", key)]).await;
+        defer(&rig, &queue, &rig.pull(&queue, 1).await, 50).await;
+        let session = rig.session(&queue);
+        let mut leased = rig.lease(&queue, &session, 1).await;
+        assert!(leased.is_empty());
+        session.woken().await;
+        rig.pass(50);
+        while leased.is_empty() {
+            expect("a wake-up", session.woken()).await;
+            leased = rig.lease(&queue, &session, 1).await;
+        }
+    }
+}
+
+async fn a_deferred_message_holds_back_only_the_later_ones_of_its_key() {
+    for exactly_once in [false, true] {
+        let mut rig = Rig::new().await;
+        let queue = rig.queue(1, |c| (c.ordered, c.exactly_once) = (true, exactly_once)).await;
+        rig.publish_keyed(&[("a1", "a"), ("a2", "a"), ("a3", "a")]).await;
+        let session = rig.session(&queue);
+        let first = rig.lease(&queue, &session, 3).await;
+        defer(&rig, &queue, &first[1..2], HOUR_MS).await;
+        rig.broker.release(&queue, &[first[2].token]).await.unwrap();
+        rig.publish_keyed(&[("a4", "a"), ("b1", "b")]).await;
+        let other = rig.lease(&queue, &session, 10).await;
+        assert_eq!(other.iter().map(text).collect::<Vec<_>>(), ["b1"]);
+        rig.ack(&queue, &other).await;
+        assert_eq!(state(&rig, &queue).await, (4, 3, Some("a1".into())));
+        assert_eq!(rig.broker.stats(&queue).await.unwrap().blocked_ordering_keys, 0);
+
+        // The redelivery of an earlier message does not wait for the deferred one.
+        rig.modify(&queue, &first[..1], 0).await;
+        let again = rig.lease(&queue, &session, 2).await;
+        assert_eq!(again.iter().map(text).collect::<Vec<_>>(), ["a1", "a2"]);
+        defer(&rig, &queue, &again[1..], HOUR_MS).await;
+        assert_eq!(rig.ack(&queue, &again[..1]).await, [Outcome::Done]);
+        assert_eq!(state(&rig, &queue).await, (3, 3, None));
+        rig.pass(HOUR_MS - 1);
+        assert!(rig.pull(&queue, 10).await.is_empty());
+        rig.pass(1);
+        assert_eq!(rig.texts(&queue, 10).await, ["a2", "a3", "a4"]);
+        assert_eq!(state(&rig, &queue).await, (3, 0, Some("a2".into())));
+    }
+}
+
+async fn deferring_forgets_a_lease_that_expired_before_and_ignores_one_that_is_over() {
+    for key in ["", "k"] {
+        let mut rig = Rig::new().await;
+        let queue = rig.queue(1, |c| (c.ordered, c.max_delivery_attempts) = (true, Some(5))).await;
+        rig.publish_keyed(&[("a", key)]).await;
+        let expired = rig.pull(&queue, 1).await;
+        rig.pass(11_000);
+        let current = rig.pull(&queue, 1).await;
+        assert_eq!(current[0].delivery_attempt, 2);
+        defer(&rig, &queue, &expired, HOUR_MS).await;
+        assert_eq!(state(&rig, &queue).await.1, 0);
+        for _ in 0..2 {
+            defer(&rig, &queue, &current, 1000).await;
+        }
+        assert_eq!(state(&rig, &queue).await, (1, 1, None));
+        rig.pass(1000);
+        assert_eq!(rig.pull(&queue, 10).await.iter().map(|leased| leased.delivery_attempt).collect::<Vec<_>>(), [1]);
+    }
+}
+
+async fn a_new_retention_period_wakes_every_deferred_message() {
+    let mut rig = Rig::new().await;
+    let queue = rig.queue(1, |c| c.ordered = true).await;
+    let messages: Vec<_> = (0..700).map(|n| ("m", if n == 0 { "k" } else { "" })).collect();
+    rig.publish_keyed(&messages).await;
+    defer(&rig, &queue, &rig.pull(&queue, 1000).await, 48 * HOUR_MS).await;
+    rig.queue(1, |c| (c.ordered, c.max_delivery_attempts) = (true, Some(5))).await;
+    assert_eq!(state(&rig, &queue).await, (700, 700, None), "another change wakes nothing");
+
+    rig.queue(1, |c| (c.ordered, c.retention_ms) = (true, 24 * HOUR_MS)).await;
+    assert_eq!(state(&rig, &queue).await.1, 0);
+    let mut count = 0;
+    while let leased @ [_, ..] = &rig.pull(&queue, 100).await[..] {
+        count += leased.len();
+        defer(&rig, &queue, leased, HOUR_MS).await;
+    }
+    assert_eq!((count, state(&rig, &queue).await), (700, (700, 700, None)));
+}
+
+async fn times_from_an_outdated_record_are_not_applied() {
+    let mut rig = Rig::new().await;
+    let queue = rig.queue(1, |_| {}).await;
+    let outdated = rig.versions[&1];
+    rig.publish(&["a"]).await;
+    rig.queue(1, |c| c.retention_ms = HOUR_MS).await;
+    for (version, scheduled) in [(outdated, 0), (rig.versions[&1], 1)] {
+        let deferral = Deferral { token: rig.pull(&queue, 1).await[0].token, until_ms: rig.now_ms() + 1000 };
+        rig.broker.defer(&queue, &[deferral], version).await.unwrap();
+        assert_eq!(state(&rig, &queue).await.1, scheduled);
+    }
+}
+
+async fn deferred_messages_are_in_snapshots_and_are_purged_and_expire_like_others() {
+    let mut rig = Rig::new().await;
+    let queue = rig.queue(1, |c| (c.ordered, c.retention_ms) = (true, 2 * HOUR_MS)).await;
+    rig.publish_keyed(&[("a", ""), ("b", "k")]).await;
+    defer(&rig, &queue, &rig.pull(&queue, 10).await, HOUR_MS).await;
+    rig.snapshot(9, &queue).await;
+    rig.pass(1);
+    rig.broker.seek_filtered(&queue, SeekTarget::Time(rig.now_ms()), None).await.unwrap();
+    assert_eq!(state(&rig, &queue).await, (0, 0, None));
+
+    rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(9), None).await.unwrap();
+    defer(&rig, &queue, &rig.pull(&queue, 10).await, 3 * HOUR_MS).await;
+    assert_eq!(state(&rig, &queue).await, (2, 2, None));
+    rig.pass(2 * HOUR_MS);
+    assert_eq!(state(&rig, &queue).await, (0, 0, None));
+    rig.pass(2 * HOUR_MS);
+    assert!(rig.pull(&queue, 10).await.is_empty());
+}
+
+/// Acts as the connector does, with more messages than an engine keeps exact times for.
+async fn scattered_messages_arrive_once_each_and_none_late() {
+    const COUNT: usize = 1500;
+    const STEP_MS: u64 = 6 * HOUR_MS;
+    let (mut rig, rng) = (Rig::new().await, &mut StdRng::seed_from_u64(1));
+    let queue = rig.queue(1, |_| {}).await;
+    let times: HashMap<String, u64> =
+        (0..COUNT).map(|n| (n.to_string(), rig.now_ms() + rng.random_range(0..20 * STEP_MS))).collect();
+    let texts: Vec<String> = (0..COUNT).map(|n| n.to_string()).collect();
+    // Many chunks, as from single publishes.
+    for part in texts[..1100].chunks(1).chain([&texts[1100..]]) {
+        rig.publish(&part.iter().map(String::as_str).collect::<Vec<_>>()).await;
+    }
+    let mut delivered = Vec::new();
+    for _ in 0..=20 {
+        while let leased @ [_, ..] = &rig.pull(&queue, 300).await[..] {
+            let (due, early): (Vec<_>, Vec<_>) = leased.iter().cloned().partition(|leased| times[&text(leased)] <= rig.now_ms());
+            let deferral = |leased: &Leased| Deferral { token: leased.token, until_ms: times[&text(leased)] };
+            rig.broker.defer(&queue, &early.iter().map(deferral).collect::<Vec<_>>(), 0).await.unwrap();
+            rig.ack(&queue, &due).await;
+            delivered.extend(due.iter().map(text));
+        }
+        let waiting = times.values().filter(|time| **time > rig.now_ms()).count();
+        assert_eq!((delivered.len(), state(&rig, &queue).await), (COUNT - waiting, (waiting as u64, waiting as u64, None)));
+        let (mut peeked, mut next) = (0, Some(0));
+        while let Some(from) = next.filter(|_| waiting > COUNT * 9 / 10) {
+            let request = PeekRequest { queue: queue.clone(), from, max_messages: 500, max_bytes: u64::MAX };
+            let page = rig.broker.peeked(request).await.unwrap();
+            peeked += page.messages.len();
+            next = page.next;
+            assert!(next.is_some() || peeked == waiting, "{peeked} of {waiting} messages were shown");
+        }
+        rig.pass(STEP_MS);
+    }
+    delivered.sort();
+    delivered.dedup();
+    assert_eq!(delivered.len(), COUNT);
+}
+
+async fn a_session_at_the_limit_is_woken_by_the_ack_of_another() {
+    let mut rig = Rig::for_wakeups().await;
+    let queue = rig.queue(1, |_| {}).await;
+    rig.publish(&["a", "b", "c"]).await;
+    let lease = async |session, max_inflight| {
+        rig.broker.leased(Demand { max_inflight, ..lease_request(&queue, session, 10) }).await.unwrap()
+    };
+    let (holder, waiter) = (Session::new(next_session_id()), rig.session(&queue));
+    assert!(lease(&holder, 0).await.is_empty());
+    let held = lease(&holder, 2).await;
+    let mut leased = lease(&waiter, 2).await;
+    assert_eq!((held.len(), leased.len()), (2, 0));
+    waiter.woken().await;
+    rig.ack(&queue, &held[..1]).await;
+    while leased.is_empty() {
+        expect("a wake-up", waiter.woken()).await;
+        leased = lease(&waiter, 2).await;
+    }
+    assert_eq!(leased.iter().map(text).collect::<Vec<_>>(), ["c"]);
+}
