@@ -45,7 +45,8 @@ pub use self::{
 pub(crate) use self::{
     engine::Engine,
     error::EngineError,
-    leasing::{Demand, LeaseMode, Urgency},
+    inspection::ScheduleStats,
+    leasing::{Deferral, Demand, LeaseMode, Urgency},
     publishing::AppendOptions,
 };
 pub use crate::released::broker::{Broker, BrokerError, LeaseRequest};

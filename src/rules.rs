@@ -1,5 +1,6 @@
 //! Pure decisions: no clock, no I/O.
 
+pub(crate) mod controls;
 pub mod dead_letter;
 pub(crate) mod file_name;
 pub mod filter;

@@ -1,14 +1,17 @@
 //! Delivery: leasing messages, handing them to a client or a sink, and recording acks and nacks.
 
 pub mod ack_id;
+pub(crate) mod backlog;
 pub(crate) mod batch;
 pub(crate) mod channel;
 pub(crate) mod consumer;
 pub mod dead_letter;
 mod decided;
+mod pace;
 pub(crate) mod profile;
 pub mod pull;
 pub(super) mod redis_stream;
+mod schedule;
 pub(crate) mod screen;
 pub(super) mod seek;
 pub mod session;

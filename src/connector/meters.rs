@@ -127,6 +127,9 @@ pub struct SubscriptionMeter {
     /// Messages that the filter excluded when they were published.
     pub(crate) filtered: AtomicU64,
     pub(crate) transform_failures: AtomicU64,
+    /// Messages of a subscription with delayed delivery that were not delivered at the time in their attribute, by cause.
+    pub(crate) unreadable_times: AtomicU64,
+    pub(crate) times_beyond_retention: AtomicU64,
 }
 
 impl SubscriptionMeter {

@@ -101,6 +101,10 @@ impl Sink for Endpoint {
         is_pushed(&entry.subscription)
     }
 
+    fn rate(entry: &SubscriptionEntry) -> Option<u32> {
+        entry.controls.push_rate
+    }
+
     async fn limits(&self, entry: &SubscriptionEntry, _: &mut LeaseBatch) -> Limits {
         let (pacing, now) = (&mut *self.pacing.lock(), Instant::now());
         let url = &entry.subscription.push_config.endpoint;

@@ -8,7 +8,7 @@ use super::{
     profile::Profile,
 };
 use crate::{
-    broker::{Backoff, DeadLetter, DeadlineChange, EngineError, LeaseToken, Leased},
+    broker::{Backoff, DeadLetter, DeadlineChange, Deferral, EngineError, LeaseToken, Leased},
     model::budget::Permit,
 };
 
@@ -20,6 +20,10 @@ pub(crate) enum Verdict {
     Nack(Backoff),
     /// Available again at once, without counting an attempt.
     Release,
+    /// The same, but not before a time.
+    Defer {
+        until_ms: u64,
+    },
     /// It has been published to the dead-letter topic.
     Forwarded,
     /// Stays in the batch.
@@ -141,11 +145,12 @@ impl LeaseBatch {
                 Verdict::Keep => return true,
                 Verdict::Ack | Verdict::Forwarded if is_dead_letter => decided.removed_dead_letters.push(token),
                 Verdict::Nack(_) if is_dead_letter => decided.returned_dead_letters.push(token),
-                Verdict::Release if is_dead_letter => {}
+                Verdict::Release | Verdict::Defer { .. } if is_dead_letter => {}
                 Verdict::Ack => decided.acks.push(token),
                 Verdict::Forwarded => decided.forwarded.push(token),
                 Verdict::Nack(backoff) => decided.nacks.push(DeadlineChange { token, deadline_ms: 0, backoff, max_life_ms: 0 }),
                 Verdict::Release => decided.releases.push(token),
+                Verdict::Defer { until_ms } => decided.deferrals.push(Deferral { token, until_ms }),
             }
             decided.deadline_at_ms = decided.deadline_at_ms.max(deadline_at_ms);
             false

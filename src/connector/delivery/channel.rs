@@ -7,6 +7,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{
     Delivery,
     ack_id::Minter,
+    backlog::ReadAheadEnd,
     decided::Unwritten,
     profile::Profile,
     settle::{
@@ -50,6 +51,7 @@ pub(crate) struct Channel {
     pub(super) changes: Arc<Lane<Changes>>,
     pub(super) idle: Arc<IdleConsumers>,
     pub(super) unwritten: Unwritten,
+    pub(super) read_ahead_end: ReadAheadEnd,
     pub meter: Arc<SubscriptionMeter>,
     pub activity: Arc<Activity>,
 }
@@ -79,6 +81,7 @@ impl Delivery {
             tasks: self.tasks.clone(),
             draining: self.draining.clone(),
             unwritten: Unwritten::default(),
+            read_ahead_end: ReadAheadEnd::default(),
             traffic: self.observer.traffic.clone(),
             memory: DELIVERIES.account(&name),
             name,

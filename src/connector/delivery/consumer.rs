@@ -1,5 +1,5 @@
 //! The only caller of [`Engine::lease`](crate::broker::Engine::lease): it reserves memory, leases, and applies the
-//! subscription's filter and transforms.
+//! subscription's limits, delay, filter and transforms.
 //!
 //! A consumer holds no memory while it waits for messages, and no messages while it waits for memory. If the messages that the
 //! broker picks do not fit, they are released unread, and the consumer queues for a permit of their size before it leases again.
@@ -13,6 +13,7 @@ use super::{
     batch::{LeaseBatch, Verdict},
     channel::Channel,
     profile::Profile,
+    schedule::READ_AHEAD_MESSAGES,
 };
 use crate::{
     broker::{
@@ -78,6 +79,10 @@ pub(crate) struct Consumer {
     pub shared_window: Option<u64>,
     /// Has an effect only if the owner records its deliveries.
     pub grace: Arc<Grace>,
+    /// It leases only to defer messages, so no limit of the subscription applies.
+    pub(super) reads_ahead: bool,
+    /// The messages of the last lease that were not due.
+    pub(super) deferred: usize,
     wait: Wait,
     probes: Backoff,
     /// The broker may pick this session for the next wake-up.
@@ -99,6 +104,8 @@ impl Consumer {
             mode: LeaseMode::Polling,
             shared_window: None,
             grace: Arc::default(),
+            reads_ahead: false,
+            deferred: 0,
             wait: Wait::Messages,
             probes: PROBES,
             is_hungry: false,
@@ -123,15 +130,18 @@ impl Consumer {
             self.channel.write_pending(self.session.id).await?;
         }
         let Some((permit, messages, bytes)) = self.reserve(entry, wanted) else { return Ok(Found::Nothing) };
+        let delivers = self.profile.label.is_some();
+        let controls = &entry.controls;
         let demand = Demand {
             queue: self.channel.queue.clone(),
             session: self.session.clone(),
             max_messages: messages,
             max_bytes: bytes,
             deadline_ms: wanted.deadline_ms,
-            max_inflight: wanted.max_inflight,
-            record_version: self.profile.label.map_or(0, |_| entry.lease_version()),
-            mode: self.mode,
+            max_inflight: if delivers { controls.max_inflight(wanted.max_inflight) } else { wanted.max_inflight },
+            record_version: if delivers || self.reads_ahead { entry.lease_version() } else { 0 },
+            // A message that was leased in advance could overtake a deferred one of its key.
+            mode: if self.mode == LeaseMode::Prefetching && controls.delay.is_some() { LeaseMode::Streaming } else { self.mode },
             shared_window: self.shared_window,
             grace: self.grace.clone(),
         };
@@ -150,13 +160,18 @@ impl Consumer {
         let mut missing = memory.as_ref().err().map(|shortfall| shortfall.bytes);
         let mut batch = LeaseBatch::new(&self.channel, self.profile, leased, memory.ok().flatten());
         batch.session = self.session.id;
+        let deferred_before = std::mem::take(&mut self.deferred);
         if missing.is_none() {
+            if delivers || self.reads_ahead {
+                self.deferred = self.channel.defer_early(entry, &mut batch, wanted.deadline_ms, delivers).await;
+            }
             self.screen(delivery, entry, &mut batch).await?;
             missing = batch.fit_permit().err();
         }
         let is_deferred = self.grace.take_deferred();
         self.is_hungry |= was_empty;
-        if was_empty {
+        // At the subscription's limit, deliveries wait for acks although the lease was empty.
+        if was_empty && controls.max_outstanding.is_none() {
             self.channel.idle.insert(&self.session, entry.subscription.enable_exactly_once_delivery);
         } else {
             self.channel.idle.remove(&self.session);
@@ -179,6 +194,10 @@ impl Consumer {
             self.wait = Wait::Until(Instant::now() + grace::RETRY_INTERVAL);
             self.pass_turn();
         } else if !was_empty {
+            // Small batches would take too long to get past many early messages.
+            if deferred_before > 0 && (1..READ_AHEAD_MESSAGES / 2).contains(&self.deferred) {
+                delivery.read_ahead(&self.channel, entry).await?;
+            }
             return Ok(Found::Screened);
         } else if held_nothing {
             self.grace.reset();

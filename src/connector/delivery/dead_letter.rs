@@ -80,6 +80,8 @@ impl DeadLetterCounts {
 /// The result of forwarding one batch.
 enum Forwarded {
     Nothing,
+    /// Resuming the subscription starts a new worker.
+    Paused,
     Done,
     /// The messages are back in the subscription, for this reason.
     Returned(String),
@@ -139,7 +141,7 @@ impl Role for Forwarder {
                 Ok(Forwarded::Done) => tokio::task::consume_budget().await,
                 Ok(Forwarded::Returned(why)) => warn(&why).await,
                 Ok(Forwarded::Nothing) if began < stay_until => _ = backoff.wait_unless(&stop).await,
-                Ok(Forwarded::Nothing) | Err(Error::NotFound(_)) => return,
+                Ok(Forwarded::Nothing | Forwarded::Paused) | Err(Error::NotFound(_)) => return,
                 Ok(Forwarded::NoMemory(size)) => {
                     let wait = async {
                         sleep(HOLD - MEMORY_WAIT).await;
@@ -171,6 +173,7 @@ impl Delivery {
             }
             match self.forward_some(name, None).await {
                 Ok(Forwarded::Done | Forwarded::Returned(_)) => pending -= 1,
+                Ok(Forwarded::Paused) => break,
                 // Another task or node is forwarding them, or they wait for memory.
                 Ok(Forwarded::Nothing | Forwarded::NoMemory(_)) => backoff.wait().await,
                 // A seek is how operators free space, so it must not fail for lack of it.
@@ -188,6 +191,9 @@ impl Delivery {
     /// `permit` is memory that the caller has already waited for.
     async fn forward_some(&self, name: &SubscriptionName, permit: Option<Permit>) -> Result<Forwarded, Error> {
         let entry = self.resources.subscription(name).await?;
+        if entry.controls.is_paused {
+            return Ok(Forwarded::Paused);
+        }
         let channel = self.channel(&entry.queue);
         let room = Room::new(permit.unwrap_or_else(|| channel.memory.permit()), FORWARDING.cost, MEMORY_WAIT);
         let Fetched { value: letters, memory } = match self.broker.take_dead_letters(&entry.queue, BATCH, HOLD, room).await {

@@ -11,7 +11,7 @@ use tokio::{runtime::Handle, sync::OnceCell};
 
 use super::channel::Channel;
 use crate::{
-    broker::{DeadlineChange, EngineError, LeaseToken, Outcome},
+    broker::{DeadlineChange, Deferral, EngineError, LeaseToken, Outcome},
     retry::Backoff,
 };
 
@@ -25,6 +25,9 @@ pub(super) struct Verdicts {
     /// Messages that the sink has published to the dead-letter topic.
     pub forwarded: Vec<LeaseToken>,
     pub nacks: Vec<DeadlineChange>,
+    pub deferrals: Vec<Deferral>,
+    /// The version of the subscription that the deferrals follow from.
+    pub record_version: u64,
     pub releases: Vec<LeaseToken>,
     /// Dead letters that were forwarded, and those that go back to the subscription.
     pub removed_dead_letters: Vec<LeaseToken>,
@@ -52,18 +55,22 @@ struct Pending {
 impl Verdicts {
     fn is_empty(&self) -> bool {
         let lists = [&self.acks, &self.forwarded, &self.releases, &self.removed_dead_letters, &self.returned_dead_letters];
-        self.nacks.is_empty() && lists.iter().all(|tokens| tokens.is_empty())
+        self.nacks.is_empty() && self.deferrals.is_empty() && lists.iter().all(|tokens| tokens.is_empty())
     }
 
     /// Fails if the verdicts must be written again.
     async fn write(&self, channel: &Channel) -> Result<(), EngineError> {
         let acked = channel.acks.run([&self.acks[..], &self.forwarded].concat()).await;
         let nacked = channel.changes.run(self.nacks.clone()).await;
+        let deferred = match &self.deferrals[..] {
+            [] => Ok(()),
+            deferrals => channel.broker.defer(&channel.queue, deferrals, self.record_version).await,
+        };
         // Releases come last, so that a released message cannot overtake a failed one of its ordering key.
         let released =
             if self.releases.is_empty() { Ok(()) } else { channel.broker.release(&channel.queue, &self.releases).await };
         let settled = self.settle_dead_letters(channel).await;
-        match acked.and_then(all_known).and(nacked.and_then(all_known)).and(released).and(settled) {
+        match acked.and_then(all_known).and(nacked.and_then(all_known)).and(deferred).and(released).and(settled) {
             Ok(()) | Err(EngineError::Gone) => Ok(()),
             Err(error @ EngineError::Unavailable(_)) => Err(error),
             // This error may be permanent, and the expired leases no longer hold their keys.

@@ -25,6 +25,7 @@ use super::{
     batch::{LeaseBatch, Verdict},
     channel::Channel,
     consumer::{Consumer, Found, Wanted},
+    pace::Pace,
     profile::Profile,
 };
 use crate::{
@@ -55,6 +56,11 @@ pub(crate) trait Sink: Send + Sync + 'static {
 
     /// Whether the subscription is still delivered to this kind of sink.
     fn serves(options: &Options, entry: &SubscriptionEntry) -> bool;
+
+    /// How many deliveries may start per second. A serial sink has no such limit.
+    fn rate(_entry: &SubscriptionEntry) -> Option<u32> {
+        None
+    }
 
     /// What the destination accepts now. Called before every lease.
     fn limits(&self, entry: &SubscriptionEntry, kept: &mut LeaseBatch) -> impl Future<Output = Limits> + Send;
@@ -123,6 +129,7 @@ struct Driver<S> {
     kept: LeaseBatch,
     lacking_since: Option<Instant>,
     backoff: Backoff,
+    pace: Pace,
 }
 
 impl Delivery {
@@ -151,6 +158,7 @@ impl Delivery {
             kept,
             lacking_since: None,
             backoff: BACKOFF,
+            pace: Pace::new(Instant::now()),
         }
         .run()
         .await;
@@ -240,9 +248,14 @@ impl<S: Sink> Driver<S> {
             }
             recheck_at = recheck_at.into_iter().chain([Instant::now() + Duration::from_millis(interval_ms)]).min();
         }
-        let capacity = deliveries.saturating_sub(self.shared.delivering.load(SeqCst));
+        let mut capacity = deliveries.saturating_sub(self.shared.delivering.load(SeqCst));
         if capacity == 0 || self.tasks.len() >= deliveries + MAX_UNWRITTEN {
             return Ok(Next::Capacity(recheck_at));
+        }
+        match S::rate(&self.entry).map(|rate| self.pace.allowance(rate, Instant::now())) {
+            Some(Ok(allowed)) => capacity = capacity.min(allowed),
+            Some(Err(next_at)) => return Ok(Next::Capacity(Some(next_at))),
+            None => {}
         }
         let progressed = if S::SERIAL { self.deliver_serially(wanted).await? } else { self.start(capacity, wanted).await? };
         self.backoff = BACKOFF;
@@ -334,6 +347,9 @@ impl<S: Sink> Driver<S> {
         let shared = self.shared.clone();
         let entry = self.entry.clone();
         shared.delivering.fetch_add(1, SeqCst);
+        if let Some(rate) = S::rate(&entry) {
+            self.pace.count_start(rate);
+        }
         let delivery = async move {
             // After a change, the delivery could go to the previous destination.
             let verdicts =

@@ -34,6 +34,7 @@ use crate::{
         export::Export,
         migration::{BACKLOG_LABEL, digest},
     },
+    rules::controls::Controls,
     rules::filter::Filter,
 };
 
@@ -108,6 +109,7 @@ pub struct SubscriptionEntry {
     /// The enabled transforms.
     pub(in crate::connector) transforms: Pipeline,
     pub(crate) export: Export,
+    pub(crate) controls: Controls,
     retired: CancellationToken,
     /// The record is the latest there is, whatever the queue says.
     latest: AtomicBool,
@@ -152,6 +154,7 @@ impl SubscriptionEntry {
         let filter = filter_of(&subscription)?;
         let transforms = pipeline(&subscription.message_transforms);
         Ok(Self {
+            controls: Controls::of(&subscription.labels),
             subscription,
             version,
             queue,

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     broker::{
-        PeekRequest, Peeked, Standing,
+        Leased, PeekRequest, Peeked, Standing,
         room::{Cost, Room},
         streams::Direction,
     },
@@ -127,6 +127,9 @@ impl Outbound {
         if capacity == 0 {
             return Err(Halt::Blocked);
         }
+        if entry.controls.delay.is_some() {
+            return Ok(if kept.is_empty() { capacity } else { 0 });
+        }
         let is_kept = |oldest: &Peeked| kept.messages.iter().any(|leased| leased.token.sequence == oldest.sequence);
         match self.peek(entry, 1).await?.first() {
             Some(oldest) if is_leased(oldest) && is_kept(oldest) => Ok(0),
@@ -147,14 +150,16 @@ impl Outbound {
         supply: Supply,
     ) -> Result<Vec<Verdict>, Halt> {
         let capacity = self.state.lock().capacity;
-        let oldest = self.peek(entry, batch.messages.len().min(capacity)).await?;
+        // With delayed delivery, the entries are in the order in which their messages became due.
+        let is_delayed = entry.controls.delay.is_some();
+        let oldest = if is_delayed { Vec::new() } else { self.peek(entry, batch.messages.len().min(capacity)).await? };
         // A seek or retention has removed the earlier ones.
-        let removed =
-            batch.messages.partition_point(|kept| oldest.first().is_none_or(|first| kept.token.sequence < first.sequence));
+        let is_removed = |kept: &Leased| !is_delayed && oldest.first().is_none_or(|first| kept.token.sequence < first.sequence);
+        let removed = batch.messages.partition_point(is_removed);
         let rest = &batch.messages[removed..];
         let mut count =
             oldest.iter().zip(rest).take_while(|(old, kept)| is_leased(old) && old.sequence == kept.token.sequence).count();
-        if count == 0 && (is_full(batch) || supply == Supply::NoMemory) {
+        if count == 0 && (is_delayed || is_full(batch) || supply == Supply::NoMemory) {
             count = fitting(rest.iter().take(capacity).map(|kept| kept.message.len()), BATCH_BYTES as u64);
         } else if count == 0 && supply == Supply::Exhausted {
             // The oldest message may be waiting for kept messages with its ordering key.

@@ -1,0 +1,142 @@
+//! A subscription's backlog as operators and autoscalers should see it: without the messages that wait for their time.
+//!
+//! A message's time is known only once it has been read. So that this does not depend on a consumer, asking for the backlog reads
+//! ahead, until it runs into a backlog of messages that are due.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::sync::Mutex;
+
+use super::{
+    Delivery,
+    channel::Channel,
+    schedule::{READ_AHEAD_MESSAGES, Timing},
+};
+use crate::{
+    broker::{EngineError, PeekRequest, QueueStats, ScheduleStats, room::Room},
+    connector::{Error, SubscriptionEntry},
+    rules::controls::Delay,
+};
+
+/// How long a caller waits for reading ahead, which then continues without it.
+const READ_AHEAD_WAIT: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Backlog {
+    /// The number of messages and the oldest one leave out the scheduled messages; the bytes include them. The age of a delayed
+    /// message counts from its time.
+    pub stats: QueueStats,
+    /// Messages that wait for their time, or behind such a message of their ordering key.
+    pub scheduled: u64,
+}
+
+/// Where this node last stopped reading ahead in a subscription. It is locked while the node does.
+#[derive(Default)]
+pub(super) struct ReadAheadEnd(Arc<Mutex<Option<Stop>>>);
+
+struct Stop {
+    first_unscheduled: Option<u64>,
+    /// The available messages at that time; `None` if too many were due to reach the end.
+    available: Option<u64>,
+}
+
+impl Stop {
+    /// Whether reading ahead would only find the same due messages again.
+    fn still_holds(&self, found: &ScheduleStats) -> bool {
+        self.first_unscheduled == found.first_unscheduled && self.available.is_none_or(|count| count == available(found))
+    }
+}
+
+/// The messages that a lease might return.
+fn available(ScheduleStats { stats, scheduled, .. }: &ScheduleStats) -> u64 {
+    stats
+        .undelivered_messages
+        .saturating_sub(scheduled + stats.outstanding_messages + stats.delayed_messages + stats.dead_letters)
+}
+
+impl Delivery {
+    /// `known` is what [`quiet_stats`](crate::broker::Engine::quiet_stats) returned for the subscription, if anything.
+    pub(crate) async fn backlog(
+        self: &Arc<Self>,
+        entry: &SubscriptionEntry,
+        known: Option<QueueStats>,
+    ) -> Result<Backlog, EngineError> {
+        let stats = match (&entry.controls.delay, known) {
+            (Some(delay), known) if known.as_ref().is_none_or(|known| known.undelivered_messages > 0) => {
+                return Box::pin(self.delayed_backlog(entry, delay)).await;
+            }
+            (_, Some(known)) => known,
+            (_, None) => self.broker.stats(&entry.queue).await?,
+        };
+        Ok(Backlog { stats, scheduled: 0 })
+    }
+
+    async fn delayed_backlog(self: &Arc<Self>, entry: &SubscriptionEntry, delay: &Delay) -> Result<Backlog, EngineError> {
+        let mut found = self.broker.schedule_stats(&entry.queue).await?;
+        if available(&found) > 0 && self.defer_unread(entry, &found).await {
+            found = self.broker.schedule_stats(&entry.queue).await?;
+        }
+        let ScheduleStats { mut stats, scheduled, first_unscheduled } = found;
+        stats.undelivered_messages = stats.undelivered_messages.saturating_sub(scheduled);
+        stats.oldest_unacked_ms = match first_unscheduled.filter(|_| stats.undelivered_messages > 0) {
+            Some(from) => Some(self.due_since_ms(entry, delay, from).await?),
+            None => (stats.undelivered_messages > 0).then(|| self.broker.now_ms()),
+        };
+        Ok(Backlog { stats, scheduled })
+    }
+
+    /// Since when the first message from an offset on could have been delivered.
+    async fn due_since_ms(&self, entry: &SubscriptionEntry, delay: &Delay, from: u64) -> Result<u64, EngineError> {
+        let request = PeekRequest { queue: entry.queue.clone(), from, max_messages: 1, max_bytes: 1 };
+        let peek = self.broker.peek(request, Room::unlimited()).await?.value;
+        let since_ms = peek.messages.first().map(|peeked| {
+            let timing = Timing::of(&peeked.message, delay, entry.subscription.message_retention_ms);
+            timing.at_ms.max(timing.published_ms)
+        });
+        Ok(since_ms.unwrap_or(u64::MAX).min(self.broker.now_ms()))
+    }
+
+    /// Reads ahead in a task, unless that is pointless. Returns whether the statistics may have changed.
+    async fn defer_unread(self: &Arc<Self>, entry: &SubscriptionEntry, found: &ScheduleStats) -> bool {
+        let channel = self.channel(&entry.queue);
+        let end = channel.read_ahead_end.0.clone();
+        let Ok(mut stop) = end.clone().try_lock_owned() else {
+            drop(tokio::time::timeout(READ_AHEAD_WAIT, end.lock()).await);
+            return true;
+        };
+        if stop.as_ref().is_some_and(|stop| stop.still_holds(found)) {
+            return false;
+        }
+        let (delivery, name) = (self.clone(), entry.subscription.name.clone());
+        let task = self.tasks.spawn(async move {
+            let read = async {
+                let entry = delivery.resources.subscription(&name).await?;
+                delivery.read_to_backlog(&channel, &entry).await
+            };
+            match delivery.draining.run_until_cancelled(read).await {
+                Some(Ok(reached)) => *stop = reached,
+                Some(Err(error)) => tracing::debug!(subscription = %name, %error, "cannot read the times of new messages"),
+                None => {}
+            }
+        });
+        drop(tokio::time::timeout(READ_AHEAD_WAIT, task).await);
+        true
+    }
+
+    /// `None` if the subscription changed meanwhile.
+    async fn read_to_backlog(&self, channel: &Arc<Channel>, entry: &SubscriptionEntry) -> Result<Option<Stop>, Error> {
+        let reached_end = loop {
+            if entry.is_retired() || entry.queue != channel.queue {
+                return Ok(None);
+            }
+            // The due messages of one batch take up to half of the next, and each remains in memory until it is delivered.
+            match self.read_ahead(channel, entry).await? {
+                read if read.deferred == 0 => break read.due < READ_AHEAD_MESSAGES / 2,
+                read if read.due > read.deferred.max(READ_AHEAD_MESSAGES / 2) => break false,
+                _ => tokio::task::consume_budget().await,
+            }
+        };
+        let found = self.broker.schedule_stats(&entry.queue).await?;
+        Ok(Some(Stop { first_unscheduled: found.first_unscheduled, available: reached_end.then(|| available(&found)) }))
+    }
+}

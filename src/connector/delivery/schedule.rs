@@ -1,0 +1,143 @@
+//! Delayed delivery. The attribute is the only record of a message's time: a consumer reads it when it has leased the message, and
+//! defers the message if the time has not come. An engine may therefore offer a deferred message early, or forget it.
+
+use std::{collections::HashSet, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+
+use super::{
+    Delivery,
+    batch::{LeaseBatch, Verdict},
+    channel::Channel,
+    consumer::{Consumer, Found, Wanted},
+    profile::Profile,
+};
+use crate::{
+    broker::room::Cost,
+    connector::{Error, SubscriptionEntry},
+    model::{EncodedMessage, meter::add},
+    rules::controls::{self, Delay, DueTime},
+};
+
+/// Times are rounded up to this, so that messages share their wake-ups.
+const RESOLUTION_MS: u64 = 200;
+/// The size of a batch that is read only to be deferred.
+pub(super) const READ_AHEAD_MESSAGES: usize = 1000;
+const READ_AHEAD_BYTES: u64 = 4 << 20;
+const READ_AHEAD_LEASE: Duration = Duration::from_secs(30);
+static READ_AHEAD: Profile = Profile { label: None, cost: Cost { copies: 1, per_message: 256 } };
+
+/// When a message may be delivered.
+pub(super) struct Timing {
+    pub at_ms: u64,
+    pub published_ms: u64,
+    /// Set if `at_ms` is not the time in its attribute.
+    deviation: Option<Deviation>,
+    /// The hash of its ordering key, or 0.
+    key: u64,
+}
+
+enum Deviation {
+    Unreadable(String),
+    BeyondRetention,
+}
+
+impl Timing {
+    pub fn of(stored: &Bytes, delay: &Delay, retention_ms: u64) -> Self {
+        let (_, published_ms) = EncodedMessage::sealed(stored).unwrap_or_default();
+        let message = EncodedMessage::scan_system(stored.clone()).ok();
+        let expiry_ms = published_ms + retention_ms;
+        let (at_ms, deviation) = match message.as_ref().map_or(DueTime::None, |message| delay.time_of(message)) {
+            DueTime::None => (0, None),
+            DueTime::Unreadable(value) => (0, Some(Deviation::Unreadable(value))),
+            DueTime::At(at_ms) if at_ms <= expiry_ms => (at_ms, None),
+            DueTime::At(_) => (expiry_ms - controls::margin_ms(retention_ms), Some(Deviation::BeyondRetention)),
+        };
+        Self { at_ms, published_ms, deviation, key: message.map_or(0, |message| message.ordering_key_hash()) }
+    }
+}
+
+/// What became of a batch that was read ahead.
+#[derive(Default)]
+pub(super) struct ReadAhead {
+    pub deferred: usize,
+    /// Messages that were due, and were released.
+    pub due: usize,
+}
+
+impl Channel {
+    /// Defers the messages that were not due when they were leased for `lease_ms`, and releases the later ones of their ordering
+    /// keys. Returns how many left the batch. `delivers` tells that the others go to a recipient.
+    pub(super) async fn defer_early(
+        &self,
+        entry: &SubscriptionEntry,
+        batch: &mut LeaseBatch,
+        lease_ms: u64,
+        delivers: bool,
+    ) -> usize {
+        let Some(delay) = &entry.controls.delay else { return 0 };
+        // This is a reading of the broker's own clock.
+        let now_ms = batch.deadline_at_ms().unwrap_or_default().saturating_sub(lease_ms);
+        let subscription = &entry.subscription;
+        let mut waiting_keys = HashSet::new();
+        let mut verdicts = Vec::with_capacity(batch.messages.len());
+        for leased in &batch.messages {
+            let timing = Timing::of(&leased.message, delay, subscription.message_retention_ms);
+            let key = Some(timing.key).filter(|key| subscription.enable_message_ordering && *key != 0);
+            if key.is_some_and(|key| waiting_keys.contains(&key)) {
+                verdicts.push(Verdict::Release);
+            } else if timing.at_ms > now_ms {
+                waiting_keys.extend(key);
+                verdicts.push(Verdict::Defer { until_ms: timing.at_ms.next_multiple_of(RESOLUTION_MS) });
+            } else {
+                if let Some(deviation) = timing.deviation.filter(|_| delivers && leased.token.attempt <= 1) {
+                    self.report(&deviation, now_ms);
+                }
+                verdicts.push(Verdict::Keep);
+            }
+        }
+        let count = verdicts.iter().filter(|verdict| **verdict != Verdict::Keep).count();
+        if count > 0 {
+            let mut decided = batch.decide(verdicts);
+            decided.verdicts.record_version = entry.lease_version();
+            decided.write().await;
+        }
+        count
+    }
+
+    fn report(&self, deviation: &Deviation, _now_ms: u64) {
+        match deviation {
+            Deviation::Unreadable(_value) => add(&self.meter.unreadable_times, 1),
+            Deviation::BeyondRetention => add(&self.meter.times_beyond_retention, 1),
+        }
+    }
+}
+
+impl Delivery {
+    /// Leases one large batch regardless of any limit, defers what is early and releases the rest.
+    ///
+    /// The future is boxed because this and [`Consumer::lease`] call each other.
+    pub(super) fn read_ahead<'a>(
+        &'a self,
+        channel: &'a Arc<Channel>,
+        entry: &'a SubscriptionEntry,
+    ) -> BoxFuture<'a, Result<ReadAhead, Error>> {
+        Box::pin(async move {
+            let mut consumer = Consumer::new(channel, &READ_AHEAD);
+            consumer.reads_ahead = true;
+            let wanted = Wanted {
+                messages: READ_AHEAD_MESSAGES,
+                bytes: READ_AHEAD_BYTES,
+                deadline_ms: READ_AHEAD_LEASE.as_millis() as u64,
+                max_inflight: u64::MAX,
+            };
+            let mut due = 0;
+            if let Found::Messages(mut batch) = consumer.lease(self, entry, wanted).await? {
+                due = batch.messages.len();
+                batch.decide([]).write().await;
+            }
+            Ok(ReadAhead { deferred: consumer.deferred, due })
+        })
+    }
+}

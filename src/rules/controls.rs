@@ -1,0 +1,169 @@
+//! The subscription labels that delay, limit or pause delivery.
+
+use crate::model::{EncodedMessage, resource::Labels, text::clipped};
+
+pub const DELIVER_AT_LABEL: &str = "landline-deliver-at";
+pub const MAX_OUTSTANDING_LABEL: &str = "landline-max-outstanding";
+pub const PUSH_RATE_LABEL: &str = "landline-push-rate";
+pub const PAUSED_LABEL: &str = "landline-paused";
+pub const LABELS: [&str; 4] = [DELIVER_AT_LABEL, MAX_OUTSTANDING_LABEL, PUSH_RATE_LABEL, PAUSED_LABEL];
+
+/// Smaller numbers are seconds. As milliseconds they would be before March 1973, and larger ones as seconds after the year 5000.
+const FIRST_MILLISECONDS: f64 = 1e11;
+/// Larger numbers are probably microseconds or nanoseconds.
+const END_OF_MILLISECONDS: f64 = 1e14;
+const MAX_MARGIN_MS: u64 = 3_600_000;
+
+/// What a subscription's labels ask for.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Controls {
+    pub delay: Option<Delay>,
+    pub max_outstanding: Option<u64>,
+    /// Requests per second.
+    pub push_rate: Option<u32>,
+    pub is_paused: bool,
+}
+
+/// Delivery at the time in an attribute.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Delay {
+    /// In lower case.
+    pub attribute: String,
+}
+
+/// What a message says about its time.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DueTime {
+    None,
+    /// Unix milliseconds.
+    At(u64),
+    Unreadable(String),
+}
+
+/// Returns whether the label turns something on, or why its value is invalid. Other labels turn nothing on.
+pub fn check(label: &str, value: &str) -> Result<bool, String> {
+    let mut controls = Controls::default();
+    controls.set(label, value)?;
+    Ok(controls != Controls::default())
+}
+
+/// The time that a consumer has for a message that waited to the end of the retention period.
+pub fn margin_ms(retention_ms: u64) -> u64 {
+    (retention_ms / 10).min(MAX_MARGIN_MS)
+}
+
+impl Controls {
+    /// Invalid labels, which an earlier release accepted, have no effect.
+    pub fn of(labels: &Labels) -> Self {
+        let mut controls = Self::default();
+        for (label, value) in labels {
+            let _ = controls.set(label, value);
+        }
+        controls
+    }
+
+    fn set(&mut self, label: &str, value: &str) -> Result<(), String> {
+        let invalid = |expected: &str| format!("{label} is '{}', but must be {expected}", clipped(value));
+        let count = || {
+            let count = value.parse::<u32>().ok().filter(|count| *count > 0);
+            count.ok_or_else(|| invalid(&format!("a whole number from 1 to {}", u32::MAX)))
+        };
+        match label {
+            DELIVER_AT_LABEL if value.is_empty() => return Err(format!("{label} is empty, but must name an attribute")),
+            DELIVER_AT_LABEL => self.delay = Some(Delay { attribute: value.to_lowercase() }),
+            MAX_OUTSTANDING_LABEL => self.max_outstanding = Some(count()?.into()),
+            PUSH_RATE_LABEL => self.push_rate = Some(count()?),
+            PAUSED_LABEL => self.is_paused = value.parse().map_err(|_| invalid("true or false"))?,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// How many messages may be outstanding, if the node allows `max_inflight`.
+    pub fn max_inflight(&self, max_inflight: u64) -> u64 {
+        if self.is_paused { 0 } else { self.max_outstanding.map_or(max_inflight, |cap| cap.min(max_inflight)) }
+    }
+}
+
+impl Delay {
+    /// A label can have neither upper case nor dots.
+    fn matches(&self, name: &str) -> bool {
+        let mut found = name.chars().flat_map(char::to_lowercase);
+        let is_same = |wanted: char| found.next().is_some_and(|found| found == wanted || (wanted, found) == ('-', '.'));
+        self.attribute.chars().all(is_same) && found.next().is_none()
+    }
+
+    pub fn time_of(&self, message: &EncodedMessage) -> DueTime {
+        // The order of attributes is arbitrary, so the choice among several spellings goes by name.
+        let found = message.attributes().filter(|(name, _)| self.matches(name)).max_by_key(|(name, _)| *name);
+        match found.map(|(_, value)| value.trim()) {
+            None | Some("") => DueTime::None,
+            Some(value) => parse_time(value).map_or_else(|| DueTime::Unreadable(clipped(value).into()), DueTime::At),
+        }
+    }
+}
+
+/// Fractions of a millisecond are rounded up, and times before 1970 are 0.
+fn parse_time(text: &str) -> Option<u64> {
+    if let Ok(number) = text.parse::<f64>() {
+        let ms = if number < FIRST_MILLISECONDS { number * 1000.0 } else { number };
+        return (number.is_finite() && number < END_OF_MILLISECONDS).then_some(ms.ceil() as u64);
+    }
+    let time = chrono::DateTime::parse_from_rfc3339(text).ok()?;
+    let ms = time.timestamp_millis() + i64::from(!time.timestamp_subsec_nanos().is_multiple_of(1_000_000));
+    Some(u64::try_from(ms).unwrap_or(0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn time_of(label: &str, attributes: &[(&str, &str)]) -> DueTime {
+        Delay { attribute: label.into() }.time_of(&EncodedMessage::encode(b"m", attributes.iter().copied(), ""))
+    }
+
+    #[test]
+    fn times_are_rfc_3339_or_unix_seconds_or_milliseconds() {
+        for (text, ms) in [
+            ("2030-01-01T00:00:00Z", 1_893_456_000_000),
+            ("2030-01-01t01:00:00.25+01:00", 1_893_456_000_250),
+            ("2030-01-01 00:00:00.000000001Z", 1_893_456_000_001),
+            ("1893456000", 1_893_456_000_000),
+            (" 1893456000.5\n", 1_893_456_000_500),
+            ("1.893456E9", 1_893_456_000_000),
+            ("1893456000123", 1_893_456_000_123),
+            ("0001-01-01T00:00:00Z", 0),
+            ("-5", 0),
+        ] {
+            assert_eq!(time_of("at", &[("at", text)]), DueTime::At(ms), "{text}");
+        }
+        for text in ["tomorrow", "2030-01-01", "2030-01-01T00:00:00", "1893456000123456", "inf", "-inf", "NaN", "10s"] {
+            assert_eq!(time_of("at", &[("at", text)]), DueTime::Unreadable(text.into()));
+        }
+        assert_eq!([time_of("at", &[("at", "")]), time_of("at", &[])], [DueTime::None, DueTime::None]);
+    }
+
+    #[test]
+    fn a_name_matches_in_any_case_and_a_hyphen_matches_a_dot() {
+        for name in ["com-example-at", "com.example.at", "Com.Example-AT"] {
+            assert_eq!(time_of("com-example-at", &[(name, "1")]), DueTime::At(1000), "{name}");
+        }
+        for name in ["com_example_at", "com.example.a", "com.example.ate"] {
+            assert_eq!(time_of("com-example-at", &[(name, "1")]), DueTime::None, "{name}");
+        }
+        assert_eq!(time_of("at", &[("AT", "1"), ("at", "2")]), time_of("at", &[("at", "2"), ("AT", "1")]));
+    }
+
+    #[test]
+    fn an_invalid_label_is_reported_and_has_no_effect() {
+        let invalid = [(DELIVER_AT_LABEL, ""), (MAX_OUTSTANDING_LABEL, "0"), (PUSH_RATE_LABEL, "fast"), (PAUSED_LABEL, "yes")];
+        for (label, value) in invalid {
+            assert!(check(label, value).unwrap_err().starts_with(label));
+        }
+        assert_eq!(Controls::of(&invalid.map(|(label, value)| (label.into(), value.into())).into()), Controls::default());
+        assert_eq!(
+            [check(PAUSED_LABEL, "true"), check(PAUSED_LABEL, "false"), check("team", "")],
+            [Ok(true), Ok(false), Ok(false)]
+        );
+    }
+}
