@@ -74,7 +74,7 @@ async fn a_deferred_message_returns_at_its_time_and_costs_nothing_meanwhile() {
 
 async fn a_waiting_session_is_woken_when_a_deferred_message_is_due() {
     for key in ["", "k"] {
-        let mut rig = Rig::for_wakeups().await;
+        let mut rig = Rig::new().await;
         let queue = rig.queue(1, |c| c.ordered = true).await;
         rig.publish_keyed(&[("a", key)]).await;
         defer(&rig, &queue, &rig.pull(&queue, 1).await, 50).await;
