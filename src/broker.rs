@@ -48,5 +48,6 @@ pub(crate) use self::{
     inspection::ScheduleStats,
     leasing::{Deferral, Demand, LeaseMode, Urgency},
     publishing::AppendOptions,
+    records::Identity,
 };
 pub use crate::released::broker::{Broker, BrokerError, LeaseRequest};

@@ -30,6 +30,23 @@ pub struct Record {
     pub body: Bytes,
 }
 
+/// What the record of every resource has, whatever its kind.
+#[derive(Deserialize)]
+pub(crate) struct Identity {
+    pub incarnation: u64,
+}
+
+impl Record {
+    /// The incarnation of the resource, or `None` if the body is not that of a resource.
+    pub(crate) fn incarnation(&self) -> Option<u64> {
+        #[derive(Deserialize)]
+        struct Body {
+            resource: Identity,
+        }
+        serde_json::from_slice::<Body>(&self.body).ok().map(|body| body.resource.incarnation)
+    }
+}
+
 /// The version a record must have for a change to be carried out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expect {

@@ -29,8 +29,7 @@ fn is_of_successor(record: &Record, effect: &Effect) -> bool {
         Effect::OpenTopic(config) => config.topic.incarnation,
         _ => return false,
     };
-    let body: serde_json::Value = serde_json::from_slice(&record.body).unwrap_or_default();
-    body["resource"]["incarnation"].as_u64().is_some_and(|current| current != opened)
+    record.incarnation().is_some_and(|current| current != opened)
 }
 
 impl Node {

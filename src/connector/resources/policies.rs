@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Resources;
 use crate::{
-    broker::{Change, Effect, EngineError, Expect, Kind},
+    broker::{Change, Effect, EngineError, Expect, Identity, Kind},
     connector::{Error, record, retry_budget::RetryBudget},
     model::{
         Name, NameError,
@@ -36,12 +36,6 @@ struct Stored {
     /// The incarnation of the resource; a resource created again under the same name does not inherit the policy.
     incarnation: u64,
     policy: AccessPolicy,
-}
-
-/// Any resource's record holds its incarnation under this name.
-#[derive(Deserialize)]
-struct Identity {
-    incarnation: u64,
 }
 
 /// A resource that can have a policy.
