@@ -10,13 +10,13 @@ use redis::{Value, cmd};
 use super::{
     codec::foreign_data,
     connection::Request,
-    keys::{queue_key, topic_key},
+    keys::topic_key,
     library::essential_write,
     node::Node,
     records::{CATALOG, Note, text},
     slots::slot_of,
 };
-use crate::broker::{Change, Effect, EngineError, Expect, Kind, QueueRef, Record};
+use crate::broker::{Change, Effect, EngineError, Expect, Kind, Record};
 
 fn opening_effect(note: &[u8]) -> Result<Effect, EngineError> {
     Note::read(note).map(|note| note.effect).map_err(|_| foreign_data(&format!("{CATALOG}:e")))
@@ -97,17 +97,13 @@ impl Node {
         }
     }
 
-    /// Removes a queue that no longer exists from its topic's route, if it is still registered.
-    pub(super) async fn detach_lost_queue(&self, name: &str, queue: &QueueRef) -> Result<(), EngineError> {
-        let key = queue_key(queue);
+    /// The key of a queue's topic according to the catalog, which outlasts the queue's own keys.
+    pub(super) async fn registered_topic(&self, queue: &str) -> Result<Option<String>, EngineError> {
         let mut read = cmd("HGET");
-        read.arg(format!("{CATALOG}:e")).arg(&key);
-        let Some(Value::BulkString(note)) = self.catalog(read).await?.pop() else { return Ok(()) };
-        let Effect::OpenQueue(config) = opening_effect(&note)? else { return Ok(()) };
-        let detach = |call: &mut redis::Cmd| {
-            call.arg(name).arg(&key).arg("0");
-        };
-        self.on_topic(&topic_key(&config.topic), "landline_attach", detach).await.map(drop)
+        read.arg(format!("{CATALOG}:e")).arg(queue);
+        let Some(Value::BulkString(note)) = self.catalog(read).await?.pop() else { return Ok(None) };
+        let Effect::OpenQueue(config) = opening_effect(&note)? else { return Ok(None) };
+        Ok(Some(topic_key(&config.topic)))
     }
 
     /// The subscriptions of a topic that is missing: names and queue keys.

@@ -332,13 +332,11 @@ impl Node {
             Effect::OpenTopic(config) => self.open_topic(config, creates).await,
             Effect::CloseTopic(topic) => self.close_topic(topic).await,
             Effect::OpenQueue(config) => self.open_queue(name, config, creates).await,
-            Effect::DetachQueue(queue) => self.detach_queue(queue).await,
+            Effect::DetachQueue(queue) => self.detach_queue(name, queue).await,
             Effect::CloseQueue(queue) => {
-                match self.detach_queue(queue).await {
+                match self.detach_queue(name, queue).await {
                     // The queue is purged before the record is deleted, so a repetition may find none.
-                    Err(EngineError::Gone) if self.topic_of(queue).await?.is_none() => {
-                        self.detach_lost_queue(name, queue).await?
-                    }
+                    Err(EngineError::Gone) if self.topic_of(queue).await?.is_none() => {}
                     detached => detached?,
                 }
                 self.purge_later(queue_key(queue));
@@ -424,15 +422,24 @@ impl Node {
         }
     }
 
-    async fn detach_queue(&self, queue: &QueueRef) -> Result<(), EngineError> {
-        let (topic, name) = self.topic_of(queue).await?.ok_or(EngineError::Gone)?;
+    /// A queue that Redis has lost or purged is only removed from its topic's route.
+    async fn detach_queue(&self, name: &str, queue: &QueueRef) -> Result<(), EngineError> {
         let view = self.queue(queue);
+        let stored = self.topic_of(queue).await?;
+        let exists = stored.is_some();
+        let topic = match stored {
+            Some((topic, _)) => topic,
+            None => self.registered_topic(&view.key).await?.ok_or(EngineError::Gone)?,
+        };
         // First off the topic, so that no publish that starts from now on finds it.
         self.on_topic(&topic, "landline_attach", |call| {
             call.arg(name).arg(&*view.key).arg("0");
         })
         .await?;
-        self.on_queue(&view, "landline_detach_queue", |_| {}).await.map(drop)
+        if exists {
+            self.on_queue(&view, "landline_detach_queue", |_| {}).await?;
+        }
+        Ok(())
     }
 
     /// Fails unless the topic is open. Listing its subscriptions takes time proportional to their number.

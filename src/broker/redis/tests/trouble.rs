@@ -529,6 +529,18 @@ async fn a_deletion_whose_queue_is_already_purged_is_completed_and_not_reopened(
 
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
+async fn a_subscription_whose_queue_is_lost_can_be_detached() {
+    let server = Server::start(&[]);
+    let mut rig = Rig::on(&server.url(0), None).await;
+    let queue = rig.queue(1, |_| {}).await;
+    server.command::<()>(0, &["DEL", &crate::broker::redis::keys::queue_key(&queue)]);
+    let detach = change(Kind::Subscription, "s1", Expect::Version(rig.versions[&1]), true, Effect::DetachQueue(queue));
+    rig.broker.change(detach).await.unwrap();
+    assert!(rig.broker.route(&rig.topic).await.unwrap().subscriptions.is_empty());
+}
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
 async fn a_lost_queue_of_a_deleted_subscription_does_not_replace_that_of_its_successor() {
     let server = Server::start(&[]);
     let mut rig = Rig::on(&server.url(0), None).await;
