@@ -48,6 +48,6 @@ pub(crate) use self::{
     inspection::ScheduleStats,
     leasing::{Deferral, Demand, LeaseMode, Urgency},
     publishing::AppendOptions,
-    records::Identity,
+    records::{Identity, Placement},
 };
 pub use crate::released::broker::{Broker, BrokerError, LeaseRequest};

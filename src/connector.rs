@@ -63,7 +63,7 @@ pub use resources::{
     topics::TopicView,
     validate,
 };
-pub(crate) use resources::{policies::CustomRoles, subscriptions::config as queue_config};
+pub(crate) use resources::{placement::placement_of, policies::CustomRoles, subscriptions::config as queue_config};
 pub use secret::Secret;
 
 /// The Pub/Sub operations of one node, on one broker. The transports share it.

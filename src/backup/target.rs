@@ -13,8 +13,8 @@ use super::{
     export::SYSTEM_RECORDS,
 };
 use crate::{
-    broker::{Change, Effect, Engine, EngineError, Expect, Kind, Record, TopicConfig, pages::Pages},
-    connector::{catalog::queue_ref, cluster::liveness, queue_config, record, secret},
+    broker::{Change, Effect, Engine, EngineError, Expect, Kind, Placement, Record, TopicConfig, pages::Pages},
+    connector::{catalog::queue_ref, cluster::liveness, placement_of, queue_config, record, secret},
     model::{ExpirationPolicy, Subscription, limits::MIN_RETENTION_SECONDS},
 };
 
@@ -152,12 +152,19 @@ impl<'b> Target<'b> {
         if !group.snapshots.is_empty() {
             self.create_snapshots(group).await?;
         }
-        for (subscription, record) in &group.subscriptions {
-            let Record { name, version, body } =
-                self.create(Kind::Subscription, record, Effect::OpenQueue(queue_config(subscription))).await?;
+        let placement = group.topic.as_ref().map_or(Placement::Spread, |(topic, _)| placement_of(topic));
+        for (subscription, Record { name, body, .. }) in &group.subscriptions {
+            let creation = Change {
+                kind: Kind::Subscription,
+                name: name.clone(),
+                expect: Expect::Absent,
+                body: Some(body.clone()),
+                effect: Effect::OpenQueue(queue_config(subscription)),
+            };
+            let version = self.broker.change_placed(creation, placement).await?;
             if subscription.detached {
-                self.change(Kind::Subscription, &name, Some(version), Some(body), Effect::DetachQueue(queue_ref(subscription)))
-                    .await?;
+                let effect = Effect::DetachQueue(queue_ref(subscription));
+                self.change(Kind::Subscription, name, Some(version), Some(body.clone()), effect).await?;
             }
         }
         Ok(topic)

@@ -15,7 +15,7 @@ use super::{
     leasing::{DeadLetter, DeadlineChange, Deferral, Demand, Filter, LeaseToken, Leased, Outcome, SeekTarget, Urgency},
     outbox,
     publishing::{Append, AppendOptions, Route},
-    records::{Change, Event, Kind, QueueRef, Record, TopicRef},
+    records::{Change, Event, Kind, Placement, QueueRef, Record, TopicRef},
     room::{Fetched, Room},
     session::Session,
     streams,
@@ -45,6 +45,11 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// [`EngineError::Conflict`] when the expectation does not hold, which is as durable as a change; [`EngineError::Gone`]
     /// when the effect names something that does not exist.
     async fn change(&self, change: Change) -> Result<u64, EngineError>;
+
+    /// The same as [`change`](Self::change), and says where to put the queue that the change creates.
+    async fn change_placed(&self, change: Change, _placement: Placement) -> Result<u64, EngineError> {
+        self.change(change).await
+    }
 
     /// Subscribes to events. A receiver that falls behind must treat that as [`Event::Reset`].
     fn events(&self) -> broadcast::Receiver<Event>;

@@ -68,6 +68,16 @@ pub struct Change {
     pub effect: Effect,
 }
 
+/// Where a sharded store puts a new queue.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Placement {
+    /// On its topic's shard, where a publish costs least.
+    #[default]
+    Colocated,
+    /// On any shard, so that the topic is not limited to one.
+    Spread,
+}
+
 /// What a record's change means for the queues.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Effect {

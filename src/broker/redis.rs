@@ -1,7 +1,8 @@
 //! The engine on Redis or Valkey 7 and newer: standalone, behind Sentinel, or a Cluster.
 //!
 //! What is stored where. All keys of a topic or a queue share the hash tag `{project/id}`, hence one slot, and carry the
-//! incarnation, so that nothing of an earlier one of the same name ever shows up.
+//! incarnation, so that nothing of an earlier one of the same name ever shows up. In a Cluster, a queue usually has its topic's
+//! tag, and Q is `gcp.sub.{p/topic}:p/id:inc` (see `placement`).
 //!
 //! | key | type | holds |
 //! |---|---|---|
@@ -19,7 +20,7 @@
 //! | `Q:wt` | zset | nodes with sessions that wait |
 //! | `gcp.topic.{p/id}:inc` = T | hash | last id and publish time, route version; `T:rt` attached queues; `T:cx`, `T:p:id` its log; `T:sns`, `T:sn:id` snapshots |
 //! | `T:dk`, `T:dx`, `T:du`, `T:di`, `Q:dp` | | duplicate detection: see `lua/deduplication.lua` |
-//! | `gcp.catalog.{landline}` | hash | record versions, a name of its own; `:b:kind` bodies, `:n:kind` names, `:i` changes under way, `:q` topics and queues, `:e` what opened them, `:nodes` |
+//! | `gcp.catalog.{landline}` | hash | record versions, a name of its own; `:b:kind` bodies, `:n:kind` names, `:i` changes under way, `:q` topics and queues, `:e` what opened them, `:p` colocated queues, `:nodes` |
 //!
 //! The common path costs one entry a chunk: append adds one to the index, lease puts one range into `ch`, acknowledging the
 //! range removes both. Only what fails, is given back or settled in parts costs more. Everything that is not in `ch` and lies
@@ -52,6 +53,7 @@ mod lost;
 mod node;
 mod payload;
 mod peek;
+mod placement;
 mod publish;
 mod queue;
 mod records;
@@ -79,8 +81,8 @@ use tokio::sync::{broadcast, mpsc};
 use self::{address::Address, connection::Shards, node::Node, records::CATALOG, slots::slot_of};
 use super::{
     Append, AppendOptions, Capabilities, Change, DeadLetter, DeadlineChange, Deferral, Demand, Engine, EngineError, Event,
-    Filter, Kind, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, QueueRef, QueueStats, Record, Route, ScheduleStats,
-    SeekTarget, Session, TopicRef, Urgency,
+    Filter, Kind, LeaseToken, Leased, Measure, Outcome, Peek, PeekRequest, Placement, QueueRef, QueueStats, Record, Route,
+    ScheduleStats, SeekTarget, Session, TopicRef, Urgency,
     deduplication::Deduplicated,
     room::{Fetched, Room},
     streams::{Direction, NativeStream},
@@ -157,9 +159,13 @@ impl Engine for Redis {
     }
 
     async fn change(&self, change: Change) -> Result<u64, EngineError> {
+        self.change_placed(change, Placement::default()).await
+    }
+
+    async fn change_placed(&self, change: Change, placement: Placement) -> Result<u64, EngineError> {
         // In a task of its own: a caller who goes away leaves no change half done.
         let node = self.node.clone();
-        let changed = tokio::spawn(async move { node.change(change).await }).await;
+        let changed = tokio::spawn(async move { node.change(change, placement).await }).await;
         changed.map_err(|_| EngineError::Unavailable("the change was interrupted".into()))?
     }
 
@@ -190,14 +196,12 @@ impl Engine for Redis {
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {
-        let queue = self.node.queue(queue);
-        queue.used(self.node.now_ms());
-        queue.attach(session);
+        self.node.queues.lock().attach(queue, session, self.node.now_ms());
         session.wake();
     }
 
     fn detach(&self, queue: &QueueRef, session: &Arc<Session>) {
-        let queue = self.node.queue(queue);
+        let Some(queue) = self.node.queues.lock().detach(queue, session) else { return };
         queue.used(self.node.now_ms());
         if queue.handoff.lock().is_for(session) {
             self.node.withdraw(&queue);
@@ -208,7 +212,7 @@ impl Engine for Redis {
     }
 
     fn rest(&self, queue: &QueueRef, session: &Arc<Session>) {
-        let queue = self.node.queue(queue);
+        let Some(queue) = self.node.queue_if_known(queue) else { return };
         if queue.rest(session) && !queue.wake(1) {
             self.node.pass_on(queue);
         }

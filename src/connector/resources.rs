@@ -7,6 +7,7 @@ mod janitor;
 mod lenient;
 pub(super) mod listing;
 mod mask;
+pub(super) mod placement;
 pub(super) mod policies;
 pub(super) mod redis_stream;
 pub(super) mod resolved;

@@ -13,10 +13,10 @@ use super::{
     builds::{build_channel, run_library_removal},
     codec::Reader,
     compaction::run_compaction,
-    connection::{Happened, Request},
+    connection::{Happened, Heard, Request},
     deduplication::TRIM_INTERVAL_MS,
     handoff::{LEASED, run_claim_timeouts},
-    keys::queue_of,
+    keys::{colocated_tag, queue_of},
     library::function,
     node::{NEVER, Node},
     queue::QueueView,
@@ -55,7 +55,7 @@ impl Node {
             Err(EngineError::Gone) => {
                 // Nobody holds anything of a queue that is no more.
                 let _ = self.check_overdue(queue, NEVER).await;
-                self.queues.lock().remove(&queue.key);
+                self.queues.lock().forget(&queue.queue);
             }
             Err(e) => {
                 tracing::debug!(queue = %queue.key, error = %e, "cannot check a queue for expired deadlines");
@@ -65,7 +65,7 @@ impl Node {
     }
 
     pub async fn touch(&self, queue: &crate::broker::QueueRef) -> Result<(), EngineError> {
-        let queue = self.queue(queue);
+        let queue = self.queue(queue).await?;
         let call = |call: &mut Cmd| {
             call.arg("4");
         };
@@ -107,6 +107,41 @@ impl Node {
     }
 
     // ---- notices
+
+    /// The channel on which the shard of a colocated queue notifies this node. `tell` in `lua/time.lua` has the same name.
+    fn shard_channel(&self, queue: &QueueView) -> Option<String> {
+        colocated_tag(&queue.key).map(|tag| format!("{}:{{{tag}}}", node_channel(&self.node_hex())))
+    }
+
+    /// Has the notifications of a colocated queue sent directly by its shard, which also allows handoffs.
+    pub fn listen_to_shard(&self, queue: &QueueView) {
+        let Some(channel) = self.shard_channel(queue) else { return };
+        let node = self.this.clone();
+        self.shards.listen(queue.slot, channel, move |heard| {
+            if let Some(node) = node.upgrade() {
+                node.hear(heard);
+            }
+        });
+    }
+
+    /// Unsubscribes from the shard channels of queues that this node no longer serves.
+    pub fn leave_idle_channels(&self) {
+        if self.shards.is_cluster() {
+            let queues = self.queues.lock().in_use();
+            self.shards.listen_only_to(&queues.iter().filter_map(|queue| self.shard_channel(queue)).collect());
+        }
+    }
+
+    fn hear(self: &Arc<Self>, heard: Heard) {
+        match heard {
+            Heard::Message(message) => {
+                if let Err(error) = self.notice(message) {
+                    tracing::warn!(%error, "cannot decode a notification");
+                }
+            }
+            Heard::Interruption => self.look_again(),
+        }
+    }
 
     fn notice(self: &Arc<Self>, message: &[u8]) -> Result<(), EngineError> {
         let mut from = Reader(message);
@@ -173,8 +208,8 @@ impl Node {
                     let name = String::from_utf8_lossy(name).into_owned();
                     let _ = self.events.send(Event::RecordChanged { kind, name });
                 }
-            } else if let Err(e) = self.notice(payload) {
-                tracing::warn!(error = %e, "cannot decode a notification");
+            } else {
+                self.hear(Heard::Message(payload));
             }
         }
         Err(EngineError::Unavailable("the notification channel was closed".into()))
@@ -182,7 +217,7 @@ impl Node {
 
     /// Looks at every queue this node has something to do with.
     fn look_again(self: &Arc<Self>) {
-        let queues: Vec<Arc<QueueView>> = self.queues.lock().values().filter(|q| q.is_in_use()).cloned().collect();
+        let queues = self.queues.lock().in_use();
         let node = self.clone();
         tokio::spawn(async move {
             for queue in queues {

@@ -10,13 +10,7 @@ use async_trait::async_trait;
 use redis::Value;
 use tokio::sync::mpsc;
 
-use super::{
-    Durability, Redis,
-    address::Address,
-    connection::Shards,
-    keys::{queue_key, topic_key},
-    node::Node,
-};
+use super::{Durability, Redis, address::Address, connection::Shards, keys::topic_key, node::Node};
 use crate::broker::{
     EngineError,
     bulk::{Bulk, Export, Import, Scope},
@@ -54,7 +48,10 @@ impl Bulk for Redis {
 
     async fn reclaim(&self, deleted: &[Scope]) -> Result<(), EngineError> {
         for scope in deleted {
-            let mut steps: Vec<_> = scope.queues.iter().map(|(config, _)| (queue_key(&config.queue), "landline_purge")).collect();
+            let mut steps = Vec::new();
+            for (config, _) in &scope.queues {
+                steps.push((self.node.queue(&config.queue).await?.key.to_string(), "landline_purge"));
+            }
             steps.push((topic_key(&scope.topic), "landline_trim"));
             for (key, function) in steps {
                 while self.node.on_topic(&key, function, |_| {}).await? == [Value::Int(1)] {}

@@ -15,7 +15,6 @@ use tokio::time::Instant;
 
 use super::{
     connection::Request,
-    keys::{queue_key, queue_of},
     library::function,
     node::{Node, array},
     records::text,
@@ -66,7 +65,8 @@ impl Node {
     }
 
     async fn compact_noted(&self, queue: &QueueRef, noted: &[u64]) -> Result<(), EngineError> {
-        let (key, mut partial) = (queue_key(queue), Vec::new());
+        let key = self.queue(queue).await?.key.clone();
+        let mut partial = Vec::new();
         for batch in noted.chunks(BATCH) {
             let mut get = cmd("HMGET");
             get.arg(format!("{key}:ch")).arg(batch);
@@ -78,7 +78,8 @@ impl Node {
 
     /// Compacts every sparse chunk of a subscription.
     pub async fn compact_queue(&self, queue: &QueueRef) -> Result<(), EngineError> {
-        let (key, mut cursor) = (queue_key(queue), String::from("0"));
+        let key = self.queue(queue).await?.key.clone();
+        let mut cursor = String::from("0");
         loop {
             let mut scan = cmd("HSCAN");
             scan.arg(format!("{key}:ch")).arg(&cursor).arg("COUNT").arg(BATCH);
@@ -107,7 +108,7 @@ impl Node {
         if !self.every_node_reads(REVISION).await? {
             return Err(EngineError::Unavailable("an older node is running".into()));
         }
-        let key = queue_key(queue);
+        let key = self.queue(queue).await?.key.clone();
         while !chunks.is_empty() {
             let mut call = function("landline_compact", &[&key]);
             call.arg(self.header(0)).arg(&chunks[..chunks.len().min(BATCH)]);
@@ -129,8 +130,8 @@ impl Node {
     async fn compact_all(&self) -> Result<(), EngineError> {
         let mut result = Ok(());
         for key in self.registered().await? {
-            if let Some(queue) = queue_of(&key) {
-                result = result.and(self.compact_queue(&queue).await);
+            if let Some(view) = self.queue_at(&key) {
+                result = result.and(self.compact_queue(&view.queue).await);
             }
         }
         result

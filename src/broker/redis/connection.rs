@@ -9,6 +9,7 @@ mod cluster;
 mod dial;
 mod functions;
 mod link;
+mod listener;
 mod replication;
 mod request;
 mod sentinels;
@@ -28,6 +29,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::{
     blocking::Dedicated,
+    listener::Heard,
     replication::Mark,
     request::{Failure, Request},
 };

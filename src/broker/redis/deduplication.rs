@@ -1,7 +1,7 @@
 //! Duplicate detection. The function that assigns message IDs also looks the keys up and records them; see
 //! `lua/deduplication.lua`. If it finds duplicates it stores nothing, and the node publishes again without them.
 //!
-//! In a Cluster, the queues get their copies in later steps. So the topic stores the messages and their targets together with
+//! If a topic has a queue in another slot, the queues get their copies in later steps. So the topic stores the messages and their targets together with
 //! the keys, as an *unfinished* publish, until every copy is durable. Any node can finish it, and each queue accepts it only once.
 //! A duplicate is confirmed only when no unfinished publish can contain its first copy.
 
@@ -104,7 +104,8 @@ impl Node {
         let mut indexes: Vec<u32> = (0..append.messages.len() as u32).collect();
         let (mut duplicates, mut forgotten) = (Vec::new(), 0);
         // While a shard is failing, finishing an earlier publish comes first, so that the topic does not collect more of them.
-        let has_failed = |target: &Target| self.queue(&target.queue).put_failed.load(Ordering::Relaxed);
+        let has_failed =
+            |target: &Target| self.queue_if_known(&target.queue).is_some_and(|queue| queue.put_failed.load(Ordering::Relaxed));
         let mut abandoned_ms = if self.shards.is_cluster() && append.targets.iter().any(has_failed) { 0 } else { ABANDONED_MS };
         let publish_time_ms = loop {
             let encoded = encode_keys(keys, &hashes, std::mem::replace(&mut abandoned_ms, ABANDONED_MS));

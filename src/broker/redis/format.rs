@@ -6,13 +6,20 @@ use super::{codec::foreign_data, connection::Request, node::Node, records::CATAL
 use crate::broker::EngineError;
 
 /// The same as `FORMAT` in `lua/library.lua`.
-pub const FORMAT: &str = "1";
+const FORMAT: &str = "1";
+/// The format of a colocated queue, and of the catalog while there is one. Earlier releases could not find such a queue, and
+/// this makes them refuse to run.
+pub const COLOCATED_FORMAT: &str = "2";
 
-/// The error for a key whose `v` field is not [`FORMAT`].
+pub fn is_supported(format: &[u8]) -> bool {
+    format == FORMAT.as_bytes() || format == COLOCATED_FORMAT.as_bytes()
+}
+
+/// The error for a key whose `v` field is not supported.
 pub fn unsupported(key: &str, format: &str) -> EngineError {
     match format.parse::<u32>() {
         Ok(_) => EngineError::UnsupportedVersion(format!(
-            "Redis key {key} has format {format}, and this release reads format {FORMAT}; upgrade Landline"
+            "Redis key {key} has format {format}, and this release reads formats up to {COLOCATED_FORMAT}; upgrade Landline"
         )),
         Err(_) => foreign_data(key),
     }
@@ -33,13 +40,21 @@ impl Node {
     }
 
     async fn check_format_of(&self, key: &str) -> Result<(), EngineError> {
+        match self.format_of(key).await? {
+            Some(format) if !is_supported(format.as_bytes()) => Err(unsupported(key, &format)),
+            Some(format) if format == COLOCATED_FORMAT && !self.shards.is_cluster() => Err(EngineError::UnsupportedVersion(
+                format!("Redis key {key} has format {format}, which needs a Cluster; move the data with backup and restore"),
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) async fn format_of(&self, key: &str) -> Result<Option<String>, EngineError> {
         let mut get = cmd("HGET");
         get.arg(key).arg("v");
         match self.shards.call(slot_of(key), &Request::One(get)).await?.pop() {
-            Some(Value::BulkString(found)) if found != FORMAT.as_bytes() => {
-                Err(unsupported(key, &String::from_utf8_lossy(&found)))
-            }
-            _ => Ok(()),
+            Some(Value::BulkString(found)) => Ok(Some(String::from_utf8_lossy(&found).into_owned())),
+            _ => Ok(None),
         }
     }
 }

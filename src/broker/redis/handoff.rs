@@ -8,7 +8,7 @@
 //! later ones without counting an attempt. So a notification that is lost, late or unwanted needs only a lease call or a
 //! withdrawal, and messages never overtake each other between the two connections.
 //!
-//! A Cluster has no handoff, because it sends every notification to all of its servers.
+//! In a Cluster, only colocated queues have handoffs. They use a shard channel, because other notifications go to every server.
 
 use std::{
     collections::VecDeque,
@@ -21,7 +21,7 @@ use redis::{Cmd, Value};
 use tokio::sync::Notify;
 use tokio_util::task::TaskTracker;
 
-use super::{codec::Reader, connection::Mark, keys::queue_of, lease::Share, node::Node, queue::QueueView};
+use super::{codec::Reader, connection::Mark, lease::Share, node::Node, queue::QueueView};
 use crate::broker::{Demand, EngineError, Session};
 
 /// Marks a notification with leased messages.
@@ -149,7 +149,7 @@ impl Node {
     /// # Errors
     /// [`EngineError::Damaged`] if it cannot be decoded.
     pub fn receive_handoff(self: &Arc<Self>, key: &str, mut from: Reader) -> Result<(), EngineError> {
-        let Some(queue) = self.known_queue(key).or_else(|| queue_of(key).map(|queue| self.queue(&queue))) else { return Ok(()) };
+        let Some(queue) = self.queue_at(key) else { return Ok(()) };
         let (id, previous) = (from.u64()?, from.u64()?);
         self.observe(from.u64()?);
         self.arm(&queue.key, from.u64()?);

@@ -72,8 +72,8 @@ async fn keys_of(node: &Node, subscription: &str) -> Result<Vec<String>, EngineE
 }
 
 async fn describe(node: &Arc<Node>, subscription: &str, key: &str, out: &mut String) -> Result<(), EngineError> {
-    let queue = queue_of(key).ok_or(EngineError::Gone)?;
-    let (view, stats) = (node.queue(&queue), node.stats(&queue).await?);
+    let view = node.queue_at(key).ok_or(EngineError::Gone)?;
+    let stats = node.stats(&view.queue).await?;
     let now_ms = node.now_ms();
     let mut line = |name: &str, value: String| {
         // Writing to a string does not fail.

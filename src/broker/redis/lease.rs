@@ -197,7 +197,7 @@ impl Node {
     /// # Errors
     /// Those of the `Engine` trait.
     pub async fn lease(self: &Arc<Self>, demand: Demand, mut room: Room) -> Result<Fetched<Vec<Leased>>, EngineError> {
-        let queue = self.queue(&demand.queue);
+        let queue = self.queue(&demand.queue).await?;
         if demand.is_streaming() && !queue.is_suspect(demand.session.id) {
             let claim = queue.handoff.lock().claim(&demand, self.now_ms());
             match claim {
@@ -297,7 +297,7 @@ impl Node {
         let session = &first.demand.session;
         let stands = asks.len() == 1
             && first.demand.mode == LeaseMode::Prefetching
-            && !self.shards.is_cluster()
+            && (!self.shards.is_cluster() || queue.is_colocated())
             && queue.is_only_session(session);
         let standing = stands.then(|| (self.publish_number(), &first.demand, first.mark.clone()));
         call.arg(waiters.other_count).arg(u8::from(waiters.has_idle_other)).arg(queue.handoff.lock().replace(standing));
@@ -305,6 +305,7 @@ impl Node {
             let session = &ask.demand.session;
             call.arg(ask.encode(self.session_name(session.id), waits, &queue.in_grace(&ask.demand)));
         }
+        self.listen_to_shard(queue);
         let wakes = queue.begin_lease();
         let called = self.shards.call(queue.slot, &Request::One(call)).await;
         sessions.iter().for_each(|session| queue.answered(session));
@@ -434,7 +435,7 @@ impl Node {
         hold_ms: u64,
         room: &mut Room,
     ) -> Result<Vec<DeadLetter>, EngineError> {
-        let queue = self.queue(queue);
+        let queue = self.queue(queue).await?;
         let call = |call: &mut Cmd| {
             call.arg(max).arg(hold_ms).arg(DEAD_LETTER_BYTES);
         };

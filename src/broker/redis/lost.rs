@@ -16,7 +16,7 @@ use super::{
     records::{CATALOG, Note, text},
     slots::slot_of,
 };
-use crate::broker::{Change, Effect, EngineError, Expect, Kind, Record};
+use crate::broker::{Change, Effect, EngineError, Expect, Kind, Placement, Record};
 
 fn opening_effect(note: &[u8]) -> Result<Effect, EngineError> {
     Note::read(note).map(|note| note.effect).map_err(|_| foreign_data(&format!("{CATALOG}:e")))
@@ -72,7 +72,7 @@ impl Node {
             }
             let change = Change { kind, name, expect: Expect::Version(record.version), body: Some(record.body), effect };
             let name = change.name.clone();
-            match self.change(change).await {
+            match self.change(change, Placement::default()).await {
                 Ok(_) => {
                     tracing::warn!(name, "Redis lost this resource's data; it is reopened empty");
                     Ok(true)

@@ -19,12 +19,12 @@ use super::{
     full::Fullness,
     handoff::Recent,
     kept::Kept,
-    keys::queue_key,
     library::function,
+    placement::Queues,
     publish::Publisher,
     queue::QueueView,
 };
-use crate::broker::{EngineError, Event, QueueRef, Urgency, clock::StoreClock};
+use crate::broker::{EngineError, Event, Urgency, clock::StoreClock};
 
 /// A due time that never comes: the largest number the library can tell.
 pub const NEVER: u64 = (1 << 53) - 1;
@@ -34,8 +34,6 @@ const RETRY_FOR: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Events a slow follower may be behind before it must read everything again.
 const EVENTS: usize = 4096;
-/// Queues remembered before those not in use are forgotten.
-const MAX_IDLE_QUEUES: usize = 100_000;
 
 /// When each queue has something due.
 #[derive(Default)]
@@ -83,7 +81,7 @@ pub struct Node {
     pub events: broadcast::Sender<Event>,
     pub timers: Mutex<Timers>,
     pub timer_changed: Notify,
-    pub queues: Mutex<HashMap<Arc<str>, Arc<QueueView>>>,
+    pub queues: Mutex<Queues>,
     pub publishers: Mutex<HashMap<Arc<str>, Arc<Publisher>>>,
     pub kept: Kept,
     pub recent: Recent,
@@ -246,23 +244,6 @@ impl Node {
 
     // ---- queues
 
-    pub fn queue(&self, queue: &QueueRef) -> Arc<QueueView> {
-        let key = queue_key(queue);
-        let mut queues = self.queues.lock();
-        if let Some(view) = queues.get(key.as_str()) {
-            return view.clone();
-        }
-        let view = QueueView::new(queue.clone());
-        if queues.len() > MAX_IDLE_QUEUES {
-            queues.retain(|_, q| Arc::strong_count(q) > 1 || q.is_in_use());
-        }
-        queues.entry(view.key.clone()).or_insert_with(|| Arc::new(view)).clone()
-    }
-
-    pub fn known_queue(&self, key: &str) -> Option<Arc<QueueView>> {
-        self.queues.lock().get(key).cloned()
-    }
-
     /// Reads what every queue function answers first, and passes on what it says.
     ///
     /// # Errors
@@ -329,7 +310,7 @@ impl Node {
             call.arg(self.header(queue.seen()));
             build(&mut call);
             let response = if urgency == Urgency::CanWait && !repeated {
-                self.shards.call_batched(queue.slot, call, queue.woken.notified()).await
+                self.shards.call_batched(queue.slot, queue.queue.incarnation, call, queue.woken.notified()).await
             } else {
                 self.shards.call(queue.slot, &Request::One(call)).await
             };

@@ -8,14 +8,15 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use redis::{Cmd, Value, cmd};
 
-use self::merged::MergedPublish;
+use self::{cluster::IdBlock, merged::MergedPublish};
 use super::{
     codec::{Part, Reader, encode_chunk},
     connection::{Failure, Request},
     deduplication::Obstacle,
-    keys::{queue_key, topic_key},
+    keys::topic_key,
     library::{function, function_over},
     node::{Node, array, bytes},
+    queue::QueueView,
     slots::slot_of,
 };
 use crate::broker::{
@@ -123,23 +124,32 @@ impl Node {
         publisher: &Publisher,
         attempt: &Attempt<'_>,
     ) -> Result<Result<Receipt, Obstacle>, EngineError> {
-        let published = if self.shards.is_cluster() {
-            self.publish_in_steps(publisher, attempt).await
-        } else {
-            self.publish_at_once(publisher, attempt).await
-        };
-        match published {
+        match self.publish_by_placement(publisher, attempt).await {
             // It has other versions of its route now.
             Err(EngineError::Gone) if self.reopen_here(&publisher.key).await? => Err(EngineError::Stale),
             published => published,
         }
     }
 
+    async fn publish_by_placement(
+        &self,
+        publisher: &Publisher,
+        attempt: &Attempt<'_>,
+    ) -> Result<Result<Receipt, Obstacle>, EngineError> {
+        let targets: Vec<_> = attempt.append.targets.iter().map(|target| &target.queue).collect();
+        let queues = self.views_of(&targets).await?;
+        let is_together = !self.shards.is_cluster() || queues.iter().all(|queue| queue.slot == publisher.slot);
+        if is_together && let Some(published) = self.publish_at_once(publisher, attempt, &queues).await? {
+            return Ok(published);
+        }
+        Box::pin(self.publish_in_steps(publisher, attempt)).await
+    }
+
     fn read_receipt(
         &self,
         publisher: &Publisher,
-        attempt: &Attempt,
         (head, rest): &(Bytes, Vec<Value>),
+        may_be_unfinished: bool,
     ) -> Result<Result<Receipt, Obstacle>, EngineError> {
         if head.is_empty() {
             return Obstacle::read(&publisher.key, rest).map(Err);
@@ -148,31 +158,58 @@ impl Node {
         let (first_id, ms) = (from.u64()?, from.u64()?);
         self.observe(from.u64()?);
         let (logged, forgotten, oldest) = (from.u8()? == 1, from.u64()?, from.u64()?);
-        let oldest_unfinished = (attempt.keys.is_some() && self.shards.is_cluster()).then_some(oldest);
+        let oldest_unfinished = may_be_unfinished.then_some(oldest);
         Ok(Ok(Receipt { first_id, ms, logged, forgotten, oldest_unfinished }))
     }
 
-    /// All keys are on one server: one transaction writes the payload and takes it into every queue.
+    /// One transaction writes the payload and takes it into every queue. In a Cluster, it stores nothing and returns `None` if
+    /// the shard lacks a queue, which then has to be reopened.
     async fn publish_at_once(
         &self,
         publisher: &Publisher,
         attempt: &Attempt<'_>,
-    ) -> Result<Result<Receipt, Obstacle>, EngineError> {
-        let append = attempt.append;
+        queues: &[Arc<QueueView>],
+    ) -> Result<Option<Result<Receipt, Obstacle>>, EngineError> {
         let mark = self.shards.mark_publish(publisher.slot, &publisher.key).await?;
+        let answer =
+            match self.send_with_ids(publisher, attempt, |block| self.atomic_publish(publisher, attempt, queues, block)).await? {
+                Err(Failure::Refused(code, _)) if code == "LLMISSING" => return Ok(None),
+                answer => answer?,
+            };
+        let receipt = self.read_receipt(publisher, &answer, false)?;
+        for (queue, head) in queues.iter().zip(&answer.1).filter(|_| receipt.is_ok()) {
+            let head = bytes(head)?;
+            if !head.is_empty() {
+                self.take_short_head(queue, head)?;
+            }
+        }
+        self.barrier(publisher.slot, &publisher.key, mark).await?;
+        Ok(Some(receipt))
+    }
+
+    fn atomic_publish(
+        &self,
+        publisher: &Publisher,
+        attempt: &Attempt<'_>,
+        queues: &[Arc<QueueView>],
+        block: IdBlock,
+    ) -> Result<Request, EngineError> {
+        let append = attempt.append;
         let id = self.payload_id();
         let whole = whole_chunk(id, append)?;
         let mut commands = vec![set(&publisher.key, id, &whole)];
-        let keys: Vec<String> = append.targets.iter().map(|t| queue_key(&t.queue)).collect();
+        // `function` explains the key that never exists.
+        let absent = self.shards.is_cluster().then(|| format!("{}:-", publisher.key));
         let mut names = vec![&*publisher.key];
-        names.extend(keys.iter().map(String::as_str));
-        let mut call = function_over("landline_publish", &names);
+        names.extend(queues.iter().map(|queue| &*queue.key).chain(absent.as_deref()));
+        let mut call =
+            function_over(if self.shards.is_cluster() { "landline_publish_in_slot" } else { "landline_publish" }, &names);
         call.arg(self.header(0)).arg(append.route_version).arg(append.messages.len()).arg(self.node_hex()).arg(attempt.number);
         call.arg(whole.description.as_slice()).arg(left_out(&append.targets));
         let mut takers = (append.targets.iter().filter(|t| t.filtered.is_empty()).count() as u32).to_le_bytes().to_vec();
-        append.targets.iter().for_each(|target| takers.extend(self.queue(&target.queue).seen().to_le_bytes()));
+        queues.iter().for_each(|queue| takers.extend(queue.seen().to_le_bytes()));
         call.arg(takers);
-        for (target, key) in append.targets.iter().zip(&keys) {
+        for (target, queue) in append.targets.iter().zip(queues) {
             if target.filtered.is_empty() {
                 call.arg("");
                 continue;
@@ -180,7 +217,7 @@ impl Node {
             let id = self.payload_id();
             match encode_chunk(id, &append.messages, &target.filtered) {
                 Some(part) => {
-                    commands.push(set(key, id, &part));
+                    commands.push(set(&queue.key, id, &part));
                     call.arg(part.description.as_slice());
                 }
                 None => {
@@ -189,18 +226,11 @@ impl Node {
             }
         }
         call.arg(&attempt.keys);
-        commands.push(call);
-        let request = Request::Atomic(commands);
-        let answer = self.send_once(publisher, attempt.number, &request).await?;
-        let receipt = self.read_receipt(publisher, attempt, &answer)?;
-        for (target, head) in append.targets.iter().zip(&answer.1).filter(|_| receipt.is_ok()) {
-            let head = bytes(head)?;
-            if !head.is_empty() {
-                self.take_short_head(&self.queue(&target.queue), head)?;
-            }
+        if self.shards.is_cluster() {
+            call.arg(block.first).arg(block.size);
         }
-        self.barrier(publisher.slot, &publisher.key, mark).await?;
-        Ok(receipt)
+        commands.push(call);
+        Ok(Request::Atomic(commands))
     }
 
     /// Sends a publish; when its answer is lost, asks whether it happened before it is sent again.

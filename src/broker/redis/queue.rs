@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 
 use super::{
     handoff::Handoff,
-    keys::queue_key,
+    keys::colocated_tag,
     lease::{Ask, Response},
     slots::slot_of,
 };
@@ -80,8 +80,7 @@ pub struct QueueView {
 }
 
 impl QueueView {
-    pub fn new(queue: QueueRef) -> Self {
-        let key: Arc<str> = queue_key(&queue).into();
+    pub fn new(queue: QueueRef, key: Arc<str>) -> Self {
         Self {
             queue,
             slot: slot_of(&key),
@@ -96,6 +95,11 @@ impl QueueView {
             expired: AtomicU64::new(0),
             view: Mutex::default(),
         }
+    }
+
+    /// Whether the queue has its topic's hash tag.
+    pub fn is_colocated(&self) -> bool {
+        colocated_tag(&self.key).is_some()
     }
 
     pub fn seen(&self) -> u64 {

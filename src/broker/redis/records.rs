@@ -12,13 +12,13 @@ use redis::Value;
 use super::{
     codec::{Reader, foreign_data},
     connection::{Mark, Request},
-    keys::{queue_key, topic_key},
+    keys::{colocated_tag, queue_key, topic_key},
     library::function,
     node::{NEVER, Node, array, bytes},
     slots::slot_of,
 };
 use crate::broker::{
-    Attached, Change, Effect, EngineError, Expect, Kind, QueueConfig, QueueRef, Record, Route, TopicConfig, TopicRef,
+    Attached, Change, Effect, EngineError, Expect, Kind, Placement, QueueConfig, QueueRef, Record, Route, TopicConfig, TopicRef,
 };
 
 /// Where all records lie.
@@ -27,6 +27,10 @@ pub const CATALOG: &str = "gcp.catalog.{landline}";
 const MAX_LOOKS: usize = 20;
 /// Notes of changes older than this are taken for left behind: far longer than a change takes.
 pub const STALE_NOTE_SECONDS: u64 = 10;
+
+/// The first byte of a note about a colocated queue. No effect has this number, so an earlier release cannot decode the note and
+/// carry it out on the wrong keys.
+const COLOCATED_NOTE: u8 = 0x7f;
 
 /// Keys, each with the mark of its slot.
 type Marks = Vec<(String, Option<Mark>)>;
@@ -67,8 +71,13 @@ impl Note {
     /// # Errors
     /// [`EngineError::Damaged`].
     pub fn read(stored: &[u8]) -> Result<Self, EngineError> {
-        postcard::from_bytes(stored)
+        postcard::from_bytes(stored.strip_prefix(&[COLOCATED_NOTE]).unwrap_or(stored))
             .map_err(|e| EngineError::Damaged(format!("cannot decode the intent record of a change: {e}")))
+    }
+
+    fn encode(&self, is_colocated: bool) -> Result<Vec<u8>, EngineError> {
+        let prefix = if is_colocated { vec![COLOCATED_NOTE] } else { Vec::new() };
+        postcard::to_extend(self, prefix).map_err(|e| EngineError::Damaged(format!("an effect can't be encoded: {e}")))
     }
 }
 
@@ -81,17 +90,27 @@ fn read_pending(name: &str, pending: &[u8]) -> Result<(u64, u64, Note), EngineEr
     read(Reader(pending)).map_err(|_: EngineError| foreign_data(&format!("{CATALOG}:i (for {name})")))
 }
 
-/// The keys a change leaves something at, one a slot that may be on a server of its own.
-fn touched(effect: &Effect) -> Vec<String> {
-    let mut keys = vec![CATALOG.to_owned()];
+/// The queue that an effect concerns.
+fn queue_in(effect: &Effect) -> Option<&QueueRef> {
     match effect {
-        Effect::None => {}
-        Effect::OpenTopic(config) => keys.push(topic_key(&config.topic)),
-        Effect::CloseTopic(topic) | Effect::DropSnapshot { topic, .. } => keys.push(topic_key(topic)),
-        Effect::OpenQueue(config) => keys.extend([queue_key(&config.queue), topic_key(&config.topic)]),
-        Effect::DetachQueue(queue) | Effect::CloseQueue(queue) | Effect::TakeSnapshot { queue, .. } => {
-            keys.push(queue_key(queue))
-        }
+        Effect::OpenQueue(QueueConfig { queue, .. })
+        | Effect::DetachQueue(queue)
+        | Effect::CloseQueue(queue)
+        | Effect::TakeSnapshot { queue, .. } => Some(queue),
+        Effect::None | Effect::OpenTopic(_) | Effect::CloseTopic(_) | Effect::DropSnapshot { .. } => None,
+    }
+}
+
+/// The keys a change leaves something at, one a slot that may be on a server of its own. `queue` is the key of its queue.
+fn touched(effect: &Effect, queue: Option<&str>) -> Vec<String> {
+    let mut keys = vec![CATALOG.to_owned()];
+    keys.extend(queue.map(str::to_owned));
+    match effect {
+        Effect::OpenTopic(TopicConfig { topic, .. })
+        | Effect::OpenQueue(QueueConfig { topic, .. })
+        | Effect::CloseTopic(topic)
+        | Effect::DropSnapshot { topic, .. } => keys.push(topic_key(topic)),
+        Effect::None | Effect::DetachQueue(_) | Effect::CloseQueue(_) | Effect::TakeSnapshot { .. } => {}
     }
     keys
 }
@@ -141,13 +160,24 @@ impl Node {
 
     /// Carries out a change. Returns once it is durable, or the state that ruled it out is: a retry conflicts with its own
     /// first attempt, which the replicas may lack.
-    pub async fn change(self: &Arc<Self>, change: Change) -> Result<u64, EngineError> {
-        let marks = self.marks(touched(&change.effect)).await?;
-        let changed = self.change_now(change).await;
+    pub async fn change(self: &Arc<Self>, change: Change, placement: Placement) -> Result<u64, EngineError> {
+        let queue = match (&change.effect, change.expect) {
+            (Effect::OpenQueue(config), Expect::Absent) => Some(self.place(config, placement).await?),
+            (effect, _) => self.queue_key_in(effect).await?,
+        };
+        let marks = self.marks(touched(&change.effect, queue.as_deref())).await?;
+        let changed = self.change_now(change, queue.as_deref()).await;
         if matches!(changed, Ok(_) | Err(EngineError::Conflict(_) | EngineError::Gone)) {
             self.barriers(marks).await?;
         }
         changed
+    }
+
+    async fn queue_key_in(&self, effect: &Effect) -> Result<Option<String>, EngineError> {
+        match queue_in(effect) {
+            Some(queue) => Ok(Some(self.queue(queue).await?.key.to_string())),
+            None => Ok(None),
+        }
     }
 
     async fn marks(&self, keys: Vec<String>) -> Result<Marks, EngineError> {
@@ -166,13 +196,14 @@ impl Node {
         Ok(())
     }
 
-    async fn change_now(self: &Arc<Self>, change: Change) -> Result<u64, EngineError> {
+    /// `queue` is the key of the queue that the change concerns.
+    async fn change_now(self: &Arc<Self>, change: Change, queue: Option<&str>) -> Result<u64, EngineError> {
         let kind = code(change.kind);
         let creates = change.expect == Expect::Absent;
+        let colocated = queue.filter(|key| colocated_tag(key).is_some());
         let note = match &change.effect {
             Effect::None => Vec::new(),
-            effect => postcard::to_allocvec(&Note { effect: effect.clone(), creates })
-                .map_err(|e| EngineError::Damaged(format!("an effect can't be encoded: {e}")))?,
+            effect => Note { effect: effect.clone(), creates }.encode(colocated.is_some())?,
         };
         // A full Redis rejects only new resources. Anything else may be needed to free memory or to keep a node running.
         let essential = !creates || matches!(change.kind, Kind::Policy | Kind::System);
@@ -186,6 +217,9 @@ impl Node {
             };
             begin.arg(u8::from(change.body.is_some())).arg(change.body.as_deref().unwrap_or_default()).arg(&note[..]);
             begin.arg(events_channel(self.shards.database()));
+            if let (Effect::OpenQueue(config), Some(key), true) = (&change.effect, colocated, creates) {
+                begin.arg(queue_key(&config.queue)).arg(key);
+            }
             let begun = self.catalog(begin).await;
             // Many consumers create their subscription at startup, and go on if it exists.
             if let Err(EngineError::Full(_)) = begun
@@ -197,6 +231,9 @@ impl Node {
             match answer.as_slice() {
                 [Value::Int(0), Value::Int(version)] => {
                     let version = *version as u64;
+                    if let Some(key) = queue {
+                        self.queue_at(key);
+                    }
                     if !note.is_empty() {
                         self.complete(kind, &change.name, version, &change.effect, creates).await?;
                     }
@@ -264,24 +301,32 @@ impl Node {
         effect: &Effect,
         creates: bool,
     ) -> Result<(), EngineError> {
+        let key = self.queue_key_in(effect).await?;
         // A record must imply its effect after any failover. On a single server, the order of the writes ensures that.
-        let marks = if self.shards.is_cluster() { self.marks(touched(effect)).await? } else { Marks::new() };
+        let marks = if self.shards.is_cluster() { self.marks(touched(effect, key.as_deref())).await? } else { Marks::new() };
         let done = self.carry_out(name, effect, creates).await;
         if done.is_ok() {
             self.barriers(marks).await?;
         }
+        let key = key.unwrap_or_default();
         let (registered, given_up) = match (&done, effect) {
             (Err(EngineError::Gone), _) | (Err(EngineError::Full(_)), Effect::TakeSnapshot { .. }) => (String::new(), true),
             (Err(e), _) => return Err(e.clone()),
-            (Ok(()), Effect::OpenQueue(config)) => (format!("+{}", queue_key(&config.queue)), false),
-            (Ok(()), Effect::DetachQueue(queue)) => (format!("={}", queue_key(queue)), false),
-            (Ok(()), Effect::CloseQueue(queue)) => (format!("-{}", queue_key(queue)), false),
+            (Ok(()), Effect::OpenQueue(_)) => (format!("+{key}"), false),
+            (Ok(()), Effect::DetachQueue(_)) => (format!("={key}"), false),
+            (Ok(()), Effect::CloseQueue(_)) => (format!("-{key}"), false),
             (Ok(()), Effect::OpenTopic(config)) => (format!("+{}", topic_key(&config.topic)), false),
             (Ok(()), Effect::CloseTopic(topic)) => (format!("-{}", topic_key(topic)), false),
             _ => (String::new(), false),
         };
         let mut end = function("landline_end_change", &[CATALOG]);
         end.arg(kind).arg(name).arg(version).arg(registered).arg(events_channel(self.shards.database())).arg(u8::from(given_up));
+        let removed = match effect {
+            Effect::OpenQueue(config) if creates && given_up => Some(&config.queue),
+            Effect::CloseQueue(queue) if !given_up => Some(queue),
+            _ => None,
+        };
+        end.arg(removed.filter(|_| colocated_tag(&key).is_some()).map(queue_key));
         let ended = self.catalog(end).await? == [Value::Int(1)];
         if ended && let (Err(EngineError::Full(_)), Effect::TakeSnapshot { snapshot, queue }) = (&done, effect) {
             self.abandon_snapshot(*snapshot, queue).await?;
@@ -322,7 +367,8 @@ impl Node {
         let call = |call: &mut redis::Cmd| {
             call.arg(version);
         };
-        self.on_queue(&self.queue(queue), "landline_renew_queue", call).await
+        let view = self.queue(queue).await?;
+        self.on_queue(&view, "landline_renew_queue", call).await
     }
 
     /// Carries out a change's effect. May be repeated.
@@ -339,7 +385,7 @@ impl Node {
                     Err(EngineError::Gone) if self.topic_of(queue).await?.is_none() => {}
                     detached => detached?,
                 }
-                self.purge_later(queue_key(queue));
+                self.purge_later(self.queue(queue).await?.key.to_string());
                 Ok(())
             }
             Effect::TakeSnapshot { snapshot, queue } => self.take_snapshot(*snapshot, queue).await,
@@ -382,7 +428,8 @@ impl Node {
     }
 
     async fn open_queue(self: &Arc<Self>, name: &str, config: &QueueConfig, creates: bool) -> Result<(), EngineError> {
-        let (queue, topic) = (self.queue(&config.queue), topic_key(&config.topic));
+        let queue = self.queue(&config.queue).await?;
+        let topic = topic_key(&config.topic);
         let known = if creates { false } else { self.topic_of(&config.queue).await?.is_some() };
         if !known {
             self.read_route(&topic, false).await?;
@@ -393,7 +440,7 @@ impl Node {
             call.arg(config.max_delivery_attempts.unwrap_or(0))
                 .arg(config.retention_ms.min(NEVER))
                 .arg(u8::from(config.retain_acked));
-            call.arg(&topic).arg(name);
+            call.arg(&topic).arg(name).arg(queue.is_colocated());
         };
         self.on_queue(&queue, "landline_open_queue", call).await?;
         if known {
@@ -413,10 +460,10 @@ impl Node {
 
     /// The topic a queue was made for, and the subscription's name; nothing when there is no such queue.
     pub async fn topic_of(&self, queue: &QueueRef) -> Result<Option<(String, String)>, EngineError> {
-        let key = queue_key(queue);
+        let view = self.queue(queue).await?;
         let mut get = redis::cmd("HMGET");
-        get.arg(&key).arg("t").arg("n");
-        match array(self.shards.call(slot_of(&key), &Request::One(get)).await?)?.as_slice() {
+        get.arg(&*view.key).arg("t").arg("n");
+        match array(self.shards.call(view.slot, &Request::One(get)).await?)?.as_slice() {
             [topic @ Value::BulkString(_), name @ Value::BulkString(_)] => Ok(Some((text(topic)?, text(name)?))),
             _ => Ok(None),
         }
@@ -424,7 +471,7 @@ impl Node {
 
     /// A queue that Redis has lost or purged is only removed from its topic's route.
     async fn detach_queue(&self, name: &str, queue: &QueueRef) -> Result<(), EngineError> {
-        let view = self.queue(queue);
+        let view = self.queue(queue).await?;
         let stored = self.topic_of(queue).await?;
         let exists = stored.is_some();
         let topic = match stored {
@@ -461,8 +508,8 @@ impl Node {
         };
         let mut subscriptions = Vec::new();
         for pair in pairs.chunks_exact(2) {
-            let queue = super::keys::queue_of(&text(&pair[1])?).ok_or_else(|| foreign_data(&format!("{key}:rt")))?;
-            subscriptions.push(Attached { name: text(&pair[0])?, incarnation: queue.incarnation });
+            let view = self.queue_at(&text(&pair[1])?).ok_or_else(|| foreign_data(&format!("{key}:rt")))?;
+            subscriptions.push(Attached { name: text(&pair[0])?, incarnation: view.queue.incarnation });
         }
         subscriptions.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(Route { version: *version as u64, subscriptions })

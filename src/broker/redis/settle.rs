@@ -93,7 +93,7 @@ impl Node {
         tokens: &[LeaseToken],
         urgency: Urgency,
     ) -> Result<Vec<Outcome>, EngineError> {
-        let queue = self.queue(queue);
+        let queue = self.queue(queue).await?;
         let (groups, places) = group(tokens.iter().copied());
         let mark = self.mark(queue.slot).await?;
         let results = self.settle(urgency, &queue, "landline_acknowledge", b"", &groups).await?;
@@ -107,7 +107,8 @@ impl Node {
     /// Tells which acks would overtake an earlier message of their ordering key.
     pub async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
         let call = |call: &mut Cmd| tokens.iter().for_each(|token| _ = call.arg(pack_token(token)));
-        let reply = self.on_queue(&self.queue(queue), "landline_ack_order", call).await?;
+        let queue = self.queue(queue).await?;
+        let reply = self.on_queue(&queue, "landline_ack_order", call).await?;
         let outcome = |letter: &u8| match letter {
             b'D' => Outcome::Done,
             b'R' => Outcome::Retry,
@@ -126,7 +127,7 @@ impl Node {
         changes: &[DeadlineChange],
         urgency: Urgency,
     ) -> Result<Vec<Outcome>, EngineError> {
-        let queue = self.queue(queue);
+        let queue = self.queue(queue).await?;
         // Google's clients send the first extension and the ack of a message at about the same time.
         if queue.has_acknowledged(changes.iter().map(|change| change.token)) {
             return Ok(vec![Outcome::Done; changes.len()]);
@@ -188,7 +189,7 @@ impl Node {
     /// # Errors
     /// Those of the `Engine` trait.
     pub async fn release(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<(), EngineError> {
-        let queue = self.queue(queue);
+        let queue = self.queue(queue).await?;
         // If a failover lost the release, the session would get the later messages of an ordering key first.
         let mark = self.mark(queue.slot).await?;
         self.release_on_primary(&queue, tokens).await?;
@@ -203,7 +204,7 @@ impl Node {
 
     /// Defers messages. Each group is followed by the times of its messages, in the order of their indexes.
     pub async fn defer(&self, queue: &QueueRef, deferrals: &[Deferral], record_version: u64) -> Result<(), EngineError> {
-        let queue = self.queue(queue);
+        let queue = self.queue(queue).await?;
         let (groups, places) = group(deferrals.iter().map(|deferral| deferral.token));
         let mut encoded: Vec<Vec<u8>> = groups.iter().map(Group::encode).collect();
         let times: BTreeMap<_, _> =
@@ -228,7 +229,8 @@ impl Node {
         let node = self.clone();
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
-                let (queue, mut backoff) = (node.queue(&queue), RELEASE_RETRIES);
+                let Ok(queue) = node.queue(&queue).await else { return };
+                let mut backoff = RELEASE_RETRIES;
                 while let Err(error) = node.release_on_primary(&queue, &tokens).await {
                     tracing::debug!(queue = %queue.key, %error, "cannot release messages");
                     if !matches!(error, EngineError::Unavailable(_)) || !backoff.wait_unless(node.shards.stopped()).await {
@@ -276,7 +278,7 @@ impl Node {
     /// # Errors
     /// Those of the `Engine` trait.
     pub async fn settle_dead_letters(&self, queue: &QueueRef, tokens: &[LeaseToken], forwarded: bool) -> Result<(), EngineError> {
-        let queue = self.queue(queue);
+        let queue = self.queue(queue).await?;
         let mark = self.mark(queue.slot).await?;
         for part in tokens.chunks(GROUPS_PER_CALL) {
             let call = |call: &mut Cmd| {

@@ -23,7 +23,7 @@ impl Node {
     pub async fn take_snapshot(self: &Arc<Self>, snapshot: u64, queue: &QueueRef) -> Result<(), EngineError> {
         let (topic, _) = self.topic_of(queue).await?.ok_or(EngineError::Gone)?;
         let mark = self.mark(slot_of(&topic)).await?;
-        let view = self.queue(queue);
+        let view = self.queue(queue).await?;
         let id = format!("{snapshot:x}");
         let name = format!("{topic}:sn:{id}");
         let opened = self

@@ -6,7 +6,7 @@ use redis::{Value, cmd};
 
 use super::{
     codec::Reader,
-    format::FORMAT,
+    format::is_supported,
     node::{NEVER, Node, bytes},
     queue::QueueView,
 };
@@ -24,7 +24,7 @@ const VERSION_AT: usize = 32;
 fn last_use_if_empty(fields: &Value) -> Option<u64> {
     let [format, config, state] = fields.as_sequence()? else { return None };
     let number = |field: &Value, at: usize| Reader(bytes(field).ok()?.get(at..)?).u64().ok();
-    let is_open = bytes(format).ok()? == FORMAT.as_bytes() && number(config, VERSION_AT)? != NEVER;
+    let is_open = is_supported(bytes(format).ok()?) && number(config, VERSION_AT)? != NEVER;
     (is_open && number(state, UNACKED_AT)? == 0 && number(state, STORED_AT)? == 0).then_some(number(state, USED_AT)?)
 }
 
@@ -38,7 +38,7 @@ impl Node {
     pub async fn quiet_stats(&self, queues: &[QueueRef]) -> HashMap<u64, QueueStats> {
         let mut found = HashMap::new();
         for batch in queues.chunks(BATCH) {
-            let views: Vec<_> = batch.iter().map(|queue| self.queue(queue)).collect();
+            let Ok(views) = self.views_of(&Vec::from_iter(batch)).await else { break };
             let reads = views.iter().map(|queue| {
                 let mut read = cmd("HMGET");
                 read.arg(&*queue.key).arg(&["v", "c", "s"]);
@@ -63,7 +63,7 @@ impl Node {
 
     /// The first message that is not scheduled is looked for only with `wants_first`.
     pub async fn schedule_stats(&self, queue: &QueueRef, wants_first: bool) -> Result<ScheduleStats, EngineError> {
-        let queue = self.queue(queue);
+        let queue = self.queue(queue).await?;
         let answer = self.on_queue(&queue, "landline_stats", |call| _ = call.arg(u8::from(wants_first))).await?;
         let Some(Value::Array(numbers)) = answer.get(3) else {
             return Err(EngineError::Damaged("unexpected response to a statistics request".into()));

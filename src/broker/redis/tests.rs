@@ -10,6 +10,7 @@ mod golden;
 mod handoff;
 mod model;
 mod nodes;
+mod placement;
 mod proxy;
 mod replication;
 mod rounds;

@@ -66,6 +66,7 @@ impl Node {
         self.complete_left_behind(STALE_NOTE_SECONDS).await?;
         self.check_catalog().await?;
         self.forget_idle_publishers();
+        self.leave_idle_channels();
         self.test_channel(watch).await?;
         let somebody_died = match self.find_dead(watch).await {
             Ok(died) => died,
@@ -166,18 +167,15 @@ impl Node {
     async fn look_at(self: &Arc<Self>, keys: &[String]) -> Result<(), EngineError> {
         for batch in keys.chunks(BATCH) {
             batch.iter().filter(|key| queue_of(key).is_none()).for_each(|topic| self.purge_later(topic.clone()));
-            let looks = batch.iter().filter_map(|key| queue_of(key)).map(|queue| {
-                let queue = self.queue(&queue);
-                async move {
-                    let what = if queue.has_waiting_sessions() {
-                        "1"
-                    } else if queue.is_in_use() {
-                        "3"
-                    } else {
-                        "0"
-                    };
-                    self.sweep(&queue, what).await;
-                }
+            let looks = batch.iter().filter_map(|key| self.queue_at(key)).map(|queue| async move {
+                let what = if queue.has_waiting_sessions() {
+                    "1"
+                } else if queue.is_in_use() {
+                    "3"
+                } else {
+                    "0"
+                };
+                self.sweep(&queue, what).await;
             });
             futures::future::join_all(looks).await;
         }

@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::schemas::SchemaEntry;
 use super::{deduplication::Deduplication, subscriptions::export::Stored};
 use crate::{
-    broker::{Change, Engine, EngineError, Event, Kind, QueueRef, Record, TopicRef},
+    broker::{Change, Engine, EngineError, Event, Kind, Placement, QueueRef, Record, TopicRef},
     connector::{
         Error,
         meters::{Meters, TopicMeter},
@@ -414,6 +414,11 @@ impl Catalog {
     /// Carries out a change and forgets the resource. The change goes on if the caller stops waiting, so that a remembered
     /// entry can't outlive it.
     pub async fn change(self: &Arc<Self>, change: Change) -> Result<u64, EngineError> {
+        self.change_placed(change, Placement::default()).await
+    }
+
+    /// The same for a change that creates a queue.
+    pub(super) async fn change_placed(self: &Arc<Self>, change: Change, placement: Placement) -> Result<u64, EngineError> {
         let broker = self.broker.as_ref();
         let change = match change.kind {
             Kind::Topic => record::preserve_unknown_fields::<Topic>(broker, change).await?,
@@ -426,7 +431,7 @@ impl Catalog {
         let task = tokio::spawn(async move {
             let (kind, name) = (change.kind, change.name.clone());
             let is_kept = kind != Kind::System && change.body.is_some();
-            let outcome = catalog.broker.change(change).await;
+            let outcome = catalog.broker.change_placed(change, placement).await;
             if let Ok(version) = outcome
                 && is_kept
             {

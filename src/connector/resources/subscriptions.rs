@@ -8,6 +8,7 @@ use super::{
     export_status::Status,
     listing::{Listing, Page, PageRequest, check_project},
     mask::merge,
+    placement::placement_of,
     topics::new_incarnation,
     validate,
 };
@@ -82,7 +83,8 @@ impl Resources {
         }
         let mut stored = Stored { subscription, export };
         self.check_combination(&stored)?;
-        stored.subscription.topic_incarnation = self.read_topic(&topic).await?.0.incarnation;
+        let (parent, _) = self.read_topic(&topic).await?;
+        stored.subscription.topic_incarnation = parent.incarnation;
         self.check_dead_letter_topic(&stored.subscription).await?;
         if let Err(rejection) = self.check_destination(&stored).await {
             return Ok(Err(rejection));
@@ -94,7 +96,7 @@ impl Resources {
             body: Some(record::encode(&stored)?),
             effect: Effect::OpenQueue(config(&stored.subscription)),
         };
-        match self.catalog.change(change).await {
+        match self.catalog.change_placed(change, placement_of(&parent)).await {
             Ok(_) => Ok(Ok(self.describe(stored).await?)),
             Err(EngineError::Conflict(_)) => Err(Error::exists(&name).into()),
             Err(EngineError::Gone) => Err(Error::not_found(&topic).into()),

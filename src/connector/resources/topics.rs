@@ -5,6 +5,7 @@ use super::{
     catalog::topic_ref,
     listing::{Listing, Page, PageRequest, Window, check_project},
     mask::{Path, Paths, copy_part, merge, path},
+    placement::check_placement,
     validate,
 };
 use crate::{
@@ -188,6 +189,7 @@ impl Resources {
 
     async fn set_topic_field(&self, topic: &mut Topic, field: Field, draft: &TopicDraft) -> Result<(), DefinitionError> {
         if field == Field::Labels {
+            check_placement(&topic.labels, &draft.labels)?;
             self.check_deduplication(&topic.labels, &draft.labels).await?;
         }
         if field == Field::Schema {

@@ -16,7 +16,7 @@ use crate::broker::{
     redis::{
         chunk::{Chunk, Entry},
         codec::{Reader, foreign_data},
-        keys::{queue_key, topic_key},
+        keys::topic_key,
         library::function,
         node::{Node, array, bytes},
         records::text,
@@ -121,7 +121,8 @@ impl Exporter {
             indexes.push(Index::new(Holder::Snapshot(*id), topic.clone(), &format!("sn:{id:x}")));
         }
         for (config, _) in &scope.queues {
-            indexes.push(Index::new(Holder::Unacked(config.queue.incarnation), queue_key(&config.queue), "cx"));
+            let key = node.queue(&config.queue).await?.key.to_string();
+            indexes.push(Index::new(Holder::Unacked(config.queue.incarnation), key, "cx"));
         }
         Ok(Self { node, indexes, retained_from_ms, boundaries, until_ms: last_ms.max(now_ms), exported: (0, 0), merge: None })
     }

@@ -12,7 +12,7 @@ use crate::broker::{
     redis::{
         codec::{Set, encode_chunk},
         connection::Request,
-        keys::{queue_key, topic_key},
+        keys::topic_key,
         library::function,
         node::Node,
         records::CATALOG,
@@ -71,7 +71,8 @@ impl Importer {
     }
 
     async fn write_queue(&self, queue: &QueueRef, batch: &Batch, runs: &[Range<usize>]) -> Result<(), EngineError> {
-        let (id, key) = (queue.incarnation, queue_key(queue));
+        let id = queue.incarnation;
+        let key = self.node.queue(queue).await?.key.clone();
         let (unacked, acked) = (batch.held_by(Holder::Unacked(id)), batch.held_by(Holder::Acked(id)));
         let held = |at: usize| unacked.contains(at) || acked.contains(at);
         let (mut commands, mut call) = (Vec::new(), self.function("landline_import_chunks", &key));

@@ -11,7 +11,7 @@ use tokio::{
 
 use super::{Failure, Request, Shards, link::Link};
 
-/// The longest that a call waits. It waits only if another slot had such a call this recently.
+/// The longest that a call waits. It waits only if another queue had such a call this recently.
 const WINDOW: Duration = Duration::from_millis(20);
 /// A batch occupies Redis for a millisecond or two.
 const MAX_CALLS: usize = 32;
@@ -24,8 +24,8 @@ struct State {
     waiting: Vec<(Cmd, Reply)>,
     /// Sends the waiting calls early.
     flush: Arc<Notify>,
-    /// The time and slot of the latest call.
-    latest: Option<(Instant, u16)>,
+    /// The time and queue of the latest call.
+    latest: Option<(Instant, u64)>,
 }
 
 /// The calls that wait for one primary.
@@ -33,14 +33,21 @@ struct State {
 pub(super) struct Batcher(Mutex<State>);
 
 impl Shards {
-    /// Like [`call`](Self::call), but may wait for other calls to the same server until `urgent` resolves.
+    /// Like [`call`](Self::call), but may wait for other calls to the same server until `urgent` resolves. `queue`
+    /// is an incarnation.
     ///
     /// # Errors
     /// [`Failure`].
-    pub async fn call_batched(&self, slot: u16, call: Cmd, urgent: impl Future<Output = ()>) -> Result<Vec<Value>, Failure> {
+    pub async fn call_batched(
+        &self,
+        slot: u16,
+        queue: u64,
+        call: Cmd,
+        urgent: impl Future<Output = ()>,
+    ) -> Result<Vec<Value>, Failure> {
         let link = self.link(&self.owner(slot)?);
         let (reply, mut response) = oneshot::channel();
-        if let Some(flush) = self.join_batch(&link, slot, &call, reply) {
+        if let Some(flush) = self.join_batch(&link, queue, &call, reply) {
             let response = tokio::select! {
                 response = &mut response => response,
                 () = urgent => {
@@ -59,9 +66,9 @@ impl Shards {
     }
 
     /// Returns the batch's flush signal, or `None` if there is nothing to wait for.
-    fn join_batch(&self, link: &Arc<Link>, slot: u16, call: &Cmd, reply: Reply) -> Option<Arc<Notify>> {
+    fn join_batch(&self, link: &Arc<Link>, queue: u64, call: &Cmd, reply: Reply) -> Option<Arc<Notify>> {
         let (state, now) = (&mut *link.batcher.0.lock(), Instant::now());
-        let has_company = state.latest.replace((now, slot)).is_some_and(|(at, other)| other != slot && now < at + WINDOW);
+        let has_company = state.latest.replace((now, queue)).is_some_and(|(at, other)| other != queue && now < at + WINDOW);
         if state.waiting.is_empty() {
             let shards = self.this.upgrade().filter(|_| has_company)?;
             state.flush = Arc::default();

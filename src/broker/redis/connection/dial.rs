@@ -9,10 +9,10 @@ use std::{
 };
 
 use redis::{
-    AsyncConnectionConfig, RedisConnectionInfo,
+    AsyncConnectionConfig, ProtocolVersion, PushInfo, RedisConnectionInfo,
     aio::{MultiplexedConnection, PubSub},
 };
-use tokio::net::TcpStream;
+use tokio::{net::TcpStream, sync::mpsc};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::{either::Either, task::AbortOnDropHandle};
 
@@ -98,8 +98,27 @@ pub(super) async fn connect(
     server: &Endpoint,
     login: &RedisConnectionInfo,
 ) -> Result<Connection, EngineError> {
+    connect_with(address, server, login, AsyncConnectionConfig::new()).await
+}
+
+/// Opens a RESP3 connection, because the crate's `PubSub` has no shard channels.
+pub(super) async fn connect_with_pushes(
+    address: &Address,
+    server: &Endpoint,
+    pushes: mpsc::UnboundedSender<PushInfo>,
+) -> Result<Connection, EngineError> {
+    let login = address.login().set_protocol(ProtocolVersion::RESP3);
+    connect_with(address, server, &login, AsyncConnectionConfig::new().set_push_sender(pushes)).await
+}
+
+async fn connect_with(
+    address: &Address,
+    server: &Endpoint,
+    login: &RedisConnectionInfo,
+    config: AsyncConnectionConfig,
+) -> Result<Connection, EngineError> {
     let open = async {
-        let config = AsyncConnectionConfig::new().set_response_timeout(Some(RESPONSE_TIMEOUT));
+        let config = config.set_response_timeout(Some(RESPONSE_TIMEOUT));
         let opened = MultiplexedConnection::new_with_config(login, socket(address, server).await?, config).await;
         let (inner, driver) = opened.map_err(|e| unavailable(server, e))?;
         Ok(Connection { inner, driver: Arc::new(AbortOnDropHandle::new(tokio::spawn(driver))) })

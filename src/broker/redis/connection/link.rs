@@ -14,6 +14,7 @@ use super::{
     batcher::Batcher,
     dial::{self, Connection, unavailable},
     functions,
+    listener::Listener,
     replication::Replicas,
 };
 use crate::{
@@ -30,9 +31,9 @@ use crate::{
 
 /// How long a call waits for a broken connection to come back: a restart of a local server takes about this long.
 const CONNECT_WAIT: Duration = Duration::from_millis(250);
-const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+pub(super) const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 /// How often a connected server's role, replicas and settings are checked.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
+pub(super) const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// An open connection.
 #[derive(Clone)]
@@ -64,6 +65,7 @@ pub(super) struct Link {
     pub status: Mutex<Option<Status>>,
     pub replicas: Replicas,
     pub batcher: Batcher,
+    pub listener: Listener,
     state: watch::Sender<State>,
     recheck: Notify,
     closed: CancellationToken,
@@ -105,6 +107,11 @@ impl Link {
         let _ = self.state.subscribe().wait_for(condition).await;
     }
 
+    /// Runs a task until the link is closed.
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        tokio::spawn(self.closed.clone().run_until_cancelled_owned(task));
+    }
+
     /// Brings the next check forward.
     pub(super) fn suspect(&self) {
         self.recheck.notify_one();
@@ -128,6 +135,7 @@ impl Shards {
             status: Mutex::default(),
             replicas: Replicas::new(self.slots.read().siblings_of(endpoint)),
             batcher: Batcher::default(),
+            listener: Listener::default(),
             state: watch::Sender::new(State::Connecting),
             recheck: Notify::new(),
             closed: self.stop.child_token(),

@@ -131,12 +131,20 @@ local function end_publish(t, lane, number)
     write_topic(t, 'w:' .. lane, struct.pack(LANE, number, t.id, t.ms, t.logged and 1 or 0))
 end
 
+local function all_exist(keys)
+    for from = 1, #keys, 1000 do
+        local last = min(from + 999, #keys)
+        if redis.call('EXISTS', unpack(keys, from, last)) <= last - from then return false end
+    end
+    return true
+end
+
 -- Everything of one publish where all keys are on one server.
 -- keys: topic, its queues; args: header, route version, count, lane, number, the whole chunk, what queues left out, how many
 -- queues take the whole and the operation number that the caller has seen of each, then for each queue its own chunk, '' for a
 -- copy of the whole, or '-' for nothing; then the keys for duplicate detection, if any.
--- The whole chunk's payload lies at the topic.
-local function publish(keys, args)
+-- The whole chunk's payload lies at the topic. In a Cluster, `block` and `size` are for `message_ids.from_block`.
+local function publish(keys, args, block, size)
     local whole = read_part(args[6])
     local source = keys[1] .. ':p:' .. hex(whole.payload)
     local count = tonumber(args[3])
@@ -150,9 +158,14 @@ local function publish(keys, args)
         end
     end
     on_error.undo = discard
+    -- A shard that has lost a queue cannot tell it from a deleted one. The catalog can.
+    if block and not all_exist(keys) then
+        discard()
+        return redis.error_reply('LLMISSING a queue or its topic')
+    end
     local d = args[8 + #keys] and deduplication.read(args[8 + #keys])
     local t, err = start_publish(keys[1], args[1], tonumber(args[2]), count, args[4], tonumber(args[5]), d,
-        message_ids.from_counter)
+        block and message_ids.from_block or message_ids.from_counter, block, size)
     if not t then
         discard()
         return err
@@ -205,6 +218,15 @@ local function publish(keys, args)
     if d then answer[1] = receipt(t, deduplication.record(t, d)) end
     end_publish(t, args[4], tonumber(args[5]))
     return answer
+end
+
+-- The same in one slot of a Cluster. It has a last key that never exists, and the start and size of a block of IDs as its last
+-- arguments.
+local function publish_in_slot(keys, args)
+    table.remove(keys)
+    local size = tonumber(table.remove(args))
+    local block = tonumber(table.remove(args))
+    return publish(keys, args, block, size)
 end
 
 -- What a publish got whose answer was lost, or nothing when it did not happen. args: header, lane, number
@@ -316,6 +338,7 @@ local function put_snapshot(keys, args)
 end
 
 register('landline_publish', publish)
+register('landline_publish_in_slot', publish_in_slot)
 register('landline_begin_publish', begin_publish)
 register('landline_put', put)
 register('landline_put_log', put_log)

@@ -49,7 +49,8 @@ function handoff.withdraw(q, id, claimed)
     if s.last > claimed then handoff.revoke(q, s.session, s.base, claimed) end
 end
 
-local function has_listener(node)
+local function has_listener(q, node)
+    if q.is_colocated then return (redis.pcall('PUBSUB', 'SHARDNUMSUB', shard_channel(q, node))[2] or 0) > 0 end
     return (redis.pcall('PUBSUB', 'NUMSUB', 'gcp.node:' .. hex(node))[2] or 0) > 0
 end
 
@@ -67,7 +68,7 @@ function handoff.lease(q, e)
     local node = redis.call('ZRANGE', q.key .. ':wt', 0, 0)[1]
     local s = node and read_standing(q, node)
     if not s or not is_covered(q, s, e) then return end
-    if not has_listener(node) then return end
+    if not has_listener(q, node) then return end
     local pick = leasing.new_pick(q, s.session, s.left, s.max_bytes, s.deadline, s.max_inflight, s.per_key)
     e.c = q.cur
     leasing.lease_entry(q, pick, e)

@@ -9,7 +9,8 @@
 --   * a function of Lua has room for 200 local names, and the library is one: a part whose names the later ones don't need
 --     is a block, and names what they do need before it.
 
-local FORMAT = '1'
+-- format.rs describes both.
+local FORMAT, COLOCATED_FORMAT = '1', '2'
 local INFINITE = 9007199254740991
 -- An acknowledgement of a redelivered message is remembered this long, because clients repeat one for up to 10 minutes.
 local SETTLED_MS = 600000

@@ -84,7 +84,8 @@ local function put_back_dead(q, places)
     bulk('ZREM', q.key .. ':dd', places)
 end
 
--- args: header, ordered, exactly once, retry min, retry max, attempts, retention, retain acked, topic key, subscription name
+-- args: header, ordered, exactly once, retry min, retry max, attempts, retention, retain acked, topic key, subscription name,
+-- colocated
 local function open_queue(keys, args)
     local set_ms, node = struct.unpack('<i8c4', args[1])
     local q, err = open_at(keys[1], args[1])
@@ -100,7 +101,7 @@ local function open_queue(keys, args)
         q.now, q.last, q.lease, q.used = now, now, now * 1000, now
         -- What was leased from one that was lost is not here.
         q.barrier = q.lease + 1
-        redis.call('HSET', keys[1], 'v', FORMAT, 't', args[9], 'n', args[10])
+        redis.call('HSET', keys[1], 'v', args[11] == '1' and COLOCATED_FORMAT or FORMAT, 't', args[9], 'n', args[10])
     end
     q.ordered, q.once, q.retry_min, q.retry_max = args[2] == '1', args[3] == '1', tonumber(args[4]), tonumber(args[5])
     q.max_attempts, q.retention, q.retain = tonumber(args[6]), tonumber(args[7]), args[8] == '1'

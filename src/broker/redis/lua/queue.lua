@@ -88,9 +88,11 @@ end
 local function open_at(key, header, now)
     local set_ms, node, seen = struct.unpack('<i8c4I8', header)
     local stored = redis.call('HMGET', key, 'v', 'c', 's')
-    if stored[1] and stored[1] ~= FORMAT then return nil, unsupported(key, stored[1]) end
+    local is_colocated = stored[1] == COLOCATED_FORMAT
+    if stored[1] and stored[1] ~= FORMAT and not is_colocated then return nil, unsupported(key, stored[1]) end
     if not stored[3] then return nil, redis.error_reply('LLGONE no such queue') end
     local q = begin_queue(key, node, seen)
+    q.is_colocated = is_colocated
     read_config(q, stored[2])
     if q.version == INFINITE then return nil, redis.error_reply('LLGONE the queue is closed') end
     read_state(q, stored[3])

@@ -30,11 +30,12 @@ local function write_record(key, kind, name, version, body, registered, channel,
     redis.pcall('PUBLISH', channel, kind .. name)
 end
 
--- args: kind, name, expected version or '' for none, '1' with a body, body, effect or '', channel
+-- args: kind, name, expected version or '' for none, '1' with a body, body, effect or '', channel; for a new colocated
+-- queue, its field in `:p` and its key
 local function begin_change(keys, args)
     local key, kind, name = keys[1], args[1], args[2]
     local format = redis.call('HGET', key, 'v')
-    if format and format ~= FORMAT then return unsupported(key, format) end
+    if format and format ~= FORMAT and format ~= COLOCATED_FORMAT then return unsupported(key, format) end
     local pending = redis.call('HGET', key .. ':i', kind .. name)
     if pending then return { 1, pending } end
     local current = redis.call('HGET', key .. ':b:' .. kind, name)
@@ -43,6 +44,10 @@ local function begin_change(keys, args)
     if version ~= expected then return redis.error_reply('LLCONFLICT ' .. string.format('%.0f', version or 0)) end
     local next_version = redis.call('HINCRBY', key, 'n', 1)
     if not format then redis.call('HSET', key, 'v', FORMAT) end
+    if args[8] then
+        redis.call('HSET', key .. ':p', args[8], args[9])
+        redis.call('HSET', key, 'v', COLOCATED_FORMAT)
+    end
     if args[6] == '' then
         write_record(key, kind, name, next_version, args[4] == '1' and args[5] or nil, '', args[7])
         return { 0, next_version }
@@ -53,7 +58,8 @@ local function begin_change(keys, args)
     return { 0, next_version }
 end
 
--- args: kind, name, version of the intent, what is registered, channel, '1' to give it up
+-- args: kind, name, version of the intent, what is registered, channel, '1' to give it up; if a colocated queue is gone now,
+-- its field in `:p`
 local function end_change(keys, args)
     local key, kind, name = keys[1], args[1], args[2]
     local pending = redis.call('HGET', key .. ':i', kind .. name)
@@ -63,6 +69,10 @@ local function end_change(keys, args)
     local length
     length, at = struct.unpack('<I4', pending, at)
     redis.call('HDEL', key .. ':i', kind .. name)
+    if args[7] and redis.call('HDEL', key .. ':p', args[7]) == 1 and redis.call('EXISTS', key .. ':p') == 0 then
+        -- Earlier releases can run again.
+        if redis.call('HGET', key, 'v') == COLOCATED_FORMAT then redis.call('HSET', key, 'v', FORMAT) end
+    end
     if args[6] ~= '1' then
         write_record(key, kind, name, version, has_body == 1 and sub(pending, at + length) or nil, args[4], args[5],
             sub(pending, at, at + length - 1))

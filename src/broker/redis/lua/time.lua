@@ -315,7 +315,15 @@ local function available(q)
     return unkeyed(q) + redis.call('LLEN', q.key .. ':kf')
 end
 
+-- The channel on which a node may listen to the shard of a colocated queue. Unlike other channels, it stays within the shard.
+local function shard_channel(q, node)
+    return 'gcp.node:' .. hex(node) .. ':' .. string.match(q.key, '%b{}')
+end
+
+-- Notifies a node about the current queue.
 local function tell(node, message)
+    local told = current.is_colocated and redis.pcall('SPUBLISH', shard_channel(current, node), message)
+    if type(told) == 'number' and told > 0 then return told end
     -- Whatever is wrong with notices, the call goes on: part of it is written.
     return redis.pcall('PUBLISH', 'gcp.node:' .. hex(node), message)
 end

@@ -1,6 +1,6 @@
-//! Publishing in a Redis Cluster, where a topic and its queues are in different slots and no call can write to all of them.
+//! Publishing in a Redis Cluster: blocks of message IDs, and the steps for a topic that has a queue in another slot.
 
-use std::sync::atomic::Ordering;
+use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
 use futures::future::{join, join_all};
@@ -28,6 +28,13 @@ const RESERVATION_ATTEMPTS: usize = 8;
 /// Each subscription gets a copy of the messages, and the memory budget counts only the request.
 const COPIES_IN_FLIGHT_BYTES: usize = 4 << 20;
 
+/// Message IDs that a node has reserved for a topic. It is empty until the topic asks for one.
+#[derive(Clone, Copy, Default)]
+pub(super) struct IdBlock {
+    pub first: i64,
+    pub size: usize,
+}
+
 /// Which snapshots the last publish of a lane came too late for, where it is this one; `landline_put` says how it is noted.
 fn late_for(last: &Value, number: u64) -> Option<Vec<String>> {
     let Value::BulkString(last) = last else { return None };
@@ -36,33 +43,41 @@ fn late_for(last: &Value, number: u64) -> Option<Vec<String>> {
 }
 
 impl Node {
-    /// Gets IDs and a publish time from the topic, reserving a new block of IDs if it needs one. See `lua/ids.lua`.
-    async fn begin_publish(&self, publisher: &Publisher, attempt: &Attempt<'_>) -> Result<(Bytes, Vec<Value>), EngineError> {
-        let (append, count) = (attempt.append, attempt.append.messages.len());
-        let (mut first, mut size) = (0, 0);
+    /// Sends the request that assigns a publish its IDs, and again with a new block if the topic needs one. See `lua/ids.lua`.
+    /// The inner result is that of the last request.
+    pub(super) async fn send_with_ids(
+        &self,
+        publisher: &Publisher,
+        attempt: &Attempt<'_>,
+        request: impl Fn(IdBlock) -> Result<Request, EngineError>,
+    ) -> Result<Result<(Bytes, Vec<Value>), Failure>, EngineError> {
+        let mut block = IdBlock::default();
         for _ in 0..RESERVATION_ATTEMPTS {
-            let mut call = function("landline_begin_publish", &[&publisher.key]);
-            call.arg(self.header(0)).arg(append.route_version).arg(count).arg(self.node_hex()).arg(attempt.number);
-            call.arg(first).arg(size);
-            let request = if let Some(keys) = &attempt.keys {
-                let id = self.payload_id();
-                let mut store = cmd("HSET");
-                store.arg(format!("{}:di", publisher.key)).arg(format!("p:{id:016x}")).arg(whole_chunk(id, append)?.payload);
-                call.arg(keys).arg(&id.to_be_bytes()[..]).arg(encode_targets(append)?);
-                Request::Atomic(vec![store, call])
-            } else {
-                Request::One(call)
-            };
-            match self.send_once(publisher, attempt.number, &request).await {
+            let response = self.send_once(publisher, attempt.number, &request(block)?).await;
+            match response {
                 Err(Failure::Refused(code, last_id)) if code == "LLIDS" => {
                     // Nodes of release 0.1.0 take IDs from the clock, and can overtake a small block before it arrives.
-                    size = (count * PUBLISHES_PER_BLOCK).max(MIN_BLOCK).max(size * 4);
-                    first = self.reserve_ids(&last_id, size).await?;
+                    block.size = (attempt.append.messages.len() * PUBLISHES_PER_BLOCK).max(MIN_BLOCK).max(block.size * 4);
+                    block.first = Box::pin(self.reserve_ids(&last_id, block.size)).await?;
                 }
-                response => return Ok(response?),
+                response => return Ok(response),
             }
         }
         Err(EngineError::Unavailable(format!("cannot reserve message IDs for {}", publisher.key)))
+    }
+
+    /// The request that gets IDs and a publish time from the topic.
+    fn first_step(&self, publisher: &Publisher, attempt: &Attempt<'_>, block: IdBlock) -> Result<Request, EngineError> {
+        let append = attempt.append;
+        let mut call = function("landline_begin_publish", &[&publisher.key]);
+        call.arg(self.header(0)).arg(append.route_version).arg(append.messages.len()).arg(self.node_hex()).arg(attempt.number);
+        call.arg(block.first).arg(block.size);
+        let Some(keys) = &attempt.keys else { return Ok(Request::One(call)) };
+        let id = self.payload_id();
+        let mut store = cmd("HSET");
+        store.arg(format!("{}:di", publisher.key)).arg(format!("p:{id:016x}")).arg(whole_chunk(id, append)?.payload);
+        call.arg(keys).arg(&id.to_be_bytes()[..]).arg(encode_targets(append)?);
+        Ok(Request::Atomic(vec![store, call]))
     }
 
     async fn reserve_ids(&self, last_id: &str, size: usize) -> Result<i64, EngineError> {
@@ -76,14 +91,15 @@ impl Node {
         Ok(first)
     }
 
-    /// Publishes in a Cluster: the topic assigns IDs and a time, and then each queue gets its copy.
+    /// Publishes across slots: the topic assigns IDs and a time, and then each queue gets its copy.
     pub(super) async fn publish_in_steps(
         &self,
         publisher: &Publisher,
         attempt: &Attempt<'_>,
     ) -> Result<Result<Receipt, Obstacle>, EngineError> {
         let mut mark = self.shards.mark_publish(publisher.slot, &publisher.key).await?;
-        let receipt = self.read_receipt(publisher, attempt, &self.begin_publish(publisher, attempt).await?)?;
+        let answer = self.send_with_ids(publisher, attempt, |block| self.first_step(publisher, attempt, block)).await??;
+        let receipt = self.read_receipt(publisher, &answer, attempt.keys.is_some())?;
         if attempt.keys.is_some() {
             // If a failover lost the keys after a queue had got its copy, a retry would add another.
             self.barrier(publisher.slot, &publisher.key, mark.take()).await?;
@@ -106,8 +122,10 @@ impl Node {
         number: u64,
         receipt: &Receipt,
     ) -> Result<(), EngineError> {
-        let has_failed = |target: &&Target| self.queue(&target.queue).put_failed.load(Ordering::Relaxed);
-        let (first, rest): (Vec<_>, Vec<_>) = append.targets.iter().partition(has_failed);
+        let targets: Vec<_> = append.targets.iter().map(|target| &target.queue).collect();
+        let queues = self.views_of(&targets).await?;
+        let (first, rest): (Vec<_>, Vec<_>) =
+            append.targets.iter().zip(queues).partition(|(_, queue)| queue.put_failed.load(Ordering::Relaxed));
         self.put_copies(publisher, append, &first, number, receipt).await?;
         let puts = self.put_copies(publisher, append, &rest, number, receipt);
         if receipt.oldest_unfinished.is_none() {
@@ -126,19 +144,18 @@ impl Node {
         &self,
         publisher: &Publisher,
         append: &Append,
-        targets: &[&Target],
+        targets: &[(&Target, Arc<QueueView>)],
         number: u64,
         receipt: &Receipt,
     ) -> Result<(), EngineError> {
         let mut puts = Vec::new();
         let mut bytes = 0;
-        for target in targets {
+        for (target, queue) in targets {
             let id = self.payload_id();
             let Some(part) = encode_chunk(id, &append.messages, &target.filtered) else { continue };
-            let queue = self.queue(&target.queue);
             bytes += part.payload.len();
             puts.push(async move {
-                let put = self.put(publisher, &queue, (id, part), number, receipt).await;
+                let put = self.put(publisher, queue, (id, part), number, receipt).await;
                 queue.put_failed.store(put.is_err(), Ordering::Relaxed);
                 put
             });

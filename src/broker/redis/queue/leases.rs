@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn credits_count_each_message_once() {
-        let view = QueueView::new(QueueRef { channel: "p/s".into(), incarnation: 1 });
+        let view = QueueView::new(QueueRef { channel: "p/s".into(), incarnation: 1 }, "gcp.sub.{p/s}:1".into());
         let session = Session::new(1);
         view.hold(&session, 10, 5, &Set::from_sorted(&[0, 1, 3]), &[10, 20, 30], 1000);
         view.let_go(10, 5, |index| index == 1);

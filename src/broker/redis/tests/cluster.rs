@@ -63,6 +63,11 @@ impl Cluster {
         format!("redis+cluster://{}", seeds.join(","))
     }
 
+    /// Stands in for a node of release 0.3.0, so that new queues get slots of their own.
+    pub async fn older_node(&self) -> redis::aio::PubSub {
+        listen(&self.servers[1].url(0), &["gcp.build:aa:3:landline_0123456789abcdef", "gcp.node:aa"]).await
+    }
+
     /// The server of a slot as they were given at the start.
     pub fn home(slot: u16) -> usize {
         usize::from(slot > 5460) + usize::from(slot > 10922)
@@ -74,7 +79,7 @@ impl Cluster {
     }
 
     /// Moves a slot key by key, slowly enough for calls to come between.
-    fn move_slot(&self, slot: u16, from: usize, to: usize) {
+    pub fn move_slot(&self, slot: u16, from: usize, to: usize) {
         let (slot, source, target) = (slot.to_string(), &self.servers[from], &self.servers[to]);
         let (source_id, target_id, port) = (self.id(from), self.id(to), target.port.to_string());
         let _: String = target.command(0, &["CLUSTER", "SETSLOT", &slot, "IMPORTING", &source_id]);
@@ -96,11 +101,12 @@ impl Cluster {
 #[ignore = "needs Redis; run tests/run"]
 async fn a_snapshot_misses_nothing_that_is_published_meanwhile() {
     let cluster = Cluster::start(false).await;
+    let _older = cluster.older_node().await;
     promises::snapshots_miss_nothing(&mut Rig::on(&cluster.url(), None).await, &"x".repeat(1 << 20)).await;
 }
 
 /// Removes all keys of a slot, as if its server had been started again without its data.
-fn lose(cluster: &Cluster, key: &str) {
+pub fn lose(cluster: &Cluster, key: &str) {
     let server = &cluster.servers[Cluster::home(slot_of(key))];
     let keys: Vec<String> = server.command(0, &["CLUSTER", "GETKEYSINSLOT", &slot_of(key).to_string(), "1000"]);
     assert!(!keys.is_empty());
@@ -114,6 +120,7 @@ fn lose(cluster: &Cluster, key: &str) {
 async fn what_a_server_has_lost_is_there_again_empty() {
     let cluster = Cluster::start(false).await;
     let mut rig = Rig::on(&cluster.url(), None).await;
+    let _older = cluster.older_node().await;
     let one = rig.queue(1, |c| c.exactly_once = true).await;
     let two = rig.queue(2, |_| {}).await;
     let first = rig.publish(&["a", "b"]).await;
@@ -149,6 +156,7 @@ async fn a_failed_shard_neither_multiplies_messages_elsewhere_nor_stops_the_node
         let _: String = server.command(0, &["CONFIG", "SET", "cluster-require-full-coverage", "no"]);
     }
     let mut rig = Rig::on(&cluster.url(), None).await;
+    let _older = cluster.older_node().await;
     let home = |key: &str| Cluster::home(slot_of(key));
     let needed = [home(records::CATALOG), home(&keys::topic_key(&rig.topic))];
     let failing = (0..3).find(|server| !needed.contains(server)).unwrap();
@@ -249,18 +257,29 @@ impl Confirmed {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Redis; run tests/run"]
 async fn a_slot_that_moves_loses_nothing_and_repeats_nothing() {
+    move_a_slot_under_load(&Cluster::start(false).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Redis; run tests/run"]
+async fn a_slot_with_only_a_queue_moves_likewise() {
     let cluster = Cluster::start(false).await;
+    let _older = cluster.older_node().await;
+    move_a_slot_under_load(&cluster).await;
+}
+
+async fn move_a_slot_under_load(cluster: &Cluster) {
     let mut rig = Rig::on(&cluster.url(), None).await;
-    let number = Cluster::queue_on_first(&rig);
-    let queue = rig.queue(number, |c| c.exactly_once = true).await;
+    let queue = rig.queue(1, |c| c.exactly_once = true).await;
     let mut confirmed = Confirmed::default();
     for n in 0..40 {
         confirmed.step(&rig, &queue, n).await;
     }
     assert_eq!(confirmed.failures, 0);
-    let slot = slot_of(&queue_key(&queue));
+    let slot = rig.broker.node.queue(&queue).await.unwrap().slot;
+    let home = Cluster::home(slot);
     std::thread::scope(|scope| {
-        let moving = scope.spawn(|| cluster.move_slot(slot, 0, 1));
+        let moving = scope.spawn(|| cluster.move_slot(slot, home, (home + 1) % 3));
         let steps = async {
             let mut n = 40;
             while !moving.is_finished() || n < 60 {
@@ -270,7 +289,7 @@ async fn a_slot_that_moves_loses_nothing_and_repeats_nothing() {
         };
         tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(steps));
     });
-    let keys: i64 = cluster.servers[0].command(0, &["CLUSTER", "COUNTKEYSINSLOT", &slot.to_string()]);
+    let keys: i64 = cluster.servers[home].command(0, &["CLUSTER", "COUNTKEYSINSLOT", &slot.to_string()]);
     assert_eq!(keys, 0, "everything moved, and nothing was written to the old place");
     confirmed.settle(&rig, &queue).await;
 }
@@ -291,6 +310,7 @@ async fn has_everything(replica: &Server, master: &Server) {
 async fn a_lost_primary_is_replaced_by_its_replica() {
     let mut cluster = Cluster::start(true).await;
     let mut rig = Rig::on(&cluster.url(), None).await;
+    let _older = cluster.older_node().await;
     let number = Cluster::queue_on_first(&rig);
     let queue = rig.queue(number, |c| c.exactly_once = true).await;
     let session = rig.session(&queue);

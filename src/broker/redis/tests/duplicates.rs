@@ -102,6 +102,7 @@ async fn retries_through_broken_connections_store_each_key_once() {
 #[ignore = "needs Redis; run tests/run"]
 async fn a_publish_that_reached_only_some_shards_is_finished_once_by_any_node() {
     let cluster = Cluster::start(false).await;
+    let _older = cluster.older_node().await;
     let mut a = Rig::on(&cluster.url(), Some(WINDOW_MS)).await;
     let home = Cluster::home(slot_of(&topic_key(&a.topic)));
     let on =
@@ -151,7 +152,18 @@ async fn a_publish_that_reached_only_some_shards_is_finished_once_by_any_node() 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Redis; run tests/run"]
 async fn nodes_of_a_cluster_that_race_with_the_same_keys_store_each_once() {
+    race_with_the_same_keys(&Cluster::start(false).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Redis; run tests/run"]
+async fn nodes_that_race_across_slots_store_each_key_once() {
     let cluster = Cluster::start(false).await;
+    let _older = cluster.older_node().await;
+    race_with_the_same_keys(&cluster).await;
+}
+
+async fn race_with_the_same_keys(cluster: &Cluster) {
     let mut a = Rig::on(&cluster.url(), None).await;
     let queues = [a.queue(1, |_| {}).await, a.queue(2, |_| {}).await, a.queue(3, |_| {}).await];
     let nodes = [second(&a, &cluster.url()).await, second(&a, &cluster.url()).await, second(&a, &cluster.url()).await];

@@ -92,6 +92,7 @@ fn compare(file: &str, dump: &str) {
 async fn the_additions_of_revision_3_match_the_golden_file() {
     let cluster = Cluster::start(false).await;
     let mut rig = Rig::on(&cluster.url(), None).await;
+    let _older = cluster.older_node().await;
     let (healthy, _failing) = (rig.queue(2, |_| {}).await, rig.queue(Cluster::queue_on_first(&rig), |_| {}).await);
     rig.publish_once(&[("a", Some(1)), ("b", None), ("c", Some(2))], 600_000, 10).await;
     let _: String = cluster.servers[0].command(0, &["CONFIG", "SET", "maxmemory", "1"]);
@@ -101,6 +102,21 @@ async fn the_additions_of_revision_3_match_the_golden_file() {
     let dump: String = cluster.servers.iter().map(|server| dump(server, "*:d[ikpux]")).collect();
     let dump = dump.replace(&hex(&rig.broker.node.payload_id().to_be_bytes()[..4]), "<random>");
     compare("tests/formats/redis-revision-3.txt", &dump);
+}
+
+/// Apart from their names and format, the keys of a colocated queue are those of any other.
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn the_placement_of_revision_4_matches_the_golden_file() {
+    let cluster = Cluster::start(false).await;
+    let clock = Arc::new(AtomicU64::new(START_MS));
+    let mut rig = Rig::with_topic(quiet_node(&cluster.url(), &clock).await, clock, None).await;
+    rig.queue(1, |_| {}).await;
+    rig.publish(&["a"]).await;
+    let patterns = ["gcp.catalog.{landline}", "gcp.catalog.*:[epq]", "gcp.topic.*:rt", "gcp.sub.*"];
+    let dump: String = patterns.iter().flat_map(|pattern| cluster.servers.iter().map(|server| dump(server, pattern))).collect();
+    let dump = dump.replace(&hex(&rig.broker.node.payload_id().to_be_bytes()[..4]), "<random>");
+    compare("tests/formats/redis-revision-4-placement.txt", &dump);
 }
 
 #[tokio::test]

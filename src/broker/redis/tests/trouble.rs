@@ -467,7 +467,7 @@ async fn what_a_dead_seek_kept_goes_in_time() {
     let begin = |call: &mut redis::Cmd| {
         call.arg("seek").arg("").arg("");
     };
-    rig.broker.node.on_queue(&rig.broker.node.queue(&queue), "landline_survey", begin).await.unwrap();
+    rig.broker.node.on_queue(&rig.broker.node.queue(&queue).await.unwrap(), "landline_survey", begin).await.unwrap();
     let leased = rig.pull(&queue, 999).await;
     rig.ack(&queue, &leased).await;
     assert_eq!(payloads(), 1000);

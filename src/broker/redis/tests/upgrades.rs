@@ -41,16 +41,25 @@ async fn a_newer_format_is_an_unsupported_version_and_fails_readiness() {
     let mut rig = Rig::on(&server.url(0), None).await;
     rig.queue(1, |_| {}).await;
     for key in ["gcp.sub.{p/s1}:1", "gcp.topic.{p/topic}:1", records::CATALOG] {
-        let _: i64 = server.command(0, &["HSET", key, "v", "2"]);
+        let _: i64 = server.command(0, &["HSET", key, "v", "3"]);
         let rejected = match key {
             records::CATALOG => Redis::start(&server.url(0), Options::default()).await.map(drop),
             _ => rig.append(vec![EncodedMessage::encode(b"m", [], "")], Vec::new()).await.map(drop),
         };
         for result in [rejected, rig.broker.ready().await] {
             let text = result.unwrap_err().to_string();
-            assert!(text.starts_with(&format!("unsupported version: Redis key {key} has format 2")), "{text}");
+            assert!(text.starts_with(&format!("unsupported version: Redis key {key} has format 3")), "{text}");
         }
         let _: i64 = server.command(0, &["HSET", key, "v", "1"]);
         rig.broker.ready().await.unwrap();
     }
+}
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn one_server_does_not_open_the_keys_of_a_cluster_with_colocated_queues() {
+    let server = Server::start(&[]);
+    let _: i64 = server.command(0, &["HSET", records::CATALOG, "v", "2"]);
+    let text = Redis::start(&server.url(0), Options::default()).await.map(drop).unwrap_err().to_string();
+    assert!(text.contains("has format 2, which needs a Cluster"), "{text}");
 }

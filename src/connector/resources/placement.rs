@@ -1,0 +1,29 @@
+//! The topic label that decides where a sharded store puts the topic's new subscriptions.
+
+use crate::{
+    broker::Placement,
+    connector::Error,
+    model::{Topic, resource::Labels, text::clipped},
+};
+
+const LABEL: &str = "landline-placement";
+
+fn parse(labels: &Labels) -> Result<Placement, Error> {
+    match labels.get(LABEL).map(String::as_str) {
+        None | Some("colocated") => Ok(Placement::Colocated),
+        Some("spread") => Ok(Placement::Spread),
+        Some(other) => {
+            Err(Error::argument("Invalid labels", format!("{LABEL} is '{}', but must be colocated or spread", clipped(other))))
+        }
+    }
+}
+
+/// An invalid label, which an earlier release accepted, has no effect.
+pub(crate) fn placement_of(topic: &Topic) -> Placement {
+    parse(&topic.labels).unwrap_or_default()
+}
+
+/// Checks the label that a request sets. The value that a topic has already is accepted as it is.
+pub(super) fn check_placement(before: &Labels, after: &Labels) -> Result<(), Error> {
+    if before.get(LABEL) == after.get(LABEL) { Ok(()) } else { parse(after).map(drop) }
+}
