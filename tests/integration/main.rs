@@ -41,6 +41,7 @@ mod operating;
 mod ordering;
 mod outages;
 mod paging;
+mod placement;
 mod postgresql;
 mod publishing;
 mod pushing;

@@ -16,6 +16,7 @@ use crate::fixture::{
     postgres::Postgres,
     redis::{Redis, RedisCluster},
 };
+use crate::placement::is_colocated;
 
 /// Removing an unused library takes up to three minutes.
 const DEADLINE: Duration = Duration::from_secs(240);
@@ -36,6 +37,55 @@ async fn redis_cluster() {
     upgrade_and_roll_back(&cluster.url(), &cluster.nodes, None, directory.path()).await;
 }
 
+/// No release up to 0.3.0 can find a subscription in its topic's slot.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a released binary; run tests/upgrade"]
+async fn redis_cluster_colocates_subscriptions_once_the_old_nodes_have_stopped() {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = RedisCluster::start(directory.path());
+    let (url, released, current) = (cluster.url(), released_binary(), binary());
+    let start = async |binary: &str| start_node(binary, &url, ports::reserve(), directory.path()).await;
+    let client = async |node: &Node| Api::connect(&[node.address], "upgrade".into(), Transport::Grpc).await;
+    let deliver = async |publisher: &Api, consumer: &Api, ids: &[&str], text: &str| {
+        publisher.publish_texts(&publisher.topic("orders"), &[text]).await;
+        for subscription in ids.iter().map(|id| consumer.subscription(id)) {
+            let received = consumer.take(&subscription).await;
+            assert_eq!(received.text(), text);
+            consumer.ack(&subscription, [&received]).await;
+        }
+    };
+
+    let mut old_node = start(&released).await;
+    let old = client(&old_node).await;
+    let topic = old.create_topic("orders").await;
+    old.create_subscription("before", &topic).await;
+    let first_node = start(&current).await;
+    let first = client(&first_node).await;
+    first.create_subscription("during", &topic).await;
+    deliver(&old, &first, &["before", "during"], "from the old node").await;
+    deliver(&first, &old, &["before", "during"], "to the old node").await;
+
+    old_node.terminate();
+    assert!(old_node.wait(DEADLINE).is_some_and(|status| status.success()));
+    let second_node = start(&current).await;
+    let second = client(&second_node).await;
+    eventually("the old node is known to have stopped", DEADLINE, async || {
+        let count = |server: &Redis| server.command(&["SCARD", "gcp.catalog.{landline}:nodes"]).unwrap();
+        cluster.nodes.iter().any(|server| count(server).trim() == ":2")
+    })
+    .await;
+    let after = second.create_subscription("after", &topic).await;
+    assert_eq!(["before", "during", "after"].map(|id| is_colocated(&cluster, &first, id)), [false, false, true]);
+    deliver(&first, &second, &["before", "during", "after"], "upgraded").await;
+
+    let refusal = Node::start(spec(&released, &url, ports::reserve(), directory.path())).map(drop).unwrap_err();
+    assert!(refusal.contains("unsupported version") && refusal.contains("has format 2"), "{refusal}");
+    deliver(&second, &first, &["before", "during", "after"], "after the refusal").await;
+    first.delete_subscription(&after).await;
+    let old_node = start(&released).await;
+    deliver(&client(&old_node).await, &first, &["before", "during"], "rolled back").await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a released binary; run tests/upgrade"]
 async fn postgres() {
@@ -44,7 +94,7 @@ async fn postgres() {
 }
 
 async fn upgrade_and_roll_back(url: &str, servers: &[Redis], database: Option<&Postgres>, directory: &Path) {
-    let (released, current) = (std::env::var("LANDLINE_RELEASED_BINARY").expect("LANDLINE_RELEASED_BINARY"), binary());
+    let (released, current) = (released_binary(), binary());
     let start = async |binary: &str, port: u16| start_node(binary, url, port, directory).await;
     let mut nodes = [start(&released, ports::reserve()).await, start(&released, ports::reserve()).await];
     let api = Arc::new(Api::connect(&nodes.each_ref().map(|node| node.address), "upgrade".into(), Transport::Grpc).await);
@@ -91,12 +141,20 @@ async fn upgrade_and_roll_back(url: &str, servers: &[Redis], database: Option<&P
     eprintln!("upgraded and rolled back, nothing lost: {}", audit.progress());
 }
 
-async fn start_node(binary: &str, url: &str, port: u16, directory: &Path) -> Node {
+fn released_binary() -> String {
+    std::env::var("LANDLINE_RELEASED_BINARY").expect("LANDLINE_RELEASED_BINARY")
+}
+
+fn spec(binary: &str, url: &str, port: u16, directory: &Path) -> NodeSpec {
     let env = [("BROKER_URL", url), ("PORT", &port.to_string()), ("ADMIN_ADDRESS", "")];
     let env = env.map(|(key, value)| (format!("CONNECTORS_GCP_{key}"), value.to_owned())).into();
     // Runs `binary` in place of the one that the fixture appends.
     let wrapper = ["sh", "-c", r#"exec "$0""#, binary].map(str::to_owned).into();
-    let node = Node::start(NodeSpec { wrapper, env, log: directory.join(format!("node-{port}.log")) }).unwrap();
+    NodeSpec { wrapper, env, log: directory.join(format!("node-{port}.log")) }
+}
+
+async fn start_node(binary: &str, url: &str, port: u16, directory: &Path) -> Node {
+    let node = Node::start(spec(binary, url, port, directory)).unwrap();
     let api = Api::connect(&[node.address], "upgrade".into(), Transport::Grpc).await;
     let list = ListTopicsRequest { project: api.parent(), ..Default::default() };
     eventually("the node is ready", DEADLINE, async || api.call(list.clone()).await.is_ok()).await;
