@@ -3,6 +3,7 @@
 pub mod clients;
 pub mod inject;
 mod overload;
+mod resharding;
 mod servers;
 
 use std::{fmt, time::Duration};
@@ -24,6 +25,10 @@ pub enum Part {
     /// In a Redis Cluster, that of one shard.
     Primary,
     Replica,
+    /// Hash slots of a Redis Cluster.
+    Slots,
+    /// A further shard of a Redis Cluster.
+    Shard,
     /// PostgreSQL's table of deduplication keys.
     Table,
     /// One topic's row in PostgreSQL.
@@ -57,6 +62,8 @@ pub enum Failure {
     Impatient,
     /// Publishers send three times as much as fits.
     Overloaded,
+    Moved,
+    Added,
 }
 
 /// What may go unserved while a fault lasts.
@@ -101,6 +108,10 @@ impl Fault {
         if store == StoreKind::Sentinel {
             add(Part::Replica, &[Reconfigured]);
         }
+        if store == StoreKind::Cluster {
+            add(Part::Slots, &[Failure::Moved]);
+            add(Part::Shard, &[Failure::Added]);
+        }
         if store.is_postgres() {
             add(Part::Table, &[Locked]);
             add(Part::Row, &[Locked]);
@@ -128,6 +139,7 @@ impl Fault {
                 Reach::Everything
             }
             (Part::Node(_) | Part::Reader, _) | (Part::Balancer, Failure::Reconfigured) => Reach::UntilTakeover,
+            (Part::Slots | Part::Shard, _) => Reach::UntilTakeover,
             (Part::Replica, Failure::Reconfigured) => Reach::Nothing,
             // Commits wait for the only synchronous standby. Redis waits for a replica while it could be promoted.
             (Part::Replica, _) => Reach::Everything,
@@ -160,7 +172,7 @@ impl Fault {
     fn can_overlap(self, other: Self) -> bool {
         let group = |part| match part {
             Part::Node(_) | Part::Reader => Part::AllNodes,
-            Part::Replica | Part::Table | Part::Row => Part::Primary,
+            Part::Replica | Part::Slots | Part::Shard | Part::Table | Part::Row => Part::Primary,
             other => other,
         };
         // The rate under overload is compared with that of a healthy installation.

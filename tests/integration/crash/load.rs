@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures::{StreamExt, stream::FuturesUnordered};
-use landline::api::proto::pubsub::{DeadLetterPolicy, PullRequest, RetryPolicy, StreamingPullRequest, Subscription};
+use landline::api::proto::pubsub::{DeadLetterPolicy, PullRequest, RetryPolicy, StreamingPullRequest, Subscription, Topic};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -22,6 +22,7 @@ use crate::fixture::{
     message::Build,
     stream,
 };
+use crate::placement::spread;
 
 /// Clients wait this long after an error before they try again.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -108,6 +109,8 @@ pub const SUBSCRIPTIONS: [Rules; 7] = [
 /// A topic and its subscriptions, before they are created.
 pub struct Plan<'a> {
     pub topic: &'a str,
+    /// In a Cluster, the subscriptions get slots of their own.
+    pub is_spread: bool,
     pub rules: &'a [Rules],
     pub publishers: u64,
     /// Payloads are padded with spaces to this size.
@@ -118,7 +121,7 @@ pub struct Plan<'a> {
 
 impl<'a> Plan<'a> {
     pub fn new(topic: &'a str, rules: &'a [Rules]) -> Self {
-        Self { topic, rules, publishers: 1, payload_bytes: 0, configure: &|_| {} }
+        Self { topic, rules, publishers: 1, payload_bytes: 0, is_spread: false, configure: &|_| {} }
     }
 
     /// The topic that has a subscription of every kind.
@@ -149,7 +152,8 @@ impl Target {
             api.create_topic("dead").await;
             api.create_subscription("graveyard", &dead).await;
         }
-        let topic = api.create_topic(plan.topic).await;
+        let topic = Topic { name: api.topic(plan.topic), ..Default::default() };
+        let topic = api.ok(if plan.is_spread { spread(topic) } else { topic }).await.name;
         let mut subscriptions = Vec::new();
         for rules in plan.rules {
             let set = |s: &mut Subscription| {

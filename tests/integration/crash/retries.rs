@@ -21,6 +21,7 @@ use super::{
     load::pull_some,
     rule::{Breach, Rule, assert_none},
 };
+use crate::placement::spread;
 use crate::{
     deduplication::{deduplicating, keyed},
     fixture::{
@@ -89,7 +90,8 @@ pub struct Retries {
 impl Retries {
     /// Clients wait for about `pace` between requests.
     pub async fn start(api: &Arc<Api>, pace: Duration) -> Self {
-        let topic = api.ok(deduplicating(api, "retries")).await.name;
+        // In a Cluster, its publishes can then stop halfway.
+        let topic = api.ok(spread(deduplicating(api, "retries"))).await.name;
         let (history, stop_publishing, stop_consuming) = Default::default();
         let clients = Arc::new(Clients { api: api.clone(), topic, pace, history, stop_publishing, stop_consuming });
         let mut consumers = Vec::new();

@@ -106,7 +106,8 @@ impl Workload {
         for number in 0..size.plain_topics {
             let id = format!("plain-{number}").leak();
             let rules = [Rules::plain(id)];
-            lanes.push(Lane::create(site.client(PROJECT, 1).await, Plan::new(id, &rules), Arc::new(Audit::new(&rules))).await);
+            let plan = Plan { is_spread: number % 2 == 0, ..Plan::new(id, &rules) };
+            lanes.push(Lane::create(site.client(PROJECT, 1).await, plan, Arc::new(Audit::new(&rules))).await);
         }
 
         let [pushes, files, rows] = ["push", "files", "rows"].map(|id| Arc::new(Audit::new(&[Rules::external(id)])));

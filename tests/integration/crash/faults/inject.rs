@@ -5,7 +5,7 @@ use std::{fs, time::Duration};
 use landline::api::proto::pubsub::{ModifyPushConfigRequest, PushConfig};
 use tonic::Code;
 
-use super::{Failure, Fault, Part, clients, overload, servers};
+use super::{Failure, Fault, Part, clients, overload, resharding, servers};
 use crate::crash::{
     installation::process::{Frozen, Slowed},
     run::Run,
@@ -42,6 +42,8 @@ pub async fn inject(fault: Fault, run: &mut Run) -> Repair {
         Part::Balancer => balancer(failure, run),
         Part::Primary => servers::primary(failure, run).await,
         Part::Replica => servers::replica(failure, run),
+        Part::Slots => resharding::move_slots(run),
+        Part::Shard => resharding::add_shard(run),
         Part::Table => servers::lock_table(run).await,
         Part::Row => servers::lock_row(run).await,
         Part::Reader => servers::freeze_reader(run).await,
