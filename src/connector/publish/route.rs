@@ -41,15 +41,15 @@ impl Publisher {
             }
             Err(error) => return Err(error.into()),
         };
-        // The route's version stands for the records as they are now: any change of them makes it stale.
-        if !self.resources.is_current(resolved).await? {
-            return Ok(None);
-        }
-        let entries: Vec<_> = futures::stream::iter(found.subscriptions)
+        let entries = futures::stream::iter(found.subscriptions)
             .map(|attached| self.attached(attached))
             .buffered(ROUTE_READS)
-            .try_collect()
-            .await?;
+            .try_collect::<Vec<_>>();
+        // The route's version stands for the records as they are now: any change of them makes it stale.
+        let (is_current, entries) = futures::future::try_join(self.resources.is_current(resolved), entries).await?;
+        if !is_current {
+            return Ok(None);
+        }
         let complete = entries.iter().all(Option::is_some);
         let mut route = Route { version: found.version, schema, ..Route::default() };
         for entry in entries.into_iter().flatten() {
