@@ -19,7 +19,8 @@ use crate::{
 
 /// With more changed records than this, listing all of them takes fewer requests.
 const MAX_SINGLE_READS: usize = 100;
-const CONCURRENT_READS: usize = 32;
+/// Each can take a connection to the broker from deliveries.
+const CONCURRENT_READS: usize = 4;
 /// Changed backlogs read from a shared broker per interval. The rest wait for the next one.
 const MAX_CHANGED_READS: usize = 1000;
 /// A share of the idle backlogs is read this often, in case a node failed before it reported a change.
