@@ -14,7 +14,6 @@ use super::{
     cache::Chunk,
     connection::{Connection, Param, unsigned},
     database::Purpose,
-    hints::MAX_HINTED_MESSAGES,
     journal::encode,
     node::Node,
     notifications::Subject,
@@ -90,13 +89,15 @@ pub struct Stored {
     topic: u64,
     placement: Placement,
     drafts: Vec<Draft>,
+    /// The node's writer stored it, and notifies the other nodes itself.
+    is_from_writer: bool,
 }
 
 impl Stored {
     fn new(node: &Node, topic: u64, placement: Placement, drafts: Vec<Draft>, started: Instant) -> Self {
         node.counters.committed(&node.counters.publish_commits, started);
         add(&node.usage.stored_bytes, drafts.iter().map(Draft::disk_bytes).sum::<usize>() as u64);
-        Self { topic, placement, drafts }
+        Self { topic, placement, drafts, is_from_writer: false }
     }
 
     /// Wakes the consumers on all nodes.
@@ -104,10 +105,12 @@ impl Stored {
         let Placement { first_position, first_id, published_ms } = self.placement;
         let head = first_position + self.drafts.last().map_or(0, Draft::end) as u64;
         let hint = match self.drafts.as_slice() {
-            [draft] if draft.count() <= MAX_HINTED_MESSAGES => draft.hint(published_ms).map(Arc::new),
+            [draft] => draft.hint(published_ms).map(Arc::new),
             _ => None,
         };
-        node.notifications.post(Subject::Topic(self.topic), head, hint.as_deref());
+        if !self.is_from_writer {
+            node.notifications.post(Subject::Topic(self.topic), head, hint.as_deref());
+        }
         if node.workers.serves(self.topic) {
             for draft in self.drafts {
                 let (end, first_id) = (first_position + draft.end() as u64, first_id + draft.start as u64);
@@ -136,9 +139,12 @@ async fn write_shared(node: &Node, appends: &[Append], shares: &mut bool) -> Res
             directory: encode(&draft.directory)?,
             body: draft.body.clone(),
             exclusions: draft.exclusions.clone(),
+            hint: if node.notifications.has_peers() { draft.hint(0) } else { None },
         };
         match node.writes.append(chunk).await? {
-            Some(placement) => return Ok(Stored::new(node, topic, placement, drafts, started)),
+            Some(placement) => {
+                return Ok(Stored { is_from_writer: true, ..Stored::new(node, topic, placement, drafts, started) });
+            }
             None => *shares = false,
         }
     }

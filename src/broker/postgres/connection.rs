@@ -41,6 +41,15 @@ const BEGIN: &str = "BEGIN; SET LOCAL idle_in_transaction_session_timeout = '5s'
                      SET LOCAL lock_timeout = '10s';";
 const BEGIN_BRIEF: &str = "BEGIN; SET LOCAL lock_timeout = '2s'";
 
+/// Carries a notification from a batch to the transaction after it.
+pub const PAYLOAD_SETTING: &str = "landline_broker.payload";
+
+/// Has no chunk and no entry, and checks one chunk that does not exist.
+const EMPTY_BATCH: &str = "SELECT FROM
+    landline.append_chunks(-1, 0, '{}', '{}', '{}', '{}', '{}', '{}', '{}', '{}', '{}', '{}', '{}'),
+    landline.write_entries(-1, NULL, '{}', '{}', '{}', '{}', '{}', '{}', '{}', '{}', '{}', '{}', '{}', '{}', '{}',
+                           '{1}', '{0}', '{0}', '{0}', '{0}', '{\"\"}', '{f}')";
+
 /// A statement parameter that knows its SQL type, which saves the round trip of preparing the statement.
 pub trait Param: Send + Sync {
     fn typed(&self) -> (&(dyn ToSql + Sync), Type);
@@ -199,14 +208,14 @@ impl Connection {
         self.server.buffer_bytes.fetch_add(bytes.saturating_sub(buffer.fetch_max(bytes, Relaxed)), Relaxed);
     }
 
-    /// Only the few statements that run constantly are worth the server's memory and the round trip of `prepare`.
+    /// Only the few statements that run constantly are worth the server's memory that `prepare` takes. The request is sent by the
+    /// first poll, so statements that are polled in order run in that order.
     async fn execute(&self, sql: &str, params: &[&dyn Param], prepare: bool) -> Result<Vec<Row>, tokio_postgres::Error> {
         // A request is encoded into one buffer and sent from another.
         self.note_buffer(&self.write_buffer_bytes, 2 * params.iter().map(|param| param.bytes()).sum::<usize>());
         let params: Vec<_> = params.iter().map(|param| param.typed()).collect();
-        let rows = if prepare && self.is_direct && self.server.url.listen != Some(false) {
-            let (values, types): (Vec<_>, Vec<_>) = params.into_iter().unzip();
-            self.client.query(&self.prepare(sql, &types).await?, &values).await?
+        let rows = if prepare && self.has_session() {
+            self.execute_prepared(sql, &params).await?
         } else {
             self.client.query_typed(&self.in_schema(sql), &params).await?
         };
@@ -214,13 +223,24 @@ impl Connection {
         Ok(rows)
     }
 
-    async fn prepare(&self, sql: &str, types: &[Type]) -> Result<Statement, tokio_postgres::Error> {
-        if let Some(statement) = self.prepared.lock().get(sql) {
-            return Ok(statement.clone());
+    /// The first call prepares the statement for the next, in the same round trip.
+    async fn execute_prepared(
+        &self,
+        sql: &str,
+        params: &[(&(dyn ToSql + Sync), Type)],
+    ) -> Result<Vec<Row>, tokio_postgres::Error> {
+        let (values, types): (Vec<_>, Vec<_>) = params.iter().cloned().unzip();
+        let prepared = self.prepared.lock().get(sql).cloned();
+        if let Some(statement) = prepared {
+            return self.client.query(&statement, &values).await;
         }
-        let statement = self.client.prepare_typed(&self.in_schema(sql), types).await?;
-        self.prepared.lock().insert(sql.into(), statement.clone());
-        Ok(statement)
+        let text = self.in_schema(sql);
+        let (rows, statement) =
+            futures::future::join(self.client.query_typed(&text, params), self.client.prepare_typed(&text, &types)).await;
+        if let Ok(statement) = statement {
+            self.prepared.lock().insert(sql.into(), statement);
+        }
+        rows
     }
 
     pub async fn query(&self, sql: &str, params: &[&dyn Param]) -> Result<Vec<Row>, EngineError> {
@@ -251,6 +271,11 @@ impl Connection {
         self.is_direct
     }
 
+    /// Whether settings and prepared statements last from one transaction to the next.
+    pub fn has_session(&self) -> bool {
+        self.is_direct && self.server.url.listen != Some(false)
+    }
+
     /// Returns the only row, or [`EngineError::Gone`] if there is none.
     pub async fn row(&self, sql: &str, params: &[&dyn Param]) -> Result<Row, EngineError> {
         self.query(sql, params).await?.pop().ok_or(EngineError::Gone)
@@ -275,8 +300,35 @@ impl Connection {
     /// Sends a notification. If the server rejects it, the connection stays open.
     pub async fn notify(&self, payload: &str) -> Result<(), EngineError> {
         let sql = "SELECT FROM set_config('synchronous_commit', 'off', true) a, set_config('lock_timeout', '1s', true) b, pg_notify($1, $2)";
+        self.attempt(sql, &[&self.server.url.schema, &payload], true).await
+    }
+
+    /// Sends the notification that the previous statement left in [`PAYLOAD_SETTING`], if any. It waits only briefly for the
+    /// lock that all notifications take, because it keeps a batch's connection.
+    pub async fn notify_pending(&self) -> Result<(), EngineError> {
+        let sql = format!(
+            "SELECT set_config('synchronous_commit', 'off', true), set_config('lock_timeout', '20ms', true), pg_notify($1, payload),
+                    set_config('{PAYLOAD_SETTING}', '', false)
+             FROM current_setting('{PAYLOAD_SETTING}', true) payload WHERE payload <> ''"
+        );
+        self.attempt(&sql, &[&self.server.url.schema], true).await
+    }
+
+    /// Makes the server process compile and plan a batch's functions, which takes as long as twenty batches.
+    pub async fn warm_up(&self) -> Result<(), EngineError> {
+        if !self.has_session() {
+            return Ok(());
+        }
+        match self.attempt(EMPTY_BATCH, &[], false).await {
+            Err(error) if self.is_closed() => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Runs a statement without a result. If the server rejects it, the connection stays open.
+    async fn attempt(&self, sql: &str, params: &[&dyn Param], prepare: bool) -> Result<(), EngineError> {
         let sent = self.complete(async {
-            match self.execute(sql, &[&self.server.url.schema, &payload], true).await {
+            match self.execute(sql, params, prepare).await {
                 Err(error) if error.as_db_error().is_some() => Ok(Err(error.into())),
                 rows => rows.map(|_| Ok(())),
             }

@@ -75,6 +75,8 @@ pub struct Server {
     pub queries: AtomicU64,
     /// Nothing is written, so a role may have read-only transactions.
     pub only_reads: AtomicBool,
+    /// The schema is current and the node writes batches, so new pooled connections are warmed up for them.
+    pub writes_batches: AtomicBool,
     /// The driver's buffers of all connections.
     pub buffer_bytes: AtomicUsize,
     runtime: Handle,
@@ -118,7 +120,7 @@ impl Server {
 
     async fn open(self: &Arc<Self>, host: &Host, listener: Option<Listener>) -> Result<Connection, String> {
         let connection = Connection::open(self.clone(), host, listener).await?;
-        if connection.is_direct() && self.url.listen != Some(false) {
+        if connection.has_session() {
             connection.script(SET_READ_TIMEOUT).await.map_err(|error| error.to_string())?;
         }
         Ok(connection)
@@ -147,7 +149,11 @@ impl managed::Manager for Manager {
     type Error = EngineError;
 
     async fn create(&self) -> Result<Connection, EngineError> {
-        self.0.connect(None).await
+        let connection = self.0.connect(None).await?;
+        if self.0.writes_batches.load(Relaxed) {
+            connection.warm_up().await?;
+        }
+        Ok(connection)
     }
 
     async fn recycle(&self, connection: &mut Connection, metrics: &Metrics) -> RecycleResult<EngineError> {
@@ -253,6 +259,7 @@ impl Database {
             refused_at,
             rejection,
             only_reads: false.into(),
+            writes_batches: false.into(),
         });
         let pool = Pool::builder(Manager(server.clone())).max_size(server.url.pool_size).queue_mode(QueueMode::Lifo).build();
         Ok(Self {

@@ -3,9 +3,13 @@
 //! They are sent in transactions of their own, because `NOTIFY` holds a server-wide lock until its transaction has committed.
 //! A payload is the sender's id followed by `kind:id:value` items. One without items is a heartbeat. The item of a topic
 //! may have a [`Hint`] as a fourth part, which earlier releases ignore.
+//!
+//! A batch's payload is completed by the server from a [template](Notifications::template), so that it need not wait for the node
+//! to learn the result. Its items are `t:id:value::published_ms:hint`, in which 0.3.0 sees no hint.
 
 use std::{
     collections::BTreeMap,
+    fmt::Write,
     sync::{Arc, Weak},
     time::{Duration, Instant},
 };
@@ -24,6 +28,8 @@ const SPACING: Duration = Duration::from_millis(1);
 /// No item is added to a payload of this size. PostgreSQL's limit is 8000 bytes.
 const FULL_PAYLOAD_BYTES: usize = 6500;
 const MAX_SUBJECT_BYTES: usize = 1400;
+/// The most that the server adds to an item of a template.
+const PLACEMENT_BYTES: usize = 32;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
@@ -86,6 +92,21 @@ impl Notifications {
         }
     }
 
+    /// The payload for a chunk in each of some topics, as a format string for PostgreSQL. Its arguments are the chunks' end
+    /// positions, followed by their publish times. `None` if nobody listens or it would be too long.
+    pub fn template<'h>(&self, chunks: impl ExactSizeIterator<Item = (u64, Option<&'h Hint>)>) -> Option<String> {
+        let count = chunks.len();
+        if count == 0 || !self.has_peers() {
+            return None;
+        }
+        let mut template = self.sender.clone();
+        for (number, (topic, hint)) in (1..).zip(chunks) {
+            let hint = hint.and_then(Hint::to_text).unwrap_or_default();
+            let _ = write!(template, " t:{topic}:%{number}$s::%{}$s:{hint}", count + number);
+        }
+        Some(template).filter(|template| template.len() + count * PLACEMENT_BYTES <= FULL_PAYLOAD_BYTES)
+    }
+
     fn take_payload(&self) -> String {
         let (mut payload, mut pending) = (self.sender.clone(), self.pending.lock());
         while payload.len() < FULL_PAYLOAD_BYTES
@@ -129,7 +150,7 @@ impl Notifications {
         }
         for item in words.filter_map(parse_item) {
             match item {
-                ("t", topic, head, hint) => workers.appended(topic, head, hint.and_then(Hint::from_text).map(Arc::new).as_ref()),
+                ("t", topic, head, hint) => workers.appended(topic, head, hint.and_then(parse_hint).map(Arc::new).as_ref()),
                 ("q", queue, stamp, _) => workers.hint(queue, Message::Journal(Some(stamp))),
                 _ => poll_now.notify_one(),
             }
@@ -138,8 +159,15 @@ impl Notifications {
 }
 
 fn parse_item(item: &str) -> Option<(&str, u64, u64, Option<&str>)> {
-    let mut parts = item.split(':');
+    let mut parts = item.splitn(4, ':');
     Some((parts.next()?, parts.next()?.parse().ok()?, parts.next()?.parse().ok()?, parts.next()))
+}
+
+fn parse_hint(text: &str) -> Option<Hint> {
+    match text.strip_prefix(':').and_then(|text| text.split_once(':')) {
+        Some((published_ms, hint)) => Some(Hint { published_ms: published_ms.parse().ok()?, ..Hint::from_text(hint)? }),
+        None => Hint::from_text(text),
+    }
 }
 
 #[cfg(test)]
@@ -159,5 +187,9 @@ mod tests {
             (0..50).for_each(|head| notifications.post(Subject::Topic(topic), head, Some(&hint(480))));
         }
         assert!(notifications.take_payload().len() < 8000);
+
+        let large = hint(480);
+        let template = |count: u32| notifications.template((0..count).map(|topic| (topic.into(), Some(&large))));
+        assert!(template(2).is_some() && template(13).is_none());
     }
 }

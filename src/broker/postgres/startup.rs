@@ -1,6 +1,6 @@
 //! Prepares the database and starts a node's background tasks.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use tracing::{Instrument, info_span};
 
@@ -17,6 +17,8 @@ impl Node {
         server.durability.check(&connection).await?;
         migrations::run(&connection, &server.url.schema).await?;
         self.usage.refresh(&connection).await?;
+        connection.warm_up().await?;
+        server.writes_batches.store(true, Relaxed);
         drop(connection);
         self.ready().await?;
         let monitor = Monitor::connect(self.clone()).await?;

@@ -12,7 +12,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::{database::closed, journal::NewRow};
+use super::{database::closed, hints::Hint, journal::NewRow};
 use crate::broker::EngineError;
 
 /// Larger chunks and entries are written separately.
@@ -39,6 +39,8 @@ pub struct NewChunk {
     pub body: Vec<u8>,
     /// By queue: the bitmap of the messages that its filter rejected, and their bytes.
     pub exclusions: BTreeMap<u64, (Vec<u8>, i64)>,
+    /// For the other nodes. It has no publish time yet.
+    pub hint: Option<Hint>,
 }
 
 /// What the database assigned to the messages of an append.

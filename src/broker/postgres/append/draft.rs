@@ -6,7 +6,7 @@ use crate::{
     broker::{
         Append,
         postgres::{
-            hints::Hint,
+            hints::{Hint, MAX_HINTED_MESSAGES},
             journal::encode,
             log::{Directory, SEAL_BYTES},
         },
@@ -63,6 +63,9 @@ impl Draft {
     }
 
     pub fn hint(&self, published_ms: u64) -> Option<Hint> {
+        if self.count() > MAX_HINTED_MESSAGES {
+            return None;
+        }
         let exclusions = self.exclusions.iter().map(|(queue, (bitmap, _))| (*queue, bitmap.clone())).collect();
         Some(Hint { published_ms, directory: encode(&self.directory).ok()?, exclusions })
     }

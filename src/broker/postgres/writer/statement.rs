@@ -12,10 +12,12 @@ use crate::{
         EngineError,
         postgres::{
             cache::Chunk,
-            connection::Param,
+            connection::{Connection, PAYLOAD_SETTING, Param},
+            hints::Hint,
             journal::{Assumption, NewRow},
             log::{Address, Directory},
             node::Node,
+            notifications::Subject,
             write_queue::{NewChunk, Placement, Writes},
         },
     },
@@ -29,18 +31,39 @@ const MAX_FETCHED_BYTES: u64 = 32 << 10;
 /// Selects from one or more functions.
 #[derive(Default)]
 struct Statement<'b> {
-    sql: String,
+    more_columns: String,
+    functions: String,
     params: Vec<Box<dyn Param + 'b>>,
 }
 
 impl<'b> Statement<'b> {
+    /// Returns the parameter's number.
+    fn bind(&mut self, param: Box<dyn Param + 'b>) -> usize {
+        self.params.push(param);
+        self.params.len()
+    }
+
     fn call(&mut self, function: &str, params: Vec<Box<dyn Param + 'b>>) {
-        let _ = write!(self.sql, "{} landline.{function}", if self.sql.is_empty() { "SELECT * FROM" } else { "," });
+        let _ = write!(self.functions, "{} landline.{function}", if self.functions.is_empty() { "" } else { "," });
         for (index, param) in params.into_iter().enumerate() {
-            self.params.push(param);
-            let _ = write!(self.sql, "{}${}", if index == 0 { '(' } else { ',' }, self.params.len());
+            let number = self.bind(param);
+            let _ = write!(self.functions, "{}${number}", if index == 0 { '(' } else { ',' });
         }
-        self.sql.push(')');
+        self.functions.push(')');
+    }
+
+    /// If there is a template and all chunks are appended, leaves their notification for [`Connection::notify_pending`].
+    fn leave_notification(&mut self, chunks: &[&NewChunk], template: Option<&'b str>) {
+        let topics = self.bind(numbers(chunks, |chunk| chunk.topic));
+        let template = self.bind(Box::new(template));
+        self.more_columns = format!(
+            ", CASE WHEN ${template} IS NOT NULL AND appended = ${topics} \
+               THEN set_config('{PAYLOAD_SETTING}', format(${template}, VARIADIC ends || times), false) <> '' END AS has_payload"
+        );
+    }
+
+    fn sql(&self) -> String {
+        format!("SELECT *{} FROM{}", self.more_columns, self.functions)
     }
 }
 
@@ -132,50 +155,95 @@ fn cache_fetched(node: &Node, result: &Row, checks: &[Check]) -> Result<(), Engi
     Ok(())
 }
 
-/// The end position, first ID and publish time by topic, and the queues, that were written.
-type Written = (BTreeMap<u64, (u64, u64, u64)>, Vec<u64>);
+/// What a statement wrote.
+#[derive(Default)]
+struct Written {
+    /// The end position, first ID and publish time by topic.
+    chunks: BTreeMap<u64, (u64, u64, u64)>,
+    queues: Vec<u64>,
+    /// The statement left the notification for its chunks.
+    has_payload: bool,
+}
 
-async fn write(node: &Node, batch: &Writes) -> Result<Written, EngineError> {
+async fn write(node: &Node, connection: &Connection, batch: &Writes, template: Option<&str>) -> Result<Written, EngineError> {
     let chunks: Vec<&NewChunk> = batch.chunks.iter().map(|(chunk, _)| chunk).collect();
     let rows: Vec<&NewRow> = batch.entries.iter().map(|(row, _)| &**row).collect();
     let mut checks: Vec<Check> = Vec::new();
     for (number, row) in (1..).zip(&rows) {
         checks.extend(row.assumptions.iter().map(|chunk| (number, *row, chunk)));
     }
-    let (connection, mut statement, mut written) = (node.database.get().await?, Statement::default(), Written::default());
+    let mut statement = Statement::default();
     if !chunks.is_empty() {
         statement.call("append_chunks", chunk_params(node, &chunks));
+        statement.leave_notification(&chunks, template);
     }
     if !rows.is_empty() {
         statement.call("write_entries", entry_params(node, &rows, &checks));
     }
     let params: Vec<&dyn Param> = statement.params.iter().map(Box::as_ref).collect();
-    let Some(result) = connection.row_unless_raised(&statement.sql, &params).await? else { return Ok(written) };
+    let mut written = Written::default();
+    let Some(result) = connection.row_unless_raised(&statement.sql(), &params).await? else { return Ok(written) };
     add(&node.counters.batches, 1);
     if !chunks.is_empty() {
         let [topics, ends, ids, times] = ["appended", "ends", "first_ids", "times"].map(|name| array(&result, name));
         let placements = ends?.into_iter().zip(ids?).zip(times?).map(|((end, id), time)| (end, id, time));
-        written.0 = topics?.into_iter().zip(placements).collect();
+        written.chunks = topics?.into_iter().zip(placements).collect();
+        written.has_payload = result.try_get::<_, Option<bool>>("has_payload")?.unwrap_or_default();
     }
     if !rows.is_empty() {
         cache_fetched(node, &result, &checks)?;
-        written.1 = array(&result, "written")?;
+        written.queues = array(&result, "written")?;
     }
     Ok(written)
 }
 
-/// Writes a batch and responds to each of its items.
-pub(super) async fn execute(node: &Node, batch: Writes) {
-    let result = write(node, &batch).await;
-    for (chunk, response) in batch.chunks {
-        let placement = |&(end, first_id, published_ms): &(u64, u64, u64)| Placement {
-            first_position: end - chunk.messages,
-            first_id,
-            published_ms,
-        };
-        let _ = response.send(result.as_ref().map(|(topics, _)| topics.get(&chunk.topic).map(placement)).map_err(Clone::clone));
+/// A chunk that the other nodes must hear of.
+struct Appended {
+    topic: u64,
+    end: u64,
+    hint: Option<Hint>,
+}
+
+/// Responds to each item of a batch.
+fn respond(batch: Writes, result: &Result<Written, EngineError>) -> Vec<Appended> {
+    let mut appended = Vec::new();
+    for (NewChunk { topic, messages, hint, .. }, response) in batch.chunks {
+        let placement = result.as_ref().map_err(Clone::clone).map(|written| {
+            let &(end, first_id, published_ms) = written.chunks.get(&topic)?;
+            appended.push(Appended { topic, end, hint: hint.map(|hint| Hint { published_ms, ..hint }) });
+            Some(Placement { first_position: end - messages, first_id, published_ms })
+        });
+        let _ = response.send(placement);
     }
     for (row, response) in batch.entries {
-        let _ = response.send(result.as_ref().map(|(_, queues)| queues.contains(&row.queue).then_some(())).map_err(Clone::clone));
+        let _ =
+            response.send(result.as_ref().map(|written| written.queues.contains(&row.queue).then_some(())).map_err(Clone::clone));
+    }
+    appended
+}
+
+/// Writes a batch, responds to each of its items, and notifies the other nodes of its chunks.
+pub(super) async fn execute(node: &Node, batch: Writes) {
+    let connection = match node.database.get().await {
+        Ok(connection) => connection,
+        Err(error) => {
+            respond(batch, &Err(error));
+            return;
+        }
+    };
+    let hints = batch.chunks.iter().map(|(chunk, _)| (chunk.topic, chunk.hint.as_ref()));
+    let template = node.notifications.template(hints).filter(|_| connection.has_session());
+    let commit = async {
+        let result = write(node, &connection, &batch, template.as_deref()).await;
+        let appended = respond(batch, &result);
+        (appended, result.is_ok_and(|written| written.has_payload))
+    };
+    let notify = async { template.is_some() && connection.notify_pending().await.is_ok() };
+    // `join` polls in order, so the server notifies as soon as it has committed.
+    let ((appended, has_payload), is_sent) = futures::future::join(commit, notify).await;
+    if !(has_payload && is_sent) {
+        for Appended { topic, end, hint } in appended {
+            node.notifications.post(Subject::Topic(topic), end, hint.as_ref());
+        }
     }
 }
