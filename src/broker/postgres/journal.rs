@@ -251,11 +251,12 @@ pub struct Assumption {
     pub published_ms: RangeInclusive<u64>,
     /// As [`Header::unverified`].
     pub unverified: Vec<u8>,
-    /// The bytes of all its messages, if the step loaded any of them from a hint.
+    /// The bytes of all its messages, if the step loaded any of them.
     pub bytes: u64,
 }
 
 /// A row to be written. The plain columns serve trimming and the backlog view.
+#[cfg_attr(test, derive(Default))]
 pub struct NewRow {
     pub topic: u64,
     pub queue: u64,
