@@ -2,7 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::sync::{mpsc, oneshot};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::Instant,
+};
 
 use super::{hints::Hint, log::Selection};
 use crate::broker::{
@@ -38,6 +41,23 @@ pub enum Message {
     Head(u64, Option<Arc<Hint>>),
     /// A hint that the journal's last entry has this stamp, or that the queue does not exist.
     Journal(Option<u64>),
+    /// The same two hints from a poll that began at `sent`.
+    Polled {
+        head: u64,
+        stamp: Option<u64>,
+        sent: Instant,
+    },
+}
+
+impl Message {
+    /// Whether a delivery or a caller is waiting for the worker to receive it.
+    pub fn is_urgent(&self) -> bool {
+        match self {
+            Self::Call(call) => !call.can_wait(),
+            Self::Head(..) => true,
+            _ => false,
+        }
+    }
 }
 
 pub enum Settlement {

@@ -116,8 +116,8 @@ impl Monitor {
         self.announce_changes(&row)?;
         let (stamps, heads): (Vec<Option<i64>>, Vec<Option<i64>>) = (row.try_get("stamps")?, row.try_get("heads")?);
         for ((queue, stamp), head) in queues.into_iter().map(i64::cast_unsigned).zip(stamps).zip(heads) {
-            node.workers.hint(queue, Message::Journal(stamp.map(i64::cast_unsigned)));
-            node.workers.hint(queue, Message::Head(head.unwrap_or_default().cast_unsigned(), None));
+            let head = head.unwrap_or_default().cast_unsigned();
+            node.workers.hint(queue, Message::Polled { head, stamp: stamp.map(i64::cast_unsigned), sent: sent.into() });
         }
         Ok(())
     }

@@ -167,8 +167,8 @@ impl Replica {
     }
 
     /// The journal row for operations that have been applied.
-    pub fn row(&mut self, ops: Vec<Op>) -> Result<NewRow, EngineError> {
-        let checkpoint = self.needs_checkpoint().then(|| self.checkpoint()).transpose()?;
+    pub fn row(&mut self, ops: Vec<Op>, may_checkpoint: bool) -> Result<NewRow, EngineError> {
+        let checkpoint = (may_checkpoint && self.needs_checkpoint()).then(|| self.checkpoint()).transpose()?;
         let checkpoint_bytes = checkpoint.as_ref().map(|bytes| bytes.len() as u64);
         let entry = Entry { now_ms: self.window.now_ms, active_ms: self.state.active_ms, checkpoint_bytes, ops };
         let bytes = if entry.ops.iter().any(|op| matches!(op, Op::Defer(_))) {

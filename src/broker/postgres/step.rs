@@ -289,12 +289,11 @@ impl<'a> Step<'a> {
     fn rely_on(&mut self, headers: &[Header]) {
         let last = headers.last().map(|last| last.positions.end);
         for header in headers.iter().filter(|header| !header.unverified.is_empty() || Some(header.positions.end) == last) {
-            let is_hinted = !header.unverified.is_empty();
             self.assumptions.push(Assumption {
                 end: header.positions.end,
                 published_ms: header.published_ms..=header.published_ms,
                 unverified: header.unverified.clone(),
-                bytes: if is_hinted && header.members().next().is_some() { header.bytes() } else { 0 },
+                bytes: if header.members().next().is_some() { header.bytes() } else { 0 },
             });
         }
     }
@@ -331,7 +330,9 @@ impl<'a> Step<'a> {
             return Ok(None);
         }
         replica.state.active_ms = replica.state.active_ms.max(active_ms).min(replica.window.now_ms);
-        let mut row = replica.row(ops)?;
+        // Only a batch can verify hints, and a batch has no checkpoints.
+        let may_checkpoint = assumptions.iter().all(|assumption| assumption.unverified.is_empty());
+        let mut row = replica.row(ops, may_checkpoint)?;
         // A transaction has read the log on the server that it writes to.
         if log.connection.transaction().is_none() {
             row.assumptions = assumptions;

@@ -81,6 +81,8 @@ struct Activity {
     used_ms: u64,
     expired_leases: u64,
     last_step: Instant,
+    /// When a read or a write last showed that the replica was current.
+    last_verified: Instant,
     /// When the pending calls last stopped being empty.
     last_call: Instant,
 }
@@ -98,7 +100,7 @@ impl Worker {
             log_end: LogEnd::default(),
             contention: Contention::new(),
             after_step: AfterStep::default(),
-            activity: Activity { used_ms: 0, expired_leases: 0, last_step: now, last_call: now },
+            activity: Activity { used_ms: 0, expired_leases: 0, last_step: now, last_verified: now, last_call: now },
         }
     }
 
@@ -114,7 +116,9 @@ impl Worker {
                 self.receive(message);
             }
             let wait = self.time_to_next_step();
-            if wait.is_zero() {
+            if wait.is_zero() && !self.pending.calls.is_empty() && self.can_wait(&self.pending.calls) {
+                Box::pin(self.deferrable_step(&mut inbox)).await;
+            } else if wait.is_zero() {
                 // Boxed, so that an idle worker stays small.
                 Box::pin(self.step()).await;
             } else if node.stop.is_cancelled() || (self.is_idle() && node.workers.retire(id, &inbox)) {
@@ -205,6 +209,16 @@ impl Worker {
             Message::Journal(stamp) => {
                 self.pending.is_behind |= stamp != self.replica.as_ref().map(|replica| replica.revision.stamp)
             }
+            Message::Polled { head, stamp, sent } => {
+                // A poll that overlapped a step may be older than the replica, and would then cause a needless read.
+                let is_current = sent >= self.activity.last_verified;
+                if is_current {
+                    self.receive(Message::Journal(stamp));
+                }
+                if is_current || head > self.log_end.read {
+                    self.receive(Message::Head(head, None));
+                }
+            }
         }
     }
 
@@ -237,6 +251,27 @@ impl Worker {
         // Acks make room for leases, and statistics reflect both.
         calls.sort_by_key(|call| (!matches!(call, Call::Settle(..)), matches!(call, Call::Stats(_))));
         calls
+    }
+
+    /// A step whose write may wait for a batch. It stops waiting when something urgent queues up behind it.
+    async fn deferrable_step(&mut self, inbox: &mut UnboundedReceiver<Message>) {
+        let node = self.node.clone();
+        let queue = self.queue.incarnation;
+        let mut arrived = Vec::new();
+        let watch = async {
+            while let Some(message) = inbox.recv().await {
+                if message.is_urgent() {
+                    node.writes.hurry(queue);
+                }
+                arrived.push(message);
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.step() => {}
+            () = watch => unreachable!("the worker has its own mailbox"),
+        }
+        arrived.into_iter().for_each(|message| self.receive(message));
     }
 
     async fn step(&mut self) {
@@ -354,6 +389,7 @@ impl Worker {
         }
         if let Some(stamp) = stamp {
             node.counters.committed(&node.counters.journal_commits, started.into_std());
+            self.activity.last_verified = Instant::now();
             if concerns_others {
                 node.notifications.post(Subject::Queue(self.queue.incarnation), stamp, None);
             }
@@ -381,8 +417,10 @@ impl Worker {
                 .then(Vec::new);
         }
         let streams = |call: &Call| matches!(call, Call::Lease(demand, _) if demand.is_streaming());
-        let is_informed = self.log_end.watched_topic.is_some() && self.log_end.has_all_hints && !replica.needs_checkpoint();
-        if !is_informed || !calls.iter().all(|call| settles(call) || streams(call)) {
+        let is_informed = self.log_end.watched_topic.is_some() && self.log_end.has_all_hints;
+        // A step that relies on hints writes no checkpoint. Leases leave it to the next ack, which therefore must not use any.
+        let writes_checkpoint = replica.needs_checkpoint() && calls.iter().any(settles);
+        if !is_informed || writes_checkpoint || !calls.iter().all(|call| settles(call) || streams(call)) {
             return None;
         }
         self.log_end.hints.between(replica.state.backlog.cursor(), self.log_end.known())
@@ -393,15 +431,18 @@ impl Worker {
         let Some(replica) = &self.replica else { return self.read(connection, step::wanted_messages(calls), contended).await };
         let seen = replica.revision;
         let wanted = step::wanted_messages(calls).saturating_sub(replica.window.fresh());
-        // Every node's timer fires at the same moment.
-        let timer = calls.is_empty() && replica.is_due(self.node.clock.now_ms());
-        let may_write = !calls.is_empty() || !self.pending.undelivered.is_empty();
+        // Every node's timer fires at the same moment. One without sessions has had no hints, and is probably just behind.
+        let timer = calls.is_empty() && !self.sessions.is_empty() && replica.is_due(self.node.clock.now_ms());
+        // Statistics seldom write, and the lock would make the writes of the node that delivers fail.
+        let only_counts = calls.iter().all(|call| matches!(call, Call::Stats(_) | Call::ScheduleStats(_)));
+        let may_write = !only_counts || !self.pending.undelivered.is_empty();
         if timer || (contended && may_write) {
             return self.read(connection, wanted, true).await;
         }
         let headers = self.read(connection, wanted, false).await?;
-        let moved = self.replica.as_ref().is_some_and(|replica| replica.revision != seen);
-        if moved && may_write { self.read(connection, wanted, true).await } else { Ok(headers) }
+        let now_ms = self.node.clock.now_ms();
+        let may_conflict = |replica: &Replica| if may_write { replica.revision != seen } else { replica.is_due(now_ms) };
+        if self.replica.as_deref().is_some_and(may_conflict) { self.read(connection, wanted, true).await } else { Ok(headers) }
     }
 
     /// Replays what other nodes wrote, and returns the headers of about `wanted` messages of the backlog.
@@ -411,6 +452,7 @@ impl Worker {
         let sent = Instant::now();
         let update = journal::read(connection, self.queue.incarnation, seen, cursor, wanted, lock).await?;
         self.node.clock.observe(update.clock_ms, sent.into_std());
+        self.activity.last_verified = Instant::now();
         self.pending.is_behind = false;
         self.log_end.has_all_hints = true;
         self.log_end.hinted = 0;

@@ -134,7 +134,7 @@ impl Importer {
             }
             replica.window.set_attempts(attempts);
         }
-        let (row, connection) = (replica.row(Vec::new())?, connection.get().await?);
+        let (row, connection) = (replica.row(Vec::new(), true)?, connection.get().await?);
         connection.begin(&format!("DELETE FROM landline.journal WHERE queue = '{}'", log.queue)).await?;
         journal::write(connection, &row, None).await
     }
