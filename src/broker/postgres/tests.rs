@@ -10,6 +10,7 @@ mod nodes;
 mod operation;
 mod pair;
 mod replication;
+mod round_trips;
 mod schema;
 mod spilling;
 mod storage;

@@ -6,10 +6,10 @@ use super::*;
 use crate::broker::{conformance::Shorthand, postgres::hints::Hint};
 
 /// Makes maintenance, heartbeats and polls the only other statements, and rare.
-const NO_POLLS: &str = "poll_ms=65000";
+pub(super) const NO_POLLS: &str = "poll_ms=65000";
 
 /// A streaming session that has found its queue empty.
-async fn stream(rig: &Rig, queue: &QueueRef) -> Arc<Session> {
+pub(super) async fn stream(rig: &Rig, queue: &QueueRef) -> Arc<Session> {
     let session = rig.session(queue);
     for _ in 0..3 {
         session.wake();
@@ -19,7 +19,7 @@ async fn stream(rig: &Rig, queue: &QueueRef) -> Arc<Session> {
     session
 }
 
-async fn receive(rig: &Rig, queue: &QueueRef, session: &Arc<Session>) -> Vec<Leased> {
+pub(super) async fn receive(rig: &Rig, queue: &QueueRef, session: &Arc<Session>) -> Vec<Leased> {
     soon(async {
         loop {
             let leased = rig.lease_as_stream(queue, session, 10).await;
@@ -33,7 +33,7 @@ async fn receive(rig: &Rig, queue: &QueueRef, session: &Arc<Session>) -> Vec<Lea
 }
 
 /// Topics with one queue each.
-async fn topics(rig: &Rig, count: u64) -> Vec<(Rig, QueueRef)> {
+pub(super) async fn topics(rig: &Rig, count: u64) -> Vec<(Rig, QueueRef)> {
     let mut topics = Vec::new();
     for id in 100..100 + count {
         let topic = TopicRef { channel: format!("p/t{id}").into(), incarnation: id };
