@@ -90,11 +90,10 @@ pub fn check_request_size(encoded_bytes: usize) -> Result<(), Error> {
 
 pub(super) fn check_count(count: usize) -> Result<(), Error> {
     let field = "message_count";
-    let passed = count.to_string();
     match count {
-        0 => Err(Error::TooSmall { field, passed, minimum: "1".into() }),
+        0 => Err(Error::TooSmall { field, passed: count.to_string(), minimum: "1".into() }),
         1..=MAX_PUBLISH_MESSAGES => Ok(()),
-        _ => Err(Error::TooLarge { field, passed, maximum: MAX_PUBLISH_MESSAGES.to_string() }),
+        _ => Err(Error::TooLarge { field, passed: count.to_string(), maximum: MAX_PUBLISH_MESSAGES.to_string() }),
     }
 }
 
