@@ -46,6 +46,7 @@ pub(crate) struct Delivery {
     observer: Arc<Observer>,
     ids: AckIds,
     channels: Mutex<Channels>,
+    starts: sink::Starts,
     /// Cancelled when the node stops: streams end and long polls return.
     pub(super) draining: CancellationToken,
     /// Everything that must finish before the broker may be closed.
@@ -71,6 +72,7 @@ impl Delivery {
             transforms,
             observer,
             channels: Mutex::default(),
+            starts: sink::Starts::default(),
             draining: supervisor.draining.clone(),
             tasks: supervisor.tasks.clone(),
             dead_letters: DeadLetterCounts::default(),

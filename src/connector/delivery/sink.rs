@@ -13,12 +13,11 @@ use std::{
 
 use futures::future::{OptionFuture, join_all};
 use tokio::{
-    sync::Notify,
+    sync::{Notify, Semaphore},
     task::JoinSet,
     time::{Instant, sleep_until},
 };
 use tokio_util::sync::CancellationToken;
-use tracing::Instrument;
 
 use super::{
     Delivery,
@@ -39,6 +38,8 @@ use crate::{
 const MAX_UNWRITTEN: usize = 2000;
 /// Concurrent lease calls of an ordered subscription. Remote brokers combine them into one.
 const MAX_ORDERED_LEASES: usize = 256;
+/// See [`Starts`].
+const STARTS_PER_TURN: usize = 16;
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 const GONE_DELAY: Duration = Duration::from_millis(250);
 /// A lost ack causes a duplicate, so even a worker that is stopping retries for about as long as a failover takes.
@@ -96,6 +97,18 @@ pub(crate) enum Supply {
     Exhausted,
     /// The kept messages must go before more can be leased.
     NoMemory,
+}
+
+/// Limits the deliveries that a node starts before it lets the earlier ones run and polls their sockets.
+///
+/// Starting a whole window at once would open a connection for each message even to a destination that responds at once, and each
+/// step would find its message gone from the CPU's cache. A slow destination still gets its whole window.
+pub(super) struct Starts(Semaphore);
+
+impl Default for Starts {
+    fn default() -> Self {
+        Self(Semaphore::new(STARTS_PER_TURN))
+    }
 }
 
 /// What the driver and its delivery tasks share.
@@ -181,9 +194,7 @@ impl<S: Sink> Driver<S> {
         let shared = self.shared.clone();
         let mut clock = self.delivery.clock_moves();
         while !shared.stop.is_cancelled() && self.follow_subscription().await {
-            while let Some(ended) = self.tasks.try_join_next() {
-                self.reap(ended.ok().flatten());
-            }
+            self.reap_ended();
             let next = self.step().await.unwrap_or_else(|error| {
                 if shared.channel.warnings.is_due() {
                     tracing::warn!(cause = error.internal(), "cannot lease messages: {error}");
@@ -230,6 +241,12 @@ impl<S: Sink> Driver<S> {
             self.entry = current;
         }
         true
+    }
+
+    fn reap_ended(&mut self) {
+        while let Some(ended) = self.tasks.try_join_next() {
+            self.reap(ended.ok().flatten());
+        }
     }
 
     fn reap(&mut self, consumer: Option<Consumer>) {
@@ -329,18 +346,33 @@ impl<S: Sink> Driver<S> {
         if leased.len() == count {
             self.ready_keys += 2 * count;
         }
+        let mut deliveries = Vec::new();
         for (mut consumer, mut batch) in leased {
             if is_ordered {
                 consumer.rest();
-                self.spawn(batch, Some(consumer));
+                deliveries.push((batch, Some(consumer)));
                 continue;
             }
             self.idle.push(consumer);
             let starts = (0..batch.messages.len()).step_by(wanted.messages);
-            let parts: Vec<_> = starts.rev().map(|start| batch.split_off(start)).collect();
-            parts.into_iter().rev().for_each(|part| self.spawn(part, None));
+            deliveries.extend(starts.rev().map(|start| (batch.split_off(start), None)));
         }
+        self.spawn_in_turns(deliveries).await;
         Ok(progressed)
+    }
+
+    /// Begins with the last delivery.
+    async fn spawn_in_turns(&mut self, mut deliveries: Vec<(LeaseBatch, Option<Consumer>)>) {
+        let delivery = self.delivery.clone();
+        while !deliveries.is_empty() {
+            let count = deliveries.len().min(STARTS_PER_TURN);
+            let _turn = delivery.starts.0.acquire_many(count as u32).await;
+            for (batch, consumer) in deliveries.drain(deliveries.len() - count..).rev() {
+                self.spawn(batch, consumer);
+            }
+            tokio::task::yield_now().await;
+            self.reap_ended();
+        }
     }
 
     fn spawn(&mut self, mut batch: LeaseBatch, consumer: Option<Consumer>) {
@@ -352,14 +384,18 @@ impl<S: Sink> Driver<S> {
         }
         let delivery = async move {
             // After a change, the delivery could go to the previous destination.
-            let verdicts =
-                if entry.is_retired() { Vec::new() } else { shared.sink.deliver(&entry, &mut batch, Supply::More).await };
+            let verdicts = if entry.is_retired() {
+                Vec::new()
+            } else {
+                // Boxed, so that the task is small and its largest part is freed before it waits for the broker.
+                Box::pin(shared.sink.deliver(&entry, &mut batch, Supply::More)).await
+            };
             shared.delivering.fetch_sub(1, SeqCst);
             shared.delivered.notify_one();
             shared.write(&mut batch, verdicts).await;
             consumer
         };
-        self.tasks.spawn(delivery.in_current_span());
+        self.tasks.spawn(delivery);
     }
 
     /// Returns whether to continue at once.
