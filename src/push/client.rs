@@ -86,11 +86,11 @@ impl Client {
     }
 
     /// Returns the status of the response, whose body is not read.
-    pub async fn post(&self, target: Target, mut headers: HeaderMap, body: Body) -> Result<StatusCode, legacy::Error> {
+    pub async fn post(&self, target: &Target, mut headers: HeaderMap, body: Body) -> Result<StatusCode, legacy::Error> {
         headers.insert(header::USER_AGENT, HeaderValue::from_static(USER_AGENT));
         headers.entry(header::ACCEPT).or_insert(HeaderValue::from_static("*/*"));
-        if let Some(credentials) = target.credentials {
-            headers.entry(header::AUTHORIZATION).or_insert(credentials);
+        if let Some(credentials) = &target.credentials {
+            headers.entry(header::AUTHORIZATION).or_insert_with(|| credentials.clone());
         }
         let send = async |headers, body| {
             let mut request = Request::new(body);

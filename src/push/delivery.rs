@@ -72,6 +72,8 @@ pub(super) struct Endpoint {
     outside: Arc<Outside>,
     channel: Arc<Channel>,
     pacing: Mutex<Pacing>,
+    /// The latest valid URL, and its parsed form.
+    target: Mutex<Option<(String, Arc<Target>)>>,
     _registration: Registration,
 }
 
@@ -152,7 +154,20 @@ impl Endpoint {
         let (url, window, clock) = (String::new(), Window::default(), connector.delivery.clock_moves());
         let pacing = Mutex::new(Pacing { url, window, not_before: Instant::now(), clock });
         let registration = channel.activity.connect(None, connector.engine().now_ms());
-        Self { connector, outside, channel: channel.clone(), pacing, _registration: registration }
+        Self { connector, outside, channel: channel.clone(), pacing, target: Mutex::default(), _registration: registration }
+    }
+
+    /// The error says why nothing may be sent to this URL.
+    fn target(&self, url: &str) -> Result<Arc<Target>, String> {
+        let mut cached = self.target.lock();
+        if let Some((_, target)) = cached.as_ref().filter(|(known, _)| known == url) {
+            return Ok(target.clone());
+        }
+        let parsed = reqwest::Url::parse(url).map_err(|error| format!("the endpoint is not a valid URL: {error}"))?;
+        self.outside.guard.check(&parsed).map_err(|refused| refused.to_string())?;
+        let target = Arc::new(Target::new(parsed).map_err(|error| format!("the endpoint is not a valid URL: {error}"))?);
+        *cached = Some((url.to_owned(), target.clone()));
+        Ok(target)
     }
 
     /// Returns `None` if the push failed.
@@ -204,10 +219,7 @@ impl Endpoint {
         if let Some(span) = trace {
             telemetry::inject(span, &mut headers);
         }
-        let url = reqwest::Url::parse(&subscription.push_config.endpoint);
-        let url = url.map_err(|error| internal(format!("the endpoint is not a valid URL: {error}")))?;
-        outside.guard.check(&url).map_err(|refused| internal(refused.to_string()))?;
-        let target = Target::new(url).map_err(|error| internal(format!("the endpoint is not a valid URL: {error}")))?;
+        let target = self.target(&subscription.push_config.endpoint).map_err(internal)?;
 
         let memory = &self.channel.memory;
         let is_large = body.len() > CHUNK_BYTES;
@@ -225,7 +237,7 @@ impl Endpoint {
         };
         let response = tokio::select! {
             biased;
-            response = tokio::time::timeout(timeout(entry), outside.client.post(target, headers, body)) => response,
+            response = tokio::time::timeout(timeout(entry), outside.client.post(&target, headers, body)) => response,
             Some(()) = OptionFuture::from(eviction) => return Ok(Sent::Withdrawn),
         };
         match response {

@@ -14,6 +14,8 @@ use crate::{
 /// Attributes that become headers: bounds of the unwrapped form.
 const MAX_HEADER_KEY: usize = 100;
 const MAX_HEADER_VALUE: usize = 1024;
+/// About the size of a wrapped message without its contents.
+const WRAPPER_BYTES: usize = 256;
 /// Headers an attribute must not set: they frame the request, or are the server's to say.
 const OWN_HEADERS: &[&str] = &[
     "connection",
@@ -36,36 +38,6 @@ pub fn acknowledges(status: u16) -> bool {
     matches!(status, 102 | 200 | 201 | 202 | 204)
 }
 
-#[derive(Serialize)]
-struct Wrapped<'a> {
-    message: Message<'a>,
-    subscription: &'a str,
-    #[serde(rename = "deliveryAttempt", skip_serializing_if = "is_zero")]
-    delivery_attempt: u32,
-}
-
-/// Id and time stand in both spellings, as production sends them.
-#[derive(Serialize)]
-struct Message<'a> {
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    attributes: BTreeMap<String, String>,
-    data: String,
-    #[serde(rename = "messageId")]
-    message_id: &'a str,
-    #[serde(rename = "message_id")]
-    message_id_too: &'a str,
-    #[serde(rename = "orderingKey", skip_serializing_if = "str::is_empty")]
-    ordering_key: &'a str,
-    #[serde(rename = "publishTime")]
-    publish_time: &'a str,
-    #[serde(rename = "publish_time")]
-    publish_time_too: &'a str,
-}
-
-fn is_zero(value: &u32) -> bool {
-    *value == 0
-}
-
 /// Body and headers for one delivery; `None` when the stored message can't be read.
 pub fn build(subscription: &Subscription, leased: &Leased) -> Option<(HeaderMap, Vec<u8>)> {
     let (id, time_ms) = EncodedMessage::sealed(&leased.message)?;
@@ -84,27 +56,48 @@ pub fn build(subscription: &Subscription, leased: &Leased) -> Option<(HeaderMap,
             Some((headers, message.data().to_vec()))
         }
         Some(PushWrapper::Pubsub) | None => {
-            let wrapped = Wrapped {
-                message: Message {
-                    attributes: message.attribute_map(),
-                    data: STANDARD.encode(message.data()),
-                    message_id: id,
-                    message_id_too: id,
-                    ordering_key: message.ordering_key(),
-                    publish_time: &time,
-                    publish_time_too: &time,
-                },
-                subscription: subscription.name.as_str(),
-                delivery_attempt: leased.delivery_attempt,
-            };
             let mut headers = HeaderMap::new();
             headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
             if trigger::expects_cloud_events(&subscription.push_config.endpoint) {
                 cloud_event_headers(&mut headers, subscription, id, &time)?;
             }
-            Some((headers, serde_json::to_vec(&wrapped).ok()?))
+            Some((headers, wrap(subscription.name.as_str(), &message, id, &time, leased.delivery_attempt).ok()?))
         }
     }
+}
+
+/// The JSON body. The ID and the time have both spellings, as in Google's.
+///
+/// Written by hand, so that the data is encoded in place and not searched for characters to escape.
+fn wrap(subscription: &str, message: &EncodedMessage, id: &str, time: &str, attempt: u32) -> serde_json::Result<Vec<u8>> {
+    fn field(body: &mut Vec<u8>, prefix: &str, value: &(impl Serialize + ?Sized)) -> serde_json::Result<()> {
+        body.extend_from_slice(prefix.as_bytes());
+        serde_json::to_writer(body, value)
+    }
+
+    let mut json = String::with_capacity(message.wire().len() * 4 / 3 + subscription.len() + WRAPPER_BYTES);
+    json.push_str(r#"{"message":{"#);
+    let attributes: BTreeMap<_, _> = message.attributes().collect();
+    if !attributes.is_empty() {
+        json.extend([r#""attributes":"#, &serde_json::to_string(&attributes)?, ","]);
+    }
+    json.push_str(r#""data":""#);
+    STANDARD.encode_string(message.data(), &mut json);
+    json.push('"');
+    let mut body = json.into_bytes();
+    field(&mut body, r#","messageId":"#, id)?;
+    field(&mut body, r#","message_id":"#, id)?;
+    if !message.ordering_key().is_empty() {
+        field(&mut body, r#","orderingKey":"#, message.ordering_key())?;
+    }
+    field(&mut body, r#","publishTime":"#, time)?;
+    field(&mut body, r#","publish_time":"#, time)?;
+    field(&mut body, r#"},"subscription":"#, subscription)?;
+    if attempt > 0 {
+        field(&mut body, r#","deliveryAttempt":"#, &attempt)?;
+    }
+    body.push(b'}');
+    Ok(body)
 }
 
 /// Makes a wrapped push a binary-mode CloudEvent, as Eventarc delivers it.
@@ -160,6 +153,22 @@ mod tests {
     fn the_documented_codes_acknowledge_and_no_others() {
         let acks: Vec<u16> = (100..600).filter(|code| acknowledges(*code)).collect();
         assert_eq!(acks, [102, 200, 201, 202, 204]);
+    }
+
+    #[test]
+    fn a_wrapped_message_escapes_its_text_and_omits_empty_fields() {
+        let body = |message, attempt| String::from_utf8(wrap("s", &message, "7", "t", attempt).unwrap()).unwrap();
+        assert_eq!(
+            body(EncodedMessage::encode(b"\xff?", [("b", "\n"), ("a\"", "é")], "k\\"), 2),
+            concat!(
+                r#"{"message":{"attributes":{"a\"":"é","b":"\n"},"data":"/z8=","messageId":"7","message_id":"7","#,
+                r#""orderingKey":"k\\","publishTime":"t","publish_time":"t"},"subscription":"s","deliveryAttempt":2}"#
+            )
+        );
+        assert_eq!(
+            body(EncodedMessage::encode(b"", [], ""), 0),
+            r#"{"message":{"data":"","messageId":"7","message_id":"7","publishTime":"t","publish_time":"t"},"subscription":"s"}"#
+        );
     }
 
     #[test]
