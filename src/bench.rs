@@ -10,6 +10,7 @@ mod idle;
 mod latency;
 mod load;
 mod report;
+mod schedule;
 mod seek;
 mod transport;
 
@@ -141,6 +142,9 @@ pub(crate) async fn run_with(options: &Options, consumers: Consumers) -> Result<
     }
     if options.topic.is_some() && options.scenario != Scenario::Publish {
         return Err("--topic applies only to the publish scenario".into());
+    }
+    if consumers.seconds.is_some() && options.scenario != Scenario::EndToEnd {
+        return Err("--seconds applies only to the end-to-end scenario".into());
     }
     let client = Client::open(options, consumers).await?;
     let report = match options.scenario {

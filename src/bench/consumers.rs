@@ -17,6 +17,9 @@ pub(crate) struct Consumers {
     /// Give every message a unique `id` attribute, for a --topic with duplicate detection.
     #[arg(long, requires = "topic")]
     pub unique_ids: bool,
+    /// For `end-to-end`: publish for this long, at most 10,000 messages ahead of the consumers.
+    #[arg(long, conflicts_with = "messages", value_parser = clap::value_parser!(u64).range(1..=3600))]
+    pub seconds: Option<u64>,
     /// Flow control limit of each stream in the throughput scenarios; defaults to 1000 messages.
     #[arg(long, value_parser = clap::value_parser!(i64).range(1..))]
     max_outstanding: Option<i64>,

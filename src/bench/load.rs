@@ -1,15 +1,8 @@
 //! Publishing and receiving as fast as the server goes.
 
-use std::{
-    collections::HashMap,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -18,12 +11,12 @@ use super::{
     Options, Scenario, Shaping,
     client::{AT_ONCE, Client, Stream, labelled_message, message, now_nanos, read, text_message, with_id},
     report::{Report, Seen, Watch},
+    schedule::Schedule,
 };
 use crate::api::proto::pubsub::{PublishRequest, StreamingPullRequest};
 
 /// Publishes every message; answers how many the server confirmed.
-pub async fn publish_all(options: &Options, client: &Client, keys: u64) -> Result<u64, String> {
-    let next = Arc::new(AtomicU64::new(0));
+pub async fn publish_all(options: &Options, client: &Client, keys: u64, schedule: &Arc<Schedule>) -> Result<u64, String> {
     let mut tasks = JoinSet::new();
     // One request carries one key, as with Google's clients, unless the keys are what is measured.
     let share = if options.scenario == Scenario::Hold || client.consumers.interleave_keys { 1 } else { options.batch() };
@@ -31,14 +24,13 @@ pub async fn publish_all(options: &Options, client: &Client, keys: u64) -> Resul
     let publishers = if keys > 0 && options.scenario != Scenario::Hold { 1 } else { options.publishers };
     let run = client.consumers.unique_ids.then(now_nanos);
     for n in 0..publishers {
-        let (mut publisher, topic, next, options) =
-            (client.publisher(n as usize), client.topic.clone(), next.clone(), options.clone());
+        let (mut publisher, topic, schedule, options) =
+            (client.publisher(n as usize), client.topic.clone(), schedule.clone(), options.clone());
         tasks.spawn(async move {
             let mut confirmed = 0;
             loop {
-                let first = next.fetch_add(options.batch(), Ordering::Relaxed);
-                let end = (first + options.batch()).min(options.messages);
-                if first >= end {
+                let numbers = schedule.next_batch(options.batch()).await;
+                if numbers.is_empty() {
                     return Ok::<u64, String>(confirmed);
                 }
                 let key = |number: u64| if keys == 0 { String::new() } else { format!("key-{}", number / share % keys) };
@@ -51,7 +43,7 @@ pub async fn publish_all(options: &Options, client: &Client, keys: u64) -> Resul
                     let message = make(number, options.bytes as usize, &key(number));
                     if let Some(run) = run { with_id(message, run, number) } else { message }
                 };
-                let messages = (first..end).map(message).collect();
+                let messages = numbers.map(message).collect();
                 let request = PublishRequest { topic: topic.clone(), messages };
                 let response = publisher.publish(request).await.map_err(|e| format!("Publish: {e}"))?;
                 confirmed += response.into_inner().message_ids.len() as u64;
@@ -83,17 +75,22 @@ pub async fn open_streams(options: &Options, client: &Client) -> Result<Vec<Vec<
 }
 
 /// Receives until every message of every subscription was seen, or nothing comes any more.
-pub async fn receive_all(options: &Options, streams: Vec<Vec<Stream>>, ordered: bool, expected: u64) -> Result<Seen, String> {
+pub async fn receive_all(
+    options: &Options,
+    streams: Vec<Vec<Stream>>,
+    ordered: bool,
+    schedule: &Arc<Schedule>,
+) -> Result<Seen, String> {
     let mut tasks = JoinSet::new();
     let mut tallies = Vec::new();
     for streams in streams {
-        let bits = vec![0; expected.div_ceil(64) as usize];
-        let tally = Arc::new(Mutex::new(Tally { bits, distinct: 0, last_of_key: HashMap::new(), seen: Seen::default() }));
+        let tally =
+            Arc::new(Mutex::new(Tally { bits: Vec::new(), distinct: 0, last_of_key: HashMap::new(), seen: Seen::default() }));
         let done = CancellationToken::new();
         for stream in streams {
             let (tally, done) = (tally.clone(), done.clone());
             let patience = Duration::from_secs(options.patience_seconds);
-            tasks.spawn(receive(stream, tally, done, ordered, expected, patience));
+            tasks.spawn(receive(stream, tally, done, ordered, schedule.clone(), patience));
         }
         tallies.push(tally);
     }
@@ -106,7 +103,7 @@ pub async fn receive_all(options: &Options, streams: Vec<Vec<Stream>>, ordered: 
         total.delivered += tally.seen.delivered;
         total.duplicates += tally.seen.duplicates;
         total.out_of_order += tally.seen.out_of_order;
-        total.lost += expected - tally.distinct;
+        total.lost += schedule.issued() - tally.distinct;
         total.latencies.extend_from_slice(&tally.seen.latencies);
     }
     Ok(total)
@@ -117,13 +114,13 @@ async fn receive(
     tally: Arc<Mutex<Tally>>,
     done: CancellationToken,
     ordered: bool,
-    expected: u64,
+    schedule: Arc<Schedule>,
     patience: Duration,
 ) -> Result<(), String> {
     // Exactly-once acks that the server has not confirmed yet.
     let mut unconfirmed = 0usize;
     loop {
-        if tally.lock().distinct >= expected {
+        if tally.lock().distinct >= schedule.total() {
             done.cancel();
         }
         let response = tokio::select! {
@@ -140,6 +137,7 @@ async fn receive(
         }
         let ack_ids: Vec<String> = {
             let mut tally = tally.lock();
+            tally.bits.resize(schedule.issued().div_ceil(64) as usize, 0);
             response
                 .received_messages
                 .into_iter()
@@ -149,6 +147,7 @@ async fn receive(
                 })
                 .collect()
         };
+        schedule.count_received(ack_ids.len());
         if !ack_ids.is_empty() {
             let _ = requests.send(StreamingPullRequest { ack_ids, ..Default::default() }).await;
         }
@@ -179,15 +178,16 @@ impl Tally {
 
 pub async fn publish(options: &Options, client: &Client) -> Result<Report, String> {
     let watch = Watch::start(options);
-    let published = publish_all(options, client, 0).await?;
+    let published = publish_all(options, client, 0, &Schedule::counted(options.messages)).await?;
     Ok(watch.stop(options, published, Seen { lost: options.messages - published, ..Seen::default() }))
 }
 
 pub async fn drain(options: &Options, client: &Client) -> Result<Report, String> {
     let ordered = client.consumers.interleave_keys;
-    let published = publish_all(options, client, if ordered { options.keys } else { 0 }).await?;
+    let schedule = Schedule::counted(options.messages);
+    let published = publish_all(options, client, if ordered { options.keys } else { 0 }, &schedule).await?;
     let watch = Watch::start(options);
-    let seen = receive_all(options, open_streams(options, client).await?, ordered, published).await?;
+    let seen = receive_all(options, open_streams(options, client).await?, ordered, &schedule).await?;
     Ok(watch.stop(options, published, without_latencies(seen)))
 }
 
@@ -199,7 +199,7 @@ pub fn without_latencies(seen: Seen) -> Seen {
 /// The server has to be set up to let so many messages be outstanding.
 pub async fn hold(options: &Options, client: &Client) -> Result<Report, String> {
     let watch = Watch::start(options);
-    let published = publish_all(options, client, options.keys).await?;
+    let published = publish_all(options, client, options.keys, &Schedule::counted(options.messages)).await?;
     let (_requests, mut responses) = client.stream(0, &client.subscriptions[0], i64::MAX).await?;
     let patience = Duration::from_secs(options.patience_seconds);
     let mut seen = Seen::default();
@@ -217,7 +217,11 @@ pub async fn hold(options: &Options, client: &Client) -> Result<Report, String> 
 pub async fn end_to_end(options: &Options, client: &Client, keys: u64) -> Result<Report, String> {
     let streams = open_streams(options, client).await?;
     let watch = Watch::start(options);
-    let receiving = receive_all(options, streams, keys > 0, options.messages);
-    let (published, seen) = tokio::join!(publish_all(options, client, keys), receiving);
+    let schedule = match client.consumers.seconds {
+        Some(seconds) => Schedule::timed(Duration::from_secs(seconds)),
+        None => Schedule::counted(options.messages),
+    };
+    let receiving = receive_all(options, streams, keys > 0, &schedule).inspect(|_| schedule.consumers_ended());
+    let (published, seen) = tokio::join!(publish_all(options, client, keys, &schedule), receiving);
     Ok(watch.stop(options, published?, seen?))
 }

@@ -16,6 +16,7 @@ use super::{
     client::{Client, message},
     load,
     report::{Percentiles, Phase, Report, Watch},
+    schedule::Schedule,
 };
 use crate::api::proto::pubsub::{
     AcknowledgeRequest, CreateSnapshotRequest, DeleteSnapshotRequest, PublishRequest, SeekRequest, seek_request::Target,
@@ -31,7 +32,8 @@ pub type Trips = Arc<Mutex<Vec<(Instant, Duration)>>>;
 
 /// Publishes, then takes a snapshot, seeks to the future, the past and the snapshot, and receives everything.
 pub async fn seek(options: &Options, client: &Client) -> Result<Report, String> {
-    let published = load::publish_all(options, client, 0).await?;
+    let schedule = Schedule::counted(options.messages);
+    let published = load::publish_all(options, client, 0, &schedule).await?;
     let (stop, trips) = (Arc::new(AtomicBool::new(false)), Trips::default());
     let neighbour = tokio::spawn(neighbour(client.beside().await?, options.bytes as usize, stop.clone(), trips.clone()));
     let watch = Watch::start(options);
@@ -67,7 +69,7 @@ pub async fn seek(options: &Options, client: &Client) -> Result<Report, String> 
     }
     stop.store(true, Ordering::Relaxed);
     neighbour.await.map_err(|e| e.to_string())??;
-    let seen = load::receive_all(options, load::open_streams(options, client).await?, false, published).await?;
+    let seen = load::receive_all(options, load::open_streams(options, client).await?, false, &schedule).await?;
     let _ = subscriber.delete_snapshot(DeleteSnapshotRequest { snapshot }).await;
     Ok(Report { phases, ..watch.stop(options, published, load::without_latencies(seen)) })
 }

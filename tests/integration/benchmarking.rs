@@ -30,6 +30,12 @@ async fn the_load_generator_accounts_for_every_message(backend: Backend) {
             assert_eq!(report[field], expected, "{load}: {field}");
         }
     }
+    let timed = Command::new(binary()).args(["bench", "end-to-end", "--seconds=1", &endpoint]).output().await.unwrap();
+    let report: Value = serde_json::from_slice(&timed.stdout).unwrap();
+    assert!(report["seconds"].as_f64().unwrap() >= 1.0, "{report}");
+    assert!(report["published"].as_u64().unwrap() >= 100, "{report}");
+    assert_eq!(report["delivered"], report["published"]);
+    assert_eq!(report["lost"], 0);
     let rejected = bench("publish --interleave-keys").await.unwrap();
     assert!(String::from_utf8_lossy(&rejected.stderr).contains("--interleave-keys applies only"));
 }

@@ -18,11 +18,15 @@ func consume(consumer jetstream.Consumer) <-chan []int64 {
 		now := time.Now().UnixNano()
 		check(message.Ack())
 		number, sent := binary.BigEndian.Uint64(message.Data()), binary.BigEndian.Uint64(message.Data()[8:])
+		for int(number) >= len(seen) {
+			seen = append(seen, false)
+		}
 		if seen[number] {
 			return
 		}
 		seen[number] = true
-		if latencies = append(latencies, (now-int64(sent))/1000); len(latencies) == *messages {
+		latencies = append(latencies, (now-int64(sent))/1000)
+		if run.received.Add(1) == run.total.Load() {
 			done <- latencies
 		}
 	}, jetstream.PullMaxMessages(outstanding)))

@@ -21,6 +21,7 @@ var (
 	ctx         = context.Background()
 	endpoint    = flag.String("endpoint", "", "URL of the server")
 	messages    = flag.Int("messages", 100_000, "total number of messages")
+	seconds     = flag.Int("seconds", 0, "for end-to-end: publish for this long, instead of a number of messages")
 	size        = flag.Int("bytes", 100, "bytes per message, at least 16")
 	batch       = flag.Int("batch", 1, "messages per batch")
 	publishers  = flag.Int("publishers", 8, "batches in flight")
@@ -64,6 +65,7 @@ func main() {
 	}))
 
 	var latencies []int64
+	run.start()
 	start := time.Now()
 	switch flag.Arg(0) {
 	case "publish":
@@ -84,12 +86,14 @@ func main() {
 	default:
 		log.Fatalf("unknown scenario %q", flag.Arg(0))
 	}
-	seconds := time.Since(start).Seconds()
+	elapsed := time.Since(start).Seconds()
+	total := run.total.Load()
 
 	report := map[string]any{
-		"seconds":             seconds,
-		"messages_per_second": float64(*messages) / seconds,
-		"lost":                *messages - int(must(stream.Info(ctx)).State.Msgs),
+		"seconds":             elapsed,
+		"published":           total,
+		"messages_per_second": float64(total) / elapsed,
+		"lost":                total - int64(must(stream.Info(ctx)).State.Msgs),
 	}
 	if count := len(latencies); count > 0 {
 		slices.Sort(latencies)

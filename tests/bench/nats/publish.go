@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"encoding/binary"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/nats-io/nats.go"
@@ -30,7 +29,6 @@ func stamp(payload []byte, number int) []byte {
 }
 
 func inBatches(clients pool, send func(jetstream.JetStream, []*nats.Msg)) {
-	var next atomic.Int64
 	var group sync.WaitGroup
 	for publisher := range *publishers {
 		group.Go(func() {
@@ -39,11 +37,11 @@ func inBatches(clients pool, send func(jetstream.JetStream, []*nats.Msg)) {
 				buffers[i] = &nats.Msg{Subject: name, Data: newPayload()}
 			}
 			for {
-				first := int(next.Add(int64(*batch))) - *batch
-				if first >= *messages {
+				first, count := run.nextBatch()
+				if count == 0 {
 					return
 				}
-				part := buffers[:min(*batch, *messages-first)]
+				part := buffers[:count]
 				for i, message := range part {
 					stamp(message.Data, first+i)
 				}
@@ -73,7 +71,7 @@ func publishAtomic(clients pool) {
 func publishFast(clients pool) {
 	flow := jetstreamext.FastPublishFlowControl{Flow: uint16(*batch), MaxOutstandingAcks: uint16(*publishers)}
 	publisher, payload := must(jetstreamext.NewFastPublisher(clients[0], flow)), newPayload()
-	for number := range *messages {
+	for number := range run.numbers() {
 		must(publisher.Add(name, stamp(payload, number)))
 	}
 	must(publisher.Close(ctx))
@@ -81,7 +79,7 @@ func publishFast(clients pool) {
 
 func publishAsync(clients pool) {
 	window, payload := make([]jetstream.PubAckFuture, *publishers**batch), newPayload()
-	for number := range *messages {
+	for number := range run.numbers() {
 		slot := number % len(window)
 		if oldest := window[slot]; oldest != nil {
 			select {
@@ -100,7 +98,7 @@ func publishAsync(clients pool) {
 // publishSteadily sends each message on schedule, without waiting for earlier responses.
 func publishSteadily(clients pool) {
 	js, start, payload := clients[0], time.Now(), newPayload()
-	for number := range *messages {
+	for number := range run.numbers() {
 		time.Sleep(time.Until(start.Add(time.Duration(number) * time.Second / time.Duration(*rate))))
 		must(js.PublishAsync(name, stamp(payload, number)))
 	}
