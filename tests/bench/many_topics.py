@@ -16,6 +16,8 @@ import signal
 import statistics
 import sys
 
+import readme
+from comparison import conditions, many_topics_tables
 from comparison.deployment import DISTANT, LOCAL, ROUND_TRIP_MS, SHARDS, SYSTEMS, Load, Result, System, deploy
 from servers import free_port
 
@@ -42,6 +44,7 @@ def measure(system: System, load: Load, seconds: int, rounds: int) -> Result:
     return medians | {"missing": sum(result["missing"] for result in results)}
 
 
+@functools.cache
 def highest_rate(system: System, load: Load, seconds: int) -> tuple[int, str]:
     """Doubles the rate until a round fails, and then bisects to within 20%. Also describes the lowest rate that failed."""
     passed, failed, rate, limit = 0, 0, load.rate, ""
@@ -128,6 +131,24 @@ def report_scale(systems: list[System], load: Load, seconds: int, rounds: int) -
             print_row(system, *(cell((far[name] - near[name]) / ROUND_TRIP_MS) for name in ("p50_ms", "p99_ms")))
 
 
+def update_docs(scenarios: list[str], seconds: int, rounds: int) -> None:
+    """Rewrites the tables whose scenarios have run."""
+
+    def result(broker: str, scenario: str) -> Result:
+        return measure(System(broker), SCENARIOS[scenario], seconds, rounds)
+
+    sections = {}
+    if "base" in scenarios:
+        table = many_topics_tables.base({broker: result(broker, "base") for broker in SYSTEMS})
+        sections["many-topics"] = conditions.captioned(table, rounds, f"{seconds} s")
+    if "max-rate" in scenarios:
+        rates = {broker: highest_rate(System(broker), BASE, seconds)[0] for broker in LOCAL}
+        sections["highest-rate"] = conditions.captioned(many_topics_tables.highest_rates(rates, P99_LIMIT_MS), 1, f"{seconds} s")
+    if {"idle", *many_topics_tables.VARIANTS} <= set(scenarios):
+        sections["many-topics-options"] = conditions.captioned(many_topics_tables.variants(result), rounds, f"{seconds} s")
+    readme.update_pages(sections)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, default=list(SCENARIOS))
@@ -137,7 +158,10 @@ def main() -> None:
     parser.add_argument("--before", type=pathlib.Path, help="an older binary to measure as well")
     parser.add_argument("--seconds", type=int, default=3, help="length of a round")
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--update-docs", action="store_true", help="rewrite the tables in the README and docs/reference")
     options = parser.parse_args()
+    if options.update_docs and options.systems:
+        parser.error("--update-docs needs the default systems")
     # The client library must not look for Google's metadata server.
     os.environ["GCE_METADATA_HOST"] = f"127.0.0.1:{free_port()}"
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
@@ -155,6 +179,8 @@ def main() -> None:
         else:
             is_complete &= report_costs(systems, load, options.seconds, options.rounds)
             report_scale(systems, load, options.seconds, options.rounds)
+    if options.update_docs and is_complete:
+        update_docs(options.scenarios, options.seconds, options.rounds)
     sys.exit(0 if is_complete else 1)
 
 

@@ -1,121 +1,102 @@
 #!/usr/bin/env python3
-"""Measures push delivery of a backlog with Redis 0 ms and 10 ms away (round trip). LANDLINE_BINARY selects the binary."""
+"""Measures how fast a backlog of 1 KB messages is pushed to a Go server, and compares that with wrk against the same server.
+
+LANDLINE_BINARY names the binary. Needs Go, wrk, redis-server and PostgreSQL.
+"""
 
 import argparse
-import asyncio
-import base64
-import contextlib
 import dataclasses
-import itertools
-import json
+import signal
 import statistics
-import tempfile
+import sys
 import time
-import urllib.request
 
-from relay import delaying_relay
-from servers import Redis, cpu_seconds, free_port, landline
+import readme
+from comparison import conditions, endpoint
+from comparison.markdown import number, table
+from comparison.systems import DISTANT_REDIS, FSYNC, POSTGRES, REDIS, Systems
+from comparison.target import Report, cpu_seconds
 
-ROUND_TRIPS_MS = (0, 10)
-BATCH = 1000
-
-
-@dataclasses.dataclass
-class Result:
-    rate: float
-    duplicates: int
-    longest_pause: float
-    node_cpu: float
-    redis_cpu: float
+SYSTEMS = {"embedded": FSYNC, "redis": REDIS, "postgres": POSTGRES, "redis-far": DISTANT_REDIS}
+# The most requests that Landline has in flight for one subscription.
+WINDOW = 1000
+# wrk's best rate over these numbers of connections is the reference.
+WRK_CONNECTIONS = (64, 256)
 
 
-class Endpoint:
-    """Accepts every push and records when each message first arrived."""
-
-    def __init__(self) -> None:
-        self.arrivals: dict[bytes, float] = {}
-        self.requests = 0
-
-    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.closing(writer), contextlib.suppress(EOFError, ConnectionError, asyncio.CancelledError):
-            while True:
-                head = (await reader.readuntil(b"\r\n\r\n")).lower()
-                body = await reader.readexactly(int(head.split(b"content-length:")[1].split()[0]))
-                self.requests += 1
-                self.arrivals.setdefault(body, time.monotonic())
-                writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+@dataclasses.dataclass(frozen=True)
+class Case:
+    title: str
+    subscriptions: int = 1
+    delay_ms: int = 0
+    keys: int = 0
 
 
-def call(port: int, method: str, path: str, body: dict[str, object]) -> None:
-    url = f"http://127.0.0.1:{port}/v1/projects/bench/{path}"
-    request = urllib.request.Request(url, json.dumps(body).encode(), {"content-type": "application/json"}, method=method)
-    urllib.request.urlopen(request, timeout=60).close()
+CASES = {
+    "one": Case("One subscription"),
+    "many": Case("200 subscriptions", subscriptions=200),
+    "slow": Case("One subscription, endpoint takes 50 ms", delay_ms=50),
+    "many-slow": Case("200 subscriptions, endpoint takes 50 ms", subscriptions=200, delay_ms=50),
+    "ordered": Case("One subscription, 100 ordering keys", keys=100),
+}
 
 
-def create_backlog(port: int, count: int, keys: int) -> None:
-    call(port, "PUT", "topics/events", {})
-    call(port, "PUT", "subscriptions/pushed", {"topic": "projects/bench/topics/events", "enableMessageOrdering": keys > 0})
-    messages = [
-        {"data": base64.b64encode(b"%0100d" % n).decode(), "orderingKey": str(n % keys) if keys else ""} for n in range(count)
-    ]
-    for start in range(0, count, BATCH):
-        call(port, "POST", "topics/events:publish", {"messages": messages[start : start + BATCH]})
+def wrk_rate(seconds: int) -> float:
+    with endpoint.serve() as server:
+        return max(endpoint.wrk(server, connections, seconds) for connections in WRK_CONNECTIONS)
 
 
-def backlog(admin: str) -> float:
-    with urllib.request.urlopen(f"http://{admin}/metrics", timeout=60) as response:
-        lines = response.read().decode().splitlines()
-    return float(next(line for line in lines if line.startswith("landline_subscription_num_undelivered_messages")).split()[-1])
-
-
-async def measure(redis: Redis, url: str, count: int, keys: int) -> Result:
-    endpoint, admin = Endpoint(), f"127.0.0.1:{free_port()}"
-    server = await asyncio.start_server(endpoint.serve, "127.0.0.1", 0, backlog=2048)
-    node = landline(url, {"ADMIN_ADDRESS": admin})
-    try:
-        create_backlog(node.port, count, keys)
-        node_cpu, redis_cpu = cpu_seconds(node.pid), cpu_seconds(redis.pid)
-        config = {"pushEndpoint": f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/", "noWrapper": {}}
-        await asyncio.to_thread(call, node.port, "POST", "subscriptions/pushed:modifyPushConfig", {"pushConfig": config})
-        # Duplicates can arrive until the last message is acked.
-        while len(endpoint.arrivals) < count or await asyncio.to_thread(backlog, admin) > 0:
-            await asyncio.sleep(0.1)
-        times = list(endpoint.arrivals.values())
-        return Result(
-            rate=count / (times[-1] - times[0]),
-            duplicates=endpoint.requests - count,
-            longest_pause=max(later - earlier for earlier, later in itertools.pairwise(times)),
-            node_cpu=(cpu_seconds(node.pid) - node_cpu) / count,
-            redis_cpu=(cpu_seconds(redis.pid) - redis_cpu) / count,
-        )
-    finally:
-        node.kill()
-        server.close()
+def measure(systems: Systems, system: str, case: Case, requests: int) -> Report:
+    messages = max(1, requests // case.subscriptions)
+    requests = messages * case.subscriptions
+    with endpoint.serve(case.delay_ms) as server, systems.start(system) as target:
+        endpoint.create_backlog(target, server, messages, case.subscriptions, case.keys)
+        pids = {"node": target.server.pid, "broker": target.broker_pid, "endpoint": server.pid}
+        before = {name: cpu_seconds(pid) for name, pid in pids.items()}
+        report = server.get(f"run?requests={requests}")
+        report |= {name: (cpu_seconds(pid) - before[name]) * 1e6 / requests for name, pid in pids.items()}
+        time.sleep(0.2)
+        report["duplicates"] = server.get("responses") - requests
+    print(
+        "{case}; {system}: {messages_per_second:,.0f}/s; CPU µs per push: node {node:.1f}, broker {broker:.1f}, endpoint"
+        " {endpoint:.1f}; {connections} connections; {duplicates} duplicates; longest pause {longest_pause:.2f} s".format(
+            case=case.title, system=system, **report
+        ),
+        file=sys.stderr,
+    )
+    return report
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--messages", type=int, default=4000)
-    parser.add_argument("--keys", type=int, default=0, help="ordering keys; 0 for an unordered subscription")
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--cases", nargs="+", choices=CASES, default=["one", "many", "slow"])
+    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
+    parser.add_argument("--requests", type=int, default=100_000, help="pushes per sample")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--update-docs", action="store_true", help="rewrite the table in docs/reference/performance.md")
     options = parser.parse_args()
-    results: dict[int, list[Result]] = {ms: [] for ms in ROUND_TRIPS_MS}
-    with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
-        for number, ms in enumerate(ROUND_TRIPS_MS * options.rounds):
-            redis = Redis(f"{directory}/{number}")
-            stack.callback(redis.kill)
-            url = f"redis://127.0.0.1:{delaying_relay(redis.port, ms / 1000)}"
-            results[ms].append(asyncio.run(asyncio.wait_for(measure(redis, url, options.messages, options.keys), 600)))
-    print("| Round trip | Messages/s | Ratio | Duplicates | Longest pause | Node CPU per message | Redis CPU per message |")
-    print("|---|---|---|---|---|---|---|")
-    for ms, runs in results.items():
-        rate = statistics.median(run.rate for run in runs)
-        print(
-            f"| {ms} ms | {rate:,.0f} | {rate / statistics.median(run.rate for run in results[0]):.2f}"
-            f" | {sum(run.duplicates for run in runs)} | {max(run.longest_pause for run in runs):.2f} s"
-            f" | {statistics.mean(run.node_cpu for run in runs) * 1e6:.0f} µs"
-            f" | {statistics.mean(run.redis_cpu for run in runs) * 1e6:.0f} µs |"
-        )
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    names = [SYSTEMS[name] for name in options.systems]
+    cases = [CASES[name] for name in options.cases]
+    wrk_rates = []
+    rates: dict[tuple[Case, str], list[float]] = {(case, name): [] for case in cases for name in names}
+    with Systems() as systems:
+        for _ in range(options.rounds):
+            wrk_rates.append(wrk_rate(2))
+            for (case, name), samples in rates.items():
+                samples.append(measure(systems, name, case, options.requests)["messages_per_second"])
+
+    def row(case: Case) -> list[str]:
+        reference, source = statistics.median(wrk_rates), "wrk"
+        if case.delay_ms and (allowed := case.subscriptions * WINDOW * 1000 / case.delay_ms) < reference:
+            reference, source = allowed, f"{WINDOW:,} in flight"
+        medians = (statistics.median(rates[case, name]) for name in names)
+        return [case.title, f"{number(reference)} ({source})", *(f"{number(rate)} ({rate / reference:.2f})" for rate in medians)]
+
+    section = table(["Pushes per second", "Reference", *names], map(row, cases))
+    print(section)
+    if options.update_docs:
+        readme.update_pages({"push": conditions.captioned(section, options.rounds, f"{options.requests:,} pushes")})
 
 
 if __name__ == "__main__":

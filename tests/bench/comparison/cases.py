@@ -25,7 +25,6 @@ DELIVERY: dict[str, Load] = {
     "Exactly-once": f"{THROUGHPUT[DRAIN]} --exactly-once",
     TLS: THROUGHPUT[DRAIN],
     "REST": loads.rest,
-    "Push": loads.push,
 }
 
 ONE_CONSUMER, TEN_CONSUMERS = "Ordered, one consumer", "Ordered, ten consumers"

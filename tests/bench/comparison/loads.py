@@ -1,6 +1,5 @@
 """Loads that `landline bench` does not generate by itself."""
 
-import asyncio
 import base64
 import concurrent.futures
 import contextlib
@@ -10,7 +9,6 @@ import os
 import re
 import time
 
-from push import Endpoint, call
 from servers import Failed
 
 from .target import Report, Target
@@ -22,8 +20,8 @@ def subscribe(target: Target) -> str:
     """Creates a subscription, deleting any earlier one, and returns its path."""
     for path, body in (("topics/events", {}), ("subscriptions/events", {"topic": TOPIC, "ackDeadlineSeconds": 600})):
         with contextlib.suppress(OSError):
-            call(target.server.port, "DELETE", path, {})
-        call(target.server.port, "PUT", path, dict(body))
+            target.call("DELETE", path, {})
+        target.call("PUT", path, dict(body))
     return "subscriptions/events"
 
 
@@ -60,22 +58,6 @@ def rest(target: Target, messages: int) -> Report:
         return {"messages_per_second": messages / (time.monotonic() - start)}
 
 
-def push(target: Target, messages: int) -> Report:
-    """Publishes a backlog and has it pushed to an endpoint in this process."""
-    subscription, endpoint = subscribe(target), Endpoint()
-    target.bench(f"publish --topic={TOPIC} --bytes=1000 --connections=1", messages)
-
-    async def receive() -> None:
-        with contextlib.closing(await asyncio.start_server(endpoint.serve, "127.0.0.1", 0, backlog=2048)) as server:
-            config = {"pushEndpoint": f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"}
-            await asyncio.to_thread(call, target.server.port, "POST", f"{subscription}:modifyPushConfig", {"pushConfig": config})
-            while len(endpoint.arrivals) < messages:
-                await asyncio.sleep(0.01)
-
-    asyncio.run(asyncio.wait_for(receive(), 120))
-    return {"messages_per_second": messages / (max(endpoint.arrivals.values()) - min(endpoint.arrivals.values()))}
-
-
 def sustained(target: Target, messages: int) -> Report:
     """Measures latency over several log segments. Unconsumed messages in each make the embedded broker compact them."""
     load = "latency --bytes=10000 --rate=1000 --connections=2"
@@ -86,7 +68,7 @@ def sustained(target: Target, messages: int) -> Report:
     with concurrent.futures.ThreadPoolExecutor(1) as pool:
         running = pool.submit(target.bench, load, messages)
         while not concurrent.futures.wait([running], timeout=2).done:
-            call(target.server.port, "POST", "topics/events:publish", {"messages": [{"data": "eHh4" * 333}] * 10})
+            target.call("POST", "topics/events:publish", {"messages": [{"data": "eHh4" * 333}] * 10})
     report = running.result()
     if first_segment.exists():
         raise Failed("the first segment was not compacted and checkpointed during the measurement")

@@ -17,4 +17,5 @@ def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def fill(page: str, sections: dict[str, str]) -> str:
-    return GENERATED.sub(lambda found: f"{found[1]}{sections[found[2]]}\n{found[3]}", page)
+    """Parts that are not among the sections stay as they are."""
+    return GENERATED.sub(lambda found: f"{found[1]}{sections[found[2]]}\n{found[3]}" if found[2] in sections else found[0], page)

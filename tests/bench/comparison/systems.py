@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator
 
 from programs import nats_server
+from relay import delaying_relay
 from servers import BINARY, ROOT, Failed, Process, Redis, free_port, landline
 
 from .target import Target
@@ -18,6 +19,7 @@ from postgres_server import Postgres
 
 BASELINE, NO_SYNC, FSYNC = "Transport baseline", "Embedded, no sync", "Embedded, fsync"
 NATS, NATS_SYNC, REDIS, POSTGRES = "NATS, no sync", "NATS, fsync", "Redis, fsync", "PostgreSQL, fsync"
+DISTANT_REDIS = "Redis, fsync, 10 ms away"
 BROKERS = (FSYNC, REDIS, POSTGRES)
 ALL = (BASELINE, NO_SYNC, NATS, FSYNC, NATS_SYNC, REDIS, POSTGRES)
 
@@ -50,7 +52,12 @@ def secure(directory: pathlib.Path) -> dict[str, str]:
 class Systems(contextlib.ExitStack):
     """Owns the PostgreSQL cluster, which takes too long to create for each measurement."""
 
-    database: Postgres | None = None
+    def __init__(self, postgres_settings: tuple[str, ...] = ()) -> None:
+        super().__init__()
+        self.postgres_settings = ("shared_buffers=256MB", "max_wal_size=4GB", *postgres_settings)
+        self.database: Postgres | None = None
+        # That of the latest measurement.
+        self.redis: Redis | None = None
 
     @contextlib.contextmanager
     def start(self, name: str, tls: bool = False, **settings: str) -> Iterator[Target]:
@@ -67,7 +74,7 @@ class Systems(contextlib.ExitStack):
                 server = landline(url, settings | (secure(directory) if tls else {}))
             stack.callback(server.kill)
             target = Target(server, directory, broker_pid, tls=tls, nats=name in (NATS, NATS_SYNC))
-            if name in (NO_SYNC, *BROKERS):
+            if name in (NO_SYNC, DISTANT_REDIS, *BROKERS):
                 wait_until_ready(target)
             elif name == BASELINE:
                 # It listens before it has started, and has no health service.
@@ -76,14 +83,15 @@ class Systems(contextlib.ExitStack):
 
     def broker(self, name: str, directory: pathlib.Path, stack: contextlib.ExitStack) -> tuple[str, int | None]:
         """The broker's URL and process ID."""
-        if name == REDIS:
-            redis = Redis(directory / "data", "always")
+        if name in (REDIS, DISTANT_REDIS):
+            redis = self.redis = Redis(directory / "data", "always")
             stack.callback(redis.kill)
-            return f"redis://127.0.0.1:{redis.port}", redis.pid
+            port = delaying_relay(redis.port, 0.01) if name == DISTANT_REDIS else redis.port
+            return f"redis://127.0.0.1:{port}", redis.pid
         if name != POSTGRES:
             return f"embedded:{directory}/data", None
         if self.database is None:
-            self.database = Postgres(free_port(), directory / "postgres.log", ("shared_buffers=256MB", "max_wal_size=4GB"))
+            self.database = Postgres(free_port(), directory / "postgres.log", self.postgres_settings)
             self.callback(self.database.kill)
         stack.callback(self.database.sql, "CHECKPOINT")
         stack.callback(self.database.sql, "SET client_min_messages = warning; DROP SCHEMA IF EXISTS landline CASCADE")

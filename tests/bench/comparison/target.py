@@ -6,6 +6,7 @@ import json
 import pathlib
 import subprocess
 import time
+import urllib.request
 from typing import Any
 
 from programs import go_program
@@ -34,11 +35,18 @@ class Target:
     tls: bool = False
     nats: bool = False
 
+    def call(self, method: str, path: str, body: Report) -> None:
+        """A REST request in the project of the benchmarks."""
+        url = f"http://127.0.0.1:{self.server.port}/v1/projects/bench/{path}"
+        request = urllib.request.Request(url, json.dumps(body).encode(), {"content-type": "application/json"}, method=method)
+        urllib.request.urlopen(request, timeout=60).close()
+
     def command(self, load: str, messages: int) -> list[str]:
-        """`load` is a scenario followed by its flags."""
+        """`load` is a scenario followed by its flags. With 0 messages, they must include --seconds."""
         scenario, *flags = load.split()
         scheme = "nats" if self.nats else "https" if self.tls else "http"
-        flags += [f"--messages={messages}", f"--endpoint={scheme}://127.0.0.1:{self.server.port}"]
+        flags += [f"--messages={messages}"] if messages else []
+        flags += [f"--endpoint={scheme}://127.0.0.1:{self.server.port}"]
         if self.nats:
             return [str(go_program("tests/bench/nats")), *flags, scenario]
         if self.tls:
@@ -46,7 +54,7 @@ class Target:
         return [str(BINARY), "bench", scenario, f"--pid={self.server.pid}", *flags]
 
     def bench(self, load: str, messages: int) -> Report:
-        done = subprocess.run(self.command(load, messages), capture_output=True, text=True, timeout=300, check=False)
+        done = subprocess.run(self.command(load, messages), capture_output=True, text=True, timeout=900, check=False)
         if done.returncode:
             raise Failed(f"{load}: {done.stderr.strip()}")
         report = json.loads(done.stdout)
