@@ -15,7 +15,6 @@ from comparison import conditions
 from comparison.markdown import number, table
 from comparison.systems import FSYNC, NATS, NATS_SYNC, NO_SYNC, POSTGRES, REDIS, Systems
 from comparison.target import Target
-from servers import folder_mb
 
 SYSTEMS = {
     "embedded": FSYNC,
@@ -41,7 +40,10 @@ def upkeep(systems: Systems, name: str, target: Target) -> str:
     if name == POSTGRES and systems.database:
         log = (target.directory / "postgres.log").read_text("utf-8")
         return f"{log.count('checkpoint starting')} checkpoints, {log.count('automatic vacuum')} vacuums"
-    return f"{folder_mb(target.directory):,.0f} MiB on disk"
+    if target.nats:
+        return "nothing deleted"
+    segments = [int(path.stem) for path in target.directory.rglob("*") if path.stem.isdigit()]
+    return f"{max(segments) - len(segments)} log segments freed"
 
 
 def measure(name: str, load: str, seconds: int) -> float:
