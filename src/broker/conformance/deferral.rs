@@ -79,9 +79,9 @@ async fn a_waiting_session_is_woken_when_a_deferred_message_is_due() {
         rig.publish_keyed(&[("a", key)]).await;
         defer(&rig, &queue, &rig.pull(&queue, 1).await, 50).await;
         let session = rig.session(&queue);
+        session.woken().await;
         let mut leased = rig.lease(&queue, &session, 1).await;
         assert!(leased.is_empty());
-        session.woken().await;
         rig.pass(50);
         while leased.is_empty() {
             expect("a wake-up", session.woken()).await;
@@ -239,11 +239,11 @@ async fn a_session_at_the_limit_is_woken_by_the_ack_of_another() {
         rig.broker.leased(Demand { max_inflight, ..lease_request(&queue, session, 10) }).await.unwrap()
     };
     let (holder, waiter) = (Session::new(next_session_id()), rig.session(&queue));
+    waiter.woken().await;
     assert!(lease(&holder, 0).await.is_empty());
     let held = lease(&holder, 2).await;
     let mut leased = lease(&waiter, 2).await;
     assert_eq!((held.len(), leased.len()), (2, 0));
-    waiter.woken().await;
     rig.ack(&queue, &held[..1]).await;
     while leased.is_empty() {
         expect("a wake-up", waiter.woken()).await;
