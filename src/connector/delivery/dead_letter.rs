@@ -37,7 +37,7 @@ use crate::{
         meter::add,
     },
     retry::Backoff,
-    rules::dead_letter,
+    rules::{controls::Controls, dead_letter},
 };
 
 /// Dead letters per publish. The broker also limits their bytes.
@@ -191,7 +191,8 @@ impl Delivery {
     /// `permit` is memory that the caller has already waited for.
     async fn forward_some(&self, name: &SubscriptionName, permit: Option<Permit>) -> Result<Forwarded, Error> {
         let entry = self.resources.subscription(name).await?;
-        if entry.controls.is_paused {
+        // The cache may be behind the change that started this worker.
+        if entry.controls.is_paused && Controls::of(&self.resources.read_subscription(name).await?.0.labels).is_paused {
             return Ok(Forwarded::Paused);
         }
         let channel = self.channel(&entry.queue);
