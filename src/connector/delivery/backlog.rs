@@ -10,10 +10,13 @@ use tokio::sync::Mutex;
 use super::{
     Delivery,
     channel::Channel,
-    schedule::{READ_AHEAD_MESSAGES, Timing},
+    schedule::{READ_AHEAD, READ_AHEAD_MESSAGES, Timing},
 };
 use crate::{
-    broker::{EngineError, PeekRequest, QueueStats, ScheduleStats, room::Room},
+    broker::{
+        EngineError, PeekRequest, QueueStats, ScheduleStats,
+        room::{Fetched, Room},
+    },
     connector::{Error, SubscriptionEntry},
     rules::controls::Delay,
 };
@@ -79,21 +82,22 @@ impl Delivery {
         let ScheduleStats { mut stats, scheduled, first_unscheduled } = found;
         stats.undelivered_messages = stats.undelivered_messages.saturating_sub(scheduled);
         stats.oldest_unacked_ms = match first_unscheduled.filter(|_| stats.undelivered_messages > 0) {
-            Some(from) => Some(self.due_since_ms(entry, delay, from).await?),
+            Some(from) => self.due_since_ms(entry, delay, from).await?.or(stats.oldest_unacked_ms),
             None => (stats.undelivered_messages > 0).then(|| self.broker.now_ms()),
         };
         Ok(Backlog { stats, scheduled })
     }
 
-    /// Since when the first message from an offset on could have been delivered.
-    async fn due_since_ms(&self, entry: &SubscriptionEntry, delay: &Delay, from: u64) -> Result<u64, EngineError> {
+    /// Since when the first message from an offset on could have been delivered. `None` if there is no memory to read it.
+    async fn due_since_ms(&self, entry: &SubscriptionEntry, delay: &Delay, from: u64) -> Result<Option<u64>, EngineError> {
         let request = PeekRequest { queue: entry.queue.clone(), from, max_messages: 1, max_bytes: 1 };
-        let peek = self.broker.peek(request, Room::unlimited()).await?.value;
+        let room = Room::new(self.channel(&entry.queue).memory.permit(), READ_AHEAD.cost, READ_AHEAD_WAIT);
+        let Fetched { value: peek, memory: Ok(_permit) } = self.broker.peek(request, room).await? else { return Ok(None) };
         let since_ms = peek.messages.first().map(|peeked| {
             let timing = Timing::of(&peeked.message, delay, entry.subscription.message_retention_ms);
             timing.at_ms.max(timing.published_ms)
         });
-        Ok(since_ms.unwrap_or(u64::MAX).min(self.broker.now_ms()))
+        Ok(Some(since_ms.unwrap_or(u64::MAX).min(self.broker.now_ms())))
     }
 
     /// Reads ahead in a task, unless that is pointless. Returns whether the statistics may have changed.

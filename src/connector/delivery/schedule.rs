@@ -26,7 +26,7 @@ const RESOLUTION_MS: u64 = 200;
 pub(super) const READ_AHEAD_MESSAGES: usize = 1000;
 const READ_AHEAD_BYTES: u64 = 4 << 20;
 const READ_AHEAD_LEASE: Duration = Duration::from_secs(30);
-static READ_AHEAD: Profile = Profile { label: None, cost: Cost { copies: 1, per_message: 256 } };
+pub(super) static READ_AHEAD: Profile = Profile { label: None, cost: Cost { copies: 1, per_message: 256 } };
 
 /// When a message may be delivered.
 pub(super) struct Timing {
