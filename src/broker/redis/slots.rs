@@ -96,6 +96,10 @@ impl SlotMap {
         self.shards.iter().map(|shard| shard.primary.clone()).collect()
     }
 
+    pub fn shard_count(&self) -> u32 {
+        self.shards.len() as u32
+    }
+
     /// Primaries and replicas.
     pub fn servers(&self) -> impl Iterator<Item = &Endpoint> {
         self.shards.iter().flat_map(|shard| std::iter::once(&shard.primary).chain(&shard.replicas))

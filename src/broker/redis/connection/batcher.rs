@@ -11,8 +11,10 @@ use tokio::{
 
 use super::{Failure, Request, Shards, link::Link};
 
-/// The longest that a call waits. It waits only if another queue had such a call this recently.
-const WINDOW: Duration = Duration::from_millis(20);
+/// The longest that a call waits, for each shard. It waits only if another queue had such a call this recently.
+const WINDOW_PER_SHARD: Duration = Duration::from_millis(20);
+/// Google's libraries hold acks for this long themselves.
+const MAX_WINDOW: Duration = Duration::from_millis(100);
 /// A batch occupies Redis for a millisecond or two.
 const MAX_CALLS: usize = 32;
 
@@ -65,16 +67,23 @@ impl Shards {
         self.call(slot, &Request::One(call)).await
     }
 
+    /// Each shard gets only its share of the calls. With a fixed window, more shards would mean smaller batches and more fsyncs.
+    fn batch_window(&self) -> Duration {
+        let shards = self.slots.read().shard_count().max(1);
+        (WINDOW_PER_SHARD * shards).min(MAX_WINDOW)
+    }
+
     /// Returns the batch's flush signal, or `None` if there is nothing to wait for.
     fn join_batch(&self, link: &Arc<Link>, queue: u64, call: &Cmd, reply: Reply) -> Option<Arc<Notify>> {
+        let window = self.batch_window();
         let (state, now) = (&mut *link.batcher.0.lock(), Instant::now());
-        let has_company = state.latest.replace((now, queue)).is_some_and(|(at, other)| other != queue && now < at + WINDOW);
+        let has_company = state.latest.replace((now, queue)).is_some_and(|(at, other)| other != queue && now < at + window);
         if state.waiting.is_empty() {
             let shards = self.this.upgrade().filter(|_| has_company)?;
             state.flush = Arc::default();
             let (link, flush) = (link.clone(), state.flush.clone());
             tokio::spawn(async move {
-                let _ = tokio::time::timeout(WINDOW, flush.notified()).await;
+                let _ = tokio::time::timeout(window, flush.notified()).await;
                 shards.send_batch(&link).await;
             });
         }
