@@ -154,8 +154,13 @@ impl Node {
         if self.format_of(CATALOG).await?.as_deref() == Some(COLOCATED_FORMAT) {
             return Ok(true);
         }
-        // An older node could be listening on a shard that does not respond.
-        let checked = self.every_node_reads(REVISION).await;
-        Ok(checked.inspect_err(|error| tracing::warn!(%error, "a new subscription gets a hash slot of its own")).unwrap_or(false))
+        let obstacle = match self.every_node_reads(REVISION).await {
+            Ok(true) => return Ok(true),
+            Ok(false) => "a node is older or disconnected".to_owned(),
+            // An older node could be listening on a shard that does not respond.
+            Err(error) => error.to_string(),
+        };
+        tracing::warn!(reason = obstacle, "a new subscription cannot share its topic's hash slot");
+        Ok(false)
     }
 }
