@@ -18,6 +18,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
 use super::{
     Delivery,
@@ -395,7 +396,7 @@ impl<S: Sink> Driver<S> {
             shared.write(&mut batch, verdicts).await;
             consumer
         };
-        self.tasks.spawn(delivery);
+        self.tasks.spawn(delivery.in_current_span());
     }
 
     /// Returns whether to continue at once.
