@@ -1,5 +1,6 @@
 //! Tools for operators: diagnosis, peek, tail and redrive.
 
+pub(crate) mod backlog;
 pub(crate) mod decode;
 pub(crate) mod diagnosis;
 pub mod peek;

@@ -19,7 +19,7 @@ use tokio::{
 use super::{
     Error, Options,
     cluster::{
-        liveness,
+        liveness::{self, Feature},
         records::{self, ABSENT, delete, write},
     },
     observer::{Observer, taps::TapRequest},
@@ -185,9 +185,12 @@ impl Peers {
         Ok(replies)
     }
 
-    /// Whether a node is running that does not detect duplicates.
-    pub async fn is_older_node_running(&self) -> Result<bool, Error> {
-        if liveness::is_any_without_deduplication(self.broker.as_ref()).await? {
+    /// Whether a node of an older release is running that lacks the feature.
+    pub async fn is_any_node_without(&self, feature: Feature) -> Result<bool, Error> {
+        if !self.broker.capabilities().multiple_nodes {
+            return Ok(false);
+        }
+        if liveness::missing_features(self.broker.as_ref()).await?.contains(&feature) {
             return Ok(true);
         }
         // A node of release 0.2.0 that was built without push has no heartbeat, but replies that it does not know this query.

@@ -29,7 +29,10 @@ use self::{
     policies::CustomRoles,
     subscriptions::export::Destinations,
 };
-use super::{Error, Options, Secret, peers::Peers, supervisor::Supervisor, transforms::Transforms};
+use super::{
+    DefinitionError, Error, Options, Secret, cluster::liveness::Feature, peers::Peers, supervisor::Supervisor,
+    transforms::Transforms,
+};
 use crate::{
     broker::{Engine, Kind},
     model::{SubscriptionName, TopicName},
@@ -101,6 +104,11 @@ impl Resources {
             self.forget_subscription(name);
         }
         Ok(())
+    }
+
+    /// Fails if a running node would ignore `label`, which turns `feature` on.
+    async fn require_on_every_node(&self, feature: Feature, label: &'static str) -> Result<(), DefinitionError> {
+        if self.peers.is_any_node_without(feature).await? { Err(DefinitionError::OlderNode { label }) } else { Ok(()) }
     }
 
     /// The subscription as it is now where another node may have changed it a moment ago.

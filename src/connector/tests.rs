@@ -19,6 +19,7 @@ use crate::{
     model::{EncodedMessage, Subscription, SubscriptionName, Topic, TopicName},
 };
 
+mod controls;
 mod deadlines;
 mod deduplication;
 mod nodes;

@@ -15,6 +15,7 @@ use super::{
     Action, Caller, Failure, Kind, Plan, Step,
     plan::{CONCURRENCY, revisions},
 };
+use crate::rules::controls;
 
 /// Copies are attached to these, so that they need nothing else from the target.
 const PLACEHOLDER_TOPIC: &str = "projects/landline-rehearsal/topics/placeholder";
@@ -36,7 +37,11 @@ impl Plan {
             if step.action == Action::Update || step.kind == Kind::Policy {
                 existing.insert(step.name.clone());
             }
+            let updated = (step.action == Action::Update).then(|| step.name.clone());
             let Some(resource) = resource_of(step) else { continue };
+            if let Some(name) = updated {
+                remove_existing_invalid_labels(resource, &name, target).await;
+            }
             existing.extend(REFERENCES.iter().filter_map(|path| Some(resource.pointer(path)?.as_str()?.to_owned())));
             remove(resource, "etag");
             if let Some(settings) = resource.get_mut("schemaSettings") {
@@ -64,6 +69,27 @@ fn resource_of(step: &mut Step) -> Option<&mut Value> {
 fn remove(object: &mut Value, field: &str) {
     if let Some(fields) = object.as_object_mut() {
         fields.remove(field);
+    }
+}
+
+/// The labels for delayed delivery, pause and limits whose values a server would reject.
+fn invalid_labels(resource: &Value) -> Vec<&'static str> {
+    let is_invalid =
+        |label: &&str| resource["labels"][*label].as_str().is_some_and(|value| controls::check(label, value).is_err());
+    controls::LABELS.into_iter().filter(is_invalid).collect()
+}
+
+/// The target accepts an invalid label that a subscription has already, but its copy in the sandbox cannot have one.
+async fn remove_existing_invalid_labels<T>(resource: &mut Value, name: &str, target: &Caller<T>)
+where
+    T: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone,
+{
+    for label in invalid_labels(resource) {
+        if let Ok(Some(existing)) = target.read(name).await
+            && existing["labels"][label] == resource["labels"][label]
+        {
+            remove(&mut resource["labels"], label);
+        }
     }
 }
 
@@ -112,6 +138,7 @@ where
     };
     let mut first = versions.first().unwrap_or(&minimal).clone();
     ["schemaSettings", "deadLetterPolicy"].iter().for_each(|field| remove(&mut first, field));
+    invalid_labels(&first).into_iter().for_each(|label| remove(&mut first["labels"], label));
     if let Some(topic) = first.get_mut("topic") {
         *topic = PLACEHOLDER_TOPIC.into();
     }

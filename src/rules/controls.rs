@@ -52,6 +52,12 @@ pub fn margin_ms(retention_ms: u64) -> u64 {
     (retention_ms / 10).min(MAX_MARGIN_MS)
 }
 
+/// When a message that names the time `at_ms` is delivered.
+pub fn within_retention(at_ms: u64, published_ms: u64, retention_ms: u64) -> u64 {
+    let expiry_ms = published_ms + retention_ms;
+    if at_ms <= expiry_ms { at_ms } else { expiry_ms - margin_ms(retention_ms) }
+}
+
 impl Controls {
     /// Invalid labels, which an earlier release accepted, have no effect.
     pub fn of(labels: &Labels) -> Self {

@@ -22,8 +22,26 @@ const PUSHING: &str = "push-nodes/";
 const NOT_PUSHING: &str = "other-nodes/";
 /// Nodes with `EXPORTS_FILE` divide the export subscriptions in the same way.
 const EXPORTING: &str = "export-nodes/";
-/// Follows the random part of a record's name, which earlier releases do not interpret, if the node detects duplicates.
-const DEDUPLICATES: &str = "+deduplication";
+
+/// Something that labels turn on, and that works only if every node has it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Feature {
+    Deduplication,
+    /// Delayed delivery, pause and limits.
+    Controls,
+}
+
+impl Feature {
+    pub const ALL: [Self; 2] = [Self::Deduplication, Self::Controls];
+
+    /// Follows the random part of a record's name if the node has the feature. Other releases ignore the marks they do not know.
+    fn mark(self) -> &'static str {
+        match self {
+            Self::Deduplication => "+deduplication",
+            Self::Controls => "+controls",
+        }
+    }
+}
 
 /// The nodes that push, as this one knows them.
 pub struct Nodes {
@@ -50,7 +68,7 @@ impl Nodes {
     }
 
     fn new(broker: Arc<dyn Engine>, prefix: &'static str) -> Self {
-        let own = format!("{prefix}{:016x}{DEDUPLICATES}", rand::random::<u64>());
+        let own = format!("{prefix}{:016x}{}", rand::random::<u64>(), Feature::ALL.map(Feature::mark).concat());
         Self { broker, prefix, alive: vec![own.clone()], own, version: ABSENT }
     }
 
@@ -104,8 +122,10 @@ pub async fn heartbeats(broker: &dyn Engine) -> Result<Vec<Record>, EngineError>
     Ok(live)
 }
 
-pub async fn is_any_without_deduplication(broker: &dyn Engine) -> Result<bool, EngineError> {
-    Ok(heartbeats(broker).await?.iter().any(|record| !record.name.contains(DEDUPLICATES)))
+/// The features that some node with a heartbeat lacks.
+pub async fn missing_features(broker: &dyn Engine) -> Result<Vec<Feature>, EngineError> {
+    let live = heartbeats(broker).await?;
+    Ok(Feature::ALL.into_iter().filter(|feature| live.iter().any(|record| !record.name.contains(feature.mark()))).collect())
 }
 
 pub async fn is_any_exporting(broker: &dyn Engine) -> Result<bool, EngineError> {

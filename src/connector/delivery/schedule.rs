@@ -47,12 +47,13 @@ impl Timing {
     pub fn of(stored: &Bytes, delay: &Delay, retention_ms: u64) -> Self {
         let (_, published_ms) = EncodedMessage::sealed(stored).unwrap_or_default();
         let message = EncodedMessage::scan_system(stored.clone()).ok();
-        let expiry_ms = published_ms + retention_ms;
         let (at_ms, deviation) = match message.as_ref().map_or(DueTime::None, |message| delay.time_of(message)) {
             DueTime::None => (0, None),
             DueTime::Unreadable(value) => (0, Some(Deviation::Unreadable(value))),
-            DueTime::At(at_ms) if at_ms <= expiry_ms => (at_ms, None),
-            DueTime::At(_) => (expiry_ms - controls::margin_ms(retention_ms), Some(Deviation::BeyondRetention)),
+            DueTime::At(named_ms) => {
+                let at_ms = controls::within_retention(named_ms, published_ms, retention_ms);
+                (at_ms, (at_ms != named_ms).then_some(Deviation::BeyondRetention))
+            }
         };
         Self { at_ms, published_ms, deviation, key: message.map_or(0, |message| message.ordering_key_hash()) }
     }
@@ -106,10 +107,16 @@ impl Channel {
         count
     }
 
-    fn report(&self, deviation: &Deviation, _now_ms: u64) {
+    fn report(&self, deviation: &Deviation, now_ms: u64) {
         match deviation {
-            Deviation::Unreadable(_value) => add(&self.meter.unreadable_times, 1),
-            Deviation::BeyondRetention => add(&self.meter.times_beyond_retention, 1),
+            Deviation::Unreadable(value) => {
+                add(&self.meter.unreadable_times, 1);
+                self.activity.unreadable_time(value, now_ms);
+            }
+            Deviation::BeyondRetention => {
+                add(&self.meter.times_beyond_retention, 1);
+                self.activity.time_beyond_retention(now_ms);
+            }
         }
     }
 }

@@ -150,6 +150,23 @@ impl DeadLetters {
     }
 }
 
+/// Messages that were not delivered at the time that they name, and that followed each other within [`RECENT_MS`].
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(in crate::connector) struct MissedTimes {
+    pub count: u64,
+    pub last_ms: u64,
+    /// The attribute of the last message, if it was unreadable.
+    pub last_value: String,
+}
+
+impl MissedTimes {
+    fn add(&mut self, value: &str, now_ms: u64) {
+        let earlier = if now_ms.saturating_sub(self.last_ms) < RECENT_MS { self.count } else { 0 };
+        *self = Self { count: earlier + 1, last_ms: now_ms, last_value: clipped(value).into() };
+    }
+}
+
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
@@ -186,6 +203,10 @@ pub(in crate::connector) struct Report {
     pub transform: Failure,
     #[serde(skip_serializing_if = "is_default")]
     pub push: Failure,
+    #[serde(skip_serializing_if = "is_default")]
+    pub unreadable_times: MissedTimes,
+    #[serde(skip_serializing_if = "is_default")]
+    pub times_beyond_retention: MissedTimes,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub contention: Vec<Contention>,
 }
@@ -197,6 +218,8 @@ struct Details {
     excluded_sample: Option<Attributes>,
     transform: Failure,
     push: Failure,
+    unreadable_times: MissedTimes,
+    times_beyond_retention: MissedTimes,
 }
 
 /// Successful requests update only the atomic fields, once per batch.
@@ -258,6 +281,14 @@ impl Activity {
     pub(in crate::connector) fn forgot_keys(&self, count: u64, now_ms: u64) {
         add(&self.forgotten_keys, count);
         self.forgot_keys_ms.store(now_ms, Relaxed);
+    }
+
+    pub(in crate::connector) fn unreadable_time(&self, value: &str, now_ms: u64) {
+        self.details.lock().unreadable_times.add(value, now_ms);
+    }
+
+    pub(in crate::connector) fn time_beyond_retention(&self, now_ms: u64) {
+        self.details.lock().times_beyond_retention.add("", now_ms);
     }
 
     /// Records that the filter excluded `excluded` of a publish's `total` messages.
@@ -331,6 +362,8 @@ impl Activity {
             forgot_keys_ms: self.forgot_keys_ms.load(Relaxed),
             transform: details.transform.clone(),
             push: details.push.clone(),
+            unreadable_times: details.unreadable_times.clone(),
+            times_beyond_retention: details.times_beyond_retention.clone(),
             contention: Vec::new(),
         }
     }

@@ -5,6 +5,7 @@
 mod configuration;
 mod consumption;
 mod contention;
+mod controls;
 mod dead_letters;
 mod export;
 mod failures;
@@ -12,28 +13,36 @@ mod labels;
 mod redis_stream;
 pub(crate) mod status;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use serde::Serialize;
 
 use super::{
     Operations,
+    backlog::Schedule,
     peek::{PeekedMessage, no_memory},
 };
 use crate::{
     broker::{Kind, QueueStats},
     connector::{
         Error,
+        cluster::liveness::Feature,
         observer::activity::{Consumer, RECENT_MS, Report},
         peers::Query,
-        resources::catalog::{queue_ref, topic_ref},
+        resources::{
+            catalog::{queue_ref, topic_ref},
+            deduplication::Deduplication,
+        },
         selector::Selector,
     },
     model::{Subscription, SubscriptionName, Topic, text::clipped},
+    rules::controls::Controls,
 };
 
 /// How many of the oldest messages are examined.
 const SAMPLE_MESSAGES: usize = 1000;
+/// How many searches may pass over scheduled messages to find those.
+const SAMPLE_SEARCHES: usize = 5;
 
 const ERROR: &str = "error";
 const WARNING: &str = "warning";
@@ -41,6 +50,7 @@ const WARNING: &str = "warning";
 /// Root causes come before the symptoms that they can produce.
 const CHECKS: &[fn(&Facts) -> Option<Finding>] = &[
     configuration::attachment,
+    controls::paused,
     failures::transform,
     failures::push,
     export::destination,
@@ -57,6 +67,8 @@ const CHECKS: &[fn(&Facts) -> Option<Finding>] = &[
     failures::expiring_leases,
     failures::nacks,
     dead_letters::source,
+    controls::max_outstanding,
+    controls::push_rate,
     consumption::in_flight_limit,
     consumption::hot_key,
     consumption::hoarding,
@@ -64,8 +76,12 @@ const CHECKS: &[fn(&Facts) -> Option<Finding>] = &[
     configuration::retention,
 ];
 
+/// A pause explains the backlog, so only these checks apply during one.
+const CHECKS_WHILE_PAUSED: &[fn(&Facts) -> Option<Finding>] =
+    &[configuration::attachment, controls::paused, configuration::dead_letter_topic, configuration::retention];
+
 /// Causes whose remedy is to let consumers hold more messages.
-const LIMIT_REACHED: [&str; 2] = ["flow_control_limit", "in_flight_limit"];
+const LIMIT_REACHED: [&str; 3] = ["flow_control_limit", "in_flight_limit", "max_outstanding_limit"];
 /// Causes that show that consumers hold too many already. A limit is then only a symptom, and raising it does harm.
 const OVERLOADED: [&str; 3] = ["consumer_hoarding", "ack_deadlines_expiring", "holding_memory"];
 
@@ -86,6 +102,8 @@ pub(crate) struct Backlog {
     pub bytes: u64,
     pub in_flight: u64,
     pub in_backoff: u64,
+    /// Messages that wait for their delivery time. They are not among `messages`.
+    pub scheduled: u64,
     pub dead_letters: u64,
     pub oldest_age_seconds: u64,
 }
@@ -118,15 +136,19 @@ struct Facts {
     subscription: Arc<Subscription>,
     version: u64,
     topic_exists: bool,
-    is_deduplication_ignored: bool,
+    controls: Controls,
+    /// What the labels ask for and a running node lacks.
+    ignored_features: Vec<Feature>,
     dead_letter_topic: Option<DeadLetterTopic>,
     /// Whether another subscription dead-letters to this one's topic. Known, and needed, only if there is no sample.
     is_on_dead_letter_topic: bool,
     redis_stream: Option<redis_stream::RedisStream>,
     redis_streams_enabled: bool,
     export: Option<export::Export>,
+    /// Without the scheduled messages.
     stats: QueueStats,
-    /// The oldest unacknowledged messages.
+    scheduled: u64,
+    /// The oldest unacknowledged messages that are due.
     sample: Vec<PeekedMessage>,
     reports: Vec<Report>,
     connected: Consumers,
@@ -174,14 +196,17 @@ impl Facts {
     }
 
     fn diagnose(self) -> Diagnosis {
-        let mut findings: Vec<_> = CHECKS.iter().filter_map(|check| check(&self)).collect();
+        let checks = if self.controls.is_paused { CHECKS_WHILE_PAUSED } else { CHECKS };
+        let mut findings: Vec<_> = checks.iter().filter_map(|check| check(&self)).collect();
         if findings.iter().any(|finding| OVERLOADED.contains(&finding.cause)) {
             findings.retain(|finding| !LIMIT_REACHED.contains(&finding.cause));
         }
         if findings.is_empty() && self.export.is_none() {
             findings.extend(consumption::slow_consumers(&self));
         }
-        // This says nothing about why a backlog grows, so it must not hide slow consumers.
+        // These say nothing about why a backlog grows, so they must not hide slow consumers.
+        findings.extend(controls::unreadable_times(&self));
+        findings.extend(controls::times_beyond_retention(&self));
         findings.extend(configuration::deduplication_limit(&self));
         findings.extend(labels::ignored(&self));
         findings.sort_by_key(|finding| finding.severity != ERROR);
@@ -190,6 +215,7 @@ impl Facts {
             bytes: self.stats.backlog_bytes,
             in_flight: self.stats.outstanding_messages,
             in_backoff: self.stats.delayed_messages,
+            scheduled: self.scheduled,
             dead_letters: self.stats.dead_letters,
             oldest_age_seconds: self.oldest_age_ms() / 1000,
         };
@@ -212,17 +238,13 @@ impl Operations {
         let (subscription, version) = self.resources.read_subscription(name).await?;
         let (connected, reports) = self.reports(&subscription).await?;
         let topic = self.resources.catalog.read::<Topic>(Kind::Topic, subscription.topic.as_str()).await?;
-        let stats = self.resources.backlog(name).await?;
+        let backlog = self.backlog(name).await?;
         let now_ms = self.broker.now_ms();
-        let sample = match stats.undelivered_messages {
-            0 => Vec::new(),
-            _ => match self.search(name, &Selector::default(), 0, SAMPLE_MESSAGES).await {
-                Err(error) if error == no_memory() => Vec::new(),
-                found => found?.messages,
-            },
-        };
+        let sample = if backlog.stats.undelivered_messages == 0 { Vec::new() } else { self.sample(&subscription).await? };
+        let topic_deduplicates = topic.as_ref().is_some_and(|(topic, _)| Deduplication::of(topic).is_some());
         let facts = Facts {
-            is_deduplication_ignored: self.is_deduplication_ignored(topic.as_ref().map(|(topic, _)| topic)).await?,
+            controls: Controls::of(&subscription.labels),
+            ignored_features: self.ignored_features(labels::features(&subscription, topic_deduplicates)).await?,
             topic_exists: topic.is_some_and(|(topic, _)| topic.incarnation == subscription.topic_incarnation),
             dead_letter_topic: self.dead_letter_topic_of(&subscription).await?,
             is_on_dead_letter_topic: false,
@@ -232,7 +254,8 @@ impl Operations {
             max_in_flight: self.options.max_inflight_per_subscription,
             subscription: Arc::new(subscription),
             version,
-            stats,
+            stats: backlog.stats,
+            scheduled: backlog.scheduled,
             sample,
             reports,
             connected,
@@ -240,6 +263,34 @@ impl Operations {
             reveal,
         };
         Ok(facts.diagnose())
+    }
+
+    /// The oldest messages, except those that wait for their time or behind such a message of their ordering key.
+    async fn sample(&self, subscription: &Subscription) -> Result<Vec<PeekedMessage>, Error> {
+        let schedule = Schedule::new(subscription, self.broker.now_ms());
+        let mut waiting_keys = HashSet::new();
+        let mut is_due = |peeked: &PeekedMessage| {
+            let key = if subscription.enable_message_ordering { peeked.message.ordering_key() } else { "" };
+            let is_scheduled = schedule.due_ms_of(peeked).is_some();
+            if is_scheduled && !key.is_empty() {
+                waiting_keys.insert(key.to_owned());
+            }
+            !is_scheduled && !waiting_keys.contains(key)
+        };
+        let mut sample = Vec::new();
+        let mut from = 0;
+        for _ in 0..SAMPLE_SEARCHES {
+            let found = match self.search(&subscription.name, &Selector::default(), from, SAMPLE_MESSAGES).await {
+                Err(error) if error == no_memory() => break,
+                found => found?,
+            };
+            sample.extend(found.messages.into_iter().filter(&mut is_due));
+            match found.next {
+                Some(next) if sample.is_empty() => from = next,
+                _ => break,
+            }
+        }
+        Ok(sample)
     }
 
     /// Lists a subscription's consumers on all nodes.

@@ -11,6 +11,7 @@ use super::Resources;
 use crate::{
     connector::{
         DefinitionError, Error,
+        cluster::liveness::Feature,
         observer::{DeduplicationMeter, Observer},
     },
     model::{EncodedMessage, Topic, migration::DEDUPLICATE_LABEL as BY_LABEL, resource::Labels, text::clipped},
@@ -79,8 +80,8 @@ impl Resources {
             return Ok(());
         }
         let enables = Deduplication::parse(after)?.is_some() && !matches!(Deduplication::parse(before), Ok(Some(_)));
-        if enables && self.broker.capabilities().multiple_nodes && self.peers.is_older_node_running().await? {
-            return Err(DefinitionError::OlderNode { label: BY_LABEL });
+        if enables {
+            self.require_on_every_node(Feature::Deduplication, BY_LABEL).await?;
         }
         Ok(())
     }

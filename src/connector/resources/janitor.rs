@@ -10,6 +10,7 @@ use crate::{
     broker::{EngineError, Kind, Record, pages::Pages},
     connector::{Error, record},
     model::{ExpirationPolicy, Snapshot, Subscription},
+    rules::controls::Controls,
 };
 
 /// Between two rounds over the snapshots. Expired ones are hidden at once, so a delay only delays the freeing of space.
@@ -92,6 +93,11 @@ impl Resources {
     /// `used_ms` is a time at which the subscription is already known to have been in use.
     async fn is_idle(&self, subscription: &Subscription, used_ms: Option<u64>) -> Result<bool, Error> {
         let ExpirationPolicy::After { seconds, .. } = subscription.expiration_policy else { return Ok(false) };
+        let controls = Controls::of(&subscription.labels);
+        // Resuming is an update, and so counts as use.
+        if controls.is_paused {
+            return Ok(false);
+        }
         // The emulator stores shorter times, which Google's emulator does not act on.
         let seconds = seconds.max(crate::model::limits::MIN_EXPIRATION_SECONDS);
         let queue = queue_ref(subscription);
@@ -109,6 +115,14 @@ impl Resources {
         if last_active_ms >= now_ms && !self.broker.capabilities().persists_idle_sessions {
             // A stream that waits is use, but leaves no trace in a store of this process alone: a crash would forget it.
             self.broker.touch(&queue).await?;
+        }
+        // A consumer that scales to zero does not connect while every message waits for its time.
+        if controls.delay.is_some()
+            && is_expired(last_active_ms, now_ms)
+            && self.broker.schedule_stats(&queue).await?.scheduled > 0
+        {
+            self.broker.touch(&queue).await?;
+            return Ok(false);
         }
         Ok(is_expired(last_active_ms, now_ms) && is_expired(last_active_ms, self.broker.cleanup_ms().await?))
     }

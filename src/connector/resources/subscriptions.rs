@@ -21,6 +21,7 @@ use crate::{
 
 pub(crate) mod export;
 mod fields;
+mod labels;
 
 use export::{Described, Rejection, Stored};
 use fields::{FIELDS, PATHS};
@@ -83,6 +84,7 @@ impl Resources {
         }
         let mut stored = Stored { subscription, export };
         self.check_combination(&stored)?;
+        self.check_controls(&Labels::new(), &stored.subscription.labels).await?;
         let (parent, _) = self.read_topic(&topic).await?;
         stored.subscription.topic_incarnation = parent.incarnation;
         self.check_dead_letter_topic(&stored.subscription).await?;
@@ -246,6 +248,7 @@ impl Resources {
             if let Err(denied) = authorize(&push, &changed(&before.export, &next.export)) {
                 return Ok(Err(Rejection::Denied(denied)));
             }
+            self.check_controls(&before.subscription.labels, &next.subscription.labels).await?;
             if names_dead_letter_topic {
                 self.check_dead_letter_topic(&next.subscription).await?;
             }

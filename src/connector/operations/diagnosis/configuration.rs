@@ -33,7 +33,7 @@ pub(super) fn attachment(facts: &Facts) -> Option<Finding> {
 pub(super) fn filter(facts: &Facts) -> Option<Finding> {
     let (excluded, matched_ms) = (facts.total(|report| report.excluded), facts.latest(|report| report.matched_ms));
     let threshold = if matched_ms == 0 { 1 } else { UNMATCHED_MESSAGES };
-    if excluded < threshold || facts.since(matched_ms) < UNMATCHED_MS || facts.stats.undelivered_messages > 0 {
+    if excluded < threshold || facts.since(matched_ms) < UNMATCHED_MS || facts.stats.undelivered_messages + facts.scheduled > 0 {
         return None;
     }
     let text = &facts.subscription.filter;
@@ -113,7 +113,10 @@ pub(super) fn deduplication_limit(facts: &Facts) -> Option<Finding> {
 }
 
 pub(super) fn retention(facts: &Facts) -> Option<Finding> {
-    let (age_ms, retention_ms) = (facts.oldest_age_ms(), facts.subscription.message_retention_ms);
+    let retention_ms = facts.subscription.message_retention_ms;
+    // The age of a delayed message counts from its delivery time, but its retention period from its publish time.
+    let delayed = facts.sample.first().filter(|_| facts.controls.delay.is_some() && facts.is_lagging());
+    let age_ms = delayed.map_or(facts.oldest_age_ms(), |oldest| facts.since(oldest.publish_time_ms));
     (age_ms * 100 >= retention_ms * RETENTION_PERCENT).then(|| Finding {
         cause: "backlog_near_retention",
         severity: ERROR,

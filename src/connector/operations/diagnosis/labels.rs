@@ -2,26 +2,61 @@
 
 use super::{ERROR, Facts, Finding};
 use crate::{
-    connector::{Error, operations::Operations, resources::deduplication::Deduplication},
-    model::{Topic, migration::DEDUPLICATE_LABEL},
+    connector::{Error, cluster::liveness::Feature, operations::Operations},
+    model::{Subscription, migration::DEDUPLICATE_LABEL},
+    rules::controls,
 };
 
+/// The labels of a subscription that turn a delay, a pause or a limit on.
+fn controls_in_use(subscription: &Subscription) -> Vec<&'static str> {
+    let is_on = |label: &&str| subscription.labels.get(*label).is_some_and(|value| controls::check(label, value) == Ok(true));
+    controls::LABELS.into_iter().filter(is_on).collect()
+}
+
+/// What the labels of a subscription and its topic ask of every node.
+pub(super) fn features(subscription: &Subscription, topic_deduplicates: bool) -> Vec<Feature> {
+    let is_used = |feature: &Feature| match feature {
+        Feature::Deduplication => topic_deduplicates,
+        Feature::Controls => !controls_in_use(subscription).is_empty(),
+    };
+    Feature::ALL.into_iter().filter(is_used).collect()
+}
+
 impl Operations {
-    /// Whether the topic asks for duplicate detection while a node without it is running.
-    pub(super) async fn is_deduplication_ignored(&self, topic: Option<&Topic>) -> Result<bool, Error> {
-        Ok(topic.and_then(Deduplication::of).is_some() && self.peers.is_older_node_running().await?)
+    /// Those of the features that a running node lacks.
+    pub(super) async fn ignored_features(&self, features: Vec<Feature>) -> Result<Vec<Feature>, Error> {
+        let mut ignored = Vec::new();
+        for feature in features {
+            if self.peers.is_any_node_without(feature).await? {
+                ignored.push(feature);
+            }
+        }
+        Ok(ignored)
     }
 }
 
-pub(super) fn ignored(facts: &Facts) -> Option<Finding> {
-    facts.is_deduplication_ignored.then(|| Finding {
-        cause: "label_ignored",
-        severity: ERROR,
-        summary: "A node of an older release ignores the topic's duplicate detection, so it stores duplicates.".into(),
-        evidence: vec![format!(
-            "{} has the label {DEDUPLICATE_LABEL}, and a node of release 0.2.0 or older is running.",
-            facts.subscription.topic
-        )],
-        remedy: "Upgrade or stop the older nodes.",
+pub(super) fn ignored(facts: &Facts) -> impl Iterator<Item = Finding> {
+    facts.ignored_features.iter().map(|feature| {
+        let subscription = &facts.subscription;
+        let (summary, evidence) = match feature {
+            Feature::Deduplication => (
+                "A node of an older release ignores the topic's duplicate detection, so it stores duplicates.",
+                format!(
+                    "{} has the label {DEDUPLICATE_LABEL}, and a node of release 0.2.0 or older is running.",
+                    subscription.topic
+                ),
+            ),
+            Feature::Controls => (
+                "A node of an older release ignores the subscription's delay, pause and limits.",
+                format!("A node of release 0.3.0 or older is running, and ignores {}.", controls_in_use(subscription).join(", ")),
+            ),
+        };
+        Finding {
+            cause: "label_ignored",
+            severity: ERROR,
+            summary: summary.into(),
+            evidence: vec![evidence],
+            remedy: "Upgrade or stop the older nodes.",
+        }
     })
 }

@@ -7,12 +7,12 @@ use std::{collections::HashMap, sync::Arc};
 
 use serde::Serialize;
 
-use super::{Consumers, DeadLetterTopic, Diagnosis, ERROR, Facts, Finding, redis_stream::RedisStream};
+use super::{Consumers, DeadLetterTopic, Diagnosis, ERROR, Facts, Finding, labels, redis_stream::RedisStream};
 use crate::{
     broker::QueueStats,
     connector::{
         Error,
-        cluster::liveness,
+        cluster::liveness::{self, Feature},
         observer::{
             ConsumerCounts, NodeReport,
             activity::{Consumer, ConsumerKind, Report},
@@ -21,6 +21,7 @@ use crate::{
         peers::Query,
     },
     model::Subscription,
+    rules::controls::Controls,
 };
 
 /// The only release that answers queries but not [`Query::Survey`].
@@ -116,6 +117,7 @@ pub(crate) struct Subject {
     pub dead_letter_topic: Option<DeadLetterTopic>,
     pub is_on_dead_letter_topic: bool,
     pub stats: QueueStats,
+    pub scheduled: u64,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -139,8 +141,8 @@ pub(crate) struct Observations {
     pub nodes: Vec<Node>,
     /// The IDs of the nodes whose observations are missing.
     missing: Vec<String>,
-    /// A node is running that does not detect duplicates.
-    has_older_node: bool,
+    /// The features that some running node lacks.
+    missing_features: Vec<Feature>,
     subscriptions: HashMap<u64, (ConsumerCounts, Vec<Report>)>,
 }
 
@@ -158,12 +160,15 @@ impl Operations {
     /// Queries every node once.
     pub(crate) async fn observations(&self) -> Result<Observations, Error> {
         let replies = self.peers.query::<NodeReport>(&Query::Survey).await?;
-        let has_older_node =
-            !replies.unsupported.is_empty() || liveness::is_any_without_deduplication(self.broker.as_ref()).await?;
+        let missing_features = if replies.unsupported.is_empty() {
+            liveness::missing_features(self.broker.as_ref()).await?
+        } else {
+            Feature::ALL.into()
+        };
         let mut all = Observations {
             nodes: Vec::new(),
             missing: replies.unreachable.clone(),
-            has_older_node,
+            missing_features,
             subscriptions: HashMap::new(),
         };
         for (id, NodeReport { version, uptime_seconds, subscriptions }) in replies.received {
@@ -193,21 +198,26 @@ impl Operations {
             dead_letter_topic,
             is_on_dead_letter_topic,
             stats,
+            scheduled,
         } = subject;
+        let mut ignored_features = labels::features(&subscription, topic_deduplicates);
+        ignored_features.retain(|feature| observations.missing_features.contains(feature));
         let (counts, reports) = observations.subscriptions.remove(&subscription.incarnation).unwrap_or_default();
         let consumers = counts.iter().map(|&(kind, _)| Consumer { kind, ..Consumer::default() }).collect();
         let facts = Facts {
             redis_stream: RedisStream::unread(self, &subscription),
             redis_streams_enabled: self.options.redis_streams,
             export: None,
+            controls: Controls::of(&subscription.labels),
             max_in_flight: self.options.max_inflight_per_subscription,
             subscription,
             version,
             topic_exists,
-            is_deduplication_ignored: topic_deduplicates && observations.has_older_node,
+            ignored_features,
             dead_letter_topic,
             is_on_dead_letter_topic,
             stats,
+            scheduled,
             sample: Vec::new(),
             reports,
             connected: Consumers { consumers, nodes: Vec::new(), unreachable_nodes: observations.missing.clone() },

@@ -1,0 +1,89 @@
+//! Causes in a subscription's labels for delayed delivery, pause and limits.
+
+use super::{Facts, Finding, WARNING, consumption::reaches, count, duration, failures};
+use crate::{
+    connector::observer::activity::{MissedTimes, Report},
+    rules::controls::{MAX_OUTSTANDING_LABEL, PAUSED_LABEL, PUSH_RATE_LABEL},
+};
+
+pub(super) fn paused(facts: &Facts) -> Option<Finding> {
+    facts.controls.is_paused.then(|| Finding {
+        cause: "paused",
+        severity: WARNING,
+        summary: "The subscription is paused.".into(),
+        evidence: vec![format!("It has the label {PAUSED_LABEL}=true."), facts.describe_backlog()],
+        remedy: "Run `landline subscriptions resume`, or remove the label. Messages still expire at the end of the retention period.",
+    })
+}
+
+pub(super) fn max_outstanding(facts: &Facts) -> Option<Finding> {
+    let limit = facts.controls.max_outstanding.filter(|limit| *limit < facts.max_in_flight)?;
+    let at_limit = reaches(&facts.subscription, facts.stats.outstanding_messages, limit);
+    (facts.is_lagging() && facts.waiting() > 0 && at_limit).then(|| Finding {
+        cause: "max_outstanding_limit",
+        severity: WARNING,
+        summary: format!("The subscription has reached its limit of {}.", count(limit, "outstanding message")),
+        evidence: vec![
+            format!("It has the label {MAX_OUTSTANDING_LABEL}={limit}."),
+            facts.describe_backlog(),
+            facts.describe_last_ack(),
+        ],
+        remedy: "Check that consumers acknowledge messages. If they can process more at once, raise or remove the label.",
+    })
+}
+
+pub(super) fn push_rate(facts: &Facts) -> Option<Finding> {
+    let rate = u64::from(facts.controls.push_rate?);
+    let is_pushing = !facts.subscription.push_config.endpoint.is_empty() && !facts.connected.consumers.is_empty();
+    let is_limited = is_pushing && facts.is_lagging() && facts.waiting() >= rate;
+    // A higher rate helps neither an endpoint that fails nor one that has all the requests that it may have at once.
+    (is_limited && failures::push(facts).is_none() && max_outstanding(facts).is_none()).then(|| Finding {
+        cause: "push_rate_limit",
+        severity: WARNING,
+        summary: format!("Push is limited to {} per second.", count(rate, "request")),
+        evidence: vec![
+            format!("It has the label {PUSH_RATE_LABEL}={rate}."),
+            facts.describe_backlog(),
+            format!("At this rate, the available messages take at least {}.", duration(facts.waiting() * 1000 / rate)),
+        ],
+        remedy: "If the endpoint can accept more requests, raise or remove the label.",
+    })
+}
+
+/// The recent series of all nodes as one.
+fn recent(facts: &Facts, field: fn(&Report) -> &MissedTimes) -> Option<MissedTimes> {
+    let series = facts.reports.iter().map(field).filter(|series| facts.is_recent(series.last_ms));
+    let latest = series.clone().max_by_key(|series| series.last_ms)?;
+    Some(MissedTimes { count: series.map(|series| series.count).sum(), ..latest.clone() })
+}
+
+fn describe(facts: &Facts, series: &MissedTimes) -> String {
+    format!("This affected {}, most recently {} ago.", count(series.count, "message"), duration(facts.since(series.last_ms)))
+}
+
+pub(super) fn unreadable_times(facts: &Facts) -> Option<Finding> {
+    facts.controls.delay.as_ref()?;
+    let series = recent(facts, |report| &report.unreadable_times)?;
+    Some(Finding {
+        cause: "delivery_time_unreadable",
+        severity: WARNING,
+        summary: "Messages with an unreadable delivery time are delivered at once.".into(),
+        evidence: vec![describe(facts, &series), format!("The last value was {}.", facts.quote(&series.last_value))],
+        remedy: "Publish the time in RFC 3339 format, such as 2026-01-31T12:00:00Z, or as Unix seconds or milliseconds.",
+    })
+}
+
+pub(super) fn times_beyond_retention(facts: &Facts) -> Option<Finding> {
+    facts.controls.delay.as_ref()?;
+    let series = recent(facts, |report| &report.times_beyond_retention)?;
+    Some(Finding {
+        cause: "delivery_time_beyond_retention",
+        severity: WARNING,
+        summary: "Messages are delivered before their time, because they would expire first.".into(),
+        evidence: vec![
+            describe(facts, &series),
+            format!("The retention period is {}.", duration(facts.subscription.message_retention_ms)),
+        ],
+        remedy: "Increase the subscription's message retention duration, or publish with earlier times.",
+    })
+}

@@ -1,0 +1,47 @@
+//! Changes to a subscription's labels for delayed delivery, pause and limits.
+
+use crate::{
+    connector::{DefinitionError, Error, cluster::liveness::Feature, resources::Resources, retry_budget::RetryBudget},
+    model::{SubscriptionName, resource::Labels},
+    rules::controls::{self, LABELS, PAUSED_LABEL},
+};
+
+impl Resources {
+    /// Checks the labels that a request changes. Those that the subscription has already are accepted as they are.
+    pub(super) async fn check_controls(&self, before: &Labels, after: &Labels) -> Result<(), DefinitionError> {
+        let mut enabled = None;
+        for label in LABELS {
+            let previous = before.get(label);
+            let Some(value) = after.get(label).filter(|value| Some(*value) != previous) else { continue };
+            let is_on = controls::check(label, value).map_err(|why| Error::argument("Invalid labels", why))?;
+            let was_on = previous.is_some_and(|previous| controls::check(label, previous) == Ok(true));
+            if is_on && !was_on {
+                enabled = Some(label);
+            }
+        }
+        match enabled {
+            Some(label) => self.require_on_every_node(Feature::Controls, label).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Pauses or resumes a subscription, and keeps its other labels even if they change at the same time.
+    pub(crate) async fn set_paused(&self, name: &SubscriptionName, is_paused: bool) -> Result<(), DefinitionError> {
+        let mut retries = RetryBudget::default();
+        loop {
+            let (mut next, version) = self.read_stored(name).await?;
+            let mut labels = next.subscription.labels.clone();
+            if is_paused {
+                labels.insert(PAUSED_LABEL.into(), "true".into());
+            } else {
+                labels.remove(PAUSED_LABEL);
+            }
+            self.check_controls(&next.subscription.labels, &labels).await?;
+            next.subscription.labels = self.options.labels(&labels)?;
+            if self.write(&next, version).await? {
+                return Ok(());
+            }
+            retries.spend().await?;
+        }
+    }
+}

@@ -1,0 +1,102 @@
+use super::*;
+use crate::{
+    broker::{Change, Effect, Expect, Kind},
+    connector::{DefinitionError, cluster::records, draft::Span, record},
+};
+
+const DAY_MS: u64 = 86_400_000;
+const PAUSED: (&str, &str) = ("landline-paused", "true");
+
+fn labelled(pairs: &[(&str, &str)]) -> SubscriptionDraft {
+    let labels = pairs.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect();
+    SubscriptionDraft { labels, ..subscription_draft("s11", "t11") }
+}
+
+async fn set_labels(connector: &Connector, pairs: &[(&str, &str)]) -> Result<(), Error> {
+    connector.update_subscription(labelled(pairs), &mask(&["labels"])).await.map(drop)
+}
+
+#[tokio::test]
+async fn an_invalid_label_from_an_earlier_release_is_kept_and_has_no_effect() {
+    let rig = Rig::new().await;
+    rig.topic("t11").await;
+    let invalid = ("landline-max-outstanding", "none");
+    let subscription = Subscription { labels: labelled(&[invalid]).labels, ..rig.subscription("s11", "t11").await };
+    let (name, body) = (subscription.name.to_string(), Some(record::encode(&subscription).unwrap()));
+    let expect = Expect::Version(rig.broker.get(Kind::Subscription, &name).await.unwrap().unwrap().version);
+    let change = Change { kind: Kind::Subscription, name, expect, body, effect: Effect::None };
+    rig.connector.resources.catalog.change(change).await.unwrap();
+
+    set_labels(&rig.connector, &[invalid, ("team", "shop")]).await.unwrap();
+    rig.connector.resources.set_paused(&subscription.name, true).await.unwrap();
+    let entry = rig.connector.subscription(&subscription.name).await.unwrap();
+    assert!(entry.controls.is_paused && entry.controls.max_outstanding.is_none());
+    assert!(matches!(set_labels(&rig.connector, &[(invalid.0, "some")]).await, Err(Error::Argument(_))));
+}
+
+#[tokio::test]
+async fn a_pause_does_not_count_toward_expiration() {
+    let rig = Rig::new().await;
+    rig.topic("t11").await;
+    let draft = SubscriptionDraft { expiration_policy: Some(Some(Span::from_ms(7 * DAY_MS))), ..labelled(&[PAUSED]) };
+    let name = rig.connector.create_subscription(draft).await.unwrap().subscription.name;
+    let exists_after = async |days: u64| {
+        rig.advance_ms(days * DAY_MS);
+        rig.connector.resources.remove_idle_subscriptions().await.unwrap();
+        rig.broker.get(Kind::Subscription, name.as_str()).await.unwrap().is_some()
+    };
+    assert!(exists_after(40).await);
+    rig.connector.resources.set_paused(&name, false).await.unwrap();
+    assert!(exists_after(6).await);
+    assert!(!exists_after(2).await);
+}
+
+#[tokio::test]
+async fn a_subscription_does_not_expire_with_scheduled_messages() {
+    let rig = Rig::new().await;
+    rig.topic("t11").await;
+    let draft = SubscriptionDraft {
+        expiration_policy: Some(Some(Span::from_ms(7 * DAY_MS))),
+        ..labelled(&[("landline-deliver-at", "due")])
+    };
+    let name = rig.connector.create_subscription(draft).await.unwrap().subscription.name;
+    rig.advance_ms(6 * DAY_MS);
+    let due = (START_MS + 12 * DAY_MS).to_string();
+    rig.connector
+        .publish(&topic_name("t11"), vec![EncodedMessage::encode(b"m", [("due", due.as_str())], "").wire().clone()])
+        .await
+        .unwrap();
+    for (days, is_kept) in [(0, true), (2, true), (5, true), (8, false)] {
+        rig.advance_ms(days * DAY_MS);
+        rig.connector.resources.remove_idle_subscriptions().await.unwrap();
+        assert_eq!(rig.connector.operations.backlog(&name).await.is_ok(), is_kept, "after {days} more days");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn labels_can_be_turned_off_but_not_on_while_an_older_node_is_running() {
+    let broker = Redis::start(&empty_database(), StoreOptions::default()).await.unwrap();
+    let connector = Connector::start(broker.clone(), Options::default()).await.unwrap();
+    crate::connector::cluster::liveness::Nodes::pushing(broker.clone()).beat().await.unwrap();
+    connector.create_topic(topic_draft("t11")).await.unwrap();
+    let name = connector.create_subscription(labelled(&[PAUSED, ("landline-push-rate", "5")])).await.unwrap().subscription.name;
+    let is_reported = async || {
+        let findings = connector.operations.diagnose(&name, false).await.unwrap().findings;
+        findings.iter().any(|finding| finding.cause == "label_ignored")
+    };
+    assert!(!is_reported().await);
+
+    // The heartbeat of release 0.3.0.
+    let until_ms = (broker.now_ms() + 3_600_000).to_string();
+    records::write(broker.as_ref(), "push-nodes/0123456789abcdef+deduplication", records::ABSENT, until_ms.into()).await.unwrap();
+    assert!(is_reported().await);
+    set_labels(&connector, &[(PAUSED.0, "false"), ("landline-push-rate", "6")]).await.unwrap();
+    set_labels(&connector, &[]).await.unwrap();
+    assert!(!is_reported().await);
+    assert_eq!(connector.resources.set_paused(&name, true).await, Err(DefinitionError::OlderNode { label: PAUSED.0 }));
+    let delaying = SubscriptionDraft { name: String::new(), ..labelled(&[("landline-deliver-at", "due")]) };
+    assert!(matches!(connector.create_subscription(delaying).await, Err(Error::Text(text)) if text.contains("older release")));
+    let labels = [("landline-deduplicate-by".to_owned(), "id".to_owned())].into();
+    connector.create_topic(TopicDraft { labels, ..topic_draft("t12") }).await.unwrap();
+}
