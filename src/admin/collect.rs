@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     broker::{self, MeasureValue, QueueRef, QueueStats, pages::Pages},
-    connector::{Connector, Error, SubscriptionEntry, meters::Meters},
+    connector::{Connector, Error, SubscriptionEntry, delivery::backlog::Backlog, meters::Meters},
     model::meter::HistogramView,
     telemetry::Signal,
 };
@@ -264,23 +264,27 @@ pub async fn subscription_rows(connector: &Connector) -> Result<(Vec<Subscriptio
         id: OTHER.into(),
         meter: meters.rest().clone(),
         stats: QueueStats::default(),
+        scheduled: 0,
+        is_paused: false,
         oldest_age_seconds: 0.0,
         saturation: Saturation::default(),
     };
     let mut beyond = 0;
     let mut rows = Vec::new();
-    for (entry, stats) in found.into_iter().flatten() {
+    for (entry, Backlog { stats, scheduled }) in found.into_iter().flatten() {
         let age_ms = stats.oldest_unacked_ms.map_or(0, |published_ms| now_ms.saturating_sub(published_ms));
         let oldest_age_seconds = age_ms as f64 / 1000.0;
         let saturation = Saturation::of(connector, &entry, &stats, age_ms);
         match meters.own(&entry.queue.channel) {
             Some(meter) => {
                 let (project, id) = split(&entry.queue.channel);
-                rows.push(SubscriptionRow { project, id, meter, stats, oldest_age_seconds, saturation });
+                let is_paused = entry.controls.is_paused;
+                rows.push(SubscriptionRow { project, id, meter, stats, scheduled, is_paused, oldest_age_seconds, saturation });
             }
             None => {
                 beyond += 1;
                 rest.include(&stats, oldest_age_seconds);
+                rest.scheduled += scheduled;
                 rest.saturation.include(saturation);
             }
         }
@@ -311,7 +315,7 @@ impl SubscriptionRow {
 }
 
 /// The state of each queue; none for a subscription that was deleted meanwhile or whose state cannot be read.
-async fn stats(connector: &Connector, channels: Vec<String>) -> Vec<Option<(Arc<SubscriptionEntry>, QueueStats)>> {
+async fn stats(connector: &Connector, channels: Vec<String>) -> Vec<Option<(Arc<SubscriptionEntry>, Backlog)>> {
     let lookups: Vec<_> = channels.into_iter().map(|channel| entry_of(connector, channel)).collect();
     let entries: Vec<_> = stream::iter(lookups).buffer_unordered(CONCURRENCY).collect().await;
     let queues: Vec<QueueRef> = entries.iter().flatten().map(|entry| entry.queue.clone()).collect();
@@ -331,10 +335,7 @@ async fn stats_of(
     connector: &Connector,
     known: Option<QueueStats>,
     entry: Arc<SubscriptionEntry>,
-) -> Option<(Arc<SubscriptionEntry>, QueueStats)> {
-    let stats = match known {
-        Some(stats) => stats,
-        None => connector.engine().stats(&entry.queue).await.ok()?,
-    };
-    Some((entry, stats))
+) -> Option<(Arc<SubscriptionEntry>, Backlog)> {
+    let backlog = connector.delivery.backlog(&entry, known).await.ok()?;
+    Some((entry, backlog))
 }

@@ -61,6 +61,8 @@ pub(super) fn routes(admin: &Admin) -> Router<Arc<Admin>> {
         .route("/subscriptions/{project}/{id}/replay", post(changes::replay))
         .route("/subscriptions/{project}/{id}/seek", post(changes::seek))
         .route("/subscriptions/{project}/{id}/purge", post(changes::purge))
+        .route("/subscriptions/{project}/{id}/pause", post(changes::pause))
+        .route("/subscriptions/{project}/{id}/resume", post(changes::resume))
         .route("/subscriptions/{project}/{id}/snapshot", post(changes::snapshot))
         .route("/snapshots", get(snapshots::list))
         .route("/snapshots/{project}/{id}/delete", post(changes::delete_snapshot))

@@ -9,8 +9,7 @@ use tokio::{sync::Semaphore, time::Instant};
 
 use super::Admin;
 use crate::{
-    broker::QueueStats,
-    connector::{Connector, Error},
+    connector::{Connector, Error, delivery::backlog::Backlog},
     model::SubscriptionName,
     retry::Backoff,
 };
@@ -23,7 +22,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_
 static PLACES: Semaphore = Semaphore::const_new(32);
 
 impl Admin {
-    /// Answers 200 once nothing of the subscriptions waits or is leased, or 504 when that does not happen in time; both with
+    /// Answers 200 once every message that is due is acknowledged, or 504 when that does not happen in time; both with
     /// the counts as JSON. Each look reads the counts of the broker itself, which every confirmed publish is part of.
     pub(super) async fn drained(&self, query: &str) -> (StatusCode, String) {
         let fault = |text: String| (StatusCode::BAD_REQUEST, json!({"error": text}).to_string());
@@ -44,7 +43,7 @@ impl Admin {
             let late = Instant::now() >= limit;
             match looked {
                 Ok(counts) => {
-                    let drained = counts.iter().all(|stats| stats.undelivered_messages + stats.dead_letters == 0);
+                    let drained = counts.iter().all(|Backlog { stats, .. }| stats.undelivered_messages + stats.dead_letters == 0);
                     if drained || late {
                         let status = if drained { StatusCode::OK } else { StatusCode::GATEWAY_TIMEOUT };
                         return (status, text(drained, &names, &counts));
@@ -60,10 +59,10 @@ impl Admin {
     }
 }
 
-async fn look(connector: &Connector, names: &[SubscriptionName]) -> Result<Vec<QueueStats>, (StatusCode, String)> {
+async fn look(connector: &Connector, names: &[SubscriptionName]) -> Result<Vec<Backlog>, (StatusCode, String)> {
     let mut counts = Vec::new();
     for name in names {
-        counts.push(connector.backlog(name).await.map_err(|error| match error {
+        counts.push(connector.operations.backlog(name).await.map_err(|error| match error {
             Error::NotFound(_) => (StatusCode::NOT_FOUND, format!("{name}: there is no such subscription")),
             other => (StatusCode::SERVICE_UNAVAILABLE, format!("{name}: {other}")),
         })?);
@@ -71,11 +70,11 @@ async fn look(connector: &Connector, names: &[SubscriptionName]) -> Result<Vec<Q
     Ok(counts)
 }
 
-fn text(drained: bool, names: &[SubscriptionName], counts: &[QueueStats]) -> String {
-    let items = names.iter().zip(counts).map(|(name, stats)| {
+fn text(drained: bool, names: &[SubscriptionName], counts: &[Backlog]) -> String {
+    let items = names.iter().zip(counts).map(|(name, Backlog { stats, scheduled })| {
         let leased = stats.outstanding_messages;
         let waiting = stats.undelivered_messages.saturating_sub(leased);
-        json!({"subscription": name.as_str(), "waiting": waiting, "leased": leased})
+        json!({"subscription": name.as_str(), "waiting": waiting, "leased": leased, "scheduled": scheduled})
     });
     json!({"drained": drained, "subscriptions": items.collect::<Vec<_>>()}).to_string()
 }

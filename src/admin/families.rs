@@ -129,7 +129,7 @@ pub static SUBSCRIPTIONS: &[Family<SubscriptionRow>] = &[
     gauge(
         "landline_subscription_num_undelivered_messages",
         "subscription/num_undelivered_messages",
-        "Unacknowledged messages, including those in flight",
+        "Unacknowledged messages, including those in flight but not scheduled ones",
         |row| Values::One(row.stats.undelivered_messages as f64),
     ),
     gauge(
@@ -154,6 +154,15 @@ pub static SUBSCRIPTIONS: &[Family<SubscriptionRow>] = &[
         |row| Values::One(row.stats.delayed_messages as f64),
     ),
     gauge(
+        "landline_subscription_num_scheduled_messages",
+        "",
+        "Messages that wait for their delivery time, or behind one with their ordering key",
+        |row| Values::One(row.scheduled as f64),
+    ),
+    gauge("landline_subscription_paused", "", "1 while the subscription is paused", |row| {
+        Values::One(f64::from(u8::from(row.is_paused)))
+    }),
+    gauge(
         "landline_subscription_num_blocked_ordering_keys",
         "",
         "Ordering keys whose first message is in retry backoff",
@@ -162,7 +171,7 @@ pub static SUBSCRIPTIONS: &[Family<SubscriptionRow>] = &[
     gauge(
         "landline_subscription_inflight_limit_ratio",
         "",
-        "Messages in flight as a fraction of MAX_INFLIGHT_PER_SUBSCRIPTION",
+        "Messages in flight as a fraction of MAX_INFLIGHT_PER_SUBSCRIPTION, or of a lower landline-max-outstanding",
         |row| Values::One(row.saturation.in_flight),
     ),
     gauge(
@@ -249,6 +258,16 @@ pub static SUBSCRIPTIONS: &[Family<SubscriptionRow>] = &[
         "",
         "Messages that could not be forwarded and went back to the subscription",
         |row| counted(&row.meter.dead_letters_returned),
+    ),
+    counter("landline_subscription_unreadable_times_total", "", "", "Deliveries whose delivery time was unreadable", |row| {
+        counted(&row.meter.unreadable_times)
+    }),
+    counter(
+        "landline_subscription_times_beyond_retention_total",
+        "",
+        "",
+        "Deliveries ahead of a time that lies beyond the retention period",
+        |row| counted(&row.meter.times_beyond_retention),
     ),
     counter("landline_subscription_redis_stream_appended_total", "", "", "Messages appended to the Redis stream", |row| {
         bridged(&row.meter.redis_stream, |meter| &meter.transferred)

@@ -26,6 +26,9 @@ pub struct SubscriptionRow {
     pub id: String,
     pub meter: Arc<SubscriptionMeter>,
     pub stats: QueueStats,
+    /// Messages that wait for their delivery time, which `stats` leaves out.
+    pub scheduled: u64,
+    pub is_paused: bool,
     pub oldest_age_seconds: f64,
     pub saturation: Saturation,
 }
@@ -40,8 +43,9 @@ pub struct Saturation {
 
 impl Saturation {
     pub fn of(connector: &Connector, entry: &SubscriptionEntry, stats: &QueueStats, age_ms: u64) -> Self {
+        let limit = connector.options().max_inflight_per_subscription.min(entry.controls.max_outstanding.unwrap_or(u64::MAX));
         Self {
-            in_flight: stats.outstanding_messages as f64 / connector.options().max_inflight_per_subscription as f64,
+            in_flight: stats.outstanding_messages as f64 / limit as f64,
             retention: age_ms as f64 / entry.subscription.message_retention_ms as f64,
             largest_stream: connector.observer.largest_stream(&entry.queue).unwrap_or_default(),
         }

@@ -54,7 +54,9 @@ impl Collection {
         let mut verbs = vec![manage::CREATE, manage::LIST, manage::DESCRIBE, manage::DELETE];
         match self {
             Self::Topics => verbs.extend([manage::UPDATE, publish::PUBLISH, manage::LIST_SUBSCRIPTIONS, manage::DETACH]),
-            Self::Subscriptions => verbs.extend([manage::UPDATE, manage::MODIFY_PUSH_CONFIG].into_iter().chain(delivery::VERBS)),
+            Self::Subscriptions => verbs.extend(
+                [manage::UPDATE, manage::MODIFY_PUSH_CONFIG, manage::PAUSE, manage::RESUME].into_iter().chain(delivery::VERBS),
+            ),
             Self::Snapshots => return verbs,
             Self::Schemas => return schemas::VERBS.into(),
         }

@@ -289,7 +289,9 @@ impl<const FILES: bool> Exporter<FILES> {
             return;
         }
         state.is_paused = false;
-        if state.is_write_fault && !broker.stats(&entry.queue).await.is_ok_and(|stats| stats.undelivered_messages == 0) {
+        if state.is_write_fault
+            && !self.connector.delivery.backlog(entry, None).await.is_ok_and(|backlog| backlog.stats.undelivered_messages == 0)
+        {
             state.check_at = Instant::now() + CHECK_INTERVAL;
         } else {
             state.resume();
@@ -323,8 +325,9 @@ impl<const FILES: bool> Exporter<FILES> {
         if supply == Supply::Exhausted {
             state.lease_after = Instant::now() + LEASE_INTERVAL;
             if entry.subscription.enable_message_ordering
-                && let Ok(stats) = self.connector.engine().stats(&entry.queue).await
+                && let Ok(backlog) = self.connector.delivery.backlog(entry, None).await
             {
+                let stats = backlog.stats;
                 is_blocked =
                     stats.undelivered_messages > stats.outstanding_messages + stats.delayed_messages + stats.dead_letters;
             }

@@ -116,6 +116,7 @@ class Monitoring(unittest.TestCase):
 
     def test_rules_do_what_they_say(self):
         labels = 'project_id="p",subscription_id="s"'
+        paused = 'project_id="p",subscription_id="paused"'
         case = {
             "rule_files": [os.path.abspath(RULES)],
             "evaluation_interval": "1m",
@@ -128,6 +129,10 @@ class Monitoring(unittest.TestCase):
                         {"series": f'landline_subscription_oldest_unacked_message_age_seconds{{{labels}}}', "values": "0+60x30"},
                         {"series": f'landline_subscription_ack_messages_total{{{labels},instance="a"}}', "values": "0+60x30"},
                         {"series": f'landline_subscription_ack_messages_total{{{labels},instance="b"}}', "values": "0+120x30"},
+                        {"series": f"landline_subscription_paused{{{labels}}}", "values": "0x30"},
+                        {"series": f"landline_subscription_paused{{{paused}}}", "values": "1x30"},
+                        {"series": f"landline_subscription_oldest_unacked_message_age_seconds{{{paused}}}", "values": "0+60x30"},
+                        {"series": f"landline_subscription_retention_used_ratio{{{paused}}}", "values": "0+0.05x30"},
                         {"series": 'landline_ready{instance="a"}', "values": "1x10 0x20"},
                         {"series": 'landline_ready{instance="b"}', "values": "1x30"},
                         {"series": 'landline_broker_short_of_space{instance="a"}', "values": "0x10 1x20"},
@@ -177,6 +182,20 @@ class Monitoring(unittest.TestCase):
                                     "exp_annotations": {
                                         "summary": "a is not ready",
                                         "description": "The broker is unreachable or the node is draining. Check the node's log.",
+                                    },
+                                }
+                            ],
+                        },
+                        {"eval_time": "12m", "alertname": "LandlinePausedBacklogExpires", "exp_alerts": []},
+                        {
+                            "eval_time": "20m",
+                            "alertname": "LandlinePausedBacklogExpires",
+                            "exp_alerts": [
+                                {
+                                    "exp_labels": {"severity": "warning", "project_id": "p", "subscription_id": "paused"},
+                                    "exp_annotations": {
+                                        "summary": "paused is paused, and its oldest messages will expire soon",
+                                        "description": "Resume it, or increase its message retention.",
                                     },
                                 }
                             ],

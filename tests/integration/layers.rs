@@ -19,6 +19,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "resources",
             "api",
             "connector",
+            "rules",
             "broker",
             "factory",
             "embedded",
@@ -52,8 +53,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     // The load generator is a client: it knows the protocol and what a message is.
     ("bench", &["client", "server", "api", "model"]),
     // So is what copies messages, and what compares resources with a file.
-    ("mirror", &["resources", "admin", "client", "api", "model"]),
-    ("resources", &["client", "api", "model"]),
+    ("mirror", &["resources", "admin", "client", "api", "rules", "model"]),
+    ("resources", &["client", "api", "rules", "model"]),
     ("client", &["tls", "auth"]),
     ("settings", &["factory", "tls", "auth", "connector", "telemetry", "model"]),
     ("api", &["auth", "connector", "rules", "broker", "model"]),

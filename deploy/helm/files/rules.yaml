@@ -67,12 +67,19 @@ groups:
           summary: "{{ $labels.instance }} is not ready"
           description: "The broker is unreachable or the node is draining. Check the node's log."
       - alert: LandlineBacklogOld
-        expr: max by (project_id, subscription_id) (landline_subscription_oldest_unacked_message_age_seconds) > 600
+        expr: max by (project_id, subscription_id) (landline_subscription_oldest_unacked_message_age_seconds) > 600 unless on (project_id, subscription_id) landline_subscription_paused == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Messages of {{ $labels.subscription_id }} have been unacknowledged for over ten minutes"
           description: "Subscribers are missing or cannot keep up: see open_streaming_pulls and sent_messages."
+      - alert: LandlinePausedBacklogExpires
+        expr: max by (project_id, subscription_id) (landline_subscription_retention_used_ratio) > 0.8 and on (project_id, subscription_id) landline_subscription_paused == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.subscription_id }} is paused, and its oldest messages will expire soon"
+          description: "Resume it, or increase its message retention."
       - alert: LandlineLeasesExpire
         expr: sum by (project_id, subscription_id) (rate(landline_subscription_expired_ack_deadlines_total[10m])) > 0.1 * sum by (project_id, subscription_id) (rate(landline_subscription_sent_messages_total[10m])) > 0
         for: 10m
@@ -81,7 +88,7 @@ groups:
           summary: "Ack deadlines expire for over 10% of deliveries on {{ $labels.subscription_id }}"
           description: "Its consumers take longer than the ack deadline, or exit without a nack."
       - alert: LandlineDeadLettersStuck
-        expr: max by (project_id, subscription_id) (landline_subscription_num_dead_letters) > 0
+        expr: max by (project_id, subscription_id) (landline_subscription_num_dead_letters) > 0 unless on (project_id, subscription_id) landline_subscription_paused == 1
         for: 15m
         labels: {severity: warning}
         annotations:

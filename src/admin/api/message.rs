@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::{
     broker::Standing,
-    connector::{Connector, peek::PeekedMessage},
+    connector::{Connector, operations::backlog::Schedule, peek::PeekedMessage},
     model::EncodedMessage,
 };
 
@@ -34,8 +34,10 @@ pub(super) async fn published(connector: &Connector, id: &str, publish_time_ms: 
     value
 }
 
-pub(super) async fn peeked(connector: &Connector, peeked: &PeekedMessage) -> Value {
+pub(super) async fn peeked(connector: &Connector, peeked: &PeekedMessage, schedule: &Schedule) -> Value {
+    let due_ms = schedule.due_ms_of(peeked);
     let (state, until_ms) = match peeked.standing {
+        _ if due_ms.is_some() => ("scheduled", due_ms),
         Standing::Waiting => ("available", None),
         Standing::InLine => ("waiting_for_ordering_key", None),
         Standing::Delayed { until_ms } => ("in_backoff", Some(until_ms)),

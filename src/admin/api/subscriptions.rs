@@ -71,9 +71,10 @@ async fn messages(
     let selector = Selector::new(Criteria { contains, filter, ordering_key, message_ids })?;
     let found = caller.connector.operations.search(&name, &selector, from, limit).await?;
     caller.audit("peek", name.as_str(), &format!("{} messages", found.messages.len()));
+    let schedule = caller.connector.operations.schedule(&name).await?;
     let mut messages = Vec::with_capacity(found.messages.len());
     for peeked in &found.messages {
-        messages.push(message::peeked(&caller.connector, peeked).await);
+        messages.push(message::peeked(&caller.connector, peeked, &schedule).await);
     }
     Ok(Json(json!({"messages": messages, "next": found.next, "scanned": found.scanned})))
 }

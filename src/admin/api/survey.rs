@@ -21,6 +21,7 @@ async fn diagnosis(State(admin): State<Arc<Admin>>, viewer: Viewer) -> Result<Js
         let mut entry = json!(**survey.status(item)?);
         entry["subscription"] = item.summary.name.as_str().into();
         entry["backlog_messages"] = item.stats.as_ref().map(|stats| stats.undelivered_messages).into();
+        entry["scheduled_messages"] = item.stats.as_ref().map(|_| item.scheduled).into();
         Some(entry)
     });
     let subscriptions: Vec<_> = subscriptions.collect();

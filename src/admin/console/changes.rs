@@ -9,6 +9,7 @@ use super::{
     visit::{ResourcePath, Visit, audit},
 };
 use crate::{
+    broker::Kind,
     connector::{
         Error, SeekTo,
         draft::{SnapshotDraft, Span},
@@ -149,6 +150,24 @@ pub async fn purge(Path((project, id)): ResourcePath, visit: Visit) -> Result<An
         let now = Span::from_ms(visit.connector.engine().now_ms());
         visit.connector.seek(&name, Some(SeekTo::Time(now))).await?;
         Ok("Everything published before now counts as acknowledged.".to_owned())
+    })
+    .await
+}
+
+pub async fn pause(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
+    set_paused(&visit, &SubscriptionName::new(&project, &id)?, true).await
+}
+
+pub async fn resume(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
+    set_paused(&visit, &SubscriptionName::new(&project, &id)?, false).await
+}
+
+async fn set_paused(visit: &Visit, name: &SubscriptionName, is_paused: bool) -> Result<Answer, Failure> {
+    let action = if is_paused { "pause" } else { "resume" };
+    change(visit, action, name.as_str(), names::path_of("subscriptions", name.as_str()), async {
+        visit.connector.resources.set_paused(name, is_paused).await.map_err(Error::from)?;
+        visit.admin.monitor.inventory.invalidate(Kind::Subscription, name.as_str()).await;
+        Ok(format!("The subscription was {action}d."))
     })
     .await
 }

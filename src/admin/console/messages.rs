@@ -192,6 +192,7 @@ pub async fn show_page(
     let found = connector.operations.search(name, &selector, from, count).await?;
     super::visit::audit(visit, "look at messages", name.as_str(), &format!("{} from {from}", found.messages.len()));
     let link = format!("{search}&as={chosen}");
+    let schedule = connector.operations.schedule(name).await?;
     for peeked in &found.messages {
         let decoded = if matches!(wanted, None | Some(Form::Json)) {
             connector.operations.decode_message(&peeked.message).await
@@ -199,7 +200,11 @@ pub async fn show_page(
             None
         };
         page.offers_redrive |= peeked.message.attributes().any(|(key, _)| key.starts_with("CloudPubSubDeadLetterSource"));
-        page.messages.push(show(peeked, decoded, wanted, most, connector.engine().now_ms(), &link));
+        let mut shown = show(peeked, decoded, wanted, most, connector.engine().now_ms(), &link);
+        if let Some(due_ms) = schedule.due_ms_of(peeked) {
+            shown.standing = format!("scheduled for {}", format::time(due_ms));
+        }
+        page.messages.push(shown);
     }
     let next = found.next.map(|next| format!("{link}&from={next}{alone}"));
     if !page.query.is_empty() && !is_alone {

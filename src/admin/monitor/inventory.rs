@@ -13,8 +13,9 @@ use tokio::sync::broadcast::{Receiver, error::TryRecvError};
 use super::history::{Backlog, TOTAL};
 use crate::{
     broker::{EngineError, Event, Kind, QueueRef, QueueStats, Record, pages::Pages},
-    connector::{Connector, Error, catalog::queue_ref, export::Stored, record},
+    connector::{Connector, Error, catalog::queue_ref, delivery, export::Stored, record},
     model::{Subscription, SubscriptionName, Topic, TopicName, export::Export, resource::Labels},
+    rules::controls::Controls,
 };
 
 /// With more changed records than this, listing all of them takes fewer requests.
@@ -47,6 +48,7 @@ pub struct SubscriptionSummary {
     pub delivery: &'static str,
     pub has_filter: bool,
     pub is_detached: bool,
+    pub controls: Controls,
     pub keywords: String,
     /// The subscription without its transforms, whose code can be large.
     pub settings: Arc<Subscription>,
@@ -74,6 +76,8 @@ pub struct Item {
     pub summary: Arc<SubscriptionSummary>,
     /// `None` if the backlog has not been read yet or is unreadable.
     pub stats: Option<QueueStats>,
+    /// Messages that wait for their delivery time, which `stats` leaves out.
+    pub scheduled: u64,
     /// The last attempt to read the backlog failed.
     pub is_unreadable: bool,
     pub record_version: u64,
@@ -99,10 +103,19 @@ impl Item {
             delivery,
             has_filter: !subscription.filter.is_empty(),
             is_detached: subscription.detached,
+            controls: Controls::of(&subscription.labels),
             keywords: keywords(format!("{}/{} {}", name.project(), name.id(), topic.id()), &subscription.labels),
             settings: Arc::new(Subscription { message_transforms: Vec::new(), ..subscription.clone() }),
         };
-        Self { summary: Arc::new(summary), stats: None, is_unreadable: false, read_at: None, changed_at: None, record_version: 0 }
+        Self {
+            summary: Arc::new(summary),
+            stats: None,
+            scheduled: 0,
+            is_unreadable: false,
+            read_at: None,
+            changed_at: None,
+            record_version: 0,
+        }
     }
 
     pub fn backlog(&self) -> Backlog {
@@ -113,11 +126,12 @@ impl Item {
         })
     }
 
-    /// Leases, backoffs and retention periods end without any traffic.
+    /// Leases, delays, backoffs and retention periods end without any traffic.
     fn may_have_changed(&self, now_ms: u64) -> bool {
         let retention_ms = self.summary.settings.message_retention_ms;
         self.changed_at >= self.read_at
             || self.is_unreadable
+            || self.scheduled > 0
             || self.stats.as_ref().is_some_and(|stats| {
                 stats.outstanding_messages + stats.delayed_messages + stats.dead_letters > 0
                     || stats.oldest_unacked_ms.is_some_and(|oldest_ms| oldest_ms + retention_ms <= now_ms)
@@ -252,20 +266,26 @@ impl Inventory {
         let (broker, read_at) = (connector.engine(), Some(Instant::now()));
         let queues: Vec<_> = items.iter().map(|item| item.summary.queue.clone()).collect();
         let mut quiet = broker.quiet_stats(&queues).await?;
-        let reads: Vec<_> = queues.into_iter().map(|queue| read(connector, quiet.remove(&queue.incarnation), queue)).collect();
+        let reads: Vec<_> = items
+            .iter()
+            .map(|item| read(connector, quiet.remove(&item.summary.queue.incarnation), item.summary.clone()))
+            .collect();
         let results: Vec<_> = stream::iter(reads).buffered(CONCURRENT_READS).collect().await;
         let (mut resources, mut outcome) = (self.resources(), Ok(()));
         for (item, result) in items.iter_mut().zip(results) {
-            item.stats = result.as_ref().ok().cloned();
+            item.stats = result.as_ref().ok().map(|backlog| backlog.stats.clone());
+            item.scheduled = result.as_ref().map_or(0, |backlog| backlog.scheduled);
             let known = resources.subscriptions.get_mut(item.summary.name.as_str());
             let mut known = known.filter(|known| known.summary.queue == item.summary.queue && known.read_at <= read_at);
             if let Some(known) = &mut known {
                 known.is_unreadable = result.is_err();
             }
-            if let Err(error @ EngineError::Unavailable(_)) = result {
-                outcome = Err(error.into());
+            if let Err(error @ Error::Unavailable(_)) = result {
+                outcome = Err(error);
             } else if let Some(known) = known {
-                (known.stats, known.read_at) = (item.stats.clone(), read_at);
+                known.stats.clone_from(&item.stats);
+                known.scheduled = item.scheduled;
+                known.read_at = read_at;
             }
         }
         outcome
@@ -325,12 +345,23 @@ impl Inventory {
     }
 }
 
-async fn read(connector: &Connector, known: Option<QueueStats>, queue: QueueRef) -> Result<QueueStats, EngineError> {
-    let Some(stats) = known else {
-        return match connector.engine().stats(&queue).await {
-            Err(EngineError::Gone) => Ok(QueueStats::default()),
-            result => result,
-        };
+/// A subscription that was deleted meanwhile has an empty backlog.
+async fn read(
+    connector: &Connector,
+    known: Option<QueueStats>,
+    summary: Arc<SubscriptionSummary>,
+) -> Result<delivery::backlog::Backlog, Error> {
+    let unscheduled = |stats| delivery::backlog::Backlog { stats, scheduled: 0 };
+    let result = match known {
+        _ if summary.controls.delay.is_some() => match connector.subscription(&summary.name).await {
+            Err(Error::NotFound(_)) => Err(EngineError::Gone),
+            entry => connector.delivery.backlog(entry?.as_ref(), known).await,
+        },
+        Some(stats) => Ok(unscheduled(stats)),
+        None => connector.engine().stats(&summary.queue).await.map(unscheduled),
     };
-    Ok(stats)
+    match result {
+        Err(EngineError::Gone) => Ok(unscheduled(QueueStats::default())),
+        result => Ok(result?),
+    }
 }

@@ -232,6 +232,7 @@ async fn check(inventory: &Inventory, connector: &Connector, items: &[Item]) -> 
                         }),
                         is_on_dead_letter_topic: dead_letter_topics.contains(summary.topic.as_str()),
                         stats: stats.clone(),
+                        scheduled: item.scheduled,
                     };
                     connector.operations.status(subject, &mut observations)
                 }

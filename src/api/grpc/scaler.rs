@@ -18,7 +18,8 @@ use crate::{
         proto::externalscaler::{self as pb, external_scaler_server::ExternalScaler},
         status::to_status,
     },
-    connector::{Connector, Error, catalog::queue_ref},
+    broker::QueueStats,
+    connector::{Connector, Error, delivery::backlog::Backlog},
     model::access::Permission,
 };
 
@@ -68,9 +69,21 @@ async fn value(connector: &Connector, trigger: &Trigger) -> Result<f64, Error> {
         Err(Error::NotFound(id)) => return trigger.if_null.ok_or(Error::NotFound(id)),
         Err(error) => return Err(error),
     };
-    let broker = connector.engine();
-    let stats = broker.stats(&queue_ref(&entry.subscription)).await?;
-    Ok(trigger.mode.of(&stats, broker.now_ms()))
+    let backlog = connector.delivery.backlog(&entry, None).await?;
+    Ok(trigger.mode.of(&workload(backlog, entry.controls.is_paused), connector.engine().now_ms()))
+}
+
+/// The part of a backlog that consumers can work on. Its bytes are estimated from the average size of a message.
+fn workload(Backlog { mut stats, scheduled }: Backlog, is_paused: bool) -> QueueStats {
+    let all = stats.undelivered_messages + scheduled;
+    if is_paused {
+        stats.undelivered_messages = stats.outstanding_messages;
+        stats.oldest_unacked_ms = None;
+    }
+    if stats.undelivered_messages < all {
+        stats.backlog_bytes = stats.backlog_bytes / all * stats.undelivered_messages;
+    }
+    stats
 }
 
 #[async_trait]

@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::{
     broker::{Engine, EngineError, Kind, PeekRequest, Standing, room::Room},
     cli::admin_client::{AdminClient, AdminEndpoint, escape},
-    connector::{catalog::queue_ref, record},
+    connector::{catalog::queue_ref, operations::backlog::Schedule, record},
     model::{EncodedMessage, Subscription},
     settings::Settings,
 };
@@ -64,15 +64,19 @@ async fn from_broker(broker: &dyn Engine, name: &str) -> Result<String, EngineEr
         row("dead letters", stats.dead_letters),
     ];
     let request = PeekRequest { queue, from: 0, max_messages: MAX_MESSAGES, max_bytes: MAX_PEEKED_BYTES };
+    let schedule = Schedule::new(&subscription, now_ms);
     for peeked in broker.peek(request, Room::unlimited()).await?.value.messages {
+        let (id, publish_time_ms) = EncodedMessage::sealed(&peeked.message).unwrap_or_default();
+        let message = EncodedMessage::scan_system(peeked.message.clone()).ok();
+        let due_ms = message.and_then(|message| schedule.due_ms(&message, publish_time_ms, peeked.standing, peeked.failures));
         let state = match peeked.standing {
+            _ if due_ms.is_some() => format!("scheduled, {} s left", (due_ms.unwrap_or(now_ms) - now_ms) / 1000),
             Standing::Waiting => "available".to_owned(),
             Standing::InLine => "queued behind its ordering key".to_owned(),
             Standing::Delayed { until_ms } => format!("in backoff, {} s left", until_ms.saturating_sub(now_ms) / 1000),
             Standing::Leased { deadline_at_ms } => format!("in flight, {} s left", deadline_at_ms.saturating_sub(now_ms) / 1000),
             Standing::Dead => "waiting for the dead-letter topic".to_owned(),
         };
-        let id = EncodedMessage::sealed(&peeked.message).map_or("", |(id, _)| id);
         rows.push(row(&format!("message {id}"), format!("{state}; {} failed attempts", peeked.failures)));
     }
     Ok(rows.concat())
@@ -90,10 +94,12 @@ async fn from_node(settings: &Settings, admin: SocketAddr, name: &str) -> Result
     let body: Value = serde_json::from_slice(&response.bytes().await?).unwrap_or_default();
     let count = |field: &str| body["subscriptions"][0][field].as_u64().ok_or_else(|| format!("unexpected response ({status})"));
     let (waiting, leased) = (count("waiting")?, count("leased")?);
+    // Release 0.3.0 does not report these.
+    let scheduled = count("scheduled").unwrap_or_default();
     let rows = [
         row("subscription", name),
         row("reported by", admin),
-        row("unacknowledged", format!("{} messages", waiting + leased)),
+        row("unacknowledged", format!("{} messages", waiting + leased + scheduled)),
         row("leased", leased),
     ];
     Ok(Some(rows.concat()))

@@ -82,6 +82,9 @@ fn render(diagnosis: &Value) -> Vec<String> {
         ),
         format!("Nodes:        {}", nodes.join(", ")),
     ];
+    if let Some(scheduled @ 1..) = backlog["scheduled"].as_u64() {
+        lines.insert(2, format!("Scheduled:    {scheduled} waiting for their delivery time"));
+    }
     for node in items(&diagnosis["unreachable_nodes"]) {
         lines.push(format!("  Node {} did not reply, so its consumers and errors are missing.", text(node)));
     }

@@ -8,7 +8,10 @@ use super::{
     Collection, Verb, fields, flags,
     session::{Session, option, resource, selection_options, switch},
 };
-use crate::cli::{display::Format, terminal};
+use crate::{
+    cli::{display::Format, terminal},
+    rules::controls::PAUSED_LABEL,
+};
 
 pub(super) const SNAPSHOTS_TABLE: &str =
     "table(projectId:label=PROJECT,snapshotId:label=SNAPSHOT,topicId:label=TOPIC,expireTime)";
@@ -91,6 +94,35 @@ pub(super) const MODIFY_PUSH_CONFIG: Verb = Verb {
         session.print(response, &Format::None)
     },
 };
+
+pub(super) const PAUSE: Verb = Verb {
+    name: "pause",
+    about: "Stop deliveries; messages are kept and streams stay open",
+    arguments: |collection| vec![resource(collection).num_args(1..)],
+    run: |session| {
+        if session.target.is_google() {
+            return Err("Google's service cannot pause a subscription".into());
+        }
+        for_each(session, session.collection, "Paused", |name| set_paused(session, name, true))
+    },
+};
+
+pub(super) const RESUME: Verb = Verb {
+    name: "resume",
+    about: "Resume deliveries after a pause",
+    arguments: |collection| vec![resource(collection).num_args(1..)],
+    run: |session| for_each(session, session.collection, "Resumed", |name| set_paused(session, name, false)),
+};
+
+fn set_paused(session: &Session, name: &str, is_paused: bool) -> Result<Value, String> {
+    let mut labels = session.call(&Method::GET, name, None)?["labels"].as_object().cloned().unwrap_or_default();
+    if is_paused {
+        labels.insert(PAUSED_LABEL.into(), "true".into());
+    } else {
+        labels.remove(PAUSED_LABEL);
+    }
+    session.call(&Method::PATCH, name, Some(&json!({"subscription": {"labels": labels}, "updateMask": "labels"})))
+}
 
 /// Calls `request` for every name, also after a failure.
 fn for_each(
