@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     api::proto::pubsub::{PublishRequest, PublishResponse, publisher_client::PublisherClient},
-    model::migration::{AUDIT_HEADER, Audit, AuditPage, MIRROR_HEADER, Revision},
+    model::migration::{AUDIT_HEADER, Audit, AuditPage, MIRROR_HEADER, Revision, ScheduleSummary},
 };
 
 /// How long a failing page is retried.
@@ -46,6 +46,17 @@ impl Side {
         };
         let outcome = self.audit_pages(topic, subscription, Audit { until_ms: u64::MAX, ..Audit::default() }, collect).await?;
         Ok(all.filter(|_| matches!(outcome, Outcome::Found(_))))
+    }
+
+    /// `None` if the endpoint does not act on the labels for delay and pause.
+    pub async fn schedule_of(&self, topic: &str, subscription: &str) -> Result<Option<ScheduleSummary>, String> {
+        let mut schedule = None;
+        let note = |page: &AuditPage| {
+            schedule = page.schedule;
+            false
+        };
+        self.audit_pages(topic, subscription, Audit::default(), note).await?;
+        Ok(schedule)
     }
 
     /// `visit` returns whether to continue.

@@ -8,6 +8,7 @@ mod check;
 mod delivery;
 mod discard;
 pub(super) mod record;
+mod scheduled;
 
 use std::{
     cell::{Cell, RefCell},
@@ -32,7 +33,10 @@ use super::{
     side::{Side, field, millis},
     subscription::{MirrorSubscription, check_direction, mirror_subscription},
 };
-use crate::resources::import::{endpoints::EndpointMap, parse_project, rename};
+use crate::{
+    resources::import::{endpoints::EndpointMap, parse_project, rename},
+    rules::controls::Controls,
+};
 
 /// Arguments of `landline cutover`.
 #[derive(Debug, Clone, Args)]
@@ -101,6 +105,7 @@ struct End {
     is_delivering: Cell<bool>,
     /// The subscription from which this side's topic is mirrored to the other side.
     mirror: Option<MirrorSubscription>,
+    controls: Controls,
 }
 
 impl End {
@@ -114,7 +119,8 @@ impl End {
         let found = side.find(&mirror).await?.filter(|found| found["topic"] == topic);
         let mirror = found.map(|found| check_direction(&side, &found).map(|()| MirrorSubscription::parse(&found))).transpose()?;
         let is_delivering = Cell::new(is_delivering(&subscription));
-        Ok(Self { side, name, topic, subscription, is_delivering, mirror })
+        let end = Self { side, name, topic, subscription, is_delivering, mirror, controls: Controls::default() };
+        Ok(Self { controls: end.read_controls().await?, ..end })
     }
 
     fn generation(&self) -> String {
@@ -154,6 +160,9 @@ pub(crate) async fn run(options: &Options, stop: &CancellationToken) -> Result<(
     let active = if options.reverse { &cutover.source } else { &cutover.destination };
     if options.reverse {
         cutover.report_stranded().await?;
+    }
+    if active.controls.is_paused {
+        note(&format!("warning: {} is paused; run `landline subscriptions resume`", active.side.locate(&active.name)));
     }
     if options.dry_run {
         say("dry run: nothing was changed");
@@ -236,6 +245,7 @@ impl<'a> Cutover<'a> {
             generation: self.source.generation(),
             copied_until_ms: 0,
             reopened: false,
+            scheduled_until: None,
         };
         match stored {
             Some(stored)
@@ -320,10 +330,14 @@ impl<'a> Cutover<'a> {
     }
 
     async fn take_snapshot(&self, record: &Record) -> Result<(), String> {
-        if !record.consumes {
-            self.step("take a snapshot of the backlog at the source", self.open_reader()).await?;
+        if record.consumes {
+            return Ok(());
         }
-        Ok(())
+        if self.source.holds_back() {
+            // Without a reader, the copy stages the backlog.
+            return self.unless_dry(self.delete_reader()).await.map(drop);
+        }
+        self.step("take a snapshot of the backlog at the source", self.open_reader()).await.map(drop)
     }
 
     /// The backlog to copy is everything that has been published at the source until now.
@@ -343,7 +357,7 @@ impl<'a> Cutover<'a> {
                     self.wait_for_mirror(source).await?;
                     return self.enter(record, Stage::Preparing, None).await;
                 }
-                let time = self.wait_for_subscribers(source, destination).await?;
+                let time = self.wait_for_subscribers(source, destination, record).await?;
                 self.enter(record, Stage::Switching, Some(time)).await
             }
             Stage::Preparing => {
@@ -386,11 +400,12 @@ impl<'a> Cutover<'a> {
         };
         if record.stage == Stage::Done {
             self.check_delivery(source, record).await?;
+            destination.check_times_are_kept(source).await?;
         }
         match record.stage {
             _ if waits && !self.options.backlog => {
                 self.check_wait(destination, source).await?;
-                let time = self.wait_for_subscribers(destination, source).await?;
+                let time = self.wait_for_subscribers(destination, source, record).await?;
                 self.enter(record, Stage::Reversing, Some(time)).await?;
             }
             Stage::Reversing if !self.options.backlog || record.time.is_none() || record.consumes => {}
@@ -429,8 +444,9 @@ impl<'a> Cutover<'a> {
         self.wait_for_mirror(end).await.map(|()| time)
     }
 
-    /// Returns a time before which every message of `next` has been processed by the subscribers of `active`.
-    async fn wait_for_subscribers(&self, active: &End, next: &End) -> Result<SystemTime, String> {
+    /// Returns a time before which every message of `next` has been processed by the subscribers of `active`, except the
+    /// scheduled ones that `record` then names.
+    async fn wait_for_subscribers(&self, active: &End, next: &End, record: &mut Record) -> Result<SystemTime, String> {
         self.wait_for_mirror(active).await?;
         let time = self.checkpoint(next).await?;
         let description = format!("wait for the subscribers at the {} to process the backlog", active.side.role);
@@ -442,17 +458,36 @@ impl<'a> Cutover<'a> {
             }
             let draining = async {
                 let _done = done.clone().drop_guard();
-                active.side.wait_past(&active.name, now, self.timeout()).await
+                if !active.can_pass_scheduled_to(next) {
+                    return active.side.wait_past(&active.name, now, self.timeout()).await.map(|()| None);
+                }
+                active.wait_past_due(now, self.timeout()).await?;
+                let is_drained = active.side.watermark(&active.name).await? > Some(now);
+                Ok((!is_drained).then_some(now))
             };
             let (drained, marked) = tokio::join!(draining, self.take_marks(active, next, &done));
-            drained.and(marked)
+            let scheduled_until = drained?;
+            marked.map(|()| scheduled_until)
         };
         let waited = self.step(&description, waiting).await;
-        waited.map(|_| time).map_err(|error| format!("{error}; keep the subscribers running, or use --backlog"))
+        record.scheduled_until =
+            match waited.map_err(|error| format!("{error}; keep the subscribers running, or use --backlog"))? {
+                Some(until) => until,
+                // A dry run shows the copy if the real run would make one.
+                None => (active.scheduled().await? > 0).then_some(time),
+            };
+        Ok(time)
     }
 
     /// Makes `end` the active subscription.
     async fn switch(&self, previous: &End, end: &End, record: &mut Record) -> Result<(), String> {
+        // The copies are newer than the time of the seek, which then drops those that came through the mirror.
+        if let Some(until) = record.scheduled_until.filter(|_| record.time.is_some()) {
+            self.step(&format!("copy the scheduled messages into {}", end.name), self.copy_staged(previous, end, until)).await?;
+            let copied = Record { scheduled_until: None, ..record.clone() };
+            self.unless_dry(copied.save(&self.destination.side, &self.destination.name)).await?;
+            *record = copied;
+        }
         // An export stops before the seek, so that it closes no further file. Push stops after it, which keeps the pause short.
         if record.time.is_some() && record.export.is_some() {
             self.stop_delivery(previous).await?;

@@ -202,9 +202,20 @@ impl Side {
 
     /// Waits until every message published up to `time` is acknowledged. Fails after `timeout` without progress.
     pub async fn wait_past(&self, subscription: &str, time: SystemTime, timeout: Duration) -> Result<(), String> {
+        self.wait_for_watermark(subscription, time, timeout, || self.watermark(subscription)).await
+    }
+
+    /// The same with another way to read the watermark.
+    pub async fn wait_for_watermark<F: Future<Output = Result<Option<SystemTime>, String>>>(
+        &self,
+        subscription: &str,
+        time: SystemTime,
+        timeout: Duration,
+        read: impl Fn() -> F,
+    ) -> Result<(), String> {
         let (mut poll, mut reached, mut advanced, mut reported) = (POLL, UNIX_EPOCH, Instant::now(), Instant::now());
         loop {
-            let watermark = self.watermark(subscription).await?;
+            let watermark = read().await?;
             match watermark {
                 Some(watermark) if watermark > time => return Ok(()),
                 Some(watermark) if watermark > reached => (reached, advanced) = (watermark, Instant::now()),

@@ -96,11 +96,18 @@ pub struct Audit {
     pub invert: bool,
     /// Where to continue.
     pub position: u64,
+    /// Finds every message up to `until_ms`, and those that no mirror sees, and appends them to the subscription's
+    /// [`staging_name`]. Only a node that reports an [`AuditPage::schedule`] accepts this field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stage: bool,
 }
 
 impl Audit {
     /// `is_addressed` means that the message was published to this subscription alone, so no mirror has seen it.
     pub fn finds(&self, message: &EncodedMessage, published_ms: u64, is_addressed: bool) -> bool {
+        if self.stage {
+            return published_ms < self.until_ms || is_addressed;
+        }
         let is_only_here = !is_tagged(message) && (is_addressed || published_ms <= self.mirrored_after_ms);
         (self.from_ms..self.until_ms).contains(&published_ms) && is_only_here != self.invert
     }
@@ -114,6 +121,23 @@ pub struct AuditPage {
     /// Those of all messages on the page. Release 0.3.0 does not report them.
     #[serde(default)]
     pub revisions: Option<BTreeSet<Revision>>,
+    /// Reported for an audit with an empty range, by a node that knows the labels for delay and pause.
+    #[serde(default)]
+    pub schedule: Option<ScheduleSummary>,
+}
+
+/// How much of a backlog waits for its delivery time.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct ScheduleSummary {
+    pub scheduled: u64,
+    /// When the oldest of the other messages was published or became due.
+    pub oldest_due_ms: Option<u64>,
+}
+
+/// The temporary subscription, or its topic, through which a cutover reads messages that `subscription` would not deliver now.
+pub fn staging_name(subscription: &str, collection: &str) -> String {
+    let project = subscription.split('/').nth(1).unwrap_or_default();
+    format!("projects/{project}/{collection}/landline-staging-{}", digest(subscription))
 }
 
 /// A stable short form of a name that is valid in labels and resource IDs.

@@ -20,7 +20,10 @@ use crate::{
     model::{
         EncodedMessage, SubscriptionName, TopicName,
         access::Permission,
-        migration::{AUDIT_HEADER, Audit, AuditPage, MIRROR_HEADER, ORIGINALS_HEADER, Revision, SUBSCRIPTION_HEADER},
+        migration::{
+            AUDIT_HEADER, Audit, AuditPage, MIRROR_HEADER, ORIGINALS_HEADER, Revision, SUBSCRIPTION_HEADER, ScheduleSummary,
+            staging_name,
+        },
     },
 };
 
@@ -84,6 +87,11 @@ async fn handle(
         let audit = audit.map_err(|error| invalid(&error.to_string()))?;
         let subscription = subscription.filter(|_| messages.is_empty());
         let subscription = subscription.ok_or_else(|| invalid("requires a subscription and a request without messages"))?;
+        if audit.stage {
+            gate.check(&caller, |ask| ask(Permission::SubscriptionsConsume, &subscription)).await?;
+            gate.check(&caller, |ask| ask(Permission::SubscriptionsUpdate, &staging_name(&subscription, "subscriptions")))
+                .await?;
+        }
         let page = audit_page(connector, &name, &convert::name(&subscription)?, audit).await.map_err(to_status)?;
         let mut response = response(&[]);
         let page = serde_json::to_string(&page).ok().and_then(|page| page.parse().ok());
@@ -138,12 +146,18 @@ async fn audit_page(connector: &Connector, topic: &TopicName, name: &Subscriptio
         revisions.extend(Revision::of(&message));
         if audit.finds(&message, published_ms, is_addressed) {
             let untagged = || EncodedMessage::encode(message.data(), message.attributes(), message.ordering_key());
-            found.push(if audit.invert { untagged() } else { message });
+            found.push(if audit.invert || audit.stage { untagged() } else { message });
         }
     }
-    let page = AuditPage { found: found.len() as u64, next, revisions: Some(revisions) };
-    if audit.keep {
-        connector.publisher.publish(publish::PublishRequest::accepted(Destination::Subscription(name), &found)).await?;
+    if audit.keep || audit.stage {
+        let staging = SubscriptionName::parse(&staging_name(name.as_str(), "subscriptions"))?;
+        let destination = Destination::Subscription(if audit.stage { &staging } else { name });
+        connector.publisher.publish(publish::PublishRequest::accepted(destination, &found)).await?;
     }
-    Ok(page)
+    let mut schedule = None;
+    if audit.until_ms == 0 {
+        let backlog = connector.operations.backlog(name).await?;
+        schedule = Some(ScheduleSummary { scheduled: backlog.scheduled, oldest_due_ms: backlog.stats.oldest_unacked_ms });
+    }
+    Ok(AuditPage { found: found.len() as u64, next, revisions: Some(revisions), schedule })
 }

@@ -75,15 +75,32 @@ impl Cutover<'_> {
     pub(super) async fn copy_backlog(&self, until: SystemTime, consumes: bool) -> Result<(), String> {
         let (source, destination) = (&self.source, &self.destination);
         let reader = if consumes { source.name.clone() } else { self.helper("subscriptions") };
-        let until_ms = millis(until);
+        // The labels can have changed since an earlier run chose whether to open a reader.
+        if !consumes && source.side.find(&reader).await?.is_none() {
+            return self.copy_staged(source, destination, until).await;
+        }
+        let backlog = Backlog { subscription: destination.name.clone(), until_ms: millis(until), consumes };
+        self.copy(source, destination, &reader, backlog, until).await
+    }
+
+    /// Copies from `reader`, a subscription on the side of `from`, until it has nothing left that was published up to `until`.
+    pub(super) async fn copy(
+        &self,
+        from: &End,
+        to: &End,
+        reader: &str,
+        backlog: Backlog,
+        until: SystemTime,
+    ) -> Result<(), String> {
         let park = self.options.park_file.as_deref().map(ParkFile::open).transpose()?;
-        let backlog = Backlog { subscription: destination.name.clone(), until_ms, consumes };
         let config = Config::for_backlog(backlog, self.options.project.clone(), park);
-        let progress =
-            Progress::new(Route { subscription: reader.clone(), topic: destination.topic.clone() }, false, self.timeout());
+        let progress = Progress::new(
+            Route { subscription: reader.to_owned(), topic: to.topic.clone() },
+            self.options.reverse,
+            self.timeout(),
+        );
         let stop = CancellationToken::new();
-        let copying =
-            route::run(config.into(), Links::new(&source.side, &destination.side, 1), None, stop.clone(), progress.clone());
+        let copying = route::run(config.into(), Links::new(&from.side, &to.side, 1), None, stop.clone(), progress.clone());
         // Nothing is delivered during the copy, so it does not wait for a rejection to go away.
         let rejected = async {
             while !progress.has_nacked() {
@@ -94,7 +111,7 @@ impl Cutover<'_> {
         let waiting = async {
             let _stop = stop.drop_guard();
             tokio::select! {
-                drained = source.side.wait_past(&reader, until, self.timeout()) => drained,
+                drained = from.side.wait_past(reader, until, self.timeout()) => drained,
                 rejected = rejected => rejected,
             }
         };
@@ -106,6 +123,9 @@ impl Cutover<'_> {
     /// Resumes mirroring and deletes the reader, if this cutover copied a backlog.
     pub(super) async fn release_backlog(&self) -> Result<(), String> {
         self.set_paused(false).await?;
+        for end in [&self.source, &self.destination].into_iter().filter(|end| end.holds_back()) {
+            end.delete_staging().await?;
+        }
         self.delete_reader().await
     }
 

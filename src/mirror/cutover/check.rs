@@ -10,6 +10,7 @@ use super::{
     Cutover, End,
     backlog::USE_CONSUME,
     record::{NO_MESSAGES, Record, Stage},
+    scheduled::without_controls,
 };
 use crate::{
     mirror::{
@@ -51,6 +52,11 @@ impl Cutover<'_> {
         if next.side.audit(&next.topic, &next.name, Audit::default()).await? == Outcome::Outdated {
             return Err(format!("{}{}", next.outdated(), if self.options.reverse { ", or add --backlog" } else { "" }));
         }
+        active.check_can_drain(next).await?;
+        if !self.options.reverse && active.scheduled().await? > 0 {
+            let in_backlog = active.side.revisions_in(&active.topic, &active.name).await?;
+            self.check_revisions(in_backlog).await.map_err(|unmapped| unmapped.text())?;
+        }
         self.check_clocks().await?;
         active.side.watermark(&active.name).await.map(drop)
     }
@@ -87,8 +93,13 @@ impl Cutover<'_> {
                 "with --consume, the transforms of {name} would run twice; stop its subscribers and disable them"
             ));
         }
+        if self.options.consume && source.holds_back() {
+            let name = source.side.locate(&source.name);
+            return Err(format!("{name} is paused or delays messages; omit --consume, because such a backlog needs no snapshot"));
+        }
+        source.check_times_are_kept(&self.destination).await?;
         self.check_clocks().await?;
-        if source.side.watermark(&source.name).await?.is_none() && !self.options.consume {
+        if source.side.watermark(&source.name).await?.is_none() && !self.options.consume && !source.holds_back() {
             return Err(format!("the backlog of {} is too old for a snapshot; {USE_CONSUME}", source.name));
         }
         let in_backlog = source.side.revisions_in(&source.topic, &source.name).await?;
@@ -157,9 +168,10 @@ impl End {
             "topic": self.topic, "filter": NO_MESSAGES, field: config,
             "messageRetentionDuration": "600s", "expirationPolicy": {"ttl": "86400s"},
         });
-        for setting in ["ackDeadlineSeconds", "enableExactlyOnceDelivery", "enableMessageOrdering", "labels"] {
+        for setting in ["ackDeadlineSeconds", "enableExactlyOnceDelivery", "enableMessageOrdering"] {
             probe[setting] = self.subscription[setting].clone();
         }
+        probe["labels"] = without_controls(&self.subscription["labels"]);
         self.side.delete(&name).await?;
         let created = self.side.try_create(&name, "probe", probe).await;
         created.map_err(|failure| failure.about(&format!("{} would not accept the {field}", self.side.locate(&self.name))))?;

@@ -51,6 +51,8 @@ pub(in crate::mirror) struct Record {
     pub copied_until_ms: u64,
     /// The cutover was complete before, so the source may have purged messages that the destination holds.
     pub reopened: bool,
+    /// The wait for the subscribers has left out scheduled messages. What is unacknowledged from up to this time is copied before the seek.
+    pub scheduled_until: Option<SystemTime>,
 }
 
 /// A subscription's push configuration, if it is a push subscription.
@@ -81,10 +83,13 @@ impl Record {
     pub fn parse(stored: &Value) -> Result<Self, String> {
         let labels = &stored["labels"];
         let invalid = |label: &str| format!("the cutover record {} has an invalid {label} label", field(stored, "name"));
-        let nanos = labels["time"].as_str().map(str::parse::<u64>).transpose().map_err(|_| invalid("time"))?;
+        let time = |label: &str| {
+            let nanos = labels[label].as_str().map(str::parse::<u64>).transpose().map_err(|_| invalid(label));
+            nanos.map(|nanos| nanos.map(|nanos| UNIX_EPOCH + Duration::from_nanos(nanos)))
+        };
         Ok(Self {
             stage: Stage::deserialize(&labels["stage"]).map_err(|_| invalid("stage"))?,
-            time: nanos.map(|nanos| UNIX_EPOCH + Duration::from_nanos(nanos)),
+            time: time("time")?,
             consumes: labels["consumes"] == "true",
             push: push_config(stored),
             maps_endpoint: labels["mapped"] == "true",
@@ -92,6 +97,7 @@ impl Record {
             generation: field(labels, "generation").to_owned(),
             copied_until_ms: labels["copied"].as_str().map_or(Ok(0), str::parse).map_err(|_| invalid("copied"))?,
             reopened: labels["reopened"] == "true",
+            scheduled_until: time("scheduled")?,
         })
     }
 
@@ -103,8 +109,10 @@ impl Record {
         if self.maps_endpoint {
             labels["mapped"] = "true".into();
         }
-        if let Some(time) = self.time {
-            labels["time"] = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos().to_string().into();
+        for (label, time) in [("time", self.time), ("scheduled", self.scheduled_until)] {
+            if let Some(time) = time {
+                labels[label] = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos().to_string().into();
+            }
         }
         labels
     }
