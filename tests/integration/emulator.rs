@@ -122,6 +122,35 @@ fn invalid_arguments_are_named() {
 }
 
 #[tokio::test]
+async fn the_clock_makes_scheduled_messages_due() {
+    use crate::controls::{DELAYED, HOUR_MS, due_in, label};
+    let admin = std::net::SocketAddr::from(([127, 0, 0, 1], ports::reserve()));
+    let emulator = Emulator::run(&format!("--port 0 --set ADMIN_ADDRESS={admin}"), &[]);
+    let api = emulator.api().await;
+    let (topic, subscription) = api
+        .pair_with(|s| {
+            label(s, &[DELAYED]);
+            s.message_retention_duration = Some(seconds(86_400));
+        })
+        .await;
+    assert!(api.update_subscription(&subscription, &["labels"], |s| label(s, &[("landline-paused", "yes")])).await.is_err());
+    api.publish(&topic, [due_in(2 * HOUR_MS, "due"), due_in(100 * HOUR_MS, "beyond retention")]).await;
+    emulator.advance("1h").await;
+    assert!(api.pull_now(&subscription, 10).await.is_empty());
+    emulator.advance("1h").await;
+    assert_eq!(api.take(&subscription).await.text(), "due");
+    emulator.advance("20h").await;
+    assert!(api.pull_now(&subscription, 10).await.is_empty());
+
+    emulator.advance("2h").await;
+    assert_eq!(api.take(&subscription).await.text(), "beyond retention");
+    let diagnosis = rest::get(admin, "/api/v1/subscriptions/shop/billing/diagnosis").await.json();
+    assert_eq!(diagnosis["findings"][0]["cause"], "delivery_time_beyond_retention", "{diagnosis}");
+    let metrics = String::from_utf8(rest::get(admin, "/metrics").await.body.to_vec()).unwrap();
+    assert!(metrics.contains("times_beyond_retention_total{project_id=\"shop\",subscription_id=\"billing\"} 1\n"));
+}
+
+#[tokio::test]
 async fn only_data_dir_keeps_data() {
     let directory = tempfile::tempdir().unwrap();
     let (arguments, url) =

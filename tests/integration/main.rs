@@ -10,6 +10,7 @@ mod backup;
 mod benchmarking;
 mod commands;
 mod console;
+mod controls;
 mod corruption;
 mod crash;
 mod deduplication;

@@ -9,6 +9,7 @@ mod losses;
 mod model;
 mod rehearsal;
 mod routes;
+mod scheduled;
 mod store;
 
 use std::{

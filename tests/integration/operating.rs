@@ -1,6 +1,7 @@
 //! The admin API and the commands that use it.
 
 mod api;
+mod controls;
 mod deduplication;
 mod diagnosis;
 mod messages;

@@ -21,6 +21,7 @@ use crate::{
 };
 
 for_every_backend!(every_node_tells_the_backlog_of_the_whole_broker, a_stream_tells_when_there_is_work_and_when_there_is_none,);
+for_every_backend!(scheduled_messages_and_a_pause_start_no_consumers);
 for_two_nodes!(a_node_that_drains_ends_its_streams_so_that_keda_asks_another);
 for_one_backend!(
     a_trigger_that_can_t_be_followed_is_refused_by_its_key,
@@ -97,6 +98,29 @@ fn the_interface_is_that_of_keda() {
     ];
     expected.sort_unstable();
     assert_eq!(facts, expected);
+}
+
+async fn scheduled_messages_and_a_pause_start_no_consumers(backend: Backend) {
+    use crate::controls::{DELAYED, HOUR_MS, PAUSED, due_in, label, set_labels};
+    let fixture = Fixture::start(backend).await;
+    let api = fixture.api().await;
+    let (topic, subscription) = api.pair_with(|s| label(s, &[DELAYED])).await;
+    let triggers = ["SubscriptionSize", "OldestUnackedMessageAge", "BacklogBytes"]
+        .map(|mode| trigger(&[("subscriptionName", &subscription), ("mode", mode)]));
+    let all_report = async |active: bool| {
+        for scaler in &scalers(&fixture) {
+            for trigger in &triggers {
+                eventually(&format!("{trigger:?} is {active}"), SOON, async || is_active(scaler, trigger).await == active).await;
+            }
+        }
+    };
+    api.publish(&topic, vec![due_in(HOUR_MS, "later"); 5]).await;
+    all_report(false).await;
+    api.publish(&topic, [message("now")]).await;
+    all_report(true).await;
+    assert_eq!(metric(&scalers(&fixture)[0], &triggers[0]).await.unwrap(), 1.0);
+    set_labels(&api, &subscription, &[DELAYED, PAUSED]).await;
+    all_report(false).await;
 }
 
 async fn every_node_tells_the_backlog_of_the_whole_broker(backend: Backend) {

@@ -8,6 +8,7 @@ use super::{
     audit::Audit,
     load::{Load, SUBSCRIPTIONS, Target},
 };
+use crate::controls::{PAUSED, label, set_labels};
 use crate::deduplication::{deduplicating, keyed};
 use crate::fixture::{
     Api, Received, Transport, eventually, message,
@@ -101,6 +102,7 @@ async fn upgrade_and_roll_back(url: &str, servers: &[Redis], database: Option<&P
     let (audit, target) = (Arc::new(Audit::new(&SUBSCRIPTIONS)), Arc::new(Target::create(&api).await));
     let (sparse, straggler) = leave_one_unacknowledged(&api).await;
     let release_deduplicates = detects_duplicates(&api).await;
+    let (release_pauses, probe) = pauses(&api).await;
 
     for (direction, binary) in [("upgrade", &current), ("rollback", &released)] {
         let load = Load::paced(&api, &target, &audit, Duration::from_millis(setting("LANDLINE_UPGRADE_PACE_MS", 0) as u64));
@@ -119,6 +121,10 @@ async fn upgrade_and_roll_back(url: &str, servers: &[Redis], database: Option<&P
                 let every_node_can = release_deduplicates || number == 1;
                 let expected = if every_node_can { tonic::Code::Ok } else { tonic::Code::FailedPrecondition };
                 assert_eq!(crate::fixture::code(&created), expected, "duplicate detection needs every node: {created:?}");
+                let paused = node.update_subscription(&probe, &["labels"], |s| label(s, &[PAUSED])).await;
+                let expected = if release_pauses || number == 1 { tonic::Code::Ok } else { tonic::Code::FailedPrecondition };
+                assert_eq!(crate::fixture::code(&paused), expected, "a pause needs every node: {paused:?}");
+                set_labels(&node, &probe, &[]).await;
             }
             if let Some(database) = database {
                 rows_are_published_once(&api, database, &format!("{direction}-{number}")).await;
@@ -168,6 +174,16 @@ async fn detects_duplicates(api: &Api) -> bool {
     let second = api.publish(&topic, [keyed("probe", "key")]).await;
     api.delete_topic(&topic).await;
     first == second
+}
+
+/// Whether the release acts on the label, and a subscription without it.
+async fn pauses(api: &Api) -> (bool, String) {
+    let topic = api.create_topic("pausing").await;
+    let subscription = api.create_subscription_with("pausing", &topic, |s| label(s, &[PAUSED])).await;
+    api.publish_texts(&topic, &["probe"]).await;
+    let is_paused = api.pull_now(&subscription, 1).await.is_empty();
+    set_labels(api, &subscription, &[]).await;
+    (is_paused, subscription)
 }
 
 fn setting(name: &str, default: usize) -> usize {

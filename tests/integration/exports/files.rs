@@ -7,8 +7,30 @@ use super::*;
 for_every_backend!(
     files_respect_their_limits_and_survive_an_outage,
     avro_files_follow_the_topics_schema,
-    a_purged_message_is_not_written
+    a_purged_message_is_not_written,
+    a_delay_and_a_pause_apply_to_an_export
 );
+
+async fn a_delay_and_a_pause_apply_to_an_export(backend: Backend) {
+    use crate::controls::{DELAYED, HOUR_MS, PAUSED, due_in, now_ms, set_labels};
+    let site = Site::start(backend, None).await;
+    let (api, topic) = (&site.api, site.api.create_topic("orders").await);
+    for (id, (label, value)) in [("delayed", DELAYED), ("paused", PAUSED)] {
+        let settings = json!({"cloudStorageConfig": small_files(&format!("{id}/")), "labels": {label: value}});
+        site.create(id, &topic, settings).await.success();
+    }
+    let due_ms = now_ms() + 1500;
+    api.publish(&topic, [due_in(HOUR_MS, filling("later").data), filling("soon").attribute("due", &due_ms.to_string())]).await;
+    site.wait_for_lines("delayed", &["soon"]).await;
+    assert!(now_ms() >= due_ms, "exported early");
+    site.wait_until_drained("delayed").await;
+    assert!(files_in(&site.bucket().join("paused")).is_empty());
+
+    for id in ["delayed", "paused"] {
+        set_labels(api, &api.subscription(id), &[]).await;
+        site.wait_for_lines(id, &["later", "soon"]).await;
+    }
+}
 
 async fn files_respect_their_limits_and_survive_an_outage(backend: Backend) {
     let site = Site::start(backend, None).await;

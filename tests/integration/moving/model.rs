@@ -26,6 +26,7 @@ use super::{
     store::Store,
 };
 use crate::{
+    controls::{DELAYED, HOUR_MS, assert_is_due, now_ms, set_labels},
     fixture::{Api, Backend, Fixture, OWN_ADDRESS, Transport, eventually, message, message::Build, postgres::Postgres, rest},
     for_one_backend, tests_on,
 };
@@ -61,6 +62,8 @@ struct Model<'a> {
     reactions_left: u32,
     /// The subscriptions that are active at the destination, and whether their backlog was consumed.
     moved: BTreeMap<&'static str, bool>,
+    /// The subscriptions that have the label for delayed delivery, on both sides.
+    delaying: BTreeSet<&'static str>,
     reference: Reference,
     /// The IDs that publishes have returned. One that is returned again marks a duplicate.
     ids: BTreeSet<(Side, String, String)>,
@@ -121,7 +124,10 @@ impl<'a> Model<'a> {
         let from = if source_is_landline { from } else { other_service(from).await };
         let migration = Migration { directory, ..Migration::between(from, to).await };
         migration.apply(&reference.api, &Reference::resources(&project)).await;
+        let mut delaying = BTreeSet::new();
         if source_is_landline && events.random_bool(0.7) {
+            let ids = SUBSCRIPTIONS.into_iter().map(|(id, _)| id);
+            delaying.extend(ids.filter(|id| project.subscription(id)["labels"][DELAYED.0].is_string()));
             migration.import(&project.resources).await;
         } else {
             migration.import(&project.without_landline_labels()).await;
@@ -137,6 +143,7 @@ impl<'a> Model<'a> {
             reactions: StdRng::seed_from_u64(!seed),
             reactions_left: MAX_REACTIONS,
             moved: BTreeMap::new(),
+            delaying,
             reference,
             ids: BTreeSet::new(),
             revision: 0,
@@ -255,9 +262,11 @@ impl<'a> Model<'a> {
 
     async fn publish_new(&mut self, side: Side, topic: &str) -> String {
         let text = self.new_text();
+        let delay_ms = *[0, 0, 0, 300, HOUR_MS].choose(&mut self.reactions).unwrap();
         let mut choose = |values: &[&str]| (*values.choose(&mut self.reactions).unwrap()).to_owned();
         let ordering_key = choose(&["", "a", "b"]);
         let message = message(encode(&text))
+            .attribute("due", &(now_ms() + delay_ms).to_string())
             .key(&ordering_key)
             .attribute("ordered-by", &ordering_key)
             .attribute("key", &choose(&[&text, "x", "y"]))
@@ -306,13 +315,32 @@ impl<'a> Model<'a> {
                 self.publish(side, "orders", PubsubMessage { data: encode(&self.new_text()).into(), ..same }).await;
                 self.count("dead letters republished", 1);
             } else {
-                self.reference.process(subscription, side, &received.message);
+                self.process(subscription, side, &received.message);
                 if self.reactions_left > 0 && self.reactions.random_bool(0.25) {
                     self.reactions_left -= 1;
                     self.react(side, subscription, same).await;
                 }
             }
             self.api(side).ack(&name, [&received]).await;
+        }
+    }
+
+    fn process(&mut self, subscription: &'static str, side: Side, message: &PubsubMessage) {
+        if self.delaying.contains(subscription) {
+            assert_is_due(message);
+        }
+        self.reference.process(subscription, side, message);
+    }
+
+    /// The nearest options that a cutover accepts if the subscription has scheduled messages.
+    fn accepted<'o>(&self, subscription: &str, options: &'o str) -> &'o str {
+        let is_ordered = self.project.subscription(subscription)["enableMessageOrdering"] == true;
+        match options {
+            _ if !self.delaying.contains(subscription) => options,
+            "--backlog --consume" => "--backlog",
+            "" if is_ordered => "--backlog",
+            "--reverse" if is_ordered => "--reverse --backlog",
+            _ => options,
         }
     }
 
@@ -348,6 +376,7 @@ impl<'a> Model<'a> {
             Some(true) => &["--reverse"],
         };
         let options = *options.choose(&mut self.events).unwrap();
+        let options = self.accepted(subscription, options);
         let (is_killed, steps, is_cancelled) =
             (self.events.random_bool(0.3), self.events.random_range(1..7), self.events.random_bool(0.5));
         if self.events.random_bool(0.5) && is_export(self.project.subscription(subscription)) {
@@ -411,6 +440,7 @@ impl<'a> Model<'a> {
     }
 
     async fn cut_over(&mut self, subscription: &'static str, options: &str) {
+        let options = self.accepted(subscription, options);
         let cutover = self.rehearse_and_run(subscription, options).await;
         if options.contains("--consume") && self.project.subscription(subscription)["messageTransforms"].is_array() {
             cutover.exits(1, "would run twice").await;
@@ -418,6 +448,7 @@ impl<'a> Model<'a> {
         }
         let output = cutover.exits(0, "is active").await.output();
         self.count("seeks that kept messages", usize::from(output.contains("kept")));
+        self.count("copies of scheduled messages", usize::from(output.contains("copy the scheduled")));
         if options.contains("--reverse") {
             self.moved.remove(subscription);
             self.count("reversals", 1);
@@ -464,13 +495,16 @@ impl<'a> Model<'a> {
             for (subscription, _) in SUBSCRIPTIONS {
                 self.consume(subscription).await;
                 if is_export(self.project.subscription(subscription)) {
+                    let mut exported = Vec::new();
                     for (side, store) in [Side::Source, Side::Destination].into_iter().zip(&self.stores) {
-                        store
-                            .messages(subscription)
-                            .iter()
-                            .for_each(|message| self.reference.process(subscription, side, message));
+                        exported.extend(store.messages(subscription).into_iter().map(|message| (side, message)));
                     }
+                    exported.iter().for_each(|(side, message)| self.process(subscription, *side, message));
                 }
+            }
+            // Nothing has been early so far. Without the label, the messages that still wait must arrive.
+            for subscription in std::mem::take(&mut self.delaying) {
+                set_labels(&self.migration.new, &self.migration.new.subscription(subscription), &[]).await;
             }
             let (changed, missing) = (self.reference.changed(), self.reference.missing());
             assert!(changed.is_empty(), "changed: {changed:?}\nmissing: {missing:?}");

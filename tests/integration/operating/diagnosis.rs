@@ -56,7 +56,7 @@ impl Site {
     }
 
     /// Waits until all nodes reply with exactly these causes, and the findings mention each part of `evidence`.
-    async fn expect(&self, subscription: &str, causes: &[&str], evidence: &[&str]) -> Value {
+    pub(super) async fn expect(&self, subscription: &str, causes: &[&str], evidence: &[&str]) -> Value {
         let began = Instant::now();
         loop {
             let diagnosis = self.get(subscription, "diagnosis").await;
@@ -73,7 +73,7 @@ impl Site {
     }
 
     /// Waits until a page of the console mentions each of `parts`.
-    async fn expect_page(&self, path: &str, parts: &[&str]) -> String {
+    pub(super) async fn expect_page(&self, path: &str, parts: &[&str]) -> String {
         let (began, bearer) = (Instant::now(), format!("Bearer {PASSWORD}"));
         loop {
             let html = String::from_utf8(self.send("GET", path, &[("authorization", &bearer)], "").await.body.to_vec()).unwrap();
@@ -86,7 +86,7 @@ impl Site {
     }
 
     /// The largest value that any node reports.
-    async fn metric(&self, name: &str, id: &str) -> f64 {
+    pub(super) async fn metric(&self, name: &str, id: &str) -> f64 {
         let sample = format!("landline_subscription_{name}{{project_id=\"{}\",subscription_id=\"{id}\"}} ", self.api.project);
         let mut largest = 0f64;
         for admin in &self.fixture.admins {

@@ -34,6 +34,7 @@ const FEATURES: &[Feature] = &[
     ("transforms", On::Subscription, || json!({"messageTransforms": transform("message.attributes.steps += 's'")})),
     ("filters", On::Subscription, || json!({"filter": "attributes.kind != \"noise\""})),
     ("ordering", On::Subscription, || json!({"enableMessageOrdering": true})),
+    ("delayed delivery", On::Subscription, || json!({"labels": {"landline-deliver-at": "due"}})),
     ("dead letters", On::Subscription, dead_letters),
     ("row exports", On::Export, || json!({"bigqueryConfig": {"table": "shop.sales.ID", "writeMetadata": true}})),
     ("file exports", On::Export, || json!({"cloudStorageConfig": {"bucket": "lake", "filenamePrefix": "ID/", "maxBytes": 1000, "avroConfig": {"writeMetadata": true}}})),

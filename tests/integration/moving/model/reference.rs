@@ -56,7 +56,7 @@ impl Reference {
         }
     }
 
-    /// The same resources with pull subscriptions that fail no message. The model decides which publishes are duplicates.
+    /// The same resources with pull subscriptions that fail and delay no message. The model decides which publishes are duplicates.
     pub fn resources(project: &Project) -> Value {
         let mut resources = project.resources.clone();
         for subscription in resources["subscriptions"].as_array_mut().unwrap() {
@@ -64,7 +64,7 @@ impl Reference {
             fields.retain(|field, _| !["deadLetterPolicy", "bigqueryConfig", "cloudStorageConfig"].contains(&field.as_str()));
         }
         let text = resources.to_string().replace("\"projects/shop/", &format!("\"projects/{PROJECT}/"));
-        serde_json::from_str(&text.replace("landline-deduplicate-", "unused-")).unwrap()
+        serde_json::from_str(&text.replace("landline-deduplicate-", "unused-").replace("landline-deliver-", "unused-")).unwrap()
     }
 
     /// Reads the schema revisions of a side, or of the reference.

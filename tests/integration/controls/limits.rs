@@ -1,0 +1,56 @@
+//! The limits on outstanding messages and on push requests hold for all nodes together.
+
+use std::time::Instant;
+
+use super::*;
+use crate::fixture::wait::assert_not_before;
+
+crate::for_every_backend!(outstanding_messages_are_capped, push_requests_and_their_retries_are_paced);
+
+async fn outstanding_messages_are_capped(backend: Backend) {
+    let fixture = Fixture::start(backend).await;
+    for api in fixture.apis().await {
+        let (topic, subscription) = api.pair_with(|s| label(s, &[("landline-max-outstanding", "3")])).await;
+        api.publish(&topic, (0..10).map(|number| message(number.to_string()))).await;
+        let mut held = api.pull(&subscription, 2).await;
+        held.extend(api.pull_once(&subscription, 100).await);
+        assert_eq!(held.len(), 3);
+        assert_nothing_is_delivered(&api, &subscription).await;
+        let mut stream = api.stream_with(&subscription, |request| request.stream_ack_deadline_seconds = 600).await;
+        assert!(stream.try_message(QUIET).await.is_none());
+
+        api.ack(&subscription, &held[..1]).await;
+        stream.message().await;
+        set_labels(&api, &subscription, &[("landline-max-outstanding", "5")]).await;
+        stream.messages(2).await;
+        assert!(stream.try_message(QUIET).await.is_none());
+        assert_nothing_is_delivered(&api, &subscription).await;
+
+        set_labels(&api, &subscription, &[]).await;
+        stream.messages(4).await;
+    }
+}
+
+async fn push_requests_and_their_retries_are_paced(backend: Backend) {
+    let (fixture, sink) = (Fixture::start(backend).await, Sink::start().await);
+    let api = fixture.api().await;
+    let (topic, subscription) = api
+        .pair_with(|s| {
+            label(s, &[("landline-push-rate", "10")]);
+            s.push_config = push_to(&sink);
+        })
+        .await;
+    sink.next_answers(&[200, 500, 200, 500]);
+    let started = Instant::now();
+    api.publish(&topic, (0..700).map(|number| message(number.to_string()))).await;
+    for number in 1..=30 {
+        sink.next().await;
+        // A second's worth may be sent at once.
+        assert_not_before(started, f64::from(number - 10) / 10.0, &format!("request {number}"));
+    }
+
+    // At this rate the rest would take more than 600 seconds.
+    set_labels(&api, &subscription, &[("landline-push-rate", "1")]).await;
+    set_labels(&api, &subscription, &[]).await;
+    crate::fixture::eventually("the rest is pushed", Duration::from_secs(60), async || sink.count() >= 672).await;
+}
