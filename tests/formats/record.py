@@ -34,7 +34,8 @@ from redis_server import RedisProcess
 Json = dict[str, Any]
 PROJECT = "projects/shop"
 EMBEDDED = ["embedded-stopped", "embedded-killed", "embedded-restarted", "embedded-deduplication", "embedded-packed"]
-STORES = [*EMBEDDED, "redis", "postgres", "backup", "keys"]
+DELAYED = ["embedded-delayed", "redis-delayed", "postgres-delayed"]
+STORES = [*EMBEDDED, *DELAYED, "redis", "postgres", "backup", "keys"]
 
 
 def wait_for(condition: Callable[[], Any]) -> Any:
@@ -197,8 +198,8 @@ def consume_messages(node: Node) -> None:
         node.expected["resources"][path] = node.call("GET", path)
 
 
-def dump_postgres(database: Postgres, node: Node, work: Path) -> None:
-    """Kills the node, and dumps its schema with one outbox row that is published, one rejected and one pending."""
+def fill_outbox(database: Postgres, node: Node) -> None:
+    """Kills the node, and leaves one outbox row that is published, one rejected and one pending."""
     node.call("PUT", "topics/outbox", {})
     node.subscribe("outbox", "outbox")
 
@@ -212,6 +213,9 @@ def dump_postgres(database: Postgres, node: Node, work: Path) -> None:
         node.expected["resources"][path] = node.call("GET", path)
     node.stop(signal.SIGKILL)
     publish("outbox", "pending")
+
+
+def dump_postgres(database: Postgres, work: Path) -> None:
     dump = subprocess.check_output([program("pg_dump"), "--schema=landline", "--no-owner", database.url], text=True)
     # Earlier versions of psql do not know these commands.
     (work / "dump.sql").write_text(re.sub(r"(?m)^\\(un)?restrict .*\n", "", dump))
@@ -240,15 +244,35 @@ def record_deduplication(node: Node) -> None:
     node.expected["message_ids"] = ids + publish(range(601, 604))[1:]
 
 
+def record_delayed(node: Node) -> None:
+    """Leaves waiting messages in a checkpoint and in the records after it. Even ones are due in 100 s, and odd ones in 200."""
+    node.call("PUT", "topics/later", {})
+    node.subscribe("delayed", "later", enableMessageOrdering=True, labels={"landline-deliver-at": "at"})
+    start = int(time.time())
+    for first in range(0, 6000, 500):
+        messages: list[Json] = [
+            {"attributes": {"text": f"n{number:04}", "at": str(start + 100 + number % 2 * 100)}}
+            for number in range(first, first + 500)
+        ]
+        # The second has no time of its own.
+        messages.append({"attributes": {"text": f"k{first:04}", "at": str(start + 200)}, "orderingKey": f"k{first}"})
+        messages.append({"attributes": {"text": f"l{first:04}"}, "orderingKey": f"k{first}"})
+        node.call("POST", "topics/later:publish", {"messages": messages})
+        assert not node.call("POST", "subscriptions/delayed:pull", {"maxMessages": 1000, "returnImmediately": True})
+        if first == 4500:
+            node.stop(signal.SIGTERM)
+            node.start()
+
+
 def record_broker(binary: str, store: str, work: Path) -> None:
     with ExitStack() as cleanup:
         scratch = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
         url = f"embedded:{work / 'data'}"
-        if store == "redis":
+        if store.startswith("redis"):
             redis = RedisProcess(scratch, ["--appendonly", "no", "--rdbcompression", "no"])
             cleanup.callback(redis.kill)
             url = f"redis://127.0.0.1:{redis.port}"
-        elif store == "postgres":
+        elif store.startswith("postgres"):
             database = Postgres(free_port(), scratch / "postgres.log")
             cleanup.callback(database.kill)
             url = database.url
@@ -257,6 +281,8 @@ def record_broker(binary: str, store: str, work: Path) -> None:
         node.start()
         if store == "embedded-deduplication":
             record_deduplication(node)
+        elif store in DELAYED:
+            record_delayed(node)
         else:
             create_resources(node)
             publish_messages(node)
@@ -264,13 +290,15 @@ def record_broker(binary: str, store: str, work: Path) -> None:
                 node.stop(signal.SIGTERM)
                 node.start()
             consume_messages(node)
-        if store == "redis":
+        if store == "postgres":
+            fill_outbox(database, node)
+        if store.startswith("redis"):
             time.sleep(8)  # for compaction
             node.stop(signal.SIGKILL)
             assert redis.ask("SAVE").startswith("+OK")
             shutil.copy(redis.folder / "dump.rdb", work)
-        elif store == "postgres":
-            dump_postgres(database, node, work)
+        elif store.startswith("postgres"):
+            dump_postgres(database, work)
     (work / "expected.json").write_text(json.dumps({**node.expected, "now_ms": time.time_ns() // 1_000_000}, indent=1))
 
 

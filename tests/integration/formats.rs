@@ -225,6 +225,17 @@ impl Store {
         }
     }
 
+    async fn check_delayed(&self) {
+        let names = |letter: char, first: usize, end: usize, step: usize| {
+            (first..end).step_by(step).map(|n| format!("{letter}{n:04}")).collect::<Vec<_>>().join(" ")
+        };
+        self.delivers("delayed", "").await;
+        self.pass(101);
+        self.delivers("delayed", &names('n', 0, 6000, 2)).await;
+        self.pass(100);
+        self.delivers("delayed", &[names('k', 0, 6000, 500), names('l', 0, 6000, 500), names('n', 1, 6000, 2)].join(" ")).await;
+    }
+
     async fn check_resources(&self) {
         for (path, expected) in self.expected["resources"].as_object().unwrap() {
             let actual = self.call("GET", path, Value::Null).await.unwrap();
@@ -329,6 +340,30 @@ async fn packed_backlogs_open_whole() {
         store.pass(201);
         store.delivers("backoff", &texts(0)).await;
         store.close().await;
+    }
+}
+
+#[tokio::test]
+async fn delayed_messages_in_a_data_directory_arrive_at_their_time() {
+    for directory in recordings("embedded-delayed") {
+        Store::open(directory.path(), None).await.check_delayed().await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn delayed_messages_in_a_redis_dump_arrive_at_their_time() {
+    for directory in recordings("redis-delayed") {
+        let server = Redis::start_with(directory.path(), &["--appendonly", "no", "--dir", directory.path().to_str().unwrap()]);
+        Store::open(directory.path(), Some(&server)).await.check_delayed().await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run tests/run"]
+async fn delayed_messages_in_a_postgresql_dump_arrive_at_their_time() {
+    for directory in recordings("postgres-delayed") {
+        Store::on_postgres(directory.path()).check_delayed().await;
     }
 }
 

@@ -141,6 +141,29 @@ fn packed_messages_have_the_bytes_of_format_4() {
 }
 
 #[test]
+fn deferred_messages_have_the_bytes_of_format_5() {
+    let mut state = State::default();
+    let (now_ms, queue, keys) = (5000, 2, vec![11, 0]);
+    let append = Op::Append { now_ms, published_ms: 4999, topic: 1, first_id: 70, first_sequence: 0, keys, filtered: Vec::new() };
+    let lease = Op::Lease { now_ms, queue, lease: 1, session: 8, deadline_at_ms: 9000, sequences: Ranges::new(vec![0, 1]) };
+    let messages = [0, 1].map(|sequence| queue::Deferred { sequence, lease: 1, until_ms: 6000 }).into();
+    let header = encode(&Op::Defer { now_ms, queue, messages }).unwrap();
+    // A record of use, which release 0.3.0 reads, and then a format number that it rejects.
+    assert_eq!(hex(&header), ["0b882702", "05", "02", "0001f02e", "0101f02e", "\n"].concat());
+    for op in records().into_iter().take(2).map(|(op, _)| op).chain([append, lease, decode_record(&header).unwrap().0]) {
+        state.replay(op, &[Location { segment: 1, offset: 100, length: 20 }; 2]).unwrap();
+    }
+    let (stored, keys) = (state.store(), state.keys.store());
+    let (format, body) = stored.encode(&keys).unwrap();
+    let deferred = body.strip_prefix(&postcard::to_allocvec(&(&stored, &keys, 0u8)).unwrap()[..]).unwrap();
+    // Queue 2. Block 0 has message 1 with its own time and no group, and wakes at 6,000 ms. None has woken. Key 11 is deferred.
+    let golden = ["0102", "0100", "018180f702", "00", "01f02e00", "01", "0000", "010b", "\n"];
+    assert_eq!((format, hex(deferred)), (5, golden.concat()));
+    let (stored, keys) = StoredState::decode(5, &body).unwrap();
+    assert_eq!(State::load(stored).store().encode(&keys).unwrap().1, body);
+}
+
+#[test]
 fn a_newer_checkpoint_is_an_unsupported_version_and_is_left_alone() {
     let directory = tempfile::tempdir().unwrap();
     checkpoint_file::replace(&Volume::os(), directory.path(), checkpoint::FORMAT + 1, 0, b"from the future").unwrap();
