@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{
-    load::Rules,
+    load::{DUE, Rules, unix_ms},
     rule::{Breach, Rule, assert_none},
 };
 use crate::fixture::Received;
@@ -142,6 +142,7 @@ struct Books {
     forgot: Option<Instant>,
     /// It is about to.
     forgetting: bool,
+    is_paused: bool,
 }
 
 impl Books {
@@ -204,6 +205,13 @@ impl Audit {
         let mut of_lease = Vec::new();
         if books.published.get(&payload).is_some_and(|published| published.id.to_string() != received.id()) {
             wrong.push((Rule::Implied, "arrived under another id".to_owned(), Excuse::None));
+        }
+        let due_ms = received.message.attributes.get(DUE).map_or(0, |due| due.parse::<u64>().expect("a time"));
+        if let early_ms @ 1.. = due_ms.saturating_sub(unix_ms()) {
+            wrong.push((Rule::Early, format!("came {early_ms} ms before its time"), Excuse::None));
+        }
+        if books.is_paused {
+            wrong.push((Rule::Early, "came while its subscription was paused".to_owned(), Excuse::None));
         }
         let page = &mut books.pages[subscription];
         let rules = page.rules;
@@ -370,6 +378,11 @@ impl Audit {
         if acked && rules.exactly_once {
             self.books().violation(Rule::Acks, about, format!("{text} of {source} is a dead letter after its confirmed ack"));
         }
+    }
+
+    /// Whether the subscriptions must deliver nothing.
+    pub fn set_paused(&self, is_paused: bool) {
+        self.books().is_paused = is_paused;
     }
 
     /// The store begins or ends to fail over: what is neither a message nor an ack may be as it was before.

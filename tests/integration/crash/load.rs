@@ -6,7 +6,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime},
 };
 
 use futures::{StreamExt, stream::FuturesUnordered};
@@ -37,11 +37,19 @@ const KEYS: u64 = 4;
 /// The usual [`Pace::backlog`].
 const BACKLOG: usize = 600;
 
+/// The attribute with a time in Unix milliseconds, and how far ahead that is at most.
+pub const DUE: &str = "due";
+const MAX_DELAY_MS: u64 = 2000;
+
 static NUMBER: AtomicU64 = AtomicU64::new(1);
 
 /// Messages that are published from now on have this number or a higher one.
 pub fn next_number() -> u64 {
     NUMBER.load(Ordering::Relaxed)
+}
+
+pub fn unix_ms() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64
 }
 
 /// What a subscription promises.
@@ -60,12 +68,18 @@ pub struct Rules {
     pub holds: u32,
     /// Something other than the [`Load`] consumes it.
     pub external: bool,
+    /// It has delayed delivery, and half of the messages of its topic have a time in the attribute [`DUE`].
+    pub delayed: bool,
 }
 
 impl Rules {
     /// A subscription without options.
     pub fn plain(name: &'static str) -> Self {
         Self { name, holds: 0, ..PLAIN }
+    }
+
+    pub fn delayed(name: &'static str, ordered: bool) -> Self {
+        Self { ordered, delayed: true, ..Self::plain(name) }
     }
 
     /// An ordered subscription that something other than the [`Load`] consumes.
@@ -93,6 +107,7 @@ const PLAIN: Rules = Rules {
     nacks: 10,
     holds: 2,
     external: false,
+    delayed: false,
 };
 
 /// The subscriptions of a run. A held message would block its key, so none is held where there is order.
@@ -166,6 +181,7 @@ impl Target {
                 let backoff = |times: u32| prost_types::Duration::try_from(rules.backoff * times).ok();
                 let policy = RetryPolicy { minimum_backoff: backoff(1), maximum_backoff: backoff(3) };
                 s.retry_policy = (!rules.backoff.is_zero()).then_some(policy);
+                s.labels.extend(rules.delayed.then(|| ("landline-deliver-at".into(), DUE.into())));
                 (plan.configure)(s);
             };
             subscriptions.push(api.create_subscription_with(rules.name, &topic, set).await);
@@ -184,7 +200,12 @@ impl Target {
     pub async fn publish(&self, api: &Api, audit: &Audit, keys: &[String]) -> bool {
         let numbers: Vec<_> = keys.iter().map(|_| NUMBER.fetch_add(1, Ordering::Relaxed)).collect();
         let width = self.payload_bytes;
-        let messages = numbers.iter().zip(keys).map(|(number, key)| message(format!("{number:<width$}")).key(key));
+        let is_delayed = self.rules.iter().any(|rules| rules.delayed);
+        let messages = numbers.iter().zip(keys).map(|(number, key)| {
+            let message = message(format!("{number:<width$}")).key(key);
+            let due_ms = unix_ms() + rand::random_range(0..MAX_DELAY_MS);
+            if is_delayed && number % 2 == 0 { message.attribute(DUE, &due_ms.to_string()) } else { message }
+        });
         let call = api.call(publish_request(&self.topic, messages));
         let Ok(Ok(response)) = tokio::time::timeout(PUBLISH_TIMEOUT, call).await else { return false };
         assert_eq!(response.message_ids.len(), numbers.len());

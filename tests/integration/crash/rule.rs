@@ -15,6 +15,8 @@ pub enum Rule {
     Order,
     /// Ack deadlines, backoffs and delivery attempts hold.
     Leases,
+    /// No message arrives before its time, or while its subscription is paused.
+    Early,
     /// What a response implies stays true: a message's ID, or that a resource exists or does not.
     Implied,
     /// After a repair, every subscriber receives and acknowledges new messages.

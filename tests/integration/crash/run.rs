@@ -160,7 +160,7 @@ impl Run {
 
     fn take_breaches(&mut self) -> Vec<Breach> {
         let mut breaches = std::mem::take(&mut self.breaches);
-        breaches.extend(self.workload.lanes.iter().flat_map(|lane| lane.audit.take_breaches()));
+        breaches.extend(self.workload.all_lanes().flat_map(|lane| lane.audit.take_breaches()));
         breaches.extend(self.workload.retries.take_breaches());
         breaches
     }
@@ -168,7 +168,9 @@ impl Run {
     /// Waits for the remaining messages, and reports those that do not arrive.
     pub async fn drain(&mut self) -> Vec<Breach> {
         let patience = self.bounds.recovery + if self.workload.libraries.is_empty() { Duration::ZERO } else { LIBRARY_LEASE };
-        let lanes = &self.workload.lanes;
+        self.workload.paused.audit.set_paused(false);
+        within(HANG, "the end of the pause", self.workload.resume()).await;
+        let lanes: Vec<_> = self.workload.all_lanes().collect();
         join_all(lanes.iter().map(|lane| lane.target.drain_within(&lane.api, &lane.audit, patience))).await;
         self.breaches.extend(lanes.iter().flat_map(|lane| lane.audit.losses()));
         let totals = progress(lanes.iter().map(|lane| &*lane.audit));

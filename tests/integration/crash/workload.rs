@@ -12,7 +12,7 @@ use std::{
 };
 
 use futures::future::join_all;
-use landline::api::proto::pubsub::{BigQueryConfig, CloudStorageConfig, PushConfig, Subscription};
+use landline::api::proto::pubsub::{BigQueryConfig, CloudStorageConfig, PushConfig, Subscription, UpdateSubscriptionRequest};
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -20,14 +20,15 @@ use self::{bystander::Bystander, catalog::Catalog, endpoint::Endpoint, library::
 use super::{
     audit::Audit,
     installation::Installation,
-    load::{Load, Pace, Plan, Rules, SUBSCRIPTIONS, Target, next_number},
+    load::{DUE, Load, Pace, Plan, Rules, SUBSCRIPTIONS, Target, next_number},
     retries::Retries,
 };
-use crate::fixture::Api;
+use crate::fixture::{Api, mask};
 
 const PROJECT: &str = "matrix";
 /// The smallest size at which an export closes a file.
 const FILE_BYTES: usize = 1000;
+const PAUSED: &str = "landline-paused";
 const POLL: Duration = Duration::from_millis(100);
 /// How often a subscription that is awaited gets another message, in addition to those of the load.
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
@@ -90,6 +91,8 @@ const ACK_DEADLINE: Duration = Duration::from_secs(10);
 
 pub struct Workload {
     pub lanes: Vec<Lane>,
+    /// Its subscription has consumers, but is paused until the end of the run.
+    pub paused: Lane,
     pub libraries: Vec<Library>,
     pub endpoint: Endpoint,
     pub retries: Retries,
@@ -109,6 +112,17 @@ impl Workload {
             let plan = Plan { is_spread: number % 2 == 0, ..Plan::new(id, &rules) };
             lanes.push(Lane::create(site.client(PROJECT, 1).await, plan, Arc::new(Audit::new(&rules))).await);
         }
+
+        let rules = [Rules::delayed("delayed", false), Rules::delayed("delayed-ordered", true)];
+        let capped =
+            |subscription: &mut Subscription| _ = subscription.labels.insert("landline-max-outstanding".into(), "50".into());
+        let plan = Plan { configure: &capped, ..Plan::new("delayed", &rules) };
+        lanes.push(Lane::create(site.client(PROJECT, machines(site)).await, plan, Arc::new(Audit::new(&rules))).await);
+        let rules = [Rules::delayed("paused", false)];
+        let pause = |subscription: &mut Subscription| _ = subscription.labels.insert(PAUSED.into(), "true".into());
+        let plan = Plan { configure: &pause, ..Plan::new("paused", &rules) };
+        let paused = Lane::create(site.client(PROJECT, 1).await, plan, Arc::new(Audit::new(&rules))).await;
+        paused.audit.set_paused(true);
 
         let [pushes, files, rows] = ["push", "files", "rows"].map(|id| Arc::new(Audit::new(&[Rules::external(id)])));
         let endpoint = Endpoint::start(pushes.clone());
@@ -145,6 +159,7 @@ impl Workload {
         let machines = machines(site);
         Self {
             lanes,
+            paused,
             libraries,
             endpoint,
             retries: Retries::start(&Arc::new(site.client(PROJECT, machines).await), size.pace.interval).await,
@@ -153,6 +168,18 @@ impl Workload {
             scratch: Arc::new(site.client("scratch", 1).await),
             _readers: readers.map(AbortOnDropHandle::new),
         }
+    }
+
+    pub fn all_lanes(&self) -> impl Iterator<Item = &Lane> {
+        self.lanes.iter().chain([&self.paused])
+    }
+
+    /// Resumes the paused subscription, without telling its audit.
+    pub async fn resume(&self) {
+        let (api, labels) = (&self.paused.api, [("landline-deliver-at".into(), DUE.into())].into());
+        let subscription = Some(Subscription { name: api.subscription("paused"), labels, ..Default::default() });
+        let request = UpdateSubscriptionRequest { subscription, update_mask: Some(mask(&["labels"])) };
+        catalog::until_done(api, request, tonic::Code::Ok).await;
     }
 
     pub fn lane(&self, name: &str) -> &Lane {
@@ -167,7 +194,7 @@ impl Workload {
     pub fn start_loads(&self, pace: Pace) -> Vec<Load> {
         // A message of `orders` causes many deliveries, and the topic has several publishers.
         let pace_of = |lane: &Lane| if lane.name == "orders" { Pace { interval: pace.interval * 3, ..pace } } else { pace };
-        self.lanes.iter().map(|lane| Load::start(&lane.api, &lane.target, &lane.audit, pace_of(lane))).collect()
+        self.all_lanes().map(|lane| Load::start(&lane.api, &lane.target, &lane.audit, pace_of(lane))).collect()
     }
 
     /// Publishes a few messages of one key to each topic, so that a fault meets messages in flight however light the load is.

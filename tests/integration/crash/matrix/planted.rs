@@ -72,6 +72,17 @@ async fn undo_acks_and_attempts(run: &Run) {
     wait_for_new_acks(lane).await;
 }
 
+/// Early: one subscription is resumed, and another loses its delay.
+async fn deliver_early(run: &Run) {
+    run.workload.resume().await;
+    publish(&run.workload.paused, 1).await;
+    wait_for_new_acks(&run.workload.paused).await;
+    let lane = run.workload.lane("delayed");
+    lane.api.update_subscription(&lane.api.subscription("delayed"), &["labels"], |s| s.labels.clear()).await.unwrap();
+    publish(lane, 40).await;
+    wait_for_new_acks(lane).await;
+}
+
 /// Order: the table numbers its rows backwards.
 async fn reverse_rows(run: &Run) {
     run.site.warehouse.sql("ALTER SEQUENCE exported_position_seq INCREMENT -1 RESTART 1000000");
@@ -105,13 +116,21 @@ async fn contradict_responses(run: &Run) {
 async fn breaches_of_safety_are_found() {
     let mut run = start().await;
     let plant = async |run: &mut Run| {
-        tokio::join!(lose_messages(run), undo_acks_and_attempts(run), reverse_rows(run), contradict_responses(run));
+        tokio::join!(
+            lose_messages(run),
+            undo_acks_and_attempts(run),
+            reverse_rows(run),
+            contradict_responses(run),
+            deliver_early(run)
+        );
     };
     let mut breaches = run.round_with(&round("endpoint:killed"), plant).await;
     breaches.extend(run.drain().await);
     assert_found(&breaches, Rule::Loss, "push:");
     assert_found(&breaches, Rule::Acks, "on once");
     assert_found(&breaches, Rule::Leases, "on counted");
+    assert_found(&breaches, Rule::Early, "before its time");
+    assert_found(&breaches, Rule::Early, "was paused");
     assert_found(&breaches, Rule::Order, "on rows");
     assert_found(&breaches, Rule::Implied, "round-1-0 must be Ok");
 }
