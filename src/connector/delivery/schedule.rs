@@ -82,16 +82,21 @@ impl Channel {
         let now_ms = batch.deadline_at_ms().unwrap_or_default().saturating_sub(lease_ms);
         let subscription = &entry.subscription;
         let mut waiting_keys = HashSet::new();
+        let mut released_keys = HashSet::new();
         let mut verdicts = Vec::with_capacity(batch.messages.len());
         for leased in &batch.messages {
             let timing = Timing::of(&leased.message, delay, subscription.message_retention_ms);
             let key = Some(timing.key).filter(|key| subscription.enable_message_ordering && *key != 0);
             if key.is_some_and(|key| waiting_keys.contains(&key)) {
                 verdicts.push(Verdict::Release);
+            } else if key.is_some_and(|key| released_keys.contains(&key)) {
+                // Releasing the earlier message of its key would undo a deferral, and reading ahead would never end.
+                verdicts.push(Verdict::Keep);
             } else if timing.at_ms > now_ms {
                 waiting_keys.extend(key);
                 verdicts.push(Verdict::Defer { until_ms: timing.at_ms.next_multiple_of(RESOLUTION_MS) });
             } else {
+                released_keys.extend(key.filter(|_| !delivers));
                 if let Some(deviation) = timing.deviation.filter(|_| delivers && leased.token.attempt <= 1) {
                     self.report(&deviation, now_ms);
                 }

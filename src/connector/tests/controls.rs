@@ -74,6 +74,24 @@ async fn a_subscription_does_not_expire_with_scheduled_messages() {
 }
 
 #[tokio::test]
+async fn reading_ahead_ends_at_a_key_with_a_due_message_before_a_scheduled_one() {
+    use crate::broker::{
+        Session,
+        conformance::{Shorthand, lease_request},
+    };
+    let rig = Rig::new().await;
+    rig.topic("t11").await;
+    let draft = SubscriptionDraft { enable_message_ordering: true, ..labelled(&[("landline-deliver-at", "due")]) };
+    let name = rig.connector.create_subscription(draft).await.unwrap().subscription.name;
+    let message = |due_ms: u64| EncodedMessage::encode(b"m", [("due", due_ms.to_string().as_str())], "k").wire().clone();
+    rig.connector.publish(&topic_name("t11"), vec![message(START_MS), message(START_MS + DAY_MS)]).await.unwrap();
+    let entry = rig.connector.subscription(&name).await.unwrap();
+    rig.connector.delivery.backlog(&entry, None).await.unwrap();
+    let leased = rig.connector.engine().leased(lease_request(&entry.queue, &Session::new(1), 1)).await.unwrap();
+    assert_eq!(leased[0].token.lease, 2, "reading ahead takes one lease");
+}
+
+#[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
 async fn labels_can_be_turned_off_but_not_on_while_an_older_node_is_running() {
     let broker = Redis::start(&empty_database(), StoreOptions::default()).await.unwrap();
