@@ -116,10 +116,10 @@ impl Resources {
             // A stream that waits is use, but leaves no trace in a store of this process alone: a crash would forget it.
             self.broker.touch(&queue).await?;
         }
-        // A consumer that scales to zero does not connect while every message waits for its time.
+        // A consumer that scales to zero does not connect while every message waits for its time. Unread messages may wait too.
         if controls.delay.is_some()
             && is_expired(last_active_ms, now_ms)
-            && self.broker.schedule_stats(&queue).await?.scheduled > 0
+            && self.broker.stats(&queue).await?.undelivered_messages > 0
         {
             self.broker.touch(&queue).await?;
             return Ok(false);

@@ -52,7 +52,7 @@ async fn a_pause_does_not_count_toward_expiration() {
 }
 
 #[tokio::test]
-async fn a_subscription_does_not_expire_with_scheduled_messages() {
+async fn a_subscription_does_not_expire_with_scheduled_messages_that_nothing_has_read() {
     let rig = Rig::new().await;
     rig.topic("t11").await;
     let draft = SubscriptionDraft {
@@ -69,7 +69,8 @@ async fn a_subscription_does_not_expire_with_scheduled_messages() {
     for (days, is_kept) in [(0, true), (2, true), (5, true), (8, false)] {
         rig.advance_ms(days * DAY_MS);
         rig.connector.resources.remove_idle_subscriptions().await.unwrap();
-        assert_eq!(rig.connector.operations.backlog(&name).await.is_ok(), is_kept, "after {days} more days");
+        let record = rig.broker.get(Kind::Subscription, name.as_str()).await.unwrap();
+        assert_eq!(record.is_some(), is_kept, "after {days} more days");
     }
 }
 
