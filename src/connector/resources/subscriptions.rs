@@ -244,6 +244,7 @@ impl Resources {
             }
             export::update(&mut next, &export, mask)?;
             self.check_combination(&next)?;
+            self.check_scheduled_messages_survive(&before.subscription, &next.subscription).await?;
             let push = changed(&before.subscription.push_config, &next.subscription.push_config);
             if let Err(denied) = authorize(&push, &changed(&before.export, &next.export)) {
                 return Ok(Err(Rejection::Denied(denied)));
@@ -262,6 +263,22 @@ impl Resources {
                 return Ok(Ok(self.describe(next).await?));
             }
             retries.spend().await?;
+        }
+    }
+
+    /// A shorter retention period must not drop messages that have had no chance to be delivered.
+    async fn check_scheduled_messages_survive(&self, before: &Subscription, next: &Subscription) -> Result<(), Error> {
+        let is_delayed = !before.detached && Controls::of(&before.labels).delay.is_some();
+        if !is_delayed || next.message_retention_ms >= before.message_retention_ms {
+            return Ok(());
+        }
+        match self.broker.stats(&queue_ref(before)).await?.oldest_unacked_ms {
+            Some(oldest_ms) if oldest_ms + next.message_retention_ms <= self.broker.now_ms() => Err(Error::Text(format!(
+                "The shorter retention period would drop messages that may be scheduled. Wait until they are delivered, seek past \
+                 them, or remove the label {} first.",
+                controls::DELIVER_AT_LABEL
+            ))),
+            _ => Ok(()),
         }
     }
 

@@ -75,6 +75,23 @@ async fn a_subscription_does_not_expire_with_scheduled_messages_that_nothing_has
 }
 
 #[tokio::test]
+async fn retention_cannot_be_shortened_below_the_age_of_a_scheduled_message() {
+    let rig = Rig::new().await;
+    rig.topic("t11").await;
+    let draft = labelled(&[("landline-deliver-at", "due")]);
+    rig.connector.create_subscription(draft.clone()).await.unwrap();
+    let due = (START_MS + 5 * DAY_MS).to_string();
+    let message = EncodedMessage::encode(b"m", [("due", due.as_str())], "").wire().clone();
+    rig.connector.publish(&topic_name("t11"), vec![message]).await.unwrap();
+    rig.advance_ms(2 * DAY_MS);
+    for (days, is_accepted) in [(1, false), (3, true)] {
+        let draft = SubscriptionDraft { message_retention: Some(Span::from_ms(days * DAY_MS)), ..draft.clone() };
+        let updated = rig.connector.update_subscription(draft, &mask(&["message_retention_duration"])).await;
+        assert_eq!(updated.is_ok(), is_accepted, "{days} days");
+    }
+}
+
+#[tokio::test]
 async fn reading_ahead_ends_at_a_key_with_a_due_message_before_a_scheduled_one() {
     use crate::broker::{
         Session,
