@@ -10,7 +10,7 @@ read_globals = {
     'withdraw', 'write_topic',
     'INFINITE', 'advance', 'bulk', 'floor', 'hex', 'leasing', 'min', 'sub',
     'CONFIG', 'QUEUE', 'clock', 'concat', 'current', 'get_chunk', 'max', 'offsets', 'open_at', 'payload_key', 'read_chunk',
-    'COLOCATED_FORMAT', 'shard_channel',
+    'COLOCATED_FORMAT', 'shard_channel', 'NONE', 'bring_back', 'by', 'each', 'live_retry',
     'read_entry', 'read_key', 'read_mask', 'read_retry', 'register', 'standings', 'text_of',
 }
-globals = { 'on_error', 'handoff' }
+globals = { 'on_error', 'handoff', 'deferring' }

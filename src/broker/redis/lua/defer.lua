@@ -39,7 +39,7 @@ local function make_due(q, name)
     bulk('ZADD', name, scored)
 end
 
--- Ends every backoff and every deferral. There can be millions of deferred messages, so later calls take them from `:dw` in parts.
+-- Ends every backoff and deferral. There can be millions of deferred messages, so later calls take them from `:dw` in parts.
 function deferring.end_all(q)
     local delayed, woken = q.key .. ':dl', q.key .. ':dw'
     if deferring.read(q, 'du') > 0 and redis.call('EXISTS', delayed) == 1 and redis.call('EXISTS', woken) == 0 then
@@ -92,8 +92,8 @@ local function first_unscheduled(q)
     return first < INFINITE and first or 0
 end
 
--- Takes the sizes of `:dl` and `:kb`. Returns how many of their members are not deferred, the messages that wait for their time or
--- behind one that does, and the first other message if `wants_first` is set.
+-- Takes the sizes of `:dl` and `:kb`. Returns how many of their members are not deferred, the messages that wait for their time
+-- or behind one that does, and the first other message if `wants_first` is set.
 function deferring.stats(q, delayed, blocked, wants_first)
     local first = wants_first and first_unscheduled(q) or 0
     if delayed + blocked == 0 and not wants_first then return 0, 0, 0, 0 end
