@@ -54,6 +54,9 @@
 //! # }
 //! ```
 
+// The futures of exports and deliveries nest deeper than the default of 128.
+#![recursion_limit = "256"]
+
 pub mod admin;
 pub mod api;
 pub mod app;
