@@ -16,7 +16,9 @@ import statistics
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 import grpc
@@ -145,7 +147,7 @@ def drain(node: Node, count: int, seconds: float, ordered: bool) -> Json:
     return {"drained": drained, "drained_per_second": round(drained / (time.monotonic() - began))}
 
 
-def measure(node: Node, variant: str, options: argparse.Namespace, result: Json) -> None:
+def measure(variant: str, options: argparse.Namespace, node: Node, result: Json) -> None:
     ordered, batches = variant == "key", -(-options.messages // BATCH)
     keys = [f"blocked{n}" for n in range(options.keys)] if ordered else [""]
     result["messages"] = count = batches * BATCH
@@ -180,16 +182,16 @@ def measure(node: Node, variant: str, options: argparse.Namespace, result: Json)
     result.update(drain(node, count, options.drain_seconds, ordered))
 
 
-def run(broker: str, variant: str, options: argparse.Namespace) -> bool:
+def run(broker: str, description: Json, measure_on: Callable[[Node, Json], None]) -> bool:
     """Prints one result, and returns whether it is acceptable."""
     with contextlib.ExitStack() as cleanup:
         directory = pathlib.Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
         broker_url, cgroup = start_broker(broker, directory, cleanup), cleanup.enter_context(memory_cgroup(LIMIT))
-        result: Json = {"broker": broker, "variant": variant, "limit": "cgroup" if cgroup else "setting"}
+        result: Json = {"broker": broker, **description, "limit": "cgroup" if cgroup else "setting"}
         node = Node(broker_url, cgroup)
         node.start()
         try:
-            measure(node, variant, options, result)
+            measure_on(node, result)
         except (Failed, grpc.RpcError) as error:
             result["failed"] = str(error)
         finally:
@@ -208,7 +210,11 @@ def main() -> None:
     options = parser.parse_args()
     if not 1 <= options.keys <= BATCH:
         parser.error(f"--keys must be between 1 and {BATCH}")
-    results = [run(broker, variant, options) for broker in options.brokers for variant in options.variants]
+    results = [
+        run(broker, {"variant": variant}, partial(measure, variant, options))
+        for broker in options.brokers
+        for variant in options.variants
+    ]
     sys.exit(0 if all(results) else 1)
 
 

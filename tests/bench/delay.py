@@ -9,21 +9,16 @@ LANDLINE_BINARY selects the binary. Needs google-cloud-pubsub.
 """
 
 import argparse
-import contextlib
-import json
-import pathlib
 import random
 import statistics
 import sys
-import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
-import grpc
-from blocked_key import BATCH, LIMIT, SUBSCRIPTION, THREADS, TOPIC, Json, Node, PullResponse
+from blocked_key import BATCH, SUBSCRIPTION, THREADS, TOPIC, Json, Node, PullResponse, run
 from google.pubsub_v1 import types
-from neighbours import memory_cgroup, start_broker
 from servers import Failed, cpu_seconds
 
 SPAN_MS = 30 * 86_400_000
@@ -103,7 +98,7 @@ def wait_for_due_messages(node: Node, seconds: float) -> Json:
     return {"due": len(late), "late_median_ms": statistics.median(late), "late_max_ms": max(late), "cpu_share": round(share, 3)}
 
 
-def measure(node: Node, count: int, seconds: float, result: Json) -> None:
+def measure(count: int, seconds: float, node: Node, result: Json) -> None:
     node.call("Publisher/CreateTopic", types.Topic, name=TOPIC)
     settings = {"labels": {"landline-deliver-at": "at"}, "message_retention_duration": {"seconds": 31 * 86_400}}
     node.call("Subscriber/CreateSubscription", types.Subscription, name=SUBSCRIPTION, topic=TOPIC, **settings)
@@ -119,32 +114,16 @@ def measure(node: Node, count: int, seconds: float, result: Json) -> None:
     result["others_ratio_after_kill"] = round(others_per_second(node, seconds) / alone, 2)
 
 
-def run(broker: str, options: argparse.Namespace) -> bool:
-    """Prints one result, and returns whether it is acceptable."""
-    with contextlib.ExitStack() as cleanup:
-        directory = pathlib.Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
-        broker_url, cgroup = start_broker(broker, directory, cleanup), cleanup.enter_context(memory_cgroup(LIMIT))
-        count = options.messages or MESSAGES[broker]
-        result: Json = {"broker": broker, "messages": count, "limit": "cgroup" if cgroup else "setting"}
-        node = Node(broker_url, cgroup)
-        node.start()
-        try:
-            measure(node, count, options.seconds, result)
-        except (Failed, grpc.RpcError) as error:
-            result["failed"] = str(error)
-        finally:
-            node.kill()
-        print(json.dumps({**result, "peak_mib": node.peak_mib}), flush=True)
-        return "failed" not in result and node.peak_mib < LIMIT >> 20
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--brokers", nargs="+", choices=list(MESSAGES), default=list(MESSAGES))
     parser.add_argument("--messages", type=int, help="waiting messages; by default ten million, or one million on Redis")
     parser.add_argument("--seconds", type=float, default=2, help="the length of a round of other messages")
     options = parser.parse_args()
-    results = [run(broker, options) for broker in options.brokers]
+    results = []
+    for broker in options.brokers:
+        count = options.messages or MESSAGES[broker]
+        results.append(run(broker, {"messages": count}, partial(measure, count, options.seconds)))
     sys.exit(0 if all(results) else 1)
 
 
