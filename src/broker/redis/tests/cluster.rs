@@ -115,6 +115,18 @@ pub fn lose(cluster: &Cluster, key: &str) {
     }
 }
 
+/// Publishes to a topic that was lost. The node's timers may be reopening it at the same time, and each reopening ends by
+/// renewing the route's version. A publisher then reads the route again.
+pub async fn publish_after_loss(rig: &Rig, text: &str) -> Vec<u64> {
+    for _ in 0..3 {
+        match rig.append(vec![EncodedMessage::encode(text.as_bytes(), [], "")], Vec::new()).await {
+            Err(EngineError::Stale) => {}
+            appended => return appended.unwrap().message_ids,
+        }
+    }
+    panic!("the route keeps changing");
+}
+
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
 async fn what_a_server_has_lost_is_there_again_empty() {
@@ -141,7 +153,7 @@ async fn what_a_server_has_lost_is_there_again_empty() {
     lose(&cluster, &queue_key(&one));
     let topic = crate::broker::redis::keys::topic_key(&rig.topic);
     lose(&cluster, &topic);
-    let later = rig.publish(&["d"]).await;
+    let later = publish_after_loss(&rig, "d").await;
     assert!(later[0] > first[1]);
     for queue in [&one, &two] {
         assert_eq!(rig.texts(queue, 5).await, ["d"]);

@@ -1,7 +1,7 @@
 //! Queues that share their topic's slot in a Cluster, alone and beside others.
 
 use super::{
-    cluster::{Cluster, lose},
+    cluster::{Cluster, lose, publish_after_loss},
     handoff::{receive, stream},
     nodes::{function_calls, second},
     server::Server,
@@ -193,7 +193,7 @@ async fn a_publish_reopens_the_queues_that_were_lost_with_their_topic() {
     rig.publish(&["lost"]).await;
     lose(&cluster, &topic_key(&rig.topic));
     rig.pass(1000);
-    rig.publish(&["next"]).await;
+    publish_after_loss(&rig, "next").await;
     for queue in &queues {
         assert_eq!(drain(&rig, queue).await, ["next"]);
         assert_eq!(key_of(&rig, queue).await, colocated_key(&rig.config(queue.incarnation)));
