@@ -1,8 +1,8 @@
 //! Which nodes are running, and which of them pushes each subscription.
 //!
 //! Every node on a shared broker renews a record that says until when it is alive. Each reads all records and hashes a
-//! subscription to the same node. While nodes come and go, two may push one subscription for some seconds; each message is still
-//! leased to only one of them.
+//! subscription to the same node. A node reads them again as soon as it hears of a new one. If that event is lost, two nodes
+//! push one subscription until the next heartbeat; each message is still leased to only one of them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -76,6 +76,11 @@ impl Nodes {
     pub fn owns(&self, subscription: &str) -> bool {
         let owner = self.alive.iter().max_by_key(|node| (weight(node, subscription), node.as_str()));
         owner.is_none_or(|owner| *owner == self.own)
+    }
+
+    /// Whether a system record is the heartbeat of a node that this one does not count yet.
+    pub fn is_newcomer(&self, name: &str) -> bool {
+        name.starts_with(self.prefix) && !self.alive.iter().any(|node| node == name)
     }
 
     /// Says that this node is alive and looks who else is. Answers whether that has changed.

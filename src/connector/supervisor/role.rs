@@ -122,6 +122,7 @@ impl<R: Role> RoleRunner<R> {
                 () = sleep_until(self.scan_at) => Job::Scan,
                 event = events.recv() => match event {
                     Ok(Event::Reset) | Err(RecvError::Lagged(_)) => Job::Scan,
+                    Ok(event) if self.announces_node(&event) => Job::Beat,
                     Ok(event) => Job::Handle(event),
                     Err(RecvError::Closed) => break,
                 },
@@ -142,6 +143,12 @@ impl<R: Role> RoleRunner<R> {
         if let Some(nodes) = &mut self.nodes {
             nodes.leave().await;
         }
+    }
+
+    /// A new node takes its share of the resources at once, so this one must give them up without waiting for its next heartbeat.
+    fn announces_node(&self, event: &Event) -> bool {
+        let Event::RecordChanged { kind: Kind::System, name } = event else { return false };
+        self.nodes.as_ref().is_some_and(|nodes| nodes.is_newcomer(name))
     }
 
     async fn carry_out(&mut self, owner: &Arc<R::Owner>, broker: &dyn Engine, job: Job) -> Result<(), EngineError> {

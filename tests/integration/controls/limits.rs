@@ -33,10 +33,6 @@ async fn outstanding_messages_are_capped(backend: Backend) {
 
 async fn push_requests_and_their_retries_are_paced(backend: Backend) {
     let (fixture, sink) = (Fixture::start(backend).await, Sink::start().await);
-    // Until a node has read the other's heartbeat, both push the subscription, each at the full rate.
-    if fixture.nodes.len() > 1 {
-        tokio::time::sleep(Duration::from_secs(6)).await;
-    }
     let api = fixture.api().await;
     let (topic, subscription) = api
         .pair_with(|s| {
