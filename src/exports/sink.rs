@@ -334,9 +334,8 @@ impl<const FILES: bool> Exporter<FILES> {
         }
         // The first time, a message may have been published just after the lease.
         let stays_blocked = std::mem::replace(&mut state.was_blocked, is_blocked) && is_blocked;
-        let lacks_memory = supply == Supply::NoMemory || self.channel.memory.room() < batch.bytes();
-        let is_at_limit = entry.controls.max_outstanding.is_some_and(|limit| batch.messages.len() as u64 >= limit);
-        stays_blocked || lacks_memory || is_at_limit || state.is_recovering || self.is_full(batch)
+        let lacks_memory = self.channel.memory.room() < batch.bytes();
+        stays_blocked || supply == Supply::Blocked || lacks_memory || state.is_recovering || self.is_full(batch)
     }
 
     async fn verdicts(

@@ -123,9 +123,7 @@ impl Sink for Endpoint {
             deadline_ms: (timeout(entry) + LEASE_MARGIN).as_millis() as u64,
             max_inflight: self.connector.options().max_inflight_per_subscription,
         };
-        // The broker's limit counts leases, which a seek ends while their requests are still in flight.
-        let concurrency = entry.controls.max_outstanding.unwrap_or(u64::MAX).min(pacing.window.size() as u64) as usize;
-        Limits { deliveries: if recheck_at.is_some() { 0 } else { concurrency }, wanted, recheck_at }
+        Limits { deliveries: if recheck_at.is_some() { 0 } else { pacing.window.size() }, wanted, recheck_at }
     }
 
     async fn deliver(&self, entry: &SubscriptionEntry, batch: &mut LeaseBatch, _: Supply) -> Vec<Verdict> {

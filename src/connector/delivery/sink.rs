@@ -97,7 +97,7 @@ pub(crate) enum Supply {
     /// No other message is available now.
     Exhausted,
     /// The kept messages must go before more can be leased.
-    NoMemory,
+    Blocked,
 }
 
 /// Limits the deliveries that a node starts before it lets the earlier ones run and polls their sockets.
@@ -257,6 +257,10 @@ impl<S: Sink> Driver<S> {
         }
     }
 
+    fn max_outstanding(&self) -> usize {
+        self.entry.controls.max_outstanding.map_or(usize::MAX, |limit| limit as usize)
+    }
+
     async fn step(&mut self) -> Result<Next, Error> {
         let Limits { deliveries, wanted, mut recheck_at } = self.shared.sink.limits(&self.entry, &mut self.kept).await;
         if let Some(deadline_at_ms) = self.kept.deadline_at_ms() {
@@ -266,7 +270,8 @@ impl<S: Sink> Driver<S> {
             }
             recheck_at = recheck_at.into_iter().chain([Instant::now() + Duration::from_millis(interval_ms)]).min();
         }
-        let mut capacity = deliveries.saturating_sub(self.shared.delivering.load(SeqCst));
+        // The broker's limit counts leases, which a seek ends while their deliveries are still in flight.
+        let mut capacity = deliveries.min(self.max_outstanding()).saturating_sub(self.shared.delivering.load(SeqCst));
         if capacity == 0 || self.tasks.len() >= deliveries + MAX_UNWRITTEN {
             return Ok(Next::Capacity(recheck_at));
         }
@@ -404,17 +409,18 @@ impl<S: Sink> Driver<S> {
         let (leased, again) = self.lease(wanted.messages.min(1), wanted).await?;
         let is_lacking = wanted.messages > 0 && leased.is_empty() && self.idle.last().is_some_and(Consumer::lacks_memory);
         self.lacking_since = is_lacking.then(|| self.lacking_since.unwrap_or_else(Instant::now));
-        let supply = match self.lacking_since {
-            Some(since) if since.elapsed() >= S::MAX_MEMORY_WAIT => Supply::NoMemory,
-            None if wanted.messages > 0 && leased.is_empty() && !again => Supply::Exhausted,
-            _ => Supply::More,
-        };
         let progressed = again || !leased.is_empty();
         for (consumer, batch) in leased {
             self.idle.push(consumer);
             self.kept.append(batch);
         }
         let count = self.kept.messages.len();
+        let supply = match self.lacking_since {
+            _ if count >= self.max_outstanding() => Supply::Blocked,
+            Some(since) if since.elapsed() >= S::MAX_MEMORY_WAIT => Supply::Blocked,
+            None if wanted.messages > 0 && !progressed => Supply::Exhausted,
+            _ => Supply::More,
+        };
         if count > 0 {
             let leases = OptionFuture::from(S::OUTLASTS_LEASES.then(|| self.kept.keep_leased(wanted.deadline_ms)));
             let verdicts = tokio::select! {

@@ -2,10 +2,20 @@
 
 use std::time::Instant;
 
-use super::*;
-use crate::fixture::wait::assert_not_before;
+use landline::api::proto::pubsub::{SeekRequest, seek_request::Target};
+use tokio::{net::TcpListener, time::timeout};
 
-crate::for_every_backend!(outstanding_messages_are_capped, push_requests_and_their_retries_are_paced);
+use super::*;
+use crate::fixture::{
+    timestamp,
+    wait::{SOON, assert_not_before, within},
+};
+
+crate::for_every_backend!(
+    outstanding_messages_are_capped,
+    a_seek_does_not_raise_push_concurrency,
+    push_requests_and_their_retries_are_paced
+);
 
 async fn outstanding_messages_are_capped(backend: Backend) {
     let fixture = Fixture::start(backend).await;
@@ -29,6 +39,27 @@ async fn outstanding_messages_are_capped(backend: Backend) {
         set_labels(&api, &subscription, &[]).await;
         stream.messages(4).await;
     }
+}
+
+async fn a_seek_does_not_raise_push_concurrency(backend: Backend) {
+    let fixture = Fixture::start(backend).await;
+    let api = fixture.api().await;
+    // It never responds, so each request has a connection of its own.
+    let endpoint = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let push_endpoint = format!("http://{}/", endpoint.local_addr().unwrap());
+    let (topic, subscription) = api
+        .pair_with(|s| {
+            label(s, &[("landline-max-outstanding", "2")]);
+            s.push_config = Some(PushConfig { push_endpoint: push_endpoint.clone(), ..Default::default() });
+        })
+        .await;
+    api.publish(&topic, (0..10).map(|number| message(number.to_string()))).await;
+    let request = async || within(SOON, "a push", endpoint.accept()).await.unwrap();
+    let in_flight = [request().await, request().await];
+    api.ok(SeekRequest { subscription, target: Some(Target::Time(timestamp(-60))) }).await;
+    assert!(timeout(QUIET, endpoint.accept()).await.is_err(), "a third request");
+    drop(in_flight);
+    request().await;
 }
 
 async fn push_requests_and_their_retries_are_paced(backend: Backend) {

@@ -8,7 +8,8 @@ for_every_backend!(
     files_respect_their_limits_and_survive_an_outage,
     avro_files_follow_the_topics_schema,
     a_purged_message_is_not_written,
-    a_delay_and_a_pause_apply_to_an_export
+    a_delay_and_a_pause_apply_to_an_export,
+    a_file_is_written_at_the_limit_of_outstanding_messages
 );
 
 async fn a_delay_and_a_pause_apply_to_an_export(backend: Backend) {
@@ -30,6 +31,17 @@ async fn a_delay_and_a_pause_apply_to_an_export(backend: Backend) {
         set_labels(api, &api.subscription(id), &[]).await;
         site.wait_for_lines(id, &["later", "soon"]).await;
     }
+}
+
+async fn a_file_is_written_at_the_limit_of_outstanding_messages(backend: Backend) {
+    let site = Site::start(backend, None).await;
+    let topic = site.api.create_topic("orders").await;
+    let config = json!({"bucket": "archive", "filenamePrefix": "a/", "maxDuration": "600s"});
+    site.create("export", &topic, json!({"cloudStorageConfig": config, "labels": {"landline-max-outstanding": "1"}}))
+        .await
+        .success();
+    site.api.publish(&topic, ["1", "2", "3"].map(message)).await;
+    site.wait_for_lines("a", &["1", "2", "3"]).await;
 }
 
 async fn files_respect_their_limits_and_survive_an_outage(backend: Backend) {

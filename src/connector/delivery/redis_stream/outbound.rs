@@ -159,7 +159,7 @@ impl Outbound {
         let rest = &batch.messages[removed..];
         let mut count =
             oldest.iter().zip(rest).take_while(|(old, kept)| is_leased(old) && old.sequence == kept.token.sequence).count();
-        if count == 0 && (is_delayed || is_full(batch) || supply == Supply::NoMemory) {
+        if count == 0 && (is_delayed || is_full(batch) || supply == Supply::Blocked) {
             count = fitting(rest.iter().take(capacity).map(|kept| kept.message.len()), BATCH_BYTES as u64);
         } else if count == 0 && supply == Supply::Exhausted {
             // The oldest message may be waiting for kept messages with its ordering key.
