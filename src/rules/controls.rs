@@ -48,7 +48,7 @@ pub fn check(label: &str, value: &str) -> Result<bool, String> {
 }
 
 /// The time that a consumer has for a message that waited to the end of the retention period.
-pub fn margin_ms(retention_ms: u64) -> u64 {
+fn margin_ms(retention_ms: u64) -> u64 {
     (retention_ms / 10).min(MAX_MARGIN_MS)
 }
 
@@ -83,6 +83,15 @@ impl Controls {
             _ => {}
         }
         Ok(())
+    }
+
+    /// How long the broker keeps the messages of a subscription with this retention period.
+    ///
+    /// An engine wakes its deferred messages when this changes. So that a new attribute name or the label's removal changes it
+    /// too, the name adds a few seconds.
+    pub fn stored_retention_ms(&self, retention_ms: u64) -> u64 {
+        let Some(delay) = &self.delay else { return retention_ms };
+        retention_ms + margin_ms(retention_ms) + 1 + u64::from(crc32c::crc32c(delay.attribute.as_bytes()) % 9973)
     }
 
     /// How many messages may be outstanding, if the node allows `max_inflight`.

@@ -37,11 +37,6 @@ pub struct SubscriptionView {
 /// What the engine itself acts on.
 pub(crate) fn config(subscription: &Subscription) -> QueueConfig {
     let policy = subscription.dead_letter_policy.as_ref();
-    let mut retention_ms = subscription.message_retention_ms;
-    if Controls::of(&subscription.labels).delay.is_some() {
-        // For a message that is due at the very end. The change also wakes the deferred messages when the label is removed.
-        retention_ms += controls::margin_ms(retention_ms);
-    }
     QueueConfig {
         queue: queue_ref(subscription),
         topic: topic_ref(&subscription.topic, subscription.topic_incarnation),
@@ -49,7 +44,7 @@ pub(crate) fn config(subscription: &Subscription) -> QueueConfig {
         exactly_once: subscription.enable_exactly_once_delivery,
         retry: subscription.retry_policy,
         max_delivery_attempts: policy.filter(|p| p.dead_letter_topic.is_some()).map(|p| p.max_delivery_attempts),
-        retention_ms,
+        retention_ms: Controls::of(&subscription.labels).stored_retention_ms(subscription.message_retention_ms),
         retain_acked: subscription.retain_acked_messages,
     }
 }

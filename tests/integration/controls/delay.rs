@@ -10,6 +10,7 @@ crate::for_every_backend!(
     streams_and_push_deliver_each_message_at_its_time,
     a_scheduled_message_holds_back_only_its_ordering_key,
     a_seek_schedules_messages_again,
+    a_changed_label_applies_to_scheduled_messages,
     watermills_attributes_are_understood,
 );
 crate::for_durable_backends!(times_survive_a_crash);
@@ -142,6 +143,33 @@ async fn a_scheduled_message_holds_back_only_its_ordering_key(backend: Backend) 
     }
     rest.retain(|received| received.message.ordering_key == "a");
     assert_eq!(texts(&rest), ["a2", "a3"]);
+}
+
+async fn a_changed_label_applies_to_scheduled_messages(backend: Backend) {
+    let fixture = Fixture::start(backend).await;
+    let api = fixture.api().await;
+    let (topic, subscription) = api
+        .pair_with(|s| {
+            label(s, &[DELAYED]);
+            s.message_retention_duration = Some(seconds(24 * 3600));
+        })
+        .await;
+    let later = (now_ms() + HOUR_MS).to_string();
+    api.publish(&topic, [due_in(HOUR_MS, "one time"), due_in(HOUR_MS, "two times").attribute("at", &later), message("now")])
+        .await;
+    assert_eq!(api.take(&subscription).await.text(), "now");
+
+    set_labels(&api, &subscription, &[(DELAYED.0, "at")]).await;
+    assert_eq!(api.take(&subscription).await.text(), "one time");
+    assert_nothing_is_delivered(&api, &subscription).await;
+
+    // The period grows by exactly the margin that the label added.
+    let update = |s: &mut Subscription| {
+        s.labels.clear();
+        s.message_retention_duration = Some(seconds(25 * 3600));
+    };
+    api.update_subscription(&subscription, &["labels", "message_retention_duration"], update).await.unwrap();
+    assert_eq!(api.take(&subscription).await.text(), "two times");
 }
 
 async fn a_seek_schedules_messages_again(backend: Backend) {
