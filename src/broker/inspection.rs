@@ -79,6 +79,13 @@ pub struct QueueStats {
     pub last_active_ms: u64,
 }
 
+impl QueueStats {
+    /// Messages that are neither leased, in backoff nor dead letters.
+    pub(crate) fn waiting(&self) -> u64 {
+        self.undelivered_messages.saturating_sub(self.outstanding_messages + self.delayed_messages + self.dead_letters)
+    }
+}
+
 /// The state of a queue whose messages may be deferred.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ScheduleStats {

@@ -327,9 +327,7 @@ impl<const FILES: bool> Exporter<FILES> {
             if entry.subscription.enable_message_ordering
                 && let Ok(backlog) = self.connector.delivery.backlog(entry, None).await
             {
-                let stats = backlog.stats;
-                is_blocked =
-                    stats.undelivered_messages > stats.outstanding_messages + stats.delayed_messages + stats.dead_letters;
+                is_blocked = backlog.stats.waiting() > 0;
             }
         }
         // The first time, a message may have been published just after the lease.

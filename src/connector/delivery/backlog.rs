@@ -10,7 +10,7 @@ use tokio::sync::Mutex;
 use super::{
     Delivery,
     channel::Channel,
-    schedule::{READ_AHEAD, READ_AHEAD_MESSAGES, Timing},
+    schedule::{READ_AHEAD, READ_AHEAD_MESSAGES, Timing, published_ms},
 };
 use crate::{
     broker::{
@@ -51,10 +51,8 @@ impl Stop {
 }
 
 /// The messages that a lease might return.
-fn available(ScheduleStats { stats, scheduled, .. }: &ScheduleStats) -> u64 {
-    stats
-        .undelivered_messages
-        .saturating_sub(scheduled + stats.outstanding_messages + stats.delayed_messages + stats.dead_letters)
+fn available(found: &ScheduleStats) -> u64 {
+    found.stats.waiting().saturating_sub(found.scheduled)
 }
 
 impl Delivery {
@@ -95,7 +93,7 @@ impl Delivery {
         let Fetched { value: peek, memory: Ok(_permit) } = self.broker.peek(request, room).await? else { return Ok(None) };
         let since_ms = peek.messages.first().map(|peeked| {
             let timing = Timing::of(&peeked.message, delay, entry.subscription.message_retention_ms);
-            timing.at_ms.max(timing.published_ms)
+            timing.at_ms.max(published_ms(&peeked.message))
         });
         Ok(Some(since_ms.unwrap_or(u64::MAX).min(self.broker.now_ms())))
     }

@@ -13,7 +13,7 @@ use super::{
     batch::{LeaseBatch, Verdict},
     channel::Channel,
     profile::Profile,
-    schedule::READ_AHEAD_MESSAGES,
+    schedule::{READ_AHEAD, READ_AHEAD_MESSAGES},
 };
 use crate::{
     broker::{
@@ -79,8 +79,6 @@ pub(crate) struct Consumer {
     pub shared_window: Option<u64>,
     /// Has an effect only if the owner records its deliveries.
     pub grace: Arc<Grace>,
-    /// It leases only to defer messages, so no limit of the subscription applies.
-    pub(super) reads_ahead: bool,
     /// The messages of the last lease that were not due.
     pub(super) deferred: usize,
     wait: Wait,
@@ -104,7 +102,6 @@ impl Consumer {
             mode: LeaseMode::Polling,
             shared_window: None,
             grace: Arc::default(),
-            reads_ahead: false,
             deferred: 0,
             wait: Wait::Messages,
             probes: PROBES,
@@ -131,6 +128,8 @@ impl Consumer {
         }
         let Some((permit, messages, bytes)) = self.reserve(entry, wanted) else { return Ok(Found::Nothing) };
         let delivers = self.profile.label.is_some();
+        // Reading ahead only defers messages, so no limit of the subscription applies to it.
+        let defers = delivers || std::ptr::eq(self.profile, &READ_AHEAD);
         let controls = &entry.controls;
         let demand = Demand {
             queue: self.channel.queue.clone(),
@@ -139,7 +138,7 @@ impl Consumer {
             max_bytes: bytes,
             deadline_ms: wanted.deadline_ms,
             max_inflight: if delivers { controls.max_inflight(wanted.max_inflight) } else { wanted.max_inflight },
-            record_version: if delivers || self.reads_ahead { entry.lease_version() } else { 0 },
+            record_version: if defers { entry.lease_version() } else { 0 },
             // A message that was leased in advance could overtake a deferred one of its key.
             mode: if self.mode == LeaseMode::Prefetching && controls.delay.is_some() { LeaseMode::Streaming } else { self.mode },
             shared_window: self.shared_window,
@@ -162,7 +161,7 @@ impl Consumer {
         batch.session = self.session.id;
         let deferred_before = std::mem::take(&mut self.deferred);
         if missing.is_none() {
-            if delivers || self.reads_ahead {
+            if defers {
                 self.deferred = self.channel.defer_early(entry, &mut batch, wanted.deadline_ms, delivers).await;
             }
             self.screen(delivery, entry, &mut batch).await?;

@@ -31,7 +31,6 @@ pub(super) static READ_AHEAD: Profile = Profile { label: None, cost: Cost { copi
 /// When a message may be delivered.
 pub(super) struct Timing {
     pub at_ms: u64,
-    pub published_ms: u64,
     /// Set if `at_ms` is not the time in its attribute.
     deviation: Option<Deviation>,
     /// The hash of its ordering key, or 0.
@@ -45,22 +44,24 @@ enum Deviation {
 
 impl Timing {
     pub fn of(stored: &Bytes, delay: &Delay, retention_ms: u64) -> Self {
-        let (_, published_ms) = EncodedMessage::sealed(stored).unwrap_or_default();
         let message = EncodedMessage::scan_system(stored.clone()).ok();
         let (at_ms, deviation) = match message.as_ref().map_or(DueTime::None, |message| delay.time_of(message)) {
             DueTime::None => (0, None),
             DueTime::Unreadable(value) => (0, Some(Deviation::Unreadable(value))),
             DueTime::At(named_ms) => {
-                let at_ms = controls::within_retention(named_ms, published_ms, retention_ms);
+                let at_ms = controls::within_retention(named_ms, published_ms(stored), retention_ms);
                 (at_ms, (at_ms != named_ms).then_some(Deviation::BeyondRetention))
             }
         };
-        Self { at_ms, published_ms, deviation, key: message.map_or(0, |message| message.ordering_key_hash()) }
+        Self { at_ms, deviation, key: message.map_or(0, |message| message.ordering_key_hash()) }
     }
 }
 
+pub(super) fn published_ms(stored: &Bytes) -> u64 {
+    EncodedMessage::sealed(stored).map_or(0, |(_, published_ms)| published_ms)
+}
+
 /// What became of a batch that was read ahead.
-#[derive(Default)]
 pub(super) struct ReadAhead {
     pub deferred: usize,
     /// Messages that were due, and were released.
@@ -137,7 +138,6 @@ impl Delivery {
     ) -> BoxFuture<'a, Result<ReadAhead, Error>> {
         Box::pin(async move {
             let mut consumer = Consumer::new(channel, &READ_AHEAD);
-            consumer.reads_ahead = true;
             let wanted = Wanted {
                 messages: READ_AHEAD_MESSAGES,
                 bytes: READ_AHEAD_BYTES,

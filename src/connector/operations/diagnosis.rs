@@ -171,10 +171,8 @@ impl Facts {
         self.stats.oldest_unacked_ms.map_or(0, |at_ms| self.since(at_ms))
     }
 
-    /// Messages that are neither in flight, in backoff nor dead letters.
     fn waiting(&self) -> u64 {
-        let stats = &self.stats;
-        stats.undelivered_messages.saturating_sub(stats.outstanding_messages + stats.delayed_messages + stats.dead_letters)
+        self.stats.waiting()
     }
 
     fn total(&self, field: fn(&Report) -> u64) -> u64 {

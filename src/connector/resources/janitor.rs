@@ -106,8 +106,8 @@ impl Resources {
         if used_ms.is_some_and(|used_ms| !is_expired(used_ms, now_ms)) {
             return Ok(false);
         }
-        let last_active_ms = match self.broker.stats(&queue).await {
-            Ok(stats) => stats.last_active_ms,
+        let (last_active_ms, has_messages) = match self.broker.stats(&queue).await {
+            Ok(stats) => (stats.last_active_ms, stats.undelivered_messages > 0),
             // A broker that lost data reopens only attached queues. A detached subscription has no messages to lose.
             Err(EngineError::Gone) => return Ok(subscription.detached),
             Err(error) => return Err(error.into()),
@@ -117,10 +117,7 @@ impl Resources {
             self.broker.touch(&queue).await?;
         }
         // A consumer that scales to zero does not connect while every message waits for its time. Unread messages may wait too.
-        if controls.delay.is_some()
-            && is_expired(last_active_ms, now_ms)
-            && self.broker.stats(&queue).await?.undelivered_messages > 0
-        {
+        if controls.delay.is_some() && is_expired(last_active_ms, now_ms) && has_messages {
             self.broker.touch(&queue).await?;
             return Ok(false);
         }
