@@ -71,7 +71,7 @@ async fn look(connector: &Connector, names: &[SubscriptionName]) -> Result<Vec<B
 }
 
 fn text(drained: bool, names: &[SubscriptionName], counts: &[Backlog]) -> String {
-    let items = names.iter().zip(counts).map(|(name, Backlog { stats, scheduled })| {
+    let items = names.iter().zip(counts).map(|(name, Backlog { stats, scheduled, .. })| {
         let leased = stats.outstanding_messages;
         let waiting = stats.undelivered_messages.saturating_sub(leased);
         json!({"subscription": name.as_str(), "waiting": waiting, "leased": leased, "scheduled": scheduled})

@@ -42,11 +42,11 @@ pub struct Saturation {
 }
 
 impl Saturation {
-    pub fn of(connector: &Connector, entry: &SubscriptionEntry, stats: &QueueStats, age_ms: u64) -> Self {
+    pub fn of(connector: &Connector, entry: &SubscriptionEntry, stats: &QueueStats, stored_ms: u64) -> Self {
         let limit = connector.options().max_inflight_per_subscription.min(entry.controls.max_outstanding.unwrap_or(u64::MAX));
         Self {
             in_flight: stats.outstanding_messages as f64 / limit as f64,
-            retention: age_ms as f64 / entry.subscription.message_retention_ms as f64,
+            retention: stored_ms as f64 / entry.controls.stored_retention_ms(entry.subscription.message_retention_ms) as f64,
             largest_stream: connector.observer.largest_stream(&entry.queue).unwrap_or_default(),
         }
     }

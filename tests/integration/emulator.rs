@@ -143,6 +143,9 @@ async fn the_clock_makes_scheduled_messages_due() {
     assert!(api.pull_now(&subscription, 10).await.is_empty());
 
     emulator.advance("2h").await;
+    let metrics = String::from_utf8(rest::get(admin, "/metrics").await.body.to_vec()).unwrap();
+    // 24 of 25 hours, although the message has been due for only one.
+    assert!(metrics.contains("retention_used_ratio{project_id=\"shop\",subscription_id=\"billing\"} 0.9"), "{metrics}");
     assert_eq!(api.take(&subscription).await.text(), "beyond retention");
     let diagnosis = rest::get(admin, "/api/v1/subscriptions/shop/billing/diagnosis").await.json();
     assert_eq!(diagnosis["findings"][0]["cause"], "delivery_time_beyond_retention", "{diagnosis}");

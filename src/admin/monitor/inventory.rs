@@ -351,17 +351,16 @@ async fn read(
     known: Option<QueueStats>,
     summary: Arc<SubscriptionSummary>,
 ) -> Result<delivery::backlog::Backlog, Error> {
-    let unscheduled = |stats| delivery::backlog::Backlog { stats, scheduled: 0 };
     let result = match known {
         _ if summary.controls.delay.is_some() => match connector.subscription(&summary.name).await {
             Err(Error::NotFound(_)) => Err(EngineError::Gone),
             entry => connector.delivery.backlog(entry?.as_ref(), known).await,
         },
-        Some(stats) => Ok(unscheduled(stats)),
-        None => connector.engine().stats(&summary.queue).await.map(unscheduled),
+        Some(stats) => Ok(stats.into()),
+        None => connector.engine().stats(&summary.queue).await.map(Into::into),
     };
     match result {
-        Err(EngineError::Gone) => Ok(unscheduled(QueueStats::default())),
+        Err(EngineError::Gone) => Ok(QueueStats::default().into()),
         result => Ok(result?),
     }
 }

@@ -74,7 +74,7 @@ async fn value(connector: &Connector, trigger: &Trigger) -> Result<f64, Error> {
 }
 
 /// The part of a backlog that consumers can work on. Its bytes are estimated from the average size of a message.
-fn workload(Backlog { mut stats, scheduled }: Backlog, is_paused: bool) -> QueueStats {
+fn workload(Backlog { mut stats, scheduled, .. }: Backlog, is_paused: bool) -> QueueStats {
     let all = stats.undelivered_messages + scheduled;
     if is_paused {
         stats.undelivered_messages = stats.outstanding_messages;

@@ -31,6 +31,26 @@ pub(crate) struct Backlog {
     pub stats: QueueStats,
     /// Messages that wait for their time, or behind such a message of their ordering key.
     pub scheduled: u64,
+    /// The publish time of the oldest message in `stats`, from which its retention counts.
+    pub oldest_published_ms: Option<u64>,
+}
+
+impl From<QueueStats> for Backlog {
+    fn from(stats: QueueStats) -> Self {
+        Self { oldest_published_ms: stats.oldest_unacked_ms, stats, scheduled: 0 }
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Times {
+    published_ms: u64,
+    due_ms: u64,
+}
+
+impl Times {
+    fn at(ms: u64) -> Self {
+        Self { published_ms: ms, due_ms: ms }
+    }
 }
 
 /// Where this node last stopped reading ahead in a subscription. It is locked while the node does.
@@ -69,7 +89,7 @@ impl Delivery {
             (_, Some(known)) => known,
             (_, None) => self.broker.stats(&entry.queue).await?,
         };
-        Ok(Backlog { stats, scheduled: 0 })
+        Ok(stats.into())
     }
 
     async fn delayed_backlog(self: &Arc<Self>, entry: &SubscriptionEntry, delay: &Delay) -> Result<Backlog, EngineError> {
@@ -79,23 +99,24 @@ impl Delivery {
         }
         let ScheduleStats { mut stats, scheduled, first_unscheduled } = found;
         stats.undelivered_messages = stats.undelivered_messages.saturating_sub(scheduled);
-        stats.oldest_unacked_ms = match first_unscheduled.filter(|_| stats.undelivered_messages > 0) {
-            Some(from) => self.due_since_ms(entry, delay, from).await?.or(stats.oldest_unacked_ms),
-            None => (stats.undelivered_messages > 0).then(|| self.broker.now_ms()),
+        let now_ms = self.broker.now_ms();
+        let oldest = match first_unscheduled.filter(|_| stats.undelivered_messages > 0) {
+            Some(from) => self.times_of_first(entry, delay, from).await?.or(stats.oldest_unacked_ms.map(Times::at)),
+            None => (stats.undelivered_messages > 0).then_some(Times::at(now_ms)),
         };
-        Ok(Backlog { stats, scheduled })
+        stats.oldest_unacked_ms = oldest.map(|times| times.due_ms.min(now_ms));
+        Ok(Backlog { stats, scheduled, oldest_published_ms: oldest.map(|times| times.published_ms) })
     }
 
-    /// Since when the first message from an offset on could have been delivered. `None` if there is no memory to read it.
-    async fn due_since_ms(&self, entry: &SubscriptionEntry, delay: &Delay, from: u64) -> Result<Option<u64>, EngineError> {
+    /// The times of the first message from an offset on. `None` if there is no memory to read it.
+    async fn times_of_first(&self, entry: &SubscriptionEntry, delay: &Delay, from: u64) -> Result<Option<Times>, EngineError> {
         let request = PeekRequest { queue: entry.queue.clone(), from, max_messages: 1, max_bytes: 1 };
         let room = Room::new(self.channel(&entry.queue).memory.permit(), READ_AHEAD.cost, READ_AHEAD_WAIT);
         let Fetched { value: peek, memory: Ok(_permit) } = self.broker.peek(request, room).await? else { return Ok(None) };
-        let since_ms = peek.messages.first().map(|peeked| {
-            let timing = Timing::of(&peeked.message, delay, entry.subscription.message_retention_ms);
-            timing.at_ms.max(published_ms(&peeked.message))
-        });
-        Ok(Some(since_ms.unwrap_or(u64::MAX).min(self.broker.now_ms())))
+        let Some(first) = peek.messages.first() else { return Ok(Some(Times::at(self.broker.now_ms()))) };
+        let published_ms = published_ms(&first.message);
+        let at_ms = Timing::of(&first.message, delay, entry.subscription.message_retention_ms).at_ms;
+        Ok(Some(Times { published_ms, due_ms: at_ms.max(published_ms) }))
     }
 
     /// Reads ahead in a task, unless that is pointless. Returns whether the statistics may have changed.
