@@ -137,6 +137,8 @@ async fn the_clock_makes_scheduled_messages_due() {
     api.publish(&topic, [due_in(2 * HOUR_MS, "due"), due_in(100 * HOUR_MS, "beyond retention")]).await;
     emulator.advance("1h").await;
     assert!(api.pull_now(&subscription, 10).await.is_empty());
+    let warning = rest::get(admin, "/api/v1/subscriptions/shop/billing/diagnosis").await.json();
+    assert_eq!(warning["findings"][0]["cause"], "delivery_time_beyond_retention", "{warning}");
     emulator.advance("1h").await;
     assert_eq!(api.take(&subscription).await.text(), "due");
     emulator.advance("20h").await;

@@ -94,6 +94,9 @@ impl Channel {
                 // Releasing the earlier message of its key would undo a deferral, and reading ahead would never end.
                 verdicts.push(Verdict::Keep);
             } else if timing.at_ms > now_ms {
+                if matches!(timing.deviation, Some(Deviation::BeyondRetention)) {
+                    self.activity.time_beyond_retention(false, now_ms);
+                }
                 waiting_keys.extend(key);
                 verdicts.push(Verdict::Defer { until_ms: timing.at_ms.next_multiple_of(RESOLUTION_MS) });
             } else {
@@ -121,7 +124,7 @@ impl Channel {
             }
             Deviation::BeyondRetention => {
                 add(&self.meter.times_beyond_retention, 1);
-                self.activity.time_beyond_retention(now_ms);
+                self.activity.time_beyond_retention(true, now_ms);
             }
         }
     }

@@ -161,9 +161,9 @@ pub(in crate::connector) struct MissedTimes {
 }
 
 impl MissedTimes {
-    fn add(&mut self, value: &str, now_ms: u64) {
+    fn add(&mut self, count: u64, value: &str, now_ms: u64) {
         let earlier = if now_ms.saturating_sub(self.last_ms) < RECENT_MS { self.count } else { 0 };
-        *self = Self { count: earlier + 1, last_ms: now_ms, last_value: clipped(value).into() };
+        *self = Self { count: earlier + count, last_ms: now_ms, last_value: clipped(value).into() };
     }
 }
 
@@ -284,11 +284,12 @@ impl Activity {
     }
 
     pub(in crate::connector) fn unreadable_time(&self, value: &str, now_ms: u64) {
-        self.details.lock().unreadable_times.add(value, now_ms);
+        self.details.lock().unreadable_times.add(1, value, now_ms);
     }
 
-    pub(in crate::connector) fn time_beyond_retention(&self, now_ms: u64) {
-        self.details.lock().times_beyond_retention.add("", now_ms);
+    /// A message is deferred several times, so only its delivery is counted.
+    pub(in crate::connector) fn time_beyond_retention(&self, is_delivered: bool, now_ms: u64) {
+        self.details.lock().times_beyond_retention.add(is_delivered.into(), "", now_ms);
     }
 
     /// Records that the filter excluded `excluded` of a publish's `total` messages.

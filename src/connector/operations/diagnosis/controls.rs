@@ -76,14 +76,15 @@ pub(super) fn unreadable_times(facts: &Facts) -> Option<Finding> {
 pub(super) fn times_beyond_retention(facts: &Facts) -> Option<Finding> {
     facts.controls.delay.as_ref()?;
     let series = recent(facts, |report| &report.times_beyond_retention)?;
+    let seen = match series.count {
+        0 => format!("Such a message was scheduled {} ago.", duration(facts.since(series.last_ms))),
+        _ => describe(facts, &series),
+    };
     Some(Finding {
         cause: "delivery_time_beyond_retention",
         severity: WARNING,
         summary: "Messages are delivered before their time, because they would expire first.".into(),
-        evidence: vec![
-            describe(facts, &series),
-            format!("The retention period is {}.", duration(facts.subscription.message_retention_ms)),
-        ],
+        evidence: vec![seen, format!("The retention period is {}.", duration(facts.subscription.message_retention_ms))],
         remedy: "Increase the subscription's message retention duration, or publish with earlier times.",
     })
 }
