@@ -9,6 +9,7 @@ from comparison.markdown import GENERATED, fill, table
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs/reference/performance.md"
+README = ROOT / "README.md"
 SYSTEMS = ["Embedded, fsync", "Redis, fsync", "PostgreSQL, fsync", "NATS, fsync", "NATS, no sync"]
 # Cells by row, and then by column.
 Table = dict[str, dict[str, str]]
@@ -39,19 +40,18 @@ def one_topic(results: Table) -> str:
 QUOTED = {"many-topics": ("many-topics", many_topics), "sustained": ("one-topic", one_topic)}
 
 
-def update_readme(names: Iterable[str]) -> None:
-    """Copies the figures of these sections of the performance page."""
+def updated(names: Iterable[str]) -> str:
+    """The README with the figures of these sections of the performance page."""
     found = {section[2]: section[0] for section in GENERATED.finditer(PAGE.read_text("utf-8"))}
     sections = {target: write(first_table(found[name])) for name, (target, write) in QUOTED.items() if name in names}
-    readme = ROOT / "README.md"
-    readme.write_text(fill(readme.read_text("utf-8"), sections), "utf-8")
+    return fill(README.read_text("utf-8"), sections)
 
 
 def update_pages(sections: dict[str, str]) -> None:
     """Writes these sections to the performance page, and what the README quotes of them."""
     PAGE.write_text(fill(PAGE.read_text("utf-8"), sections), "utf-8")
-    update_readme(sections)
+    README.write_text(updated(sections), "utf-8")
 
 
 if __name__ == "__main__":
-    update_readme(QUOTED)
+    README.write_text(updated(QUOTED), "utf-8")

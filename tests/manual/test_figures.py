@@ -9,12 +9,11 @@ sys.path.append(str(ROOT / "tests/bench"))
 import readme  # noqa: E402
 
 README = (ROOT / "README.md").read_text(encoding="utf-8")
-PERFORMANCE = (ROOT / "docs/reference/performance.md").read_text(encoding="utf-8")
 
 
 class Figures(unittest.TestCase):
     def test_the_readme_is_current(self) -> None:
-        self.assertEqual(readme.updated(PERFORMANCE), README, "run tests/bench/readme.py")
+        self.assertEqual(readme.updated(readme.QUOTED), README, "run tests/bench/readme.py")
 
     def test_both_tables_are_generated(self) -> None:
         for name in ("many-topics", "one-topic"):
