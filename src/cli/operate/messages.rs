@@ -117,6 +117,9 @@ fn render(message: &Value, json: bool) -> Vec<String> {
     let mut heading = format!("{} id={}", text(&message["publish_time"]), text(&message["message_id"]));
     if let Some(state) = message["state"].as_str() {
         heading += &format!(" state={state} failed_attempts={}", message["failed_attempts"]);
+        if state == "scheduled" {
+            heading += &format!(" until={}", text(&message["state_until"]));
+        }
     }
     if !text(&message["ordering_key"]).is_empty() {
         heading += &format!(" ordering_key={}", message["ordering_key"]);
