@@ -14,7 +14,7 @@ mod window;
 
 use std::{path::PathBuf, sync::Arc};
 
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 pub use self::issuer::{Issuer, Page, has_page};
 use self::{
@@ -64,11 +64,21 @@ impl Pusher {
 
     /// Keeps one worker for every push subscription until told to stop; then waits for the requests under way.
     pub async fn run(self) {
-        self.connector.supervisor.run_role(&self.connector, self.outside, self.stop).await;
+        let finishing = TaskTracker::new();
+        let workers = Workers { outside: Arc::new(self.outside), finishing: finishing.clone() };
+        self.connector.supervisor.run_role(&self.connector, workers, self.stop).await;
+        finishing.close();
+        finishing.wait().await;
     }
 }
 
-impl Role for Outside {
+struct Workers {
+    outside: Arc<Outside>,
+    /// The requests of workers that have ended.
+    finishing: TaskTracker,
+}
+
+impl Role for Workers {
     type Owner = Connector;
 
     const NAME: &'static str = "push";
@@ -81,6 +91,10 @@ impl Role for Outside {
 
     #[tracing::instrument(name = "push", skip_all, fields(subscription = %name))]
     async fn work(self: Arc<Self>, connector: Arc<Connector>, name: String, stop: CancellationToken) {
-        connector.delivery.drive(&name, stop, |channel| Some(Endpoint::new(connector.clone(), self, channel))).await;
+        let delivery = &connector.delivery;
+        let driven = delivery.drive(&name, stop, |channel| Some(Endpoint::new(connector.clone(), self.outside.clone(), channel)));
+        if let Some(in_flight) = driven.await {
+            self.finishing.spawn(in_flight.finish());
+        }
     }
 }

@@ -23,7 +23,7 @@ use crate::{
         seconds,
         sink::{Pushed, Sink},
         stream::first,
-        wait::SOON,
+        wait::{SOON, within},
     },
     for_every_backend, for_one_backend, tests_on,
 };
@@ -36,6 +36,7 @@ for_every_backend!(
     a_push_backlog_survives_an_outage_of_the_endpoint,
     a_backlog_is_pushed_once_with_batched_broker_calls,
     exhausted_pushes_become_dead_letters,
+    a_hung_request_does_not_delay_the_next_worker,
 );
 // Each server pauses for itself, and another may try meanwhile.
 tests_on! {
@@ -435,7 +436,7 @@ async fn an_endpoint_that_hangs_keeps_no_stream_on_a_stopping_server(backend: Ba
     let mut stream = api.stream(&pulled).await;
     api.publish_texts(&topic, &["m1"]).await;
     assert_eq!(stream.message().await.text(), "m1");
-    let _unanswered = crate::fixture::within(SOON, "a push", next_request(&listener, "\r\n\r\n")).await;
+    let _unanswered = within(SOON, "a push", next_request(&listener, "\r\n\r\n")).await;
     fixture.nodes[0].terminate();
     assert_eq!(stream.end_code().await, Code::Unavailable);
 }
@@ -489,4 +490,27 @@ async fn odd_endpoints_are_judged_by_their_status(backend: Backend) {
         let next = crate::fixture::within(SOON, "the next push", serve(ok, true)).await;
         assert!(next.contains("\"bTI=\""), "{number}: {next}");
     }
+}
+
+/// A worker also ends when its subscription moves to another node.
+async fn a_hung_request_does_not_delay_the_next_worker(backend: Backend) {
+    let (fixture, sink) = (Fixture::start(backend).await, Sink::start().await);
+    let api = fixture.api().await;
+    let topic = api.create_topic("orders").await;
+    let pushing_to = |push_endpoint: String| Subscription {
+        name: api.subscription("billing"),
+        topic: topic.clone(),
+        ack_deadline_seconds: 600,
+        push_config: Some(PushConfig { push_endpoint, ..Default::default() }),
+        ..Default::default()
+    };
+    let hung = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    api.ok(pushing_to(format!("http://{}/", hung.local_addr().unwrap()))).await;
+    api.publish(&topic, [message("hangs")]).await;
+    let _request = within(SOON, "a push", hung.accept()).await.unwrap();
+
+    api.delete_subscription(&api.subscription("billing")).await;
+    api.ok(pushing_to(sink.url("/"))).await;
+    api.publish(&topic, [message("next")]).await;
+    assert_eq!(sink.next().await.text(), "next");
 }

@@ -75,7 +75,7 @@ pub(crate) trait Sink: Send + Sync + 'static {
         supply: Supply,
     ) -> impl Future<Output = Vec<Verdict>> + Send;
 
-    /// Called when the last delivery has ended.
+    /// Called when the last delivery of a serial sink has ended.
     fn close(&self) -> impl Future<Output = ()> + Send {
         async {}
     }
@@ -109,6 +109,17 @@ pub(super) struct Starts(Semaphore);
 impl Default for Starts {
     fn default() -> Self {
         Self(Semaphore::new(STARTS_PER_TURN))
+    }
+}
+
+/// Dropping this cancels the deliveries.
+#[cfg_attr(not(feature = "push"), allow(dead_code))]
+pub(crate) struct InFlight(JoinSet<Option<Consumer>>);
+
+#[cfg(feature = "push")]
+impl InFlight {
+    pub async fn finish(mut self) {
+        while self.0.join_next().await.is_some() {}
     }
 }
 
@@ -148,21 +159,23 @@ struct Driver<S> {
 
 impl Delivery {
     /// Delivers a subscription to the sink that `open` makes, until it is deleted or no longer served or `stop` is cancelled.
+    ///
+    /// Returns the deliveries that are still in flight, so that a slow one delays no successor. A serial sink has none.
     pub(crate) async fn drive<S: Sink>(
         self: &Arc<Self>,
         name: &str,
         stop: CancellationToken,
         open: impl FnOnce(&Arc<Channel>) -> Option<S>,
-    ) {
-        let Ok(name) = SubscriptionName::parse(name) else { return };
+    ) -> Option<InFlight> {
+        let name = SubscriptionName::parse(name).ok()?;
         // The cache follows the same events as the supervisor, and may be behind it.
         self.resources.forget_subscription(&name);
-        let Some(entry) = self.served::<S>(&name, &stop).await else { return };
+        let entry = self.served::<S>(&name, &stop).await?;
         let channel = self.channel(&entry.queue);
-        let Some(sink) = open(&channel) else { return };
+        let sink = open(&channel)?;
         let kept = LeaseBatch::new(&channel, S::PROFILE, Vec::new(), None);
         let shared = Arc::new(Shared { sink, channel, stop, delivering: AtomicUsize::new(0), delivered: Notify::new() });
-        Driver {
+        let driver = Driver {
             delivery: self.clone(),
             entry,
             shared,
@@ -173,9 +186,8 @@ impl Delivery {
             lacking_since: None,
             backoff: BACKOFF,
             pace: Pace::new(Instant::now()),
-        }
-        .run()
-        .await;
+        };
+        Some(driver.run().await)
     }
 
     async fn served<S: Sink>(&self, name: &SubscriptionName, stop: &CancellationToken) -> Option<Arc<SubscriptionEntry>> {
@@ -191,7 +203,7 @@ impl Delivery {
 }
 
 impl<S: Sink> Driver<S> {
-    async fn run(mut self) {
+    async fn run(mut self) -> InFlight {
         let shared = self.shared.clone();
         let mut clock = self.delivery.clock_moves();
         while !shared.stop.is_cancelled() && self.follow_subscription().await {
@@ -226,8 +238,8 @@ impl<S: Sink> Driver<S> {
         }
         self.idle.clear();
         self.kept.release();
-        while self.tasks.join_next().await.is_some() {}
         shared.sink.close().await;
+        InFlight(self.tasks)
     }
 
     /// Returns false when there is nothing more to deliver.
