@@ -94,8 +94,9 @@ impl Resources {
     async fn is_idle(&self, subscription: &Subscription, used_ms: Option<u64>) -> Result<bool, Error> {
         let ExpirationPolicy::After { seconds, .. } = subscription.expiration_policy else { return Ok(false) };
         let controls = Controls::of(&subscription.labels);
-        // Resuming is an update, and so counts as use.
         if controls.is_paused {
+            // The pause is recorded as use, because earlier releases ignore the label and would delete the subscription.
+            self.touch(subscription).await;
             return Ok(false);
         }
         // The emulator stores shorter times, which Google's emulator does not act on.

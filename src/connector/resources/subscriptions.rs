@@ -175,7 +175,7 @@ impl Resources {
     }
 
     /// Administration counts as use: it puts off the expiration of an idle subscription.
-    async fn touch(&self, subscription: &Subscription) {
+    pub(super) async fn touch(&self, subscription: &Subscription) {
         // A failure leaves the older time, which the next use corrects; it must not fail what the caller asked for.
         if let Err(error) = self.broker.touch(&queue_ref(subscription)).await {
             tracing::debug!("cannot record activity on {}: {error}", subscription.name);

@@ -46,6 +46,9 @@ async fn a_pause_does_not_count_toward_expiration() {
         rig.broker.get(Kind::Subscription, name.as_str()).await.unwrap().is_some()
     };
     assert!(exists_after(40).await);
+    // Earlier releases decide by this time alone.
+    let queue = rig.connector.subscription(&name).await.unwrap().queue.clone();
+    assert_eq!(rig.broker.stats(&queue).await.unwrap().last_active_ms, START_MS + 40 * DAY_MS);
     rig.connector.resources.set_paused(&name, false).await.unwrap();
     assert!(exists_after(6).await);
     assert!(!exists_after(2).await);
