@@ -31,7 +31,12 @@ impl View {
 
 impl QueueView {
     pub fn attach(&self, session: &Arc<Session>) {
-        self.view.lock().sessions.attach(session.clone());
+        let mut view = self.view.lock();
+        if view.sessions.is_empty() {
+            // After a lost connection, only queues in use are checked again, so this one may have missed a notification.
+            view.note_wake();
+        }
+        view.sessions.attach(session.clone());
     }
 
     /// The session is over. Answers whether it leaves a turn that another should have.

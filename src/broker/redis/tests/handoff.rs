@@ -206,6 +206,21 @@ async fn a_lost_notification_does_not_reorder_or_lose_messages() {
 
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
+async fn a_new_stream_finds_messages_whose_notification_was_lost_while_there_was_no_stream() {
+    let server = Server::start(&[]);
+    // This node receives no notifications.
+    let mut deaf = quiet_rig(&server, None).await;
+    let queue = deaf.queue(1, |_| {}).await;
+    let publisher = second(&deaf, &server.url(0)).await;
+    deaf.broker.detach(&queue, &stream(&deaf, &queue, 10).await);
+    deaf.broker.node.finish_withdrawals().await;
+    publisher.publish(&["m"]).await;
+    let leased = deaf.lease_as_stream(&queue, &deaf.session(&queue), 10).await;
+    assert_eq!(leased.iter().map(text).collect::<Vec<_>>(), ["m"]);
+}
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
 async fn nothing_is_leased_to_a_node_that_is_gone_or_has_an_outdated_subscription() {
     for is_gone in [true, false] {
         let server = Server::start(&[]);
