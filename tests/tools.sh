@@ -71,6 +71,8 @@ need_go() { has_version 1.26 go version || conda_commands go-nocgo=1.26 go || di
 
 need_node() { has_version 20.19 node --version || conda_commands nodejs=22 node npm || die "install Node.js 20.19 or newer"; }
 
+need_traefik() { has_version 3.6 traefik version || conda_commands traefik=3.7 traefik || die "install Traefik 3.6 or newer"; }
+
 need_nextest() {
     local version=0.9.132
     has_version $version cargo-nextest --version || conda_commands cargo-nextest=$version cargo-nextest ||

@@ -23,10 +23,27 @@ providers:
 
 http:
   routers:
-    pubsub:
+    grpc:
+      entryPoints: [pubsub]
+      rule: HeaderRegexp(`Content-Type`, `^application/grpc`)
+      priority: 2
+      middlewares: [retryable-errors]
+      service: nodes
+    rest:
       entryPoints: [pubsub]
       rule: PathPrefix(`/`)
+      priority: 1
       service: nodes
+
+  middlewares:
+    # Traefik returns HTTP 500 if it loses a node before the response has begun. gRPC clients see UNKNOWN, on which Go
+    # subscribers stop permanently. They retry after HTTP 503.
+    retryable-errors:
+      errors:
+        status: ["500"]
+        statusRewrites:
+          "500": 503
+        service: noop@internal
 
   services:
     nodes:

@@ -155,6 +155,27 @@ class Nginx(Process):
         self.process.wait(timeout=30)
 
 
+class Traefik(Process):
+    """Traefik with the shipped file, in front of two nodes."""
+
+    def __init__(self, folder: pathlib.Path, nodes: list[Node]):
+        self.address = self.rest = f"127.0.0.1:{free_port()}"
+        config = folder / "traefik.yaml"
+        text = (RECIPES / "traefik.yaml").read_text(encoding="utf-8")
+        changes = {
+            '":8085"': self.address,
+            "/etc/traefik/traefik.yaml": str(config),
+            "node-a:8085": nodes[0].address,
+            "node-b:8085": nodes[1].address,
+        }
+        for old, new in changes.items():
+            assert old in text
+            text = text.replace(old, new)
+        config.write_text(text, encoding="utf-8")
+        super().__init__(["traefik", "--configFile", str(config)], folder / "traefik.log")
+        self.wait_until_ready()
+
+
 class Cluster:
     """Servers on one Redis."""
 

@@ -10,13 +10,13 @@ import grpc
 import pytest
 from google.pubsub_v1 import AcknowledgeRequest, PullRequest, PullResponse, StreamingPullRequest
 
-from cluster import Cluster, HAProxy, Nginx
+from cluster import Cluster, HAProxy, Nginx, Traefik
 from conftest import Clients
 
 SUBSCRIPTIONS = 12
 
 
-@pytest.fixture(params=[HAProxy, Nginx], ids=["haproxy", "nginx"])
+@pytest.fixture(params=[HAProxy, Nginx, Traefik], ids=["haproxy", "nginx", "traefik"])
 def cluster(request, tmp_path):
     with Cluster(tmp_path, 2, {"CONNECTORS_GCP_EXACTLY_ONCE_SCOPE": "node"}) as made:
         made.behind(request.param)
@@ -37,7 +37,7 @@ def pairs(clients, count=SUBSCRIPTIONS):
 
 
 def assert_spread(cluster: Cluster) -> None:
-    """nginx spreads the subscriptions of a client over the nodes. HAProxy keeps them on one."""
+    """nginx spreads the subscriptions of a client over the nodes. The others keep them on one."""
     shares = [node.sent_messages() for node in cluster.nodes]
     assert sum(share > 0 for share in shares) == (2 if isinstance(cluster.balancer, Nginx) else 1), shares
 
