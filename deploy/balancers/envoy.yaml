@@ -37,6 +37,9 @@ static_resources:
                           function envoy_on_request(handle)
                             local headers = handle:headers()
                             headers:remove("x-landline-pin")
+                            -- Node.js omits the header from streams and Java from acks, so both are routed by address.
+                            local agent = headers:get("user-agent") or ""
+                            if agent:find("grpc%-java") or agent:find("grpc%-node") then return end
                             local fields = decoded(headers:get("x-goog-request-params") or "")
                             local pin = ("&" .. fields):match("&subscription=([^&]+)")
                             if not pin then

@@ -45,8 +45,8 @@ def assert_spread(cluster: Cluster) -> None:
 class Raw:
     """Calls with a routing header of the caller's choice."""
 
-    def __init__(self, address: str):
-        self.channel = grpc.insecure_channel(address)
+    def __init__(self, address: str, user_agent: str = ""):
+        self.channel = grpc.insecure_channel(address, options=[("grpc.primary_user_agent", user_agent)])
 
     def call(self, method: str, request, header, parse=lambda raw: raw):
         call = self.channel.unary_unary(f"/google.pubsub.v1.Subscriber/{method}", type(request).serialize, parse)
@@ -102,6 +102,18 @@ def test_without_the_header_a_client_stays_on_its_node(cluster):
     for topic, name in pairs(clients, 4):
         clients.publisher.publish(topic, b"m").result(timeout=30)
         received = raw.pull(name, None)
+        raw.ack(name, received[0].ack_id, None)
+    raw.close()
+    clients.subscriber.close()
+
+
+@pytest.mark.parametrize("user_agent", ["grpc-java-netty/1.83.0", "grpc-node-js/1.14.0"])
+def test_a_library_that_omits_the_header_from_some_calls_stays_on_its_node(cluster, user_agent):
+    clients = Clients(cluster.balancer.address)
+    raw = Raw(cluster.balancer.address, user_agent)
+    for topic, name in pairs(clients):
+        clients.publisher.publish(topic, b"m").result(timeout=30)
+        received = raw.pull(name, f"subscription={name}")
         raw.ack(name, received[0].ack_id, None)
     raw.close()
     clients.subscriber.close()
