@@ -140,7 +140,8 @@ class Failover(OnRedis):
         self.redis = [self.master] + [RedisProcess(folder, self._following()) for _ in range(2)]
         self._wait_for_replicas()
         sentinel = f"sentinel monitor main 127.0.0.1 {self.master.port} 1\n"
-        for option in ["down-after-milliseconds main 1000", "failover-timeout main 5000", "parallel-syncs main 2"]:
+        # With one second, Sentinel can depose a primary that it has just promoted.
+        for option in ["down-after-milliseconds main 3000", "failover-timeout main 5000", "parallel-syncs main 2"]:
             sentinel += f"sentinel {option}\n"
         self.sentinel = RedisProcess(folder, [], sentinel)
         self._wait_for_sentinel()

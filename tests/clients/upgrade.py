@@ -110,8 +110,6 @@ def main() -> int:
         os.environ["LANDLINE_BINARY"] = options.released
         deployment = Deployment(pathlib.Path(directory), {})
         stack.callback(deployment.stop)
-        # A busy machine must not cause a failover before the nodes are upgraded.
-        deployment.sentinel.ask("SENTINEL", "SET", "main", "down-after-milliseconds", "3000")
         os.environ["PUBSUB_EMULATOR_HOST"] = deployment.address
         traffic = Traffic()
         stack.callback(traffic.stream.cancel)
