@@ -8,7 +8,7 @@ use prost_types::Timestamp;
 use tonic::Code;
 
 use crate::{
-    fixture::{Api, Backend, Fixture, api::pull, code, message, message::texts, timestamp},
+    fixture::{Api, Backend, Fixture, api::pull, code, eventually, message, message::texts, timestamp, wait::SOON},
     for_every_backend,
 };
 
@@ -19,6 +19,12 @@ for_every_backend!(
     snapshots_outlive_subscription_and_topic,
     a_new_topic_of_an_old_name_starts_empty,
 );
+
+/// Another node reports the topic from its cache until the notification of the deletion arrives.
+async fn shows_deleted_topic(mut topic: impl AsyncFnMut() -> String) {
+    // Consecutive calls go to different nodes.
+    eventually("_deleted-topic_", SOON, async || [topic().await, topic().await] == ["_deleted-topic_"; 2]).await;
+}
 
 /// After DeleteTopic, a subscription shows `_deleted-topic_` and keeps its backlog, but receives nothing from a new topic of the
 /// same name (C169).
@@ -31,7 +37,7 @@ async fn subscriptions_outlive_their_topic(backend: Backend) {
         assert_eq!(code(&api.get_topic(&topic).await), Code::NotFound);
         assert_eq!(api.fails(DeleteTopicRequest { topic: topic.clone() }).await, Code::NotFound);
         assert_eq!(api.fails(crate::fixture::api::publish_request(&topic, [message("x")])).await, Code::NotFound);
-        assert_eq!(api.get_subscription(&subscription).await.unwrap().topic, "_deleted-topic_");
+        shows_deleted_topic(async || api.get_subscription(&subscription).await.unwrap().topic).await;
         let received = api.pull(&subscription, 2).await;
         let mut got = texts(&received);
         got.sort_unstable();
@@ -41,7 +47,7 @@ async fn subscriptions_outlive_their_topic(backend: Backend) {
         api.create_topic("orders").await;
         let attached = ListTopicSubscriptionsRequest { topic: topic.clone(), ..Default::default() };
         assert!(api.ok(attached).await.subscriptions.is_empty());
-        assert_eq!(api.get_subscription(&subscription).await.unwrap().topic, "_deleted-topic_");
+        shows_deleted_topic(async || api.get_subscription(&subscription).await.unwrap().topic).await;
         let other = api.create_subscription("other", &topic).await;
         api.publish_texts(&topic, &["m3"]).await;
         assert_eq!(api.take(&other).await.text(), "m3");
@@ -124,7 +130,7 @@ async fn snapshots_outlive_subscription_and_topic(backend: Backend) {
         api.ok(SeekRequest { subscription: other.clone(), target: Some(Target::Snapshot(snapshot.clone())) }).await;
         assert_eq!(api.take(&other).await.text(), "m1");
         api.delete_topic(&topic).await;
-        assert_eq!(api.ok(GetSnapshotRequest { snapshot: snapshot.clone() }).await.topic, "_deleted-topic_");
+        shows_deleted_topic(async || api.ok(GetSnapshotRequest { snapshot: snapshot.clone() }).await.topic).await;
         api.ok(DeleteSnapshotRequest { snapshot }).await;
         // A topic that is deleted with everything it kept does not keep its subscriptions from being saved.
         api.ok(SeekRequest { subscription: other.clone(), target: Some(Target::Time(Timestamp::default())) }).await;
