@@ -80,7 +80,9 @@ async fn redis_cluster_colocates_subscriptions_once_the_old_nodes_have_stopped()
     deliver(&first, &second, &["before", "during", "after"], "upgraded").await;
 
     let refusal = Node::start(spec(&released, &url, ports::reserve(), directory.path())).map(drop).unwrap_err();
-    assert!(refusal.contains("unsupported version") && refusal.contains("has format 2"), "{refusal}");
+    let is_explained = refusal.contains("unsupported version") && refusal.contains("has format 2");
+    let is_explained_by_0_1_0 = refusal.contains("have format 2, this server knows 1");
+    assert!(is_explained || is_explained_by_0_1_0, "{refusal}");
     deliver(&second, &first, &["before", "during", "after"], "after the refusal").await;
     first.delete_subscription(&after).await;
     let old_node = start(&released).await;
