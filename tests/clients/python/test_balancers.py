@@ -96,24 +96,17 @@ def test_every_spelling_of_the_header_leads_to_the_same_node(cluster):
     clients.subscriber.close()
 
 
-def test_without_the_header_a_client_stays_on_its_node(cluster):
-    clients = Clients(cluster.balancer.address)
-    raw = Raw(cluster.balancer.address)
-    for topic, name in pairs(clients, 4):
-        clients.publisher.publish(topic, b"m").result(timeout=30)
-        received = raw.pull(name, None)
-        raw.ack(name, received[0].ack_id, None)
-    raw.close()
-    clients.subscriber.close()
-
-
-@pytest.mark.parametrize("user_agent", ["grpc-java-netty/1.83.0", "grpc-node-js/1.14.0"])
-def test_a_library_that_omits_the_header_from_some_calls_stays_on_its_node(cluster, user_agent):
+@pytest.mark.parametrize(
+    ("user_agent", "pull_header"),
+    [("", None), ("grpc-java-netty/1.83.0", "subscription={}"), ("grpc-node-js/1.14.0", "subscription={}")],
+    ids=["never-sent", "java", "node"],
+)
+def test_a_client_that_omits_the_header_stays_on_its_node(cluster, user_agent, pull_header):
     clients = Clients(cluster.balancer.address)
     raw = Raw(cluster.balancer.address, user_agent)
     for topic, name in pairs(clients):
         clients.publisher.publish(topic, b"m").result(timeout=30)
-        received = raw.pull(name, f"subscription={name}")
+        received = raw.pull(name, pull_header and pull_header.format(name))
         raw.ack(name, received[0].ack_id, None)
     raw.close()
     clients.subscriber.close()
