@@ -1,14 +1,19 @@
 //! Appending: small publishes that arrive while another is under way go out together as one chunk.
 
 mod cluster;
+mod copies;
 mod merged;
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use redis::{Cmd, Value, cmd};
+use redis::{Cmd, Value};
 
-use self::{cluster::IdBlock, merged::MergedPublish};
+use self::{
+    cluster::IdBlock,
+    copies::{Copies, StagedKeys},
+    merged::MergedPublish,
+};
 use super::{
     codec::{Part, Reader, encode_chunk},
     connection::{Failure, Request},
@@ -74,10 +79,12 @@ fn whole_chunk(id: u64, append: &Append) -> Result<Part, EngineError> {
     encode_chunk(id, &append.messages, &[]).ok_or_else(|| EngineError::Damaged("an empty publish".into()))
 }
 
+fn payload_key(key: &str, id: u64) -> String {
+    format!("{key}:p:{id:016x}")
+}
+
 fn set(key: &str, id: u64, part: &Part) -> Cmd {
-    let mut set = cmd("SET");
-    set.arg(format!("{key}:p:{id:016x}")).arg(part.payload.as_slice());
-    set
+    copies::set(&payload_key(key, id), &part.payload)
 }
 
 impl Node {
@@ -171,11 +178,16 @@ impl Node {
         queues: &[Arc<QueueView>],
     ) -> Result<Option<Result<Receipt, Obstacle>>, EngineError> {
         let mark = self.shards.mark_publish(publisher.slot, &publisher.key).await?;
-        let answer =
-            match self.send_with_ids(publisher, attempt, |block| self.atomic_publish(publisher, attempt, queues, block)).await? {
-                Err(Failure::Refused(code, _)) if code == "LLMISSING" => return Ok(None),
-                answer => answer?,
-            };
+        let staged = StagedKeys::default();
+        let request = |block| self.atomic_publish(publisher, attempt, queues, block, &staged);
+        let sent = self.send_with_ids(publisher, attempt, request).await;
+        if !matches!(sent, Ok(Ok(_))) {
+            staged.discard(self, publisher.slot);
+        }
+        let answer = match sent? {
+            Err(Failure::Refused(code, _)) if code == "LLMISSING" => return Ok(None),
+            answer => answer?,
+        };
         let receipt = self.read_receipt(publisher, &answer, false)?;
         for (queue, head) in queues.iter().zip(&answer.1).filter(|_| receipt.is_ok()) {
             let head = bytes(head)?;
@@ -187,12 +199,13 @@ impl Node {
         Ok(Some(receipt))
     }
 
-    fn atomic_publish(
+    async fn atomic_publish(
         &self,
         publisher: &Publisher,
         attempt: &Attempt<'_>,
         queues: &[Arc<QueueView>],
         block: IdBlock,
+        staged: &StagedKeys,
     ) -> Result<Request, EngineError> {
         let append = attempt.append;
         let id = self.payload_id();
@@ -209,6 +222,7 @@ impl Node {
         let mut takers = (append.targets.iter().filter(|t| t.filtered.is_empty()).count() as u32).to_le_bytes().to_vec();
         queues.iter().for_each(|queue| takers.extend(queue.seen().to_le_bytes()));
         call.arg(takers);
+        let mut copies = Copies::new(self, publisher.slot, staged);
         for (target, queue) in append.targets.iter().zip(queues) {
             if target.filtered.is_empty() {
                 call.arg("");
@@ -217,8 +231,8 @@ impl Node {
             let id = self.payload_id();
             match encode_chunk(id, &append.messages, &target.filtered) {
                 Some(part) => {
-                    commands.push(set(&queue.key, id, &part));
                     call.arg(part.description.as_slice());
+                    copies.add(payload_key(&queue.key, id), part.payload).await?;
                 }
                 None => {
                     call.arg("-");
@@ -229,6 +243,7 @@ impl Node {
         if self.shards.is_cluster() {
             call.arg(block.first).arg(block.size);
         }
+        commands.extend(copies.finish().await?);
         commands.push(call);
         Ok(Request::Atomic(commands))
     }

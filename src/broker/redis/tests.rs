@@ -2,6 +2,7 @@
 //! connections and lost data add.
 
 mod cluster;
+mod copies;
 mod cost;
 mod duplicates;
 mod foreign;

@@ -10,8 +10,8 @@ use tonic::client::Grpc;
 use tonic_prost::ProstCodec;
 
 use crate::{
-    fixture::{Backend, Fixture, api::channel, rest},
-    for_one_backend,
+    fixture::{Backend, Fixture, api::channel, message, message::Build, rest},
+    for_every_backend, for_one_backend,
 };
 
 for_one_backend!(
@@ -19,6 +19,11 @@ for_one_backend!(
     no_list_of_any_method_is_decoded_past_the_limit,
     costly_rest_requests_take_bounded_memory,
     publishes_whose_bodies_have_not_arrived_are_limited,
+);
+
+for_every_backend!(
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
+    a_batch_to_overlapping_filters_takes_bounded_memory,
 );
 
 const MAX_GROWTH_MIB: u64 = 100;
@@ -100,6 +105,29 @@ async fn costly_rest_requests_take_bounded_memory(backend: Backend) {
         assert!(answer.status == status && text.contains(expected), "{path}: {text}");
         let growth = peak_mib(&fixture) - before;
         assert!(growth <= MAX_GROWTH_MIB, "{path} ({expected}): {growth} MiB");
+    }
+}
+
+async fn a_batch_to_overlapping_filters_takes_bounded_memory(backend: Backend) {
+    const ORIGINS: usize = 30;
+    let fixture = Fixture::start(backend).await;
+    let api = fixture.api_of_node(0, &fixture.api().await).await;
+    let topic = api.create_topic("changes").await;
+    let mut subscriptions = Vec::new();
+    for origin in 0..ORIGINS {
+        let filter = format!("attributes.origin != \"{origin}\"");
+        subscriptions.push(api.create_subscription_with(&format!("replica-{origin}"), &topic, |s| s.filter = filter).await);
+    }
+    let data = |origin: usize| vec![origin as u8; 70_000];
+    let before = peak_mib(&fixture);
+    api.publish(&topic, (0..ORIGINS).map(|origin| message(data(origin)).attribute("origin", &origin.to_string()))).await;
+    let growth = peak_mib(&fixture) - before;
+    assert!(growth <= MAX_GROWTH_MIB, "{growth} MiB");
+
+    for own in [0, ORIGINS - 1] {
+        let mut received: Vec<_> = api.pull(&subscriptions[own], ORIGINS - 1).await.into_iter().map(|r| r.message.data).collect();
+        received.sort();
+        assert!(received.into_iter().eq((0..ORIGINS).filter(|origin| *origin != own).map(data)), "subscription {own}");
     }
 }
 

@@ -139,6 +139,18 @@ local function all_exist(keys)
     return true
 end
 
+-- Removes the expiry of the queues' own payloads, which they have if they were staged (see publish/copies.rs). Returns false and
+-- changes nothing if one is missing, as after a failover.
+local function keep_own_payloads(keys, args)
+    local names = {}
+    for at = 2, #keys do
+        if #args[7 + at] > 1 then names[#names + 1] = keys[at] .. ':p:' .. hex(args[7 + at]) end
+    end
+    if not all_exist(names) then return false end
+    for _, name in ipairs(names) do redis.call('PERSIST', name) end
+    return true
+end
+
 -- Everything of one publish where all keys are on one server.
 -- keys: topic, its queues; args: header, route version, count, lane, number, the whole chunk, what queues left out, how many
 -- queues take the whole and the operation number that the caller has seen of each, then for each queue its own chunk, '' for a
@@ -175,6 +187,10 @@ local function publish(keys, args, block, size)
         if not t.logged then redis.call('UNLINK', source) end
         return answer
     end
+    if not keep_own_payloads(keys, args) then
+        redis.call('UNLINK', source)
+        return redis.error_reply('LLSTAGED a copy of the messages was lost before it was published')
+    end
     complete(whole, t.id, t.ms)
     local copied, wholes = 0, struct.unpack('<I4', args[8])
     for at = 2, #keys do
@@ -206,6 +222,7 @@ local function publish(keys, args, block, size)
             answer[#answer + 1] = (finish(q, false))
             if node then tell(node, leased) end
         else
+            if #part > 1 then redis.call('UNLINK', keys[at] .. ':p:' .. hex(part)) end
             answer[#answer + 1] = ''
         end
     end

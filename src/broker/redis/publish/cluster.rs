@@ -3,10 +3,10 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
-use futures::future::{join, join_all};
+use futures::future::{join, join_all, ready};
 use redis::{Value, cmd};
 
-use super::{Attempt, Publisher, RETRY_FOR, RETRY_PAUSE, Receipt, left_out, set, whole_chunk};
+use super::{Attempt, Publisher, RETRY_FOR, RETRY_PAUSE, Receipt, copies::COPIES_IN_FLIGHT_BYTES, left_out, set, whole_chunk};
 use crate::broker::{
     Append, EngineError, Target,
     redis::{
@@ -25,8 +25,6 @@ use crate::broker::{
 const PUBLISHES_PER_BLOCK: usize = 64;
 const MIN_BLOCK: usize = 4096;
 const RESERVATION_ATTEMPTS: usize = 8;
-/// Each subscription gets a copy of the messages, and the memory budget counts only the request.
-const COPIES_IN_FLIGHT_BYTES: usize = 4 << 20;
 
 /// Message IDs that a node has reserved for a topic. It is empty until the topic asks for one.
 #[derive(Clone, Copy, Default)]
@@ -45,15 +43,15 @@ fn late_for(last: &Value, number: u64) -> Option<Vec<String>> {
 impl Node {
     /// Sends the request that assigns a publish its IDs, and again with a new block if the topic needs one. See `lua/ids.lua`.
     /// The inner result is that of the last request.
-    pub(super) async fn send_with_ids(
+    pub(super) async fn send_with_ids<F: Future<Output = Result<Request, EngineError>>>(
         &self,
         publisher: &Publisher,
         attempt: &Attempt<'_>,
-        request: impl Fn(IdBlock) -> Result<Request, EngineError>,
+        request: impl Fn(IdBlock) -> F,
     ) -> Result<Result<(Bytes, Vec<Value>), Failure>, EngineError> {
         let mut block = IdBlock::default();
         for _ in 0..RESERVATION_ATTEMPTS {
-            let response = self.send_once(publisher, attempt.number, &request(block)?).await;
+            let response = self.send_once(publisher, attempt.number, &request(block).await?).await;
             match response {
                 Err(Failure::Refused(code, last_id)) if code == "LLIDS" => {
                     // Nodes of release 0.1.0 take IDs from the clock, and can overtake a small block before it arrives.
@@ -98,7 +96,7 @@ impl Node {
         attempt: &Attempt<'_>,
     ) -> Result<Result<Receipt, Obstacle>, EngineError> {
         let mut mark = self.shards.mark_publish(publisher.slot, &publisher.key).await?;
-        let answer = self.send_with_ids(publisher, attempt, |block| self.first_step(publisher, attempt, block)).await??;
+        let answer = self.send_with_ids(publisher, attempt, |block| ready(self.first_step(publisher, attempt, block))).await??;
         let receipt = self.read_receipt(publisher, &answer, attempt.keys.is_some())?;
         if attempt.keys.is_some() {
             // If a failover lost the keys after a queue had got its copy, a retry would add another.
