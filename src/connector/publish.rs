@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     broker::{Append, AppendOptions, Engine, EngineError, QueueRef},
-    model::{EncodedMessage, SubscriptionName, meter::add},
+    model::{EncodedMessage, SubscriptionName, budget::Reservation, meter::add},
 };
 
 pub(crate) struct Publisher {
@@ -173,8 +173,15 @@ impl Publisher {
             addressed::mark(self.broker.as_ref(), &topic.topic.name).await?;
         }
         let mut retries = RetryBudget::default();
+        let mut reserved = 0;
         loop {
             let Some(route) = self.route(&destination.topic).await? else { return Ok(None) };
+            let excluding = if recipient.is_some() { route.targets.len() } else { route.observed.len() };
+            // With duplicate detection, the observation copies each list.
+            let lists = if unique.keys.is_some() { 2 * excluding } else { excluding };
+            let bytes = route::max_target_bytes(&route, lists, messages.len());
+            reserve(topic, bytes.saturating_sub(reserved))?;
+            reserved = reserved.max(bytes);
             let mut targets = route::targets(&route, messages);
             if let Some(recipient) = recipient {
                 if !targets.iter().any(|target| target.queue == *recipient) {
@@ -243,6 +250,12 @@ impl Publisher {
         }
         published
     }
+}
+
+/// Adds to the memory of the Publish request that the calling task serves, if it does.
+fn reserve(topic: &TopicEntry, bytes: usize) -> Result<(), Error> {
+    let Some(reservation) = Reservation::current().filter(|reservation| reservation.is_publish()) else { return Ok(()) };
+    reservation.grow(bytes, || Some(topic.topic.name.as_str().to_owned())).map_err(|error| Error::Unavailable(error.to_string()))
 }
 
 /// Ids of the messages that a transform dropped, among those of the ones that were stored. A publisher gets one for each; they

@@ -80,6 +80,11 @@ impl Publisher {
     }
 }
 
+/// The most memory that a route's [`targets`] take together with this many lists of excluded messages.
+pub(super) fn max_target_bytes(route: &Route, lists: usize, messages: usize) -> usize {
+    route.targets.len() * size_of::<Target>() + lists * messages * size_of::<u32>()
+}
+
 /// Which queue takes which messages. Every filter is asked once a message, however many subscriptions share it.
 pub(super) fn targets(route: &Route, messages: &[EncodedMessage]) -> Vec<Target> {
     let kept_out = |filter: &Filter| -> Vec<u32> {

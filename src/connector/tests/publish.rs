@@ -1,5 +1,8 @@
 use super::*;
-use crate::broker::{Effect, Expect, Kind};
+use crate::{
+    broker::{Effect, Expect, Kind},
+    model::budget::{RequestKind, Reservation},
+};
 
 fn with_attribute(data: &str, key: &str) -> Bytes {
     EncodedMessage::encode(data.as_bytes(), [(key, "")], "").wire().clone()
@@ -30,6 +33,29 @@ async fn ids_are_unique_and_in_the_order_of_the_messages() {
     let ids = rig.connector.publish(&topic_name("t11"), batch).await.unwrap();
     assert!(ids.len() == 3 && ids.windows(2).all(|pair| pair[0] < pair[1]));
     assert_eq!(rig.pulled(&subscription).await, ["a", "b", "c"]);
+}
+
+#[tokio::test]
+async fn the_results_of_filters_count_against_the_memory_budget() {
+    if crate::isolation::passed_in_own_process(module_path!(), "the_results_of_filters_count_against_the_memory_budget") {
+        return;
+    }
+    let rig = Rig::new().await;
+    rig.topic("t11").await;
+    for number in 10..20 {
+        let draft = SubscriptionDraft { filter: "attributes:keep".into(), ..subscription_draft(&format!("s{number}"), "t11") };
+        rig.connector.create_subscription(draft).await.unwrap();
+    }
+    let topic = topic_name("t11");
+    let reserve = |bytes| {
+        Some(Reservation::new(RequestKind::Other)).filter(|other| other.grow(bytes, || Some(topic.as_str().to_owned())).is_ok())
+    };
+    let others: Vec<_> = [16 << 20, 16 << 10].into_iter().flat_map(|bytes| std::iter::from_fn(move || reserve(bytes))).collect();
+    let publish = |count| Reservation::new(RequestKind::Publish).scope(rig.connector.publish(&topic, vec![message("m"); count]));
+    assert!(matches!(publish(1000).await, Err(Error::Unavailable(_))));
+    publish(1).await.unwrap();
+    drop(others);
+    publish(1000).await.unwrap();
 }
 
 #[tokio::test]
