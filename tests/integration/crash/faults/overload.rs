@@ -8,6 +8,7 @@ use std::{
 use bytes::{Buf, BufMut, Bytes};
 use futures::future::join_all;
 use http::uri::PathAndQuery;
+use landline::api::proto::pubsub::Subscription;
 use prost::Message;
 use tokio::{runtime::Handle, task::JoinSet, time::timeout};
 use tokio_util::sync::CancellationToken;
@@ -24,6 +25,7 @@ use crate::{
         installation::cores::SeparateCores,
         rule::{Breach, Rule},
         run::{Bounds, Run},
+        workload::catalog::until_done,
     },
     fixture::{
         api::{channel, publish_request},
@@ -32,6 +34,9 @@ use crate::{
 };
 
 const CONNECTIONS: usize = 8;
+/// Filters make each request cost the node several milliseconds. Without them, three times the node's rate is more than the load
+/// balancer and this program can send on a core of equal speed, and the round would measure those.
+const FILTERED_SUBSCRIPTIONS: usize = 100;
 /// Requests in flight while the rate is measured.
 const CONCURRENCY: usize = 16;
 const FACTOR: f64 = 3.0;
@@ -40,7 +45,12 @@ const LEAST_SHARE: f64 = 0.8;
 const TICK: Duration = Duration::from_millis(10);
 
 pub async fn start(run: &Run) -> Repair {
-    let topic = create_pair(&run.workload.scratch, "flood").await.0;
+    let api = &run.workload.scratch;
+    let topic = create_pair(api, "flood").await.0;
+    for tenant in 0..FILTERED_SUBSCRIPTIONS {
+        let (name, filter) = (api.subscription(&format!("flood-{tenant}")), format!("attributes.tenant = \"{tenant}\""));
+        until_done(api, Subscription { name, topic: topic.clone(), filter, ..Default::default() }, Code::AlreadyExists).await;
+    }
     // Many small messages cost the node far more than the client.
     let request = Bytes::from(publish_request(&topic, vec![message([b'x'; 10]); 1000]).encode_to_vec());
     let channels: Vec<_> = (0..CONNECTIONS).map(|_| channel(run.site.balancer.address)).collect();
