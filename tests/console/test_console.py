@@ -1,4 +1,4 @@
-"""The console in a real browser: the server that cargo built, headless Chromium, pictures below target/console."""
+"""The console in headless Chromium. With CONSOLE_PICTURES=1, pictures of its pages are saved in target/console."""
 
 import base64
 import http.server
@@ -129,7 +129,9 @@ class Console(unittest.TestCase):
         self.page.wait_for_url(self.url + path)
 
     def picture(self, name):
-        self.page.screenshot(path=os.path.join(PICTURES, f"{name}.png"))
+        # No test reads the pictures, and Chromium sometimes cannot capture a page that has just loaded.
+        if os.environ.get("CONSOLE_PICTURES"):
+            self.page.screenshot(path=os.path.join(PICTURES, f"{name}.png"))
 
     def click(self, role, name):
         self.page.get_by_role(role, name=name, exact=True).first.click()
