@@ -3,6 +3,7 @@
 
 Every system but nats-no-sync syncs to disk, and Redis and PostgreSQL serve two nodes. clusterN is a Redis Cluster of N shards.
 redis-far and postgres-far respond 2.5 ms late, and postgres-standby-far has a synchronous standby at that distance.
+BROKER-secured has TLS, AUTH=enforce and quotas. The replicated systems are secured and keep three copies. baseline stores nothing.
 LANDLINE_BINARY names the binary. Results are medians over the rounds, and ratios compare them within one run.
 """
 
@@ -10,7 +11,6 @@ import argparse
 import dataclasses
 import functools
 import math
-import os
 import pathlib
 import signal
 import statistics
@@ -18,8 +18,7 @@ import sys
 
 import readme
 from comparison import conditions, many_topics_tables
-from comparison.deployment import DISTANT, LOCAL, ROUND_TRIP_MS, SHARDS, SYSTEMS, Load, Result, System, deploy
-from servers import free_port
+from comparison.deployment import DISTANT, LOCAL, ROUND_TRIP_MS, SECURED, SHARDS, SYSTEMS, Load, Result, System, deploy
 
 P99_LIMIT_MS = 100
 BASE = Load()
@@ -111,12 +110,18 @@ def report_costs(systems: list[System], load: Load, seconds: int, rounds: int) -
 
 
 def report_scale(systems: list[System], load: Load, seconds: int, rounds: int) -> None:
-    """Compares each cluster with one Redis server, and each distant broker with a local one."""
+    """Compares each cluster with one Redis server, each distant broker with a local one, and each secured one with an open one."""
 
     def pair(system: System, reference: str) -> tuple[Result, Result]:
         other = dataclasses.replace(system, broker=reference)
         return measure(system, load, seconds, rounds), measure(other, load, seconds, rounds)
 
+    if secured := [system for system in systems if system.broker in SECURED]:
+        print()
+        print_header("CPU µs, against no security", "p50, ms", "p99, ms")
+        for system in secured:
+            result, plain = pair(system, SECURED[system.broker])
+            print_row(system, *(cell(result[name], plain[name]) for name in ("servers", "p50_ms", "p99_ms")))
     if clusters := [system for system in systems if system.broker in SHARDS]:
         print()
         print_header("Function calls per publish, against one Redis", "Busiest shard's CPU µs per delivery, against one Redis")
@@ -162,8 +167,6 @@ def main() -> None:
     options = parser.parse_args()
     if options.update_docs and options.systems:
         parser.error("--update-docs needs the default systems")
-    # The client library must not look for Google's metadata server.
-    os.environ["GCE_METADATA_HOST"] = f"127.0.0.1:{free_port()}"
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     is_complete = True
     for name in options.scenarios:

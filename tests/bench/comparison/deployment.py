@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import json
+import os
 import pathlib
 import re
 import subprocess
@@ -14,16 +15,29 @@ from collections.abc import Callable, Iterator
 from programs import go_program
 from relay import delaying_relay
 from servers import BINARY, Failed, Process, Redis, free_port, landline
-from support import Postgres, wait_until
+from support import Postgres, http_status, wait_until
 
-from .systems import start_nats, wait_until_ready
+from .systems import secure, start_baseline, start_nats, wait_until_ready
 from .target import Target, cpu_seconds
 
-LOCAL = ["nats", "nats-no-sync", "embedded", "redis", "postgres"]
+BROKERS = ["embedded", "redis", "postgres"]
+LOCAL = ["nats", "nats-no-sync", *BROKERS]
 SHARDS = {"cluster3": 3, "cluster6": 6}
 # Each distant system, and the same system without the delay. The last has a local primary and a distant synchronous standby.
 DISTANT = {"redis-far": "redis", "postgres-far": "postgres", "postgres-standby-far": "postgres"}
-SYSTEMS = [*LOCAL, *SHARDS, *DISTANT]
+# Each system with TLS, authentication and quotas, and the same system without them.
+SECURED = {f"{broker}-secured": broker for broker in BROKERS}
+# These are also secured. They keep three copies, and confirm a write when two have it.
+REPLICATED = ["nats-replicated", "postgres-replicated"]
+SYSTEMS = [*LOCAL, "baseline", *SECURED, *REPLICATED, *SHARDS, *DISTANT]
+# The load reaches none of these limits.
+QUOTAS = {
+    "LIMIT_BACKLOG_BYTES": "100GB",
+    "LIMIT_TOPICS": "10000",
+    "LIMIT_SUBSCRIPTIONS": "10000",
+    "LIMIT_REQUESTS_PER_SECOND": "1000000",
+    "LIMIT_PUBLISH_BYTES_PER_SECOND": "1GB",
+}
 ROUND_TRIP_MS = 2.5
 Result = dict[str, float]
 
@@ -34,6 +48,10 @@ class Load:
     subscriptions: int = 3
     rate: int = 300
     feature: str = ""
+    # The embedded broker always has one node.
+    nodes: int = 2
+    # Per subscription, each to another node.
+    streams: int = 1
 
 
 @dataclasses.dataclass(frozen=True)
@@ -44,6 +62,10 @@ class System:
     @property
     def is_nats(self) -> bool:
         return self.broker.startswith("nats")
+
+    @property
+    def is_secured(self) -> bool:
+        return self.broker in (*SECURED, *REPLICATED)
 
     def __str__(self) -> str:
         return self.broker + ("" if self.binary == BINARY else ", before")
@@ -62,22 +84,70 @@ class Deployment(contextlib.ExitStack):
 
     def start(self, system: System, load: Load) -> None:
         self.directory = pathlib.Path(self.enter_context(tempfile.TemporaryDirectory()))
-        # A database's primary, or each shard.
+        # A database's primary and its local standbys, or each shard.
         self.broker_pids: list[int] = []
         self.broker_calls: Callable[[], int] = lambda: 0
-        if system.is_nats:
-            self.nodes = [start_nats(self.directory, fsync=system.broker == "nats")]
-            self.callback(self.nodes[0].kill)
-            endpoints = f"nats://127.0.0.1:{self.nodes[0].port}"
-        else:
-            url = self.start_broker(system.broker)
-            self.nodes = [self.start_node(system.binary, url) for _ in range(1 if system.broker == "embedded" else 2)]
-            endpoints = ",".join(f"127.0.0.1:{node.port}" for node in self.nodes)
-        flags = {"endpoints": endpoints, "topics": load.topics, "subscriptions": load.subscriptions, "feature": load.feature}
+        self.nodes: list[Process] = []
+        settings = self.secure() if system.is_secured else {}
+        flags = self.start_nats(system, settings) if system.is_nats else self.start_landline(system, settings, load.nodes)
+
+        flags |= {"topics": load.topics, "subscriptions": load.subscriptions, "feature": load.feature, "streams": load.streams}
         command = [str(go_program("tests/clients/go/manytopics")), *(f"-{name}={value}" for name, value in flags.items())]
-        self.client = self.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True))
+        # The client library must not look for Google's metadata server.
+        environment = os.environ | {"GCE_METADATA_HOST": f"127.0.0.1:{free_port()}"}
+        environment["SSL_CERT_FILE"] = settings.get("TLS_CERT_FILE", "")
+        client = subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        self.client = self.enter_context(client)
         self.callback(self.client.kill)
         self.read_line()
+
+    def secure(self) -> dict[str, str]:
+        """The settings of a secured node. Like an application, the client has a role and is not an administrator."""
+        settings = secure(self.directory)
+        binding = {"role": "roles/pubsub.editor", "members": [settings.pop("AUTH_ADMINS")]}
+        policy = self.directory / "policy.json"
+        policy.write_text(json.dumps({"projects": {"many": [binding]}}), "utf-8")
+        return settings | QUOTAS | {"AUTH_POLICY_FILE": str(policy)}
+
+    def add_node(self, node: Process) -> None:
+        self.callback(node.kill)
+        self.nodes.append(node)
+
+    def start_nats(self, system: System, settings: dict[str, str]) -> dict[str, object]:
+        """Returns the flags of the load program."""
+        if system.broker not in REPLICATED:
+            self.add_node(start_nats(self.directory, fsync=system.broker == "nats"))
+            return {"endpoints": f"nats://127.0.0.1:{self.nodes[0].port}"}
+
+        routes = [f"127.0.0.1:{free_port()}" for _ in range(3)]
+        monitors = [f"127.0.0.1:{free_port()}" for _ in routes]
+        for number, route in enumerate(routes):
+            config = f"""
+                server_name: server-{number}
+                http: "{monitors[number]}"
+                tls {{ cert_file: "{settings["TLS_CERT_FILE"]}", key_file: "{settings["TLS_KEY_FILE"]}" }}
+                authorization {{ user: bench, password: bench }}
+                cluster {{ name: bench, listen: "{route}", routes: {json.dumps([f"nats://{peer}" for peer in routes])} }}
+            """
+            self.add_node(start_nats(self.directory / str(number), fsync=True, settings=config))
+
+        wait_until(lambda: all(http_status(f"http://{monitor}/healthz") == 200 for monitor in monitors), "the NATS cluster")
+        return {"endpoints": ",".join(f"nats://bench:bench@127.0.0.1:{node.port}" for node in self.nodes), "replicas": 3}
+
+    def start_landline(self, system: System, settings: dict[str, str], nodes: int) -> dict[str, object]:
+        """Returns the flags of the load program."""
+        broker = SECURED.get(system.broker, system.broker)
+        if broker == "baseline":
+            self.add_node(start_baseline(system.binary))
+        else:
+            url = self.start_broker(broker)
+            durability = {"DURABILITY": "replicas:1"} if broker in REPLICATED else {}
+            for _ in range(1 if broker == "embedded" else nodes):
+                self.add_node(landline(url, settings | durability, binary=system.binary))
+                wait_until_ready(Target(self.nodes[-1], self.directory, tls=system.is_secured))
+
+        endpoints = ",".join(f"127.0.0.1:{node.port}" for node in self.nodes)
+        return {"endpoints": endpoints, "key-file": self.directory / "key.json" if system.is_secured else ""}
 
     def start_broker(self, name: str) -> str:
         """Returns the broker's URL."""
@@ -90,7 +160,9 @@ class Deployment(contextlib.ExitStack):
             return f"redis://127.0.0.1:{distant(port) if name == 'redis-far' else port}"
         primary = self.start_postgres()
         if name == "postgres-standby-far":
-            self.start_standby(primary)
+            self.start_standbys(primary, distant(primary.port), 1)
+        elif name in REPLICATED:
+            self.broker_pids += self.start_standbys(primary, primary.port, 2)
         return f"postgres://postgres@127.0.0.1:{distant(primary.port) if name == 'postgres-far' else primary.port}/postgres"
 
     def start_redis(self, options_by_server: list[list[str]]) -> list[Redis]:
@@ -118,18 +190,18 @@ class Deployment(contextlib.ExitStack):
         self.broker_calls = lambda: int(postgres.sql("SELECT sum(calls) FROM pg_stat_statements(false)"))
         return postgres
 
-    def start_standby(self, primary: Postgres) -> None:
-        standby = Postgres(free_port(), self.directory / "standby.log", primary_port=distant(primary.port))
-        self.callback(standby.kill)
-        primary.sql("ALTER SYSTEM SET synchronous_standby_names = '*'")
-        primary.sql("SELECT pg_reload_conf()")
-        wait_until(lambda: primary.sql("SELECT sync_state FROM pg_stat_replication") == "sync", "the standby")
+    def start_standbys(self, primary: Postgres, port: int, count: int) -> list[int]:
+        """Starts standbys that reach the primary at `port`, and returns their process IDs."""
+        pids = []
+        for _ in range(count):
+            standby = Postgres(free_port(), self.directory / "standby.log", primary_port=port)
+            self.callback(standby.kill)
+            pids.append(standby.process.pid)
 
-    def start_node(self, binary: pathlib.Path, url: str) -> Process:
-        node = landline(url, binary=binary)
-        self.callback(node.kill)
-        wait_until_ready(Target(node, self.directory))
-        return node
+        primary.sql("ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 (*)'")
+        primary.sql("SELECT pg_reload_conf()")
+        wait_until(lambda: primary.sql("SELECT sync_state FROM pg_stat_replication").count("quorum") == count, "the standbys")
+        return pids
 
     def read_line(self) -> str:
         line = self.client.stdout.readline() if self.client.stdout else ""

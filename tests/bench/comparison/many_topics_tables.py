@@ -2,9 +2,9 @@
 
 from collections.abc import Callable
 
-from .deployment import DISTANT, ROUND_TRIP_MS, SHARDS, SYSTEMS, Result
+from .deployment import DISTANT, ROUND_TRIP_MS, SECURED, SHARDS, SYSTEMS, Result
 from .markdown import number, table
-from .systems import FSYNC, NATS, NATS_SYNC, POSTGRES, REDIS
+from .systems import BASELINE, FSYNC, NATS, NATS_SYNC, POSTGRES, REDIS
 
 TITLES = {
     "nats": NATS_SYNC,
@@ -12,6 +12,12 @@ TITLES = {
     "embedded": FSYNC,
     "redis": REDIS,
     "postgres": POSTGRES,
+    "baseline": BASELINE,
+    "embedded-secured": "Embedded, secured",
+    "redis-secured": "Redis, secured",
+    "postgres-secured": "PostgreSQL, secured",
+    "nats-replicated": "NATS, secured, three replicas",
+    "postgres-replicated": "PostgreSQL, secured, two standbys",
     **{name: f"Redis Cluster, {count} shards" for name, count in SHARDS.items()},
     "redis-far": f"Redis, {ROUND_TRIP_MS} ms away",
     "postgres-far": f"PostgreSQL, {ROUND_TRIP_MS} ms away",
@@ -27,6 +33,8 @@ def base(results: dict[str, Result]) -> str:
         note = ""
         if name in SHARDS:
             note = f"Busiest shard at {result['busiest_shard'] / results['redis']['busiest_shard']:.2f} of one server's CPU time"
+        elif name in SECURED:
+            note = f"{result['servers'] / results[SECURED[name]]['servers']:.2f} times the CPU time without security"
         elif name in DISTANT:
             note = f"{(result['p50_ms'] - results[DISTANT[name]]['p50_ms']) / ROUND_TRIP_MS:.1f} round trips added to p50"
         broker = [number(result["broker"]), f"{result['calls']:.1f}"] if result["broker"] else ["", ""]

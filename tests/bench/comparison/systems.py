@@ -21,10 +21,16 @@ BROKERS = (FSYNC, REDIS, POSTGRES)
 ALL = (BASELINE, NO_SYNC, NATS, FSYNC, NATS_SYNC, REDIS, POSTGRES)
 
 
-def start_nats(directory: pathlib.Path, fsync: bool) -> Process:
+def start_nats(directory: pathlib.Path, fsync: bool, settings: str = "") -> Process:
+    directory.mkdir(exist_ok=True)
     config, sync = directory / "nats.conf", "sync_interval: always" if fsync else ""
-    config.write_text(f'jetstream {{\n store_dir: "{directory}"\n {sync}\n}}\n')
+    config.write_text(f'jetstream {{\n store_dir: "{directory}"\n {sync}\n}}\n{settings}')
     return Process([str(nats_server()), "-a", "127.0.0.1", "-p", "PORT", "-c", str(config)])
+
+
+def start_baseline(binary: pathlib.Path = BINARY) -> Process:
+    """Landline's gRPC server with services that store nothing."""
+    return Process([str(binary), "floor"], {"CONNECTORS_GCP_PORT": "PORT", "CONNECTORS_GCP_BIND": "127.0.0.1"})
 
 
 def secure(directory: pathlib.Path) -> dict[str, str]:
@@ -41,6 +47,8 @@ def secure(directory: pathlib.Path) -> dict[str, str]:
         " -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
     )
     key = [str(BINARY), "keys", "create", "--out=key.json", "--email=bench@bench.example"]
+    # Clients sign their own tokens, so nothing listens at the key's token endpoint.
+    key += [f"--endpoint=https://127.0.0.1:{free_port()}"]
     for command in (certificate.split(), key + [f"--set={name}={value}" for name, value in settings.items()]):
         subprocess.run(command, cwd=directory, check=True, capture_output=True)
     return settings
@@ -62,7 +70,7 @@ class Systems(contextlib.ExitStack):
             directory = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
             broker_pid = None
             if name == BASELINE:
-                server = Process([str(BINARY), "floor"], {"CONNECTORS_GCP_PORT": "PORT", "CONNECTORS_GCP_BIND": "127.0.0.1"})
+                server = start_baseline()
             elif name in (NATS, NATS_SYNC):
                 server = start_nats(directory, fsync=name == NATS_SYNC)
             else:

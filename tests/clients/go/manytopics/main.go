@@ -21,10 +21,13 @@ const clientCount = 8
 
 var (
 	ctx       = context.Background()
-	endpoints = flag.String("endpoints", "", "addresses of the nodes, separated by commas, or a nats:// URL")
+	endpoints = flag.String("endpoints", "", "addresses of the nodes or nats:// URLs, separated by commas")
 	topics    = flag.Int("topics", 200, "number of topics")
 	fanout    = flag.Int("subscriptions", 3, "subscriptions per topic")
-	feature   = flag.String("feature", "", "ordering, exactly-once or push; Landline only")
+	feature   = flag.String("feature", "", "ordering, exactly-once, push, or filter, which turns the topics into tenants of one topic; Landline only")
+	streams   = flag.Int("streams", 1, "streams per subscription, each from another client; Landline only")
+	keyFile   = flag.String("key-file", "", "a service account key, which turns on TLS; Landline only")
+	replicas  = flag.Int("replicas", 1, "copies of each stream; NATS only")
 )
 
 // A system under test.
@@ -49,7 +52,7 @@ func main() {
 	flag.Parse()
 	load := &load{}
 	if strings.HasPrefix(*endpoints, "nats://") {
-		load.system = connectNATS(*endpoints)
+		load.system = connectNATS(strings.Split(*endpoints, ","))
 	} else {
 		load.system = connectPubSub(strings.Split(*endpoints, ","))
 	}

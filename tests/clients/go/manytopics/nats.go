@@ -11,10 +11,10 @@ import (
 // A stream for each topic, and a durable pull consumer for each subscription.
 type jetStream [clientCount]jetstream.JetStream
 
-func connectNATS(url string) system {
+func connectNATS(urls []string) system {
 	var clients jetStream
 	for n := range clients {
-		clients[n] = must(jetstream.New(must(nats.Connect(url)), jetstream.WithDefaultTimeout(30*time.Second)))
+		clients[n] = must(jetstream.New(must(nats.Connect(urls[n%len(urls)])), jetstream.WithDefaultTimeout(30*time.Second)))
 	}
 	return &clients
 }
@@ -22,7 +22,7 @@ func connectNATS(url string) system {
 func subject(topic int) string { return fmt.Sprint("topic-", topic) }
 
 func (j *jetStream) create(topic int, receive func(int, []byte)) {
-	must(j[topic%clientCount].CreateStream(ctx, jetstream.StreamConfig{Name: subject(topic)}))
+	must(j[topic%clientCount].CreateStream(ctx, jetstream.StreamConfig{Name: subject(topic), Replicas: *replicas}))
 	for subscription := range *fanout {
 		config := jetstream.ConsumerConfig{Durable: fmt.Sprint("consumer-", subscription), AckPolicy: jetstream.AckExplicitPolicy}
 		consumer := must(j[(topic+1+subscription)%clientCount].CreateConsumer(ctx, subject(topic), config))

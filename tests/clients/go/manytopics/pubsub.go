@@ -11,6 +11,7 @@ import (
 
 	"cloud.google.com/go/pubsub/v2"
 	pb "cloud.google.com/go/pubsub/v2/apiv1/pubsubpb"
+	"google.golang.org/api/option"
 )
 
 const (
@@ -31,23 +32,45 @@ func connectPubSub(nodes []string) system {
 	p := &pubSub{routes: http.NewServeMux(), address: listener.Addr()}
 	go func() { check(http.Serve(listener, p.routes)) }()
 	for n := range p.clients {
-		check(os.Setenv("PUBSUB_EMULATOR_HOST", nodes[n%len(nodes)]))
-		p.clients[n] = must(pubsub.NewClient(ctx, project))
+		p.clients[n] = newClient(nodes[n%len(nodes)])
+	}
+	if *feature == "filter" {
+		must(p.clients[0].TopicAdminClient.CreateTopic(ctx, &pb.Topic{Name: topicName(0)}))
 	}
 	return p
 }
 
-func topicName(topic int) string { return fmt.Sprintf("projects/%s/topics/topic-%d", project, topic) }
+func newClient(node string) *pubsub.Client {
+	if *keyFile == "" {
+		check(os.Setenv("PUBSUB_EMULATOR_HOST", node))
+		return must(pubsub.NewClient(ctx, project))
+	}
+
+	check(os.Unsetenv("PUBSUB_EMULATOR_HOST"))
+	return must(pubsub.NewClient(ctx, project, option.WithEndpoint(node), option.WithAuthCredentialsFile(option.ServiceAccount, *keyFile)))
+}
+
+func topicName(topic int) string {
+	if *feature == "filter" {
+		topic = 0
+	}
+	return fmt.Sprintf("projects/%s/topics/topic-%d", project, topic)
+}
 
 func (p *pubSub) create(topic int, receive func(int, []byte)) {
 	owner := p.clients[topic%clientCount]
-	must(owner.TopicAdminClient.CreateTopic(ctx, &pb.Topic{Name: topicName(topic)}))
+	if *feature != "filter" {
+		must(owner.TopicAdminClient.CreateTopic(ctx, &pb.Topic{Name: topicName(topic)}))
+	}
 	for subscription := range *fanout {
 		config := &pb.Subscription{
 			Name:                      fmt.Sprintf("projects/%s/subscriptions/topic-%d-%d", project, topic, subscription),
 			Topic:                     topicName(topic),
 			EnableMessageOrdering:     *feature == "ordering",
 			EnableExactlyOnceDelivery: *feature == "exactly-once",
+		}
+		if *feature == "filter" {
+			config.Filter = fmt.Sprintf(`attributes.tenant = "%d"`, topic)
 		}
 		if *feature == "push" {
 			config.PushConfig = p.endpoint(config.Name, func(data []byte) { receive(subscription, data) })
@@ -56,13 +79,15 @@ func (p *pubSub) create(topic int, receive func(int, []byte)) {
 		if config.PushConfig != nil {
 			continue
 		}
-		subscriber := p.clients[(topic+1+subscription)%clientCount].Subscriber(config.Name)
-		go func() {
-			check(subscriber.Receive(ctx, func(_ context.Context, message *pubsub.Message) {
-				receive(subscription, message.Data)
-				message.Ack()
-			}))
-		}()
+		for stream := range *streams {
+			subscriber := p.clients[(topic+1+subscription+stream)%clientCount].Subscriber(config.Name)
+			go func() {
+				check(subscriber.Receive(ctx, func(_ context.Context, message *pubsub.Message) {
+					receive(subscription, message.Data)
+					message.Ack()
+				}))
+			}()
+		}
 	}
 }
 
@@ -81,6 +106,9 @@ func (p *pubSub) publish(topic int, data []byte) error {
 	message := &pb.PubsubMessage{Data: data}
 	if *feature == "ordering" {
 		message.OrderingKey = fmt.Sprint("key-", random.IntN(keysPerTopic))
+	}
+	if *feature == "filter" {
+		message.Attributes = map[string]string{"tenant": fmt.Sprint(topic)}
 	}
 	request := &pb.PublishRequest{Topic: topicName(topic), Messages: []*pb.PubsubMessage{message}}
 	_, err := p.clients[topic%clientCount].TopicAdminClient.Publish(ctx, request)
