@@ -26,6 +26,7 @@ mod keys;
 mod leasing;
 mod library;
 mod maintenance;
+mod merge;
 mod node;
 mod permits;
 mod publishing;

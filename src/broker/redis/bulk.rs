@@ -2,7 +2,6 @@
 
 mod export;
 mod import;
-mod merge;
 
 use std::sync::Arc;
 

@@ -6,10 +6,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use redis::{Value, cmd};
 
-use super::{
-    merge::{Copies, Index, Merge, Publish},
-    unexpected,
-};
+use super::unexpected;
 use crate::broker::{
     EngineError,
     bulk::{Attempts, BATCH_BYTES, BATCH_MESSAGES, Batch, Export, Holder, Members, Scope},
@@ -20,6 +17,7 @@ use crate::broker::{
         codec::{Reader, foreign_data},
         keys,
         keys::topic_key,
+        merge::{Copies, Index, Merge, Publish},
         node::Node,
     },
 };
@@ -100,7 +98,7 @@ impl Exporter {
         let topic = topic_key(&scope.topic);
         let log = Index::new(Holder::Topic, topic.clone(), keys::index(&topic));
         // The topic's clock can be ahead of the server's. Its state begins with the last ID and the last publish time.
-        let state = log.read(&node, vec![cmd("HGET").arg(&topic).arg("s").clone()]).await?;
+        let state = log.read(&node.executor, vec![cmd("HGET").arg(&topic).arg("s").clone()]).await?;
         let last_ms = match state.first() {
             Some(Value::BulkString(state)) => Reader(state.get(8..).unwrap_or_default()).u64()?,
             _ => 0,
@@ -129,12 +127,12 @@ impl Exporter {
     async fn read_batch(&mut self) -> Result<Option<Batch>, EngineError> {
         let mut merge = match self.merge.take() {
             Some(merge) => merge,
-            None => Merge::new(&self.node, &mut self.indexes, self.exported, self.until_ms).await?,
+            None => Merge::new(&self.node.executor, &mut self.indexes, self.exported, self.until_ms).await?,
         };
         let (mut publishes, mut entries) = (BTreeMap::new(), BTreeMap::<usize, Vec<Entry>>::new());
         let (mut messages, mut bytes) = (0, 0);
         while publishes.len() < BATCH_PUBLISHES && messages < BATCH_MESSAGES && bytes < BATCH_BYTES {
-            let Some((publish, copies)) = merge.next(&self.node, &self.indexes).await? else { break };
+            let Some((publish, copies)) = merge.next(&self.node.executor, &self.indexes).await? else { break };
             messages += size(&copies, |entry| entry.count.into());
             bytes += size(&copies, |entry| entry.bytes as usize);
             publishes.insert(publish, Combined::default());
@@ -167,7 +165,7 @@ impl Exporter {
 
         // This comes last, because it also checks that no seek has rebuilt the index.
         let gets = entries.iter().map(|entry| cmd("GET").arg(entry.payload_key(&index.key)).clone()).collect();
-        let payloads = index.read(&self.node, gets).await?;
+        let payloads = index.read(&self.node.executor, gets).await?;
 
         for (at, (entry, payload)) in entries.iter().zip(payloads).enumerate() {
             // Otherwise the chunk was acknowledged or has expired.

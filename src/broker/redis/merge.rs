@@ -10,7 +10,7 @@ use redis::{Cmd, Value, cmd};
 use crate::broker::{
     EngineError,
     bulk::Holder,
-    redis::{calls::Values, chunk::Entry, codec::foreign_data, node::Node},
+    redis::{calls::Values, chunk::Entry, codec::foreign_data, executor::Executor},
 };
 
 const PAGE_ENTRIES: usize = 256;
@@ -20,6 +20,8 @@ pub type Publish = (u64, u64);
 /// The entries of one publish, each with the number of its index.
 pub type Copies = Vec<(usize, Entry)>;
 
+type Selector = Box<dyn Fn(Entry) -> Option<Entry> + Send + Sync>;
+
 pub struct Index {
     /// [`Holder::Unacked`] for a queue, and [`Holder::Topic`] for the topic's log.
     pub holder: Holder,
@@ -28,24 +30,30 @@ pub struct Index {
     stream: String,
     /// The seek that last rebuilt a queue's index.
     generation: Value,
+    select: Selector,
 }
 
 impl Index {
     pub fn new(holder: Holder, key: String, stream: String) -> Self {
-        Self { holder, stream, key, generation: Value::Nil }
+        Self { holder, stream, key, generation: Value::Nil, select: Box::new(|entry| Some(entry.without_details())) }
+    }
+
+    /// Limits the merge to the entries that `select` returns. Unlike by default, they keep their details.
+    pub fn selecting(self, select: impl Fn(Entry) -> Option<Entry> + Send + Sync + 'static) -> Self {
+        Self { select: Box::new(select), ..self }
     }
 
     /// Returns the responses to some commands, and the generation after them.
-    async fn call(&self, node: &Node, mut commands: Vec<Cmd>) -> Result<(Vec<Value>, Value), EngineError> {
+    async fn call(&self, executor: &Executor, mut commands: Vec<Cmd>) -> Result<(Vec<Value>, Value), EngineError> {
         commands.push(cmd("HGET").arg(&self.key).arg("sp").clone());
-        let mut values = node.executor.query_all(&self.key, commands).await?;
+        let mut values = executor.query_all(&self.key, commands).await?;
         let generation = values.pop().unwrap_or(Value::Nil);
         Ok((values, generation))
     }
 
     /// Runs commands. Fails with [`EngineError::Stale`] if the index was rebuilt after the first pass began.
-    pub async fn read(&self, node: &Node, commands: Vec<Cmd>) -> Result<Vec<Value>, EngineError> {
-        let (values, generation) = self.call(node, commands).await?;
+    pub async fn read(&self, executor: &Executor, commands: Vec<Cmd>) -> Result<Vec<Value>, EngineError> {
+        let (values, generation) = self.call(executor, commands).await?;
         if generation == self.generation { Ok(values) } else { Err(EngineError::Stale) }
     }
 
@@ -57,9 +65,9 @@ impl Index {
             .collect()
     }
 
-    async fn page(&self, node: &Node, from: &str, to: &str) -> Result<Vec<(String, Entry)>, EngineError> {
+    async fn page(&self, executor: &Executor, from: &str, to: &str) -> Result<Vec<(String, Entry)>, EngineError> {
         let range = cmd("XRANGE").arg(&self.stream).arg(from).arg(to).arg("COUNT").arg(PAGE_ENTRIES).clone();
-        self.decode(self.read(node, vec![range]).await?)
+        self.decode(self.read(executor, vec![range]).await?)
     }
 }
 
@@ -80,17 +88,18 @@ pub struct Merge {
 
 impl Merge {
     /// Makes the first pass. The merge covers the publishes after `after` and up to a time.
-    pub async fn new(node: &Node, indexes: &mut [Index], after: Publish, until_ms: u64) -> Result<Self, EngineError> {
+    pub async fn new(executor: &Executor, indexes: &mut [Index], after: Publish, until_ms: u64) -> Result<Self, EngineError> {
         let mut merge = Self { pages: Vec::new(), loaded: BTreeMap::new(), after, until_ms };
         for (number, index) in indexes.iter_mut().enumerate() {
-            index.generation = index.call(node, Vec::new()).await?.1;
+            index.generation = index.call(executor, Vec::new()).await?.1;
             let newest = cmd("XREVRANGE").arg(&index.stream).arg("+").arg("-").arg("COUNT").arg(1).clone();
-            let Some((end, _)) = index.decode(index.read(node, vec![newest]).await?)?.pop() else { continue };
+            let Some((end, _)) = index.decode(index.read(executor, vec![newest]).await?)?.pop() else { continue };
             let mut from = String::from("-");
             loop {
-                let mut entries = index.page(node, &from, &end).await?;
-                let oldest = entries.iter().filter_map(|(_, entry)| merge.covered(entry)).min();
-                let Some((to, _)) = entries.pop() else { break };
+                let entries = index.page(executor, &from, &end).await?;
+                let Some(to) = entries.last().map(|(id, _)| id.clone()) else { break };
+
+                let oldest = entries.into_iter().filter_map(|(_, entry)| merge.covered(&(index.select)(entry)?)).min();
                 let from = std::mem::replace(&mut from, format!("({to}"));
                 merge.pages.extend(oldest.map(|oldest| Page { oldest, index: number, from, to }));
             }
@@ -103,15 +112,17 @@ impl Merge {
         Some((entry.publish_ms, entry.first_id)).filter(|publish| *publish > self.after && publish.0 <= self.until_ms)
     }
 
-    pub async fn next(&mut self, node: &Node, indexes: &[Index]) -> Result<Option<(Publish, Copies)>, EngineError> {
+    pub async fn next(&mut self, executor: &Executor, indexes: &[Index]) -> Result<Option<(Publish, Copies)>, EngineError> {
         loop {
             let first = self.loaded.keys().next().copied();
             let Some(page) = self.pages.pop_if(|page| first.is_none_or(|first| page.oldest <= first)) else {
                 return Ok(self.loaded.pop_first());
             };
-            for (_, entry) in indexes[page.index].page(node, &page.from, &page.to).await? {
-                if let Some(publish) = self.covered(&entry) {
-                    self.loaded.entry(publish).or_default().push((page.index, entry.without_details()));
+            for (_, entry) in indexes[page.index].page(executor, &page.from, &page.to).await? {
+                if let Some(publish) = self.covered(&entry)
+                    && let Some(entry) = (indexes[page.index].select)(entry)
+                {
+                    self.loaded.entry(publish).or_default().push((page.index, entry));
                 }
             }
         }
