@@ -75,14 +75,6 @@ pub fn payload(base: &str, id: u64) -> String {
     format!("{base}:p:{id:016x}")
 }
 
-pub fn plan(queue: &str, name: &str) -> String {
-    format!("{queue}:sg:{name}")
-}
-
-pub fn plan_unused(queue: &str, name: &str) -> String {
-    plan(queue, name) + ":d"
-}
-
 pub fn snapshot_name(id: u64) -> String {
     format!("{id:x}")
 }

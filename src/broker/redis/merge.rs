@@ -20,7 +20,7 @@ pub type Publish = (u64, u64);
 /// The entries of one publish, each with the number of its index.
 pub type Copies = Vec<(usize, Entry)>;
 
-type Selector = Box<dyn Fn(Entry) -> Option<Entry> + Send + Sync>;
+type Selector = Box<dyn Fn(&Entry) -> bool + Send + Sync>;
 
 pub struct Index {
     /// [`Holder::Unacked`] for a queue, and [`Holder::Topic`] for the topic's log.
@@ -30,17 +30,24 @@ pub struct Index {
     stream: String,
     /// The seek that last rebuilt a queue's index.
     generation: Value,
-    select: Selector,
+    selector: Option<Selector>,
 }
 
 impl Index {
     pub fn new(holder: Holder, key: String, stream: String) -> Self {
-        Self { holder, stream, key, generation: Value::Nil, select: Box::new(|entry| Some(entry.without_details())) }
+        Self { holder, stream, key, generation: Value::Nil, selector: None }
     }
 
-    /// Limits the merge to the entries that `select` returns. Unlike by default, they keep their details.
-    pub fn selecting(self, select: impl Fn(Entry) -> Option<Entry> + Send + Sync + 'static) -> Self {
-        Self { select: Box::new(select), ..self }
+    /// Limits the merge to some entries. They keep their details, which are otherwise dropped to save memory.
+    pub fn selecting(self, selector: impl Fn(&Entry) -> bool + Send + Sync + 'static) -> Self {
+        Self { selector: Some(Box::new(selector)), ..self }
+    }
+
+    fn select(&self, entry: Entry) -> Option<Entry> {
+        match &self.selector {
+            Some(selector) => selector(&entry).then_some(entry),
+            None => Some(entry.without_details()),
+        }
     }
 
     /// Returns the responses to some commands, and the generation after them.
@@ -99,7 +106,7 @@ impl Merge {
                 let entries = index.page(executor, &from, &end).await?;
                 let Some(to) = entries.last().map(|(id, _)| id.clone()) else { break };
 
-                let oldest = entries.into_iter().filter_map(|(_, entry)| merge.covered(&(index.select)(entry)?)).min();
+                let oldest = entries.into_iter().filter_map(|(_, entry)| merge.covered(&index.select(entry)?)).min();
                 let from = std::mem::replace(&mut from, format!("({to}"));
                 merge.pages.extend(oldest.map(|oldest| Page { oldest, index: number, from, to }));
             }
@@ -120,7 +127,7 @@ impl Merge {
             };
             for (_, entry) in indexes[page.index].page(executor, &page.from, &page.to).await? {
                 if let Some(publish) = self.covered(&entry)
-                    && let Some(entry) = (indexes[page.index].select)(entry)
+                    && let Some(entry) = indexes[page.index].select(entry)
                 {
                     self.loaded.entry(publish).or_default().push((page.index, entry));
                 }

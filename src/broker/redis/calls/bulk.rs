@@ -36,6 +36,10 @@ impl EntryState {
     pub fn is_retained(&self, index: usize) -> bool {
         self.letters[index] == b'A'
     }
+
+    pub fn is_stored(&self, index: usize) -> bool {
+        self.is_unacked(index) || self.is_retained(index)
+    }
 }
 
 impl Response for EntryState {

@@ -1,9 +1,16 @@
 //! Seeks and snapshots. Only the call that makes one take effect needs the replicas: it fails if an earlier step was lost.
 
 use bytes::Bytes;
+use redis::Cmd;
 
-use super::{Permit, Progress, Response, Updated, Values, call, response};
-use crate::broker::{EngineError, redis::codec::Set};
+use super::{Argument, Permit, Progress, Response, Updated, Values, call, response};
+use crate::broker::{
+    EngineError,
+    redis::{
+        chunk::Entry,
+        codec::{Part, Set},
+    },
+};
 
 call! {
     pub struct ReadRetention<'a> {
@@ -61,7 +68,7 @@ call! {
         /// Another seek of this age is replaced.
         pub max_age_ms: u64,
     }
-    function: "landline_survey",
+    function: "landline_hold_index",
     response: Updated<Option<HeldIndex>>,
     on_lost_response: Retry,
     replicas: NotAwaited,
@@ -70,23 +77,22 @@ call! {
 response! {
     pub struct HeldIndex {
         pub next_seq: u64,
-        pub cursor: u64,
-        pub skip: u64,
+        /// No message from this sequence on has been delivered or acknowledged.
+        pub first_untouched: u64,
+        /// Every seek changes it.
+        pub barrier: u64,
         pub retain: bool,
         pub retention_ms: u64,
-        pub trim: u64,
-        /// The unacknowledged messages of each chunk that the cursor has reached.
-        /// `None` if they must be read with [`ListStarted`].
-        pub started: Option<Vec<(u64, Option<Set>)>>,
-        /// The first IDs of the chunks that were put after the snapshot's survey.
+        /// The first IDs of the chunks that were put after the snapshot had begun.
         pub late: Vec<u64>,
     }
 }
 
 call! {
-    /// Returns whether the hold has lasted until now.
+    /// Returns whether the hold has lasted until now, and the queue still has this barrier.
     pub struct ReleaseIndex<'a> {
         pub holder: &'a str,
+        pub barrier: u64,
     }
     function: "landline_release_index",
     response: Updated<bool>,
@@ -95,10 +101,10 @@ call! {
 }
 
 call! {
-    /// Appends to a list of a plan. A seek can free memory, so this works on a full Redis.
+    /// Appends to a plan, or fails with `Stale` if its hold has ended. A seek can free memory, so this works on a full Redis.
     pub struct PushPlan<'a> {
-        pub list: &'a str,
-        pub values: &'a [Vec<u8>],
+        pub plan: &'a str,
+        pub steps: &'a [PlanStep],
     }
     function: "landline_seek_push",
     response: (),
@@ -106,11 +112,46 @@ call! {
     replicas: NotAwaited,
 }
 
+/// `plan_step` in `lua/plan.lua` decodes this.
+pub struct PlanStep(Vec<u8>);
+
+impl PlanStep {
+    /// Keeps these messages of one of the queue's own entries, and discards the rest. Both lists are sorted.
+    pub fn keep(entry: &Entry, unacked: &[u16], set_aside: &[u16]) -> Self {
+        if unacked.is_empty() && set_aside.is_empty() {
+            return Self([b"D", &entry.payload_id()[..]].concat());
+        }
+
+        let is_gone = |index: &u16| unacked.binary_search(index).is_err() && set_aside.binary_search(index).is_err();
+        let gone: Vec<u16> = (0..entry.count).filter(is_gone).collect();
+
+        let mut step = [b"K", &entry.sequence.to_le_bytes()[..]].concat();
+        for mask in [set_aside, &gone] {
+            step.push(u8::from(!mask.is_empty()));
+            if !mask.is_empty() {
+                Set::from_sorted(mask).write(&mut step);
+            }
+        }
+        Self(step)
+    }
+
+    /// Indexes a staged copy of some of an entry's messages.
+    pub fn import(entry: &Entry, copy: &Part) -> Self {
+        Self([b"I", &entry.first_id.to_le_bytes()[..], &entry.publish_ms.to_le_bytes(), &copy.description].concat())
+    }
+}
+
+impl Argument for PlanStep {
+    fn write(&self, command: &mut Cmd) {
+        self.0.write(command);
+    }
+}
+
 call! {
     /// Carries out some steps of a plan. Returns `None` if another seek has begun, or the plan has expired.
     pub struct BuildIndex<'a> {
-        /// The `next_seq` of the survey.
-        pub surveyed: u64,
+        /// The plan covers the queue's entries before this sequence.
+        pub planned_end: u64,
         /// Later entries that were published before this time count as acknowledged.
         pub floor_ms: u64,
         pub plan: &'a str,
@@ -221,23 +262,4 @@ call! {
     response: Progress,
     on_lost_response: Fail,
     replicas: Awaited,
-}
-
-call! {
-    /// Reads what is unacknowledged in some of the entries that the cursor has reached, up to the sequence `last`.
-    pub struct ListStarted {
-        pub from: u64,
-        pub last: u64,
-    }
-    function: "landline_list_started",
-    response: StartedPage,
-    on_lost_response: Retry,
-    replicas: NotAwaited,
-}
-
-response! {
-    pub struct StartedPage {
-        pub next: Option<u64>,
-        pub started: Vec<(u64, Option<Set>)>,
-    }
 }

@@ -14,20 +14,15 @@ local read_part = require('append').read_part
 local on_key = require('arguments').on_key
 local on_queue = require('arguments').on_queue
 local INFINITE = require('common').INFINITE
+local bulk = require('common').bulk
 local text_of = require('common').text_of
-local deferring = require('defer')
-local freshness = require('expiry').freshness
 local key_for = require('keys')
 local respond = require('notify').respond
 local write_back = require('notify').write_back
-local standings = require('peek').standings
 local ENTRY = require('queue').ENTRY
 local by = require('queue').by
-local get_chunk = require('queue').get_chunk
 local read_entry = require('queue').read_entry
 local drop_deliveries = require('seek').drop_deliveries
-local unacked_sets = require('seek').unacked_sets
-local from_marks = require('sets').from_marks
 local join = require('sets').join
 local pack_set = require('sets').pack_set
 local unpack_set = require('sets').unpack_set
@@ -48,6 +43,7 @@ local LEAP = 1073741824
 local MOVES_PER_CALL = 300
 local PLAN_LIFE_MS = 600000
 local PLAN = '<I8I8I8I8I8I8I8I8'
+local PLAN_KEYS = { key_for.plan_progress, key_for.plan_index, key_for.plan_gone, key_for.plan_set_aside, key_for.plan_unused }
 
 local function is_seek(holder)
     return sub(holder, 1, 1) == 's'
@@ -56,7 +52,7 @@ end
 -- A publish whose messages a survey may miss, though they are from before the snapshot, takes less; see `note_late`.
 local LATE_MS = 3600000
 
-functions.landline_survey = on_queue({
+functions.landline_hold_index = on_queue({
     'holder',
     'snapshot:optional',
     'boundary:number',
@@ -64,15 +60,6 @@ functions.landline_survey = on_queue({
 }, function(q, request)
     if q.detached then return redis.error_reply('LLGONE the queue is detached') end
     advance(q)
-    write_back(q)
-
-    -- There can be millions of deferred messages. Unlike a snapshot, a seek need not see them all at one moment.
-    local is_paged = is_seek(request.holder) and deferring.read(q, 'du') + deferring.read(q, 'dk') > 0
-    local started = {}
-    for c, set in pairs(is_paged and {} or unacked_sets(q)) do
-        started[#started + 1] = c
-        started[#started + 1] = set and pack_set(set)
-    end
 
     local holders = key_for.holders(q.key)
     redis.call('ZREMRANGEBYSCORE', holders, '0', '0')
@@ -98,40 +85,15 @@ functions.landline_survey = on_queue({
     local packed = request.snapshot and redis.call('HGET', key_for.late_publishes(q.key), request.snapshot) or ''
     for at = 9, #packed, 8 do late[#late + 1] = (struct.unpack('<I8', packed, at)) end
 
-    q.chunks = {}
-    return respond(q, false, q.next_seq, q.cur, q.skip, q.retain, q.retention, q.trim, not is_paged and started, late)
+    local first_untouched = max(q.cur + q.skip, q.masked + 1)
+    return respond(q, false, q.next_seq, first_untouched, q.barrier, q.retain, q.retention, late)
 end)
 
--- Limits one call to some milliseconds.
-local STARTED_PER_CALL = 200
-
-functions.landline_list_started = on_queue({ 'from:number', 'last:number' }, function(q, request)
-    local rows = redis.call('XRANGE', key_for.index(q.key), text_of(request.from), text_of(request.last), 'COUNT', '64')
-    local started = {}
-    local next_from = false
-    for _, row in ipairs(rows) do
-        local e = read_entry(row)
-        local chunk = get_chunk(q, e.c)
-        if chunk then
-            local marks = standings(q, e.c, chunk)
-            local is_fresh = freshness(q, e)
-            for index = 0, e.n - 1 do marks[index] = marks[index] or is_fresh(index) or nil end
-
-            started[#started + 1] = e.c
-            started[#started + 1] = next(marks) ~= nil and pack_set(from_marks(marks, 0, e.n - 1))
-        end
-
-        next_from = e.c + e.n
-        if next_from - request.from >= STARTED_PER_CALL then break end
-    end
-    return { next_from, started }
-end)
-
-functions.landline_release_index = on_queue({ 'holder' }, function(q, request)
+functions.landline_release_index = on_queue({ 'holder', 'barrier:number' }, function(q, request)
     local lasted = redis.call('ZREM', key_for.holders(q.key), request.holder)
     q.due = q.now
     advance(q)
-    return respond(q, false, lasted)
+    return respond(q, false, lasted == 1 and q.barrier == request.barrier)
 end)
 
 local function read_plan(plan)
@@ -149,10 +111,14 @@ local function abandon_plan(q, name)
 end
 
 -- One step of a plan: `K`eep an own entry, without what counts as acknowledged until the next seek, and without what is gone for
--- good; or `I`mport.
+-- good; `D`iscard one; or `I`mport a copy. Returns the entry for the new index, if any.
 local function plan_step(q, name, text)
     local kind, at = sub(text, 1, 1), 2
-    if kind == 'N' then return nil end
+    if kind == 'D' then
+        redis.call('RPUSH', key_for.plan_unused(key_for.plan(q.key, name)), sub(text, at))
+        return nil
+    end
+
     local e
     if kind == 'K' then
         local c, some
@@ -209,7 +175,7 @@ local function catch_up(q, p, count, floor_ms)
     return #rows < count
 end
 
-functions.landline_seek_part = on_queue({ 'surveyed:number', 'floor_ms:number', 'plan', 'steps:number' }, function(q, request)
+functions.landline_seek_part = on_queue({ 'planned_end:number', 'floor_ms:number', 'plan', 'steps:number' }, function(q, request)
     if q.detached then return redis.error_reply('LLGONE the queue is detached') end
     if not redis.call('ZSCORE', key_for.holders(q.key), 's' .. request.plan) then return respond(q, false) end
 
@@ -219,7 +185,7 @@ functions.landline_seek_part = on_queue({ 'surveyed:number', 'floor_ms:number', 
         if redis.call('LLEN', plan) ~= request.steps then abandon_plan(q, request.plan) end
         local first = q.next_seq + LEAP
         p = { name = plan, first = first, next_seq = first, total = 0, stored = 0, unacked = 0, bytes = 0, masked = 0,
-            caught = request.surveyed }
+            caught = request.planned_end }
     end
 
     local steps = redis.call('LPOP', plan, text_of(MOVES_PER_CALL))
@@ -231,16 +197,17 @@ functions.landline_seek_part = on_queue({ 'surveyed:number', 'floor_ms:number', 
 
     local progress = struct.pack(PLAN, p.first, p.next_seq, p.total, p.stored, p.unacked, p.bytes, p.masked, p.caught)
     redis.call('SET', key_for.plan_progress(plan), progress)
-    for _, key in ipairs({ key_for.plan_progress, key_for.plan_index, key_for.plan_gone, key_for.plan_set_aside }) do
-        redis.call('PEXPIRE', key(plan), text_of(PLAN_LIFE_MS))
-    end
+    for _, key in ipairs(PLAN_KEYS) do redis.call('PEXPIRE', key(plan), text_of(PLAN_LIFE_MS)) end
     -- Here false would mean `None`.
     return respond(q, false, is_done and 0 or 1)
 end)
 
-functions.landline_seek_push = on_key({ 'list', 'values:list' }, function(_, request)
-    redis.call('RPUSH', request.list, unpack(request.values))
-    redis.call('PEXPIRE', request.list, text_of(PLAN_LIFE_MS))
+functions.landline_seek_push = on_key({ 'plan', 'steps:list' }, function(queue, request)
+    if not redis.call('ZSCORE', key_for.holders(queue), 's' .. request.plan) then return redis.error_reply('LLSTALE hold') end
+
+    local plan = key_for.plan(queue, request.plan)
+    bulk('RPUSH', plan, request.steps)
+    redis.call('PEXPIRE', plan, text_of(PLAN_LIFE_MS))
 end)
 
 local function take_over(from, to)

@@ -207,5 +207,4 @@ return {
     drop_deliveries = drop_deliveries,
     functions = functions,
     let_go = let_go,
-    unacked_sets = unacked_sets,
 }

@@ -10,14 +10,15 @@ use redis::{Cmd, cmd};
 
 use super::{
     Seeking,
-    survey::{COPY_BATCH, Source, Survey},
+    pages::{Page, Pages, index_of},
 };
 use crate::{
     broker::{
         EngineError, QueueRef,
         redis::{
             calls,
-            calls::{SnapshotLock, WithPayloads, set_payload},
+            calls::{HeldIndex, SnapshotLock, WithPayloads, set_payload},
+            chunk::Entry,
             executor::Writer,
             keys,
             permits::Intent,
@@ -27,7 +28,7 @@ use crate::{
     retry::Backoff,
 };
 
-/// A run starts over if it loses its lock or copies, or if a seek replaces the index that it reads.
+/// A run starts over if it loses its lock or copies, or if a seek changes the queue that it reads.
 const MAX_RUNS: usize = 10;
 const LOCK_RENEWAL: Duration = Duration::from_secs(2);
 const LOCK_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
@@ -89,9 +90,9 @@ impl Run<'_, '_> {
         let clear = calls::ClearSnapshot { snapshot: self.snapshot, run: &self.id };
         while self.seeking.executor.run(self.topic, clear).await?.has_more {}
 
-        let survey = self.seeking.survey(self.queue, &self.id, Some(self.snapshot), Some(boundary)).await?;
-        let copied = self.copy(&survey, boundary).await;
-        let was_held = self.seeking.release_index(self.queue, &self.id).await?;
+        let held = self.seeking.hold_index(self.queue, &self.id, Some(self.snapshot), Some(boundary)).await?;
+        let copied = self.copy(&held, boundary).await;
+        let was_held = self.seeking.release_index(self.queue, &self.id, &held).await?;
         let copied = copied?;
         if !was_held {
             return Err(EngineError::Stale);
@@ -101,36 +102,50 @@ impl Run<'_, '_> {
     }
 
     /// Returns the number of entries that it has added.
-    async fn copy(&self, survey: &Survey, boundary: u64) -> Result<usize, EngineError> {
+    async fn copy(&self, held: &HeldIndex, boundary: u64) -> Result<usize, EngineError> {
         let Self { seeking, queue, topic, .. } = self;
 
-        let mut wanted = Vec::new();
-        for entry in seeking.entries(&keys::index(&queue.key), &queue.key, survey.next_seq).await? {
-            if entry.first_id > boundary {
-                continue; // in the topic's log
-            }
-            let indexes: Vec<u16> = (0..entry.count).filter(|index| survey.is_unacked(entry.sequence, *index)).collect();
-            if !indexes.is_empty() {
-                wanted.push(Source { entry, indexes });
-            }
-        }
+        // The topic's log has the later messages.
+        let end = held.next_seq;
+        let index = index_of(queue).selecting(move |entry| entry.sequence < end && entry.first_id <= boundary);
+        let mut pages = Pages::new(seeking, vec![index]).await?;
 
         let mut copied = 0;
-        for sources in wanted.chunks(COPY_BATCH) {
+        while let Some(page) = pages.next().await? {
+            let unacked = self.find_unacked(&page, held).await?;
+            let entries: Vec<_> = unacked.iter().map(|(entry, _)| *entry).collect();
+            let chunks = seeking.chunks(&queue.key, &entries).await?;
+
             let mut payloads = Vec::new();
-            let mut entries = Vec::new();
-            for (source, chunk) in sources.iter().zip(seeking.chunks(&queue.key, sources.iter().map(|s| &s.entry)).await?) {
+            let mut copies = Vec::new();
+            for ((entry, indexes), chunk) in unacked.into_iter().zip(chunks) {
                 let Some(chunk) = chunk else { continue };
-                let id = seeking.executor.identity.payload_id();
-                let part = chunk.part(id, &source.indexes);
+                let part = chunk.part(seeking.executor.identity.payload_id(), &indexes);
                 payloads.push(set_payload(topic, &part));
-                entries.push(source.entry.describe(&part));
-                copied += 1;
+                copies.push(entry.describe(&part));
             }
 
-            self.add(payloads, &entries).await?;
+            self.add(payloads, &copies).await?;
+            copied += copies.len();
         }
         Ok(copied)
+    }
+
+    /// Returns entries with the indexes of their unacknowledged messages. A message that is acknowledged during the snapshot may
+    /// or may not be included.
+    async fn find_unacked<'p>(&self, page: &'p Page<'_>, held: &HeldIndex) -> Result<Vec<(&'p Entry, Vec<u16>)>, EngineError> {
+        let entries = page.entries.iter().map(|(_, entry)| entry);
+        let (touched, untouched): (Vec<_>, Vec<_>) = entries.partition(|entry| entry.sequence < held.first_untouched);
+        let states = self.seeking.states(self.queue, &touched).await?;
+
+        let mut unacked: Vec<(_, Vec<u16>)> = Vec::new();
+        for (entry, state) in touched.into_iter().zip(states) {
+            unacked.push((entry, (0..entry.count).filter(|index| state.is_unacked((*index).into())).collect()));
+        }
+        unacked.retain(|(_, indexes)| !indexes.is_empty());
+
+        unacked.extend(untouched.into_iter().map(|entry| (entry, (0..entry.count).collect())));
+        Ok(unacked)
     }
 }
 

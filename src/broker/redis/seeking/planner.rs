@@ -1,0 +1,240 @@
+//! Decides, for one page of a seek, which of the queue's own messages stay and what is copied from the topic or the snapshot.
+
+use std::collections::{HashMap, HashSet};
+
+use super::{Seeking, pages::Page};
+use crate::broker::{
+    Cutoff, EngineError, Filter,
+    bulk::Holder,
+    redis::{
+        calls,
+        calls::{EntryState, HeldIndex, PlanStep, set_payload},
+        chunk::Entry,
+        queues::view::QueueView,
+    },
+};
+
+/// Copies expire after this if the seek does not complete. `lua/plan.lua` has the same value.
+const PLAN_LIFE_MS: u64 = 600_000;
+
+/// The messages that are unacknowledged after a seek.
+pub(super) struct Wanted {
+    pub target: Target,
+    pub filter: Option<Filter>,
+    /// Adds earlier messages to those of a time.
+    pub cutoff: Option<Cutoff>,
+}
+
+pub(super) enum Target {
+    Time(u64),
+    Snapshot { name: String, boundary: u64, sealed_entries: u64 },
+}
+
+/// An entry, and the indexes of its messages that the seek still considers.
+struct Selection<'a> {
+    entry: &'a Entry,
+    ids: Vec<u64>,
+    indexes: Vec<u16>,
+}
+
+impl Selection<'_> {
+    fn selected_ids(&self) -> impl Iterator<Item = u64> {
+        self.indexes.iter().map(|index| self.ids[usize::from(*index)])
+    }
+
+    fn retain_ids(&mut self, keeps: impl Fn(u64) -> bool) {
+        self.indexes.retain(|index| keeps(self.ids[usize::from(*index)]));
+    }
+
+    /// Its place in the new index.
+    fn rank(&self) -> (u64, u64) {
+        (self.entry.publish_ms, self.selected_ids().next().unwrap_or(self.entry.first_id))
+    }
+}
+
+pub(super) struct Planner<'a> {
+    pub seeking: &'a Seeking,
+    pub queue: &'a QueueView,
+    pub topic: &'a str,
+    pub held: &'a HeldIndex,
+    pub wanted: Wanted,
+}
+
+impl Planner<'_> {
+    /// Stages the copies, and returns the steps in publish order.
+    pub async fn plan(&mut self, page: &Page<'_>) -> Result<Vec<PlanStep>, EngineError> {
+        let mut own = self.select_all(&self.queue.key, page, |holder| matches!(holder, Holder::Unacked(_))).await?;
+        let mut sources = self.select_all(self.topic, page, |holder| !matches!(holder, Holder::Unacked(_))).await?;
+        let states = self.seeking.states(self.queue, &entries_of(&own)).await?;
+
+        // Compaction may have removed the other messages, so those have to be copied.
+        for (own, state) in own.iter_mut().zip(&states) {
+            own.indexes.retain(|index| state.is_stored((*index).into()));
+        }
+
+        match self.wanted.target {
+            Target::Time(time_ms) => self.select_since(time_ms, &mut own, &states, &mut sources).await?,
+            Target::Snapshot { boundary, .. } => {
+                let copied: HashSet<u64> = sources.iter().flat_map(Selection::selected_ids).collect();
+                for own in own.iter_mut().filter(|own| !self.held.late.contains(&own.entry.first_id)) {
+                    own.retain_ids(|id| id > boundary || copied.contains(&id));
+                }
+            }
+        }
+
+        let set_aside: Vec<_> = own.iter().zip(&states).map(|(own, state)| self.set_aside(own, state)).collect();
+        let mut steps = self.copy_missing(&mut own, sources).await?;
+        for (own, set_aside) in own.iter().zip(set_aside) {
+            steps.push((own.rank(), PlanStep::keep(own.entry, &own.indexes, &set_aside)));
+        }
+
+        steps.sort_by_key(|(rank, _)| *rank);
+        Ok(steps.into_iter().map(|(_, step)| step).collect())
+    }
+
+    /// Selects every message of some holders, except what the queue's filter rejected when it was published.
+    async fn select_all<'p>(
+        &self,
+        key: &str,
+        page: &'p Page<'_>,
+        is_holder: fn(&Holder) -> bool,
+    ) -> Result<Vec<Selection<'p>>, EngineError> {
+        let entries: Vec<_> = page.entries.iter().filter(|(holder, _)| is_holder(holder)).map(|(_, entry)| entry).collect();
+        let ids = self.seeking.ids(key, &entries).await?;
+
+        let selections = entries.into_iter().zip(ids).map(|(entry, ids)| {
+            let rejected: HashSet<u16> = entry.left_out(self.queue.queue.incarnation).into_iter().collect();
+            let indexes = (0..ids.len() as u16).filter(|index| !rejected.contains(index)).collect();
+            Selection { entry, ids, indexes }
+        });
+        Ok(selections.collect())
+    }
+
+    async fn select_since<'p>(
+        &mut self,
+        time_ms: u64,
+        own: &mut [Selection<'p>],
+        states: &[EntryState],
+        sources: &mut [Selection<'p>],
+    ) -> Result<(), EngineError> {
+        let spared = self.find_spared(own, states, sources).await?;
+        for earlier in own.iter_mut().chain(sources).filter(|selection| selection.entry.publish_ms < time_ms) {
+            earlier.retain_ids(|id| spared.contains(&id));
+        }
+
+        let now_ms = self.seeking.executor.clock.now_ms();
+        for (own, state) in own.iter_mut().zip(states) {
+            if own.entry.publish_ms + self.held.retention_ms <= now_ms {
+                own.indexes.retain(|index| state.is_unacked((*index).into()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the IDs of the earlier messages that the cutoff spares.
+    async fn find_spared<'p>(
+        &mut self,
+        own: &[Selection<'p>],
+        states: &[EntryState],
+        sources: &[Selection<'p>],
+    ) -> Result<HashSet<u64>, EngineError> {
+        let mut spared = HashSet::new();
+        let Some(cutoff) = &mut self.wanted.cutoff else { return Ok(spared) };
+
+        let mut earlier = Vec::new();
+        for (key, selections, states) in [(self.topic, sources, &[][..]), (&self.queue.key, own, states)] {
+            let mut chosen: Vec<_> = selections.iter().enumerate().map(|(at, selection)| (selection, states.get(at))).collect();
+            chosen.retain(|(selection, _)| selection.entry.publish_ms < cutoff.time_ms && !selection.indexes.is_empty());
+
+            let entries: Vec<_> = chosen.iter().map(|(selection, _)| selection.entry).collect();
+            let chunks = self.seeking.chunks(key, &entries).await?;
+            earlier.extend(chosen.into_iter().zip(chunks));
+        }
+
+        // A message spares the later ones of its ordering key.
+        earlier.sort_by_key(|((selection, _), _)| selection.entry.first_id);
+        for ((selection, state), chunk) in earlier {
+            let Some(chunk) = chunk else { continue };
+            for &index in &selection.indexes {
+                let is_unacked = state.is_some_and(|state| state.is_unacked(index.into()));
+                spared.extend(chunk.spared_id(selection.entry, index, is_unacked, cutoff));
+            }
+        }
+        Ok(spared)
+    }
+
+    /// The messages that count as acknowledged until the next seek.
+    fn set_aside(&self, own: &Selection, state: &EntryState) -> Vec<u16> {
+        let retained = (0..own.entry.count).filter(|index| self.held.retain && state.is_stored((*index).into()));
+        retained.filter(|index| own.indexes.binary_search(index).is_err()).collect()
+    }
+
+    /// Copies what the queue lacks into its hash slot. Returns the steps that index the copies, with their ranks.
+    async fn copy_missing(
+        &self,
+        own: &mut [Selection<'_>],
+        mut sources: Vec<Selection<'_>>,
+    ) -> Result<Vec<((u64, u64), PlanStep)>, EngineError> {
+        let executor = &self.seeking.executor;
+        let mut present = Present::new(own);
+        sources.retain(|source| !present.has_all(source));
+        let chunks = self.seeking.chunks(self.topic, &entries_of(&sources)).await?;
+
+        let mut payloads = Vec::new();
+        let mut steps = Vec::new();
+        for (mut source, chunk) in sources.into_iter().zip(chunks) {
+            let Some(chunk) = chunk else { continue };
+            if let Some(filter) = &self.wanted.filter {
+                source.indexes.retain(|index| chunk.passes(*index, filter));
+            }
+            if present.has_all(&source) {
+                continue;
+            }
+            present.add(&mut source, own);
+
+            let part = chunk.part(executor.identity.payload_id(), &source.indexes);
+            payloads.push(set_payload(&self.queue.key, &part));
+            steps.push((source.rank(), PlanStep::import(source.entry, &part)));
+        }
+
+        if !payloads.is_empty() {
+            executor.run(&self.queue.key, calls::StagePayloads { payloads, expiry_ms: PLAN_LIFE_MS }).await?;
+        }
+        Ok(steps)
+    }
+}
+
+fn entries_of<'a>(selections: &[Selection<'a>]) -> Vec<&'a Entry> {
+    selections.iter().map(|selection| selection.entry).collect()
+}
+
+/// The IDs that the new index has so far, each with its position among the queue's own entries, or `None` for a copy.
+struct Present(HashMap<u64, Option<usize>>);
+
+impl Present {
+    fn new(own: &[Selection]) -> Self {
+        Self(own.iter().enumerate().flat_map(|(at, own)| own.selected_ids().map(move |id| (id, Some(at)))).collect())
+    }
+
+    fn has_all(&self, source: &Selection) -> bool {
+        source.selected_ids().all(|id| self.0.contains_key(&id))
+    }
+
+    /// Adds a copy, and removes the overlap from either side. Where it can, the copy replaces the own entries, because two
+    /// interleaved parts of a publish would not be delivered in order.
+    fn add(&mut self, source: &mut Selection, own: &mut [Selection]) {
+        let mut overlaps: HashMap<Option<usize>, usize> = HashMap::new();
+        for position in source.selected_ids().filter_map(|id| self.0.get(&id)) {
+            *overlaps.entry(*position).or_default() += 1;
+        }
+
+        if overlaps.iter().all(|(position, count)| position.is_some_and(|at| own[at].indexes.len() == *count)) {
+            for at in overlaps.into_keys().flatten() {
+                own[at].indexes.clear();
+            }
+        } else {
+            source.retain_ids(|id| !self.0.contains_key(&id));
+        }
+        self.0.extend(source.selected_ids().map(|id| (id, None)));
+    }
+}
