@@ -7,6 +7,7 @@
 //! | key | type | holds |
 //! |---|---|---|
 //! | `gcp.sub.{p/id}:inc` = Q | hash | format version `v`, settings `c`, counters and cursor `s`, standing requests `h:node` |
+//! | | | cursors of the scans in `lua/scans.lua`: `dy`, `dt`, `xa`, `xl`, `xr`, `xs` |
 //! | `Q:cx` | stream | the index: one entry a chunk (one append), its id the chunk's first sequence |
 //! | `Q:p:id` | string | a chunk's messages back to back after a table of offsets; rewritten only by compaction |
 //! | `Q:ch` | hash | chunks the cursor has passed and that are not done: counts and leases, each a set of messages |

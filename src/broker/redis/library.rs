@@ -28,6 +28,7 @@ pub const MODULES: &[(&str, &str)] = modules![
     "ids",
     "keys",
     "lease",
+    "lines",
     "listing",
     "manage",
     "notify",
@@ -40,6 +41,7 @@ pub const MODULES: &[(&str, &str)] = modules![
     "put",
     "queue",
     "records",
+    "scans",
     "seek",
     "sets",
     "settle",
@@ -50,6 +52,7 @@ pub const MODULES: &[(&str, &str)] = modules![
     "sweep",
     "time",
     "topic",
+    "updates",
 ];
 
 /// Redis has no `require`, so each module becomes a function that `lua/library.lua` runs.

@@ -105,6 +105,12 @@ impl Queues {
         Ok(self.apply(queue, response))
     }
 
+    /// Completes the work that an update, a detach or a seek has left for later calls.
+    pub async fn finish_scans(self: &Arc<Self>, writer: &Writer<'_>, queue: &QueueView) -> Result<(), EngineError> {
+        while self.write(writer, queue, Urgency::Now, super::calls::ContinueScans {}).await?.has_more {}
+        Ok(())
+    }
+
     pub fn apply<T>(self: &Arc<Self>, queue: &QueueView, Updated { update, value }: Updated<T>) -> T {
         self.apply_status(queue, &update.status);
         queue.ended(&update.ended);

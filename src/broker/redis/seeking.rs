@@ -1,7 +1,7 @@
 //! Seeks and snapshots.
 //!
-//! A seek within the queue's own index runs in Lua. One to a snapshot, or to a time that the topic's retention reaches,
-//! needs a [`plan`].
+//! A seek within the queue's own index usually runs in Lua. One that has to examine many entries, or that needs a snapshot or the
+//! topic's log, runs by a [`plan`].
 
 mod hold;
 mod pages;
@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 use self::planner::{Target, Wanted};
 use super::{
     calls,
-    calls::SeekPosition,
+    calls::{SeekOutcome, SeekPosition},
     executor::{Executor, RETRY_FOR, Writer},
     keys,
     merge::Index,
@@ -45,7 +45,11 @@ impl Seeking {
         cutoff: Option<Cutoff>,
     ) -> Result<(), EngineError> {
         let queue = self.queues.view(queue).await?;
-        self.executor.durably(async |writer| Box::pin(self.seek_with(writer, &queue, target, filter, cutoff)).await).await
+        let seek = self.executor.durably(async |writer| {
+            Box::pin(self.seek_with(writer, &queue, target, filter, cutoff)).await?;
+            self.queues.finish_scans(writer, &queue).await
+        });
+        seek.await
     }
 
     async fn seek_with(
@@ -72,8 +76,8 @@ impl Seeking {
             }
             SeekTarget::Time(time_ms) => {
                 let kept = self.executor.run(&topic, calls::ReadRetention { snapshot: None }).await?;
-                if kept.retention_ms == 0 && cutoff.is_none() {
-                    return self.seek_in_index(writer, queue, time_ms).await;
+                if kept.retention_ms == 0 && cutoff.is_none() && self.seek_in_index(writer, queue, time_ms).await? {
+                    return Ok(());
                 }
 
                 let retained_ms = kept.since_ms.max((self.executor.clock.now_ms() + 1).saturating_sub(kept.retention_ms));
@@ -85,12 +89,17 @@ impl Seeking {
         self.seek_by_plan(writer, queue, &topic, sources, Wanted { target, filter, cutoff }).await
     }
 
-    async fn seek_in_index(&self, writer: &Writer<'_>, queue: &QueueView, time_ms: u64) -> Result<(), EngineError> {
+    /// Returns false if the seek needs a plan.
+    async fn seek_in_index(&self, writer: &Writer<'_>, queue: &QueueView, time_ms: u64) -> Result<bool, EngineError> {
         let started = Instant::now();
         let mut position = SeekPosition::default();
         loop {
             let call = calls::SeekTime { time_ms, from: position.from, barrier: position.barrier };
-            let Some(next) = self.queues.write(writer, queue, Urgency::Now, call).await? else { return Ok(()) };
+            let next = match self.queues.write(writer, queue, Urgency::Now, call).await? {
+                SeekOutcome::Done => return Ok(true),
+                SeekOutcome::NeedsPlan => return Ok(false),
+                SeekOutcome::Continue(next) => next,
+            };
 
             // Of two simultaneous seeks, either may be the last. But after a delay, the other may be this one's retry.
             if position.barrier != 0 && next.barrier != position.barrier && started.elapsed() >= RETRY_FOR {

@@ -234,3 +234,12 @@ call! {
     on_lost_response: Fail,
     replicas: NotAwaited,
 }
+
+call! {
+    /// Continues the scans that an update, a detach or a seek has begun.
+    pub struct ContinueScans {}
+    function: "landline_continue_scans",
+    response: Updated<Progress>,
+    on_lost_response: Retry,
+    replicas: Awaited,
+}

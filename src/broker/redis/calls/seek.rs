@@ -35,7 +35,7 @@ response! {
 }
 
 call! {
-    /// Seeks within the queue's own index. Until it is done, it returns the arguments for the next call.
+    /// Seeks within the queue's own index.
     pub struct SeekTime {
         pub time_ms: u64,
         pub from: u64,
@@ -43,9 +43,28 @@ call! {
         pub barrier: u64,
     }
     function: "landline_seek_time",
-    response: Updated<Option<SeekPosition>>,
+    response: Updated<SeekOutcome>,
     on_lost_response: Retry,
     replicas: Awaited,
+}
+
+pub enum SeekOutcome {
+    Done,
+    /// With the arguments of the next call.
+    Continue(SeekPosition),
+    /// The seek would occupy Redis for too long.
+    NeedsPlan,
+}
+
+impl Response for SeekOutcome {
+    fn decode(values: &mut Values) -> Result<Self, EngineError> {
+        match &values.take::<Bytes>()?[..] {
+            b"done" => Ok(Self::Done),
+            b"continue" => values.take().map(Self::Continue),
+            b"needs_plan" => Ok(Self::NeedsPlan),
+            _ => Err(super::values::unexpected("the outcome of a seek")),
+        }
+    }
 }
 
 response! {

@@ -87,6 +87,10 @@ impl Completion<'_, '_> {
             return Ok(());
         }
 
+        if exists {
+            queues.finish_scans(self.writer, &queue).await?;
+        }
+
         // Also for an existing queue: the runner that reopened it may have stopped here, or the topic may have lost it.
         let attach = |permit| self.writer.run(topic, calls::Attach { name, queue: &queue.key, permit });
         match self.intent.write_if_pending(executor, topic, name, attach).await {
@@ -109,6 +113,7 @@ impl Completion<'_, '_> {
         self.writer.run(&topic, calls::RemoveFromRoute { name: self.intent.name, queue: &queue.key }).await?;
         if exists {
             self.catalog.queues.write(self.writer, queue, Urgency::Now, calls::DetachQueue {}).await?;
+            self.catalog.queues.finish_scans(self.writer, queue).await?;
         }
         Ok(())
     }

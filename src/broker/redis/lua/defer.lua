@@ -13,6 +13,7 @@ local by = require('queue').by
 local count_deferred = require('queue').count_deferred
 local key_of = require('queue').key_of
 local need_retry = require('queue').need_retry
+local begin_scan = require('scans').begin_scan
 local each = require('sets').each
 
 local max = math.max
@@ -65,12 +66,12 @@ local function end_all(q)
     if read(q, 'du') <= 0 then
         make_due(q, delayed)
     elseif redis.call('EXISTS', woken) == 1 then
-        redis.call('HSET', q.key, 'dt', '0')
+        begin_scan(q, 'dt')
     elseif redis.call('EXISTS', delayed) == 1 then
         redis.call('RENAME', delayed, woken)
     end
 
-    if read(q, 'dk') > 0 then redis.call('HSET', q.key, 'dy', '0') else make_due(q, key_for.blocked_keys(q.key)) end
+    if read(q, 'dk') > 0 then begin_scan(q, 'dy') else make_due(q, key_for.blocked_keys(q.key)) end
     q.due = q.now
 end
 

@@ -157,4 +157,4 @@ functions.landline_discard = on_queue({ 'sequences:list' }, function(q, request)
     return respond(q, true)
 end)
 
-return { functions = functions }
+return { freshness = freshness, functions = functions }

@@ -8,25 +8,22 @@ local INFINITE = require('common').INFINITE
 local bulk = require('common').bulk
 local clock = require('common').clock
 local text_of = require('common').text_of
-local put_back_dead = require('dead_letters').put_back_dead
 local deduplication = require('deduplication')
 local deferring = require('defer')
 local key_for = require('keys')
 local respond = require('notify').respond
 local tell = require('notify').tell
-local write_back = require('notify').write_back
 local permits = require('permits')
 local fresh_queue = require('queue').fresh_queue
-local get_retry = require('queue').get_retry
 local open_at = require('queue').open_at
 local write_config = require('queue').write_config
 local drop_deliveries = require('seek').drop_deliveries
-local let_go = require('seek').let_go
-local add_mask = require('time').add_mask
 local advance = require('time').advance
 local read_topic = require('topic').read_topic
 local trim_log = require('topic').trim_log
 local write_topic = require('topic').write_topic
+local end_attempt_limit = require('updates').end_attempt_limit
+local set_retain_acked = require('updates').set_retain_acked
 
 local max = math.max
 local sub = string.sub
@@ -117,11 +114,9 @@ functions.landline_open_queue = on_key({
 
     local set_ms, node = struct.unpack('<i8c4', request.header)
     local q, err = open_at(queue, request.header)
-    local retained, had_retry_policy = false, false
+    local had_retry_policy = q and q.retry_min ~= INFINITE
     local had_attempt_limit = q and q.max_attempts > 0
-    if q then
-        retained, had_retry_policy = q.retain, q.retry_min ~= INFINITE
-    else
+    if not q then
         if redis.call('EXISTS', queue) == 1 then return err end
         local now = clock(set_ms)
         q = fresh_queue(queue, node)
@@ -137,34 +132,15 @@ functions.landline_open_queue = on_key({
     q.retry_max = request.max_backoff_ms
     q.max_attempts = request.max_attempts
     q.retention = request.retention_ms
-    q.retain = request.retain_acked
+    set_retain_acked(q, request.retain_acked)
     write_config(q)
 
     if had_retry_policy and q.retry_min == INFINITE then deferring.end_all(q) end
     q.used = q.now
     advance(q)
-
-    -- What was acknowledged and kept is kept no longer; what was not kept does not come back when the next one is.
-    if retained and not q.retain then
-        q.trim = max(q.trim, q.cur)
-        local aside = redis.call('HGETALL', key_for.set_aside(q.key))
-        for at = 1, #aside, 2 do add_mask(q, key_for.gone, tonumber(aside[at]), aside[at + 1]) end
-    end
-    if q.retain and not retained then
-        write_back(q)
-        let_go(q)
-    end
     q.due = q.now -- retention may be shorter now
 
-    if had_attempt_limit and q.max_attempts == 0 then
-        -- Attempts count only while there is a policy.
-        put_back_dead(q, redis.call('ZRANGE', key_for.dead_letters(q.key), '0', '-1'))
-        local all = redis.call('HGETALL', key_for.retries(q.key))
-        for at = 1, #all, 2 do
-            local retry = get_retry(q, tonumber(all[at]))
-            if retry and not retry.gone and retry.counted > 0 then retry.counted, retry.dirty = 0, true end
-        end
-    end
+    if had_attempt_limit and q.max_attempts == 0 then end_attempt_limit(q) end
     return respond(q, false, q.detached)
 end)
 

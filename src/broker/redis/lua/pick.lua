@@ -379,6 +379,8 @@ local function lease_entry(q, pick, e)
     end
     if chunk.unacked == 0 then
         q.chunks[e.c] = nil
+        -- A seek can leave any number of masked entries, so they count towards the limit of a call.
+        pick.parked = pick.parked + 1
         return e.n
     end
     chunk.dirty = true

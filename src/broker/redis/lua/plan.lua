@@ -42,7 +42,7 @@ local LEAP = 1073741824
 -- What a step of the plan or a moved entry costs is about 15 us: some milliseconds a call.
 local MOVES_PER_CALL = 300
 local PLAN_LIFE_MS = 600000
-local PLAN = '<I8I8I8I8I8I8I8I8'
+local PLAN = '<I8I8I8I8I8I8I8I8I8'
 local PLAN_KEYS = { key_for.plan_progress, key_for.plan_index, key_for.plan_gone, key_for.plan_set_aside, key_for.plan_unused }
 
 local function is_seek(holder)
@@ -100,7 +100,7 @@ local function read_plan(plan)
     local text = redis.call('GET', key_for.plan_progress(plan))
     if not text then return nil end
     local p = { name = plan }
-    p.first, p.next_seq, p.total, p.stored, p.unacked, p.bytes, p.masked, p.caught = struct.unpack(PLAN, text)
+    p.first, p.cursor, p.next_seq, p.total, p.stored, p.unacked, p.bytes, p.masked, p.caught = struct.unpack(PLAN, text)
     return p
 end
 
@@ -152,6 +152,7 @@ local function place(p, e)
     if mask then p.masked = max(p.masked, c) end
     local unacked = unmasked(e, mask)
     p.unacked = p.unacked + unacked
+    if p.unacked == 0 then p.cursor = p.next_seq end
     p.bytes = p.bytes + floor(e.bytes * unacked / e.n)
     redis.call('XADD', key_for.plan_index(p.name), text_of(c) .. '-0', 'd',
         struct.pack(ENTRY, e.payload, e.n, e.bytes, e.ms, e.id, e.flags, e.before, #e.keys) .. e.keys)
@@ -184,8 +185,8 @@ functions.landline_seek_part = on_queue({ 'planned_end:number', 'floor_ms:number
     if not p then
         if redis.call('LLEN', plan) ~= request.steps then abandon_plan(q, request.plan) end
         local first = q.next_seq + LEAP
-        p = { name = plan, first = first, next_seq = first, total = 0, stored = 0, unacked = 0, bytes = 0, masked = 0,
-            caught = request.planned_end }
+        p = { name = plan, first = first, cursor = first, next_seq = first, total = 0, stored = 0, unacked = 0, bytes = 0,
+            masked = 0, caught = request.planned_end }
     end
 
     local steps = redis.call('LPOP', plan, text_of(MOVES_PER_CALL))
@@ -195,7 +196,7 @@ functions.landline_seek_part = on_queue({ 'planned_end:number', 'floor_ms:number
     end
     local is_done = not steps and catch_up(q, p, MOVES_PER_CALL, request.floor_ms)
 
-    local progress = struct.pack(PLAN, p.first, p.next_seq, p.total, p.stored, p.unacked, p.bytes, p.masked, p.caught)
+    local progress = struct.pack(PLAN, p.first, p.cursor, p.next_seq, p.total, p.stored, p.unacked, p.bytes, p.masked, p.caught)
     redis.call('SET', key_for.plan_progress(plan), progress)
     for _, key in ipairs(PLAN_KEYS) do redis.call('PEXPIRE', key(plan), text_of(PLAN_LIFE_MS)) end
     -- Here false would mean `None`.
@@ -236,7 +237,7 @@ functions.landline_seek_switch = on_queue({ 'floor_ms:number', 'plan' }, functio
         -- A repetition of this call is told by it.
         redis.call('HSET', q.key, 'sp', request.plan)
         q.next_seq, q.total, q.stored, q.unacked, q.bytes, q.masked = p.next_seq, p.total, p.stored, p.unacked, p.bytes, p.masked
-        q.cur, q.skip, q.trim, q.holes, q.pinned = p.first, 0, p.first, p.first, 0
+        q.cur, q.skip, q.trim, q.holes, q.pinned = p.cursor, 0, p.first, p.first, 0
         q.used = q.now
         q.lease = q.lease + 1
         q.barrier = q.lease + 1

@@ -86,7 +86,7 @@ end
 -- A queue that is new.
 local function fresh_queue(key, node)
     local q = begin_queue(key, node, 0)
-    q.detached, q.version = false, 0
+    q.detached, q.retain, q.version = false, false, 0
     q.next_seq, q.cur, q.skip, q.barrier, q.floor, q.unacked, q.bytes, q.stored, q.out = 1, 1, 0, 0, 0, 0, 0, 0, 0
     q.total, q.op, q.due, q.told, q.waiting, q.redelivered = 0, 0, INFINITE, INFINITE, 0, 0
     q.holes, q.masked, q.pinned, q.trim = 0, 0, 0, 0

@@ -2,22 +2,19 @@
 
 local on_queue = require('arguments').on_queue
 local text_of = require('common').text_of
+local freshness = require('expiry').freshness
 local key_for = require('keys')
+local drop_lines = require('lines').drop_lines
 local respond = require('notify').respond
 local write_back = require('notify').write_back
-local PLACE = require('queue').PLACE
-local RETRY = require('queue').RETRY
+local standings = require('peek').standings
 local end_lease = require('queue').end_lease
 local flush_chunks = require('queue').flush_chunks
 local get_chunk = require('queue').get_chunk
-local key_of = require('queue').key_of
 local put_mask = require('queue').put_mask
 local read_entry = require('queue').read_entry
 local from_marks = require('sets').from_marks
-local join = require('sets').join
 local pack_set = require('sets').pack_set
-local size_of = require('sets').size_of
-local split = require('sets').split
 local advance = require('time').advance
 local forget_entry = require('time').forget_entry
 local is_kept = require('time').is_kept
@@ -31,8 +28,7 @@ local functions = {}
 
 local DELIVERY_KEYS = {
     key_for.chunks, key_for.deadlines, key_for.retries, key_for.ready, key_for.delayed, key_for.woken, key_for.dead_letters,
-        key_for.ordering_keys, key_for.free_keys, key_for.blocked_keys, key_for.settled_leases, key_for.settled_times,
-        key_for.set_aside,
+    key_for.free_keys, key_for.blocked_keys, key_for.settled_leases, key_for.settled_times, key_for.set_aside,
 }
 
 -- Ends every delivery and forgets what was remembered of single messages.
@@ -42,68 +38,25 @@ local function drop_deliveries(q)
         local c = tonumber(text)
         for _, lease in ipairs((get_chunk(q, c) or { leases = {} }).leases) do end_lease(q, c, lease, lease.set) end
     end
-    for _, k in ipairs(redis.call('HKEYS', key_for.ordering_keys(q.key))) do redis.call('UNLINK', key_for.line(q.key, k)) end
     for _, key in ipairs(DELIVERY_KEYS) do redis.call('UNLINK', key(q.key)) end
     redis.call('HDEL', q.key, 'du', 'dk', 'dm')
     q.chunks, q.retries, q.keys, q.counts = {}, {}, {}, {}
     q.to_front, q.to_back, q.to_free, q.to_owned, q.to_park = {}, {}, {}, {}, {}
-    q.out = 0
+    drop_lines(q)
 end
 
--- Which messages of chunks before the cursor are unacknowledged: chunk -> set.
-local function unacked_sets(q)
-    local sets = {}
-    local marks = {}
-    for _, text in ipairs(redis.call('HKEYS', key_for.chunks(q.key))) do
-        local c = tonumber(text)
-        local chunk = get_chunk(q, c)
-        local live
-        for _, lease in ipairs(chunk.leases) do live = live and join(live, lease.set) or lease.set end
-        if c == q.cur and q.skip > 0 and q.skip < chunk.n then
-            local rest = { lo = q.skip, hi = chunk.n - 1, count = chunk.n - q.skip }
-            live = live and join(live, rest) or rest
-        end
-        local mask = live and c == q.cur and mask_of(q, c)
-        if mask then
-            local _, rest = split(live, mask)
-            live = rest
-        end
-        sets[c] = live or false
-        marks[c] = {}
-        if (live and size_of(live) or 0) < chunk.unacked and q.ordered and chunk.keys ~= '' then
-            -- What is parked in a line has no record of its own.
-            for index = 0, chunk.n - 1 do
-                local k = key_of(q, chunk, index)
-                if k and redis.call('ZSCORE', key_for.line(q.key, k), struct.pack(PLACE, c, index)) then
-                    marks[c][index] = true
-                end
-            end
-        end
-    end
-    local all = redis.call('HGETALL', key_for.retries(q.key))
-    for at = 1, #all, 2 do
-        local _, _, _, _, c = struct.unpack(RETRY, all[at + 1])
-        if marks[c] then marks[c][tonumber(all[at]) - c] = true end
-    end
-    for c, list in pairs(marks) do
-        if next(list) then
-            local chunk = get_chunk(q, c)
-            local waiting = from_marks(list, 0, chunk.n - 1)
-            sets[c] = sets[c] and join(sets[c], waiting) or waiting
-        end
-    end
-    return sets
-end
+-- Masks the acknowledged messages of a started chunk, so that no seek restores them. Returns the number of messages examined.
+local function mask_acknowledged(q, c)
+    local chunk = get_chunk(q, c)
+    if not chunk or chunk.unacked == chunk.n then return 1 end
 
--- What was acknowledged without being kept does not come back.
-local function let_go(q)
-    for c, set in pairs(unacked_sets(q)) do
-        local chunk = get_chunk(q, c)
-        local whole = { lo = 0, hi = chunk.n - 1, count = chunk.n }
-        local _, gone = whole, whole
-        if set then _, gone = split(whole, set) end
-        if gone then put_mask(q, key_for.gone, c, pack_set(gone)) end
-    end
+    local known = standings(q, c, chunk)
+    local is_fresh = freshness(q, { c = c, n = chunk.n })
+    local acknowledged = {}
+    for index = 0, chunk.n - 1 do acknowledged[index] = not (known[index] or is_fresh(index)) or nil end
+
+    if next(acknowledged) then put_mask(q, key_for.gone, c, pack_set(from_marks(acknowledged, 0, chunk.n - 1))) end
+    return chunk.n
 end
 
 -- The first entry published at `ms` or later, or nil.
@@ -170,8 +123,26 @@ local function trim_entries(q, from)
     return #rows == TRIMMED_PER_CALL and last + 1 or nil
 end
 
+-- Messages that a seek examines in one call.
+local EXAMINED_PER_CALL = 5000
+
+-- Prepares a seek to the entry `first`. Returns false if that, or `recount`, is too much for one call.
+local function prepare_rewind(q, first)
+    local last = max(q.holes, q.masked, q.retain and 0 or q.cur)
+    local rows = redis.call('XRANGE', key_for.index(q.key), text_of(first.c), text_of(last), 'COUNT', text_of(TRIMMED_PER_CALL))
+    if #rows == TRIMMED_PER_CALL then return false end
+    if q.retain then return true end
+
+    local examined = 0
+    for _, row in ipairs(rows) do
+        examined = examined + mask_acknowledged(q, read_entry(row).c)
+        if examined > EXAMINED_PER_CALL then return false end
+    end
+    return true
+end
+
 functions.landline_seek_time = on_queue({ 'time_ms:number', 'from:number', 'barrier:number' }, function(q, request)
-    if q.detached then return respond(q, false) end
+    if q.detached then return respond(q, false, 'done') end
 
     q.used = q.now
     advance(q)
@@ -179,14 +150,15 @@ functions.landline_seek_time = on_queue({ 'time_ms:number', 'from:number', 'barr
 
     local more = trim_entries(q, request.from)
     if more or request.barrier ~= q.barrier then
-        return respond(q, false, more or q.trim, q.barrier)
+        return respond(q, false, 'continue', more or q.trim, q.barrier)
     end
 
-    if not q.retain then let_go(q) end
+    local first = find_entry(q, request.time_ms)
+    if first and not prepare_rewind(q, first) then return respond(q, false, 'needs_plan') end
+
     drop_deliveries(q)
     if redis.call('HLEN', key_for.gone(q.key)) == 0 then q.masked = 0 end
 
-    local first = find_entry(q, request.time_ms)
     if first then
         q.cur = first.c
         recount(q, first)
@@ -200,11 +172,11 @@ functions.landline_seek_time = on_queue({ 'time_ms:number', 'from:number', 'barr
     q.barrier = q.lease + 1
     q.available = true
     q.due = q.now
-    return respond(q, true)
+    return respond(q, true, 'done')
 end)
 
 return {
     drop_deliveries = drop_deliveries,
     functions = functions,
-    let_go = let_go,
+    mask_acknowledged = mask_acknowledged,
 }

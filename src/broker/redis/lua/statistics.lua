@@ -7,6 +7,7 @@ local MANY_CHUNKS = require('common').MANY_CHUNKS
 local text_of = require('common').text_of
 local deferring = require('defer')
 local key_for = require('keys')
+local DROPPING_LINES = require('lines').DROPPING_LINES
 local respond = require('notify').respond
 local respond_unchanged = require('notify').respond_unchanged
 local write_back = require('notify').write_back
@@ -31,6 +32,8 @@ local function oldest_of_many(q)
 end
 
 local function oldest_unacked(q)
+    if q.unacked == 0 then return 0 end
+
     local first = q.unacked > MANY_CHUNKS and redis.call('HLEN', key_for.chunks(q.key)) > MANY_CHUNKS and oldest_of_many(q)
     if first then return first end
     first = INFINITE
@@ -39,12 +42,15 @@ local function oldest_unacked(q)
         first = min(first, ms)
     end
     local from = q.cur
+    local passed = 0
     while first == INFINITE or from == q.cur do
         local rows = redis.call('XRANGE', key_for.index(q.key), text_of(from), '+', 'COUNT', '10')
         for _, row in ipairs(rows) do
             local e = read_entry(row)
             from = e.c + e.n
-            local mask = mask_of(q, e.c)
+            -- A seek can leave any number of masked entries, so this result may be too early as well.
+            passed = passed + 1
+            local mask = passed < MANY_CHUNKS and mask_of(q, e.c)
             if not mask or not (mask.lo == 0 and mask.hi >= e.n - 1 and not mask.bm) then return min(first, e.ms) end
         end
         if #rows < 10 then break end
@@ -61,11 +67,12 @@ functions.landline_stats = on_queue({}, function(q)
     local all_blocked = q.ordered and redis.call('ZCARD', key_for.blocked_keys(q.key)) or 0
     local delayed, blocked, scheduled = deferring.stats(q, all_delayed, all_blocked)
     local oldest = oldest_unacked(q)
+    local outstanding = q.out == DROPPING_LINES and 0 or q.out
     local dead_letters = redis.call('ZCARD', key_for.dead_letters(q.key))
     local retained_acked = q.retain and max(q.stored - q.unacked, 0) or 0
 
-    local counts = { q.unacked, q.bytes, oldest > 0 and oldest, q.out, delayed, blocked, dead_letters, retained_acked, q.used,
-        scheduled, q.cur + q.skip, q.next_seq, q.retention, q.due <= q.now }
+    local counts = { q.unacked, q.bytes, oldest > 0 and oldest, outstanding, delayed, blocked, dead_letters, retained_acked,
+        q.used, scheduled, q.cur + q.skip, q.next_seq, q.retention, q.due <= q.now }
     if is_due then return respond(q, false, unpack(counts)) end
     return respond_unchanged(q, unpack(counts))
 end)

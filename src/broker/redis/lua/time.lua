@@ -7,6 +7,8 @@ local SETTLED_MS = require('common').SETTLED_MS
 local bulk = require('common').bulk
 local text_of = require('common').text_of
 local key_for = require('keys')
+local DROPPING_LINES = require('lines').DROPPING_LINES
+local continue_dropping_lines = require('lines').continue_dropping_lines
 local bring_back = require('ordering').bring_back
 local get_key = require('ordering').get_key
 local key_changed = require('ordering').key_changed
@@ -29,6 +31,7 @@ local need_retry = require('queue').need_retry
 local put_mask = require('queue').put_mask
 local read_entry = require('queue').read_entry
 local read_retry = require('queue').read_retry
+local continue_scan = require('scans').continue_scan
 local each = require('sets').each
 local join = require('sets').join
 local pack_set = require('sets').pack_set
@@ -222,32 +225,19 @@ local function expire_leases(q, left)
     return left
 end
 
--- Returns the next page of a scan whose cursor is a field of the queue.
-local function scan_on(q, field, cursor, hash)
-    if not cursor then return {} end
+local function wake_key(q, k)
+    redis.call('ZADD', key_for.blocked_keys(q.key), 'XX', text_of(q.now), k)
+end
 
-    local page = redis.call('HSCAN', hash, cursor, 'COUNT', text_of(DUE_PER_CALL / 2))
-    if page[1] == '0' then
-        redis.call('HDEL', q.key, field)
-    else
-        redis.call('HSET', q.key, field, page[1])
-        by(q, q.now)
-    end
-    return page[2]
+local function wake_message(q, sequence, retry)
+    local c = read_retry(retry).chunk
+    redis.call('ZADD', key_for.delayed(q.key), 'XX', text_of(q.now), struct.pack(PLACE, c, tonumber(sequence) - c))
 end
 
 -- Makes some more keys and messages due, if `end_all` in defer.lua has started a scan of them.
 local function continue_waking(q)
-    local cursors = redis.call('HMGET', q.key, 'dy', 'dt')
-
-    local keys = scan_on(q, 'dy', cursors[1], key_for.ordering_keys(q.key))
-    for at = 1, #keys, 2 do redis.call('ZADD', key_for.blocked_keys(q.key), 'XX', text_of(q.now), keys[at]) end
-
-    local retries = scan_on(q, 'dt', cursors[2], key_for.retries(q.key))
-    for at = 1, #retries, 2 do
-        local c = read_retry(retries[at + 1]).chunk
-        redis.call('ZADD', key_for.delayed(q.key), 'XX', text_of(q.now), struct.pack(PLACE, c, tonumber(retries[at]) - c))
-    end
+    if continue_scan(q, 'dy', key_for.ordering_keys(q.key), wake_key) == 'running' then by(q, q.now) end
+    if continue_scan(q, 'dt', key_for.retries(q.key), wake_message) == 'running' then by(q, q.now) end
 end
 
 -- Whether a backoff goes on although it was made due together with the deferred messages.
@@ -365,8 +355,9 @@ local function advance(q)
         end
         q.due = q.now
     end
-    if q.now < q.due then return end
+    if q.now < q.due and q.out ~= DROPPING_LINES then return end
     q.due = INFINITE
+    if q.out == DROPPING_LINES then continue_dropping_lines(q) end
     local key = q.key
     expire_leases(q, DUE_PER_CALL)
     continue_waking(q)

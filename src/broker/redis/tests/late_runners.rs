@@ -177,7 +177,7 @@ async fn a_purge_that_arrives_after_its_retry_removes_nothing() {
     let purge = async |barrier| {
         node.executor.write(&view.key, calls::SeekTime { time_ms: 2 * START_MS, from: 0, barrier }).await.unwrap().value
     };
-    let barrier = purge(0).await.unwrap().barrier;
+    let calls::SeekOutcome::Continue(calls::SeekPosition { barrier, .. }) = purge(0).await else { panic!("no barrier") };
 
     rig.broker.seek_filtered(&queue, SeekTarget::Time(2 * START_MS), None).await.unwrap();
     rig.publish(&["later"]).await;

@@ -1,0 +1,35 @@
+-- Removes the lines of all ordering keys after a seek or a detach. Each is a Redis key, and there can be millions.
+
+local INFINITE = require('common').INFINITE
+local key_for = require('keys')
+local by = require('queue').by
+local begin_scan = require('scans').begin_scan
+local continue_scan = require('scans').continue_scan
+
+-- The queue's count of outstanding messages until then. It stops every release from leasing, and so from meeting an old line.
+local DROPPING_LINES = INFINITE
+
+local function drop_line(q, k)
+    redis.call('UNLINK', key_for.line(q.key, k))
+    redis.call('HDEL', key_for.ordering_keys(q.key), k)
+    return 2
+end
+
+local function continue_dropping_lines(q)
+    if continue_scan(q, 'xl', key_for.ordering_keys(q.key), drop_line) == 'running' then return by(q, q.now) end
+
+    q.out = 0
+    q.available = true
+end
+
+local function drop_lines(q)
+    q.out = DROPPING_LINES
+    begin_scan(q, 'xl')
+    continue_dropping_lines(q)
+end
+
+return {
+    DROPPING_LINES = DROPPING_LINES,
+    continue_dropping_lines = continue_dropping_lines,
+    drop_lines = drop_lines,
+}

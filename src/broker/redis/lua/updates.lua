@@ -1,0 +1,82 @@
+-- Changes of a queue's settings that concern each of its messages. The node continues their scans before it confirms the update.
+
+local on_queue = require('arguments').on_queue
+local put_back_dead = require('dead_letters').put_back_dead
+local key_for = require('keys')
+local DROPPING_LINES = require('lines').DROPPING_LINES
+local respond = require('notify').respond
+local respond_unchanged = require('notify').respond_unchanged
+local write_back = require('notify').write_back
+local live_retry = require('queue').live_retry
+local read_retry = require('queue').read_retry
+local write_config = require('queue').write_config
+local begin_scan = require('scans').begin_scan
+local continue_scan = require('scans').continue_scan
+local mask_acknowledged = require('seek').mask_acknowledged
+local add_mask = require('time').add_mask
+local advance = require('time').advance
+
+local max = math.max
+
+local functions = {}
+
+-- Retention of acknowledged messages begins only once the earlier ones are masked, because compaction may have emptied those.
+local function set_retain_acked(q, retain)
+    if retain and not q.retain and redis.call('EXISTS', key_for.chunks(q.key)) == 1 then return begin_scan(q, 'xr') end
+
+    if q.retain and not retain then
+        q.trim = max(q.trim, q.cur)
+        begin_scan(q, 'xs')
+    end
+    redis.call('HDEL', q.key, 'xr')
+    q.retain = retain
+end
+
+-- Attempts count only while there is a dead-letter policy.
+local function end_attempt_limit(q)
+    put_back_dead(q, redis.call('ZRANGE', key_for.dead_letters(q.key), '0', '-1'))
+    begin_scan(q, 'xa')
+end
+
+local function mask_chunk(q, c)
+    return 2 + mask_acknowledged(q, tonumber(c))
+end
+
+local function discard_set_aside(q, c, mask)
+    add_mask(q, key_for.gone, tonumber(c), mask)
+    return 2
+end
+
+local function reset_attempts(q, sequence, stored)
+    local retry = q.max_attempts == 0 and read_retry(stored).counted > 0 and live_retry(q, tonumber(sequence))
+    if not retry then return end
+
+    retry.counted = 0
+    retry.dirty = true
+end
+
+functions.landline_continue_scans = on_queue({}, function(q)
+    local cursors = redis.call('HMGET', q.key, 'xr', 'xs', 'xa')
+    if not (cursors[1] or cursors[2] or cursors[3] or q.out == DROPPING_LINES) then return respond_unchanged(q, false) end
+
+    advance(q)
+    write_back(q)
+
+    local masking = continue_scan(q, 'xr', key_for.chunks(q.key), mask_chunk)
+    if masking == 'finished' and not q.detached then
+        q.retain = true
+        write_config(q)
+    end
+
+    local has_more = masking == 'running'
+        or continue_scan(q, 'xs', key_for.set_aside(q.key), discard_set_aside) == 'running'
+        or continue_scan(q, 'xa', key_for.retries(q.key), reset_attempts) == 'running'
+        or q.out == DROPPING_LINES
+    return respond(q, false, has_more)
+end)
+
+return {
+    end_attempt_limit = end_attempt_limit,
+    functions = functions,
+    set_retain_acked = set_retain_acked,
+}
