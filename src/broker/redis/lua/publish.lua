@@ -20,6 +20,7 @@ local log_chunk = require('topic').log_chunk
 local read_topic = require('topic').read_topic
 local write_topic = require('topic').write_topic
 
+local max = math.max
 local min = math.min
 local sub = string.sub
 
@@ -103,6 +104,25 @@ local function keep_staged(recipients)
     return true
 end
 
+-- Redis checks `maxmemory` only before a call. Copies up to this size may exceed it, as any single write can.
+local UNCHECKED_BYTES = 1048576
+-- The allocator rounds a size up by at most this factor.
+local ALLOCATION_FACTOR = 1.25
+
+-- Returns an error if further copies of a chunk do not fit into Redis.
+local function check_room(whole, copies)
+    local needed = copies * whole.raw * ALLOCATION_FACTOR
+    local info = needed > UNCHECKED_BYTES and redis.pcall('INFO', 'memory')
+    if type(info) ~= 'string' then return nil end
+
+    local function field(name) return tonumber(string.match(info, '\n' .. name .. ':(%d+)')) or 0 end
+    local free = field('maxmemory') - field('used_memory') + field('mem_not_counted_for_evict')
+    if field('maxmemory') == 0 or needed <= free then return nil end
+
+    local text = "LLFULL the copies for the topic's subscriptions need %d bytes, and Redis has %d left of its maxmemory"
+    return redis.error_reply(string.format(text, needed, max(free, 0)))
+end
+
 -- Adds a chunk to a queue and returns its status, or false if it has been deleted. `recipient.payload` is the key of its copy
 -- until the queue owns that.
 local function add_to_queue(t, request, recipient, whole, source, may_move)
@@ -154,11 +174,11 @@ functions.landline_publish = on_key({
     local whole = read_part(request.chunk)
     local source = key_for.payload(topic, whole.payload)
     local recipients = request.recipients
-    local last_with_whole
+    local with_whole, last_with_whole = 0, nil
     for at, recipient in ipairs(recipients) do
         recipient.key = keys[at + 1]
         recipient.payload = recipient.chunk and key_for.payload(recipient.key, recipient.chunk)
-        if not recipient.chunk then last_with_whole = at end
+        if not recipient.chunk then with_whole, last_with_whole = with_whole + 1, at end
     end
 
     on_error.undo = function()
@@ -182,6 +202,12 @@ functions.landline_publish = on_key({
         if not (outcome == 'stored' and logged == 1) then redis.call('UNLINK', source) end
         if not keeps_copies then remove_unowned_copies(recipients) end
         return response
+    end
+
+    local no_room = check_room(whole, t.logged and with_whole or with_whole - 1)
+    if no_room then
+        on_error.undo()
+        return no_room
     end
 
     if request.are_copies_staged and not keep_staged(recipients) then

@@ -114,3 +114,23 @@ async fn a_snapshot_that_does_not_fit_leaves_nothing_behind() {
     rig.publish(&["not kept by the topic"]).await;
     assert_eq!(copies::payloads(&server).len(), 201);
 }
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn a_publish_whose_copies_do_not_fit_is_rejected_whole() {
+    let server = Server::start(&[]);
+    let mut rig = quiet_rig(&server, None).await;
+    for number in 1..=20 {
+        rig.queue(number, |_| {}).await;
+    }
+    let limit = used_memory(&server) + 10_000_000;
+    set_maxmemory(&server, limit);
+
+    let rejected = rig.append(vec![EncodedMessage::encode(&vec![0; 1_000_000], [], "")], Vec::new()).await;
+    assert!(matches!(&rejected, Err(EngineError::Full(reason)) if reason.contains("copies")), "{rejected:?}");
+    assert_eq!(copies::payloads(&server).len(), 0);
+
+    rig.publish(&[&"x".repeat(200_000)]).await;
+    assert_eq!(copies::payloads(&server).len(), 20);
+    assert!(used_memory(&server) < limit);
+}
