@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
-use redis::{Cmd, cmd};
+use redis::Cmd;
 
 macro_rules! modules {
     ($($name:literal),* $(,)?) => {
@@ -55,11 +55,14 @@ pub const MODULES: &[(&str, &str)] = modules![
     "updates",
 ];
 
+/// Each module has these as locals, because Redis resolves a global through a metatable.
+const GLOBALS: &str = "redis, struct, string, ipairs, pairs, next, tonumber, unpack";
+
 /// Redis has no `require`, so each module becomes a function that `lua/library.lua` runs.
 fn source() -> String {
     let mut source = String::from("local modules = {}\n");
     for (name, text) in MODULES {
-        source += &format!("modules.{name} = function(require)\n{text}end\n");
+        source += &format!("modules.{name} = function(require) local {GLOBALS} = {GLOBALS}\n{text}end\n");
     }
     source += include_str!("lua/library.lua");
 
@@ -123,8 +126,9 @@ pub fn script() -> String {
 
 /// A call of one of the library's functions, named without its hash.
 pub fn function_over(name: &str, keys: &[&str]) -> Cmd {
-    let mut call = cmd("FCALL");
-    call.arg([name, HASH.as_str()].join("_")).arg(keys.len());
+    // This fits a usual lease or publish, whose buffers would otherwise grow several times.
+    let mut call = Cmd::with_capacity(24, 384);
+    call.arg("FCALL").arg([name, HASH.as_str()].join("_")).arg(keys.len());
     for key in keys {
         call.arg(*key);
     }

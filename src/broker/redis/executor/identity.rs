@@ -8,6 +8,7 @@ use std::{
 pub struct Identity {
     /// Random for each process.
     pub id: [u8; 4],
+    hex: String,
     next_payload: AtomicU64,
     next_number: AtomicU64,
 }
@@ -16,15 +17,17 @@ impl Identity {
     pub(super) fn random() -> Self {
         let payload_prefix = u64::from(rand::random::<u32>()) << 32;
         let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |elapsed| elapsed.as_millis() as u64);
+        let id = rand::random::<u32>().max(1);
         Self {
-            id: rand::random::<u32>().max(1).to_le_bytes(),
+            id: id.to_be_bytes(),
+            hex: format!("{id:08x}"),
             next_payload: AtomicU64::new(payload_prefix),
             next_number: AtomicU64::new(now_ms * 1000),
         }
     }
 
-    pub fn hex(&self) -> String {
-        format!("{:08x}", u32::from_be_bytes(self.id))
+    pub fn hex(&self) -> &str {
+        &self.hex
     }
 
     /// The node's ID, followed by the low half of the session's.

@@ -77,6 +77,6 @@ impl Leasing {
     }
 
     fn shard_channel(&self, queue: &QueueView) -> Option<String> {
-        keys::shard_channel(&queue.key, &self.executor.identity.hex())
+        keys::shard_channel(&queue.key, self.executor.identity.hex())
     }
 }

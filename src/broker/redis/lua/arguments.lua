@@ -15,12 +15,7 @@ local open_at = require('queue').open_at
 
 local sub = string.sub
 
-local READERS = {
-    [''] = function(text) return text end,
-    number = tonumber,
-    boolean = function(text) return text == '1' end,
-    optional = function(text) return text ~= '' and text or nil end,
-}
+local TYPES = { [''] = true, number = true, boolean = true, optional = true }
 
 local function parse(declaration, first)
     -- Every call reuses `values`, because growing a new table costs more than reading the arguments.
@@ -37,7 +32,8 @@ local function parse(declaration, first)
             if kind == 'list' then
                 fields.list = name
             else
-                fields[#fields + 1] = { name = name, read = READERS[kind] or error('unknown type in ' .. field) }
+                if not TYPES[kind] then error('unknown type in ' .. field) end
+                fields[#fields + 1] = { name = name, kind = kind }
             end
         end
     end
@@ -47,7 +43,16 @@ end
 local function read_fields(fields, args, offset, into)
     for at = 1, #fields do
         local field = fields[at]
-        into[field.name] = field.read(args[offset + at])
+        local kind, value = field.kind, args[offset + at]
+        if kind == 'boolean' then
+            value = value == '1'
+        elseif kind ~= '' and value == '' then
+            value = nil
+        elseif kind == 'number' then
+            -- Arithmetic parses the text once, and `tonumber` twice.
+            value = value == '0' and 0 or value + 0
+        end
+        into[field.name] = value
     end
     return into
 end

@@ -36,19 +36,20 @@ local function unsupported(key, format)
 end
 
 local function bulk(command, key, list)
-    local count, at = #list, 1
-    while at <= count do
-        local last = min(at + 999, count)
-        redis.call(command, key, unpack(list, at, last))
-        at = last + 1
-    end
+    for at = 1, #list, 1000 do redis.call(command, key, unpack(list, at, min(at + 999, #list))) end
 end
 
--- Of 4 or 8 bytes.
+-- Of 4 or 8 bytes. A publish asks for the same ID once for each queue, so the last result is kept.
+local last_text, last_hex
 local function hex(text)
+    if text == last_text then return last_hex end
+
     local a, b, c, d, e, f, g, h = byte(text, 1, 8)
-    local head = HEX[a] .. HEX[b] .. HEX[c] .. HEX[d]
-    return e and head .. HEX[e] .. HEX[f] .. HEX[g] .. HEX[h] or head
+    if not e then return HEX[a] .. HEX[b] .. HEX[c] .. HEX[d] end
+
+    last_hex = HEX[a] .. HEX[b] .. HEX[c] .. HEX[d] .. HEX[e] .. HEX[f] .. HEX[g] .. HEX[h]
+    last_text = text
+    return last_hex
 end
 
 -- Every number must pass through this on its way into a command, which tests/instrument.lua enforces. Redis 7.2.4 would write

@@ -18,11 +18,13 @@ end
 
 -- A function without a flag is rejected when Redis is full.
 local function register(name, module, flag)
+    local run, on_error
     export(name, function(keys, args)
-        local on_error = require('common').on_error
+        run = run or require(module).functions[name]
+        on_error = on_error or require('common').on_error
         on_error.undo = nil
 
-        local ok, result = pcall(require(module).functions[name], keys, args)
+        local ok, result = pcall(run, keys, args)
         if ok then return result end
 
         if on_error.undo then pcall(on_error.undo) end

@@ -44,7 +44,8 @@ local MAX_LOOKAHEAD = 1000000
 local function seal_bytes(e)
     local nanos = e.ms % 1000 * 1000000
     local length = nanos < 128 and 1 or nanos < 16384 and 2 or nanos < 2097152 and 3 or nanos < 268435456 and 4 or 5
-    return 2 + #text_of(e.id) + 4 + 5 + length
+    local digits = e.id >= 1e15 and 16 or #text_of(e.id)
+    return 2 + digits + 4 + 5 + length
 end
 
 -- End offsets of the messages `lo` to `hi`, with the end of the one before at `lo - 1`.
@@ -59,10 +60,12 @@ local function offsets(q, e, lo, hi)
 end
 
 -- The limits of one session's request, and what is picked for it. `per_key` is 0 without a fair share.
+-- Fields that are set later are listed too, because growing a table is slow.
 local function new_pick(q, session, most, max_bytes, deadline, max_inflight, per_key)
     return { session = session, most = most, max_bytes = max_bytes, deadline = q.now + deadline, max_inflight = max_inflight,
         left = q.detached and 0 or min(most, max(max_inflight - q.out, 0)), bytes = 0, count = 0, lease = 0, parked = 0,
-        takers = 1, parts = {}, order = {}, fair = per_key > 0, per_key = per_key > 0 and per_key or INFINITE }
+        takers = 1, parts = {}, order = {}, fair = per_key > 0, per_key = per_key > 0 and per_key or INFINITE,
+        unreserved = nil, max_per_line = nil, in_grace = nil, drained = nil }
 end
 
 -- Whether the session must leave this redelivery to others. `in_grace` has attempts by sequence; see broker/grace.rs.
@@ -102,7 +105,8 @@ end
 local function pick_of(pick, c, chunk)
     local part = pick.parts[c]
     if not part then
-        part = { chunk = chunk, lo = 65535, hi = -1, count = 0, marks = nil, marked = false, retried = false, redelivered = '' }
+        part = { chunk = chunk, lo = 65535, hi = -1, count = 0, marks = nil, marked = false, retried = false, redelivered = '',
+            set = nil }
         pick.parts[c] = part
         pick.order[#pick.order + 1] = c
     end

@@ -187,7 +187,7 @@ functions.landline_publish = on_key({
     end
 
     -- The last key never exists.
-    table.remove(keys)
+    keys[#keys] = nil
     if request.block and not all_exist(keys) then
         on_error.undo()
         return { 'key_missing' }

@@ -63,8 +63,8 @@ local current = {
     to_front = {}, to_back = {}, to_free = {}, to_owned = {}, to_park = {}, counts = {},
 }
 -- What of it is filled by a call.
-local FILLED = { 'chunks', 'retries', 'keys', 'same', 'ended', 'remote', 'owners', 'to_front', 'to_back', 'to_free', 'to_owned',
-    'to_park', 'counts' }
+local MAPS = { 'chunks', 'retries', 'keys', 'same', 'remote', 'owners', 'to_owned', 'to_park', 'counts' }
+local LISTS = { 'ended', 'to_front', 'to_back', 'to_free' }
 
 -- Changes one of the counters of deferred messages when the queue is written back.
 local function count_deferred(q, field, change)
@@ -76,9 +76,11 @@ local function begin_queue(key, node, seen)
     local q = current
     q.key, q.node, q.seen = key, node, seen
     q.wakes, q.expired, q.dead, q.available = 0, 0, false, false
-    for at = 1, #FILLED do
-        local name = FILLED[at]
-        if next(q[name]) then q[name] = {} end
+    for at = 1, #MAPS do
+        if next(q[MAPS[at]]) then q[MAPS[at]] = {} end
+    end
+    for at = 1, #LISTS do
+        if q[LISTS[at]][1] then q[LISTS[at]] = {} end
     end
     return q
 end

@@ -76,7 +76,7 @@ impl Maintenance {
         let events = keys::events_channel(self.executor.shards.database());
 
         // The build comes before the node's own channel, or others would take this node for release 0.1.0.
-        let names = [build_channel(&node), events.clone(), keys::node_channel(&node)];
+        let names = [build_channel(node), events.clone(), keys::node_channel(node)];
         let mut connection = self.executor.shards.subscribe(&names).await?;
         self.channel.opened.fetch_add(1, Ordering::AcqRel);
 
@@ -113,7 +113,7 @@ impl Maintenance {
     /// Adds this node to the set of nodes. Its channel must be open, or the others would take it for dead.
     pub(super) async fn register(&self) -> Result<(), EngineError> {
         let node = self.executor.identity.hex();
-        self.executor.essential_write("SADD", keys::NODES, &[&node]).await
+        self.executor.essential_write("SADD", keys::NODES, &[node]).await
     }
 
     /// Reopens the channel if a ping of the last round has not come back. Every primary sends one, because a Cluster drops the
@@ -136,7 +136,7 @@ impl Maintenance {
         self.channel.pings.lock().insert(number);
 
         let mut publish = cmd("PUBLISH");
-        publish.arg(keys::node_channel(&self.executor.identity.hex())).arg(Notification::encode_ping(number));
+        publish.arg(keys::node_channel(self.executor.identity.hex())).arg(Notification::encode_ping(number));
         if self.executor.query_server::<u64>(&server, &publish).await.is_err() {
             self.channel.pings.lock().remove(&number);
             return None;

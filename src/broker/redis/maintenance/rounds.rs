@@ -80,7 +80,7 @@ impl Maintenance {
     /// Returns whether a node has failed since the last round, or this round is the first.
     async fn remove_failed_nodes(&self, watch: &mut Watch) -> Result<bool, EngineError> {
         let mut others = HashSet::from_iter(self.catalog.nodes().await?);
-        if !others.remove(&self.executor.identity.hex()) && self.channel.opened.load(Ordering::Acquire) > 0 {
+        if !others.remove(self.executor.identity.hex()) && self.channel.opened.load(Ordering::Acquire) > 0 {
             self.register().await?;
         }
 

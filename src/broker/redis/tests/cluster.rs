@@ -403,7 +403,7 @@ async fn a_deposed_master_is_left_though_it_still_answers() {
         publish().await.is_err_and(|error| error.to_string().contains(&format!("{}: 0 of 1 replicas", new.port))) && there > 0
     })
     .await;
-    let channel = keys::node_channel(&rig.broker.node.executor.identity.hex());
+    let channel = keys::node_channel(rig.broker.node.executor.identity.hex());
     eventually("the node listens to the new master", async || {
         new.try_command::<(String, u64)>(0, &["PUBSUB", "NUMSUB", &channel]).is_ok_and(|(_, listeners)| listeners == 1)
     })

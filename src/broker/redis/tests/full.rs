@@ -28,7 +28,8 @@ async fn a_node_starts_and_every_way_to_free_memory_works() {
         rig.broker =
             Redis::start(&server.url(0), Options { set_clock: Some(rig.clock.clone()), ..Options::default() }).await.unwrap();
         rig.broker.ready().await.unwrap();
-        let is_member = ["SISMEMBER", "gcp.catalog.{landline}:nodes", &rig.broker.node.executor.identity.hex()];
+        let node = rig.broker.node.executor.identity.hex().to_owned();
+        let is_member = ["SISMEMBER", "gcp.catalog.{landline}:nodes", &node];
         // A node joins once it has subscribed, which newer versions of Redis reject while full.
         if server.try_command::<()>(0, &["SUBSCRIBE", "probe"]).is_ok() {
             eventually("the node joins", async || server.command::<bool>(0, &is_member)).await;

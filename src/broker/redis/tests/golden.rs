@@ -142,7 +142,7 @@ async fn stored_bytes_match_the_golden_file() {
         server.command(0, &["HGET", &keys::topic_key(&rig.topic), &format!("w:{}", node.executor.identity.hex())]);
     let dump = dump
         .replace(&format!("  {} = ", show(&node.executor.identity.id)), "  0x<node> = ")
-        .replace(&node.executor.identity.hex(), "<node>")
+        .replace(node.executor.identity.hex(), "<node>")
         .replace(&hex(&node.executor.identity.payload_id().to_be_bytes()[..4]), "<random>")
         .replace(&hex(&lane[..8]), "<publish number>");
     compare("tests/formats/redis-revision-5.txt", &dump);

@@ -96,7 +96,7 @@ async fn what_a_dead_node_left_is_looked_at_by_the_others() {
     rig.publish(&["m"]).await;
     let leased = rig.pull(&queue, 1).await;
     other.node.queues.timers.take_due(u64::MAX);
-    let channel = keys::node_channel(&rig.broker.node.executor.identity.hex());
+    let channel = keys::node_channel(rig.broker.node.executor.identity.hex());
     let listeners = || server.command::<(String, u64)>(0, &["PUBSUB", "NUMSUB", &channel]).1;
     other.node.maintenance.round(&mut watch).await.unwrap();
     let armed = || other.node.queues.timers.next().is_some_and(|at| at <= leased[0].deadline_at_ms);
@@ -116,7 +116,7 @@ async fn a_notice_channel_that_went_silent_is_opened_again() {
     let rig = Rig::notified_on(&proxy.url()).await;
     let node = &rig.broker.node;
     let mut watch = maintenance::rounds::Watch::default();
-    let channel = keys::node_channel(&node.executor.identity.hex());
+    let channel = keys::node_channel(node.executor.identity.hex());
     let listeners = || server.command::<(String, u64)>(0, &["PUBSUB", "NUMSUB", &channel]).1;
     eventually("the channel", async || listeners() == 1).await;
     node.maintenance.round(&mut watch).await.unwrap();
@@ -180,7 +180,7 @@ async fn wait_and_vanish(url: &str, rig: &Rig, queue: &QueueRef) -> redis::aio::
     assert!(broker.leased(conformance::stream_demand(queue, &session, 5)).await.unwrap().is_empty());
 
     rig.pass(1);
-    listen(url, &[&keys::node_channel(&broker.node.executor.identity.hex())]).await
+    listen(url, &[&keys::node_channel(broker.node.executor.identity.hex())]).await
 }
 
 #[tokio::test]
