@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     future::poll_fn,
+    panic::{AssertUnwindSafe, catch_unwind},
     sync::{
         Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
@@ -366,6 +367,14 @@ impl Shared {
         tracing::error!("the log stops: {reason}");
         self.head.lock().health = Health::Dead(reason.clone());
         self.fail_waiters(reason);
+    }
+
+    /// Runs the loop of one of the log's threads. A panic may leave a write half done, so it stops the log as a failed sync does.
+    pub fn supervise(&self, run: impl FnOnce()) {
+        if catch_unwind(AssertUnwindSafe(run)).is_err() {
+            self.die("a thread of the log panicked".into());
+            self.wake_committer();
+        }
     }
 
     pub fn fail_waiters(&self, reason: String) {

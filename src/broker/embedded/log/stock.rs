@@ -25,7 +25,7 @@ enum Errand {
 
 /// The thread's life.
 pub(super) fn run(shared: &Shared) {
-    while shared.perform(shared.next_errand()) {}
+    shared.supervise(|| while shared.perform(shared.next_errand()) {});
 }
 
 impl Shared {

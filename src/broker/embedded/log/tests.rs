@@ -28,6 +28,7 @@ use super::{AppendKind, Appended, Backend, Durability, Log, LogError, LogOptions
 pub(super) struct Faults {
     pub fail_writes: AtomicBool,
     pub fail_syncs: AtomicBool,
+    pub panic_in_syncs: AtomicBool,
     /// Milliseconds that each sync takes longer.
     pub slow_syncs: AtomicU64,
     /// Syncs so far.
@@ -40,6 +41,7 @@ impl Faults {
     }
 
     pub fn sync(&self) -> io::Result<()> {
+        assert!(!self.panic_in_syncs.load(SeqCst), "planted panic");
         self.syncs.fetch_add(1, SeqCst);
         std::thread::sleep(Duration::from_millis(self.slow_syncs.load(SeqCst)));
         if self.fail_syncs.load(SeqCst) { Err(io::Error::other("sync fault")) } else { Ok(()) }

@@ -54,20 +54,22 @@ enum Task {
 
 /// The thread's life.
 pub(super) fn run(shared: &Arc<Shared>, stock: JoinHandle<()>) {
-    loop {
-        match shared.next_task() {
-            Task::Write => {}
-            Task::Mark => shared.mark(),
-            Task::Repeat => shared.pause(),
-            Task::Stop => break,
+    shared.supervise(|| {
+        loop {
+            match shared.next_task() {
+                Task::Write => {}
+                Task::Mark => shared.mark(),
+                Task::Repeat => shared.pause(),
+                Task::Stop => break,
+            }
+            shared.turn();
         }
-        shared.turn();
-    }
+    });
+
     shared.head.lock().stock_done = true;
     shared.errands.notify_one();
-    if stock.join().is_err() {
-        tracing::error!("the log's stock thread panicked");
-    }
+    // It reports its own panic.
+    let _ = stock.join();
     shared.wind_up();
 }
 
@@ -309,7 +311,7 @@ impl Shared {
         let mut head = self.head.lock();
         if head.retrying {
             head.retrying = false;
-            if head.health != Health::Good {
+            if matches!(head.health, Health::Failing(_)) {
                 head.health = Health::Good;
                 self.written.recover();
                 self.durable.recover();

@@ -357,3 +357,15 @@ fn a_deferred_sync_happens_by_itself_and_confirms_nothing_early() {
     shared(&log).directory.faults.fail_syncs.store(true, SeqCst);
     assert!(matches!(defer(), Err(LogError::Unavailable(_))));
 }
+
+#[test]
+fn a_panic_of_a_log_thread_fails_the_waiting_writes() {
+    let directory = tempfile::tempdir().unwrap();
+    let (log, _) = open(directory.path());
+    shared(&log).directory.faults.panic_in_syncs.store(true, SeqCst);
+
+    let written = log.append(AppendKind::Control, true, b"ack", &[]).and_then(|ack| block_on(log.durable(ack.position)));
+
+    assert!(matches!(written, Err(LogError::Unavailable(reason)) if reason.contains("panicked")));
+    block_on(log.close());
+}
