@@ -10,6 +10,7 @@ mod foreign;
 mod full;
 mod golden;
 mod handoff;
+mod large_queues;
 mod late_runners;
 mod majority;
 mod model;
