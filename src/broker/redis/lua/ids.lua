@@ -6,6 +6,7 @@ local on_key = require('arguments').on_key
 local clock = require('common').clock
 local text_of = require('common').text_of
 local key_for = require('keys')
+local write_topic = require('topic').write_topic
 
 local concat = table.concat
 local max = math.max
@@ -34,6 +35,10 @@ local function from_block(t, count, block)
     local first = max(offered, t.last_id + 1)
     if first + count > offered + size then return nil end
     redis.call('HSET', t.key, 'b', text_of(offered + size) .. ' ' .. instance)
+
+    -- The publish can still fail, and the next one must not take the IDs before the block.
+    t.last_id = first - 1
+    write_topic(t)
     return first
 end
 

@@ -135,3 +135,20 @@ async fn a_publish_whose_copies_do_not_fit_is_rejected_whole() {
     assert_eq!(copies::payloads(&server).len(), 20);
     assert!(used_memory(&server) < limit);
 }
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn the_publish_after_a_rejected_one_uses_the_block_of_ids_that_it_reserved() {
+    let cluster = cluster::Cluster::start(false).await;
+    let mut rig = Rig::on(&cluster.url(), None).await;
+    for number in 1..=20 {
+        rig.queue(number, |_| {}).await;
+    }
+    for server in &cluster.servers {
+        set_maxmemory(server, used_memory(server) + 10_000_000);
+    }
+
+    rig.append(vec![EncodedMessage::encode(&vec![0; 1_000_000], [], "")], Vec::new()).await.unwrap_err();
+
+    assert_eq!(rig.publish(&["m"]).await, [START_MS * 1000]);
+}
