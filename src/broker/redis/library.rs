@@ -25,6 +25,7 @@ pub const MODULES: &[(&str, &str)] = modules![
     "diagnose",
     "expiry",
     "handoff",
+    "holds",
     "ids",
     "keys",
     "lease",

@@ -49,6 +49,7 @@ return {
     settled_times = suffixed(':so'),
     waiting_nodes = suffixed(':wt'),
     holders = suffixed(':pn'),
+    seek_copies = suffixed(':sc'),
     late_publishes = suffixed(':sb'),
     last_puts = suffixed(':w'),
     unfinished_puts = suffixed(':dp'),

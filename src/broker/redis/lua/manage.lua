@@ -10,6 +10,7 @@ local clock = require('common').clock
 local text_of = require('common').text_of
 local deduplication = require('deduplication')
 local deferring = require('defer')
+local remove_abandoned_copies = require('holds').remove_abandoned_copies
 local key_for = require('keys')
 local respond = require('notify').respond
 local tell = require('notify').tell
@@ -200,7 +201,7 @@ functions.landline_purge = on_key({}, function(queue)
         redis.call('XDEL', key_for.index(queue), unpack(ids))
         redis.call('UNLINK', unpack(payloads))
     end
-    if #rows == 500 then return { true } end
+    if #rows == 500 or remove_abandoned_copies(queue) then return { true } end
 
     redis.call('UNLINK', queue, key_for.index(queue), key_for.gone(queue), key_for.set_aside(queue), key_for.waiting_nodes(queue),
         key_for.last_puts(queue), key_for.holders(queue), key_for.late_publishes(queue),

@@ -3,8 +3,7 @@
 -- missing payloads and a plan, and has the plan carried out in parts, beside the index in use. At the end the new index takes
 -- the place of the old one at once. Entries that came after the survey stand behind the rest.
 --
--- Meanwhile the index is held: what is acknowledged stays in it, so that the new one never names what is gone. The one that takes
--- a snapshot holds it too; the names of seeks begin with 's'. See `end_holds`.
+-- Meanwhile the seek holds the index (holds.lua), so that the new one names no payload that has been removed.
 -- A plan's keys, all named after its list, expire with it:
 --   (list)  what to do, one step an entry         :x  the new index              :g, :m  its masks
 --   :s      how far it is                         :d  payloads that the new index does not need
@@ -16,11 +15,16 @@ local on_queue = require('arguments').on_queue
 local INFINITE = require('common').INFINITE
 local bulk = require('common').bulk
 local text_of = require('common').text_of
+local HOLD_MS = require('holds').HOLD_MS
+local add_hold = require('holds').add_hold
+local is_seek = require('holds').is_seek
+local remove_abandoned_copies = require('holds').remove_abandoned_copies
+local remove_listed = require('holds').remove_listed
+local supersede_seeks = require('holds').supersede_seeks
 local key_for = require('keys')
 local respond = require('notify').respond
 local write_back = require('notify').write_back
 local ENTRY = require('queue').ENTRY
-local by = require('queue').by
 local read_entry = require('queue').read_entry
 local drop_deliveries = require('seek').drop_deliveries
 local join = require('sets').join
@@ -41,13 +45,8 @@ local functions = {}
 local LEAP = 1073741824
 -- What a step of the plan or a moved entry costs is about 15 us: some milliseconds a call.
 local MOVES_PER_CALL = 300
-local PLAN_LIFE_MS = 600000
 local PLAN = '<I8I8I8I8I8I8I8I8I8'
 local PLAN_KEYS = { key_for.plan_progress, key_for.plan_index, key_for.plan_gone, key_for.plan_set_aside, key_for.plan_unused }
-
-local function is_seek(holder)
-    return sub(holder, 1, 1) == 's'
-end
 
 -- A publish whose messages a survey may miss, though they are from before the snapshot, takes less; see `note_late`.
 local LATE_MS = 3600000
@@ -61,20 +60,9 @@ functions.landline_hold_index = on_queue({
     if q.detached then return redis.error_reply('LLGONE the queue is detached') end
     advance(q)
 
-    local holders = key_for.holders(q.key)
-    redis.call('ZREMRANGEBYSCORE', holders, '0', '0')
-    if is_seek(request.holder) then
-        for _, other in ipairs(redis.call('ZRANGE', holders, '0', '-1')) do
-            if is_seek(other) and other ~= request.holder then
-                local began = tonumber(redis.call('ZSCORE', holders, other)) - PLAN_LIFE_MS
-                if q.now - began < request.max_age_ms then return respond(q, false) end
-                redis.call('ZREM', holders, other)
-            end
-        end
-    end
-    redis.call('ZADD', holders, text_of(q.now + PLAN_LIFE_MS), request.holder)
-    by(q, q.now + PLAN_LIFE_MS)
-    q.pinned = is_seek(request.holder) and INFINITE or max(q.pinned, q.next_seq)
+    redis.call('ZREMRANGEBYSCORE', key_for.holders(q.key), '0', '0')
+    if is_seek(request.holder) and not supersede_seeks(q, request.holder, request.max_age_ms) then return respond(q, false) end
+    add_hold(q, request.holder, is_seek(request.holder) and INFINITE or q.next_seq)
 
     if request.boundary then
         redis.call('HSET', key_for.late_publishes(q.key), request.snapshot, struct.pack('<I8', request.boundary))
@@ -135,6 +123,7 @@ local function plan_step(q, name, text)
         complete(e, id, ms)
         if not q.ordered then e.keys = '' end
         if redis.call('PERSIST', key_for.payload(q.key, e.payload)) == 0 then abandon_plan(q, name) end
+        redis.call('RPUSH', key_for.seek_copies(q.key), e.payload)
     end
     return e
 end
@@ -171,7 +160,7 @@ local function catch_up(q, p, count, floor_ms)
             e[q.retain and 'aside' or 'gone'] = { lo = 0, hi = e.n - 1, count = e.n }
         end
         p.caught = e.c + e.n
-        place(p, e)
+        if unmasked(e, e.gone) > 0 then place(p, e) else redis.call('RPUSH', key_for.plan_unused(p.name), e.payload) end
     end
     return #rows < count
 end
@@ -183,6 +172,7 @@ functions.landline_seek_part = on_queue({ 'planned_end:number', 'floor_ms:number
     local plan = key_for.plan(q.key, request.plan)
     local p = read_plan(plan)
     if not p then
+        if remove_abandoned_copies(q.key) then return respond(q, false, 1) end
         if redis.call('LLEN', plan) ~= request.steps then abandon_plan(q, request.plan) end
         local first = q.next_seq + LEAP
         p = { name = plan, first = first, cursor = first, next_seq = first, total = 0, stored = 0, unacked = 0, bytes = 0,
@@ -198,7 +188,7 @@ functions.landline_seek_part = on_queue({ 'planned_end:number', 'floor_ms:number
 
     local progress = struct.pack(PLAN, p.first, p.cursor, p.next_seq, p.total, p.stored, p.unacked, p.bytes, p.masked, p.caught)
     redis.call('SET', key_for.plan_progress(plan), progress)
-    for _, key in ipairs(PLAN_KEYS) do redis.call('PEXPIRE', key(plan), text_of(PLAN_LIFE_MS)) end
+    for _, key in ipairs(PLAN_KEYS) do redis.call('PEXPIRE', key(plan), text_of(HOLD_MS)) end
     -- Here false would mean `None`.
     return respond(q, false, is_done and 0 or 1)
 end)
@@ -208,7 +198,7 @@ functions.landline_seek_push = on_key({ 'plan', 'steps:list' }, function(queue, 
 
     local plan = key_for.plan(queue, request.plan)
     bulk('RPUSH', plan, request.steps)
-    redis.call('PEXPIRE', plan, text_of(PLAN_LIFE_MS))
+    redis.call('PEXPIRE', plan, text_of(HOLD_MS))
 end)
 
 local function take_over(from, to)
@@ -232,7 +222,7 @@ functions.landline_seek_switch = on_queue({ 'floor_ms:number', 'plan' }, functio
         take_over(key_for.plan_index(plan), key_for.index(q.key))
         take_over(key_for.plan_gone(plan), key_for.gone(q.key))
         take_over(key_for.plan_set_aside(plan), key_for.set_aside(q.key))
-        redis.call('UNLINK', key_for.plan_progress(plan), plan, key_for.holders(q.key))
+        redis.call('UNLINK', key_for.plan_progress(plan), plan, key_for.holders(q.key), key_for.seek_copies(q.key))
         redis.call('PERSIST', key_for.plan_unused(plan))
         -- A repetition of this call is told by it.
         redis.call('HSET', q.key, 'sp', request.plan)
@@ -251,12 +241,7 @@ end)
 
 functions.landline_seek_tidy = on_queue({}, function(q)
     local last = redis.call('HGET', q.key, 'sp')
-    local list = last and redis.call('LPOP', key_for.plan_unused(key_for.plan(q.key, last)), '500')
-    if list then
-        for at, payload in ipairs(list) do list[at] = key_for.payload(q.key, payload) end
-        redis.call('UNLINK', unpack(list))
-    end
-    return respond(q, false, list ~= false)
+    return respond(q, false, last and remove_listed(q.key, key_for.plan_unused(key_for.plan(q.key, last))))
 end)
 
 return { functions = functions }

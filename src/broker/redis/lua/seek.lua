@@ -3,6 +3,7 @@
 local on_queue = require('arguments').on_queue
 local text_of = require('common').text_of
 local freshness = require('expiry').freshness
+local supersede_seeks = require('holds').supersede_seeks
 local key_for = require('keys')
 local drop_lines = require('lines').drop_lines
 local respond = require('notify').respond
@@ -123,20 +124,20 @@ local function trim_entries(q, from)
     return #rows == TRIMMED_PER_CALL and last + 1 or nil
 end
 
--- Messages that a seek examines in one call.
-local EXAMINED_PER_CALL = 5000
+-- What a seek examines in one call. This covers the messages that consumers usually have outstanding.
+local MAX_ENTRIES, MAX_MESSAGES = 2000, 5000
 
 -- Prepares a seek to the entry `first`. Returns false if that, or `recount`, is too much for one call.
 local function prepare_rewind(q, first)
     local last = max(q.holes, q.masked, q.retain and 0 or q.cur)
-    local rows = redis.call('XRANGE', key_for.index(q.key), text_of(first.c), text_of(last), 'COUNT', text_of(TRIMMED_PER_CALL))
-    if #rows == TRIMMED_PER_CALL then return false end
+    local rows = redis.call('XRANGE', key_for.index(q.key), text_of(first.c), text_of(last), 'COUNT', text_of(MAX_ENTRIES))
+    if #rows == MAX_ENTRIES then return false end
     if q.retain then return true end
 
     local examined = 0
     for _, row in ipairs(rows) do
         examined = examined + mask_acknowledged(q, read_entry(row).c)
-        if examined > EXAMINED_PER_CALL then return false end
+        if examined > MAX_MESSAGES then return false end
     end
     return true
 end
@@ -156,6 +157,7 @@ functions.landline_seek_time = on_queue({ 'time_ms:number', 'from:number', 'barr
     local first = find_entry(q, request.time_ms)
     if first and not prepare_rewind(q, first) then return respond(q, false, 'needs_plan') end
 
+    supersede_seeks(q, nil, 0)
     drop_deliveries(q)
     if redis.call('HLEN', key_for.gone(q.key)) == 0 then q.masked = 0 end
 

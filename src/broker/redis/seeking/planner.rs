@@ -14,7 +14,7 @@ use crate::broker::{
     },
 };
 
-/// Copies expire after this if the seek does not complete. `lua/plan.lua` has the same value.
+/// Copies expire after this if the seek does not complete. It equals `HOLD_MS` in `lua/holds.lua`.
 const PLAN_LIFE_MS: u64 = 600_000;
 
 /// The messages that are unacknowledged after a seek.

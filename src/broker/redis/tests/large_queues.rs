@@ -140,3 +140,24 @@ async fn snapshots_and_seeks_copy_few_large_payloads_at_once() {
     assert!(calls.contains("cmdstat_exec:calls=6,"), "{calls}");
     assert_eq!(rig.broker.stats(&other).await.unwrap().undelivered_messages, 6);
 }
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn a_purge_ends_a_seek_in_progress_and_its_copies_are_removed() {
+    let server = Server::start(&[]);
+    let mut rig = quiet_rig(&server, None).await;
+    let queue = rig.queue(1, |_| {}).await;
+    rig.publish(&["m"]).await;
+    rig.snapshot(9, &queue).await;
+    rig.ack(&queue, &rig.pull(&queue, 1).await).await;
+    let proxy = Proxy::start(server.port);
+    let slow = quiet_node(&proxy.url(), &rig.clock).await;
+
+    let restore = slow.seek_filtered(&queue, SeekTarget::Snapshot(9), None);
+    let purge = seek(&rig, &queue, SeekTarget::Time(rig.now_ms() + 1));
+    let restored = proxy.overtake("landline_seek_switch", restore, purge).await;
+
+    assert!(matches!(restored, Err(EngineError::Unavailable(_))), "{restored:?}");
+    assert_eq!(rig.texts(&queue, 1).await, [""; 0]);
+    assert_eq!(server.command::<Vec<String>>(0, &["KEYS", "gcp.sub.*:p:*"]), [""; 0]);
+}
