@@ -25,7 +25,7 @@ use self::{
     waking::{Next, Waking},
 };
 use super::{
-    calls::{Call, NotAwaited, QueueStatus, Updated},
+    calls::{Call, ContinueScans, NotAwaited, QueueStatus, Updated},
     executor::{Executor, Writer},
 };
 use crate::broker::{EngineError, Event, Urgency};
@@ -106,8 +106,13 @@ impl Queues {
     }
 
     /// Completes the work that an update, a detach or a seek has left for later calls.
-    pub async fn finish_scans(self: &Arc<Self>, writer: &Writer<'_>, queue: &QueueView) -> Result<(), EngineError> {
-        while self.write(writer, queue, Urgency::Now, super::calls::ContinueScans {}).await?.has_more {}
+    pub async fn finish_scans(
+        self: &Arc<Self>,
+        writer: &Writer<'_>,
+        queue: &QueueView,
+        call: ContinueScans,
+    ) -> Result<(), EngineError> {
+        while self.write(writer, queue, Urgency::Now, call).await?.has_more {}
         Ok(())
     }
 

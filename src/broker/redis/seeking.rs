@@ -47,7 +47,7 @@ impl Seeking {
         let queue = self.queues.view(queue).await?;
         let seek = self.executor.durably(async |writer| {
             Box::pin(self.seek_with(writer, &queue, target, filter, cutoff)).await?;
-            self.queues.finish_scans(writer, &queue).await
+            self.queues.finish_scans(writer, &queue, calls::ContinueScans { is_update: false }).await
         });
         seek.await
     }

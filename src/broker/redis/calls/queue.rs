@@ -237,7 +237,10 @@ call! {
 
 call! {
     /// Continues the scans that an update, a detach or a seek has begun.
-    pub struct ContinueScans {}
+    pub struct ContinueScans {
+        /// Others leave an update's scans alone, because an earlier release may have completed that update.
+        pub is_update: bool,
+    }
     function: "landline_continue_scans",
     response: Updated<Progress>,
     on_lost_response: Retry,

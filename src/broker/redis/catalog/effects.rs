@@ -88,7 +88,7 @@ impl Completion<'_, '_> {
         }
 
         if exists {
-            queues.finish_scans(self.writer, &queue).await?;
+            queues.finish_scans(self.writer, &queue, calls::ContinueScans { is_update: true }).await?;
         }
 
         // Also for an existing queue: the runner that reopened it may have stopped here, or the topic may have lost it.
@@ -113,7 +113,7 @@ impl Completion<'_, '_> {
         self.writer.run(&topic, calls::RemoveFromRoute { name: self.intent.name, queue: &queue.key }).await?;
         if exists {
             self.catalog.queues.write(self.writer, queue, Urgency::Now, calls::DetachQueue {}).await?;
-            self.catalog.queues.finish_scans(self.writer, queue).await?;
+            self.catalog.queues.finish_scans(self.writer, queue, calls::ContinueScans { is_update: false }).await?;
         }
         Ok(())
     }

@@ -62,8 +62,8 @@ local function compact_chunk(q, c)
 end
 
 functions.landline_compact = on_queue({ 'chunks:list' }, function(q, request)
-    -- Acknowledged messages are still needed if they are retained or about to be, and during a seek or snapshot.
-    if q.retain or q.pinned > 0 or redis.call('HEXISTS', q.key, 'xr') == 1 then return { #request.chunks } end
+    -- Acknowledged messages are still needed if they are retained, and during a seek or snapshot.
+    if q.retain or q.pinned > 0 then return { #request.chunks } end
 
     local work, handled = 0, 0
     while handled < #request.chunks and work < WORK_PER_CALL do

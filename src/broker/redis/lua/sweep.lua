@@ -2,6 +2,7 @@
 
 local on_queue = require('arguments').on_queue
 local key_for = require('keys')
+local DROPPING_LINES = require('lines').DROPPING_LINES
 local available = require('notify').available
 local register_waiting = require('notify').register_waiting
 local respond = require('notify').respond
@@ -21,7 +22,7 @@ end
 
 -- Whether a look at a queue has nothing to write, as most looks at idle queues have.
 local function is_idle(q, mode)
-    if q.now >= q.due or q.seen > q.op then return false end
+    if q.now >= q.due or q.seen > q.op or q.out == DROPPING_LINES then return false end
     if mode == 'due' then return not has_missed_turn(q) end
     if q.now - q.used >= USE_MS then return false end
     if mode == 'in_use' then return true end

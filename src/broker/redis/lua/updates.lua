@@ -2,11 +2,13 @@
 
 local on_queue = require('arguments').on_queue
 local put_back_dead = require('dead_letters').put_back_dead
+local add_hold = require('holds').add_hold
 local key_for = require('keys')
 local DROPPING_LINES = require('lines').DROPPING_LINES
 local respond = require('notify').respond
 local respond_unchanged = require('notify').respond_unchanged
 local write_back = require('notify').write_back
+local by = require('queue').by
 local live_retry = require('queue').live_retry
 local read_retry = require('queue').read_retry
 local write_config = require('queue').write_config
@@ -22,7 +24,10 @@ local functions = {}
 
 -- Retention of acknowledged messages begins only once the earlier ones are masked, because compaction may have emptied those.
 local function set_retain_acked(q, retain)
-    if retain and not q.retain and redis.call('EXISTS', key_for.chunks(q.key)) == 1 then return begin_scan(q, 'xr') end
+    if retain and not q.retain and redis.call('EXISTS', key_for.chunks(q.key)) == 1 then
+        add_hold(q, 'update', 1)
+        return begin_scan(q, 'xr')
+    end
 
     if q.retain and not retain then
         q.trim = max(q.trim, q.cur)
@@ -43,7 +48,7 @@ local function mask_chunk(q, c)
 end
 
 local function discard_set_aside(q, c, mask)
-    add_mask(q, key_for.gone, tonumber(c), mask)
+    if not q.retain then add_mask(q, key_for.gone, tonumber(c), mask) end
     return 2
 end
 
@@ -55,24 +60,29 @@ local function reset_attempts(q, sequence, stored)
     retry.dirty = true
 end
 
-functions.landline_continue_scans = on_queue({}, function(q)
-    local cursors = redis.call('HMGET', q.key, 'xr', 'xs', 'xa')
-    if not (cursors[1] or cursors[2] or cursors[3] or q.out == DROPPING_LINES) then return respond_unchanged(q, false) end
+-- Returns whether there is more to do.
+local function continue_update(q)
+    local masking = continue_scan(q, 'xr', key_for.chunks(q.key), mask_chunk)
+    if masking == 'finished' then
+        q.retain = not q.detached
+        write_config(q)
+        redis.call('ZREM', key_for.holders(q.key), 'update')
+        by(q, q.now)
+    end
+
+    return masking == 'running'
+        or continue_scan(q, 'xs', key_for.set_aside(q.key), discard_set_aside) == 'running'
+        or continue_scan(q, 'xa', key_for.retries(q.key), reset_attempts) == 'running'
+end
+
+functions.landline_continue_scans = on_queue({ 'is_update:boolean' }, function(q, request)
+    local cursors = request.is_update and redis.call('HMGET', q.key, 'xr', 'xs', 'xa') or {}
+    local is_updating = cursors[1] or cursors[2] or cursors[3]
+    if not is_updating and q.out ~= DROPPING_LINES then return respond_unchanged(q, false) end
 
     advance(q)
     write_back(q)
-
-    local masking = continue_scan(q, 'xr', key_for.chunks(q.key), mask_chunk)
-    if masking == 'finished' and not q.detached then
-        q.retain = true
-        write_config(q)
-    end
-
-    local has_more = masking == 'running'
-        or continue_scan(q, 'xs', key_for.set_aside(q.key), discard_set_aside) == 'running'
-        or continue_scan(q, 'xa', key_for.retries(q.key), reset_attempts) == 'running'
-        or q.out == DROPPING_LINES
-    return respond(q, false, has_more)
+    return respond(q, false, is_updating and continue_update(q) or q.out == DROPPING_LINES)
 end)
 
 return {
