@@ -78,7 +78,7 @@ impl Chunk {
 pub async fn fetch(connection: &Connection, topic: i64, positions: Vec<i64>) -> Result<Vec<Chunk>, EngineError> {
     let mut chunks = Vec::new();
     let sql = format!("SELECT * FROM {READ_TIMEOUT}, landline.bodies($1, $2, $3)");
-    for row in connection.query(&sql, &[&topic, &positions, &FETCH_BYTES]).await? {
+    for row in connection.prepared_query(&sql, &[&topic, &positions, &FETCH_BYTES]).await? {
         let (directory, _) = Directory::decode(row.try_get("directory")?)?;
         let [end, published_ms, first_id] = ["end_pos", "published_ms", "first_id"].map(|column| unsigned(&row, column));
         chunks.push(Chunk::new(end?, published_ms?, first_id?, &directory.lengths, row.try_get("body")?));

@@ -285,6 +285,11 @@ impl Connection {
         self.complete(self.execute(sql, params, false)).await
     }
 
+    /// The same for a statement that runs constantly.
+    pub async fn prepared_query(&self, sql: &str, params: &[&dyn Param]) -> Result<Vec<Row>, EngineError> {
+        self.complete(self.execute(sql, params, true)).await
+    }
+
     /// The same for a statement that names tables itself; the schema's functions have their own `lock_timeout`. Without one,
     /// each abandoned statement would keep a server process waiting for as long as a table is locked.
     pub async fn query_tables(&self, sql: &str, params: &[&dyn Param]) -> Result<Vec<Row>, EngineError> {
@@ -317,6 +322,11 @@ impl Connection {
     /// Returns the only row, or [`EngineError::Gone`] if there is none.
     pub async fn row(&self, sql: &str, params: &[&dyn Param]) -> Result<Row, EngineError> {
         self.query(sql, params).await?.pop().ok_or(EngineError::Gone)
+    }
+
+    /// The same for a statement that runs constantly.
+    pub async fn prepared_row(&self, sql: &str, params: &[&dyn Param]) -> Result<Row, EngineError> {
+        self.prepared_query(sql, params).await?.pop().ok_or(EngineError::Gone)
     }
 
     /// Returns `None` if a function raised an error, which has rolled the statement back. After any other error, the statement

@@ -183,7 +183,7 @@ impl Monitor {
         };
 
         let sent = Instant::now();
-        let row = match self.connection.row(&sql, &[&self.seen.map(u64::cast_signed), &queues]).await {
+        let row = match self.connection.prepared_row(&sql, &[&self.seen.map(u64::cast_signed), &queues]).await {
             // Only a lock timeout leaves the connection open. A locked table is not an outage for requests that do not need it.
             Err(_) if self.seen.is_some() && !self.connection.is_closed() => {
                 stalls::end(&self.connection, schema).await;
@@ -232,7 +232,7 @@ impl Monitor {
 /// Terminates the stalled sessions that this connection can see, and returns a row for [`commits::observe`].
 async fn check_sessions(connection: &Connection) -> Result<Row, EngineError> {
     let sql = format!("SELECT {} AS has_stalls, {} FROM {SESSIONS}", stalls::suspected(), commits::columns());
-    let row = connection.row(&sql, &[]).await?;
+    let row = connection.prepared_row(&sql, &[]).await?;
     if row.try_get("has_stalls")? {
         stalls::end(connection, &connection.server().url.schema).await;
     }
