@@ -56,7 +56,7 @@ mode changes from {{ $previous }} to {{ $mode }}. Existing topics, subscriptions
 {{- define "landline.connectionWarnings" -}}
 {{- if eq .Values.mode "postgres" -}}
   {{- $pods := ternary .Values.autoscaling.maxReplicas .Values.replicas .Values.autoscaling.enabled | int -}}
-  {{- $each := add (.Values.postgres.parameters.pool_size | default 16) 2 -}}
+  {{- $each := add (.Values.postgres.parameters.pool_size | default 8) 2 -}}
   {{- $total := mul (add1 $pods) $each -}}
   {{- if gt $total (int .Values.postgres.maxConnections) }}
 {{ $pods }} pods, and one more during an upgrade, can open {{ $total }} connections, but PostgreSQL allows {{ int .Values.postgres.maxConnections }}. Lower postgres.parameters.pool_size, or set postgres.maxConnections to the server's max_connections.

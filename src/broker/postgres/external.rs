@@ -19,6 +19,7 @@ use crate::{broker::EngineError, retry::Throttle};
 
 /// The first with `pg_partition_tree` and generated columns.
 const OLDEST_SERVER_VERSION: i32 = 12;
+const DEFAULT_POOL_SIZE: usize = 16;
 const DURABILITY_INTERVAL: Duration = Duration::from_secs(1);
 const RISK_INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -51,6 +52,9 @@ impl Server {
     pub fn new(url: &str, runtime: Handle) -> Result<Self, String> {
         let mut url = Url::parse(url)?;
         url.oldest_server_version = OLDEST_SERVER_VERSION;
+        if !url.has_pool_size {
+            url.pool_size = DEFAULT_POOL_SIZE;
+        }
         let database = Database::new(url, Durability::AsConfigured, runtime).map_err(|error| error.to_string())?;
         Ok(Self { database, durable_at: Mutex::default(), risk_warnings: Throttle::default() })
     }

@@ -17,7 +17,8 @@ use crate::text_file::{self, reloaded::Reloaded};
 const DEFAULT_PORT: u16 = 5432;
 const DEFAULT_SCHEMA: &str = "landline";
 const OLDEST_BROKER_VERSION: i32 = 14;
-const DEFAULT_POOL_SIZE: usize = 16;
+/// Eight nodes, and a ninth during an upgrade, stay within PostgreSQL's default of 100 connections.
+const DEFAULT_POOL_SIZE: usize = 8;
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Stands in for libpq's unlimited wait, with which a silent host would keep a node from finding the new primary.
 const LONG_CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -50,6 +51,8 @@ pub struct Url {
     pub tls: TlsOptions,
     pub schema: String,
     pub pool_size: usize,
+    #[cfg(feature = "exports")]
+    pub has_pool_size: bool,
     pub max_size: Option<u64>,
     pub poll_interval: Option<Duration>,
     pub connect_timeout: Duration,
@@ -95,6 +98,8 @@ impl Url {
             listen: take(given, "listen", "on or off", switch)?,
             schema: take(given, "schema", "up to 63 lowercase letters, digits and underscores", identifier)?
                 .unwrap_or_else(|| DEFAULT_SCHEMA.into()),
+            #[cfg(feature = "exports")]
+            has_pool_size: given.contains_key("pool_size"),
             pool_size: take(given, "pool_size", "a positive number", positive)?.map_or(DEFAULT_POOL_SIZE, usize::from),
             max_size: take(given, "max_size", "a size such as 500MB or 80GB", size)?,
             poll_interval: take(given, "poll_ms", "1 to 65535", positive)?.map(|ms| Duration::from_millis(ms.into())),
