@@ -7,7 +7,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{hints::Hint, log::Selection};
+use super::{hints::Hint, journal::Revision, log::Selection, notifications::Presence};
 use crate::broker::{
     Change, DeadlineChange, Deferral, Demand, EngineError, Filter, LeaseToken, Listing, Outcome, PeekRequest, QueueStats,
     ScheduleStats, SeekTarget, Session, Standing, Urgency, cutoff::Reach, queue::SeqSet,
@@ -47,6 +47,10 @@ pub enum Message {
         stamp: Option<u64>,
         sent: Instant,
     },
+    /// A journal entry that another node has committed.
+    Entry(Revision, Vec<u8>),
+    /// Whether another node has a waiting consumer.
+    Presence(u64, Presence),
 }
 
 impl Message {

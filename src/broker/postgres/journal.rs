@@ -4,6 +4,7 @@
 
 use std::ops::RangeInclusive;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
@@ -24,6 +25,8 @@ const FORMAT: u8 = 1;
 const FORMAT_2: u8 = 2;
 /// The first byte of a value with deferred messages. Only a label causes those, and it is refused while an older node is live.
 const FORMAT_3: u8 = 3;
+/// Other nodes read a longer entry from the journal.
+const MAX_NOTIFIED_BYTES: usize = 500;
 
 pub fn encode(value: &impl Serialize) -> Result<Vec<u8>, EngineError> {
     encode_as(FORMAT, value)
@@ -193,6 +196,18 @@ pub struct Revision {
     pub stamp: u64,
 }
 
+impl Revision {
+    /// The revision of an entry that follows this one, if it is short enough for a notification. Any role can send those, so the
+    /// stamp is a digest: a replica that has replayed a false entry cannot write.
+    pub fn followed_by(self, entry: &[u8]) -> Option<Self> {
+        if entry.len() > MAX_NOTIFIED_BYTES {
+            return None;
+        }
+        let hash = digest(&SHA256, &[&self.stamp.to_le_bytes(), entry].concat());
+        Some(Self { version: self.version + 1, stamp: u64::from_le_bytes(*hash.as_ref().first_chunk()?) })
+    }
+}
+
 /// What a node had not seen of a queue.
 pub struct Update {
     pub revision: Revision,
@@ -219,7 +234,7 @@ pub async fn read(
     let numbers = [queue, seen.version, seen.stamp, cursor, wanted].map(u64::cast_signed);
     let params = numbers.each_ref().map(|number| number as &dyn Param);
     let sql = format!("SELECT *, landline.now_ms() AS clock_ms FROM {READ_TIMEOUT}, landline.read_journal($1, $2, $3, $4, $5)");
-    let read = connection.row(&sql, &params);
+    let read = connection.prepared_row(&sql, &params);
     let row = if lock {
         let lock = format!("SELECT pg_advisory_xact_lock(landline.lock_key('queue', '{}'))", queue.cast_signed());
         futures::future::try_join(connection.begin(&lock), read).await?.1
@@ -283,6 +298,11 @@ impl NewRow {
         Revision { version: self.seen.version + 1, stamp: self.stamp }
     }
 
+    /// The entry, if other nodes can replay it from a notification.
+    pub fn notified_entry(&self) -> Option<Vec<u8>> {
+        (self.checkpoint.is_none() && self.entry.len() <= MAX_NOTIFIED_BYTES).then(|| self.entry.clone())
+    }
+
     pub fn relies_on_hints(&self) -> bool {
         self.assumptions.iter().any(|assumption| !assumption.unverified.is_empty())
     }
@@ -315,7 +335,7 @@ pub async fn write(connection: &Connection, row: &NewRow, clock_ms: Option<i64>)
     ];
     let sql = "SELECT CASE WHEN landline.may_write($2, $16, $17, $18, $19)
                THEN landline.write_queue($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15) ELSE false END";
-    let write = connection.row(sql, &params);
+    let write = connection.prepared_row(sql, &params);
     if row.restarts_journal {
         if !write.await?.try_get::<_, bool>(0)? {
             return Err(EngineError::Stale);

@@ -26,6 +26,7 @@ use super::{
     registry::Registry,
     spill,
     usage::Usage,
+    worker::TAKEOVER_MS,
     write_queue::WriteQueue,
 };
 use crate::{
@@ -62,6 +63,8 @@ pub struct Node {
     pub activation: Activation,
     /// Tests lower it.
     pub spill_threshold: AtomicU64,
+    /// How long a node waits for the one whose turn it is. Tests raise it.
+    pub takeover_ms: AtomicU64,
     pub events: broadcast::Sender<Event>,
     /// Waiting publishes by topic. A topic never has two batchers, because the writer takes one chunk per topic at a time.
     pub publishes: Mutex<HashMap<u64, Arc<Batcher<Publish, Deduplicated>>>>,
@@ -90,6 +93,7 @@ impl Node {
             clock,
             activation: Activation::default(),
             spill_threshold: AtomicU64::new(spill::THRESHOLD),
+            takeover_ms: AtomicU64::new(TAKEOVER_MS),
             events: broadcast::Sender::new(EVENT_BUFFER),
             publishes: Mutex::default(),
             writes: WriteQueue::default(),

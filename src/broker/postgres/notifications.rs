@@ -6,18 +6,22 @@
 //!
 //! A batch's payload is completed by the server from a [template](Notifications::template), so that it need not wait for the node
 //! to learn the result. Its items are `t:id:value::published_ms:hint`, in which 0.3.0 sees no hint.
+//!
+//! A short journal entry is sent as `q:id:stamp:version:entry`, of which releases up to 0.4.0 read only the stamp. A [`Presence`] is
+//! a sign followed by a queue's id, which they ignore.
 
 use std::{
     collections::BTreeMap,
     fmt::Write,
     sync::{Arc, Weak},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
+use base64::{Engine, prelude::BASE64_STANDARD_NO_PAD};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::{sync::Notify, time::Instant};
 
-use super::{calls::Message, connection::Connection, database::closed, hints::Hint, registry::Registry};
+use super::{calls::Message, connection::Connection, database::closed, hints::Hint, journal::Revision, registry::Registry};
 use crate::broker::EngineError;
 
 const HEARTBEAT: Duration = Duration::from_secs(3);
@@ -40,15 +44,42 @@ pub enum Subject {
     Queue(u64),
 }
 
+/// Whether a node has a consumer waiting on a queue.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Presence {
+    /// It has one, and asks which other nodes do.
+    Joined,
+    Waiting,
+    Withdrawn,
+}
+
+impl Presence {
+    fn sign(self) -> char {
+        match self {
+            Self::Joined => '?',
+            Self::Waiting => '+',
+            Self::Withdrawn => '-',
+        }
+    }
+
+    /// Returns the queue too.
+    fn parse(item: &str) -> Option<(u64, Self)> {
+        let parse = |presence: Self| Some((item.strip_prefix(presence.sign())?.parse().ok()?, presence));
+        [Self::Joined, Self::Waiting, Self::Withdrawn].into_iter().find_map(parse)
+    }
+}
+
 pub struct Notifications {
-    sender: String,
+    pub sender: u64,
     /// The connection that listens. Sending on another would wake one more server process for every notification.
     connection: Mutex<Weak<Connection>>,
     /// The latest item of each subject, after as many hints for earlier chunks as fit.
     pending: Mutex<BTreeMap<Subject, String>>,
+    /// The latest presence on each queue that has not been sent.
+    presences: Mutex<BTreeMap<u64, Presence>>,
     posted: Notify,
     heard_self: Mutex<Option<Instant>>,
-    heard_peer: Mutex<Option<Instant>>,
+    heard_peers: Mutex<BTreeMap<u64, Instant>>,
 }
 
 fn is_recent(heard: Option<Instant>) -> bool {
@@ -57,8 +88,8 @@ fn is_recent(heard: Option<Instant>) -> bool {
 
 impl Notifications {
     pub fn new() -> Self {
-        let (connection, pending, posted, heard_self, heard_peer) = Default::default();
-        Self { sender: rand::random::<u64>().to_string(), connection, pending, posted, heard_self, heard_peer }
+        let (connection, pending, presences, posted, heard_self, heard_peers) = Default::default();
+        Self { sender: rand::random(), connection, pending, presences, posted, heard_self, heard_peers }
     }
 
     pub fn send_on(&self, connection: &Arc<Connection>) {
@@ -71,7 +102,36 @@ impl Notifications {
     }
 
     pub fn has_peers(&self) -> bool {
-        is_recent(*self.heard_peer.lock())
+        self.heard_peers.lock().values().any(|at| is_recent(Some(*at)))
+    }
+
+    pub fn hears(&self, peer: u64) -> bool {
+        is_recent(self.heard_peers.lock().get(&peer).copied())
+    }
+
+    /// See [`duty`](super::duty).
+    pub fn is_leader(&self) -> bool {
+        !self.heard_peers.lock().range(..self.sender).any(|(_, at)| is_recent(Some(*at)))
+    }
+
+    pub fn post_presence(&self, queue: u64, presence: Presence) {
+        self.presences.lock().insert(queue, presence);
+        self.posted.notify_one();
+    }
+
+    /// Announces a committed journal entry, with its content if possible.
+    pub fn post_entry(&self, queue: u64, revision: Revision, entry: Option<&[u8]>) {
+        let Revision { version, stamp } = revision;
+        let Some(entry) = entry.filter(|_| self.has_peers()) else { return self.post(Subject::Queue(queue), stamp, None) };
+        let item = format!(" q:{queue}:{stamp}:{version}:{}", BASE64_STANDARD_NO_PAD.encode(entry));
+
+        let mut pending = self.pending.lock();
+        let items = pending.entry(Subject::Queue(queue)).or_default();
+        if items.len() + item.len() > MAX_SUBJECT_BYTES {
+            items.clear();
+        }
+        items.push_str(&item);
+        self.posted.notify_one();
     }
 
     pub fn post(&self, subject: Subject, value: u64, hint: Option<&Hint>) {
@@ -99,7 +159,7 @@ impl Notifications {
         if count == 0 || !self.has_peers() {
             return None;
         }
-        let mut template = self.sender.clone();
+        let mut template = self.sender.to_string();
         for (number, (topic, hint)) in (1..).zip(chunks) {
             let hint = hint.and_then(Hint::to_text).unwrap_or_default();
             let _ = write!(template, " t:{topic}:%{number}$s::%{}$s:{hint}", count + number);
@@ -108,13 +168,21 @@ impl Notifications {
     }
 
     fn take_payload(&self) -> String {
-        let (mut payload, mut pending) = (self.sender.clone(), self.pending.lock());
+        let (mut payload, mut pending) = (self.sender.to_string(), self.pending.lock());
         while payload.len() < FULL_PAYLOAD_BYTES
             && let Some((_, item)) = pending.pop_first()
         {
             payload.push_str(&item);
         }
-        if !pending.is_empty() {
+
+        let mut presences = self.presences.lock();
+        while payload.len() < FULL_PAYLOAD_BYTES
+            && let Some((queue, presence)) = presences.pop_first()
+        {
+            let _ = write!(payload, " {}{queue}", presence.sign());
+        }
+
+        if !pending.is_empty() || !presences.is_empty() {
             self.posted.notify_one();
         }
         payload
@@ -140,18 +208,27 @@ impl Notifications {
     /// Passes the items of a payload to the workers. Any other item signals `poll_now`.
     pub fn receive(&self, payload: &str, workers: &Registry, poll_now: &Notify) {
         let mut words = payload.split(' ');
-        if words.next() == Some(&self.sender) {
+        let Some(Ok(sender)) = words.next().map(str::parse::<u64>) else { return };
+        if sender == self.sender {
             *self.heard_self.lock() = Some(Instant::now());
             return;
         }
-        if !is_recent(self.heard_peer.lock().replace(Instant::now())) {
+        let last_heard = self.heard_peers.lock().insert(sender, Instant::now());
+        if !is_recent(last_heard) {
+            self.heard_peers.lock().retain(|_, at| is_recent(Some(*at)));
             // The new node posts nothing until it has heard of another.
             self.posted.notify_one();
+        }
+        for (queue, presence) in words.clone().filter_map(Presence::parse) {
+            workers.hint(queue, Message::Presence(sender, presence));
         }
         for item in words.filter_map(parse_item) {
             match item {
                 ("t", topic, head, hint) => workers.appended(topic, head, hint.and_then(parse_hint).map(Arc::new).as_ref()),
-                ("q", queue, stamp, _) => workers.hint(queue, Message::Journal(Some(stamp))),
+                ("q", queue, stamp, entry) => {
+                    let entry = entry.and_then(|text| parse_entry(stamp, text));
+                    workers.hint(queue, entry.unwrap_or(Message::Journal(Some(stamp))));
+                }
                 _ => poll_now.notify_one(),
             }
         }
@@ -161,6 +238,11 @@ impl Notifications {
 fn parse_item(item: &str) -> Option<(&str, u64, u64, Option<&str>)> {
     let mut parts = item.splitn(4, ':');
     Some((parts.next()?, parts.next()?.parse().ok()?, parts.next()?.parse().ok()?, parts.next()))
+}
+
+fn parse_entry(stamp: u64, text: &str) -> Option<Message> {
+    let (version, entry) = text.split_once(':')?;
+    Some(Message::Entry(Revision { version: version.parse().ok()?, stamp }, BASE64_STANDARD_NO_PAD.decode(entry).ok()?))
 }
 
 fn parse_hint(text: &str) -> Option<Hint> {
@@ -177,7 +259,7 @@ mod tests {
     #[test]
     fn a_payload_has_the_hints_of_consecutive_chunks_and_stays_within_the_limit() {
         let notifications = Notifications::new();
-        *notifications.heard_peer.lock() = Some(Instant::now());
+        notifications.heard_peers.lock().insert(0, Instant::now());
         let hint = |bytes| Hint { published_ms: 1, directory: vec![1; bytes], exclusions: BTreeMap::new() };
         (1..=3).for_each(|head| notifications.post(Subject::Topic(1), head, Some(&hint(5))));
         let payload = notifications.take_payload();

@@ -184,11 +184,13 @@ impl Replica {
         self.count(&entry, &bytes);
         let (backlog, loaded) = (&self.state.backlog, self.window.stats());
         let first_unacked = self.window.oldest().map_or(END, |address| address.position).min(backlog.first());
+        // A checkpoint can hold changes that its entry does not describe.
+        let derived = self.revision.followed_by(&bytes).filter(|_| checkpoint.is_none());
         Ok(NewRow {
             topic: self.state.config.topic.incarnation,
             queue: self.state.config.queue.incarnation,
             seen: self.revision,
-            stamp: rand::random(),
+            stamp: derived.map_or_else(rand::random, |revision| revision.stamp),
             cursor: backlog.cursor(),
             first_unacked,
             first_needed: first_unacked.min(backlog.retained.next(0).unwrap_or(END)),

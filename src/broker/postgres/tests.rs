@@ -15,6 +15,7 @@ mod schema;
 mod spilling;
 mod stalls;
 mod storage;
+mod turns;
 
 #[allow(dead_code)]
 #[path = "../../../tests/integration/fixture/certificates.rs"]

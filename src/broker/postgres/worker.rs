@@ -1,30 +1,41 @@
 //! The task that serves one queue on one node. It keeps one transaction in flight; calls that arrive meanwhile share the next.
 //!
-//! A node that is alone on a queue decides first and writes on the condition that the journal has not moved. Once it sees
+//! A node that is alone on a queue decides first and writes on the condition that the journal has not moved. Once it reads
 //! another node's entry it takes the queue's lock before deciding, so competing nodes take turns instead of retrying. A replica
 //! whose write failed or has an unknown outcome is discarded and loaded again.
 //!
-//! A stream on a queue that no other node uses needs no read: new chunks are known from [hints](super::hints), and the write
-//! verifies them.
+//! A stream usually needs no read: new chunks are known from [hints](super::hints), other nodes' short entries arrive in
+//! notifications, and the write verifies both. Nodes with waiting consumers take [turns], so they seldom compete.
 
 mod contention;
 mod log_end;
+mod turns;
 
-use std::{collections::VecDeque, pin::pin, sync::Arc, time::Duration};
+use std::{
+    collections::VecDeque,
+    pin::pin,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use tokio::{sync::mpsc::UnboundedReceiver, time::Instant};
 
-use self::{contention::Contention, log_end::LogEnd};
+pub use self::turns::TAKEOVER_MS;
+use self::{
+    contention::Contention,
+    log_end::LogEnd,
+    turns::{Turn, Turns},
+};
 use super::{
+    backlog::END,
     calls::{Call, Mailbox, Message},
     catalog,
     connection::Connection,
     database::Purpose,
     hints::Hints,
-    journal,
+    journal::{self, NewRow, Revision},
     log::Header,
     node::Node,
-    notifications::Subject,
     replica::Replica,
     step::{self, Step},
     writer,
@@ -53,6 +64,7 @@ pub struct Worker {
     pending: Pending,
     log_end: LogEnd,
     contention: Contention,
+    turns: Turns,
     after_step: AfterStep,
     activity: Activity,
 }
@@ -80,6 +92,8 @@ struct Activity {
     /// When the queue was last used, by the database's clock.
     used_ms: u64,
     expired_leases: u64,
+    /// The last lease call came from a stream.
+    is_streaming: bool,
     last_step: Instant,
     /// When a read or a write last showed that the replica was current.
     last_verified: Instant,
@@ -91,6 +105,7 @@ impl Worker {
     pub fn new(node: Arc<Node>, queue: QueueRef, mailbox: Mailbox) -> Self {
         let now = Instant::now();
         Self {
+            turns: Turns::new(node.notifications.sender, Duration::from_millis(node.takeover_ms.load(Relaxed))),
             node,
             queue,
             mailbox,
@@ -100,7 +115,14 @@ impl Worker {
             log_end: LogEnd::default(),
             contention: Contention::new(),
             after_step: AfterStep::default(),
-            activity: Activity { used_ms: 0, expired_leases: 0, last_step: now, last_verified: now, last_call: now },
+            activity: Activity {
+                used_ms: 0,
+                expired_leases: 0,
+                is_streaming: false,
+                last_step: now,
+                last_verified: now,
+                last_call: now,
+            },
         }
     }
 
@@ -111,10 +133,12 @@ impl Worker {
         // Registering these anew for every message would cost more than most messages do.
         let mut timer = pin!(tokio::time::sleep(IDLE_TIMEOUT));
         let mut stopped = pin!(node.stop.cancelled());
+        let mut times_takeover = false;
         loop {
             while let Ok(message) = inbox.try_recv() {
                 self.receive(message);
             }
+            self.update_turns();
             let wait = self.time_to_next_step();
             if wait.is_zero() && !self.pending.calls.is_empty() && self.can_wait(&self.pending.calls) {
                 Box::pin(self.deferrable_step(&mut inbox)).await;
@@ -125,7 +149,10 @@ impl Worker {
                 return;
             } else {
                 let due = Instant::now() + wait.min(IDLE_TIMEOUT);
-                if timer.is_elapsed() || due < timer.deadline() {
+                let takeover = self.turns.deadline();
+                let due = takeover.map_or(due, |takeover| takeover.min(due));
+                // Nearly every takeover is cancelled, and its timer would wake each node for each message.
+                if std::mem::replace(&mut times_takeover, takeover.is_some()) || timer.is_elapsed() || due < timer.deadline() {
                     timer.as_mut().reset(due);
                 }
                 tokio::select! {
@@ -138,7 +165,25 @@ impl Worker {
         }
     }
 
-    fn time_to_next_step(&self) -> Duration {
+    /// Takes over a turn that another node has let pass, and tells the others whether consumers wait here.
+    fn update_turns(&mut self) {
+        if self.turns.deadline().is_some_and(|deadline| deadline <= Instant::now()) {
+            self.wake_sessions();
+        }
+
+        let notifications = &self.node.notifications;
+        if self.sessions.is_empty() {
+            self.turns.set_listed(false);
+        } else if !self.turns.is_listed() && self.sessions.waiting() > 0 {
+            // Each Pull is announced anew, which is worthwhile only if another node uses the queue.
+            self.turns.set_listed((self.activity.is_streaming || self.contention.is_shared()) && notifications.has_peers());
+        }
+        if let Some(presence) = self.turns.take_announcement() {
+            notifications.post_presence(self.queue.incarnation, presence);
+        }
+    }
+
+    fn time_to_next_step(&mut self) -> Duration {
         let has_work = !self.pending.undelivered.is_empty() || (self.pending.is_behind && !self.sessions.is_empty());
         match &self.replica {
             _ if !self.pending.calls.is_empty() && self.can_wait(&self.pending.calls) => {
@@ -148,8 +193,12 @@ impl Worker {
             Some(_) if has_work => Duration::ZERO,
             Some(replica) => {
                 let reload_ms = replica.next_reload_ms().filter(|_| !self.sessions.is_empty());
-                let due_ms = replica.window.next_due_ms().into_iter().chain(reload_ms).min();
-                due_ms.map_or(Duration::MAX, |due_ms| self.node.clock.until(due_ms))
+                let reload = reload_ms.map(|due_ms| self.node.clock.until(due_ms));
+                let expiry = replica.window.next_due_ms().map(|due_ms| match self.node.clock.until(due_ms) {
+                    Duration::ZERO => self.turns.expiry_delay(due_ms),
+                    wait => wait,
+                });
+                reload.into_iter().chain(expiry).min().unwrap_or(Duration::MAX)
             }
             None if has_work => RETRY_DELAY.saturating_sub(self.activity.last_step.elapsed()),
             None => Duration::MAX,
@@ -184,10 +233,12 @@ impl Worker {
                 self.sessions.detach(session);
                 self.session_changed(session, false);
                 // It may have been woken for messages that it will not fetch.
+                self.turns.finish(false);
                 self.wake_sessions();
             }
             Message::Rest(session) => {
                 self.sessions.stop_waiting(session);
+                self.turns.finish(false);
                 self.wake_sessions();
             }
             Message::Undelivered { session, lease } => self.pending.undelivered.push((session, lease)),
@@ -209,6 +260,14 @@ impl Worker {
             Message::Journal(stamp) => {
                 self.pending.is_behind |= stamp != self.replica.as_ref().map(|replica| replica.revision.stamp)
             }
+            Message::Entry(revision, entry) => self.follow(revision, &entry),
+            Message::Presence(node, presence) => {
+                self.contention.note_sharing();
+                self.turns.hear(node, presence);
+                if self.turns.deadline().is_some() {
+                    self.wake_sessions();
+                }
+            }
             Message::Polled { head, stamp, sent } => {
                 // A poll that overlapped a step may be older than the replica, and would then cause a needless read.
                 let is_current = sent >= self.activity.last_verified;
@@ -220,6 +279,41 @@ impl Worker {
                 }
             }
         }
+    }
+
+    /// Replays an entry from a notification if it is the next one. Otherwise the journal must be read.
+    fn follow(&mut self, revision: Revision, entry: &[u8]) {
+        let Some(replica) = self.replica.as_mut().filter(|_| !self.sessions.is_empty()) else {
+            return self.receive(Message::Journal(Some(revision.stamp)));
+        };
+        // A read has overtaken the notification. If a failover has shortened the journal instead, a poll finds that.
+        if revision.version < replica.revision.version || revision == replica.revision {
+            return;
+        }
+
+        let was_full = replica.window.is_full();
+        if replica.revision.followed_by(entry) != Some(revision) || replica.replay(entry).is_err() {
+            self.pending.is_behind = true;
+            return;
+        }
+        replica.revision = revision;
+        replica.window.effects.wake.extend(replica.window.queue.sessions_with_offers());
+        replica.wants_reload = replica.can_reload(self.node.spill_limits());
+        self.activity.last_verified = Instant::now();
+
+        let cursor = replica.state.backlog.cursor();
+        self.log_end.hints.discard_to(cursor);
+        if cursor != END {
+            self.log_end.read = self.log_end.read.max(cursor);
+        }
+
+        if self.pending.calls.is_empty() {
+            self.contention.note_sharing();
+        } else {
+            self.contention.note_other_writer();
+        }
+        self.after_step.offer |= was_full || replica.wants_reload;
+        self.committed(&[]);
     }
 
     fn session_changed(&mut self, session: u64, attached: bool) {
@@ -239,8 +333,12 @@ impl Worker {
     }
 
     fn wake_sessions(&mut self) {
-        if let Some(replica) = &self.replica {
-            self.sessions.offer(replica.available(self.log_end.known()));
+        let replica = self.replica.as_deref();
+        let available = replica.map_or(0, |replica| replica.available(self.log_end.known()));
+        let turn = replica.filter(|_| available > 0).map(Turn::of);
+        self.turns.retain(|node| self.node.notifications.hears(*node));
+        if self.turns.claim(turn, self.sessions.waiting() > 0) {
+            self.sessions.offer(available);
         }
     }
 
@@ -374,24 +472,30 @@ impl Worker {
         // The other nodes find any other entry with their next poll.
         let concerns_others = self.sessions.is_empty()
             || self.contention.is_shared()
+            || self.turns.has_others()
             || replica.available(known_head) > 0
             || calls.iter().any(Call::is_exclusive);
-        let stamp = row.as_ref().map(|row| row.stamp);
+        let revision = row.as_ref().map(NewRow::revision);
+        let is_replayable = concerns_others && !calls.iter().any(Call::is_exclusive);
+        let entry = row.as_ref().filter(|_| is_replayable).and_then(NewRow::notified_entry);
         match (connection.transaction(), row) {
             (Some(transaction), Some(row)) => journal::write(transaction, &row, None).await?,
             (Some(transaction), None) => transaction.commit().await?,
             (None, Some(row)) => {
                 // The writer needs a connection too.
                 drop(connection);
-                writer::write_row(&node, row, !calls.is_empty() && self.can_wait(&*calls)).await?;
+                // An entry that waits would lose to the lease of the node whose turn is next.
+                let may_wait = !calls.is_empty() && self.can_wait(&*calls) && !self.turns.has_others();
+                writer::write_row(&node, row, may_wait).await?;
             }
             (None, None) => {}
         }
-        if let Some(stamp) = stamp {
+        if let Some(revision) = revision {
             node.counters.committed(&node.counters.journal_commits, started.into_std());
             self.activity.last_verified = Instant::now();
             if concerns_others {
-                node.notifications.post(Subject::Queue(self.queue.incarnation), stamp, None);
+                node.notifications.post_entry(self.queue.incarnation, revision, entry.as_deref());
+                self.turns.repeat_announcement();
             }
         }
         self.after_step.offer |= self.log_end.set_read(head);
@@ -493,6 +597,8 @@ impl Worker {
         for call in calls {
             let Call::Lease(demand, reply) = call else { continue };
             let Ok(grant) = &reply.value else { continue };
+            self.activity.is_streaming = demand.is_streaming();
+            self.turns.finish(!grant.selection.messages.is_empty());
             match grant.selection.messages.len() {
                 // The caller continues its search.
                 0 if grant.incomplete => {}
@@ -513,7 +619,7 @@ impl Worker {
             self.sessions.recount(Some(&replica.window.queue));
         }
         self.sessions.apply(&effects);
-        if std::mem::take(&mut self.after_step.offer) || effects.available {
+        if std::mem::take(&mut self.after_step.offer) || effects.available || self.turns.deadline().is_some() {
             self.wake_sessions();
         }
         if effects.dead {

@@ -19,7 +19,7 @@ pub fn lease_number_at(now_ms: u64) -> u64 {
 
 impl Queue {
     /// The next lease number that is at least `min`. Odd and even numbers still alternate, because fair sharing takes turns by them.
-    pub(super) fn next_lease_from(&self, min: u64) -> u64 {
+    pub fn next_lease_from(&self, min: u64) -> u64 {
         self.next_lease + min.saturating_sub(self.next_lease).next_multiple_of(2)
     }
 
