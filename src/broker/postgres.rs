@@ -25,6 +25,7 @@ mod cutoffs;
 mod database;
 mod dispatch;
 mod durability;
+mod duty;
 #[cfg(feature = "exports")]
 pub(crate) mod external;
 mod hints;

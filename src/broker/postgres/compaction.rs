@@ -18,6 +18,7 @@ use self::plan::{Exclusion, Needs, Piece, Plan, Surveyed};
 use super::{
     calls::Call,
     connection::{Param, unsigned},
+    duty::Duty,
     journal::decode,
     log::{self, Directory, Tally},
     maintenance::EXPIRY_GRACE_MS,
@@ -50,8 +51,12 @@ const NEARLY_FULL: Criteria = Criteria { min_bytes: 16 << 10, min_age_ms: 2000, 
 
 pub async fn run(node: Arc<Node>) {
     let slots = Arc::new(Semaphore::new(MAX_PASSES));
+    let mut duty = Duty::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
+        if !duty.claim(&node.notifications) && !node.usage.is_nearly_full() {
+            continue;
+        }
         let due = due_topics(&node).await.inspect_err(|error| tracing::debug!(%error, "compaction could not start"));
         for (topic, progress) in due.unwrap_or_default() {
             let (node, Ok(slot)) = (node.clone(), slots.clone().acquire_owned().await) else { return };

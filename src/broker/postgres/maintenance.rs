@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::node::Node;
+use super::{connection::Connection, duty::Duty, node::Node};
 use crate::broker::EngineError;
 
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
@@ -18,6 +18,8 @@ const MAX_SMALL_TOPICS_INTERVAL: Duration = Duration::from_secs(60);
 const SMALL_TOPIC_BYTES: i64 = 1 << 20;
 /// Bytes deleted per transaction.
 const TRIM_BYTES: i64 = 32 << 20;
+/// Topics trimmed per transaction. Each takes a subtransaction, and more than 64 of those slow down other sessions.
+const TRIM_TOPICS: usize = 50;
 /// Keys for duplicate detection that are deleted per transaction.
 const EXPIRED_KEYS: i64 = 50_000;
 /// Expired messages are deleted this much later, so that no node still considers them live.
@@ -27,16 +29,22 @@ const STREAM_REPORT_MS: u64 = 600_000;
 
 pub async fn run(node: Arc<Node>) {
     let (mut pause, mut reported_ms, mut failing) = (MIN_INTERVAL, node.clock.now_ms(), false);
-    let (mut trimmed_at, mut trimmed_commits) = (Instant::now(), 0);
+    let mut trimmed_at = Instant::now();
+    let mut trimmed_state = (0, 0);
+    let mut measured_at = Instant::now();
     let mut small_topics_due = Instant::now();
+    let mut duty = Duty::new();
     loop {
         tokio::time::sleep(pause).await;
         node.database.close_idle();
-        // Trimming visits every subscription of a topic with a backlog, so an idle node does it less often.
+        // Trimming visits every topic, so it is done less often while nothing is written. The stored bytes show other nodes' writes.
+        let stored_bytes = node.usage.stored_bytes.load(Relaxed);
         let commits = node.counters.publish_commits.load(Relaxed) + node.counters.journal_commits.load(Relaxed);
         let urgent = failing || pause.is_zero() || node.usage.check_limit().is_err();
-        let result = if urgent || commits != trimmed_commits || trimmed_at.elapsed() >= MAX_INTERVAL {
-            (trimmed_at, trimmed_commits) = (Instant::now(), commits);
+        let is_due = (commits, stored_bytes) != trimmed_state || trimmed_at.elapsed() >= MAX_INTERVAL;
+        let result = if urgent || (is_due && (duty.claim(&node.notifications) || node.usage.is_nearly_full())) {
+            trimmed_at = Instant::now();
+            trimmed_state = (commits, stored_bytes);
             if small_topics_due <= trimmed_at || node.usage.is_nearly_full() {
                 let result = round(&node).await;
                 if result.as_ref().is_ok_and(|pause| !pause.is_zero()) {
@@ -46,8 +54,11 @@ pub async fn run(node: Arc<Node>) {
             } else {
                 trim(&node, SMALL_TOPIC_BYTES).await
             }
+        } else if node.usage.limit.is_some() || node.notifications.is_leader() || measured_at.elapsed() >= MAX_INTERVAL {
+            measured_at = Instant::now();
+            async { measure(&node, &*node.database.get().await?).await }.await
         } else {
-            async { node.usage.refresh(&*node.database.get().await?).await }.await.map(|()| pause)
+            Ok(pause)
         };
         if let (Err(error), false) = (&result, failing) {
             tracing::warn!(%error, "old messages could not be deleted; retrying");
@@ -69,8 +80,14 @@ pub async fn round(node: &Node) -> Result<Duration, EngineError> {
 async fn trim(node: &Node, min_bytes: i64) -> Result<Duration, EngineError> {
     let connection = node.database.get().await?;
     let at_ms = node.clock.cleanup_ms(&connection).await?.saturating_sub(EXPIRY_GRACE_MS).cast_signed();
-    let more: bool =
-        connection.row("SELECT landline.trim_logs($1, $2, $3)", &[&at_ms, &TRIM_BYTES, &min_bytes]).await?.try_get(0)?;
+    let topics: Vec<i64> = connection.row("SELECT landline.trimmable($1, $2)", &[&at_ms, &min_bytes]).await?.try_get(0)?;
+    let mut more = false;
+    // A call without topics still removes what deleted queues have left.
+    for batch in topics.chunks(TRIM_TOPICS).map(<[i64]>::to_vec).chain(topics.is_empty().then(Vec::new)) {
+        let row = connection.row("SELECT landline.trim_topics($1, $2, $3)", &[&batch, &at_ms, &TRIM_BYTES]).await?;
+        let Some(is_unfinished) = row.try_get::<_, Option<bool>>(0)? else { break };
+        more |= is_unfinished;
+    }
     // A lock on the keys must not keep the space that was just freed from being noticed.
     let sql = "SELECT landline.expire_keys($1, $2) FROM landline.limit_lock_waits('250ms')";
     let more = match connection.row(sql, &[&at_ms, &EXPIRED_KEYS]).await {
@@ -79,9 +96,15 @@ async fn trim(node: &Node, min_bytes: i64) -> Result<Duration, EngineError> {
         Ok(row) => more | row.try_get::<_, bool>(0)?,
     };
     connection.script("SELECT landline.maintain_outbox_floor()").await?;
+    let pause = measure(node, &connection).await?;
+    Ok(if more { Duration::ZERO } else { pause })
+}
+
+/// Measures the space in use, and returns the pause before the next round.
+async fn measure(node: &Node, connection: &Connection) -> Result<Duration, EngineError> {
     let started = Instant::now();
-    node.usage.refresh(&connection).await?;
-    Ok(if more { Duration::ZERO } else { (started.elapsed() * IDLE_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL) })
+    node.usage.refresh(connection).await?;
+    Ok((started.elapsed() * IDLE_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL))
 }
 
 async fn report_streams(node: &Node, now_ms: u64) -> Result<(), EngineError> {

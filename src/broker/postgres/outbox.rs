@@ -23,6 +23,8 @@ use crate::{
 
 const MAX_ROWS: i64 = 1000;
 const MAX_BYTES: i64 = 4 << 20;
+/// The [leader](super::duty) finds new rows. The other nodes poll only in case it is busy or has failed.
+const FOLLOWER_SLOWDOWN: u32 = 4;
 
 fn outbox_row(row: &Row) -> Result<OutboxRow, EngineError> {
     let message = if row.try_get("readable")? {
@@ -75,7 +77,7 @@ async fn write(node: Arc<Node>, transfer: Transfer) -> Result<Option<Deduplicate
 #[async_trait]
 impl Outbox for Node {
     fn poll_interval(&self) -> Duration {
-        monitor::pace(self).0
+        monitor::pace(self).0 * if self.notifications.is_leader() { 1 } else { FOLLOWER_SLOWDOWN }
     }
 
     async fn rows(&self, topics: Topics<'_>) -> Result<Option<Vec<OutboxRow>>, EngineError> {
@@ -97,7 +99,7 @@ impl Outbox for Node {
                 Some(connection) => connection,
                 None => self.database.server.connect(None).await?,
             };
-            reader.insert(connection).query(sql, &params).await?
+            reader.insert(connection).prepared_query(sql, &params).await?
         };
         if rows.last().is_some_and(|row| matches!(row.try_get::<_, Option<i64>>("id"), Ok(None))) {
             return Ok(None);

@@ -1,5 +1,6 @@
 //! The engine on real servers: the conformance suite on one node and on two, and what is particular to PostgreSQL.
 
+mod background;
 mod batches;
 mod compaction;
 mod format;

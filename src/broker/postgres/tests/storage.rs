@@ -201,7 +201,7 @@ async fn stragglers_keep_checkpoints_small_and_are_redelivered_by_another_node()
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run tests/run"]
-async fn the_outbox_floor_never_passes_an_open_transaction() {
+async fn the_outbox_floor_hides_no_row_of_an_open_transaction() {
     let server = Server::start("");
     let rig = Rig::on(&server.url()).await;
     let publish = "SELECT landline.publish('projects/p/topics/t', 'm')";
@@ -316,6 +316,7 @@ async fn trimming_queues_for_its_lock() {
     let rig = Rig::on(&server.url()).await;
     let writer = server.connect("landline").await;
     writer.batch_execute("BEGIN; SELECT pg_advisory_xact_lock_shared(landline.lock_key('trim', 0))").await.unwrap();
+    rig.publish(&["needed by nothing"]).await;
     eventually("trimming has waited and given up", async || {
         rig.trim().await;
         server.log().contains("waiting for ExclusiveLock on advisory lock")
