@@ -47,6 +47,8 @@ const MAX_ENTRIES: usize = 100_000;
 const MAX_SCHEMAS: usize = 1000;
 /// Reads of one record before giving up on a view that no change interrupts.
 const LOAD_TRIES: usize = 16;
+/// After changes of this many names, the reads in flight are repeated, whichever records they are for.
+const MAX_CHANGED_NAMES: usize = 4096;
 
 /// A topic as remembered.
 #[derive(Debug)]
@@ -257,7 +259,7 @@ impl Entry for SubscriptionEntry {
 }
 
 /// Entries of one kind by full name. The generation counts what was forgotten, so that a read that began before a change
-/// can't leave its outcome here after it.
+/// of its record can't leave its outcome here after it.
 struct Cache<E> {
     state: RwLock<State<E>>,
     max_entries: usize,
@@ -266,11 +268,16 @@ struct Cache<E> {
 struct State<E> {
     entries: HashMap<Arc<str>, Arc<E>>,
     generation: u64,
+    /// The generation at which each name was last forgotten.
+    changed: HashMap<String, u64>,
+    /// The same for all other names.
+    all_changed: u64,
 }
 
 impl<E: Entry> Cache<E> {
     fn new(max_entries: usize) -> Self {
-        Self { state: RwLock::new(State { entries: HashMap::new(), generation: 0 }), max_entries }
+        let state = State { entries: HashMap::new(), generation: 0, changed: HashMap::new(), all_changed: 0 };
+        Self { state: RwLock::new(state), max_entries }
     }
 
     fn get(&self, name: &str) -> Option<Arc<E>> {
@@ -281,10 +288,10 @@ impl<E: Entry> Cache<E> {
         self.state.read().generation
     }
 
-    /// Remembers what was read while the generation was `generation`; `None` when something was forgotten since.
+    /// Remembers what was read while the generation was `generation`; `None` when the name was forgotten since.
     fn insert(&self, generation: u64, name: Arc<str>, entry: Arc<E>) -> Option<Arc<E>> {
         let mut state = self.state.write();
-        if state.generation != generation {
+        if generation < *state.changed.get(&*name).unwrap_or(&state.all_changed) {
             return None;
         }
         if state.entries.len() >= self.max_entries {
@@ -302,8 +309,12 @@ impl<E: Entry> Cache<E> {
     }
 
     fn forget(&self, name: &str) {
-        let mut state = self.state.write();
+        let state = &mut *self.state.write();
+        if state.changed.len() >= MAX_CHANGED_NAMES {
+            state.invalidate_reads();
+        }
         state.generation += 1;
+        state.changed.insert(name.to_owned(), state.generation);
         if let Some(old) = state.entries.remove(name) {
             old.retire();
         }
@@ -315,8 +326,14 @@ impl<E: Entry> Cache<E> {
 }
 
 impl<E: Entry> State<E> {
-    fn forget_all(&mut self) {
+    fn invalidate_reads(&mut self) {
         self.generation += 1;
+        self.all_changed = self.generation;
+        self.changed.clear();
+    }
+
+    fn forget_all(&mut self) {
+        self.invalidate_reads();
         for (_, old) in self.entries.drain() {
             old.retire();
         }
@@ -551,11 +568,24 @@ mod tests {
 
     #[test]
     fn what_was_read_before_a_change_is_not_remembered_after_it() {
+        for later_changes in [0, MAX_CHANGED_NAMES] {
+            let cache = Cache::new(MAX_ENTRIES);
+            let generation = cache.generation();
+            cache.forget("name");
+            (0..later_changes).for_each(|number| cache.forget(&number.to_string()));
+
+            assert!(cache.insert(generation, "name".into(), numbered(1)).is_none());
+            assert!(cache.get("name").is_none());
+            assert!(cache.state.read().changed.len() <= MAX_CHANGED_NAMES);
+        }
+    }
+
+    #[test]
+    fn a_change_does_not_invalidate_the_read_of_another_record() {
         let cache = Cache::new(MAX_ENTRIES);
         let generation = cache.generation();
         cache.forget("another");
-        assert!(cache.insert(generation, "name".into(), numbered(1)).is_none());
-        assert!(cache.get("name").is_none());
+        assert!(cache.insert(generation, "name".into(), numbered(1)).is_some());
     }
 
     #[test]
