@@ -23,6 +23,7 @@ pub(crate) mod fair_share;
 pub(crate) mod grace;
 mod inspection;
 mod leasing;
+pub(crate) mod matches;
 mod merging;
 pub(crate) mod outbox;
 pub(crate) mod pages;
@@ -52,7 +53,7 @@ pub(crate) use self::{
     error::EngineError,
     inspection::{Listing, ScheduleStats},
     leasing::{Deferral, Demand, LeaseMode, Urgency},
-    publishing::AppendOptions,
+    publishing::{AppendOptions, MAX_ROUTE_HOLD},
     records::{Identity, Placement},
     seq_set::SeqSet,
 };

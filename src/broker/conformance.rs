@@ -10,6 +10,7 @@ pub mod ports;
 #[allow(dead_code, reason = "shared with the integration tests")]
 #[path = "../../tests/integration/fixture/redis_process.rs"]
 pub mod redis_process;
+pub mod tenants;
 
 use std::{
     collections::HashMap,
@@ -28,6 +29,7 @@ use super::{
     Kind, LeaseMode, LeaseToken, Leased, Outcome, Peek, PeekRequest, QueueConfig, QueueRef, Session, Target, TopicConfig,
     TopicRef,
     deduplication::{Deduplicated, Keys},
+    matches::{FilteredQueues, Matches, complement},
     next_session_id,
     room::Room,
 };
@@ -167,6 +169,18 @@ impl<B: Engine> Rig<B> {
     pub async fn publish_filtered(&self, messages: &[(&str, &str)], targets: Vec<Target>) -> Vec<u64> {
         let encoded = messages.iter().map(|(text, key)| EncodedMessage::encode(text.as_bytes(), [], key)).collect();
         self.append(encoded, targets).await.unwrap().message_ids
+    }
+
+    /// The same for one filtered queue, in the form that the connector uses.
+    pub async fn publish_matched(&self, messages: &[(&str, &str)], target: Target) -> Vec<u64> {
+        let encoded = messages.iter().map(|(text, key)| EncodedMessage::encode(text.as_bytes(), [], key)).collect();
+        let mut append = self.routed(encoded, Vec::new()).await.unwrap();
+        append.targets.retain(|other| other.queue != target.queue);
+
+        let taken = complement(&target.filtered, messages.len());
+        let accepted = Vec::from_iter((!taken.is_empty()).then(|| (target.queue.clone(), taken)));
+        let matches = Matches { filtered: FilteredQueues::new(vec![target.queue]), accepted };
+        self.broker.append(append, AppendOptions { matches, ..AppendOptions::default() }).await.unwrap().appended.message_ids
     }
 
     /// Appends with the route as it is now; `filtered` are the targets that leave something out.

@@ -36,14 +36,15 @@ pub fn without<T: Clone>(items: &[T], indexes: &[u32]) -> Vec<T> {
     (0..).zip(items).filter(|(index, _)| indexes.binary_search(index).is_err()).map(|(_, item)| item.clone()).collect()
 }
 
+/// What some indexes of messages become when the messages at the ascending indexes `removed` are left out.
+pub fn renumbered(indexes: &[u32], removed: &[u32]) -> Vec<u32> {
+    indexes.iter().filter_map(|index| Some(index - removed.binary_search(index).err()? as u32)).collect()
+}
+
 impl Append {
     /// This append without the messages at some ascending indexes.
     pub(crate) fn without(&self, indexes: &[u32]) -> Self {
-        let moved = |index: &u32| Some(index - indexes.binary_search(index).err()? as u32);
-        let target = |target: &Target| Target {
-            queue: target.queue.clone(),
-            filtered: target.filtered.iter().filter_map(moved).collect(),
-        };
+        let target = |target: &Target| Target { queue: target.queue.clone(), filtered: renumbered(&target.filtered, indexes) };
         Self {
             topic: self.topic.clone(),
             messages: without(&self.messages, indexes),

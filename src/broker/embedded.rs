@@ -274,8 +274,8 @@ impl Engine for Embedded {
     }
 
     async fn append(&self, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {
-        let AppendOptions { keys, may_use_reserve: _, reservation: _ } = options;
-        self.shared.append(append, keys).await
+        let AppendOptions { keys, matches, may_use_reserve: _, reservation: _ } = options;
+        self.shared.append(append, matches, keys).await
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {

@@ -4,6 +4,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use tokio::sync::broadcast;
+use tokio_util::sync::CancellationToken;
 
 use super::{
     bulk,
@@ -76,6 +77,12 @@ pub(crate) trait Engine: Send + Sync + 'static {
 
     /// Reads which subscriptions are attached to a topic.
     async fn route(&self, topic: &TopicRef) -> Result<Route, EngineError>;
+
+    /// Delays the changes of a topic's route on all nodes, until `released` is cancelled or for
+    /// [`MAX_ROUTE_HOLD`](super::MAX_ROUTE_HOLD). Those in flight may still complete. Only fairness depends on this.
+    async fn hold_route(&self, _topic: &TopicRef, _released: CancellationToken) -> Result<(), EngineError> {
+        Ok(())
+    }
 
     /// Stores messages durably, all or none, and makes them available to the targets.
     async fn append(&self, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError>;

@@ -219,7 +219,8 @@ impl Engine for Postgres {
     }
 
     async fn append(&self, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {
-        let AppendOptions { keys, may_use_reserve, reservation } = options;
+        let AppendOptions { keys, matches, may_use_reserve, reservation } = options;
+        let append = matches.expand(append);
         let note = |error: &EngineError| self.node.usage.note_failed_publish(error);
         if !may_use_reserve {
             self.node.usage.check_limit().inspect_err(note)?;

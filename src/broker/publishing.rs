@@ -1,12 +1,16 @@
 //! The arguments and results of a publish.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use super::{
     deduplication::Keys,
+    matches::Matches,
     records::{QueueRef, TopicRef},
 };
 use crate::model::{EncodedMessage, budget::Reservation};
+
+/// The longest time that a change waits for a publish that holds its topic's route.
+pub(crate) const MAX_ROUTE_HOLD: Duration = Duration::from_secs(1);
 
 /// Messages for one topic and the queues that take them.
 #[derive(Debug, Clone)]
@@ -26,6 +30,8 @@ pub(crate) struct AppendOptions {
     /// With keys, a message whose key the topic already has is not stored. A duplicate is confirmed only once its first copy is
     /// durable for all targets, and an append that is rejected records no key.
     pub keys: Option<Keys>,
+    /// What the queues with a filter take.
+    pub matches: Matches,
     /// The messages are forwarded dead letters, for which an engine may keep space in reserve.
     pub may_use_reserve: bool,
     /// The memory of the client's request. An engine that keeps the messages after its caller has left must keep this too.

@@ -205,6 +205,7 @@ impl Publisher {
             let observation = Observation::new(&route, unique, &append.targets, recipient);
             let options = AppendOptions {
                 keys: unique.keys.clone(),
+                matches: Default::default(),
                 may_use_reserve: request.may_use_reserve,
                 reservation: request.reservation.cloned(),
             };

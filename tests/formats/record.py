@@ -33,7 +33,7 @@ PROJECT = "projects/shop"
 EMBEDDED = ["embedded-stopped", "embedded-killed", "embedded-restarted", "embedded-deduplication", "embedded-packed"]
 DELAYED = ["embedded-delayed", "redis-delayed", "postgres-delayed"]
 RESCHEDULED = ["embedded-rescheduled", "redis-rescheduled"]
-STORES = [*EMBEDDED, *DELAYED, *RESCHEDULED, "redis", "redis-cluster", "postgres", "backup", "keys"]
+STORES = [*EMBEDDED, *DELAYED, *RESCHEDULED, "embedded-tenants", "redis", "redis-cluster", "postgres", "backup", "keys"]
 # The ranges that `redis-cli --cluster create` gives to three primaries.
 SLOTS = [(0, 5460), (5461, 10922), (10923, 16383)]
 REDIS_OPTIONS = ["--appendonly", "no", "--rdbcompression", "no"]
@@ -258,6 +258,15 @@ def record_rescheduled(node: Recorder) -> None:
     node.call("PATCH", "subscriptions/released", {"subscription": {}, "updateMask": "labels"})
 
 
+def record_tenants(node: Recorder) -> None:
+    """Enough filtered subscriptions for the embedded log to list recipients."""
+    node.call("PUT", "topics/tenants", {})
+    node.subscribe("all", "tenants")
+    for tenant in range(20):
+        node.subscribe(f"tenant{tenant}", "tenants", filter=f'attributes.text = "t{tenant}"')
+    node.publish("tenants", ["t1", "t2"])
+
+
 def record_broker(binary: str, store: str, work: Path) -> None:
     with ExitStack() as cleanup:
         scratch = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
@@ -274,6 +283,8 @@ def record_broker(binary: str, store: str, work: Path) -> None:
         cleanup.callback(node.stop, signal.SIGTERM if store == "embedded-stopped" else signal.SIGKILL)
         if store == "embedded-deduplication":
             record_deduplication(node)
+        elif store == "embedded-tenants":
+            record_tenants(node)
         elif store in DELAYED:
             record_delayed(node)
         elif store in RESCHEDULED:

@@ -392,6 +392,17 @@ async fn delayed_messages_in_a_postgresql_dump_arrive_at_their_time() {
 }
 
 #[tokio::test]
+async fn recorded_recipients_receive_their_messages() {
+    for directory in recordings("embedded-tenants") {
+        let store = Store::open(directory.path(), None).await;
+        for (subscription, texts) in [("all", "t1 t2"), ("tenant0", ""), ("tenant1", "t1"), ("tenant2", "t2")] {
+            store.delivers(subscription, texts).await;
+        }
+        store.close().await;
+    }
+}
+
+#[tokio::test]
 async fn recorded_deduplication_keys_hold_until_their_window_ends() {
     for directory in recordings("embedded-deduplication") {
         let store = Store::open(directory.path(), None).await;

@@ -229,7 +229,13 @@ impl Account {
             (0..keys.len() as u32).filter(|n| self.kinds.filtered && (n + u32::from(keys[0])).is_multiple_of(3)).collect();
         let text = |n| if filtered.contains(&n) { REJECTED } else { self.text.as_str() };
         let messages: Vec<_> = (0..).zip(&names).map(|(n, name)| (text(n), name.as_str())).collect();
-        let ids = rig.publish_filtered(&messages, vec![Target { queue: self.queue.clone(), filtered: filtered.clone() }]).await;
+        let target = Target { queue: self.queue.clone(), filtered: filtered.clone() };
+        // Both forms occur during a rolling upgrade.
+        let ids = if self.kinds.filtered && keys.len() % 2 == 1 {
+            rig.publish_matched(&messages, target).await
+        } else {
+            rig.publish_filtered(&messages, vec![target]).await
+        };
         for (_, (id, key)) in (0..).zip(ids.into_iter().zip(keys)).filter(|(n, _)| !filtered.contains(n)) {
             self.published.push(id);
             self.key.insert(id, *key);

@@ -191,6 +191,7 @@ impl Import for Importer {
                 first_sequence,
                 keys: keys.clone(),
                 filtered: Vec::new(),
+                recipients: None,
             };
             let first = self.apply(&bodies(messages, &seals), append).await?;
             sequences.extend(first..first + count);

@@ -48,7 +48,14 @@ impl Recorded {
 /// Decodes the header of a record.
 pub fn decode_record(header: &[u8]) -> Result<(Op, Option<Recorded>), LogError> {
     let unreadable = |error| LogError::Damaged(format!("unreadable record: {error}"));
-    let (op, rest) = postcard::take_from_bytes(header).map_err(unreadable)?;
+    let (mut op, mut rest) = postcard::take_from_bytes(header).map_err(unreadable)?;
+    if let Op::Append { recipients, .. } = &mut op
+        && let Ok((super::op::RECIPIENTS_FORMAT, encoded)) = postcard::take_from_bytes(rest)
+    {
+        let (decoded, keys) = postcard::take_from_bytes(encoded).map_err(unreadable)?;
+        *recipients = Some(decoded);
+        rest = keys;
+    }
     if rest.is_empty() {
         return Ok((op, None));
     }

@@ -14,6 +14,11 @@ use crate::broker::{
 pub const DEFER_FORMAT: u32 = 5;
 /// The format that introduced [`Op::Reschedule`].
 pub const RESCHEDULE_FORMAT: u32 = 6;
+/// The format that introduced the `recipients` of [`Op::Append`].
+pub const RECIPIENTS_FORMAT: u32 = 6;
+
+/// A queue, and the indexes of the messages of an append that it takes.
+pub type Recipient = (u64, Ranges);
 
 /// One record of the log. Every operation carries the time it happened.
 #[derive(Debug, Serialize, Deserialize)]
@@ -32,6 +37,9 @@ pub enum Op {
         keys: Vec<u64>,
         /// Queues that leave out some of the messages: incarnation and indexes.
         filtered: Vec<(u64, Vec<u32>)>,
+        /// Format 6. If present, it replaces `filtered`, and no other queue takes anything.
+        #[serde(skip)]
+        recipients: Option<Vec<Recipient>>,
     },
     Change {
         now_ms: u64,
@@ -151,6 +159,9 @@ impl Op {
             Self::Reschedule { now_ms, queue, ref change } => {
                 postcard::to_allocvec(&(Self::Use { now_ms, queue }, RESCHEDULE_FORMAT, change))
             }
+            Self::Append { recipients: Some(ref recipients), .. } => {
+                postcard::to_allocvec(&(self, RECIPIENTS_FORMAT, recipients))
+            }
             _ => postcard::to_allocvec(self),
         }
     }
@@ -177,9 +188,18 @@ impl Ranges {
         Self(ranges)
     }
 
+    /// The numbers below `count`.
+    pub fn below(count: u32) -> Self {
+        Self(vec![(0, count)])
+    }
+
     pub fn iter(&self) -> impl Iterator<Item = u64> + '_ {
+        self.runs().flatten()
+    }
+
+    pub fn runs(&self) -> impl Iterator<Item = std::ops::Range<u64>> + '_ {
         let mut end = 0u64;
-        self.0.iter().flat_map(move |(gap, count)| {
+        self.0.iter().map(move |(gap, count)| {
             let start = end.saturating_add(*gap);
             end = start.saturating_add(u64::from(*count));
             start..end

@@ -6,7 +6,7 @@ use super::{
     Shared, encode,
     keys::Recorded,
     log::{AppendKind, Body},
-    op::Op,
+    op::{Op, Ranges, Recipient},
     state::State,
     unwanted,
 };
@@ -14,6 +14,7 @@ use crate::{
     broker::{
         Append, Appended, EngineError,
         deduplication::{Deduplicated, Keys},
+        matches::{Matches, complement},
     },
     model::{EncodedMessage, Seal},
 };
@@ -21,6 +22,8 @@ use crate::{
 /// While the disk is behind, publishers wait rather than fail: this long at most, and this long between two attempts.
 pub(super) const BEHIND_PATIENCE: Duration = Duration::from_secs(10);
 pub(super) const BEHIND_PAUSE: Duration = Duration::from_millis(2);
+/// Up to this many filtered queues, a record lists what each rejects. That costs little, and earlier releases can replay it.
+const FEW_FILTERED_QUEUES: usize = 16;
 
 /// What became of an append.
 enum Placed {
@@ -37,7 +40,12 @@ enum Placed {
 }
 
 impl Shared {
-    pub(super) async fn append(&self, append: Append, once: Option<Keys>) -> Result<Deduplicated, EngineError> {
+    pub(super) async fn append(
+        &self,
+        mut append: Append,
+        matches: Matches,
+        once: Option<Keys>,
+    ) -> Result<Deduplicated, EngineError> {
         self.open()?;
         let count = append.messages.len() as u64;
         let first_id = self.next_message_id.fetch_add(count, Ordering::Relaxed);
@@ -47,8 +55,15 @@ impl Shared {
         if keys.iter().all(|k| *k == 0) {
             keys.clear();
         }
-        let filtered: Vec<_> =
-            append.targets.into_iter().filter(|t| !t.filtered.is_empty()).map(|t| (t.queue.incarnation, t.filtered)).collect();
+
+        let mut filtered = Vec::new();
+        let recipients = (matches.filtered_queues().len() > FEW_FILTERED_QUEUES).then(|| recipients(&append, &matches));
+        if recipients.is_none() {
+            append = matches.expand(append);
+            filtered
+                .extend(append.targets.drain(..).filter(|t| !t.filtered.is_empty()).map(|t| (t.queue.incarnation, t.filtered)));
+        }
+
         let topic = append.topic.incarnation;
         let mut op = Op::Append {
             now_ms: publish_time_ms,
@@ -58,6 +73,7 @@ impl Shared {
             first_sequence: 0,
             keys,
             filtered,
+            recipients,
         };
         let until = tokio::time::Instant::now() + BEHIND_PATIENCE;
         let (position, duplicates, forgotten) = loop {
@@ -129,15 +145,28 @@ impl Shared {
         let placed = self.log.append(AppendKind::Data, true, &header, bodies)?;
         let forgotten = recorded.map_or(0, |recorded| state.keys.record(&recorded));
         if !bodies.is_empty() {
-            let Op::Append { keys, filtered, .. } = op else { unreachable!("see above") };
-            let end = state.append(topic, keys, filtered, publish_time_ms, &placed.bodies);
+            let Op::Append { keys, filtered, recipients, .. } = op else { unreachable!("see above") };
+            let end = state.append(topic, keys, filtered, recipients.as_deref(), publish_time_ms, &placed.bodies);
             if let Some(log) = state.topics.get_mut(&topic) {
                 log.sealed(publish_time_ms);
             }
-            state.await_durable(placed.position, topic, end);
+            state.await_durable(placed.position, topic, end, recipients.as_deref());
         }
         Ok(Placed::At { position: Some(placed.position), duplicates, forgotten })
     }
+}
+
+fn recipients(append: &Append, matches: &Matches) -> Vec<Recipient> {
+    let count = append.messages.len();
+    let ranges = |indexes: &[u32]| Ranges::new(indexes.iter().copied().map(u64::from).collect());
+
+    let mut recipients: Vec<_> = matches.accepted.iter().map(|(queue, taken)| (queue.incarnation, ranges(taken))).collect();
+    for target in append.targets.iter().filter(|target| target.filtered.len() < count) {
+        let taken =
+            if target.filtered.is_empty() { Ranges::below(count as u32) } else { ranges(&complement(&target.filtered, count)) };
+        recipients.push((target.queue.incarnation, taken));
+    }
+    recipients
 }
 
 /// The keys of the messages that are not duplicates, if there are any.

@@ -20,7 +20,7 @@ use super::{
     keys::KeyStore,
     limits::Limits,
     log::{Location, LogError},
-    op::Rescheduling,
+    op::{Recipient, Rescheduling},
 };
 use crate::broker::{
     Change, Effect, EngineError, Expect, Kind, QueueConfig, QueueRef, Record, SeekTarget, Session, TopicRef,
@@ -60,6 +60,16 @@ impl QueueSlot {
 
 type StoredRecord = (u64, Arc<[u8]>);
 
+/// An append that is not durable yet.
+struct PendingAppend {
+    position: u64,
+    topic: u64,
+    /// One past the last sequence.
+    end: u64,
+    /// The queues to wake; `None` for all of the topic's.
+    queues: Option<Vec<u64>>,
+}
+
 /// The whole state.
 #[derive(Default)]
 pub struct State {
@@ -75,8 +85,7 @@ pub struct State {
     pub keys: KeyStore,
     pub limits: Limits,
     due: BTreeSet<(u64, u64)>,
-    /// Appends that are not durable yet: log position, topic, one past the last sequence.
-    pending: VecDeque<(u64, u64, u64)>,
+    pending: VecDeque<PendingAppend>,
     /// When the clock was last looked at, by a clock that nobody sets.
     pub looked_at: Option<Instant>,
     pub lacks_upgrade_time: bool,
@@ -270,6 +279,7 @@ impl State {
         topic: u64,
         keys: &[u64],
         filtered: &[(u64, Vec<u32>)],
+        recipients: Option<&[Recipient]>,
         published_ms: u64,
         locations: &[Location],
     ) -> u64 {
@@ -277,10 +287,17 @@ impl State {
         // The index is in the order of time, whatever the clock does.
         let published_ms = published_ms.max(log.last_published_ms());
         let first = log.extend(published_ms, locations, keys);
-        for &queue in log.attached.values() {
-            let skip = filtered.iter().find(|(id, _)| *id == queue).map_or(&[][..], |(_, skip)| skip);
-            if let Some(slot) = self.queues.get_mut(&queue) {
-                slot.queue.append(log, first, locations.len() as u64, skip, published_ms);
+        if let Some(recipients) = recipients {
+            for (queue, indexes) in recipients {
+                let Some(slot) = self.queues.get_mut(queue) else { continue };
+                indexes.runs().for_each(|run| slot.queue.append(log, first + run.start, run.end - run.start, &[], published_ms));
+            }
+        } else {
+            for &queue in log.attached.values() {
+                let skip = filtered.iter().find(|(id, _)| *id == queue).map_or(&[][..], |(_, skip)| skip);
+                if let Some(slot) = self.queues.get_mut(&queue) {
+                    slot.queue.append(log, first, locations.len() as u64, skip, published_ms);
+                }
             }
         }
         self.index.evict(topic, log);
@@ -301,18 +318,25 @@ impl State {
     }
 
     /// The append at `position` waits for durability before it may be delivered.
-    pub fn await_durable(&mut self, position: u64, topic: u64, end: u64) {
-        self.pending.push_back((position, topic, end));
+    pub fn await_durable(&mut self, position: u64, topic: u64, end: u64, recipients: Option<&[Recipient]>) {
+        let queues = recipients.map(|recipients| recipients.iter().map(|(queue, _)| *queue).collect());
+        self.pending.push_back(PendingAppend { position, topic, end, queues });
+    }
+
+    /// A seek can bring the messages of pending appends into a queue that was not among their recipients.
+    fn wake_when_durable(&mut self, queue: u64) {
+        self.pending.iter_mut().filter_map(|append| append.queues.as_mut()).for_each(|queues| queues.push(queue));
     }
 
     /// Everything up to `position` is durable: lets it be delivered. Returns the sessions to wake.
     pub fn durable(&mut self, position: u64) -> Vec<Arc<Session>> {
         let mut sessions = Vec::new();
-        while let Some((_, topic, end)) = self.pending.front().copied().filter(|(at, _, _)| *at <= position) {
-            self.pending.pop_front();
+        while self.pending.front().is_some_and(|append| append.position <= position)
+            && let Some(PendingAppend { topic, end, queues, .. }) = self.pending.pop_front()
+        {
             let Some(log) = self.topics.get_mut(&topic) else { continue };
             log.visible_end = log.visible_end.max(end);
-            for queue in self.queues_of(topic) {
+            for queue in queues.unwrap_or_else(|| self.queues_of(topic)) {
                 sessions.extend(self.choose_sessions(queue).cloned());
                 self.reschedule(queue);
             }
@@ -527,6 +551,7 @@ impl State {
 
     /// Seeks a queue that was prepared for it.
     pub fn seek(&mut self, queue: u64, target: SeekTarget, now_ms: u64, fx: &mut Effects) -> Result<(), EngineError> {
+        self.wake_when_durable(queue);
         let slot = self.queues.get_mut(&queue).ok_or(EngineError::Gone)?;
         slot.queue.active_ms = now_ms;
         let topic = slot.queue.config.topic.incarnation;
@@ -543,6 +568,7 @@ impl State {
 
     /// Changes a queue that was prepared for it.
     pub fn apply_rescheduling(&mut self, queue: u64, change: &Rescheduling, fx: &mut Effects) {
+        self.wake_when_durable(queue);
         let Some(slot) = self.queues.get_mut(&queue) else { return };
         let Some(log) = self.topics.get_mut(&slot.queue.config.topic.incarnation) else { return };
         match change {

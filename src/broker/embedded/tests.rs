@@ -16,6 +16,7 @@ mod paging;
 #[path = "../conformance/promises.rs"]
 mod promises;
 mod quiet;
+mod recipients;
 mod restarts;
 mod room;
 mod simulation;

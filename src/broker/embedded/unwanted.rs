@@ -1,14 +1,28 @@
 //! Duplicates are not stored. Nor are messages that every subscription's filter rejects, unless the topic or a snapshot retains
 //! them.
 
-use super::{log::Body, op::Op, state::State};
+use super::{
+    log::Body,
+    op::{Op, Ranges, Recipient},
+    state::State,
+};
 
-/// For each message, whether nobody could ever read it; `None` if that is so for no message.
-fn unreadable(state: &State, topic: u64, filtered: &[(u64, Vec<u32>)], count: usize) -> Option<Vec<bool>> {
-    let log = state.topics.get(&topic)?;
-    if filtered.len() < log.attached.len() || log.retention_ms.is_some() || state.snapshots.values().any(|s| s.topic == topic) {
-        return None;
+fn is_retained(state: &State, topic: u64) -> bool {
+    state.topics.get(&topic).is_some_and(|log| log.retention_ms.is_some()) || state.snapshots.values().any(|s| s.topic == topic)
+}
+
+/// For each message, whether it has no recipient.
+fn without_recipient(recipients: &[Recipient], count: usize) -> Vec<bool> {
+    let mut unwanted = vec![true; count];
+    for run in recipients.iter().flat_map(|(_, indexes)| indexes.runs()) {
+        unwanted[run.start as usize..run.end as usize].fill(false);
     }
+    unwanted
+}
+
+/// For each message, whether every queue rejects it; `None` if some queue rejects nothing.
+fn rejected_by_all(state: &State, topic: u64, filtered: &[(u64, Vec<u32>)], count: usize) -> Option<Vec<bool>> {
+    let log = state.topics.get(&topic).filter(|log| filtered.len() >= log.attached.len())?;
     let mut rejections = vec![0; count];
     for queue in log.attached.values() {
         for at in &filtered.iter().find(|(id, _)| id == queue)?.1 {
@@ -25,17 +39,26 @@ pub(super) fn remove<'a>(
     bodies: &[Body<'a>],
     duplicates: &[(u32, u64)],
 ) -> Option<(Op, Vec<Body<'a>>)> {
-    let Op::Append { now_ms, published_ms, topic, first_id, first_sequence, ref keys, ref filtered } = *append else {
+    let Op::Append { now_ms, published_ms, topic, first_id, first_sequence, ref keys, ref filtered, ref recipients } = *append
+    else {
         return None;
     };
-    let mut unwanted =
-        unreadable(state, topic, filtered, bodies.len()).or_else(|| duplicates.first().map(|_| vec![false; bodies.len()]))?;
+    let rejected = match recipients {
+        Some(recipients) => Some(without_recipient(recipients, bodies.len())),
+        None => rejected_by_all(state, topic, filtered, bodies.len()),
+    };
+    let unreadable = rejected.filter(|rejected| rejected.contains(&true) && !is_retained(state, topic));
+    let mut unwanted = unreadable.or_else(|| duplicates.first().map(|_| vec![false; bodies.len()]))?;
     duplicates.iter().for_each(|(at, _)| unwanted[*at as usize] = true);
     let kept: Vec<usize> = (0..bodies.len()).filter(|at| !unwanted[*at]).collect();
     if kept.len() == bodies.len() {
         return None;
     }
     let renumber = |out: &[u32]| out.iter().filter_map(|at| Some(kept.binary_search(&(*at as usize)).ok()? as u32)).collect();
+    let renumber_recipient = |(queue, taken): &Recipient| {
+        let indexes = taken.iter().filter_map(|at| Some(kept.binary_search(&(at as usize)).ok()? as u64));
+        (*queue, Ranges::new(indexes.collect()))
+    };
     let append = Op::Append {
         now_ms,
         published_ms,
@@ -45,6 +68,7 @@ pub(super) fn remove<'a>(
         first_sequence,
         keys: kept.iter().filter_map(|at| keys.get(*at).copied()).collect(),
         filtered: filtered.iter().map(|(queue, out)| (*queue, renumber(out))).collect(),
+        recipients: recipients.as_ref().map(|recipients| recipients.iter().map(renumber_recipient).collect()),
     };
     Some((append, kept.iter().map(|at| bodies[*at]).collect()))
 }

@@ -53,7 +53,8 @@ impl Publishing {
     }
 
     pub async fn append(self: &Arc<Self>, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {
-        let AppendOptions { keys, reservation, may_use_reserve: _ } = options;
+        let AppendOptions { keys, matches, reservation, may_use_reserve: _ } = options;
+        let append = matches.expand(append);
         let topic: Arc<str> = topic_key(&append.topic).into();
         let batcher = self.batchers.lock().entry(topic.clone()).or_default().clone();
 

@@ -61,13 +61,13 @@ impl Engine for Foreign {
     }
 
     async fn append(&self, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {
-        let appended = match options {
-            AppendOptions { keys: Some(_), may_use_reserve: _, reservation: _ } => {
-                return Err(EngineError::Unavailable("this broker cannot detect duplicates".into()));
-            }
-            AppendOptions { keys: None, may_use_reserve: true, reservation: _ } => self.0.append_dead_letters(append).await?,
-            AppendOptions { keys: None, may_use_reserve: false, reservation: _ } => self.0.append(append).await?,
-        };
+        let AppendOptions { keys, matches, may_use_reserve, reservation: _ } = options;
+        if keys.is_some() {
+            return Err(EngineError::Unavailable("this broker cannot detect duplicates".into()));
+        }
+
+        let append = matches.expand(append);
+        let appended = if may_use_reserve { self.0.append_dead_letters(append).await? } else { self.0.append(append).await? };
         Ok(appended.into())
     }
 

@@ -22,13 +22,13 @@ impl State {
     pub fn replay(&mut self, op: Op, bodies: &[Location]) -> Result<(), LogError> {
         let mut fx = Effects::default();
         match op {
-            Op::Append { now_ms, published_ms, topic, first_id, first_sequence, keys, filtered } => {
+            Op::Append { now_ms, published_ms, topic, first_id, first_sequence, keys, filtered, recipients } => {
                 self.tick(now_ms);
                 if let Some(log) = self.topics.get_mut(&topic) {
                     log.skip_to(first_sequence);
                 }
                 self.next_message_id = self.next_message_id.max(first_id + bodies.len() as u64);
-                let end = self.append(topic, &keys, &filtered, published_ms, bodies);
+                let end = self.append(topic, &keys, &filtered, recipients.as_deref(), published_ms, bodies);
                 if let Some(log) = self.topics.get_mut(&topic) {
                     log.visible_end = end;
                 }

@@ -34,6 +34,7 @@ fn records() -> Vec<(Op, u32)> {
         first_sequence,
         keys,
         filtered,
+        recipients: None,
     };
     let ranges = |sequences: &[u64]| Ranges::new(sequences.to_vec());
     let lease = |lease, sequences| Op::Lease { now_ms, queue, lease, session: 8, deadline_at_ms: 9000, sequences };
@@ -124,7 +125,16 @@ fn packed_messages_have_the_bytes_of_format_4() {
     let mut state = State::default();
     state.limits.packing = queue::Packing { after: 0, line: 1, granularity_ms: 1000 };
     let (now_ms, queue, keys) = (5000, 2, vec![11, 11, 11, 0, 11, 0]);
-    let append = Op::Append { now_ms, published_ms: 4999, topic: 1, first_id: 70, first_sequence: 0, keys, filtered: Vec::new() };
+    let append = Op::Append {
+        now_ms,
+        published_ms: 4999,
+        topic: 1,
+        first_id: 70,
+        first_sequence: 0,
+        keys,
+        filtered: Vec::new(),
+        recipients: None,
+    };
     let lease = Op::Lease { now_ms, queue, lease: 1, session: 8, deadline_at_ms: 9000, sequences: Ranges::new(vec![0, 3, 5]) };
     let nack = Op::Nack { now_ms, queue, leases: vec![(3, 1), (5, 1)], backoff: Backoff::Policy };
     for op in records().into_iter().take(2).map(|(op, _)| op).chain([append, lease, nack]) {
@@ -144,7 +154,16 @@ fn packed_messages_have_the_bytes_of_format_4() {
 fn deferred_messages_have_the_bytes_of_format_5() {
     let mut state = State::default();
     let (now_ms, queue, keys) = (5000, 2, vec![11, 0]);
-    let append = Op::Append { now_ms, published_ms: 4999, topic: 1, first_id: 70, first_sequence: 0, keys, filtered: Vec::new() };
+    let append = Op::Append {
+        now_ms,
+        published_ms: 4999,
+        topic: 1,
+        first_id: 70,
+        first_sequence: 0,
+        keys,
+        filtered: Vec::new(),
+        recipients: None,
+    };
     let lease = Op::Lease { now_ms, queue, lease: 1, session: 8, deadline_at_ms: 9000, sequences: Ranges::new(vec![0, 1]) };
     let messages = [0, 1].map(|sequence| queue::Deferred { sequence, lease: 1, until_ms: 6000 }).into();
     let header = encode(&Op::Defer { now_ms, queue, messages }).unwrap();
@@ -180,7 +199,7 @@ fn a_subscription_stored_after_a_seek_to_the_future_receives_messages_again() {
     std::fs::write(directory.path().join("checkpoint"), include_bytes!("future_seek.format1")).unwrap();
     let (mut state, _) = checkpoint::read(&Volume::os(), directory.path()).unwrap();
     let config = state.queues.values().next().unwrap().queue.config.clone();
-    state.append(config.topic.incarnation, &[], &[], state.now_ms, &[Location { segment: 1, offset: 5000, length: 20 }]);
+    state.append(config.topic.incarnation, &[], &[], None, state.now_ms, &[Location { segment: 1, offset: 5000, length: 20 }]);
     let (queue, log) = state.queue(config.queue.incarnation).unwrap();
     assert_eq!(queue.stats(log).undelivered_messages, 1);
 }
@@ -194,4 +213,21 @@ fn rescheduling_has_the_bytes_of_format_6() {
         assert_eq!(hex(&header), ["0b882702", "06", golden, "\n"].concat());
         assert_eq!(encode(&decode_record(&header).unwrap().0).unwrap(), header);
     }
+}
+
+#[test]
+fn recipients_have_the_bytes_of_format_6() {
+    let append = Op::Append {
+        now_ms: 5,
+        published_ms: 4,
+        topic: 1,
+        first_id: 7,
+        first_sequence: 0,
+        keys: Vec::new(),
+        filtered: Vec::new(),
+        recipients: Some(vec![(2, Ranges::new(vec![1, 2, 5]))]),
+    };
+    let header = encode(&append).unwrap();
+    assert_eq!(hex(&header), ["0005040107000000", "06", "0102", "0201020201", "\n"].concat());
+    assert_eq!(encode(&decode_record(&header).unwrap().0).unwrap(), header);
 }
