@@ -145,9 +145,19 @@ JOIN landline.topics t ON t.id = q.topic
 JOIN landline.floors f ON f.topic = q.topic
 CROSS JOIN LATERAL (SELECT * FROM landline.journal WHERE queue = q.id ORDER BY version DESC LIMIT 1) j
 LEFT JOIN LATERAL (SELECT * FROM landline.chunks WHERE topic = q.topic ORDER BY end_pos DESC LIMIT 1) head ON true
-LEFT JOIN LATERAL (SELECT * FROM landline.exclusions WHERE queue = q.id ORDER BY end_pos DESC LIMIT 1) x ON true
 LEFT JOIN LATERAL (
-    SELECT * FROM landline.chunks WHERE topic = q.topic AND end_pos > greatest(j.unacked_pos, f.pos) ORDER BY end_pos LIMIT 1
+    SELECT end_messages + CASE WHEN log_bytes IS NULL THEN 0 ELSE head.end_pos - end_pos END AS end_messages,
+           end_bytes + coalesce(head.end_bytes - log_bytes, 0) AS end_bytes, log_bytes IS NOT NULL AS is_sparse
+    FROM landline.verdicts WHERE queue = q.id ORDER BY end_pos DESC LIMIT 1
+) x ON true
+CROSS JOIN LATERAL (SELECT greatest(j.unacked_pos, f.pos) AS pos) low
+LEFT JOIN LATERAL (
+    SELECT * FROM landline.chunks WHERE topic = q.topic AND end_pos > CASE
+        WHEN x.is_sparse AND (
+            SELECT log_bytes IS NOT NULL FROM landline.verdicts WHERE queue = q.id AND end_pos <= low.pos ORDER BY end_pos DESC LIMIT 1)
+        THEN (SELECT end_pos - 1 FROM landline.verdicts WHERE queue = q.id AND end_pos > low.pos ORDER BY end_pos LIMIT 1)
+        ELSE low.pos END
+    ORDER BY end_pos LIMIT 1
 ) oldest ON true
 CROSS JOIN LATERAL (
     SELECT coalesce(least(head.end_pos - coalesce(x.end_messages, 0) - j.settled_messages, head.end_pos - f.pos), 0) AS messages,
@@ -224,6 +234,36 @@ ALTER TABLE landline.rewinds REPLICA IDENTITY FULL;
 -- The exceptions to `outbox_floor`: transactions that were still open when it rose. Each may commit rows from `id` on.
 CREATE TABLE landline.outbox_writers (xid xid8 PRIMARY KEY, id bigint NOT NULL);
 
+-- A row with `log_bytes`, which is its chunk's `end_bytes`, is *sparse*: the queue rejected every later chunk that has no row.
+-- All rows after a sparse one are sparse. Before the first, a chunk without a row was accepted. An empty bitmap rejects nothing.
+ALTER TABLE landline.exclusions ADD log_bytes bigint;
+
+ALTER TABLE landline.exclusions RENAME TO verdicts;
+
+-- The topics that may have sparse queues. Every filtered queue of the route with this version is sparse.
+CREATE TABLE landline.sparse_topics (
+    topic bigint PRIMARY KEY REFERENCES landline.topics ON DELETE CASCADE,
+    route_version bigint NOT NULL
+);
+
+-- Publishes for which the changes of a topic's route wait.
+CREATE UNLOGGED TABLE landline.route_holds (topic bigint, ticket bigint, until_ms bigint NOT NULL, PRIMARY KEY (topic, ticket));
+
+-- For the backups, snapshots and compaction of releases up to 0.4.0. It calls no function, so a reader needs only SELECT.
+CREATE VIEW landline.exclusions AS
+SELECT queue, end_pos, end_messages, end_bytes, bitmap FROM landline.verdicts
+UNION ALL
+SELECT q.id, c.end_pos, x.end_messages + c.end_pos - x.end_pos, x.end_bytes + c.end_bytes - x.log_bytes,
+       CASE WHEN c.first_id < 0 THEN ''::bytea ELSE
+           set_byte(decode(repeat('ff', (c.messages + 7) / 8), 'hex'), (c.messages - 1) / 8, 255 >> (-c.messages & 7)) END
+FROM landline.queues q JOIN landline.chunks c ON c.topic = q.topic
+CROSS JOIN LATERAL (SELECT * FROM landline.verdicts WHERE queue = q.id AND end_pos <= c.end_pos ORDER BY end_pos DESC LIMIT 1) x
+WHERE x.log_bytes IS NOT NULL AND x.end_pos < c.end_pos
+  AND (SELECT log_bytes IS NOT NULL FROM landline.verdicts WHERE queue = q.id ORDER BY end_pos DESC LIMIT 1);
+
+CREATE RULE restore AS ON INSERT TO landline.exclusions
+DO INSTEAD INSERT INTO landline.verdicts VALUES (new.queue, new.end_pos, new.end_messages, new.end_bytes, new.bitmap);
+
 CREATE FUNCTION landline.now_ms() RETURNS bigint LANGUAGE sql
 RETURN floor(date_part('epoch', clock_timestamp()) * 1000)::bigint;
 
@@ -266,8 +306,8 @@ LANGUAGE sql STABLE AS $$
     FROM (SELECT) one LEFT JOIN (SELECT * FROM landline.chunks WHERE topic = t ORDER BY end_pos DESC LIMIT 1) c ON true
 $$;
 
-CREATE FUNCTION landline.last_exclusion(q bigint, up_to bigint) RETURNS SETOF landline.exclusions LANGUAGE sql STABLE AS $$
-    SELECT * FROM landline.exclusions WHERE queue = q AND end_pos <= up_to ORDER BY end_pos DESC LIMIT 1
+CREATE FUNCTION landline.last_exclusion(q bigint, up_to bigint) RETURNS SETOF landline.verdicts LANGUAGE sql STABLE AS $$
+    SELECT * FROM landline.verdicts WHERE queue = q AND end_pos <= up_to ORDER BY end_pos DESC LIMIT 1
 $$;
 
 CREATE FUNCTION landline.chunk_at(t bigint, pos bigint) RETURNS SETOF landline.chunks LANGUAGE sql STABLE AS $$
@@ -286,41 +326,6 @@ EXCEPTION WHEN SQLSTATE 'LL000' THEN
     RETURN first_id;
 END $$;
 
--- Appends chunks. The lock is held until the commit is visible, so positions are in commit order.
--- The x_ arrays describe exclusions; x_ends counts from the first new message.
-CREATE FUNCTION landline.append(
-    durability int, t bigint, route bigint, clock_ms bigint,
-    counts bigint[], bytes bigint[], sizes bigint[], directories bytea[], bodies bytea[],
-    x_queues bigint[], x_ends bigint[], x_bytes bigint[], x_bitmaps bytea[],
-    OUT outcome text, OUT first_pos bigint, OUT first_id bigint, OUT at_ms bigint
-) LANGUAGE plpgsql AS $$
-DECLARE h record; total bigint := 0;
-BEGIN
-    PERFORM landline.begin_write(durability), pg_advisory_xact_lock(landline.lock_key('topic', t));
-    -- A separate statement, so that its snapshot is taken after the lock.
-    SELECT head.*, route_version INTO h FROM landline.topics, landline.head(t) WHERE id = t AND NOT deleted;
-    outcome := CASE WHEN NOT FOUND THEN 'gone' WHEN h.route_version <> route THEN 'stale' ELSE 'ok' END;
-    IF outcome <> 'ok' THEN RETURN; END IF;
-
-    FOR i IN 1 .. cardinality(counts) LOOP total := total + counts[i]; END LOOP;
-    at_ms := greatest(h.published_ms, coalesce(clock_ms, landline.now_ms()));
-    first_id := landline.reserve_ids(total, at_ms);
-    first_pos := h.pos;
-    FOR i IN 1 .. cardinality(counts) LOOP
-        h.bytes := h.bytes + bytes[i];
-        h.size := h.size + sizes[i];
-        INSERT INTO landline.chunks
-        VALUES (t, h.pos + counts[i], h.bytes, h.size, first_id + h.pos - first_pos, at_ms, counts[i], directories[i], bodies[i]);
-        h.pos := h.pos + counts[i];
-    END LOOP;
-    FOR i IN 1 .. cardinality(x_queues) LOOP
-        INSERT INTO landline.exclusions
-        SELECT x_queues[i], first_pos + x_ends[i], coalesce(x.end_messages, 0) + bit_count(x_bitmaps[i]),
-               coalesce(x.end_bytes, 0) + x_bytes[i], x_bitmaps[i]
-        FROM (SELECT) one LEFT JOIN landline.last_exclusion(x_queues[i], h.pos) x ON true;
-    END LOOP;
-END $$;
-
 -- The first position from `low` on that is stored and was published at or after a time; the head if there is none.
 -- Publish times never decrease, so bisecting the primary key needs no second index.
 CREATE FUNCTION landline.locate(t bigint, low bigint, at_ms bigint) RETURNS bigint LANGUAGE plpgsql STABLE AS $$
@@ -337,19 +342,57 @@ BEGIN
 END $$;
 
 -- Consecutive chunks from a position on, without bodies, until they hold `wanted` messages for the queue.
+-- The chunks that a sparse queue rejected are left out, except the newest. Placeholders with one rejected message each stand
+-- in for them where callers need that: a result without `pos` means that messages have expired, and a queue's cursor moves past
+-- rejected chunks only once there are 16.
 CREATE FUNCTION landline.scan(t bigint, q bigint, pos bigint, wanted bigint)
 RETURNS TABLE (end_pos bigint, published_ms bigint, directory bytea, excluded bytea) LANGUAGE plpgsql STABLE AS $$
-DECLARE n int;
+DECLARE n int; low bigint; sparse_from bigint; is_sparse boolean; newest record; chunks int := 0;
+        placeholder bytea := decode('01010000', 'hex'); rejected bytea := decode('01', 'hex');
 BEGIN
+    SELECT greatest(scan.pos, f.pos), x.end_pos INTO low, sparse_from
+    FROM landline.floors f, landline.last_exclusion(q, greatest(scan.pos, f.pos)) x WHERE f.topic = t AND x.log_bytes IS NOT NULL;
+    IF NOT FOUND THEN
+        FOR end_pos, published_ms, directory, n, excluded, is_sparse IN
+            SELECT c.end_pos, c.published_ms, c.directory, CASE WHEN c.first_id < 0 THEN 0 ELSE c.messages END,
+                   x.bitmap, x.log_bytes IS NOT NULL
+            FROM landline.chunks c
+            LEFT JOIN LATERAL (SELECT * FROM landline.verdicts x WHERE x.queue = q AND x.end_pos = c.end_pos LIMIT 1) x ON true
+            WHERE c.topic = t AND c.end_pos > pos ORDER BY c.end_pos LIMIT 2000
+        LOOP
+            RETURN NEXT;
+            wanted := wanted - n + coalesce(bit_count(excluded), 0);
+            IF wanted <= 0 THEN RETURN; END IF;
+            EXIT WHEN is_sparse;
+        END LOOP;
+        IF is_sparse IS NOT TRUE THEN RETURN; END IF;
+        low := end_pos;
+    END IF;
+
+    SELECT c.end_pos, c.published_ms, c.directory, c.messages, x.bitmap INTO newest
+    FROM (SELECT * FROM landline.chunks k WHERE k.topic = t ORDER BY k.end_pos DESC LIMIT 1) c,
+         landline.verdict(q, c.end_pos, c.end_bytes, c.first_id, c.messages) x;
+    -- Trimming deletes a queue's rows in order, so none after `sparse_from` is missing.
+    IF sparse_from <= pos THEN
+        low := pos;
+        RETURN QUERY SELECT pos + 1, c.published_ms, placeholder, rejected
+        FROM landline.next_match(t, q, pos) c WHERE c.end_pos - c.messages > pos;
+    END IF;
     FOR end_pos, published_ms, directory, n, excluded IN
-        SELECT c.end_pos, c.published_ms, c.directory, CASE WHEN c.first_id < 0 THEN 0 ELSE c.messages END,
-               (SELECT x.bitmap FROM landline.exclusions x WHERE x.queue = q AND x.end_pos = c.end_pos)
-        FROM landline.chunks c WHERE c.topic = t AND c.end_pos > pos ORDER BY c.end_pos LIMIT 2000
+        SELECT c.end_pos, c.published_ms, c.directory, CASE WHEN c.first_id < 0 THEN 0 ELSE c.messages END, x.bitmap
+        FROM landline.verdicts x, landline.chunk_at(t, x.end_pos - 1) c WHERE x.queue = q AND x.end_pos > low ORDER BY x.end_pos
     LOOP
         RETURN NEXT;
-        wanted := wanted - n + coalesce(bit_count(excluded), 0);
-        EXIT WHEN wanted <= 0;
+        wanted := wanted - n + bit_count(excluded);
+        chunks := chunks + 1;
+        low := end_pos;
+        IF wanted <= 0 OR chunks = 2000 OR end_pos = newest.end_pos THEN RETURN; END IF;
     END LOOP;
+    IF newest.end_pos > (CASE WHEN is_sparse THEN low ELSE pos END) THEN
+        RETURN QUERY SELECT p, newest.published_ms, placeholder, rejected
+        FROM generate_series(low + 1, least(low + 16, newest.end_pos - newest.messages)) p;
+        RETURN QUERY SELECT newest.end_pos, newest.published_ms, newest.directory, newest.bitmap;
+    END IF;
 END $$;
 
 -- The chunks at some ascending positions, without bodies, with the queue's running totals at the end of each.
@@ -360,10 +403,10 @@ DECLARE pos bigint;
 BEGIN
     FOREACH pos IN ARRAY positions LOOP
         CONTINUE WHEN pos < end_pos;
-        SELECT c.end_pos, c.published_ms, c.directory, CASE WHEN x.end_pos = c.end_pos THEN x.bitmap END,
+        SELECT c.end_pos, c.published_ms, c.directory, x.bitmap,
                c.end_pos - coalesce(x.end_messages, 0), c.end_bytes - coalesce(x.end_bytes, 0)
         INTO end_pos, published_ms, directory, excluded, end_messages, end_bytes
-        FROM landline.chunk_at(t, pos) c LEFT JOIN landline.last_exclusion(q, c.end_pos) x ON true;
+        FROM landline.chunk_at(t, pos) c LEFT JOIN landline.verdict(q, c.end_pos, c.end_bytes, c.first_id, c.messages) x ON true;
         EXIT WHEN NOT FOUND;
         RETURN NEXT;
     END LOOP;
@@ -573,9 +616,9 @@ BEGIN
     SELECT pos INTO head FROM landline.head(t);
     DELETE FROM landline.chunks WHERE topic = t AND end_pos BETWEEN f.pos AND least(new_pos, head - 1);
     UPDATE landline.chunks SET body = '' WHERE topic = t AND end_pos = new_pos;
-    FOR q IN SELECT id FROM landline.queues WHERE topic = t LOOP
+    FOR q IN SELECT id FROM landline.queues, landline.last_exclusion(id, new_pos) x WHERE topic = t AND x.end_pos > f.pos LOOP
         -- The last one carries the running totals.
-        DELETE FROM landline.exclusions WHERE queue = q
+        DELETE FROM landline.verdicts WHERE queue = q
             AND end_pos >= coalesce((SELECT x.end_pos FROM landline.last_exclusion(q, f.pos) x), 0)
             AND end_pos < (SELECT x.end_pos FROM landline.last_exclusion(q, new_pos) x);
     END LOOP;
@@ -819,11 +862,16 @@ DECLARE probe bigint := low; c record; first_total bigint;
 BEGIN
     WHILE low < high LOOP
         SELECT k.end_pos - k.messages AS start_pos, k.end_pos, k.end_pos - coalesce(x.end_messages, 0) AS total,
-               k.first_id < 0 OR x.end_pos = k.end_pos AND bit_count(x.bitmap) = k.messages AS rejected
-        INTO STRICT c FROM landline.chunk_at(t, probe) k LEFT JOIN landline.last_exclusion(q, k.end_pos) x ON true;
+               k.first_id < 0 OR bit_count(x.bitmap) = k.messages AS rejected, x.is_sparse
+        INTO STRICT c FROM landline.chunk_at(t, probe) k
+        LEFT JOIN landline.verdict(q, k.end_pos, k.end_bytes, k.first_id, k.messages) x ON true;
         first_total := coalesce(first_total, c.total);
         IF c.rejected AND c.total = first_total THEN low := c.end_pos; ELSE high := least(probe, c.start_pos); END IF;
         probe := (low + high) / 2;
+        IF c.is_sparse AND low = c.end_pos AND low < high THEN
+            low := least(high, (SELECT end_pos - messages FROM landline.next_match(t, q, low)));
+            probe := low;
+        END IF;
     END LOOP;
     RETURN low;
 END $$;
@@ -863,42 +911,6 @@ BEGIN
             FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = 'landline.journal'::regclass);
 END $$;
 
--- Appends one chunk to each of some distinct topics. The x_ arrays describe exclusions.
-CREATE FUNCTION landline.append_chunks(
-    durability int, clock_ms bigint,
-    ids bigint[], routes bigint[], counts bigint[], lengths bigint[], sizes bigint[], directories bytea[], bodies bytea[],
-    x_topics bigint[], x_queues bigint[], x_bytes bigint[], x_bitmaps bytea[],
-    OUT appended bigint[], OUT ends bigint[], OUT first_ids bigint[], OUT times bigint[]
-) LANGUAGE plpgsql AS $$
-DECLARE locked int[] := '{}'; offsets bigint[]; total bigint := 0; base bigint; ignored text;
-BEGIN
-    PERFORM landline.begin_write(durability);
-    ignored := set_config('lock_timeout', '100ms', true);
-    FOR n IN 1 .. cardinality(ids) LOOP
-        IF pg_try_advisory_xact_lock(landline.lock_key('topic', ids[n])) THEN locked := locked || n; END IF;
-        offsets[n] := total;
-        total := total + counts[n];
-    END LOOP;
-    clock_ms := coalesce(clock_ms, landline.now_ms());
-    base := landline.reserve_ids(total, clock_ms);
-    WITH inserted AS (
-        INSERT INTO landline.chunks
-        SELECT ids[i], h.pos + counts[i], h.bytes + lengths[i], h.size + sizes[i], base + offsets[i],
-               greatest(h.published_ms, clock_ms), counts[i], directories[i], bodies[i]
-        FROM unnest(locked) i, landline.head(ids[i]) h
-        WHERE (SELECT route_version = routes[i] AND NOT deleted FROM landline.topics WHERE id = ids[i])
-        RETURNING topic, end_pos, first_id, published_ms)
-    SELECT array_agg(topic), array_agg(end_pos), array_agg(first_id), array_agg(published_ms)
-    INTO appended, ends, first_ids, times FROM inserted;
-    IF cardinality(x_queues) > 0 THEN
-        INSERT INTO landline.exclusions
-        SELECT x_queues[i], ends[n], coalesce(x.end_messages, 0) + bit_count(x_bitmaps[i]),
-               coalesce(x.end_bytes, 0) + x_bytes[i], x_bitmaps[i]
-        FROM generate_subscripts(x_queues, 1) i CROSS JOIN array_position(appended, x_topics[i]) n
-        LEFT JOIN landline.last_exclusion(x_queues[i], ends[n]) x ON true WHERE n IS NOT NULL;
-    END IF;
-END $$;
-
 -- Writes one entry without a checkpoint to each of some distinct queues, under the conditions of may_write() and write_queue().
 -- The c_ arrays describe the chunks that entry c_entries[k] relies on. If the node knows a chunk only from a notification,
 -- c_contents has its directory followed by the queue's bitmap. The chunks marked in c_wanted are returned.
@@ -926,7 +938,7 @@ BEGIN
         FROM generate_subscripts(c_ends, 1) k LEFT JOIN LATERAL (
             SELECT first_id, directory, body, c_wanted[k] AND published_ms = c_latest[k] AND length(body) <= 32768 AS wanted,
                    published_ms BETWEEN c_earliest[k] AND c_latest[k] AND (c_contents[k] = '' OR c_contents[k] = directory || coalesce(
-                       (SELECT bitmap FROM landline.exclusions WHERE queue = ids[c_entries[k]] AND end_pos = c_ends[k]), ''))
+                       (SELECT bitmap FROM landline.verdict(ids[c_entries[k]], c_ends[k], 0, first_id, messages)), ''))
                        AS matches
             FROM landline.chunks WHERE topic = c_topics[k] AND end_pos = c_ends[k] LIMIT 1) c ON true;
     END IF;
@@ -1032,7 +1044,7 @@ CREATE FUNCTION landline.compact(
     p_sources bigint[], p_offsets bigint[], p_lengths bigint[], p_directories bytea[],
     x_queues bigint[], x_ends bigint[], x_messages bigint[], x_bytes bigint[], x_bitmaps bytea[]
 ) RETURNS boolean LANGUAGE plpgsql AS $$
-DECLARE bodies bytea[]; filtered bigint[];
+DECLARE bodies bytea[]; filtered bigint[]; new_rows landline.verdicts[];
 BEGIN
     IF cardinality(starts) > 0 AND NOT landline.begin_cleanup() THEN RETURN NULL; END IF;
     UPDATE landline.compaction_tickets SET renewed_ms = landline.now_ms() WHERE topic = t AND ticket = own_ticket;
@@ -1044,69 +1056,31 @@ BEGIN
                                WHERE topic = t AND end_pos = p_sources[i]) END
                     FROM generate_subscripts(p_ends, 1) i);
     filtered := ARRAY(SELECT id FROM landline.queues WHERE topic = t AND attached AND id = ANY (x_queues));
+    new_rows := ARRAY(
+        SELECT (x.queue, x.pos, x.messages, x.bytes, x.bitmap,
+                (SELECT p_bytes[width_bucket(x.pos, p_ends)] FROM landline.last_exclusion(x.queue, x.pos) WHERE log_bytes IS NOT NULL)
+               )::landline.verdicts
+        FROM unnest(x_queues, x_ends, x_messages, x_bytes, x_bitmaps) x (queue, pos, messages, bytes, bitmap)
+        WHERE x.queue = ANY (filtered));
     FOR i IN 1 .. cardinality(starts) LOOP
         DELETE FROM landline.chunks WHERE topic = t AND end_pos > starts[i] AND end_pos <= ends[i];
         DELETE FROM landline.gaps WHERE topic = t AND end_pos > starts[i] AND end_pos <= ends[i];
-        DELETE FROM landline.exclusions WHERE queue = ANY (filtered) AND end_pos > starts[i] AND end_pos <= ends[i];
+        DELETE FROM landline.verdicts WHERE queue = ANY (filtered) AND end_pos > starts[i] AND end_pos <= ends[i];
     END LOOP;
     INSERT INTO landline.chunks
     SELECT t, * FROM unnest(p_ends, p_bytes, p_sizes, p_ids, p_times, p_counts, p_directories, bodies);
     INSERT INTO landline.gaps
     SELECT t, p_ends[i], p_ends[i] - p_counts[i], p_freed[i] FROM generate_subscripts(p_ends, 1) i WHERE p_ids[i] < 0;
-    INSERT INTO landline.exclusions
-    SELECT * FROM unnest(x_queues, x_ends, x_messages, x_bytes, x_bitmaps) x (queue) WHERE x.queue = ANY (filtered);
+    -- A row is left out if the queue has accepted nothing since an earlier sparse row, new or stored.
+    INSERT INTO landline.verdicts
+    SELECT queue, end_pos, end_messages, end_bytes, bitmap, log_bytes
+    FROM (SELECT *, lag(CASE WHEN log_bytes IS NOT NULL THEN end_pos - end_messages END)
+                    OVER (PARTITION BY queue ORDER BY end_pos) AS accepted_before FROM unnest(new_rows)) r
+    WHERE CASE WHEN log_bytes IS NULL THEN true WHEN accepted_before = end_pos - end_messages THEN false ELSE NOT EXISTS (
+        SELECT FROM landline.verdict(r.queue, r.end_pos, 0, -1, 0) x WHERE x.is_sparse AND x.end_messages = r.end_messages) END;
     UPDATE landline.compactions SET freed = freed + gain WHERE topic = t;
     INSERT INTO landline.trimmed VALUES (gain);
     RETURN true;
-END $$;
-
--- The same as append(), and records the key of each message at `indexes`. If the topic has some of the keys, nothing is appended,
--- the outcome is 'duplicates', and the result has those messages' indexes and the IDs of their first copies.
-CREATE FUNCTION landline.append_once(
-    durability int, t bigint, route bigint, clock_ms bigint,
-    counts bigint[], bytes bigint[], sizes bigint[], directories bytea[], bodies bytea[],
-    x_queues bigint[], x_ends bigint[], x_bytes bigint[], x_bitmaps bytea[],
-    indexes bigint[], highs bigint[], lows bigint[], window_ms bigint, max_keys bigint,
-    OUT outcome text, OUT first_pos bigint, OUT first_id bigint, OUT at_ms bigint,
-    OUT duplicates bigint[], OUT original_ids bigint[], OUT forgotten bigint
-) LANGUAGE plpgsql AS $$
-DECLARE total bigint; n bigint := cardinality(highs); present tid; b record;
-BEGIN
-    PERFORM landline.begin_write(durability), pg_advisory_xact_lock(landline.lock_key('topic', t));
-    at_ms := coalesce(clock_ms, landline.now_ms());
-    forgotten := 0;
-    total := coalesce((SELECT end_ordinal FROM landline.key_batches WHERE topic = t ORDER BY end_ordinal DESC LIMIT 1), 0);
-    -- One scan of the index rules out duplicates more cheaply than a lookup per key.
-    IF EXISTS (SELECT FROM landline.publish_keys WHERE high = ANY (highs) AND topic = t AND expires_ms > at_ms)
-       AND EXISTS (SELECT FROM landline.topics WHERE id = t AND route_version = route AND NOT deleted) THEN
-        SELECT array_agg(indexes[i]), array_agg(k.message_id), max(k.ctid) INTO duplicates, original_ids, present
-        FROM generate_subscripts(highs, 1) i, LATERAL (
-            SELECT ctid, message_id FROM landline.publish_keys
-            WHERE high = highs[i] AND topic = t AND ordinal > total - max_keys AND low = lows[i] AND expires_ms > at_ms LIMIT 1) k;
-        IF duplicates IS NOT NULL THEN
-            -- A write makes the commit wait until the standbys have the first copies.
-            UPDATE landline.publish_keys SET low = low WHERE ctid = present;
-            outcome := 'duplicates';
-            RETURN;
-        END IF;
-    END IF;
-
-    SELECT * INTO outcome, first_pos, first_id, at_ms FROM landline.append(
-        durability, t, route, clock_ms, counts, bytes, sizes, directories, bodies, x_queues, x_ends, x_bytes, x_bitmaps);
-    IF outcome <> 'ok' THEN RETURN; END IF;
-    INSERT INTO landline.publish_keys
-    SELECT highs[i], lows[i], t, total + i, first_id + indexes[i], at_ms + window_ms FROM generate_subscripts(highs, 1) i;
-    INSERT INTO landline.key_batches VALUES (t, total + n, at_ms + window_ms, highs);
-    IF total + n <= max_keys THEN RETURN; END IF;
-    FOR b IN SELECT end_ordinal, end_ordinal - cardinality(k.highs) AS start, expires_ms FROM landline.key_batches k
-             WHERE topic = t AND end_ordinal > total - max_keys ORDER BY end_ordinal
-    LOOP
-        EXIT WHEN b.start >= total + n - max_keys;
-        CONTINUE WHEN b.expires_ms <= at_ms;
-        forgotten := forgotten + least(b.end_ordinal, total + n - max_keys) - greatest(b.start, total - max_keys);
-        UPDATE landline.key_batches SET expires_ms = 0
-        WHERE topic = t AND end_ordinal = b.end_ordinal AND end_ordinal <= total + n - max_keys;
-    END LOOP;
 END $$;
 
 -- Deletes about `budget` keys that expired before a time. Returns whether more remain.
@@ -1220,8 +1194,8 @@ BEGIN
     PERFORM landline.limit_lock_waits('250ms');
     PERFORM landline.begin_write(-1), pg_advisory_xact_lock(landline.lock_key('cleanup', 0));
     FOR q IN SELECT id FROM landline.retired_queues LIMIT 1000 LOOP
-        DELETE FROM landline.exclusions
-        WHERE ctid = ANY (ARRAY(SELECT ctid FROM landline.exclusions WHERE queue = q LIMIT rows_left));
+        DELETE FROM landline.verdicts
+        WHERE ctid = ANY (ARRAY(SELECT ctid FROM landline.verdicts WHERE queue = q LIMIT rows_left));
         GET DIAGNOSTICS removed = ROW_COUNT;
         rows_left := rows_left - removed;
         EXIT WHEN rows_left = 0;
@@ -1266,4 +1240,197 @@ END $$;
 CREATE FUNCTION landline.first_late_row() RETURNS bigint LANGUAGE plpgsql STABLE AS $$
 BEGIN
     RETURN (SELECT min(id) FROM landline.outbox_writers WHERE xid NOT IN (SELECT pg_snapshot_xip(pg_current_snapshot())));
+END $$;
+
+-- The bitmap that rejects `n` messages. It is PL/pgSQL, so that a statement which does not reach it does not pay for preparing it.
+CREATE FUNCTION landline.full_bitmap(n int) RETURNS bytea LANGUAGE plpgsql IMMUTABLE AS $$
+BEGIN
+    RETURN set_byte(decode(repeat('ff', (n + 7) / 8), 'hex'), (n - 1) / 8, 255 >> (-n & 7));
+END $$;
+
+-- What a queue rejected of a chunk, and up to the end of it. The arguments after `q` are columns of the chunk. Returns no row if
+-- the queue has rejected nothing so far.
+CREATE FUNCTION landline.verdict(q bigint, pos bigint, bytes bigint, first_id bigint, n int)
+RETURNS TABLE (end_messages bigint, end_bytes bigint, bitmap bytea, is_sparse boolean) LANGUAGE sql STABLE AS $$
+    SELECT x.end_messages + CASE WHEN x.log_bytes IS NULL THEN 0 ELSE pos - x.end_pos END,
+           x.end_bytes + coalesce(bytes - x.log_bytes, 0),
+           CASE WHEN x.end_pos = pos THEN x.bitmap WHEN x.log_bytes IS NOT NULL AND first_id >= 0 THEN landline.full_bitmap(n) END,
+           x.log_bytes IS NOT NULL
+    FROM landline.last_exclusion(q, pos) x
+$$;
+
+-- The queue's row for a new chunk with `n` messages of `size` bytes that ends at `pos` and `bytes`, unless it needs none.
+CREATE FUNCTION landline.new_verdict(
+    q bigint, pos bigint, bytes bigint, n bigint, size bigint, rejected bytea, rejected_bytes bigint, becomes_sparse boolean
+) RETURNS SETOF landline.verdicts LANGUAGE sql STABLE AS $$
+    SELECT q, pos, coalesce(x.end_messages, 0) + bit_count(rejected), coalesce(x.end_bytes, 0) + rejected_bytes, rejected,
+           CASE WHEN x.is_sparse OR becomes_sparse THEN bytes END
+    FROM (SELECT) one LEFT JOIN landline.verdict(q, pos - n, bytes - size, -1, 0) x ON true
+    WHERE x.is_sparse IS NOT TRUE OR bit_count(rejected) < n
+$$;
+
+-- The first chunk after `pos` for which a queue has a row.
+CREATE FUNCTION landline.next_match(t bigint, q bigint, pos bigint) RETURNS SETOF landline.chunks LANGUAGE sql STABLE AS $$
+    SELECT * FROM landline.chunks
+    WHERE topic = t AND end_pos = (SELECT x.end_pos FROM landline.verdicts x WHERE queue = q AND x.end_pos > pos ORDER BY 1 LIMIT 1)
+$$;
+
+-- For each queue that is sparse, the position after which the log has nothing for it.
+CREATE FUNCTION landline.last_matches(watched bigint[]) RETURNS bigint[] LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    RETURN ARRAY(SELECT (SELECT end_pos FROM landline.last_exclusion(q, 1::bigint << 62) WHERE log_bytes IS NOT NULL)
+                 FROM unnest(watched) q);
+END $$;
+
+-- Appends chunks. The lock is held until the commit is visible, so positions are in commit order.
+-- The x_ arrays describe exclusions; x_ends counts from the first new message.
+-- A queue that they do not list accepts the chunk, unless it is in `filtered`. An empty `filtered` stands for the one that an
+-- earlier call passed with this route.
+CREATE FUNCTION landline.append(
+    durability int, t bigint, route bigint, clock_ms bigint,
+    counts bigint[], bytes bigint[], sizes bigint[], directories bytea[], bodies bytea[],
+    x_queues bigint[], x_ends bigint[], x_bytes bigint[], x_bitmaps bytea[], filtered bigint[] DEFAULT NULL,
+    OUT outcome text, OUT first_pos bigint, OUT first_id bigint, OUT at_ms bigint
+) LANGUAGE plpgsql AS $$
+DECLARE h record; total bigint := 0; unlisted bigint[]; has_verdicts boolean;
+BEGIN
+    PERFORM landline.begin_write(durability), pg_advisory_xact_lock(landline.lock_key('topic', t));
+    -- A separate statement, so that its snapshot is taken after the lock.
+    SELECT head.*, route_version, (SELECT s.route_version FROM landline.sparse_topics s WHERE s.topic = t) AS sparse_route
+    INTO h FROM landline.topics, landline.head(t) WHERE id = t AND NOT deleted;
+    outcome := CASE WHEN NOT FOUND THEN 'gone'
+                    WHEN h.route_version <> route OR filtered = '{}' AND h.sparse_route IS DISTINCT FROM route THEN 'stale'
+                    ELSE 'ok' END;
+    IF outcome <> 'ok' THEN RETURN; END IF;
+
+    -- The queues that may need a row even if the x_ arrays do not list them.
+    IF filtered IS NULL AND h.sparse_route IS NOT NULL THEN
+        unlisted := ARRAY(SELECT id FROM landline.queues, landline.last_exclusion(id, h.pos) x
+                          WHERE topic = t AND attached AND x.log_bytes IS NOT NULL);
+        IF unlisted = '{}' THEN DELETE FROM landline.sparse_topics WHERE topic = t; END IF;
+    ELSIF filtered IS NOT NULL AND h.sparse_route IS DISTINCT FROM route AND cardinality(counts) > 0 THEN
+        unlisted := ARRAY(SELECT q FROM unnest(filtered) q WHERE (SELECT log_bytes FROM landline.last_exclusion(q, h.pos)) IS NULL);
+        INSERT INTO landline.sparse_topics VALUES (t, route) ON CONFLICT (topic) DO UPDATE SET route_version = route;
+    END IF;
+    has_verdicts := cardinality(x_queues) > 0 OR unlisted IS NOT NULL;
+
+    FOR i IN 1 .. cardinality(counts) LOOP total := total + counts[i]; END LOOP;
+    at_ms := greatest(h.published_ms, coalesce(clock_ms, landline.now_ms()));
+    first_id := landline.reserve_ids(total, at_ms);
+    first_pos := h.pos;
+    FOR i IN 1 .. cardinality(counts) LOOP
+        h.bytes := h.bytes + bytes[i];
+        h.size := h.size + sizes[i];
+        INSERT INTO landline.chunks
+        VALUES (t, h.pos + counts[i], h.bytes, h.size, first_id + h.pos - first_pos, at_ms, counts[i], directories[i], bodies[i]);
+        h.pos := h.pos + counts[i];
+        CONTINUE WHEN NOT has_verdicts;
+
+        INSERT INTO landline.verdicts
+        SELECT v.*
+        FROM (SELECT * FROM unnest(x_queues, x_ends, x_bytes, x_bitmaps) x (q, pos, size, bitmap) WHERE pos = h.pos - first_pos) x
+        FULL JOIN unnest(unlisted) u (q) USING (q),
+        landline.new_verdict(q, h.pos, h.bytes, counts[i], bytes[i],
+            coalesce(x.bitmap, CASE WHEN filtered IS NULL THEN '' ELSE landline.full_bitmap(counts[i]::int) END),
+            coalesce(x.size, CASE WHEN filtered IS NULL THEN 0 ELSE bytes[i] END), u.q IS NOT NULL) v;
+    END LOOP;
+END $$;
+
+-- The same as append(), and records the key of each message at `indexes`. If the topic has some of the keys, nothing is appended,
+-- the outcome is 'duplicates', and the result has those messages' indexes and the IDs of their first copies.
+-- `filtered` is passed on to append().
+CREATE FUNCTION landline.append_once(
+    durability int, t bigint, route bigint, clock_ms bigint,
+    counts bigint[], bytes bigint[], sizes bigint[], directories bytea[], bodies bytea[],
+    x_queues bigint[], x_ends bigint[], x_bytes bigint[], x_bitmaps bytea[],
+    indexes bigint[], highs bigint[], lows bigint[], window_ms bigint, max_keys bigint, filtered bigint[] DEFAULT NULL,
+    OUT outcome text, OUT first_pos bigint, OUT first_id bigint, OUT at_ms bigint,
+    OUT duplicates bigint[], OUT original_ids bigint[], OUT forgotten bigint
+) LANGUAGE plpgsql AS $$
+DECLARE total bigint; n bigint := cardinality(highs); present tid; b record;
+BEGIN
+    PERFORM landline.begin_write(durability), pg_advisory_xact_lock(landline.lock_key('topic', t));
+    at_ms := coalesce(clock_ms, landline.now_ms());
+    forgotten := 0;
+    total := coalesce((SELECT end_ordinal FROM landline.key_batches WHERE topic = t ORDER BY end_ordinal DESC LIMIT 1), 0);
+    -- One scan of the index rules out duplicates more cheaply than a lookup per key.
+    IF EXISTS (SELECT FROM landline.publish_keys WHERE high = ANY (highs) AND topic = t AND expires_ms > at_ms)
+       AND EXISTS (SELECT FROM landline.topics WHERE id = t AND route_version = route AND NOT deleted) THEN
+        SELECT array_agg(indexes[i]), array_agg(k.message_id), max(k.ctid) INTO duplicates, original_ids, present
+        FROM generate_subscripts(highs, 1) i, LATERAL (
+            SELECT ctid, message_id FROM landline.publish_keys
+            WHERE high = highs[i] AND topic = t AND ordinal > total - max_keys AND low = lows[i] AND expires_ms > at_ms LIMIT 1) k;
+        IF duplicates IS NOT NULL THEN
+            -- A write makes the commit wait until the standbys have the first copies.
+            UPDATE landline.publish_keys SET low = low WHERE ctid = present;
+            outcome := 'duplicates';
+            RETURN;
+        END IF;
+    END IF;
+
+    SELECT * INTO outcome, first_pos, first_id, at_ms FROM landline.append(
+        durability, t, route, clock_ms, counts, bytes, sizes, directories, bodies, x_queues, x_ends, x_bytes, x_bitmaps, filtered);
+    IF outcome <> 'ok' THEN RETURN; END IF;
+    INSERT INTO landline.publish_keys
+    SELECT highs[i], lows[i], t, total + i, first_id + indexes[i], at_ms + window_ms FROM generate_subscripts(highs, 1) i;
+    INSERT INTO landline.key_batches VALUES (t, total + n, at_ms + window_ms, highs);
+    IF total + n <= max_keys THEN RETURN; END IF;
+    FOR b IN SELECT end_ordinal, end_ordinal - cardinality(k.highs) AS start, expires_ms FROM landline.key_batches k
+             WHERE topic = t AND end_ordinal > total - max_keys ORDER BY end_ordinal
+    LOOP
+        EXIT WHEN b.start >= total + n - max_keys;
+        CONTINUE WHEN b.expires_ms <= at_ms;
+        forgotten := forgotten + least(b.end_ordinal, total + n - max_keys) - greatest(b.start, total - max_keys);
+        UPDATE landline.key_batches SET expires_ms = 0
+        WHERE topic = t AND end_ordinal = b.end_ordinal AND end_ordinal <= total + n - max_keys;
+    END LOOP;
+END $$;
+
+-- Appends one chunk to each of some distinct topics. The x_ arrays describe exclusions.
+-- `are_sparse` corresponds to an empty `filtered` in append(). A chunk that needs rows for unlisted queues is left to append().
+CREATE FUNCTION landline.append_chunks(
+    durability int, clock_ms bigint,
+    ids bigint[], routes bigint[], counts bigint[], lengths bigint[], sizes bigint[], directories bytea[], bodies bytea[],
+    x_topics bigint[], x_queues bigint[], x_bytes bigint[], x_bitmaps bytea[], are_sparse boolean[] DEFAULT NULL,
+    OUT appended bigint[], OUT ends bigint[], OUT first_ids bigint[], OUT times bigint[]
+) LANGUAGE plpgsql AS $$
+DECLARE locked int[] := '{}'; offsets bigint[]; total bigint := 0; base bigint; log_ends bigint[]; ignored text;
+BEGIN
+    PERFORM landline.begin_write(durability);
+    ignored := set_config('lock_timeout', '100ms', true);
+    FOR n IN 1 .. cardinality(ids) LOOP
+        IF pg_try_advisory_xact_lock(landline.lock_key('topic', ids[n])) THEN locked := locked || n; END IF;
+        offsets[n] := total;
+        total := total + counts[n];
+    END LOOP;
+    clock_ms := coalesce(clock_ms, landline.now_ms());
+    base := landline.reserve_ids(total, clock_ms);
+    WITH inserted AS (
+        INSERT INTO landline.chunks
+        SELECT ids[i], h.pos + counts[i], h.bytes + lengths[i], h.size + sizes[i], base + offsets[i],
+               greatest(h.published_ms, clock_ms), counts[i], directories[i], bodies[i]
+        FROM unnest(locked) i, landline.head(ids[i]) h
+        WHERE (SELECT route_version = routes[i] AND NOT deleted FROM landline.topics WHERE id = ids[i])
+          AND (SELECT route_version FROM landline.sparse_topics WHERE topic = ids[i])
+              IS NOT DISTINCT FROM CASE WHEN are_sparse[i] THEN routes[i] END
+        RETURNING topic, end_pos, first_id, published_ms, end_bytes)
+    SELECT array_agg(topic), array_agg(end_pos), array_agg(first_id), array_agg(published_ms), array_agg(end_bytes)
+    INTO appended, ends, first_ids, times, log_ends FROM inserted;
+    IF cardinality(x_queues) > 0 THEN
+        INSERT INTO landline.verdicts
+        SELECT v.* FROM unnest(x_topics, x_queues, x_bytes, x_bitmaps) x (t, q, size, bitmap),
+            array_position(ids, x.t) i, array_position(appended, x.t) n,
+            landline.new_verdict(x.q, ends[n], log_ends[n], counts[i], lengths[i], x.bitmap, x.size, false) v
+        WHERE n IS NOT NULL;
+    END IF;
+END $$;
+
+-- Waits about a second at most for the holds on the route of a queue's topic. That is `t` if the queue does not exist yet.
+CREATE FUNCTION landline.wait_for_holds(q bigint, t bigint) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    FOR i IN 1 .. 500 LOOP
+        EXIT WHEN NOT EXISTS (SELECT FROM landline.route_holds WHERE until_ms > landline.now_ms()
+                              AND topic = coalesce(t, (SELECT topic FROM landline.queues WHERE id = q)));
+        PERFORM pg_sleep(0.002);
+    END LOOP;
 END $$;

@@ -56,6 +56,10 @@ fn definitions() -> Vec<Statement> {
             let at = find(&kept, statement.created_function().unwrap());
             kept[at].sql = statement.sql;
             kept[at].comment.push_str(&statement.comment);
+        } else if text.starts_with("CREATE OR REPLACE VIEW ") {
+            let sql = statement.sql.replacen(" OR REPLACE", "", 1);
+            let view = kept.iter_mut().find(|known| known.sql.lines().next() == sql.lines().next()).unwrap();
+            view.sql = sql;
         } else if let Some(names) = text.strip_prefix("DROP FUNCTION ") {
             for name in names.split(", ") {
                 kept.remove(find(&kept, name));

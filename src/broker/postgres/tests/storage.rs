@@ -45,7 +45,7 @@ async fn a_chunk_is_kept_exactly_as_long_as_something_needs_it() {
     remove(&rig, Kind::Subscription, "s1", Effect::CloseQueue(active)).await;
     remove(&rig, Kind::Subscription, "s2", Effect::CloseQueue(idle)).await;
     remove(&rig, Kind::Topic, "topic", Effect::CloseTopic(rig.topic.clone())).await;
-    let tables = ["chunks", "exclusions", "journal", "queues", "retired_queues", "topics", "floors", "snapshots", "records"];
+    let tables = ["chunks", "verdicts", "journal", "queues", "retired_queues", "topics", "floors", "snapshots", "records"];
     let rows = tables.map(|table| format!("(SELECT count(*) FROM landline.{table})")).join(" + ");
     eventually("nothing is left", async || {
         rig.trim().await;
