@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use super::{
     Append, EngineError,
     deduplication::{Deduplicated, Keys},
+    matches::Matches,
 };
 use crate::model::EncodedMessage;
 
@@ -43,6 +44,7 @@ pub struct Transfer {
     pub append: Option<Append>,
     /// Their keys, if the topic detects duplicates.
     pub keys: Option<Keys>,
+    pub matches: Matches,
 }
 
 #[async_trait]

@@ -49,6 +49,7 @@ mod step;
 mod tls;
 mod url;
 mod usage;
+mod verdicts;
 mod window;
 mod worker;
 mod write_queue;
@@ -68,6 +69,7 @@ use tokio::{
     runtime::{self, Handle, Runtime},
     sync::broadcast,
 };
+use tokio_util::sync::CancellationToken;
 
 use self::{
     calls::{Call, Message, Reply, Settlement},
@@ -218,14 +220,17 @@ impl Engine for Postgres {
         catalog::route(&*self.node.database.get_for(Purpose::Lookup).await?, topic).await
     }
 
+    async fn hold_route(&self, topic: &TopicRef, released: CancellationToken) -> Result<(), EngineError> {
+        catalog::hold_route(&self.node, topic, released).await
+    }
+
     async fn append(&self, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {
         let AppendOptions { keys, matches, may_use_reserve, reservation } = options;
-        let append = matches.expand(append);
         let note = |error: &EngineError| self.node.usage.note_failed_publish(error);
         if !may_use_reserve {
             self.node.usage.check_limit().inspect_err(note)?;
         }
-        append::submit(&self.node, append, keys, reservation).await.inspect_err(note)
+        append::submit(&self.node, ((append, keys), matches), reservation).await.inspect_err(note)
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {

@@ -4,7 +4,10 @@ mod draft;
 mod import;
 mod once;
 
-use std::{sync::Arc, time::Instant};
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Instant,
+};
 
 use tokio_postgres::Row;
 
@@ -14,18 +17,14 @@ use super::{
     cache::Chunk,
     connection::{Connection, Param, unsigned},
     database::Purpose,
+    hints::Hint,
     journal::encode,
-    node::Node,
+    node::{MatchedPublish, Node},
     notifications::Subject,
     write_queue::{MAX_ITEM_BYTES, NewChunk, Placement},
 };
 use crate::{
-    broker::{
-        Append, Appended, EngineError,
-        batcher::Turn,
-        deduplication::{Deduplicated, Keys},
-        merging::{Merger, Publish},
-    },
+    broker::{Append, Appended, EngineError, batcher::Turn, deduplication::Deduplicated, matches::Matches, merging::Merger},
     model::{budget::Reservation, meter::add},
 };
 
@@ -36,14 +35,14 @@ type ExclusionColumns<'a> = (Vec<i64>, Vec<i64>, Vec<i64>, Vec<&'a [u8]>);
 
 pub async fn submit(
     node: &Arc<Node>,
-    append: Append,
-    keys: Option<Keys>,
+    publish: MatchedPublish,
     reservation: Option<Arc<Reservation>>,
 ) -> Result<Deduplicated, EngineError> {
+    let ((append, _), _) = &publish;
     let topic = append.topic.incarnation;
     let (ticket, turn) = {
         let mut topics = node.publishes.lock();
-        topics.entry(topic).or_default().push_reserved((append, keys), reservation)
+        topics.entry(topic).or_default().push_reserved(publish, reservation)
     };
     if let Some(turn) = turn {
         node.spawn(write_batches(node.clone(), topic, turn));
@@ -51,11 +50,11 @@ pub async fn submit(
     ticket.await
 }
 
-async fn write_batches(node: Arc<Node>, topic: u64, mut turn: Turn<Publish, Deduplicated>) {
+async fn write_batches(node: Arc<Node>, topic: u64, mut turn: Turn<MatchedPublish, Deduplicated>) {
     let mut shares = true;
     loop {
         let mut merger = Merger::new(usize::MAX, BATCH_BYTES);
-        let Some(batch) = turn.next_batch(|publish| merger.accepts(publish)) else { break };
+        let Some(batch) = turn.next_batch(|(publish, _)| merger.accepts(publish)) else { break };
         let (publishes, replies): (Vec<_>, Vec<_>) = batch.into_iter().map(|entry| (entry.item, entry.reply)).unzip();
         match write_batch(&node, publishes, &mut shares).await {
             Ok((results, stored)) => {
@@ -74,15 +73,15 @@ async fn write_batches(node: Arc<Node>, topic: u64, mut turn: Turn<Publish, Dedu
 /// The result of each publish, and what was stored unless all messages were duplicates.
 type Written = (Vec<Deduplicated>, Option<Stored>);
 
-async fn write_batch(node: &Node, publishes: Vec<Publish>, shares: &mut bool) -> Result<Written, EngineError> {
+async fn write_batch(node: &Node, publishes: Vec<MatchedPublish>, shares: &mut bool) -> Result<Written, EngineError> {
     node.usage.check_reserve()?;
-    if publishes.iter().any(|(_, keys)| keys.is_some()) {
+    if publishes.iter().any(|((_, keys), _)| keys.is_some()) {
         return write(node, &*node.database.get_for(Purpose::KeyedPublish).await?, &publishes).await;
     }
-    let appends: Vec<Append> = publishes.into_iter().map(|(append, _)| append).collect();
+    let appends: Vec<_> = publishes.into_iter().map(|((append, _), matches)| (append, matches)).collect();
     let stored = write_shared(node, &appends, shares).await?;
     let mut ids = stored.placement.first_id..;
-    let appended = |append: &Append| Appended {
+    let appended = |(append, _): &(Append, Matches)| Appended {
         message_ids: ids.by_ref().take(append.messages.len()).collect(),
         publish_time_ms: stored.placement.published_ms,
     };
@@ -111,7 +110,10 @@ impl Stored {
         let head = first_position + self.drafts.last().map_or(0, Draft::end) as u64;
         let hint = match self.drafts.as_slice() {
             [draft] => draft.hint(published_ms).map(Arc::new),
-            _ => None,
+            drafts => {
+                let recipients = drafts.iter().map(|draft| draft.recipients.as_ref()).collect::<Option<Vec<_>>>();
+                recipients.map(|sets| Arc::new(Hint::only_recipients(sets.into_iter().flatten().copied().collect())))
+            }
         };
         if !self.is_from_writer {
             node.notifications.post(Subject::Topic(self.topic), head, hint.as_deref());
@@ -128,10 +130,12 @@ impl Stored {
 
 /// Appends publishes of one topic and route, in a commit with other topics if they are small. `shares` becomes false if that
 /// did not work, usually because another node publishes to the topic too.
-async fn write_shared(node: &Node, appends: &[Append], shares: &mut bool) -> Result<Stored, EngineError> {
-    let (first, drafts) = (appends.first().ok_or(EngineError::Gone)?, drafts(appends));
+async fn write_shared(node: &Node, appends: &[(Append, Matches)], shares: &mut bool) -> Result<Stored, EngineError> {
+    let (first, matches) = appends.first().ok_or(EngineError::Gone)?;
+    let drafts = drafts(appends);
     if let [draft] = drafts.as_slice()
         && *shares
+        && matches.filtered.as_ref().is_none_or(|filtered| filtered.is_stored.load(Relaxed))
         && draft.body.len() <= MAX_ITEM_BYTES
     {
         let (topic, started) = (first.topic.incarnation, Instant::now());
@@ -144,6 +148,7 @@ async fn write_shared(node: &Node, appends: &[Append], shares: &mut bool) -> Res
             directory: encode(&draft.directory)?,
             body: draft.body.clone(),
             exclusions: draft.exclusions.clone(),
+            is_sparse: matches.filtered.is_some(),
             hint: if node.notifications.has_peers() { draft.hint(0) } else { None },
         };
         match node.writes.append(chunk).await? {
@@ -154,7 +159,7 @@ async fn write_shared(node: &Node, appends: &[Append], shares: &mut bool) -> Res
         }
     }
     let (connection, started) = (node.database.get_for(Purpose::Publish).await?, Instant::now());
-    let row = call(node, &connection, first, &drafts, &[]).await?;
+    let row = call(node, &connection, first, matches, &drafts, &[]).await?;
     Ok(Stored::new(node, first.topic.incarnation, placement(&row)?, drafts, started))
 }
 
@@ -163,6 +168,7 @@ async fn call(
     node: &Node,
     connection: &Connection,
     first: &Append,
+    matches: &Matches,
     drafts: &[Draft],
     key_params: &[&dyn Param],
 ) -> Result<Row, EngineError> {
@@ -192,11 +198,21 @@ async fn call(
         &excluded.3,
     ];
     let sql = if key_params.is_empty() {
-        "SELECT * FROM landline.append($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13)"
+        "SELECT * FROM landline.append($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14)"
     } else {
-        "SELECT * FROM landline.append_once($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18)"
+        "SELECT * FROM landline.append_once($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19)"
     };
-    connection.row(sql, &[&params, key_params].concat()).await
+
+    // The filtered queues are sent once for each route. If the database loses them, it reports the route as stale.
+    let filtered: Option<Vec<i64>> = matches.filtered.as_ref().map(|filtered| {
+        let unsent = if filtered.is_stored.load(Relaxed) { &[][..] } else { &filtered.queues };
+        unsent.iter().map(|queue| queue.incarnation.cast_signed()).collect()
+    });
+    let row = connection.row(sql, &[&params, key_params, &[&filtered]].concat()).await?;
+    if let Some(filtered) = matches.filtered.as_ref().filter(|_| placement(&row).is_ok()) {
+        filtered.is_stored.store(true, Relaxed);
+    }
+    Ok(row)
 }
 
 fn placement(row: &Row) -> Result<Placement, EngineError> {

@@ -11,10 +11,10 @@ use super::{
     cache::Chunk,
     connection::{Connection, unsigned},
     journal::decode,
-    log::is_set,
     maintenance,
     node::Node,
     reader,
+    verdicts::Rejections,
 };
 use crate::broker::{
     EngineError,
@@ -77,16 +77,23 @@ struct Exporter {
 impl Exporter {
     /// The positions in some chunks that were excluded from each queue.
     async fn exclusions(&self, connection: &Connection, chunks: &[Chunk]) -> Result<BTreeMap<u64, SeqSet>, EngineError> {
-        let mut excluded: BTreeMap<u64, SeqSet> = BTreeMap::new();
+        let (Some(first), Some(last)) = (chunks.first(), chunks.last()) else { return Ok(BTreeMap::new()) };
+
+        // A backup does not upgrade the schema.
+        let is_revised = connection.row("SELECT to_regclass('landline.verdicts') IS NOT NULL", &[]).await?.try_get(0)?;
+        let (table, mut rejections) = if is_revised {
+            ("verdicts", Rejections::implied(connection, &self.queues, first.positions.start..last.positions.end).await?)
+        } else {
+            ("exclusions", Rejections::default())
+        };
+
         let ends: Vec<i64> = chunks.iter().map(|chunk| chunk.positions.end.cast_signed()).collect();
-        let sql = "SELECT queue, end_pos, bitmap FROM landline.exclusions WHERE queue = ANY ($1) AND end_pos = ANY ($2)";
+        let sql = &format!("SELECT queue, end_pos, bitmap FROM landline.{table} WHERE queue = ANY ($1) AND end_pos = ANY ($2)");
         for row in connection.query_tables(sql, &[&self.queues, &ends]).await? {
             let Ok(at) = ends.binary_search(&row.try_get("end_pos")?) else { continue };
-            let (set, bitmap) = (excluded.entry(unsigned(&row, "queue")?).or_default(), row.try_get("bitmap")?);
-            let positions = chunks[at].positions.clone().enumerate();
-            positions.filter(|(index, _)| is_set(bitmap, *index)).for_each(|(_, position)| set.insert(position));
+            rejections.apply(unsigned(&row, "queue")?, chunks[at].positions.clone(), row.try_get("bitmap")?);
         }
-        Ok(excluded)
+        Ok(rejections.0)
     }
 }
 

@@ -44,6 +44,8 @@ pub enum Message {
     /// The same two hints from a poll that began at `sent`.
     Polled {
         head: u64,
+        /// If the queue is [sparse](super::verdicts), the position after which the log has nothing for it.
+        last_match: Option<u64>,
         stamp: Option<u64>,
         sent: Instant,
     },

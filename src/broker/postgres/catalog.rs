@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio_postgres::Row;
+use tokio_util::sync::CancellationToken;
 
 use super::{
     calls::Message,
@@ -12,7 +13,7 @@ use super::{
     log::Tally,
     node::Node,
 };
-use crate::broker::{Attached, Change, Effect, EngineError, Expect, Kind, QueueRef, Record, Route, TopicRef};
+use crate::broker::{Attached, Change, Effect, EngineError, Expect, Kind, MAX_ROUTE_HOLD, QueueRef, Record, Route, TopicRef};
 
 fn kind_name(kind: Kind) -> &'static str {
     match kind {
@@ -90,6 +91,36 @@ pub async fn route(connection: &Connection, topic: &TopicRef) -> Result<Route, E
     Ok(route)
 }
 
+/// A hold is a row that expires. A lock would occupy a connection while the publish needs others, and outlast a frozen node.
+pub async fn hold_route(node: &Arc<Node>, topic: &TopicRef, released: CancellationToken) -> Result<(), EngineError> {
+    let topic = topic.incarnation.cast_signed();
+    let ticket = rand::random::<i64>();
+    let sql = "INSERT INTO landline.route_holds VALUES ($1, $2, landline.now_ms() + $3)";
+    let duration_ms = MAX_ROUTE_HOLD.as_millis() as i64;
+    node.database.get_for(Purpose::Lookup).await?.query_tables(sql, &[&topic, &ticket, &duration_ms]).await?;
+
+    let owner = node.clone();
+    node.runtime.spawn(async move {
+        released.cancelled().await;
+        // If this fails, the next release removes the row.
+        let sql = "DELETE FROM landline.route_holds WHERE ticket = $1 OR until_ms < landline.now_ms()";
+        owner.database.get_for(Purpose::Lookup).await?.query_tables(sql, &[&ticket]).await
+    });
+    Ok(())
+}
+
+/// The statement that precedes a change of a route. It runs before any lock is taken, so other nodes' changes do not wait with it.
+fn wait_for_holds(change: &Change) -> String {
+    let (queue, topic) = match &change.effect {
+        Effect::OpenQueue(config) if change.expect == Expect::Absent => {
+            (&config.queue, format!("'{}'", config.topic.incarnation.cast_signed()))
+        }
+        Effect::DetachQueue(queue) | Effect::CloseQueue(queue) => (queue, "NULL".to_owned()),
+        _ => return String::new(),
+    };
+    format!("SELECT landline.wait_for_holds('{}', {topic})", queue.incarnation.cast_signed())
+}
+
 /// The queue whose delivery state an effect reads or changes. Its worker carries out such a change.
 pub fn journaled_queue(effect: &Effect) -> Option<&QueueRef> {
     match effect {
@@ -123,7 +154,7 @@ pub async fn begin_change(connection: &Connection, change: &Change) -> Result<Wr
     let params: [&dyn Param; 5] =
         [&connection.durability(), &kind_name(change.kind), &change.name.as_bytes(), &expected, &change.body.as_deref()];
     if !matches!(change.effect, Effect::None) {
-        connection.begin("").await?;
+        connection.begin(&wait_for_holds(change)).await?;
     }
     let row = connection.row("SELECT * FROM landline.write_record($1, $2, $3, $4, $5)", &params).await?;
     let version = unsigned(&row, "result")?;

@@ -23,6 +23,7 @@ use super::{
     log::{self, Directory, Tally},
     maintenance::EXPIRY_GRACE_MS,
     node::Node,
+    verdicts,
 };
 use crate::{
     broker::{EngineError, QueueRef, queue::SeqSet},
@@ -143,6 +144,10 @@ impl<'n> Pass<'n> {
                 Err(error) => return Err(error),
             }
         }
+        if !needs.filtered.is_empty() {
+            let connection = self.node.database.get().await?;
+            needs.sparse_from = verdicts::sparse_from(&connection, &needs.filtered_queues(), &(self.low..self.high)).await?;
+        }
         // A snapshot that is taken from now on holds nothing that its queue did not need above.
         let sql = "SELECT unacked FROM landline.snapshots WHERE topic = $1";
         let snapshots = self.node.database.get().await?.query_tables(sql, &[&self.topic]).await?;
@@ -194,15 +199,17 @@ impl<'n> Pass<'n> {
             });
         }
         if let (Some(first), Some(last), false) = (chunks.first(), chunks.last(), needs.filtered.is_empty()) {
-            let queues: Vec<i64> = needs.filtered.keys().map(|queue| queue.cast_signed()).collect();
+            let queues = needs.filtered_queues();
             let [start, end] = [first.positions.start, last.positions.end].map(u64::cast_signed);
-            let sql = "SELECT * FROM landline.exclusions WHERE queue = ANY ($1) AND end_pos > $2 AND end_pos <= $3";
+            let sql = "SELECT *, log_bytes IS NOT NULL AS is_sparse FROM landline.verdicts
+                       WHERE queue = ANY ($1) AND end_pos > $2 AND end_pos <= $3";
             for row in connection.query_tables(sql, &[&queues, &start, &end]).await? {
                 let Ok(at) = chunks.binary_search_by_key(&unsigned(&row, "end_pos")?, |chunk| chunk.positions.end) else {
                     continue;
                 };
                 let total = Tally { messages: row.try_get("end_messages")?, bytes: row.try_get("end_bytes")? };
-                chunks[at].exclusions.insert(unsigned(&row, "queue")?, Exclusion { total, bitmap: row.try_get("bitmap")? });
+                let exclusion = Exclusion { total, bitmap: row.try_get("bitmap")?, is_sparse: row.try_get("is_sparse")? };
+                chunks[at].exclusions.insert(unsigned(&row, "queue")?, exclusion);
             }
         }
         Ok(chunks)
@@ -215,7 +222,7 @@ impl<'n> Pass<'n> {
             plan.ranges.iter().map(|at| (at.start.cast_signed(), at.end.cast_signed())).unzip();
         let mut exclusions = <(Vec<i64>, Vec<i64>, Vec<i64>, Vec<i64>, Vec<&[u8]>)>::default();
         for piece in &plan.pieces {
-            for (queue, Exclusion { total, bitmap }) in &piece.exclusions {
+            for (queue, Exclusion { total, bitmap, .. }) in &piece.exclusions {
                 let end = piece.positions.end.cast_signed();
                 exclusions.extend([(queue.cast_signed(), end, total.messages, total.bytes, bitmap.as_slice())]);
             }

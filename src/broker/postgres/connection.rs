@@ -86,6 +86,7 @@ params! {
     BYTEA: Option<&[u8]> => |bytes| bytes.map_or(0, <[u8]>::len);
     BOOL_ARRAY: Vec<bool> => |_| 0;
     INT8_ARRAY: Vec<i64> => |numbers| size_of_val(numbers.as_slice());
+    INT8_ARRAY: Option<Vec<i64>> => |numbers| numbers.as_deref().map_or(0, size_of_val);
     TEXT_ARRAY: &[String] => |texts| texts.iter().map(String::len).sum();
     TEXT_ARRAY: Vec<Option<String>> => |texts| texts.iter().flatten().map(String::len).sum();
     BYTEA_ARRAY: Vec<&[u8]>, Vec<Vec<u8>> => |values| values.iter().map(|bytes| bytes.len()).sum();

@@ -1,9 +1,9 @@
 //! What a node learns about new chunks without reading them. A write that relies on a hint verifies it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base64::{Engine, prelude::BASE64_STANDARD_NO_PAD};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::log::Header;
 
@@ -15,22 +15,44 @@ const MAX_HINTS: usize = 32;
 const MAX_TEXT_BYTES: usize = 1000;
 
 /// A chunk without its body.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub struct Hint {
     pub published_ms: u64,
-    /// As stored.
+    /// As stored; empty if the hint has only recipients.
     pub directory: Vec<u8>,
     /// Bitmaps by queue.
     pub exclusions: BTreeMap<u64, Vec<u8>>,
+    /// If present, the hint is for these queues only, and the others take nothing.
+    #[serde(skip)]
+    pub recipients: Option<BTreeSet<u64>>,
+}
+
+fn to_text(value: &impl Serialize) -> Option<String> {
+    Some(BASE64_STANDARD_NO_PAD.encode(postcard::to_stdvec(value).ok()?))
+}
+
+fn from_text<T: DeserializeOwned>(text: &str) -> Option<T> {
+    postcard::from_bytes(&BASE64_STANDARD_NO_PAD.decode(text).ok()?).ok()
 }
 
 impl Hint {
+    pub fn only_recipients(recipients: BTreeSet<u64>) -> Self {
+        Self { recipients: Some(recipients), ..Self::default() }
+    }
+
+    /// Any recipients come first, and end with a period. Releases up to 0.4.0 cannot decode that, and read the log instead.
     pub fn to_text(&self) -> Option<String> {
-        Some(BASE64_STANDARD_NO_PAD.encode(postcard::to_stdvec(self).ok()?)).filter(|text| text.len() <= MAX_TEXT_BYTES)
+        let fits = |text: &String| text.len() <= MAX_TEXT_BYTES;
+        let chunk = to_text(self)?;
+        let Some(recipients) = &self.recipients else { return Some(chunk).filter(fits) };
+
+        let prefix = to_text(recipients)? + ".";
+        [prefix.clone() + &chunk, prefix].into_iter().find(fits)
     }
 
     pub fn from_text(text: &str) -> Option<Self> {
-        postcard::from_bytes(&BASE64_STANDARD_NO_PAD.decode(text).ok()?).ok()
+        let Some((recipients, chunk)) = text.split_once('.') else { return from_text(text) };
+        Some(Self { recipients: Some(from_text(recipients)?), ..from_text(chunk).unwrap_or_default() })
     }
 }
 

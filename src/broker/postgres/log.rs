@@ -148,7 +148,7 @@ pub struct Log<'c> {
 }
 
 impl Log<'_> {
-    /// Consecutive chunks from a position on, with about `wanted` members.
+    /// The chunks from a position on, with about `wanted` members. Chunks without members may be left out, except the first.
     pub async fn scan(&mut self, from: u64, wanted: u64) -> Result<Vec<Header>, EngineError> {
         let sql = "SELECT * FROM landline.scan($1, $2, $3, $4)";
         let rows = self

@@ -23,7 +23,7 @@ use crate::{
     supervision::supervise,
 };
 
-const POLL: &str = "landline.poll_changes($1, $2)";
+const POLL: &str = "landline.poll_changes($1, $2), landline.last_matches($2)";
 const WITH_NOTIFICATIONS: (Duration, usize) = (Duration::from_millis(250), 100);
 const WITHOUT_NOTIFICATIONS: (Duration, usize) = (Duration::from_millis(150), 1000);
 /// This many polls cover all queues, however many there are. It bounds the delay after a lost notification.
@@ -204,9 +204,14 @@ impl Monitor {
         }
         self.announce_changes(&row)?;
         let (stamps, heads): (Vec<Option<i64>>, Vec<Option<i64>>) = (row.try_get("stamps")?, row.try_get("heads")?);
-        for ((queue, stamp), head) in queues.into_iter().map(i64::cast_unsigned).zip(stamps).zip(heads) {
+        let last_matches: Vec<Option<i64>> = row.try_get("last_matches")?;
+        for (((queue, stamp), head), last_match) in
+            queues.into_iter().map(i64::cast_unsigned).zip(stamps).zip(heads).zip(last_matches)
+        {
+            let last_match = last_match.map(i64::cast_unsigned);
             let head = head.unwrap_or_default().cast_unsigned();
-            node.workers.hint(queue, Message::Polled { head, stamp: stamp.map(i64::cast_unsigned), sent: sent.into() });
+            node.workers
+                .hint(queue, Message::Polled { head, last_match, stamp: stamp.map(i64::cast_unsigned), sent: sent.into() });
         }
         Ok(())
     }

@@ -32,12 +32,15 @@ use super::{
 use crate::{
     broker::{
         EngineError, Event, Guarantee, Kind, Measure, MeasureValue, batcher::Batcher, deduplication::Deduplicated,
-        merging::Publish,
+        matches::Matches, merging::Publish,
     },
     model::meter::{Histogram, add},
 };
 
 const EVENT_BUFFER: usize = 1024;
+
+/// A publish, and what the filtered queues take of it.
+pub type MatchedPublish = (Publish, Matches);
 
 #[derive(Default)]
 pub struct Counters {
@@ -67,7 +70,7 @@ pub struct Node {
     pub takeover_ms: AtomicU64,
     pub events: broadcast::Sender<Event>,
     /// Waiting publishes by topic. A topic never has two batchers, because the writer takes one chunk per topic at a time.
-    pub publishes: Mutex<HashMap<u64, Arc<Batcher<Publish, Deduplicated>>>>,
+    pub publishes: Mutex<HashMap<u64, Arc<Batcher<MatchedPublish, Deduplicated>>>>,
     pub writes: WriteQueue,
     pub cache: Cache,
     pub workers: Registry,

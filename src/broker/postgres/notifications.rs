@@ -146,6 +146,12 @@ impl Notifications {
             let items = pending.entry(subject).or_default();
             if hint.is_none() || items.len() + item.len() > MAX_SUBJECT_BYTES {
                 items.clear();
+                // The discarded items may have had other recipients.
+                if let Subject::Topic(id) = subject
+                    && hint.is_some_and(|hint| hint.recipients.is_some())
+                {
+                    let _ = write!(items, " t:{id}:{value}");
+                }
             }
             items.push_str(&item);
             self.posted.notify_one();
@@ -260,7 +266,7 @@ mod tests {
     fn a_payload_has_the_hints_of_consecutive_chunks_and_stays_within_the_limit() {
         let notifications = Notifications::new();
         notifications.heard_peers.lock().insert(0, Instant::now());
-        let hint = |bytes| Hint { published_ms: 1, directory: vec![1; bytes], exclusions: BTreeMap::new() };
+        let hint = |bytes| Hint { published_ms: 1, directory: vec![1; bytes], ..Hint::default() };
         (1..=3).for_each(|head| notifications.post(Subject::Topic(1), head, Some(&hint(5))));
         let payload = notifications.take_payload();
         assert_eq!(payload.split(' ').skip(1).filter_map(parse_item).map(|item| item.2).collect::<Vec<_>>(), [1, 2, 3]);

@@ -66,7 +66,7 @@ async fn write(node: Arc<Node>, transfer: Transfer) -> Result<Option<Deduplicate
     }
     match transfer.append {
         Some(append) => {
-            let (mut results, stored) = append::write(&node, &connection, &[(append, transfer.keys)]).await?;
+            let (mut results, stored) = append::write(&node, &connection, &[((append, transfer.keys), transfer.matches)]).await?;
             stored.into_iter().for_each(|stored| stored.announce(&node));
             Ok(results.pop())
         }

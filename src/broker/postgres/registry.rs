@@ -67,7 +67,13 @@ impl Registry {
 
     pub fn appended(&self, topic: u64, head: u64, hint: Option<&Arc<Hint>>) {
         let workers = self.0.lock();
-        workers.watching(topic).for_each(|queue| workers.hint(queue, Message::Head(head, hint.cloned())));
+        let tell = |queue| workers.hint(queue, Message::Head(head, hint.cloned()));
+        match hint.and_then(|hint| hint.recipients.as_ref()) {
+            Some(recipients) => {
+                recipients.iter().copied().filter(|queue| workers.by_topic.contains(&(topic, *queue))).for_each(tell)
+            }
+            None => workers.watching(topic).for_each(tell),
+        }
     }
 
     /// Whether a topic has consumers on this node.

@@ -26,7 +26,8 @@ const SEARCH_MESSAGES: u64 = 2000;
 /// Bounds the time for which a step holds the queue's lock.
 const MAX_SCANS: u32 = 16;
 const MAX_RELOADS: u32 = 4;
-/// Fewer chunks than this, all excluded by the filter, are scanned again instead of causing a write.
+/// Fewer chunks than this, all excluded by the filter, are scanned again instead of causing a write. `landline.scan`
+/// has the same number.
 const MIN_SKIPPED_CHUNKS: usize = 16;
 /// Use that changes nothing else is written at most this often.
 const ACTIVITY_RESOLUTION_MS: u64 = 600_000;

@@ -10,6 +10,7 @@ mod model;
 mod nodes;
 mod operation;
 mod pair;
+mod recipients;
 mod replication;
 mod round_trips;
 mod schema;

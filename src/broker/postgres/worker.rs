@@ -268,13 +268,14 @@ impl Worker {
                     self.wake_sessions();
                 }
             }
-            Message::Polled { head, stamp, sent } => {
+            Message::Polled { head, last_match, stamp, sent } => {
                 // A poll that overlapped a step may be older than the replica, and would then cause a needless read.
                 let is_current = sent >= self.activity.last_verified;
                 if is_current {
                     self.receive(Message::Journal(stamp));
                 }
-                if is_current || head > self.log_end.read {
+                let cursor = self.replica.as_ref().map_or(0, |replica| replica.state.backlog.cursor());
+                if (is_current || head > self.log_end.read) && self.log_end.note_poll(head, last_match, cursor) {
                     self.receive(Message::Head(head, None));
                 }
             }

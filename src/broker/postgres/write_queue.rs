@@ -42,6 +42,8 @@ pub struct NewChunk {
     pub body: Vec<u8>,
     /// By queue: the bitmap of the messages that its filter rejected, and their bytes.
     pub exclusions: BTreeMap<u64, (Vec<u8>, i64)>,
+    /// A filtered queue that is not listed there rejected everything.
+    pub is_sparse: bool,
     /// For the other nodes. It has no publish time yet.
     pub hint: Option<Hint>,
 }

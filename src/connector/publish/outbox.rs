@@ -53,6 +53,7 @@ impl Publisher {
             rows: rows.iter().map(|row| row.key).zip(reasons).collect(),
             append,
             keys: None,
+            matches: Default::default(),
         };
         let resolved = match self.resolve_name(name).await {
             Ok(found) => found,

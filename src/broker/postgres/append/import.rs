@@ -9,6 +9,7 @@ use crate::{
     broker::{
         Append, EngineError, QueueConfig, Target,
         bulk::{BATCH_MESSAGES, Batch, Holder, Import, Scope},
+        matches::Matches,
         postgres::{
             backlog::END,
             connection::{Param, unsigned},
@@ -26,7 +27,10 @@ use crate::{
 /// Returns the head of the log before the insert.
 const INSERT: &str = "
     WITH chunks AS (INSERT INTO landline.chunks SELECT $2, * FROM unnest($3, $4, $5, $6, $7, $8, $9, $10)),
-         exclusions AS (INSERT INTO landline.exclusions SELECT * FROM unnest($11, $12, $13, $14, $15))
+         verdicts AS (INSERT INTO landline.verdicts
+                      SELECT q, pos, messages, bytes, bitmap, log_bytes
+                      FROM unnest($11, $12, $13, $14, $15, $16) x (q, pos, messages, bytes, log_bytes, bitmap)),
+         sparse AS (INSERT INTO landline.sparse_topics SELECT $2, 0 WHERE cardinality($11) > 0 ON CONFLICT DO NOTHING)
     SELECT pos FROM landline.begin_write($1), landline.head($2)";
 
 /// Running totals of a queue.
@@ -93,9 +97,24 @@ impl Importer {
             };
             let (messages, targets) = (batch.messages[run.clone()].to_vec(), targets.iter().map(within).collect());
             let append = Append { topic: self.scope.topic.clone(), messages, targets, route_version: 0 };
-            chunks.extend(drafts(&[append]).into_iter().map(|draft| (run.start + draft.start, draft)));
+            chunks.extend(drafts(&[(append, Matches::default())]).into_iter().map(|draft| (run.start + draft.start, draft)));
         }
         chunks
+    }
+
+    /// Counts what the filters reject of the next chunk, and leaves it with the rows that sparse queues need.
+    fn make_sparse(&mut self, draft: &mut Draft) {
+        for (config, _) in self.scope.queues.iter().filter(|(_, filter)| filter.is_some()) {
+            let queue = config.queue.incarnation;
+            let (bitmap, bytes) = draft.exclusions.remove(&queue).unwrap_or_default();
+            let messages = bitmap.iter().map(|byte| i64::from(byte.count_ones())).sum();
+
+            let total = &mut self.totals.entry(queue).or_default().excluded;
+            *total = *total + Tally { messages, bytes };
+            if self.head == 0 || messages < draft.count() as i64 {
+                draft.exclusions.insert(queue, (bitmap, bytes));
+            }
+        }
     }
 
     /// The imported messages of some holders, and all future ones.
@@ -144,10 +163,11 @@ impl Importer {
 impl Import for Importer {
     async fn write(&mut self, batch: &Batch) -> Result<(), EngineError> {
         self.node.usage.check_limit()?;
-        let (chunks, head) = (self.chunks(batch), self.head);
+        let (mut chunks, head) = (self.chunks(batch), self.head);
         let (mut numbers, mut directories, mut bodies) = (<[Vec<i64>; 6]>::default(), Vec::new(), Vec::new());
-        let (mut exclusions, mut bitmaps) = (<[Vec<i64>; 4]>::default(), Vec::new());
-        for (at, draft) in &chunks {
+        let (mut exclusions, mut bitmaps) = (<[Vec<i64>; 5]>::default(), Vec::new());
+        for (at, draft) in &mut chunks {
+            self.make_sparse(draft);
             let count = draft.count() as u64;
             self.head += count;
             self.bytes += draft.body.len() as u64 + count * u64::from(SEAL_BYTES);
@@ -158,10 +178,9 @@ impl Import for Importer {
             numbers.iter_mut().zip(row).for_each(|(column, value)| column.push(value.cast_signed()));
             directories.push(encode(&draft.directory)?);
             bodies.push(draft.body.as_slice());
-            for (queue, (bitmap, bytes)) in &draft.exclusions {
-                let total = &mut self.totals.entry(*queue).or_default().excluded;
-                *total = *total + Tally { messages: bitmap.iter().map(|byte| i64::from(byte.count_ones())).sum(), bytes: *bytes };
-                let row = [queue.cast_signed(), self.head.cast_signed(), total.messages, total.bytes];
+            for (queue, (bitmap, _)) in &draft.exclusions {
+                let total = self.totals[queue].excluded;
+                let row = [queue.cast_signed(), self.head.cast_signed(), total.messages, total.bytes, self.bytes.cast_signed()];
                 exclusions.iter_mut().zip(row).for_each(|(column, value)| column.push(value));
                 bitmaps.push(bitmap.as_slice());
             }

@@ -2,13 +2,13 @@
 
 use std::time::Instant;
 
-use super::{Publish, Stored, Written, call, drafts, placement};
+use super::{Stored, Written, call, drafts, placement};
 use crate::broker::{
-    Append, Appended, EngineError,
+    Appended, EngineError,
     deduplication::Deduplicated,
     postgres::{
         connection::{Connection, Param, unsigned},
-        node::Node,
+        node::{MatchedPublish, Node},
     },
 };
 
@@ -18,16 +18,21 @@ fn duplicates(ids: &[Option<u64>]) -> Vec<u32> {
 }
 
 /// Appends publishes of one topic with the same route and settings, and commits. They need not have keys.
-pub async fn write(node: &Node, connection: &Connection, publishes: &[Publish]) -> Result<Written, EngineError> {
-    let ((first, settings), started) = (publishes.first().ok_or(EngineError::Gone)?, Instant::now());
+pub async fn write(node: &Node, connection: &Connection, publishes: &[MatchedPublish]) -> Result<Written, EngineError> {
+    let ((first, settings), matches) = publishes.first().ok_or(EngineError::Gone)?;
+    let started = Instant::now();
     let [window_ms, limit] = settings.as_ref().map_or([0; 2], |keys| [keys.window_ms, keys.limit].map(u64::cast_signed));
     // For each message that is a duplicate, the ID of its first copy.
-    let mut originals: Vec<Vec<Option<u64>>> = publishes.iter().map(|(append, _)| vec![None; append.messages.len()]).collect();
+    let mut originals: Vec<Vec<Option<u64>>> =
+        publishes.iter().map(|((append, _), _)| vec![None; append.messages.len()]).collect();
     let (row, stored) = loop {
-        let rest: Vec<Append> =
-            publishes.iter().zip(&originals).map(|((append, _), ids)| append.without(&duplicates(ids))).collect();
+        let mut rest = Vec::new();
+        for (((append, _), matches), ids) in publishes.iter().zip(&originals) {
+            let duplicates = duplicates(ids);
+            rest.push((append.without(&duplicates), matches.without(&duplicates)));
+        }
         let (mut open, mut columns) = (Vec::new(), <(Vec<i64>, Vec<i64>, Vec<i64>)>::default());
-        for ((_, keys), ids) in publishes.iter().zip(&mut originals) {
+        for (((_, keys), _), ids) in publishes.iter().zip(&mut originals) {
             for (index, id) in ids.iter_mut().enumerate().filter(|(_, id)| id.is_none()) {
                 let hash = keys.as_ref().and_then(|keys| *keys.hashes.get(index)?);
                 columns.extend(hash.map(|hash| (open.len() as i64, (hash >> 64) as i64, hash as i64)));
@@ -36,7 +41,7 @@ pub async fn write(node: &Node, connection: &Connection, publishes: &[Publish]) 
         }
         let key_params: [&dyn Param; 5] = [&columns.0, &columns.1, &columns.2, &window_ms, &limit];
         let (drafts, key_params) = (drafts(&rest), if columns.0.is_empty() { &[][..] } else { &key_params });
-        let row = call(node, connection, first, &drafts, key_params).await?;
+        let row = call(node, connection, first, matches, &drafts, key_params).await?;
         if row.try_get::<_, &str>("outcome")? != "duplicates" {
             let placement = placement(&row)?;
             connection.commit().await?;

@@ -22,13 +22,22 @@ pub struct Needs {
     pub certain: SeqSet,
     /// By queue. Each of these positions is needed unless it was excluded from that queue.
     pub filtered: BTreeMap<u64, SeqSet>,
+    /// By queue, the position from which it rejected the chunks for which it has no row.
+    pub sparse_from: BTreeMap<u64, u64>,
 }
 
-/// A row of `exclusions`.
+impl Needs {
+    pub fn filtered_queues(&self) -> Vec<i64> {
+        self.filtered.keys().map(|queue| queue.cast_signed()).collect()
+    }
+}
+
+/// A row of `verdicts`.
 #[derive(Clone)]
 pub struct Exclusion {
     pub total: Tally,
     pub bitmap: Vec<u8>,
+    pub is_sparse: bool,
 }
 
 /// A stored chunk or gap.
@@ -82,6 +91,11 @@ impl Piece {
         if self.live.is_some() || next.live.is_some() || self.count() + next.count() > MAX_GAP_POSITIONS {
             return Some(next);
         }
+        // A sparse queue rejected all of the next piece, unless that has its own row.
+        let added = Tally { messages: next.count().cast_signed(), bytes: next.end_bytes - self.end_bytes };
+        for exclusion in self.exclusions.values_mut().filter(|exclusion| exclusion.is_sparse) {
+            exclusion.total = exclusion.total + added;
+        }
         (self.positions.end, self.size) = (next.positions.end, self.size + next.size);
         (self.end_bytes, self.end_size, self.published_ms) = (next.end_bytes, next.end_size, next.published_ms);
         self.exclusions.extend(next.exclusions);
@@ -97,7 +111,11 @@ impl Surveyed {
     /// Whether each message must stay.
     fn needed(&self, needs: &Needs) -> Vec<bool> {
         let mut needed = vec![false; self.directory.lengths.len()];
-        let filtered = needs.filtered.iter().map(|(queue, set)| (set, self.exclusions.get(queue)));
+        let filtered = needs.filtered.iter().filter_map(|(queue, set)| {
+            let exclusion = self.exclusions.get(queue);
+            let is_sparse = needs.sparse_from.get(queue).is_some_and(|from| *from < self.positions.end);
+            (exclusion.is_some() || !is_sparse).then_some((set, exclusion))
+        });
         for (set, exclusion) in filtered.chain([(&needs.certain, None)]) {
             for position in set.iter_from(self.positions.start).take_while(|position| *position < self.positions.end) {
                 let index = (position - self.positions.start) as usize;
@@ -108,7 +126,7 @@ impl Surveyed {
     }
 
     fn as_gap(&self) -> Piece {
-        let emptied = |(queue, found): (&u64, &Exclusion)| (*queue, Exclusion { total: found.total, bitmap: Vec::new() });
+        let emptied = |(queue, found): (&u64, &Exclusion)| (*queue, Exclusion { bitmap: Vec::new(), ..*found });
         let Self { end_bytes, end_size, size, published_ms, .. } = *self;
         let exclusions = self.exclusions.iter().map(emptied).collect();
         Piece { positions: self.positions.clone(), end_bytes, end_size, size, published_ms, live: None, exclusions }

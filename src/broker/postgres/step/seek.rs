@@ -11,7 +11,7 @@ use crate::{
             cache,
             connection::unsigned,
             journal::{Delivery, Op, Runs, decode, encode},
-            log::is_set,
+            verdicts::Rejections,
         },
         queue::{SeqSet, lease_number_at},
     },
@@ -48,21 +48,31 @@ impl Step<'_> {
         self.expire().await?;
         let (log, mut unacked) = (&self.log, self.replica.unacked());
         unacked.insert_range(log.head..END);
-        let sql = "SELECT x.end_pos, x.bitmap, x.end_pos - c.messages AS start_pos
-                   FROM landline.exclusions x, landline.chunk_at($1, x.end_pos - 1) c
-                   WHERE x.queue = $2 AND x.end_pos > $3 AND x.end_pos <= $4 AND x.bitmap <> '' ORDER BY x.end_pos LIMIT $5";
-        let [cursor, head] = [self.replica.state.backlog.cursor(), log.head].map(u64::cast_signed);
-        for row in
-            log.connection.get().await?.query(sql, &[&log.topic, &log.queue, &cursor, &head, &MAX_SNAPSHOT_EXCLUSIONS]).await?
-        {
-            let (positions, bitmap) = (unsigned(&row, "start_pos")?..unsigned(&row, "end_pos")?, row.try_get("bitmap")?);
-            for (_, position) in positions.enumerate().filter(|(index, _)| is_set(bitmap, *index)) {
-                unacked.remove(position);
-            }
-        }
+        unacked.remove_all(&self.rejected_backlog().await?);
         let [id, first] = [snapshot, unacked.next(0).unwrap_or(END)].map(u64::cast_signed);
         let sql = "INSERT INTO landline.snapshots VALUES ($1, $2, $3, $4)";
         log.connection.get().await?.query(sql, &[&id, &log.topic, &first, &encode(&unacked)?]).await.map(drop)
+    }
+
+    /// The positions after the cursor that the filter rejected, as far as [`MAX_SNAPSHOT_EXCLUSIONS`] rows tell.
+    async fn rejected_backlog(&self) -> Result<SeqSet, EngineError> {
+        let log = &self.log;
+        let connection = log.connection.get().await?;
+        let cursor = self.replica.state.backlog.cursor().min(log.head);
+
+        let sql = "SELECT x.end_pos, x.bitmap, x.end_pos - c.messages AS start_pos
+                   FROM landline.verdicts x, landline.chunk_at($1, x.end_pos - 1) c
+                   WHERE x.queue = $2 AND x.end_pos > $3 AND x.end_pos <= $4 ORDER BY x.end_pos LIMIT $5";
+        let [low, high] = [cursor, log.head].map(u64::cast_signed);
+        let rows = connection.query(sql, &[&log.topic, &log.queue, &low, &high, &MAX_SNAPSHOT_EXCLUSIONS]).await?;
+        let end = rows.get(MAX_SNAPSHOT_EXCLUSIONS as usize - 1).map_or(Ok(log.head), |last| unsigned(last, "end_pos"))?;
+
+        let mut rejections = Rejections::implied(connection, &[log.queue], cursor..end).await?;
+        for row in rows {
+            let chunk = unsigned(&row, "start_pos")?..unsigned(&row, "end_pos")?;
+            rejections.apply(log.queue.cast_unsigned(), chunk, row.try_get("bitmap")?);
+        }
+        Ok(rejections.0.into_values().next().unwrap_or_default())
     }
 
     /// Returns false if the snapshot does not exist.

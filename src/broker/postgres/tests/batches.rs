@@ -82,13 +82,14 @@ async fn a_wrong_hint_changes_no_delivery() {
     let directory = |lengths: &[u32]| journal::encode(&log::Directory { lengths: lengths.to_vec(), keys: Vec::new() }).unwrap();
     let session = stream(&b, &queue).await;
     a.publish(&["a", "b"]).await;
-    let hint = Hint { published_ms: START_MS, directory: directory(&[3, 3]), exclusions: [(1, vec![1])].into() };
+    let hint =
+        Hint { published_ms: START_MS, directory: directory(&[3, 3]), exclusions: [(1, vec![1])].into(), recipients: None };
     b.broker.node.workers.appended(1, 2, Some(&Arc::new(hint)));
     assert_eq!(receive(&b, &queue, &session).await.iter().map(text).collect::<Vec<_>>(), ["a", "b"]);
 
     let queue = a.queue(2, |_| {}).await;
     let session = stream(&b, &queue).await;
-    let missing = Hint { published_ms: START_MS, directory: directory(&[3]), exclusions: [].into() };
+    let missing = Hint { published_ms: START_MS, directory: directory(&[3]), ..Hint::default() };
     b.broker.node.workers.appended(1, 3, Some(&Arc::new(missing)));
     soon(session.woken()).await;
     assert!(b.lease(&queue, &session, 10).await.is_empty());

@@ -95,7 +95,8 @@ async fn a_checkpoint_that_is_due_waits_for_the_ack() {
 #[ignore = "needs PostgreSQL; run tests/run"]
 async fn only_a_poll_that_began_after_the_last_write_causes_a_read() {
     let nodes = Nodes::start().await;
-    let report = |sent| nodes.subscriber.broker.node.workers.hint(1, Message::Polled { head: 0, stamp: Some(0), sent });
+    let report =
+        |sent| nodes.subscriber.broker.node.workers.hint(1, Message::Polled { head: 0, last_match: None, stamp: Some(0), sent });
     let deliver = async || {
         nodes.publisher.publish(&["m"]).await;
         nodes.receive().await;

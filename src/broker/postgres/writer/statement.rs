@@ -102,6 +102,7 @@ fn chunk_params<'b>(node: &Node, chunks: &[&'b NewChunk]) -> Vec<Box<dyn Param +
         numbers(&exclusions, |(_, (queue, _))| *queue),
         column(&exclusions, |(_, (_, (_, bytes)))| *bytes),
         column(&exclusions, |(_, (_, (bitmap, _)))| bitmap.as_slice()),
+        column(chunks, |chunk| chunk.is_sparse),
     ]
 }
 
