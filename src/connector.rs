@@ -143,6 +143,7 @@ impl Connector {
 
     /// What this node counts.
     pub fn meters(&self) -> &meters::Meters {
+        self.observer.flush_filter_counts();
         &self.observer.meters
     }
 

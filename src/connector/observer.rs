@@ -2,10 +2,11 @@
 
 pub(crate) mod activity;
 pub(super) mod contention;
+pub(super) mod filter_counts;
 pub(super) mod taps;
 
 use std::{
-    sync::{Arc, atomic::AtomicU64},
+    sync::{Arc, Weak, atomic::AtomicU64},
     time::Instant,
 };
 
@@ -15,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use self::{
     activity::{Activities, Activity, ConsumerKind, Report},
     contention::Contention,
+    filter_counts::FilterCounts,
     taps::Taps,
 };
 use super::{
@@ -38,6 +40,7 @@ pub(crate) struct Observer {
     pub traffic: Arc<Traffic>,
     pub(super) taps: Arc<Taps>,
     activities: Mutex<Activities>,
+    filter_counts: Mutex<Vec<Weak<FilterCounts>>>,
     started: Instant,
 }
 
@@ -72,6 +75,7 @@ impl Observer {
             traffic: Arc::default(),
             taps: Arc::default(),
             activities: Mutex::default(),
+            filter_counts: Mutex::default(),
             started: Instant::now(),
         }
     }
@@ -80,6 +84,25 @@ impl Observer {
     pub fn activity(&self, queue: &QueueRef) -> Arc<Activity> {
         let now_ms = self.broker.now_ms();
         self.activities.lock().get_or_create(queue, &self.meters, now_ms)
+    }
+
+    /// Where publishes are recorded for the queues of each of some filters.
+    pub(super) fn filter_counts(&self, by_filter: &[Vec<QueueRef>]) -> Arc<FilterCounts> {
+        let activities = by_filter.iter().map(|queues| queues.iter().map(|queue| self.activity(queue)).collect());
+        let counts = Arc::new(FilterCounts::new(activities.collect()));
+
+        let mut all = self.filter_counts.lock();
+        if all.len() == all.capacity() {
+            all.retain(|counts| counts.strong_count() > 0);
+        }
+        all.push(Arc::downgrade(&counts));
+        counts
+    }
+
+    /// Must precede reading what a subscription's filter has matched and excluded.
+    pub(super) fn flush_filter_counts(&self) {
+        let all: Vec<_> = self.filter_counts.lock().iter().filter_map(Weak::upgrade).collect();
+        all.iter().for_each(|counts| counts.flush());
     }
 
     fn known_activity(&self, queue: &QueueRef) -> Option<Arc<Activity>> {
@@ -94,6 +117,7 @@ impl Observer {
     pub(super) async fn report(&self, queue: &QueueRef) -> Report {
         // An expired lease is counted by whichever node notices it, even one without consumers.
         let expired_leases = self.broker.stats(queue).await.ok().and_then(|stats| stats.expired_leases).unwrap_or_default();
+        self.flush_filter_counts();
         let report = self.known_activity(queue).map(|activity| activity.report(&self.options.node_id, self.broker.now_ms()));
         let contention = Contention::on_this_node(&self.pools, &self.options.node_id, &subscription_name(queue));
         Report { expired_leases, contention, ..report.unwrap_or_default() }
@@ -101,6 +125,7 @@ impl Observer {
 
     /// The reports of all subscriptions that this node has served, by incarnation, without expired leases and contention.
     fn known_reports(&self) -> impl Iterator<Item = (u64, Report)> {
+        self.flush_filter_counts();
         let known = self.activities.lock().known.clone();
         let now_ms = self.broker.now_ms();
         known.into_iter().map(move |(incarnation, activity)| (incarnation, activity.report(&self.options.node_id, now_ms)))

@@ -182,30 +182,29 @@ impl Publisher {
         }
         let mut retries = RetryBudget::default();
         let mut reserved = 0;
+        let mut hold = None;
+        let mut was_stale = false;
         loop {
-            let Some(route) = self.route(&destination.topic).await? else { return Ok(None) };
-            let excluding = if recipient.is_some() { route.targets.len() } else { route.observed.len() };
+            let Some(route) = self.route(&destination.topic, &mut hold).await? else { return Ok(None) };
+            if recipient.is_some_and(|recipient| route.queues().all(|queue| queue != recipient)) {
+                topic.route.forget(route.version);
+                return Ok(None);
+            }
+
             // With duplicate detection, the observation copies each list.
-            let lists = if unique.keys.is_some() { 2 * excluding } else { excluding };
-            let bytes = route::max_target_bytes(&route, lists, messages.len());
+            let copies = if unique.keys.is_some() { 2 } else { 1 };
+            let bytes = route::max_target_bytes(&route, recipient.is_some(), copies, messages.len());
             reserve(request.reservation, topic.topic.name.as_str(), bytes.saturating_sub(reserved))?;
             reserved = reserved.max(bytes);
-            let mut targets = route::targets(&route, messages);
-            if let Some(recipient) = recipient {
-                if !targets.iter().any(|target| target.queue == *recipient) {
-                    topic.forget_route(route.version);
-                    return Ok(None);
-                }
-                for other in targets.iter_mut().filter(|target| target.queue != *recipient) {
-                    other.filtered = (0..messages.len() as u32).collect();
-                }
-            }
+
+            let selected = route.filters.select(messages);
+            let observation = Observation::new(&route, unique, &selected, recipient);
+            let (targets, matches) = route::targets(&route, selected, messages.len(), recipient);
             let append =
                 Append { topic: topic.reference.clone(), messages: messages.to_vec(), targets, route_version: route.version };
-            let observation = Observation::new(&route, unique, &append.targets, recipient);
             let options = AppendOptions {
                 keys: unique.keys.clone(),
-                matches: Default::default(),
+                matches,
                 may_use_reserve: request.may_use_reserve,
                 reservation: request.reservation.cloned(),
             };
@@ -215,7 +214,13 @@ impl Publisher {
                     observation.record(&self.observer, topic, &stored);
                     return Ok(Some(unique.all_ids(stored.appended.message_ids)));
                 }
-                Err(EngineError::Stale) => topic.forget_route(route.version),
+                Err(EngineError::Stale) => {
+                    // The first time is the normal way to learn of a change.
+                    if std::mem::replace(&mut was_stale, true) {
+                        topic.route.request_hold();
+                    }
+                    topic.route.forget(route.version);
+                }
                 Err(EngineError::Gone) => {
                     self.resources.catalog.forget_topic(topic.topic.name.as_str());
                     return Ok(None);

@@ -12,6 +12,7 @@ pub(super) mod placement;
 pub(super) mod policies;
 pub(super) mod redis_stream;
 pub(super) mod resolved;
+pub(super) mod route;
 #[cfg_attr(not(feature = "schemas"), path = "resources/schemas/off.rs")]
 pub mod schemas;
 pub(super) mod snapshots;

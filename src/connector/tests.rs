@@ -25,6 +25,7 @@ mod deduplication;
 mod delay;
 mod nodes;
 mod publish;
+mod routes;
 mod snapshots;
 mod subscriptions;
 mod topics;

@@ -12,6 +12,7 @@
 //! Source: the filter page of the public Pub/Sub documentation. Operators are upper case, everything is case-sensitive.
 
 mod error;
+mod index;
 mod parser;
 mod string;
 
@@ -19,6 +20,7 @@ mod string;
 mod properties;
 
 pub use error::{Expected, FilterError, Found};
+pub(crate) use index::FilterIndex;
 
 use crate::model::EncodedMessage;
 

@@ -269,7 +269,12 @@ impl Delivery {
         add(&channel.meter.dead_lettered, count as u64);
         channel.activity.dead_lettered(count, self.broker.now_ms());
         self.observer.traffic.add(source.queue.incarnation, Flow::DeadLettered, count);
-        if self.resources.topic(topic).await.is_ok_and(|topic| topic.route().is_some_and(|route| route.targets.is_empty())) {
+        if self
+            .resources
+            .topic(topic)
+            .await
+            .is_ok_and(|topic| topic.route.current().is_some_and(|route| route.queues().next().is_none()))
+        {
             add(&channel.meter.dead_letters_unsubscribed, count as u64);
         }
         Ok(None)

@@ -1,22 +1,16 @@
 //! Records a publish in traces, metrics, the evidence for diagnosis, and tails. Duplicates count only as duplicates.
 
-use std::{cell::LazyCell, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 
 use super::{Destination, Publisher, deduplication::UniqueMessages};
 use crate::{
     broker::{
-        Appended, QueueRef, Target,
+        Appended, QueueRef,
         deduplication::{Deduplicated, without},
     },
-    connector::{
-        Error, TopicEntry,
-        observer::{Observer, activity::Activity},
-        resources::catalog::Route,
-        traces::kind,
-        traffic::Flow,
-    },
+    connector::{Error, TopicEntry, observer::Observer, resources::route::Route, traces::kind, traffic::Flow},
     model::{EncodedMessage, meter::add, text::clipped},
     telemetry::{self, Facts, Operation, Origin},
 };
@@ -26,26 +20,29 @@ pub(super) struct Observation<'a> {
     route: &'a Route,
     unique: &'a UniqueMessages<'a>,
     recipient: Option<&'a QueueRef>,
-    excluded: Vec<Excluded<'a>>,
+    matched: Vec<Matched>,
 }
 
-/// The messages that a subscription's filter excludes.
-struct Excluded<'a> {
-    activity: &'a Activity,
+/// The messages that pass a filter.
+struct Matched {
+    filter: usize,
     count: usize,
     /// Empty unless some may be duplicates.
     indexes: Vec<u32>,
 }
 
 impl<'a> Observation<'a> {
-    pub fn new(route: &'a Route, unique: &'a UniqueMessages<'a>, targets: &[Target], recipient: Option<&'a QueueRef>) -> Self {
-        let observed = if recipient.is_none() { route.observed.as_slice() } else { &[] };
-        let excluded = observed.iter().map(|(index, activity)| {
-            let filtered = &targets[*index].filtered;
-            let indexes = if unique.keys.is_some() { filtered.clone() } else { Vec::new() };
-            Excluded { activity, count: filtered.len(), indexes }
+    pub fn new(
+        route: &'a Route,
+        unique: &'a UniqueMessages<'a>,
+        selected: &BTreeMap<usize, Vec<u32>>,
+        recipient: Option<&'a QueueRef>,
+    ) -> Self {
+        let matched = selected.iter().map(|(filter, taken)| {
+            let indexes = if unique.keys.is_some() { taken.clone() } else { Vec::new() };
+            Matched { filter: *filter, count: taken.len(), indexes }
         });
-        Self { route, unique, recipient, excluded: excluded.collect() }
+        Self { route, unique, recipient, matched: matched.collect() }
     }
 
     pub fn record(mut self, observer: &Observer, topic: &TopicEntry, result: &Deduplicated) {
@@ -57,16 +54,20 @@ impl<'a> Observation<'a> {
             add(&meter.forgotten_keys, *forgotten);
         }
         if *forgotten > 0 {
-            for target in &self.route.targets {
-                observer.activity(&target.queue).forgot_keys(*forgotten, appended.publish_time_ms);
+            if let Some(counts) = &self.route.counts {
+                counts.forgot_keys(*forgotten, appended.publish_time_ms);
+            }
+            for queue in &self.route.unfiltered {
+                observer.activity(queue).forgot_keys(*forgotten, appended.publish_time_ms);
             }
         }
         if duplicates.is_empty() {
             self.record_stored(observer, topic, &unique.messages, appended);
         } else if duplicates.len() < unique.messages.len() {
-            for Excluded { count, indexes, .. } in &mut self.excluded {
+            for Matched { count, indexes, .. } in &mut self.matched {
                 *count -= indexes.iter().filter(|index| duplicates.binary_search(index).is_ok()).count();
             }
+            self.matched.retain(|matched| matched.count > 0);
             let stored = Appended { message_ids: without(&appended.message_ids, duplicates), ..*appended };
             self.record_stored(observer, topic, &without(&unique.messages, duplicates), &stored);
         }
@@ -78,12 +79,13 @@ impl<'a> Observation<'a> {
         add(&meter.bytes, messages.iter().map(|message| message.wire().len() as u64).sum());
         let receiver = self.recipient.map_or(topic.reference.incarnation, |queue| queue.incarnation);
         observer.traffic.add(receiver, Flow::Published, messages.len());
-        let sample = LazyCell::new(|| {
-            let attributes = messages.iter().take(1).flat_map(EncodedMessage::attributes);
-            Arc::new(attributes.map(|(key, value)| (key.to_owned(), clipped(value).into_owned())).collect())
-        });
-        for Excluded { activity, count, .. } in self.excluded {
-            activity.filtered(count, messages.len(), appended.publish_time_ms, || Arc::clone(&*sample));
+        if let Some(counts) = self.route.counts.as_ref().filter(|_| self.recipient.is_none()) {
+            let sample = || {
+                let attributes = messages.iter().take(1).flat_map(EncodedMessage::attributes);
+                Arc::new(attributes.map(|(key, value)| (key.to_owned(), clipped(value).into_owned())).collect())
+            };
+            let matches = self.matched.iter().map(|matched| (matched.filter, matched.count));
+            counts.record(matches, messages.len(), appended.publish_time_ms, sample);
         }
         observer.taps.offer(&topic.reference, self.recipient, messages, appended);
     }

@@ -17,6 +17,7 @@ use super::{
 use crate::{
     broker::{
         Append, EngineError,
+        matches::Matches,
         outbox::{Outbox, OutboxRow, Transfer},
     },
     connector::{Error, resources::resolved::ResolvedTopic},
@@ -53,7 +54,7 @@ impl Publisher {
             rows: rows.iter().map(|row| row.key).zip(reasons).collect(),
             append,
             keys: None,
-            matches: Default::default(),
+            matches: Matches::default(),
         };
         let resolved = match self.resolve_name(name).await {
             Ok(found) => found,
@@ -72,18 +73,19 @@ impl Publisher {
             }
             return Ok(outbox.transfer(transfer(reasons, None)).await.map(drop)?);
         }
-        let route = self.route(&resolved).await?.ok_or(Error::Contended)?;
+        let mut hold = None;
+        let route = self.route(&resolved, &mut hold).await?.ok_or(Error::Contended)?;
         let unique = UniqueMessages::new(topic, &messages, hashes);
-        let append = Append {
-            topic: topic.reference.clone(),
-            targets: targets(&route, &unique.messages),
-            messages: unique.messages.to_vec(),
-            route_version: route.version,
-        };
-        let observation = Observation::new(&route, &unique, &append.targets, None);
-        let result = outbox.transfer(Transfer { keys: unique.keys.clone(), ..transfer(reasons, Some(append)) }).await;
+        let selected = route.filters.select(&unique.messages);
+        let observation = Observation::new(&route, &unique, &selected, None);
+        let (targets, matches) = targets(&route, selected, unique.messages.len(), None);
+        let append =
+            Append { topic: topic.reference.clone(), targets, messages: unique.messages.to_vec(), route_version: route.version };
+        let result = outbox.transfer(Transfer { keys: unique.keys.clone(), matches, ..transfer(reasons, Some(append)) }).await;
         if let Err(EngineError::Stale | EngineError::Gone) = result {
-            topic.forget_route(route.version);
+            // A turn makes only one attempt.
+            topic.route.request_hold();
+            topic.route.forget(route.version);
         }
         if let Some(stored) = result? {
             observation.record(&self.observer, topic, &stored);

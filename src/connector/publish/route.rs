@@ -1,21 +1,27 @@
 //! Which subscriptions a topic has, and which messages each of them receives.
 
-use std::sync::Arc;
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+};
 
 use futures::{StreamExt, TryStreamExt};
 
 use super::Publisher;
 use crate::{
-    broker::{Attached, EngineError, Target},
+    broker::{
+        Attached, EngineError, QueueRef, Target,
+        matches::{FilteredQueues, Matches},
+    },
     connector::{
         Error, SubscriptionEntry,
         resources::{
-            catalog::{Route, RouteTarget},
             resolved::ResolvedTopic,
+            route::{Hold, Route},
         },
     },
-    model::{EncodedMessage, SubscriptionName},
-    rules::filter::Filter,
+    model::SubscriptionName,
+    rules::filter::FilterIndex,
 };
 
 /// Subscription records read at a time when a topic's route is built.
@@ -23,16 +29,22 @@ const ROUTE_READS: usize = 64;
 
 impl Publisher {
     /// The queues of a topic with their filters, cached until the broker reports them as stale. `None` if the topic or its schema
-    /// must be resolved again.
-    pub(super) async fn route(&self, resolved: &ResolvedTopic) -> Result<Option<Arc<Route>>, Error> {
+    /// must be resolved again. The caller keeps `hold` until its append has ended.
+    pub(super) async fn route(
+        &self,
+        resolved: &ResolvedTopic,
+        hold: &mut Option<Arc<Hold>>,
+    ) -> Result<Option<Arc<Route>>, Error> {
         let topic = &resolved.entry;
         let schema = resolved.schema_version();
-        if let Some(route) = topic.route() {
-            if route.schema == schema {
-                return Ok(Some(route));
-            }
-            topic.forget_route(route.version);
+        if let Some(route) = topic.route.get(schema) {
+            return Ok(Some(route));
         }
+        Box::pin(topic.route.rebuild(self.broker.as_ref(), &topic.reference, schema, hold, self.read_route(resolved))).await
+    }
+
+    async fn read_route(&self, resolved: &ResolvedTopic) -> Result<Option<Route>, Error> {
+        let topic = &resolved.entry;
         let found = match self.broker.route(&topic.reference).await {
             Ok(found) => found,
             Err(EngineError::Gone) => {
@@ -47,23 +59,37 @@ impl Publisher {
             .try_collect::<Vec<_>>();
         // The route's version stands for the records as they are now: any change of them makes it stale.
         let (is_current, entries) = futures::future::try_join(self.resources.is_current(resolved), entries).await?;
-        if !is_current {
-            return Ok(None);
-        }
-        let complete = entries.iter().all(Option::is_some);
-        let mut route = Route { version: found.version, schema, ..Route::default() };
-        for entry in entries.into_iter().flatten() {
-            if entry.filter.is_some() {
-                route.observed.push((route.targets.len(), self.observer.activity(&entry.queue)));
+        Ok(is_current.then(|| self.build_route(found.version, resolved.schema_version(), &entries)))
+    }
+
+    fn build_route(&self, version: u64, schema: Option<u64>, entries: &[Option<Arc<SubscriptionEntry>>]) -> Route {
+        let mut unfiltered = Vec::new();
+        let mut filters = Vec::new();
+        let mut by_filter: Vec<Vec<QueueRef>> = Vec::new();
+        let mut numbers = HashMap::new();
+        for entry in entries.iter().flatten() {
+            let Some(filter) = &entry.filter else {
+                unfiltered.push(entry.queue.clone());
+                continue;
+            };
+            let number = *numbers.entry(&entry.subscription.filter).or_insert(filters.len());
+            if number == filters.len() {
+                filters.push(filter.clone());
+                by_filter.push(Vec::new());
             }
-            route.add(entry.queue.clone(), entry.filter.as_ref());
+            by_filter[number].push(entry.queue.clone());
         }
-        let route = Arc::new(route);
-        // A subscription that is just being created or deleted may lack its record: good for once, not to be remembered.
-        if complete {
-            topic.remember_route(route.clone());
+
+        Route {
+            version,
+            schema,
+            is_complete: entries.iter().all(Option::is_some),
+            unfiltered,
+            filtered: FilteredQueues::new(by_filter.concat()),
+            counts: (!filters.is_empty()).then(|| self.observer.filter_counts(&by_filter)),
+            filters: FilterIndex::new(filters),
+            by_filter,
         }
-        Ok(Some(route))
     }
 
     /// The subscription behind an attached queue; none when its record is not that queue's.
@@ -80,47 +106,32 @@ impl Publisher {
     }
 }
 
-/// The most memory that a route's [`targets`] take together with this many lists of excluded messages.
-pub(super) fn max_target_bytes(route: &Route, lists: usize, messages: usize) -> usize {
-    route.targets.len() * size_of::<Target>() + lists * messages * size_of::<u32>()
+/// The most memory that a route's [`targets`] take, with this many copies of each list of messages.
+pub(super) fn max_target_bytes(route: &Route, has_recipient: bool, copies: usize, messages: usize) -> usize {
+    let filtered = route.filtered.as_ref().map_or(0, |filtered| filtered.queues.len());
+    let queues = route.unfiltered.len() + filtered;
+    let lists = if has_recipient { queues } else { filtered };
+    queues * size_of::<Target>() + copies * lists * messages * size_of::<u32>()
 }
 
-/// Which queue takes which messages. Every filter is asked once a message, however many subscriptions share it.
-pub(super) fn targets(route: &Route, messages: &[EncodedMessage]) -> Vec<Target> {
-    let kept_out = |filter: &Filter| -> Vec<u32> {
-        let refused = messages.iter().enumerate().filter(|(_, message)| !filter.matches(message));
-        refused.map(|(index, _)| index as u32).collect()
+/// What each queue takes of `count` messages, given those that the route's filters have `selected`. If there is a `recipient`, no
+/// other queue takes any.
+pub(super) fn targets(
+    route: &Route,
+    selected: BTreeMap<usize, Vec<u32>>,
+    count: usize,
+    recipient: Option<&QueueRef>,
+) -> (Vec<Target>, Matches) {
+    let is_addressed = |queue: &QueueRef| recipient.is_none_or(|recipient| recipient == queue);
+    let target = |queue: &QueueRef| {
+        let filtered = if is_addressed(queue) { Vec::new() } else { (0..count as u32).collect() };
+        Target { queue: queue.clone(), filtered }
     };
-    let filtered: Vec<Vec<u32>> = route.filters.iter().map(kept_out).collect();
-    let target = |target: &RouteTarget| Target {
-        queue: target.queue.clone(),
-        filtered: target.filter.map(|filter| filtered[filter].clone()).unwrap_or_default(),
-    };
-    route.targets.iter().map(target).collect()
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::broker::QueueRef;
-
-    #[test]
-    fn queues_with_equal_filters_share_one_verdict() {
-        let queue = |incarnation| QueueRef { channel: "p/s".into(), incarnation };
-        let (keep, other) = (Filter::parse("attributes:keep").unwrap(), Filter::parse("attributes:other").unwrap());
-        let mut route = Route::default();
-        route.add(queue(1), None);
-        route.add(queue(2), Some(&keep));
-        route.add(queue(3), Some(&other));
-        route.add(queue(4), Some(&keep));
-        assert_eq!(route.filters.len(), 2);
-        let messages = [
-            EncodedMessage::encode(b"x", [("keep", "")], ""),
-            EncodedMessage::encode(b"x", [("other", "")], ""),
-            EncodedMessage::encode(b"x", [], ""),
-        ];
-        let targets = targets(&route, &messages);
-        let filtered: Vec<_> = targets.iter().map(|t| (t.queue.incarnation, t.filtered.clone())).collect();
-        assert_eq!(filtered, [(1, vec![]), (2, vec![1, 2]), (3, vec![0, 2]), (4, vec![1, 2])]);
+    let mut accepted = Vec::new();
+    for (filter, taken) in selected {
+        let queues = route.by_filter[filter].iter().filter(|queue| is_addressed(queue));
+        accepted.extend(queues.map(|queue| (queue.clone(), taken.clone())));
     }
+    (route.unfiltered.iter().map(target).collect(), Matches { filtered: route.filtered.clone(), accepted })
 }

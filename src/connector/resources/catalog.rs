@@ -20,13 +20,15 @@ use tokio_util::sync::CancellationToken;
 
 #[cfg(feature = "schemas")]
 use super::schemas::SchemaEntry;
-use super::{deduplication::Deduplication, exact_durations::ExactDurations, subscriptions::export::Stored, topics::StoredTopic};
+use super::{
+    deduplication::Deduplication, exact_durations::ExactDurations, route::RouteCache, subscriptions::export::Stored,
+    topics::StoredTopic,
+};
 use crate::{
     broker::{Change, Engine, EngineError, Event, Kind, Placement, QueueRef, Record, TopicRef},
     connector::{
         Error,
         meters::{Meters, TopicMeter},
-        observer::activity::Activity,
         record,
         transforms::{Pipeline, pipeline},
     },
@@ -63,41 +65,7 @@ pub struct TopicEntry {
     pub(in crate::connector) transforms: Pipeline,
     pub(in crate::connector) deduplication: Option<Deduplication>,
     meter: OnceLock<Arc<TopicMeter>>,
-    route: RwLock<Option<Arc<Route>>>,
-}
-
-/// The queues of a topic and what they take.
-#[derive(Debug, Default)]
-pub(in crate::connector) struct Route {
-    /// As the broker counts it.
-    pub version: u64,
-    /// Version of the topic's schema; none without one.
-    pub schema: Option<u64>,
-    pub targets: Vec<RouteTarget>,
-    /// The different filters of the targets.
-    pub filters: Vec<Filter>,
-    /// The index and activity of each target that has a filter.
-    pub observed: Vec<(usize, Arc<Activity>)>,
-}
-
-/// One queue of a route.
-#[derive(Debug)]
-pub(in crate::connector) struct RouteTarget {
-    pub queue: QueueRef,
-    /// Index of its filter; none takes every message.
-    pub filter: Option<usize>,
-}
-
-impl Route {
-    pub fn add(&mut self, queue: QueueRef, filter: Option<&Filter>) {
-        let filter = filter.map(|filter| {
-            self.filters.iter().position(|known| known == filter).unwrap_or_else(|| {
-                self.filters.push(filter.clone());
-                self.filters.len() - 1
-            })
-        });
-        self.targets.push(RouteTarget { queue, filter });
-    }
+    pub(in crate::connector) route: RouteCache,
 }
 
 /// A subscription as remembered.
@@ -134,32 +102,13 @@ impl TopicEntry {
             exact_durations,
             version,
             meter: OnceLock::new(),
-            route: RwLock::new(None),
+            route: RouteCache::default(),
         }
     }
 
     /// Its counters, looked up once.
     pub(in crate::connector) fn meter(&self, meters: &Meters) -> &TopicMeter {
         self.meter.get_or_init(|| meters.topics.get(&self.reference.channel))
-    }
-
-    pub(in crate::connector) fn route(&self) -> Option<Arc<Route>> {
-        self.route.read().clone()
-    }
-
-    pub(in crate::connector) fn remember_route(&self, route: Arc<Route>) {
-        let mut known = self.route.write();
-        if known.as_ref().is_none_or(|known| known.version < route.version) {
-            *known = Some(route);
-        }
-    }
-
-    /// The broker called this version stale.
-    pub(in crate::connector) fn forget_route(&self, version: u64) {
-        let mut known = self.route.write();
-        if known.as_ref().is_some_and(|known| known.version <= version) {
-            *known = None;
-        }
     }
 }
 
@@ -491,6 +440,13 @@ impl Catalog {
             outcome
         });
         task.await.unwrap_or_else(|e| Err(EngineError::Unavailable(format!("the change was interrupted: {e}"))))
+    }
+
+    /// Before a change of a topic's route, waits for the publishes of this node that earlier changes have delayed.
+    pub(super) async fn yield_to_publishes(&self, topic: &TopicName) {
+        if let Some(entry) = self.topics.get(topic.as_str()) {
+            entry.route.wait_for_holds().await;
+        }
     }
 
     pub fn forget_topic(&self, name: &str) {

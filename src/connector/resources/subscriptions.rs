@@ -97,6 +97,7 @@ impl Resources {
             body: Some(record::encode(&stored)?),
             effect: Effect::OpenQueue(config(&stored)),
         };
+        self.catalog.yield_to_publishes(&topic).await;
         match self.catalog.change_placed(change, placement_of(&parent)).await {
             Ok(_) => Ok(Ok(self.describe(stored).await?)),
             Err(EngineError::Conflict(_)) => Err(Error::exists(&name).into()),
@@ -311,6 +312,7 @@ impl Resources {
                 return Ok(());
             }
             next.subscription.detached = true;
+            self.catalog.yield_to_publishes(&next.subscription.topic).await;
             if self.write_with(&next, version, Effect::DetachQueue(queue_ref(&next.subscription))).await? {
                 return Ok(());
             }
@@ -332,6 +334,7 @@ impl Resources {
 
     /// Deletes a subscription that was read at this version; false when another change came first.
     pub(in crate::connector) async fn delete_at(&self, subscription: &Subscription, version: u64) -> Result<bool, Error> {
+        self.catalog.yield_to_publishes(&subscription.topic).await;
         let effect = Effect::CloseQueue(queue_ref(subscription));
         self.delete_record(Kind::Subscription, subscription.name.as_str(), version, effect).await
     }

@@ -2,9 +2,9 @@
 
 use std::collections::HashMap;
 
-use proptest::prelude::*;
+use proptest::{prelude::*, test_runner::RngSeed};
 
-use super::Filter;
+use super::{Filter, FilterIndex};
 use crate::model::EncodedMessage;
 
 /// The reference: a tree, evaluated by recursion over a map.
@@ -189,6 +189,29 @@ proptest! {
             prop_assert!(error.position() <= text.len());
             prop_assert!(text.is_char_boundary(error.position()) || text.len() > 256);
             prop_assert!(!error.to_string().is_empty());
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::with_cases(200) })]
+
+    #[test]
+    fn the_index_selects_the_same_as_evaluating_every_filter(
+        trees in prop::collection::vec(any_tree(), 1..12),
+        attributes in prop::collection::vec(prop::collection::vec((any_text(), any_text()), 0..8), 1..16),
+    ) {
+        let texts = trees.iter().map(|tree| render(tree, &mut Dice { rolls: &[7], at: 0 }));
+        let filters: Vec<_> = texts.filter(|text| text.len() <= 256).map(|text| Filter::parse(&text).unwrap()).collect();
+        let messages: Vec<_> = attributes
+            .iter()
+            .map(|pairs| EncodedMessage::encode(b"x", pairs.iter().map(|(key, value)| (key.as_str(), value.as_str())), ""))
+            .collect();
+
+        let mut selected = FilterIndex::new(filters.clone()).select(&messages);
+        for (number, filter) in filters.iter().enumerate() {
+            let expected: Vec<_> = (0..messages.len() as u32).filter(|at| filter.matches(&messages[*at as usize])).collect();
+            prop_assert_eq!(selected.remove(&number).unwrap_or_default(), expected, "{:?}", filter);
         }
     }
 }

@@ -1,0 +1,95 @@
+//! Publishing to topics whose subscriptions are many or keep changing.
+
+use futures::future::join_all;
+
+use super::*;
+use crate::connector::{catalog::queue_ref, resources::route::RouteCache};
+
+#[tokio::test]
+async fn subscriptions_count_what_their_filters_exclude_across_changes_of_the_route() {
+    let rig = Rig::new().await;
+    rig.topic("t11").await;
+    let subscribe = async |id, tenant| {
+        let draft = SubscriptionDraft { filter: format!("attributes.tenant = \"{tenant}\""), ..subscription_draft(id, "t11") };
+        rig.connector.create_subscription(draft).await.unwrap().subscription
+    };
+    let publish = async |tenants: &[&str]| {
+        let messages = tenants.iter().map(|tenant| EncodedMessage::encode(b"m", [("tenant", *tenant)], "").wire().clone());
+        rig.connector.publish(&topic_name("t11"), messages.collect()).await.unwrap();
+    };
+
+    let early = subscribe("early", "a").await;
+    let other = subscribe("other", "b").await;
+    publish(&["a", "b", "b"]).await;
+    let late = subscribe("late", "a").await;
+    publish(&["c", "a"]).await;
+    publish(&["c"]).await;
+
+    for (subscription, received, excluded, since_match) in [(early, 2, 4, 1), (other, 2, 4, 3), (late, 1, 2, 1)] {
+        let queue = queue_ref(&subscription);
+        assert_eq!(rig.pulled(&subscription).await.len(), received);
+        assert_eq!(rig.connector.meters().subscriptions.get(&queue.channel).filtered.load(Ordering::Relaxed), excluded);
+        assert_eq!(rig.connector.observer.report(&queue).await.excluded, since_match);
+    }
+}
+
+#[tokio::test]
+async fn waiting_publishes_share_the_failure_of_one_rebuild() {
+    let rig = Rig::new().await;
+    let topic = crate::connector::catalog::topic_ref(&topic_name("t11"), 1);
+    let cache = RouteCache::default();
+    let builds = AtomicU64::new(0);
+    let build = async || {
+        builds.fetch_add(1, Ordering::Relaxed);
+        tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+        Err(Error::Closing)
+    };
+    let rebuild = async || cache.rebuild(rig.broker.as_ref(), &topic, None, &mut None, build()).await.unwrap_err();
+
+    join_all((0..10).map(|_| rebuild())).await;
+    assert_eq!(builds.load(Ordering::Relaxed), 1);
+    rebuild().await;
+    assert_eq!(builds.load(Ordering::Relaxed), 2);
+}
+
+/// Publishes on one node while four pods replace their subscriptions on another, or on the same.
+async fn check_publishes_during_changes(publisher: &Connector, changer: &Connector) {
+    const CHANGES: u64 = 80;
+    changer.create_topic(topic_draft("t11")).await.unwrap();
+    let changes = AtomicU64::new(0);
+    let done = || changes.load(Ordering::Relaxed);
+
+    let restart = async |pod| {
+        let id = format!("pod{pod}");
+        while done() < CHANGES {
+            changer.create_subscription(subscription_draft(&id, "t11")).await.unwrap();
+            changer.delete_subscription(&subscription_name(&id)).await.unwrap();
+            changes.fetch_add(2, Ordering::Relaxed);
+        }
+    };
+    let publish = async |_| {
+        while done() < CHANGES {
+            let before = done();
+            publisher.publish(&topic_name("t11"), vec![message("m")]).await.unwrap();
+            assert!(done() - before < CHANGES / 2, "a publish waited through {} changes", done() - before);
+        }
+    };
+    tokio::join!(join_all((0..4).map(restart)), join_all((0..5).map(publish)));
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run tests/run"]
+async fn a_publish_waits_for_few_changes_on_postgres() {
+    let url = postgres::tests::empty_schema();
+    let clock = Arc::new(AtomicU64::new(START_MS));
+    let node = async || Connector::start(postgres::tests::open(&url, &clock).await, Options::default()).await.unwrap();
+    check_publishes_during_changes(&*node().await, &*node().await).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn a_publish_waits_for_few_changes_on_redis() {
+    let broker = Redis::start(&empty_database(), StoreOptions::default()).await.unwrap();
+    let node = Connector::start(broker, Options::default()).await.unwrap();
+    check_publishes_during_changes(&node, &node).await;
+}
