@@ -412,6 +412,30 @@ async fn advancing_the_clock_passes_deadlines_backoff_retention_and_expiration()
 }
 
 #[tokio::test]
+async fn an_empty_request_keeps_the_ack_deadline_of_its_stream() {
+    let emulator = Emulator::start();
+    let api = emulator.api().await;
+    let (topic, subscription) = api.pair().await;
+    let configure = |first: &mut pubsub::StreamingPullRequest| {
+        first.stream_ack_deadline_seconds = 600;
+        first.protocol_version = 1;
+    };
+    let mut stream = api.stream_with(&subscription, configure).await;
+    stream.send(Default::default());
+    stream.response(SOON).await.expect("the response to the empty request");
+
+    api.publish_texts(&topic, &["held"]).await;
+    stream.message().await;
+    stream.half_close();
+    assert_eq!(stream.end_code().await, Code::Ok);
+
+    emulator.advance("5m").await;
+    assert!(api.pull_now(&subscription, 1).await.is_empty());
+    emulator.advance("6m").await;
+    assert_eq!(api.pull(&subscription, 1).await[0].text(), "held");
+}
+
+#[tokio::test]
 async fn push_follows_the_clock_but_its_tokens_do_not() {
     let (emulator, sink) = (Emulator::start(), Sink::start().await);
     let api = emulator.api().await;
