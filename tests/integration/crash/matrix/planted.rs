@@ -1,4 +1,7 @@
 //! Breaks each rule behind the audit's back, to show that the matrix notices.
+//!
+//! A control runs the same round with the same bounds and without the plants, to show that they are the cause. The plants for the
+//! overload rule are in `faults/overload`.
 
 use std::time::Duration;
 
@@ -20,9 +23,8 @@ use crate::{
 };
 
 const LAYOUT: Layout = Layout { store: StoreKind::Embedded, balancer: BalancerKind::Haproxy, node_scope: false, secured: false };
-/// Short, because the tests wait for them to be exceeded. A busy machine only adds breaches, which the tests ignore.
-const BOUNDS: Bounds =
-    Bounds { recovery: Duration::from_secs(4), stall: Duration::from_secs(2), measurement: Duration::from_millis(500) };
+/// Short, because the tests wait for them to be exceeded. The controls extend them as far as the machine needs.
+const BOUNDS: Bounds = Bounds { recovery: Duration::from_secs(4), stall: Duration::from_secs(2), ..Bounds::STRICT };
 const DEADLINE: Duration = Bounds::GENEROUS.recovery;
 
 async fn start() -> Run {
@@ -33,10 +35,40 @@ fn round(text: &str) -> Round {
     Round::parse(text, &Fault::all(LAYOUT, &[]))
 }
 
+/// A rule, and a part of the report of its breach.
+type Finding = (Rule, &'static str);
+
+fn is_found(breaches: &[Breach], (rule, text): Finding) -> bool {
+    breaches.iter().any(|breach| breach.rule == rule && breach.what.contains(text))
+}
+
 #[track_caller]
-fn assert_found(breaches: &[Breach], rule: Rule, text: &str) {
-    let found = breaches.iter().any(|breach| breach.rule == rule && breach.what.contains(text));
-    assert!(found, "no breach of {rule:?} mentions {text:?}: {breaches:#?}");
+fn assert_found(breaches: &[Breach], findings: &[Finding]) {
+    for &finding in findings {
+        assert!(is_found(breaches, finding), "{finding:?} was not reported: {breaches:#?}");
+    }
+}
+
+/// Fails if a round without plants has one of these findings. If it only missed a bound, it runs again with twice the bounds,
+/// which then also apply to the plants.
+async fn control(run: &mut Run, round: &Round, findings: &[Finding]) {
+    loop {
+        let mut breaches = run.round(round).await;
+        // `Run::drain` would end the pause that one of the plants needs.
+        let push = run.workload.lane("push");
+        push.target.drain_within(&push.api, &push.audit, run.bounds.recovery).await;
+        breaches.extend(push.audit.losses());
+
+        let found: Vec<_> = findings.iter().filter(|&&finding| is_found(&breaches, finding)).collect();
+        if found.is_empty() {
+            return;
+        }
+
+        let is_slow = found.iter().all(|(rule, _)| matches!(rule, Rule::Isolation | Rule::Recovery | Rule::Loss));
+        assert!(is_slow && run.bounds.recovery < DEADLINE, "{found:?} without a plant: {breaches:#?}");
+        run.bounds.recovery *= 2;
+        run.bounds.stall *= 2;
+    }
 }
 
 async fn seek(lane: &Lane, id: &str, offset_seconds: i64) {
@@ -99,6 +131,8 @@ async fn reverse_rows(run: &Run) {
     wait_for_new_acks(lane).await;
 }
 
+const SECOND_ID: Finding = (Rule::Implied, "has the ID");
+
 /// Implied: a created subscription disappears, and a topic forgets its keys.
 async fn contradict_responses(run: &Run) {
     let catalog = &run.workload.catalog;
@@ -112,17 +146,27 @@ async fn contradict_responses(run: &Run) {
     let topic = Topic { name: api.topic("retries"), ..Default::default() };
     api.ok(UpdateTopicRequest { topic: Some(topic), update_mask: Some(mask(&["labels"])) }).await;
     api.publish(&api.topic("retries"), [keyed("0", "0")]).await;
-    let is_found = async || {
-        let new = run.workload.retries.take_breaches();
-        new.iter().any(|breach| breach.rule == Rule::Implied && breach.what.contains("has the ID"))
-    };
-    eventually("a second ID of a key is reported", DEADLINE, is_found).await;
+    let is_reported = async || is_found(&run.workload.retries.take_breaches(), SECOND_ID);
+    eventually("a second ID of a key is reported", DEADLINE, is_reported).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs HAProxy and PostgreSQL; run tests/crash short"]
 async fn breaches_of_safety_are_found() {
+    let findings = [
+        (Rule::Loss, "push:"),
+        (Rule::Loss, "snapshot and seek:"),
+        (Rule::Acks, "on once"),
+        (Rule::Leases, "on counted"),
+        (Rule::Early, "before its time"),
+        (Rule::Early, "was paused"),
+        (Rule::Order, "on rows"),
+        (Rule::Implied, "-0 must be Ok"),
+    ];
+    let outage = round("endpoint:killed");
     let mut run = start().await;
+    control(&mut run, &outage, &[&findings[..], &[SECOND_ID]].concat()).await;
+
     set_paused(&run, "replay", "billing", true).await;
     let plant = async |run: &mut Run| {
         tokio::join!(
@@ -133,23 +177,17 @@ async fn breaches_of_safety_are_found() {
             deliver_early(run)
         );
     };
-    let mut breaches = run.round_with(&round("endpoint:killed"), plant).await;
+    let mut breaches = run.round_with(&outage, plant).await;
     breaches.extend(run.drain().await);
-    assert_found(&breaches, Rule::Loss, "push:");
-    assert_found(&breaches, Rule::Loss, "snapshot and seek:");
-    assert_found(&breaches, Rule::Acks, "on once");
-    assert_found(&breaches, Rule::Leases, "on counted");
-    assert_found(&breaches, Rule::Early, "before its time");
-    assert_found(&breaches, Rule::Early, "was paused");
-    assert_found(&breaches, Rule::Order, "on rows");
-    assert_found(&breaches, Rule::Implied, "round-1-0 must be Ok");
+    assert_found(&breaches, &findings);
 }
 
-/// Freezes the node in the background for longer than any bound.
+/// Freezes the node in the background for longer than a bystander waits.
 async fn freeze_node(run: &mut Run) {
     let frozen = Frozen::new(run.site.nodes[0].id());
+    let duration = run.bounds.stall * 2;
     tokio::spawn(async move {
-        sleep(BOUNDS.stall * 3).await;
+        sleep(duration).await;
         drop(frozen);
     });
 }
@@ -157,29 +195,35 @@ async fn freeze_node(run: &mut Run) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs HAProxy and PostgreSQL; run tests/crash short"]
 async fn breaches_of_liveness_are_found() {
+    let unserved = [(Rule::Isolation, "quiet-0"), (Rule::Isolation, "push"), (Rule::Recovery, "push")];
+    let bystander = (Rule::Isolation, "a bystander was not served");
+    let outage = round("bucket:killed");
     let mut run = start().await;
+    control(&mut run, &outage, &[&unserved[..], &[bystander]].concat()).await;
 
-    // The endpoint fails unannounced during another fault, and is not repaired with it. Neither is a quiet subscription.
-    let down = run.workload.endpoint.behave(Behavior::Down);
-    set_paused(&run, "quiet", "quiet-0", true).await;
-    let breaches = run.round_with(&round("bucket:killed"), async |run| run.expect_unready(0, "it is healthy")).await;
-    assert_found(&breaches, Rule::Readiness, "node-0 is ready");
-    assert_found(&breaches, Rule::Isolation, "quiet-0");
-    assert_found(&breaches, Rule::Isolation, "push");
-    assert_found(&breaches, Rule::Recovery, "push");
-    drop(down);
-    set_paused(&run, "quiet", "quiet-0", false).await;
+    assert_found(&run.round_with(&outage, freeze_node).await, &[bystander]);
 
-    let breaches = run.round_with(&round("publishers:overloaded@3"), freeze_node).await;
-    assert_found(&breaches, Rule::Overload, "the confirmed rate fell");
-    assert_found(&breaches, Rule::Overload, "DeadlineExceeded");
+    // The node needs time to read the uploads.
+    run.bounds.stall = Bounds::GENEROUS.stall;
+    let memory = [(Rule::Memory, "a node used")];
+    let uploads = round("publishers:frozen");
+    control(&mut run, &uploads, &memory).await;
 
-    let breaches = run.round_with(&round("bucket:killed"), freeze_node).await;
-    assert_found(&breaches, Rule::Isolation, "a bystander was not served");
+    // The control for readiness.
+    run.site.nodes[0].kill();
+    run.expect_unready(0, "it was killed");
+    assert_none(&run.breaches);
 
-    // The node sizes its pools for more memory than it has. It needs time to read the uploads.
+    // The node sizes its pools for more memory than it has.
     run.site.nodes[0].spec.env.push(("CONNECTORS_GCP_MEMORY_LIMIT_BYTES".into(), "64GiB".into()));
     run.site.nodes[0].restart();
-    run.bounds.stall = Bounds::GENEROUS.stall;
-    assert_found(&run.round(&round("publishers:frozen")).await, Rule::Memory, "a node used");
+    assert_found(&run.round(&uploads).await, &memory);
+
+    // The endpoint fails unannounced during another fault, and is not repaired with it. Neither is a quiet subscription.
+    // This comes last, because a later round would wait for the push backoff.
+    let _down = run.workload.endpoint.behave(Behavior::Down);
+    set_paused(&run, "quiet", "quiet-0", true).await;
+    let breaches = run.round_with(&outage, async |run| run.expect_unready(0, "it is healthy")).await;
+    assert_found(&breaches, &unserved);
+    assert_found(&breaches, &[(Rule::Readiness, "node-0 is ready")]);
 }
