@@ -3,7 +3,7 @@
 
 Every system but nats-no-sync syncs to disk, and Redis and PostgreSQL serve two nodes. clusterN is a Redis Cluster of N shards.
 redis-far and postgres-far respond 2.5 ms late, and postgres-standby-far has a synchronous standby at that distance.
-BROKER-secured has TLS, AUTH=enforce and quotas. The replicated systems are secured and keep three copies. baseline stores nothing.
+BROKER-secured has TLS, AUTH=enforce and quotas. Replicated systems are secured and keep three copies. baseline stores nothing.
 LANDLINE_BINARY names the binary. Results are medians over the rounds, and ratios compare them within one run.
 """
 
@@ -17,8 +17,21 @@ import statistics
 import sys
 
 import readme
-from comparison import conditions, many_topics_tables
-from comparison.deployment import DISTANT, LOCAL, ROUND_TRIP_MS, SECURED, SHARDS, SYSTEMS, Load, Result, System, deploy
+from comparison import conditions, many_topics_tables, syncs
+from comparison.deployment import (
+    BROKERS,
+    DISTANT,
+    LOCAL,
+    REPLICATED,
+    ROUND_TRIP_MS,
+    SECURED,
+    SHARDS,
+    SYSTEMS,
+    Load,
+    Result,
+    System,
+    deploy,
+)
 
 P99_LIMIT_MS = 100
 BASE = Load()
@@ -33,6 +46,8 @@ SCENARIOS = {
     "push": Load(feature="push"),
     "one-topic": Load(topics=1, subscriptions=1, rate=1000),
 }
+# The other scenarios run on the single local servers. Three replicas share the machine, so they get the lower rate.
+DEFAULT_SYSTEMS = {"base": [name for name in SYSTEMS if name not in REPLICATED], "quiet": ["nats", *BROKERS, *REPLICATED]}
 
 
 @functools.cache
@@ -110,7 +125,7 @@ def report_costs(systems: list[System], load: Load, seconds: int, rounds: int) -
 
 
 def report_scale(systems: list[System], load: Load, seconds: int, rounds: int) -> None:
-    """Compares each cluster with one Redis server, each distant broker with a local one, and each secured one with an open one."""
+    """Compares each secured, clustered or distant system with the plain one."""
 
     def pair(system: System, reference: str) -> tuple[Result, Result]:
         other = dataclasses.replace(system, broker=reference)
@@ -136,6 +151,20 @@ def report_scale(systems: list[System], load: Load, seconds: int, rounds: int) -
             print_row(system, *(cell((far[name] - near[name]) / ROUND_TRIP_MS) for name in ("p50_ms", "p99_ms")))
 
 
+def report_floor(systems: list[System], load: Load, seconds: int, rounds: int) -> None:
+    """Compares each broker's CPU time with that of the transport baseline plus the broker's syncs."""
+    transport = measure(System("baseline"), load, seconds, rounds)["servers"]
+    sync = syncs.cpu_microseconds()
+
+    print()
+    print_header(f"Syncs per delivery, at {sync:.0f} µs each", "Baseline plus syncs, µs", "CPU µs per delivery, against that")
+    for system in systems:
+        if system.broker in BROKERS:
+            result = measure(system, load, seconds, rounds)
+            floor = transport + result["syncs"] * sync
+            print_row(system, f"{result['syncs']:.2f}", cell(floor), cell(result["servers"], floor))
+
+
 def update_docs(scenarios: list[str], seconds: int, rounds: int) -> None:
     """Rewrites the tables whose scenarios have run."""
 
@@ -143,9 +172,10 @@ def update_docs(scenarios: list[str], seconds: int, rounds: int) -> None:
         return measure(System(broker), SCENARIOS[scenario], seconds, rounds)
 
     sections = {}
-    if "base" in scenarios:
-        table = many_topics_tables.base({broker: result(broker, "base") for broker in SYSTEMS})
-        sections["many-topics"] = conditions.captioned(table, rounds, f"{seconds} s")
+    for scenario, section in (("base", "many-topics"), ("quiet", "many-topics-quiet")):
+        if scenario in scenarios:
+            table = many_topics_tables.base({broker: result(broker, scenario) for broker in DEFAULT_SYSTEMS[scenario]})
+            sections[section] = conditions.captioned(table, rounds, f"{seconds} s")
     if "max-rate" in scenarios:
         rates = {broker: highest_rate(System(broker), BASE, seconds)[0] for broker in LOCAL}
         sections["highest-rate"] = conditions.captioned(many_topics_tables.highest_rates(rates, P99_LIMIT_MS), 1, f"{seconds} s")
@@ -157,9 +187,7 @@ def update_docs(scenarios: list[str], seconds: int, rounds: int) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, default=list(SCENARIOS))
-    parser.add_argument(
-        "--systems", nargs="+", choices=SYSTEMS, help="default: all for base, and the single local servers elsewhere"
-    )
+    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, help="default: those in the scenario's table")
     parser.add_argument("--before", type=pathlib.Path, help="an older binary to measure as well")
     parser.add_argument("--seconds", type=int, default=3, help="length of a round")
     parser.add_argument("--rounds", type=int, default=3)
@@ -170,7 +198,7 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     is_complete = True
     for name in options.scenarios:
-        chosen = options.systems or (SYSTEMS if name == "base" else LOCAL)
+        chosen = options.systems or DEFAULT_SYSTEMS.get(name, LOCAL)
         systems = []
         for system in (System(broker) for broker in SYSTEMS if broker in chosen):
             systems += [System(system.broker, options.before), system] if options.before and not system.is_nats else [system]
@@ -182,6 +210,8 @@ def main() -> None:
         else:
             is_complete &= report_costs(systems, load, options.seconds, options.rounds)
             report_scale(systems, load, options.seconds, options.rounds)
+            if "baseline" in chosen and load.rate:
+                report_floor(systems, load, options.seconds, options.rounds)
     if options.update_docs and is_complete:
         update_docs(options.scenarios, options.seconds, options.rounds)
     sys.exit(0 if is_complete else 1)

@@ -19,7 +19,7 @@ RAW_LOG, GROWING_LOG = "Raw log", "Growing raw log"
 AFTER_START, SUSTAINED = "1 KB, just after start", "10 KB for 20 s"
 LATENCY = "latency --bytes=1000 --rate=1000 --connections=2"
 
-PLAIN, TLS = "Plain StreamingPull", "TLS with `AUTH=enforce`"
+PLAIN, TLS = "Plain StreamingPull", "TLS, `AUTH=enforce` and quotas"
 DELIVERY: dict[str, Load] = {
     PLAIN: THROUGHPUT[DRAIN],
     "Exactly-once": f"{THROUGHPUT[DRAIN]} --exactly-once",

@@ -30,7 +30,14 @@ def setup() -> str:
     return table(["Setup", ""], rows)
 
 
+def build() -> str:
+    """Cargo names a binary's directory after its profile."""
+    directory = BINARY.resolve().parent.name
+    profile = f"`{directory}`" if directory in ("debug", "quick", "release", "optimized", "profiling") else "unknown"
+    return f"Landline {version(str(BINARY))}, {profile} build"
+
+
 def captioned(results: str, rounds: int, sample: str) -> str:
     """Tables come from separate runs, so each says what it measured."""
     samples = f"the median of {rounds} samples" if rounds > 1 else "one sample"
-    return f"{results}\n\nLandline {version(str(BINARY))}; each cell is {samples} of {sample}."
+    return f"{results}\n\n{build()}; each cell is {samples} of {sample}."

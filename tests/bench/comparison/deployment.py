@@ -17,6 +17,7 @@ from relay import delaying_relay
 from servers import BINARY, Failed, Process, Redis, free_port, landline
 from support import Postgres, http_status, wait_until
 
+from . import syncs
 from .systems import secure, start_baseline, start_nats, wait_until_ready
 from .target import Target, cpu_seconds
 
@@ -30,14 +31,6 @@ SECURED = {f"{broker}-secured": broker for broker in BROKERS}
 # These are also secured. They keep three copies, and confirm a write when two have it.
 REPLICATED = ["nats-replicated", "postgres-replicated"]
 SYSTEMS = [*LOCAL, "baseline", *SECURED, *REPLICATED, *SHARDS, *DISTANT]
-# The load reaches none of these limits.
-QUOTAS = {
-    "LIMIT_BACKLOG_BYTES": "100GB",
-    "LIMIT_TOPICS": "10000",
-    "LIMIT_SUBSCRIPTIONS": "10000",
-    "LIMIT_REQUESTS_PER_SECOND": "1000000",
-    "LIMIT_PUBLISH_BYTES_PER_SECOND": "1GB",
-}
 ROUND_TRIP_MS = 2.5
 Result = dict[str, float]
 
@@ -107,7 +100,7 @@ class Deployment(contextlib.ExitStack):
         binding = {"role": "roles/pubsub.editor", "members": [settings.pop("AUTH_ADMINS")]}
         policy = self.directory / "policy.json"
         policy.write_text(json.dumps({"projects": {"many": [binding]}}), "utf-8")
-        return settings | QUOTAS | {"AUTH_POLICY_FILE": str(policy)}
+        return settings | {"AUTH_POLICY_FILE": str(policy)}
 
     def add_node(self, node: Process) -> None:
         self.callback(node.kill)
@@ -147,7 +140,8 @@ class Deployment(contextlib.ExitStack):
                 wait_until_ready(Target(self.nodes[-1], self.directory, tls=system.is_secured))
 
         endpoints = ",".join(f"127.0.0.1:{node.port}" for node in self.nodes)
-        return {"endpoints": endpoints, "key-file": self.directory / "key.json" if system.is_secured else ""}
+        key_file = self.directory / "key.json" if system.is_secured else ""
+        return {"endpoints": endpoints, "key-file": key_file, "volatile": broker == "baseline"}
 
     def start_broker(self, name: str) -> str:
         """Returns the broker's URL."""
@@ -210,9 +204,10 @@ class Deployment(contextlib.ExitStack):
         return line
 
     def run(self, rate: int, seconds: int) -> Result:
-        """CPU time is in µs per delivery and broker calls are per publish. At rate 0, both are per second."""
+        """CPU time in µs and syncs are per delivery, and broker calls per publish. At rate 0, all are per second."""
         node_pids = [node.pid for node in self.nodes]
         calls, start = self.broker_calls(), time.monotonic()
+        synced = syncs.count()
         before = {pid: cpu_seconds(pid) for pid in (*node_pids, *self.broker_pids, self.client.pid)}
         print(rate, seconds, file=self.client.stdin, flush=True)
         report = json.loads(self.read_line())
@@ -227,6 +222,7 @@ class Deployment(contextlib.ExitStack):
             "servers": nodes + sum(shards),
             "busiest_shard": max(shards, default=0),
             "client": cost[self.client.pid],
+            "syncs": (syncs.count() - synced) / (report["delivered"] or elapsed),
             "calls": (self.broker_calls() - calls) / (report["published"] or elapsed),
         }
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from .deployment import DISTANT, ROUND_TRIP_MS, SECURED, SHARDS, SYSTEMS, Result
+from .deployment import DISTANT, ROUND_TRIP_MS, SECURED, SHARDS, Result
 from .markdown import number, table
 from .systems import BASELINE, FSYNC, NATS, NATS_SYNC, POSTGRES, REDIS
 
@@ -48,7 +48,7 @@ def base(results: dict[str, Result]) -> str:
         "Broker calls per publish",
         "",
     ]
-    return table(head, map(row, SYSTEMS))
+    return table(head, map(row, results))
 
 
 def highest_rates(rates: dict[str, int], p99_limit_ms: int) -> str:

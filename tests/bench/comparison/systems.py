@@ -19,6 +19,14 @@ NATS, NATS_SYNC, REDIS, POSTGRES = "NATS, no sync", "NATS, fsync", "Redis, fsync
 DISTANT_REDIS = "Redis, fsync, 10 ms away"
 BROKERS = (FSYNC, REDIS, POSTGRES)
 ALL = (BASELINE, NO_SYNC, NATS, FSYNC, NATS_SYNC, REDIS, POSTGRES)
+# No benchmark reaches these limits.
+QUOTAS = {
+    "LIMIT_BACKLOG_BYTES": "100GB",
+    "LIMIT_TOPICS": "10000",
+    "LIMIT_SUBSCRIPTIONS": "10000",
+    "LIMIT_REQUESTS_PER_SECOND": "1000000",
+    "LIMIT_PUBLISH_BYTES_PER_SECOND": "100GB",
+}
 
 
 def start_nats(directory: pathlib.Path, fsync: bool, settings: str = "") -> Process:
@@ -34,7 +42,7 @@ def start_baseline(binary: pathlib.Path = BINARY) -> Process:
 
 
 def secure(directory: pathlib.Path) -> dict[str, str]:
-    """Creates a certificate and a service account key, and returns the settings that require them."""
+    """Creates a certificate and a service account key, and returns the settings that require them and set quotas."""
     settings = {
         "TLS_CERT_FILE": f"{directory}/server.pem",
         "TLS_KEY_FILE": f"{directory}/server.key",
@@ -51,7 +59,7 @@ def secure(directory: pathlib.Path) -> dict[str, str]:
     key += [f"--endpoint=https://127.0.0.1:{free_port()}"]
     for command in (certificate.split(), key + [f"--set={name}={value}" for name, value in settings.items()]):
         subprocess.run(command, cwd=directory, check=True, capture_output=True)
-    return settings
+    return settings | QUOTAS
 
 
 class Systems(contextlib.ExitStack):

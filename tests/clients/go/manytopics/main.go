@@ -28,6 +28,7 @@ var (
 	streams   = flag.Int("streams", 1, "streams per subscription, each from another client; Landline only")
 	keyFile   = flag.String("key-file", "", "a service account key, which turns on TLS; Landline only")
 	replicas  = flag.Int("replicas", 1, "copies of each stream; NATS only")
+	volatile  = flag.Bool("volatile", false, "the server drops the messages of a subscription that has no stream yet")
 )
 
 // A system under test.
@@ -66,8 +67,19 @@ func main() {
 	}
 	creators.Wait()
 	// A message to every topic proves that all subscribers are connected.
-	if warmUp := load.run(*topics, time.Duration(*topics)*2*time.Millisecond, time.Minute, func(n int) int { return n }); warmUp.Missing > 0 {
-		log.Fatalf("the warm-up failed: %+v", warmUp)
+	timeout := time.Minute
+	deadline := time.Now().Add(timeout)
+	if *volatile {
+		timeout = time.Second
+	}
+	for {
+		warmUp := load.run(*topics, time.Duration(*topics)*2*time.Millisecond, timeout, func(n int) int { return n })
+		if warmUp.Missing == 0 {
+			break
+		}
+		if time.Now().After(deadline) {
+			log.Fatalf("the warm-up failed: %+v", warmUp)
+		}
 	}
 	fmt.Println("ready")
 	for {
