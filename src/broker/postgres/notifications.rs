@@ -13,6 +13,7 @@
 use std::{
     collections::BTreeMap,
     fmt::Write,
+    ops::Bound::{self, Excluded, Unbounded},
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -75,6 +76,8 @@ pub struct Notifications {
     connection: Mutex<Weak<Connection>>,
     /// The latest item of each subject, after as many hints for earlier chunks as fit.
     pending: Mutex<BTreeMap<Subject, String>>,
+    /// Where the last payload was full, so that busy subjects do not keep out the later ones.
+    resume_at: Mutex<Bound<Subject>>,
     /// The latest presence on each queue that has not been sent.
     presences: Mutex<BTreeMap<u64, Presence>>,
     posted: Notify,
@@ -89,7 +92,16 @@ fn is_recent(heard: Option<Instant>) -> bool {
 impl Notifications {
     pub fn new() -> Self {
         let (connection, pending, presences, posted, heard_self, heard_peers) = Default::default();
-        Self { sender: rand::random(), connection, pending, presences, posted, heard_self, heard_peers }
+        Self {
+            sender: rand::random(),
+            connection,
+            pending,
+            resume_at: Mutex::new(Unbounded),
+            presences,
+            posted,
+            heard_self,
+            heard_peers,
+        }
     }
 
     pub fn send_on(&self, connection: &Arc<Connection>) {
@@ -175,17 +187,19 @@ impl Notifications {
 
     fn take_payload(&self) -> String {
         let (mut payload, mut pending) = (self.sender.to_string(), self.pending.lock());
-        while payload.len() < FULL_PAYLOAD_BYTES
-            && let Some((_, item)) = pending.pop_first()
-        {
-            payload.push_str(&item);
-        }
-
         let mut presences = self.presences.lock();
         while payload.len() < FULL_PAYLOAD_BYTES
             && let Some((queue, presence)) = presences.pop_first()
         {
             let _ = write!(payload, " {}{queue}", presence.sign());
+        }
+
+        let mut resume_at = self.resume_at.lock();
+        while payload.len() < FULL_PAYLOAD_BYTES
+            && let Some(subject) = pending.range((*resume_at, Unbounded)).chain(&*pending).next().map(|(subject, _)| *subject)
+        {
+            payload.extend(pending.remove(&subject));
+            *resume_at = if pending.is_empty() { Unbounded } else { Excluded(subject) };
         }
 
         if !pending.is_empty() || !presences.is_empty() {
@@ -225,10 +239,7 @@ impl Notifications {
             // The new node posts nothing until it has heard of another.
             self.posted.notify_one();
         }
-        for (queue, presence) in words.clone().filter_map(Presence::parse) {
-            workers.hint(queue, Message::Presence(sender, presence));
-        }
-        for item in words.filter_map(parse_item) {
+        for item in words.clone().filter_map(parse_item) {
             match item {
                 ("t", topic, head, hint) => workers.appended(topic, head, hint.and_then(parse_hint).map(Arc::new).as_ref()),
                 ("q", queue, stamp, entry) => {
@@ -237,6 +248,9 @@ impl Notifications {
                 }
                 _ => poll_now.notify_one(),
             }
+        }
+        for (queue, presence) in words.filter_map(Presence::parse) {
+            workers.hint(queue, Message::Presence(sender, presence));
         }
     }
 }
@@ -261,6 +275,19 @@ fn parse_hint(text: &str) -> Option<Hint> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn busy_queues_keep_out_neither_presences_nor_other_queues() {
+        let notifications = Notifications::new();
+        notifications.heard_peers.lock().insert(0, Instant::now());
+        notifications.post_presence(7, Presence::Withdrawn);
+        let mut sent = String::new();
+        for _ in 0..10 {
+            (0..20).for_each(|queue| notifications.post_entry(queue, Revision::default(), Some(&[0; 500])));
+            sent += &notifications.take_payload();
+        }
+        assert!(sent.contains(" -7 ") && sent.contains(" q:19:"));
+    }
 
     #[test]
     fn a_payload_has_the_hints_of_consecutive_chunks_and_stays_within_the_limit() {

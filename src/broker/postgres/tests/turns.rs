@@ -43,7 +43,7 @@ impl Cluster {
         cluster
     }
 
-    /// Waits until the other nodes have heard what one has posted, by posting for a queue that sorts last.
+    /// Waits until the other nodes have heard what one has posted, by posting for another queue.
     async fn flush(&self, sender: usize) {
         let mut inboxes = Vec::new();
         for (_, (rig, _)) in self.nodes.iter().enumerate().filter(|(index, _)| *index != sender) {
