@@ -18,6 +18,7 @@ use self::plan::{Exclusion, Needs, Piece, Plan, Surveyed};
 use super::{
     calls::Call,
     connection::{Param, unsigned},
+    database::Purpose,
     duty::Duty,
     journal::decode,
     log::{self, Directory, Tally},
@@ -79,7 +80,7 @@ async fn due_topics(node: &Node) -> Result<Vec<(i64, i64)>, EngineError> {
     }
     let before_ms = node.clock.now_ms().saturating_sub(min_age_ms).cast_signed();
     let sql = "SELECT * FROM landline.compactable($1, $2, $3)";
-    let rows = node.database.get().await?.query(sql, &[&min_bytes, &before_ms, &interval_ms]).await?;
+    let rows = node.database.get_for(Purpose::Cleanup).await?.query(sql, &[&min_bytes, &before_ms, &interval_ms]).await?;
     rows.iter().map(|row| Ok((row.try_get("id")?, row.try_get("progress")?))).collect()
 }
 
@@ -88,7 +89,11 @@ pub async fn compact(node: &Arc<Node>, topic: i64, progress: i64) -> Result<bool
     let Some(pass) = Pass::begin(node, topic).await? else { return Ok(false) };
     let result = async { pass.rewrite(&pass.needs().await?).await }.await;
     let began_at = (result == Ok(true)).then_some(progress);
-    node.database.get().await?.query("SELECT landline.end_compaction($1, $2, $3)", &[&topic, &pass.ticket, &began_at]).await?;
+    node.database
+        .get_for(Purpose::Cleanup)
+        .await?
+        .query("SELECT landline.end_compaction($1, $2, $3)", &[&topic, &pass.ticket, &began_at])
+        .await?;
     result
 }
 
@@ -104,7 +109,8 @@ pub struct Pass<'n> {
 
 impl<'n> Pass<'n> {
     pub async fn begin(node: &'n Arc<Node>, topic: i64) -> Result<Option<Self>, EngineError> {
-        let (connection, ticket, may_write) = (node.database.get().await?, rand::random::<i64>(), node.activation.is_active());
+        let (connection, ticket, may_write) =
+            (node.database.get_for(Purpose::Cleanup).await?, rand::random::<i64>(), node.activation.is_active());
         let cleanup_ms = node.clock.cleanup_ms(&connection).await?;
         // The database's clock has jumped, and reading a queue would expire its messages by the new time.
         if cleanup_ms + EXPIRY_GRACE_MS < node.clock.now_ms() {
@@ -127,7 +133,13 @@ impl<'n> Pass<'n> {
         }
         let sql = "SELECT id, name, EXISTS (SELECT FROM landline.last_exclusion(id, $2)) AS filtered
                    FROM landline.queues WHERE topic = $1 AND attached";
-        let queues = self.node.database.get().await?.query_tables(sql, &[&self.topic, &self.high.cast_signed()]).await?;
+        let queues = self
+            .node
+            .database
+            .get_for(Purpose::Cleanup)
+            .await?
+            .query_tables(sql, &[&self.topic, &self.high.cast_signed()])
+            .await?;
         let mut renewed_at = Instant::now();
         for row in queues {
             if renewed_at.elapsed() > TICKET_TIMEOUT / 4 {
@@ -150,7 +162,7 @@ impl<'n> Pass<'n> {
         }
         // A snapshot that is taken from now on holds nothing that its queue did not need above.
         let sql = "SELECT unacked FROM landline.snapshots WHERE topic = $1";
-        let snapshots = self.node.database.get().await?.query_tables(sql, &[&self.topic]).await?;
+        let snapshots = self.node.database.get_for(Purpose::Cleanup).await?.query_tables(sql, &[&self.topic]).await?;
         for row in snapshots {
             needs.certain.insert_all(&decode(row.try_get(0)?)?);
         }
@@ -163,7 +175,7 @@ impl<'n> Pass<'n> {
         candidates.insert_range(self.low..self.high);
         candidates.remove_all(&needs.certain);
         if !candidates.is_empty() {
-            candidates.remove_all(&log::gaps(&*self.node.database.get().await?, self.topic, self.low).await?);
+            candidates.remove_all(&log::gaps(&*self.node.database.get_for(Purpose::Cleanup).await?, self.topic, self.low).await?);
         }
         let (mut next, mut tries) = (candidates.next(0), 0);
         while let Some(position) = next {
@@ -183,7 +195,7 @@ impl<'n> Pass<'n> {
     }
 
     async fn survey(&self, position: u64, needs: &Needs) -> Result<Vec<Surveyed>, EngineError> {
-        let (connection, mut chunks) = (self.node.database.get().await?, Vec::new());
+        let (connection, mut chunks) = (self.node.database.get_for(Purpose::Cleanup).await?, Vec::new());
         let sql = "SELECT * FROM landline.survey($1, $2, $3)";
         for row in connection.query(sql, &[&self.topic, &position.cast_signed(), &self.high.cast_signed()]).await? {
             let ((directory, count), end) = (Directory::decode(row.try_get("directory")?)?, unsigned(&row, "end_pos")?);
@@ -251,7 +263,7 @@ impl<'n> Pass<'n> {
             &exclusions.4,
         ];
         let sql = "SELECT landline.compact($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, $20, $21)";
-        let written = self.node.database.get().await?.row(sql, &params).await?.try_get(0)?;
+        let written = self.node.database.get_for(Purpose::Cleanup).await?.row(sql, &params).await?.try_get(0)?;
         if written == Some(true) {
             add(&self.node.counters.compacted_bytes, plan.gain.cast_unsigned());
         }

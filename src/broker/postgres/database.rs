@@ -190,17 +190,19 @@ pub enum Purpose {
     Lookup,
     /// A write to the catalog. Writes take turns, so more connections would not speed them up.
     Change,
+    /// Trimming and compaction, whose writes take turns too.
+    Cleanup,
 }
 
 impl Purpose {
     /// In the order of declaration.
-    const ALL: [Self; 5] = [Self::Publish, Self::KeyedPublish, Self::Delivery, Self::Lookup, Self::Change];
+    const ALL: [Self; 6] = [Self::Publish, Self::KeyedPublish, Self::Delivery, Self::Lookup, Self::Change, Self::Cleanup];
 
     fn max_connections(self, pool_size: usize) -> usize {
         let share = match self {
             Self::Publish | Self::KeyedPublish | Self::Delivery => pool_size * 3 / 4,
             Self::Lookup => pool_size / 2,
-            Self::Change => pool_size / 8,
+            Self::Change | Self::Cleanup => pool_size / 8,
         };
         share.max(1)
     }

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{connection::Connection, duty::Duty, node::Node};
+use super::{connection::Connection, database::Purpose, duty::Duty, node::Node};
 use crate::broker::EngineError;
 
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
@@ -45,18 +45,15 @@ pub async fn run(node: Arc<Node>) {
         let result = if urgent || (is_due && (duty.claim(&node.notifications) || node.usage.is_nearly_full())) {
             trimmed_at = Instant::now();
             trimmed_state = (commits, stored_bytes);
-            if small_topics_due <= trimmed_at || node.usage.is_nearly_full() {
-                let result = round(&node).await;
-                if result.as_ref().is_ok_and(|pause| !pause.is_zero()) {
-                    small_topics_due = trimmed_at + (trimmed_at.elapsed() * SMALL_TOPICS_FACTOR).min(MAX_SMALL_TOPICS_INTERVAL);
-                }
-                result
-            } else {
-                trim(&node, SMALL_TOPIC_BYTES).await
+            let includes_small = small_topics_due <= trimmed_at || node.usage.is_nearly_full();
+            let result = trim(&node, if includes_small { 0 } else { SMALL_TOPIC_BYTES }).await;
+            if includes_small && result.as_ref().is_ok_and(|round| !round.was_blocked) {
+                small_topics_due = trimmed_at + (trimmed_at.elapsed() * SMALL_TOPICS_FACTOR).min(MAX_SMALL_TOPICS_INTERVAL);
             }
+            result.map(|round| round.pause)
         } else if node.usage.limit.is_some() || node.notifications.is_leader() || measured_at.elapsed() >= MAX_INTERVAL {
             measured_at = Instant::now();
-            async { measure(&node, &*node.database.get().await?).await }.await
+            async { measure(&node, &*node.database.get_for(Purpose::Cleanup).await?).await }.await
         } else {
             Ok(pause)
         };
@@ -73,21 +70,37 @@ pub async fn run(node: Arc<Node>) {
 
 /// Returns the pause before the next round.
 pub async fn round(node: &Node) -> Result<Duration, EngineError> {
-    trim(node, 0).await
+    Ok(trim(node, 0).await?.pause)
+}
+
+struct Round {
+    pause: Duration,
+    /// A lock was busy, so some topics were not visited.
+    was_blocked: bool,
 }
 
 /// A round for the topics that store at least `min_bytes`.
-async fn trim(node: &Node, min_bytes: i64) -> Result<Duration, EngineError> {
-    let connection = node.database.get().await?;
+async fn trim(node: &Node, min_bytes: i64) -> Result<Round, EngineError> {
+    let connection = node.database.get_for(Purpose::Cleanup).await?;
     let at_ms = node.clock.cleanup_ms(&connection).await?.saturating_sub(EXPIRY_GRACE_MS).cast_signed();
     let topics: Vec<i64> = connection.row("SELECT landline.trimmable($1, $2)", &[&at_ms, &min_bytes]).await?.try_get(0)?;
+    // Compaction shares the connection, and gets it between batches.
+    drop(connection);
+
     let mut more = false;
+    let mut was_blocked = false;
     // A call without topics still removes what deleted queues have left.
     for batch in topics.chunks(TRIM_TOPICS).map(<[i64]>::to_vec).chain(topics.is_empty().then(Vec::new)) {
+        let connection = node.database.get_for(Purpose::Cleanup).await?;
         let row = connection.row("SELECT landline.trim_topics($1, $2, $3)", &[&batch, &at_ms, &TRIM_BYTES]).await?;
-        let Some(is_unfinished) = row.try_get::<_, Option<bool>>(0)? else { break };
+        let Some(is_unfinished) = row.try_get::<_, Option<bool>>(0)? else {
+            was_blocked = true;
+            break;
+        };
         more |= is_unfinished;
     }
+
+    let connection = node.database.get_for(Purpose::Cleanup).await?;
     // A lock on the keys must not keep the space that was just freed from being noticed.
     let sql = "SELECT landline.expire_keys($1, $2) FROM landline.limit_lock_waits('250ms')";
     let more = match connection.row(sql, &[&at_ms, &EXPIRED_KEYS]).await {
@@ -97,7 +110,7 @@ async fn trim(node: &Node, min_bytes: i64) -> Result<Duration, EngineError> {
     };
     connection.script("SELECT landline.maintain_outbox_floor()").await?;
     let pause = measure(node, &connection).await?;
-    Ok(if more { Duration::ZERO } else { pause })
+    Ok(Round { pause: if more { Duration::ZERO } else { pause }, was_blocked })
 }
 
 /// Measures the space in use, and returns the pause before the next round.
@@ -110,5 +123,10 @@ async fn measure(node: &Node, connection: &Connection) -> Result<Duration, Engin
 async fn report_streams(node: &Node, now_ms: u64) -> Result<(), EngineError> {
     let sql = "UPDATE landline.queues SET streaming_ms = $2
                WHERE id IN (SELECT id FROM landline.queues WHERE id = ANY ($1) FOR UPDATE SKIP LOCKED)";
-    node.database.get().await?.query_tables(sql, &[&node.workers.with_sessions(), &now_ms.cast_signed()]).await.map(drop)
+    node.database
+        .get_for(Purpose::Cleanup)
+        .await?
+        .query_tables(sql, &[&node.workers.with_sessions(), &now_ms.cast_signed()])
+        .await
+        .map(drop)
 }

@@ -560,7 +560,8 @@ BEGIN
     UPDATE landline.queues SET attached = false WHERE id = q RETURNING topic INTO t;
     IF NOT FOUND THEN RETURN false; END IF;
     PERFORM landline.reroute(t);
-    INSERT INTO landline.retired_queues VALUES (q) ON CONFLICT DO NOTHING;
+    -- A conflicting insert would wait for a trim that is waiting for the caller.
+    INSERT INTO landline.retired_queues SELECT q WHERE NOT EXISTS (SELECT FROM landline.retired_queues WHERE id = q);
     RETURN true;
 END $$;
 
@@ -1172,6 +1173,7 @@ BEGIN
 END $$;
 
 -- Takes the trim lock, or raises lock_not_available. Seeks and catalog writes queue behind a waiter, so it waits in short spells.
+-- The last is longer, because overlapping seeks would otherwise keep it out.
 CREATE FUNCTION landline.take_trim_lock() RETURNS void LANGUAGE plpgsql SET lock_timeout = '30ms' AS $$
 BEGIN
     FOR attempt IN 1 .. 8 LOOP
@@ -1182,7 +1184,8 @@ BEGIN
             CONTINUE;
         END;
     END LOOP;
-    RAISE lock_not_available;
+    PERFORM set_config('lock_timeout', '250ms', true);
+    PERFORM pg_advisory_xact_lock(landline.lock_key('trim', 0));
 END $$;
 
 -- Trims some topics. Returns whether `budget` was used up, or NULL if a lock was busy and nothing was done.
