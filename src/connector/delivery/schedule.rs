@@ -65,6 +65,7 @@ impl Channel {
         let now_ms = batch.deadline_at_ms().unwrap_or_default().saturating_sub(lease_ms);
         let mut runs: HashMap<u64, Run> = HashMap::new();
         let mut key_delay_ms = 0;
+        let mut longest_wait_ms = 0;
         let mut verdicts = Vec::with_capacity(batch.messages.len());
         for leased in &batch.messages {
             let timing = timetable.timing_of_stored(&leased.message, now_ms);
@@ -91,6 +92,7 @@ impl Channel {
                     _ => Verdict::Release,
                 });
                 run.waiting += 1;
+                longest_wait_ms = longest_wait_ms.max(timing.due_ms - timing.published_ms);
             }
         }
         self.line_limit.adapt(&runs);
@@ -106,6 +108,9 @@ impl Channel {
             decided.verdicts.record_version = entry.lease_version();
             decided.write().await;
             Box::pin(resources.align_retention_once(entry)).await;
+        }
+        if longest_wait_ms > entry.subscription.message_retention_ms {
+            Box::pin(resources.guard_retention_once(entry)).await;
         }
         Ok(count)
     }

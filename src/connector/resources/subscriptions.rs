@@ -23,6 +23,7 @@ mod delay;
 pub(crate) mod export;
 mod fields;
 mod labels;
+mod retention_guard;
 
 use export::{Described, Rejection, Stored};
 use fields::{FIELDS, PATHS};
@@ -160,7 +161,7 @@ impl Resources {
     }
 
     pub(in crate::connector) async fn read_subscription(&self, name: &SubscriptionName) -> Result<(Subscription, u64), Error> {
-        self.catalog.read(Kind::Subscription, name.as_str()).await?.ok_or_else(|| Error::not_found(name))
+        self.read_stored(name).await.map(|(stored, version)| (stored.subscription, version))
     }
 
     /// Like [`read_subscription`](Self::read_subscription), with the export.

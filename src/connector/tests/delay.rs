@@ -9,6 +9,7 @@ use super::*;
 use crate::{
     broker::{Change, Effect, Expect, Kind, Listing, QueueConfig},
     connector::{SeekBy, SeekTo, SubscriptionEntry, delivery::backlog::Backlog, queue_config, record},
+    model::Subscription,
 };
 
 const HOUR_MS: u64 = 3_600_000;
@@ -43,6 +44,7 @@ use on_every_broker;
 on_every_broker!(
     a_message_that_waited_behind_its_key_gets_its_whole_retention,
     a_queue_of_release_0_4_gets_the_rule_and_a_removed_label_ends_it,
+    an_update_by_release_0_4_keeps_scheduled_messages,
     scheduled_messages_behind_a_large_backlog_are_counted,
     a_purge_counts_the_scheduled_messages_that_it_removes,
 );
@@ -146,6 +148,24 @@ impl Site {
         numbers
     }
 
+    /// Updates the subscription as release 0.4.0 does, and returns the retention period that it finds.
+    async fn update_as_release_0_4(&self, update: impl FnOnce(&mut Subscription)) -> u64 {
+        let broker = self.node().engine();
+        let stored = broker.get(Kind::Subscription, self.name().as_str()).await.unwrap().unwrap();
+        let mut subscription: Subscription = record::decode(&stored).unwrap();
+        let found_ms = subscription.message_retention_ms;
+        update(&mut subscription);
+
+        let retention_ms = subscription.message_retention_ms + HOUR_MS;
+        let effect = Effect::OpenQueue(QueueConfig { retention_ms, ..queue_config(&record::decode(&stored).unwrap()) });
+        let body = Some(record::encode(&subscription).unwrap());
+        let change =
+            Change { kind: Kind::Subscription, name: stored.name, expect: Expect::Version(stored.version), body, effect };
+        let change = record::preserve_unknown_fields::<Subscription>(broker.as_ref(), change).await.unwrap();
+        broker.change_and_wake(change).await.unwrap();
+        found_ms
+    }
+
     async fn backlog(&self) -> Backlog {
         self.node().delivery.count_backlog(&self.entry().await).await.unwrap()
     }
@@ -172,13 +192,7 @@ async fn a_message_that_waited_behind_its_key_gets_its_whole_retention(site: &mu
 
 async fn a_queue_of_release_0_4_gets_the_rule_and_a_removed_label_ends_it(site: &mut Site) {
     site.create().await;
-    let broker = site.node().engine();
-    let stored = broker.get(Kind::Subscription, site.name().as_str()).await.unwrap().unwrap();
-    let config = QueueConfig { retention_ms: 7 * DAY_MS + HOUR_MS, ..queue_config(&record::decode(&stored).unwrap()) };
-    let queue = config.queue.clone();
-    let expect = Expect::Version(stored.version);
-    let effect = Effect::OpenQueue(config);
-    broker.change(Change { kind: Kind::Subscription, name: stored.name, expect, body: Some(stored.body), effect }).await.unwrap();
+    assert_eq!(site.update_as_release_0_4(|_| {}).await, 7 * DAY_MS);
 
     site.publish([0, 1].map(|number| timed(number, "", &[("due", START_MS + 30 * DAY_MS)]))).await;
     assert!(site.consume(2).await.is_empty());
@@ -190,9 +204,52 @@ async fn a_queue_of_release_0_4_gets_the_rule_and_a_removed_label_ends_it(site: 
     assert_eq!(site.consume(1).await.len(), 1);
 
     site.pass(1).await;
-    let found = broker.schedule_stats(&queue, Listing::Nothing).await.unwrap();
+    let found = site.node().engine().schedule_stats(&site.entry().await.queue, Listing::Nothing).await.unwrap();
     assert_eq!(found.stats.undelivered_messages, 0);
     assert_eq!(found.retention_ms, Some(7 * DAY_MS));
+}
+
+async fn an_update_by_release_0_4_keeps_scheduled_messages(site: &mut Site) {
+    for cause in ["deferred", "aged", "shortened", "short"] {
+        site.id = cause.into();
+        let retention_ms = if cause == "short" { 600_000 } else { DAY_MS };
+        let draft = |ms| SubscriptionDraft { message_retention: Some(Span::from_ms(ms)), ..site.draft() };
+        site.node().create_topic(topic_draft(cause)).await.unwrap();
+        site.node().create_subscription(draft(if cause == "shortened" { 31 * DAY_MS } else { retention_ms })).await.unwrap();
+        site.publish([0, 1].map(|number| timed(number, "", &[("due", site.now_ms() + 30 * DAY_MS)]))).await;
+        match cause {
+            "deferred" => assert!(site.consume(2).await.is_empty()),
+            "aged" => site.pass(DAY_MS - HOUR_MS / 3).await,
+            _ => _ = site.node().update_subscription(draft(retention_ms), &mask(&["message_retention_duration"])).await.unwrap(),
+        }
+
+        site.clock.fetch_add(20 * DAY_MS, Ordering::AcqRel);
+        site.update_as_release_0_4(|subscription| subscription.ack_deadline_seconds = 20).await;
+        assert_eq!(site.backlog().await.scheduled, 2, "{cause}");
+        assert_eq!(site.entry().await.subscription.message_retention_ms, retention_ms);
+
+        site.update_as_release_0_4(|subscription| subscription.labels.clear()).await;
+        site.pass(0).await;
+        site.pass(retention_ms - 1).await;
+        assert_eq!(site.consume(1).await.len(), 1, "{cause}");
+
+        site.pass(1).await;
+        assert_eq!(site.backlog().await.stats.undelivered_messages, 0, "{cause}");
+        assert_eq!(site.update_as_release_0_4(|_| {}).await, retention_ms);
+    }
+}
+
+#[tokio::test]
+async fn release_0_4_can_change_a_guarded_retention_period() {
+    let site = Site::embedded().await;
+    site.create().await;
+    site.publish([timed(0, "", &[("due", START_MS + 30 * DAY_MS)])]).await;
+    assert!(site.consume(1).await.is_empty());
+
+    site.update_as_release_0_4(|subscription| subscription.message_retention_ms = DAY_MS).await;
+    site.pass(0).await;
+    assert_eq!(site.entry().await.subscription.message_retention_ms, DAY_MS);
+    assert_eq!(site.update_as_release_0_4(|_| {}).await, 732 * DAY_MS);
 }
 
 async fn scheduled_messages_behind_a_large_backlog_are_counted(site: &mut Site) {

@@ -12,6 +12,8 @@ use crate::model::{EncodedMessage, Subscription};
 pub const MAX_DELAY_MS: u64 = 366 * 86_400_000;
 /// The least that a [`KeyDelay`] has to spare.
 const MIN_KEY_DELAY_MS: u64 = 60_000;
+/// Stands for the time of a release until a node records one.
+const UNDATED: u64 = u64::MAX;
 
 /// What a subscription's record remembers, because its messages do not show it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,9 +46,18 @@ impl DelayHistory {
         self.released_ms.insert(delay.attribute, now_ms);
     }
 
+    /// The same for a change by release 0.4.0, which records no time.
+    pub fn release_undated(&mut self, delay: Delay) {
+        self.release(delay, UNDATED);
+    }
+
+    pub fn date_releases(&mut self, now_ms: u64) {
+        self.released_ms.values_mut().filter(|ms| **ms == UNDATED).for_each(|ms| *ms = now_ms);
+    }
+
     /// Forgets what concerns only expired messages.
     pub fn expire(&mut self, subscription: &Subscription, now_ms: u64) {
-        self.released_ms.retain(|_, released_ms| *released_ms + subscription.message_retention_ms > now_ms);
+        self.released_ms.retain(|_, released_ms| released_ms.saturating_add(subscription.message_retention_ms) > now_ms);
         let is_delayed = Timetable::of(subscription, self).is_some();
         self.key_delays.retain(|known| is_delayed && known.until_ms + subscription.message_retention_ms > now_ms);
     }

@@ -18,6 +18,10 @@ impl Resources {
     /// Writes an update, which releases the scheduled messages if it removes or changes their label. Returns false when another
     /// change came first.
     pub(super) async fn write_update(&self, before: &Stored, next: &mut Stored, version: u64) -> Result<bool, Error> {
+        if next.subscription.message_retention_ms < before.subscription.message_retention_ms {
+            next.guard_retention();
+        }
+
         let delay = Controls::of(&next.subscription.labels).delay;
         let ended = Controls::of(&before.subscription.labels).delay.filter(|former| Some(former) != delay.as_ref());
         let Some(ended) = ended.filter(|_| !next.subscription.detached) else { return self.write(next, version).await };
@@ -33,15 +37,28 @@ impl Resources {
         delay_ms: u64,
         now_ms: u64,
     ) -> Result<(), Error> {
+        self.amend(name, |next| {
+            let is_new = !next.delay_history.covers_key_delay(delay_ms, now_ms);
+            next.delay_history.cover_key_delay(delay_ms, now_ms, next.subscription.message_retention_ms);
+            is_new
+        })
+        .await
+    }
+
+    /// Call this when a message waits for longer than the retention period. After a failure, the next call or the janitor tries again.
+    pub(in crate::connector) async fn guard_retention_once(&self, entry: &SubscriptionEntry) {
+        let name = &entry.subscription.name;
+        if let Err(error) = entry.retention_guarded.get_or_try_init(|| self.amend(name, Stored::guard_retention)).await {
+            tracing::debug!(subscription = %name, %error, "cannot guard the retention period against release 0.4.0");
+        }
+    }
+
+    /// Changes a record in a way that does not concern the engine. `change` returns whether there is anything to write.
+    async fn amend(&self, name: &SubscriptionName, change: impl Fn(&mut Stored) -> bool) -> Result<(), Error> {
         let mut retries = RetryBudget::default();
         loop {
             let (mut next, version) = self.read_stored(name).await?;
-            if next.delay_history.covers_key_delay(delay_ms, now_ms) {
-                return Ok(());
-            }
-
-            next.delay_history.cover_key_delay(delay_ms, now_ms, next.subscription.message_retention_ms);
-            if self.write_with(&next, version, Effect::None).await? {
+            if !change(&mut next) || self.write_with(&next, version, Effect::None).await? {
                 return Ok(());
             }
             retries.spend().await?;
@@ -51,12 +68,17 @@ impl Resources {
     /// Hands retention back to the engine once the released messages have expired, and takes it over from a queue that release 0.4.0
     /// has configured. A concurrent change leaves that to the next call.
     pub(in crate::connector) async fn align_retention(&self, stored: &Stored, version: u64) -> Result<(), Error> {
+        let now_ms = self.broker.now_ms();
         let mut next = stored.clone();
+        next.delay_history.date_releases(now_ms);
         next.delay_history.expire(&stored.subscription, self.broker.cleanup_ms().await?);
 
         let wanted = config(&next);
         let found = self.broker.schedule_stats(&wanted.queue, Listing::Nothing).await?;
-        if next.delay_history != stored.delay_history || found.retention_ms.is_some_and(|ms| ms != wanted.retention_ms) {
+        let age_ms = found.stats.oldest_unacked_ms.map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms));
+        let is_newly_guarded = next.needs_guard(age_ms) && next.guard_retention();
+        let is_misaligned = found.retention_ms.is_some_and(|ms| ms != wanted.retention_ms);
+        if is_newly_guarded || is_misaligned || next.delay_history != stored.delay_history {
             self.write(&next, version).await?;
         }
         Ok(())

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::SubscriptionView;
+use super::{SubscriptionView, retention_guard::RetentionGuard};
 use crate::{
     connector::{
         Error,
@@ -28,6 +28,7 @@ const CLOUD_STORAGE: &str = "cloud_storage_config";
 /// A subscription's record. The public [`Subscription`] cannot gain a field, so the export is stored beside its fields, where
 /// release 0.2.0 preserves it as an unknown one.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub(crate) struct Stored {
     #[serde(flatten)]
     pub subscription: Subscription,
@@ -37,11 +38,20 @@ pub(crate) struct Stored {
     pub exact_durations: ExactDurations,
     #[serde(default, skip_serializing_if = "DelayHistory::is_empty")]
     pub delay_history: DelayHistory,
+    /// With it, the record has the right retention period only if it is decoded as this type.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retention_guard: Option<RetentionGuard>,
 }
 
 impl Stored {
     pub fn new(subscription: Subscription, export: Export) -> Self {
-        Self { subscription, export, exact_durations: ExactDurations::default(), delay_history: DelayHistory::default() }
+        Self {
+            subscription,
+            export,
+            exact_durations: ExactDurations::default(),
+            delay_history: DelayHistory::default(),
+            retention_guard: None,
+        }
     }
 
     pub fn timetable(&self) -> Option<Timetable> {
