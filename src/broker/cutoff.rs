@@ -1,6 +1,7 @@
 //! Divides a queue's messages at a time, where a message can count as later than it was published.
 //!
 //! No index has those times. An engine therefore reads the messages that were published before the cutoff, and asks about each.
+//! It need not read those that wait for their time, or behind one that does.
 
 use std::collections::HashMap;
 
@@ -8,7 +9,7 @@ use bytes::Bytes;
 
 use crate::model::EncodedMessage;
 
-/// The time that counts for a message, given its publish time and whether it is unacknowledged. Only a replay tells that.
+/// The time that counts for a message, given its publish time and whether it is unacknowledged.
 type TimeOf = dyn Fn(&EncodedMessage, u64, bool) -> u64 + Send + Sync;
 
 /// What a cutoff is for, which decides the messages that it applies to.
@@ -35,6 +36,11 @@ impl Cutoff {
         time_of: impl Fn(&EncodedMessage, u64, bool) -> u64 + Send + Sync + 'static,
     ) -> Self {
         Self { time_ms, time_of: Box::new(time_of), is_ordered, first_spared: HashMap::new() }
+    }
+
+    /// Spares a message of a deferred ordering key without reading it, and so the key's later messages too.
+    pub(super) fn spare_waiting(&mut self, key: u64, rank: u64) {
+        self.first_spared.entry(key).and_modify(|first| *first = rank.min(*first)).or_insert(rank);
     }
 
     /// Whether a message counts as being from the cutoff or later, or follows such a message of its ordering key. `rank` grows in

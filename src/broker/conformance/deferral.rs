@@ -24,6 +24,7 @@ super::conformance_tests!(
     waking_offers_the_deferred_messages_and_leaves_backoffs,
     a_replay_keeps_the_earlier_messages_that_its_cutoff_spares,
     expiry_removes_what_its_cutoff_does_not_spare_wherever_it_is,
+    expiry_does_not_read_a_deferred_key_and_spares_its_later_messages,
     a_lease_takes_a_limited_part_of_each_line,
     many_keys_with_one_time_all_return,
     many_deferred_messages_survive_a_replay_and_repeated_waking,
@@ -345,6 +346,26 @@ async fn expiry_removes_what_its_cutoff_does_not_spare_wherever_it_is() {
         assert_eq!(drain(&rig, &queue).await, spared[1..]);
         rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
         assert_eq!(drain(&rig, &queue).await, spared);
+    }
+}
+
+async fn expiry_does_not_read_a_deferred_key_and_spares_its_later_messages() {
+    for length in [1, 20] {
+        let mut rig = Rig::new().await;
+        let config = QueueConfig { ordered: true, retain_acked: true, ..rig.config(1) };
+        let queue = rig.queue(1, |c| *c = config).await;
+        rig.publish_keyed(&[("acked", "k")]).await;
+        drain(&rig, &queue).await;
+        rig.publish_keyed(&vec![("waiting", "k"); length]).await;
+        defer(&rig, &queue, &rig.pull(&queue, 20).await, HOUR_MS).await;
+        rig.publish_keyed(&[("behind", "k"), ("other", "l")]).await;
+        rig.pass(1000);
+
+        let cutoff = Cutoff::new(rig.now_ms(), true, |message, published_ms, is_unacked| {
+            assert_eq!(message.data(), if is_unacked { b"other" } else { b"acked" });
+            published_ms
+        });
+        assert_eq!(rig.broker.find_expired(&queue, cutoff).await.unwrap().len(), 2);
     }
 }
 

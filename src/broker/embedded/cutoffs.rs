@@ -76,11 +76,12 @@ impl Shared {
         'pages: while let Some(first) = candidates.next(from) {
             from = (first + 1).next_multiple_of(BLOCK);
             let sequences = candidates.iter_from(first).take_while(|sequence| *sequence < from);
-            let page = self.view(queue, Need::Entries(&[first]), |_, log| page_of(sequences, log))?;
+            let page = self.view(queue, Need::Entries(&[first]), |q, log| page_of(sequences, q, log, cutoff.time_ms))?;
+            page.waiting.into_iter().for_each(|(key, sequence)| cutoff.spare_waiting(key, sequence));
+            from = page.next.unwrap_or(from);
 
-            let earlier: Vec<_> = page.iter().take_while(|(_, entry)| entry.published_ms < cutoff.time_ms).collect();
-            let locations: Vec<Location> = earlier.iter().map(|(_, entry)| entry.location).collect();
-            for ((sequence, entry), message) in earlier.iter().zip(self.log.read_each(&locations).await?) {
+            let locations: Vec<Location> = page.entries.iter().map(|(_, entry)| entry.location).collect();
+            for ((sequence, entry), message) in page.entries.iter().zip(self.log.read_each(&locations).await?) {
                 // Compaction may just have moved the message. Otherwise it is corrupt, and is left to delivery.
                 if message.is_none() && unreadable.replace(entry.location) != Some(entry.location) {
                     from = *sequence;
@@ -91,10 +92,9 @@ impl Shared {
                 {
                     cut.insert(*sequence);
                 }
-                from = sequence + 1;
             }
 
-            if earlier.len() < page.len() {
+            if page.is_last {
                 break;
             }
             tokio::task::yield_now().await;
@@ -121,16 +121,36 @@ impl Shared {
     }
 }
 
-/// The entries of as many stored messages as one read takes.
-fn page_of(sequences: impl Iterator<Item = u64>, log: &TopicLog) -> Vec<(u64, Entry)> {
-    let mut page = Vec::new();
+/// As many stored messages from before a cutoff as one read takes.
+#[derive(Default)]
+struct Page {
+    entries: Vec<(u64, Entry)>,
+    /// The keys and sequences of the messages that wait, and are not read.
+    waiting: Vec<(u64, u64)>,
+    /// Where to continue, if the page is full.
+    next: Option<u64>,
+    is_last: bool,
+}
+
+fn page_of(sequences: impl Iterator<Item = u64>, queue: &Queue, log: &TopicLog, before_ms: u64) -> Page {
+    let mut page = Page::default();
     let mut bytes = 0;
     for sequence in sequences.take_while(|sequence| *sequence < log.visible_end) {
         let Some(entry) = log.entry(sequence).filter(|entry| entry.is_there()) else { continue };
-        page.push((sequence, *entry));
+        if entry.published_ms >= before_ms {
+            return Page { is_last: true, ..page };
+        }
+
+        let key = log.key(sequence);
+        if queue.waits_at(key, sequence) {
+            page.waiting.push((key, sequence));
+            continue;
+        }
+
+        page.entries.push((sequence, *entry));
         bytes += u64::from(entry.location.length);
         if bytes >= READ_BYTES {
-            break;
+            return Page { next: Some(sequence + 1), ..page };
         }
     }
     page

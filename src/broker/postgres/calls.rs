@@ -79,6 +79,8 @@ pub struct Earlier {
     pub topic: i64,
     pub positions: SeqSet,
     pub unacked: SeqSet,
+    /// The keys and positions of the messages that wait in the lines of deferred keys.
+    pub waiting: Vec<(u64, u64)>,
 }
 
 pub enum Call {

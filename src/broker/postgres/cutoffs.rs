@@ -21,8 +21,15 @@ impl Node {
         reach: Reach,
         mut cutoff: Cutoff,
     ) -> Result<SeqSet, EngineError> {
-        let Earlier { topic, positions: mut cut, unacked } =
+        let Earlier { topic, positions: mut cut, unacked, waiting } =
             self.call(queue, |reply| Call::Before(cutoff.time_ms, reach, reply)).await?;
+        for (key, position) in waiting {
+            if cut.remove(position) {
+                cutoff.spare_waiting(key, position);
+            }
+            tokio::task::consume_budget().await;
+        }
+
         let mut from = 0;
         while cut.next(from).is_some() {
             let positions = cut.iter_from(from).take(POSITIONS_PER_QUERY).map(u64::cast_signed).collect();

@@ -73,6 +73,16 @@ impl Queue {
         self.keys.deferred.contains(&key) || self.keys.sleeping.until_ms(key).is_some_and(|until_ms| until_ms > 0)
     }
 
+    /// Whether a key waits for the time of this message or of an earlier one.
+    pub fn waits_at(&self, key: u64, sequence: u64) -> bool {
+        self.keys.deferred_at(key).is_some_and(|first| first <= sequence)
+    }
+
+    /// The keys and sequences of such messages, as far as they are in their keys' lines.
+    pub fn deferred_lines(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
+        self.keys.deferred_lines()
+    }
+
     /// Whether a key is in the compact form of deferred keys.
     pub fn is_key_sleeping(&self, key: u64) -> bool {
         self.keys.sleeping.until_ms(key).is_some()

@@ -64,7 +64,9 @@ impl Step<'_> {
         positions.remove_range(0..self.log.locate(0).await?);
         positions.remove_range(self.log.locate(time_ms).await?..END);
         positions.remove_all(&self.replica.state.backlog.spill.schedule.waiting_set());
-        Ok(Earlier { topic: self.log.topic, positions, unacked: self.replica.unacked() })
+
+        let waiting = if positions.is_empty() { Vec::new() } else { self.replica.window.deferred_lines().collect() };
+        Ok(Earlier { topic: self.log.topic, positions, unacked: self.replica.unacked(), waiting })
     }
 
     /// Removes messages wherever they are, and from those that a seek can return to.

@@ -126,6 +126,11 @@ impl Window {
         sequences.iter_from(0).filter_map(|sequence| Some(self.address(sequence)?.position))
     }
 
+    /// The key and the position of each message in the line of a deferred key.
+    pub fn deferred_lines(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.queue.deferred_lines().filter_map(|(key, sequence)| Some((key, self.address(sequence)?.position)))
+    }
+
     /// Removes the messages at some positions.
     pub fn discard(&mut self, positions: &SeqSet) {
         let is_named = |sequence: &u64| self.address(*sequence).is_some_and(|address| positions.contains(address.position));

@@ -21,6 +21,21 @@ impl Keys {
         }
     }
 
+    /// The message for whose time a key waits.
+    pub fn deferred_at(&self, key: u64) -> Option<u64> {
+        if self.deferred.contains(&key) {
+            return self.keys.get(&key)?.line.front().copied();
+        }
+        self.sleeping.waiting_messages(key..=key).next().map(|(_, sequence)| sequence)
+    }
+
+    /// The key and the sequence of each message in the line of a deferred key, without the overflows.
+    pub fn deferred_lines(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
+        let states = self.deferred.iter().filter_map(|key| self.keys.get_key_value(key));
+        let lines = states.flat_map(|(key, state)| state.line.iter().map(|sequence| (*key, *sequence)));
+        lines.chain(self.sleeping.waiting_messages(0..=u64::MAX))
+    }
+
     /// Roughly the messages in the lines of deferred keys.
     pub fn deferred_messages(&self) -> u64 {
         let states = self.deferred.iter().filter_map(|key| self.keys.get(key));

@@ -3,7 +3,10 @@
 //! Such a key is *roused*, which gives it its full state back, before anything changes it. When its time comes it is only marked
 //! as woken, because a million keys may have the same time.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+};
 
 use super::{Key, Keys, NOBODY, Queue};
 
@@ -71,6 +74,12 @@ impl Sleeping {
 
     pub fn line(&self, key: u64) -> impl Iterator<Item = u64> + '_ {
         self.messages.range((key, 0)..=(key, u64::MAX)).map(|((_, sequence), _)| *sequence)
+    }
+
+    /// The key and the sequence of each message of these keys that has not woken.
+    pub fn waiting_messages(&self, keys: RangeInclusive<u64>) -> impl Iterator<Item = (u64, u64)> + '_ {
+        let messages = self.messages.range((*keys.start(), 0)..=(*keys.end(), u64::MAX));
+        messages.filter(|(_, until_ms)| **until_ms != WOKEN).map(|(message, _)| *message)
     }
 
     pub fn woken_messages(&self) -> impl Iterator<Item = u64> + '_ {

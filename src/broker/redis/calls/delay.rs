@@ -95,7 +95,16 @@ response! {
         /// Whether the queue holds any of its messages, or a seek or a snapshot is reading it.
         pub is_needed: bool,
         /// Those that it holds, except the deferred ones without a key.
-        pub indexes: Vec<u64>,
+        pub messages: Vec<HeldMessage>,
+    }
+}
+
+response! {
+    pub struct HeldMessage {
+        pub index: u64,
+        pub is_unacked: bool,
+        /// Its ordering key, if that is deferred and has the message in its line.
+        pub waiting_key: Option<KeyHash>,
     }
 }
 

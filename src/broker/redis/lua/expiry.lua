@@ -5,6 +5,7 @@ local text_of = require('common').text_of
 local key_for = require('keys')
 local respond = require('notify').respond
 local write_back = require('notify').write_back
+local get_key = require('ordering').get_key
 local keys_settled = require('ordering').keys_settled
 local leave_line = require('ordering').leave_line
 local standings = require('peek').standings
@@ -51,8 +52,15 @@ local function freshness(q, e)
     return function(index) return index >= first and not (mask and has(mask, index)) end
 end
 
--- The indexes of an entry's unacknowledged and retained messages, without the deferred ones that have no key, and whether the
--- queue, a seek or a snapshot needs the entry at all.
+-- The key of a message that is in its line, or false unless the key waits for a delivery time.
+local function waiting_key(q, chunk, index)
+    local k = key_of(q, chunk, index)
+    local key = k and get_key(q, k)
+    return key and key.deferred and key.blocked > q.now and k or false
+end
+
+-- An entry's unacknowledged and retained messages, without the deferred ones that have no key, and whether the queue, a seek or a
+-- snapshot needs the entry at all.
 local function held_of(q, e)
     local chunk = get_chunk(q, e.c)
     local known = chunk and standings(q, e.c, chunk) or {}
@@ -65,7 +73,12 @@ local function held_of(q, e)
         local state = known[index]
         local is_deferred = state and state[1] == 'D' and state[2] > q.now and state[3] == 0
         local is_retained = retains and not (gone and has(gone, index))
-        if (state or is_fresh(index) or is_retained) and not is_deferred then held[#held + 1] = index end
+        local is_unacked = state ~= nil or is_fresh(index)
+        if (is_unacked or is_retained) and not is_deferred then
+            held[#held + 1] = index
+            held[#held + 1] = is_unacked
+            held[#held + 1] = state ~= nil and state[1] == 'N' and waiting_key(q, chunk, index)
+        end
     end
     return held, #held > 0 or chunk ~= nil or e.c < q.pinned
 end

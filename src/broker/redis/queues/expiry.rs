@@ -30,29 +30,41 @@ impl Queues {
             }
 
             let mut entries = Vec::new();
+            let mut reads = Vec::new();
             let mut bytes = 0;
             for held in page {
                 let (_, entry) = Entry::read(&held.row, true)?;
                 from = entry.sequence + u64::from(entry.count);
                 if !held.is_needed {
                     expired.insert_range(entry.sequence..from);
-                } else if !held.indexes.is_empty() {
-                    bytes += u64::from(entry.bytes);
-                    entries.push((entry, held.indexes));
+                } else {
+                    let must_read = held.messages.iter().any(|message| message.waiting_key.is_none());
+                    if must_read {
+                        bytes += u64::from(entry.bytes);
+                        reads.push(cmd("GET").arg(entry.payload_key(&queue.key)).clone());
+                    }
+                    entries.push((entry, held.messages, must_read));
                 }
                 if bytes >= READ_BYTES {
                     break;
                 }
             }
 
-            let reads = entries.iter().map(|(entry, _)| cmd("GET").arg(entry.payload_key(&queue.key)).clone()).collect();
             let payloads: Vec<Option<Bytes>> = self.executor.query_all(&queue.key, reads).await?;
-            for ((entry, indexes), payload) in entries.into_iter().zip(payloads) {
-                let Some(payload) = payload else { continue };
-                let chunk = Chunk::read(&entry, payload)?;
-                let cut =
-                    indexes.into_iter().filter(|index| chunk.spared_id(&entry, *index as u16, false, &mut cutoff).is_none());
-                cut.for_each(|index| expired.insert(entry.sequence + index));
+            let mut payloads = payloads.into_iter();
+            for (entry, messages, must_read) in entries {
+                let payload = if must_read { payloads.next().flatten() } else { None };
+                let chunk = payload.map(|payload| Chunk::read(&entry, payload)).transpose()?;
+                for message in messages {
+                    if let Some(key) = message.waiting_key {
+                        // The message's ID is at least this.
+                        cutoff.spare_waiting(key.0, entry.first_id + message.index);
+                    } else if let Some(chunk) = &chunk
+                        && chunk.spared_id(&entry, message.index as u16, message.is_unacked, &mut cutoff).is_none()
+                    {
+                        expired.insert(entry.sequence + message.index);
+                    }
+                }
             }
         }
     }
