@@ -3,8 +3,12 @@
 //! The engine counts the messages that are deferred. The times of the others are known only from their attributes, so a census reads
 //! them, without leasing. Its cost therefore follows the backlog, and not the number of scheduled messages.
 
+mod sightings;
+
 use std::{collections::HashMap, time::Duration};
 
+use self::sightings::Sighting;
+pub(super) use self::sightings::Sightings;
 use crate::{
     broker::{
         Engine, EngineError, Listing, PeekRequest, Peeked, QueueRef, ScheduleStats, Standing,
@@ -28,6 +32,7 @@ pub(super) struct Census<'a> {
     pub queue: &'a QueueRef,
     pub timetable: &'a Timetable,
     pub memory: &'a Account,
+    pub sightings: Sightings,
 }
 
 #[derive(Default)]
@@ -43,6 +48,7 @@ pub(super) struct Counts {
     pub oldest_due_ms: Option<u64>,
     /// The memory that all messages that were read would take together.
     pub read_bytes: usize,
+    pub sighting: Sighting,
     /// Of the last message that was read.
     published_ms: u64,
     /// The latest time of each key so far.
@@ -59,7 +65,8 @@ impl Counts {
         self.oldest_due_ms.is_some_and(|oldest_ms| oldest_ms <= self.published_ms)
     }
 
-    fn add(&mut self, peeked: &Peeked, timetable: &Timetable, now_ms: u64) {
+    fn add(&mut self, peeked: &Peeked, census: &Census<'_>, now_ms: u64) {
+        let timetable = census.timetable;
         let timing = timetable.timing_of_stored(&peeked.message, now_ms);
         self.published_ms = timing.published_ms;
         if timetable.has_expired(&timing, now_ms) {
@@ -78,15 +85,24 @@ impl Counts {
             _ => timing.wait_until_ms > now_ms || ahead_ms == Some(WAITING),
         };
 
-        let due_ms = timing.due_ms.max(ahead_ms.unwrap_or(0)).min(now_ms);
-        self.keys.extend(key.map(|key| (key, if waits { WAITING } else { due_ms })));
         if waits {
+            self.keys.extend(key.map(|key| (key, WAITING)));
             self.early += 1;
             self.deferrable += u64::from(ahead_ms.is_none());
-        } else {
-            self.due += 1;
-            self.oldest_due_ms = Some(self.oldest_due_ms.map_or(due_ms, |oldest_ms| oldest_ms.min(due_ms)));
+            return;
         }
+
+        let holds = &timetable.history.holds;
+        let mut due_ms = holds.earliest_due_ms(&timing).max(ahead_ms.unwrap_or(0)).min(now_ms);
+        if timing.key.is_some() {
+            let seen_ms = census.sightings.due_ms(peeked.sequence, timing.due_ms, now_ms).clamp(due_ms, now_ms);
+            self.sighting.add(peeked.sequence, timing.due_ms, seen_ms);
+            due_ms = due_ms.max(seen_ms.min(holds.latest_due_ms(&timing)));
+        }
+
+        self.keys.extend(key.map(|key| (key, due_ms)));
+        self.due += 1;
+        self.oldest_due_ms = Some(self.oldest_due_ms.map_or(due_ms, |oldest_ms| oldest_ms.min(due_ms)));
     }
 
     /// Whether every message that was not listed is scheduled.
@@ -116,7 +132,7 @@ impl Census<'_> {
         let listed = std::mem::take(&mut engine.listed);
         // Publishers must not keep the census from ending.
         let mut left = engine.stats.undelivered_messages;
-        let mut counts = Counts::of(engine);
+        let mut counts = Counts { sighting: Sighting::at(now_ms), ..Counts::of(engine) };
 
         let mut next = listed.next(0);
         while let Some(from) = next.filter(|_| left > 0 && !is_enough(&counts)) {
@@ -131,7 +147,7 @@ impl Census<'_> {
             for peeked in &page.messages {
                 counts.read_bytes += peeked.message.len() + COST.per_message;
                 if left > 0 && listed.contains(peeked.sequence) {
-                    counts.add(peeked, self.timetable, now_ms);
+                    counts.add(peeked, self, now_ms);
                     left -= 1;
                 }
             }

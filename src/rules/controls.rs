@@ -1,10 +1,12 @@
 //! The subscription labels that delay, limit or pause delivery.
 
+mod holds;
 mod rate;
 mod time;
 mod timetable;
 
 pub use self::{
+    holds::Hold,
     rate::Rate,
     timetable::{DelayHistory, Deviation, MAX_DELAY_MS, Timetable},
 };

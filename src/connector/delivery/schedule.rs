@@ -13,7 +13,7 @@ use super::{
 use crate::{
     connector::{Error, SubscriptionEntry, resources::Resources},
     model::meter::add,
-    rules::controls::Deviation,
+    rules::controls::{Deviation, Hold},
 };
 
 /// Times are rounded up to this, so that messages share their wake-ups.
@@ -64,7 +64,7 @@ impl Channel {
         // This is a reading of the broker's own clock.
         let now_ms = batch.deadline_at_ms().unwrap_or_default().saturating_sub(lease_ms);
         let mut runs: HashMap<u64, Run> = HashMap::new();
-        let mut key_delay_ms = 0;
+        let mut holds = Vec::new();
         let mut longest_wait_ms = 0;
         let mut verdicts = Vec::with_capacity(batch.messages.len());
         for leased in &batch.messages {
@@ -75,10 +75,10 @@ impl Channel {
             if timetable.has_expired(&timing, now_ms) {
                 verdicts.push(Verdict::Ack);
             } else if run.waiting == 0 && timing.wait_until_ms <= now_ms {
+                holds.extend(Hold::of(&timing, now_ms).filter(|hold| !timetable.history.holds.covers(hold)));
                 if let Some(deviation) = timing.deviation.filter(|_| delivers && leased.token.attempt <= 1) {
                     self.report(&deviation, now_ms);
                 }
-                key_delay_ms = key_delay_ms.max(timing.key.map_or(0, |_| timing.due_ms - timing.published_ms));
                 run.due += 1;
                 verdicts.push(Verdict::Keep);
             } else {
@@ -98,8 +98,8 @@ impl Channel {
         self.line_limit.adapt(&runs);
 
         // Once a message is acknowledged, nothing else shows how long it has held back the later ones of its key.
-        if delivers && !timetable.history.covers_key_delay(key_delay_ms, now_ms) {
-            Box::pin(resources.record_key_delay(&entry.subscription.name, key_delay_ms, now_ms)).await?;
+        if delivers && !holds.is_empty() {
+            Box::pin(resources.record_holds(&entry.subscription.name, &holds, now_ms)).await?;
         }
 
         let count = verdicts.iter().filter(|verdict| **verdict != Verdict::Keep).count();

@@ -106,8 +106,7 @@ fn cutoff(time_ms: u64, timetable: Timetable, filter: Option<Filter>) -> Cutoff 
             return published_ms;
         }
 
-        let timing = timetable.timing(message, published_ms);
-        if is_unacked { timetable.retention_start_ms(&timing) } else { timing.due_ms }
+        timetable.retention_start_ms(message, published_ms, is_unacked)
     })
 }
 

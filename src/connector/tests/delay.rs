@@ -43,6 +43,7 @@ use on_every_broker;
 
 on_every_broker!(
     a_message_that_waited_behind_its_key_gets_its_whole_retention,
+    the_age_is_true_when_many_keys_were_held_back,
     a_queue_of_release_0_4_gets_the_rule_and_a_removed_label_ends_it,
     an_update_by_release_0_4_keeps_scheduled_messages,
     scheduled_messages_behind_a_large_backlog_are_counted,
@@ -178,16 +179,61 @@ impl Site {
 async fn a_message_that_waited_behind_its_key_gets_its_whole_retention(site: &mut Site) {
     site.create().await;
     site.publish([timed(0, "k", &[("due", START_MS + 20 * DAY_MS)]), timed(1, "k", &[]), timed(2, "k", &[])]).await;
+    site.publish([timed(3, "other", &[("due", START_MS + 13 * DAY_MS + HOUR_MS)])]).await;
     site.pass(20 * DAY_MS).await;
     assert_eq!(site.consume(1).await, [0]);
 
     site.pass(HOUR_MS).await;
+    let stats = site.backlog().await.stats;
+    assert_eq!((stats.undelivered_messages, stats.oldest_unacked_ms), (2, Some(START_MS + 20 * DAY_MS)));
+
     site.seek(site.now_ms() - 2 * HOUR_MS, SeekBy::DeliveryTime).await;
     site.pass(7 * DAY_MS - HOUR_MS - 1).await;
     assert_eq!(site.consume(1).await, [1]);
 
-    site.pass(DAY_MS).await;
+    site.pass(1).await;
     assert!(site.consume(1).await.is_empty());
+}
+
+async fn the_age_is_true_when_many_keys_were_held_back(site: &mut Site) {
+    const KEYS: usize = 40;
+    let due_ms = START_MS + 20 * DAY_MS;
+    let expect_oldest = async |oldest_ms| {
+        for node in &site.nodes {
+            assert_eq!(node.delivery.count_backlog(&site.entry().await).await.unwrap().stats.oldest_unacked_ms, oldest_ms);
+        }
+    };
+    let acknowledge_up_to = async |last| {
+        while let (numbers, ack_ids) = site.pull(1000).await
+            && !numbers.is_empty()
+        {
+            for (_, ack_id) in numbers.into_iter().zip(ack_ids).filter(|(number, _)| *number <= last) {
+                site.node().acknowledge(&site.name(), &[ack_id]).await.unwrap();
+            }
+        }
+    };
+
+    site.create().await;
+    for key in (0..KEYS).map(|number| number.to_string()) {
+        site.publish([timed(0, &key, &[("due", due_ms)]), timed(2, &key, &[])]).await;
+    }
+    site.pass(19 * DAY_MS).await;
+    site.publish([timed(1, "stuck", &[])]).await;
+    expect_oldest(Some(due_ms - DAY_MS)).await;
+
+    site.pass(DAY_MS).await;
+    acknowledge_up_to(0).await;
+    expect_oldest(Some(due_ms - DAY_MS)).await;
+
+    site.pass(HOUR_MS).await;
+    acknowledge_up_to(1).await;
+    expect_oldest(Some(due_ms)).await;
+    site.node().create_snapshot(SnapshotDraft::default(), &site.name()).await.unwrap();
+
+    for (ms, left) in [(7 * DAY_MS - HOUR_MS - 1, KEYS), (DAY_MS, 0)] {
+        site.pass(ms).await;
+        assert_eq!(site.backlog().await.stats.undelivered_messages, left as u64);
+    }
 }
 
 async fn a_queue_of_release_0_4_gets_the_rule_and_a_removed_label_ends_it(site: &mut Site) {

@@ -5,13 +5,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Controls, Delay, DueTime};
+use super::{Controls, Delay, DueTime, holds::Holds};
 use crate::model::{EncodedMessage, Subscription};
 
 /// A message is delivered at most this long after it was published.
 pub const MAX_DELAY_MS: u64 = 366 * 86_400_000;
-/// The least that a [`KeyDelay`] has to spare.
-const MIN_KEY_DELAY_MS: u64 = 60_000;
 /// Stands for the time of a release until a node records one.
 const UNDATED: u64 = u64::MAX;
 
@@ -21,20 +19,8 @@ const UNDATED: u64 = u64::MAX;
 pub struct DelayHistory {
     /// When the label stopped naming each of its former attributes.
     released_ms: BTreeMap<String, u64>,
-    key_delays: Vec<KeyDelay>,
-}
-
-/// Until a time, messages may have waited this long for the delivery time of an earlier one with their ordering key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-struct KeyDelay {
-    delay_ms: u64,
-    until_ms: u64,
-}
-
-impl KeyDelay {
-    fn covers(self, other: Self) -> bool {
-        self.delay_ms >= other.delay_ms && self.until_ms >= other.until_ms
-    }
+    #[serde(flatten)]
+    pub holds: Holds,
 }
 
 impl DelayHistory {
@@ -58,19 +44,10 @@ impl DelayHistory {
     /// Forgets what concerns only expired messages.
     pub fn expire(&mut self, subscription: &Subscription, now_ms: u64) {
         self.released_ms.retain(|_, released_ms| released_ms.saturating_add(subscription.message_retention_ms) > now_ms);
-        let is_delayed = Timetable::of(subscription, self).is_some();
-        self.key_delays.retain(|known| is_delayed && known.until_ms + subscription.message_retention_ms > now_ms);
-    }
 
-    pub fn covers_key_delay(&self, delay_ms: u64, now_ms: u64) -> bool {
-        delay_ms == 0 || self.key_delays.iter().any(|known| known.covers(KeyDelay { delay_ms, until_ms: now_ms }))
-    }
-
-    /// Adds a tenth of the delay and of the retention period, so that further messages seldom change the record.
-    pub fn cover_key_delay(&mut self, delay_ms: u64, now_ms: u64, retention_ms: u64) {
-        let added = KeyDelay { delay_ms: delay_ms + MIN_KEY_DELAY_MS.max(delay_ms / 10), until_ms: now_ms + retention_ms / 10 };
-        self.key_delays.retain(|known| !added.covers(*known));
-        self.key_delays.push(added);
+        // A hold still tells the age of expired messages until a search has removed them.
+        let ended_ms = Timetable::of(subscription, self).map(|_| now_ms.saturating_sub(2 * subscription.message_retention_ms));
+        self.holds.forget_until(ended_ms.unwrap_or(u64::MAX));
     }
 }
 
@@ -88,6 +65,8 @@ pub struct Timetable {
 #[derive(Debug, Default)]
 pub struct Timing {
     pub published_ms: u64,
+    /// Known only for a message as the broker returns it.
+    pub id: Option<u64>,
     /// The time that it waits for; 0 if it has none.
     pub wait_until_ms: u64,
     /// The time from which its age and its retention count, and by which a replay selects it.
@@ -133,14 +112,14 @@ impl Timetable {
         }
 
         let key = self.is_ordered.then(|| message.ordering_key_hash()).filter(|key| *key != 0);
-        Timing { published_ms, wait_until_ms, due_ms, key, deviation }
+        Timing { published_ms, id: None, wait_until_ms, due_ms, key, deviation }
     }
 
     /// The same for a message as the broker returns it. One that is corrupt is due at `now_ms`.
     pub fn timing_of_stored(&self, stored: &Bytes, now_ms: u64) -> Timing {
-        let published_ms = EncodedMessage::sealed(stored).map_or(now_ms, |(_, published_ms)| published_ms);
+        let (id, published_ms) = EncodedMessage::sealed(stored).unwrap_or(("", now_ms));
         match EncodedMessage::scan_stored(stored.clone()) {
-            Ok(message) => self.timing(&message, published_ms),
+            Ok(message) => Timing { id: id.parse().ok(), ..self.timing(&message, published_ms) },
             Err(_) => Timing { published_ms, due_ms: now_ms, ..Timing::default() },
         }
     }
@@ -150,10 +129,11 @@ impl Timetable {
         (now_ms + 1).saturating_sub(self.retention_ms)
     }
 
-    /// A message with a key may have waited behind another that has been acknowledged since, so this is the latest possible time.
-    pub fn retention_start_ms(&self, timing: &Timing) -> u64 {
-        let delays = self.history.key_delays.iter().filter(|_| timing.key.is_some());
-        delays.map(|known| known.until_ms.min(timing.published_ms + known.delay_ms)).fold(timing.due_ms, u64::max)
+    /// The time by which a message expires or is replayed, unless a retained earlier one of its key has a later time. Only an
+    /// unacknowledged message outlasts the one that held it back.
+    pub fn retention_start_ms(&self, message: &EncodedMessage, published_ms: u64, is_unacked: bool) -> u64 {
+        let timing = self.timing(message, published_ms);
+        if is_unacked { self.history.holds.latest_due_ms(&timing) } else { timing.due_ms }
     }
 
     /// Whether the message alone shows that it has expired. With a key, that depends on the messages before it.

@@ -8,7 +8,7 @@ use crate::{
     broker::{Cutoff, Effect, Listing},
     connector::{Error, SubscriptionEntry, resources::Resources, retry_budget::RetryBudget},
     model::SubscriptionName,
-    rules::controls::{Controls, MAX_DELAY_MS},
+    rules::controls::{Controls, Hold, MAX_DELAY_MS},
 };
 
 /// Longer than any message can wait and then be retained.
@@ -30,19 +30,14 @@ impl Resources {
         was_written(self.catalog.change_and_wake(update(next, version, Effect::OpenQueue(config(next)))?).await)
     }
 
-    /// Records that a message holds back its ordering key for this long.
-    pub(in crate::connector) async fn record_key_delay(
+    /// Records for how long some messages have held back their ordering keys.
+    pub(in crate::connector) async fn record_holds(
         &self,
         name: &SubscriptionName,
-        delay_ms: u64,
+        holds: &[Hold],
         now_ms: u64,
     ) -> Result<(), Error> {
-        self.amend(name, |next| {
-            let is_new = !next.delay_history.covers_key_delay(delay_ms, now_ms);
-            next.delay_history.cover_key_delay(delay_ms, now_ms, next.subscription.message_retention_ms);
-            is_new
-        })
-        .await
+        self.amend(name, |next| next.delay_history.holds.add(holds, now_ms, next.subscription.message_retention_ms)).await
     }
 
     /// Call this when a message waits for longer than the retention period. After a failure, the next call or the janitor tries again.
@@ -102,12 +97,9 @@ impl Resources {
         let Some(timetable) = stored.timetable() else { return Ok(()) };
 
         let entry = SubscriptionEntry::new(stored.clone(), version)?;
-        let cutoff = Cutoff::new(timetable.retained_since_ms(now_ms), timetable.is_ordered, move |message, published_ms, _| {
-            if entry.accepts(message) {
-                timetable.retention_start_ms(&timetable.timing(message, published_ms))
-            } else {
-                published_ms
-            }
+        let since_ms = timetable.retained_since_ms(now_ms);
+        let cutoff = Cutoff::new(since_ms, timetable.is_ordered, move |message, published_ms, is_unacked| {
+            if entry.accepts(message) { timetable.retention_start_ms(message, published_ms, is_unacked) } else { published_ms }
         });
         let queue = config(&stored).queue;
         let expired = self.broker.find_expired(&queue, cutoff).await?;

@@ -99,15 +99,6 @@ impl<'a> Run<'a> {
 
     async fn expire(&mut self) {
         self.site.pass(0).await;
-
-        // The allowance for keys is rounded, and has a test of its own.
-        let keyed = EncodedMessage::encode(b"m", [], "k");
-        let timetable = self.site.entry().await.timetable;
-        for message in &mut self.reference.messages {
-            let timetable = timetable.as_ref().filter(|_| message.key.is_some());
-            message.held_until_ms =
-                timetable.map_or(0, |times| times.retention_start_ms(&times.timing(&keyed, message.published_ms)));
-        }
         self.reference.expire();
     }
 
@@ -138,7 +129,7 @@ impl<'a> Run<'a> {
 
             messages.push(timed(self.reference.messages.len(), key, &times));
             let key = Some(key).filter(|key| self.draft.enable_message_ordering && !key.is_empty());
-            self.reference.messages.push(Message { published_ms: now_ms, times, key, state: State::Available, held_until_ms: 0 });
+            self.reference.messages.push(Message { published_ms: now_ms, times, key, state: State::Available });
         }
         self.site.publish(messages).await;
     }
@@ -169,6 +160,7 @@ impl<'a> Run<'a> {
             assert_eq!(first.map(|at| deliverable.remove(at)), Some(number));
             messages[number].state = State::Leased;
         }
+        numbers.iter().for_each(|number| self.reference.note_delivery(*number));
         (numbers, ack_ids)
     }
 

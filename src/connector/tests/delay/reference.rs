@@ -21,8 +21,6 @@ pub struct Message {
     /// `None` also if the subscription is not ordered.
     pub key: Option<&'static str>,
     pub state: State,
-    /// Until when it may have waited behind an acknowledged message of its key.
-    pub held_until_ms: u64,
 }
 
 #[derive(Debug, Default)]
@@ -31,6 +29,8 @@ pub struct Reference {
     pub now_ms: u64,
     pub attribute: Option<&'static str>,
     pub released_ms: BTreeMap<&'static str, u64>,
+    /// The numbers of delivered messages with a key, and their times then.
+    pub holds: Vec<(usize, u64)>,
     pub retention_ms: u64,
     pub topic_retention_ms: u64,
     pub retains_acked: bool,
@@ -57,15 +57,30 @@ impl Message {
 }
 
 impl Reference {
+    fn own_time_ms(&self, message: &Message) -> u64 {
+        let released = self.released_ms.iter().map(|(name, ms)| message.time_ms(Some(name)).min(*ms));
+        released.fold(message.time_ms(self.attribute), u64::max)
+    }
+
+    pub fn note_delivery(&mut self, number: usize) {
+        let message = &self.messages[number];
+        self.holds.extend(message.key.map(|_| (number, self.own_time_ms(message))));
+    }
+
+    /// Expiry and replay cannot tell apart the messages of one publish time.
+    fn is_kept_by(&self, ahead: usize, number: usize) -> bool {
+        self.messages[number].is_unacked() && self.messages[ahead].published_ms <= self.messages[number].published_ms
+    }
+
     /// The numbers of some messages, each with its time or that of an earlier one with its key, whichever is later.
-    fn times(&self, is_included: impl Fn(&Message) -> bool, was_held: fn(&Message) -> bool) -> Vec<(usize, u64)> {
+    fn times(&self, is_included: impl Fn(&Message) -> bool, is_held_by: fn(&Self, usize, usize) -> bool) -> Vec<(usize, u64)> {
         let mut keys = HashMap::new();
         let mut times = Vec::new();
         for (number, message) in self.messages.iter().enumerate().filter(|(_, message)| is_included(message)) {
-            let released = self.released_ms.iter().map(|(name, ms)| message.time_ms(Some(name)).min(*ms));
             let ahead_ms = message.key.and_then(|key| keys.get(key).copied());
-            let held_ms = was_held(message).then_some(message.held_until_ms);
-            let time_ms = released.chain(ahead_ms).chain(held_ms).fold(message.time_ms(self.attribute), u64::max);
+            let holds = self.holds.iter().filter(|(ahead, _)| self.messages[*ahead].key == message.key);
+            let held_ms = holds.filter(|(ahead, _)| is_held_by(self, *ahead, number)).map(|(_, ms)| *ms);
+            let time_ms = held_ms.chain(ahead_ms).fold(self.own_time_ms(message), u64::max);
 
             keys.extend(message.key.map(|key| (key, time_ms)));
             times.push((number, time_ms));
@@ -81,7 +96,10 @@ impl Reference {
 
     pub fn expire(&mut self) {
         self.released_ms.retain(|_, ms| *ms + self.retention_ms > self.now_ms);
-        for (number, time_ms) in self.times(|message| message.state != State::Gone, |_| true) {
+        let is_delayed = self.attribute.is_some() || !self.released_ms.is_empty();
+        self.holds.retain(|(_, ms)| is_delayed && *ms + 2 * self.retention_ms > self.now_ms);
+
+        for (number, time_ms) in self.times(|message| message.state != State::Gone, Self::is_kept_by) {
             if time_ms + self.retention_ms <= self.now_ms {
                 self.messages[number].state = State::Gone;
             }
@@ -91,7 +109,7 @@ impl Reference {
     pub fn seek_time(&mut self, target_ms: u64) {
         let is_purge = target_ms + 60_000 > self.now_ms;
         let mut reached =
-            self.times(|m| m.state != State::Gone || m.published_ms + self.topic_retention_ms > self.now_ms, Message::is_unacked);
+            self.times(|m| m.state != State::Gone || m.published_ms + self.topic_retention_ms > self.now_ms, Self::is_kept_by);
         reached.retain(|(number, time_ms)| target_ms <= if is_purge { self.messages[*number].published_ms } else { *time_ms });
         self.seek(|number| reached.iter().any(|(other, _)| *other == number));
     }
@@ -123,7 +141,7 @@ impl Reference {
     pub fn report(&self) -> Report {
         let mut report = Report::default();
         let mut waiting = HashSet::new();
-        for (number, time_ms) in self.times(Message::is_unacked, |_| false) {
+        for (number, time_ms) in self.times(Message::is_unacked, |_, ahead, number| ahead <= number) {
             let message = &self.messages[number];
             let is_early = message.time_ms(self.attribute) > self.now_ms || message.key.is_some_and(|key| waiting.contains(key));
             if message.state == State::Available && is_early {
