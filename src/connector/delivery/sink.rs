@@ -401,7 +401,7 @@ impl<S: Sink> Driver<S> {
         let shared = self.shared.clone();
         let entry = self.entry.clone();
         shared.delivering.fetch_add(1, SeqCst);
-        if let Some(interval) = S::interval(&entry) {
+        if let Some(interval) = S::interval(&entry).filter(|_| !entry.is_retired()) {
             self.pace.count_start(interval);
         }
         let delivery = async move {
