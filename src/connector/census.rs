@@ -24,6 +24,8 @@ const COST: Cost = Cost { copies: 1, per_message: 256 };
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The messages of any further ordering keys count by their own times.
 const MAX_KEYS: usize = 200_000;
+/// A snapshot reads this much to find the oldest due message. Missing it only lengthens the snapshot's life.
+const OLDEST_SEARCH_BYTES: usize = 16 << 20;
 /// Stands for the time of a key that waits.
 const WAITING: u64 = u64::MAX;
 
@@ -60,9 +62,9 @@ impl Counts {
         Self { engine, ..Self::default() }
     }
 
-    /// Whether no further message can have been due longer.
+    /// Whether no further message can have been due longer, or enough have been read in search of one.
     pub fn has_oldest(&self) -> bool {
-        self.oldest_due_ms.is_some_and(|oldest_ms| oldest_ms <= self.published_ms)
+        self.oldest_due_ms.is_some_and(|oldest_ms| oldest_ms <= self.published_ms || self.read_bytes > OLDEST_SEARCH_BYTES)
     }
 
     fn add(&mut self, peeked: &Peeked, census: &Census<'_>, now_ms: u64) {
@@ -95,7 +97,7 @@ impl Counts {
         let holds = &timetable.history.holds;
         let mut due_ms = holds.earliest_due_ms(&timing).max(ahead_ms.unwrap_or(0)).min(now_ms);
         if timing.key.is_some() {
-            let seen_ms = census.sightings.due_ms(peeked.sequence, timing.due_ms, now_ms).clamp(due_ms, now_ms);
+            let seen_ms = census.sightings.due_ms(peeked.sequence, timing.due_ms).clamp(due_ms, now_ms);
             self.sighting.add(peeked.sequence, timing.due_ms, seen_ms);
             due_ms = due_ms.max(seen_ms.min(holds.latest_due_ms(&timing)));
         }

@@ -1,7 +1,7 @@
 //! What a node's last censuses saw of the due messages with an ordering key.
 //!
 //! With many keys, the record has only a bound on how long a message was held back, and an age by that bound would hide stuck
-//! messages. A message that the last census did not find due, although its own time had come, was held back until about now.
+//! messages. A message that the last census did not find due, although its own time had come, was held back until after that census.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -59,9 +59,9 @@ impl Sightings {
         self.previous = std::mem::replace(&mut self.last, Arc::new(sighting));
     }
 
-    /// Since when a message has been due, given that it is at `now_ms`.
-    pub(super) fn due_ms(&self, sequence: u64, own_ms: u64, now_ms: u64) -> u64 {
+    /// Since when a message has been due at the most.
+    pub(super) fn due_ms(&self, sequence: u64, own_ms: u64) -> u64 {
         let seen_ms = self.last.due_ms(sequence, own_ms).or_else(|| self.previous.due_ms(sequence, own_ms));
-        seen_ms.unwrap_or(if own_ms <= self.last.at_ms { now_ms } else { own_ms })
+        seen_ms.unwrap_or(own_ms.max(self.last.at_ms))
     }
 }

@@ -219,15 +219,16 @@ async fn the_age_is_true_when_many_keys_were_held_back(site: &mut Site) {
     }
     site.pass(19 * DAY_MS).await;
     site.publish([timed(1, "stuck", &[])]).await;
+    site.pass(DAY_MS - 1000).await;
     expect_oldest(Some(due_ms - DAY_MS)).await;
 
-    site.pass(DAY_MS).await;
+    site.pass(1000).await;
     acknowledge_up_to(0).await;
     expect_oldest(Some(due_ms - DAY_MS)).await;
 
     site.pass(HOUR_MS).await;
     acknowledge_up_to(1).await;
-    expect_oldest(Some(due_ms)).await;
+    expect_oldest(Some(due_ms - 1000)).await;
     site.node().create_snapshot(SnapshotDraft::default(), &site.name()).await.unwrap();
 
     for (ms, left) in [(7 * DAY_MS - HOUR_MS - 1, KEYS), (DAY_MS, 0)] {
