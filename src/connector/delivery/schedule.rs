@@ -109,7 +109,7 @@ impl Channel {
             decided.write().await;
             Box::pin(resources.align_retention_once(entry)).await;
         }
-        if longest_wait_ms > entry.subscription.message_retention_ms {
+        if longest_wait_ms > entry.subscription.message_retention_ms / 2 {
             Box::pin(resources.guard_retention_once(entry)).await;
         }
         Ok(count)

@@ -8,7 +8,7 @@ use std::{cell::Cell, time::Duration};
 use super::*;
 use crate::{
     broker::{Change, Effect, Expect, Kind, Listing, QueueConfig},
-    connector::{SeekBy, SeekTo, SubscriptionEntry, delivery::backlog::Backlog, queue_config, record},
+    connector::{SeekBy, SeekTo, SubscriptionEntry, cluster::records, delivery::backlog::Backlog, queue_config, record},
     model::Subscription,
 };
 
@@ -297,6 +297,23 @@ async fn release_0_4_can_change_a_guarded_retention_period() {
     site.pass(0).await;
     assert_eq!(site.entry().await.subscription.message_retention_ms, DAY_MS);
     assert_eq!(site.update_as_release_0_4(|_| {}).await, 732 * DAY_MS);
+
+    site.pass(31 * DAY_MS).await;
+    site.pass(0).await;
+    assert_eq!(site.update_as_release_0_4(|_| {}).await, DAY_MS);
+}
+
+#[tokio::test]
+async fn a_message_may_have_waited_behind_one_that_release_0_4_delivered() {
+    let site = Site::embedded().await;
+    site.create().await;
+    site.publish([timed(0, "k", &[]), timed(1, "", &[])]).await;
+    let alive_until = (START_MS + 21 * DAY_MS).to_string();
+    records::write(site.node().engine().as_ref(), "push-nodes/0+controls", records::ABSENT, alive_until.into()).await.unwrap();
+
+    site.pass(20 * DAY_MS).await;
+    site.pass(7 * DAY_MS - 1).await;
+    assert_eq!(site.consume(2).await, [0]);
 }
 
 async fn scheduled_messages_behind_a_large_backlog_are_counted(site: &mut Site) {

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::timetable::Timing;
+use super::timetable::{MAX_DELAY_MS, Timing};
 
 /// Each can cost a write of the record.
 const MAX_HOLDS: usize = 32;
@@ -71,11 +71,22 @@ impl Holds {
             return true;
         }
 
-        // With a tenth to spare, further messages seldom change the record.
+        self.add_bound(delay_ms, now_ms, retention_ms);
+        true
+    }
+
+    /// Allows for holds of any length that have ended without being recorded.
+    pub fn add_unknown(&mut self, now_ms: u64, retention_ms: u64) {
+        if !self.key_delays.iter().any(|known| known.covers(KeyDelay { delay_ms: MAX_DELAY_MS, until_ms: now_ms })) {
+            self.add_bound(MAX_DELAY_MS, now_ms, retention_ms);
+        }
+    }
+
+    /// With a tenth to spare, further messages seldom change the record.
+    fn add_bound(&mut self, delay_ms: u64, now_ms: u64, retention_ms: u64) {
         let bound = KeyDelay { delay_ms: delay_ms + MIN_SPARE_MS.max(delay_ms / 10), until_ms: now_ms + retention_ms / 10 };
         self.key_delays.retain(|known| !bound.covers(*known));
         self.key_delays.push(bound);
-        true
     }
 
     /// Forgets those that had ended by a time.

@@ -6,7 +6,12 @@
 use super::{Stored, config, update, was_written};
 use crate::{
     broker::{Cutoff, Effect, Listing},
-    connector::{Error, SubscriptionEntry, resources::Resources, retry_budget::RetryBudget},
+    connector::{
+        Error, SubscriptionEntry,
+        cluster::liveness::{Feature, missing_features},
+        resources::Resources,
+        retry_budget::RetryBudget,
+    },
     model::SubscriptionName,
     rules::controls::{Controls, Hold, MAX_DELAY_MS},
 };
@@ -40,7 +45,7 @@ impl Resources {
         self.amend(name, |next| next.delay_history.holds.add(holds, now_ms, next.subscription.message_retention_ms)).await
     }
 
-    /// Call this when a message waits for longer than the retention period. After a failure, the next call or the janitor tries again.
+    /// Call this when a message waits for most of the retention period. After a failure, the next call or the janitor tries again.
     pub(in crate::connector) async fn guard_retention_once(&self, entry: &SubscriptionEntry) {
         let name = &entry.subscription.name;
         if let Err(error) = entry.retention_guarded.get_or_try_init(|| self.amend(name, Stored::guard_retention)).await {
@@ -70,10 +75,20 @@ impl Resources {
 
         let wanted = config(&next);
         let found = self.broker.schedule_stats(&wanted.queue, Listing::Nothing).await?;
-        let age_ms = found.stats.oldest_unacked_ms.map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms));
-        let is_newly_guarded = next.needs_guard(age_ms) && next.guard_retention();
+        let age_ms = found.stats.oldest_unacked_ms.map(|oldest_ms| now_ms.saturating_sub(oldest_ms));
+        let has_guard_changed = next.review_guard(age_ms);
         let is_misaligned = found.retention_ms.is_some_and(|ms| ms != wanted.retention_ms);
-        if is_newly_guarded || is_misaligned || next.delay_history != stored.delay_history {
+
+        // Release 0.4.0, which lacks that feature, records no holds.
+        if next.subscription.enable_message_ordering
+            && next.retention_guard.is_some()
+            && next.timetable().is_some()
+            && (is_misaligned || missing_features(self.broker.as_ref()).await?.contains(&Feature::RateUnits))
+        {
+            next.delay_history.holds.add_unknown(now_ms, next.subscription.message_retention_ms);
+        }
+
+        if has_guard_changed || is_misaligned || next.delay_history != stored.delay_history {
             self.write(&next, version).await?;
         }
         Ok(())

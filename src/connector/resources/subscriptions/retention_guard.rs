@@ -2,7 +2,7 @@
 //!
 //! With every update, that release gives the engine the record's retention period, which then counts from the publish time. A
 //! guarded record therefore has the engine's long period in that field, and the real one in a field that 0.4.0 preserves unread.
-//! 0.4.0 also reports the long period, so a record is guarded only once its messages need it.
+//! 0.4.0 also reports the long period, so a record is guarded only while its messages need it.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -10,7 +10,7 @@ use super::{Stored, delay::ENGINE_RETENTION_MS};
 use crate::rules::controls::{Controls, Delay};
 
 /// A record is guarded this long before a message reaches the age of the retention period. The janitor checks more often.
-const NOTICE_MS: u64 = 30 * 60_000;
+const NOTICE_MS: u64 = 40 * 60_000;
 
 /// The subscription as this release last wrote it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -20,13 +20,20 @@ pub(crate) struct RetentionGuard {
 }
 
 impl Stored {
-    /// Guards the record for as long as it has a timetable. Returns false if it was guarded already.
+    /// Returns false if the record was guarded already.
     pub(super) fn guard_retention(&mut self) -> bool {
         self.retention_guard.replace(RetentionGuard::default()).is_none()
     }
 
-    /// Whether a message that was published this long ago needs the guard.
-    pub(super) fn needs_guard(&self, age_ms: u64) -> bool {
+    /// Sets or ends the guard by the time since the oldest unacknowledged message was published. Returns whether that is a change.
+    pub(super) fn review_guard(&mut self, age_ms: Option<u64>) -> bool {
+        if self.needs_guard(age_ms.unwrap_or(0)) {
+            return self.guard_retention();
+        }
+        age_ms.is_none() && self.retention_guard.take().is_some()
+    }
+
+    fn needs_guard(&self, age_ms: u64) -> bool {
         age_ms + NOTICE_MS >= self.subscription.message_retention_ms
     }
 
