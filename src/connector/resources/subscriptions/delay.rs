@@ -88,8 +88,11 @@ impl Resources {
             next.delay_history.holds.add_unknown(now_ms, next.subscription.message_retention_ms);
         }
 
-        if has_guard_changed || is_misaligned || next.delay_history != stored.delay_history {
+        if is_misaligned || next.delay_history != stored.delay_history {
             self.write(&next, version).await?;
+        } else if has_guard_changed {
+            // Configuring the queue would count as use, and put off the subscription's expiration.
+            self.write_with(&next, version, Effect::None).await?;
         }
         Ok(())
     }
