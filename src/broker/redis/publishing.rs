@@ -11,9 +11,12 @@ use std::{collections::HashMap, sync::Arc};
 
 use parking_lot::Mutex;
 
-use self::{full::Fullness, merged::MergedPublish};
+use self::{
+    full::Fullness,
+    merged::{MergedPublish, QueuedPublish},
+};
 use super::{
-    calls::{DeduplicationKeys, Obstacle, PublishOutcome, Receipt},
+    calls::{DeduplicationKeys, LeftOut, Obstacle, PublishOutcome, Receipt},
     codec::{Part, encode_chunk},
     executor::Executor,
     keys::topic_key,
@@ -24,7 +27,6 @@ use crate::broker::{
     Append, AppendOptions, Appended, EngineError,
     batcher::{Batcher, Turn},
     deduplication::Deduplicated,
-    merging::Publish,
 };
 
 pub struct Publishing {
@@ -35,13 +37,15 @@ pub struct Publishing {
     batchers: Mutex<HashMap<Arc<str>, Arc<TopicBatcher>>>,
 }
 
-type TopicBatcher = Batcher<Publish, Deduplicated>;
+type TopicBatcher = Batcher<QueuedPublish, Deduplicated>;
 
 /// One attempt to store messages.
 pub struct Attempt<'a> {
     /// The topic's key.
     topic: &'a str,
     append: &'a Append,
+    /// A seek applies its queue's filter again, so this omits the filtered queues.
+    left_out: LeftOut<'a>,
     deduplication: Option<DeduplicationKeys<'a>>,
     /// Identifies the attempt after a lost response.
     number: u64,
@@ -54,11 +58,11 @@ impl Publishing {
 
     pub async fn append(self: &Arc<Self>, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {
         let AppendOptions { keys, matches, reservation, may_use_reserve: _ } = options;
-        let append = matches.expand(append);
         let topic: Arc<str> = topic_key(&append.topic).into();
         let batcher = self.batchers.lock().entry(topic.clone()).or_default().clone();
 
-        let (ticket, turn) = batcher.push_reserved((append, keys), reservation);
+        let (ticket, turn) =
+            batcher.push_reserved(QueuedPublish { publish: (append, keys), accepted: matches.accepted }, reservation);
         if let Some(turn) = turn {
             tokio::spawn(self.clone().run_batches(topic, turn));
         }
@@ -69,18 +73,22 @@ impl Publishing {
         }
     }
 
-    async fn run_batches(self: Arc<Self>, topic: Arc<str>, mut turn: Turn<Publish, Deduplicated>) {
+    async fn run_batches(self: Arc<Self>, topic: Arc<str>, mut turn: Turn<QueuedPublish, Deduplicated>) {
         while let Some(batch) = MergedPublish::next(&mut turn) {
             let result = match &batch.keys {
-                Some(keys) => Box::pin(self.store_without_duplicates(&topic, &batch.append, keys)).await,
-                None => self.store(&self.attempt(&topic, &batch.append)).await.and_then(|stored| all_ids(&batch.append, stored)),
+                Some(keys) => Box::pin(self.store_without_duplicates(&topic, &batch, keys)).await,
+                None => {
+                    let stored = self.store(&self.attempt(&topic, &batch.append, batch.unfiltered_targets)).await;
+                    stored.and_then(|stored| all_ids(&batch.append, stored))
+                }
             };
             batch.settle(result);
         }
     }
 
-    fn attempt<'a>(&self, topic: &'a str, append: &'a Append) -> Attempt<'a> {
-        Attempt { topic, append, deduplication: None, number: self.executor.identity.next_number() }
+    fn attempt<'a>(&self, topic: &'a str, append: &'a Append, unfiltered_targets: usize) -> Attempt<'a> {
+        let left_out = LeftOut(&append.targets[..unfiltered_targets]);
+        Attempt { topic, append, left_out, deduplication: None, number: self.executor.identity.next_number() }
     }
 
     /// Returns once the messages, or what the obstacle reports, are durable.

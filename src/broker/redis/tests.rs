@@ -18,6 +18,7 @@ mod nodes;
 pub mod numbers;
 mod placement;
 mod proxy;
+mod recipients;
 mod replication;
 mod rollback;
 mod rounds;

@@ -161,7 +161,7 @@ impl Argument for IdBlock {
     }
 }
 
-/// The messages that each queue's filter rejected. The topic's log stores this for seeks.
+/// The messages that some queues did not get. The topic's log stores this for seeks.
 #[derive(Clone, Copy)]
 pub struct LeftOut<'a>(pub &'a [Target]);
 

@@ -7,7 +7,7 @@ use crate::broker::{
     EngineError,
     redis::{
         calls,
-        calls::{LeftOut, PublishOutcome, WithPayloads, set_payload},
+        calls::{PublishOutcome, WithPayloads, set_payload},
         executor::{Destination, Writer},
         keys,
         queues::view::QueueView,
@@ -44,7 +44,7 @@ impl Publishing {
                 deduplication: attempt.deduplication,
                 block: self.executor.shards.is_cluster().then_some(ids.block),
                 chunk: &whole.description,
-                left_out: LeftOut(&append.targets),
+                left_out: attempt.left_out,
                 are_copies_staged: copies.are_staged(),
                 recipients: &copies.recipients,
             };

@@ -9,7 +9,7 @@ use crate::broker::{
     Append, EngineError, Target, Urgency,
     redis::{
         calls,
-        calls::{IdBlock, LeftOut, PublishOutcome, Receipt, WithPayloads, encode_targets, set_unfinished_payload},
+        calls::{IdBlock, PublishOutcome, Receipt, WithPayloads, encode_targets, set_unfinished_payload},
         codec::{Part, encode_chunk},
         executor::{Executor, Writer},
         keys,
@@ -173,13 +173,12 @@ impl Distribution<'_, '_> {
 
     /// Adds the publish to the topic's log if that keeps it, and finishes it if it is unfinished.
     async fn finish(&self) -> Result<(), EngineError> {
-        let &Attempt { topic, append, .. } = self.attempt;
+        let &Attempt { topic, append, left_out, .. } = self.attempt;
         let &Receipt { first_id, publish_ms, is_logged, .. } = self.receipt;
         let is_unfinished = self.is_unfinished();
 
         if is_logged {
             let whole = self.publishing.whole_chunk(append)?;
-            let left_out = LeftOut(&append.targets);
             let call = calls::PutLog { first_id, publish_ms, chunk: &whole.description, left_out, is_unfinished };
             let transaction = WithPayloads::one(topic, &whole, call);
             drop(whole.payload);

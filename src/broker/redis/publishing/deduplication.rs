@@ -10,7 +10,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use super::{Attempt, Publishing, cluster::Distribution};
+use super::{Attempt, Publishing, cluster::Distribution, merged::MergedPublish};
 use crate::broker::{
     Append, Appended, EngineError, TopicRef,
     deduplication::{Deduplicated, Keys, without},
@@ -29,9 +29,10 @@ impl Publishing {
     pub(super) async fn store_without_duplicates(
         &self,
         topic: &Arc<str>,
-        append: &Append,
+        batch: &MergedPublish,
         keys: &Keys,
     ) -> Result<Deduplicated, EngineError> {
+        let append = &batch.append;
         let mut message_ids = vec![0; append.messages.len()];
         let mut duplicates = Vec::new();
         let mut forgotten = 0;
@@ -47,7 +48,7 @@ impl Publishing {
         let publish_time_ms = loop {
             let deduplication =
                 Some(DeduplicationKeys { window_ms: keys.window_ms, limit: keys.limit, abandoned_ms, hashes: &hashes });
-            let stored = self.store(&Attempt { deduplication, ..self.attempt(topic, &rest) }).await?;
+            let stored = self.store(&Attempt { deduplication, ..self.attempt(topic, &rest, batch.unfiltered_targets) }).await?;
             abandoned_ms = ABANDONED_MS;
 
             match stored {
@@ -93,7 +94,7 @@ impl Publishing {
         let append = unfinished.to_append(topic).ok_or_else(|| foreign_data(&keys::unfinished_publishes(&key)))?;
         drop(unfinished.payload);
 
-        let attempt = &self.attempt(&key, &append);
+        let attempt = &self.attempt(&key, &append, append.targets.len());
         let receipt = &unfinished.receipt;
         self.executor.durably(async |writer| Distribution { publishing: self, writer, attempt, receipt }.run().await).await
     }

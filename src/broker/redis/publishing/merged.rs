@@ -1,9 +1,12 @@
 //! Joins the publishes that wait for a topic into one, and divides the result among them.
 
+use std::collections::BTreeMap;
+
 use crate::broker::{
-    Append, Appended, EngineError,
+    Append, Appended, EngineError, QueueRef, Target,
     batcher::{Entry, Reply, Turn},
     deduplication::{Deduplicated, Keys},
+    matches::complement,
     merging::{Merger, Publish},
 };
 
@@ -13,32 +16,50 @@ const MAX_GATHERED: usize = 1000;
 /// Bytes gathered into one chunk.
 const MAX_GATHERED_BYTES: usize = 1 << 20;
 
+pub(super) struct QueuedPublish {
+    pub publish: Publish,
+    /// The filtered queues that take any of the messages, with the indexes of those.
+    pub accepted: Vec<(QueueRef, Vec<u32>)>,
+}
+
 /// Several publishes as one.
 pub(super) struct MergedPublish {
     /// The number of messages of each publish.
     appends: Vec<(usize, Reply<Deduplicated>)>,
     pub append: Append,
+    /// The number of targets before those of the filtered queues.
+    pub unfiltered_targets: usize,
     pub keys: Option<Keys>,
 }
 
 impl MergedPublish {
-    pub(super) fn next(turn: &mut Turn<Publish, Deduplicated>) -> Option<Self> {
+    pub(super) fn next(turn: &mut Turn<QueuedPublish, Deduplicated>) -> Option<Self> {
         let mut merger = Merger::new(MAX_GATHERED, MAX_GATHERED_BYTES);
-        let mut entries = turn.next_batch(|publish| merger.accepts(publish))?.into_iter();
-        let Entry { item: (mut append, mut keys), reply, .. } = entries.next()?;
-        let mut appends = vec![(append.messages.len(), reply)];
-        for Entry { item: (next, next_keys), reply, .. } in entries {
-            if let (Some(keys), Some(next)) = (&mut keys, next_keys) {
-                keys.hashes.extend(next.hashes);
+        let entries = turn.next_batch(|queued| merger.accepts(&queued.publish))?;
+
+        let mut merged: Option<Publish> = None;
+        let mut appends = Vec::with_capacity(entries.len());
+        let mut recipients = BTreeMap::new();
+        for Entry { item: QueuedPublish { publish, accepted }, reply, .. } in entries {
+            let shift = merged.as_ref().map_or(0, |(append, _)| append.messages.len() as u32);
+            for (queue, indexes) in accepted {
+                let (_, all) = recipients.entry(queue.incarnation).or_insert((queue, Vec::new()));
+                all.extend(indexes.into_iter().map(|index| index + shift));
             }
-            let shift = append.messages.len() as u32;
-            appends.push((next.messages.len(), reply));
-            append.messages.extend(next.messages);
-            for (into, from) in append.targets.iter_mut().zip(next.targets) {
-                into.filtered.extend(from.filtered.into_iter().map(|index| index + shift));
+
+            appends.push((publish.0.messages.len(), reply));
+            match &mut merged {
+                Some(merged) => extend(merged, publish),
+                None => merged = Some(publish),
             }
         }
-        Some(Self { appends, append, keys })
+
+        let (mut append, keys) = merged?;
+        let unfiltered_targets = append.targets.len();
+        for (queue, indexes) in recipients.into_values() {
+            append.targets.push(Target { queue, filtered: complement(&indexes, append.messages.len()) });
+        }
+        Some(Self { appends, append, unfiltered_targets, keys })
     }
 
     pub(super) fn settle(self, mut result: Result<Deduplicated, EngineError>) {
@@ -60,5 +81,17 @@ impl MergedPublish {
             reply.send(own);
             from += count;
         }
+    }
+}
+
+fn extend((append, keys): &mut Publish, (next, next_keys): Publish) {
+    if let (Some(keys), Some(next)) = (keys, next_keys) {
+        keys.hashes.extend(next.hashes);
+    }
+
+    let shift = append.messages.len() as u32;
+    append.messages.extend(next.messages);
+    for (into, from) in append.targets.iter_mut().zip(next.targets) {
+        into.filtered.extend(from.filtered.into_iter().map(|index| index + shift));
     }
 }
