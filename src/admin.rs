@@ -8,7 +8,6 @@ mod console;
 mod drained;
 pub(crate) mod exposition;
 mod families;
-mod monitor;
 mod otlp;
 mod peer;
 mod pools;
@@ -17,6 +16,7 @@ mod requests;
 mod response;
 mod rows;
 mod server;
+mod survey;
 
 use std::sync::{
     Arc, OnceLock,
@@ -25,6 +25,7 @@ use std::sync::{
 
 use futures::future::BoxFuture;
 use opentelemetry_proto::tonic::metrics::v1::Metric;
+use parking_lot::Mutex;
 
 pub use self::{
     auth::{Console, ConsoleOptions},
@@ -53,7 +54,9 @@ pub struct Admin {
     ready: Ready,
     requests: Arc<Requests>,
     console: Arc<Console>,
-    monitor: Arc<monitor::Monitor>,
+    surveys: Arc<survey::Surveys>,
+    /// Whether the node has an admin port, and so needs the monitor's samples.
+    is_serving: Mutex<bool>,
     connector: OnceLock<Arc<Connector>>,
     /// Open connections of the API's port.
     connections: OnceLock<Arc<AtomicUsize>>,
@@ -73,7 +76,8 @@ impl Admin {
             ready,
             requests,
             console,
-            monitor: Arc::default(),
+            surveys: Arc::default(),
+            is_serving: Mutex::default(),
             connector: OnceLock::new(),
             connections: OnceLock::new(),
             authenticator: OnceLock::new(),
@@ -88,10 +92,11 @@ impl Admin {
     /// From now on topics and subscriptions are shown.
     pub fn open(&self, connector: Arc<Connector>) {
         self.watch_pools(connector.resources.pools.clone());
-        if self.connector.set(connector.clone()).is_ok()
-            && let Ok(runtime) = tokio::runtime::Handle::try_current()
-        {
-            runtime.spawn(self.monitor.clone().run(connector));
+        if self.connector.set(connector.clone()).is_ok() && tokio::runtime::Handle::try_current().is_ok() {
+            connector.monitor.start(&connector.supervisor);
+        }
+        if *self.is_serving.lock() {
+            connector.monitor.enable();
         }
     }
 

@@ -4,6 +4,7 @@
 //!
 //! | Part | Job |
 //! |---|---|
+//! | `Monitor` | Samples backlogs and message rates |
 //! | `Operations` | Diagnosis, peek, tail and redrive |
 //! | `Delivery` | Leases, acks, seeks and dead letters |
 //! | `Publisher` | Checks and stores messages |
@@ -16,8 +17,8 @@
 use std::sync::{Arc, OnceLock};
 
 use self::{
-    delivery::Delivery, observer::Observer, operations::Operations, peers::Peers, publish::Publisher, resources::Resources,
-    supervisor::Supervisor, transforms::Transforms,
+    delivery::Delivery, monitor::Monitor, observer::Observer, operations::Operations, peers::Peers, publish::Publisher,
+    resources::Resources, supervisor::Supervisor, transforms::Transforms,
 };
 use crate::{broker::Engine, model::budget::Pools, telemetry::Tracer};
 
@@ -31,6 +32,7 @@ pub mod error;
 mod facade;
 mod memory;
 pub mod meters;
+pub(crate) mod monitor;
 mod names;
 pub(crate) mod observer;
 pub(crate) mod operations;
@@ -82,6 +84,7 @@ pub struct Connector {
     pub(crate) publisher: Arc<Publisher>,
     pub(crate) delivery: Arc<Delivery>,
     pub(crate) operations: Arc<Operations>,
+    pub(crate) monitor: Arc<Monitor>,
 }
 
 impl Connector {
@@ -109,6 +112,7 @@ impl Connector {
         let delivery = Arc::new(Delivery::new(resources.clone(), publisher.clone(), transforms, observer.clone(), &supervisor));
         let operations =
             Arc::new(Operations::new(resources.clone(), publisher.clone(), delivery.clone(), peers.clone(), observer.clone()));
+        let monitor = Arc::new(Monitor::new(resources.clone(), delivery.clone(), observer.traffic.clone()));
         resources.start(&supervisor);
         publisher.start(&supervisor);
         delivery.start(&supervisor);
@@ -123,6 +127,7 @@ impl Connector {
             publisher,
             delivery,
             operations,
+            monitor,
         }))
     }
 

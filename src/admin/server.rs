@@ -38,7 +38,11 @@ const JSON: &str = "application/json";
 impl Admin {
     /// Answers on the listener for as long as this is polled.
     pub async fn serve(self: Arc<Self>, listener: TcpListener) {
-        self.monitor.enable();
+        *self.is_serving.lock() = true;
+        if let Some(connector) = self.connector.get() {
+            connector.monitor.enable();
+        }
+
         let router = Router::new()
             .route("/metrics", get(metrics).layer(CompressionLayer::new().quality(CompressionLevel::Fastest)))
             .route("/drained", get(drained))

@@ -85,6 +85,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 /// The connector's parts from top to bottom, as module and type. None may name a part above it, or the facade.
 const CONNECTOR_PARTS: &[(&str, &str)] = &[
     ("facade", "Connector"),
+    ("monitor", "Monitor"),
     ("operations", "Operations"),
     ("delivery", "Delivery"),
     ("publish", "Publisher"),

@@ -2,18 +2,12 @@
 
 use std::sync::Arc;
 
-use axum::{
-    Json, Router,
-    extract::{Path, State},
-    routing::get,
-};
+use axum::{Json, Router, extract::Path, routing::get};
 
 use super::{ApiError, Viewer};
 use crate::{
-    admin::{
-        Admin,
-        monitor::history::{Chart, TOTAL},
-    },
+    admin::Admin,
+    connector::monitor::history::{Chart, TOTAL},
     model::{SubscriptionName, TopicName},
 };
 
@@ -24,27 +18,19 @@ pub(super) fn routes() -> Router<Arc<Admin>> {
         .route("/subscriptions/{project}/{id}/history", get(subscription))
 }
 
-async fn total(State(admin): State<Arc<Admin>>, _: Viewer) -> Json<Chart> {
-    Json(admin.monitor.history.lock().chart(TOTAL, &[TOTAL]))
+async fn total(viewer: Viewer) -> Json<Chart> {
+    Json(viewer.connector.monitor.history.lock().chart(TOTAL, &[TOTAL]))
 }
 
-async fn topic(
-    State(admin): State<Arc<Admin>>,
-    Path((project, id)): Path<(String, String)>,
-    viewer: Viewer,
-) -> Result<Json<Chart>, ApiError> {
+async fn topic(Path((project, id)): Path<(String, String)>, viewer: Viewer) -> Result<Json<Chart>, ApiError> {
     let topic = viewer.connector.topic(&TopicName::new(&project, &id)?).await?.topic.incarnation;
     let mut counted = vec![topic];
-    counted.extend(admin.monitor.inventory.resources().attached_to(topic).map(|item| item.summary.queue.incarnation));
-    Ok(Json(admin.monitor.history.lock().chart(topic, &counted)))
+    counted.extend(viewer.connector.monitor.inventory.resources().attached_to(topic).map(|item| item.summary.queue.incarnation));
+    Ok(Json(viewer.connector.monitor.history.lock().chart(topic, &counted)))
 }
 
-async fn subscription(
-    State(admin): State<Arc<Admin>>,
-    Path((project, id)): Path<(String, String)>,
-    viewer: Viewer,
-) -> Result<Json<Chart>, ApiError> {
+async fn subscription(Path((project, id)): Path<(String, String)>, viewer: Viewer) -> Result<Json<Chart>, ApiError> {
     let entry = viewer.connector.subscription(&SubscriptionName::new(&project, &id)?).await?;
     let (own, topic) = (entry.subscription.incarnation, entry.subscription.topic_incarnation);
-    Ok(Json(admin.monitor.history.lock().chart(own, &[own, topic])))
+    Ok(Json(viewer.connector.monitor.history.lock().chart(own, &[own, topic])))
 }

@@ -13,7 +13,7 @@ pub(super) fn routes() -> Router<Arc<Admin>> {
 }
 
 async fn diagnosis(State(admin): State<Arc<Admin>>, viewer: Viewer) -> Result<Json<Value>, ApiError> {
-    let (mut items, survey) = admin.monitor.complete_survey(&viewer.connector).await?;
+    let (mut items, survey) = admin.surveys.complete(&viewer.connector).await?;
     let checked = items.len();
     items.retain(|item| survey.state(item).needs_attention());
     items.sort_by_key(|item| survey.state(item));

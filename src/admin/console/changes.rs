@@ -170,7 +170,7 @@ async fn set_paused(visit: &Visit, name: &SubscriptionName, is_paused: bool) -> 
     let action = if is_paused { "pause" } else { "resume" };
     change(visit, action, name.as_str(), names::path_of("subscriptions", name.as_str()), async {
         visit.connector.resources.set_paused(name, is_paused).await.map_err(Error::from)?;
-        visit.admin.monitor.inventory.invalidate(Kind::Subscription, name.as_str()).await;
+        visit.connector.monitor.inventory.invalidate(Kind::Subscription, name.as_str()).await;
         Ok(format!("The subscription was {action}d."))
     })
     .await

@@ -102,7 +102,7 @@ async fn respond<R: Editable>(visit: &Visit, name: &str, form: Form, current: Op
                 return Ok("Nothing was changed.".to_owned());
             }
             R::save(&visit.connector, name, &form, current).await?;
-            visit.admin.monitor.inventory.invalidate(R::KIND, name).await;
+            visit.connector.monitor.inventory.invalidate(R::KIND, name).await;
             Ok(format!("The {} {name} was {verb}d.", R::NOUN))
         };
         match change(visit, &format!("{verb} {}", R::NOUN), name, path.clone(), save).await {
@@ -124,7 +124,7 @@ async fn delete<R: Editable>(Path((project, id)): ResourcePath, visit: Visit) ->
             return Err(Failure::bad(format!("Nothing was deleted. Enter {id} to confirm.")));
         }
         R::delete(&visit.connector, &name).await?;
-        visit.admin.monitor.inventory.invalidate(R::KIND, &name).await;
+        visit.connector.monitor.inventory.invalidate(R::KIND, &name).await;
         Ok(format!("The {} {name} was deleted.", R::NOUN))
     })
     .await

@@ -6,11 +6,9 @@ use askama::Template;
 
 use super::{format, names, subscription_table::Row, visit::Visit};
 use crate::{
-    admin::monitor::{
-        inventory::{Item, Resources},
-        survey::Survey,
-    },
+    admin::survey::Survey,
     connector::{
+        monitor::inventory::{Item, Resources},
         operations::diagnosis::status::{State, Status},
         traffic::Flow,
     },
@@ -49,7 +47,7 @@ pub struct Diagram {
 impl Diagram {
     /// Draws a topic with its subscriptions, or with those in `state`.
     pub fn of_topic(visit: &Visit, survey: &Survey, topic: &TopicName, state: Option<State>) -> Self {
-        let resources = visit.admin.monitor.inventory.resources();
+        let resources = visit.connector.monitor.inventory.resources();
         let builder = Builder { visit, survey, resources: &resources };
         let incarnation = builder.incarnation(topic);
         let draw = |item: &Item| builder.with_dead_letter_topic(item, builder.subscription(item));
@@ -58,7 +56,7 @@ impl Diagram {
 
     /// Draws one subscription with its topic.
     pub fn of_subscription(visit: &Visit, survey: &Survey, row: &Row) -> Self {
-        let resources = visit.admin.monitor.inventory.resources();
+        let resources = visit.connector.monitor.inventory.resources();
         let (builder, summary) = (Builder { visit, survey, resources: &resources }, &row.item.summary);
         let incarnation = builder.incarnation(&summary.topic).filter(|found| summary.topic_incarnation == *found);
         let node = builder.with_dead_letter_topic(&row.item, builder.with_status(&row.item, row.status.as_deref()));

@@ -17,16 +17,13 @@ use super::{
     visit::{BROKER_TIMEOUT, Visit},
 };
 use crate::{
-    admin::{
+    admin::{process, survey::Survey},
+    broker::Guarantee,
+    connector::{
         monitor::{
             history::{Backlog, TOTAL},
             inventory::Item,
-            survey::Survey,
         },
-        process,
-    },
-    broker::Guarantee,
-    connector::{
         operations::diagnosis::status::{Node, State},
         traffic::Flow,
     },
@@ -152,7 +149,7 @@ pub async fn page(visit: Visit) -> Result<Answer, Failure> {
 }
 
 async fn totals(visit: &Visit) -> Result<Totals, Failure> {
-    let (survey, inventory) = (visit.survey().await?, &visit.admin.monitor.inventory);
+    let (survey, inventory) = (visit.survey().await?, &visit.connector.monitor.inventory);
     let items: Vec<_> = inventory.resources().subscriptions.values().cloned().collect();
     let attention = Attention::new(visit, &survey, &items);
     let query = HashMap::from([("sort".to_owned(), "-backlog".to_owned())]);

@@ -4,8 +4,8 @@ use askama::Template;
 
 use super::{exchange::Failure, table, visit::Visit};
 use crate::{
-    admin::monitor::{inventory::Item, survey::Survey},
-    connector::operations::diagnosis::status::State,
+    admin::survey::Survey,
+    connector::{monitor::inventory::Item, operations::diagnosis::status::State},
 };
 
 struct Choice {

@@ -15,10 +15,10 @@ use super::{
     visit::{ResourcePath, Visit},
 };
 use crate::{
-    admin::monitor::inventory::Item,
     connector::{
         export::Stored,
         meters::{PushAnswer, SubscriptionMeter},
+        monitor::inventory::Item,
         operations::diagnosis::{Diagnosis, status::Status},
     },
     model::{ExpirationPolicy, PushWrapper, Subscription, SubscriptionName, export::Export},

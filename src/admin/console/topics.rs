@@ -21,11 +21,14 @@ use super::{
     visit::{ResourcePath, Visit},
 };
 use crate::{
-    admin::monitor::{
-        inventory::{Resources, TopicSummary},
-        survey::Survey,
+    admin::survey::Survey,
+    connector::{
+        Connector,
+        monitor::inventory::{Resources, TopicSummary},
+        operations::diagnosis::status::State,
+        resources::deduplication::Deduplication,
+        traffic::Flow,
     },
-    connector::{Connector, operations::diagnosis::status::State, resources::deduplication::Deduplication, traffic::Flow},
     model::{Topic, TopicName},
 };
 
@@ -100,7 +103,7 @@ struct List {
 pub async fn list(visit: Visit) -> Result<Answer, Failure> {
     let search = Search::new(&visit.ask.query);
     let survey = visit.survey().await?;
-    let rows = rows(&visit, &visit.admin.monitor.inventory.resources(), &survey, &search);
+    let rows = rows(&visit, &visit.connector.monitor.inventory.resources(), &survey, &search);
     let table = Table::new("/topics", &visit.ask.query, COLUMNS, rows);
     Ok(render(StatusCode::OK, &List { frame: visit.frame("topics", "Topics"), search, table }))
 }
@@ -131,7 +134,7 @@ pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Ans
     let topic = &view.topic;
     let resource = Resource::new("topics", &project, &id, "");
     let survey = visit.survey().await?;
-    let mut attached: Vec<_> = visit.admin.monitor.inventory.resources().attached_to(topic.incarnation).cloned().collect();
+    let mut attached: Vec<_> = visit.connector.monitor.inventory.resources().attached_to(topic.incarnation).cloned().collect();
     let subscriptions = attached.len();
     let states = StateFilter::apply(&visit, &resource.path, &survey, &mut attached)?;
     let table = subscription_table::table(&visit, &resource.path, &visit.ask.query, &survey, attached).await;

@@ -16,12 +16,13 @@ use crate::{
             Console,
             operators::{Operator, Operators},
         },
-        monitor::{
-            inventory::{Inventory, Item},
-            survey::Survey,
-        },
+        survey::Survey,
     },
-    connector::{Connector, traffic::Flow},
+    connector::{
+        Connector,
+        monitor::inventory::{Inventory, Item},
+        traffic::Flow,
+    },
 };
 
 /// How long a page waits for backlogs before it does without them.
@@ -67,26 +68,26 @@ impl Visit {
 
     /// The inventory, with every change that this node knows of.
     pub async fn inventory(&self) -> Result<&Inventory, Failure> {
-        self.admin.monitor.inventory.sync(&self.connector).await?;
-        Ok(&self.admin.monitor.inventory)
+        self.connector.monitor.inventory.sync().await?;
+        Ok(&self.connector.monitor.inventory)
     }
 
     /// The recent state of every subscription. Also brings the inventory up to date.
     pub async fn survey(&self) -> Result<Arc<Survey>, Failure> {
         self.inventory().await?;
-        Ok(self.admin.monitor.survey(&self.connector).await)
+        Ok(self.admin.surveys.recent(&self.connector).await)
     }
 
     /// Reads the current backlogs. Those that cannot be read are shown as unavailable.
     pub async fn refreshed(&self, mut items: Vec<Item>) -> Vec<Item> {
         items.iter_mut().for_each(|item| item.stats = None);
-        let _ = tokio::time::timeout(BROKER_TIMEOUT, self.admin.monitor.inventory.refresh(&self.connector, &mut items)).await;
+        let _ = tokio::time::timeout(BROKER_TIMEOUT, self.connector.monitor.inventory.refresh(&mut items)).await;
         items
     }
 
     /// Messages per second on all nodes.
     pub fn rate(&self, incarnation: u64, flow: Flow) -> f64 {
-        self.admin.monitor.history.lock().rate(incarnation, flow)
+        self.connector.monitor.history.lock().rate(incarnation, flow)
     }
 }
 

@@ -12,8 +12,14 @@ use tokio::sync::broadcast::{Receiver, error::TryRecvError};
 
 use super::history::{Backlog, TOTAL};
 use crate::{
-    broker::{EngineError, Event, Kind, QueueRef, QueueStats, Record, pages::Pages},
-    connector::{Connector, Error, catalog::queue_ref, delivery, export::Stored, record},
+    broker::{Engine, EngineError, Event, Kind, QueueRef, QueueStats, Record, pages::Pages},
+    connector::{
+        Error,
+        catalog::queue_ref,
+        delivery::{self, Delivery},
+        export::Stored,
+        record, resources,
+    },
     model::{Subscription, SubscriptionName, Topic, TopicName, resource::Labels},
     rules::controls::Controls,
 };
@@ -210,14 +216,27 @@ struct Changes {
     is_loaded: bool,
 }
 
-#[derive(Default)]
 pub struct Inventory {
+    broker: Arc<dyn Engine>,
+    catalog: Arc<resources::Resources>,
+    delivery: Arc<Delivery>,
     resources: Mutex<Resources>,
     changes: tokio::sync::Mutex<Changes>,
     swept_at: Mutex<Option<Instant>>,
 }
 
 impl Inventory {
+    pub(super) fn new(catalog: Arc<resources::Resources>, delivery: Arc<Delivery>) -> Self {
+        Self {
+            broker: catalog.broker.clone(),
+            catalog,
+            delivery,
+            resources: Mutex::default(),
+            changes: Default::default(),
+            swept_at: Mutex::default(),
+        }
+    }
+
     pub fn resources(&self) -> MutexGuard<'_, Resources> {
         self.resources.lock()
     }
@@ -228,10 +247,10 @@ impl Inventory {
     }
 
     /// Reads the records that have changed.
-    pub async fn sync(&self, connector: &Connector) -> Result<(), Error> {
+    pub async fn sync(&self) -> Result<(), Error> {
         let mut changes = self.changes.lock().await;
         let Changes { events, records, is_loaded } = &mut *changes;
-        for event in pending_events(events.get_or_insert_with(|| connector.engine().events())) {
+        for event in pending_events(events.get_or_insert_with(|| self.broker.events())) {
             match event {
                 Event::RecordChanged { kind: kind @ (Kind::Topic | Kind::Subscription), name } => {
                     _ = records.insert((kind, name))
@@ -243,14 +262,14 @@ impl Inventory {
         *is_loaded &= records.len() <= MAX_SINGLE_READS;
         if !*is_loaded {
             records.clear();
-            let topics = self.load(connector, Kind::Topic).await?;
+            let topics = self.load(Kind::Topic).await?;
             self.resources().topics.retain(|name, _| topics.contains(&**name));
-            let subscriptions = self.load(connector, Kind::Subscription).await?;
+            let subscriptions = self.load(Kind::Subscription).await?;
             self.resources().subscriptions.retain(|name, _| subscriptions.contains(&**name));
             *is_loaded = true;
         }
         while let Some((kind, name)) = records.first() {
-            let found = connector.engine().get(*kind, name).await?;
+            let found = self.broker.get(*kind, name).await?;
             self.resources().put(*kind, name, found.as_ref());
             records.pop_first();
         }
@@ -258,8 +277,8 @@ impl Inventory {
     }
 
     /// Stores all records of a kind and returns their names.
-    async fn load(&self, connector: &Connector, kind: Kind) -> Result<HashSet<String>, Error> {
-        let (mut names, mut pages) = (HashSet::new(), Pages::new(connector.engine().as_ref(), kind, "projects/"));
+    async fn load(&self, kind: Kind) -> Result<HashSet<String>, Error> {
+        let (mut names, mut pages) = (HashSet::new(), Pages::new(self.broker.as_ref(), kind, "projects/"));
         while let Some(found) = pages.next_record().await? {
             self.resources().put(kind, &found.name, Some(&found));
             names.insert(found.name);
@@ -268,14 +287,12 @@ impl Inventory {
     }
 
     /// Reads the backlogs of `items` from the broker and remembers them.
-    pub async fn refresh(&self, connector: &Connector, items: &mut [Item]) -> Result<(), Error> {
-        let (broker, read_at) = (connector.engine(), Some(Instant::now()));
+    pub async fn refresh(&self, items: &mut [Item]) -> Result<(), Error> {
+        let read_at = Some(Instant::now());
         let queues: Vec<_> = items.iter().map(|item| item.summary.queue.clone()).collect();
-        let mut quiet = broker.quiet_stats(&queues).await?;
-        let reads: Vec<_> = items
-            .iter()
-            .map(|item| read(connector, quiet.remove(&item.summary.queue.incarnation), item.summary.clone()))
-            .collect();
+        let mut quiet = self.broker.quiet_stats(&queues).await?;
+        let reads: Vec<_> =
+            items.iter().map(|item| self.read(quiet.remove(&item.summary.queue.incarnation), item.summary.clone())).collect();
         let results: Vec<_> = stream::iter(reads).buffered(CONCURRENT_READS).collect().await;
         let (mut resources, mut outcome) = (self.resources(), Ok(()));
         for (item, result) in items.iter_mut().zip(results) {
@@ -299,6 +316,26 @@ impl Inventory {
         outcome
     }
 
+    /// A subscription that was deleted meanwhile has an empty backlog.
+    async fn read(
+        &self,
+        known: Option<QueueStats>,
+        summary: Arc<SubscriptionSummary>,
+    ) -> Result<delivery::backlog::Backlog, Error> {
+        let result = match known {
+            _ if summary.has_timetable => match self.catalog.subscription(&summary.name).await {
+                Err(Error::NotFound(_)) => Err(EngineError::Gone),
+                entry => self.delivery.backlog(entry?.as_ref(), known).await,
+            },
+            Some(stats) => Ok(stats.into()),
+            None => self.broker.stats(&summary.queue).await.map(Into::into),
+        };
+        match result {
+            Err(EngineError::Gone) => Ok(QueueStats::default().into()),
+            result => Ok(result?),
+        }
+    }
+
     /// Notes traffic on the topics and subscriptions with these incarnations.
     pub(super) fn mark_changed(&self, active: &HashSet<u64>) {
         let now = Instant::now();
@@ -310,11 +347,11 @@ impl Inventory {
     }
 
     /// Reads the backlogs that are unknown or may have changed.
-    pub(super) async fn refresh_changed(&self, connector: &Connector) -> Result<(), Error> {
-        let limit = if connector.engine().capabilities().multiple_nodes { MAX_CHANGED_READS } else { usize::MAX };
-        let mut due = self.due(connector.engine().now_ms(), limit);
+    pub(super) async fn refresh_changed(&self) -> Result<(), Error> {
+        let limit = if self.broker.capabilities().multiple_nodes { MAX_CHANGED_READS } else { usize::MAX };
+        let mut due = self.due(self.broker.now_ms(), limit);
         for items in due.chunks_mut(MAX_CHANGED_READS) {
-            self.refresh(connector, items).await?;
+            self.refresh(items).await?;
             tokio::task::yield_now().await;
         }
         Ok(())
@@ -350,25 +387,5 @@ impl Inventory {
         }
         backlogs.insert(TOTAL, total);
         backlogs
-    }
-}
-
-/// A subscription that was deleted meanwhile has an empty backlog.
-async fn read(
-    connector: &Connector,
-    known: Option<QueueStats>,
-    summary: Arc<SubscriptionSummary>,
-) -> Result<delivery::backlog::Backlog, Error> {
-    let result = match known {
-        _ if summary.has_timetable => match connector.subscription(&summary.name).await {
-            Err(Error::NotFound(_)) => Err(EngineError::Gone),
-            entry => connector.delivery.backlog(entry?.as_ref(), known).await,
-        },
-        Some(stats) => Ok(stats.into()),
-        None => connector.engine().stats(&summary.queue).await.map(Into::into),
-    };
-    match result {
-        Err(EngineError::Gone) => Ok(QueueStats::default().into()),
-        result => Ok(result?),
     }
 }

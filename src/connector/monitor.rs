@@ -3,12 +3,15 @@
 //! Nodes tell each other which topics and subscriptions had traffic. Only those backlogs are read from the broker, so idle
 //! subscriptions cost almost nothing.
 
-pub(super) mod history;
-pub(super) mod inventory;
+pub(crate) mod history;
+pub(crate) mod inventory;
 mod reports;
-pub(super) mod survey;
 
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{
+    collections::HashSet,
+    sync::{Arc, Once},
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -17,44 +20,54 @@ use self::{
     history::{History, INTERVAL_MS},
     inventory::Inventory,
     reports::{Batch, Reports},
-    survey::Surveys,
 };
-use crate::connector::{Connector, Error};
+use super::{Error, delivery::Delivery, resources::Resources, supervisor::Supervisor, traffic::Traffic};
+use crate::broker::Engine;
 
 /// The time that other nodes get to write their reports.
 const REPORT_DELAY: Duration = Duration::from_millis(500);
 /// After a stall or a jump of the clock, counts are spread over at most this many intervals.
 const MAX_BATCH_INTERVALS: u64 = 60;
 
-#[derive(Default)]
-pub(super) struct Monitor {
+pub(crate) struct Monitor {
+    broker: Arc<dyn Engine>,
+    traffic: Arc<Traffic>,
     pub inventory: Inventory,
     pub history: Mutex<History>,
-    surveys: Surveys,
-    /// Cancelled once this node serves an admin port.
+    started: Once,
+    /// Cancelled once something on this node needs the samples.
     enabled: CancellationToken,
 }
 
 impl Monitor {
+    pub(super) fn new(resources: Arc<Resources>, delivery: Arc<Delivery>, traffic: Arc<Traffic>) -> Self {
+        Self {
+            broker: resources.broker.clone(),
+            traffic,
+            inventory: Inventory::new(resources, delivery),
+            history: Mutex::default(),
+            started: Once::new(),
+            enabled: CancellationToken::new(),
+        }
+    }
+
     /// Makes this node keep a history. Other nodes only report their traffic.
     pub fn enable(&self) {
         self.enabled.cancel();
     }
 
-    /// Samples until the node drains.
-    #[tracing::instrument(name = "monitor", skip_all)]
-    pub async fn run(self: Arc<Self>, connector: Arc<Connector>) {
-        tokio::select! {
-            () = connector.stopping() => {}
-            () = self.sample_periodically(&connector) => {}
-        }
+    /// Samples until the node drains. Only the first call has an effect.
+    pub fn start(self: &Arc<Self>, supervisor: &Supervisor) {
+        let monitor = self.clone();
+        self.started.call_once(|| supervisor.spawn_service("monitor", move || monitor.clone().sample_periodically()));
     }
 
-    async fn sample_periodically(&self, connector: &Connector) {
-        let broker = connector.engine();
+    #[tracing::instrument(name = "monitor", skip_all)]
+    async fn sample_periodically(self: Arc<Self>) {
+        let broker = &self.broker;
         if self.enabled.run_until_cancelled(reports::requested(broker.as_ref())).await.is_some() {
             // These counts accumulated over an unknown period.
-            connector.observer.traffic.take();
+            self.traffic.take();
         }
         let mut reports = broker.capabilities().multiple_nodes.then(|| Reports::new(broker.clone()));
         let mut previous = broker.now_ms() / INTERVAL_MS;
@@ -66,7 +79,7 @@ impl Monitor {
             }
             let first = (previous + 1).clamp(last.saturating_sub(MAX_BATCH_INTERVALS), last);
             previous = last;
-            let batch = Batch { first, last, counts: connector.observer.traffic.take() };
+            let batch = Batch { first, last, counts: self.traffic.take() };
             if let Some(reports) = &mut reports
                 && let Err(error) = reports.send(&batch).await
             {
@@ -74,7 +87,7 @@ impl Monitor {
             }
             if self.enabled.is_cancelled() {
                 self.record(&batch);
-                let sampled = self.sample(connector, reports.as_mut()).await;
+                let sampled = self.sample(reports.as_mut()).await;
                 let sampled = sampled.inspect_err(|error| tracing::debug!(%error, "cannot sample backlogs"));
                 let backlogs = self.inventory.backlogs();
                 self.history.lock().finish_interval(last, &backlogs, sampled.is_ok());
@@ -82,13 +95,13 @@ impl Monitor {
         }
     }
 
-    async fn sample(&self, connector: &Connector, reports: Option<&mut Reports>) -> Result<(), Error> {
+    async fn sample(&self, reports: Option<&mut Reports>) -> Result<(), Error> {
         if let Some(reports) = reports {
             tokio::time::sleep(REPORT_DELAY).await;
             reports.receive().await?.iter().for_each(|batch| self.record(batch));
         }
-        self.inventory.sync(connector).await?;
-        self.inventory.refresh_changed(connector).await
+        self.inventory.sync().await?;
+        self.inventory.refresh_changed().await
     }
 
     fn record(&self, batch: &Batch) {

@@ -13,12 +13,9 @@ use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use super::{
-    Monitor,
-    inventory::{Inventory, Item},
-};
 use crate::connector::{
     Connector, Error,
+    monitor::inventory::{Inventory, Item},
     operations::diagnosis::{
         DeadLetterTopic,
         status::{Node, State, Status, Subject},
@@ -94,23 +91,22 @@ pub(super) struct Surveys {
     complete: tokio::sync::Mutex<()>,
 }
 
-impl Monitor {
+impl Surveys {
     /// A recent survey, or an empty one if the broker is too slow. The inventory must be in sync.
-    pub async fn survey(self: &Arc<Self>, connector: &Arc<Connector>) -> Arc<Survey> {
+    pub async fn recent(self: &Arc<Self>, connector: &Arc<Connector>) -> Arc<Survey> {
         let renew = async {
-            let mut memory = self.surveys.memory.clone().lock_owned().await;
-            let generation = self.inventory.resources().generation;
-            if self.surveys.latest.lock().as_ref().is_some_and(|last| last.generation == generation && last.at.elapsed() < FRESH)
-            {
+            let mut memory = self.memory.clone().lock_owned().await;
+            let generation = connector.monitor.inventory.resources().generation;
+            if self.latest.lock().as_ref().is_some_and(|last| last.generation == generation && last.at.elapsed() < FRESH) {
                 return;
             }
-            let (monitor, connector) = (self.clone(), connector.clone());
+            let surveys = self.clone();
+            let connector = connector.clone();
             // A task, so that a slow survey still serves the next page.
             let task = tokio::spawn(async move {
-                match timeout(EXPIRY, memory.survey(&monitor.inventory, &connector)).await {
+                match timeout(EXPIRY, memory.survey(&connector.monitor.inventory, &connector)).await {
                     Ok(Ok(survey)) => {
-                        *monitor.surveys.latest.lock() =
-                            Some(Latest { survey: Arc::new(survey), at: Instant::now(), generation });
+                        *surveys.latest.lock() = Some(Latest { survey: Arc::new(survey), at: Instant::now(), generation });
                     }
                     Ok(Err(error)) => tracing::debug!(%error, "cannot check the subscriptions"),
                     Err(_) => tracing::debug!("timed out checking the subscriptions"),
@@ -119,22 +115,22 @@ impl Monitor {
             let _ = task.await;
         };
         let _ = timeout(PAGE_WAIT, renew).await;
-        let latest = self.surveys.latest.lock();
+        let latest = self.latest.lock();
         latest.as_ref().filter(|latest| latest.at.elapsed() < EXPIRY).map(|latest| latest.survey.clone()).unwrap_or_default()
     }
 
     /// Reads every backlog now, and diagnoses each subscription that has one and no known error.
-    pub async fn complete_survey(&self, connector: &Connector) -> Result<(Vec<Item>, Survey), Error> {
-        let _turn = self.surveys.complete.lock().await;
-        self.inventory.sync(connector).await?;
-        let mut items: Vec<_> = self.inventory.resources().subscriptions.values().cloned().collect();
+    pub async fn complete(&self, connector: &Connector) -> Result<(Vec<Item>, Survey), Error> {
+        let _turn = self.complete.lock().await;
+        connector.monitor.inventory.sync().await?;
+        let mut items: Vec<_> = connector.monitor.inventory.resources().subscriptions.values().cloned().collect();
         for items in items.chunks_mut(BATCH) {
             items.iter_mut().for_each(|item| item.stats = None);
             // A failure is reported for each subscription that it affects.
-            let _ = self.inventory.refresh(connector, items).await;
+            let _ = connector.monitor.inventory.refresh(items).await;
             items.iter_mut().for_each(|item| item.is_unreadable = item.stats.is_none());
         }
-        let mut survey = check(&self.inventory, connector, &items).await?;
+        let mut survey = check(&connector.monitor.inventory, connector, &items).await?;
         let is_open = |item: &&Item| {
             let has_backlog = item.backlog().messages > 0;
             survey.status(item).is_some_and(|status| !status.is_conclusive || (has_backlog && status.state != State::Error))
@@ -158,7 +154,7 @@ impl Memory {
         let mut new: Vec<_> = inventory.resources().subscriptions.values().filter(is_new).take(MAX_NEW_READS).cloned().collect();
         if !new.is_empty() {
             // The inventory notes which backlogs are unreadable.
-            let _ = inventory.refresh(connector, &mut new).await;
+            let _ = inventory.refresh(&mut new).await;
         }
         let mut items: Vec<_> = inventory.resources().subscriptions.values().cloned().collect();
         let mut survey = check(inventory, connector, &items).await?;
