@@ -3,7 +3,7 @@
 pub(super) mod arguments;
 
 use std::{
-    io::Write,
+    io::{self, ErrorKind, Write},
     path::{Path, PathBuf},
 };
 
@@ -81,7 +81,9 @@ pub(super) fn run_any(command: &AnyKeysCommand, settings: &Settings) -> Result<(
         AnyKeysCommand::Import(import) => {
             let warn = |warning: String| eprintln!("landline: keys: warning: {warning}");
             let keys = import::read(&import.file, &import.email, import.id.as_deref(), warn)?;
-            let text = keys.iter().map(|key| format!("imported key {} of serviceAccount:{}\n", key.id, key.email)).collect();
+            let describe =
+                |key: &IssuedKey| format!("imported key {} of serviceAccount:{} into {}\n", key.id, key.email, path.display());
+            let text = keys.iter().map(describe).collect();
             prepare_directory(&path, settings)?;
             register(&path, keys)?;
             text
@@ -105,7 +107,7 @@ fn run_released(command: &KeysCommand, universe_domain: Option<&str>, settings: 
 
             prepare_directory(&path, settings)?;
             // The client's half first: a public half without it could be used by nobody.
-            file.write(&create.out)?;
+            file.write(&create.out).map_err(explain_existing_file)?;
             let text = format!("{}: key {} of serviceAccount:{}\n", create.out.display(), key.id, key.email);
             register(&path, vec![key])?;
             text
@@ -125,6 +127,16 @@ fn run_released(command: &KeysCommand, universe_domain: Option<&str>, settings: 
             format!("deleted {id}\n")
         }
     })
+}
+
+fn explain_existing_file(error: KeysError) -> KeysError {
+    match error {
+        KeysError::File(path, cause) if cause.kind() == ErrorKind::AlreadyExists => {
+            let text = "already exists, so no key was created; choose another path with --out, or remove the file";
+            KeysError::File(path, io::Error::new(cause.kind(), text))
+        }
+        other => other,
+    }
 }
 
 /// Creates the embedded broker's data directory, if the keys file is in it.

@@ -565,13 +565,14 @@ async fn the_program_issues_lists_and_takes_back_keys(_: Backend) {
     let run = |arguments: &[&str]| {
         let output =
             Command::new(binary()).arg("keys").args(arguments).env("CONNECTORS_GCP_AUTH_KEYS_FILE", &keys).output().unwrap();
-        (output.status.success(), String::from_utf8(output.stdout).unwrap())
+        (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
     };
     let out = out.to_str().unwrap();
     let create = ["create", "--out", out, "--email", "orders@shop.example", "--endpoint", "https://pubsub.shop:443"];
     let (created, text) = run(&create);
     assert!(created && text.contains("serviceAccount:orders@shop.example"), "{text}");
-    assert!(!run(&create).0, "a key file is not overwritten");
+    let (overwritten, text) = run(&create);
+    assert!(!overwritten && text.contains("key.json: already exists") && text.contains("--out"), "{text}");
     let file: Value = serde_json::from_slice(&fs::read(out).unwrap()).unwrap();
     assert_eq!((&file["type"], &file["token_uri"]), (&json!("service_account"), &json!("https://pubsub.shop:443/token")));
     assert!(!fs::read_to_string(&keys).unwrap().contains("PRIVATE"));

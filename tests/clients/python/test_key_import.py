@@ -50,7 +50,7 @@ def test_every_form_gives_the_same_key_and_a_node_accepts_only_its_tokens(tmp_pa
     ]
     for form in forms:
         result = import_keys(tmp_path, form, "--id=k1")
-        assert result.stdout == f"imported key k1 of serviceAccount:{EMAIL}\n", result.stderr
+        assert result.stdout == f"imported key k1 of serviceAccount:{EMAIL} into keys.json\n", result.stderr
     assert len(json.loads((tmp_path / "keys.json").read_text())["keys"]) == 1
 
     settings = {"AUTH": "enforce", "AUTH_KEYS_FILE": str(tmp_path / "keys.json"), "AUTH_ADMINS": f"serviceAccount:{EMAIL}"}
@@ -66,7 +66,7 @@ def test_every_form_gives_the_same_key_and_a_node_accepts_only_its_tokens(tmp_pa
 def test_an_expired_certificate_in_a_set_is_skipped(tmp_path):
     result = import_keys(tmp_path, json.dumps({"old": certificate(OTHER, 2020), "new": certificate(KEY, 2200)}).encode())
 
-    assert result.stdout == f"imported key new of serviceAccount:{EMAIL}\n", result.stderr
+    assert result.stdout == f"imported key new of serviceAccount:{EMAIL} into keys.json\n", result.stderr
     assert "skipped key old: the certificate expired at 2020-12-31" in result.stderr
     assert "key new: the certificate expires at 2200-12-31" in result.stderr
 
