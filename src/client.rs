@@ -187,9 +187,10 @@ impl Dialer {
 
 async fn connect_tls(client: tls::Client, proxy: Option<Intercept>, address: Uri) -> std::io::Result<TokioIo<Socket>> {
     let stream = match proxy {
-        None => client.connect(address).await?,
-        Some(proxy) => client.handshake(&address, proxy::tunnel(&proxy, address.clone()).await?).await?,
+        None => tls::Client::dial(&address, 443).await?,
+        Some(proxy) => proxy::tunnel(&proxy, address.clone()).await?,
     };
+    let stream = client.handshake(&address, tls::ReadAhead::new(stream)).await?;
     Ok(TokioIo::new(Box::new(stream.into_inner())))
 }
 

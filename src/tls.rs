@@ -6,6 +6,7 @@ pub(crate) mod authorities;
 mod client;
 mod files;
 mod peer;
+mod read_ahead;
 mod server;
 mod trust;
 
@@ -13,6 +14,7 @@ pub use client::{Client, PROBES, Trust};
 pub(crate) use client::{client_config, pinned_config};
 pub use files::Watched;
 pub use peer::PeerName;
+pub(crate) use read_ahead::ReadAhead;
 pub use server::{Acceptor, ClientAuth, ServerFiles};
 
 use std::{io, path::Path, path::PathBuf, sync::Arc};

@@ -35,7 +35,7 @@ use crate::{
     auth::Peer,
     model::budget::limit,
     settings::Settings,
-    tls::{Acceptor, PeerName},
+    tls::{Acceptor, PeerName, ReadAhead},
 };
 
 /// The name that `LOG` filters use for this module.
@@ -147,7 +147,7 @@ impl Server {
             if plaintext::is_plaintext(&stream).await? {
                 return Err(plaintext::reject(stream).await);
             }
-            tls.accept(stream).await
+            tls.accept(ReadAhead::new(stream)).await
         };
         let stream = tokio::select! {
             stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake) => stream.unwrap_or(Err(io::ErrorKind::TimedOut.into()))?,

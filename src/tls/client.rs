@@ -20,7 +20,10 @@ use rustls::{
 };
 use rustls_platform_verifier::BuilderVerifierExt;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::net::TcpStream;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{
@@ -98,7 +101,11 @@ impl Client {
     }
 
     /// Starts TLS on a connection that leads to `address`.
-    pub(crate) async fn handshake(&self, address: &Uri, stream: TcpStream) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
+    pub(crate) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        address: &Uri,
+        stream: S,
+    ) -> io::Result<TokioIo<TlsStream<S>>> {
         let name = ServerName::try_from(host(address).to_owned()).map_err(|e| io::Error::new(io::ErrorKind::InvalidInput, e))?;
         Ok(TokioIo::new(self.connector.connect(name, stream).await?))
     }
