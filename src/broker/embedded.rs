@@ -240,6 +240,11 @@ impl Engine for Embedded {
         Ok(records)
     }
 
+    async fn holds_at_least(&self, kind: Kind, prefix: &str, count: usize) -> Result<bool, EngineError> {
+        self.shared.open()?;
+        Ok(self.shared.state.lock().holds_at_least(kind, prefix, count))
+    }
+
     async fn change(&self, change: Change) -> Result<u64, EngineError> {
         self.shared.change(change, false).await
     }

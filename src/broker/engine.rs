@@ -43,6 +43,11 @@ pub(crate) trait Engine: Send + Sync + 'static {
         self.list(kind, prefix, after, limit).await
     }
 
+    /// Whether at least `count` records have names that start with `prefix`. It sees every confirmed change of any node.
+    async fn holds_at_least(&self, kind: Kind, prefix: &str, count: usize) -> Result<bool, EngineError> {
+        Ok(self.list(kind, prefix, "", count).await?.len() >= count)
+    }
+
     /// Applies one change and returns the record's new version.
     ///
     /// # Errors

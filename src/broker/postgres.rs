@@ -39,6 +39,7 @@ mod notifications;
 mod outbox;
 mod pooler;
 mod reader;
+mod record_counts;
 mod registry;
 mod replica;
 mod spill;
@@ -76,6 +77,7 @@ use self::{
     clock::Clock,
     database::{Database, Purpose, closed},
     node::Node,
+    record_counts::RecordCounts,
     url::Url,
 };
 pub use self::{durability::Durability, url::is_keyword_string};
@@ -118,6 +120,7 @@ pub struct Postgres {
     /// Callers come from single-threaded runtimes that end before the broker is closed, so its tasks have their own.
     runtime: Option<Runtime>,
     is_read_only: bool,
+    record_counts: RecordCounts,
 }
 
 impl Postgres {
@@ -146,7 +149,7 @@ impl Postgres {
         let runtime = runtime.map_err(|error| EngineError::Unavailable(format!("cannot start threads: {error}")))?;
         let database = Database::new(url, options.durability, runtime.handle().clone())?;
         let node = Node::new(database, Clock::new(options.manual_clock), runtime.handle());
-        Ok(Self { node, runtime: Some(runtime), is_read_only })
+        Ok(Self { node, runtime: Some(runtime), is_read_only, record_counts: RecordCounts::default() })
     }
 
     /// A worker would journal the expiry and the messages that it loads for such a call.
@@ -190,6 +193,11 @@ impl Engine for Postgres {
 
     async fn list_confirmed(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, EngineError> {
         catalog::list_confirmed(&self.node, kind, prefix, after, limit).await
+    }
+
+    async fn holds_at_least(&self, kind: Kind, prefix: &str, count: usize) -> Result<bool, EngineError> {
+        let connection = self.node.database.get_for(Purpose::Lookup).await?;
+        self.record_counts.is_at_least(&connection, kind, prefix, count as u64).await
     }
 
     async fn change(&self, change: Change) -> Result<u64, EngineError> {

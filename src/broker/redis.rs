@@ -121,6 +121,10 @@ impl Engine for Redis {
         self.node.catalog.list_confirmed(kind, prefix, after, limit).await
     }
 
+    async fn holds_at_least(&self, kind: Kind, prefix: &str, count: usize) -> Result<bool, EngineError> {
+        self.node.catalog.holds_at_least(kind, prefix, count).await
+    }
+
     async fn change(&self, change: Change) -> Result<u64, EngineError> {
         self.change_placed(change, Placement::default()).await
     }

@@ -135,6 +135,11 @@ impl State {
             .collect()
     }
 
+    pub fn holds_at_least(&self, kind: Kind, prefix: &str, count: usize) -> bool {
+        let names = (kind, prefix.to_owned())..(kind, format!("{prefix}{}", char::MAX));
+        self.records.len() >= count && self.records.range(names).take(count).count() == count
+    }
+
     /// Whether a change can be carried out. Answers the version it will have.
     pub fn check(&self, change: &Change) -> Result<u64, EngineError> {
         let current = self.records.get(&(change.kind, change.name.clone())).map(|(version, _)| *version);

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::broker::{Attached, Change, Effect, EngineError, Expect, Kind, MAX_ROUTE_HOLD, QueueRef, Record, Route, TopicRef};
 
-fn kind_name(kind: Kind) -> &'static str {
+pub fn kind_name(kind: Kind) -> &'static str {
     match kind {
         Kind::Topic => "topic",
         Kind::Subscription => "subscription",

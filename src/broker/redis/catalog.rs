@@ -86,6 +86,18 @@ impl Catalog {
         list.await
     }
 
+    pub async fn holds_at_least(&self, kind: Kind, prefix: &str, count: usize) -> Result<bool, EngineError> {
+        let names = keys::record_names(code(kind));
+        let first = [b"[", prefix.as_bytes()].concat();
+        let last = [first.as_slice(), &[0xff]].concat();
+
+        match self.executor.query::<u64>(&names, cmd("ZLEXCOUNT").arg(&names).arg(first).arg(last)).await {
+            Ok(found) => Ok(found >= count as u64),
+            // The command is not among the required permissions, and is not retried during a failover.
+            Err(_) => Ok(self.list(kind, prefix, "", count).await?.len() >= count),
+        }
+    }
+
     /// The keys of all topics and queues.
     pub async fn registered(&self) -> Result<Vec<String>, EngineError> {
         self.executor.query(keys::REGISTRY, cmd("HKEYS").arg(keys::REGISTRY)).await

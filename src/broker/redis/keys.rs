@@ -37,6 +37,11 @@ pub const NODES: &str = "gcp.catalog.{landline}:nodes";
 /// The prefix of the channels by which nodes announce their builds.
 pub const BUILD_CHANNELS: &str = "gcp.build:";
 
+/// The sorted names of the records of one kind.
+pub fn record_names(kind: &str) -> String {
+    format!("{CATALOG}:n:{kind}")
+}
+
 /// Defines functions that append a suffix to the key of a queue or topic.
 macro_rules! suffixed {
     ($($name:ident = $suffix:literal,)*) => {
