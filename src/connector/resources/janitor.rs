@@ -1,10 +1,13 @@
 //! Periodic cleaning: snapshots whose time has come, and subscriptions that nobody used for their time to live. Every node
-//! does it; the record's version lets only one of them win.
+//! does it at startup, and after that only one. If two overlap, the record's version lets only one of them win.
+
+mod duty;
 
 use std::{sync::Weak, time::Duration};
 
 use serde::de::DeserializeOwned;
 
+use self::duty::Duty;
 use super::{Resources, catalog::queue_ref, subscriptions::export::Stored};
 use crate::{
     broker::{EngineError, Kind, Record, pages::Pages},
@@ -29,11 +32,16 @@ const EVERYTHING: &str = "projects/";
 /// Cleans until the resources are dropped.
 #[tracing::instrument(name = "cleanup", skip_all)]
 pub(super) async fn run(resources: Weak<Resources>) {
+    let mut duty = Duty::default();
     for round in 0u32.. {
         let pause = if round == 0 { FIRST } else { PERIOD };
         // Nodes that were started together must not all come at the same moment.
         tokio::time::sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
         let Some(resources) = resources.upgrade() else { return };
+        if round > 0 && !duty.claim(resources.broker.as_ref()).await {
+            continue;
+        }
+
         report(resources.remove_expired_snapshots().await);
         if round.is_multiple_of(ROUNDS) {
             report(resources.remove_expired_messages(round / ROUNDS).await);
