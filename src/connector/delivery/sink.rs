@@ -3,6 +3,8 @@
 //! A [`Sink`] says how much it accepts and what became of each message. The driver here does the rest: it follows the
 //! subscription, leases within the memory budget, keeps ordering keys in order, writes the verdicts and counts them.
 
+mod ack_group;
+
 use std::{
     sync::{
         Arc,
@@ -20,6 +22,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
+use self::ack_group::AckGroup;
 use super::{
     Delivery,
     batch::{LeaseBatch, Verdict},
@@ -133,6 +136,9 @@ struct Shared<S> {
     stop: CancellationToken,
     delivering: AtomicUsize,
     delivered: Notify,
+    acks: AckGroup,
+    /// Messages of the groups whose acks wait for the broker.
+    unwritten: AtomicUsize,
 }
 
 /// When the driver continues.
@@ -177,7 +183,15 @@ impl Delivery {
         let channel = self.channel(&entry.queue);
         let sink = open(&channel)?;
         let kept = LeaseBatch::new(&channel, S::PROFILE, Vec::new(), None);
-        let shared = Arc::new(Shared { sink, channel, stop, delivering: AtomicUsize::new(0), delivered: Notify::new() });
+        let shared = Arc::new(Shared {
+            sink,
+            channel,
+            stop,
+            delivering: AtomicUsize::new(0),
+            delivered: Notify::new(),
+            acks: AckGroup::default(),
+            unwritten: AtomicUsize::new(0),
+        });
         let driver = Driver {
             delivery: self.clone(),
             entry,
@@ -287,7 +301,7 @@ impl<S: Sink> Driver<S> {
         }
         // The broker's limit counts leases, which a seek ends while their deliveries are still in flight.
         let mut capacity = deliveries.min(self.max_outstanding()).saturating_sub(self.shared.delivering.load(SeqCst));
-        if capacity == 0 || self.tasks.len() >= deliveries + MAX_UNWRITTEN {
+        if capacity == 0 || self.tasks.len() + self.shared.unwritten.load(SeqCst) >= deliveries + MAX_UNWRITTEN {
             return Ok(Next::Capacity(recheck_at));
         }
         match S::interval(&self.entry).map(|interval| self.pace.allowance(interval, Instant::now())) {
@@ -379,6 +393,7 @@ impl<S: Sink> Driver<S> {
             let starts = (0..batch.messages.len()).step_by(wanted.messages);
             deliveries.extend(starts.rev().map(|start| (batch.split_off(start), None)));
         }
+        self.shared.acks.expect(deliveries.len());
         self.spawn_in_turns(deliveries).await;
         Ok(progressed)
     }
@@ -404,6 +419,11 @@ impl<S: Sink> Driver<S> {
         if let Some(interval) = S::interval(&entry).filter(|_| !entry.is_retired()) {
             self.pace.count_start(interval);
         }
+
+        // Under an ordering key or a low limit on outstanding messages, the next delivery waits for this one's ack.
+        let max_inflight = entry.controls.max_inflight(self.delivery.options.max_inflight_per_subscription);
+        let can_ack_later = consumer.is_none() && max_inflight > MAX_UNWRITTEN as u64;
+
         let delivery = async move {
             // After a change, the delivery could go to the previous destination.
             let verdicts = if entry.is_retired() {
@@ -419,7 +439,13 @@ impl<S: Sink> Driver<S> {
             };
             shared.delivering.fetch_sub(1, SeqCst);
             shared.delivered.notify_one();
-            shared.write(&mut batch, verdicts).await;
+
+            if can_ack_later && batch.messages.len() == 1 && matches!(verdicts[..], [Verdict::Ack]) {
+                shared.ack_in_group(batch).await;
+            } else {
+                shared.acks.skip();
+                shared.write(&mut batch, verdicts).await;
+            }
             consumer
         };
         self.tasks.spawn(delivery.in_current_span());
@@ -455,6 +481,15 @@ impl<S: Sink> Driver<S> {
 }
 
 impl<S: Sink> Shared<S> {
+    async fn ack_in_group(&self, batch: LeaseBatch) {
+        let Some(mut group) = self.acks.join(batch).await else { return };
+        let count = group.messages.len();
+
+        self.unwritten.fetch_add(count, SeqCst);
+        self.write(&mut group, (0..count).map(|_| Verdict::Ack).collect()).await;
+        self.unwritten.fetch_sub(count, SeqCst);
+    }
+
     async fn write(&self, batch: &mut LeaseBatch, verdicts: Vec<Verdict>) {
         let channel = &self.channel;
         // Messages that the sink took with `LeaseBatch::send` are counted already.
