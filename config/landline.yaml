@@ -163,7 +163,7 @@ limit_topics: 0
 # Values: 0..1000000 (0 means no limit)
 limit_subscriptions: 0
 
-# Maximum total backlog per project, above which publishes are rejected. Enforcement can lag by two seconds.
+# Maximum total backlog per project, above which publishes are rejected. Enforcement lags by a few seconds.
 # Values: 0..1099511627776 (0 means no limit)
 limit_backlog_bytes: 0
 

@@ -192,7 +192,7 @@ async fn run(mut settings: Settings) -> Result<(), Error> {
         shutdown: CancellationToken::new(),
     };
     if let Some(core) = &core {
-        front.open(&settings, core)?;
+        front.open(&settings, core).await?;
     }
 
     let drain = CancellationToken::new();
@@ -240,8 +240,8 @@ struct Front<'r> {
 
 impl Front<'_> {
     /// Serves everything from now on.
-    fn open(&self, settings: &Settings, core: &Core) -> Result<(), Error> {
-        let gate = self.security.start(&core.connector)?;
+    async fn open(&self, settings: &Settings, core: &Core) -> Result<(), Error> {
+        let gate = self.security.start(&core.connector).await?;
         let services = if settings.connector.emulator {
             emulator::services(settings, &core.connector, &gate, self.shutdown.clone())
         } else {
@@ -266,11 +266,12 @@ impl Front<'_> {
         if core.is_none() {
             match start::open_patiently(settings, port, self.pools).await {
                 Ok(opened) => {
-                    if let Err(error) = self.open(settings, &opened) {
+                    // Stored first, so that a signal during the next step still closes it.
+                    let opened = core.insert(opened);
+                    if let Err(error) = self.open(settings, opened).await {
                         return error;
                     }
                     tracing::info!(node = opened.connector.options().node_id, "the broker is ready");
-                    *core = Some(opened);
                 }
                 Err(error) => return error,
             }

@@ -1,23 +1,16 @@
 //! Limits of each project: what it may ask for in a second, and how much it may keep.
 
-use std::{
-    collections::HashMap,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::HashMap, sync::Arc, time::Instant};
 
 use parking_lot::Mutex;
 
 use crate::{
-    broker::{EngineError, Kind, pages::Pages},
-    connector::{Connector, Error},
-    model::SubscriptionName,
+    broker::{EngineError, Kind},
+    connector::{Connector, Error, monitor::quota::BacklogQuota},
 };
 
 /// Projects whose use is counted; beyond it all begin anew, which lets each have one second's worth once more.
 const MAX_PROJECTS: usize = 10_000;
-/// How old the sum of a project's backlogs may be. The sum asks the broker once for each subscription.
-const BACKLOG_AGE: Duration = Duration::from_secs(2);
 
 /// Limits of every project, 0 for none. The rates hold on each node, the others in the whole cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -58,14 +51,12 @@ pub struct Meter {
     limits: Limits,
     connector: Arc<Connector>,
     used: Mutex<HashMap<String, Used>>,
+    backlog: Option<Arc<BacklogQuota>>,
 }
 
 struct Used {
     requests: Bucket,
     bytes: Bucket,
-    /// The sum of the backlogs, and when it was taken.
-    backlog: Option<(u64, Instant)>,
-    summing: Arc<tokio::sync::Mutex<()>>,
     /// Held from counting resources to the end of the creation of one more.
     creating: Arc<tokio::sync::Mutex<()>>,
 }
@@ -99,7 +90,16 @@ pub type Creating = Option<tokio::sync::OwnedMutexGuard<()>>;
 
 impl Meter {
     pub fn new(limits: Limits, connector: Arc<Connector>) -> Self {
-        Self { limits, connector, used: Mutex::default() }
+        let backlog = (limits.backlog_bytes > 0)
+            .then(|| BacklogQuota::start(&connector.monitor, &connector.supervisor, limits.backlog_bytes));
+        Self { limits, connector, used: Mutex::default(), backlog }
+    }
+
+    /// Resolves once publishes no longer wait for the first reading of the backlogs.
+    pub(crate) async fn ready(&self) {
+        if let Some(quota) = &self.backlog {
+            quota.ready().await;
+        }
     }
 
     /// True when there is something to count.
@@ -118,8 +118,6 @@ impl Meter {
         act(used.entry(project.to_owned()).or_insert(Used {
             requests: Bucket::full(self.limits.requests_per_second, now),
             bytes: Bucket::full(self.limits.publish_bytes_per_second, now),
-            backlog: None,
-            summing: Arc::default(),
             creating: Arc::default(),
         }))
     }
@@ -144,9 +142,10 @@ impl Meter {
                 if bytes > 0 && !self.used(project, now, |used| used.bytes.take(bytes, size as f64, now)) {
                     return Err(self.exceeded("LIMIT_PUBLISH_BYTES_PER_SECOND", bytes, project));
                 }
-                let limit = self.limits.backlog_bytes;
-                if limit > 0 && self.backlog(project).await? >= limit {
-                    return Err(self.exceeded("LIMIT_BACKLOG_BYTES", limit, project));
+                if let Some(quota) = &self.backlog
+                    && !quota.admit(project, size as u64).await
+                {
+                    return Err(self.exceeded("LIMIT_BACKLOG_BYTES", self.limits.backlog_bytes, project));
                 }
                 Ok(None)
             }
@@ -177,43 +176,13 @@ impl Meter {
         let prefix = format!("projects/{project}/{segment}/");
         let wanted = usize::try_from(limit).unwrap_or(usize::MAX);
         let broker = self.connector.engine();
-        let found = broker.list(kind, &prefix, "", wanted).await.map_err(failed)?;
+        let is_full = broker.holds_at_least(kind, &prefix, wanted).await.map_err(failed)?;
         // What exists is not made once more, and whoever tries is told so.
-        if found.len() < wanted || broker.get(kind, resource).await.map_err(failed)?.is_some() {
+        if !is_full || broker.get(kind, resource).await.map_err(failed)?.is_some() {
             Ok(Some(creating))
         } else {
             Err(self.exceeded(name, limit, project))
         }
-    }
-
-    /// The bytes of all backlogs of a project, as of a moment ago.
-    async fn backlog(&self, project: &str) -> Result<u64, Refused> {
-        let now = Instant::now();
-        let known = || self.used(project, now, |used| used.backlog.filter(|(_, at)| at.elapsed() < BACKLOG_AGE));
-        if let Some((sum, _)) = known() {
-            return Ok(sum);
-        }
-        let summing = self.used(project, now, |used| used.summing.clone());
-        let _one_at_a_time = summing.lock().await;
-        if let Some((sum, _)) = known() {
-            return Ok(sum);
-        }
-        let sum = self.sum(project).await.map_err(Refused::Failed)?;
-        self.used(project, now, |used| used.backlog = Some((sum, Instant::now())));
-        Ok(sum)
-    }
-
-    async fn sum(&self, project: &str) -> Result<u64, Error> {
-        let broker = self.connector.engine();
-        let prefix = format!("projects/{project}/subscriptions/");
-        let (mut sum, mut pages) = (0_u64, Pages::new(broker.as_ref(), Kind::Subscription, &prefix));
-        while let Some(record) = pages.next_record().await? {
-            let Ok(name) = SubscriptionName::parse(&record.name) else { continue };
-            // One that was deleted in between has no backlog.
-            let Ok(entry) = self.connector.subscription(&name).await else { continue };
-            sum = sum.saturating_add(broker.stats(&entry.queue).await.map_or(0, |stats| stats.backlog_bytes));
-        }
-        Ok(sum)
     }
 }
 
@@ -226,6 +195,8 @@ pub enum Refused {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]

@@ -1,14 +1,14 @@
-//! Samples backlogs and message rates for the console.
+//! Samples backlogs and message rates for the console, the metrics and the backlog quota.
 //!
 //! Nodes tell each other which topics and subscriptions had traffic. Only those backlogs are read from the broker, so idle
 //! subscriptions cost almost nothing.
 
 pub(crate) mod history;
 pub(crate) mod inventory;
+pub(crate) mod quota;
 mod reports;
 
 use std::{
-    collections::HashSet,
     sync::{Arc, Once},
     time::Duration,
 };
@@ -108,8 +108,7 @@ impl Monitor {
         if batch.counts.is_empty() {
             return;
         }
-        let active: HashSet<u64> = batch.counts.iter().map(|(incarnation, _)| *incarnation).collect();
-        self.inventory.mark_changed(&active);
+        self.inventory.mark_changed(&batch.counts);
         self.history.lock().add_counts(batch.first, batch.last, &batch.counts);
     }
 }

@@ -44,6 +44,11 @@ impl Traffic {
         self.shards.iter().flat_map(|shard| std::mem::take(&mut *shard.lock())).collect()
     }
 
+    /// Returns the counts and keeps them.
+    pub fn peek(&self) -> Vec<(u64, Counts)> {
+        self.shards.iter().flat_map(|shard| shard.lock().clone()).collect()
+    }
+
     fn update(&self, incarnation: u64, change: impl FnOnce(&mut Counts)) {
         let mut shard = self.shards[incarnation as usize % SHARDS].lock();
         if shard.len() < MAX_RESOURCES_PER_SHARD || shard.contains_key(&incarnation) {

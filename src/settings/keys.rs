@@ -336,7 +336,7 @@ pub static KEYS: &[Key] = &[
     Key {
         name: "LIMIT_BACKLOG_BYTES",
         range: "0..1099511627776 (0 means no limit)",
-        about: "Maximum total backlog per project, above which publishes are rejected. Enforcement can lag by two seconds.",
+        about: "Maximum total backlog per project, above which publishes are rejected. Enforcement lags by a few seconds.",
         set: |s, v| store(&mut s.auth.limits.backlog_bytes, integer(v, 0..=MOST_BYTES)),
         get: |s| s.auth.limits.backlog_bytes.to_string(),
     },

@@ -47,6 +47,7 @@ mod placement;
 mod postgresql;
 mod publishing;
 mod pushing;
+mod quotas;
 mod reclaiming;
 mod redelivery;
 mod redis_streams;

@@ -1,9 +1,11 @@
 //! A summary of every topic and subscription with its last known backlog, so that pages can search and sort without the broker.
 
+mod schedule;
+
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use futures::{StreamExt, stream};
@@ -24,16 +26,11 @@ use crate::{
     rules::controls::Controls,
 };
 
-/// With more changed records than this, listing all of them takes fewer requests.
+/// Changed records are read one by one, unless they are more than this number and more than this fraction of all records.
 const MAX_SINGLE_READS: usize = 100;
+const SINGLE_READS_DIVISOR: usize = 10;
 /// Each can take a connection to the broker from deliveries.
 const CONCURRENT_READS: usize = 4;
-/// Changed backlogs read from a shared broker per interval. The rest wait for the next one.
-const MAX_CHANGED_READS: usize = 1000;
-/// A share of the idle backlogs is read this often, in case a node failed before it reported a change.
-const SWEEP_PERIOD: Duration = Duration::from_secs(60);
-const SWEEPS_PER_CYCLE: usize = 30;
-const MIN_SWEEP_READS: usize = 20;
 
 pub struct TopicSummary {
     pub name: TopicName,
@@ -92,6 +89,8 @@ pub struct Item {
     pub record_version: u64,
     read_at: Option<Instant>,
     changed_at: Option<Instant>,
+    /// Roughly how many messages were published since the backlog was read.
+    new_messages: u64,
 }
 
 impl Item {
@@ -126,6 +125,7 @@ impl Item {
             is_unreadable: false,
             read_at: None,
             changed_at: None,
+            new_messages: 0,
             record_version: 0,
         }
     }
@@ -138,16 +138,8 @@ impl Item {
         })
     }
 
-    /// Leases, delays, backoffs and retention periods end without any traffic.
-    fn may_have_changed(&self, now_ms: u64) -> bool {
-        let retention_ms = self.summary.settings.message_retention_ms;
-        self.changed_at >= self.read_at
-            || self.is_unreadable
-            || self.scheduled > 0
-            || self.stats.as_ref().is_some_and(|stats| {
-                stats.outstanding_messages + stats.delayed_messages + stats.dead_letters > 0
-                    || stats.oldest_unacked_ms.is_some_and(|oldest_ms| oldest_ms + retention_ms <= now_ms)
-            })
+    pub fn backlog_bytes(&self) -> u64 {
+        self.stats.as_ref().map_or(0, |stats| stats.backlog_bytes)
     }
 }
 
@@ -165,6 +157,14 @@ pub struct Resources {
 }
 
 impl Resources {
+    pub fn contains(&self, kind: Kind, name: &str) -> bool {
+        if kind == Kind::Topic { self.topics.contains_key(name) } else { self.subscriptions.contains_key(name) }
+    }
+
+    fn count(&self) -> usize {
+        self.topics.len() + self.subscriptions.len()
+    }
+
     /// The subscriptions that receive the messages of the topic with this incarnation.
     pub fn attached_to(&self, topic: u64) -> impl Iterator<Item = &Item> {
         self.subscriptions.values().filter(move |item| item.summary.topic_incarnation == topic && !item.summary.is_detached)
@@ -216,6 +216,12 @@ struct Changes {
     is_loaded: bool,
 }
 
+/// The backlogs that the engine reported in one call, by incarnation.
+struct BulkRead {
+    at: Instant,
+    stats: HashMap<u64, QueueStats>,
+}
+
 pub struct Inventory {
     broker: Arc<dyn Engine>,
     catalog: Arc<resources::Resources>,
@@ -259,7 +265,7 @@ impl Inventory {
                 _ => {}
             }
         }
-        *is_loaded &= records.len() <= MAX_SINGLE_READS;
+        *is_loaded &= records.len() <= MAX_SINGLE_READS.max(self.resources().count() / SINGLE_READS_DIVISOR);
         if !*is_loaded {
             records.clear();
             let topics = self.load(Kind::Topic).await?;
@@ -288,14 +294,29 @@ impl Inventory {
 
     /// Reads the backlogs of `items` from the broker and remembers them.
     pub async fn refresh(&self, items: &mut [Item]) -> Result<(), Error> {
-        let read_at = Some(Instant::now());
+        let bulk = self.read_in_bulk(items).await?;
+        self.finish_refresh(items, bulk, CONCURRENT_READS).await
+    }
+
+    async fn read_in_bulk(&self, items: &[Item]) -> Result<BulkRead, Error> {
+        let at = Instant::now();
         let queues: Vec<_> = items.iter().map(|item| item.summary.queue.clone()).collect();
-        let mut quiet = self.broker.quiet_stats(&queues).await?;
-        let reads: Vec<_> =
-            items.iter().map(|item| self.read(quiet.remove(&item.summary.queue.incarnation), item.summary.clone())).collect();
-        let results: Vec<_> = stream::iter(reads).buffered(CONCURRENT_READS).collect().await;
+        Ok(BulkRead { at, stats: self.broker.quiet_stats(&queues).await? })
+    }
+
+    /// Reads the backlogs that `bulk` lacks, and remembers all of them.
+    async fn finish_refresh(&self, items: &mut [Item], mut bulk: BulkRead, concurrency: usize) -> Result<(), Error> {
+        let read_at = Some(bulk.at);
+        let inputs: Vec<_> =
+            items.iter().map(|item| (bulk.stats.remove(&item.summary.queue.incarnation), item.summary.clone())).collect();
+        let reads = stream::iter(inputs.into_iter().enumerate())
+            .map(|(index, (known, summary))| async move { (index, self.read(known, summary).await) });
+        // Unordered, because most results are known already and would take the places of real reads.
+        let results: Vec<_> = reads.buffer_unordered(concurrency).collect().await;
+
         let (mut resources, mut outcome) = (self.resources(), Ok(()));
-        for (item, result) in items.iter_mut().zip(results) {
+        for (index, result) in results {
+            let item = &mut items[index];
             item.stats = result.as_ref().ok().map(|backlog| backlog.stats.clone());
             item.scheduled = result.as_ref().map_or(0, |backlog| backlog.scheduled);
             item.is_throttled = result.as_ref().is_ok_and(|backlog| backlog.is_throttled);
@@ -311,6 +332,7 @@ impl Inventory {
                 known.scheduled = item.scheduled;
                 known.is_throttled = item.is_throttled;
                 known.read_at = read_at;
+                known.new_messages = 0;
             }
         }
         outcome
@@ -334,43 +356,6 @@ impl Inventory {
             Err(EngineError::Gone) => Ok(QueueStats::default().into()),
             result => Ok(result?),
         }
-    }
-
-    /// Notes traffic on the topics and subscriptions with these incarnations.
-    pub(super) fn mark_changed(&self, active: &HashSet<u64>) {
-        let now = Instant::now();
-        for item in self.resources().subscriptions.values_mut() {
-            if active.contains(&item.summary.queue.incarnation) || active.contains(&item.summary.topic_incarnation) {
-                item.changed_at = Some(now);
-            }
-        }
-    }
-
-    /// Reads the backlogs that are unknown or may have changed.
-    pub(super) async fn refresh_changed(&self) -> Result<(), Error> {
-        let limit = if self.broker.capabilities().multiple_nodes { MAX_CHANGED_READS } else { usize::MAX };
-        let mut due = self.due(self.broker.now_ms(), limit);
-        for items in due.chunks_mut(MAX_CHANGED_READS) {
-            self.refresh(items).await?;
-            tokio::task::yield_now().await;
-        }
-        Ok(())
-    }
-
-    fn due(&self, now_ms: u64, limit: usize) -> Vec<Item> {
-        let resources = self.resources();
-        let (mut due, mut idle): (Vec<_>, Vec<_>) =
-            resources.subscriptions.values().partition(|item| item.may_have_changed(now_ms));
-        due.sort_by_key(|item| item.read_at);
-        due.truncate(limit.max(due.partition_point(|item| item.read_at.is_none())));
-        let mut swept_at = self.swept_at.lock();
-        if swept_at.get_or_insert_with(Instant::now).elapsed() >= SWEEP_PERIOD {
-            *swept_at = Some(Instant::now());
-            idle.sort_by_key(|item| item.read_at);
-            idle.truncate(MIN_SWEEP_READS.max(idle.len().div_ceil(SWEEPS_PER_CYCLE)));
-            due.append(&mut idle);
-        }
-        due.into_iter().cloned().collect()
     }
 
     /// The backlog of every subscription and topic by incarnation, and their [`TOTAL`].

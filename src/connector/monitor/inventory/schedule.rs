@@ -1,0 +1,141 @@
+//! Chooses the backlogs to read, so that the calls to the broker follow the traffic and not the number of subscriptions.
+
+use std::{
+    cmp::Reverse,
+    collections::{HashMap, HashSet},
+    time::{Duration, Instant},
+};
+
+use super::{BulkRead, Inventory, Item};
+use crate::connector::{
+    Error,
+    traffic::{Counts, Flow},
+};
+
+/// Changed backlogs read from a shared broker per interval. The rest wait for the next one.
+const MAX_CHANGED_READS: usize = 1000;
+/// The same between two samples, for the projects that are near their quota.
+const MAX_QUOTA_READS: usize = 200;
+/// A share of the idle backlogs is read this often, in case a node failed before it reported a change.
+const SWEEP_PERIOD: Duration = Duration::from_secs(60);
+const SWEEPS_PER_CYCLE: usize = 30;
+const MIN_SWEEP_READS: usize = 20;
+/// Unchanged backlogs that a scrape reads one by one. Up to this number, it shows other nodes' traffic before they report it.
+const MAX_SCRAPE_READS: usize = 1000;
+/// A scrape has a deadline.
+const SCRAPE_CONCURRENCY: usize = 64;
+/// Nodes report messages, not bytes.
+const ASSUMED_MESSAGE_BYTES: u64 = 1000;
+
+impl Item {
+    /// Leases, delays, backoffs and retention periods end without any traffic.
+    fn may_have_changed(&self, now_ms: u64) -> bool {
+        let retention_ms = self.summary.settings.message_retention_ms;
+        self.changed_at >= self.read_at
+            || self.is_unreadable
+            || self.scheduled > 0
+            || self.stats.as_ref().is_some_and(|stats| {
+                stats.outstanding_messages + stats.delayed_messages + stats.dead_letters > 0
+                    || stats.oldest_unacked_ms.is_some_and(|oldest_ms| oldest_ms + retention_ms <= now_ms)
+            })
+    }
+}
+
+impl Inventory {
+    /// Notes traffic on topics and subscriptions, by incarnation.
+    pub fn mark_changed(&self, counts: &[(u64, Counts)]) {
+        let now = Instant::now();
+        let counts: HashMap<_, _> = counts.iter().copied().collect();
+        for item in self.resources().subscriptions.values_mut() {
+            let incarnations = [item.summary.queue.incarnation, item.summary.topic_incarnation];
+            for counts in incarnations.iter().filter_map(|incarnation| counts.get(incarnation)) {
+                item.changed_at = Some(now);
+                item.new_messages += counts[Flow::Published as usize];
+            }
+        }
+    }
+
+    /// Reads the backlogs that have never been read.
+    pub async fn refresh_unknown(&self) -> Result<(), Error> {
+        let unknown = self.resources().subscriptions.values().filter(|item| item.read_at.is_none()).cloned().collect();
+        self.refresh_in_batches(unknown).await
+    }
+
+    /// Reads the backlogs that are unknown or may have changed.
+    pub async fn refresh_changed(&self) -> Result<(), Error> {
+        let limit = if self.broker.capabilities().multiple_nodes { MAX_CHANGED_READS } else { usize::MAX };
+        let now_ms = self.broker.now_ms();
+        let due = {
+            let resources = self.resources();
+            let (changed, idle): (Vec<_>, Vec<_>) =
+                resources.subscriptions.values().partition(|item| item.may_have_changed(now_ms));
+            let unknown = changed.iter().filter(|item| item.read_at.is_none()).count();
+            let mut due = most_urgent(changed, limit.max(2 * unknown));
+
+            let mut swept_at = self.swept_at.lock();
+            if swept_at.get_or_insert_with(Instant::now).elapsed() >= SWEEP_PERIOD {
+                *swept_at = Some(Instant::now());
+                let share = MIN_SWEEP_READS.max(idle.len().div_ceil(SWEEPS_PER_CYCLE));
+                due.extend(stalest(idle, share));
+            }
+            due
+        };
+        self.refresh_in_batches(due).await
+    }
+
+    /// Reads the changed backlogs of some projects, and a few others: an unreported purge must not block a project for a whole sweep.
+    pub async fn refresh_projects(&self, projects: &[String]) -> Result<(), Error> {
+        let projects: HashSet<_> = projects.iter().map(String::as_str).collect();
+        let now_ms = self.broker.now_ms();
+        let due = {
+            let resources = self.resources();
+            let items = resources.subscriptions.values().filter(|item| projects.contains(item.summary.name.project()));
+            let (changed, mut idle): (Vec<_>, Vec<_>) = items.partition(|item| item.may_have_changed(now_ms));
+            idle.retain(|item| item.backlog_bytes() > 0);
+            [most_urgent(changed, MAX_QUOTA_READS), most_urgent(idle, MIN_SWEEP_READS)].concat()
+        };
+        self.refresh_in_batches(due).await
+    }
+
+    /// Every subscription, by name. Whether it has a backlog is current. With many backlogs, an idle one keeps its last figures.
+    pub async fn scrape(&self) -> Vec<Item> {
+        let items: Vec<_> = self.resources().subscriptions.values().cloned().collect();
+        let bulk = self.read_in_bulk(&items).await.unwrap_or_else(|_| BulkRead { at: Instant::now(), stats: HashMap::new() });
+
+        let now_ms = self.broker.now_ms();
+        let is_due = |item: &Item| {
+            bulk.stats.contains_key(&item.summary.queue.incarnation)
+                || item.backlog().messages == 0
+                || item.may_have_changed(now_ms)
+        };
+        let (mut items, mut idle): (Vec<_>, Vec<_>) = items.into_iter().partition(is_due);
+        let due = items.len() + idle.len().min(MAX_SCRAPE_READS);
+        idle.sort_by_key(|item| item.read_at);
+        items.append(&mut idle);
+
+        // A backlog that cannot be read has no statistics afterwards.
+        let _ = self.finish_refresh(&mut items[..due], bulk, SCRAPE_CONCURRENCY).await;
+        items.sort_by(|a, b| a.summary.name.as_str().cmp(b.summary.name.as_str()));
+        items
+    }
+
+    async fn refresh_in_batches(&self, mut items: Vec<Item>) -> Result<(), Error> {
+        for items in items.chunks_mut(MAX_CHANGED_READS) {
+            self.refresh(items).await?;
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+}
+
+/// Gives half of the reads to the backlogs that are probably the largest, because they decide a quota. The others take turns.
+fn most_urgent(mut items: Vec<&Item>, limit: usize) -> Vec<Item> {
+    items.sort_by_key(|item| Reverse(item.backlog_bytes() + item.new_messages * ASSUMED_MESSAGE_BYTES));
+    let others = items.split_off(items.len().min(limit / 2));
+    items.into_iter().cloned().chain(stalest(others, limit / 2)).collect()
+}
+
+fn stalest(mut items: Vec<&Item>, limit: usize) -> impl Iterator<Item = Item> {
+    items.sort_by_key(|item| item.read_at);
+    items.into_iter().take(limit).cloned()
+}
