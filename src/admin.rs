@@ -142,3 +142,6 @@ impl Admin {
         self.connections.get().map_or(0, |connections| connections.load(Ordering::Relaxed))
     }
 }
+
+#[cfg(test)]
+mod tests;

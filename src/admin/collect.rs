@@ -1,11 +1,6 @@
 //! Collects the metrics at the moment of a scrape.
 
-use std::{
-    collections::HashSet,
-    sync::{Arc, atomic::Ordering::Relaxed},
-};
-
-use futures::{StreamExt, stream};
+use std::sync::atomic::Ordering::Relaxed;
 
 use super::{
     Admin,
@@ -13,23 +8,22 @@ use super::{
     families::{self, Family, Values},
     process,
     requests::CODES,
-    rows::{Saturation, SubscriptionRow, TopicRow},
+    rows::{self, SubscriptionRow, TopicRow},
 };
 use crate::{
-    broker::{self, MeasureValue, QueueRef, QueueStats, pages::Pages},
-    connector::{Connector, Error, SubscriptionEntry, delivery::backlog::Backlog, meters::Meters},
+    broker::{self, MeasureValue},
+    connector::{Connector, Error},
     model::meter::HistogramView,
     telemetry::Signal,
 };
 
-/// Queues asked for their state at a time: on Redis each is a round trip.
-const CONCURRENCY: usize = 64;
-/// Stands for the id of what has no samples of its own; no id begins like this.
-const OTHER: &str = "_other";
-
 /// Where samples say which resource they are of.
-trait Row {
+trait Row: Sized {
     fn names(&self) -> (&str, &str);
+
+    fn values(&self, family: &Family<Self>) -> Values {
+        (family.values)(self)
+    }
 }
 
 impl Row for TopicRow {
@@ -39,6 +33,18 @@ impl Row for TopicRow {
 }
 
 impl Row for SubscriptionRow {
+    /// There can be tens of thousands of unmetered rows. They have the gauges that Google has, and the others unless they are 0.
+    fn values(&self, family: &Family<Self>) -> Values {
+        if !self.is_metered && !matches!(family.kind, Kind::Gauge) {
+            return Values::None;
+        }
+        match (family.values)(self) {
+            values if self.is_metered => values,
+            Values::One(value) if value != 0.0 || !family.google.is_empty() => Values::One(value),
+            _ => Values::None,
+        }
+    }
+
     fn names(&self) -> (&str, &str) {
         (&self.project, &self.id)
     }
@@ -176,22 +182,22 @@ fn broker_measures(text: &mut dyn Sink, measures: &[broker::Measure]) {
     }
 }
 
-async fn resources(text: &mut (dyn Sink + Send), connector: &Connector) -> Result<(), Error> {
-    let (topics, topic_count, topics_beyond) = topic_rows(connector).await?;
-    let (subscriptions, subscription_count, subscriptions_beyond) = subscription_rows(connector).await?;
-    families::TOPICS.iter().for_each(|family| write(text, family, "topic_id", &topics));
-    families::SUBSCRIPTIONS.iter().for_each(|family| write(text, family, "subscription_id", &subscriptions));
+pub(super) async fn resources(text: &mut (dyn Sink + Send), connector: &Connector) -> Result<(), Error> {
+    let (topics, subscriptions) = rows::read(connector).await?;
+    families::TOPICS.iter().for_each(|family| write(text, family, "topic_id", &topics.rows));
+    families::SUBSCRIPTIONS.iter().for_each(|family| write(text, family, "subscription_id", &subscriptions.rows));
     head(text, &families::PUSH_LATENCY);
-    for row in &subscriptions {
+    for row in &subscriptions.rows {
         let view = row.meter.push_latency.view();
         if view != HistogramView::default() {
             let labels = [("project_id", row.project.as_str()), ("subscription_id", row.id.as_str())];
             text.histogram(families::PUSH_LATENCY.name, &labels, &view);
         }
     }
-    for (family, counts) in
-        [(&families::RESOURCES, [topic_count, subscription_count]), (&families::UNLISTED, [topics_beyond, subscriptions_beyond])]
-    {
+    for (family, counts) in [
+        (&families::RESOURCES, [topics.total, subscriptions.total]),
+        (&families::UNLISTED, [topics.unmetered, subscriptions.unmetered]),
+    ] {
         head(text, family);
         for (kind, count) in ["topic", "subscription"].into_iter().zip(counts) {
             text.sample(family.name, &[("kind", kind)], count as f64);
@@ -204,7 +210,7 @@ fn write<R: Row>(text: &mut dyn Sink, family: &Family<R>, id_label: &str, rows: 
     text.head(family.name, family.kind, family.about);
     for row in rows {
         let (project, id) = row.names();
-        match (family.values)(row) {
+        match row.values(family) {
             Values::One(value) => text.sample(family.name, &[("project_id", project), (id_label, id)], value),
             Values::Each(values) => {
                 for (label, value) in values {
@@ -215,135 +221,4 @@ fn write<R: Row>(text: &mut dyn Sink, family: &Family<R>, id_label: &str, rows: 
             Values::None => {}
         }
     }
-}
-
-/// The names of all records of a kind, without their prefix: `project/id`.
-async fn channels(connector: &Connector, kind: broker::Kind, collection: &str) -> Result<HashSet<String>, Error> {
-    let mut found = HashSet::new();
-    let mut pages = Pages::new(connector.engine().as_ref(), kind, "projects/");
-    while let Some(record) = pages.next_record().await? {
-        let name = record.name.strip_prefix("projects/").and_then(|rest| rest.split_once(collection));
-        found.extend(name.map(|(project, id)| format!("{project}/{id}")));
-    }
-    Ok(found)
-}
-
-fn split(channel: &str) -> (String, String) {
-    let (project, id) = channel.split_once('/').unwrap_or((channel, ""));
-    (project.to_owned(), id.to_owned())
-}
-
-/// Rows of topics, how many topics there are, and how many of them share the last row.
-pub async fn topic_rows(connector: &Connector) -> Result<(Vec<TopicRow>, usize, usize), Error> {
-    let Meters { topics: meters, .. } = connector.meters();
-    let channels = channels(connector, broker::Kind::Topic, "/topics/").await?;
-    let deduplication = &connector.observer.deduplication_meters;
-    meters.retain(|channel| channels.contains(channel));
-    deduplication.retain(|channel| channels.contains(channel));
-    let mut beyond = 0;
-    let mut rows = Vec::new();
-    for channel in &channels {
-        match meters.own(&channel.as_str().into()) {
-            Some(meter) => {
-                let (project, id) = split(channel);
-                rows.push(TopicRow { project, id, meter, deduplication: deduplication.existing(channel) });
-            }
-            None => beyond += 1,
-        }
-    }
-    rows.sort_by(|a, b| a.names().cmp(&b.names()));
-    let used = meters.rest().messages.load(Relaxed) > 0;
-    if beyond > 0 || used {
-        let deduplication = Some(deduplication.rest().clone());
-        rows.push(TopicRow { project: String::new(), id: OTHER.into(), meter: meters.rest().clone(), deduplication });
-    }
-    Ok((rows, channels.len(), beyond))
-}
-
-/// The same of subscriptions. What the broker knows of those without a row of their own is summed up in the last one.
-pub async fn subscription_rows(connector: &Connector) -> Result<(Vec<SubscriptionRow>, usize, usize), Error> {
-    let Meters { subscriptions: meters, .. } = connector.meters();
-    let channels = channels(connector, broker::Kind::Subscription, "/subscriptions/").await?;
-    meters.retain(|channel| channels.contains(channel));
-    let now_ms = connector.engine().now_ms();
-    let found = stats(connector, channels.iter().cloned().collect()).await;
-    let mut rest = SubscriptionRow {
-        project: String::new(),
-        id: OTHER.into(),
-        meter: meters.rest().clone(),
-        stats: QueueStats::default(),
-        scheduled: 0,
-        is_paused: false,
-        oldest_age_seconds: 0.0,
-        saturation: Saturation::default(),
-    };
-    let mut beyond = 0;
-    let mut rows = Vec::new();
-    for (entry, Backlog { stats, scheduled, is_throttled }) in found.into_iter().flatten() {
-        let age_ms = stats.oldest_unacked_ms.map_or(0, |published_ms| now_ms.saturating_sub(published_ms));
-        let oldest_age_seconds = age_ms as f64 / 1000.0;
-        let saturation = Saturation::of(connector, &entry, &stats, age_ms, is_throttled);
-        match meters.own(&entry.queue.channel) {
-            Some(meter) => {
-                let (project, id) = split(&entry.queue.channel);
-                let is_paused = entry.controls.is_paused;
-                rows.push(SubscriptionRow { project, id, meter, stats, scheduled, is_paused, oldest_age_seconds, saturation });
-            }
-            None => {
-                beyond += 1;
-                rest.include(&stats, oldest_age_seconds);
-                rest.scheduled += scheduled;
-                rest.saturation.include(saturation);
-            }
-        }
-    }
-    rows.sort_by(|a, b| a.names().cmp(&b.names()));
-    if beyond > 0 {
-        rows.push(rest);
-    }
-    Ok((rows, channels.len(), beyond))
-}
-
-impl SubscriptionRow {
-    fn include(&mut self, stats: &QueueStats, oldest_age_seconds: f64) {
-        self.oldest_age_seconds = self.oldest_age_seconds.max(oldest_age_seconds);
-        let own = &mut self.stats;
-        own.undelivered_messages += stats.undelivered_messages;
-        own.backlog_bytes += stats.backlog_bytes;
-        own.outstanding_messages += stats.outstanding_messages;
-        own.delayed_messages += stats.delayed_messages;
-        own.blocked_ordering_keys += stats.blocked_ordering_keys;
-        own.dead_letters += stats.dead_letters;
-        own.retained_acked_messages += stats.retained_acked_messages;
-        own.expired_leases = match (own.expired_leases, stats.expired_leases) {
-            (None, None) => None,
-            (a, b) => Some(a.unwrap_or_default() + b.unwrap_or_default()),
-        };
-    }
-}
-
-/// The state of each queue; none for a subscription that was deleted meanwhile or whose state cannot be read.
-async fn stats(connector: &Connector, channels: Vec<String>) -> Vec<Option<(Arc<SubscriptionEntry>, Backlog)>> {
-    let lookups: Vec<_> = channels.into_iter().map(|channel| entry_of(connector, channel)).collect();
-    let entries: Vec<_> = stream::iter(lookups).buffer_unordered(CONCURRENCY).collect().await;
-    let queues: Vec<QueueRef> = entries.iter().flatten().map(|entry| entry.queue.clone()).collect();
-    let mut quiet = connector.engine().quiet_stats(&queues).await.unwrap_or_default();
-    let reads: Vec<_> =
-        entries.into_iter().flatten().map(|entry| stats_of(connector, quiet.remove(&entry.queue.incarnation), entry)).collect();
-    stream::iter(reads).buffer_unordered(CONCURRENCY).collect().await
-}
-
-async fn entry_of(connector: &Connector, channel: String) -> Option<Arc<SubscriptionEntry>> {
-    let (project, id) = channel.split_once('/')?;
-    let name = crate::model::SubscriptionName::new(project, id).ok()?;
-    connector.subscription(&name).await.ok()
-}
-
-async fn stats_of(
-    connector: &Connector,
-    known: Option<QueueStats>,
-    entry: Arc<SubscriptionEntry>,
-) -> Option<(Arc<SubscriptionEntry>, Backlog)> {
-    let backlog = connector.delivery.backlog(&entry, known).await.ok()?;
-    Some((entry, backlog))
 }

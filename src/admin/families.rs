@@ -390,7 +390,7 @@ pub static UNLISTED: Fixed = fixed(
     "landline_metered_out",
     Kind::Gauge,
     "kind",
-    "Topics and subscriptions beyond the first 1,000 of each, which share the samples with the id _other",
+    "Topics and subscriptions beyond the first 1,000 of each, whose counters are combined under the ID _other",
 );
 pub static PROCESS: [Fixed; 6] = [
     fixed("process_cpu_seconds_total", Kind::Counter, "", "CPU time used"),

@@ -1,15 +1,19 @@
 //! The numbers of one topic or subscription, from which the metric families take their values.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use crate::{
-    broker::QueueStats,
+    broker::{Kind, QueueStats},
     connector::{
-        Connector, SubscriptionEntry,
-        meters::{SubscriptionMeter, TopicMeter},
+        Connector, Error,
+        meters::{MAX_NAMES, Names, SubscriptionMeter, TopicMeter},
+        monitor::inventory::{Inventory, Item},
         observer::DeduplicationMeter,
     },
 };
+
+/// The ID of the row with the counters of all unmetered resources. No real ID begins like this.
+const OTHER: &str = "_other";
 
 /// A topic's numbers, or those of several that share a sample.
 pub struct TopicRow {
@@ -21,10 +25,13 @@ pub struct TopicRow {
 }
 
 /// A subscription's numbers, or those of several that share a sample.
+#[derive(Default)]
 pub struct SubscriptionRow {
     pub project: String,
     pub id: String,
     pub meter: Arc<SubscriptionMeter>,
+    /// False if its counters are in the shared row.
+    pub is_metered: bool,
     pub stats: QueueStats,
     /// Messages that wait for their delivery time, which `stats` leaves out.
     pub scheduled: u64,
@@ -33,7 +40,7 @@ pub struct SubscriptionRow {
     pub saturation: Saturation,
 }
 
-/// How close a subscription is to its limits. A shared row has the maximum of its subscriptions.
+/// How close a subscription is to its limits.
 #[derive(Clone, Copy, Default)]
 pub struct Saturation {
     pub in_flight: f64,
@@ -42,21 +49,144 @@ pub struct Saturation {
     pub largest_stream: u64,
 }
 
-impl Saturation {
-    pub fn of(connector: &Connector, entry: &SubscriptionEntry, stats: &QueueStats, age_ms: u64, is_throttled: bool) -> Self {
-        let limit = connector.options().max_inflight_per_subscription.min(entry.controls.max_outstanding.unwrap_or(u64::MAX));
-        Self {
-            in_flight: stats.outstanding_messages as f64 / limit as f64,
-            retention: age_ms as f64 / entry.subscription.message_retention_ms as f64,
-            is_throttled,
-            largest_stream: connector.observer.largest_stream(&entry.queue).unwrap_or_default(),
+/// The rows of one kind of resource.
+pub struct Rows<R> {
+    pub rows: Vec<R>,
+    pub total: usize,
+    /// The resources whose counters are in the last row.
+    pub unmetered: usize,
+}
+
+/// Finds the meters of a scrape's resources. Unused places show idle resources with zeros, but stay free for those that get traffic.
+struct Places<'a, M> {
+    meters: &'a Names<M>,
+    free: usize,
+    zeros: Arc<M>,
+}
+
+impl<'a, M: Default> Places<'a, M> {
+    fn new(meters: &'a Names<M>) -> Self {
+        Self { meters, free: MAX_NAMES.saturating_sub(meters.channels().len()), zeros: Arc::default() }
+    }
+
+    fn meter(&mut self, channel: &str) -> Option<Arc<M>> {
+        self.meters.existing(channel).or_else(|| {
+            self.free = self.free.checked_sub(1)?;
+            Some(self.zeros.clone())
+        })
+    }
+}
+
+pub async fn read(connector: &Connector) -> Result<(Rows<TopicRow>, Rows<SubscriptionRow>), Error> {
+    // If the broker is unreachable, this fails once instead of once for each subscription.
+    connector.engine().list(Kind::Topic, "projects/", "", 1).await?;
+
+    // A node without an admin port can still export metrics.
+    connector.monitor.enable();
+    let inventory = &connector.monitor.inventory;
+    inventory.sync().await?;
+
+    let observer = &connector.observer;
+    forget_deleted(inventory, Kind::Topic, &connector.meters().topics).await?;
+    forget_deleted(inventory, Kind::Topic, &observer.deduplication_meters).await?;
+    forget_deleted(inventory, Kind::Subscription, &connector.meters().subscriptions).await?;
+
+    inventory.mark_changed(&observer.traffic.peek());
+    let items = inventory.scrape().await;
+    Ok((topic_rows(connector), subscription_rows(connector, &items)))
+}
+
+/// Frees the places of deleted resources. The inventory may not have heard of a new one yet, so it reads each missing record first.
+async fn forget_deleted<M: Default>(inventory: &Inventory, kind: Kind, meters: &Names<M>) -> Result<(), Error> {
+    let collection = if kind == Kind::Topic { "/topics/" } else { "/subscriptions/" };
+    let name = |channel: &str| format!("projects/{}", channel.replacen('/', collection, 1));
+    let is_missing = |channel: &Arc<str>| !inventory.resources().contains(kind, &name(channel));
+
+    let mut missing = meters.channels();
+    missing.retain(is_missing);
+    for channel in &missing {
+        inventory.invalidate(kind, &name(channel)).await;
+    }
+    inventory.sync().await?;
+
+    missing.retain(is_missing);
+    meters.retain(|channel| !missing.contains(channel));
+    Ok(())
+}
+
+fn topic_rows(connector: &Connector) -> Rows<TopicRow> {
+    let meters = &connector.meters().topics;
+    let deduplication = &connector.observer.deduplication_meters;
+    let names: Vec<_> = connector.monitor.inventory.resources().topics.values().map(|topic| topic.name.clone()).collect();
+
+    let mut places = Places::new(meters);
+    let mut rows = Vec::new();
+    for name in &names {
+        let channel = format!("{}/{}", name.project(), name.id());
+        let Some(meter) = places.meter(&channel) else { continue };
+        let deduplication = deduplication.existing(&channel);
+        rows.push(TopicRow { project: name.project().into(), id: name.id().into(), meter, deduplication });
+    }
+
+    let unmetered = names.len() - rows.len();
+    if unmetered > 0 || meters.rest().messages.load(Relaxed) > 0 {
+        let deduplication = Some(deduplication.rest().clone());
+        rows.push(TopicRow { project: String::new(), id: OTHER.into(), meter: meters.rest().clone(), deduplication });
+    }
+    Rows { rows, total: names.len(), unmetered }
+}
+
+fn subscription_rows(connector: &Connector, items: &[Item]) -> Rows<SubscriptionRow> {
+    let meters = &connector.meters().subscriptions;
+    let mut other = SubscriptionRow { id: OTHER.into(), meter: meters.rest().clone(), is_metered: true, ..Default::default() };
+
+    let mut places = Places::new(meters);
+    let mut rows = Vec::new();
+    let mut unmetered = 0;
+    for item in items {
+        let Some(stats) = &item.stats else { continue };
+        if let Some(meter) = places.meter(&item.summary.queue.channel) {
+            rows.push(SubscriptionRow { is_metered: true, ..SubscriptionRow::new(connector, item, stats, meter) });
+            continue;
+        }
+
+        unmetered += 1;
+        if let Some(expired) = stats.expired_leases {
+            *other.stats.expired_leases.get_or_insert(0) += expired;
+        }
+        let messages = stats.undelivered_messages + stats.dead_letters + stats.retained_acked_messages + item.scheduled;
+        if messages > 0 || item.summary.controls.is_paused {
+            rows.push(SubscriptionRow::new(connector, item, stats, places.zeros.clone()));
         }
     }
 
-    pub fn include(&mut self, other: Self) {
-        self.in_flight = self.in_flight.max(other.in_flight);
-        self.is_throttled |= other.is_throttled;
-        self.retention = self.retention.max(other.retention);
-        self.largest_stream = self.largest_stream.max(other.largest_stream);
+    if unmetered > 0 {
+        rows.push(other);
+    }
+    Rows { rows, total: items.len(), unmetered }
+}
+
+impl SubscriptionRow {
+    fn new(connector: &Connector, item: &Item, stats: &QueueStats, meter: Arc<SubscriptionMeter>) -> Self {
+        let summary = &item.summary;
+        let age_ms = stats.oldest_unacked_ms.map_or(0, |oldest_ms| connector.engine().now_ms().saturating_sub(oldest_ms));
+        let limit = connector.options().max_inflight_per_subscription.min(summary.controls.max_outstanding.unwrap_or(u64::MAX));
+
+        Self {
+            project: summary.name.project().into(),
+            id: summary.name.id().into(),
+            meter,
+            is_metered: false,
+            stats: stats.clone(),
+            scheduled: item.scheduled,
+            is_paused: summary.controls.is_paused,
+            oldest_age_seconds: age_ms as f64 / 1000.0,
+            saturation: Saturation {
+                in_flight: stats.outstanding_messages as f64 / limit as f64,
+                retention: age_ms as f64 / summary.settings.message_retention_ms as f64,
+                is_throttled: item.is_throttled,
+                largest_stream: connector.observer.largest_stream(&summary.queue).unwrap_or_default(),
+            },
+        }
     }
 }

@@ -4,7 +4,7 @@
 //! only the first [`MAX_NAMES`] of each kind have counters of their own, and the rest share one set.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, HashMap, HashSet},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
@@ -282,6 +282,11 @@ impl<M: Default> Names<M> {
     /// The meter of a name, if it has been used.
     pub(crate) fn existing(&self, channel: &str) -> Option<Arc<M>> {
         self.known.read().get(channel).cloned()
+    }
+
+    /// The names that have a meter of their own.
+    pub(crate) fn channels(&self) -> HashSet<Arc<str>> {
+        self.known.read().keys().cloned().collect()
     }
 
     /// What the names without counters of their own share.

@@ -4,7 +4,7 @@
 mod foreign;
 mod native;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 

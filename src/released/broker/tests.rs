@@ -25,25 +25,31 @@ use crate::{
 };
 
 /// A program's own broker. It implements only the required methods, by calling one of ours through the public trait.
-struct Counting {
+pub(crate) struct Counting {
     inner: Arc<dyn Broker>,
     acks: AtomicUsize,
+    /// Topic and subscription records that were read.
+    pub records: AtomicUsize,
+    pub stats: AtomicUsize,
 }
 
 impl Counting {
-    fn new(inner: Arc<dyn Broker>) -> Arc<Self> {
-        Arc::new(Self { inner, acks: AtomicUsize::new(0) })
+    pub fn new(inner: Arc<dyn Broker>) -> Arc<Self> {
+        Arc::new(Self { inner, acks: AtomicUsize::new(0), records: AtomicUsize::new(0), stats: AtomicUsize::new(0) })
     }
 }
 
 #[async_trait]
 impl Broker for Counting {
     async fn get(&self, kind: Kind, name: &str) -> Result<Option<Record>, BrokerError> {
+        self.records.fetch_add(usize::from(kind <= Kind::Subscription), Relaxed);
         self.inner.get(kind, name).await
     }
 
     async fn list(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, BrokerError> {
-        self.inner.list(kind, prefix, after, limit).await
+        let records = self.inner.list(kind, prefix, after, limit).await?;
+        self.records.fetch_add(if kind <= Kind::Subscription { records.len() } else { 0 }, Relaxed);
+        Ok(records)
     }
 
     async fn change(&self, change: Change) -> Result<u64, BrokerError> {
@@ -112,6 +118,7 @@ impl Broker for Counting {
     }
 
     async fn stats(&self, queue: &QueueRef) -> Result<QueueStats, BrokerError> {
+        self.stats.fetch_add(1, Relaxed);
         self.inner.stats(queue).await
     }
 
