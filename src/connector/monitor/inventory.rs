@@ -261,7 +261,12 @@ impl Inventory {
                 Event::RecordChanged { kind: kind @ (Kind::Topic | Kind::Subscription), name } => {
                     _ = records.insert((kind, name))
                 }
-                Event::Reset => *is_loaded = false,
+                Event::Reset => {
+                    // Reports of traffic may have been lost too.
+                    let now = Some(Instant::now());
+                    self.resources().subscriptions.values_mut().for_each(|item| item.changed_at = now);
+                    *is_loaded = false;
+                }
                 _ => {}
             }
         }
