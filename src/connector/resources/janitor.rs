@@ -38,13 +38,17 @@ pub(super) async fn run(resources: Weak<Resources>) {
         // Nodes that were started together must not all come at the same moment.
         tokio::time::sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
         let Some(resources) = resources.upgrade() else { return };
-        if round > 0 && !duty.claim(resources.broker.as_ref()).await {
-            continue;
-        }
+        let is_on_duty = round == 0 || duty.claim(resources.broker.as_ref()).await;
+        let is_full_round = round.is_multiple_of(ROUNDS);
 
-        report(resources.remove_expired_snapshots().await);
-        if round.is_multiple_of(ROUNDS) {
+        if is_on_duty {
+            report(resources.remove_expired_snapshots().await);
+        }
+        // Each node counts its own passes, so a change of duty would skip some subscriptions' turns.
+        if is_full_round {
             report(resources.remove_expired_messages(round / ROUNDS).await);
+        }
+        if is_full_round && is_on_duty {
             report(resources.remove_idle_subscriptions().await);
         }
     }
