@@ -33,14 +33,18 @@ impl Row for TopicRow {
 }
 
 impl Row for SubscriptionRow {
-    /// There can be tens of thousands of unmetered rows. They have the gauges that Google has, and the others unless they are 0.
+    /// There can be tens of thousands of unmetered rows, so they omit most gauges that are 0. The number of messages always stays,
+    /// to tell an empty backlog from an unreadable one.
     fn values(&self, family: &Family<Self>) -> Values {
         if !self.is_metered && !matches!(family.kind, Kind::Gauge) {
             return Values::None;
         }
+
+        let has_messages = self.stats.undelivered_messages + self.scheduled > 0;
+        let keeps_zero = family.name.ends_with("_num_undelivered_messages") || (has_messages && !family.google.is_empty());
         match (family.values)(self) {
             values if self.is_metered => values,
-            Values::One(value) if value != 0.0 || !family.google.is_empty() => Values::One(value),
+            Values::One(value) if value != 0.0 || keeps_zero => Values::One(value),
             _ => Values::None,
         }
     }

@@ -154,10 +154,7 @@ fn subscription_rows(connector: &Connector, items: &[Item]) -> Rows<Subscription
         if let Some(expired) = stats.expired_leases {
             *other.stats.expired_leases.get_or_insert(0) += expired;
         }
-        let messages = stats.undelivered_messages + stats.dead_letters + stats.retained_acked_messages + item.scheduled;
-        if messages > 0 || item.summary.controls.is_paused {
-            rows.push(SubscriptionRow::new(connector, item, stats, places.zeros.clone()));
-        }
+        rows.push(SubscriptionRow::new(connector, item, stats, places.zeros.clone()));
     }
 
     if unmetered > 0 {

@@ -75,7 +75,7 @@ async fn every_backlog_has_series_and_a_scrape_does_not_reread_the_installation(
     let backlogs = text.lines().filter(|line| line.starts_with("landline_subscription_num_undelivered_messages{"));
     assert_eq!(backlogs.filter(|line| line.ends_with(" 1")).count(), 1200);
     assert_eq!(text.matches("sub1199").count(), 5, "only Google's gauges");
-    assert!(!text.contains("warehouse"));
+    assert_eq!(text.matches("warehouse").count(), 1, "only its number of messages");
 
     site.node.pull(&warehouse(), 1, Duration::ZERO).await.unwrap();
     site.reads();
@@ -92,16 +92,16 @@ async fn every_backlog_has_series_and_a_scrape_does_not_reread_the_installation(
 
 #[tokio::test(start_paused = true)]
 async fn the_backlog_quota_reads_only_what_changed_and_no_publish_waits() {
-    let site = Installation::new(50).await;
+    let site = Installation::new(200).await;
     let quota = site.quota(1000);
     quota.ready().await;
     site.reads();
 
-    for _ in 0..5 {
+    for _ in 0..2 {
         sleep(Duration::from_secs(3)).await;
         assert_eq!(quota.admit("p1", 1).now_or_never(), Some(true));
     }
-    assert_eq!(site.reads(), (0, 0));
+    assert_eq!(site.reads(), (0, 100), "one sweep");
 
     assert!(quota.admit("p1", 1000).await);
     site.publish("orders", 1).await;
@@ -112,7 +112,7 @@ async fn the_backlog_quota_reads_only_what_changed_and_no_publish_waits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_backlog_quota_holds_from_the_start_and_notices_an_unreported_purge() {
+async fn the_backlog_quota_holds_from_the_start_and_notices_unreported_changes() {
     let site = Installation::new(0).await;
     site.publish("orders", 1).await;
     site.node.observer.traffic.take();
@@ -123,6 +123,11 @@ async fn the_backlog_quota_holds_from_the_start_and_notices_an_unreported_purge(
     site.rig.broker.seek_filtered(&queue, SeekTarget::Time(site.rig.broker.now_ms() + 1000), None).await.unwrap();
     sleep(Duration::from_secs(2)).await;
     assert!(quota.admit("p1", 1).await);
+
+    site.publish("orders", 1).await;
+    site.node.observer.traffic.take();
+    sleep(Duration::from_secs(7)).await;
+    assert!(!quota.admit("p1", 1).await);
 }
 
 #[tokio::test(start_paused = true)]

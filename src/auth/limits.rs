@@ -186,6 +186,14 @@ impl Meter {
     }
 }
 
+impl Drop for Meter {
+    fn drop(&mut self) {
+        if let Some(quota) = &self.backlog {
+            quota.stop.cancel();
+        }
+    }
+}
+
 /// Why a call is not counted in.
 #[derive(Debug)]
 pub enum Refused {

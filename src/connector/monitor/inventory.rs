@@ -87,6 +87,7 @@ pub struct Item {
     /// The last attempt to read the backlog failed.
     pub is_unreadable: bool,
     pub record_version: u64,
+    /// The last attempt, even if it failed.
     read_at: Option<Instant>,
     changed_at: Option<Instant>,
     /// Roughly how many messages were published since the backlog was read.
@@ -317,10 +318,11 @@ impl Inventory {
         let reads = stream::iter(inputs.into_iter().enumerate())
             .map(|(index, (known, summary))| async move { (index, self.read(known, summary).await) });
         // Unordered, because most results are known already and would take the places of real reads.
-        let results: Vec<_> = reads.buffer_unordered(concurrency).collect().await;
+        let mut results = reads.buffer_unordered(concurrency);
 
-        let (mut resources, mut outcome) = (self.resources(), Ok(()));
-        for (index, result) in results {
+        let mut outcome = Ok(());
+        while let Some((index, result)) = results.next().await {
+            let mut resources = self.resources();
             let item = &mut items[index];
             item.stats = result.as_ref().ok().map(|backlog| backlog.stats.clone());
             item.scheduled = result.as_ref().map_or(0, |backlog| backlog.scheduled);
@@ -329,6 +331,7 @@ impl Inventory {
             let mut known = known.filter(|known| known.summary.queue == item.summary.queue && known.read_at <= read_at);
             if let Some(known) = &mut known {
                 known.is_unreadable = result.is_err();
+                known.read_at = read_at;
             }
             if let Err(error @ Error::Unavailable(_)) = result {
                 outcome = Err(error);
@@ -336,7 +339,6 @@ impl Inventory {
                 known.stats.clone_from(&item.stats);
                 known.scheduled = item.scheduled;
                 known.is_throttled = item.is_throttled;
-                known.read_at = read_at;
                 known.new_messages = 0;
             }
         }

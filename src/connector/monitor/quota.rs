@@ -16,11 +16,15 @@ const PERIOD: Duration = Duration::from_secs(1);
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// [`Usage::recent_bytes`] shrinks by this fraction in each period, so it covers more than a sampling interval.
 const DECAY_DIVISOR: u64 = 8;
+/// A few backlogs are read in turn, because a node that stops does not report its last traffic.
+const SWEEP_READS: usize = 100;
+const PERIODS_PER_SWEEP: u64 = 5;
 
 #[derive(Default)]
 struct Usage {
     backlog_bytes: u64,
-    subscriptions: u64,
+    /// The most subscriptions that the project has on one topic.
+    fan_out: u64,
     /// Bytes that were published through this node, and that the figures may not include yet.
     recent_bytes: u64,
 }
@@ -32,16 +36,23 @@ pub(crate) struct BacklogQuota {
     projects: Mutex<HashMap<String, Usage>>,
     /// Cancelled when the first reading has ended.
     ready: CancellationToken,
+    pub stop: CancellationToken,
 }
 
 impl BacklogQuota {
-    /// Follows the backlogs until the node drains.
+    /// Follows the backlogs until the node drains or `stop` is cancelled.
     pub fn start(monitor: &Arc<Monitor>, supervisor: &Supervisor, limit_bytes: u64) -> Arc<Self> {
         monitor.enable();
         monitor.start(supervisor);
 
         let ready = supervisor.draining.child_token();
-        let quota = Arc::new(Self { monitor: monitor.clone(), limit_bytes, projects: Mutex::default(), ready });
+        let quota = Arc::new(Self {
+            monitor: monitor.clone(),
+            limit_bytes,
+            projects: Mutex::default(),
+            ready,
+            stop: CancellationToken::new(),
+        });
         let service = quota.clone();
         supervisor.spawn_service("backlog_quota", move || service.clone().run());
         quota
@@ -73,12 +84,34 @@ impl BacklogQuota {
         self.add_up();
         drop(starting);
 
-        loop {
-            sleep(PERIOD).await;
-            if let Err(error) = self.read_near_limit().await {
-                tracing::debug!(%error, "cannot read the backlogs that are near their limit");
+        // Separate loops, so that a slow read does not hold back the figures of other projects.
+        let adding = async {
+            loop {
+                sleep(PERIOD).await;
+                self.add_up();
             }
-            self.add_up();
+        };
+        tokio::select! {
+            () = adding => {}
+            () = self.read_periodically() => {}
+            () = self.stop.cancelled() => {}
+        }
+    }
+
+    async fn read_periodically(&self) {
+        for round in 1_u64.. {
+            sleep(PERIOD).await;
+            let mut outcome = self.read_near_limit().await;
+            if round.is_multiple_of(PERIODS_PER_SWEEP) {
+                outcome = outcome.and(self.monitor.inventory.refresh_stalest(SWEEP_READS).await);
+            }
+            if let Err(error) = outcome {
+                tracing::debug!(%error, "cannot read the backlogs for their quota");
+            }
+
+            for usage in self.projects.lock().values_mut() {
+                usage.recent_bytes -= usage.recent_bytes.div_ceil(DECAY_DIVISOR);
+            }
         }
     }
 
@@ -97,14 +130,15 @@ impl BacklogQuota {
         if !projects.is_empty() {
             inventory.mark_changed(&self.monitor.traffic.peek());
             inventory.refresh_projects(&projects).await?;
+            self.add_up();
         }
         inventory.refresh_unknown().await
     }
 
-    /// The projects that are at their limit if each recent message went to all of their subscriptions.
+    /// The projects that are at their limit if each recent message had their largest fan-out.
     fn near_limit(&self) -> Vec<String> {
         let is_near = |usage: &Usage| {
-            usage.recent_bytes.saturating_mul(usage.subscriptions) >= self.limit_bytes.saturating_sub(usage.backlog_bytes)
+            usage.recent_bytes.saturating_mul(usage.fan_out) >= self.limit_bytes.saturating_sub(usage.backlog_bytes)
         };
         self.projects.lock().iter().filter(|(_, usage)| is_near(usage)).map(|(project, _)| project.clone()).collect()
     }
@@ -113,18 +147,21 @@ impl BacklogQuota {
         let mut sums: HashMap<String, Usage> = {
             let resources = self.monitor.inventory.resources();
             let mut sums: HashMap<&str, Usage> = HashMap::new();
+            let mut attached: HashMap<(&str, u64), u64> = HashMap::new();
             for item in resources.subscriptions.values() {
                 let usage = sums.entry(item.summary.name.project()).or_default();
                 usage.backlog_bytes += item.backlog_bytes();
-                usage.subscriptions += 1;
+
+                let attached = attached.entry((item.summary.name.project(), item.summary.topic_incarnation)).or_default();
+                *attached += 1;
+                usage.fan_out = usage.fan_out.max(*attached);
             }
             sums.into_iter().map(|(project, usage)| (project.to_owned(), usage)).collect()
         };
 
         let mut projects = self.projects.lock();
         for (project, usage) in &mut sums {
-            let recent_bytes = projects.get(project).map_or(0, |earlier| earlier.recent_bytes);
-            usage.recent_bytes = recent_bytes - recent_bytes.div_ceil(DECAY_DIVISOR);
+            usage.recent_bytes = projects.get(project).map_or(0, |earlier| earlier.recent_bytes);
         }
         *projects = sums;
     }

@@ -83,13 +83,26 @@ impl Inventory {
         self.refresh_in_batches(due).await
     }
 
-    /// Reads the changed backlogs of some projects, and a few others: an unreported purge must not block a project for a whole sweep.
+    /// Reads the backlogs that have gone unread longest. Delayed subscriptions are left to the samples, because they take a census.
+    pub async fn refresh_stalest(&self, count: usize) -> Result<(), Error> {
+        let due = {
+            let resources = self.resources();
+            let items = resources.subscriptions.values().filter(|item| !item.summary.has_timetable).collect();
+            stalest(items, count).collect()
+        };
+        self.refresh_in_batches(due).await
+    }
+
+    /// The same for the changed backlogs of some projects, and a few of their others: an unreported purge must not keep one blocked.
     pub async fn refresh_projects(&self, projects: &[String]) -> Result<(), Error> {
         let projects: HashSet<_> = projects.iter().map(String::as_str).collect();
         let now_ms = self.broker.now_ms();
         let due = {
             let resources = self.resources();
-            let items = resources.subscriptions.values().filter(|item| projects.contains(item.summary.name.project()));
+            let items = resources
+                .subscriptions
+                .values()
+                .filter(|item| !item.summary.has_timetable && projects.contains(item.summary.name.project()));
             let (changed, mut idle): (Vec<_>, Vec<_>) = items.partition(|item| item.may_have_changed(now_ms));
             idle.retain(|item| item.backlog_bytes() > 0);
             [most_urgent(changed, MAX_QUOTA_READS), most_urgent(idle, MIN_SWEEP_READS)].concat()
@@ -119,12 +132,21 @@ impl Inventory {
         items
     }
 
-    async fn refresh_in_batches(&self, mut items: Vec<Item>) -> Result<(), Error> {
-        for items in items.chunks_mut(MAX_CHANGED_READS) {
-            self.refresh(items).await?;
+    /// Slow reads come last: those that take a census, and then those that failed before, which stop at the next failure.
+    async fn refresh_in_batches(&self, items: Vec<Item>) -> Result<(), Error> {
+        let (mut failed, mut others): (Vec<_>, Vec<_>) = items.into_iter().partition(|item| item.is_unreadable);
+        others.sort_by_key(|item| item.summary.has_timetable);
+        failed.sort_by_key(|item| item.read_at);
+
+        let mut outcome = Ok(());
+        for items in others.chunks_mut(MAX_CHANGED_READS) {
+            outcome = outcome.and(self.refresh(items).await);
             tokio::task::yield_now().await;
         }
-        Ok(())
+        for items in failed.chunks_mut(MIN_SWEEP_READS) {
+            self.refresh(items).await?;
+        }
+        outcome
     }
 }
 
