@@ -38,6 +38,8 @@ BASE = Load()
 SCENARIOS = {
     "base": BASE,
     "quiet": Load(rate=100),
+    # NATS has a Raft group for each stream and consumer, and all three replicas share the machine.
+    "replicated": Load(topics=20, rate=100),
     "max-rate": BASE,
     "2000-topics": Load(topics=2000),
     "idle": Load(rate=0),
@@ -46,8 +48,8 @@ SCENARIOS = {
     "push": Load(feature="push"),
     "one-topic": Load(topics=1, subscriptions=1, rate=1000),
 }
-# The other scenarios run on the single local servers. Three replicas share the machine, so they get the lower rate.
-DEFAULT_SYSTEMS = {"base": [name for name in SYSTEMS if name not in REPLICATED], "quiet": ["nats", *BROKERS, *REPLICATED]}
+# The other scenarios run on the single local servers.
+DEFAULT_SYSTEMS = {"base": [name for name in SYSTEMS if name not in REPLICATED], "replicated": REPLICATED}
 
 
 @functools.cache
@@ -172,7 +174,7 @@ def update_docs(scenarios: list[str], seconds: int, rounds: int) -> None:
         return measure(System(broker), SCENARIOS[scenario], seconds, rounds)
 
     sections = {}
-    for scenario, section in (("base", "many-topics"), ("quiet", "many-topics-quiet")):
+    for scenario, section in (("base", "many-topics"), ("replicated", "replicated")):
         if scenario in scenarios:
             table = many_topics_tables.base({broker: result(broker, scenario) for broker in DEFAULT_SYSTEMS[scenario]})
             sections[section] = conditions.captioned(table, rounds, f"{seconds} s")
