@@ -7,15 +7,22 @@ const FIRST_SECONDS: f64 = 1e9;
 /// Where seconds, milliseconds, microseconds and nanoseconds end, which is after the year 5000, and how many make a millisecond.
 const UNITS: [(f64, f64); 4] = [(1e11, 1e-3), (1e14, 1.0), (1e17, 1e3), (1e20, 1e6)];
 
-/// The default formats of Go, Ruby and SQL databases, of JavaScript, and of Git. The name of a zone may follow.
-const WITH_OFFSET: [&str; 3] = ["%F %T%.f %#z", "%a %b %d %Y %T GMT%z", "%a %b %e %T %Y %z"];
-/// Those of Ruby and BigQuery, of `date` and Java's `Date`, and Go's RFC 1123. The abbreviations of other zones are ambiguous.
-const IN_UTC: [&str; 3] = ["%F %T%.f UTC", "%a %b %e %T UTC %Y", "%a, %d %b %Y %T UTC"];
+/// The default formats of Go, Ruby and SQL databases, of JavaScript, of Git and of web server logs. The name of a zone may follow.
+const WITH_OFFSET: [&str; 4] = ["%F %T%.f %#z", "%a %b %d %Y %T GMT%z", "%a %b %e %T %Y %z", "%d/%b/%Y:%T %z"];
+/// Those of Ruby and BigQuery, of `date` and Java's `Date`, of `date` in a US locale, RFC 1123 as in Go, and RFC 850. The
+/// abbreviations of other zones are ambiguous.
+const IN_UTC: [&str; 5] =
+    ["%F %T%.f UTC", "%a %b %e %T UTC %Y", "%a %b %e %I:%M:%S %p UTC %Y", "%a, %d %b %Y %T UTC", "%A, %d-%b-%y %T UTC"];
 
 /// Returns Unix milliseconds, or `None` unless the text names one instant. Fractions are rounded up, and times before 1970 are 0.
 pub(super) fn parse(text: &str) -> Option<u64> {
     // A value that was encoded as JSON keeps its quotes.
     let text = text.trim_matches('"');
+
+    // As milliseconds, such a local time would be centuries ahead.
+    if text.len() == 14 && NaiveDateTime::parse_from_str(text, "%Y%m%d%H%M%S").is_ok() {
+        return None;
+    }
     if let Ok(number) = text.parse() {
         return from_number(number);
     }
@@ -85,6 +92,9 @@ mod tests {
             "Tue Jan  1 00:00:00 UTC 2030",
             "Tue Jan 01 00:00:00 GMT 2030",
             "Tue Jan 1 01:00:00 2030 +0100",
+            "Tue Jan  1 12:00:00 AM UTC 2030",
+            "Tuesday, 01-Jan-30 00:00:00 GMT",
+            "01/Jan/2030:01:00:00 +0100",
             "1893456000",
             "1.893456E9",
             "1893456000000",
@@ -106,7 +116,9 @@ mod tests {
     #[test]
     fn local_times_and_delays_are_unreadable() {
         let local = ["2030-01-01", "2030-01-01T00:00:00", "2030-01-01 00:00:00", "2030-01-01 00:00:00 IST", "20300101"];
-        for text in local.into_iter().chain(["tomorrow", "900", "0.5", "86400000", "10s", "1e20", "inf", "-inf", "NaN"]) {
+        for text in
+            local.into_iter().chain(["20300101000000", "tomorrow", "900", "0.5", "86400000", "10s", "1e20", "inf", "-inf", "NaN"])
+        {
             assert_eq!(parse(text), None, "{text}");
         }
     }
