@@ -105,6 +105,7 @@ const REDIS_PARTS: &[&str] = &[
     "leasing",
     "catalog",
     "seeking",
+    "merge",
     "queues",
     "streams",
     "permits",
