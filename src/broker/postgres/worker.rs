@@ -381,10 +381,11 @@ impl Worker {
             add(&self.node.counters.conflicts, 1);
             self.discard_replica();
             self.contention.lock_for_a_while();
+            let retried_at = Instant::now();
             result = self.attempt(&mut calls).await;
             // The retry accounts for one entry.
             if self.version() > seen + 1 {
-                self.contention.note_conflict();
+                self.contention.note_conflict(retried_at.elapsed(), self.turns.has_others());
             }
         }
         self.activity.last_step = Instant::now();

@@ -103,6 +103,29 @@ async fn nodes_share_the_messages_without_reading_or_conflicting() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run tests/run"]
+async fn nodes_stop_locking_soon_after_a_conflict() {
+    let cluster = Cluster::start(2, NEVER_MS).await;
+    cluster.nodes[0].0.publish(&["m"]).await;
+    let (index, leased) = cluster.receive(2).await;
+    let (rig, _) = &cluster.nodes[index];
+
+    // A node that hears no others announces no entries.
+    let silent = rig.peer(&format!("{}?listen=off", cluster.server.url())).await;
+    silent.modify(&cluster.queue, &leased, 60_000).await;
+    silent.broker.close().await;
+    rig.ack(&cluster.queue, &leased).await;
+    cluster.flush(index).await;
+    assert_eq!(rig.broker.node.counters.conflicts.load(Relaxed), 1);
+
+    let delivers_without_reading = async || {
+        let reads = cluster.reads();
+        cluster.deliver(1, 2).await[index] == 1 && cluster.reads() == reads
+    };
+    eventually("the node delivers without reading", delivers_without_reading).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run tests/run"]
 async fn one_node_journals_an_expiry() {
     let cluster = Cluster::start(4, NEVER_MS).await;
     let (rig, _) = &cluster.nodes[0];

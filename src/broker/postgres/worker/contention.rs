@@ -8,6 +8,9 @@ use tokio::time::Instant;
 const CONTENTION: Duration = Duration::from_secs(2);
 /// The same after a write has lost to another node, because the replica must then be loaded again.
 const CONTENTION_AFTER_CONFLICT: Duration = Duration::from_secs(60);
+/// Nodes that take turns conflict only when one is late, and the lock would make them later still. They take it for this many
+/// times as long as the conflict cost.
+const CONFLICT_COST_FACTOR: u32 = 20;
 /// Another node that has written to the queue is notified of every entry for this long, which covers its leases.
 const SHARING: Duration = Duration::from_secs(900);
 
@@ -47,9 +50,10 @@ impl Contention {
         self.note_sharing();
     }
 
-    /// A write lost to another node's entry.
-    pub fn note_conflict(&mut self) {
-        self.lock_for(CONTENTION_AFTER_CONFLICT);
+    /// A write lost to another node's entry, and repeating the step took `cost`.
+    pub fn note_conflict(&mut self, cost: Duration, takes_turns: bool) {
+        let time = if takes_turns { cost * CONFLICT_COST_FACTOR } else { CONTENTION_AFTER_CONFLICT };
+        self.lock_for(time.min(CONTENTION_AFTER_CONFLICT));
         self.note_sharing();
     }
 
