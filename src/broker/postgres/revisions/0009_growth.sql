@@ -5,6 +5,27 @@
 -- * A row is stored for each subscription that receives a message, instead of one for each that rejects it. Earlier releases see
 --   the rows that they expect in the view `exclusions` and in the results of the functions.
 
+-- Deliveries would queue behind a request for the exclusive locks below. So none is made while a long transaction is in the way,
+-- and the node tries again later. A transaction counts as long if it outlasts this loop; its start time may be hidden from this role.
+DO $$
+DECLARE holders text[]; holder_pid int; application text;
+BEGIN
+    FOR attempt IN 1 .. 10 LOOP
+        SELECT array_agg(virtualtransaction), min(pid) INTO holders, holder_pid FROM pg_locks
+        WHERE database = (SELECT oid FROM pg_database WHERE datname = current_database())
+          AND relation IN ('landline.exclusions'::regclass, 'landline.queue_statistics'::regclass)
+          AND pid IS DISTINCT FROM pg_backend_pid() AND (attempt = 1 OR virtualtransaction = ANY (holders))
+          -- Autovacuum gives way when it is asked.
+          AND mode <> 'ShareUpdateExclusiveLock';
+        IF holders IS NULL THEN RETURN; END IF;
+        PERFORM pg_sleep(0.025);
+    END LOOP;
+
+    SELECT nullif(application_name, '') INTO application FROM pg_stat_activity WHERE pid = holder_pid;
+    RAISE lock_not_available USING MESSAGE = format('the schema update is waiting for %s%s to end',
+        coalesce('the transaction of server process ' || holder_pid, 'a prepared transaction'), ' (' || application || ')');
+END $$;
+
 -- Topics that may need earlier messages than they did, because of a seek or a longer retention period.
 CREATE TABLE landline.rewinds (topic bigint NOT NULL);
 ALTER TABLE landline.rewinds REPLICA IDENTITY FULL;
@@ -290,7 +311,7 @@ BEGIN
     UPDATE landline.outbox_floor SET id = raised, candidate = drawn, horizon = pg_current_xact_id();
 END $$;
 
--- Deliveries wait behind the last of these locks. If a long transaction is in the way, the node tries again later.
+-- Deliveries wait behind the last of these locks. If a long transaction has begun since the check above, the node tries again later.
 DO $$
 BEGIN
     -- These delay no message. They wait for a trim, and long enough to cancel autovacuum.

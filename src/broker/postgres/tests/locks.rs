@@ -153,3 +153,31 @@ async fn a_seek_whose_caller_leaves_while_it_waits_does_nothing() {
     drop(blocker);
     assert_eq!(rig.consume(&queue).await, ["later"]);
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run tests/run"]
+async fn an_upgrade_names_a_long_reader_and_does_not_queue_for_its_lock() {
+    // The server logs every request for a lock that has to wait.
+    let server = Server::start("log_lock_waits = on\ndeadlock_timeout = 1ms\nautovacuum = off");
+    let previous_release = [
+        "CREATE SCHEMA landline",
+        migrations::CREATE_TABLE,
+        &migrations::MIGRATIONS.concat(),
+        &migrations::REVISIONS[..8].concat(),
+        "INSERT INTO landline.migrations VALUES (1), (2)",
+        "CREATE TABLE landline.revisions AS SELECT 8::bigint AS version",
+    ];
+    server.connect("landline").await.batch_execute(&previous_release.join(";")).await.unwrap();
+
+    let reader = server.connect("postgres").await;
+    let pid: i32 = reader.query_one("SELECT pg_backend_pid()", &[]).await.unwrap().get(0);
+    for (name, sql) in [("pg_dump", "LOCK landline.exclusions IN ACCESS SHARE MODE"), ("psql", "TABLE landline.backlog")] {
+        reader.batch_execute(&format!("BEGIN; SET application_name = {name}; {sql}")).await.unwrap();
+        let reason = refusal(&server.url(), Durability::default()).await;
+        assert!(!server.log().contains("still waiting for AccessExclusiveLock"), "{}", server.log());
+        assert_mentions(&reason, &format!("waiting for the transaction of server process {pid} ({name})"));
+        reader.batch_execute("COMMIT").await.unwrap();
+    }
+
+    Rig::on(&server.url()).await.publish(&["m"]).await;
+}
