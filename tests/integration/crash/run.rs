@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::{
     audit::progress,
-    faults::{Reach, Round, clients::empty_project, inject::inject},
+    faults::{Failure, Reach, Round, clients::empty_project, inject::inject},
     installation::{Installation, Layout, check_memory, wait_until_served},
     load::{Load, Pace},
     rule::{Breach, Rule, describe},
@@ -28,6 +28,8 @@ const LONG_DELAY: Duration = Duration::from_secs(5);
 const UNREADY_CHECKS: usize = 3;
 /// For steps that retry without a limit of their own.
 const HANG: Duration = Duration::from_secs(180);
+/// At their usual pace, the other clients can take a whole core. The overload rule would then measure what they leave over.
+const OVERLOAD_SLOWDOWN: u32 = 10;
 
 #[derive(Debug, Clone, Copy)]
 pub struct Bounds {
@@ -42,7 +44,7 @@ pub struct Bounds {
 impl Bounds {
     /// Recovery may take 30 seconds and an ack deadline.
     pub const STRICT: Self =
-        Self { recovery: Duration::from_secs(40), stall: Duration::from_secs(5), measurement: Duration::from_secs(5) };
+        Self { recovery: Duration::from_secs(40), stall: Duration::from_secs(5), measurement: Duration::from_secs(10) };
     /// For a machine that is busy with other work. A fault lasts until the checks pass, so a stall still exceeds them.
     pub const GENEROUS: Self = Self { recovery: Duration::from_secs(120), stall: Duration::from_secs(40), ..Self::STRICT };
 }
@@ -78,14 +80,15 @@ impl Run {
     /// `meanwhile` runs once the faults have begun.
     pub async fn round_with(&mut self, round: &Round, meanwhile: impl AsyncFnOnce(&mut Self)) -> Vec<Breach> {
         self.rounds += 1;
-        let loads = self.workload.start_loads(self.pace);
-        let changes = self.workload.catalog.start_changes(self.rounds, self.pace.interval);
+        let pace = self.pace_of(round);
+        let loads = self.workload.start_loads(pace);
+        let changes = self.workload.catalog.start_changes(self.rounds, pace.interval);
         let mut quiet = self.workload.quiet.listen(&self.site, self.rounds).await;
-        let mut scripts = vec![self.workload.replay.start(self.pace.interval)];
+        let mut scripts = vec![self.workload.replay.start(pace.interval)];
         // The faults meet anything from the first requests on new streams to a steady load.
         sleep(round.duration.min(Duration::from_secs(4)) / 4).await;
 
-        scripts.extend(self.workload.staged.iter().map(|staged| staged.start(self.pace.interval * 8)));
+        scripts.extend(self.workload.staged.iter().map(|staged| staged.start(pace.interval * 8)));
         self.workload.publish_bursts().await;
         let start = Instant::now();
         let mut repairs = Vec::new();
@@ -128,6 +131,11 @@ impl Run {
         let breaches = self.take_breaches();
         eprintln!("{round}: lasted {lasted:.1?}, recovered in {recovery:.1?}, {peak_memory} MiB{}", describe(&breaches));
         breaches
+    }
+
+    fn pace_of(&self, round: &Round) -> Pace {
+        let is_overload = round.faults.iter().any(|fault| fault.failure == Failure::Overloaded);
+        if is_overload { Pace { interval: self.pace.interval * OVERLOAD_SLOWDOWN, ..self.pace } } else { self.pace }
     }
 
     /// Returns the subscriptions, busy or quiet, that are not served in time.

@@ -25,16 +25,17 @@ use crate::{
 
 const CONNECTIONS: usize = 8;
 /// Filters make each request cost the node several milliseconds. Without them, three times the node's rate is more than the load
-/// balancer and this program can send on a core of equal speed, and the round would measure those.
-const FILTERED_SUBSCRIPTIONS: usize = 100;
+/// balancer and this program can send on a core of equal speed, and the round would measure those. With many more, the burst of
+/// 256 requests that a node always accepts would take longer than a response may.
+const FILTERED_SUBSCRIPTIONS: usize = 30;
 
 pub async fn start(run: &Run) -> Repair {
     let api = &run.workload.scratch;
     let topic = create_pair(api, "flood").await.0;
     for number in 0..FILTERED_SUBSCRIPTIONS {
         let name = api.subscription(&format!("flood-{number}"));
-        // A node finds most filters through an index, but has to evaluate a negation for every message.
-        let filter = "NOT attributes:x".to_owned();
+        // A node finds most filters through an index, but has to evaluate each distinct negation for every message.
+        let filter = format!("NOT attributes:y{number} AND NOT attributes:x");
         until_done(api, Subscription { name, topic: topic.clone(), filter, ..Default::default() }, Code::AlreadyExists).await;
     }
     // Many small messages cost the node far more than the client.

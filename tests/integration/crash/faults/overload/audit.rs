@@ -20,6 +20,8 @@ const CONCURRENCY: usize = 16;
 const FACTOR: f64 = 3.0;
 /// The share of the capacity that must still be confirmed.
 const LEAST_SHARE: f64 = 0.8;
+/// While its queues fill, a node works on requests that it confirms only later, and it rejects none.
+const FILLING: Duration = Duration::from_secs(5);
 const TICK: Duration = Duration::from_millis(10);
 
 pub struct Audit {
@@ -53,8 +55,7 @@ impl Audit {
 
     /// Offers a multiple of the capacity `before`, at least until `stop`.
     pub async fn overload(self, before: f64, stop: CancellationToken) -> Vec<Breach> {
-        // While the queues fill, a node works on requests that it confirms only later, and it rejects none.
-        let start = Instant::now() + self.bounds.measurement;
+        let start = Instant::now() + FILLING;
         let requests = self.offer(before * FACTOR, start + self.bounds.measurement * 2, stop).await;
         let end = Instant::now();
         let responses = requests.join_all().await;
@@ -77,12 +78,26 @@ impl Audit {
         if rate < capacity * LEAST_SHARE {
             breaches.push(Rule::Overload.breach(format!("the confirmed rate fell: {rates}")));
         }
+        // A lasting loss lowers the mean too, so it needs a check of its own.
+        let least = before * LEAST_SHARE;
+        if after < least && !self.regains(least, end + self.bounds.recovery).await {
+            breaches.push(Rule::Overload.breach(format!("the capacity did not return: {rates}")));
+        }
         if responses.iter().any(|response| ![Code::Ok, Code::ResourceExhausted, Code::Unavailable].contains(&response.code)) {
             let stall = self.bounds.stall;
             let what = format!("not all requests were confirmed or rejected for a retry within {stall:?}: {counts:?}");
             breaches.push(Rule::Overload.breach(what));
         }
         breaches
+    }
+
+    async fn regains(&self, capacity: f64, deadline: Instant) -> bool {
+        while Instant::now() + self.bounds.measurement <= deadline {
+            if self.capacity().await >= capacity {
+                return true;
+            }
+        }
+        false
     }
 
     /// Sends requests on a schedule, whether or not earlier ones have returned.

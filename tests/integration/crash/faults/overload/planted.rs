@@ -61,6 +61,7 @@ async fn breaches_of_the_overload_rule_are_found() {
         // This leaves 76% of the rate.
         (Node { rejection_cost: Duration::from_micros(1070), ..HEALTHY }, "the confirmed rate fell"),
         (Node { later_cost: PUBLISH_COST * 3 / 2, ..HEALTHY }, "the confirmed rate fell"),
+        (Node { later_cost: PUBLISH_COST * 4 / 3, rejection_cost: Duration::ZERO, ..HEALTHY }, "the capacity did not return"),
         (Node { longest_wait: Duration::from_secs(6), ..HEALTHY }, "DeadlineExceeded"),
         (Node { rejection: Code::Internal, ..HEALTHY }, "Internal"),
     ];
