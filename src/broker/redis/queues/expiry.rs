@@ -2,16 +2,10 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use redis::cmd;
-
 use super::Queues;
 use crate::broker::{
     Cutoff, EngineError, QueueRef, SeqSet, Urgency,
-    redis::{
-        calls,
-        chunk::{Chunk, Entry},
-    },
+    redis::{calls, chunk::Entry},
 };
 
 const DISCARDS_PER_CALL: usize = 200;
@@ -30,7 +24,6 @@ impl Queues {
             }
 
             let mut entries = Vec::new();
-            let mut reads = Vec::new();
             let mut bytes = 0;
             for held in page {
                 let (_, entry) = Entry::read(&held.row, true)?;
@@ -41,7 +34,6 @@ impl Queues {
                     let must_read = held.messages.iter().any(|message| message.waiting_key.is_none());
                     if must_read {
                         bytes += u64::from(entry.bytes);
-                        reads.push(cmd("GET").arg(entry.payload_key(&queue.key)).clone());
                     }
                     entries.push((entry, held.messages, must_read));
                 }
@@ -50,11 +42,10 @@ impl Queues {
                 }
             }
 
-            let payloads: Vec<Option<Bytes>> = self.executor.query_all(&queue.key, reads).await?;
-            let mut payloads = payloads.into_iter();
+            let unread: Vec<_> = entries.iter().filter_map(|(entry, _, must_read)| must_read.then_some(entry)).collect();
+            let mut chunks = self.chunks(&queue.key, &unread).await?.into_iter();
             for (entry, messages, must_read) in entries {
-                let payload = if must_read { payloads.next().flatten() } else { None };
-                let chunk = payload.map(|payload| Chunk::read(&entry, payload)).transpose()?;
+                let chunk = if must_read { chunks.next().flatten() } else { None };
                 for message in messages {
                     if let Some(key) = message.waiting_key {
                         // The message's ID is at least this.

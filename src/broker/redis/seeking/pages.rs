@@ -11,8 +11,7 @@ use crate::broker::{
     redis::{
         calls,
         calls::EntryState,
-        chunk::{Chunk, Entry},
-        codec::foreign_data,
+        chunk::Entry,
         keys,
         merge::{Index, Merge},
         queues::view::QueueView,
@@ -99,14 +98,5 @@ impl Seeking {
             table.as_chunks().0.iter().map(|offset| entry.first_id + u64::from(u16::from_le_bytes(*offset))).collect()
         });
         Ok(ids.collect())
-    }
-
-    /// Reads whole chunks. One that has been removed is `None`.
-    pub(super) async fn chunks(&self, key: &str, entries: &[&Entry]) -> Result<Vec<Option<Chunk>>, EngineError> {
-        let reads = entries.iter().map(|entry| cmd("GET").arg(entry.payload_key(key)).clone()).collect();
-        let payloads: Vec<Option<Bytes>> = self.executor.query_all(key, reads).await?;
-
-        let read = |entry: &Entry, payload| Chunk::read(entry, payload).map_err(|_| foreign_data(&entry.payload_key(key)));
-        entries.iter().zip(payloads).map(|(entry, payload)| payload.map(|payload| read(entry, payload)).transpose()).collect()
     }
 }

@@ -9,7 +9,7 @@ use crate::broker::{
     redis::{
         calls,
         calls::{EntryState, HeldIndex, PlanStep, set_payload},
-        chunk::Entry,
+        chunk::{Chunk, Entry},
         queues::view::QueueView,
     },
 };
@@ -35,6 +35,8 @@ struct Selection<'a> {
     entry: &'a Entry,
     ids: Vec<u64>,
     indexes: Vec<u16>,
+    /// `None` until it has been read, and if it has been removed.
+    chunk: Option<Chunk>,
 }
 
 impl Selection<'_> {
@@ -105,7 +107,7 @@ impl Planner<'_> {
         let selections = entries.into_iter().zip(ids).map(|(entry, ids)| {
             let rejected: HashSet<u16> = entry.left_out(self.queue.queue.incarnation).into_iter().collect();
             let indexes = (0..ids.len() as u16).filter(|index| !rejected.contains(index)).collect();
-            Selection { entry, ids, indexes }
+            Selection { entry, ids, indexes, chunk: None }
         });
         Ok(selections.collect())
     }
@@ -117,7 +119,12 @@ impl Planner<'_> {
         states: &[EntryState],
         sources: &mut [Selection<'p>],
     ) -> Result<(), EngineError> {
-        let spared = self.find_spared(own, states, sources).await?;
+        if self.wanted.cutoff.is_some() {
+            self.read_chunks(self.topic, sources, time_ms).await?;
+            self.read_chunks(&self.queue.key, own, time_ms).await?;
+        }
+
+        let spared = self.find_spared(own, states, sources);
         for earlier in own.iter_mut().chain(sources).filter(|selection| selection.entry.publish_ms < time_ms) {
             earlier.retain_ids(|id| spared.contains(&id));
         }
@@ -131,36 +138,37 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Returns the IDs of the earlier messages that the cutoff spares.
-    async fn find_spared<'p>(
-        &mut self,
-        own: &[Selection<'p>],
-        states: &[EntryState],
-        sources: &[Selection<'p>],
-    ) -> Result<HashSet<u64>, EngineError> {
-        let mut spared = HashSet::new();
-        let Some(cutoff) = &mut self.wanted.cutoff else { return Ok(spared) };
+    /// Reads the missing chunks of the selected messages that were published before a time.
+    async fn read_chunks(&self, key: &str, selections: &mut [Selection<'_>], before_ms: u64) -> Result<(), EngineError> {
+        let mut unread: Vec<_> = selections.iter_mut().filter(|selection| selection.chunk.is_none()).collect();
+        unread.retain(|selection| selection.entry.publish_ms < before_ms && !selection.indexes.is_empty());
 
-        let mut earlier = Vec::new();
-        for (key, selections, states) in [(self.topic, sources, &[][..]), (&self.queue.key, own, states)] {
-            let mut chosen: Vec<_> = selections.iter().enumerate().map(|(at, selection)| (selection, states.get(at))).collect();
-            chosen.retain(|(selection, _)| selection.entry.publish_ms < cutoff.time_ms && !selection.indexes.is_empty());
-
-            let entries: Vec<_> = chosen.iter().map(|(selection, _)| selection.entry).collect();
-            let chunks = self.seeking.chunks(key, &entries).await?;
-            earlier.extend(chosen.into_iter().zip(chunks));
+        let entries: Vec<_> = unread.iter().map(|selection| selection.entry).collect();
+        let chunks = self.seeking.queues.chunks(key, &entries).await?;
+        for (selection, chunk) in unread.into_iter().zip(chunks) {
+            selection.chunk = chunk;
         }
+        Ok(())
+    }
+
+    /// Returns the IDs of the messages that the cutoff spares, among the chunks that have been read.
+    fn find_spared(&mut self, own: &[Selection], states: &[EntryState], sources: &[Selection]) -> HashSet<u64> {
+        let mut spared = HashSet::new();
+        let Some(cutoff) = &mut self.wanted.cutoff else { return spared };
+
+        let mut selections: Vec<_> = sources.iter().map(|source| (source, None)).collect();
+        selections.extend(own.iter().zip(states.iter().map(Some)));
 
         // A message spares the later ones of its ordering key.
-        earlier.sort_by_key(|((selection, _), _)| selection.entry.first_id);
-        for ((selection, state), chunk) in earlier {
-            let Some(chunk) = chunk else { continue };
+        selections.sort_by_key(|(selection, _)| selection.entry.first_id);
+        for (selection, state) in selections {
+            let Some(chunk) = &selection.chunk else { continue };
             for &index in &selection.indexes {
                 let is_unacked = state.is_some_and(|state| state.is_unacked(index.into()));
                 spared.extend(chunk.spared_id(selection.entry, index, is_unacked, cutoff));
             }
         }
-        Ok(spared)
+        spared
     }
 
     /// The messages that count as acknowledged until the next seek.
@@ -178,12 +186,12 @@ impl Planner<'_> {
         let executor = &self.seeking.executor;
         let mut present = Present::new(own);
         sources.retain(|source| !present.has_all(source));
-        let chunks = self.seeking.chunks(self.topic, &entries_of(&sources)).await?;
+        self.read_chunks(self.topic, &mut sources, u64::MAX).await?;
 
         let mut payloads = Vec::new();
         let mut steps = Vec::new();
-        for (mut source, chunk) in sources.into_iter().zip(chunks) {
-            let Some(chunk) = chunk else { continue };
+        for mut source in sources {
+            let Some(chunk) = source.chunk.take() else { continue };
             if let Some(filter) = &self.wanted.filter {
                 source.indexes.retain(|index| chunk.passes(*index, filter));
             }

@@ -114,7 +114,7 @@ impl Run<'_, '_> {
         while let Some(page) = pages.next().await? {
             let unacked = self.find_unacked(&page, held).await?;
             let entries: Vec<_> = unacked.iter().map(|(entry, _)| *entry).collect();
-            let chunks = seeking.chunks(&queue.key, &entries).await?;
+            let chunks = seeking.queues.chunks(&queue.key, &entries).await?;
 
             let mut payloads = Vec::new();
             let mut copies = Vec::new();
