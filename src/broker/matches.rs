@@ -31,9 +31,10 @@ pub struct Matches {
 }
 
 /// The indexes below `count` that are not among some ascending ones.
-pub fn complement(indexes: &[u32], count: usize) -> Vec<u32> {
+pub fn complement<T: PartialEq + TryFrom<usize>>(indexes: &[T], count: usize) -> Vec<T> {
     let mut listed = indexes.iter().peekable();
-    (0..count as u32).filter(|index| listed.next_if_eq(&index).is_none()).collect()
+    let all = (0..count).map_while(|index| T::try_from(index).ok());
+    all.filter(|index| listed.next_if_eq(&index).is_none()).collect()
 }
 
 impl Matches {

@@ -6,6 +6,7 @@ use redis::Cmd;
 use super::{Argument, Permit, Progress, Response, Updated, Values, call, response};
 use crate::broker::{
     EngineError,
+    matches::complement,
     redis::{
         chunk::Entry,
         codec::{Part, Set},
@@ -135,14 +136,15 @@ call! {
 pub struct PlanStep(Vec<u8>);
 
 impl PlanStep {
-    /// Keeps these messages of one of the queue's own entries, and discards the rest. Both lists are sorted.
+    /// Keeps these messages of one of the queue's own entries, and discards the rest. Both lists are sorted and disjoint.
     pub fn keep(entry: &Entry, unacked: &[u16], set_aside: &[u16]) -> Self {
         if unacked.is_empty() && set_aside.is_empty() {
             return Self([b"D", &entry.payload_id()[..]].concat());
         }
 
-        let is_gone = |index: &u16| unacked.binary_search(index).is_err() && set_aside.binary_search(index).is_err();
-        let gone: Vec<u16> = (0..entry.count).filter(is_gone).collect();
+        let mut kept = [unacked, set_aside].concat();
+        kept.sort_unstable();
+        let gone = complement(&kept, entry.count.into());
 
         let mut step = [b"K", &entry.sequence.to_le_bytes()[..]].concat();
         for mask in [set_aside, &gone] {

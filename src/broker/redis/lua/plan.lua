@@ -1,7 +1,6 @@
--- Seeks beyond the queue's own messages.
--- A seek that needs messages of the topic's log or of a snapshot rebuilds the index. The node surveys the queue, writes the
--- missing payloads and a plan, and has the plan carried out in parts, beside the index in use. At the end the new index takes
--- the place of the old one at once. Entries that came after the survey stand behind the rest.
+-- Seeks that rebuild the index: large rewinds, replays, and those that need the topic's log or a snapshot.
+-- The node reads the queue, and writes the missing payloads and a plan. Short calls then build a new index from the plan,
+-- followed by the entries published since. The last call replaces the index in use, and the seek takes effect there.
 --
 -- Meanwhile the seek holds the index (holds.lua), so that the new one names no payload that has been removed.
 -- A plan's keys, all named after its list, expire with it:
@@ -48,7 +47,7 @@ local MOVES_PER_CALL = 300
 local PLAN = '<I8I8I8I8I8I8I8I8I8'
 local PLAN_KEYS = { key_for.plan_progress, key_for.plan_index, key_for.plan_gone, key_for.plan_set_aside, key_for.plan_unused }
 
--- A publish whose messages a survey may miss, though they are from before the snapshot, takes less; see `note_late`.
+-- Longer than any publish that gets its IDs before a snapshot and reaches the queue after it; see `note_late`.
 local LATE_MS = 3600000
 
 functions.landline_hold_index = on_queue({
@@ -147,7 +146,7 @@ local function place(p, e)
         struct.pack(ENTRY, e.payload, e.n, e.bytes, e.ms, e.id, e.flags, e.before, #e.keys) .. e.keys)
 end
 
--- Places up to `count` entries that came after the survey; answers whether these were all. Those published before the time
+-- Places up to `count` entries that the plan does not cover; returns whether these were all. Those published before the time
 -- `floor` count as acknowledged.
 local function catch_up(q, p, count, floor_ms)
     local rows = redis.call('XRANGE', key_for.index(q.key), text_of(p.caught), '+', 'COUNT', text_of(count))

@@ -20,7 +20,7 @@ local write_topic = require('topic').write_topic
 
 local functions = {}
 
--- A publish over several slots gets its ids from the topic before its messages are in the queues. So a queue may be surveyed for
+-- A publish over several slots gets its ids from the topic before its messages are in the queues. So a queue may be copied for
 -- a snapshot between the two, and lack messages with ids from before it. `:sb` has for each such snapshot the last id from
 -- before it, then the first ids of the chunks that came later. Answers the names of the snapshots that this chunk has to be
 -- added to, with a space before each.
