@@ -32,6 +32,7 @@ pub const MODULES: &[(&str, &str)] = modules![
     "lines",
     "listing",
     "manage",
+    "new_index",
     "notify",
     "ordering",
     "peek",

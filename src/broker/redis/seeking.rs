@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 use self::planner::{Target, Wanted};
 use super::{
     calls,
-    calls::{SeekOutcome, SeekPosition},
+    calls::{NEVER, SeekOutcome, SeekPosition},
     executor::{Executor, RETRY_FOR, Writer},
     keys,
     merge::Index,
@@ -64,7 +64,7 @@ impl Seeking {
         let topic = self.queues.topic_of(queue).await?.ok_or(EngineError::Gone)?;
         let log = Index::new(Holder::Topic, topic.clone(), keys::index(&topic));
 
-        let (target, sources) = match target {
+        let (target, sources, logged_from_ms) = match target {
             SeekTarget::Snapshot(id) => {
                 let name = keys::snapshot_name(id);
                 let kept = self.executor.run(&topic, calls::ReadRetention { snapshot: Some(&name) }).await?;
@@ -72,7 +72,7 @@ impl Seeking {
 
                 let copies = Index::new(Holder::Snapshot(id), topic.clone(), keys::snapshot(&topic, &name));
                 let log = log.selecting(move |entry| entry.first_id > boundary);
-                (Target::Snapshot { name, boundary, sealed_entries: kept.sealed_entries }, vec![copies, log])
+                (Target::Snapshot { name, boundary, sealed_entries: kept.sealed_entries }, vec![copies, log], 0)
             }
             SeekTarget::Time(time_ms) => {
                 let kept = self.executor.run(&topic, calls::ReadRetention { snapshot: None }).await?;
@@ -83,10 +83,11 @@ impl Seeking {
                 let retained_ms = kept.since_ms.max((self.executor.clock.now_ms() + 1).saturating_sub(kept.retention_ms));
                 let first_ms = if cutoff.is_some() { retained_ms } else { time_ms.max(retained_ms) };
                 let log = (kept.retention_ms > 0).then(|| log.selecting(move |entry| entry.publish_ms >= first_ms));
-                (Target::Time(time_ms), Vec::from_iter(log))
+                let logged_from_ms = if log.is_some() { first_ms } else { NEVER };
+                (Target::Time(time_ms), Vec::from_iter(log), logged_from_ms)
             }
         };
-        self.seek_by_plan(writer, queue, &topic, sources, Wanted { target, filter, cutoff }).await
+        self.seek_by_plan(writer, queue, &topic, sources, Wanted { target, filter, cutoff, logged_from_ms }).await
     }
 
     /// Returns false if the seek needs a plan.

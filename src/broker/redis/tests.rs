@@ -22,6 +22,7 @@ mod recipients;
 mod replication;
 mod rollback;
 mod rounds;
+mod seek_races;
 pub mod server;
 mod trouble;
 mod upgrades;

@@ -175,6 +175,8 @@ call! {
         pub planned_end: u64,
         /// Later entries that were published before this time count as acknowledged.
         pub floor_ms: u64,
+        /// A message that is acknowledged during the seek stays acknowledged if it was published before this time.
+        pub restore_from_ms: u64,
         pub plan: &'a str,
         pub steps: usize,
     }

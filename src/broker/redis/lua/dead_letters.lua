@@ -4,6 +4,7 @@ local on_queue = require('arguments').on_queue
 local bulk = require('common').bulk
 local text_of = require('common').text_of
 local key_for = require('keys')
+local acknowledge_in_plan = require('new_index').acknowledge_in_plan
 local respond = require('notify').respond
 local get_key = require('ordering').get_key
 local key_changed = require('ordering').key_changed
@@ -89,8 +90,11 @@ functions.landline_settle_dead = on_queue({ 'forwarded:boolean', 'tokens:list' }
             if request.forwarded then
                 redis.call('ZREM', key_for.dead_letters(q.key), place)
                 forget_retry(q, c + index)
-                if q.once then remember(q, c, 0, { lo = index, hi = index, count = 1 }) end
+
+                local one = { lo = index, hi = index, count = 1 }
+                if q.once then remember(q, c, 0, one) end
                 drop(q, chunk, 1)
+                acknowledge_in_plan(q, c, one)
             else
                 back[#back + 1] = place
             end

@@ -2,6 +2,7 @@
 
 local on_queue = require('arguments').on_queue
 local text_of = require('common').text_of
+local running_plan = require('holds').running_plan
 local key_for = require('keys')
 local respond = require('notify').respond
 local write_back = require('notify').write_back
@@ -151,6 +152,9 @@ end
 functions.landline_discard = on_queue({ 'sequences:list' }, function(q, request)
     advance(q)
     write_back(q)
+
+    -- The seek's new index may refer to these payloads. The next search finds the messages again.
+    if running_plan(q) then return respond(q, false) end
 
     local entries = {}
     local e

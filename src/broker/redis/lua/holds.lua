@@ -1,5 +1,6 @@
 -- Holds on a queue's index. While there is one, acknowledged messages are neither removed nor compacted.
 
+local INFINITE = require('common').INFINITE
 local text_of = require('common').text_of
 local key_for = require('keys')
 local by = require('queue').by
@@ -20,6 +21,15 @@ local function add_hold(q, holder, pinned)
     redis.call('ZADD', key_for.holders(q.key), text_of(q.now + HOLD_MS), holder)
     by(q, q.now + HOLD_MS)
     q.pinned = max(q.pinned, pinned)
+end
+
+-- Returns the key of the plan of the seek that holds the index, if any.
+local function running_plan(q)
+    if q.pinned ~= INFINITE then return nil end
+
+    for _, holder in ipairs(redis.call('ZRANGE', key_for.holders(q.key), '0', '-1')) do
+        if is_seek(holder) then return key_for.plan(q.key, sub(holder, 2)) end
+    end
 end
 
 -- Ends the holds of other seeks, which makes those fail. Returns false if one is younger than `min_age_ms`.
@@ -56,5 +66,6 @@ return {
     is_seek = is_seek,
     remove_abandoned_copies = remove_abandoned_copies,
     remove_listed = remove_listed,
+    running_plan = running_plan,
     supersede_seeks = supersede_seeks,
 }

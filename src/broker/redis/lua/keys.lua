@@ -63,6 +63,8 @@ return {
     plan_gone = suffixed(':g'),
     plan_set_aside = suffixed(':m'),
     plan_unused = suffixed(':d'),
+    plan_sequences = suffixed(':k'),
+    plan_acks = suffixed(':a'),
 
     -- Of a topic.
     route = suffixed(':rt'),

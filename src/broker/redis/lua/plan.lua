@@ -3,9 +3,6 @@
 -- followed by the entries published since. The last call replaces the index in use, and the seek takes effect there.
 --
 -- Meanwhile the seek holds the index (holds.lua), so that the new one names no payload that has been removed.
--- A plan's keys, all named after its list, expire with it:
---   (list)  what to do, one step an entry         :x  the new index              :g, :m  its masks
---   :s      how far it is                         :d  payloads that the new index does not need
 
 local complete = require('append').complete
 local read_part = require('append').read_part
@@ -21,20 +18,19 @@ local remove_abandoned_copies = require('holds').remove_abandoned_copies
 local remove_listed = require('holds').remove_listed
 local supersede_seeks = require('holds').supersede_seeks
 local key_for = require('keys')
+local place_entry = require('new_index').place_entry
+local read_plan = require('new_index').read_plan
+local write_plan = require('new_index').write_plan
 local respond = require('notify').respond
 local write_back = require('notify').write_back
-local ENTRY = require('queue').ENTRY
 local read_entry = require('queue').read_entry
 local drop_deliveries = require('seek').drop_deliveries
-local join = require('sets').join
-local pack_set = require('sets').pack_set
 local unpack_set = require('sets').unpack_set
 local advance = require('time').advance
 local read_mask = require('time').read_mask
 local unmasked = require('time').unmasked
 
 local byte = string.byte
-local floor = math.floor
 local max = math.max
 local sub = string.sub
 
@@ -44,8 +40,6 @@ local functions = {}
 local LEAP = 1073741824
 -- What a step of the plan or a moved entry costs is about 15 us: some milliseconds a call.
 local MOVES_PER_CALL = 300
-local PLAN = '<I8I8I8I8I8I8I8I8I8'
-local PLAN_KEYS = { key_for.plan_progress, key_for.plan_index, key_for.plan_gone, key_for.plan_set_aside, key_for.plan_unused }
 
 -- Longer than any publish that gets its IDs before a snapshot and reaches the queue after it; see `note_late`.
 local LATE_MS = 3600000
@@ -83,14 +77,6 @@ functions.landline_release_index = on_queue({ 'holder', 'barrier:number' }, func
     return respond(q, false, lasted == 1 and q.barrier == request.barrier)
 end)
 
-local function read_plan(plan)
-    local text = redis.call('GET', key_for.plan_progress(plan))
-    if not text then return nil end
-    local p = { name = plan }
-    p.first, p.cursor, p.next_seq, p.total, p.stored, p.unacked, p.bytes, p.masked, p.caught = struct.unpack(PLAN, text)
-    return p
-end
-
 -- Ends a seek that has lost part of its plan or copies in a failover. The index in use stays as it is.
 local function abandon_plan(q, name)
     redis.call('ZREM', key_for.holders(q.key), 's' .. name)
@@ -127,44 +113,33 @@ local function plan_step(q, name, text)
     return e
 end
 
--- Puts an entry at the end of the new index.
-local function place(p, e)
-    local c = p.next_seq
-    p.next_seq = c + e.n
-    e.before = p.total
-    p.total = p.total + e.bytes
-    p.stored = p.stored + e.n
-    if e.aside then redis.call('HSET', key_for.plan_set_aside(p.name), text_of(c), pack_set(e.aside)) end
-    if e.gone then redis.call('HSET', key_for.plan_gone(p.name), text_of(c), pack_set(e.gone)) end
-    local mask = e.aside and e.gone and join(e.aside, e.gone) or e.aside or e.gone
-    if mask then p.masked = max(p.masked, c) end
-    local unacked = unmasked(e, mask)
-    p.unacked = p.unacked + unacked
-    if p.unacked == 0 then p.cursor = p.next_seq end
-    p.bytes = p.bytes + floor(e.bytes * unacked / e.n)
-    redis.call('XADD', key_for.plan_index(p.name), text_of(c) .. '-0', 'd',
-        struct.pack(ENTRY, e.payload, e.n, e.bytes, e.ms, e.id, e.flags, e.before, #e.keys) .. e.keys)
-end
-
 -- Places up to `count` entries that the plan does not cover; returns whether these were all. Those published before the time
 -- `floor` count as acknowledged.
 local function catch_up(q, p, count, floor_ms)
     local rows = redis.call('XRANGE', key_for.index(q.key), text_of(p.caught), '+', 'COUNT', text_of(count))
     for _, row in ipairs(rows) do
         local e = read_entry(row)
-        local gone = redis.call('HGET', key_for.gone(q.key), text_of(e.c))
-        if gone then
-            e.gone = read_mask(gone)
-        elseif e.ms < floor_ms then
-            e[q.retain and 'aside' or 'gone'] = { lo = 0, hi = e.n - 1, count = e.n }
-        end
+        local gone = e.ms < p.restore_from_ms and redis.call('HGET', key_for.gone(q.key), text_of(e.c))
+        if gone then e.gone = read_mask(gone) end
+        if e.ms < floor_ms then e[q.retain and 'aside' or 'gone'] = { lo = 0, hi = e.n - 1, count = e.n } end
+
         p.caught = e.c + e.n
-        if unmasked(e, e.gone) > 0 then place(p, e) else redis.call('RPUSH', key_for.plan_unused(p.name), e.payload) end
+        if unmasked(e, e.gone) > 0 then
+            place_entry(q, p, e)
+        else
+            redis.call('RPUSH', key_for.plan_unused(p.name), e.payload)
+        end
     end
     return #rows < count
 end
 
-functions.landline_seek_part = on_queue({ 'planned_end:number', 'floor_ms:number', 'plan', 'steps:number' }, function(q, request)
+functions.landline_seek_part = on_queue({
+    'planned_end:number',
+    'floor_ms:number',
+    'restore_from_ms:number',
+    'plan',
+    'steps:number',
+}, function(q, request)
     if q.detached then return redis.error_reply('LLGONE the queue is detached') end
     if not redis.call('ZSCORE', key_for.holders(q.key), 's' .. request.plan) then return respond(q, false) end
 
@@ -175,19 +150,17 @@ functions.landline_seek_part = on_queue({ 'planned_end:number', 'floor_ms:number
         if redis.call('LLEN', plan) ~= request.steps then abandon_plan(q, request.plan) end
         local first = q.next_seq + LEAP
         p = { name = plan, first = first, cursor = first, next_seq = first, total = 0, stored = 0, unacked = 0, bytes = 0,
-            masked = 0, caught = request.planned_end }
+            masked = 0, holes = first, caught = request.planned_end, restore_from_ms = request.restore_from_ms }
     end
 
     local steps = redis.call('LPOP', plan, text_of(MOVES_PER_CALL))
     for _, text in ipairs(steps or {}) do
         local e = plan_step(q, request.plan, text)
-        if e then place(p, e) end
+        if e then place_entry(q, p, e) end
     end
     local is_done = not steps and catch_up(q, p, MOVES_PER_CALL, request.floor_ms)
 
-    local progress = struct.pack(PLAN, p.first, p.cursor, p.next_seq, p.total, p.stored, p.unacked, p.bytes, p.masked, p.caught)
-    redis.call('SET', key_for.plan_progress(plan), progress)
-    for _, key in ipairs(PLAN_KEYS) do redis.call('PEXPIRE', key(plan), text_of(HOLD_MS)) end
+    write_plan(p)
     -- Here false would mean `None`.
     return respond(q, false, is_done and 0 or 1)
 end)
@@ -222,11 +195,12 @@ functions.landline_seek_switch = on_queue({ 'floor_ms:number', 'plan' }, functio
         take_over(key_for.plan_gone(plan), key_for.gone(q.key))
         take_over(key_for.plan_set_aside(plan), key_for.set_aside(q.key))
         redis.call('UNLINK', key_for.plan_progress(plan), plan, key_for.holders(q.key), key_for.seek_copies(q.key))
+        redis.call('UNLINK', key_for.plan_sequences(plan), key_for.plan_acks(plan))
         redis.call('PERSIST', key_for.plan_unused(plan))
         -- A repetition of this call is told by it.
         redis.call('HSET', q.key, 'sp', request.plan)
         q.next_seq, q.total, q.stored, q.unacked, q.bytes, q.masked = p.next_seq, p.total, p.stored, p.unacked, p.bytes, p.masked
-        q.cur, q.skip, q.trim, q.holes, q.pinned = p.cursor, 0, p.first, p.first, 0
+        q.cur, q.skip, q.trim, q.holes, q.pinned = p.cursor, 0, p.first, p.holes, 0
         q.used = q.now
         q.lease = q.lease + 1
         q.barrier = q.lease + 1

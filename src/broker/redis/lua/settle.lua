@@ -7,6 +7,7 @@ local bulk = require('common').bulk
 local text_of = require('common').text_of
 local deferring = require('defer')
 local key_for = require('keys')
+local acknowledge_in_plan = require('new_index').acknowledge_in_plan
 local respond = require('notify').respond
 local keys_settled = require('ordering').keys_settled
 local leave_line = require('ordering').leave_line
@@ -100,11 +101,11 @@ end
 
 -- Removes a message that is not under the lease of the token that acknowledges it.
 local function remove_elsewhere(q, c, chunk, index)
+    local one = { lo = index, hi = index, count = 1 }
     local retry = live_retry(q, c + index)
     if retry and retry.place ~= 'L' then
         withdraw(q, chunk, c, index, retry)
     else
-        local one = { lo = index, hi = index, count = 1 }
         local elsewhere = take(chunk, nil, one, function(lease, part)
             end_lease(q, c, lease, part)
             keys_settled(q, c, chunk, part)
@@ -116,6 +117,7 @@ local function remove_elsewhere(q, c, chunk, index)
     end
     if retry then forget_retry(q, c + index) end
     drop(q, chunk, 1)
+    acknowledge_in_plan(q, c, one)
 end
 
 local function is_fresh(q, c, index)
@@ -143,6 +145,7 @@ local function remove_fresh(q, c, chunk, number, set)
     if not set then return end
     drop(q, chunk or { unacked = unmasked(e, mask), n = e.n, bytes = e.bytes }, size_of(set))
     add_mask(q, q.retain and key_for.set_aside or key_for.gone, c, pack_set(set))
+    acknowledge_in_plan(q, c, set)
 end
 
 -- Whether a message that is not under the token's lease is still there: waiting, under another lease, or fresh.
@@ -179,6 +182,7 @@ local function acknowledge_group(q, text)
                 if q.once then remember(q, c, number, part) end
             end
             drop(q, chunk, size_of(part))
+            acknowledge_in_plan(q, c, part)
         end)
         -- Who may have a key's next message depends on the leases that are left.
         for _, part in ipairs(parts) do keys_settled(q, c, chunk, part) end

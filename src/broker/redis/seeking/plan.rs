@@ -12,8 +12,7 @@ use crate::broker::{
 };
 
 /// A plan that is stored in Redis.
-struct Plan<'a> {
-    name: &'a str,
+struct Plan {
     steps: usize,
     /// It covers the queue's entries before this sequence.
     end: u64,
@@ -36,8 +35,7 @@ impl Seeking {
     ) -> Result<(), EngineError> {
         self.remove_unindexed(queue).await?;
 
-        // A seek to the future also purges what arrives before it takes effect.
-        let (floor_ms, snapshot) = match &wanted.target {
+        let (future_ms, snapshot) = match &wanted.target {
             Target::Time(time_ms) if *time_ms > self.executor.clock.now_ms() => (*time_ms, None),
             Target::Time(_) => (0, None),
             Target::Snapshot { name, .. } => (0, Some(name.as_str())),
@@ -47,11 +45,18 @@ impl Seeking {
         let holder = format!("s{name}");
         let held = self.hold_index(queue, &holder, snapshot, None).await?;
 
+        // A seek to the future also purges what arrives before it takes effect. A replay cannot, because that may be due later.
+        let floor_ms = if wanted.cutoff.is_none() { future_ms } else { 0 };
+        let retained_from_ms = if held.retain { 0 } else { wanted.logged_from_ms };
+        let restore_from_ms = retained_from_ms.max(future_ms);
+
         let mut planner = Planner { seeking: self, queue, topic, held: &held, wanted };
         let rebuild = async {
             let plan = self.write_plan(&mut planner, sources, &name).await?;
             self.check_snapshot(topic, &planner.wanted.target, &plan).await?;
-            self.carry_out(writer, queue, &plan, floor_ms).await
+
+            let build = calls::BuildIndex { planned_end: plan.end, floor_ms, restore_from_ms, plan: &name, steps: plan.steps };
+            self.carry_out(writer, queue, build).await
         };
         if let Err(error) = rebuild.await {
             // The hold would expire, but until then no acknowledged message is removed.
@@ -64,17 +69,12 @@ impl Seeking {
         Ok(())
     }
 
-    async fn write_plan<'a>(
-        &self,
-        planner: &mut Planner<'_>,
-        mut indexes: Vec<Index>,
-        name: &'a str,
-    ) -> Result<Plan<'a>, EngineError> {
+    async fn write_plan(&self, planner: &mut Planner<'_>, mut indexes: Vec<Index>, name: &str) -> Result<Plan, EngineError> {
         // The queue comes last, so that a publish which arrives now is not both copied and kept.
         indexes.push(index_of(planner.queue));
         let mut pages = Pages::new(self, indexes).await?;
 
-        let mut plan = Plan { name, steps: 0, end: planner.held.next_seq, snapshot_entries: 0 };
+        let mut plan = Plan { steps: 0, end: planner.held.next_seq, snapshot_entries: 0 };
         while let Some(page) = pages.next().await? {
             for (holder, entry) in &page.entries {
                 match holder {
@@ -92,7 +92,7 @@ impl Seeking {
     }
 
     /// Fails if the plan may lack some of its snapshot's messages.
-    async fn check_snapshot(&self, topic: &str, target: &Target, plan: &Plan<'_>) -> Result<(), EngineError> {
+    async fn check_snapshot(&self, topic: &str, target: &Target, plan: &Plan) -> Result<(), EngineError> {
         let Target::Snapshot { name, sealed_entries, .. } = target else { return Ok(()) };
         if !self.has_snapshot(topic, name).await? {
             return Err(EngineError::Gone);
@@ -105,12 +105,11 @@ impl Seeking {
         Ok(())
     }
 
-    async fn carry_out(&self, writer: &Writer<'_>, queue: &QueueView, plan: &Plan<'_>, floor_ms: u64) -> Result<(), EngineError> {
-        let build = calls::BuildIndex { planned_end: plan.end, floor_ms, plan: plan.name, steps: plan.steps };
+    async fn carry_out(&self, writer: &Writer<'_>, queue: &QueueView, build: calls::BuildIndex<'_>) -> Result<(), EngineError> {
         while self.queues.run(queue, Urgency::Now, build).await?.ok_or_else(superseded)?.has_more {}
 
-        let has_switched =
-            self.queues.write(writer, queue, Urgency::Now, calls::SwitchIndex { floor_ms, plan: plan.name }).await?;
+        let switch = calls::SwitchIndex { floor_ms: build.floor_ms, plan: build.plan };
+        let has_switched = self.queues.write(writer, queue, Urgency::Now, switch).await?;
         if has_switched { Ok(()) } else { Err(superseded()) }
     }
 

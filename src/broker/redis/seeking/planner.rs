@@ -23,6 +23,8 @@ pub(super) struct Wanted {
     pub filter: Option<Filter>,
     /// Adds earlier messages to those of a time.
     pub cutoff: Option<Cutoff>,
+    /// The topic or the snapshot has the wanted messages that were published from this time on.
+    pub logged_from_ms: u64,
 }
 
 pub(super) enum Target {
@@ -69,8 +71,13 @@ impl Planner<'_> {
         let mut sources = self.select_all(self.topic, page, |holder| !matches!(holder, Holder::Unacked(_))).await?;
         let states = self.seeking.states(self.queue, &entries_of(&own)).await?;
 
-        // Compaction may have removed the other messages, so those have to be copied.
         for (own, state) in own.iter_mut().zip(&states) {
+            // Such an entry is intact, and can be too recent for the pages of the topic's log.
+            if own.entry.sequence >= self.held.next_seq && own.entry.publish_ms >= self.wanted.logged_from_ms {
+                continue;
+            }
+
+            // Compaction may have removed the other messages, so those have to be copied.
             own.indexes.retain(|index| state.is_stored((*index).into()));
         }
 
