@@ -1,13 +1,11 @@
 -- Removes the lines of all ordering keys after a seek or a detach. Each is a Redis key, and there can be millions.
 
-local INFINITE = require('common').INFINITE
 local key_for = require('keys')
+local DROPPING_LINES = require('queue').DROPPING_LINES
 local by = require('queue').by
+local write_config = require('queue').write_config
 local begin_scan = require('scans').begin_scan
 local continue_scan = require('scans').continue_scan
-
--- The queue's count of outstanding messages until then. It stops every release from leasing, and so from meeting an old line.
-local DROPPING_LINES = INFINITE
 
 local function drop_line(q, k)
     redis.call('UNLINK', key_for.line(q.key, k))
@@ -20,6 +18,7 @@ local function continue_dropping_lines(q)
 
     q.out = 0
     q.available = true
+    if q.detached then write_config(q) end
 end
 
 local function drop_lines(q)
@@ -28,8 +27,4 @@ local function drop_lines(q)
     continue_dropping_lines(q)
 end
 
-return {
-    DROPPING_LINES = DROPPING_LINES,
-    continue_dropping_lines = continue_dropping_lines,
-    drop_lines = drop_lines,
-}
+return { continue_dropping_lines = continue_dropping_lines, drop_lines = drop_lines }

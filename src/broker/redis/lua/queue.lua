@@ -32,16 +32,25 @@ local PLACE = '<I8I2'
 -- were offered; without it a session gets the line once it has settled what it has.
 local OFFER_MS = 60000
 
+-- The count of outstanding messages while lines.lua removes the lines. It stops every release from leasing from an old line.
+local DROPPING_LINES = INFINITE
+
+-- Releases up to 0.4.0 remove the lines only when they detach a queue themselves, and regard only 1 as detached.
+local function detached_code(q)
+    if not q.detached then return 0 end
+    return q.out == DROPPING_LINES and 2 or 1
+end
+
 local function write_config(q)
     redis.call('HSET', q.key, 'c', struct.pack(CONFIG, q.ordered and 1 or 0, q.once and 1 or 0, q.retry_min, q.retry_max,
-        q.max_attempts, q.retention, q.retain and 1 or 0, q.detached and 1 or 0, q.version))
+        q.max_attempts, q.retention, q.retain and 1 or 0, detached_code(q), q.version))
 end
 
 local function read_config(q, text)
     local ordered, once, retain, detached
     ordered, once, q.retry_min, q.retry_max, q.max_attempts, q.retention, retain, detached, q.version =
         struct.unpack(CONFIG, text)
-    q.ordered, q.once, q.retain, q.detached = ordered == 1, once == 1, retain == 1, detached == 1
+    q.ordered, q.once, q.retain, q.detached = ordered == 1, once == 1, retain == 1, detached > 0
 end
 
 local function read_state(q, text)
@@ -448,6 +457,7 @@ end
 return {
     CHUNK = CHUNK,
     CONFIG = CONFIG,
+    DROPPING_LINES = DROPPING_LINES,
     ENTRY = ENTRY,
     OFFER_MS = OFFER_MS,
     PLACE = PLACE,

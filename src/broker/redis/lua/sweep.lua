@@ -2,11 +2,11 @@
 
 local on_queue = require('arguments').on_queue
 local key_for = require('keys')
-local DROPPING_LINES = require('lines').DROPPING_LINES
 local available = require('notify').available
 local register_waiting = require('notify').register_waiting
 local respond = require('notify').respond
 local respond_unchanged = require('notify').respond_unchanged
+local DROPPING_LINES = require('queue').DROPPING_LINES
 local flush_lists = require('queue').flush_lists
 local advance = require('time').advance
 
