@@ -46,6 +46,7 @@ use std::{
 
 use async_trait::async_trait;
 use tokio::sync::{broadcast, mpsc};
+use tokio_util::sync::CancellationToken;
 
 use self::{address::Address, connection::Shards, node::Node};
 use super::{
@@ -165,6 +166,10 @@ impl Engine for Redis {
 
     async fn route(&self, topic: &TopicRef) -> Result<Route, EngineError> {
         self.node.catalog.route(topic).await
+    }
+
+    async fn hold_route(&self, topic: &TopicRef, released: CancellationToken) -> Result<(), EngineError> {
+        self.node.catalog.hold_route(topic, released).await
     }
 
     async fn append(&self, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {

@@ -5,6 +5,7 @@ pub mod changes;
 pub mod effects;
 mod lost;
 pub mod notes;
+mod route_holds;
 
 use std::sync::Arc;
 

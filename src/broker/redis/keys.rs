@@ -21,6 +21,7 @@
 //! | `Q:sd`, `Q:so` | hash, zset | exactly-once: which lease acknowledged a redelivered message |
 //! | `Q:wt` | zset | nodes with sessions that wait |
 //! | `gcp.topic.{p/id}:inc` = T | hash | last id and publish time, route version; `T:rt` attached queues; `T:cx`, `T:p:id` its log; `T:sns`, `T:sn:id` snapshots |
+//! | `T:rh` | hash | publishes for which changes of the route wait |
 //! | `T:dk`, `T:dx`, `T:du`, `T:di`, `Q:dp` | | duplicate detection: see `lua/deduplication.lua` |
 //! | `gcp.catalog.{landline}` | hash | record versions, a name of its own; `:b:kind` bodies, `:n:kind` names, `:i` changes under way, `:q` topics and queues, `:e` what opened them, `:p` colocated queues, `:nodes` |
 
@@ -73,6 +74,7 @@ suffixed! {
 
     // Of a topic.
     route = ":rt",
+    route_holds = ":rh",
     snapshots = ":sns",
     deduplication_records = ":dk",
     unfinished_publishes = ":di",

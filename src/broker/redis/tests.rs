@@ -22,6 +22,7 @@ mod recipients;
 mod replication;
 mod rollback;
 mod rounds;
+mod route_holds;
 mod seek_races;
 pub mod server;
 mod trouble;

@@ -182,6 +182,17 @@ call! {
 }
 
 call! {
+    pub struct HoldRoute<'a> {
+        pub holder: &'a str,
+        pub duration_ms: u64,
+    }
+    function: "landline_hold_route",
+    response: (),
+    on_lost_response: Retry,
+    replicas: NotAwaited,
+}
+
+call! {
     pub struct RemoveFromRoute<'a> {
         pub name: &'a str,
         pub queue: &'a str,

@@ -89,6 +89,8 @@ impl Completion<'_, '_> {
 
         if exists {
             queues.finish_scans(self.writer, &queue, calls::ContinueScans { is_update: true }).await?;
+        } else {
+            self.catalog.wait_for_route_holds(topic).await;
         }
 
         // Also for an existing queue: the runner that reopened it may have stopped here, or the topic may have lost it.
@@ -108,6 +110,8 @@ impl Completion<'_, '_> {
             Some(topic) => topic,
             None => self.catalog.registered_topic(&queue.key).await?.ok_or(EngineError::Gone)?,
         };
+
+        self.catalog.wait_for_route_holds(&topic).await;
 
         // The route comes first, so that no later publish finds the queue.
         self.writer.run(&topic, calls::RemoveFromRoute { name: self.intent.name, queue: &queue.key }).await?;

@@ -68,6 +68,7 @@ return {
 
     -- Of a topic.
     route = suffixed(':rt'),
+    route_holds = suffixed(':rh'),
     snapshots = suffixed(':sns'),
     deduplication_records = suffixed(':dk'),
     deduplication_expiries = suffixed(':dx'),

@@ -91,6 +91,11 @@ functions.landline_remove_from_route = on_key({ 'name', 'queue' }, function(topi
     write_topic(t)
 end)
 
+functions.landline_hold_route = on_key({ 'holder', 'duration_ms' }, function(topic, request)
+    redis.call('HSET', key_for.route_holds(topic), request.holder, '')
+    redis.call('PEXPIRE', key_for.route_holds(topic), request.duration_ms)
+end)
+
 functions.landline_route = on_key({ 'with_subscriptions:boolean' }, function(topic, request)
     local t, err = read_topic(topic, request.header)
     if not t then return err end
