@@ -48,6 +48,7 @@ pub(crate) struct Delivery {
     ids: AckIds,
     channels: Mutex<Channels>,
     starts: sink::Starts,
+    rotation: sink::Rotation,
     /// Cancelled when the node stops: streams end and long polls return.
     pub(super) draining: CancellationToken,
     /// Everything that must finish before the broker may be closed.
@@ -74,6 +75,7 @@ impl Delivery {
             observer,
             channels: Mutex::default(),
             starts: sink::Starts::default(),
+            rotation: sink::Rotation::default(),
             draining: supervisor.draining.clone(),
             tasks: supervisor.tasks.clone(),
             dead_letters: DeadLetterCounts::default(),

@@ -81,6 +81,8 @@ pub(crate) struct Consumer {
     pub grace: Arc<Grace>,
     /// The messages of the last lease that were not due.
     pub(super) deferred: usize,
+    /// The last lease returned as many messages as it asked for.
+    pub(super) was_filled: bool,
     wait: Wait,
     probes: Backoff,
     /// The broker may pick this session for the next wake-up.
@@ -103,6 +105,7 @@ impl Consumer {
             shared_window: None,
             grace: Arc::default(),
             deferred: 0,
+            was_filled: false,
             wait: Wait::Messages,
             probes: PROBES,
             is_hungry: false,
@@ -158,6 +161,7 @@ impl Consumer {
             Err(error) => return Err(error.into()),
         };
 
+        self.was_filled = leased.len() >= messages;
         let was_empty = leased.is_empty();
         let mut missing = memory.as_ref().err().map(|shortfall| shortfall.bytes);
         let mut batch = LeaseBatch::new(&self.channel, self.profile, leased, memory.ok().flatten());

@@ -4,6 +4,7 @@
 //! subscription, leases within the memory budget, keeps ordering keys in order, writes the verdicts and counts them.
 
 mod ack_group;
+mod rotation;
 
 use std::{
     sync::{
@@ -22,7 +23,8 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use self::ack_group::AckGroup;
+pub(super) use self::rotation::Rotation;
+use self::{ack_group::AckGroup, rotation::Turn};
 use super::{
     Delivery,
     batch::{LeaseBatch, Verdict},
@@ -160,6 +162,10 @@ struct Driver<S> {
     tasks: JoinSet<Option<Consumer>>,
     /// An estimate of how many ordering keys have a message ready.
     ready_keys: usize,
+    /// The last lease probably left a backlog of unordered messages.
+    has_backlog: bool,
+    /// The latest [`Limits::deliveries`].
+    window: usize,
     kept: LeaseBatch,
     lacking_since: Option<Instant>,
     backoff: Backoff,
@@ -199,6 +205,8 @@ impl Delivery {
             idle: Vec::new(),
             tasks: JoinSet::new(),
             ready_keys: 0,
+            has_backlog: false,
+            window: 0,
             kept,
             lacking_since: None,
             backoff: BACKOFF,
@@ -290,8 +298,30 @@ impl<S: Sink> Driver<S> {
         self.entry.controls.max_outstanding.map_or(usize::MAX, |limit| limit as usize)
     }
 
+    /// `None` if the subscription changes or the driver must stop first.
+    async fn wait_for_turn(&mut self) -> Option<Turn> {
+        // Such a subscription could not make up for the wait with a larger lease.
+        let is_limited =
+            self.window <= STARTS_PER_TURN || self.entry.controls.max_outstanding.is_some() || S::interval(&self.entry).is_some();
+        if !self.has_backlog || is_limited {
+            return Some(Turn::default());
+        }
+
+        self.idle.last_mut().into_iter().for_each(Consumer::rest);
+        let turn = tokio::select! {
+            turn = self.delivery.rotation.turn() => turn,
+            () = self.entry.retired() => return None,
+            () = self.shared.stop.cancelled() => return None,
+        };
+        self.reap_ended();
+        Some(turn)
+    }
+
     async fn step(&mut self) -> Result<Next, Error> {
+        let Some(turn) = self.wait_for_turn().await else { return Ok(Next::Now) };
         let Limits { deliveries, wanted, mut recheck_at } = self.shared.sink.limits(&self.entry, &mut self.kept).await;
+        self.window = deliveries;
+
         if let Some(deadline_at_ms) = self.kept.deadline_at_ms() {
             let interval_ms = wanted.deadline_ms / 3;
             if deadline_at_ms < self.delivery.broker.now_ms() + 2 * interval_ms {
@@ -309,7 +339,8 @@ impl<S: Sink> Driver<S> {
             Some(Err(next_at)) => return Ok(Next::Capacity(Some(next_at))),
             None => {}
         }
-        let progressed = if S::SERIAL { self.deliver_serially(wanted).await? } else { self.start(capacity, wanted).await? };
+        let progressed =
+            if S::SERIAL { self.deliver_serially(wanted).await? } else { self.start(capacity, wanted, turn).await? };
         self.backoff = BACKOFF;
         Ok(if progressed { Next::Now } else { Next::Messages(recheck_at) })
     }
@@ -372,12 +403,14 @@ impl<S: Sink> Driver<S> {
     }
 
     /// Starts up to `capacity` deliveries. Returns whether to continue at once.
-    async fn start(&mut self, capacity: usize, wanted: Wanted) -> Result<bool, Error> {
+    async fn start(&mut self, capacity: usize, wanted: Wanted, mut turn: Turn) -> Result<bool, Error> {
         let is_ordered = self.entry.subscription.enable_message_ordering;
         let count = if is_ordered { std::mem::take(&mut self.ready_keys).clamp(1, capacity.min(MAX_ORDERED_LEASES)) } else { 1 };
-        let messages = if is_ordered { wanted.messages } else { wanted.messages * capacity };
+        let messages = if is_ordered { wanted.messages } else { wanted.messages * capacity.min(turn.max_deliveries()) };
         let deadline_ms = if self.entry.controls.max_outstanding.is_some() { CAPPED_LEASE_MS } else { wanted.deadline_ms };
-        let (leased, again) = self.lease(count, Wanted { messages, deadline_ms, ..wanted }).await?;
+
+        self.has_backlog = false;
+        let (leased, again) = turn.await_broker(self.lease(count, Wanted { messages, deadline_ms, ..wanted })).await?;
         let progressed = again || !leased.is_empty();
         if leased.len() == count {
             self.ready_keys += 2 * count;
@@ -389,6 +422,7 @@ impl<S: Sink> Driver<S> {
                 deliveries.push((batch, Some(consumer)));
                 continue;
             }
+            self.has_backlog = consumer.was_filled;
             self.idle.push(consumer);
             let starts = (0..batch.messages.len()).step_by(wanted.messages);
             deliveries.extend(starts.rev().map(|start| (batch.split_off(start), None)));
@@ -520,3 +554,6 @@ impl<S: Sink> Shared<S> {
         decided.write().await;
     }
 }
+
+#[cfg(test)]
+mod tests;
