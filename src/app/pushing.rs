@@ -75,7 +75,8 @@ mod off {
     impl Pushing {
         pub fn start(_: &Settings, connector: &Arc<Connector>, _: u16) -> Result<Self, Error> {
             let (stop, is_shared) = (CancellationToken::new(), connector.engine().capabilities().multiple_nodes);
-            let (stopped, mut nodes) = (stop.clone(), Nodes::not_pushing(connector.engine().clone()));
+            let stopped = stop.clone();
+            let mut nodes = Nodes::not_pushing(connector.engine().clone()).electing(connector.supervisor.leadership.clone());
             let nodes_changed = connector.supervisor.nodes_changed.clone();
             let task = tokio::spawn(async move {
                 while is_shared && let Some(has_changed) = stopped.run_until_cancelled(nodes.beat()).await {

@@ -79,7 +79,8 @@ impl Resources {
     pub(super) fn start(self: &Arc<Self>, supervisor: &Supervisor) {
         supervisor.spawn_past_drain(catalog::follow(Arc::downgrade(&self.catalog), self.broker.events()));
         let resources = Arc::downgrade(self);
-        supervisor.spawn_service("cleanup", move || janitor::run(resources.clone()));
+        let leadership = supervisor.leadership.clone();
+        supervisor.spawn_service("cleanup", move || janitor::run(resources.clone(), leadership.clone()));
     }
 
     /// Finds a topic; remembered from earlier calls where possible.

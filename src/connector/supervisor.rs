@@ -9,6 +9,7 @@ use tokio::{sync::watch, task::AbortHandle};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 pub(crate) use self::role::{Placement, Role};
+use super::cluster::liveness::Leadership;
 use crate::{broker::Engine, supervision::supervise};
 
 /// Dropping the supervisor aborts the tasks that it has spawned.
@@ -20,6 +21,8 @@ pub(crate) struct Supervisor {
     pub(super) tasks: TaskTracker,
     /// Signalled by the task that reads the heartbeats when a node has started or stopped.
     pub nodes_changed: watch::Sender<()>,
+    /// Updated by the same task.
+    pub leadership: Leadership,
     spawned: Mutex<Vec<AbortHandle>>,
 }
 
@@ -30,6 +33,7 @@ impl Supervisor {
             draining: CancellationToken::new(),
             tasks: TaskTracker::new(),
             nodes_changed: watch::Sender::new(()),
+            leadership: Leadership::default(),
             spawned: Mutex::default(),
         }
     }
@@ -67,7 +71,7 @@ impl Supervisor {
         role: R,
         stop: CancellationToken,
     ) -> impl Future<Output = ()> + use<R> {
-        role::run(&self.broker, owner, role, self.nodes_changed.clone(), stop)
+        role::run(&self.broker, owner, role, self.nodes_changed.clone(), self.leadership.clone(), stop)
     }
 
     /// Tells the tasks to stop, and waits for them.

@@ -1,10 +1,16 @@
-//! Which nodes are running, and which of them pushes each subscription.
+//! Which nodes are running, which of them pushes each subscription, and which is the leader.
 //!
 //! Every node on a shared broker renews a record that says until when it is alive. Each reads all records and hashes a
 //! subscription to the same node. A node reads them again as soon as it hears of a new one. If that event is lost, two nodes
 //! push one subscription until the next heartbeat; each message is still leased to only one of them.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
 
@@ -46,6 +52,19 @@ impl Feature {
     }
 }
 
+/// Whether this node does the work that one node can do for all. A node that does not know of another leader is one itself, so
+/// the work must tolerate several.
+#[derive(Clone, Default)]
+pub struct Leadership {
+    is_follower: Arc<AtomicBool>,
+}
+
+impl Leadership {
+    pub fn is_leader(&self) -> bool {
+        !self.is_follower.load(Relaxed)
+    }
+}
+
 /// The nodes that push, as this one knows them.
 pub struct Nodes {
     broker: Arc<dyn Engine>,
@@ -54,6 +73,7 @@ pub struct Nodes {
     own: String,
     version: u64,
     alive: Vec<String>,
+    leadership: Leadership,
 }
 
 impl Nodes {
@@ -72,7 +92,12 @@ impl Nodes {
 
     fn new(broker: Arc<dyn Engine>, prefix: &'static str) -> Self {
         let own = format!("{prefix}{:016x}{}", rand::random::<u64>(), Feature::ALL.map(Feature::mark).concat());
-        Self { broker, prefix, alive: vec![own.clone()], own, version: ABSENT }
+        Self { broker, prefix, alive: vec![own.clone()], own, version: ABSENT, leadership: Leadership::default() }
+    }
+
+    /// Makes each heartbeat update `leadership`.
+    pub fn electing(self, leadership: Leadership) -> Self {
+        Self { leadership, ..self }
     }
 
     /// Whether this node pushes the subscription.
@@ -91,6 +116,15 @@ impl Nodes {
     /// # Errors
     /// The broker's; what was known stays.
     pub async fn beat(&mut self) -> Result<bool, EngineError> {
+        let result = self.renew_and_list().await;
+
+        // A full broker may reject every heartbeat, and needs a leader to free space. An older release would omit some work.
+        let precedes = |node: &String| *node < self.own && Feature::ALL.iter().all(|feature| node.contains(feature.mark()));
+        self.leadership.is_follower.store(result.is_ok() && self.alive.iter().any(precedes), Relaxed);
+        result
+    }
+
+    async fn renew_and_list(&mut self) -> Result<bool, EngineError> {
         let (broker, now_ms) = (self.broker.as_ref(), self.broker.now_ms());
         match records::write(broker, &self.own, self.version, Bytes::from((now_ms + LIFE_MS).to_string())).await {
             // A conflict means that the store lost data, or that this record was taken for a dead node's.
@@ -118,6 +152,7 @@ impl Nodes {
 
     /// This node pushes no more.
     pub async fn leave(&mut self) {
+        self.leadership.is_follower.store(false, Relaxed);
         if self.version != ABSENT {
             records::delete(self.broker.as_ref(), &self.own, std::mem::replace(&mut self.version, ABSENT)).await;
         }
@@ -174,6 +209,27 @@ mod tests {
         let mut survivor = Nodes::pushing(broker);
         survivor.beat().await.unwrap();
         assert!((0..100).all(|number| survivor.owns(&format!("s{number}"))));
+    }
+
+    #[tokio::test]
+    async fn a_node_follows_only_a_live_node_that_has_all_features() {
+        let clock = Arc::new(AtomicU64::new(START_MS));
+        let broker: Arc<dyn Engine> = Embedded::memory_with_clock(Clock::Manual(clock.clone()));
+        let first_with = |marks: &str| Nodes { own: format!("{PUSHING}0{marks}"), ..Nodes::pushing(broker.clone()) };
+        let mut node = Nodes::pushing(broker.clone());
+        let mut is_leader = async || {
+            node.beat().await.unwrap();
+            node.leadership.is_leader()
+        };
+
+        first_with("+deduplication+controls").beat().await.unwrap();
+        assert!(is_leader().await);
+
+        first_with(&Feature::ALL.map(Feature::mark).concat()).beat().await.unwrap();
+        assert!(!is_leader().await);
+
+        clock.fetch_add(LIFE_MS, Ordering::Release);
+        assert!(is_leader().await);
     }
 
     #[tokio::test]

@@ -1,17 +1,14 @@
 //! Periodic cleaning: snapshots whose time has come, and subscriptions that nobody used for their time to live. Every node
-//! does it at startup, and after that only one. If two overlap, the record's version lets only one of them win.
-
-mod duty;
+//! does it at startup, and after that only the leader. If two overlap, the record's version lets only one of them win.
 
 use std::{sync::Weak, time::Duration};
 
 use serde::de::DeserializeOwned;
 
-use self::duty::Duty;
 use super::{Resources, catalog::queue_ref, subscriptions::export::Stored};
 use crate::{
     broker::{EngineError, Kind, Record, pages::Pages},
-    connector::{Error, record},
+    connector::{Error, cluster::liveness::Leadership, record},
     model::{ExpirationPolicy, Snapshot, Subscription},
     rules::controls::Controls,
 };
@@ -31,24 +28,20 @@ const EVERYTHING: &str = "projects/";
 
 /// Cleans until the resources are dropped.
 #[tracing::instrument(name = "cleanup", skip_all)]
-pub(super) async fn run(resources: Weak<Resources>) {
-    let mut duty = Duty::default();
+pub(super) async fn run(resources: Weak<Resources>, leadership: Leadership) {
     for round in 0u32.. {
         let pause = if round == 0 { FIRST } else { PERIOD };
         // Nodes that were started together must not all come at the same moment.
         tokio::time::sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
         let Some(resources) = resources.upgrade() else { return };
-        let is_on_duty = round == 0 || duty.claim(resources.broker.as_ref()).await;
-        let is_full_round = round.is_multiple_of(ROUNDS);
+        if round > 0 && !leadership.is_leader() {
+            continue;
+        }
 
-        if is_on_duty {
-            report(resources.remove_expired_snapshots().await);
-        }
-        // Each node counts its own passes, so a change of duty would skip some subscriptions' turns.
-        if is_full_round {
+        report(resources.remove_expired_snapshots().await);
+        if round.is_multiple_of(ROUNDS) {
+            // Each node counts its own passes, so a change of leader can postpone a subscription's search by one turn.
             report(resources.remove_expired_messages(round / ROUNDS).await);
-        }
-        if is_full_round && is_on_duty {
             report(resources.remove_idle_subscriptions().await);
         }
     }
@@ -162,5 +155,41 @@ impl Resources {
             return Ok(false);
         }
         Ok(is_expired(last_active_ms, now_ms) && is_expired(last_active_ms, self.broker.cleanup_ms().await?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, atomic::Ordering::Relaxed};
+
+    use super::*;
+    use crate::{
+        connector::{Connector, Options, cluster::liveness::Nodes, rig::Rig},
+        released::broker::tests::Counting,
+    };
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_leader_reads_the_subscriptions_after_startup() {
+        let rig = Rig::new().await;
+        rig.subscription("sub", |_| {}).await;
+
+        let mut nodes = Vec::new();
+        for _ in 0..3 {
+            let calls = Counting::new(rig.broker.clone());
+            let connector = Connector::open(calls.clone(), Options::default()).await.unwrap();
+            // Other tasks read records too.
+            connector.supervisor.abort_all();
+            let leadership = Leadership::default();
+            tokio::spawn(run(Arc::downgrade(&connector.resources), leadership.clone()));
+            nodes.push((Nodes::pushing(rig.broker.clone()).electing(leadership), calls, connector));
+        }
+        for index in [0, 1, 2, 0, 1] {
+            nodes[index].0.beat().await.unwrap();
+        }
+
+        tokio::time::sleep(PERIOD * (ROUNDS + 5)).await;
+        let mut reads: Vec<_> = nodes.iter().map(|(_, calls, _)| calls.records.load(Relaxed)).collect();
+        reads.sort_unstable();
+        assert_eq!(reads, [2, 2, 4]);
     }
 }

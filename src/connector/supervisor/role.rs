@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     broker::{Engine, EngineError, Event, Kind, Record, pages::Pages},
     connector::{
-        cluster::liveness::{self, Nodes},
+        cluster::liveness::{self, Leadership, Nodes},
         names::subscription_name,
     },
     retry::Throttle,
@@ -94,10 +94,11 @@ pub(super) fn run<R: Role>(
     owner: &Arc<R::Owner>,
     role: R,
     nodes_changed: watch::Sender<()>,
+    leadership: Leadership,
     stop: CancellationToken,
 ) -> impl Future<Output = ()> + use<R> {
     let nodes = match R::PLACEMENT {
-        Placement::OneNode => Some(Nodes::pushing(broker.clone())),
+        Placement::OneNode => Some(Nodes::pushing(broker.clone()).electing(leadership)),
         Placement::OneExportingNode => Some(Nodes::exporting(broker.clone())),
         Placement::EveryNode | Placement::OnDemand => None,
     };
