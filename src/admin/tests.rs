@@ -99,6 +99,7 @@ async fn the_backlog_quota_reads_only_what_changed_and_no_publish_waits() {
 
     for _ in 0..2 {
         sleep(Duration::from_secs(3)).await;
+        site.rig.pass(Duration::from_secs(5));
         assert_eq!(quota.admit("p1", 1).now_or_never(), Some(true));
     }
     assert_eq!(site.reads(), (0, 100), "one sweep");
@@ -126,6 +127,7 @@ async fn the_backlog_quota_holds_from_the_start_and_notices_unreported_changes()
 
     site.publish("orders", 1).await;
     site.node.observer.traffic.take();
+    site.rig.pass(Duration::from_secs(7));
     sleep(Duration::from_secs(7)).await;
     assert!(!quota.admit("p1", 1).await);
 }

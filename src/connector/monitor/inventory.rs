@@ -4,7 +4,7 @@ mod schedule;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
-    sync::Arc,
+    sync::{Arc, atomic::AtomicUsize},
     time::Instant,
 };
 
@@ -230,6 +230,8 @@ pub struct Inventory {
     resources: Mutex<Resources>,
     changes: tokio::sync::Mutex<Changes>,
     swept_at: Mutex<Option<Instant>>,
+    /// Idle backlogs that every sample reads.
+    sweep_reads: AtomicUsize,
 }
 
 impl Inventory {
@@ -241,6 +243,7 @@ impl Inventory {
             resources: Mutex::default(),
             changes: Default::default(),
             swept_at: Mutex::default(),
+            sweep_reads: AtomicUsize::new(0),
         }
     }
 

@@ -16,9 +16,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// [`Usage::recent_bytes`] shrinks by this fraction in each period, so it covers more than a sampling interval.
 const DECAY_DIVISOR: u64 = 8;
-/// A few backlogs are read in turn, because a node that stops does not report its last traffic.
+/// Idle backlogs to read in each sample, because a node that stops does not report its last traffic.
 const SWEEP_READS: usize = 100;
-const PERIODS_PER_SWEEP: u64 = 5;
 
 #[derive(Default)]
 struct Usage {
@@ -42,6 +41,7 @@ pub(crate) struct BacklogQuota {
 impl BacklogQuota {
     /// Follows the backlogs until the node drains or `stop` is cancelled.
     pub fn start(monitor: &Arc<Monitor>, supervisor: &Supervisor, limit_bytes: u64) -> Arc<Self> {
+        monitor.inventory.raise_sweep_rate(SWEEP_READS);
         monitor.enable();
         monitor.start(supervisor);
 
@@ -99,13 +99,9 @@ impl BacklogQuota {
     }
 
     async fn read_periodically(&self) {
-        for round in 1_u64.. {
+        loop {
             sleep(PERIOD).await;
-            let mut outcome = self.read_near_limit().await;
-            if round.is_multiple_of(PERIODS_PER_SWEEP) {
-                outcome = outcome.and(self.monitor.inventory.refresh_stalest(SWEEP_READS).await);
-            }
-            if let Err(error) = outcome {
+            if let Err(error) = self.read_near_limit().await {
                 tracing::debug!(%error, "cannot read the backlogs for their quota");
             }
 

@@ -3,6 +3,7 @@
 use std::{
     cmp::Reverse,
     collections::{HashMap, HashSet},
+    sync::atomic::Ordering::Relaxed,
     time::{Duration, Instant},
 };
 
@@ -71,29 +72,34 @@ impl Inventory {
                 resources.subscriptions.values().partition(|item| item.may_have_changed(now_ms));
             let unknown = changed.iter().filter(|item| item.read_at.is_none()).count();
             let mut due = most_urgent(changed, limit.max(2 * unknown));
-
-            let mut swept_at = self.swept_at.lock();
-            if swept_at.get_or_insert_with(Instant::now).elapsed() >= SWEEP_PERIOD {
-                *swept_at = Some(Instant::now());
-                let share = MIN_SWEEP_READS.max(idle.len().div_ceil(SWEEPS_PER_CYCLE));
-                due.extend(stalest(idle, share));
-            }
+            due.extend(self.sweep(idle));
             due
         };
         self.refresh_in_batches(due).await
     }
 
-    /// Reads the backlogs that have gone unread longest. Delayed subscriptions are left to the samples, because they take a census.
-    pub async fn refresh_stalest(&self, count: usize) -> Result<(), Error> {
-        let due = {
-            let resources = self.resources();
-            let items = resources.subscriptions.values().filter(|item| !item.summary.has_timetable).collect();
-            stalest(items, count).collect()
-        };
-        self.refresh_in_batches(due).await
+    /// Makes every sample read this many idle backlogs.
+    pub fn raise_sweep_rate(&self, reads_per_sample: usize) {
+        self.sweep_reads.fetch_max(reads_per_sample, Relaxed);
     }
 
-    /// The same for the changed backlogs of some projects, and a few of their others: an unreported purge must not keep one blocked.
+    /// The idle backlogs to read in this sample. Those that take a census are read only once in a period.
+    fn sweep(&self, mut idle: Vec<&Item>) -> Vec<Item> {
+        let mut count = self.sweep_reads.load(Relaxed);
+        let mut swept_at = self.swept_at.lock();
+        if swept_at.get_or_insert_with(Instant::now).elapsed() >= SWEEP_PERIOD {
+            *swept_at = Some(Instant::now());
+            count = count.max(MIN_SWEEP_READS).max(idle.len().div_ceil(SWEEPS_PER_CYCLE));
+        } else if count == 0 {
+            return Vec::new();
+        } else {
+            idle.retain(|item| !item.summary.has_timetable);
+        }
+        stalest(idle, count).collect()
+    }
+
+    /// Reads the changed backlogs of some projects, and a few of their others: an unreported purge must not keep one blocked.
+    /// Delayed subscriptions are left to the samples, because they take a census.
     pub async fn refresh_projects(&self, projects: &[String]) -> Result<(), Error> {
         let projects: HashSet<_> = projects.iter().map(String::as_str).collect();
         let now_ms = self.broker.now_ms();
