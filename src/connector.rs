@@ -148,7 +148,6 @@ impl Connector {
 
     /// What this node counts.
     pub fn meters(&self) -> &meters::Meters {
-        self.observer.flush_filter_counts();
         &self.observer.meters
     }
 

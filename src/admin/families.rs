@@ -298,7 +298,7 @@ pub static SUBSCRIPTIONS: &[Family<SubscriptionRow>] = &[
         |row| counted(&row.meter.dead_letters_unsubscribed),
     ),
     counter("landline_subscription_filtered_messages_total", "", "", "Published messages that the filter excluded", |row| {
-        counted(&row.meter.filtered)
+        Values::One(row.filtered as f64)
     }),
     counter("landline_subscription_transform_failures_total", "", "", "Deliveries that failed in a message transform", |row| {
         counted(&row.meter.transform_failures)

@@ -32,6 +32,8 @@ pub struct SubscriptionRow {
     pub meter: Arc<SubscriptionMeter>,
     /// False if its counters are in the shared row.
     pub is_metered: bool,
+    /// Messages that the filter excluded when they were published.
+    pub filtered: u64,
     pub stats: QueueStats,
     /// Messages that wait for their delivery time, which `stats` leaves out.
     pub scheduled: u64,
@@ -137,6 +139,7 @@ fn topic_rows(connector: &Connector) -> Rows<TopicRow> {
 }
 
 fn subscription_rows(connector: &Connector, items: &[Item]) -> Rows<SubscriptionRow> {
+    connector.observer.flush_filter_counts();
     let meters = &connector.meters().subscriptions;
     let mut other = SubscriptionRow { id: OTHER.into(), meter: meters.rest().clone(), is_metered: true, ..Default::default() };
 
@@ -146,7 +149,7 @@ fn subscription_rows(connector: &Connector, items: &[Item]) -> Rows<Subscription
     for item in items {
         let Some(stats) = &item.stats else { continue };
         if let Some(meter) = places.meter(&item.summary.queue.channel) {
-            rows.push(SubscriptionRow { is_metered: true, ..SubscriptionRow::new(connector, item, stats, meter) });
+            rows.push(SubscriptionRow::new(connector, item, stats, meter, true));
             continue;
         }
 
@@ -154,17 +157,18 @@ fn subscription_rows(connector: &Connector, items: &[Item]) -> Rows<Subscription
         if let Some(expired) = stats.expired_leases {
             *other.stats.expired_leases.get_or_insert(0) += expired;
         }
-        rows.push(SubscriptionRow::new(connector, item, stats, places.zeros.clone()));
+        rows.push(SubscriptionRow::new(connector, item, stats, places.zeros.clone(), false));
     }
 
     if unmetered > 0 {
+        other.filtered = connector.observer.unmetered_filtered.load(Relaxed);
         rows.push(other);
     }
     Rows { rows, total: items.len(), unmetered }
 }
 
 impl SubscriptionRow {
-    fn new(connector: &Connector, item: &Item, stats: &QueueStats, meter: Arc<SubscriptionMeter>) -> Self {
+    fn new(connector: &Connector, item: &Item, stats: &QueueStats, meter: Arc<SubscriptionMeter>, is_metered: bool) -> Self {
         let summary = &item.summary;
         let age_ms = stats.oldest_unacked_ms.map_or(0, |oldest_ms| connector.engine().now_ms().saturating_sub(oldest_ms));
         let limit = connector.options().max_inflight_per_subscription.min(summary.controls.max_outstanding.unwrap_or(u64::MAX));
@@ -173,7 +177,8 @@ impl SubscriptionRow {
             project: summary.name.project().into(),
             id: summary.name.id().into(),
             meter,
-            is_metered: false,
+            is_metered,
+            filtered: connector.observer.collect_filtered(&summary.queue, is_metered),
             stats: stats.clone(),
             scheduled: item.scheduled,
             is_paused: summary.controls.is_paused,

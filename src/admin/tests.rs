@@ -145,3 +145,27 @@ async fn the_fastest_growing_backlog_does_not_wait_for_its_turn() {
     assert!(!quota.admit("p1", 1).await);
     assert_eq!(site.reads(), (0, 200));
 }
+
+#[tokio::test(start_paused = true)]
+async fn messages_that_filters_exclude_are_counted_once_and_use_up_no_counters() {
+    let site = Installation::new(0).await;
+    for number in 0..1010 {
+        site.rig.subscription(&format!("sub{number:04}"), |subscription| subscription.filter = "attributes:rare".into()).await;
+    }
+    let topic = TopicName::new("p1", "topic").unwrap();
+    let message = EncodedMessage::encode(b"m", [], "").wire().clone();
+    site.node.publish(&topic, vec![message.clone()]).await.unwrap();
+    site.scrape().await;
+
+    site.node.pull(&warehouse(), 1, Duration::ZERO).await.unwrap();
+    site.node.publish(&topic, vec![message]).await.unwrap();
+    let text = site.scrape().await;
+    for sample in [
+        r#"pull_requests_total{project_id="p1",subscription_id="warehouse"} 1"#,
+        r#"filtered_messages_total{project_id="p1",subscription_id="sub0000"} 2"#,
+        // Ten subscriptions in the first scrape, and eleven in the second.
+        r#"filtered_messages_total{project_id="",subscription_id="_other"} 21"#,
+    ] {
+        assert!(text.lines().any(|line| line.ends_with(sample)), "{sample}");
+    }
+}

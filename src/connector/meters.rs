@@ -124,8 +124,6 @@ pub struct SubscriptionMeter {
     pub dead_letters_returned: AtomicU64,
     /// Dead letters forwarded to a topic that has no subscription.
     pub(crate) dead_letters_unsubscribed: AtomicU64,
-    /// Messages that the filter excluded when they were published.
-    pub(crate) filtered: AtomicU64,
     pub(crate) transform_failures: AtomicU64,
     /// Messages of a subscription with delayed delivery that were not delivered at the time in their attribute, by cause.
     pub(crate) unreadable_times: AtomicU64,

@@ -6,7 +6,10 @@ pub(super) mod filter_counts;
 pub(super) mod taps;
 
 use std::{
-    sync::{Arc, Weak, atomic::AtomicU64},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::Instant,
 };
 
@@ -37,6 +40,8 @@ pub(crate) struct Observer {
     pub meters: Meters,
     /// Separate from `meters`, which programs construct field by field.
     pub deduplication_meters: Names<DeduplicationMeter>,
+    /// Messages that filters excluded from the subscriptions without counters of their own.
+    pub unmetered_filtered: AtomicU64,
     pub traffic: Arc<Traffic>,
     pub(super) taps: Arc<Taps>,
     activities: Mutex<Activities>,
@@ -72,6 +77,7 @@ impl Observer {
             pools,
             meters: Meters::default(),
             deduplication_meters: Names::default(),
+            unmetered_filtered: AtomicU64::new(0),
             traffic: Arc::default(),
             taps: Arc::default(),
             activities: Mutex::default(),
@@ -83,7 +89,7 @@ impl Observer {
     /// Where the observations of a subscription are recorded.
     pub fn activity(&self, queue: &QueueRef) -> Arc<Activity> {
         let now_ms = self.broker.now_ms();
-        self.activities.lock().get_or_create(queue, &self.meters, now_ms)
+        self.activities.lock().get_or_create(queue, now_ms)
     }
 
     /// Where publishes are recorded for the queues of each of some filters.
@@ -100,9 +106,18 @@ impl Observer {
     }
 
     /// Must precede reading what a subscription's filter has matched and excluded.
-    pub(super) fn flush_filter_counts(&self) {
+    pub fn flush_filter_counts(&self) {
         let all: Vec<_> = self.filter_counts.lock().iter().filter_map(Weak::upgrade).collect();
         all.iter().for_each(|counts| counts.flush());
+    }
+
+    /// Adds what a filter has excluded since the last scrape to the subscription's counter or to the shared one, and returns the
+    /// former. It is not part of the meter, because one publish would then use up a meter for every filtered subscription.
+    pub fn collect_filtered(&self, queue: &QueueRef, is_metered: bool) -> u64 {
+        let Some(activity) = self.known_activity(queue) else { return 0 };
+        let counter = if is_metered { &activity.filtered_total } else { &self.unmetered_filtered };
+        counter.fetch_add(activity.newly_filtered.swap(0, Relaxed), Relaxed);
+        activity.filtered_total.load(Relaxed)
     }
 
     fn known_activity(&self, queue: &QueueRef) -> Option<Arc<Activity>> {

@@ -12,7 +12,7 @@ use super::{
 use crate::{
     broker::{Backoff, EngineError, Leased},
     connector::{Error, SubscriptionEntry, transforms::Transformed},
-    model::EncodedMessage,
+    model::{EncodedMessage, meter::add},
 };
 
 /// Without a retry policy, the backoff after a failed transform doubles between these bounds, so that a faulty function does not
@@ -72,8 +72,9 @@ impl Delivery {
                 Transformed::Failed { function, reason } => {
                     tracing::debug!(subscription = %name, "message transform {function}: {reason}");
                     let (id, _) = EncodedMessage::sealed(&leased.message).unwrap_or_default();
-                    let activity = self.observer.activity(&entry.queue);
-                    activity.transform_failed(name, entry.version, &function, &reason, id, self.broker.now_ms());
+                    let channel = self.channel(&entry.queue);
+                    add(&channel.meter.transform_failures, 1);
+                    channel.activity.transform_failed(name, entry.version, &function, &reason, id, self.broker.now_ms());
                     failed_keys.extend((key != 0).then_some(key));
                     Verdict::Nack(backoff(entry, leased.token.attempt))
                 }

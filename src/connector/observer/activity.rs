@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::contention::Contention;
 use crate::{
     broker::{QueueRef, Session},
-    connector::meters::{Meters, PushAnswer, SubscriptionMeter},
+    connector::meters::PushAnswer,
     model::{meter::add, text::clipped},
     rules::flow_control::Limits,
 };
@@ -225,7 +225,10 @@ struct Details {
 /// Successful requests update only the atomic fields, once per batch.
 #[derive(Debug, Default)]
 pub(crate) struct Activity {
-    meter: Arc<SubscriptionMeter>,
+    /// Messages that the filter has excluded since the last scrape.
+    pub(super) newly_filtered: AtomicU64,
+    /// The earlier ones that scrapes have counted under the subscription's own ID.
+    pub(super) filtered_total: AtomicU64,
     pulled_ms: AtomicU64,
     acked_ms: AtomicU64,
     nacked_ms: AtomicU64,
@@ -294,7 +297,7 @@ impl Activity {
 
     /// Records that the filter excluded `excluded` of a publish's `total` messages.
     pub(in crate::connector) fn filtered(&self, excluded: usize, total: usize, now_ms: u64, sample: impl FnOnce() -> Attributes) {
-        add(&self.meter.filtered, excluded as u64);
+        add(&self.newly_filtered, excluded as u64);
         if excluded < total {
             self.matched_ms.store(now_ms, Relaxed);
             self.excluded.store(0, Relaxed);
@@ -308,7 +311,6 @@ impl Activity {
     }
 
     pub fn transform_failed(&self, subscription: &str, version: u64, function: &str, error: &str, message_id: &str, now_ms: u64) {
-        add(&self.meter.transform_failures, 1);
         let failures = self.details.lock().transform.follow(Failure {
             at_ms: now_ms,
             version,
@@ -378,12 +380,11 @@ pub(super) struct Activities {
 }
 
 impl Activities {
-    pub fn get_or_create(&mut self, queue: &QueueRef, meters: &Meters, now_ms: u64) -> Arc<Activity> {
+    pub fn get_or_create(&mut self, queue: &QueueRef, now_ms: u64) -> Arc<Activity> {
         if self.known.len() >= self.purge_at {
             self.known.retain(|_, activity| Arc::strong_count(activity) > 1 || activity.is_recent(now_ms));
             self.purge_at = MIN_PURGE_SIZE.max(self.known.len() * 2);
         }
-        let create = || Arc::new(Activity { meter: meters.subscriptions.get(&queue.channel), ..Activity::default() });
-        self.known.entry(queue.incarnation).or_insert_with(create).clone()
+        self.known.entry(queue.incarnation).or_default().clone()
     }
 }

@@ -28,8 +28,8 @@ async fn subscriptions_count_what_their_filters_exclude_across_changes_of_the_ro
     for (subscription, received, excluded, since_match) in [(early, 2, 4, 1), (other, 2, 4, 3), (late, 1, 2, 1)] {
         let queue = queue_ref(&subscription);
         assert_eq!(rig.pulled(&subscription).await.len(), received);
-        assert_eq!(rig.connector.meters().subscriptions.get(&queue.channel).filtered.load(Ordering::Relaxed), excluded);
         assert_eq!(rig.connector.observer.report(&queue).await.excluded, since_match);
+        assert_eq!(rig.connector.observer.collect_filtered(&queue, true), excluded);
     }
 }
 
