@@ -7,6 +7,10 @@ use std::{
 
 use super::{Append, QueueRef, Target, deduplication::renumbered};
 
+/// Up to this many filtered queues, the embedded engine records what each rejects. That costs little, and earlier releases can
+/// replay it.
+pub const FEW_FILTERED_QUEUES: usize = 16;
+
 /// The queues of one route that have a filter. All publishes with that route share this. A queue that is listed here must also be
 /// listed for every later route that has it.
 #[derive(Debug)]

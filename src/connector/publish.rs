@@ -191,13 +191,11 @@ impl Publisher {
                 return Ok(None);
             }
 
-            // With duplicate detection, the observation copies each list.
-            let copies = if unique.keys.is_some() { 2 } else { 1 };
-            let bytes = route::max_target_bytes(&route, recipient.is_some(), copies, messages.len());
-            reserve(request.reservation, topic.topic.name.as_str(), bytes.saturating_sub(reserved))?;
-            reserved = reserved.max(bytes);
-
-            let selected = route.filters.select(messages);
+            let selected = route::select(&route, unique, recipient.is_some(), |bytes| {
+                reserve(request.reservation, topic.topic.name.as_str(), bytes.saturating_sub(reserved))?;
+                reserved = bytes.max(reserved);
+                Ok(())
+            })?;
             let observation = Observation::new(&route, unique, &selected, recipient);
             let (targets, matches) = route::targets(&route, selected, messages.len(), recipient);
             let append =

@@ -14,7 +14,7 @@ use crate::{
     broker::{
         Append, Appended, EngineError,
         deduplication::{Deduplicated, Keys},
-        matches::{Matches, complement},
+        matches::{FEW_FILTERED_QUEUES, Matches, complement},
     },
     model::{EncodedMessage, Seal},
 };
@@ -22,8 +22,6 @@ use crate::{
 /// While the disk is behind, publishers wait rather than fail: this long at most, and this long between two attempts.
 pub(super) const BEHIND_PATIENCE: Duration = Duration::from_secs(10);
 pub(super) const BEHIND_PAUSE: Duration = Duration::from_millis(2);
-/// Up to this many filtered queues, a record lists what each rejects. That costs little, and earlier releases can replay it.
-const FEW_FILTERED_QUEUES: usize = 16;
 
 /// What became of an append.
 enum Placed {

@@ -7,11 +7,11 @@ use std::{
 
 use futures::{StreamExt, TryStreamExt};
 
-use super::Publisher;
+use super::{Publisher, deduplication::UniqueMessages};
 use crate::{
     broker::{
         Attached, EngineError, QueueRef, Target,
-        matches::{FilteredQueues, Matches},
+        matches::{FEW_FILTERED_QUEUES, FilteredQueues, Matches},
     },
     connector::{
         Error, SubscriptionEntry,
@@ -106,12 +106,29 @@ impl Publisher {
     }
 }
 
-/// The most memory that a route's [`targets`] take, with this many copies of each list of messages.
-pub(super) fn max_target_bytes(route: &Route, has_recipient: bool, copies: usize, messages: usize) -> usize {
-    let filtered = route.filtered.as_ref().map_or(0, |filtered| filtered.queues.len());
-    let queues = route.unfiltered.len() + filtered;
-    let lists = if has_recipient { queues } else { filtered };
-    queues * size_of::<Target>() + copies * lists * messages * size_of::<u32>()
+/// Applies a route's filters. `reserve` is called with the total memory for the result and its [`targets`] before that grows.
+pub(super) fn select(
+    route: &Route,
+    unique: &UniqueMessages<'_>,
+    has_recipient: bool,
+    mut reserve: impl FnMut(usize) -> Result<(), Error>,
+) -> Result<BTreeMap<usize, Vec<u32>>, Error> {
+    // With duplicate detection, the observation copies each list.
+    let copies = if unique.keys.is_some() { 2 } else { 1 };
+    // An engine may list the messages that a queue does not take, so a list counts at its full length.
+    let list_bytes = copies * unique.messages.len() * size_of::<u32>();
+    let listed_target_bytes = size_of::<Target>() + list_bytes;
+
+    let mut bytes = route.unfiltered.len() * if has_recipient { listed_target_bytes } else { size_of::<Target>() };
+    if let Some(filtered) = route.filtered.as_ref().filter(|filtered| filtered.queues.len() <= FEW_FILTERED_QUEUES) {
+        bytes += filtered.queues.len() * listed_target_bytes;
+    }
+    reserve(bytes)?;
+
+    route.filters.try_select(&unique.messages, |filter| {
+        bytes += route.by_filter[filter].len() * listed_target_bytes;
+        reserve(bytes)
+    })
 }
 
 /// What each queue takes of `count` messages, given those that the route's filters have `selected`. If there is a `recipient`, no

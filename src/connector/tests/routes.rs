@@ -3,7 +3,10 @@
 use futures::future::join_all;
 
 use super::*;
-use crate::connector::{catalog::queue_ref, resources::route::RouteCache};
+use crate::{
+    connector::{catalog::queue_ref, publish::PublishRequest, resources::route::RouteCache},
+    model::budget::{RequestKind, Reservation},
+};
 
 #[tokio::test]
 async fn subscriptions_count_what_their_filters_exclude_across_changes_of_the_route() {
@@ -30,6 +33,29 @@ async fn subscriptions_count_what_their_filters_exclude_across_changes_of_the_ro
         assert_eq!(rig.pulled(&subscription).await.len(), received);
         assert_eq!(rig.connector.observer.report(&queue).await.excluded, since_match);
         assert_eq!(rig.connector.observer.collect_filtered(&queue, true), excluded);
+    }
+}
+
+#[tokio::test]
+async fn a_publish_reserves_memory_for_its_recipients_only() {
+    let rig = Rig::new().await;
+    let topic = rig.topic("t11").await.name;
+    for tenant in 0..100 {
+        let filter = format!("attributes.tenant = \"{tenant}\"");
+        let draft = SubscriptionDraft { filter, ..subscription_draft(&format!("tenant{tenant}"), "t11") };
+        rig.connector.create_subscription(draft).await.unwrap();
+    }
+
+    let pools = &rig.connector.resources.pools;
+    for recipients in [2, 100] {
+        let encode = |number: usize| EncodedMessage::encode(b"m", [("tenant", (number % recipients).to_string().as_str())], "");
+        let messages: Vec<_> = (0..1000).map(|number| encode(number).wire().clone()).collect();
+        let reservation = Reservation::new(pools, RequestKind::Publish);
+        let request = PublishRequest::new(&topic, &messages).with_reservation(Some(&reservation));
+        rig.connector.publisher.publish(request).await.unwrap();
+
+        let bytes = pools.requests.usage(0).used;
+        assert!((4000..4200).contains(&(bytes / recipients)), "{bytes} bytes for {recipients} recipients");
     }
 }
 

@@ -3,7 +3,10 @@
 //! Most filters can hold only if the message has one of a few *anchors*: an attribute whose value begins with a given text. Such a
 //! filter is evaluated only for the messages that have one. The others, such as negations, are evaluated for every message.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    convert::Infallible,
+};
 
 use super::{Condition, Filter, Step, Test};
 use crate::model::EncodedMessage;
@@ -52,9 +55,19 @@ impl FilterIndex {
 
     /// For the position of each filter that any of the messages passes, the ascending indexes of those messages.
     pub fn select(&self, messages: &[EncodedMessage]) -> BTreeMap<usize, Vec<u32>> {
+        let Ok(selected) = self.try_select(messages, |_| Ok::<_, Infallible>(()));
+        selected
+    }
+
+    /// Like [`select`](Self::select), but calls `admit` with a filter's position before it allocates that filter's list.
+    pub fn try_select<E>(
+        &self,
+        messages: &[EncodedMessage],
+        mut admit: impl FnMut(usize) -> Result<(), E>,
+    ) -> Result<BTreeMap<usize, Vec<u32>>, E> {
         let mut selected: BTreeMap<usize, Vec<u32>> = BTreeMap::new();
         if self.filters.is_empty() {
-            return selected;
+            return Ok(selected);
         }
 
         let mut candidates = Vec::new();
@@ -62,11 +75,15 @@ impl FilterIndex {
             self.find_candidates(message, &mut candidates);
             for &number in candidates.iter().chain(&self.unanchored) {
                 if self.filters[number].matches(message) {
-                    selected.entry(number).or_default().push(index);
+                    let list = selected.entry(number).or_default();
+                    if list.is_empty() {
+                        admit(number)?;
+                    }
+                    list.push(index);
                 }
             }
         }
-        selected
+        Ok(selected)
     }
 
     /// Replaces `candidates` with the filters that have an anchor in the message.
