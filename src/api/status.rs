@@ -19,6 +19,7 @@ use tonic::{
 use super::proto::rpc;
 use crate::{
     auth::{Invalid, Refusal},
+    broker::EngineError,
     connector::{AckFailure, DefinitionError, Error, SchemaViolation},
     model::text::clipped,
     retry::Throttle,
@@ -82,6 +83,9 @@ const FAULTS_PAUSE: Duration = Duration::from_secs(10);
 static FAULTS: Throttle = Throttle::new();
 static UNLOGGED_FAULTS: AtomicU64 = AtomicU64::new(0);
 
+const FAN_OUT_ADVICE: &str = "The broker stores a copy of each message for every subscription that receives it, and these copies \
+                              exceed its free memory. A smaller request may succeed.";
+
 /// What the caller gets to see of an error. What it must not see goes to the log.
 pub fn to_status(error: Error) -> Status {
     match &error {
@@ -99,6 +103,9 @@ pub fn to_status(error: Error) -> Status {
     match &error {
         Error::AckIds(failed) => with_error_info(code(&error), error.to_string(), ack_id_info(failed)),
         Error::SchemaViolation(violation) => with_error_info(code(&error), error.to_string(), violation_info(violation)),
+        Error::Full(text) if text.contains(EngineError::FAN_OUT_CAUSE) => {
+            with_details(code(&error), format!("{error} {FAN_OUT_ADVICE}"))
+        }
         _ => with_details(code(&error), error.to_string()),
     }
 }
@@ -319,6 +326,14 @@ mod tests {
         for failure in errors.into_iter().chain([unauthenticated(Invalid::Expired), permission_denied("consume", "s1")]) {
             assert_eq!(end_of_stream(failure.clone()).code(), failure.code());
         }
+    }
+
+    #[test]
+    fn a_publish_whose_copies_do_not_fit_is_told_so() {
+        let status = to_status(Error::Full(format!("{} need 12345 bytes", EngineError::FAN_OUT_CAUSE)));
+        assert_eq!(status.code(), Code::ResourceExhausted);
+        assert!(status.message().ends_with(FAN_OUT_ADVICE) && !status.message().contains("12345"));
+        assert!(!to_status(Error::Full("no space".into())).message().contains("copies"));
     }
 
     #[test]

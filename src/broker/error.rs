@@ -27,3 +27,8 @@ pub(crate) enum EngineError {
     #[error("unsupported version: {0}")]
     UnsupportedVersion(String),
 }
+
+impl EngineError {
+    /// Occurs in the text of [`Full`](Self::Full) if a publish is too large once it is copied to each subscription.
+    pub const FAN_OUT_CAUSE: &str = "the copies for the topic's subscriptions";
+}
