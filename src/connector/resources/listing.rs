@@ -18,9 +18,13 @@ use crate::{
 const MAX_PAGE_BYTES: usize = 1024 * 1024;
 const MAC_BYTES: usize = 16;
 
-/// Records read at a time. A schema's may have 6 MB, and one with transforms 400 KB.
+/// Records read at a time. A schema's may have 6 MB, and one with transforms 400 KB. A snapshot has only labels.
 fn batch(kind: Kind) -> usize {
-    if kind == Kind::Schema { 4 } else { 100 }
+    match kind {
+        Kind::Schema => 4,
+        Kind::Snapshot => 1000,
+        _ => 100,
+    }
 }
 
 /// The page a caller asks for.
@@ -109,12 +113,16 @@ impl Resources {
     ) -> Result<Page<T>, Error> {
         let Window { size, mut after } = listing.open(&self.secret, request)?;
         let (mut items, mut last, mut bytes) = (Vec::new(), String::new(), 0);
+        let mut skipped = 0;
         loop {
-            // One more than is wanted shows whether there is another page.
-            let limit = (size - items.len() + 1).min(batch(kind));
+            // One more than is wanted shows whether there is another page. If records are left out, the next are likely to be.
+            let limit = (size - items.len() + 1 + skipped).min(batch(kind));
             let records = self.broker.list_confirmed(kind, prefix, &after, limit).await?;
             for record in &records {
-                let Some(item) = read(record)? else { continue };
+                let Some(item) = read(record)? else {
+                    skipped += 1;
+                    continue;
+                };
                 if items.len() == size || bytes > MAX_PAGE_BYTES {
                     return Ok(Page { items, next_token: listing.token(&self.secret, &last) });
                 }

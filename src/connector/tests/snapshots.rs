@@ -3,6 +3,7 @@ use crate::{
     broker::Kind,
     connector::SeekTo,
     model::{SnapshotName, limits::MAX_SNAPSHOT_SECONDS},
+    released::broker::tests::Counting,
 };
 
 const WEEK_MS: u64 = MAX_SNAPSHOT_SECONDS as u64 * 1000;
@@ -189,4 +190,24 @@ async fn a_seek_that_can_not_be_done_says_why() {
     assert_eq!(seek(&s3.name, to_ms(0)).await, Error::Detached("s13".into()));
     let snapshot = rig.connector.create_snapshot(snapshot_draft("late"), &s3.name).await;
     assert_eq!(snapshot, Err(Error::Detached("s13".into())));
+}
+
+#[tokio::test(start_paused = true)]
+async fn listing_a_topics_snapshots_passes_those_of_other_topics_in_few_calls() {
+    let rig = Rig::new().await;
+    for (id, count) in [("many", 500), ("one", 1)] {
+        rig.topic(id).await;
+        let source = rig.subscription(id, id).await.name;
+        for number in 0..count {
+            rig.connector.create_snapshot(snapshot_draft(&format!("{id}{number}")), &source).await.unwrap();
+        }
+    }
+    let calls = Counting::new(rig.broker.clone());
+    let node = Connector::open(calls.clone(), Options::default()).await.unwrap();
+
+    for (size, expected_calls) in [(0, 1), (1, 8)] {
+        let page = node.list_topic_snapshots(&topic_name("one"), &PageRequest { size, token: String::new() }).await.unwrap();
+        assert_eq!(page.items, [snapshot_name("one0").to_string()]);
+        assert_eq!(calls.snapshot_lists.swap(0, Ordering::Relaxed), expected_calls);
+    }
 }

@@ -31,11 +31,18 @@ pub(crate) struct Counting {
     /// Topic and subscription records that were read.
     pub records: AtomicUsize,
     pub stats: AtomicUsize,
+    pub snapshot_lists: AtomicUsize,
 }
 
 impl Counting {
     pub fn new(inner: Arc<dyn Broker>) -> Arc<Self> {
-        Arc::new(Self { inner, acks: AtomicUsize::new(0), records: AtomicUsize::new(0), stats: AtomicUsize::new(0) })
+        Arc::new(Self {
+            inner,
+            acks: AtomicUsize::new(0),
+            records: AtomicUsize::new(0),
+            stats: AtomicUsize::new(0),
+            snapshot_lists: AtomicUsize::new(0),
+        })
     }
 }
 
@@ -47,6 +54,7 @@ impl Broker for Counting {
     }
 
     async fn list(&self, kind: Kind, prefix: &str, after: &str, limit: usize) -> Result<Vec<Record>, BrokerError> {
+        self.snapshot_lists.fetch_add(usize::from(kind == Kind::Snapshot), Relaxed);
         let records = self.inner.list(kind, prefix, after, limit).await?;
         self.records.fetch_add(if kind <= Kind::Subscription { records.len() } else { 0 }, Relaxed);
         Ok(records)
