@@ -278,6 +278,13 @@ impl Engine for Embedded {
         Ok(Route { version: log.route_version, subscriptions })
     }
 
+    async fn list_attached(&self, topic: &TopicRef, after: &str, limit: usize) -> Result<Vec<String>, EngineError> {
+        let state = self.shared.state.lock();
+        let log = state.topics.get(&topic.incarnation).filter(|t| !t.closed).ok_or(EngineError::Gone)?;
+        let names = log.attached.range(after.to_owned()..).map(|(name, _)| name);
+        Ok(names.filter(|name| *name != after).take(limit).cloned().collect())
+    }
+
     async fn append(&self, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {
         let AppendOptions { keys, matches, may_use_reserve: _, reservation: _ } = options;
         self.shared.append(append, matches, keys).await

@@ -83,6 +83,12 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// Reads which subscriptions are attached to a topic.
     async fn route(&self, topic: &TopicRef) -> Result<Route, EngineError>;
 
+    /// The first `limit` names in a topic's route that sort after `after`. The default reads the whole route.
+    async fn list_attached(&self, topic: &TopicRef, after: &str, limit: usize) -> Result<Vec<String>, EngineError> {
+        let names = self.route(topic).await?.subscriptions.into_iter().map(|attached| attached.name);
+        Ok(names.filter(|name| name.as_str() > after).take(limit).collect())
+    }
+
     /// Delays the changes of a topic's route on all nodes, until `released` is cancelled or for
     /// [`MAX_ROUTE_HOLD`](super::MAX_ROUTE_HOLD). Those in flight may still complete. Only fairness depends on this.
     async fn hold_route(&self, _topic: &TopicRef, _released: CancellationToken) -> Result<(), EngineError> {

@@ -228,6 +228,10 @@ impl Engine for Postgres {
         catalog::route(&*self.node.database.get_for(Purpose::Lookup).await?, topic).await
     }
 
+    async fn list_attached(&self, topic: &TopicRef, after: &str, limit: usize) -> Result<Vec<String>, EngineError> {
+        catalog::list_attached(&*self.node.database.get_for(Purpose::Lookup).await?, topic, after, limit).await
+    }
+
     async fn hold_route(&self, topic: &TopicRef, released: CancellationToken) -> Result<(), EngineError> {
         catalog::hold_route(&self.node, topic, released).await
     }

@@ -50,6 +50,7 @@ super::conformance_tests!(
     purged_messages_that_are_retained_return_with_an_earlier_seek,
     waiting_sessions_are_woken_and_budgets_freed_by_any_caller,
     a_stale_route_is_refused_and_a_closed_queue_is_gone,
+    attached_queues_are_listed_a_page_at_a_time,
     use_of_a_queue_is_noted_and_looking_at_it_is_not_use,
     what_was_acknowledged_does_not_come_back_once_it_is_retained_no_longer,
     ack_order_tells_which_acks_would_overtake_their_key,
@@ -817,6 +818,21 @@ async fn a_stale_route_is_refused_and_a_closed_queue_is_gone() {
     rig.broker.change(close).await.unwrap();
     assert_eq!(rig.broker.stats(&queue).await, Err(EngineError::Gone));
     assert_eq!(rig.broker.get(Kind::Subscription, "s1").await.unwrap(), None);
+}
+
+async fn attached_queues_are_listed_a_page_at_a_time() {
+    let mut rig = Rig::new().await;
+    for number in [3, 1, 20, 2] {
+        rig.queue(number, |_| {}).await;
+    }
+
+    for (after, expected) in [("", &["s1", "s2"][..]), ("s1", &["s2", "s20"]), ("s25", &["s3"]), ("s3", &[])] {
+        assert_eq!(rig.broker.list_attached(&rig.topic, after, 2).await.unwrap(), expected, "after '{after}'");
+    }
+
+    let mut missing = rig.topic.clone();
+    missing.incarnation += 1;
+    assert_eq!(rig.broker.list_attached(&missing, "", 2).await, Err(EngineError::Gone));
 }
 
 async fn use_of_a_queue_is_noted_and_looking_at_it_is_not_use() {

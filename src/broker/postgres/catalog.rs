@@ -91,6 +91,19 @@ pub async fn route(connection: &Connection, topic: &TopicRef) -> Result<Route, E
     Ok(route)
 }
 
+pub async fn list_attached(
+    connection: &Connection,
+    topic: &TopicRef,
+    after: &str,
+    limit: usize,
+) -> Result<Vec<String>, EngineError> {
+    let sql = "SELECT ARRAY(SELECT q.name FROM landline.queues q WHERE q.topic = t.id AND attached AND q.name > $2
+                            ORDER BY q.name LIMIT $3) AS names
+               FROM landline.topics t WHERE t.id = $1 AND NOT deleted";
+    let rows = connection.query_tables(sql, &[&topic.incarnation.cast_signed(), &after, &(limit as i64)]).await?;
+    Ok(rows.first().ok_or(EngineError::Gone)?.try_get("names")?)
+}
+
 /// A hold is a row that expires. A lock would occupy a connection while the publish needs others, and outlast a frozen node.
 pub async fn hold_route(node: &Arc<Node>, topic: &TopicRef, released: CancellationToken) -> Result<(), EngineError> {
     let topic = topic.incarnation.cast_signed();

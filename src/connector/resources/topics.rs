@@ -327,12 +327,10 @@ impl Resources {
         let listing = Listing { list: "topic subscriptions", parent: name.as_str() };
         let Window { size, after } = listing.open(&self.secret, page)?;
         let (topic, _) = self.read_topic(name).await?;
-        let route = match self.broker.route(&topic_ref(name, topic.incarnation)).await {
+        let mut items = match self.broker.list_attached(&topic_ref(name, topic.incarnation), &after, size + 1).await {
             Err(EngineError::Gone) => return Err(Error::not_found(name)),
-            route => route?,
+            names => names?,
         };
-        let mut items: Vec<_> = route.subscriptions.into_iter().map(|attached| attached.name).collect();
-        items.drain(..items.partition_point(|known| *known <= after));
         let more = items.len() > size;
         items.truncate(size);
         let next_token = items.last().filter(|_| more).map(|last| listing.token(&self.secret, last)).unwrap_or_default();

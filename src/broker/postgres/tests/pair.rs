@@ -100,6 +100,10 @@ impl Engine for Pair {
         self.nodes[0].route(topic).await
     }
 
+    async fn list_attached(&self, topic: &TopicRef, after: &str, limit: usize) -> Result<Vec<String>, EngineError> {
+        self.nodes[0].list_attached(topic, after, limit).await
+    }
+
     async fn append(&self, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {
         self.next().append(append, options).await
     }
