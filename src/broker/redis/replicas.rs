@@ -23,7 +23,7 @@ use std::{
 const GRACE: Duration = Duration::from_secs(10);
 /// The same for a client that has never acknowledged anything. It is a backup tool, or is still loading its initial copy.
 const FIRST_ACK: Duration = Duration::from_millis(1500);
-/// How long a stalled replica with priority 0 is awaited.
+/// How long a stalled replica with priority 0 is awaited. One that keeps up always is, because its priority can be raised.
 const STANDBY_GRACE: Duration = Duration::from_secs(1);
 /// How long a missing replica that can be promoted is awaited while another one is in sync. Afterwards its lower offset ranks it
 /// behind that one. Sentinel takes up to 20 seconds to turn a former primary into a replica.

@@ -17,11 +17,11 @@ use crate::{
     },
 };
 
-/// How long a caller waits for a census.
+/// How long a caller waits for a census. It then gets the previous result or an estimate.
 const CENSUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The result of a census that read more than this is reused.
 const LARGE_BYTES: usize = 2 << 20;
-/// It is reused for this many times as long as the census took.
+/// It is reused for this many times as long as the census took, which limits the share of time that is spent on counting.
 const REUSE_FACTOR: u32 = 9;
 /// Longer than the usual interval between two readings of the metrics.
 const RECENT_MS: u64 = 300_000;
