@@ -24,7 +24,8 @@ from typing import Any
 import grpc
 from google.pubsub_v1 import types
 from neighbours import memory_cgroup, start_broker
-from servers import BINARY, Failed, Process, status_of
+from servers import BINARY, Failed, status_of
+from support import Node, wait_until
 
 Json = dict[str, Any]
 LIMIT = 256 << 20
@@ -37,58 +38,58 @@ STALL_SECONDS = 60
 PullResponse = types.PullResponse.pb()
 
 
-class Node:
-    """A node and a client for it. Uses plain protobuf messages, because the client library would be the bottleneck."""
+class LimitedNode(Node):
+    """A node with a memory limit, and its client. Uses plain protobuf, because the client library would be the bottleneck."""
 
-    def __init__(self, broker_url: str, cgroup: pathlib.Path | None) -> None:
-        self.settings = {"PORT": "PORT", "BIND": "127.0.0.1", "ADMIN_ADDRESS": "", "BROKER_URL": broker_url}
-        self.command, self.peak_mib = [str(BINARY), "serve"], 0
+    def __init__(self, broker_url: str, log: pathlib.Path, cgroup: pathlib.Path | None = None) -> None:
+        settings = {"BROKER_URL": broker_url}
+        command = [str(BINARY), "serve"]
         if cgroup is None:
-            self.settings["MEMORY_LIMIT_BYTES"] = str(LIMIT)
+            settings["MEMORY_LIMIT_BYTES"] = str(LIMIT)
         else:
-            self.command = ["sh", "-c", 'echo $$ >"$0" && exec "$@"', str(cgroup / "cgroup.procs"), *self.command]
+            command = ["sh", "-c", 'echo $$ >"$0" && exec "$@"', str(cgroup / "cgroup.procs"), *command]
+
+        self.peak_mib = 0
+        super().__init__(settings, log, command)
 
     def start(self) -> None:
-        self.process = Process(self.command, {f"CONNECTORS_GCP_{name}": value for name, value in self.settings.items()})
-        self.channel = grpc.insecure_channel(f"127.0.0.1:{self.process.port}", [("grpc.enable_http_proxy", 0)])
+        began = time.monotonic()
+        super().start()
+        self.start_seconds = time.monotonic() - began
+        self.channel = grpc.insecure_channel(self.address, [("grpc.enable_http_proxy", 0)])
 
     def kill(self) -> None:
-        if self.process.process.poll() is None:
+        if self.process.poll() is None:
             self.peak_mib = max(self.peak_mib, status_of(self.process.pid, "VmHWM") // 1024)
         self.channel.close()
-        self.process.kill()
+        super().kill()
 
     def send(self, method: str, request: bytes) -> bytes:
         return self.channel.unary_unary(f"/google.pubsub.v1.{method}")(request, timeout=STALL_SECONDS)
 
-    def call(self, method: str, request: Any, **fields: Any) -> bytes:
+    def rpc(self, method: str, request: Any, **fields: Any) -> bytes:
         return self.send(method, request.pb()(**fields).SerializeToString())
 
     def publish(self, messages: list[Json]) -> None:
-        self.call("Publisher/Publish", types.PublishRequest, topic=TOPIC, messages=messages)
+        self.rpc("Publisher/Publish", types.PublishRequest, topic=TOPIC, messages=messages)
 
     def pull(self) -> Any:
         fields = {"subscription": SUBSCRIPTION, "max_messages": BATCH, "return_immediately": True}
-        return PullResponse.FromString(self.call("Subscriber/Pull", types.PullRequest, **fields)).received_messages
+        return PullResponse.FromString(self.rpc("Subscriber/Pull", types.PullRequest, **fields)).received_messages
 
     def receive(self) -> Any:
-        deadline = time.monotonic() + STALL_SECONDS
-        while not (received := self.pull()):
-            if time.monotonic() > deadline:
-                raise Failed(f"nothing was delivered for {STALL_SECONDS} s")
-            time.sleep(0.002)
-        return received
+        return wait_until(self.pull, "a delivery", seconds=STALL_SECONDS, interval=0.002)
 
     def ack(self, received: Any) -> None:
         ack_ids = [message.ack_id for message in received]
-        self.call("Subscriber/Acknowledge", types.AcknowledgeRequest, subscription=SUBSCRIPTION, ack_ids=ack_ids)
+        self.rpc("Subscriber/Acknowledge", types.AcknowledgeRequest, subscription=SUBSCRIPTION, ack_ids=ack_ids)
 
     def nack(self, received: Any) -> None:
         ack_ids = [message.ack_id for message in received]
-        self.call("Subscriber/ModifyAckDeadline", types.ModifyAckDeadlineRequest, subscription=SUBSCRIPTION, ack_ids=ack_ids)
+        self.rpc("Subscriber/ModifyAckDeadline", types.ModifyAckDeadlineRequest, subscription=SUBSCRIPTION, ack_ids=ack_ids)
 
 
-def fill(node: Node, batches: int, keys: list[str]) -> None:
+def fill(node: LimitedNode, batches: int, keys: list[str]) -> None:
     """A payload is the publisher, the batch and the position in it, so each publisher's payloads ascend."""
     messages = [{"data": b"#########%07d" % n, "ordering_key": keys[n % len(keys)]} for n in range(BATCH)]
     template = types.PublishRequest.pb()(topic=TOPIC, messages=messages).SerializeToString()
@@ -101,7 +102,7 @@ def fill(node: Node, batches: int, keys: list[str]) -> None:
         list(pool.map(publish, range(THREADS)))
 
 
-def nack_all(node: Node, count: int) -> None:
+def nack_all(node: LimitedNode, count: int) -> None:
     def nack_available(_: int) -> int:
         nacked = 0
         while received := node.pull():
@@ -116,7 +117,7 @@ def nack_all(node: Node, count: int) -> None:
             count -= len(received)
 
 
-def others_ms(node: Node) -> float:
+def others_ms(node: LimitedNode) -> float:
     """The time from publish to receipt of a message with another key and one without."""
     began, missing = time.monotonic(), {b"other", b"keyless"}
     node.publish([{"data": b"other", "ordering_key": "other"}, {"data": b"keyless"}])
@@ -130,7 +131,7 @@ def others_ms(node: Node) -> float:
             return round(1000 * elapsed, 1)
 
 
-def drain(node: Node, count: int, seconds: float, ordered: bool) -> Json:
+def drain(node: LimitedNode, count: int, seconds: float, ordered: bool) -> Json:
     """Pulls and acks with one subscriber."""
     began, drained = time.monotonic(), 0
     latest: dict[tuple[str, int], bytes] = {}
@@ -147,14 +148,14 @@ def drain(node: Node, count: int, seconds: float, ordered: bool) -> Json:
     return {"drained": drained, "drained_per_second": round(drained / (time.monotonic() - began))}
 
 
-def measure(variant: str, options: argparse.Namespace, node: Node, result: Json) -> None:
+def measure(variant: str, options: argparse.Namespace, node: LimitedNode, result: Json) -> None:
     ordered, batches = variant == "key", -(-options.messages // BATCH)
     keys = [f"blocked{n}" for n in range(options.keys)] if ordered else [""]
     result["messages"] = count = batches * BATCH
-    node.call("Publisher/CreateTopic", types.Topic, name=TOPIC)
+    node.rpc("Publisher/CreateTopic", types.Topic, name=TOPIC)
     backoff = {"minimum_backoff": {"seconds": 600}, "maximum_backoff": {"seconds": 600}}
     settings = {"ack_deadline_seconds": 600, "enable_message_ordering": ordered, "retry_policy": backoff}
-    node.call("Subscriber/CreateSubscription", types.Subscription, name=SUBSCRIPTION, topic=TOPIC, **settings)
+    node.rpc("Subscriber/CreateSubscription", types.Subscription, name=SUBSCRIPTION, topic=TOPIC, **settings)
     held: list[Any] = []
     if ordered:
         node.publish([{"data": b"held", "ordering_key": key} for key in keys])
@@ -171,31 +172,29 @@ def measure(variant: str, options: argparse.Namespace, node: Node, result: Json)
     result["others_median_ms"] = round(statistics.median(others_ms(node) for _ in range(21)), 1)
     node.kill()
     node.start()
-    result["restart_seconds"] = round(node.process.start_seconds, 2)
+    result["restart_seconds"] = round(node.start_seconds, 2)
     result["others_after_restart_ms"] = others_ms(node)
 
     if ordered:
         node.ack(held)
     else:
         update = {"subscription": {"name": SUBSCRIPTION}, "update_mask": {"paths": ["retry_policy"]}}
-        node.call("Subscriber/UpdateSubscription", types.UpdateSubscriptionRequest, **update)
+        node.rpc("Subscriber/UpdateSubscription", types.UpdateSubscriptionRequest, **update)
     result.update(drain(node, count, options.drain_seconds, ordered))
 
 
-def run(broker: str, description: Json, measure_on: Callable[[Node, Json], None]) -> bool:
+def run(broker: str, description: Json, measure_on: Callable[[LimitedNode, Json], None]) -> bool:
     """Prints one result, and returns whether it is acceptable."""
     with contextlib.ExitStack() as cleanup:
         directory = pathlib.Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
         broker_url, cgroup = start_broker(broker, directory, cleanup), cleanup.enter_context(memory_cgroup(LIMIT))
         result: Json = {"broker": broker, **description, "limit": "cgroup" if cgroup else "setting"}
-        node = Node(broker_url, cgroup)
-        node.start()
-        try:
-            measure_on(node, result)
-        except (Failed, grpc.RpcError) as error:
-            result["failed"] = str(error)
-        finally:
-            node.kill()
+        with LimitedNode(broker_url, directory / "node.log", cgroup) as node:
+            try:
+                measure_on(node, result)
+            # A stall raises AssertionError, and a failed restart raises RuntimeError.
+            except (Failed, AssertionError, RuntimeError, grpc.RpcError) as error:
+                result["failed"] = str(error)
         print(json.dumps({**result, "peak_mib": node.peak_mib}), flush=True)
         return "failed" not in result and node.peak_mib < LIMIT >> 20
 

@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
-from blocked_key import BATCH, SUBSCRIPTION, THREADS, TOPIC, Json, Node, PullResponse, run
+from blocked_key import BATCH, SUBSCRIPTION, THREADS, TOPIC, Json, LimitedNode, PullResponse, run
 from google.pubsub_v1 import types
 from servers import Failed, cpu_seconds
 
@@ -40,7 +40,7 @@ def lateness_ms(received: Any) -> list[int]:
     return late
 
 
-def fill(node: Node, count: int, keys: int) -> None:
+def fill(node: LimitedNode, count: int, keys: int) -> None:
     key = BLANK_KEY.decode() if keys else ""
     messages = [{"data": b"delayed", "attributes": {"at": BLANK.decode()}, "ordering_key": key}] * BATCH
     template = types.PublishRequest.pb()(topic=TOPIC, messages=messages).SerializeToString()
@@ -59,7 +59,7 @@ def fill(node: Node, count: int, keys: int) -> None:
         node.send("Publisher/Publish", template % tuple(batch))
 
 
-def read_backlog(node: Node) -> float:
+def read_backlog(node: LimitedNode) -> float:
     """The seconds until a message that is published now has arrived."""
     began = time.monotonic()
     node.publish([{"data": b"last"}])
@@ -71,7 +71,7 @@ def read_backlog(node: Node) -> float:
             return round(time.monotonic() - began, 2)
 
 
-def others_per_second(node: Node, seconds: float) -> float:
+def others_per_second(node: LimitedNode, seconds: float) -> float:
     """Publishes, pulls and acks batches without a time. Returns the median rate of three rounds."""
     request = types.PublishRequest.pb()(topic=TOPIC, messages=[{"data": b"x" * 100}] * BATCH).SerializeToString()
 
@@ -94,14 +94,14 @@ def others_per_second(node: Node, seconds: float) -> float:
     return statistics.median(rates)
 
 
-def wait_for_due_messages(node: Node, seconds: float) -> Json:
+def wait_for_due_messages(node: LimitedNode, seconds: float) -> Json:
     """Adds a message for each second to those that become due anyway."""
     began, cpu_before = time.monotonic(), cpu_seconds(node.process.pid)
     start_ms = now_ms()
     node.publish([{"data": b"delayed", "attributes": {"at": str(start_ms + 1000 * n)}} for n in range(1, int(seconds) + 1)])
     late: list[int] = []
     while time.monotonic() < began + seconds:
-        response = node.call("Subscriber/Pull", types.PullRequest, subscription=SUBSCRIPTION, max_messages=BATCH)
+        response = node.rpc("Subscriber/Pull", types.PullRequest, subscription=SUBSCRIPTION, max_messages=BATCH)
         if received := PullResponse.FromString(response).received_messages:
             late += lateness_ms(received)
             node.ack(received)
@@ -109,10 +109,10 @@ def wait_for_due_messages(node: Node, seconds: float) -> Json:
     return {"due": len(late), "late_median_ms": statistics.median(late), "late_max_ms": max(late), "cpu_share": round(share, 3)}
 
 
-def measure(count: int, keys: int, seconds: float, node: Node, result: Json) -> None:
-    node.call("Publisher/CreateTopic", types.Topic, name=TOPIC)
+def measure(count: int, keys: int, seconds: float, node: LimitedNode, result: Json) -> None:
+    node.rpc("Publisher/CreateTopic", types.Topic, name=TOPIC)
     settings = {"labels": {"landline-deliver-at": "at"}, "enable_message_ordering": keys > 0}
-    node.call("Subscriber/CreateSubscription", types.Subscription, name=SUBSCRIPTION, topic=TOPIC, **settings)
+    node.rpc("Subscriber/CreateSubscription", types.Subscription, name=SUBSCRIPTION, topic=TOPIC, **settings)
     alone = others_per_second(node, seconds)
     result["others_per_second"] = round(alone)
     fill(node, count, keys)
@@ -121,7 +121,7 @@ def measure(count: int, keys: int, seconds: float, node: Node, result: Json) -> 
     result.update(wait_for_due_messages(node, 5 * seconds))
     node.kill()
     node.start()
-    result["restart_seconds"] = round(node.process.start_seconds + read_backlog(node), 2)
+    result["restart_seconds"] = round(node.start_seconds + read_backlog(node), 2)
     result["others_ratio_after_kill"] = round(others_per_second(node, seconds) / alone, 2)
 
 

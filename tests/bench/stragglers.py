@@ -16,7 +16,7 @@ import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from blocked_key import SUBSCRIPTION, THREADS, TOPIC, Node
+from blocked_key import SUBSCRIPTION, THREADS, TOPIC, LimitedNode
 from google.pubsub_v1 import types
 from neighbours import Postgres, free_port
 
@@ -28,7 +28,7 @@ FILES = "SELECT sum(pg_total_relation_size(oid)) FROM pg_class WHERE relnamespac
 SETTLE_SECONDS = 14
 
 
-def flow(node: Node, messages: int, straggles: bool) -> tuple[float, int]:
+def flow(node: LimitedNode, messages: int, straggles: bool) -> tuple[float, int]:
     """Returns the messages per second, and the number of stragglers."""
     batch = [{"data": os.urandom(MESSAGE_BYTES)} for _ in range(BATCH)]
     request = types.PublishRequest.pb()(topic=TOPIC, messages=batch).SerializeToString()
@@ -64,16 +64,16 @@ def settled_bytes(postgres: Postgres) -> int:
     return last
 
 
-def measure(node: Node, postgres: Postgres, options: argparse.Namespace) -> bool:
-    node.call("Publisher/CreateTopic", types.Topic, name=TOPIC)
+def measure(node: LimitedNode, postgres: Postgres, options: argparse.Namespace) -> bool:
+    node.rpc("Publisher/CreateTopic", types.Topic, name=TOPIC)
     backoff = {"minimum_backoff": {"seconds": 600}, "maximum_backoff": {"seconds": 600}}
-    node.call("Subscriber/CreateSubscription", types.Subscription, name=SUBSCRIPTION, topic=TOPIC, retry_policy=backoff)
+    node.rpc("Subscriber/CreateSubscription", types.Subscription, name=SUBSCRIPTION, topic=TOPIC, retry_policy=backoff)
     baseline, _ = flow(node, options.baseline_messages, straggles=False)
     rate, stragglers = flow(node, options.messages, straggles=True)
     stored, files = settled_bytes(postgres), int(postgres.sql(FILES))
 
     update = {"subscription": {"name": SUBSCRIPTION}, "update_mask": {"paths": ["retry_policy"]}}
-    node.call("Subscriber/UpdateSubscription", types.UpdateSubscriptionRequest, **update)
+    node.rpc("Subscriber/UpdateSubscription", types.UpdateSubscriptionRequest, **update)
     redelivered = 0
     while received := node.pull():
         redelivered += sum(len(each.message.data) == MESSAGE_BYTES for each in received)
@@ -91,13 +91,9 @@ def main() -> None:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
         postgres = Postgres(free_port(), pathlib.Path(directory) / "postgres.log", SETTINGS)
-        node = Node(postgres.url, None)
         try:
-            node.start()
-            try:
+            with LimitedNode(postgres.url, pathlib.Path(directory) / "node.log") as node:
                 complete = measure(node, postgres, options)
-            finally:
-                node.kill()
         finally:
             postgres.kill()
     sys.exit(0 if complete else 1)

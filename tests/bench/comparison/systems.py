@@ -4,13 +4,12 @@ import contextlib
 import pathlib
 import subprocess
 import tempfile
-import time
 from collections.abc import Iterator
 
 from programs import nats_server
 from relay import delaying_relay
 from servers import BINARY, Failed, Process, Redis, free_port, landline
-from support import Postgres
+from support import Postgres, wait_until
 
 from .target import Target
 
@@ -115,8 +114,15 @@ def wait_until_ready(target: Target) -> None:
     """A node listens before its broker is open."""
     command = [str(BINARY), "healthcheck", f"--address=127.0.0.1:{target.server.port}"]
     command += [f"--ca-file={target.directory}/server.pem"] if target.tls else []
-    deadline = time.monotonic() + 60
-    while (check := subprocess.run(command, capture_output=True, text=True, check=False)).returncode:
-        if time.monotonic() > deadline or target.server.process.poll() is not None:
-            raise Failed(f"the node did not become ready: {check.stderr}")
-        time.sleep(0.02)
+    last_error = ""
+
+    def is_ready() -> bool:
+        nonlocal last_error
+        if (status := target.server.process.poll()) is not None:
+            raise Failed(f"the node exited with status {status} before it became ready")
+
+        check = subprocess.run(command, capture_output=True, text=True, check=False)
+        last_error = check.stderr
+        return check.returncode == 0
+
+    wait_until(is_ready, "the node to become ready", lambda: last_error, seconds=60, interval=0.02)
