@@ -235,7 +235,7 @@ impl<C: Call> Call for WithPayloads<C> {
         }
 
         self.payloads.extend(call.into_commands());
-        Request::Atomic(self.payloads)
+        Request::atomic(self.payloads)
     }
 }
 
@@ -249,7 +249,7 @@ impl<C: Call> Call for Vec<C> {
     }
 
     fn encode(self, context: &Context) -> Request {
-        Request::Atomic(self.into_iter().flat_map(|call| call.encode(context).into_commands()).collect())
+        Request::atomic(self.into_iter().flat_map(|call| call.encode(context).into_commands()).collect())
     }
 }
 
@@ -280,6 +280,6 @@ impl Call for StagePayloads {
             // With NX, a command that arrives twice cannot give an indexed payload its expiry back.
             set.arg("NX").arg("PX").arg(self.expiry_ms);
         }
-        Request::Atomic(self.payloads)
+        Request::atomic(self.payloads)
     }
 }

@@ -18,13 +18,6 @@ fn arguments(command: &Cmd) -> impl Iterator<Item = &[u8]> {
     command.args_iter().filter_map(|argument| if let Arg::Simple(bytes) = argument { Some(bytes) } else { None })
 }
 
-fn commands(request: &Request) -> &[Cmd] {
-    match request {
-        Request::One(one) => std::slice::from_ref(one),
-        Request::Many(many) | Request::Independent(many) | Request::Atomic(many) => many,
-    }
-}
-
 /// Sends a request. Only its last command may be a function call, and those before that must be safe to repeat.
 pub(super) async fn send(connection: &mut MultiplexedConnection, request: &Request, asking: bool) -> Response {
     match request::send(connection, request, asking).await {
@@ -32,7 +25,7 @@ pub(super) async fn send(connection: &mut MultiplexedConnection, request: &Reque
             Box::pin(send_without_library(connection, request, asking)).await
         }
         Err(Failure::Refused(code, _)) if code == "WRONGTYPE" => {
-            let keys = commands(request).iter().filter_map(|command| arguments(command).nth(1));
+            let keys = request.commands().into_iter().filter_map(|command| arguments(command).nth(1));
             let mut keys: Vec<_> = keys.map(String::from_utf8_lossy).collect();
             keys.dedup();
             Err(Failure::corrupt(format!("Redis key {} has the wrong type", keys.join(" or "))))
@@ -42,7 +35,7 @@ pub(super) async fn send(connection: &mut MultiplexedConnection, request: &Reque
 }
 
 async fn send_without_library(connection: &mut MultiplexedConnection, request: &Request, asking: bool) -> Response {
-    match (load(connection).await, commands(request)) {
+    match (load(connection).await, &request.commands()[..]) {
         (Ok(()), _) => request::send(connection, request, asking).await,
         (Err(failure), [before @ .., call]) if failure.is_full() => {
             // Earlier commands have stored payloads, which would leak if the function did not run.

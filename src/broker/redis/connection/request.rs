@@ -28,17 +28,67 @@ pub enum Request {
     /// The same, but the error of a command is its value and does not fail the request.
     Independent(Vec<Cmd>),
     /// All or nothing; answers one value each.
-    Atomic(Vec<Cmd>),
+    Atomic(Transaction),
 }
 
 impl Request {
+    pub fn atomic(commands: Vec<Cmd>) -> Self {
+        let mut pipeline = Pipeline::with_capacity(commands.len());
+        pipeline.atomic();
+        for command in commands {
+            pipeline.add_command(command);
+        }
+        Self::Atomic(Transaction(pipeline))
+    }
+
+    pub fn commands(&self) -> Vec<&Cmd> {
+        match self {
+            Self::One(one) => vec![one],
+            Self::Many(many) | Self::Independent(many) => many.iter().collect(),
+            Self::Atomic(Transaction(pipeline)) => pipeline.cmd_iter().collect(),
+        }
+    }
+
     pub fn into_commands(self) -> Vec<Cmd> {
         match self {
             Self::One(one) => vec![one],
-            Self::Many(many) | Self::Independent(many) | Self::Atomic(many) => many,
+            several => several.commands().into_iter().cloned().collect(),
         }
     }
+
+    /// A transaction also has the responses to `MULTI` and `EXEC`. All are read, because that to `EXEC` does not say why a command
+    /// was rejected.
+    fn response_count(&self) -> usize {
+        match self {
+            Self::One(_) => 1,
+            Self::Many(many) | Self::Independent(many) => many.len(),
+            Self::Atomic(Transaction(pipeline)) => pipeline.len() + 2,
+        }
+    }
+
+    /// `ASKING` applies only to the next command or transaction, so other requests are split before they are redirected.
+    fn to_pipeline(&self, asking: bool) -> Pipeline {
+        let is_atomic = matches!(self, Self::Atomic(_));
+        let mut pipeline = Pipeline::with_capacity(self.response_count() + 1);
+        if asking {
+            pipeline.cmd("ASKING");
+        }
+
+        if is_atomic {
+            pipeline.cmd("MULTI");
+        }
+        for command in self.commands() {
+            pipeline.add_command(command.clone());
+        }
+        if is_atomic {
+            pipeline.cmd("EXEC");
+        }
+        pipeline
+    }
 }
+
+/// Commands in the form that the client library sends, which saves a copy of their payloads.
+pub struct Transaction(Pipeline);
 
 fn failure(error: &RedisError) -> Failure {
     if let Some(code) = error.code() {
@@ -63,38 +113,17 @@ fn check(values: Vec<Value>) -> Result<Vec<Value>, Failure> {
 }
 
 pub(super) async fn send(connection: &mut MultiplexedConnection, request: &Request, asking: bool) -> Result<Vec<Value>, Failure> {
+    let count = request.response_count();
     let sent = match request {
         Request::One(one) if !asking => connection.send_packed_command(one).await.map(|v| vec![v]),
-        Request::One(_) | Request::Many(_) | Request::Independent(_) | Request::Atomic(_) => {
-            let commands = match request {
-                Request::One(one) => std::slice::from_ref(one),
-                Request::Many(many) | Request::Independent(many) | Request::Atomic(many) => many.as_slice(),
-            };
-            let mut pipe = Pipeline::with_capacity(commands.len() + 3);
-            let atomic = matches!(request, Request::Atomic(_));
-            // Holds for the next command, or the whole transaction; several commands are never asked for together.
-            let skip = usize::from(asking);
-            if asking {
-                pipe.cmd("ASKING");
-            }
-            if atomic {
-                pipe.cmd("MULTI");
-            }
-            for command in commands {
-                pipe.add_command(command.clone());
-            }
-            if atomic {
-                pipe.cmd("EXEC");
-            }
-            // Of a transaction every answer is read: what refused a command is told there, EXEC only says that one was.
-            let count = commands.len() + if atomic { 2 } else { 0 };
-            connection.send_packed_commands(&pipe, skip, count).await
-        }
+        Request::Atomic(Transaction(pipeline)) if !asking => connection.send_packed_commands(pipeline, 0, count).await,
+        _ => connection.send_packed_commands(&request.to_pipeline(asking), usize::from(asking), count).await,
     };
+
     let values = sent.map_err(|e| failure(&e))?;
     match request {
         Request::Independent(_) => Ok(values),
-        Request::Atomic(commands) => match check(values)?.into_iter().next_back() {
+        Request::Atomic(Transaction(commands)) => match check(values)?.into_iter().next_back() {
             Some(Value::Array(values)) if values.len() == commands.len() => check(values),
             _ => Err(Failure::Lost("a transaction returned no results".into())),
         },
