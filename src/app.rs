@@ -166,7 +166,7 @@ async fn run(mut settings: Settings) -> Result<(), Error> {
     let admin = Admin::new(readiness.probe(), requests, console);
     admin.watch_pools(pools.clone());
     for acceptor in tls.iter().chain(&admin_tls) {
-        tokio::spawn(acceptor.clone().follow());
+        crate::task::spawn(acceptor.clone().follow());
     }
     admin.use_tls(ListenerTls { api: tls.clone(), admin: admin_tls });
     let admin_address = serve_admin(&admin, admin_listener);
@@ -253,7 +253,7 @@ impl Front<'_> {
         core.connector.delivery.start_bridge(&core.connector.supervisor);
         core.exports.start(&core.connector);
         if !settings.connector.emulator {
-            tokio::spawn(durability::log_changes(Arc::downgrade(&core.broker)));
+            crate::task::spawn(durability::log_changes(Arc::downgrade(&core.broker)));
         }
         self.readiness.open(core.broker.clone());
         self.admin.open(core.connector.clone());
@@ -301,7 +301,7 @@ fn methods() -> Result<Vec<(String, bool)>, Error> {
 fn serve_admin(admin: &Arc<Admin>, listener: Option<TcpListener>) -> Option<SocketAddr> {
     let listener = listener?;
     let address = listener.local_addr().ok();
-    tokio::spawn(admin.clone().serve(listener));
+    crate::task::spawn(admin.clone().serve(listener));
     address
 }
 
@@ -324,7 +324,12 @@ impl Serving {
         let mut addresses = Vec::new();
         for listener in listeners {
             addresses.push(listener.local_addr()?);
-            accepting.spawn(listen::accept(listener, workers.clone(), settings.max_connections, stop.clone()));
+            accepting.spawn(crate::task::boxed(listen::accept(
+                listener,
+                workers.clone(),
+                settings.max_connections,
+                stop.clone(),
+            )));
         }
         Ok(Self { addresses, workers, accepting, stop, drain })
     }

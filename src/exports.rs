@@ -69,7 +69,7 @@ impl Exports {
     /// Runs the workers and reloads the file until the node drains.
     pub fn start(self: &Arc<Self>, connector: &Arc<Connector>) {
         self.is_started.store(true, Relaxed);
-        tokio::spawn(self.clone().follow());
+        crate::task::spawn(self.clone().follow());
         connector.supervisor.spawn_role(connector, Workers(self.clone()));
     }
 

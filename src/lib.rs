@@ -139,6 +139,7 @@ pub mod rules;
 mod server;
 pub mod settings;
 mod supervision;
+mod task;
 pub mod telemetry;
 mod text_file;
 pub mod tls;

@@ -299,7 +299,7 @@ async fn copy_routes(
             tasks.spawn(route::run(config.clone(), links.clone(), opposite, drain.child_token(), progress));
         }
     }
-    let _metrics = listener.map(|listener| AbortOnDropHandle::new(tokio::spawn(metrics::serve(listener, all.clone()))));
+    let _metrics = listener.map(|listener| AbortOnDropHandle::new(crate::task::spawn(metrics::serve(listener, all.clone()))));
     let mut reported = Instant::now();
     let mut report = || {
         let elapsed = std::mem::replace(&mut reported, Instant::now()).elapsed();

@@ -110,7 +110,7 @@ impl Role for Workers {
         let delivery = &connector.delivery;
         let driven = delivery.drive(&name, stop, |channel| Some(Endpoint::new(connector.clone(), self.outside.clone(), channel)));
         if let Some(in_flight) = driven.await {
-            self.finishing.spawn(in_flight.finish());
+            self.finishing.spawn(crate::task::boxed(in_flight.finish()));
         }
     }
 }

@@ -61,7 +61,7 @@ impl Admin {
             };
             let tls = self.tls.get().and_then(|tls| tls.admin.clone());
             let connection = serve_connection(stream, peer.ip(), tls, router.clone());
-            tokio::spawn(async move {
+            crate::task::spawn(async move {
                 if let Err(error) = connection.await {
                     tracing::debug!(%error, "admin connection failed");
                 }

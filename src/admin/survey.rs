@@ -103,7 +103,7 @@ impl Surveys {
             let surveys = self.clone();
             let connector = connector.clone();
             // A task, so that a slow survey still serves the next page.
-            let task = tokio::spawn(async move {
+            let task = crate::task::spawn(async move {
                 match timeout(EXPIRY, memory.survey(&connector.monitor.inventory, &connector)).await {
                     Ok(Ok(survey)) => {
                         *surveys.latest.lock() = Some(Latest { survey: Arc::new(survey), at: Instant::now(), generation });

@@ -90,7 +90,7 @@ fn duration(field: &str, text: &str) -> Result<Duration, String> {
 
 async fn reset(State(emulator): State<Arc<Emulator>>) -> Result<&'static str, Failure> {
     // In its own task, so that a client that disconnects does not leave half of the resources behind.
-    let task = tokio::spawn(async move {
+    let task = crate::task::spawn(async move {
         let _exclusive = emulator.exclusive.lock().await;
         emulator.faults.clear();
         emulator.connector.delete_everything().await.map_err(internal)?;

@@ -38,7 +38,7 @@ mod on {
             let stop = CancellationToken::new();
             let pusher = Pusher::with_proxies(connector.clone(), issuer.clone(), &options, push_proxies(), stop.clone())
                 .map_err(Error::Push)?;
-            Ok(Self { issuer, stop, task: tokio::spawn(pusher.run()) })
+            Ok(Self { issuer, stop, task: crate::task::spawn(pusher.run()) })
         }
 
         /// Ends push delivery after the requests under way.
@@ -78,7 +78,7 @@ mod off {
             let stopped = stop.clone();
             let mut nodes = Nodes::not_pushing(connector.engine().clone()).electing(connector.supervisor.leadership.clone());
             let nodes_changed = connector.supervisor.nodes_changed.clone();
-            let task = tokio::spawn(async move {
+            let task = crate::task::spawn(async move {
                 while is_shared && let Some(has_changed) = stopped.run_until_cancelled(nodes.beat()).await {
                     if has_changed == Ok(true) {
                         nodes_changed.send_replace(());

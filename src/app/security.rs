@@ -36,7 +36,7 @@ impl Security {
         if options.mode() != Mode::Off && !options.keys_file.as_os_str().is_empty() {
             let mut watched = Watched::new([options.keys_file.clone()]);
             let changed = async move || watched.changed().await;
-            tokio::spawn(auth::follow_keys(authenticator.clone(), options.keys_file.clone(), changed));
+            crate::task::spawn(auth::follow_keys(authenticator.clone(), options.keys_file.clone(), changed));
         }
         Ok(Self { authenticator, options })
     }
@@ -50,7 +50,7 @@ impl Security {
         let guard = Guard::new(&self.options, self.authenticator.clone(), projects(&self.options)?, connector.clone());
         // Also without authentication, because `setIamPolicy` accepts only the custom roles that the file defines.
         if !self.options.policy_file.as_os_str().is_empty() {
-            tokio::spawn(follow_policies(self.options.clone(), guard.clone()));
+            crate::task::spawn(follow_policies(self.options.clone(), guard.clone()));
         }
 
         guard.meter().ready().await;
@@ -74,7 +74,7 @@ pub fn console(settings: &Settings) -> Result<Arc<Console>, Error> {
         {
             tracing::warn!(%address, "the console password is sent in plaintext: set ADMIN_TLS_CERT_FILE or terminate TLS at a proxy");
         }
-        tokio::spawn(follow_password(options.password_file, console.clone()));
+        crate::task::spawn(follow_password(options.password_file, console.clone()));
     }
     Ok(console)
 }

@@ -98,7 +98,7 @@ impl Guard {
             audited: Mutex::default(),
         });
         if guard.mode != Mode::Off {
-            tokio::spawn(follow(Arc::downgrade(&guard), events));
+            crate::task::spawn(follow(Arc::downgrade(&guard), events));
         }
         guard
     }

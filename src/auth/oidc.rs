@@ -125,7 +125,7 @@ impl Issuers {
     /// [`Invalid::Issuer`], [`Invalid::UnknownKey`], or [`Invalid::Provider`] if the key is not cached and the last fetch failed.
     pub async fn keys(&self, issuer: &str, key_id: Option<&str>) -> Result<Vec<DecodingKey>, Invalid> {
         let issuer = self.issuers.iter().find(|known| known.spec.issuer == issuer).ok_or(Invalid::Issuer)?;
-        issuer.renewal.call_once(|| drop(tokio::spawn(Issuer::renew(Arc::downgrade(issuer)))));
+        issuer.renewal.call_once(|| drop(crate::task::spawn(Issuer::renew(Arc::downgrade(issuer)))));
 
         let cached = issuer.find(key_id);
         if !cached.is_empty() {
@@ -133,7 +133,7 @@ impl Issuers {
         }
         let schedule = issuer.schedule.clone().lock_owned().await;
         // In its own task, so that the fetch completes even if this caller's deadline is shorter.
-        let available = tokio::spawn(issuer.clone().refresh(schedule)).await.unwrap_or(false);
+        let available = crate::task::spawn(issuer.clone().refresh(schedule)).await.unwrap_or(false);
         match issuer.find(key_id) {
             keys if !keys.is_empty() => Ok(keys),
             _ if available => Err(Invalid::UnknownKey),

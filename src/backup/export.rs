@@ -24,7 +24,7 @@ pub(super) const SYSTEM_RECORDS: [&str; 2] = [secret::RECORD, "push-keys"];
 /// Starts a backup, which proceeds as fast as the stream is read and stops when it is dropped.
 pub(crate) fn export(broker: Arc<dyn Engine>) -> ReceiverStream<io::Result<Bytes>> {
     let (sender, receiver) = mpsc::channel(1);
-    tokio::spawn(async move {
+    crate::task::spawn(async move {
         let mut output = Output { writer: Writer::default(), sender };
         if let Err(error) = write(broker.as_ref(), &mut output).await {
             let frame = output.writer.abort(&error);

@@ -148,7 +148,7 @@ async fn stream(
     let mut requests = request.into_inner();
     let first = requests.message().await?.ok_or_else(|| Status::invalid_argument("The stream has no first message."))?;
     let published = relay.listen(&first.subscription)?;
-    tokio::spawn(async move { while let Ok(Some(_)) = requests.message().await {} });
+    crate::task::spawn(async move { while let Ok(Some(_)) = requests.message().await {} });
     let responses = UnboundedReceiverStream::new(published).map(|messages| {
         let received = |message| ReceivedMessage { ack_id: ACK_ID.to_owned(), message, ..ReceivedMessage::default() };
         Ok(StreamingPullResponse { received_messages: messages.into_iter().map(received).collect(), ..Default::default() })

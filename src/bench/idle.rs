@@ -35,7 +35,7 @@ pub async fn idle(options: &Options, client: &Client) -> Result<Report, String> 
     let alone = watch.stop(options, 0, Seen::default());
 
     let (stop, trips) = (Arc::new(AtomicBool::new(false)), Trips::default());
-    let working = tokio::spawn(neighbour(client.beside().await?, options.bytes as usize, stop.clone(), trips.clone()));
+    let working = crate::task::spawn(neighbour(client.beside().await?, options.bytes as usize, stop.clone(), trips.clone()));
     tokio::time::sleep(IDLE).await;
     stop.store(true, Ordering::Relaxed);
     working.await.map_err(|e| e.to_string())??;

@@ -16,7 +16,7 @@ pub async fn steady(options: &Options, client: &Client) -> Result<Report, String
     let watch = Watch::start(options);
     let expected = options.messages;
     let patience = Duration::from_secs(options.patience_seconds);
-    let receiving = tokio::spawn(async move {
+    let receiving = crate::task::spawn(async move {
         let mut seen = Seen::default();
         let mut distinct = std::collections::HashSet::new();
         while (distinct.len() as u64) < expected {

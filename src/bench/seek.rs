@@ -35,7 +35,7 @@ pub async fn seek(options: &Options, client: &Client) -> Result<Report, String> 
     let schedule = Schedule::counted(options.messages);
     let published = load::publish_all(options, client, 0, &schedule).await?;
     let (stop, trips) = (Arc::new(AtomicBool::new(false)), Trips::default());
-    let neighbour = tokio::spawn(neighbour(client.beside().await?, options.bytes as usize, stop.clone(), trips.clone()));
+    let neighbour = crate::task::spawn(neighbour(client.beside().await?, options.bytes as usize, stop.clone(), trips.clone()));
     let watch = Watch::start(options);
     let mut phases = Vec::new();
     let mut subscriber = client.subscriber(0);

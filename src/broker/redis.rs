@@ -133,7 +133,7 @@ impl Engine for Redis {
     async fn change_placed(&self, change: Change, placement: Placement) -> Result<u64, EngineError> {
         // In a task of its own: a caller who goes away leaves no change half done.
         let node = self.node.clone();
-        let changed = tokio::spawn(async move { node.catalog.change(change, placement).await }).await;
+        let changed = crate::task::spawn(async move { node.catalog.change(change, placement).await }).await;
         changed.map_err(|_| EngineError::Unavailable("the change was interrupted".into()))?
     }
 

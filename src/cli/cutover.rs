@@ -14,7 +14,7 @@ pub(super) fn run(options: &Options) -> Result<u8, Error> {
         let mut signals = Signals::new().map_err(Error::System)?;
         let stop = CancellationToken::new();
         let stopped = stop.clone();
-        tokio::spawn(async move {
+        crate::task::spawn(async move {
             signals.next().await;
             stopped.cancel();
             signals.next().await;

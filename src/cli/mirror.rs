@@ -18,7 +18,7 @@ pub fn run(options: &Options) -> Result<(), Error> {
         let mut signals = Signals::new().map_err(Error::System)?;
         let stop = CancellationToken::new();
         let stopped = stop.clone();
-        tokio::spawn(async move {
+        crate::task::spawn(async move {
             let signal = signals.next().await;
             eprintln!("mirror: {signal}: settling what was copied");
             stopped.cancel();

@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) async fn headers() -> Result<Arc<Mutex<HeaderMap>>, String> {
     let (credentials, first) = fetch(None).await?;
     let headers = Arc::new(Mutex::new(first));
-    tokio::spawn(refresh(Some(credentials), Arc::downgrade(&headers)));
+    crate::task::spawn(refresh(Some(credentials), Arc::downgrade(&headers)));
     Ok(headers)
 }
 

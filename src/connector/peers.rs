@@ -110,7 +110,7 @@ async fn serve(peers: Weak<Peers>, mut events: Receiver<Event>) {
                     maintain_at = Some(Instant::now());
                 } else if name.starts_with(QUERIES) {
                     maintain_at.get_or_insert(Instant::now() + ABANDONED);
-                    tokio::spawn(peers.reply(name));
+                    crate::task::spawn(peers.reply(name));
                 }
             }
             Some(Ok(Event::Reset) | Err(RecvError::Lagged(_))) => maintain_at = Some(Instant::now()),
@@ -165,7 +165,7 @@ impl Peers {
         if !others.is_empty() {
             let ids: Vec<String> = others.iter().map(|node| String::from_utf8_lossy(&node.body).into()).collect();
             // A task, so that the records are deleted even if the caller is cancelled.
-            let task = tokio::spawn(exchange(self.broker.clone(), encode(&(self.instance, query)), others));
+            let task = crate::task::spawn(exchange(self.broker.clone(), encode(&(self.instance, query)), others));
             // A broker that rejects writes still leaves this node's reply.
             let received = task.await.ok().and_then(Result::ok).unwrap_or_else(|| vec![Bytes::new(); ids.len()]);
             bodies.extend(ids.into_iter().zip(received));

@@ -40,12 +40,12 @@ impl Supervisor {
 
     /// Spawns a task that a drain waits for.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.spawned.lock().push(self.tasks.spawn(task).abort_handle());
+        self.spawned.lock().push(self.tasks.spawn(crate::task::boxed(task)).abort_handle());
     }
 
     /// Spawns a task that continues after a drain.
     pub(super) fn spawn_past_drain(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.spawned.lock().push(tokio::spawn(task).abort_handle());
+        self.spawned.lock().push(crate::task::spawn(task).abort_handle());
     }
 
     /// Runs the future that `start` makes until the node drains, and starts it again if it panics.

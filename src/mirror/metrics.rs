@@ -41,7 +41,7 @@ pub(super) async fn serve(listener: TcpListener, routes: Vec<Arc<Progress>>) {
         let service = service_fn(move |request: Request<Incoming>| {
             std::future::ready(Ok::<_, Infallible>(respond(request.uri().path(), &routes)))
         });
-        tokio::spawn(http1::Builder::new().timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), service));
+        crate::task::spawn(http1::Builder::new().timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), service));
     }
 }
 

@@ -135,12 +135,12 @@ pub(super) async fn run(
     };
     let (out, incoming) = mpsc::channel(INCOMING);
     for _ in 0..options.streams {
-        tokio::spawn(source(links.streams.take()).receive(out.clone(), stop.clone(), progress.clone()));
+        crate::task::spawn(source(links.streams.take()).receive(out.clone(), stop.clone(), progress.clone()));
     }
     drop(out);
     let (settle, work) = mpsc::unbounded_channel();
     // Acknowledgements don't wait behind messages on the same connection.
-    let settling = tokio::spawn(source(links.source.take()).settle(work, progress.clone()));
+    let settling = crate::task::spawn(source(links.source.take()).settle(work, progress.clone()));
     let lanes = Lanes::remembering(options.remembered);
     let renames = options.renames.iter().cloned().map(|(old, new)| if progress.is_reverse { (new, old) } else { (old, new) });
     let names = Names::new(links.source_catalog.clone(), links.destination_catalog.clone(), &progress.route.topic, renames);

@@ -262,7 +262,7 @@ impl<B: RequestBody> Drop for Counted<B> {
         let Some(mut rest) = self.inner.take().filter(|rest| self.lingers && !rest.is_end_stream()) else { return };
         let Ok(runtime) = Handle::try_current() else { return };
         let (client, start) = (self.client.clone(), Instant::now());
-        runtime.spawn(async move {
+        runtime.spawn(crate::task::boxed(async move {
             let discard = async {
                 let mut bytes = 0;
                 while bytes < LINGER_BYTES
@@ -280,7 +280,7 @@ impl<B: RequestBody> Drop for Counted<B> {
                 _ = tokio::time::timeout(LINGER, discard) => {}
                 () = drained => {}
             }
-        });
+        }));
     }
 }
 

@@ -57,7 +57,7 @@ impl Default for Readiness {
 impl Readiness {
     /// From now on the broker decides.
     pub fn open(&self, broker: Arc<dyn Engine>) {
-        tokio::spawn(self.newer_records.clone().watch(Arc::downgrade(&broker)));
+        crate::task::spawn(self.newer_records.clone().watch(Arc::downgrade(&broker)));
         let _ = self.broker.set(broker);
     }
 

@@ -113,7 +113,7 @@ async fn redrive(
     }
     let selector = Selector::new(Criteria { contains, filter, ordering_key, message_ids: message_ids.unwrap_or_default() })?;
     // A task, so that the audit entry is written even if the client disconnects.
-    let task = tokio::spawn(async move {
+    let task = crate::task::spawn(async move {
         let result =
             caller.connector.operations.redrive_until(&name, destination, selector, limit.unwrap_or(usize::MAX), cutoff_ms).await;
         let outcome = match &result {

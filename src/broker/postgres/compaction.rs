@@ -68,7 +68,7 @@ pub async fn run(node: Arc<Node>) {
                 }
                 drop(slot);
             });
-            tokio::spawn(pass.in_current_span());
+            crate::task::spawn(pass.in_current_span());
         }
     }
 }

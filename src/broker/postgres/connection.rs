@@ -151,7 +151,7 @@ impl Connection {
             }
         };
         let drive = closed.clone().run_until_cancelled_owned(drive);
-        let driver = AbortOnDropHandle::new(tokio::spawn(async { drive.await.unwrap_or_default() }));
+        let driver = AbortOnDropHandle::new(crate::task::spawn(async { drive.await.unwrap_or_default() }));
         let check = format!(
             "SELECT current_setting('server_version_num')::int / 10000, pg_backend_pid(), pg_is_in_recovery(), {IDENTITY}"
         );

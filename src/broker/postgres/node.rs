@@ -125,7 +125,7 @@ impl Node {
 
     /// Runs a task that closing waits for.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.spawn_on(task, &self.runtime);
+        self.tasks.spawn_on(crate::task::boxed(task), &self.runtime);
     }
 
     pub fn emit(&self, event: Event) {

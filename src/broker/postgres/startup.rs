@@ -34,7 +34,7 @@ impl Node {
         let never = CancellationToken::new();
         self.spawn_loop("postgres_writer", &never, |node| writer::run(node).instrument(info_span!("postgres_writer")));
 
-        self.runtime.spawn(monitor.run_supervised().instrument(info_span!("postgres_monitor")));
+        self.runtime.spawn(crate::task::boxed(monitor.run_supervised().instrument(info_span!("postgres_monitor"))));
         self.spawn_loop("postgres_notifications", &self.stop, |node| {
             async move { node.notifications.run().await }.instrument(info_span!("postgres_notifications"))
         });
@@ -52,6 +52,6 @@ impl Node {
     {
         let node = self.clone();
         let stop = stop.clone();
-        self.runtime.spawn(async move { supervise(name, &stop, || run(node.clone())).await });
+        self.runtime.spawn(crate::task::boxed(async move { supervise(name, &stop, || run(node.clone())).await }));
     }
 }

@@ -40,7 +40,7 @@ pub async fn run(node: Arc<Node>) {
     while let Ok(slot) = slots.clone().acquire_owned().await {
         let batch = node.writes.next().await;
         let node = node.clone();
-        tokio::spawn(async move {
+        crate::task::spawn(async move {
             statement::execute(&node, batch).await;
             drop(slot);
         });

@@ -327,7 +327,7 @@ fn spawn_supervised<F>(name: &'static str, stop: CancellationToken, start: impl 
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    tokio::spawn(async move { crate::supervision::supervise(name, &stop, start).await });
+    crate::task::spawn(async move { crate::supervision::supervise(name, &stop, start).await });
 }
 
 impl Drop for Shards {

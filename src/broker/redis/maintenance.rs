@@ -77,7 +77,7 @@ impl Maintenance {
 
         // Changes that the outage has interrupted are completed at once, before clients rely on the earlier state.
         let maintenance = self.clone();
-        tokio::spawn(async move {
+        crate::task::spawn(async move {
             let _ = maintenance.catalog.check_id().await;
             maintenance.complete_interrupted(0).await;
         });

@@ -64,7 +64,7 @@ impl Publishing {
         let (ticket, turn) =
             batcher.push_reserved(QueuedPublish { publish: (append, keys), accepted: matches.accepted }, reservation);
         if let Some(turn) = turn {
-            tokio::spawn(self.clone().run_batches(topic, turn));
+            crate::task::spawn(self.clone().run_batches(topic, turn));
         }
 
         match ticket.await {

@@ -121,7 +121,7 @@ impl Drop for Decided {
         {
             let pending = Arc::new(Pending { verdicts: std::mem::take(&mut self.verdicts), written: OnceCell::new() });
             self.channel.unwritten.0.lock().push(pending.clone());
-            self.channel.tasks.spawn_on(pending.retry(self.channel.clone()), &runtime);
+            self.channel.tasks.spawn_on(crate::task::boxed(pending.retry(self.channel.clone())), &runtime);
         }
     }
 }

@@ -169,7 +169,7 @@ impl Delivery {
         };
         let parent = telemetry::caller();
         let incoming = incoming.run(opening.request, Box::pin(requests), gone);
-        self.tasks.spawn(telemetry::with_caller(parent.clone(), incoming));
+        self.tasks.spawn(crate::task::boxed(telemetry::with_caller(parent.clone(), incoming)));
         Ok(Outgoing::new(self.clone(), channel, shared, limits, alive, parent, client).into_stream())
     }
 

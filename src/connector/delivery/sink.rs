@@ -482,7 +482,7 @@ impl<S: Sink> Driver<S> {
             }
             consumer
         };
-        self.tasks.spawn(delivery.in_current_span());
+        self.tasks.spawn(crate::task::boxed(delivery.in_current_span()));
     }
 
     /// Returns whether to continue at once.

@@ -119,7 +119,7 @@ impl Taps {
                 Tap { instance: rand::random(), scope, filter, selector, buffer: Mutex::new(Buffer::new(0)) },
             );
             self.in_use.store(true, Relaxed);
-            tokio::spawn(self.clone().expire(request.id));
+            crate::task::spawn(self.clone().expire(request.id));
         }
         let tap = taps.get_mut(&request.id)?;
         let matched = tap.buffer.get_mut().matched;

@@ -429,7 +429,7 @@ impl Catalog {
             Kind::Policy | Kind::System => change,
         };
         let catalog = self.clone();
-        let task = tokio::spawn(async move {
+        let task = crate::task::spawn(async move {
             let (kind, name) = (change.kind, change.name.clone());
             let is_kept = kind != Kind::System && change.body.is_some();
             let outcome = call(catalog.broker.as_ref(), change).await;

@@ -227,7 +227,7 @@ impl<R: Role> RoleRunner<R> {
             return;
         }
         let stop = self.stop.child_token();
-        let task = self.tasks.spawn(run_worker(self.role.clone(), owner.clone(), name.clone(), stop.clone()));
+        let task = self.tasks.spawn(crate::task::boxed(run_worker(self.role.clone(), owner.clone(), name.clone(), stop.clone())));
         self.names.insert(task.id(), name.clone());
         self.workers.insert(name, Worker { stop, restart: false });
     }

@@ -56,7 +56,7 @@ impl Turn {
         self.account.set_runaway(ran_away);
 
         if let Some(slot) = self.slot.filter(|_| ran_away) {
-            tokio::spawn(async move {
+            crate::task::spawn(async move {
                 tokio::time::sleep(run_time.min(MAX_TIME)).await;
                 drop(slot);
             });

@@ -102,7 +102,7 @@ impl<G: Send + 'static> Transfer<G> {
                 let revoked = state.lock().take();
                 drop(revoked);
             };
-            (idle, AbortOnDropHandle::new(tokio::spawn(revoke)))
+            (idle, AbortOnDropHandle::new(crate::task::spawn(revoke)))
         });
         Self { state, watchdog, remaining }
     }

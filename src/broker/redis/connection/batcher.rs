@@ -82,7 +82,7 @@ impl Shards {
             let shards = self.this.upgrade().filter(|_| has_company)?;
             state.flush = Arc::default();
             let (link, flush) = (link.clone(), state.flush.clone());
-            tokio::spawn(async move {
+            crate::task::spawn(async move {
                 let _ = tokio::time::timeout(window, flush.notified()).await;
                 shards.send_batch(&link).await;
             });

@@ -134,7 +134,7 @@ async fn connect_with(
         let config = config.set_response_timeout(Some(RESPONSE_TIMEOUT));
         let opened = MultiplexedConnection::new_with_config(login, socket(address, server).await?, config).await;
         let (inner, driver) = opened.map_err(|e| unavailable(server, e))?;
-        Ok(Connection { inner, driver: Arc::new(AbortOnDropHandle::new(tokio::spawn(driver))) })
+        Ok(Connection { inner, driver: Arc::new(AbortOnDropHandle::new(crate::task::spawn(driver))) })
     };
     // Boxed, so that the handshake's state does not enlarge the future of every call that might reconnect.
     bounded(address, server, Box::pin(open)).await

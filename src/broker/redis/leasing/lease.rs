@@ -78,7 +78,7 @@ impl Leasing {
 
         let (ticket, turn) = queue.leases.push(request);
         if let Some(turn) = turn {
-            tokio::spawn(self.clone().run_batches(queue.clone(), turn));
+            crate::task::spawn(self.clone().run_batches(queue.clone(), turn));
         }
 
         let response = ticket.await;
@@ -96,7 +96,7 @@ impl Leasing {
             match self.call(&queue, &batch).await {
                 Ok(shares) if shares.iter().all(Share::is_all_inline) => self.clone().deliver(queue.clone(), batch, shares).await,
                 // The next call need not wait for these payloads.
-                Ok(shares) => drop(tokio::spawn(self.clone().deliver(queue.clone(), batch, shares))),
+                Ok(shares) => drop(crate::task::spawn(self.clone().deliver(queue.clone(), batch, shares))),
                 Err(failed) => self.fail(&queue, batch, failed).await,
             }
         }

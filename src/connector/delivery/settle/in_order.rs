@@ -41,7 +41,7 @@ impl InOrder {
         let blocked = self.acknowledge_unblocked(&mut tokens).await?;
         let mut deferred = self.deferred.lock();
         if deferred.is_empty() && !blocked.is_empty() {
-            self.tasks.spawn(self.clone().check_deferred());
+            self.tasks.spawn(crate::task::boxed(self.clone().check_deferred()));
         }
         deferred.extend(blocked);
         self.acknowledged.notify_one();

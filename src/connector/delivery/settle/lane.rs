@@ -116,7 +116,7 @@ impl<O: Operation> Lane<O> {
         if let Some(turn) = turn
             && let Ok(runtime) = Handle::try_current()
         {
-            self.tasks.spawn_on(self.clone().run_batches(turn), &runtime);
+            self.tasks.spawn_on(crate::task::boxed(self.clone().run_batches(turn)), &runtime);
         }
     }
 

@@ -111,15 +111,18 @@ pub(crate) async fn run(publisher: Weak<Publisher>, outbox: Arc<dyn Outbox>, poo
         while ordinary.len() < MAX_TOPICS
             && let Some(batch) = schedule.ready.pop_front()
         {
-            ordinary.spawn(contain_panic(batch.topic.clone(), take_turn(publisher.clone(), outbox.clone(), batch)));
+            ordinary.spawn(crate::task::boxed(contain_panic(
+                batch.topic.clone(),
+                take_turn(publisher.clone(), outbox.clone(), batch),
+            )));
         }
         if slow.is_empty()
             && let Some(topic) = schedule.slow.pop_front()
         {
-            slow.spawn(contain_panic(
+            slow.spawn(crate::task::boxed(contain_panic(
                 topic.clone(),
                 take_slow_turn(publisher.clone(), outbox.clone(), schedule.pool.clone(), topic),
-            ));
+            )));
         }
         let has_room = ordinary.len() < MAX_TOPICS && schedule.claimed.values().sum::<usize>() < MAX_HELD_BYTES;
         let ended = tokio::select! {
