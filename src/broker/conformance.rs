@@ -2,11 +2,15 @@
 //! started.
 
 pub mod account;
+pub mod deduplication;
+pub mod deferral;
+pub mod fairness;
 pub mod history;
 pub mod ledger;
 pub mod panics;
 #[path = "../../tests/integration/fixture/ports.rs"]
 pub mod ports;
+pub mod promises;
 #[allow(dead_code, reason = "shared with the integration tests")]
 #[path = "../../tests/integration/fixture/redis_process.rs"]
 pub mod redis_process;
@@ -23,6 +27,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::LocalBoxFuture;
 
 use super::{
     Append, AppendOptions, Appended, Backoff, Change, DeadLetter, DeadlineChange, Demand, Effect, Engine, EngineError, Expect,
@@ -38,35 +43,57 @@ use crate::{
     model::{EncodedMessage, RetryPolicy},
 };
 
-/// Makes a test of each function, with an attribute. The files of the suite list their functions in `conformance_tests!`, which
-/// each engine imports as one of the three macros below.
+/// Declares the tests of some suites for an engine, each with the attribute. The engine's `Rig` must be in scope, with the
+/// functions that [`Rigs`] names.
+macro_rules! suites {
+    (#[$attribute:meta] $($suite:ident),+) => {
+        const RIGS: $crate::broker::conformance::Rigs = $crate::broker::conformance::Rigs {
+            with_topic_retention: |retention_ms| Box::pin(async move { Rig::with_topic_retention(retention_ms).await.into_any() }),
+            for_wakeups: || Box::pin(async { Rig::for_wakeups().await.into_any() }),
+        };
+
+        $($crate::broker::conformance::$suite::tests!($suite, $attribute);)+
+    };
+}
+
+/// Makes a test of each function that a suite lists in its `tests!`.
 macro_rules! declare_tests {
-    ($attribute:meta; $($name:ident),+ $(,)?) => {
-        mod run {
+    ($suite:ident, $attribute:meta; $($name:ident),+ $(,)?) => {
+        mod $suite {
             $(
                 #[tokio::test]
                 #[$attribute]
                 async fn $name() {
-                    super::$name().await;
+                    $crate::broker::conformance::$suite::$name(super::RIGS).await;
                 }
             )+
         }
     };
 }
 
-macro_rules! embedded_tests {
-    ($($names:tt)+) => { $crate::broker::conformance::declare_tests!(cfg(test); $($names)+); };
+pub(crate) use {declare_tests, suites};
+
+/// Starts the engine under test. The suites do not know its type, so they are compiled only once.
+#[derive(Clone, Copy)]
+pub struct Rigs {
+    pub with_topic_retention: fn(Option<u64>) -> LocalBoxFuture<'static, Rig>,
+    pub for_wakeups: fn() -> LocalBoxFuture<'static, Rig>,
 }
 
-macro_rules! redis_tests {
-    ($($names:tt)+) => { $crate::broker::conformance::declare_tests!(ignore = "needs Redis; run tests/run"; $($names)+); };
-}
+impl Rigs {
+    async fn start(self) -> Rig {
+        self.with_topic_retention(None).await
+    }
 
-macro_rules! postgres_tests {
-    ($($names:tt)+) => { $crate::broker::conformance::declare_tests!(ignore = "needs PostgreSQL; run tests/run"; $($names)+); };
-}
+    async fn with_topic_retention(self, retention_ms: Option<u64>) -> Rig {
+        (self.with_topic_retention)(retention_ms).await
+    }
 
-pub(crate) use {declare_tests, embedded_tests, postgres_tests, redis_tests};
+    /// Without periodic work, which would make up for a missing wakeup.
+    async fn for_wakeups(self) -> Rig {
+        (self.for_wakeups)().await
+    }
+}
 
 pub const START_MS: u64 = 1_700_000_000_000;
 
@@ -102,7 +129,7 @@ pub trait Shorthand: Engine {
 impl<E: Engine + ?Sized> Shorthand for E {}
 
 /// A broker with one topic.
-pub struct Rig<B> {
+pub struct Rig<B: ?Sized = dyn Engine> {
     pub broker: Arc<B>,
     pub clock: Arc<AtomicU64>,
     pub topic: TopicRef,
@@ -111,6 +138,12 @@ pub struct Rig<B> {
 }
 
 impl<B: Engine> Rig<B> {
+    pub fn into_any(self) -> Rig {
+        Rig { broker: self.broker, clock: self.clock, topic: self.topic, versions: self.versions }
+    }
+}
+
+impl<B: Engine + ?Sized> Rig<B> {
     /// Creates the topic in an empty broker.
     pub async fn with_topic(broker: Arc<B>, clock: Arc<AtomicU64>, retention_ms: Option<u64>) -> Self {
         let topic = TopicRef { channel: "p/topic".into(), incarnation: 1 };

@@ -1,31 +1,36 @@
 //! Duplicate detection at publish.
 
-use super::Rig;
+use super::{Rig, Rigs};
 use crate::{
     broker::{
-        Append, Effect, Engine, EngineError, Expect, Kind, QueueRef, SeekTarget, Target, TopicConfig, TopicRef,
+        Append, Effect, EngineError, Expect, Kind, QueueRef, SeekTarget, Target, TopicConfig, TopicRef,
         conformance::{Shorthand, change, key_hash, text},
         deduplication::{Deduplicated, Keys},
     },
     model::EncodedMessage,
 };
 
-super::conformance_tests!(
-    a_duplicate_gets_the_first_id_and_is_not_stored,
-    a_key_outlives_its_acknowledged_or_purged_message,
-    a_key_expires_a_window_after_its_first_copy,
-    a_key_keeps_the_window_that_it_was_recorded_with,
-    keys_that_differ_in_one_bit_are_different,
-    filters_apply_to_the_messages_that_remain,
-    ordering_keys_stay_with_the_messages_that_remain,
-    a_message_that_no_subscription_takes_still_records_its_key,
-    topic_retention_keeps_one_copy,
-    a_rejected_append_records_no_key,
-    keys_belong_to_one_generation_of_one_topic,
-    concurrent_appends_store_each_key_once,
-    past_the_limit_the_oldest_keys_are_forgotten_and_counted,
-    the_largest_requests_are_checked_in_full,
-);
+macro_rules! tests {
+    ($suite:ident, $attribute:meta) => {
+        $crate::broker::conformance::declare_tests!($suite, $attribute;
+            a_duplicate_gets_the_first_id_and_is_not_stored,
+            a_key_outlives_its_acknowledged_or_purged_message,
+            a_key_expires_a_window_after_its_first_copy,
+            a_key_keeps_the_window_that_it_was_recorded_with,
+            keys_that_differ_in_one_bit_are_different,
+            filters_apply_to_the_messages_that_remain,
+            ordering_keys_stay_with_the_messages_that_remain,
+            a_message_that_no_subscription_takes_still_records_its_key,
+            topic_retention_keeps_one_copy,
+            a_rejected_append_records_no_key,
+            keys_belong_to_one_generation_of_one_topic,
+            concurrent_appends_store_each_key_once,
+            past_the_limit_the_oldest_keys_are_forgotten_and_counted,
+            the_largest_requests_are_checked_in_full,
+        );
+    };
+}
+pub(crate) use tests;
 
 const WINDOW_MS: u64 = 600_000;
 const LIMIT: u64 = 1_000_000;
@@ -66,8 +71,8 @@ async fn drain_texts(rig: &Rig, queue: &QueueRef) -> Vec<String> {
     drain(rig, queue).await.into_iter().map(|(text, _)| text).collect()
 }
 
-async fn a_duplicate_gets_the_first_id_and_is_not_stored() {
-    let mut rig = Rig::new().await;
+pub async fn a_duplicate_gets_the_first_id_and_is_not_stored(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queues = [rig.queue(1, |_| {}).await, rig.queue(2, |c| c.exactly_once = true).await];
     let first = once(&rig, &[("a", Some(1)), ("plain", None), ("b", Some(2))]).await;
     assert_eq!((&first.duplicates[..], first.forgotten), (&[][..], 0));
@@ -87,8 +92,8 @@ async fn a_duplicate_gets_the_first_id_and_is_not_stored() {
     assert!(ids.windows(2).all(|pair| pair[0] != pair[1]), "{ids:?}");
 }
 
-async fn a_key_outlives_its_acknowledged_or_purged_message() {
-    let mut rig = Rig::new().await;
+pub async fn a_key_outlives_its_acknowledged_or_purged_message(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |_| {}).await;
     once(&rig, &[("acked", Some(1))]).await;
     assert_eq!(drain_texts(&rig, &queue).await, ["acked"]);
@@ -99,8 +104,8 @@ async fn a_key_outlives_its_acknowledged_or_purged_message() {
     assert_eq!(drain(&rig, &queue).await, []);
 }
 
-async fn a_key_expires_a_window_after_its_first_copy() {
-    let mut rig = Rig::new().await;
+pub async fn a_key_expires_a_window_after_its_first_copy(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |_| {}).await;
     let first = once(&rig, &[("first", Some(1))]).await.appended.message_ids;
     rig.pass(WINDOW_MS - 1);
@@ -114,8 +119,8 @@ async fn a_key_expires_a_window_after_its_first_copy() {
     assert_eq!(drain_texts(&rig, &queue).await, ["first", "second"]);
 }
 
-async fn a_key_keeps_the_window_that_it_was_recorded_with() {
-    let mut rig = Rig::new().await;
+pub async fn a_key_keeps_the_window_that_it_was_recorded_with(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     rig.queue(1, |_| {}).await;
     rig.publish_once(&numbered([1]), 10 * WINDOW_MS, LIMIT).await;
     once(&rig, &numbered([2])).await;
@@ -124,8 +129,8 @@ async fn a_key_keeps_the_window_that_it_was_recorded_with() {
     assert_eq!(rig.publish_once(&numbered([1, 2]), 10 * WINDOW_MS, LIMIT).await.duplicates, [0]);
 }
 
-async fn keys_that_differ_in_one_bit_are_different() {
-    let mut rig = Rig::new().await;
+pub async fn keys_that_differ_in_one_bit_are_different(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |_| {}).await;
     let base = key_hash(1);
     let append = async |hashes: Vec<u128>| {
@@ -141,8 +146,8 @@ async fn keys_that_differ_in_one_bit_are_different() {
     assert_eq!(drain(&rig, &queue).await.len(), 131);
 }
 
-async fn filters_apply_to_the_messages_that_remain() {
-    let mut rig = Rig::new().await;
+pub async fn filters_apply_to_the_messages_that_remain(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let (all, some) = (rig.queue(1, |_| {}).await, rig.queue(2, |_| {}).await);
     once(&rig, &[("a", Some(1)), ("c", Some(3))]).await;
     let filtered = vec![Target { queue: some.clone(), filtered: vec![0, 1, 4] }];
@@ -152,8 +157,8 @@ async fn filters_apply_to_the_messages_that_remain() {
     assert_eq!(drain_texts(&rig, &some).await, ["a", "c", "d", "f"]);
 }
 
-async fn ordering_keys_stay_with_the_messages_that_remain() {
-    let mut rig = Rig::new().await;
+pub async fn ordering_keys_stay_with_the_messages_that_remain(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| c.ordered = true).await;
     once(&rig, &[("first", Some(1))]).await;
     drain(&rig, &queue).await;
@@ -165,8 +170,8 @@ async fn ordering_keys_stay_with_the_messages_that_remain() {
     assert_eq!(rig.lease(&queue, &other, 10).await.iter().map(text).collect::<Vec<_>>(), ["j1"]);
 }
 
-async fn a_message_that_no_subscription_takes_still_records_its_key() {
-    let mut rig = Rig::new().await;
+pub async fn a_message_that_no_subscription_takes_still_records_its_key(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let unrouted = once(&rig, &[("unrouted", Some(1))]).await.appended.message_ids[0];
     let queue = rig.queue(1, |_| {}).await;
     let append = request(&rig, &["filtered"], vec![Target { queue: queue.clone(), filtered: vec![0] }]).await;
@@ -175,8 +180,8 @@ async fn a_message_that_no_subscription_takes_still_records_its_key() {
     assert_eq!(drain(&rig, &queue).await, []);
 }
 
-async fn topic_retention_keeps_one_copy() {
-    let mut rig = Rig::new().await;
+pub async fn topic_retention_keeps_one_copy(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     rig.retain_by_topic(3_600_000).await;
     once(&rig, &[("a", Some(1))]).await;
     once(&rig, &[("a again", Some(1)), ("b", Some(2))]).await;
@@ -185,8 +190,8 @@ async fn topic_retention_keeps_one_copy() {
     assert_eq!(drain_texts(&rig, &queue).await, ["a", "b"]);
 }
 
-async fn a_rejected_append_records_no_key() {
-    let mut rig = Rig::new().await;
+pub async fn a_rejected_append_records_no_key(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let old = rig.queue(1, |_| {}).await;
     let stale = request(&rig, &["rejected"], Vec::new()).await;
     let new = rig.queue(2, |_| {}).await;
@@ -196,8 +201,8 @@ async fn a_rejected_append_records_no_key() {
     assert_eq!(drain_texts(&rig, &new).await, ["retried"]);
 }
 
-async fn keys_belong_to_one_generation_of_one_topic() {
-    let mut rig = Rig::new().await;
+pub async fn keys_belong_to_one_generation_of_one_topic(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     once(&rig, &numbered([1])).await;
     let (first, late) = (rig.topic.clone(), request(&rig, &["late"], Vec::new()).await);
     let create = async |rig: &mut Rig, name: &str, incarnation| {
@@ -213,8 +218,8 @@ async fn keys_belong_to_one_generation_of_one_topic() {
     create(&mut rig, "topic", 8).await;
 }
 
-async fn concurrent_appends_store_each_key_once() {
-    let mut rig = Rig::new().await;
+pub async fn concurrent_appends_store_each_key_once(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |_| {}).await;
     // The requests overlap in part, and name their keys in different orders.
     let numbers = |request: u64| (0..6).map(move |at| (3 * request + 7 * at) % 20);
@@ -232,8 +237,8 @@ async fn concurrent_appends_store_each_key_once() {
     }
 }
 
-async fn past_the_limit_the_oldest_keys_are_forgotten_and_counted() {
-    let mut rig = Rig::new().await;
+pub async fn past_the_limit_the_oldest_keys_are_forgotten_and_counted(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     rig.queue(1, |_| {}).await;
     let publish = async |keys: std::ops::Range<u64>| {
         rig.pass(1000);
@@ -248,8 +253,8 @@ async fn past_the_limit_the_oldest_keys_are_forgotten_and_counted() {
     assert_eq!(publish(20..30).await, (0, 0));
 }
 
-async fn the_largest_requests_are_checked_in_full() {
-    let mut rig = Rig::new().await;
+pub async fn the_largest_requests_are_checked_in_full(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |_| {}).await;
     let first = once(&rig, &numbered(0..1000)).await;
     let second = once(&rig, &numbered(500..1500)).await;

@@ -11,24 +11,29 @@ use crate::broker::{
     next_session_id,
 };
 
-super::conformance_tests!(
-    a_deferred_message_returns_at_its_time_and_costs_nothing_meanwhile,
-    a_waiting_session_is_woken_when_a_deferred_message_is_due,
-    a_deferred_message_holds_back_only_the_later_ones_of_its_key,
-    deferring_forgets_a_lease_that_expired_before_and_ignores_one_that_is_over,
-    only_waking_offers_every_deferred_message,
-    times_from_an_outdated_record_are_not_applied,
-    deferred_messages_are_in_snapshots_and_are_purged_and_expire_like_others,
-    scattered_messages_arrive_once_each_and_none_late,
-    a_session_at_the_limit_is_woken_by_the_ack_of_another,
-    waking_offers_the_deferred_messages_and_leaves_backoffs,
-    a_replay_keeps_the_earlier_messages_that_its_cutoff_spares,
-    expiry_removes_what_its_cutoff_does_not_spare_wherever_it_is,
-    expiry_does_not_read_a_deferred_key_and_spares_its_later_messages,
-    a_lease_takes_a_limited_part_of_each_line,
-    many_keys_with_one_time_all_return,
-    many_deferred_messages_survive_a_replay_and_repeated_waking,
-);
+macro_rules! tests {
+    ($suite:ident, $attribute:meta) => {
+        $crate::broker::conformance::declare_tests!($suite, $attribute;
+            a_deferred_message_returns_at_its_time_and_costs_nothing_meanwhile,
+            a_waiting_session_is_woken_when_a_deferred_message_is_due,
+            a_deferred_message_holds_back_only_the_later_ones_of_its_key,
+            deferring_forgets_a_lease_that_expired_before_and_ignores_one_that_is_over,
+            only_waking_offers_every_deferred_message,
+            times_from_an_outdated_record_are_not_applied,
+            deferred_messages_are_in_snapshots_and_are_purged_and_expire_like_others,
+            scattered_messages_arrive_once_each_and_none_late,
+            a_session_at_the_limit_is_woken_by_the_ack_of_another,
+            waking_offers_the_deferred_messages_and_leaves_backoffs,
+            a_replay_keeps_the_earlier_messages_that_its_cutoff_spares,
+            expiry_removes_what_its_cutoff_does_not_spare_wherever_it_is,
+            expiry_does_not_read_a_deferred_key_and_spares_its_later_messages,
+            a_lease_takes_a_limited_part_of_each_line,
+            many_keys_with_one_time_all_return,
+            many_deferred_messages_survive_a_replay_and_repeated_waking,
+        );
+    };
+}
+pub(crate) use tests;
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -49,8 +54,8 @@ async fn state(rig: &Rig, queue: &QueueRef) -> (u64, u64, Option<String>) {
     (found.stats.undelivered_messages, found.unlisted, first)
 }
 
-async fn a_deferred_message_returns_at_its_time_and_costs_nothing_meanwhile() {
-    let mut rig = Rig::new().await;
+pub async fn a_deferred_message_returns_at_its_time_and_costs_nothing_meanwhile(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| (c.max_delivery_attempts, c.retry) = (Some(5), retry(600_000, 600_000))).await;
     let other = rig.queue(2, |_| {}).await;
     rig.publish(&["late", "soon", "now"]).await;
@@ -79,9 +84,9 @@ async fn a_deferred_message_returns_at_its_time_and_costs_nothing_meanwhile() {
     }
 }
 
-async fn a_waiting_session_is_woken_when_a_deferred_message_is_due() {
+pub async fn a_waiting_session_is_woken_when_a_deferred_message_is_due(rigs: Rigs) {
     for key in ["", "k"] {
-        let mut rig = Rig::new().await;
+        let mut rig = rigs.start().await;
         let queue = rig.queue(1, |c| c.ordered = true).await;
         rig.publish_keyed(&[("a", key)]).await;
         defer(&rig, &queue, &rig.pull(&queue, 1).await, 50).await;
@@ -97,9 +102,9 @@ async fn a_waiting_session_is_woken_when_a_deferred_message_is_due() {
     }
 }
 
-async fn a_deferred_message_holds_back_only_the_later_ones_of_its_key() {
+pub async fn a_deferred_message_holds_back_only_the_later_ones_of_its_key(rigs: Rigs) {
     for exactly_once in [false, true] {
-        let mut rig = Rig::new().await;
+        let mut rig = rigs.start().await;
         let queue = rig.queue(1, |c| (c.ordered, c.exactly_once) = (true, exactly_once)).await;
         rig.publish_keyed(&[("a1", "a"), ("a2", "a"), ("a3", "a")]).await;
         let session = rig.session(&queue);
@@ -128,9 +133,9 @@ async fn a_deferred_message_holds_back_only_the_later_ones_of_its_key() {
     }
 }
 
-async fn deferring_forgets_a_lease_that_expired_before_and_ignores_one_that_is_over() {
+pub async fn deferring_forgets_a_lease_that_expired_before_and_ignores_one_that_is_over(rigs: Rigs) {
     for key in ["", "k"] {
-        let mut rig = Rig::new().await;
+        let mut rig = rigs.start().await;
         let queue = rig.queue(1, |c| (c.ordered, c.max_delivery_attempts) = (true, Some(5))).await;
         rig.publish_keyed(&[("a", key)]).await;
         let expired = rig.pull(&queue, 1).await;
@@ -148,8 +153,8 @@ async fn deferring_forgets_a_lease_that_expired_before_and_ignores_one_that_is_o
     }
 }
 
-async fn only_waking_offers_every_deferred_message() {
-    let mut rig = Rig::new().await;
+pub async fn only_waking_offers_every_deferred_message(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| c.ordered = true).await;
     let messages: Vec<_> = (0..700).map(|n| ("m", if n == 0 { "k" } else { "" })).collect();
     rig.publish_keyed(&messages).await;
@@ -167,8 +172,8 @@ async fn only_waking_offers_every_deferred_message() {
     assert_eq!((count, state(&rig, &queue).await), (700, (700, 700, None)));
 }
 
-async fn times_from_an_outdated_record_are_not_applied() {
-    let mut rig = Rig::new().await;
+pub async fn times_from_an_outdated_record_are_not_applied(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |_| {}).await;
     let outdated = rig.versions[&1];
     rig.publish(&["a"]).await;
@@ -180,8 +185,8 @@ async fn times_from_an_outdated_record_are_not_applied() {
     }
 }
 
-async fn deferred_messages_are_in_snapshots_and_are_purged_and_expire_like_others() {
-    let mut rig = Rig::new().await;
+pub async fn deferred_messages_are_in_snapshots_and_are_purged_and_expire_like_others(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| (c.ordered, c.retention_ms) = (true, 2 * HOUR_MS)).await;
     rig.publish_keyed(&[("a", ""), ("b", "k")]).await;
     defer(&rig, &queue, &rig.pull(&queue, 10).await, HOUR_MS).await;
@@ -200,10 +205,10 @@ async fn deferred_messages_are_in_snapshots_and_are_purged_and_expire_like_other
 }
 
 /// Acts as the connector does, with more messages than an engine keeps exact times for.
-async fn scattered_messages_arrive_once_each_and_none_late() {
+pub async fn scattered_messages_arrive_once_each_and_none_late(rigs: Rigs) {
     const COUNT: usize = 1500;
     const STEP_MS: u64 = 6 * HOUR_MS;
-    let (mut rig, rng) = (Rig::new().await, &mut StdRng::seed_from_u64(1));
+    let (mut rig, rng) = (rigs.start().await, &mut StdRng::seed_from_u64(1));
     let queue = rig.queue(1, |_| {}).await;
     let times: HashMap<String, u64> =
         (0..COUNT).map(|n| (n.to_string(), rig.now_ms() + rng.random_range(0..20 * STEP_MS))).collect();
@@ -238,8 +243,8 @@ async fn scattered_messages_arrive_once_each_and_none_late() {
     assert_eq!(delivered.len(), COUNT);
 }
 
-async fn a_session_at_the_limit_is_woken_by_the_ack_of_another() {
-    let mut rig = Rig::for_wakeups().await;
+pub async fn a_session_at_the_limit_is_woken_by_the_ack_of_another(rigs: Rigs) {
+    let mut rig = rigs.for_wakeups().await;
     let queue = rig.queue(1, |_| {}).await;
     rig.publish(&["a", "b", "c"]).await;
     let lease = async |session, max_inflight| {
@@ -281,8 +286,8 @@ async fn drain(rig: &Rig, queue: &QueueRef) -> Vec<String> {
     texts
 }
 
-async fn waking_offers_the_deferred_messages_and_leaves_backoffs() {
-    let mut rig = Rig::new().await;
+pub async fn waking_offers_the_deferred_messages_and_leaves_backoffs(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let config = QueueConfig { ordered: true, retry: retry(600_000, 600_000), ..rig.config(1) };
     let queue = rig.queue(1, |c| c.clone_from(&config)).await;
     rig.publish_keyed(&[("a", ""), ("b", "k"), ("c", ""), ("d", "l")]).await;
@@ -297,9 +302,9 @@ async fn waking_offers_the_deferred_messages_and_leaves_backoffs() {
     assert_eq!(drain(&rig, &queue).await, ["c", "d"]);
 }
 
-async fn a_replay_keeps_the_earlier_messages_that_its_cutoff_spares() {
+pub async fn a_replay_keeps_the_earlier_messages_that_its_cutoff_spares(rigs: Rigs) {
     for (retain_acked, topic_retention_ms) in [(false, None), (true, None), (false, Some(HOUR_MS))] {
-        let mut rig = Rig::with_topic_retention(topic_retention_ms).await;
+        let mut rig = rigs.with_topic_retention(topic_retention_ms).await;
         let config = QueueConfig { ordered: true, retain_acked, ..rig.config(1) };
         let queue = rig.queue(1, |c| *c = config).await;
         rig.publish(&["acked", "+acked", "+deferred", "leased"]).await;
@@ -318,9 +323,9 @@ async fn a_replay_keeps_the_earlier_messages_that_its_cutoff_spares() {
     }
 }
 
-async fn expiry_removes_what_its_cutoff_does_not_spare_wherever_it_is() {
+pub async fn expiry_removes_what_its_cutoff_does_not_spare_wherever_it_is(rigs: Rigs) {
     for is_keyed in [false, true] {
-        let mut rig = Rig::new().await;
+        let mut rig = rigs.start().await;
         let config = QueueConfig { ordered: true, retain_acked: true, retry: retry(5000, 5000), ..rig.config(1) };
         let queue = rig.queue(1, |c| *c = config).await;
         let texts = ["acked", "+acked", "failed", "+failed", "leased", "+leased", "woken", "+woken", "unread", "+unread"];
@@ -349,9 +354,9 @@ async fn expiry_removes_what_its_cutoff_does_not_spare_wherever_it_is() {
     }
 }
 
-async fn expiry_does_not_read_a_deferred_key_and_spares_its_later_messages() {
+pub async fn expiry_does_not_read_a_deferred_key_and_spares_its_later_messages(rigs: Rigs) {
     for length in [1, 20] {
-        let mut rig = Rig::new().await;
+        let mut rig = rigs.start().await;
         let config = QueueConfig { ordered: true, retain_acked: true, ..rig.config(1) };
         let queue = rig.queue(1, |c| *c = config).await;
         rig.publish_keyed(&[("acked", "k")]).await;
@@ -369,8 +374,8 @@ async fn expiry_does_not_read_a_deferred_key_and_spares_its_later_messages() {
     }
 }
 
-async fn a_lease_takes_a_limited_part_of_each_line() {
-    let mut rig = Rig::new().await;
+pub async fn a_lease_takes_a_limited_part_of_each_line(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| c.ordered = true).await;
     rig.publish_keyed(&[("a", "a"), ("b", "b")].repeat(5)).await;
     defer(&rig, &queue, &rig.pull(&queue, 10).await[..2], 1000).await;
@@ -385,8 +390,8 @@ async fn a_lease_takes_a_limited_part_of_each_line() {
     }
 }
 
-async fn many_keys_with_one_time_all_return() {
-    let mut rig = Rig::new().await;
+pub async fn many_keys_with_one_time_all_return(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| c.ordered = true).await;
     let keys: Vec<String> = (1000..2500).map(|number| number.to_string()).collect();
     for part in keys.chunks(500) {
@@ -400,8 +405,8 @@ async fn many_keys_with_one_time_all_return() {
     assert_eq!(drain(&rig, &queue).await, keys);
 }
 
-async fn many_deferred_messages_survive_a_replay_and_repeated_waking() {
-    let mut rig = Rig::new().await;
+pub async fn many_deferred_messages_survive_a_replay_and_repeated_waking(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let config = QueueConfig { ordered: true, ..rig.config(1) };
     let queue = rig.queue(1, |c| c.clone_from(&config)).await;
     let texts: Vec<String> = (1000..3000).map(|number| format!("+{number}")).collect();

@@ -8,13 +8,18 @@ use std::{
 use super::*;
 use crate::broker::{Leased, QueueRef, Session, conformance::Shorthand};
 
-super::conformance_tests!(
-    a_hot_key_does_not_delay_the_others,
-    four_hot_keys_do_not_delay_the_others,
-    a_stalled_key_takes_most_of_the_window_and_leaves_room_for_others,
-    a_new_key_is_served_although_more_hot_keys_wait_than_the_window_holds,
-    one_pull_finds_a_free_key_behind_the_backlog_of_a_held_one,
-);
+macro_rules! tests {
+    ($suite:ident, $attribute:meta) => {
+        $crate::broker::conformance::declare_tests!($suite, $attribute;
+            a_hot_key_does_not_delay_the_others,
+            four_hot_keys_do_not_delay_the_others,
+            a_stalled_key_takes_most_of_the_window_and_leaves_room_for_others,
+            a_new_key_is_served_although_more_hot_keys_wait_than_the_window_holds,
+            one_pull_finds_a_free_key_behind_the_backlog_of_a_held_one,
+        );
+    };
+}
+pub(crate) use tests;
 
 const WINDOW: u64 = 40;
 /// The time to process one message.
@@ -53,9 +58,9 @@ impl Consumer {
 }
 
 /// For ten seconds, each hot key gets 300 messages per second and other keys 400 in all, of which 0.1% always fail.
-async fn other_keys_flow_beside(hot_keys: usize) {
+async fn other_keys_flow_beside(rigs: Rigs, hot_keys: usize) {
     const TICKS: usize = 250;
-    let mut rig = Rig::new().await;
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| (c.ordered, c.max_delivery_attempts) = (true, Some(5))).await;
     let mut consumer = Consumer::new(&rig, &queue);
     let (mut prompt, mut hot_done) = (0, BTreeMap::<String, usize>::new());
@@ -92,16 +97,16 @@ async fn other_keys_flow_beside(hot_keys: usize) {
     assert_eq!(dead.iter().map(|letter| letter.attempts).collect::<Vec<_>>(), [5; 4]);
 }
 
-async fn a_hot_key_does_not_delay_the_others() {
-    other_keys_flow_beside(1).await;
+pub async fn a_hot_key_does_not_delay_the_others(rigs: Rigs) {
+    other_keys_flow_beside(rigs, 1).await;
 }
 
-async fn four_hot_keys_do_not_delay_the_others() {
-    other_keys_flow_beside(4).await;
+pub async fn four_hot_keys_do_not_delay_the_others(rigs: Rigs) {
+    other_keys_flow_beside(rigs, 4).await;
 }
 
-async fn a_stalled_key_takes_most_of_the_window_and_leaves_room_for_others() {
-    let mut rig = Rig::new().await;
+pub async fn a_stalled_key_takes_most_of_the_window_and_leaves_room_for_others(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| c.ordered = true).await;
     let mut consumer = Consumer::new(&rig, &queue);
     for _ in 0..10 {
@@ -114,8 +119,8 @@ async fn a_stalled_key_takes_most_of_the_window_and_leaves_room_for_others() {
     assert_eq!(held, [("", 1), ("other", 1), ("stalled", 35)]);
 }
 
-async fn a_new_key_is_served_although_more_hot_keys_wait_than_the_window_holds() {
-    let mut rig = Rig::new().await;
+pub async fn a_new_key_is_served_although_more_hot_keys_wait_than_the_window_holds(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| c.ordered = true).await;
     let mut consumer = Consumer::new(&rig, &queue);
     for key in 0..50 {
@@ -131,8 +136,8 @@ async fn a_new_key_is_served_although_more_hot_keys_wait_than_the_window_holds()
     }
 }
 
-async fn one_pull_finds_a_free_key_behind_the_backlog_of_a_held_one() {
-    let mut rig = Rig::new().await;
+pub async fn one_pull_finds_a_free_key_behind_the_backlog_of_a_held_one(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| c.ordered = true).await;
     for _ in 0..50 {
         rig.publish_keyed(&[("held", "a"); 1000]).await;

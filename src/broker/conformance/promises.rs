@@ -1,63 +1,68 @@
 //! One promise of the port a test.
 
 use super::*;
-use crate::broker::conformance::{Shorthand, expect};
+use crate::broker::{Event, SeekTarget};
 
-super::conformance_tests!(
-    every_queue_gets_every_message_in_order,
-    an_expired_lease_is_redelivered_with_the_next_attempt,
-    leases_that_run_out_are_counted,
-    a_nack_without_policy_is_redelivered_at_once_and_does_not_starve_the_rest,
-    backoff_grows_and_holds_only_its_message,
-    extensions_move_the_deadline_both_ways,
-    a_late_ack_counts_on_an_ordinary_queue_and_not_on_an_exactly_once_queue,
-    a_returned_message_comes_again_uncounted,
-    the_last_attempt_makes_a_dead_letter,
-    exactly_once_delivery_confirms_no_ack_of_a_dead_letter,
-    a_nack_may_be_repeated_with_exactly_once_delivery,
-    attempts_count_only_under_a_dead_letter_policy,
-    a_key_stays_with_its_session_and_in_order,
-    a_nack_brings_the_keys_later_messages_back_behind_it,
-    a_nack_counts_though_the_message_was_taken_back_meanwhile,
-    messages_of_a_key_that_fail_together_all_count,
-    exactly_once_delivery_leaves_the_leases_of_a_key_where_one_fails,
-    a_dead_letter_frees_its_key,
-    a_dead_letter_that_can_not_be_forwarded_comes_back_into_its_key,
-    the_last_attempt_makes_a_dead_letter_though_it_expires_with_one_before_it,
-    a_late_ack_ends_the_backoff_of_its_key,
-    keys_stay_with_their_sessions_after_a_seek,
-    a_large_publish_reaches_a_new_queue_whole,
-    filtered_messages_are_not_backlog,
-    a_seek_back_replays_what_is_retained_and_voids_old_leases,
-    retention_that_begins_later_brings_nothing_back_from_before,
-    a_seek_to_the_future_purges_only_what_is_retained_at_that_moment,
-    backoff_ends_when_the_retry_policy_is_removed,
-    a_detached_queue_reports_how_long_it_has_been_idle,
-    a_snapshot_brings_back_exactly_what_was_unacked_and_came_later,
-    a_seek_to_anothers_snapshot_brings_what_the_filter_lets_pass_and_once,
-    what_a_filter_drops_stays_away_however_often_the_topic_is_sought,
-    a_topic_retains_what_comes_after_its_retention_begins,
-    seeks_at_once_take_turns,
-    a_seek_to_anothers_snapshot_keeps_the_order_of_keys,
-    what_comes_back_by_the_topics_retention_comes_once,
-    what_is_acknowledged_once_retention_is_on_again_is_retained,
-    a_snapshot_misses_nothing_that_is_published_meanwhile,
-    a_seek_to_the_future_takes_effect_at_one_point_among_concurrent_publishes,
-    topic_retention_lets_a_new_queue_look_back,
-    messages_beyond_retention_vanish_even_under_lease,
-    budgets_and_the_inflight_cap_bound_a_lease,
-    room_under_the_inflight_cap_goes_to_whoever_waits_for_it,
-    purged_messages_that_are_retained_return_with_an_earlier_seek,
-    waiting_sessions_are_woken_and_budgets_freed_by_any_caller,
-    a_stale_route_is_refused_and_a_closed_queue_is_gone,
-    attached_queues_are_listed_a_page_at_a_time,
-    use_of_a_queue_is_noted_and_looking_at_it_is_not_use,
-    what_was_acknowledged_does_not_come_back_once_it_is_retained_no_longer,
-    ack_order_tells_which_acks_would_overtake_their_key,
-);
+macro_rules! tests {
+    ($suite:ident, $attribute:meta) => {
+        $crate::broker::conformance::declare_tests!($suite, $attribute;
+            every_queue_gets_every_message_in_order,
+            an_expired_lease_is_redelivered_with_the_next_attempt,
+            leases_that_run_out_are_counted,
+            a_nack_without_policy_is_redelivered_at_once_and_does_not_starve_the_rest,
+            backoff_grows_and_holds_only_its_message,
+            extensions_move_the_deadline_both_ways,
+            a_late_ack_counts_on_an_ordinary_queue_and_not_on_an_exactly_once_queue,
+            a_returned_message_comes_again_uncounted,
+            the_last_attempt_makes_a_dead_letter,
+            exactly_once_delivery_confirms_no_ack_of_a_dead_letter,
+            a_nack_may_be_repeated_with_exactly_once_delivery,
+            attempts_count_only_under_a_dead_letter_policy,
+            a_key_stays_with_its_session_and_in_order,
+            a_nack_brings_the_keys_later_messages_back_behind_it,
+            a_nack_counts_though_the_message_was_taken_back_meanwhile,
+            messages_of_a_key_that_fail_together_all_count,
+            exactly_once_delivery_leaves_the_leases_of_a_key_where_one_fails,
+            a_dead_letter_frees_its_key,
+            a_dead_letter_that_can_not_be_forwarded_comes_back_into_its_key,
+            the_last_attempt_makes_a_dead_letter_though_it_expires_with_one_before_it,
+            a_late_ack_ends_the_backoff_of_its_key,
+            keys_stay_with_their_sessions_after_a_seek,
+            a_large_publish_reaches_a_new_queue_whole,
+            filtered_messages_are_not_backlog,
+            a_seek_back_replays_what_is_retained_and_voids_old_leases,
+            retention_that_begins_later_brings_nothing_back_from_before,
+            a_seek_to_the_future_purges_only_what_is_retained_at_that_moment,
+            backoff_ends_when_the_retry_policy_is_removed,
+            a_detached_queue_reports_how_long_it_has_been_idle,
+            a_snapshot_brings_back_exactly_what_was_unacked_and_came_later,
+            a_seek_to_anothers_snapshot_brings_what_the_filter_lets_pass_and_once,
+            what_a_filter_drops_stays_away_however_often_the_topic_is_sought,
+            a_topic_retains_what_comes_after_its_retention_begins,
+            seeks_at_once_take_turns,
+            a_seek_to_anothers_snapshot_keeps_the_order_of_keys,
+            what_comes_back_by_the_topics_retention_comes_once,
+            what_is_acknowledged_once_retention_is_on_again_is_retained,
+            a_snapshot_misses_nothing_that_is_published_meanwhile,
+            a_seek_to_the_future_takes_effect_at_one_point_among_concurrent_publishes,
+            topic_retention_lets_a_new_queue_look_back,
+            messages_beyond_retention_vanish_even_under_lease,
+            budgets_and_the_inflight_cap_bound_a_lease,
+            room_under_the_inflight_cap_goes_to_whoever_waits_for_it,
+            purged_messages_that_are_retained_return_with_an_earlier_seek,
+            waiting_sessions_are_woken_and_budgets_freed_by_any_caller,
+            a_stale_route_is_refused_and_a_closed_queue_is_gone,
+            attached_queues_are_listed_a_page_at_a_time,
+            use_of_a_queue_is_noted_and_looking_at_it_is_not_use,
+            what_was_acknowledged_does_not_come_back_once_it_is_retained_no_longer,
+            ack_order_tells_which_acks_would_overtake_their_key,
+        );
+    };
+}
+pub(crate) use tests;
 
-async fn every_queue_gets_every_message_in_order() {
-    let mut rig = Rig::new().await;
+pub async fn every_queue_gets_every_message_in_order(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     rig.publish(&["lost"]).await;
     let (a, b) = (rig.queue(1, |_| {}).await, rig.queue(2, |_| {}).await);
     let ids = rig.publish(&["one", "two"]).await;
@@ -67,8 +72,8 @@ async fn every_queue_gets_every_message_in_order() {
     assert_eq!(rig.texts(&b, 10).await, ["two"]);
 }
 
-async fn an_expired_lease_is_redelivered_with_the_next_attempt() {
-    let mut rig = Rig::new().await;
+pub async fn an_expired_lease_is_redelivered_with_the_next_attempt(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| c.max_delivery_attempts = Some(5)).await;
     rig.publish(&["m"]).await;
     let first = rig.pull(&queue, 1).await;
@@ -80,8 +85,8 @@ async fn an_expired_lease_is_redelivered_with_the_next_attempt() {
     assert_eq!((second[0].token.attempt, second[0].delivery_attempt), (2, 2));
 }
 
-async fn leases_that_run_out_are_counted() {
-    let mut rig = Rig::new().await;
+pub async fn leases_that_run_out_are_counted(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |_| {}).await;
     rig.publish(&["a", "b", "c"]).await;
     let leased = rig.pull(&queue, 3).await;
@@ -93,8 +98,8 @@ async fn leases_that_run_out_are_counted() {
     assert_eq!(expired().await, Some(2));
 }
 
-async fn a_nack_without_policy_is_redelivered_at_once_and_does_not_starve_the_rest() {
-    let mut rig = Rig::new().await;
+pub async fn a_nack_without_policy_is_redelivered_at_once_and_does_not_starve_the_rest(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |_| {}).await;
     rig.publish(&["bad", "good1", "good2"]).await;
     let mut seen = Vec::new();
@@ -111,8 +116,8 @@ async fn a_nack_without_policy_is_redelivered_at_once_and_does_not_starve_the_re
     assert_eq!(rig.texts(&queue, 1).await, ["bad"]);
 }
 
-async fn backoff_grows_and_holds_only_its_message() {
-    let mut rig = Rig::new().await;
+pub async fn backoff_grows_and_holds_only_its_message(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| c.retry = retry(1000, 3000)).await;
     rig.publish(&["bad", "good"]).await;
     for wait in [1000, 2000, 3000, 3000] {
@@ -130,8 +135,8 @@ async fn backoff_grows_and_holds_only_its_message() {
     }
 }
 
-async fn extensions_move_the_deadline_both_ways() {
-    let mut rig = Rig::new().await;
+pub async fn extensions_move_the_deadline_both_ways(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |_| {}).await;
     rig.publish(&["m"]).await;
     let leased = rig.pull(&queue, 1).await;
@@ -144,8 +149,8 @@ async fn extensions_move_the_deadline_both_ways() {
     assert_eq!(rig.texts(&queue, 1).await, ["m"]);
 }
 
-async fn a_late_ack_counts_on_an_ordinary_queue_and_not_on_an_exactly_once_queue() {
-    let mut rig = Rig::new().await;
+pub async fn a_late_ack_counts_on_an_ordinary_queue_and_not_on_an_exactly_once_queue(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let (plain, strict) = (rig.queue(1, |_| {}).await, rig.queue(2, |c| c.exactly_once = true).await);
     rig.publish(&["m"]).await;
     let (old_plain, old_strict) = (rig.pull(&plain, 1).await, rig.pull(&strict, 1).await);
@@ -162,8 +167,8 @@ async fn a_late_ack_counts_on_an_ordinary_queue_and_not_on_an_exactly_once_queue
     assert!(rig.pull(&plain, 1).await.is_empty() && rig.pull(&strict, 1).await.is_empty());
 }
 
-async fn a_returned_message_comes_again_uncounted() {
-    let mut rig = Rig::new().await;
+pub async fn a_returned_message_comes_again_uncounted(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| c.max_delivery_attempts = Some(5)).await;
     rig.publish(&["a", "b"]).await;
     let leased = rig.pull(&queue, 2).await;
@@ -172,8 +177,8 @@ async fn a_returned_message_comes_again_uncounted() {
     assert_eq!((text(&again[0]).as_str(), again[0].delivery_attempt, again.len()), ("a", 1, 1));
 }
 
-async fn the_last_attempt_makes_a_dead_letter() {
-    let mut rig = Rig::new().await;
+pub async fn the_last_attempt_makes_a_dead_letter(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| c.max_delivery_attempts = Some(2)).await;
     let mut events = rig.broker.events();
     rig.publish(&["m"]).await;
@@ -197,8 +202,8 @@ async fn the_last_attempt_makes_a_dead_letter() {
     assert_eq!(rig.broker.stats(&queue).await.unwrap().undelivered_messages, 0);
 }
 
-async fn exactly_once_delivery_confirms_no_ack_of_a_dead_letter() {
-    let mut rig = Rig::new().await;
+pub async fn exactly_once_delivery_confirms_no_ack_of_a_dead_letter(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig
         .queue(1, |c| {
             c.exactly_once = true;
@@ -216,8 +221,8 @@ async fn exactly_once_delivery_confirms_no_ack_of_a_dead_letter() {
     assert_eq!(rig.ack(&queue, &second).await, [Outcome::Invalid]);
 }
 
-async fn a_nack_may_be_repeated_with_exactly_once_delivery() {
-    let mut rig = Rig::new().await;
+pub async fn a_nack_may_be_repeated_with_exactly_once_delivery(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| c.exactly_once = true).await;
     rig.publish(&["m"]).await;
     let first = rig.pull(&queue, 1).await;
@@ -232,8 +237,8 @@ async fn a_nack_may_be_repeated_with_exactly_once_delivery() {
     assert_eq!(rig.modify(&queue, &first, 0).await, [Outcome::Invalid]);
 }
 
-async fn attempts_count_only_under_a_dead_letter_policy() {
-    let mut rig = Rig::new().await;
+pub async fn attempts_count_only_under_a_dead_letter_policy(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |_| {}).await;
     rig.publish(&["m"]).await;
     let leased = rig.pull(&queue, 1).await;
@@ -244,8 +249,8 @@ async fn attempts_count_only_under_a_dead_letter_policy() {
     assert_eq!(leased[0].delivery_attempt, 1);
 }
 
-async fn a_key_stays_with_its_session_and_in_order() {
-    let mut rig = Rig::new().await;
+pub async fn a_key_stays_with_its_session_and_in_order(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| c.ordered = true).await;
     rig.publish_keyed(&[("k1", "k"), ("k2", "k"), ("j1", "j"), ("free", "")]).await;
     let (a, b) = (rig.session(&queue), rig.session(&queue));
@@ -261,8 +266,8 @@ async fn a_key_stays_with_its_session_and_in_order() {
     assert_eq!(rig.lease(&queue, &b, 10).await.iter().map(text).collect::<Vec<_>>(), ["k3"]);
 }
 
-async fn a_nack_brings_the_keys_later_messages_back_behind_it() {
-    let mut rig = Rig::new().await;
+pub async fn a_nack_brings_the_keys_later_messages_back_behind_it(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| {
         c.ordered = true;
         c.retry = retry(1000, 1000);
@@ -283,8 +288,8 @@ async fn a_nack_brings_the_keys_later_messages_back_behind_it() {
     assert_eq!(again.iter().map(|l| l.token.attempt).collect::<Vec<_>>(), [2, 1, 1]);
 }
 
-async fn a_nack_counts_though_the_message_was_taken_back_meanwhile() {
-    let mut rig = Rig::new().await;
+pub async fn a_nack_counts_though_the_message_was_taken_back_meanwhile(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| {
         c.ordered = true;
         c.max_delivery_attempts = Some(5);
@@ -303,8 +308,8 @@ async fn a_nack_counts_though_the_message_was_taken_back_meanwhile() {
     assert_eq!(again.iter().map(|l| l.delivery_attempt).collect::<Vec<_>>(), [3, 3, 2]);
 }
 
-async fn messages_of_a_key_that_fail_together_all_count() {
-    let mut rig = Rig::new().await;
+pub async fn messages_of_a_key_that_fail_together_all_count(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig
         .queue(1, |c| {
             c.ordered = true;
@@ -320,8 +325,8 @@ async fn messages_of_a_key_that_fail_together_all_count() {
     assert_eq!(rig.broker.stats(&queue).await.unwrap().dead_letters, 3);
 }
 
-async fn exactly_once_delivery_leaves_the_leases_of_a_key_where_one_fails() {
-    let mut rig = Rig::new().await;
+pub async fn exactly_once_delivery_leaves_the_leases_of_a_key_where_one_fails(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| {
         c.ordered = true;
         c.exactly_once = true;
@@ -349,8 +354,8 @@ async fn exactly_once_delivery_leaves_the_leases_of_a_key_where_one_fails() {
     assert_eq!(rig.ack(&queue, &rest[1..]).await, [Outcome::Done; 2]);
 }
 
-async fn a_dead_letter_frees_its_key() {
-    let mut rig = Rig::new().await;
+pub async fn a_dead_letter_frees_its_key(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| {
         c.ordered = true;
         c.max_delivery_attempts = Some(1);
@@ -362,8 +367,8 @@ async fn a_dead_letter_frees_its_key() {
     assert_eq!(rig.texts(&queue, 5).await, ["k2"]);
 }
 
-async fn a_dead_letter_that_can_not_be_forwarded_comes_back_into_its_key() {
-    let mut rig = Rig::new().await;
+pub async fn a_dead_letter_that_can_not_be_forwarded_comes_back_into_its_key(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| (c.ordered, c.max_delivery_attempts) = (true, Some(1))).await;
     rig.publish_keyed(&[("k1", "k")]).await;
     let leased = rig.pull(&queue, 1).await;
@@ -373,8 +378,8 @@ async fn a_dead_letter_that_can_not_be_forwarded_comes_back_into_its_key() {
     assert_eq!(rig.texts(&queue, 5).await, ["k1"]);
 }
 
-async fn the_last_attempt_makes_a_dead_letter_though_it_expires_with_one_before_it() {
-    let mut rig = Rig::new().await;
+pub async fn the_last_attempt_makes_a_dead_letter_though_it_expires_with_one_before_it(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| (c.ordered, c.max_delivery_attempts) = (true, Some(2))).await;
     let session = rig.session(&queue);
     rig.publish_keyed(&[("k1", "k"), ("k2", "k")]).await;
@@ -386,8 +391,8 @@ async fn the_last_attempt_makes_a_dead_letter_though_it_expires_with_one_before_
     assert_eq!(rig.broker.stats(&queue).await.unwrap().dead_letters, 1);
 }
 
-async fn a_late_ack_ends_the_backoff_of_its_key() {
-    let mut rig = Rig::new().await;
+pub async fn a_late_ack_ends_the_backoff_of_its_key(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| (c.ordered, c.retry) = (true, retry(600_000, 600_000))).await;
     let session = rig.session(&queue);
     rig.publish_keyed(&[("k1", "k"), ("k2", "k")]).await;
@@ -398,8 +403,8 @@ async fn a_late_ack_ends_the_backoff_of_its_key() {
     assert_eq!(rig.texts(&queue, 10).await, ["k2"]);
 }
 
-async fn keys_stay_with_their_sessions_after_a_seek() {
-    let mut rig = Rig::new().await;
+pub async fn keys_stay_with_their_sessions_after_a_seek(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| c.ordered = true).await;
     let (one, other) = (rig.session(&queue), rig.session(&queue));
     rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
@@ -409,8 +414,8 @@ async fn keys_stay_with_their_sessions_after_a_seek() {
     assert_eq!(rig.lease(&queue, &one, 10).await.iter().map(text).collect::<Vec<_>>(), ["k2"]);
 }
 
-async fn a_large_publish_reaches_a_new_queue_whole() {
-    let mut rig = Rig::new().await;
+pub async fn a_large_publish_reaches_a_new_queue_whole(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |_| {}).await;
     let texts: Vec<String> = (0..1000).map(|n| n.to_string()).collect();
     let texts: Vec<&str> = texts.iter().map(String::as_str).collect();
@@ -422,8 +427,8 @@ async fn a_large_publish_reaches_a_new_queue_whole() {
     assert_eq!(rig.texts(&queue, 1000).await, texts[..100]);
 }
 
-async fn filtered_messages_are_not_backlog() {
-    let mut rig = Rig::new().await;
+pub async fn filtered_messages_are_not_backlog(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| c.retain_acked = true).await;
     let target = Target { queue: queue.clone(), filtered: vec![0, 2] };
     rig.publish_filtered(&[("no", ""), ("yes", ""), ("no", "")], vec![target]).await;
@@ -435,8 +440,8 @@ async fn filtered_messages_are_not_backlog() {
     assert_eq!(rig.texts(&queue, 5).await, ["yes"]);
 }
 
-async fn a_seek_back_replays_what_is_retained_and_voids_old_leases() {
-    let mut rig = Rig::new().await;
+pub async fn a_seek_back_replays_what_is_retained_and_voids_old_leases(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let kept = rig.queue(1, |c| c.retain_acked = true).await;
     let bare = rig.queue(2, |_| {}).await;
     rig.publish(&["a"]).await;
@@ -454,8 +459,8 @@ async fn a_seek_back_replays_what_is_retained_and_voids_old_leases() {
     assert_eq!(rig.texts(&bare, 5).await, ["c"]);
 }
 
-async fn retention_that_begins_later_brings_nothing_back_from_before() {
-    let mut rig = Rig::new().await;
+pub async fn retention_that_begins_later_brings_nothing_back_from_before(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |_| {}).await;
     rig.publish(&["acked", "open"]).await;
     let leased = rig.pull(&queue, 2).await;
@@ -475,9 +480,9 @@ async fn retention_that_begins_later_brings_nothing_back_from_before() {
     assert_eq!(rig.texts(&queue, 5).await, ["open", "later"]);
 }
 
-async fn a_seek_to_the_future_purges_only_what_is_retained_at_that_moment() {
+pub async fn a_seek_to_the_future_purges_only_what_is_retained_at_that_moment(rigs: Rigs) {
     for retain_acked in [false, true] {
-        let mut rig = Rig::new().await;
+        let mut rig = rigs.start().await;
         let queue = rig.queue(1, |c| c.retain_acked = retain_acked).await;
         rig.publish(&["old"]).await;
         rig.broker.seek_filtered(&queue, SeekTarget::Time(START_MS + 5000), None).await.unwrap();
@@ -488,8 +493,8 @@ async fn a_seek_to_the_future_purges_only_what_is_retained_at_that_moment() {
     }
 }
 
-async fn backoff_ends_when_the_retry_policy_is_removed() {
-    let mut rig = Rig::new().await;
+pub async fn backoff_ends_when_the_retry_policy_is_removed(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let with_policy = |c: &mut crate::broker::QueueConfig| (c.ordered, c.retry) = (true, retry(600_000, 600_000));
     let queue = rig.queue(1, with_policy).await;
     rig.publish_keyed(&[("keyed", "k"), ("plain", "")]).await;
@@ -502,8 +507,8 @@ async fn backoff_ends_when_the_retry_policy_is_removed() {
     assert_eq!(texts, ["keyed", "plain"]);
 }
 
-async fn a_detached_queue_reports_how_long_it_has_been_idle() {
-    let mut rig = Rig::new().await;
+pub async fn a_detached_queue_reports_how_long_it_has_been_idle(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |_| {}).await;
     let record = rig.broker.list(Kind::Subscription, "", "", 1).await.unwrap().remove(0);
     let detach =
@@ -516,8 +521,8 @@ async fn a_detached_queue_reports_how_long_it_has_been_idle() {
     }
 }
 
-async fn a_snapshot_brings_back_exactly_what_was_unacked_and_came_later() {
-    let mut rig = Rig::new().await;
+pub async fn a_snapshot_brings_back_exactly_what_was_unacked_and_came_later(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |_| {}).await;
     rig.publish(&["a", "b", "c"]).await;
     let leased = rig.pull(&queue, 3).await;
@@ -550,9 +555,9 @@ fn even() -> Option<crate::broker::Filter> {
     Some(Arc::new(|message: &EncodedMessage| message.data()[0].is_multiple_of(2)))
 }
 
-async fn a_seek_to_anothers_snapshot_brings_what_the_filter_lets_pass_and_once() {
+pub async fn a_seek_to_anothers_snapshot_brings_what_the_filter_lets_pass_and_once(rigs: Rigs) {
     for retain in [false, true] {
-        let mut rig = Rig::new().await;
+        let mut rig = rigs.start().await;
         let (some, all) = every_other(&mut rig, |c| c.retain_acked = retain).await;
         rig.snapshot(9, &all).await;
         for _ in 0..3 {
@@ -565,8 +570,8 @@ async fn a_seek_to_anothers_snapshot_brings_what_the_filter_lets_pass_and_once()
     }
 }
 
-async fn what_a_filter_drops_stays_away_however_often_the_topic_is_sought() {
-    let mut rig = Rig::with_topic_retention(Some(3_600_000)).await;
+pub async fn what_a_filter_drops_stays_away_however_often_the_topic_is_sought(rigs: Rigs) {
+    let mut rig = rigs.with_topic_retention(Some(3_600_000)).await;
     rig.publish(&["0", "1", "2", "3"]).await;
     let queue = rig.queue(1, |_| {}).await;
     for _ in 0..3 {
@@ -576,8 +581,8 @@ async fn what_a_filter_drops_stays_away_however_often_the_topic_is_sought() {
     assert_eq!(drain(&rig, &queue).await, ["0", "2"]);
 }
 
-async fn a_topic_retains_what_comes_after_its_retention_begins() {
-    let mut rig = Rig::new().await;
+pub async fn a_topic_retains_what_comes_after_its_retention_begins(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let first = rig.queue(1, |_| {}).await;
     // It keeps what follows, but for itself.
     rig.snapshot(9, &first).await;
@@ -590,8 +595,8 @@ async fn a_topic_retains_what_comes_after_its_retention_begins() {
     assert_eq!(drain(&rig, &new).await, ["after"]);
 }
 
-async fn seeks_at_once_take_turns() {
-    let mut rig = Rig::with_topic_retention(Some(3_600_000)).await;
+pub async fn seeks_at_once_take_turns(rigs: Rigs) {
+    let mut rig = rigs.with_topic_retention(Some(3_600_000)).await;
     let queue = rig.queue(1, |_| {}).await;
     for n in 0..100 {
         rig.publish(&[&n.to_string()]).await;
@@ -605,8 +610,8 @@ async fn seeks_at_once_take_turns() {
     }
 }
 
-async fn a_seek_to_anothers_snapshot_keeps_the_order_of_keys() {
-    let mut rig = Rig::new().await;
+pub async fn a_seek_to_anothers_snapshot_keeps_the_order_of_keys(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let (ordered, plain) = (rig.queue(1, |c| c.ordered = true).await, rig.queue(2, |_| {}).await);
     rig.publish_keyed(&["0", "1", "2", "3", "4", "5"].map(|text| (text, "k"))).await;
     rig.snapshot(9, &plain).await;
@@ -617,8 +622,8 @@ async fn a_seek_to_anothers_snapshot_keeps_the_order_of_keys() {
     assert_eq!(drain(&rig, &ordered).await, ["0", "1", "2", "3", "4", "5"]);
 }
 
-async fn what_comes_back_by_the_topics_retention_comes_once() {
-    let mut rig = Rig::with_topic_retention(Some(3_600_000)).await;
+pub async fn what_comes_back_by_the_topics_retention_comes_once(rigs: Rigs) {
+    let mut rig = rigs.with_topic_retention(Some(3_600_000)).await;
     let queue = rig.queue(1, |_| {}).await;
     rig.publish(&["a", "b", "c", "d"]).await;
     let leased = rig.pull(&queue, 2).await;
@@ -631,8 +636,8 @@ async fn what_comes_back_by_the_topics_retention_comes_once() {
     }
 }
 
-async fn what_is_acknowledged_once_retention_is_on_again_is_retained() {
-    let mut rig = Rig::new().await;
+pub async fn what_is_acknowledged_once_retention_is_on_again_is_retained(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| c.retain_acked = true).await;
     rig.publish(&["acked", "off", "on"]).await;
     let leased = rig.pull(&queue, 3).await;
@@ -702,12 +707,12 @@ pub async fn snapshots_miss_nothing(rig: &mut Rig, text: &str) {
     }
 }
 
-async fn a_snapshot_misses_nothing_that_is_published_meanwhile() {
-    snapshots_miss_nothing(&mut Rig::new().await, "").await;
+pub async fn a_snapshot_misses_nothing_that_is_published_meanwhile(rigs: Rigs) {
+    snapshots_miss_nothing(&mut rigs.start().await, "").await;
 }
 
-async fn a_seek_to_the_future_takes_effect_at_one_point_among_concurrent_publishes() {
-    let mut rig = Rig::with_topic_retention(Some(3_600_000)).await;
+pub async fn a_seek_to_the_future_takes_effect_at_one_point_among_concurrent_publishes(rigs: Rigs) {
+    let mut rig = rigs.with_topic_retention(Some(3_600_000)).await;
     for n in 1..=10 {
         let queue = rig.queue(n, |_| {}).await;
         rig.publish(&["before"]).await;
@@ -721,8 +726,8 @@ async fn a_seek_to_the_future_takes_effect_at_one_point_among_concurrent_publish
     }
 }
 
-async fn topic_retention_lets_a_new_queue_look_back() {
-    let mut rig = Rig::with_topic_retention(Some(3_600_000)).await;
+pub async fn topic_retention_lets_a_new_queue_look_back(rigs: Rigs) {
+    let mut rig = rigs.with_topic_retention(Some(3_600_000)).await;
     rig.publish(&["a", "b"]).await;
     let queue = rig.queue(1, |_| {}).await;
     assert!(rig.pull(&queue, 5).await.is_empty());
@@ -730,8 +735,8 @@ async fn topic_retention_lets_a_new_queue_look_back() {
     assert_eq!(rig.texts(&queue, 5).await, ["a", "b"]);
 }
 
-async fn messages_beyond_retention_vanish_even_under_lease() {
-    let mut rig = Rig::new().await;
+pub async fn messages_beyond_retention_vanish_even_under_lease(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| c.retention_ms = 600_000).await;
     rig.publish(&["a", "b"]).await;
     let session = rig.session(&queue);
@@ -742,8 +747,8 @@ async fn messages_beyond_retention_vanish_even_under_lease() {
     assert_eq!(session.outstanding_messages(), 0);
 }
 
-async fn budgets_and_the_inflight_cap_bound_a_lease() {
-    let mut rig = Rig::new().await;
+pub async fn budgets_and_the_inflight_cap_bound_a_lease(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |_| {}).await;
     rig.publish(&["aaaaaaaaaa", "b", "c", "d"]).await;
     let session = rig.session(&queue);
@@ -755,8 +760,8 @@ async fn budgets_and_the_inflight_cap_bound_a_lease() {
     assert_eq!(session.outstanding_messages(), 3);
 }
 
-async fn room_under_the_inflight_cap_goes_to_whoever_waits_for_it() {
-    let mut rig = Rig::for_wakeups().await;
+pub async fn room_under_the_inflight_cap_goes_to_whoever_waits_for_it(rigs: Rigs) {
+    let mut rig = rigs.for_wakeups().await;
     let queue = rig.queue(1, |c| c.retry = retry(60_000, 60_000)).await;
     rig.publish(&["a", "b", "c", "d"]).await;
     let (one, other) = (rig.session(&queue), rig.session(&queue));
@@ -775,8 +780,8 @@ async fn room_under_the_inflight_cap_goes_to_whoever_waits_for_it() {
     expect("a wakeup after the expiry", other.woken()).await;
 }
 
-async fn purged_messages_that_are_retained_return_with_an_earlier_seek() {
-    let mut rig = Rig::new().await;
+pub async fn purged_messages_that_are_retained_return_with_an_earlier_seek(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| c.retain_acked = true).await;
     let begun = rig.now_ms();
     rig.publish(&["purged"]).await;
@@ -787,8 +792,8 @@ async fn purged_messages_that_are_retained_return_with_an_earlier_seek() {
     assert_eq!(rig.texts(&queue, 5).await, ["purged", "after"]);
 }
 
-async fn waiting_sessions_are_woken_and_budgets_freed_by_any_caller() {
-    let mut rig = Rig::for_wakeups().await;
+pub async fn waiting_sessions_are_woken_and_budgets_freed_by_any_caller(rigs: Rigs) {
+    let mut rig = rigs.for_wakeups().await;
     let queue = rig.queue(1, |_| {}).await;
     let session = rig.session(&queue);
     session.woken().await;
@@ -802,8 +807,8 @@ async fn waiting_sessions_are_woken_and_budgets_freed_by_any_caller() {
     expect("a wakeup after the ack", session.woken()).await;
 }
 
-async fn a_stale_route_is_refused_and_a_closed_queue_is_gone() {
-    let mut rig = Rig::new().await;
+pub async fn a_stale_route_is_refused_and_a_closed_queue_is_gone(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let version = rig.broker.route(&rig.topic).await.unwrap().version;
     let queue = rig.queue(1, |_| {}).await;
     let append = Append {
@@ -820,8 +825,8 @@ async fn a_stale_route_is_refused_and_a_closed_queue_is_gone() {
     assert_eq!(rig.broker.get(Kind::Subscription, "s1").await.unwrap(), None);
 }
 
-async fn attached_queues_are_listed_a_page_at_a_time() {
-    let mut rig = Rig::new().await;
+pub async fn attached_queues_are_listed_a_page_at_a_time(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     for number in [3, 1, 20, 2] {
         rig.queue(number, |_| {}).await;
     }
@@ -835,8 +840,8 @@ async fn attached_queues_are_listed_a_page_at_a_time() {
     assert_eq!(rig.broker.list_attached(&missing, "", 2).await, Err(EngineError::Gone));
 }
 
-async fn use_of_a_queue_is_noted_and_looking_at_it_is_not_use() {
-    let mut rig = Rig::new().await;
+pub async fn use_of_a_queue_is_noted_and_looking_at_it_is_not_use(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |_| {}).await;
     let active = async |rig: &Rig| rig.broker.stats(&queue).await.unwrap().last_active_ms - START_MS;
     rig.pass(1000);
@@ -853,8 +858,8 @@ async fn use_of_a_queue_is_noted_and_looking_at_it_is_not_use() {
     assert_eq!(active(&rig).await, 3000);
 }
 
-async fn what_was_acknowledged_does_not_come_back_once_it_is_retained_no_longer() {
-    let mut rig = Rig::new().await;
+pub async fn what_was_acknowledged_does_not_come_back_once_it_is_retained_no_longer(rigs: Rigs) {
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| c.retain_acked = true).await;
     rig.publish(&["a", "b", "c"]).await;
     // More publishes than are looked at in one go.
@@ -876,9 +881,9 @@ async fn what_was_acknowledged_does_not_come_back_once_it_is_retained_no_longer(
     assert_eq!(rig.texts(&queue, 2000).await, ["b", "m500", "m1099"]);
 }
 
-async fn ack_order_tells_which_acks_would_overtake_their_key() {
+pub async fn ack_order_tells_which_acks_would_overtake_their_key(rigs: Rigs) {
     use Outcome::{Done, Invalid, Retry};
-    let mut rig = Rig::new().await;
+    let mut rig = rigs.start().await;
     let queue = rig.queue(1, |c| c.ordered = true).await;
     rig.publish_keyed(&[("a1", "a"), ("a2", "a"), ("b1", "b")]).await;
     rig.publish_keyed(&[("a3", "a"), ("plain", "")]).await;

@@ -1,20 +1,12 @@
 //! The engine through the port, on a clock that is set by hand, checked against what the port promises.
 
 mod clock;
-#[path = "../conformance/deduplication.rs"]
-mod deduplication;
-#[path = "../conformance/deferral.rs"]
-mod deferral;
-#[path = "../conformance/fairness.rs"]
-mod fairness;
 mod format;
 mod full_disk;
 mod keys;
 mod model;
 mod packing;
 mod paging;
-#[path = "../conformance/promises.rs"]
-mod promises;
 mod quiet;
 mod recipients;
 mod restarts;
@@ -30,13 +22,15 @@ use super::{log::LogOptions, *};
 use crate::{
     broker::{
         Effect, Expect, Target,
-        conformance::{self, START_MS, account, change, embedded_tests as conformance_tests, ledger, retry, text},
+        conformance::{self, START_MS, account, change, ledger, retry, text},
     },
     model::EncodedMessage,
 };
 
 /// Of a broker on disk: so small that tests fill several.
 pub const SEGMENT_BYTES: u32 = 256 << 10;
+
+conformance::suites! { #[cfg(test)] deduplication, deferral, fairness, promises }
 
 pub type Rig = conformance::Rig<Embedded>;
 

@@ -22,18 +22,6 @@ mod turns;
 #[allow(dead_code)]
 #[path = "../../../tests/integration/fixture/certificates.rs"]
 mod certificates;
-#[allow(clippy::duplicate_mod)]
-#[path = "../conformance/deduplication.rs"]
-mod deduplication;
-#[allow(clippy::duplicate_mod)]
-#[path = "../conformance/deferral.rs"]
-mod deferral;
-#[allow(clippy::duplicate_mod)]
-#[path = "../conformance/fairness.rs"]
-mod fairness;
-#[allow(clippy::duplicate_mod)]
-#[path = "../conformance/promises.rs"]
-mod promises;
 #[allow(dead_code, clippy::duplicate_mod)]
 #[path = "../redis/tests/proxy.rs"]
 mod proxy;
@@ -48,7 +36,7 @@ use crate::broker::conformance::ports;
 use crate::{
     broker::{
         Appended, Effect, Expect, Target,
-        conformance::{self, START_MS, change, lease_request, postgres_tests as conformance_tests, retry, text},
+        conformance::{self, START_MS, change, lease_request, retry, text},
         deduplication::Keys,
     },
     model::EncodedMessage,
@@ -56,6 +44,8 @@ use crate::{
 
 /// The second login role of a password rotation.
 const CREATE_GREEN: &str = "CREATE ROLE green LOGIN IN ROLE landline; ALTER ROLE green SET role = landline";
+
+conformance::suites! { #[ignore = "needs PostgreSQL; run tests/run"] deduplication, deferral, fairness, promises }
 
 type Rig = conformance::Rig<Postgres>;
 

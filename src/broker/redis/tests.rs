@@ -28,34 +28,20 @@ pub mod server;
 mod trouble;
 mod upgrades;
 
-// Every engine compiles the conformance suite against its own `Rig`.
-#[allow(clippy::duplicate_mod)]
-#[path = "../conformance/deduplication.rs"]
-mod deduplication;
-#[allow(clippy::duplicate_mod)]
-#[path = "../conformance/deferral.rs"]
-mod deferral;
-#[allow(clippy::duplicate_mod)]
-#[path = "../conformance/fairness.rs"]
-mod fairness;
-#[allow(clippy::duplicate_mod)]
-#[path = "../conformance/promises.rs"]
-mod promises;
-
 use std::sync::atomic::AtomicU64;
 
 use super::{keys::CATALOG, slots::slot_of, *};
 use crate::{
     broker::{
         Appended, Backoff, Effect, Expect, QueueConfig, Target, TopicConfig,
-        conformance::{
-            self, START_MS, account, change, expect, lease_request, ledger, redis_tests as conformance_tests, retry, text,
-        },
+        conformance::{self, START_MS, account, change, expect, lease_request, ledger, retry, text},
         deduplication::Keys,
         next_session_id,
     },
     model::EncodedMessage,
 };
+
+conformance::suites! { #[ignore = "needs Redis; run tests/run"] deduplication, deferral, fairness, promises }
 
 pub type Rig = conformance::Rig<Redis>;
 

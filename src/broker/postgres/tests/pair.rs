@@ -1,18 +1,10 @@
 //! Two nodes behind one `Engine`, which take calls in turn. Each call is thus decided on state that was replayed.
 
-#[allow(clippy::duplicate_mod)]
-#[path = "../../conformance/deduplication.rs"]
-mod deduplication;
-#[allow(clippy::duplicate_mod)]
-#[path = "../../conformance/deferral.rs"]
-mod deferral;
-#[allow(clippy::duplicate_mod)]
-#[path = "../../conformance/promises.rs"]
-mod promises;
-
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use super::*;
+
+conformance::suites! { #[ignore = "needs PostgreSQL; run tests/run"] deduplication, deferral, promises }
 
 pub type Rig = conformance::Rig<Pair>;
 

@@ -102,7 +102,8 @@ impl Cluster {
 async fn a_snapshot_misses_nothing_that_is_published_meanwhile() {
     let cluster = Cluster::start(false).await;
     let _older = cluster.older_node().await;
-    promises::snapshots_miss_nothing(&mut Rig::on(&cluster.url(), None).await, &"x".repeat(1 << 20)).await;
+    let mut rig = Rig::on(&cluster.url(), None).await.into_any();
+    conformance::promises::snapshots_miss_nothing(&mut rig, &"x".repeat(1 << 20)).await;
 }
 
 /// Removes all keys of a slot, as if its server had been started again without its data.
