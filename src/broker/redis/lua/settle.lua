@@ -99,7 +99,7 @@ local function is_parked(q, c, chunk, index)
     return k and redis.call('ZSCORE', key_for.line(q.key, k), struct.pack(PLACE, c, index)) ~= false
 end
 
--- Removes a message that is not under the lease of the token that acknowledges it.
+-- Removes a message that is not under the lease of the token that acknowledges it. Returns whether it was still there.
 local function remove_elsewhere(q, c, chunk, index)
     local one = { lo = index, hi = index, count = 1 }
     local retry = live_retry(q, c + index)
@@ -111,13 +111,13 @@ local function remove_elsewhere(q, c, chunk, index)
             keys_settled(q, c, chunk, part)
         end)
         if elsewhere then
-            if retry or not is_parked(q, c, chunk, index) then return end
+            if retry or not is_parked(q, c, chunk, index) then return false end
             leave_line(q, key_of(q, chunk, index), c, index)
         end
     end
     if retry then forget_retry(q, c + index) end
     drop(q, chunk, 1)
-    acknowledge_in_plan(q, c, one)
+    return true
 end
 
 local function is_fresh(q, c, index)
@@ -190,14 +190,15 @@ local function acknowledge_group(q, text)
     -- 'F' spares the node a later check whether the chunk needs compaction.
     if not rest then return chunk.unacked > 0 and 'D' or 'F' end
     if not q.once then
-        local fresh = {}
+        local fresh, removed = {}, {}
         each(rest, function(index)
             if is_fresh(q, c, index) then
                 fresh[index] = true
-            elseif chunk and could_have_leased(q, chunk, number) then
-                remove_elsewhere(q, c, chunk, index)
+            elseif chunk and could_have_leased(q, chunk, number) and remove_elsewhere(q, c, chunk, index) then
+                removed[index] = true
             end
         end)
+        if next(removed) then acknowledge_in_plan(q, c, from_marks(removed, rest.lo, rest.hi)) end
         if next(fresh) then remove_fresh(q, c, chunk, number, from_marks(fresh, rest.lo, rest.hi)) end
         return 'D'
     end
