@@ -91,9 +91,17 @@ functions.landline_remove_from_route = on_key({ 'name', 'queue' }, function(topi
     write_topic(t)
 end)
 
-functions.landline_hold_route = on_key({ 'holder', 'duration_ms' }, function(topic, request)
-    redis.call('HSET', key_for.route_holds(topic), request.holder, '')
-    redis.call('PEXPIRE', key_for.route_holds(topic), request.duration_ms)
+-- Each hold renews the expiry of the hash, so it also removes the holds that failed nodes have left there.
+functions.landline_hold_route = on_key({ 'holder', 'duration_ms:number' }, function(topic, request)
+    local holds = key_for.route_holds(topic)
+    local now = clock((struct.unpack('<i8', request.header)))
+    local deadlines = redis.call('HGETALL', holds)
+    for at = 1, #deadlines, 2 do
+        if tonumber(deadlines[at + 1]) <= now then redis.call('HDEL', holds, deadlines[at]) end
+    end
+
+    redis.call('HSET', holds, request.holder, text_of(now + request.duration_ms))
+    redis.call('PEXPIRE', holds, text_of(request.duration_ms))
 end)
 
 functions.landline_route = on_key({ 'with_subscriptions:boolean' }, function(topic, request)

@@ -43,3 +43,15 @@ async fn a_hold_that_lasts_does_not_stop_a_change_and_ends_with_its_release() {
     released.cancel();
     eventually("the hold is removed", async || !server.command::<bool>(0, &["EXISTS", &holds])).await;
 }
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn a_new_hold_does_not_prolong_an_abandoned_one() {
+    let server = Server::start(&[]);
+    let rig = quiet_rig(&server, None).await;
+    let holds = keys::route_holds(&keys::topic_key(&rig.topic));
+    server.command::<()>(0, &["HSET", &holds, "abandoned", &START_MS.to_string()]);
+
+    rig.broker.hold_route(&rig.topic, CancellationToken::new()).await.unwrap();
+    assert!(!server.command::<bool>(0, &["HEXISTS", &holds, "abandoned"]));
+}
