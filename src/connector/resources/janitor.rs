@@ -29,19 +29,23 @@ const EVERYTHING: &str = "projects/";
 /// Cleans until the resources are dropped.
 #[tracing::instrument(name = "cleanup", skip_all)]
 pub(super) async fn run(resources: Weak<Resources>, leadership: Leadership) {
+    let mut has_skipped_pass = false;
     for round in 0u32.. {
         let pause = if round == 0 { FIRST } else { PERIOD };
         // Nodes that were started together must not all come at the same moment.
         tokio::time::sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
         let Some(resources) = resources.upgrade() else { return };
+        let is_pass_due = round.is_multiple_of(ROUNDS);
         if round > 0 && !leadership.is_leader() {
+            has_skipped_pass |= is_pass_due;
             continue;
         }
 
         report(resources.remove_expired_snapshots().await);
-        if round.is_multiple_of(ROUNDS) {
-            // Each node counts its own passes, so a change of leader can postpone a subscription's search by one turn.
-            report(resources.remove_expired_messages(round / ROUNDS).await);
+        if is_pass_due || has_skipped_pass {
+            // A new leader does not know what the previous one has done, so it searches everything.
+            let pass = if std::mem::take(&mut has_skipped_pass) { 0 } else { round / ROUNDS };
+            report(resources.remove_expired_messages(pass).await);
             report(resources.remove_idle_subscriptions().await);
         }
     }
@@ -191,5 +195,12 @@ mod tests {
         let mut reads: Vec<_> = nodes.iter().map(|(_, calls, _)| calls.records.load(Relaxed)).collect();
         reads.sort_unstable();
         assert_eq!(reads, [2, 2, 4]);
+
+        // A node that becomes a leader makes up for the pass that it skipped.
+        for (node, _, _) in &mut nodes {
+            node.leave().await;
+        }
+        tokio::time::sleep(PERIOD * 2).await;
+        assert!(nodes.iter().all(|(_, calls, _)| calls.records.load(Relaxed) == 4));
     }
 }
