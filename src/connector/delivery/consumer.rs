@@ -81,7 +81,7 @@ pub(crate) struct Consumer {
     pub grace: Arc<Grace>,
     /// The messages of the last lease that were not due.
     pub(super) deferred: usize,
-    /// The last lease returned as many messages as it asked for.
+    /// The last lease asked for several messages and got them all.
     pub(super) was_filled: bool,
     wait: Wait,
     probes: Backoff,
@@ -161,7 +161,7 @@ impl Consumer {
             Err(error) => return Err(error.into()),
         };
 
-        self.was_filled = leased.len() >= messages;
+        self.was_filled = messages > 1 && leased.len() >= messages;
         let was_empty = leased.is_empty();
         let mut missing = memory.as_ref().err().map(|shortfall| shortfall.bytes);
         let mut batch = LeaseBatch::new(&self.channel, self.profile, leased, memory.ok().flatten());

@@ -303,7 +303,8 @@ impl<S: Sink> Driver<S> {
         // Such a subscription could not make up for the wait with a larger lease.
         let is_limited =
             self.window <= STARTS_PER_TURN || self.entry.controls.max_outstanding.is_some() || S::interval(&self.entry).is_some();
-        if !self.has_backlog || is_limited {
+        // A lease includes its transforms, and slow ones would hold the turn.
+        if !self.has_backlog || is_limited || !self.entry.transforms.is_empty() {
             return Some(Turn::default());
         }
 
