@@ -77,13 +77,14 @@ use self::{
     clock::Clock,
     database::{Database, Purpose, closed},
     node::Node,
+    notifications::Subject,
     record_counts::RecordCounts,
     url::Url,
 };
 pub use self::{durability::Durability, url::is_keyword_string};
 use super::{
     Append, AppendOptions, Capabilities, Change, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand, Engine, EngineError,
-    Event, Filter, Guarantee, Kind, LeaseToken, Leased, Listing, Measure, Outcome, Peek, PeekRequest, Peeked, QueueRef,
+    Event, Expect, Filter, Guarantee, Kind, LeaseToken, Leased, Listing, Measure, Outcome, Peek, PeekRequest, Peeked, QueueRef,
     QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, Urgency,
     cutoff::Reach,
     deduplication::Deduplicated,
@@ -159,12 +160,18 @@ impl Postgres {
 
     async fn write_change(&self, change: Change, wakes: bool) -> Result<u64, EngineError> {
         let (kind, name) = (change.kind, change.name.clone());
+        let is_renewal = kind == Kind::System && matches!(change.expect, Expect::Version(_)) && change.body.is_some();
         let version = match catalog::journaled_queue(&change.effect).cloned() {
             Some(queue) => self.node.call(&queue, |reply| Call::Change(change, wakes, reply)).await?,
             // A busy caller must not keep the catalog locked.
             None => self.node.runtime.spawn(catalog::change(self.node.clone(), change)).await.map_err(|_| closed())??,
         };
         self.node.record_changed(kind, name, version);
+
+        // A notification makes every node poll. For heartbeats and reports, the polls would grow with the square of the nodes.
+        if !is_renewal {
+            self.node.notifications.post(Subject::Records, version, None);
+        }
         Ok(version)
     }
 

@@ -17,17 +17,8 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    activation::Activation,
-    cache::Cache,
-    clock::Clock,
-    connection::Connection,
-    database::Database,
-    notifications::{Notifications, Subject},
-    registry::Registry,
-    spill,
-    usage::Usage,
-    worker::TAKEOVER_MS,
-    write_queue::WriteQueue,
+    activation::Activation, cache::Cache, clock::Clock, connection::Connection, database::Database, notifications::Notifications,
+    registry::Registry, spill, usage::Usage, worker::TAKEOVER_MS, write_queue::WriteQueue,
 };
 use crate::{
     broker::{
@@ -136,7 +127,6 @@ impl Node {
     pub fn record_changed(&self, kind: Kind, name: String, version: u64) {
         self.announced.lock().insert(version);
         self.emit(Event::RecordChanged { kind, name });
-        self.notifications.post(Subject::Records, version, None);
     }
 
     pub fn measures(&self) -> Vec<Measure> {

@@ -35,7 +35,7 @@ use super::*;
 use crate::broker::conformance::ports;
 use crate::{
     broker::{
-        Appended, Effect, Expect, Target,
+        Appended, Effect, Target,
         conformance::{self, START_MS, change, lease_request, retry, text},
         deduplication::Keys,
     },

@@ -176,3 +176,28 @@ async fn an_entry_that_the_journal_does_not_have_loses_no_message() {
     assert_eq!(cluster.receive(1).await.1.iter().map(text).collect::<Vec<_>>(), ["skipped", "next"]);
     assert_eq!(rig.broker.node.counters.conflicts.load(Relaxed), 1);
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run tests/run"]
+async fn heartbeats_make_no_other_node_poll() {
+    let cluster = Cluster::start(2, NEVER_MS).await;
+    let write = async |expect, exists| {
+        cluster.nodes[0].0.broker.change(change(Kind::System, "heartbeat", expect, exists, Effect::None)).await.unwrap()
+    };
+    let mut events = cluster.nodes[1].0.broker.events();
+    let mut version = write(Expect::Absent, true).await;
+    while !matches!(soon(events.recv()).await, Ok(Event::RecordChanged { kind: Kind::System, .. })) {}
+
+    // The notification of the new record may still cause one poll.
+    let mut polls = 0;
+    for _ in 0..20 {
+        version = write(Expect::Version(version), true).await;
+        cluster.flush(0).await;
+        polls += usize::from(!events.is_empty());
+        events = events.resubscribe();
+    }
+    assert!(polls <= 1, "{polls} polls");
+
+    write(Expect::Version(version), false).await;
+    soon(events.recv()).await.unwrap();
+}
