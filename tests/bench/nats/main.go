@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"flag"
+	"fmt"
 	"log"
 	"os"
 	"slices"
@@ -14,7 +15,7 @@ import (
 	"github.com/nats-io/nats.go/jetstream"
 )
 
-// The name of the stream, its subject and its consumer.
+// The name of the subject and the consumer.
 const name = "bench"
 
 var (
@@ -58,9 +59,15 @@ func main() {
 	if *connections > 1 {
 		subscriber = connect()
 	}
-	config := jetstream.StreamConfig{Name: name, AllowAtomicPublish: *mode == "atomic", AllowBatchPublish: *mode == "fast"}
+	// A stream with the name of one that was just deleted can start with its messages.
+	config := jetstream.StreamConfig{
+		Name:               fmt.Sprint(name, os.Getpid()),
+		Subjects:           []string{name},
+		AllowAtomicPublish: *mode == "atomic",
+		AllowBatchPublish:  *mode == "fast",
+	}
 	stream := must(js.CreateStream(ctx, config))
-	consumer := must(subscriber.CreateConsumer(ctx, name, jetstream.ConsumerConfig{
+	consumer := must(subscriber.CreateConsumer(ctx, config.Name, jetstream.ConsumerConfig{
 		Durable: name, AckPolicy: jetstream.AckExplicitPolicy, AckWait: 10 * time.Minute, MaxAckPending: outstanding,
 	}))
 
@@ -99,6 +106,6 @@ func main() {
 		slices.Sort(latencies)
 		report["latency_us"] = map[string]int64{"p50": latencies[count/2], "p99": latencies[count*99/100], "max": latencies[count-1]}
 	}
-	check(js.DeleteStream(ctx, name))
+	check(js.DeleteStream(ctx, config.Name))
 	check(json.NewEncoder(os.Stdout).Encode(report))
 }
