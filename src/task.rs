@@ -1,7 +1,7 @@
 //! Spawns tasks.
 //!
 //! The compiler generates about 180 of Tokio's functions for each type of future that is spawned. Boxed futures with the same
-//! output share them, which shortens the build.
+//! output share one copy of them.
 
 use futures::future::BoxFuture;
 use tokio::task::JoinHandle;
