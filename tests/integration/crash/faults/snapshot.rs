@@ -16,8 +16,10 @@ use crate::{
     fixture::{api::unary, redis::Redis},
 };
 
-/// A node needs several calls to copy this many.
-const BACKLOG: usize = 200;
+/// A node copies 500 publishes per call.
+const BACKLOG: usize = 2000;
+/// A node can complete the copy before the signal reaches it.
+const MAX_MISSES: usize = 10;
 const TOPIC_KEYS: &str = "gcp.topic.{scratch/copied}*";
 const POLL: Duration = Duration::from_millis(1);
 /// Longer than a node waits before it takes over another node's change.
@@ -39,15 +41,25 @@ async fn interleave(steps: &Steps, site: &mut Installation) {
 
     let has_topic = |server: &&Redis| server.responds(&["ROLE"], "master") && !server.keys(TOPIC_KEYS).is_empty();
     let server = site.store.redis_servers().iter().find(has_topic).expect("a primary has the topic");
-    let original = AbortOnDropHandle::new(tokio::spawn(unary(first.channel(), create.clone(), None)));
-    while copies(server) < BACKLOG / 2 && !original.is_finished() {
-        sleep(POLL).await;
-    }
-    let frozen = Frozen::new(site.nodes[0].id());
-    let copied = copies(server);
-    if !(1..BACKLOG).contains(&copied) {
-        eprintln!("the node was frozen, but not while it copied the backlog");
-    }
+    let mut misses = 0;
+    let (original, frozen, copied) = loop {
+        let original = AbortOnDropHandle::new(tokio::spawn(unary(first.channel(), create.clone(), None)));
+        while copies(server) == 0 && !original.is_finished() {
+            sleep(POLL).await;
+        }
+
+        let frozen = Frozen::new(site.nodes[0].id());
+        let copied = copies(server);
+        if (1..BACKLOG).contains(&copied) {
+            break (original, frozen, copied);
+        }
+
+        misses += 1;
+        assert!(misses < MAX_MISSES, "cannot freeze the node during the copy: it had copied {copied} of {BACKLOG} publishes");
+        drop(frozen);
+        let _ = original.await.unwrap();
+        steps.call(&first, delete.clone(), Code::NotFound).await;
+    };
 
     let retry = AbortOnDropHandle::new(tokio::spawn(unary(second.channel(), create.clone(), None)));
     let deadline = Instant::now() + TAKEOVER;
