@@ -23,6 +23,7 @@ tests_on! { [redis Redis, postgres Postgres]
 }
 tests_on! { [postgres Postgres]
     a_url_file_that_names_other_data_causes_a_warning
+    credentials_rotate_when_the_chart_sets_the_database_and_the_schema
 }
 
 /// A broker on which one user at a time can log in.
@@ -179,4 +180,21 @@ async fn a_url_file_that_names_other_data_causes_a_warning(backend: Backend) {
         site.reconnects_as("blue", password).await;
         assert!(site.log().contains(warning), "{}", site.log());
     }
+}
+
+async fn credentials_rotate_when_the_chart_sets_the_database_and_the_schema(backend: Backend) {
+    let as_in_the_chart = |url: String, file: String| {
+        let (server, database) = url.rsplit_once('/').unwrap();
+        let secret = format!("{server}/app");
+        std::fs::write(&file, &secret).unwrap();
+
+        let url = format!("{secret}?dbname={database}&schema=pubsub");
+        vec![("CONNECTORS_GCP_BROKER_URL", url), ("LANDLINE_BROKER_URL_FILE", file)]
+    };
+    let site = Installation::start(backend, as_in_the_chart).await;
+
+    let secret = std::fs::read_to_string(&site.url_file).unwrap();
+    std::fs::write(&site.url_file, secret.replace("hunter1", "hunter2")).unwrap();
+    site.reconnects_as("blue", "hunter2").await;
+    assert!(!site.log().contains("requires a restart"), "{}", site.log());
 }
