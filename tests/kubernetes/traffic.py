@@ -5,7 +5,7 @@ import os
 import threading
 import time
 import uuid
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 
 from google.cloud import pubsub_v1
 from release import wait_for
@@ -33,6 +33,7 @@ class Traffic:
         self.failed_acks: list[BaseException] = []
         self.slowest_publish_seconds = 0.0
         self.stopping = threading.Event()
+        self.closed: Future[None] = Future()
 
     def __enter__(self) -> "Traffic":
         subscription = self.topic.replace("/topics/", "/subscriptions/")
@@ -59,6 +60,7 @@ class Traffic:
 
     def close(self) -> None:
         self.stopping.set()
+        self.closed.set_result(None)
         self.stream.cancel()
         self.publisher.transport.close()
 
@@ -66,7 +68,11 @@ class Traffic:
         while not self.stopping.wait(0.1):
             data = uuid.uuid4().bytes
             started = time.monotonic()
-            self.published[self.publisher.publish(self.topic, data).result()] = data
+            message_id = self.publisher.publish(self.topic, data)
+            # The library never completes a publish whose channel is closed between two attempts.
+            wait([message_id, self.closed], return_when=FIRST_COMPLETED)
+
+            self.published[message_id.result(timeout=0)] = data
             self.slowest_publish_seconds = max(self.slowest_publish_seconds, time.monotonic() - started)
 
     def receive(self, message: pubsub_v1.subscriber.message.Message) -> None:
