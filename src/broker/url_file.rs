@@ -9,8 +9,25 @@ use std::{
 
 use crate::text_file;
 
-/// The URL that the node was started with, and its file.
-static FOLLOWED: OnceLock<(String, PathBuf)> = OnceLock::new();
+static FOLLOWED: OnceLock<Followed> = OnceLock::new();
+
+struct Followed {
+    /// The URL that the node was started with.
+    url: String,
+    path: PathBuf,
+    /// Parameters that `url` adds to the URL in the file, as the Helm chart does. They apply to every version of the file.
+    added_query: Option<String>,
+}
+
+impl Followed {
+    fn current(&self) -> Result<String, String> {
+        let text = read(&self.path)?;
+        Ok(match &self.added_query {
+            Some(query) if !without_credentials(&text).contains('?') => format!("{text}?{query}"),
+            _ => text,
+        })
+    }
+}
 
 /// Credentials are not sent to a server that they were not issued for.
 pub(super) const OTHER_SERVER: &str = "the URL names another server, which requires a restart";
@@ -19,8 +36,19 @@ pub(super) const OTHER_SERVER: &str = "the URL names another server, which requi
 pub(crate) fn follow(url: &str, path: &Path) {
     // A pipe can be read only once.
     if path.is_file() {
-        FOLLOWED.get_or_init(|| (url.to_owned(), path.to_owned()));
+        let added_query = read(path).ok().and_then(|text| added_query(url, &text));
+        FOLLOWED.get_or_init(|| Followed { url: url.to_owned(), path: path.to_owned(), added_query });
     }
+}
+
+/// The credentials may differ, because Kubernetes updates a container's variables and its files at different times.
+fn added_query(url: &str, in_file: &str) -> Option<String> {
+    let (base, query) = url.rsplit_once('?')?;
+    (without_credentials(base) == without_credentials(in_file)).then(|| query.to_owned())
+}
+
+fn without_credentials(url: &str) -> &str {
+    url.rsplit_once('@').map_or(url, |(_, address)| address)
 }
 
 /// Returns the URL in a file. Errors do not quote it.
@@ -41,6 +69,6 @@ pub(crate) fn read(path: &Path) -> Result<String, String> {
 
 /// Parses the current version of `url`: the contents of its file, or `url` itself if it has none.
 pub(super) fn parse_current<T>(url: &str, parse: impl FnOnce(&str) -> Result<T, String>) -> Result<T, String> {
-    let Some((_, path)) = FOLLOWED.get().filter(|(followed, _)| followed == url) else { return parse(url) };
-    read(path).and_then(|current| parse(&current)).map_err(|error| format!("BROKER_URL_FILE {}: {error}", path.display()))
+    let Some(file) = FOLLOWED.get().filter(|file| file.url == url) else { return parse(url) };
+    file.current().and_then(|text| parse(&text)).map_err(|error| format!("BROKER_URL_FILE {}: {error}", file.path.display()))
 }

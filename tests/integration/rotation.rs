@@ -23,7 +23,7 @@ tests_on! { [redis Redis, postgres Postgres]
 }
 tests_on! { [postgres Postgres]
     a_url_file_that_names_other_data_causes_a_warning
-    credentials_rotate_when_the_chart_sets_the_database_and_the_schema
+    credentials_rotate_when_the_chart_appends_parameters
 }
 
 /// A broker on which one user at a time can log in.
@@ -182,13 +182,14 @@ async fn a_url_file_that_names_other_data_causes_a_warning(backend: Backend) {
     }
 }
 
-async fn credentials_rotate_when_the_chart_sets_the_database_and_the_schema(backend: Backend) {
+async fn credentials_rotate_when_the_chart_appends_parameters(backend: Backend) {
     let as_in_the_chart = |url: String, file: String| {
         let (server, database) = url.rsplit_once('/').unwrap();
-        let secret = format!("{server}/app");
+        let (host, port) = server.rsplit_once(':').unwrap();
+        let secret = format!("{host}:{}/app", crate::fixture::ports::reserve());
         std::fs::write(&file, &secret).unwrap();
 
-        let url = format!("{secret}?dbname={database}&schema=pubsub");
+        let url = format!("{secret}?port={port}&dbname={database}&schema=pubsub").replace("hunter1", "hunter0");
         vec![("CONNECTORS_GCP_BROKER_URL", url), ("LANDLINE_BROKER_URL_FILE", file)]
     };
     let site = Installation::start(backend, as_in_the_chart).await;

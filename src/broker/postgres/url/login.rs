@@ -17,24 +17,21 @@ impl Login {
         let known_hosts = initial.hosts.clone();
         let last_hosts = Mutex::new(initial.hosts.clone());
         let schema = initial.schema.clone();
+        let names_database = initial.driver.get_dbname().is_some();
         let database = initial.driver.get_dbname().or(initial.driver.get_user()).map(String::from);
 
-        // The file can differ from the URL in use from the start, because the Helm chart appends parameters such as `schema`.
-        let read = |text: &str| parameters(text, &defaults::process_environment);
-        let (original, _) = url_file::parse_current(&url, read).unwrap_or_default();
-
         let parse = move |text: &str| {
-            let (mut given, _) = read(text)?;
+            let (mut given, _) = parameters(text, &defaults::process_environment)?;
             let hosts = hosts(&mut given)?;
             if !hosts.iter().any(|host| known_hosts.contains(host)) {
                 return Err(url_file::OTHER_SERVER.to_owned());
             }
-
-            let has_changed = |name: &str| given.get(name) != original.get(name);
-            if has_changed("dbname") && given.get("dbname").or(given.get("user")) != database.as_ref() {
+            // If neither version names a database, it stays that of the first user.
+            if (names_database || given.contains_key("dbname")) && given.get("dbname").or(given.get("user")) != database.as_ref()
+            {
                 return Err("the URL names another database, which requires a restart".into());
             }
-            if has_changed("schema") && given.get("schema").map_or(DEFAULT_SCHEMA, String::as_str) != schema {
+            if given.get("schema").map_or(DEFAULT_SCHEMA, String::as_str) != schema {
                 return Err("the URL names another schema, which requires a restart".into());
             }
 
