@@ -17,11 +17,13 @@ use crate::{
 };
 
 /// A node copies 500 publishes per call.
-const BACKLOG: usize = 2000;
+const BACKLOG: usize = 3000;
 /// A node can complete the copy before the signal reaches it.
 const MAX_MISSES: usize = 10;
 const TOPIC_KEYS: &str = "gcp.topic.{scratch/copied}*";
 const POLL: Duration = Duration::from_millis(1);
+/// Time for Redis to run what a node sent just before it was frozen.
+const CALL_IN_FLIGHT: Duration = Duration::from_millis(100);
 /// Longer than a node waits before it takes over another node's change.
 const TAKEOVER: Duration = Duration::from_secs(15);
 
@@ -49,15 +51,16 @@ async fn interleave(steps: &Steps, site: &mut Installation) {
         }
 
         let frozen = Frozen::new(site.nodes[0].id());
+        sleep(CALL_IN_FLIGHT).await;
         let copied = copies(server);
         if (1..BACKLOG).contains(&copied) {
             break (original, frozen, copied);
         }
 
-        misses += 1;
-        assert!(misses < MAX_MISSES, "cannot freeze the node during the copy: it had copied {copied} of {BACKLOG} publishes");
         drop(frozen);
-        let _ = original.await.unwrap();
+        let error = original.await.unwrap().err();
+        misses += 1;
+        assert!(misses < MAX_MISSES, "cannot freeze the node during the copy: {copied} of {BACKLOG} copied, error {error:?}");
         steps.call(&first, delete.clone(), Code::NotFound).await;
     };
 
