@@ -217,9 +217,8 @@ pub async fn freeze_reader(run: &mut Run) -> Repair {
             break;
         }
     }
-    if !is_caught {
-        eprintln!("the node was frozen, but not in a read");
-    }
+    assert!(is_caught, "cannot freeze the node during a read");
+
     let deadline = Instant::now() + run.bounds.recovery;
     while is_blocked().await {
         if Instant::now() > deadline {

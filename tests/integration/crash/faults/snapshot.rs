@@ -1,8 +1,8 @@
 //! Two nodes take the same snapshot on Redis, where that takes many calls. The second one dies, and the first one returns late.
 
-use std::time::{Duration, Instant};
+use std::{pin::pin, time::Duration};
 
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Code;
 
@@ -24,8 +24,6 @@ const TOPIC_KEYS: &str = "gcp.topic.{scratch/copied}*";
 const POLL: Duration = Duration::from_millis(1);
 /// Time for Redis to run what a node sent just before it was frozen.
 const CALL_IN_FLIGHT: Duration = Duration::from_millis(100);
-/// Longer than a node waits before it takes over another node's change.
-const TAKEOVER: Duration = Duration::from_secs(15);
 
 pub async fn take_twice(run: &mut Run) -> Repair {
     let steps = Steps::new();
@@ -64,10 +62,12 @@ async fn interleave(steps: &Steps, site: &mut Installation) {
         steps.call(&first, delete.clone(), Code::NotFound).await;
     };
 
-    let retry = AbortOnDropHandle::new(tokio::spawn(unary(second.channel(), create.clone(), None)));
-    let deadline = Instant::now() + TAKEOVER;
-    while copies(server) == copied && !retry.is_finished() && Instant::now() < deadline {
-        sleep(POLL).await;
+    let mut retry = pin!(steps.call(&second, create.clone(), Code::AlreadyExists));
+    while copies(server) == copied {
+        if timeout(POLL, &mut retry).await.is_ok() {
+            assert_ne!(copies(server), copied, "the second node answered without taking over the copy");
+            break;
+        }
     }
     site.nodes[1].kill();
     drop(frozen);

@@ -96,9 +96,8 @@ pub async fn writer(run: &mut Run) -> Repair {
             break;
         }
     }
-    if caught.is_none() {
-        eprintln!("the node vanished, but not in a statement");
-    }
+    assert!(caught.is_some(), "cannot cut off the node in the middle of a statement");
+
     let repair = node(0, run);
     drop((caught, clients));
     shell(host, "ip link set eth0 gso_max_segs 65535");
