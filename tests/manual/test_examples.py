@@ -7,22 +7,16 @@ import os
 import pathlib
 import re
 import signal
-import socket
 import subprocess
 import tempfile
 import threading
 import unittest
 
 from pages import ROOT, code_blocks
-from support import BINARY
+from support import BINARY, free_port
 
 PORTS = ["8085", "8086", "9090", "9091", "6379", "6380"]
 TIMEOUT_SECONDS = 180
-
-
-def free_ports() -> dict[str, str]:
-    with contextlib.ExitStack() as stack:
-        return {port: str(stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]) for port in PORTS}
 
 
 def in_another_terminal(serve: str) -> str:
@@ -40,7 +34,7 @@ class Examples(unittest.TestCase):
 
     def shell(self, *blocks: str) -> str:
         """Runs the blocks in one shell, stops what they started, and returns their output."""
-        ports = free_ports()
+        ports = {port: str(free_port()) for port in PORTS}
         defaults = "export CONNECTORS_GCP_PORT=8085 CONNECTORS_GCP_ADMIN_ADDRESS=127.0.0.1:9090"
         script = re.sub("|".join(PORTS), lambda found: ports[found[0]], "\n".join([defaults, *blocks]))
         log = self.directory / "output"

@@ -10,7 +10,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, Self
 
-from .loopback import fetch, http_status
+from .loopback import fetch, free_port, http_status
 
 ROOT = Path(__file__).resolve().parents[2]
 BINARY = str(Path(os.environ.get("LANDLINE_BINARY") or ROOT / "target/debug/landline").resolve())
@@ -31,7 +31,7 @@ class Node:
         command: Sequence[str | Path] = (BINARY,),
         environment: Mapping[str, str] = os.environ,
     ) -> None:
-        self.settings = {"BIND": "127.0.0.1", "PORT": "0", "ADMIN_ADDRESS": ""}
+        self.settings = {"BIND": "127.0.0.1", "PORT": str(free_port()), "ADMIN_ADDRESS": ""}
         self.settings |= {name.removeprefix(PREFIX): str(value) for name, value in settings.items()}
         self.log = log
         self.command = command
