@@ -7,7 +7,6 @@ The rules are not changed, so the run takes as long as the slowest alert. All in
 
 import contextlib
 import json
-import re
 import subprocess
 import sys
 import tempfile
@@ -20,8 +19,6 @@ from installation import Installation
 from support import ROOT, fetch, free_port, wait_until
 
 RULES = ROOT / "deploy/helm/files/rules.yaml"
-# Its series do not come from a node. tests/deploy/test_monitoring.py covers it.
-WITHOUT_A_NODE = {"BackupJobFailed"}
 INTERVAL_SECONDS = 10
 TIMEOUT_SECONDS = 40 * 60
 
@@ -88,10 +85,6 @@ def run(brokers: list[str], cleanup: contextlib.ExitStack) -> None:
 
 
 def main() -> None:
-    shipped = set(re.findall(r"- alert: Landline(\w+)", RULES.read_text(encoding="utf-8")))
-    tested = WITHOUT_A_NODE.union(*(alerts for incidents in INCIDENTS.values() for alerts in incidents.values()))
-    assert shipped == tested, f"alerts and incidents do not match: {shipped ^ tested}"
-
     with contextlib.ExitStack() as cleanup:
         run(sys.argv[1:] or list(INCIDENTS), cleanup)
 

@@ -6,6 +6,7 @@ scraped that node.
 
 import os
 import subprocess
+import time
 from collections.abc import Callable, Iterator
 
 from installation import Installation
@@ -76,6 +77,24 @@ def consumers(site: Installation) -> Iterator[None]:
         site.call("POST", "subscriptions/nacked:modifyAckDeadline", ackIds=site.pull("nacked"), ackDeadlineSeconds=0)
 
 
+def reminders(site: Installation) -> Iterator[None]:
+    """Schedules one message each for more ordering keys than the smallest node holds. Redis has no such limit."""
+    site.settings["MEMORY_LIMIT_BYTES"] = "128MiB"
+    site.start()
+    site.subscribe("reminders", enableMessageOrdering=True, labels={"landline-deliver-at": "at"})
+
+    tomorrow_ms = int((time.time() + 86_400) * 1000)
+    for batch in range(250):
+        messages = [{"attributes": {"at": str(tomorrow_ms)}, "orderingKey": f"{batch}-{number}"} for number in range(1000)]
+        published = site.call("POST", "topics/orders:publish", messages=messages)
+        assert "error" not in published, published
+        site.pull("reminders")
+
+    while True:
+        yield
+        site.pull("reminders")
+
+
 def full(site: Installation) -> Iterator[None]:
     wrapper = []
     if site.broker == "redis":
@@ -135,7 +154,7 @@ ON_EVERY_BROKER: dict[Incident, set[str]] = {
     neglected: {"CertificateExpiresSoon", "FilesRunOut"},
 }
 INCIDENTS: dict[str, dict[Incident, set[str]]] = {
-    "embedded": {**ON_EVERY_BROKER, bad_disk: {"CorruptData", "SlowSyncs"}},
+    "embedded": {**ON_EVERY_BROKER, bad_disk: {"CorruptData", "SlowSyncs"}, reminders: {"WaitingKeysLimit"}},
     "redis": ON_EVERY_BROKER,
-    "postgres": ON_EVERY_BROKER,
+    "postgres": {**ON_EVERY_BROKER, reminders: {"WaitingKeysLimit"}},
 }

@@ -1,0 +1,18 @@
+"""Every shipped alert has an incident. CI runs this test, but not the incidents."""
+
+import re
+import unittest
+
+from fire import RULES
+from incidents import INCIDENTS
+
+# Its series do not come from a node. tests/deploy/test_monitoring.py covers it.
+WITHOUT_A_NODE = {"BackupJobFailed"}
+
+
+class Incidents(unittest.TestCase):
+    def test_every_alert_has_an_incident(self):
+        shipped = set(re.findall(r"- alert: Landline(\w+)", RULES.read_text(encoding="utf-8")))
+        tested = WITHOUT_A_NODE.union(*(alerts for incidents in INCIDENTS.values() for alerts in incidents.values()))
+
+        self.assertEqual(shipped, tested)
