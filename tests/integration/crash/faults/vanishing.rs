@@ -6,7 +6,7 @@ use std::{
 };
 
 use landline::api::proto::pubsub::{Subscription, Topic};
-use tokio::{task::JoinSet, time::sleep};
+use tokio::{sync::Notify, task::JoinSet, time::sleep};
 use tonic::Code;
 
 use super::{inject::Repair, partitions::replace_primary};
@@ -25,6 +25,7 @@ use crate::{
         api::{acknowledge, publish_request, pull},
         message,
         message::Build,
+        wait::within,
     },
 };
 
@@ -85,12 +86,18 @@ pub async fn writer(run: &mut Run) -> Repair {
 
     // A virtual interface otherwise passes up to 64 KiB as one packet.
     shell(host, "ip link set eth0 gso_max_segs 1");
-    let clients = share_subscription(run).await;
+    let (clients, delivered) = share_subscription(run).await;
+    let recovery = run.bounds.recovery;
+    let next_delivery = || within(recovery, "a delivery from the first node", delivered.notified());
     let mut caught = None;
     for _ in 0..CATCH_ATTEMPTS {
+        // The node must first recover from a missed attempt, or its retransmissions would trigger the next filter.
+        next_delivery().await;
         sleep(POLL).await;
+        next_delivery().await;
+
         let filter = Filter::after_full_packet(host, database);
-        sleep(POLL * 2).await;
+        sleep(POLL).await;
         if count_sessions(is_stuck).await > 0 {
             caught = Some(filter);
             break;
@@ -114,8 +121,8 @@ pub async fn writer(run: &mut Run) -> Repair {
     repair
 }
 
-/// Both nodes deliver large batches of one subscription, so each has to take its lock.
-async fn share_subscription(run: &Run) -> JoinSet<()> {
+/// Both nodes deliver large batches of one subscription, so each has to take its lock. Signals the first node's deliveries.
+async fn share_subscription(run: &Run) -> (JoinSet<()>, Arc<Notify>) {
     let publisher = Arc::new(run.site.node_client("scratch", 1).await);
     let topic = publisher.topic("shared");
     let name = publisher.subscription("shared");
@@ -125,11 +132,13 @@ async fn share_subscription(run: &Run) -> JoinSet<()> {
     until_done(&publisher, subscription, Code::AlreadyExists).await;
 
     let mut clients = JoinSet::new();
+    let delivered = Arc::new(Notify::new());
     for node in 0..run.site.nodes.len() {
         let api = run.site.node_client("scratch", node).await;
         let publisher = publisher.clone();
         let topic = topic.clone();
         let name = name.clone();
+        let delivered = delivered.clone();
         clients.spawn(async move {
             loop {
                 let messages = (0..KEYS).map(|_| message("shared").key(&rand::random::<u64>().to_string()));
@@ -137,10 +146,13 @@ async fn share_subscription(run: &Run) -> JoinSet<()> {
                 if let Ok(response) = api.call(pull(&name, KEYS as i32)).await {
                     let received: Vec<_> = response.received_messages.into_iter().map(Received::decode).collect();
                     let _ = api.call(acknowledge(&name, &received)).await;
+                    if node == 0 && !received.is_empty() {
+                        delivered.notify_waiters();
+                    }
                 }
                 sleep(POLL / 5).await;
             }
         });
     }
-    clients
+    (clients, delivered)
 }
