@@ -193,21 +193,33 @@ pub async fn lock_row(run: &mut Run) -> Repair {
 /// node from reusing space.
 pub async fn freeze_reader(run: &mut Run) -> Repair {
     let (topic, subscription) = create_pair(&run.workload.scratch, "reader").await;
-    // Through the other node, so that the first one does not have the message in its cache.
-    let publish = publish_request(&topic, [message(rand::random_iter().take(LARGE_MESSAGE_BYTES).collect::<Vec<u8>>())]);
-    while unary(channel(run.site.machines[1].link.address), publish.clone(), None).await.is_err() {
-        sleep(Duration::from_millis(200)).await;
-    }
     let session = run.site.store.postgres().connect("postgres").await;
     let query = "SELECT FROM pg_stat_activity WHERE usename = 'landline' AND wait_event = 'ClientWrite'";
     let is_blocked = async || !session.query(query, &[]).await.unwrap().is_empty();
 
     let node = &run.site.nodes[0];
-    let mut frozen = Frozen::new(node.id());
-    let mut reader = JoinSet::new();
-    reader.spawn(unary(channel(run.site.machines[0].link.address), pull(&subscription, 1), None));
+    let machines = &run.site.machines;
+    let publish = publish_request(&topic, [message(rand::random_iter().take(LARGE_MESSAGE_BYTES).collect::<Vec<u8>>())]);
+    let start_read = async || {
+        // Through the other node, so that the first one does not have the message in its cache.
+        while unary(channel(machines[1].link.address), publish.clone(), None).await.is_err() {
+            sleep(Duration::from_millis(200)).await;
+        }
+
+        let frozen = Frozen::new(node.id());
+        let mut reader = JoinSet::new();
+        reader.spawn(unary(channel(machines[0].link.address), pull(&subscription, 1), None));
+        (frozen, reader)
+    };
+
+    let (mut frozen, mut reader) = start_read().await;
     let mut is_caught = false;
     for _ in 0..FREEZE_ATTEMPTS {
+        if reader.try_join_next().is_some() {
+            drop(frozen);
+            (frozen, reader) = start_read().await;
+        }
+
         drop(frozen);
         std::thread::sleep(Duration::from_micros(500));
         frozen = Frozen::new(node.id());
