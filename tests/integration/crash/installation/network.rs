@@ -110,10 +110,11 @@ impl Filter {
         Self::install(to, "", &format!("ip saddr {{ {} }} {action}", sources.join(", ")))
     }
 
-    /// Passes packets up to and including the first one of full size, which is normally the start of a longer message.
+    /// Passes each connection's packets up to and including its first of full size, which normally starts a longer message.
     pub fn after_full_packet(from: Host, to: Host) -> Self {
-        let rules = format!("ip saddr @silent drop; ip saddr {} ip length 1500 add @silent {{ ip saddr }}", from.ip);
-        Self::install(to, "set silent { type ipv4_addr; flags dynamic; };", &rules)
+        let source = format!("ip saddr {}", from.ip);
+        let rules = format!("{source} tcp sport @silent drop; {source} ip length 1500 add @silent {{ tcp sport }}");
+        Self::install(to, "set silent { type inet_service; flags dynamic; };", &rules)
     }
 
     fn install(host: Host, sets: &str, rules: &str) -> Self {
