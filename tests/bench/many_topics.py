@@ -60,7 +60,6 @@ def measure(system: System, load: Load, seconds: int, rounds: int) -> Result:
     return medians | {"missing": sum(result["missing"] for result in results)}
 
 
-@functools.cache
 def highest_rate(system: System, load: Load, seconds: int) -> tuple[int, str]:
     """Doubles the rate until a round fails, and then bisects to within 20%. Also describes the lowest rate that failed."""
     passed, failed, rate, limit = 0, 0, load.rate, ""
@@ -178,9 +177,6 @@ def update_docs(scenarios: list[str], seconds: int, rounds: int) -> None:
         if scenario in scenarios:
             table = many_topics_tables.base({broker: result(broker, scenario) for broker in DEFAULT_SYSTEMS[scenario]})
             sections[section] = conditions.captioned(table, rounds, f"{seconds} s")
-    if "max-rate" in scenarios:
-        rates = {broker: highest_rate(System(broker), BASE, seconds)[0] for broker in LOCAL}
-        sections["highest-rate"] = conditions.captioned(many_topics_tables.highest_rates(rates, P99_LIMIT_MS), 1, f"{seconds} s")
     if {"idle", *many_topics_tables.VARIANTS} <= set(scenarios):
         sections["many-topics-options"] = conditions.captioned(many_topics_tables.variants(result), rounds, f"{seconds} s")
     readme.update_pages(sections)

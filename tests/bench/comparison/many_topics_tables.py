@@ -51,14 +51,6 @@ def base(results: dict[str, Result]) -> str:
     return table(head, map(row, results))
 
 
-def highest_rates(rates: dict[str, int], p99_limit_ms: int) -> str:
-    row = [
-        f"Most publishes per second with p99 under {p99_limit_ms} ms",
-        *(f"{float(f'{rate:.2g}'):,.0f}" for rate in rates.values()),
-    ]
-    return table(["To within 20%", *(TITLES[name] for name in rates)], [row])
-
-
 def variants(result: Callable[[str, str], Result]) -> str:
     """`result` takes a system and a scenario."""
 
