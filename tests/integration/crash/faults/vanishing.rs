@@ -22,7 +22,7 @@ use crate::{
     },
     fixture::{
         Received,
-        api::{acknowledge, publish_request, pull},
+        api::{acknowledge, publish_request, pull, unary},
         message,
         message::Build,
         wait::within,
@@ -31,7 +31,9 @@ use crate::{
 
 /// The leases of this many ordering keys do not fit in one packet.
 const KEYS: usize = 200;
-const CATCH_ATTEMPTS: usize = 40;
+/// Neither does a topic with this many labels.
+const LABELS: usize = 60;
+const CATCH_ATTEMPTS: usize = 10;
 const POLL: Duration = Duration::from_millis(500);
 
 pub fn node(number: usize, run: &mut Run) -> Repair {
@@ -86,17 +88,25 @@ pub async fn writer(run: &mut Run) -> Repair {
 
     // A virtual interface otherwise passes up to 64 KiB as one packet.
     shell(host, "ip link set eth0 gso_max_segs 1");
-    let (clients, delivered) = share_subscription(run).await;
+    let api = run.site.node_client("scratch", 0).await;
+    let (mut clients, delivered) = share_subscription(run).await;
     let recovery = run.bounds.recovery;
     let next_delivery = || within(recovery, "a delivery from the first node", delivered.notified());
     let mut caught = None;
-    for _ in 0..CATCH_ATTEMPTS {
+    for attempt in 0..CATCH_ATTEMPTS {
         // The node must first recover from a missed attempt, or its retransmissions would trigger the next filter.
         next_delivery().await;
         sleep(POLL).await;
         next_delivery().await;
 
+        // A lease is written by a prepared statement, and a session that has received a part of one is still idle. A new
+        // topic's statement is parsed first, which makes its session active.
+        let labels = (0..LABELS).map(|number| (format!("label-{number}"), rand::random::<u128>().to_string())).collect();
+        let topic = Topic { name: api.topic(&format!("large-{attempt}")), labels, ..Default::default() };
         let filter = Filter::after_full_packet(host, database);
+        let create = unary(api.channel(), topic, None);
+        clients.spawn(async { drop(create.await) });
+
         sleep(POLL).await;
         if count_sessions(is_stuck).await > 0 {
             caught = Some(filter);
