@@ -7,6 +7,7 @@ pub(crate) mod channel;
 pub(crate) mod consumer;
 pub mod dead_letter;
 mod decided;
+mod outage;
 mod pace;
 pub(crate) mod profile;
 pub mod pull;
@@ -30,6 +31,7 @@ use self::{
     ack_id::AckIds,
     channel::Channels,
     dead_letter::{DeadLetterCounts, Forwarder},
+    outage::OutageDetector,
 };
 use super::{
     Options, observer::Observer, publish::Publisher, resources::Resources, supervisor::Supervisor, transforms::Transforms,
@@ -49,6 +51,7 @@ pub(crate) struct Delivery {
     channels: Mutex<Channels>,
     starts: sink::Starts,
     rotation: sink::Rotation,
+    outages: OutageDetector,
     /// Cancelled when the node stops: streams end and long polls return.
     pub(super) draining: CancellationToken,
     /// Everything that must finish before the broker may be closed.
@@ -76,6 +79,7 @@ impl Delivery {
             channels: Mutex::default(),
             starts: sink::Starts::default(),
             rotation: sink::Rotation::default(),
+            outages: OutageDetector::default(),
             draining: supervisor.draining.clone(),
             tasks: supervisor.tasks.clone(),
             dead_letters: DeadLetterCounts::default(),
@@ -83,9 +87,17 @@ impl Delivery {
         }
     }
 
-    /// Starts forwarding dead letters.
+    /// Starts forwarding dead letters and checking the broker for waiting streams.
     pub(super) fn start(self: &Arc<Self>, supervisor: &Supervisor) {
         supervisor.spawn_role(self, Forwarder);
+
+        let shared = (self.outages.clone(), self.broker.clone(), self.draining.clone());
+        supervisor.spawn_service("outage_detector", move || {
+            let (outages, broker, draining) = shared.clone();
+            async move {
+                draining.run_until_cancelled(outages.run(broker.as_ref())).await;
+            }
+        });
     }
 
     /// Signals each move of the emulator's clock, for delays that are measured outside the broker.

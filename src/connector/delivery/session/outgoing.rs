@@ -20,6 +20,7 @@ use crate::{
             batch::LeaseBatch,
             channel::Channel,
             consumer::{Consumer, Found, Wanted},
+            outage::OutageWatch,
             profile::Profile,
         },
         meters::{StreamGauge, StreamState},
@@ -47,6 +48,7 @@ pub(super) struct Outgoing {
     gauge: StreamGauge,
     _registration: Registration,
     sharing: Sharing,
+    outage: OutageWatch,
     /// When to lease again even if nothing wakes the stream.
     lease_at: Option<Instant>,
     gone: u32,
@@ -71,6 +73,7 @@ impl Outgoing {
         consumer.mode = LeaseMode::Prefetching;
         let registration = channel.activity.connect(Some((client, consumer.session().clone(), limits)), delivery.broker.now_ms());
         let gauge = StreamGauge::open(channel.meter.clone());
+        let outage = delivery.outages.subscribe();
         Self {
             delivery,
             channel,
@@ -80,6 +83,7 @@ impl Outgoing {
             gauge,
             _registration: registration,
             sharing: Sharing::default(),
+            outage,
             lease_at: None,
             gone: 0,
             ended: false,
@@ -128,6 +132,7 @@ impl Outgoing {
                 () = self.consumer.ready(), if may_lease => {}
                 () = session.woken(), if !may_lease => {}
                 () = self.shared.changed.notified() => {}
+                error = self.outage.detected() => return self.end(Err(error)),
             }
         }
     }
@@ -199,6 +204,7 @@ impl Outgoing {
         let (leased, permit) = batch.send();
         self.consumer.grace.record_delivery(&leased);
         self.sharing.record(leased.len());
+        self.outage.record_delivery();
         let expires = Some(Instant::now() + Duration::from_millis(left_ms));
         self.shared.hand(Unsent { handed: Some(batch), carried, expires, was_seen: false });
         let messages: Vec<_> = leased.into_iter().map(|l| self.channel.deliver(l)).collect();
