@@ -219,7 +219,10 @@ impl Quorum {
 
     /// Returns true if replicas are missing or unknown, so that the caller should [`record`](Self::record) a poll.
     pub fn observe(&mut self, seen: &Replication, now: Instant) -> bool {
-        let (online, before) = (seen.by_id(), self.established());
+        let online = seen.by_id();
+        let was_replaced = self.follow_replaced_connections(&online);
+
+        let before = self.established();
         for id in online.keys().filter(|id| !self.excluded.contains(&id.0)) {
             self.members.entry(id.clone()).or_default();
         }
@@ -255,7 +258,31 @@ impl Quorum {
         self.floor = self.floor.map(|floor| (floor + joined).max(established));
         let short = self.floor.is_none_or(|floor| self.awaited() < floor);
         self.short_since = short.then(|| self.short_since.unwrap_or(now));
-        short || self.is_cut_off() || self.awaited_standbys().any(|member| member.is_late)
+        short || was_replaced || self.is_cut_off() || self.awaited_standbys().any(|member| member.is_late)
+    }
+
+    /// A replica whose machine has rebooted is listed twice until the primary closes the dead connection. The new connection then
+    /// moves up in the list, which must not count as one replica recovering and another disconnecting.
+    ///
+    /// Returns whether that has happened. Behind NAT it can be two replicas after all, so the primary must be confirmed.
+    fn follow_replaced_connections(&mut self, online: &BTreeMap<MemberId, &Replica>) -> bool {
+        let mut was_replaced = false;
+        for (id, replica) in online {
+            let late = self.members.get(id).filter(|member| member.is_late);
+            if late.and_then(|member| member.behind).is_none_or(|(goal, _)| replica.offset < goal) {
+                continue;
+            }
+
+            let next = (id.0.clone(), id.1 + 1);
+            let has_moved_up = !online.contains_key(&next) && self.members.get(&next).is_some_and(|member| member.online);
+            if has_moved_up && let Some(member) = self.members.remove(&next) {
+                // The dead connection keeps the rest of its grace period.
+                let dead = self.members.insert(id.clone(), member);
+                self.members.extend(dead.map(|dead| (next, Member { online: false, ..dead })));
+                was_replaced = true;
+            }
+        }
+        was_replaced
     }
 
     /// Stops waiting for replicas that cannot be promoted.
@@ -388,6 +415,23 @@ mod tests {
                 quorum.update(&candidates, now);
             }
             assert_eq!(quorum.required(), required, "{missing}");
+        }
+    }
+
+    #[test]
+    fn of_two_connections_from_one_address_only_the_live_one_is_missed() {
+        for (returns_at, remaining, reached) in [(13, "+", 1), (13, "z", 0), (7, "+", 1)] {
+            let (mut quorum, start) = (Quorum::default(), Instant::now());
+            let mut latest = Replication::default();
+            for (second, states) in [(0, "+"), (1, "z"), (returns_at, "z+"), (returns_at + 1, remaining), (15, remaining)] {
+                let now = start + Duration::from_secs(second);
+                latest = seen(100 + second, states);
+                latest.replicas.iter_mut().for_each(|replica| replica.address = "::1:1".into());
+                if quorum.observe(&latest, now) {
+                    quorum.update(&Candidates { promotable: 1, ..Candidates::default() }, now);
+                }
+            }
+            assert_eq!((quorum.required(), quorum.reached(&latest, latest.offset)), (1, reached), "{returns_at} {remaining}");
         }
     }
 
