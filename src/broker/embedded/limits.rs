@@ -72,9 +72,13 @@ impl Limits {
 
     /// The same for the compact form of its deferred keys: seven eighths of what the other queues leave.
     fn sleeping_limit(&self, own: u64) -> u64 {
-        let budget = self.total() / BACKLOG_SHARE;
+        let budget = self.backlog_budget();
         let shared = budget.saturating_sub(self.backlog).min(self.checkpoint_sleeping.unwrap_or(u64::MAX));
         (shared.saturating_sub(self.sleeping.saturating_sub(own)) / 8 * 7).max(budget / GUARANTEED_SHARE)
+    }
+
+    pub fn backlog_budget(&self) -> u64 {
+        self.total() / BACKLOG_SHARE
     }
 
     /// How many keys all topics together may keep.
@@ -90,7 +94,7 @@ impl Limits {
     }
 
     pub fn admit_publish(&self) -> Result<(), EngineError> {
-        let (used, limit) = (self.backlog, self.total() / BACKLOG_SHARE);
+        let (used, limit) = (self.backlog, self.backlog_budget());
         if used > limit {
             return Err(EngineError::Full(format!(
                 "the backlog's index uses {used} bytes, and the memory limit allows it {limit}"

@@ -57,6 +57,7 @@ pub(super) async fn step(shared: &Shared) -> Result<bool, EngineError> {
 pub(super) async fn checkpoint(shared: &Shared) -> Result<(), EngineError> {
     let mut maintenance = shared.maintenance.lock().await;
     survey(shared).await;
+    maintenance.measure_backlog(shared);
     let result = maintenance.checkpoint(shared).await;
     maintenance.reserve_space(shared);
     result
@@ -98,7 +99,6 @@ pub(super) async fn survey(shared: &Shared) -> LiveBytes {
     }
     let mut state = shared.state.lock();
     state.pack_throttled();
-    state.limits.backlog = state.backlog_memory_bytes();
     state.live_bytes()
 }
 
@@ -146,6 +146,7 @@ impl Maintenance {
         // Read before the survey, so that no message arrives in these bytes after it.
         let (current, mut sizes) = (log.current_segment(), log.segment_sizes());
         let live = survey(shared).await;
+        let must_write_pages = self.measure_backlog(shared);
         let size = sizes.values().sum();
         let current_size = if self.headroom.is_some() { sizes.split_off(&current).remove(&current) } else { None };
         let freeable = sizes.keys().any(|segment| !live.contains_key(segment));
@@ -168,10 +169,31 @@ impl Maintenance {
             self.steps_until_survey = if compacted == Ok(true) { 1 } else { SURVEY_STEPS };
             self.live = live;
         }
-        if overdue || freeable || compacted == Ok(true) || shared.state.lock().keys.is_checkpoint_obsolete() {
+        if overdue || must_write_pages || freeable || compacted == Ok(true) || shared.state.lock().keys.is_checkpoint_obsolete() {
             self.checkpoint(shared).await?;
         }
         compacted
+    }
+
+    /// Updates the backlog's memory use. Returns true if it fits its budget only once a checkpoint has written out index pages.
+    /// Those pages are then not counted, so that publishes continue meanwhile.
+    fn measure_backlog(&self, shared: &Shared) -> bool {
+        let can_write = self.headroom.is_some() && !shared.log.short_of_space();
+        let mut state = shared.state.lock();
+        let budget = state.limits.backlog_budget();
+        state.limits.backlog = state.backlog_memory_bytes();
+        if state.limits.backlog <= budget || !can_write {
+            return false;
+        }
+
+        let unwritten: u64 = state.index.unwritten().iter().map(|(_, page)| page.len() as u64).sum();
+        let remaining = state.limits.backlog - unwritten;
+        if remaining > budget {
+            return false;
+        }
+
+        state.limits.backlog = remaining;
+        true
     }
 
     async fn checkpoint(&mut self, shared: &Shared) -> Result<(), EngineError> {

@@ -222,6 +222,35 @@ async fn publishes_are_rejected_while_the_index_is_at_the_memory_limit() {
 }
 
 #[tokio::test]
+async fn index_pages_that_exceed_the_memory_limit_are_written_out() {
+    let directory = tempfile::tempdir().unwrap();
+    let (rig, queue) = with_backlog(directory.path(), 0, 100).await;
+    let shared = &rig.broker.shared;
+    let has_unwritten = || !shared.state.lock().index.unwritten().is_empty();
+    {
+        let _paused = shared.maintenance.lock().await;
+        for n in 0..10 {
+            rig.publish_numbers(n * 1000..(n + 1) * 1000, 100, &queue, 1).await;
+        }
+
+        let mut state = shared.state.lock();
+        state.shrink_caches();
+        state.limits.memory = 3 * state.backlog_memory_bytes();
+        assert!(state.backlog_memory_bytes() > state.limits.backlog_budget());
+    }
+
+    // After a minute, the maintenance thread would write a checkpoint anyway.
+    let started = std::time::Instant::now();
+    while has_unwritten() {
+        assert!(started.elapsed().as_secs() < 50, "the index pages stay in memory");
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    }
+
+    let _finished = shared.maintenance.lock().await;
+    rig.publish(&["1"]).await;
+}
+
+#[tokio::test]
 async fn messages_that_no_filter_passes_are_not_stored() {
     let mut rig = Rig::new().await;
     let (one, two) = (rig.queue(1, |_| {}).await, rig.queue(2, |c| c.ordered = true).await);
