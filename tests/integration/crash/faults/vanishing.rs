@@ -85,6 +85,8 @@ pub async fn writer(run: &mut Run) -> Repair {
     };
     let is_stuck = "state = 'active' AND wait_event = 'ClientRead' AND now() - state_change > '0.1 s' \
                     AND pid IN (SELECT pid FROM pg_locks WHERE locktype = 'advisory')";
+    // The lock that marks every transaction is shared. That of a subscription is exclusive.
+    let holds_lock = "pid IN (SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock' AND granted)";
 
     // A virtual interface otherwise passes up to 64 KiB as one packet.
     shell(host, "ip link set eth0 gso_max_segs 1");
@@ -108,7 +110,7 @@ pub async fn writer(run: &mut Run) -> Repair {
         clients.spawn(async { drop(create.await) });
 
         sleep(POLL).await;
-        if count_sessions(is_stuck).await > 0 {
+        if count_sessions(is_stuck).await > 0 && count_sessions(holds_lock).await > 0 {
             caught = Some(filter);
             break;
         }
