@@ -80,6 +80,16 @@ impl Layout {
         }
         settings
     }
+
+    /// How long a stream can stay on one node while its client's other requests go to a node that rejects its ack IDs. A library
+    /// discards the exactly-once messages that it receives meanwhile. This is a stream's lifetime, with its jitter.
+    pub fn misrouted_for(&self) -> Duration {
+        match self.balancer {
+            BalancerKind::Traefik if self.node_scope => Duration::from_secs(66),
+            BalancerKind::Nginx if self.node_scope => Duration::from_secs(22),
+            _ => Duration::ZERO,
+        }
+    }
 }
 
 /// Where a node runs, and how to reach it without the load balancer.
@@ -91,15 +101,18 @@ pub struct Machine {
 
 impl Machine {
     pub fn is_ready(&self) -> bool {
-        let status_line = || -> io::Result<[u8; 12]> {
-            let mut socket = TcpStream::connect_timeout(&self.admin, READINESS_TIMEOUT)?;
-            socket.set_read_timeout(Some(READINESS_TIMEOUT))?;
-            socket.write_all(b"GET /readyz HTTP/1.1\r\nhost: localhost\r\n\r\n")?;
-            let mut line = [0; 12];
-            socket.read_exact(&mut line)?;
-            Ok(line)
-        };
-        status_line().is_ok_and(|line| line.ends_with(b" 200"))
+        self.admin_page("/readyz", READINESS_TIMEOUT).is_ok_and(|response| response.starts_with("HTTP/1.1 200"))
+    }
+
+    /// The whole response, with its status line and headers.
+    pub fn admin_page(&self, path: &str, timeout: Duration) -> io::Result<String> {
+        let mut socket = TcpStream::connect_timeout(&self.admin, timeout)?;
+        socket.set_read_timeout(Some(timeout))?;
+        socket.write_all(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").as_bytes())?;
+
+        let mut response = String::new();
+        socket.read_to_string(&mut response)?;
+        Ok(response)
     }
 }
 

@@ -151,7 +151,7 @@ pub struct Target {
     graveyard: String,
     rules: Vec<Rules>,
     /// Full names, in the order of `rules`.
-    subscriptions: Vec<String>,
+    pub subscriptions: Vec<String>,
     publishers: u64,
     payload_bytes: usize,
 }

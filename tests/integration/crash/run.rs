@@ -203,16 +203,29 @@ impl Run {
 
     /// Waits for the remaining messages, and reports those that do not arrive.
     pub async fn drain(&mut self) -> Vec<Breach> {
-        let patience = self.bounds.recovery + if self.workload.libraries.is_empty() { Duration::ZERO } else { LIBRARY_LEASE };
+        let library_delay = self.site.layout.misrouted_for() + LIBRARY_LEASE;
+        let patience = self.bounds.recovery + if self.workload.libraries.is_empty() { Duration::ZERO } else { library_delay };
         self.workload.paused.audit.set_paused(false);
         within(HANG, "the end of the pause", self.workload.resume()).await;
         let lanes: Vec<_> = self.workload.all_lanes().collect();
         join_all(lanes.iter().map(|lane| lane.target.drain_within(&lane.api, &lane.audit, patience))).await;
+        for lane in &lanes {
+            let incomplete = lane.target.subscriptions.iter().enumerate().filter(|(number, _)| !lane.audit.complete(*number));
+            incomplete.for_each(|(_, subscription)| self.print_diagnosis(subscription));
+        }
+
         self.breaches.extend(lanes.iter().flat_map(|lane| lane.audit.losses()));
         let totals = progress(lanes.iter().map(|lane| &*lane.audit));
         let breaches = self.take_breaches();
         eprintln!("{} rounds: {totals}{}", self.rounds, describe(&breaches));
         breaches
+    }
+
+    /// The backlog and the leases tell a lost message from a late one.
+    fn print_diagnosis(&self, subscription: &str) {
+        let name = subscription.trim_start_matches("projects/").replace("/subscriptions/", "/");
+        let diagnosis = self.site.machines[0].admin_page(&format!("/api/v1/subscriptions/{name}/diagnosis"), self.bounds.stall);
+        eprintln!("{subscription}: {}", diagnosis.unwrap_or_else(|error| error.to_string()));
     }
 
     /// Fails unless the topic with duplicate detection has delivered each of its keys once.
