@@ -7,8 +7,18 @@ global:
   sendAnonymousUsage: false
 
 entryPoints:
-  pubsub:
+  # Traefik listens before it has loaded its routes, and returns HTTP 404 meanwhile. gRPC clients see UNIMPLEMENTED, on which
+  # subscribers stop permanently. This timeout closes those connections instead. Once the TCP router below is loaded, it passes
+  # connections to the pubsub entry point without the timeout. Attach no other router here; TLS belongs on pubsub.
+  clients:
     address: ":8085"
+    transport:
+      respondingTimeouts:
+        readTimeout: 1ns
+  pubsub:
+    address: 127.0.0.1:8084
+    proxyProtocol:
+      trustedIPs: [127.0.0.1]
     http2:
       maxConcurrentStreams: 1000
     transport:
@@ -20,6 +30,25 @@ entryPoints:
 providers:
   file:
     filename: /etc/traefik/traefik.yaml
+
+tcp:
+  routers:
+    clients:
+      entryPoints: [clients]
+      rule: HostSNI(`*`)
+      service: pubsub
+
+  services:
+    pubsub:
+      loadBalancer:
+        serversTransport: client-address
+        servers:
+          - address: 127.0.0.1:8084
+
+  serversTransports:
+    client-address:
+      proxyProtocol:
+        version: 2
 
 http:
   routers:

@@ -17,9 +17,12 @@ class Process:
     """A program that ends with the test."""
 
     def __init__(self, arguments: list[str], log: pathlib.Path):
-        self.log = log
-        with open(log, "a", encoding="utf-8") as file:
-            self.process = subprocess.Popen(arguments, stdout=file, stderr=file)
+        self.arguments, self.log = arguments, log
+        self.launch()
+
+    def launch(self) -> None:
+        with open(self.log, "a", encoding="utf-8") as file:
+            self.process = subprocess.Popen(self.arguments, stdout=file, stderr=file)
 
     def wait_until_ready(self) -> None:
         """For balancers: until an answer comes through."""
@@ -121,6 +124,7 @@ class Traefik(Process):
         text = (RECIPES / "traefik.yaml").read_text(encoding="utf-8")
         changes = {
             '":8085"': self.address,
+            "127.0.0.1:8084": f"127.0.0.1:{free_port()}",
             "/etc/traefik/traefik.yaml": str(config),
             "node-a:8085": nodes[0].address,
             "node-b:8085": nodes[1].address,

@@ -1,12 +1,14 @@
 """Balancers pin a client to a node, so that the `node` scope of exactly-once delivery works behind them."""
 
 import base64
+import http.client
 import json
 import queue
 import time
 import urllib.parse
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import grpc
 import pytest
@@ -165,6 +167,41 @@ def test_the_official_client_gets_every_ack_confirmed(cluster, inbox):
         result.result(timeout=30)
     assert len(results) == 200
     assert_one_node_served(cluster)
+
+
+def test_clients_at_different_addresses_use_both_nodes(cluster):
+    clients = Clients(cluster.balancer.address)
+    [(topic, name)] = pairs(clients, 1)
+
+    for number in range(1, 31):
+        clients.publisher.publish(topic, b"m").result(timeout=30)
+        source = (f"127.{number}.0.1", 0)
+        with closing(http.client.HTTPConnection(cluster.balancer.rest, timeout=30, source_address=source)) as connection:
+            connection.request("POST", f"/v1/{name}:pull", '{"maxMessages": 1}', {"Content-Type": "application/json"})
+            assert len(json.load(connection.getresponse())["receivedMessages"]) == 1
+
+    assert all(node.sent_messages() > 0 for node in cluster.nodes)
+    clients.subscriber.close()
+
+
+def test_a_starting_balancer_returns_only_unavailable(cluster):
+    """Subscribers stop permanently on UNIMPLEMENTED, which is how gRPC reports HTTP 404."""
+    cluster.balancer.close()
+    cluster.balancer.launch()
+
+    errors = set()
+    deadline = time.monotonic() + 60
+    while True:
+        assert time.monotonic() < deadline, errors
+        # A shared connection would back off, and miss the first moments.
+        with grpc.insecure_channel(cluster.balancer.address, [("grpc.use_local_subchannel_pool", 1)]) as channel:
+            try:
+                channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=30)
+                break
+            except grpc.RpcError as error:
+                errors.add(error.code().name)
+
+    assert errors <= {"UNAVAILABLE"}
 
 
 @pytest.mark.parametrize(("subscription", "deadline", "status"), [("absent", 60, "NOT_FOUND"), ("sub-0", 1, "INVALID_ARGUMENT")])

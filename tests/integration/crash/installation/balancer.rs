@@ -92,6 +92,7 @@ impl Balancer {
             }
             BalancerKind::Traefik => {
                 replace("\":8085\"", self.address.to_string());
+                replace("127.0.0.1:8084", format!("127.0.0.1:{}", ports::reserve()));
                 replace("/etc/traefik/traefik.yaml", self.config().display().to_string());
             }
         }
