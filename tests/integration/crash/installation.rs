@@ -41,6 +41,10 @@ use crate::fixture::{
 const MEMORY_LIMIT_MIB: u64 = 256;
 const START_DEADLINE: Duration = Duration::from_secs(120);
 const READINESS_TIMEOUT: Duration = Duration::from_secs(5);
+/// In node scope. The manual says 60, which only the C# library needs. Recovery takes that much longer.
+const NGINX_STREAM_SECONDS: u64 = 20;
+/// Set by a header in deploy/balancers/traefik.yaml.
+const TRAEFIK_STREAM_SECONDS: u64 = 60;
 /// Every request is counted against these, but the load stays below them.
 const QUOTAS: [(&str, u64); 5] = [
     ("LIMIT_REQUESTS_PER_SECOND", 100_000),
@@ -75,20 +79,20 @@ impl Layout {
             settings.push(("EXACTLY_ONCE_SCOPE", "node".into()));
         }
         if self.node_scope && self.balancer == BalancerKind::Nginx {
-            // The manual says 60, which only the C# library needs. Recovery takes that much longer.
-            settings.push(("STREAM_CLOSE_SECONDS", "20".into()));
+            settings.push(("STREAM_CLOSE_SECONDS", NGINX_STREAM_SECONDS.to_string()));
         }
         settings
     }
 
     /// How long a stream can stay on one node while its client's other requests go to a node that rejects its ack IDs. A library
-    /// discards the exactly-once messages that it receives meanwhile. This is a stream's lifetime, with its jitter.
+    /// discards the exactly-once messages that it receives meanwhile. This is a stream's lifetime, with its 10% jitter.
     pub fn misrouted_for(&self) -> Duration {
-        match self.balancer {
-            BalancerKind::Traefik if self.node_scope => Duration::from_secs(66),
-            BalancerKind::Nginx if self.node_scope => Duration::from_secs(22),
-            _ => Duration::ZERO,
-        }
+        let seconds = match self.balancer {
+            BalancerKind::Traefik if self.node_scope => TRAEFIK_STREAM_SECONDS,
+            BalancerKind::Nginx if self.node_scope => NGINX_STREAM_SECONDS,
+            _ => 0,
+        };
+        Duration::from_secs(seconds).mul_f64(1.1)
     }
 }
 
