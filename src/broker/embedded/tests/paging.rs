@@ -226,11 +226,15 @@ async fn index_pages_that_exceed_the_memory_limit_are_written_out() {
     let directory = tempfile::tempdir().unwrap();
     let (rig, queue) = with_backlog(directory.path(), 0, 100).await;
     let shared = &rig.broker.shared;
-    let has_unwritten = || !shared.state.lock().index.unwritten().is_empty();
     {
         let _paused = shared.maintenance.lock().await;
         for n in 0..10 {
             rig.publish_numbers(n * 1000..(n + 1) * 1000, 100, &queue, 1).await;
+        }
+
+        // A nearly full segment rejects pages until the next one is prepared.
+        while shared.log.control_room() < u64::from(shared.log.segment_bytes()) / 2 {
+            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
         }
 
         let mut state = shared.state.lock();
@@ -239,14 +243,12 @@ async fn index_pages_that_exceed_the_memory_limit_are_written_out() {
         assert!(state.backlog_memory_bytes() > state.limits.backlog_budget());
     }
 
-    // After a minute, the maintenance thread would write a checkpoint anyway.
-    let started = std::time::Instant::now();
-    while has_unwritten() {
-        assert!(started.elapsed().as_secs() < 50, "the index pages stay in memory");
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    // Enough steps for a survey, but not for the checkpoint that an idle broker writes anyway.
+    for _ in 0..6 {
+        shared.log.block_on(maintenance::step(shared)).unwrap();
     }
 
-    let _finished = shared.maintenance.lock().await;
+    assert!(shared.state.lock().index.unwritten().is_empty());
     rig.publish(&["1"]).await;
 }
 
