@@ -17,6 +17,7 @@ entryPoints:
         readTimeout: 1ns
   pubsub:
     address: 127.0.0.1:8084
+    asDefault: true
     proxyProtocol:
       trustedIPs: [127.0.0.1]
     http2:
@@ -30,6 +31,8 @@ entryPoints:
 providers:
   file:
     filename: /etc/traefik/traefik.yaml
+    # A file is briefly empty while it is saved, and Traefik would return HTTP 404 if it loaded it then. Reload with SIGHUP.
+    watch: false
 
 tcp:
   routers:

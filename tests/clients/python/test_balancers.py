@@ -4,6 +4,7 @@ import base64
 import http.client
 import json
 import queue
+import signal
 import time
 import urllib.parse
 import urllib.request
@@ -16,6 +17,7 @@ from google.pubsub_v1 import AcknowledgeRequest, PublishRequest, PullRequest, Pu
 
 from cluster import Cluster, HAProxy, Nginx, Traefik
 from conftest import Clients
+from support import http_status, wait_until
 
 SUBSCRIPTIONS = 12
 
@@ -202,6 +204,23 @@ def test_a_starting_balancer_returns_only_unavailable(cluster):
                 errors.add(error.code().name)
 
     assert errors <= {"UNAVAILABLE"}
+
+
+def test_traefik_loads_its_file_only_on_sighup(tmp_path):
+    with Cluster(tmp_path, 2, {}) as cluster:
+        balancer = cluster.behind(Traefik)
+        url = f"http://{balancer.rest}/"
+        file = tmp_path / "traefik.yaml"
+        text = file.read_text()
+
+        # An editor has truncated the file. Traefik applies a watched file within two seconds.
+        file.write_text("")
+        time.sleep(3)
+        assert http_status(url) == 200
+
+        file.write_text(text.replace("PathPrefix(`/`)", "PathPrefix(`/v1`)"))
+        balancer.process.send_signal(signal.SIGHUP)
+        wait_until(lambda: http_status(url) == 404, "the changed route")
 
 
 @pytest.mark.parametrize(("subscription", "deadline", "status"), [("absent", 60, "NOT_FOUND"), ("sub-0", 1, "INVALID_ARGUMENT")])

@@ -155,12 +155,11 @@ impl Balancer {
             }
             BalancerKind::Nginx => signal(self.id(), Signal::HUP),
             BalancerKind::Traefik => {
-                // Traefik watches the file, and ignores a change that makes no difference.
+                // Traefik ignores a file that has not changed.
                 let text = fs::read_to_string(self.config()).unwrap();
                 let changed = text.replace("PathPrefix(`/`)", "PathPrefix(`/`) || Path(`/`)");
-                let temporary = self.directory.join("traefik.new");
-                fs::write(&temporary, changed).unwrap();
-                fs::rename(temporary, self.config()).unwrap();
+                fs::write(self.config(), changed).unwrap();
+                signal(self.id(), Signal::HUP);
             }
         }
     }
