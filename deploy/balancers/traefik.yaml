@@ -24,9 +24,9 @@ entryPoints:
       maxConcurrentStreams: 1000
     transport:
       respondingTimeouts:
-        # When a node fails, Traefik keeps that node's streams open until the client sends on them or this time has passed
-        # since they began. Keep it above the time in short-streams, which varies by 10%.
-        readTimeout: 70s
+        # When a node fails or ends a stream, Traefik keeps the stream open until the client sends on it or this time has passed
+        # since it began. Keep it one second above the time in short-streams, because deliveries pause in between.
+        readTimeout: 61s
 
 providers:
   file:

@@ -43,7 +43,8 @@ pub(crate) enum EmptyResponse {
 /// What a stream's client and proxy need from its timers.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Timing {
-    /// Lowers `STREAM_CLOSE_SECONDS`.
+    /// Lowers `STREAM_CLOSE_SECONDS`. It gets no jitter: Traefik can withhold the end of a stream until its own timeout, and the
+    /// client receives nothing in between.
     pub close_seconds: Option<NonZeroU64>,
     pub empty_response: EmptyResponse,
 }
@@ -174,9 +175,14 @@ impl Delivery {
     }
 
     fn stream_life(&self, limit_seconds: Option<NonZeroU64>) -> Duration {
-        let seconds = self.options.stream_close_seconds.min(limit_seconds.map_or(u64::MAX, NonZeroU64::get));
+        let configured = Duration::from_secs(self.options.stream_close_seconds);
+        let limit = limit_seconds.map_or(Duration::MAX, |seconds| Duration::from_secs(seconds.get()));
+        if limit <= configured {
+            return limit;
+        }
+
         let jitter = rand::rng().random_range(-CLOSE_JITTER..CLOSE_JITTER);
-        Duration::from_secs(seconds).mul_f64(1.0 + jitter)
+        configured.mul_f64(1.0 + jitter).min(limit)
     }
 }
 

@@ -85,7 +85,7 @@ impl Layout {
     }
 
     /// How long a stream can stay on one node while its client's other requests go to a node that rejects its ack IDs. A library
-    /// discards the exactly-once messages that it receives meanwhile. This is a stream's lifetime, with its 10% jitter.
+    /// discards the exactly-once messages that it receives meanwhile. This is a stream's lifetime plus 10%.
     pub fn misrouted_for(&self) -> Duration {
         let seconds = match self.balancer {
             BalancerKind::Traefik if self.node_scope => TRAEFIK_STREAM_SECONDS,

@@ -405,6 +405,19 @@ async fn a_stream_ends_after_its_time_give_or_take_a_tenth() {
 }
 
 #[tokio::test]
+async fn a_proxys_limit_on_a_stream_has_no_jitter() {
+    let rig = Rig::with(|options| options.stream_close_seconds = 100).await;
+    let life = |limit| rig.connector.delivery.stream_life(NonZeroU64::new(limit));
+
+    for _ in 0..100 {
+        assert_eq!(life(60), Duration::from_secs(60));
+        assert_eq!(life(100), Duration::from_secs(100));
+        assert!(life(101) <= Duration::from_secs(101));
+        assert!(life(u64::MAX) <= Duration::from_secs(110));
+    }
+}
+
+#[tokio::test]
 async fn a_drain_ends_streams_after_settling_what_was_sent() {
     let rig = Rig::new().await;
     let sub = rig.subscription("sub", |_| {}).await;
