@@ -223,18 +223,19 @@ async fn publishes_are_rejected_while_the_index_is_at_the_memory_limit() {
 
 #[tokio::test]
 async fn index_pages_that_exceed_the_memory_limit_are_written_out() {
+    // Everything fits into one segment, because the log rejects pages while it waits for the next.
     let directory = tempfile::tempdir().unwrap();
-    let (rig, queue) = with_backlog(directory.path(), 0, 100).await;
+    let options = LogOptions { segment_bytes: 16 << 20, ..LogOptions::on_disk(directory.path(), Durability::None) };
+    let clock = Arc::new(AtomicU64::new(START_MS));
+    let broker = uncached(Embedded::start(options, Clock::Manual(clock.clone())).unwrap());
+    let mut rig = Rig::with_topic(broker, clock, None).await;
+    let queue = rig.queue(1, |c| c.ordered = true).await;
+
     let shared = &rig.broker.shared;
     {
         let _paused = shared.maintenance.lock().await;
         for n in 0..10 {
             rig.publish_numbers(n * 1000..(n + 1) * 1000, 100, &queue, 1).await;
-        }
-
-        // A nearly full segment rejects pages until the next one is prepared.
-        while shared.log.control_room() < u64::from(shared.log.segment_bytes()) / 2 {
-            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
         }
 
         let mut state = shared.state.lock();
