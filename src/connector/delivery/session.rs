@@ -9,7 +9,7 @@ mod outgoing;
 mod shared;
 mod sharing;
 
-use std::{num::NonZeroU64, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures::Stream;
 use rand::Rng;
@@ -43,9 +43,9 @@ pub(crate) enum EmptyResponse {
 /// What a stream's client and proxy need from its timers.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Timing {
-    /// Lowers `STREAM_CLOSE_SECONDS`. It gets no jitter: Traefik can withhold the end of a stream until its own timeout, and the
-    /// client receives nothing in between.
-    pub close_seconds: Option<NonZeroU64>,
+    /// The proxy's deadline for the stream. It gets no jitter: Traefik can withhold the end of a stream until its own timeout, and
+    /// the client receives nothing in between.
+    pub closes_by: Option<Instant>,
     pub empty_response: EmptyResponse,
 }
 
@@ -158,7 +158,7 @@ impl Delivery {
             Limits::new(opening.max_outstanding_messages, opening.max_outstanding_bytes, self.options.max_outstanding_messages);
         let shared = Arc::new(Shared::new(entry, deadline_ms));
         let (alive, gone) = oneshot::channel();
-        let life = self.stream_life(timing.close_seconds);
+        let life = self.stream_life(timing.closes_by);
         let incoming = Incoming {
             delivery: self.clone(),
             channel: channel.clone(),
@@ -174,9 +174,9 @@ impl Delivery {
         Ok(Outgoing::new(self.clone(), channel, shared, limits, alive, parent, client).into_stream())
     }
 
-    fn stream_life(&self, limit_seconds: Option<NonZeroU64>) -> Duration {
+    fn stream_life(&self, closes_by: Option<Instant>) -> Duration {
         let configured = Duration::from_secs(self.options.stream_close_seconds);
-        let limit = limit_seconds.map_or(Duration::MAX, |seconds| Duration::from_secs(seconds.get()));
+        let limit = closes_by.map_or(Duration::MAX, |deadline| deadline.saturating_duration_since(Instant::now()));
         if limit <= configured {
             return limit;
         }

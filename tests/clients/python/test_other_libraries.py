@@ -122,11 +122,20 @@ def test_an_invalid_closing_time_is_rejected(clients, server, seconds):
     assert stream.read_to_end() == ([], "INVALID_ARGUMENT")
 
 
+@pytest.mark.parametrize("seconds", [1, 2**62, 2**64 - 1], ids=["passed", "distant", "largest"])
+def test_a_stream_opens_with_any_valid_closing_time(tmp_path, seconds):
+    with Server(tmp_path, {"STREAM_CLOSE_SECONDS": "1"}) as node:
+        header = ("x-landline-stream-close-seconds", str(seconds))
+        responses, code = Stream(CSHARP, node.address, Clients(node.address).pair()[1], header, delay=2).read_to_end()
+        assert (len(responses), code) == (1, "UNAVAILABLE")
+
+
 @pytest.mark.parametrize("is_killed", [False, True], ids=["healthy", "killed"])
 def test_traefik_resets_an_idle_stream_only_if_its_node_has_failed(tmp_path, is_killed):
     with Cluster(tmp_path, 2, {}) as cluster:
         address = cluster.behind(Traefik).address
-        stream = Stream(CSHARP, address, Clients(address).pair()[1])
+        # The stream takes longer to open than the margin between its lifetime and Traefik's timeout.
+        stream = Stream(CSHARP, address, Clients(address).pair()[1], delay=3)
         next(stream.call)
 
         if is_killed:

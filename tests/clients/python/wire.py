@@ -2,6 +2,7 @@
 
 import contextlib
 import queue
+import time
 from dataclasses import dataclass
 from typing import Any
 
@@ -73,11 +74,10 @@ def method_of(request: Any) -> str:
 
 
 class Stream:
-    """A StreamingPull that sends nothing after its first request."""
+    """A StreamingPull that sends nothing after its first request, which follows the headers by `delay` seconds."""
 
-    def __init__(self, library: Library, address: str, subscription: str, *headers: tuple[str, str]) -> None:
+    def __init__(self, library: Library, address: str, subscription: str, *headers: tuple[str, str], delay: float = 0) -> None:
         self.requests: queue.Queue[StreamingPullRequest | None] = queue.Queue()
-        self.requests.put(StreamingPullRequest(subscription=subscription, stream_ack_deadline_seconds=60))
 
         self.channel = library.connect(address)
         start = self.channel.stream_stream(
@@ -85,6 +85,9 @@ class Stream:
         )
         metadata = [("x-goog-api-client", library.api_client), *headers]
         self.call = start(iter(self.requests.get, None), metadata=metadata, timeout=300)
+
+        time.sleep(delay)
+        self.requests.put(StreamingPullRequest(subscription=subscription, stream_ack_deadline_seconds=60))
 
     def read_to_end(self) -> tuple[list[StreamingPullResponse], str]:
         """The remaining responses and the status code."""

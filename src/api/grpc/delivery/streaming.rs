@@ -4,6 +4,7 @@ use std::{net::SocketAddr, num::NonZeroU64, pin::Pin, sync::Arc, time::Duration}
 
 use futures::{Stream, StreamExt, TryStreamExt};
 use prost::Message;
+use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status, Streaming, metadata::MetadataMap};
 use tracing::Instrument;
 
@@ -110,7 +111,10 @@ fn timing(metadata: &MetadataMap) -> Result<Timing, Error> {
     let invalid = || Error::argument(CLOSE_SECONDS_HEADER, "the header must be a positive number of seconds");
     let seconds = metadata.get(CLOSE_SECONDS_HEADER).map(|value| value.to_str().ok()?.parse::<NonZeroU64>().ok());
     let close_seconds = seconds.map(|parsed| parsed.ok_or_else(invalid)).transpose()?;
-    Ok(Timing { close_seconds, empty_response: Library::of_stream(metadata).empty_response })
+
+    // The proxy counts from the start of the request, so the limit includes the time that the stream takes to open.
+    let closes_by = close_seconds.and_then(|seconds| Instant::now().checked_add(Duration::from_secs(seconds.get())));
+    Ok(Timing { closes_by, empty_response: Library::of_stream(metadata).empty_response })
 }
 
 /// The responses up to a refusal, which is the last.

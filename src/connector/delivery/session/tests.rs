@@ -404,16 +404,16 @@ async fn a_stream_ends_after_its_time_give_or_take_a_tenth() {
     assert!(lives.len() > 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_proxys_limit_on_a_stream_has_no_jitter() {
     let rig = Rig::with(|options| options.stream_close_seconds = 100).await;
-    let life = |limit| rig.connector.delivery.stream_life(NonZeroU64::new(limit));
+    let life = |limit| rig.connector.delivery.stream_life(Some(Instant::now() + Duration::from_secs(limit)));
 
     for _ in 0..100 {
         assert_eq!(life(60), Duration::from_secs(60));
         assert_eq!(life(100), Duration::from_secs(100));
         assert!(life(101) <= Duration::from_secs(101));
-        assert!(life(u64::MAX) <= Duration::from_secs(110));
+        assert!(life(1000) <= Duration::from_secs(110));
     }
 }
 
