@@ -49,8 +49,8 @@ pub struct Target {
 /// The queues attached to a topic.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Route {
-    /// Grows whenever a queue is attached or taken away, and, where [nodes share](super::Broker::is_shared) the store, once another
-    /// record of the topic was written and before that change is answered.
+    /// Increases when a queue is attached or removed. It also increases after the topic's record is updated and before that change
+    /// returns, which is optional unless [nodes share](super::Broker::is_shared) the store.
     pub version: u64,
     /// The subscriptions, sorted by name.
     pub subscriptions: Vec<Attached>,

@@ -52,6 +52,7 @@ macro_rules! tests {
             purged_messages_that_are_retained_return_with_an_earlier_seek,
             waiting_sessions_are_woken_and_budgets_freed_by_any_caller,
             a_stale_route_is_refused_and_a_closed_queue_is_gone,
+            an_update_of_the_topic_makes_its_route_stale,
             attached_queues_are_listed_a_page_at_a_time,
             use_of_a_queue_is_noted_and_looking_at_it_is_not_use,
             what_was_acknowledged_does_not_come_back_once_it_is_retained_no_longer,
@@ -823,6 +824,17 @@ pub async fn a_stale_route_is_refused_and_a_closed_queue_is_gone(rigs: Rigs) {
     rig.broker.change(close).await.unwrap();
     assert_eq!(rig.broker.stats(&queue).await, Err(EngineError::Gone));
     assert_eq!(rig.broker.get(Kind::Subscription, "s1").await.unwrap(), None);
+}
+
+pub async fn an_update_of_the_topic_makes_its_route_stale(rigs: Rigs) {
+    let rig = rigs.start().await;
+    let route_version = rig.broker.route(&rig.topic).await.unwrap().version;
+    let messages = vec![EncodedMessage::encode(b"x", [], "")];
+    let append = Append { topic: rig.topic.clone(), messages, targets: Vec::new(), route_version };
+
+    rig.retain_by_topic(600_000).await;
+
+    assert_eq!(rig.broker.appended(append).await, Err(EngineError::Stale));
 }
 
 pub async fn attached_queues_are_listed_a_page_at_a_time(rigs: Rigs) {

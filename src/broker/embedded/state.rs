@@ -182,7 +182,9 @@ impl State {
             Effect::None => {}
             Effect::OpenTopic(config) => {
                 let id = config.topic.incarnation;
-                let log = self.topics.entry(id).or_insert_with(|| TopicLog::new(config.topic.channel.clone(), None));
+                // A publish that was checked against the previous record must not be stored.
+                let entry = self.topics.entry(id).and_modify(|log| log.route_version += 1);
+                let log = entry.or_insert_with(|| TopicLog::new(config.topic.channel.clone(), None));
                 log.set_retention(config.retention_ms);
             }
             Effect::CloseTopic(topic) => self.close_topic(topic.incarnation),

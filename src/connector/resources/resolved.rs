@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{Resources, catalog::TopicEntry, schemas::SchemaEntry};
 use crate::{broker::Kind, connector::Error, model::budget::Pools};
 
-/// Both come from the cache, so another node may have changed either.
+/// Either may be outdated: the cache can lag behind another node, and this node can change them while the publish runs.
 pub(in crate::connector) struct ResolvedTopic {
     pub entry: Arc<TopicEntry>,
     /// The schema that now has the name in the topic's settings. It may have replaced the one that the settings mean.
@@ -29,9 +29,6 @@ impl Resources {
 
     /// Whether the topic and the schema match their records. One that does not is removed from the cache.
     pub(in crate::connector) async fn is_current(&self, topic: &ResolvedTopic) -> Result<bool, Error> {
-        if !self.broker.capabilities().stale_caches {
-            return Ok(true);
-        }
         let name = topic.entry.topic.name.as_str();
         let is_latest = self.catalog.version(Kind::Topic, name).await? == Some(topic.entry.version);
         if !is_latest {

@@ -1,11 +1,18 @@
 //! Publishing to topics whose subscriptions are many or keep changing.
 
-use futures::future::join_all;
+use futures::{FutureExt, future::join_all};
 
 use super::*;
 use crate::{
-    connector::{catalog::queue_ref, publish::PublishRequest, resources::route::RouteCache},
-    model::budget::{RequestKind, Reservation},
+    connector::{
+        catalog::queue_ref,
+        publish::{PublishRequest, copies::Mirrored},
+        resources::route::RouteCache,
+    },
+    model::{
+        budget::{RequestKind, Reservation},
+        migration::PAUSE_LABEL,
+    },
 };
 
 #[tokio::test]
@@ -76,6 +83,28 @@ async fn waiting_publishes_share_the_failure_of_one_rebuild() {
     assert_eq!(builds.load(Ordering::Relaxed), 1);
     rebuild().await;
     assert_eq!(builds.load(Ordering::Relaxed), 2);
+}
+
+#[tokio::test]
+async fn a_pause_rejects_a_mirrored_publish_that_is_in_progress() {
+    let rig = Rig::new().await;
+    let name = rig.topic("t11").await.name;
+    let entry = rig.connector.resources.topic(&name).await.unwrap();
+
+    // The publish finds no pause, and then waits behind this rebuild of the route.
+    let mut hold = None;
+    let mut rebuild =
+        Box::pin(entry.route.rebuild(rig.broker.as_ref(), &entry.reference, None, &mut hold, std::future::pending()));
+    assert!(rebuild.as_mut().now_or_never().is_none());
+    let messages = [message("m")];
+    let mut publish = Box::pin(rig.connector.publisher.publish_mirrored(&name, &messages, true, None));
+    assert!(publish.as_mut().now_or_never().is_none());
+
+    let paused = TopicDraft { labels: [(PAUSE_LABEL.into(), "cutover".into())].into(), ..topic_draft("t11") };
+    rig.connector.update_topic(paused, &mask(&["labels"])).await.unwrap();
+    drop(rebuild);
+
+    assert!(matches!(publish.await, Ok(Mirrored::Paused)));
 }
 
 /// Publishes on one node while four pods replace their subscriptions on another, or on the same.
