@@ -366,10 +366,7 @@ impl<'a> Cutover<'a> {
                 record.generation = source.generation();
                 record.copied_until_ms = self.unless_dry(source.side.clock(&source.topic)).await?.map_or(0, millis);
                 self.take_snapshot(record).await?;
-                if self.is_ordered() {
-                    self.step(&format!("pause mirroring into {}", destination.topic), self.set_paused(true)).await?;
-                }
-                self.discard(destination, self.checkpoint(destination).await?, record).await?;
+                self.clear_destination(record).await?;
                 self.enter_copying(record).await
             }
             // The mirror has missed messages since the interruption, so the backlog must include them.

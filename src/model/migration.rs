@@ -107,6 +107,11 @@ pub struct Audit {
 }
 
 impl Audit {
+    /// Counts the [`tagged`] messages of the whole backlog.
+    pub fn of_copies() -> Self {
+        Self { until_ms: u64::MAX, mirrored_after_ms: u64::MAX, invert: true, ..Self::default() }
+    }
+
     /// `is_addressed` means that the message was published to this subscription alone, so no mirror has seen it.
     pub fn finds(&self, message: &EncodedMessage, published_ms: u64, is_addressed: bool) -> bool {
         if self.stage {

@@ -11,21 +11,25 @@ use std::{
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::{Cutover, End};
+use super::{Cutover, End, record::Record, say};
 use crate::{
     mirror::{
         Route,
+        audit::Outcome,
         endpoints::Links,
         park::ParkFile,
         progress::{Progress, note},
+        publish::BACKOFF,
         route::{self, Backlog, Config},
         side::{SNAPSHOT_LIFETIME, millis, retention, sibling},
     },
-    model::migration::{BACKLOG_LABEL, PAUSE_LABEL, digest},
+    model::migration::{Audit, BACKLOG_LABEL, PAUSE_LABEL, digest},
 };
 
 const PURPOSE: &str = "backlog";
 const REJECTION_POLL: Duration = Duration::from_millis(100);
+/// With the backoff, these take a few seconds, during which nothing is mirrored into the topic.
+const MAX_SEEKS: usize = 6;
 pub(super) const USE_CONSUME: &str = "add --consume to read the subscription itself";
 
 impl Cutover<'_> {
@@ -59,6 +63,39 @@ impl Cutover<'_> {
             return Err(format!("the source did not restore a snapshot into another subscription; {USE_CONSUME}"));
         }
         Ok(())
+    }
+
+    /// Drops the messages that the backlog replaces. An ordered subscription must be left without any mirrored message, because
+    /// that would be delivered ahead of the backlog.
+    ///
+    /// One seek can miss a message. It may have been published in the same millisecond, or by a clock that is ahead, such as that
+    /// of another Redis shard. The embedded broker of release 0.4.0 also completes a publish that began before the pause.
+    pub(super) async fn clear_destination(&self, record: &Record) -> Result<(), String> {
+        let destination = &self.destination;
+        let End { side, name, topic, .. } = destination;
+        if !self.is_ordered() {
+            return self.discard(destination, self.checkpoint(destination).await?, record).await;
+        }
+
+        self.step(&format!("pause mirroring into {topic}"), self.set_paused(true)).await?;
+
+        let mut backoff = BACKOFF;
+        for _ in 0..MAX_SEEKS {
+            self.discard(destination, self.checkpoint(destination).await?, record).await?;
+
+            let remaining = self.unless_dry(side.audit(topic, name, Audit::of_copies())).await?;
+            let Some(Outcome::Found(count @ 1..)) = remaining else { return Ok(()) };
+            say(&format!("  {count} mirrored messages have a later publish time"));
+            backoff.wait().await;
+        }
+
+        // Nothing has been copied yet, and the next run pauses again.
+        self.step(&format!("resume mirroring into {topic}"), self.set_paused(false)).await?;
+        Err(format!(
+            "{} has mirrored messages with publish times in the future, which would overtake the backlog; correct the clocks of its \
+             broker, or if one was set back, wait until those times have passed",
+            side.locate(name)
+        ))
     }
 
     /// Pauses or resumes mirroring into the topic, so that new messages cannot overtake the backlog.

@@ -1,24 +1,26 @@
 //! `landline cutover` without load, where the exact deliveries are known.
 
-use std::{fs, time::Duration};
+use std::{fs, net::SocketAddr, time::Duration};
 
-use landline::api::proto::pubsub::{SeekRequest, seek_request::Target};
+use landline::api::proto::pubsub::{PublishRequest, SeekRequest, seek_request::Target};
+use prost::Message;
 use serde_json::json;
 
-use super::harness::{Migration, ORDERS, inventory, subscription, until};
+use super::harness::{Migration, ORDERS, inventory, start_emulator, subscription, until};
 use crate::{
     fixture::{
         Backend, Fixture, eventually, message,
         message::{Build, texts},
-        rest,
+        ports, rest,
         sink::Sink,
         timestamp,
     },
     for_every_backend, for_one_backend,
 };
 
-for_every_backend!(a_backlog_reaches_one_subscription_even_after_seeks);
+for_every_backend!(a_backlog_reaches_one_subscription_even_after_seeks, a_late_copy_does_not_overtake_an_ordered_backlog);
 for_one_backend!(
+    future_publish_times_stop_the_cutover_but_not_the_mirror,
     push_moves_there_and_back_without_duplicates,
     a_function_trigger_moves_to_its_new_endpoint_and_back,
     an_export_moves_there_and_back_without_duplicates,
@@ -59,6 +61,58 @@ async fn a_backlog_reaches_one_subscription_even_after_seeks(backend: Backend) {
         new.ok(SeekRequest { subscription: new.subscription(id), target: Some(Target::Time(timestamp(-600))) }).await;
         assert_eq!(texts(&until(new, id, "end").await), ["mirrored"], "{id}");
     }
+}
+
+async fn a_late_copy_does_not_overtake_an_ordered_backlog(backend: Backend) {
+    /// An empty `ordering_key` field, with which the mirror begins each copy.
+    const COPY_TAG: [u8; 2] = [5 << 3 | 2, 0];
+
+    let (migration, _servers) = Migration::start(Backend::Embedded, backend).await;
+    let Migration { old, new, .. } = &migration;
+    let billing = subscription("billing", json!({"enableMessageOrdering": true}));
+    migration.import(&json!({"topics": [{"name": ORDERS}], "subscriptions": [billing]})).await;
+    old.publish(ORDERS, ["first", "second"].map(|text| message(text).key("k"))).await;
+    let mirror = migration.mirror("--both-ways").await;
+    mirror.terminate();
+    mirror.exits(0, "refused=0").await;
+
+    // The cutover chooses the time of its seek, and then waits until this message is mirrored.
+    new.publish(ORDERS, [message("direct").key("k")]).await;
+    let cutover = migration.across("cutover shop/billing --backlog");
+    cutover.prints("wait for the mirror from the destination").await;
+
+    // Without the mirror's header, the pause does not apply.
+    let copy = message("second").key("k").attribute("landline-mirror", ORDERS).encode_to_vec();
+    new.ok(PublishRequest { topic: ORDERS.into(), messages: vec![[&COPY_TAG[..], &copy].concat().into()] }).await;
+    let _mirror = migration.mirror("--both-ways").await;
+    cutover.exits(0, "destination is active").await;
+
+    old.publish(ORDERS, [message("end").key("k")]).await;
+    assert_eq!(texts(&until(new, "billing", "end").await), ["first", "second", "direct"]);
+}
+
+async fn future_publish_times_stop_the_cutover_but_not_the_mirror(backend: Backend) {
+    let source = Fixture::start(backend).await;
+    let address = SocketAddr::from(([127, 0, 0, 1], ports::reserve()));
+    let start_destination = || start_emulator(address, "--data-dir destination", source.folder.path());
+    let destination = start_destination().await;
+    let migration = Migration::between(source.nodes[0].address, address).await;
+    let subscriptions = ["billing", "other"].map(|id| subscription(id, json!({"enableMessageOrdering": true})));
+    migration.import(&json!({"topics": [{"name": ORDERS}], "subscriptions": subscriptions})).await;
+    let _mirror = migration.mirror("--both-ways").await;
+
+    // The restart sets the clock back.
+    rest::json(address, "POST", "/emulator/clock", json!({"advance": "1h"})).await.success();
+    migration.old.publish(ORDERS, [message("future").key("k")]).await;
+    migration.across("mirror --project shop --wait").exits(0, "").await;
+    drop(destination);
+    let _destination = start_destination().await;
+
+    migration.across("cutover shop/billing --backlog").exits(1, "publish times in the future").await;
+
+    migration.old.publish(ORDERS, [message("end").key("k")]).await;
+    assert_eq!(texts(&until(&migration.new, "other", "end").await), ["future"]);
+    assert_eq!(texts(&until(&migration.old, "billing", "end").await), ["future"]);
 }
 
 async fn push_moves_there_and_back_without_duplicates(backend: Backend) {

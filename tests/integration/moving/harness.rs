@@ -83,6 +83,13 @@ pub fn landline(line: &str) -> Command {
     command
 }
 
+pub async fn start_emulator(address: SocketAddr, options: &str, directory: &Path) -> Process {
+    let line = format!("emulator --host-port {address} --set ADMIN_ADDRESS=127.0.0.1:0 {options}");
+    let emulator = Process::spawn(&mut landline(&line), directory);
+    eventually("the emulator listens", LONG, async || TcpStream::connect(address).is_ok()).await;
+    emulator
+}
+
 /// A migration of the project `shop`.
 pub struct Migration {
     pub old: Api,
@@ -100,9 +107,7 @@ impl Migration {
     /// Starts `landline emulator` as the source, for its faults and its clock.
     pub async fn from_emulator(to: Backend) -> (Self, (Process, Fixture)) {
         let (destination, address) = (Fixture::start(to).await, SocketAddr::from(([127, 0, 0, 1], ports::reserve())));
-        let line = format!("emulator --host-port {address} --set ADMIN_ADDRESS=127.0.0.1:0");
-        let emulator = Process::spawn(&mut landline(&line), destination.folder.path());
-        eventually("the emulator listens", LONG, async || TcpStream::connect(address).is_ok()).await;
+        let emulator = start_emulator(address, "", destination.folder.path()).await;
         (Self::between(address, destination.nodes[0].address).await, (emulator, destination))
     }
 
