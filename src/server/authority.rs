@@ -8,9 +8,9 @@
 //! These clients do not use Huffman coding for it, or padding. Only a connection whose first request needs the repair is
 //! inspected any further.
 
-const PREFACE_BYTES: usize = 24;
-const FRAME_HEADER_BYTES: usize = 9;
-const HEADERS: u8 = 1;
+pub(super) const PREFACE_BYTES: usize = 24;
+pub(super) const FRAME_HEADER_BYTES: usize = 9;
+pub(super) const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
 const END_HEADERS: u8 = 0x04;
 const PADDED_OR_PRIORITY: u8 = 0x28;

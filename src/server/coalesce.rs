@@ -26,6 +26,7 @@ use tokio_util::io::poll_read_buf;
 
 use super::{
     authority::AuthorityRepair,
+    goaway::LateStreamFilter,
     pings::{ProbeReplies, REPLY},
     turns::{self, Work},
 };
@@ -84,6 +85,7 @@ pub enum Protocol {
 /// The protocol's end: what it reads is read ahead, what it writes is collected.
 pub struct Coalesce<S> {
     authority: Option<AuthorityRepair>,
+    late_streams: Option<LateStreamFilter>,
     probes: Option<ProbeReplies>,
     /// Bytes read since a read last returned `Pending`.
     turn_bytes: usize,
@@ -116,10 +118,10 @@ struct Shared<S> {
 pub fn coalesce<S>(stream: S, requests: Arc<MemoryPool>) -> (Coalesce<S>, Flusher<S>) {
     let shared = Shared { stream, ahead: Vec::new(), ahead_at: 0, collected: Vec::new(), sent: 0, dirty: false };
     let shared = Arc::new(Mutex::new(shared));
-    let (authority, probes, turn_bytes, is_http1, next_turn) = Default::default();
+    let (authority, late_streams, probes, turn_bytes, is_http1, next_turn) = Default::default();
     let flusher = Flusher { shared: shared.clone() };
     let is_frugal = requests.is_contended();
-    (Coalesce { authority, probes, turn_bytes, is_http1, requests, is_frugal, next_turn, shared }, flusher)
+    (Coalesce { authority, late_streams, probes, turn_bytes, is_http1, requests, is_frugal, next_turn, shared }, flusher)
 }
 
 impl<S: AsyncRead + Unpin> Coalesce<S> {
@@ -127,9 +129,12 @@ impl<S: AsyncRead + Unpin> Coalesce<S> {
     pub fn for_protocol(self, protocol: Protocol) -> Self {
         match protocol {
             Protocol::Http1 => Self { is_http1: true, ..self },
-            Protocol::Http2 => {
-                Self { authority: Some(AuthorityRepair::default()), probes: Some(ProbeReplies::default()), ..self }
-            }
+            Protocol::Http2 => Self {
+                authority: Some(AuthorityRepair::default()),
+                late_streams: Some(LateStreamFilter::new()),
+                probes: Some(ProbeReplies::default()),
+                ..self
+            },
         }
     }
 
@@ -289,7 +294,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for Coalesce<S> {
             return self.poll_read(cx, into);
         }
         let max = if self.is_http1 || self.is_frugal { SHORT_READ_BYTES } else { usize::MAX };
-        ready!(self.shared.lock().poll_read(cx, into, max, !self.is_frugal))?;
+        let Self { shared, is_frugal, late_streams, .. } = &mut *self;
+        let mut read = |into: &mut ReadBuf<'_>| shared.lock().poll_read(cx, into, max, !*is_frugal);
+        match late_streams {
+            Some(filter) => ready!(filter.poll_read(into, read))?,
+            None => ready!(read(into))?,
+        }
+
         self.turn_bytes = earlier + into.filled().len() - start;
         self.authority.take_if(|repair| !repair.apply(&mut into.filled_mut()[start..]));
         Poll::Ready(Ok(()))
