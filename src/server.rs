@@ -7,6 +7,7 @@ pub(crate) mod coalesce;
 pub(crate) mod connection;
 pub(crate) mod dispatch;
 mod exchange;
+mod frames;
 mod goaway;
 pub(crate) mod health;
 pub(crate) mod listen;

@@ -8,9 +8,8 @@
 //! These clients do not use Huffman coding for it, or padding. Only a connection whose first request needs the repair is
 //! inspected any further.
 
-pub(super) const PREFACE_BYTES: usize = 24;
-pub(super) const FRAME_HEADER_BYTES: usize = 9;
-pub(super) const HEADERS: u8 = 1;
+use super::frames::{FrameCursor, HEADERS, Part};
+
 const CONTINUATION: u8 = 9;
 const END_HEADERS: u8 = 0x04;
 const PADDED_OR_PRIORITY: u8 = 0x28;
@@ -19,17 +18,17 @@ const NAME: &[u8] = b":authority";
 const NAME_INDEX: usize = 1;
 
 /// Follows the frames that an HTTP/2 client sends, from the preface on.
+#[derive(Default)]
 pub struct AuthorityRepair {
-    header: [u8; FRAME_HEADER_BYTES],
-    header_bytes: usize,
-    payload_left: usize,
+    cursor: FrameCursor,
     state: Hpack,
     repaired: bool,
 }
 
 /// The position in a header block (RFC 7541).
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 enum Hpack {
+    #[default]
     Field,
     /// Within an integer that did not fit its prefix.
     Integer {
@@ -63,38 +62,20 @@ enum Text {
     OtherValue,
 }
 
-impl Default for AuthorityRepair {
-    fn default() -> Self {
-        // The preface is skipped like the payload of a DATA frame.
-        let header = [0; FRAME_HEADER_BYTES];
-        Self { header, header_bytes: 0, payload_left: PREFACE_BYTES, state: Hpack::Field, repaired: false }
-    }
-}
-
 impl AuthorityRepair {
     /// Repairs the next bytes of the connection in place. Returns false when the remaining ones need no inspection.
     pub fn apply(&mut self, mut bytes: &mut [u8]) -> bool {
-        while !bytes.is_empty() {
-            if self.payload_left == 0 {
-                self.header[self.header_bytes] = bytes[0];
-                bytes = &mut bytes[1..];
-                self.header_bytes = (self.header_bytes + 1) % FRAME_HEADER_BYTES;
-                if let (0, [a, b, c, ..]) = (self.header_bytes, self.header) {
-                    self.payload_left = u32::from_be_bytes([0, a, b, c]) as usize;
-                }
-                continue;
-            }
-            let payload;
-            (payload, bytes) = bytes.split_at_mut(self.payload_left.min(bytes.len()));
-            self.payload_left -= payload.len();
-            if let [_, _, _, HEADERS | CONTINUATION, flags, ..] = self.header {
+        while let Some(part) = self.cursor.advance(&mut bytes) {
+            let Part::Payload { bytes: payload, is_last } = part else { continue };
+
+            if let [_, _, _, HEADERS | CONTINUATION, flags, ..] = self.cursor.header {
                 if flags & PADDED_OR_PRIORITY != 0 {
                     return false;
                 }
                 for byte in payload {
                     self.state = self.step(byte);
                 }
-                if self.payload_left == 0 && flags & END_HEADERS != 0 && !self.repaired {
+                if is_last && flags & END_HEADERS != 0 && !self.repaired {
                     return false;
                 }
             }
@@ -164,7 +145,7 @@ fn text(of: Text, left: usize) -> Hpack {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{super::frames::PREFACE_BYTES, *};
 
     /// Two requests with that authority, among other headers and data that look like one.
     fn connection(authority: &str) -> Vec<u8> {

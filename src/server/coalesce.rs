@@ -131,7 +131,7 @@ impl<S: AsyncRead + Unpin> Coalesce<S> {
             Protocol::Http1 => Self { is_http1: true, ..self },
             Protocol::Http2 => Self {
                 authority: Some(AuthorityRepair::default()),
-                late_streams: Some(LateStreamFilter::new()),
+                late_streams: Some(LateStreamFilter::default()),
                 probes: Some(ProbeReplies::default()),
                 ..self
             },

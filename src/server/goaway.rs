@@ -11,7 +11,7 @@ use std::{
 
 use tokio::io::ReadBuf;
 
-use super::authority::{FRAME_HEADER_BYTES, HEADERS, PREFACE_BYTES};
+use super::frames::{FRAME_HEADER_BYTES, FrameCursor, HEADERS, Part};
 
 const PING: u8 = 6;
 const WINDOW_UPDATE: u8 = 8;
@@ -24,11 +24,9 @@ const SHUTDOWN_PING: u64 = 0x0b7b_a2f0_8b9b_fe54;
 /// Follows the frames that an HTTP/2 client sends, from the preface on.
 #[derive(Default)]
 pub(super) struct LateStreamFilter {
-    header: [u8; FRAME_HEADER_BYTES],
-    header_bytes: usize,
-    /// Bytes at the end of a complete `header` that the reader has not received.
+    cursor: FrameCursor,
+    /// Bytes at the end of a complete header that the reader has not received.
     undelivered: usize,
-    payload_left: usize,
     ping_payload: u64,
     /// The client has replied to the shutdown PING.
     is_closing: bool,
@@ -37,11 +35,6 @@ pub(super) struct LateStreamFilter {
 }
 
 impl LateStreamFilter {
-    pub(super) fn new() -> Self {
-        // The preface is skipped like the payload of a DATA frame.
-        Self { payload_left: PREFACE_BYTES, ..Self::default() }
-    }
-
     /// Appends the next bytes of `read` to `into`.
     ///
     /// A frame's type precedes its stream ID, so a closing connection withholds a partial header until the rest arrives.
@@ -62,69 +55,56 @@ impl LateStreamFilter {
         }
 
         while self.withheld() > 0 {
-            let mut rest = ReadBuf::new(&mut self.header[self.header_bytes..]);
+            let mut buffer = [0; FRAME_HEADER_BYTES];
+            let mut rest = ReadBuf::new(&mut buffer[self.withheld()..]);
             ready!(read(&mut rest))?;
             if rest.filled().is_empty() {
                 return Poll::Ready(Ok(()));
             }
 
-            self.header_bytes += rest.filled().len();
-            if self.header_bytes == FRAME_HEADER_BYTES {
-                self.start_frame();
+            self.scan(rest.filled_mut());
+            if self.withheld() == 0 {
                 self.undelivered = FRAME_HEADER_BYTES;
             }
         }
 
         let count = self.undelivered.min(into.remaining());
-        into.put_slice(&self.header[FRAME_HEADER_BYTES - self.undelivered..][..count]);
+        into.put_slice(&self.cursor.header[FRAME_HEADER_BYTES - self.undelivered..][..count]);
         self.undelivered -= count;
         Poll::Ready(Ok(()))
     }
 
     fn withheld(&self) -> usize {
-        if self.is_closing { self.header_bytes } else { 0 }
+        if self.is_closing { self.cursor.partial_header_bytes() } else { 0 }
     }
 
     fn scan(&mut self, mut bytes: &mut [u8]) {
-        while !bytes.is_empty() {
-            let part;
-            if self.payload_left > 0 {
-                (part, bytes) = bytes.split_at_mut(self.payload_left.min(bytes.len()));
-                self.scan_payload(part);
-                continue;
-            }
-
-            (part, bytes) = bytes.split_at_mut((FRAME_HEADER_BYTES - self.header_bytes).min(bytes.len()));
-            let range = self.header_bytes..self.header_bytes + part.len();
-            self.header[range.clone()].copy_from_slice(part);
-            self.header_bytes = range.end;
-
-            if self.header_bytes == FRAME_HEADER_BYTES {
-                self.start_frame();
-                part.copy_from_slice(&self.header[range]);
+        while let Some(part) = self.cursor.advance(&mut bytes) {
+            match part {
+                Part::Header(end) => {
+                    self.start_frame();
+                    end.copy_from_slice(&self.cursor.header[FRAME_HEADER_BYTES - end.len()..]);
+                }
+                Part::Payload { bytes, is_last } => self.scan_payload(bytes, is_last),
             }
         }
     }
 
-    fn scan_payload(&mut self, part: &[u8]) {
-        self.payload_left -= part.len();
-
-        if let [0, 0, 8, PING, ACK, ..] = self.header {
+    fn scan_payload(&mut self, part: &[u8], is_last: bool) {
+        if let [0, 0, 8, PING, ACK, ..] = self.cursor.header {
             self.ping_payload = part.iter().fold(self.ping_payload, |payload, byte| (payload << 8) | u64::from(*byte));
-            self.is_closing |= self.payload_left == 0 && self.ping_payload == SHUTDOWN_PING;
+            self.is_closing |= is_last && self.ping_payload == SHUTDOWN_PING;
         }
     }
 
-    /// Interprets the complete `header`, and changes its type if h2 must discard the frame.
+    /// Interprets the complete header, and changes its type if h2 must discard the frame.
     fn start_frame(&mut self) {
-        let [a, b, c, kind, _, stream @ ..] = self.header;
+        let [_, _, _, kind, _, stream @ ..] = self.cursor.header;
         let stream = u32::from_be_bytes(stream) & 0x7fff_ffff;
-        self.payload_left = u32::from_be_bytes([0, a, b, c]) as usize;
-        self.header_bytes = 0;
 
         match kind {
             HEADERS if !self.is_closing => self.last_stream = self.last_stream.max(stream),
-            WINDOW_UPDATE if self.is_closing && stream > self.last_stream => self.header[TYPE_OFFSET] = UNKNOWN,
+            WINDOW_UPDATE if self.is_closing && stream > self.last_stream => self.cursor.header[TYPE_OFFSET] = UNKNOWN,
             _ => {}
         }
     }
@@ -132,7 +112,7 @@ impl LateStreamFilter {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{super::frames::PREFACE_BYTES, *};
 
     fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
         [&[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, stream], payload].concat()
@@ -174,7 +154,7 @@ mod tests {
             Poll::Ready(Ok(()))
         };
 
-        let mut filter = LateStreamFilter::new();
+        let mut filter = LateStreamFilter::default();
         let mut buffer = vec![0; buffer_bytes];
         let mut received = Vec::new();
         loop {

@@ -4,6 +4,7 @@
 #![allow(dead_code, unused_imports)]
 
 mod authority;
+mod frames;
 mod json;
 mod model;
 mod query;
