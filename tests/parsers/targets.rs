@@ -5,6 +5,7 @@
 
 mod authority;
 mod frames;
+mod goaway;
 mod json;
 mod model;
 mod query;
@@ -28,12 +29,18 @@ mod api {
     }
 }
 
-use std::{fs, sync::LazyLock};
+use std::{
+    fs,
+    pin::Pin,
+    sync::LazyLock,
+    task::{Context, Poll, Waker},
+};
 
 use model::{Definition, EncodedMessage, Encoding};
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor};
 use rules::{filter::Filter, schema::CompiledSchema};
+use tokio::io::{AsyncRead, ReadBuf};
 
 type Target = Box<dyn Fn(&[u8]) + Send + Sync>;
 
@@ -176,6 +183,39 @@ fn target(name: &str) -> (Vec<Vec<u8>>, Target) {
                 assert_eq!(whole, bytewise);
             }),
         ),
+        "goaway" => {
+            let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".as_slice();
+            let shutdown_reply = b"\0\0\x08\x06\x01\0\0\0\0\x0b\x7b\xa2\xf0\x8b\x9b\xfe\x54";
+            let late_update = b"\0\0\x04\x08\0\0\0\0\x01\0\0\0\x05";
+            let target = |data: &[u8]| {
+                let whole = filter_late_streams(data, data.len() + 1);
+                assert!(data.len() - whole.len() < frames::FRAME_HEADER_BYTES);
+
+                for size in [1, 13] {
+                    assert_eq!(filter_late_streams(data, size), whole);
+                }
+            };
+            (vec![[preface, shutdown_reply, late_update].concat()], Box::new(target))
+        }
         _ => panic!("no fuzz target {name}"),
+    }
+}
+
+/// What h2 receives from a client that sends `data`, in reads of at most `size` bytes.
+fn filter_late_streams(mut data: &[u8], size: usize) -> Vec<u8> {
+    let mut context = Context::from_waker(Waker::noop());
+    let mut filter = goaway::LateStreamFilter::default();
+    let mut buffer = vec![0; size];
+    let mut received = Vec::new();
+
+    loop {
+        let mut into = ReadBuf::new(&mut buffer);
+        let result = filter.poll_read(&mut into, |into| Pin::new(&mut data).poll_read(&mut context, into));
+        assert!(matches!(result, Poll::Ready(Ok(()))));
+
+        if into.filled().is_empty() {
+            return received;
+        }
+        received.extend_from_slice(into.filled());
     }
 }
