@@ -17,12 +17,18 @@ use crate::{
     settings::{LogFormat, Settings},
 };
 
-/// Modules of `landline::connector` whose released names remain valid in `LOG`, by the module that now contains them.
-const MOVED: [(&str, &str); 4] = [
-    ("resources", "catalog draft janitor listing mask policies record schemas seek snapshots subscriptions topics validate"),
-    ("delivery", "ack_id channel dead_letter pull screen session settle"),
-    ("operations", "activity decode diagnosis peek replay selector tail"),
-    ("cluster", "peers"),
+/// Modules whose released names remain valid in `LOG`, by the module that now contains them.
+const MOVED: [(&str, &str); 7] = [
+    (
+        "connector::resources",
+        "catalog draft janitor listing mask policies record schemas seek snapshots subscriptions topics validate",
+    ),
+    ("connector::delivery", "ack_id channel dead_letter pull screen session settle"),
+    ("connector::operations", "activity decode diagnosis peek replay selector tail"),
+    ("broker::postgres::background", "compaction maintenance monitor startup"),
+    ("broker::postgres::delivery", "bodies worker"),
+    ("broker::postgres::node", "activation notifications"),
+    ("broker::postgres::database", "connection stalls url"),
 ];
 const RENAMED: [(&str, &str); 4] = [
     ("landline::connector::bridge", "landline::connector::delivery::redis_stream"),
@@ -34,10 +40,12 @@ const RENAMED: [(&str, &str); 4] = [
 fn with_moved_targets(filter: Targets) -> Targets {
     let current = |target: &str| {
         RENAMED.iter().find(|(old, _)| *old == target).map(|(_, new)| (*new).to_owned()).or_else(|| {
-            let path = target.strip_prefix("landline::connector::")?;
-            let (parent, _) =
-                MOVED.iter().find(|(_, modules)| modules.split(' ').any(|name| path.split("::").next() == Some(name)))?;
-            Some(format!("landline::connector::{parent}::{path}"))
+            MOVED.iter().find_map(|(parent, modules)| {
+                let (former_parent, _) = parent.rsplit_once("::")?;
+                let path = target.strip_prefix(&format!("landline::{former_parent}::"))?;
+                let has_moved = modules.split(' ').any(|name| path.split("::").next() == Some(name));
+                has_moved.then(|| format!("landline::{parent}::{path}"))
+            })
         })
     };
     let moved: Vec<_> = filter.iter().filter_map(|(target, level)| Some((current(target)?, level))).collect();
@@ -76,5 +84,8 @@ mod tests {
         assert!(filter.would_enable("landline::connector::delivery::session::incoming", &Level::DEBUG));
         assert!(!filter.would_enable("landline::connector::delivery::pull", &Level::DEBUG));
         assert!(!filter.would_enable("landline::push::delivery", &Level::WARN));
+
+        let filter = with_moved_targets("landline::broker::postgres::worker=debug".parse().unwrap());
+        assert!(filter.would_enable("landline::broker::postgres::delivery::worker", &Level::DEBUG));
     }
 }

@@ -1,59 +1,26 @@
 //! The PostgreSQL broker.
 //!
-//! Each topic is a [`log`] of immutable chunks that all its subscriptions share. A subscription's state is a [`replica`] in the
-//! memory of every node that serves it, kept identical by a [`journal`] in the database. It has two parts: the [`backlog`], a
-//! set of log positions that no node has loaded, and the [`window`], which runs the shared delivery state machine on the
-//! messages that were loaded. One [`worker`] per subscription turns all waiting calls into one [`step`] and one journal entry.
+//! Each topic is a [`log`] of immutable chunks that all its subscriptions share. A subscription's state is a replica in the
+//! memory of every node that serves it, kept identical by a journal in the database. It has two parts: the backlog, a
+//! set of log positions that no node has loaded, and the window, which runs the shared delivery state machine on the
+//! messages that were loaded. One worker per subscription turns all waiting calls into one step and one journal entry.
 //! The node's [`writer`] commits the small chunks and entries of many topics together.
 //!
-//! Locking, ordering and replication are PostgreSQL's. [`notifications`] only shorten the wait for the next poll.
+//! Locking, ordering and replication are PostgreSQL's. Notifications only shorten the wait for the next poll.
 
-mod activation;
-mod activity;
-mod append;
-mod backlog;
-mod bodies;
+mod background;
 mod bulk;
-mod cache;
-mod calls;
 mod catalog;
-mod clock;
-mod commits;
-mod compaction;
-mod connection;
-mod cutoffs;
 mod database;
-mod dispatch;
-mod durability;
-mod duty;
+mod delivery;
+mod encoding;
 #[cfg(feature = "exports")]
 pub(crate) mod external;
-mod hints;
-mod journal;
 mod log;
-mod maintenance;
 mod migrations;
-mod monitor;
 mod node;
-mod notifications;
-mod outbox;
-mod pooler;
-mod reader;
-mod record_counts;
-mod registry;
-mod replica;
-mod spill;
-mod stalls;
-mod startup;
-mod statistics;
-mod step;
-mod tls;
-mod url;
-mod usage;
-mod verdicts;
-mod window;
-mod worker;
-mod write_queue;
+mod publishing;
+mod queue;
 mod writer;
 
 use std::{
@@ -72,16 +39,15 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+pub use self::database::{durability::Durability, url::is_keyword_string};
 use self::{
-    calls::{Call, Message, Reply, Settlement},
-    clock::Clock,
-    database::{Database, Purpose, closed},
-    node::Node,
-    notifications::Subject,
-    record_counts::RecordCounts,
-    url::Url,
+    catalog::record_counts::RecordCounts,
+    database::{Database, Purpose, closed, url::Url},
+    delivery::{reader, statistics},
+    node::{Node, clock::Clock, notifications::Subject},
+    publishing::append,
+    queue::calls::{Call, Message, Reply, Settlement},
 };
-pub use self::{durability::Durability, url::is_keyword_string};
 use super::{
     Append, AppendOptions, Capabilities, Change, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand, Engine, EngineError,
     Event, Expect, Filter, Guarantee, Kind, LeaseToken, Leased, Listing, Measure, Outcome, Peek, PeekRequest, Peeked, QueueRef,

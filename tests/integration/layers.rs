@@ -119,6 +119,22 @@ const REDIS_PARTS: &[&str] = &[
     "calls",
 ];
 
+/// The PostgreSQL engine's parts from top to bottom. None may name a part above it.
+const POSTGRES_PARTS: &[&str] = &[
+    "bulk",
+    "external",
+    "background",
+    "publishing",
+    "delivery",
+    "catalog",
+    "writer",
+    "node",
+    "queue",
+    "log",
+    "migrations",
+    "database",
+];
+
 /// Layers that import only each other, and that every layer may import.
 const UTILITIES: &[&str] = &["platform", "retry", "supervision", "task", "text_file"];
 
@@ -167,9 +183,19 @@ fn the_connectors_parts_use_only_those_below_them() {
 
 #[test]
 fn the_redis_engines_parts_use_only_those_below_them_and_call_through_the_executor() {
+    check_engine("redis", REDIS_PARTS, &[("shards.call", &["executor", "connection"]), ("\"landline_", &["calls", "library"])]);
+}
+
+#[test]
+fn the_postgres_engines_parts_use_only_those_below_them() {
+    check_engine("postgres", POSTGRES_PARTS, &[]);
+}
+
+/// `markers` has pieces of text, each with the only parts that may contain it.
+fn check_engine(engine: &str, parts: &[&str], markers: &[(&str, &[&str])]) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut files = Vec::new();
-    collect(&root.join("broker/redis"), &mut files);
+    collect(&root.join("broker").join(engine), &mut files);
 
     let mut wrong = Vec::new();
     for file in files.iter().filter(|file| !file.contains("/tests/")) {
@@ -178,12 +204,12 @@ fn the_redis_engines_parts_use_only_those_below_them_and_call_through_the_execut
         let text = text.split(TESTS).next().unwrap_or_default();
 
         // A file outside every part is below them all.
-        for above in REDIS_PARTS.iter().take_while(|part| **part != module[2]) {
-            if paths(&module, text).iter().any(|path| path.iter().take(3).eq(["broker", "redis", above])) {
+        for above in parts.iter().take_while(|part| **part != module[2]) {
+            if paths(&module, text).iter().any(|path| path.iter().take(3).eq(["broker", engine, above])) {
                 wrong.push(format!("{file} uses {above}"));
             }
         }
-        for (marker, owners) in [("shards.call", &["executor", "connection"]), ("\"landline_", &["calls", "library"])] {
+        for (marker, owners) in markers {
             if text.contains(marker) && !owners.contains(&module[2]) {
                 wrong.push(format!("{file} has {marker}"));
             }

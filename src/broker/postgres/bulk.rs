@@ -7,14 +7,13 @@ use bytes::Bytes;
 
 use super::{
     Postgres,
-    append::Importer,
-    cache::Chunk,
-    connection::{Connection, unsigned},
-    journal::decode,
-    maintenance,
+    background::maintenance,
+    database::connection::{Connection, unsigned},
+    delivery::reader,
+    encoding::decode,
+    log::{cache::Chunk, verdicts::Rejections},
     node::Node,
-    reader,
-    verdicts::Rejections,
+    publishing::append::Importer,
 };
 use crate::broker::{
     EngineError,

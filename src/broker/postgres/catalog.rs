@@ -1,5 +1,7 @@
 //! Resource records, and the rows of topics, queues and snapshots that change with them.
 
+pub mod record_counts;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -7,11 +9,13 @@ use tokio_postgres::Row;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    calls::Message,
-    connection::{Connection, Param, unsigned},
-    database::Purpose,
+    database::{
+        Purpose,
+        connection::{Connection, Param, unsigned},
+    },
     log::Tally,
     node::Node,
+    queue::calls::Message,
 };
 use crate::broker::{Attached, Change, Effect, EngineError, Expect, Kind, MAX_ROUTE_HOLD, QueueRef, Record, Route, TopicRef};
 

@@ -1,5 +1,14 @@
 //! The connection pool, the search for the primary among the URL's hosts, and the mapping of errors.
 
+pub mod activity;
+pub mod commits;
+pub mod connection;
+pub mod durability;
+mod pooler;
+pub mod stalls;
+mod tls;
+pub mod url;
+
 use std::{
     error::Error,
     ops::Deref,
@@ -20,7 +29,7 @@ use tokio::{
 use tokio_postgres::error::SqlState;
 use tokio_util::sync::CancellationToken;
 
-use super::{
+use self::{
     activity::Waits,
     connection::{Connection, Listener},
     durability::Durability,

@@ -6,15 +6,8 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio_postgres::{Client, error::SqlState};
 
-use super::{
-    commits,
-    connection::IDENTITY,
-    database::{Database, Pooled},
-    durability::Durability,
-    stalls,
-    url::Url,
-};
-pub use super::{database::describe, stalls::mark};
+use super::database::{Database, Pooled, commits, connection::IDENTITY, durability::Durability, stalls, url::Url};
+pub use super::database::{describe, stalls::mark};
 use crate::{broker::EngineError, retry::Throttle};
 
 /// The first with `pg_partition_tree` and generated columns.

@@ -1,20 +1,28 @@
 //! Reading a topic's log: where its messages are, which of them a queue takes, and how many there are.
 
+pub mod cache;
+pub mod hints;
+pub mod verdicts;
+
 use std::ops::{Add, Range, Sub};
 
 use serde::{Deserialize, Serialize};
 use tokio_postgres::Row;
 
 use super::{
-    backlog::END,
-    connection::{Connection, unsigned},
-    database::LazyConnection,
-    journal::{decode, is_format_2},
+    database::{
+        LazyConnection,
+        connection::{Connection, unsigned},
+    },
+    encoding::{decode, is_format_2},
 };
 use crate::broker::{
     EngineError,
     queue::{SeqSet, bits::block_of},
 };
+
+/// A position that no log reaches. A set that extends to it includes everything published later.
+pub const END: u64 = 1 << 62;
 
 /// What a message's id and publish time are counted as. They are added at delivery. Stored totals include this.
 pub const SEAL_BYTES: u32 = 32;

@@ -1,12 +1,12 @@
 //! Creates and upgrades the schema.
 
-use super::connection::{Connection, unsigned};
+use super::database::connection::{Connection, unsigned};
 use crate::broker::EngineError;
 
 /// Migration N is at index N - 1.
 pub const MIGRATIONS: [&str; 2] = [include_str!("migrations/0001_broker.sql"), include_str!("migrations/0002_sql_interface.sql")];
 
-/// Migration 3 rules out a rollback, so it waits until it is [needed](super::activation).
+/// Migration 3 rules out a rollback, so it waits until it is [needed](super::node::activation).
 pub const ACTIVATION: &str = include_str!("migrations/0003_activation.sql");
 const LATEST: usize = MIGRATIONS.len() + 1;
 pub const LOCK: &str = "SELECT pg_advisory_xact_lock(hashtextextended('landline.migrations', 0))";

@@ -1,12 +1,19 @@
 //! The state that all tasks of one node share.
 
+pub mod activation;
+pub mod clock;
+pub mod notifications;
+pub mod registry;
+pub mod usage;
+pub mod write_queue;
+
 use std::{
     collections::{BTreeSet, HashMap},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
@@ -16,9 +23,13 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
+use self::{
+    activation::Activation, clock::Clock, notifications::Notifications, registry::Registry, usage::Usage, write_queue::WriteQueue,
+};
 use super::{
-    activation::Activation, cache::Cache, clock::Clock, connection::Connection, database::Database, notifications::Notifications,
-    registry::Registry, spill, usage::Usage, worker::TAKEOVER_MS, write_queue::WriteQueue,
+    database::{Database, connection::Connection},
+    log::cache::Cache,
+    queue::spill,
 };
 use crate::{
     broker::{
@@ -29,6 +40,12 @@ use crate::{
 };
 
 const EVENT_BUFFER: usize = 1024;
+/// How long the second node in a turn waits for the first. All later nodes wait twice as long.
+pub const TAKEOVER_MS: u64 = 50;
+const WITH_NOTIFICATIONS: (Duration, usize) = (Duration::from_millis(250), 100);
+const WITHOUT_NOTIFICATIONS: (Duration, usize) = (Duration::from_millis(150), 1000);
+/// This many polls cover all queues, however many there are. It bounds the delay after a lost notification.
+const MAX_POLLS_PER_ROUND: usize = 32;
 
 /// A publish, and what the filtered queues take of it.
 pub type MatchedPublish = (Publish, Matches);
@@ -108,6 +125,13 @@ impl Node {
     pub async fn ready(&self) -> Result<(), EngineError> {
         let connection = self.database.get().await?;
         connection.query("SELECT FROM landline.begin_write($1)", &[&connection.durability()]).await.map(drop)
+    }
+
+    /// The time between polls, and the queues checked by each.
+    pub fn poll_pace(&self) -> (Duration, usize) {
+        let (interval, queues) = if self.notifications.arrive() { WITH_NOTIFICATIONS } else { WITHOUT_NOTIFICATIONS };
+        let queues = queues.max(self.workers.watched_count().div_ceil(MAX_POLLS_PER_ROUND));
+        (self.database.server.url.poll_interval.unwrap_or(interval), queues)
     }
 
     pub fn spill_limits(&self) -> spill::Limits {

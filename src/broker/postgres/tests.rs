@@ -31,7 +31,12 @@ mod server;
 use std::{cell::RefCell, sync::atomic::Ordering::Relaxed};
 
 use self::{proxy::Proxy, server::Postgres as Server};
-use super::*;
+use super::{
+    background::maintenance,
+    database::{activity, commits, connection, durability},
+    queue::{journal, replica, spill},
+    *,
+};
 use crate::broker::conformance::ports;
 use crate::{
     broker::{
@@ -122,7 +127,7 @@ pub(crate) async fn open(url: &str, clock: &Arc<AtomicU64>) -> Arc<Postgres> {
 
 /// Makes a complete pass. The node's own may hold the ticket, and the first one only activates the schema.
 async fn compact(broker: &Postgres, topic: &TopicRef) {
-    let pass = async || super::compaction::compact(&broker.node, topic.incarnation.cast_signed(), 0).await.unwrap();
+    let pass = async || super::background::compaction::compact(&broker.node, topic.incarnation.cast_signed(), 0).await.unwrap();
     eventually("a pass is complete", pass).await;
 }
 

@@ -11,9 +11,8 @@ use tokio::sync::Semaphore;
 
 use super::{
     database::Purpose,
-    journal::{self, NewRow},
-    node::Node,
-    write_queue::MAX_ITEM_BYTES,
+    node::{Node, write_queue::MAX_ITEM_BYTES},
+    queue::journal::{self, NewRow},
 };
 use crate::broker::EngineError;
 

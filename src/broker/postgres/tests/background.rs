@@ -85,7 +85,7 @@ async fn one_node_trims_and_another_replaces_it() {
     let is_trimmed = async || server.sql("SELECT stored_bytes FROM landline.usage()") == "0";
     eventually("the nodes have met", async || !follower.broker.node.notifications.is_leader()).await;
     let node = &leader.broker.node;
-    assert_eq!(follower.broker.node.poll_interval(), 4 * monitor::pace(&follower.broker.node).0);
+    assert_eq!(follower.broker.node.poll_interval(), 4 * follower.broker.node.poll_pace().0);
     assert!(node.notifications.is_leader());
 
     // Large enough for every round.

@@ -3,7 +3,7 @@
 use futures::future::join_all;
 
 use super::*;
-use crate::broker::{conformance::Shorthand, postgres::hints::Hint};
+use crate::broker::{conformance::Shorthand, postgres::log::hints::Hint};
 
 /// Makes maintenance, heartbeats and polls the only other statements, and rare.
 pub(super) const NO_POLLS: &str = "poll_ms=65000";
@@ -79,7 +79,7 @@ async fn a_wrong_hint_changes_no_delivery() {
     let mut a = Rig::on(&url).await;
     let b = a.peer(&url).await;
     let queue = a.queue(1, |_| {}).await;
-    let directory = |lengths: &[u32]| journal::encode(&log::Directory { lengths: lengths.to_vec(), keys: Vec::new() }).unwrap();
+    let directory = |lengths: &[u32]| encoding::encode(&log::Directory { lengths: lengths.to_vec(), keys: Vec::new() }).unwrap();
     let session = stream(&b, &queue).await;
     a.publish(&["a", "b"]).await;
     let hint =

@@ -6,7 +6,7 @@ use super::*;
 use crate::broker::{
     bulk::{Bulk, Scope},
     conformance::Shorthand,
-    postgres::compaction::Pass,
+    postgres::background::compaction::Pass,
 };
 
 const OLD_POLL: &str = "SELECT FROM landline.poll(0, '{}')";

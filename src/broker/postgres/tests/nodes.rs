@@ -178,7 +178,7 @@ async fn polls_cover_any_number_of_queues_within_ten_seconds() {
     let node = &rig.broker.node;
     node.stop.cancel();
     (1..=100_000).for_each(|queue| node.workers.watch(queue, Some(1)));
-    let (interval, queues) = monitor::pace(node);
+    let (interval, queues) = node.poll_pace();
     assert!(interval * 100_000_u32.div_ceil(queues as u32) <= Duration::from_secs(10));
 }
 

@@ -112,7 +112,7 @@ async fn a_long_copy_is_terminated_only_if_it_receives_nothing() {
     let _rig = Rig::on(&server.url()).await;
     let begin_copy = async || {
         let client = server.connect("landline").await;
-        let mark = super::super::stalls::mark("landline");
+        let mark = database::stalls::mark("landline");
         client.batch_execute(&format!("BEGIN; {mark}; CREATE TEMPORARY TABLE lines (line text)")).await.unwrap();
         (Box::pin(client.copy_in::<_, &[u8]>("COPY lines FROM STDIN").await.unwrap()), client)
     };

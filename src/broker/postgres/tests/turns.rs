@@ -7,8 +7,8 @@ use super::{
     *,
 };
 use crate::broker::postgres::{
-    journal::{Entry, Revision},
-    worker::TAKEOVER_MS,
+    node::TAKEOVER_MS,
+    queue::journal::{Entry, Revision},
 };
 
 /// No node takes over from another, however slow the machine is.
@@ -49,7 +49,7 @@ impl Cluster {
         for (_, (rig, _)) in self.nodes.iter().enumerate().filter(|(index, _)| *index != sender) {
             rig.broker.node.workers.send_or_start(u64::MAX, Message::Rest(0), |_, inbox| inboxes.push(inbox));
         }
-        self.nodes[sender].0.broker.node.notifications.post_presence(u64::MAX, notifications::Presence::Waiting);
+        self.nodes[sender].0.broker.node.notifications.post_presence(u64::MAX, queue::calls::Presence::Waiting);
         for mut inbox in inboxes {
             while !matches!(soon(inbox.recv()).await, Some(Message::Presence(..))) {}
         }
@@ -166,7 +166,7 @@ async fn an_entry_that_the_journal_does_not_have_loses_no_message() {
     let cluster = Cluster::start(2, TAKEOVER_MS).await;
     let stamp = cluster.server.sql("SELECT stamp FROM landline.last_entry(1)").parse::<i64>().unwrap().cast_unsigned();
     let ops = vec![journal::Op::Load { end: 1, chunks: Vec::new() }];
-    let entry = journal::encode(&Entry { now_ms: START_MS, active_ms: START_MS, checkpoint_bytes: None, ops }).unwrap();
+    let entry = encoding::encode(&Entry { now_ms: START_MS, active_ms: START_MS, checkpoint_bytes: None, ops }).unwrap();
     let revision = Revision { version: 1, stamp }.followed_by(&entry).unwrap();
 
     let (rig, _) = &cluster.nodes[0];

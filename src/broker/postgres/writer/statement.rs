@@ -11,14 +11,14 @@ use crate::{
     broker::{
         EngineError,
         postgres::{
-            cache::Chunk,
-            connection::{Connection, PAYLOAD_SETTING, Param},
-            hints::Hint,
-            journal::{Assumption, NewRow},
-            log::{Address, Directory},
-            node::Node,
-            notifications::Subject,
-            write_queue::{NewChunk, Placement, Writes},
+            database::connection::{Connection, PAYLOAD_SETTING, Param},
+            log::{Address, Directory, cache::Chunk, hints::Hint},
+            node::{
+                Node,
+                notifications::Subject,
+                write_queue::{NewChunk, Placement, Writes},
+            },
+            queue::journal::{Assumption, NewRow},
         },
     },
     model::meter::add,

@@ -1,0 +1,275 @@
+//! Frees the space of messages that nothing needs while an older one keeps trimming from reaching them.
+//!
+//! A pass takes a ticket for a topic, asks its queues and snapshots what they need, and rewrites the log in batches. What is
+//! needed can only shrink meanwhile, except through a seek, a crash or a failover, and each of those voids the ticket.
+
+mod plan;
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use tokio::sync::Semaphore;
+use tracing::Instrument;
+
+use self::plan::{Exclusion, Needs, Piece, Plan, Surveyed};
+use super::{duty::Duty, maintenance::EXPIRY_GRACE_MS};
+use crate::{
+    broker::{
+        EngineError, QueueRef,
+        postgres::{
+            database::{
+                Purpose,
+                connection::{Param, unsigned},
+            },
+            encoding::decode,
+            log::{self, Directory, Tally, verdicts},
+            node::Node,
+            queue::calls::Call,
+        },
+        queue::SeqSet,
+    },
+    model::meter::add,
+};
+
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Passes per node, so that a large topic does not hold up the others.
+const MAX_PASSES: usize = 3;
+/// A batch is tried this often while the trim lock is busy or the floor is rising.
+const MAX_TRIES: u32 = 8;
+/// A ticket that was not renewed for this long belongs to a node that has stopped. The schema's own limit is a minute.
+const TICKET_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Which topics are due: the arguments of `landline.compactable`.
+#[derive(Clone, Copy)]
+struct Criteria {
+    min_bytes: i64,
+    /// Younger messages are probably about to be acknowledged and trimmed.
+    min_age_ms: u64,
+    interval_ms: i64,
+}
+
+const USUAL: Criteria = Criteria { min_bytes: 256 << 10, min_age_ms: 10_000, interval_ms: 300_000 };
+const NEARLY_FULL: Criteria = Criteria { min_bytes: 16 << 10, min_age_ms: 2000, interval_ms: 20_000 };
+
+pub async fn run(node: Arc<Node>) {
+    let slots = Arc::new(Semaphore::new(MAX_PASSES));
+    let mut duty = Duty::new();
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        if !duty.claim(&node.notifications) && !node.usage.is_nearly_full() {
+            continue;
+        }
+        let due = due_topics(&node).await.inspect_err(|error| tracing::debug!(%error, "compaction could not start"));
+        for (topic, progress) in due.unwrap_or_default() {
+            let (node, Ok(slot)) = (node.clone(), slots.clone().acquire_owned().await) else { return };
+            let pass = node.stop.clone().run_until_cancelled_owned(async move {
+                if let Err(error) = compact(&node, topic, progress).await {
+                    tracing::warn!(%error, topic, "a topic could not be compacted; retrying");
+                }
+                drop(slot);
+            });
+            crate::task::spawn(pass.in_current_span());
+        }
+    }
+}
+
+async fn due_topics(node: &Node) -> Result<Vec<(i64, i64)>, EngineError> {
+    let Criteria { min_bytes, min_age_ms, interval_ms } = if node.usage.is_nearly_full() { NEARLY_FULL } else { USUAL };
+    if !node.usage.stores_at_least(min_bytes.cast_unsigned()) {
+        return Ok(Vec::new());
+    }
+    let before_ms = node.clock.now_ms().saturating_sub(min_age_ms).cast_signed();
+    let sql = "SELECT * FROM landline.compactable($1, $2, $3)";
+    let rows = node.database.get_for(Purpose::Cleanup).await?.query(sql, &[&min_bytes, &before_ms, &interval_ms]).await?;
+    rows.iter().map(|row| Ok((row.try_get("id")?, row.try_get("progress")?))).collect()
+}
+
+/// Makes one pass over a topic. Returns whether the pass was complete.
+pub async fn compact(node: &Arc<Node>, topic: i64, progress: i64) -> Result<bool, EngineError> {
+    let Some(pass) = Pass::begin(node, topic).await? else { return Ok(false) };
+    let result = async { pass.rewrite(&pass.needs().await?).await }.await;
+    let began_at = (result == Ok(true)).then_some(progress);
+    node.database
+        .get_for(Purpose::Cleanup)
+        .await?
+        .query("SELECT landline.end_compaction($1, $2, $3)", &[&topic, &pass.ticket, &began_at])
+        .await?;
+    result
+}
+
+pub struct Pass<'n> {
+    node: &'n Arc<Node>,
+    topic: i64,
+    ticket: i64,
+    low: u64,
+    high: u64,
+    /// A node of 0.2.0 could seek without voiding the ticket.
+    may_write: bool,
+}
+
+impl<'n> Pass<'n> {
+    pub async fn begin(node: &'n Arc<Node>, topic: i64) -> Result<Option<Self>, EngineError> {
+        let (connection, ticket, may_write) =
+            (node.database.get_for(Purpose::Cleanup).await?, rand::random::<i64>(), node.activation.is_active());
+        let cleanup_ms = node.clock.cleanup_ms(&connection).await?;
+        // The database's clock has jumped, and reading a queue would expire its messages by the new time.
+        if cleanup_ms + EXPIRY_GRACE_MS < node.clock.now_ms() {
+            return Ok(None);
+        }
+
+        let sql = "DELETE FROM landline.compaction_tickets WHERE topic = $1 AND renewed_ms < landline.now_ms() - $2";
+        connection.query_tables(sql, &[&topic, &(TICKET_TIMEOUT.as_millis() as i64)]).await?;
+
+        let at_ms = cleanup_ms.saturating_sub(EXPIRY_GRACE_MS).cast_signed();
+        let rows = connection.query("SELECT * FROM landline.begin_compaction($1, $2, $3)", &[&topic, &ticket, &at_ms]).await?;
+        let Some(row) = rows.first() else { return Ok(None) };
+        Ok(Some(Self { node, topic, ticket, low: unsigned(row, "low")?, high: unsigned(row, "high")?, may_write }))
+    }
+
+    pub async fn needs(&self) -> Result<Needs, EngineError> {
+        let mut needs = Needs::default();
+        if self.low >= self.high {
+            return Ok(needs);
+        }
+        let sql = "SELECT id, name, EXISTS (SELECT FROM landline.last_exclusion(id, $2)) AS filtered
+                   FROM landline.queues WHERE topic = $1 AND attached";
+        let queues = self
+            .node
+            .database
+            .get_for(Purpose::Cleanup)
+            .await?
+            .query_tables(sql, &[&self.topic, &self.high.cast_signed()])
+            .await?;
+        let mut renewed_at = Instant::now();
+        for row in queues {
+            if renewed_at.elapsed() > TICKET_TIMEOUT / 4 {
+                self.write(&Plan::default()).await?;
+                renewed_at = Instant::now();
+            }
+
+            let channel = row.try_get::<_, &str>("name")?.trim_start_matches("projects/").replacen("/subscriptions/", "/", 1);
+            let queue = QueueRef { channel: channel.into(), incarnation: unsigned(&row, "id")? };
+            match self.node.call(&queue, Call::Needed).await {
+                Ok(needed) if row.try_get("filtered")? => _ = needs.filtered.insert(queue.incarnation, needed),
+                Ok(needed) => needs.certain.insert_all(&needed),
+                Err(EngineError::Gone) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        if !needs.filtered.is_empty() {
+            let connection = self.node.database.get().await?;
+            needs.sparse_from = verdicts::sparse_from(&connection, &needs.filtered_queues(), &(self.low..self.high)).await?;
+        }
+        // A snapshot that is taken from now on holds nothing that its queue did not need above.
+        let sql = "SELECT unacked FROM landline.snapshots WHERE topic = $1";
+        let snapshots = self.node.database.get_for(Purpose::Cleanup).await?.query_tables(sql, &[&self.topic]).await?;
+        for row in snapshots {
+            needs.certain.insert_all(&decode(row.try_get(0)?)?);
+        }
+        Ok(needs)
+    }
+
+    /// Returns whether the pass was complete.
+    pub async fn rewrite(&self, needs: &Needs) -> Result<bool, EngineError> {
+        let mut candidates = SeqSet::default();
+        candidates.insert_range(self.low..self.high);
+        candidates.remove_all(&needs.certain);
+        if !candidates.is_empty() {
+            candidates.remove_all(&log::gaps(&*self.node.database.get_for(Purpose::Cleanup).await?, self.topic, self.low).await?);
+        }
+        let (mut next, mut tries) = (candidates.next(0), 0);
+        while let Some(position) = next {
+            let rows = self.survey(position, needs).await?;
+            let (plan, end) = (Plan::new(&rows, needs), rows.last().map_or(self.high, |last| last.positions.end));
+            if !plan.ranges.is_empty() && !self.may_write {
+                // Once the schema is activated, the pass begins again.
+                return Ok(!self.node.activation.request(&self.node.database).await);
+            }
+            match self.write(&plan).await? {
+                Some(true) => (next, tries) = (candidates.next(end.max(position + 1)), 0),
+                None if tries < MAX_TRIES => tries += 1,
+                _ => return Ok(false),
+            }
+        }
+        Ok(true)
+    }
+
+    async fn survey(&self, position: u64, needs: &Needs) -> Result<Vec<Surveyed>, EngineError> {
+        let (connection, mut chunks) = (self.node.database.get_for(Purpose::Cleanup).await?, Vec::new());
+        let sql = "SELECT * FROM landline.survey($1, $2, $3)";
+        for row in connection.query(sql, &[&self.topic, &position.cast_signed(), &self.high.cast_signed()]).await? {
+            let ((directory, count), end) = (Directory::decode(row.try_get("directory")?)?, unsigned(&row, "end_pos")?);
+            chunks.push(Surveyed {
+                positions: end - count..end,
+                end_bytes: row.try_get("end_bytes")?,
+                end_size: row.try_get("end_size")?,
+                size: row.try_get("size")?,
+                first_id: row.try_get("first_id")?,
+                published_ms: row.try_get("published_ms")?,
+                directory,
+                exclusions: BTreeMap::new(),
+            });
+        }
+        if let (Some(first), Some(last), false) = (chunks.first(), chunks.last(), needs.filtered.is_empty()) {
+            let queues = needs.filtered_queues();
+            let [start, end] = [first.positions.start, last.positions.end].map(u64::cast_signed);
+            let sql = "SELECT *, log_bytes IS NOT NULL AS is_sparse FROM landline.verdicts
+                       WHERE queue = ANY ($1) AND end_pos > $2 AND end_pos <= $3";
+            for row in connection.query_tables(sql, &[&queues, &start, &end]).await? {
+                let Ok(at) = chunks.binary_search_by_key(&unsigned(&row, "end_pos")?, |chunk| chunk.positions.end) else {
+                    continue;
+                };
+                let total = Tally { messages: row.try_get("end_messages")?, bytes: row.try_get("end_bytes")? };
+                let exclusion = Exclusion { total, bitmap: row.try_get("bitmap")?, is_sparse: row.try_get("is_sparse")? };
+                chunks[at].exclusions.insert(unsigned(&row, "queue")?, exclusion);
+            }
+        }
+        Ok(chunks)
+    }
+
+    /// Returns the result of `landline.compact`. An empty plan only renews the ticket.
+    async fn write(&self, plan: &Plan) -> Result<Option<bool>, EngineError> {
+        let column = |value: fn(&Piece) -> i64| plan.pieces.iter().map(value).collect::<Vec<_>>();
+        let (starts, ends): (Vec<_>, Vec<_>) =
+            plan.ranges.iter().map(|at| (at.start.cast_signed(), at.end.cast_signed())).unzip();
+        let mut exclusions = <(Vec<i64>, Vec<i64>, Vec<i64>, Vec<i64>, Vec<&[u8]>)>::default();
+        for piece in &plan.pieces {
+            for (queue, Exclusion { total, bitmap, .. }) in &piece.exclusions {
+                let end = piece.positions.end.cast_signed();
+                exclusions.extend([(queue.cast_signed(), end, total.messages, total.bytes, bitmap.as_slice())]);
+            }
+        }
+        let params: [&dyn Param; 21] = [
+            &self.topic,
+            &self.ticket,
+            &starts,
+            &ends,
+            &plan.gain,
+            &column(|piece| piece.positions.end.cast_signed()),
+            &column(|piece| piece.end_bytes),
+            &column(|piece| piece.end_size),
+            &column(|piece| piece.live.as_ref().map_or(-1, |live| live.first_id)),
+            &column(|piece| piece.published_ms),
+            &column(|piece| piece.count().cast_signed()),
+            &column(Piece::freed),
+            &column(|piece| piece.live.as_ref().map_or(0, |live| live.source.cast_signed())),
+            &column(|piece| piece.live.as_ref().map_or(0, |live| live.body.start)),
+            &column(|piece| piece.live.as_ref().map_or(0, |live| live.body.end - live.body.start)),
+            &plan.pieces.iter().map(Piece::directory).collect::<Result<Vec<_>, _>>()?,
+            &exclusions.0,
+            &exclusions.1,
+            &exclusions.2,
+            &exclusions.3,
+            &exclusions.4,
+        ];
+        let sql = "SELECT landline.compact($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, $20, $21)";
+        let written = self.node.database.get_for(Purpose::Cleanup).await?.row(sql, &params).await?.try_get(0)?;
+        if written == Some(true) {
+            add(&self.node.counters.compacted_bytes, plan.gain.cast_unsigned());
+        }
+        Ok(written)
+    }
+}

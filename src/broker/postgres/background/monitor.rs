@@ -1,0 +1,248 @@
+//! A connection outside the pool. It carries notifications, polls for what they missed, and detects outages.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use tokio::{sync::Mutex, time::timeout};
+use tokio_postgres::Row;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::{
+    broker::{
+        EngineError, Event,
+        postgres::{
+            catalog,
+            database::{
+                activity::SESSIONS,
+                commits,
+                connection::{Connection, IDENTITY, unsigned},
+                stalls,
+            },
+            node::Node,
+            queue::calls::Message,
+        },
+    },
+    retry::Backoff,
+    supervision::supervise,
+};
+
+const POLL: &str = "landline.poll_changes($1, $2), landline.last_matches($2)";
+const POLL_TIMEOUT: Duration = Duration::from_secs(5);
+const DURABILITY_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the URL is read to find a new user.
+const LOGIN_INTERVAL: Duration = Duration::from_secs(5);
+/// How long other nodes may take to follow a change of user. Kubernetes updates a mounted Secret within a few minutes.
+const LOGIN_OVERLAP: Duration = Duration::from_secs(600);
+const RECONNECT: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
+
+pub struct Monitor {
+    node: Arc<Node>,
+    connection: Arc<Connection>,
+    /// The last record change that was announced; `None` before the first poll.
+    seen: Option<u64>,
+    /// Polls take the queues in turn, continuing after this one.
+    last_queue: u64,
+    durability_due: Instant,
+    login_due: Instant,
+    /// A login as a new user. It can hang, so polls do not wait for it.
+    login: Option<AbortOnDropHandle<Result<Arc<Connection>, EngineError>>>,
+}
+
+impl Monitor {
+    async fn listen(node: &Arc<Node>) -> Result<Arc<Connection>, EngineError> {
+        let (server, receiver) = (node.database.server.clone(), node.clone());
+        let receive = move |payload: &str| receiver.notifications.receive(payload, &receiver.workers, &receiver.poll_now);
+        let connection = server.connect(Some(Arc::new(receive))).await?;
+        // Behind a pooler, LISTEN would stay behind on a session that other clients share.
+        if server.url.listen.unwrap_or(connection.is_direct()) {
+            connection.script(&format!("LISTEN \"{}\"", server.url.schema)).await?;
+        }
+        Ok(Arc::new(connection))
+    }
+
+    pub async fn connect(node: Arc<Node>) -> Result<Self, EngineError> {
+        let connection = Self::listen(&node).await?;
+        node.notifications.send_on(&connection);
+        let mut monitor = Self {
+            node,
+            connection,
+            seen: None,
+            last_queue: 0,
+            durability_due: Instant::now(),
+            login_due: Instant::now(),
+            login: None,
+        };
+        monitor.poll(0).await?;
+        monitor.node.activation.connected();
+        Ok(monitor)
+    }
+
+    /// Polls until the node stops. A poll that panics may have lost changes, so it is treated like a lost connection.
+    pub async fn run_supervised(self) {
+        let stop = self.node.stop.clone();
+        let monitor = &Mutex::new(self);
+        let mut has_started = false;
+
+        let start = || {
+            let is_restart = std::mem::replace(&mut has_started, true);
+            async move {
+                let mut monitor = monitor.lock().await;
+                if is_restart {
+                    monitor.reconnect().await;
+                }
+                monitor.run().await;
+            }
+        };
+        supervise("postgres_monitor", &stop, start).await;
+    }
+
+    async fn run(&mut self) {
+        loop {
+            self.follow_login().await;
+
+            let (interval, queues) = self.node.poll_pace();
+            let _ = timeout(interval, self.node.poll_now.notified()).await;
+            match timeout(POLL_TIMEOUT, self.poll(queues)).await {
+                Ok(Ok(())) => continue,
+                Ok(Err(error)) => tracing::debug!(%error, "a poll failed"),
+                Err(_) => self.report(EngineError::Unavailable(format!("PostgreSQL did not respond within {POLL_TIMEOUT:?}"))),
+            }
+            self.reconnect().await;
+        }
+    }
+
+    /// Logs in again if the URL has a new user, because one role may be unable to see and terminate the sessions of another.
+    async fn follow_login(&mut self) {
+        if self.login.is_none() && self.login_due <= Instant::now() {
+            self.login_due = Instant::now() + LOGIN_INTERVAL;
+            let user = self.node.database.server.url.reloaded_user();
+            if user.is_some() && user.as_deref() != self.connection.user() {
+                let node = self.node.clone();
+                self.login = Some(AbortOnDropHandle::new(crate::task::spawn(async move { Self::listen(&node).await })));
+            }
+        }
+
+        let Some(login) = self.login.take_if(|login| login.is_finished()) else { return };
+        let Ok(result) = login.await else { return };
+        match result {
+            // The new connection may lead to another server. The next poll fails and handles that.
+            Ok(_) if self.connection.is_closed() => {}
+            Ok(connection) => {
+                self.node.notifications.send_on(&connection);
+                let previous = std::mem::replace(&mut self.connection, connection);
+                crate::task::spawn(timeout(LOGIN_OVERLAP, watch_previous_user(previous)));
+                tracing::info!(user = self.connection.user(), "logged in to PostgreSQL as a new user");
+            }
+            Err(error) => tracing::warn!(%error, "cannot log in as the new user; keeping the open connections"),
+        }
+    }
+
+    async fn reconnect(&mut self) {
+        self.connection.close();
+        let mut backoff = RECONNECT;
+        *self = loop {
+            match Self::connect(self.node.clone()).await {
+                Ok(monitor) => break monitor,
+                Err(error) => self.report(error),
+            }
+            backoff.wait().await;
+        };
+        if self.node.database.set_outage(None).is_some() {
+            tracing::info!("PostgreSQL is available again");
+        }
+        // This may be another server, with an older state.
+        self.node.announced.lock().clear();
+        self.node.emit(Event::Reset);
+    }
+
+    fn report(&self, error: EngineError) {
+        if self.node.database.set_outage(Some(error.clone())).as_ref() != Some(&error) {
+            tracing::warn!("{error}");
+        }
+        self.node.database.disconnect();
+    }
+
+    async fn poll(&mut self, max_queues: usize) -> Result<(), EngineError> {
+        let node = self.node.clone();
+        let queues = node.workers.next_watched(&mut self.last_queue, max_queues);
+        let (durability, checks_durability) = (node.database.server.durability, self.durability_due <= Instant::now());
+        let schema = &node.database.server.url.schema;
+        let sql = if checks_durability {
+            let settings = durability.settings_query();
+            format!("SELECT *, {IDENTITY} FROM {POLL}, ({settings}) settings")
+        } else {
+            format!("SELECT *, {IDENTITY} FROM {POLL}")
+        };
+
+        let sent = Instant::now();
+        let row = match self.connection.prepared_row(&sql, &[&self.seen.map(u64::cast_signed), &queues]).await {
+            // Only a lock timeout leaves the connection open. A locked table is not an outage for requests that do not need it.
+            Err(_) if self.seen.is_some() && !self.connection.is_closed() => {
+                stalls::end(&self.connection, schema).await;
+                return Ok(());
+            }
+            row => row?,
+        };
+        self.connection.check_primary(&row)?;
+
+        node.clock.observe(unsigned(&row, "clock_ms")?, sent);
+        if checks_durability {
+            let sessions = check_sessions(&self.connection).await?;
+            // Also during another outage, so that the node does not become ready in between.
+            let confirmed = commits::observe(&self.connection, &sessions);
+            *node.guarantee.lock() = durability.guarantee(&row)?;
+            confirmed?;
+            self.durability_due = Instant::now() + DURABILITY_INTERVAL;
+        }
+        self.announce_changes(&row)?;
+        let (stamps, heads): (Vec<Option<i64>>, Vec<Option<i64>>) = (row.try_get("stamps")?, row.try_get("heads")?);
+        let last_matches: Vec<Option<i64>> = row.try_get("last_matches")?;
+        for (((queue, stamp), head), last_match) in
+            queues.into_iter().map(i64::cast_unsigned).zip(stamps).zip(heads).zip(last_matches)
+        {
+            let last_match = last_match.map(i64::cast_unsigned);
+            let head = head.unwrap_or_default().cast_unsigned();
+            node.workers
+                .hint(queue, Message::Polled { head, last_match, stamp: stamp.map(i64::cast_unsigned), sent: sent.into() });
+        }
+        Ok(())
+    }
+
+    fn announce_changes(&mut self, row: &Row) -> Result<(), EngineError> {
+        let (kinds, names): (Vec<&str>, Vec<&[u8]>) = (row.try_get("kinds")?, row.try_get("names")?);
+        let latest = unsigned(row, "latest")?;
+        let seen = self.seen.replace(latest).unwrap_or(latest);
+        if seen + kinds.len() as u64 != latest {
+            self.node.emit(Event::Reset);
+        }
+        let mut announced = self.node.announced.lock();
+        for (version, (kind, name)) in (seen + 1..).zip(kinds.into_iter().zip(names)) {
+            if let Some(kind) = catalog::parse_kind(kind).filter(|_| !announced.contains(&version)) {
+                self.node.emit(Event::RecordChanged { kind, name: String::from_utf8_lossy(name).into() });
+            }
+        }
+        announced.retain(|version| *version > latest);
+        Ok(())
+    }
+}
+
+/// Terminates the stalled sessions that this connection can see, and returns a row for [`commits::observe`].
+async fn check_sessions(connection: &Connection) -> Result<Row, EngineError> {
+    let sql = format!("SELECT {} AS has_stalls, {} FROM {SESSIONS}", stalls::suspected(), commits::columns());
+    let row = connection.prepared_row(&sql, &[]).await?;
+    if row.try_get("has_stalls")? {
+        stalls::end(connection, &connection.server().url.schema).await;
+    }
+    Ok(row)
+}
+
+/// Covers the nodes that freeze before they have changed their user. Ends when the connection closes.
+async fn watch_previous_user(connection: Arc<Connection>) -> Result<(), EngineError> {
+    connection.script("UNLISTEN *").await?;
+    loop {
+        check_sessions(&connection).await?;
+        tokio::time::sleep(DURABILITY_INTERVAL).await;
+    }
+}

@@ -1,0 +1,123 @@
+//! A cache of recent chunks that all subscriptions of a node share.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::Range,
+    sync::Arc,
+};
+
+use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
+
+use super::{Address, Directory};
+use crate::{
+    broker::{
+        EngineError,
+        postgres::database::{
+            READ_TIMEOUT,
+            connection::{Connection, unsigned},
+        },
+    },
+    model::{Seal, budget::broker_buffer},
+};
+
+const CACHE_BYTES: usize = 32 << 20;
+const CHUNK_OVERHEAD_BYTES: usize = 256;
+/// Bytes of bodies per query.
+const FETCH_BYTES: i64 = 4 << 20;
+
+/// A chunk with its body.
+pub struct Chunk {
+    pub positions: Range<u64>,
+    pub published_ms: u64,
+    pub first_id: u64,
+    /// Where each message begins in the body, and where the last one ends.
+    offsets: Vec<usize>,
+    body: Vec<u8>,
+}
+
+impl Chunk {
+    pub fn new(end: u64, published_ms: u64, first_id: u64, lengths: &[u32], body: Vec<u8>) -> Self {
+        let ends = lengths.iter().scan(0, |offset, length| {
+            *offset += *length as usize;
+            Some(*offset)
+        });
+        let offsets = std::iter::once(0).chain(ends).collect();
+        Self { positions: end.saturating_sub(lengths.len() as u64)..end, published_ms, first_id, offsets, body }
+    }
+
+    /// A message as it was published; `None` if it is not in this chunk or has been trimmed.
+    pub fn message(&self, position: u64) -> Option<&[u8]> {
+        let index = position.checked_sub(self.positions.start)? as usize;
+        self.body.get(*self.offsets.get(index)?..*self.offsets.get(index + 1)?)
+    }
+
+    fn find(&self, address: Address) -> Option<&[u8]> {
+        self.message(address.position).filter(|_| address.published_ms == self.published_ms)
+    }
+
+    /// Copies the leading `wanted` messages that do not lie beyond this chunk into `out`, adding id and publish time.
+    /// Returns the others.
+    pub fn seal<'w>(&self, wanted: &'w [(Address, usize)], out: &mut [Option<Bytes>]) -> &'w [(Address, usize)] {
+        let (own, rest) = wanted.split_at(wanted.partition_point(|(address, _)| address.position < self.positions.end));
+        let found = || own.iter().filter_map(|(address, index)| Some((address.position, *index, self.find(*address)?)));
+        let mut buffer = BytesMut::with_capacity(found().map(|(.., message)| message.len() + Seal::BYTES).sum());
+        let seal = Seal::new(self.published_ms);
+        for (position, index, message) in found() {
+            buffer.extend_from_slice(message);
+            seal.put(self.first_id + position - self.positions.start, &mut buffer);
+            out[index] = Some(buffer.split().freeze());
+        }
+        rest
+    }
+
+    fn memory_bytes(&self) -> usize {
+        self.body.capacity() + size_of_val(self.offsets.as_slice()) + CHUNK_OVERHEAD_BYTES
+    }
+}
+
+/// The chunks at the first of some ascending positions. A trimmed position yields the next chunk that is stored.
+pub async fn fetch(connection: &Connection, topic: i64, positions: Vec<i64>) -> Result<Vec<Chunk>, EngineError> {
+    let mut chunks = Vec::new();
+    let sql = format!("SELECT * FROM {READ_TIMEOUT}, landline.bodies($1, $2, $3)");
+    for row in connection.prepared_query(&sql, &[&topic, &positions, &FETCH_BYTES]).await? {
+        let (directory, _) = Directory::decode(row.try_get("directory")?)?;
+        let [end, published_ms, first_id] = ["end_pos", "published_ms", "first_id"].map(|column| unsigned(&row, column));
+        chunks.push(Chunk::new(end?, published_ms?, first_id?, &directory.lengths, row.try_get("body")?));
+    }
+    Ok(chunks)
+}
+
+/// Evicts the oldest chunk first, which suits consumers that read the log in order.
+#[derive(Default)]
+pub struct Cache(Mutex<Contents>);
+
+#[derive(Default)]
+struct Contents {
+    /// By topic and end position.
+    chunks: BTreeMap<(u64, u64), Arc<Chunk>>,
+    order: VecDeque<(u64, u64)>,
+    bytes: usize,
+}
+
+impl Cache {
+    pub fn insert(&self, topic: u64, chunk: Chunk) {
+        let (key, contents) = ((topic, chunk.positions.end), &mut *self.0.lock());
+        contents.bytes += chunk.memory_bytes();
+        match contents.chunks.insert(key, Arc::new(chunk)) {
+            Some(replaced) => contents.bytes -= replaced.memory_bytes(),
+            None => contents.order.push_back(key),
+        }
+        while contents.bytes > broker_buffer(CACHE_BYTES)
+            && let Some(oldest) = contents.order.pop_front()
+        {
+            contents.bytes -= contents.chunks.remove(&oldest).map_or(0, |chunk| chunk.memory_bytes());
+        }
+    }
+
+    pub fn get(&self, topic: u64, address: Address) -> Option<Arc<Chunk>> {
+        let contents = self.0.lock();
+        let (_, chunk) = contents.chunks.range((topic, address.position + 1)..=(topic, u64::MAX)).next()?;
+        chunk.find(address).map(|_| chunk.clone())
+    }
+}

@@ -1,0 +1,156 @@
+//! Seeks, snapshots and changes of settings. They hold the trim lock, so no message is deleted while they run.
+
+use bytes::Bytes;
+
+use super::Step;
+use crate::{
+    broker::{
+        Effect, EngineError, Filter, SeekTarget,
+        postgres::{
+            database::connection::unsigned,
+            encoding::{decode, encode},
+            log::{END, cache, verdicts::Rejections},
+            queue::{
+                backlog::Backlog,
+                journal::{Delivery, Op, Runs},
+            },
+        },
+        queue::{SeqSet, lease_number_at},
+    },
+    model::EncodedMessage,
+};
+
+/// A seek applies the filter to this many batches of messages that predate the subscription. The connector filters any
+/// others at delivery, and until then they count as backlog.
+const MAX_SIFT_QUERIES: usize = 100;
+const SIFT_MESSAGES: usize = 1000;
+/// A snapshot leaves out the filtered messages of this many chunks. Only a seek by another subscription can see the rest.
+const MAX_SNAPSHOT_EXCLUSIONS: i64 = 2000;
+
+impl Step<'_> {
+    pub(super) async fn change(&mut self, effect: &Effect, record_version: u64) -> Result<(), EngineError> {
+        self.must_write = true;
+        match effect {
+            Effect::OpenQueue(config) if record_version != self.replica.state.record_version => {
+                // A longer retention period must not bring expired messages back.
+                self.expire().await?;
+                self.apply(Op::Configure { config: config.clone(), record_version });
+            }
+            Effect::DetachQueue(_) => {
+                self.apply(Op::Reset(Backlog::default()));
+                self.apply(Op::Configure { config: self.replica.state.config.clone(), record_version });
+            }
+            Effect::TakeSnapshot { snapshot, .. } => self.take_snapshot(*snapshot).await?,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    async fn take_snapshot(&mut self, snapshot: u64) -> Result<(), EngineError> {
+        self.expire().await?;
+        let (log, mut unacked) = (&self.log, self.replica.unacked());
+        unacked.insert_range(log.head..END);
+        unacked.remove_all(&self.rejected_backlog().await?);
+        let [id, first] = [snapshot, unacked.next(0).unwrap_or(END)].map(u64::cast_signed);
+        let sql = "INSERT INTO landline.snapshots VALUES ($1, $2, $3, $4)";
+        log.connection.get().await?.query(sql, &[&id, &log.topic, &first, &encode(&unacked)?]).await.map(drop)
+    }
+
+    /// The positions after the cursor that the filter rejected, as far as [`MAX_SNAPSHOT_EXCLUSIONS`] rows tell.
+    async fn rejected_backlog(&self) -> Result<SeqSet, EngineError> {
+        let log = &self.log;
+        let connection = log.connection.get().await?;
+        let cursor = self.replica.state.backlog.cursor().min(log.head);
+
+        let sql = "SELECT x.end_pos, x.bitmap, x.end_pos - c.messages AS start_pos
+                   FROM landline.verdicts x, landline.chunk_at($1, x.end_pos - 1) c
+                   WHERE x.queue = $2 AND x.end_pos > $3 AND x.end_pos <= $4 ORDER BY x.end_pos LIMIT $5";
+        let [low, high] = [cursor, log.head].map(u64::cast_signed);
+        let rows = connection.query(sql, &[&log.topic, &log.queue, &low, &high, &MAX_SNAPSHOT_EXCLUSIONS]).await?;
+        let end = rows.get(MAX_SNAPSHOT_EXCLUSIONS as usize - 1).map_or(Ok(log.head), |last| unsigned(last, "end_pos"))?;
+
+        let mut rejections = Rejections::implied(connection, &[log.queue], cursor..end).await?;
+        for row in rows {
+            let chunk = unsigned(&row, "start_pos")?..unsigned(&row, "end_pos")?;
+            rejections.apply(log.queue.cast_unsigned(), chunk, row.try_get("bitmap")?);
+        }
+        Ok(rejections.0.into_values().next().unwrap_or_default())
+    }
+
+    /// Returns false if the snapshot does not exist.
+    pub(super) async fn seek(
+        &mut self,
+        target: SeekTarget,
+        skipped: &SeqSet,
+        filter: Option<&Filter>,
+    ) -> Result<bool, EngineError> {
+        if self.replica.state.backlog.pending.is_empty() {
+            return Ok(true);
+        }
+        let sql = "DELETE FROM landline.compaction_tickets WHERE topic = $1";
+        self.log.connection.get().await?.query(sql, &[&self.log.topic]).await?;
+        let (mut pending, time_ms) = match target {
+            SeekTarget::Time(time_ms) => (self.reachable().await?, time_ms),
+            SeekTarget::Snapshot(id) => {
+                let sql = "SELECT unacked FROM landline.snapshots WHERE id = $1 AND topic = $2";
+                let rows = self.log.connection.get().await?.query(sql, &[&id.cast_signed(), &self.log.topic]).await?;
+                let Some(row) = rows.first() else { return Ok(false) };
+                (decode(row.try_get(0)?)?, 0)
+            }
+        };
+        pending.remove_range(0..self.log.locate(time_ms.max(self.live_since_ms())).await?);
+        pending.remove_all(skipped);
+        if let Some(filter) = filter {
+            self.sift(&mut pending, filter).await?;
+        }
+        let passed = self.log.total().await? - self.log.count(&pending).await?;
+        let mut retained = self.replica.state.backlog.retained.clone();
+        if self.replica.state.config.retain_acked {
+            retained.insert_all(&pending);
+        }
+        self.skip_lost_leases();
+        self.apply(Op::Reset(Backlog { pending, passed, retained, ..Backlog::default() }));
+        Ok(true)
+    }
+
+    /// Moves the lease counter, from which a seek takes its barrier, past the leases of any history that the store has lost. A
+    /// lease of no messages does that on the nodes of every release.
+    fn skip_lost_leases(&mut self) {
+        if let Some(lease) = lease_number_at(self.now_ms()).checked_sub(1) {
+            self.apply(Op::Delivery(Delivery::Lease { lease, session: 0, deadline_at_ms: 0, sequences: Runs::default() }));
+        }
+    }
+
+    /// What the subscription has not acknowledged, what it retains, and what its topic retains.
+    pub(super) async fn reachable(&self) -> Result<SeqSet, EngineError> {
+        let mut reachable = self.replica.unacked();
+        reachable.insert_all(&self.replica.state.backlog.retained);
+        let sql = "SELECT landline.locate(id, retained_from, $2 + 1 - retention_ms) AS pos
+                   FROM landline.topics WHERE id = $1 AND retention_ms IS NOT NULL";
+        for row in self.log.connection.get().await?.query(sql, &[&self.log.topic, &self.now_ms().cast_signed()]).await? {
+            reachable.insert_range(unsigned(&row, "pos")?..END);
+        }
+        Ok(reachable)
+    }
+
+    /// Removes the messages from before the subscription's creation that its filter rejects.
+    async fn sift(&self, set: &mut SeqSet, filter: &Filter) -> Result<(), EngineError> {
+        let rejects =
+            |wire: &[u8]| EncodedMessage::scan_stored(Bytes::copy_from_slice(wire)).is_ok_and(|message| !filter(&message));
+        let (mut from, end) = (0, self.replica.state.filtered_from);
+        for _ in 0..MAX_SIFT_QUERIES {
+            let positions: Vec<_> =
+                set.iter_from(from).take_while(|at| *at < end).take(SIFT_MESSAGES).map(u64::cast_signed).collect();
+            if positions.is_empty() {
+                break;
+            }
+            for chunk in cache::fetch(self.log.connection.get().await?, self.log.topic, positions).await? {
+                for position in chunk.positions.clone().filter(|position| chunk.message(*position).is_some_and(rejects)) {
+                    set.remove(position);
+                }
+                from = chunk.positions.end;
+            }
+        }
+        Ok(())
+    }
+}
