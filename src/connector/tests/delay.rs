@@ -2,13 +2,16 @@
 
 mod model;
 mod reference;
+mod replay;
 
 use std::{cell::Cell, time::Duration};
 
 use super::*;
 use crate::{
     broker::{Change, Effect, Expect, Kind, Listing, QueueConfig},
-    connector::{SeekBy, SeekTo, SubscriptionEntry, cluster::records, delivery::backlog::Backlog, queue_config, record},
+    connector::{
+        SeekBy, SeekTo, SubscriptionEntry, cluster::records, delivery::backlog::Backlog, queue_config, record, rig::eventually,
+    },
     model::Subscription,
 };
 
@@ -48,6 +51,8 @@ on_every_broker!(
     an_update_by_release_0_4_keeps_scheduled_messages,
     scheduled_messages_behind_a_large_backlog_are_counted,
     a_purge_counts_the_scheduled_messages_that_it_removes,
+    a_scheduled_message_does_not_hide_the_due_ones_ahead_of_it,
+    a_shorter_retention_period_frees_the_backlog,
 );
 
 /// Nodes on one broker, and the subscription that they are asked about.
@@ -116,6 +121,11 @@ impl Site {
         self.node().create_subscription(self.draft()).await.unwrap();
     }
 
+    async fn set_topic_retention(&self, retention_ms: Option<u64>) {
+        let draft = TopicDraft { message_retention: retention_ms.map(Span::from_ms), ..topic_draft(&self.id) };
+        self.node().update_topic(draft, &mask(&["message_retention_duration"])).await.unwrap();
+    }
+
     async fn entry(&self) -> SubscriptionEntry {
         let (stored, version) = self.node().resources.read_stored(&self.name()).await.unwrap();
         SubscriptionEntry::new(stored, version).unwrap()
@@ -147,6 +157,16 @@ impl Site {
             self.node().acknowledge(&self.name(), &ack_ids).await.unwrap();
         }
         numbers
+    }
+
+    /// Consumes all due messages, and returns their numbers sorted.
+    async fn drain(&self) -> Vec<usize> {
+        let mut all = Vec::new();
+        while let numbers @ [_, ..] = &self.consume(1000).await[..] {
+            all.extend_from_slice(numbers);
+        }
+        all.sort_unstable();
+        all
     }
 
     /// Updates the subscription as release 0.4.0 does, and returns the retention period that it finds.
@@ -329,6 +349,32 @@ async fn scheduled_messages_behind_a_large_backlog_are_counted(site: &mut Site) 
         let backlog = site.backlog().await;
         assert_eq!([backlog.stats.undelivered_messages, backlog.scheduled], [due, 1001 - due]);
         assert_eq!(backlog.stats.oldest_unacked_ms, Some(START_MS));
+    }
+}
+
+async fn a_scheduled_message_does_not_hide_the_due_ones_ahead_of_it(site: &mut Site) {
+    site.create().await;
+    site.publish((0..40).map(|number| timed(number, "k", &[("due", START_MS + HOUR_MS)]))).await;
+    assert_eq!(site.backlog().await.scheduled, 40);
+
+    site.pass(HOUR_MS).await;
+    site.publish([timed(40, "k", &[("due", START_MS + DAY_MS)])]).await;
+    let backlog = site.backlog().await;
+    assert_eq!([backlog.stats.undelivered_messages, backlog.scheduled], [40, 1]);
+}
+
+async fn a_shorter_retention_period_frees_the_backlog(site: &mut Site) {
+    site.create().await;
+    site.publish([timed(0, "", &[]), timed(1, "k", &[]), timed(2, "", &[("due", START_MS + 2 * DAY_MS)])]).await;
+
+    // The search at a node's start could free one backlog, but not two.
+    let queue = &site.entry().await.queue;
+    let engine = site.node().engine();
+    site.pass(3 * DAY_MS).await;
+    for (retention_ms, left) in [(2 * DAY_MS, 1), (HOUR_MS, 0)] {
+        let draft = SubscriptionDraft { message_retention: Some(Span::from_ms(retention_ms)), ..site.draft() };
+        site.node().update_subscription(draft, &mask(&["message_retention_duration"])).await.unwrap();
+        eventually(|| async { engine.stats(queue).await.unwrap().undelivered_messages == left }).await;
     }
 }
 

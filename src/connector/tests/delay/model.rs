@@ -1,7 +1,7 @@
 //! Sends the same random sequences of calls to every broker. After each call, the counts and the age must be those of the
-//! [`Reference`], and so must every delivery. `DELAY_SEEDS` sets the number of sequences.
+//! [`Reference`], and so must every delivery. `DELAY_SEEDS` sets the number of sequences, and `DELAY_FIRST_SEED` the first.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
@@ -11,12 +11,17 @@ use super::{
 };
 
 const STEPS: usize = 60;
+const MAX_ATTEMPTS: i32 = 5;
 
 on_every_broker!(random_sequences_agree_with_the_reference);
 
 async fn random_sequences_agree_with_the_reference(site: &mut Site) {
-    let seeds = std::env::var("DELAY_SEEDS").map_or(4, |seeds| seeds.parse().unwrap());
-    for seed in 0..seeds {
+    site.id = "dead-letters".into();
+    site.create().await;
+
+    let setting = |name: &str, default: u64| std::env::var(name).map_or(default, |value| value.parse().unwrap());
+    let first = setting("DELAY_FIRST_SEED", 0);
+    for seed in first..first + setting("DELAY_SEEDS", 4) {
         site.id = format!("seed{seed}");
         let mut run = Run::start(site, seed).await;
         for _ in 0..STEPS {
@@ -49,7 +54,7 @@ struct Run<'a> {
 impl<'a> Run<'a> {
     async fn start(site: &'a Site, seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        let topic_retention_ms = rng.random_bool(0.3).then_some(5 * DAY_MS);
+        let topic_retention_ms = rng.random_bool(0.6).then_some(5 * DAY_MS);
         let draft = SubscriptionDraft {
             enable_message_ordering: seed.is_multiple_of(2),
             enable_exactly_once_delivery: rng.random(),
@@ -62,7 +67,6 @@ impl<'a> Run<'a> {
 
         let topic = TopicDraft { message_retention: topic_retention_ms.map(Span::from_ms), ..topic_draft(&site.id) };
         site.node().create_topic(topic).await.unwrap();
-        site.node().create_subscription(draft.clone()).await.unwrap();
 
         let reference = Reference {
             now_ms: site.now_ms(),
@@ -72,7 +76,15 @@ impl<'a> Run<'a> {
             retains_acked: draft.retain_acked_messages,
             ..Reference::default()
         };
-        Self { site, rng, draft, reference, snapshot: None }
+        let mut run = Self { site, rng, draft, reference, snapshot: None };
+
+        // Only a seek reaches these, and applies the filter to them.
+        run.publish().await;
+        run.reference.messages.iter_mut().for_each(|message| message.state = State::Gone);
+        run.pass(HOUR_MS).await;
+
+        site.node().create_subscription(run.draft.clone()).await.unwrap();
+        run
     }
 
     fn choose<T: Copy>(&mut self, options: &[T]) -> T {
@@ -83,17 +95,24 @@ impl<'a> Run<'a> {
         let span_ms = self.choose(&[HOUR_MS, DAY_MS, 3 * DAY_MS, 8 * DAY_MS]);
         let attribute = self.choose(&[Some("due"), Some("due"), Some("other"), None]);
         let is_rare = self.rng.random_bool(0.25);
-        match self.rng.random_range(0..24) {
+        match self.rng.random_range(0..29) {
             0..6 => self.publish().await,
             6..11 => self.pass(span_ms).await,
             11..13 => self.consume().await,
-            13..15 => _ = self.hold().await,
+            13..15 => _ = self.hold(4).await,
             15..17 => self.nack().await,
             17..19 => self.set_labels(attribute, is_rare).await,
             19 => self.set_retention(2 * span_ms).await,
             20 => self.take_snapshot().await,
             21 => self.seek_snapshot().await,
-            _ => self.seek_time(if is_rare { 0 } else { span_ms }).await,
+            22 => self.set_topic_retention((!is_rare).then_some(2 * span_ms)).await,
+            23 => self.fail_until_dead_letter().await,
+            24 => self.seek_time(self.reference.now_ms).await,
+            25 => {
+                self.seek_time(self.reference.now_ms + DAY_MS).await;
+                self.pass(span_ms).await;
+            }
+            _ => self.seek_time(self.reference.now_ms - span_ms).await,
         }
     }
 
@@ -119,17 +138,26 @@ impl<'a> Run<'a> {
         let now_ms = self.reference.now_ms;
         let key = self.choose(&["", "", "a", "b", "c"]);
         let mut messages = vec![timed(usize::MAX, key, &[("filtered", 1), ("due", now_ms + 30 * DAY_MS)])];
-        for _ in 0..self.rng.random_range(1..5) {
+        let count = self.choose(&[1, 2, 2, 3, 4, 24]);
+        for _ in 0..count {
             let mut times = Vec::new();
             for name in ["due", "other"] {
-                let days = self.choose(&[0, 0, 0, 1, 2, 4, 8, 15, 400]);
+                // A long run falls due together, so that a key has more due messages than an engine lists at first.
+                let days = if count > 4 { 2 } else { self.choose(&[0, 0, 0, 1, 2, 4, 8, 15, 400]) };
                 times.push((name, now_ms - DAY_MS + days * DAY_MS));
             }
             println!("publish {} with key {key:?} and {times:?}", self.reference.messages.len());
 
             messages.push(timed(self.reference.messages.len(), key, &times));
             let key = Some(key).filter(|key| self.draft.enable_message_ordering && !key.is_empty());
-            self.reference.messages.push(Message { published_ms: now_ms, times, key, state: State::Available });
+            self.reference.messages.push(Message {
+                published_ms: now_ms,
+                times,
+                key,
+                state: State::Available,
+                is_logged: true,
+                purged_ms: None,
+            });
         }
         self.site.publish(messages).await;
     }
@@ -147,9 +175,9 @@ impl<'a> Run<'a> {
     }
 
     /// Brokers may choose any of the deliverable messages, in the order of their keys.
-    async fn hold(&mut self) -> (Vec<usize>, Vec<String>) {
+    async fn hold(&mut self, count: i32) -> (Vec<usize>, Vec<String>) {
         let mut deliverable = self.reference.deliverable();
-        let (numbers, ack_ids) = self.site.pull(4).await;
+        let (numbers, ack_ids) = self.site.pull(count).await;
         println!("pull {numbers:?} of {deliverable:?}");
         assert_eq!(numbers.is_empty(), deliverable.is_empty());
 
@@ -165,7 +193,7 @@ impl<'a> Run<'a> {
     }
 
     async fn consume(&mut self) {
-        while let (numbers, ack_ids) = self.hold().await
+        while let (numbers, ack_ids) = self.hold(4).await
             && !numbers.is_empty()
         {
             println!("ack");
@@ -175,7 +203,7 @@ impl<'a> Run<'a> {
     }
 
     async fn nack(&mut self) {
-        let (numbers, ack_ids) = self.hold().await;
+        let (numbers, ack_ids) = self.hold(4).await;
         if numbers.is_empty() {
             return;
         }
@@ -188,6 +216,42 @@ impl<'a> Run<'a> {
             let backs_off = self.draft.retry_policy.is_some() && message.key.is_none_or(|key| keys.insert(key));
             message.state = if backs_off { State::InBackoff } else { State::Available };
         }
+    }
+
+    /// Nacks single messages until one is forwarded. Attempts count only meanwhile.
+    async fn fail_until_dead_letter(&mut self) {
+        let site = self.site;
+        let policies = mask(&["dead_letter_policy"]);
+        if self.draft.retry_policy.is_some() {
+            return;
+        }
+
+        let dead_letter_topic = topic_name("dead-letters").to_string();
+        let policy = DeadLetterDraft { dead_letter_topic, max_delivery_attempts: MAX_ATTEMPTS, topic_cleared: false };
+        let draft = SubscriptionDraft { dead_letter_policy: Some(policy), ..self.draft.clone() };
+        site.node().update_subscription(draft, &policies).await.unwrap();
+
+        let mut attempts = HashMap::new();
+        while let (numbers, ack_ids) = self.hold(1).await
+            && let [number] = numbers[..]
+        {
+            site.node().modify_ack_deadline(&site.name(), &ack_ids, 0).await.unwrap();
+            self.reference.messages[number].state = State::Available;
+
+            if *attempts.entry(number).and_modify(|count| *count += 1).or_insert(1) == MAX_ATTEMPTS {
+                println!("dead letter {number}");
+                site.node().delivery.flush_dead_letters(&site.name()).await.unwrap();
+                self.reference.acknowledge(number);
+                break;
+            }
+        }
+        site.node().update_subscription(self.draft.clone(), &policies).await.unwrap();
+    }
+
+    async fn set_topic_retention(&mut self, retention_ms: Option<u64>) {
+        println!("the topic retains for {retention_ms:?}");
+        self.site.set_topic_retention(retention_ms).await;
+        self.reference.topic_retention_ms = retention_ms.unwrap_or(0);
     }
 
     async fn set_labels(&mut self, attribute: Option<&'static str>, is_paused: bool) {
@@ -228,12 +292,11 @@ impl<'a> Run<'a> {
         let Some(snapshot) = self.snapshot.as_ref().filter(|snapshot| snapshot.expiry_ms > self.reference.now_ms) else { return };
         println!("seek to the snapshot");
         self.site.node().seek(&self.site.name(), Some(SeekTo::Snapshot(snapshot.name.clone()))).await.unwrap();
-        self.reference.seek(|number| snapshot.was_unacked.get(number) != Some(&false));
+        self.reference.seek_snapshot(&snapshot.was_unacked);
     }
 
-    async fn seek_time(&mut self, ago_ms: u64) {
-        let time_ms = self.reference.now_ms - ago_ms;
-        println!("seek to {time_ms}");
+    async fn seek_time(&mut self, time_ms: u64) {
+        println!("{} to {time_ms}", if time_ms < self.reference.now_ms { "replay" } else { "purge" });
         self.site.seek(time_ms, SeekBy::DeliveryTime).await;
         self.reference.seek_time(time_ms);
     }

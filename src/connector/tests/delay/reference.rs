@@ -21,6 +21,9 @@ pub struct Message {
     /// `None` also if the subscription is not ordered.
     pub key: Option<&'static str>,
     pub state: State,
+    /// Whether the topic retains it.
+    pub is_logged: bool,
+    pub purged_ms: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -59,7 +62,16 @@ impl Message {
 impl Reference {
     fn own_time_ms(&self, message: &Message) -> u64 {
         let released = self.released_ms.iter().map(|(name, ms)| message.time_ms(Some(name)).min(*ms));
-        released.fold(message.time_ms(self.attribute), u64::max)
+        released.fold(message.time_ms(self.attribute), u64::max).min(message.purged_ms.unwrap_or(u64::MAX))
+    }
+
+    fn is_delayed(&self) -> bool {
+        self.attribute.is_some() || !self.released_ms.is_empty()
+    }
+
+    fn acked_retention_ms(&self) -> u64 {
+        let own_ms = if self.retains_acked { self.retention_ms } else { 0 };
+        if self.is_delayed() { own_ms.max(self.topic_retention_ms) } else { own_ms }
     }
 
     pub fn note_delivery(&mut self, number: usize) {
@@ -90,31 +102,63 @@ impl Reference {
 
     pub fn acknowledge(&mut self, number: usize) {
         if self.messages[number].is_unacked() {
-            self.messages[number].state = if self.retains_acked { State::Retained } else { State::Gone };
+            self.messages[number].state = if self.acked_retention_ms() > 0 { State::Retained } else { State::Gone };
         }
     }
 
     pub fn expire(&mut self) {
         self.released_ms.retain(|_, ms| *ms + self.retention_ms > self.now_ms);
-        let is_delayed = self.attribute.is_some() || !self.released_ms.is_empty();
+        let is_delayed = self.is_delayed();
         self.holds.retain(|(_, ms)| is_delayed && *ms + 2 * self.retention_ms > self.now_ms);
 
-        for (number, time_ms) in self.times(|message| message.state != State::Gone, Self::is_kept_by) {
-            if time_ms + self.retention_ms <= self.now_ms {
-                self.messages[number].state = State::Gone;
+        let acked_ms = self.acked_retention_ms();
+        for message in &mut self.messages {
+            message.is_logged &= message.published_ms + self.topic_retention_ms > self.now_ms;
+            message.purged_ms.take_if(|_| !is_delayed || acked_ms == 0);
+        }
+
+        for period_ms in [self.retention_ms, acked_ms] {
+            let has_period = |message: &Message| match message.state {
+                State::Gone => false,
+                State::Retained => period_ms == acked_ms,
+                _ => period_ms == self.retention_ms,
+            };
+            for (number, time_ms) in self.times(has_period, Self::is_kept_by) {
+                if period_ms == 0 || time_ms + period_ms <= self.now_ms {
+                    self.messages[number].state = State::Gone;
+                }
             }
         }
     }
 
     pub fn seek_time(&mut self, target_ms: u64) {
         let is_purge = target_ms + 60_000 > self.now_ms;
-        let mut reached =
-            self.times(|m| m.state != State::Gone || m.published_ms + self.topic_retention_ms > self.now_ms, Self::is_kept_by);
+        let mut reached = self.times(|message| message.state != State::Gone || message.is_logged, Self::is_kept_by);
         reached.retain(|(number, time_ms)| target_ms <= if is_purge { self.messages[*number].published_ms } else { *time_ms });
         self.seek(|number| reached.iter().any(|(other, _)| *other == number));
+
+        if is_purge {
+            return self.mark_purged(target_ms);
+        }
+        for message in &mut self.messages {
+            message.purged_ms.take_if(|purged_ms| *purged_ms >= target_ms);
+        }
     }
 
-    pub fn seek(&mut self, is_wanted: impl Fn(usize) -> bool) {
+    pub fn seek_snapshot(&mut self, was_unacked: &[bool]) {
+        self.seek(|number| was_unacked.get(number) != Some(&false));
+
+        let oldest = self.messages.iter().find(|message| message.is_unacked());
+        self.mark_purged(oldest.map_or(self.now_ms, |message| message.published_ms));
+    }
+
+    fn mark_purged(&mut self, before_ms: u64) {
+        for message in &mut self.messages {
+            message.purged_ms = (message.published_ms < before_ms).then(|| message.purged_ms.unwrap_or(self.now_ms));
+        }
+    }
+
+    fn seek(&mut self, is_wanted: impl Fn(usize) -> bool) {
         for number in 0..self.messages.len() {
             if is_wanted(number) {
                 self.messages[number].state = State::Available;
