@@ -5,7 +5,7 @@
 pub(crate) mod method;
 mod record;
 pub(crate) mod summary;
-mod throttle;
+mod sample;
 
 use std::sync::{
     Arc,
@@ -17,7 +17,7 @@ use tokio::sync::mpsc::{self, Receiver, Sender};
 use tonic::Code;
 
 pub(crate) use self::record::{Actor, Record};
-use self::throttle::Throttle;
+use self::sample::Sample;
 use crate::model::{SubscriptionName, TopicName};
 
 /// The target of the log lines.
@@ -33,8 +33,8 @@ pub(crate) struct AuditLog(Option<Arc<Shared>>);
 struct Shared {
     topic: Option<TopicName>,
     queue: Sender<String>,
-    denials: Mutex<Throttle>,
-    rejections: Mutex<Throttle>,
+    denials: Mutex<Sample>,
+    rejections: Mutex<Sample>,
     unpublished: AtomicU64,
 }
 
@@ -90,8 +90,8 @@ impl AuditLog {
     pub fn summarize_denials(&self) {
         let Some(shared) = &self.0 else { return };
 
-        for (throttle, kind) in [(&shared.denials, "denials"), (&shared.rejections, "rejected changes")] {
-            let omitted = std::mem::take(&mut *throttle.lock()).omitted;
+        for (sample, kind) in [(&shared.denials, "denials"), (&shared.rejections, "rejected changes")] {
+            let omitted = std::mem::take(&mut *sample.lock()).omitted;
             if omitted > 0 {
                 let record = Record::new(Actor::system("audit"), method::OMIT_DENIALS, "");
                 self.record(&record.with_outcome(Code::Ok, &format!("{omitted} {kind} were not recorded")));
@@ -101,7 +101,7 @@ impl AuditLog {
 
     pub async fn summarize_denials_periodically(self) {
         loop {
-            tokio::time::sleep(throttle::INTERVAL).await;
+            tokio::time::sleep(sample::INTERVAL).await;
             self.summarize_denials();
         }
     }

@@ -10,12 +10,12 @@ const MAX_PER_INTERVAL: usize = 20;
 
 /// The records of the current interval.
 #[derive(Default)]
-pub(super) struct Throttle {
+pub(super) struct Sample {
     recorded: HashSet<(Actor, &'static str, String)>,
     pub omitted: u64,
 }
 
-impl Throttle {
+impl Sample {
     pub fn admit(&mut self, record: &Record) -> bool {
         let is_admitted = self.recorded.len() < MAX_PER_INTERVAL
             && self.recorded.insert((record.actor.clone(), record.method, record.resource.clone()));
