@@ -13,6 +13,7 @@ pub mod policy;
 pub(crate) mod quota;
 pub mod resource;
 pub mod schema;
+pub(crate) mod status;
 pub mod text;
 pub(crate) mod trigger;
 

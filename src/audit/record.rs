@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use super::TARGET;
-use crate::model::{access::Binding, names::is_project_id, text::clipped};
+use crate::model::{access::Binding, names::is_project_id, status::CODES, text::clipped};
 
 /// Longer than any valid resource name.
 const MAX_NAME_CHARS: usize = 600;
@@ -109,11 +109,8 @@ impl Record {
     }
 
     /// The status as gRPC spells it, such as `NOT_FOUND`.
-    fn status_name(&self) -> String {
-        let name = format!("{:?}", self.status);
-        let letters =
-            name.chars().flat_map(|c| c.is_ascii_uppercase().then_some('_').into_iter().chain([c.to_ascii_uppercase()]));
-        letters.skip(1).collect()
+    fn status_name(&self) -> &'static str {
+        CODES[self.status as usize]
     }
 
     /// Text is passed as strings, which both log formats quote and escape. With `%`, a user could forge a line.
