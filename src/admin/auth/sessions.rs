@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::operators::{digest_of, random};
 use crate::{
-    broker::{Change, Effect, Engine, EngineError, Expect, Kind, pages::Pages},
-    connector::{Error, record},
+    broker::{Engine, EngineError, Kind, pages::Pages},
+    connector::{Error, cluster::records, record},
 };
 
 const PREFIX: &str = "console-session/";
@@ -46,7 +46,7 @@ impl Sessions<'_> {
         let token = random();
         let expires_ms = self.broker.now_ms() + LIFETIME_MS;
         let session = Session { issuer: self.issuer.into(), members: members.into(), csrf: random(), expires_ms, notice: None };
-        self.write(record_name(&token), Expect::Absent, Some(&session)).await?;
+        self.write(record_name(&token), records::ABSENT, Some(&session)).await?;
         Ok(token)
     }
 
@@ -59,14 +59,14 @@ impl Sessions<'_> {
 
     pub async fn set_notice(&self, token: &str, notice: Option<String>) -> Result<(), Error> {
         if let Some((session, version)) = self.find(token).await? {
-            self.write(record_name(token), Expect::Version(version), Some(&Session { notice, ..session })).await?;
+            self.write(record_name(token), version, Some(&Session { notice, ..session })).await?;
         }
         Ok(())
     }
 
     pub async fn end(&self, token: &str) -> Result<(), Error> {
         while let Some((_, version)) = self.find(token).await? {
-            self.write(record_name(token), Expect::Version(version), None).await?;
+            self.write(record_name(token), version, None).await?;
         }
         Ok(())
     }
@@ -78,7 +78,7 @@ impl Sessions<'_> {
         while let Some(found) = records.next_record().await? {
             let Ok(session) = record::decode::<Session>(&found) else { continue };
             if session.expires_ms <= self.broker.now_ms() {
-                self.write(found.name, Expect::Version(found.version), None).await?;
+                self.write(found.name, found.version, None).await?;
             } else if session.members.first() == subject {
                 own.push((Reverse(session.expires_ms), found.name, found.version));
             }
@@ -86,15 +86,15 @@ impl Sessions<'_> {
 
         own.sort();
         for (_, name, version) in own.into_iter().skip(MAX_PER_USER - 1) {
-            self.write(name, Expect::Version(version), None).await?;
+            self.write(name, version, None).await?;
         }
         Ok(())
     }
 
     /// Does nothing if another request has changed the record.
-    async fn write(&self, name: String, expect: Expect, session: Option<&Session>) -> Result<(), Error> {
+    async fn write(&self, name: String, version: u64, session: Option<&Session>) -> Result<(), Error> {
         let body = session.map(record::encode).transpose()?;
-        match self.broker.change(Change { kind: Kind::System, name, expect, body, effect: Effect::None }).await {
+        match self.broker.change(records::change(&name, version, body)).await {
             Ok(_) | Err(EngineError::Conflict(_) | EngineError::Gone) => Ok(()),
             Err(error) => Err(error.into()),
         }
