@@ -8,7 +8,10 @@ use std::{
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::model::{names::is_project_id, quota::Quota};
+use crate::{
+    model::{names::is_project_id, quota::Quota},
+    retry::Throttle,
+};
 
 /// Without authentication, a client can name any number of projects. Further ones are not counted.
 const MAX_PROJECTS: usize = 10_000;
@@ -28,7 +31,7 @@ struct Counter {
     rate: u64,
     refusals: u64,
     refused_at: Option<Instant>,
-    logged_at: Option<Instant>,
+    warnings: Throttle,
 }
 
 /// One node's counts for one quota of a project.
@@ -65,10 +68,7 @@ impl QuotaCounts {
         self.update(project, quota, |counter| {
             counter.refusals += 1;
             counter.refused_at = Some(Instant::now());
-            is_logged = counter.logged_at.is_none_or(|at| at.elapsed() >= RECENT);
-            if is_logged {
-                counter.logged_at = counter.refused_at;
-            }
+            is_logged = counter.warnings.is_due_every(RECENT);
         });
 
         if is_logged {
