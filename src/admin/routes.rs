@@ -69,7 +69,8 @@ async fn authorize(
         }
         Needs::Messages => {
             operator.access.require_stored_messages(&resource()).await?;
-            operator.load_permissions(&resource()).await;
+            operator.held = operator.access.held(&resource()).await;
+            operator.reads_messages = true;
         }
         Needs::On(permissions) => {
             for permission in permissions {
