@@ -32,6 +32,7 @@ use super::admin_client::{AdminClient, AdminOptions};
 use crate::{
     backup::{self, Error, Restored, Summary, archive::Reader},
     broker::{Engine, EngineError},
+    platform,
     settings::{Settings, masked},
 };
 
@@ -249,9 +250,14 @@ async fn download(options: &AdminOptions, settings: &Settings) -> Result<Chunks,
     Ok(chunks.boxed())
 }
 
-/// Turns SIGINT and SIGTERM into an error, so that the partial file is deleted.
+/// Turns SIGINT, SIGTERM and SIGHUP into an error, so that the partial file is deleted.
 fn interruptible(chunks: Chunks) -> io::Result<Chunks> {
-    let (mut signals, mut chunks) = ([signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?], chunks.fuse());
+    let mut signals = vec![signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?];
+    if !platform::ignores_hangup() {
+        signals.push(signal(SignalKind::hangup())?);
+    }
+
+    let mut chunks = chunks.fuse();
     let chunks = futures::stream::poll_fn(move |context| {
         if signals.iter_mut().any(|signal| signal.poll_recv(context).is_ready()) {
             return Some(Err(io::Error::other("interrupted"))).into();
