@@ -129,6 +129,7 @@ impl<'c> Plan<'c> {
         }
         if let Some(messages) = self.resumes_after {
             eprintln!("This continues an interrupted run, which restored {}", counted(messages, "message"));
+            eprintln!("If those were purged since, restore the subscription again under another name with --as");
         }
     }
 
