@@ -44,6 +44,7 @@ impl Maintenance {
         shards.supervise("Redis compaction", self.clone(), Self::run_compaction);
         shards.supervise("Redis change completion", self.clone(), Self::run_completions);
         shards.supervise("Redis cleanups", self.clone(), Self::run_cleanups);
+        shards.supervise("Redis publish completion", self.clone(), Self::run_publish_completions);
         shards.supervise("Redis route repair", self.clone(), Self::run_route_repairs);
 
         let happened = Arc::new(tokio::sync::Mutex::new(happened));
@@ -105,6 +106,13 @@ impl Maintenance {
                 tracing::debug!(%error, "interrupted cleanups will be resumed later");
             }
             tokio::time::sleep(rounds::ROUND).await;
+        }
+    }
+
+    async fn run_publish_completions(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(rounds::ROUND).await;
+            self.publishing.finish_interrupted().await;
         }
     }
 

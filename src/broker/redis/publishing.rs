@@ -9,7 +9,7 @@ pub mod full;
 mod merged;
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     sync::{Arc, atomic::Ordering},
 };
 
@@ -42,6 +42,8 @@ pub struct Publishing {
     queues: Arc<Queues>,
     /// By the topic's key.
     batchers: Mutex<HashMap<Arc<str>, Arc<TopicBatcher>>>,
+    /// The keys of the topics that may have a failed publish across hash slots.
+    interrupted: Mutex<HashSet<String>>,
 }
 
 type TopicBatcher = Batcher<QueuedPublish, Deduplicated>;
@@ -62,7 +64,13 @@ pub struct Attempt<'a> {
 
 impl Publishing {
     pub fn new(executor: Arc<Executor>, queues: Arc<Queues>) -> Arc<Self> {
-        Arc::new(Self { fullness: Fullness::default(), executor, queues, batchers: Mutex::default() })
+        Arc::new(Self {
+            fullness: Fullness::default(),
+            executor,
+            queues,
+            batchers: Mutex::default(),
+            interrupted: Mutex::default(),
+        })
     }
 
     pub async fn append(self: &Arc<Self>, append: Append, options: AppendOptions) -> Result<Deduplicated, EngineError> {
@@ -147,7 +155,7 @@ impl Publishing {
                     outcome => return Ok(outcome),
                 }
             }
-            Box::pin(self.across_slots(writer, attempt)).await
+            Box::pin(self.across_slots(writer, attempt, queues)).await.inspect_err(|_| self.finish_later(attempt.topic))
         });
 
         match store.await {

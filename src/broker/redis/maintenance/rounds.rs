@@ -117,7 +117,7 @@ impl Maintenance {
         Ok(nodes)
     }
 
-    /// Sweeps queues and trims topics.
+    /// Sweeps queues, trims topics and finishes their publishes.
     async fn sweep_all(&self, keys: &[String]) {
         for batch in keys.chunks(BATCH) {
             join_all(batch.iter().map(|key| self.sweep(key))).await;
@@ -125,7 +125,10 @@ impl Maintenance {
     }
 
     async fn sweep(&self, key: &str) {
-        let Some(queue) = self.queues.view_at(key) else { return self.queues.purge_later(key.to_owned()) };
+        let Some(queue) = self.queues.view_at(key) else {
+            self.publishing.finish_later(key);
+            return self.queues.purge_later(key.to_owned());
+        };
 
         let mode = if queue.has_waiting_sessions() {
             SweepMode::Waiting

@@ -1,5 +1,7 @@
 //! Publishing in a Redis Cluster: blocks of message IDs, and the first step for a topic that has a queue in another slot.
 
+use std::sync::Arc;
+
 use super::{Attempt, Publishing, distribution::Distribution};
 use crate::broker::{
     Append, EngineError,
@@ -8,6 +10,7 @@ use crate::broker::{
         calls::{IdBlock, PublishOutcome, WithPayloads, encode_targets, set_unfinished_payload},
         executor::{Executor, Writer},
         keys,
+        queues::view::QueueView,
     },
 };
 
@@ -48,7 +51,12 @@ impl IdReservations {
 
 impl Publishing {
     /// The topic commits the publish, and then each queue gets its copy.
-    pub(super) async fn across_slots(&self, writer: &Writer<'_>, attempt: &Attempt<'_>) -> Result<PublishOutcome, EngineError> {
+    pub(super) async fn across_slots(
+        &self,
+        writer: &Writer<'_>,
+        attempt: &Attempt<'_>,
+        queues: &[Arc<QueueView>],
+    ) -> Result<PublishOutcome, EngineError> {
         let mut ids = IdReservations::default();
         let mut outcome = self.begin(writer, attempt, ids.block).await?;
         while ids.reserve_if_needed(&self.executor, attempt.append, &outcome).await? {
@@ -66,11 +74,12 @@ impl Publishing {
 
         let Append { messages, targets, .. } = attempt.append;
         let distribution = Distribution { publishing: self, writer, topic: attempt.topic, messages, receipt };
-        distribution.put_in_order(targets).await?;
+        distribution.put_in_order(targets.iter().zip(queues.iter().cloned()).collect()).await?;
 
         match distribution.finish(attempt.left_out).await {
             Err(error) if receipt.is_logged => return Err(error),
-            Err(error) => tracing::debug!(%error, "a later publish will finish this one, which every queue has"),
+            // Every queue has the publish.
+            Err(_) => self.finish_later(attempt.topic),
             Ok(()) => {}
         }
         Ok(outcome)

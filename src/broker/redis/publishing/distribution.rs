@@ -9,7 +9,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use futures::future::join_all;
+use futures::{StreamExt, future::join_all, stream};
 
 use super::{Publishing, copies::COPIES_IN_FLIGHT_BYTES};
 use crate::{
@@ -26,6 +26,9 @@ use crate::{
     },
     model::EncodedMessage,
 };
+
+/// Each can have a publish in memory, and an unreachable shard should not delay the others.
+const TOPICS_AT_ONCE: usize = 8;
 
 type Recipient<'a> = (&'a Target, Arc<QueueView>);
 
@@ -53,6 +56,24 @@ impl Publishing {
         probe.await.map(drop)
     }
 
+    /// Notes a topic for [`finish_interrupted`](Self::finish_interrupted), because it may get no further publish.
+    pub fn finish_later(&self, topic: &str) {
+        if self.executor.shards.is_cluster() {
+            self.interrupted.lock().insert(topic.to_owned());
+        }
+    }
+
+    pub async fn finish_interrupted(&self) {
+        let topics = std::mem::take(&mut *self.interrupted.lock());
+        let finish = |topic: String| async move {
+            if let Err(error) = self.finish_all(&topic).await {
+                tracing::debug!(topic, %error, "a failed publish will be finished later");
+                self.finish_later(&topic);
+            }
+        };
+        stream::iter(topics).for_each_concurrent(TOPICS_AT_ONCE, finish).await;
+    }
+
     pub(super) async fn finish_all(&self, topic: &str) -> Result<(), EngineError> {
         for first_id in self.executor.run(topic, calls::ListUnfinished { before_id: NEVER }).await? {
             if let Some(publish) = self.executor.write(topic, calls::ReadUnfinished { first_id }).await? {
@@ -76,7 +97,7 @@ impl Publishing {
 
         let finish = self.executor.durably(async |writer| {
             let distribution = Distribution { publishing: self, writer, topic, messages: &messages, receipt: &receipt };
-            distribution.put_in_order(&targets).await?;
+            distribution.put_in_order(self.recipients(&targets).await?).await?;
             distribution.finish(LeftOut(&targets)).await
         });
         finish.await
@@ -132,8 +153,7 @@ pub(super) struct Distribution<'a, 'e> {
 
 impl Distribution<'_, '_> {
     /// Gives each queue its copy, after the earlier publishes that it lacks.
-    pub async fn put_in_order(&self, targets: &[Target]) -> Result<(), EngineError> {
-        let mut recipients = self.publishing.recipients(targets).await?;
+    pub async fn put_in_order(&self, mut recipients: Vec<Recipient<'_>>) -> Result<(), EngineError> {
         let behind = self.put_all(&recipients, self.receipt.previous).await?;
 
         if !behind.is_empty() {

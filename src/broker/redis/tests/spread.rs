@@ -23,7 +23,8 @@ fn shard_of(key: &str) -> usize {
 impl Spread {
     async fn start() -> Self {
         let cluster = Cluster::start(false).await;
-        let mut rig = Rig::on(&cluster.url(), Some(86_400_000)).await;
+        let clock = Arc::new(AtomicU64::new(START_MS));
+        let mut rig = Rig::with_topic(quiet_node(&cluster.url(), &clock).await, clock, Some(86_400_000)).await;
         let used = [shard_of(CATALOG), shard_of(&keys::topic_key(&rig.topic))];
         let number = (2..).find(|number| !used.contains(&shard_of(&keys::queue_key(&rig.config(*number).queue)))).unwrap();
 
@@ -129,4 +130,23 @@ async fn a_retry_is_not_committed_if_the_earlier_attempt_has_filled_the_shard_ag
     spread.limit_far_shard("1");
     publish().await.unwrap_err();
     assert_eq!(drain(&spread.rig, &spread.near).await, ["m", "other"]);
+}
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn a_failed_publish_is_finished_without_a_further_one() {
+    let spread = Spread::start().await;
+    spread.fail_to_publish("of a node that has stopped").await;
+
+    let other = second(&spread.rig, &spread.cluster.url()).await;
+    eventually("another node finishes it", async || spread.unfinished() == 0).await;
+    other.broker.close().await;
+
+    spread.limit_far_shard("1");
+    spread.rig.append(vec![EncodedMessage::encode(b"of this node", [], "")], Vec::new()).await.unwrap_err();
+    spread.rig.broker.node.publishing.finish_interrupted().await;
+    spread.limit_far_shard("0");
+    spread.rig.broker.node.publishing.finish_interrupted().await;
+
+    assert_eq!(drain(&spread.rig, &spread.far).await, ["of a node that has stopped", "of this node"]);
 }
