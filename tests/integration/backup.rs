@@ -278,8 +278,9 @@ async fn a_killed_restore_is_not_served_and_can_be_run_again(backend: Backend) {
         assert_eq!(sample::get(&api, collection).await[collection].as_array().unwrap().len() as u64, count);
     }
     if let Some(redis) = &target.redis {
-        let payloads = redis.command(&["KEYS", "*:p:*"]).unwrap();
-        assert!(payloads.starts_with(&format!("*{}\r\n", 2 * TOPICS)), "left over: {payloads}");
+        // Each subscription shares its message with its snapshot.
+        assert_eq!(redis.keys("*:ps:*").len() as u64, TOPICS);
+        assert_eq!(redis.keys("*:p:*"), [""; 0]);
     }
     for n in 0..TOPICS {
         assert!(drain(&api, &format!("sub-{n}"), 1).await[0].message.data == incompressible(n, 100_000).data);

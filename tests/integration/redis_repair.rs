@@ -51,7 +51,7 @@ async fn a_cluster_is_verified_and_repaired_with_the_documented_permissions() {
     assert_output(url, &["verify"], 0, "Messages checked: 4.").await;
 
     for shard in &cluster.nodes {
-        for payload in shard.keys("gcp.sub.*:p:*") {
+        for payload in shard.keys("*:ps:*") {
             shard.command(&["DEL", &payload]).unwrap();
         }
     }

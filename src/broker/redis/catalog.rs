@@ -3,11 +3,12 @@
 pub mod builds;
 pub mod changes;
 pub mod effects;
+mod formats;
 mod lost;
 pub mod notes;
 mod route_holds;
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::AtomicBool};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -18,7 +19,6 @@ use super::{
     calls::{Response, StoredRoute},
     codec::{Reader, foreign_data},
     executor::Executor,
-    format::{COLOCATED_FORMAT, is_supported, unsupported},
     keys,
     keys::{CATALOG, topic_key},
     queues::Queues,
@@ -32,6 +32,8 @@ pub struct Catalog {
     seeking: Arc<Seeking>,
     /// The catalog's random ID when it was last read.
     id: Mutex<Option<String>>,
+    /// Whether the store shared payloads when its format was last read. If Redis loses the catalog, that does not change.
+    shares: AtomicBool,
 }
 
 fn code(kind: Kind) -> &'static str {
@@ -60,7 +62,7 @@ fn decode_record(kind: Kind, name: String, stored: &Bytes) -> Result<Record, Eng
 
 impl Catalog {
     pub fn new(executor: Arc<Executor>, queues: Arc<Queues>, seeking: Arc<Seeking>) -> Arc<Self> {
-        let catalog = Arc::new(Self { executor, queues, seeking, id: Mutex::default() });
+        let catalog = Arc::new(Self { executor, queues, seeking, id: Mutex::default(), shares: AtomicBool::new(true) });
         catalog.queues.reopen_with(&catalog);
         catalog
     }
@@ -119,33 +121,5 @@ impl Catalog {
 
     async fn read_route(&self, topic: &str, with_subscriptions: bool) -> Result<StoredRoute, EngineError> {
         self.queues.reopening(topic, || self.executor.run(topic, calls::ReadRoute { with_subscriptions })).await
-    }
-
-    /// Fails while the catalog, or the key that a function last rejected, has a format that this build cannot use.
-    pub async fn check_format(&self) -> Result<(), EngineError> {
-        let unsupported_key = &self.executor.shards.unsupported_key;
-        let rejected = unsupported_key.lock().clone();
-        if let Some(key) = rejected {
-            self.check_format_of(&key).await?;
-            unsupported_key.lock().take_if(|latest| *latest == key);
-        }
-
-        self.check_format_of(CATALOG).await
-    }
-
-    async fn check_format_of(&self, key: &str) -> Result<(), EngineError> {
-        match self.format_of(key).await? {
-            Some(format) if !is_supported(format.as_bytes()) => Err(unsupported(key, &format)),
-            Some(format) if format == COLOCATED_FORMAT && !self.executor.shards.is_cluster() => {
-                Err(EngineError::UnsupportedVersion(format!(
-                    "Redis key {key} has format {format}, which needs a Cluster; move the data with backup and restore"
-                )))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    pub async fn format_of(&self, key: &str) -> Result<Option<String>, EngineError> {
-        self.field(key, "v").await
     }
 }

@@ -1,16 +1,30 @@
 //! Chunks outside the hot path: as entries of an index, and opened into their messages.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use redis::Value;
 
 use super::{
-    codec::{FLAG_GAPS, Part, Reader},
+    codec::{FLAG_GAPS, FLAG_SHARED, Part, Reader},
     keys,
 };
 use crate::{
     broker::{Cutoff, EngineError, Filter},
     model::EncodedMessage,
 };
+
+/// Names the payloads that the index of a queue or topic refers to.
+pub struct PayloadKeys {
+    pub base: Arc<str>,
+    pub topic: Arc<str>,
+}
+
+impl PayloadKeys {
+    pub fn get(&self, id: u64, flags: u8) -> String {
+        if flags & FLAG_SHARED == 0 { keys::payload(&self.base, id) } else { keys::shared_payload(&self.topic, id) }
+    }
+}
 
 /// An entry of a queue's index, of a topic's log or of a snapshot.
 #[derive(Debug)]
@@ -59,13 +73,18 @@ impl Entry {
         self.flags & FLAG_GAPS != 0
     }
 
-    pub fn payload_key(&self, key: &str) -> String {
-        keys::payload(key, self.payload)
+    /// The ID of the payload, if that is shared.
+    pub fn shared_id(&self) -> Option<u64> {
+        (self.flags & FLAG_SHARED != 0).then_some(self.payload)
     }
 
-    /// The payload's id as the library has it.
-    pub fn payload_id(&self) -> [u8; 8] {
-        self.payload.to_be_bytes()
+    pub fn payload_key(&self, keys: &PayloadKeys) -> String {
+        keys.get(self.payload, self.flags)
+    }
+
+    /// As `to_item` in `lua/payloads.lua`.
+    pub fn payload_item(&self) -> Vec<u8> {
+        self.payload.to_be_bytes().into_iter().chain(self.shared_id().map(|_| b's')).collect()
     }
 
     /// Indexes that a queue's filter left out.
@@ -149,6 +168,11 @@ impl Chunk {
     /// Each message with its distance from the first ID.
     pub fn messages(&self) -> impl Iterator<Item = (usize, &Bytes)> {
         self.messages.iter().map(|(offset, wire, _)| (usize::from(*offset), wire))
+    }
+
+    /// Whether compaction has removed one of these messages. That happens to a shared payload once the entry has expired.
+    pub fn lacks_any(&self, indexes: &[u16]) -> bool {
+        indexes.iter().any(|index| self.messages.get(usize::from(*index)).is_none_or(|(_, wire, _)| wire.is_empty()))
     }
 
     /// Whether a filter lets a message pass.

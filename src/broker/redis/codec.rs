@@ -10,6 +10,9 @@ use crate::{
 /// Set in a chunk's flags when its payload carries a table of id offsets, because a filter left messages out.
 pub const FLAG_GAPS: u8 = 1;
 
+/// Set in a chunk's flags when its payload is a shared one of its topic.
+pub const FLAG_SHARED: u8 = 4;
+
 /// Set in the flags of an answer where of a chunk only the leased messages are given, and a table of where each ends in that.
 pub const FLAG_PICKED: u8 = 128;
 
@@ -220,6 +223,14 @@ impl Part {
     pub fn rename(&mut self, id: u64) {
         self.id = id;
         self.description[..8].copy_from_slice(&id.to_be_bytes());
+    }
+
+    /// Makes the description refer to a shared payload that has the same messages.
+    pub fn refer_to(&mut self, id: u64) {
+        const FLAGS_AT: usize = 14;
+
+        self.rename(id);
+        self.description[FLAGS_AT] |= FLAG_SHARED;
     }
 
     /// Describes a payload: its id, how many messages and bytes it holds, whether it has a table of id offsets, and the

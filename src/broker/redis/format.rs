@@ -3,21 +3,39 @@
 use super::codec::foreign_data;
 use crate::broker::EngineError;
 
-/// The same as `FORMAT` in `lua/common.lua`.
-const FORMAT: &str = "1";
-/// The format of a colocated queue, and of the catalog while there is one. Earlier releases could not find such a queue, and
-/// this makes them refuse to run.
-pub const COLOCATED_FORMAT: &str = "2";
+/// Earlier releases reject the formats whose data they could not find. `lua/common.lua` has the same numbers.
+#[derive(Clone, Copy)]
+pub struct Format {
+    /// The store shares payloads.
+    pub shares: bool,
+    /// The key is that of a colocated queue, or of a catalog that may have one.
+    pub colocates: bool,
+}
 
-pub fn is_supported(format: &[u8]) -> bool {
-    format == FORMAT.as_bytes() || format == COLOCATED_FORMAT.as_bytes()
+const NEWEST: u32 = 4;
+
+impl Format {
+    /// Returns `None` for an unsupported format.
+    pub fn parse(stored: &[u8]) -> Option<Self> {
+        match stored {
+            b"1" => Some(Self { shares: false, colocates: false }),
+            b"2" => Some(Self { shares: false, colocates: true }),
+            b"3" => Some(Self { shares: true, colocates: false }),
+            b"4" => Some(Self { shares: true, colocates: true }),
+            _ => None,
+        }
+    }
+
+    pub fn number(self) -> u32 {
+        1 + u32::from(self.colocates) + 2 * u32::from(self.shares)
+    }
 }
 
 /// The error for a key whose `v` field is not supported.
 pub fn unsupported(key: &str, format: &str) -> EngineError {
     match format.parse::<u32>() {
         Ok(_) => EngineError::UnsupportedVersion(format!(
-            "Redis key {key} has format {format}, and this release reads formats up to {COLOCATED_FORMAT}; upgrade Landline"
+            "Redis key {key} has format {format}, and this release reads formats up to {NEWEST}; upgrade Landline"
         )),
         Err(_) => foreign_data(key),
     }

@@ -21,6 +21,7 @@
 //! | `Q:sd`, `Q:so` | hash, zset | exactly-once: which lease acknowledged a redelivered message |
 //! | `Q:wt` | zset | nodes with sessions that wait |
 //! | `gcp.topic.{p/id}:inc` = T | hash | last id and publish time, route version; `T:rt` attached queues; `T:cx`, `T:p:id` its log; `T:sns`, `T:sn:id` snapshots |
+//! | `T:ps:id`, `T:ph:id` | string, hash | a shared payload and its holders: see `lua/payloads.lua` |
 //! | `T:rh` | hash | publishes for which changes of the route wait |
 //! | `T:dk`, `T:dx` | | duplicate detection: see `lua/deduplication.lua` |
 //! | `T:du`, `T:di`, `Q:dp` | | publishes across slots: see `lua/unfinished.lua` |
@@ -84,6 +85,14 @@ suffixed! {
 
 pub fn payload(base: &str, id: u64) -> String {
     format!("{base}:p:{id:016x}")
+}
+
+pub fn shared_payload(topic: &str, id: u64) -> String {
+    format!("{topic}:ps:{id:016x}")
+}
+
+pub fn payload_holders(topic: &str, id: u64) -> String {
+    format!("{topic}:ph:{id:016x}")
 }
 
 pub fn snapshot_name(id: u64) -> String {

@@ -36,6 +36,7 @@ pub const MODULES: &[(&str, &str)] = modules![
     "new_index",
     "notify",
     "ordering",
+    "payloads",
     "peek",
     "permits",
     "pick",

@@ -17,7 +17,6 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use redis::cmd;
 use tokio::sync::broadcast;
 
 use self::{
@@ -157,7 +156,7 @@ impl Queues {
 
     /// The key of the topic that a queue was created for, or `None` if Redis does not have the queue.
     pub async fn topic_of(&self, queue: &QueueView) -> Result<Option<String>, EngineError> {
-        self.executor.query(&queue.key, cmd("HGET").arg(&*queue.key).arg("t")).await
+        queue.read_topic(&self.executor).await
     }
 }
 

@@ -6,6 +6,9 @@
 mod inventory;
 mod owners;
 mod resource;
+mod shared;
+
+use std::collections::HashSet;
 
 use tokio::sync::mpsc;
 
@@ -41,18 +44,33 @@ pub async fn check_store(node: &Node, mode: Mode) -> Result<Verification, Engine
 }
 
 pub async fn check_keys(node: &Node, mode: Mode) -> Result<Verification, EngineError> {
-    let inventory = inventory::scan(&node.executor).await?;
+    let mut inventory = inventory::scan(&node.executor).await?;
     let owners = Owners::read(node).await?;
+
+    let resources: Vec<_> = inventory.keys().cloned().collect();
+    let shared: Vec<_> = inventory.values_mut().map(|found| std::mem::take(&mut found.shared)).collect();
+    let mut unreferenced: HashSet<u64> = shared.iter().flatten().copied().collect();
 
     let mut report = Verification::default();
     for (key, found) in inventory {
-        let check = Check { node, owners: &owners, key: &key, mode };
-        match check.run(found, &mut report).await {
-            Ok(()) => {}
-            Err(EngineError::Stale) => report.busy.push(key),
-            Err(EngineError::Damaged(reason)) => report.problems.push((key, Problem::Corrupt(reason))),
-            Err(error) => return Err(error),
-        }
+        let checked = Check { node, owners: &owners, key: &key, mode }.run(found, &mut unreferenced, &mut report).await;
+        record(&mut report, &key, checked)?;
+    }
+
+    for (key, ids) in resources.iter().zip(shared) {
+        let checked =
+            Check { node, owners: &owners, key, mode }.check_shared(&ids & &unreferenced, &resources, &mut report).await;
+        record(&mut report, key, checked)?;
     }
     Ok(report)
+}
+
+/// Adds the reason to the report if a resource could not be checked.
+fn record(report: &mut Verification, key: &str, checked: Result<(), EngineError>) -> Result<(), EngineError> {
+    match checked {
+        Err(EngineError::Stale) => report.busy.push(key.to_owned()),
+        Err(EngineError::Damaged(reason)) => report.problems.push((key.to_owned(), Problem::Corrupt(reason))),
+        other => return other,
+    }
+    Ok(())
 }

@@ -157,6 +157,7 @@ impl Exporter {
         entries: &[Entry],
         into: &mut BTreeMap<Publish, Combined>,
     ) -> Result<(), EngineError> {
+        let names = self.node.queues.payload_keys(&index.key).await?;
         let mut states = Vec::new();
         if let Holder::Unacked(_) = index.holder {
             let entries: Vec<_> = entries.iter().map(|entry| (entry.sequence, entry.count)).collect();
@@ -164,13 +165,13 @@ impl Exporter {
         }
 
         // This comes last, because it also checks that no seek has rebuilt the index.
-        let gets = entries.iter().map(|entry| cmd("GET").arg(entry.payload_key(&index.key)).clone()).collect();
+        let gets = entries.iter().map(|entry| cmd("GET").arg(entry.payload_key(&names)).clone()).collect();
         let payloads = index.read(&self.node.executor, gets).await?;
 
         for (at, (entry, payload)) in entries.iter().zip(payloads).enumerate() {
             // Otherwise the chunk was acknowledged or has expired.
             let Value::BulkString(payload) = payload else { continue };
-            let chunk = Chunk::read(entry, payload.into()).map_err(|_| foreign_data(&entry.payload_key(&index.key)))?;
+            let chunk = Chunk::read(entry, payload.into()).map_err(|_| foreign_data(&entry.payload_key(&names)))?;
             let combined = into.entry((entry.publish_ms, entry.first_id)).or_default();
             match index.holder {
                 Holder::Unacked(queue) => combined.add_queue(queue, &chunk, states.get(at).ok_or_else(unexpected)?)?,

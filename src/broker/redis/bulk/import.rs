@@ -36,18 +36,48 @@ pub struct Importer {
     retained_from_ms: Option<u64>,
     /// For each snapshot whose tail has begun, the highest ID before that. The topic's log holds the messages above it.
     boundaries: HashMap<u64, u64>,
+    /// The payload IDs of the current batch's runs that their holders share, by the start of the run.
+    shared: HashMap<usize, u64>,
 }
 
 impl Importer {
     pub fn new(node: Arc<Node>, scope: Scope) -> Self {
         let topic = topic_key(&scope.topic);
-        Self { node, scope, topic, last_id: 0, last_ms: 0, retained_from_ms: None, boundaries: HashMap::new() }
+        Self {
+            node,
+            scope,
+            topic,
+            last_id: 0,
+            last_ms: 0,
+            retained_from_ms: None,
+            boundaries: HashMap::new(),
+            shared: HashMap::new(),
+        }
     }
 
-    /// Encodes the `held` messages of a run, if there are any.
-    fn chunk(&self, batch: &Batch, run: &Range<usize>, held: impl Fn(usize) -> bool) -> Option<RunChunk> {
+    /// A run with one holder stays private, because a restore records the holders of every shared payload.
+    async fn choose_shared(&mut self, batch: &Batch, runs: &[Range<usize>]) -> Result<(), EngineError> {
+        self.shared.clear();
+        if !self.node.catalog.format().await?.shares {
+            return Ok(());
+        }
+
+        for run in runs {
+            if batch.holders.values().filter(|members| members.contains(run.start) || members.contains(run.end - 1)).count() > 1 {
+                self.shared.insert(run.start, self.node.executor.identity.payload_id());
+            }
+        }
+        Ok(())
+    }
+
+    /// Encodes the `held` messages of a run, if there are any. `may_share` says whether their holder is in the topic's slot.
+    fn chunk(&self, batch: &Batch, run: &Range<usize>, may_share: bool, held: impl Fn(usize) -> bool) -> Option<RunChunk> {
         let left_out: Vec<u32> = run.clone().filter(|at| !held(*at)).map(|at| (at - run.start) as u32).collect();
-        let part = encode_chunk(self.node.executor.identity.payload_id(), &batch.messages[run.clone()], &left_out)?;
+        let mut part = encode_chunk(self.node.executor.identity.payload_id(), &batch.messages[run.clone()], &left_out)?;
+        if let Some(id) = self.shared.get(&run.start).filter(|_| may_share && left_out.is_empty()) {
+            part.refer_to(*id);
+        }
+
         Some(RunChunk { first_id: batch.ids[run.start], publish_ms: batch.published_ms[run.start], part })
     }
 
@@ -70,7 +100,9 @@ impl Importer {
 
     async fn write_queue(&self, queue: &QueueRef, batch: &Batch, runs: &[Range<usize>]) -> Result<(), EngineError> {
         let id = queue.incarnation;
-        let key = self.node.queues.view(queue).await?.key.clone();
+        let view = self.node.queues.view(queue).await?;
+        let key = view.key.clone();
+        let may_share = self.node.queues.is_with_topic(&view, &self.topic);
         let unacked = batch.held_by(Holder::Unacked(id));
         let acked = batch.held_by(Holder::Acked(id));
         let held = |at: usize| unacked.contains(at) || acked.contains(at);
@@ -80,7 +112,7 @@ impl Importer {
         let mut failed = Vec::new();
         let mut written = 0;
         for run in runs {
-            let Some(RunChunk { first_id, publish_ms, part }) = self.chunk(batch, run, held) else { continue };
+            let Some(RunChunk { first_id, publish_ms, part }) = self.chunk(batch, run, may_share, held) else { continue };
 
             let offset = written;
             let mut acked_indexes = Vec::new();
@@ -125,7 +157,7 @@ impl Importer {
                 self.retained_from_ms.get_or_insert(self.last_ms);
             }
             if self.retained_from_ms.is_some() || self.boundaries.keys().any(|id| self.is_in_tail(*id, batch, run)) {
-                chunks.extend(self.chunk(batch, run, |_| true));
+                chunks.extend(self.chunk(batch, run, true, |_| true));
             }
         }
         chunks
@@ -135,7 +167,7 @@ impl Importer {
         let head = batch.held_by(Holder::Snapshot(id));
         let tail = batch.held_by(Holder::SnapshotTail(id));
         let copied = runs.iter().filter(|run| !self.is_in_tail(id, batch, run));
-        copied.filter_map(|run| self.chunk(batch, run, |at| head.contains(at) || tail.contains(at))).collect()
+        copied.filter_map(|run| self.chunk(batch, run, true, |at| head.contains(at) || tail.contains(at))).collect()
     }
 }
 
@@ -143,6 +175,8 @@ impl Importer {
 impl Import for Importer {
     async fn write(&mut self, batch: &Batch) -> Result<(), EngineError> {
         let runs = batch.runs();
+        self.choose_shared(batch, &runs).await?;
+
         let log = self.log_chunks(batch, &runs);
         let skew_ms = self.last_ms.saturating_sub(self.node.executor.clock.now_ms());
         if skew_ms > MAX_CLOCK_SKEW_MS {

@@ -61,6 +61,8 @@ call! {
         /// For a new colocated queue: the key that it would otherwise have, and its key.
         pub own_key: Option<&'a str>,
         pub colocated_key: Option<&'a str>,
+        /// The format that a catalog gets with its first record.
+        pub new_format: u32,
     }
     function: "landline_begin_change",
     response: ChangeStart,
@@ -143,6 +145,8 @@ call! {
     pub struct OpenTopic<'a> {
         /// 0 without topic retention.
         pub retention_ms: u64,
+        /// For a new topic.
+        pub format: u32,
         pub permit: Permit,
         /// For a topic that its shard has lost: the name and key of each subscription.
         pub lost_route: &'a [(String, String)],
@@ -239,7 +243,8 @@ call! {
         pub retain_acked: bool,
         pub topic: &'a str,
         pub name: &'a str,
-        pub is_colocated: bool,
+        /// For a new queue.
+        pub format: u32,
         pub permit: Permit,
     }
     function: "landline_open_queue",
@@ -263,6 +268,18 @@ call! {
     }
     function: "landline_renew_queue",
     response: Updated<()>,
+    on_lost_response: Retry,
+    replicas: Awaited,
+}
+
+call! {
+    /// Gives the catalog, a topic or a queue the format of a store that shares payloads.
+    pub struct EnableSharing {
+        /// `None` for the one that corresponds to the key's format, if the key exists.
+        pub format: Option<u32>,
+    }
+    function: "landline_enable_sharing",
+    response: (),
     on_lost_response: Retry,
     replicas: Awaited,
 }

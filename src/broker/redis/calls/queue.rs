@@ -225,14 +225,23 @@ response! {
 }
 
 call! {
-    /// Rewrites payloads without their acknowledged messages. Returns how many of the chunks it has handled.
+    /// Rewrites payloads without their acknowledged messages.
     pub struct Compact<'a> {
         pub chunks: &'a [u64],
     }
     function: "landline_compact",
-    response: u64,
+    response: Compacted,
     on_lost_response: Fail,
     replicas: NotAwaited,
+}
+
+response! {
+    pub struct Compacted {
+        /// How many of the chunks the call has examined.
+        pub handled: u64,
+        /// Another queue still needs most of a shared payload.
+        pub is_blocked: bool,
+    }
 }
 
 call! {

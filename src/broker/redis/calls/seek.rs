@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use redis::Cmd;
 
-use super::{Argument, Permit, Progress, Response, Updated, Values, call, response};
+use super::{Argument, Permit, Progress, Response, Updated, Values, call, record, response};
 use crate::broker::{
     EngineError,
     matches::complement,
@@ -132,6 +132,26 @@ call! {
 }
 
 call! {
+    /// Makes the queue a holder of shared payloads, until its seek fails or indexes them. Returns whether each was possible.
+    pub struct ReferInPlan<'a> {
+        pub plan: &'a str,
+        pub sources: &'a [SharedSource],
+    }
+    function: "landline_seek_refer",
+    response: Vec<bool>,
+    on_lost_response: Fail,
+    replicas: NotAwaited,
+}
+
+record! {
+    pub struct SharedSource {
+        pub payload: [u8; 8],
+        /// `None` for an entry of the topic's log.
+        pub snapshot: Option<String>,
+    }
+}
+
+call! {
     /// Appends to a plan, or fails with `Stale` if its hold has ended. A seek can free memory, so this works on a full Redis.
     /// The copies that the steps import must be stored in the same transaction.
     pub struct PushPlan<'a> {
@@ -151,7 +171,7 @@ impl PlanStep {
     /// Keeps these messages of one of the queue's own entries, and discards the rest. Both lists are sorted and disjoint.
     pub fn keep(entry: &Entry, unacked: &[u16], set_aside: &[u16]) -> Self {
         if unacked.is_empty() && set_aside.is_empty() {
-            return Self([b"D", &entry.payload_id()[..]].concat());
+            return Self([b"D", &entry.payload_item()[..]].concat());
         }
 
         let mut kept = [unacked, set_aside].concat();
@@ -168,7 +188,7 @@ impl PlanStep {
         Self(step)
     }
 
-    /// Indexes a copy of some of an entry's messages.
+    /// Indexes a copy of some of an entry's messages, or a reference to all of them.
     pub fn import(entry: &Entry, copy: &Part) -> Self {
         Self([b"I", &entry.first_id.to_le_bytes()[..], &entry.publish_ms.to_le_bytes(), &copy.description].concat())
     }
@@ -266,14 +286,15 @@ call! {
 }
 
 call! {
-    /// Renews the lock, and adds entries.
+    /// Renews the lock, and adds entries. Returns their number, without those whose shared payload has expired in the queue.
     pub struct AddToSnapshot<'a> {
         pub snapshot: &'a str,
         pub run: &'a str,
+        pub queue: &'a str,
         pub entries: &'a [Vec<u8>],
     }
     function: "landline_add_to_snapshot",
-    response: (),
+    response: u64,
     on_lost_response: Fail,
     replicas: NotAwaited,
 }

@@ -26,9 +26,10 @@ response! {
 }
 
 call! {
-    /// Reads a page of an index, and checks that its payloads exist.
+    /// Reads a page of an index, and checks that it holds its payloads.
     pub struct CheckIndex<'a> {
-        pub index: &'a str,
+        /// `None` for the index of the queue, or the log of the topic.
+        pub snapshot: Option<&'a str>,
         pub after: Option<&'a str>,
     }
     function: "landline_check_index",
@@ -39,8 +40,9 @@ call! {
 
 response! {
     pub struct CheckedPage {
-        /// The ID of each entry's payload, as 8 big-endian bytes.
-        pub payloads: Bytes,
+        /// The IDs of the entries' payloads, as 8 big-endian bytes each.
+        pub private: Bytes,
+        pub shared: Bytes,
         pub messages: u64,
         pub lost_messages: u64,
         /// The `after` of the next page.
@@ -61,9 +63,9 @@ call! {
 
 call! {
     /// Precedes the last search for the payloads' owners. A transaction that finds the function library missing stores its payloads
-    /// without an owner, and its retry can index them at any time. The retry removes the mark.
+    /// without an owner, and its retry can index them at any time. The retry removes the mark, as does a new holder.
     pub struct MarkPayloads<'a> {
-        pub ids: &'a [[u8; 8]],
+        pub suffixes: &'a [String],
     }
     function: "landline_mark_payloads",
     response: (),

@@ -16,15 +16,14 @@ use super::Catalog;
 use crate::broker::{
     EngineError, Placement, QueueConfig,
     redis::{
-        format::COLOCATED_FORMAT,
         keys,
-        keys::{BUILD_CHANNELS, CATALOG, colocated_key, node_channel, queue_key},
+        keys::{BUILD_CHANNELS, colocated_key, node_channel, queue_key},
         library,
     },
 };
 
 /// The newest revision of the stored layout that this build reads. See docs/contributing/storage-formats.md.
-const REVISION: u32 = 6;
+const REVISION: u32 = 7;
 /// The layout revision that introduced colocated queues.
 const COLOCATION_REVISION: u32 = 4;
 /// A library is removed when two checks this far apart find it unused, so a node that reconnects keeps its library.
@@ -34,6 +33,12 @@ const LIBRARY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 pub struct Build {
     pub revision: u32,
     pub library: String,
+}
+
+impl Build {
+    fn oldest() -> Self {
+        Self { revision: 1, library: library::UNHASHED.to_owned() }
+    }
 }
 
 /// The channel by which a node of this build identifies itself.
@@ -61,7 +66,16 @@ impl Catalog {
 
     /// The build of each live node. A registered node that is disconnected counts as the oldest build.
     pub async fn live_builds(&self) -> Result<Vec<Build>, EngineError> {
-        let mut nodes = self.nodes().await?;
+        let registered = self.nodes().await?;
+        let mut builds = self.connected_builds().await?;
+        for node in registered {
+            builds.entry(node).or_insert_with(Build::oldest);
+        }
+        Ok(builds.into_values().collect())
+    }
+
+    /// By the node's ID.
+    pub(super) async fn connected_builds(&self) -> Result<HashMap<String, Build>, EngineError> {
         let mut builds = HashMap::new();
         for server in self.executor.shards.masters() {
             let mut list = cmd("PUBSUB");
@@ -69,13 +83,12 @@ impl Catalog {
             for channel in self.executor.query_server::<Vec<Bytes>>(&server, &list).await? {
                 let channel = String::from_utf8_lossy(&channel);
                 builds.extend(parse_build(&channel));
-                nodes.extend(channel.strip_prefix(&node_channel("")).map(str::to_owned));
+                if let Some(node) = channel.strip_prefix(&node_channel("")) {
+                    builds.entry(node.to_owned()).or_insert_with(Build::oldest);
+                }
             }
         }
-        for node in nodes {
-            builds.entry(node).or_insert_with(|| Build { revision: 1, library: library::UNHASHED.to_owned() });
-        }
-        Ok(builds.into_values().collect())
+        Ok(builds)
     }
 
     /// Whether data of this revision may be written.
@@ -127,7 +140,7 @@ impl Catalog {
 
     /// The first colocated queue shuts out earlier releases, so none of them may be running.
     async fn may_colocate(&self) -> Result<bool, EngineError> {
-        if self.format_of(CATALOG).await?.as_deref() == Some(COLOCATED_FORMAT) {
+        if self.format().await?.colocates {
             return Ok(true);
         }
         let obstacle = match self.every_node_reads(COLOCATION_REVISION).await {

@@ -99,6 +99,7 @@ impl Catalog {
             events_channel: &keys::events_channel(self.executor.shards.database()),
             own_key: own_key.as_deref(),
             colocated_key,
+            new_format: self.initial_format().number(),
         };
 
         // A full Redis rejects only new resources. Anything else may be needed to free memory or to keep a node running.

@@ -7,6 +7,7 @@ use crate::broker::{
         calls,
         calls::NEVER,
         executor::Writer,
+        format::Format,
         keys::{snapshot_name, topic_key},
         permits::{Intent, SETTINGS},
         queues::{
@@ -47,8 +48,9 @@ impl Completion<'_, '_> {
     async fn open_topic(&self, topic: &str, config: &TopicConfig) -> Result<(), EngineError> {
         let retention_ms = config.retention_ms.unwrap_or(0);
         let lost_route = if self.note.creates { Vec::new() } else { self.catalog.lost_route(topic).await? };
+        let format = Format { colocates: false, ..self.catalog.format().await? }.number();
 
-        let open = |permit| self.writer.run(topic, calls::OpenTopic { retention_ms, permit, lost_route: &lost_route });
+        let open = |permit| self.writer.run(topic, calls::OpenTopic { retention_ms, format, permit, lost_route: &lost_route });
         self.intent.write_if_pending(&self.catalog.executor, topic, SETTINGS, open).await.map(drop)
     }
 
@@ -62,6 +64,7 @@ impl Completion<'_, '_> {
             self.catalog.read_route(topic, false).await?;
         }
 
+        let format = Format { colocates: queue.is_colocated(), ..self.catalog.format().await? }.number();
         let settings = |permit| calls::OpenQueue {
             ordered: config.ordered,
             exactly_once: config.exactly_once,
@@ -72,7 +75,7 @@ impl Completion<'_, '_> {
             retain_acked: config.retain_acked,
             topic,
             name,
-            is_colocated: queue.is_colocated(),
+            format,
             permit,
         };
         let open = |permit| queues.write(self.writer, &queue, Urgency::Now, settings(permit));

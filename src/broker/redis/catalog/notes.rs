@@ -11,6 +11,8 @@ use crate::broker::{
 /// The first byte of a note about a colocated queue. No effect has this number, so an earlier release cannot decode the note and
 /// carry it out on the wrong keys.
 const COLOCATED_NOTE: u8 = 0x7f;
+/// For the same reason, `lua/records.lua` puts this before every note in a store that shares payloads.
+const SHARING_NOTE: u8 = 0x7e;
 
 /// A noted change: what must be done to complete it.
 #[derive(serde::Serialize, serde::Deserialize)]
@@ -29,6 +31,7 @@ impl Note {
     /// # Errors
     /// [`EngineError::Damaged`].
     pub fn read(stored: &[u8]) -> Result<Self, EngineError> {
+        let stored = stored.strip_prefix(&[SHARING_NOTE]).unwrap_or(stored);
         let (note, rest) = postcard::take_from_bytes::<Self>(stored.strip_prefix(&[COLOCATED_NOTE]).unwrap_or(stored))
             .map_err(|e| EngineError::Damaged(format!("cannot decode the intent record of a change: {e}")))?;
 

@@ -12,15 +12,13 @@ use crate::broker::{
         calls::Share,
         codec::{FLAG_GAPS, FLAG_GIVEN, FLAG_PICKED, Set, Stored, foreign_data},
         executor::Executor,
-        keys,
         queues::view::QueueView,
     },
     room::Room,
 };
 
 /// The commands that read what is wanted of a chunk.
-fn reads(key: &str, stored: &Stored, set: &Set, into: &mut Vec<Cmd>) {
-    let name = keys::payload(key, stored.payload);
+fn reads(name: String, stored: &Stored, set: &Set, into: &mut Vec<Cmd>) {
     if stored.is_whole() {
         let mut get = cmd("GET");
         get.arg(name);
@@ -127,6 +125,10 @@ impl Payloads {
         Self { executor, kept: Kept::default() }
     }
 
+    async fn key_of(&self, queue: &QueueView, stored: &Stored) -> Result<String, EngineError> {
+        Ok(queue.payload_keys(&self.executor).await?.get(stored.payload, stored.flags))
+    }
+
     /// Like [`read`](Self::read), for the chunks of all of the shares.
     pub(super) async fn read_shares(&self, queue: &QueueView, shares: &[&Share]) -> Result<Vec<Option<Vec<Bytes>>>, EngineError> {
         let chunks: Vec<_> = shares.iter().flat_map(|share| &share.chunks).map(|chunk| (&chunk.stored, &chunk.set)).collect();
@@ -181,7 +183,7 @@ impl Payloads {
             }
             places.push(Place::Read(at));
             if at == commands.len() {
-                reads(&queue.key, stored, set, &mut commands);
+                reads(self.key_of(queue, stored).await?, stored, set, &mut commands);
             }
         }
         let read: Vec<Option<Bytes>> = self.executor.query_all(&queue.key, commands).await?;
@@ -201,15 +203,17 @@ impl Payloads {
                     [_, Some(ends), ..] if has_moved(&stored, set, ends) => {
                         (stored.from, stored.to) = (0, 0);
                         let mut whole = Vec::new();
-                        reads(&queue.key, &stored, set, &mut whole);
+                        reads(self.key_of(queue, &stored).await?, &stored, set, &mut whole);
                         self.executor.query_all(&queue.key, whole).await?
                     }
                     [data, tables @ ..] => tables.iter().chain([data]).cloned().collect(),
                     [] => Vec::new(),
                 },
             };
-            let foreign = |_| foreign_data(&keys::payload(&queue.key, stored.payload));
-            all.push(assemble(&stored, set, values).map_err(foreign)?);
+            match assemble(&stored, set, values) {
+                Ok(messages) => all.push(messages),
+                Err(_) => return Err(foreign_data(&self.key_of(queue, &stored).await?)),
+            }
         }
         Ok(all)
     }

@@ -1,6 +1,6 @@
 -- Adds chunks to a queue.
 
-local key_for = require('keys')
+local payloads = require('payloads')
 local seal_bytes = require('pick').seal_bytes
 local TIMED_LEASES = require('queue').TIMED_LEASES
 local advance_leases_to = require('queue').advance_leases_to
@@ -12,7 +12,7 @@ local sub = string.sub
 -- Takes a chunk into a queue. Its payload was written before.
 local function enqueue(q, e)
     if q.detached then
-        redis.call('UNLINK', key_for.payload(q.key, e.payload))
+        payloads.release(q, { e })
         return
     end
     advance_leases_to(q, e.ms)

@@ -12,6 +12,7 @@ local finish = require('notify').finish
 local get_key = require('ordering').get_key
 local key_changed = require('ordering').key_changed
 local to_line = require('ordering').to_line
+local payloads = require('payloads')
 local standings = require('peek').standings
 local PLACE = require('queue').PLACE
 local chunk_of = require('queue').chunk_of
@@ -82,6 +83,7 @@ functions.landline_import_chunks = on_queue({
         local e = read_part(chunk.description)
         complete(e, chunk.first_id, chunk.publish_ms)
         if not q.ordered then e.keys = '' end
+        payloads.merge(q, e)
         enqueue(q, e)
         if chunk.acked then
             local count = size_of(read_mask(chunk.acked))

@@ -5,8 +5,10 @@ local floor = math.floor
 local max = math.max
 local min = math.min
 
--- format.rs describes both.
+-- format.rs describes the formats.
 local FORMAT, COLOCATED_FORMAT = '1', '2'
+-- What each supported format becomes in a store that shares payloads.
+local WITH_SHARING = { ['1'] = '3', ['2'] = '4', ['3'] = '3', ['4'] = '4' }
 local INFINITE = 9007199254740991
 -- An acknowledgement of a redelivered message is remembered this long, because clients repeat one for up to 10 minutes.
 local SETTLED_MS = 600000
@@ -76,6 +78,7 @@ return {
     NONE = NONE,
     SETTLED_MS = SETTLED_MS,
     SPAN_MS = SPAN_MS,
+    WITH_SHARING = WITH_SHARING,
     ZERO = ZERO,
     bulk = bulk,
     clock = clock,

@@ -1,12 +1,19 @@
 -- Rewrites a payload without its acknowledged messages. They keep their place in the offset table with a length of zero, so the
 -- index, leases and ack IDs are unaffected. A trailer marks the payload as compacted and says how many messages it kept.
+-- A shared payload keeps the messages that any of its holders needs.
 
 local on_queue = require('arguments').on_queue
 local text_of = require('common').text_of
-local key_for = require('keys')
+local payloads = require('payloads')
 local standings = require('peek').standings
 local offsets = require('pick').offsets
 local get_chunk = require('queue').get_chunk
+local each = require('sets').each
+local from_marks = require('sets').from_marks
+local join = require('sets').join
+local pack_set = require('sets').pack_set
+local size_of = require('sets').size_of
+local unpack_set = require('sets').unpack_set
 
 local concat = table.concat
 local max = math.max
@@ -38,39 +45,89 @@ local function plan(chunk, ends, unacked)
     return concat(new_ends), ranges, size, count
 end
 
--- Returns the work done.
+local function is_worthwhile(old_size, size)
+    return old_size - size >= max(size, MIN_SAVING)
+end
+
+local function includes_all(needs)
+    for _, need in ipairs(needs) do
+        if need == payloads.ALL then return true end
+    end
+    return false
+end
+
+-- Returns the marks of the messages in a set and in some packed sets.
+local function union(set, needs)
+    for _, need in ipairs(needs) do set = join(set, (unpack_set(need, 1))) end
+
+    local marks = {}
+    each(set, function(index) marks[index] = true end)
+    return marks
+end
+
+-- `data` is the position of the first message. Returns the bytes copied, which is 0 if that would save too little.
+local function rewrite(key, chunk, data, ends, needed)
+    local new_ends, ranges, size, count = plan(chunk, ends, needed)
+    if not is_worthwhile(ends[chunk.n - 1], size) then return 0 end
+
+    local id_table = data > chunk.n * 4 and redis.call('GETRANGE', key, text_of(chunk.n * 4), text_of(data - 1)) or ''
+    local parts = { new_ends, id_table }
+    for at = 1, #ranges, 2 do
+        parts[#parts + 1] = redis.call('GETRANGE', key, text_of(data + ranges[at]), text_of(data + ranges[at + 1] - 1))
+    end
+    parts[#parts + 1] = struct.pack(TRAILER, count)
+
+    redis.call('SET', key, concat(parts))
+    return size
+end
+
+-- Returns the work done, and whether the chunk has to wait for the acks of another queue.
 local function compact_chunk(q, c)
     local chunk = c < q.cur and get_chunk(q, c)
     local last = chunk and offsets(q, chunk, chunk.n - 1, chunk.n - 1)
     if not last then return 1 end
-    local key, old_size, trailer = key_for.payload(q.key, chunk.payload), last[chunk.n - 1], struct.pack(TRAILER, chunk.unacked)
-    local has_id_table = chunk.flags % 2 == 1
-    local data = chunk.n * (has_id_table and 6 or 4)
-    if old_size <= MIN_SAVING then return 5 end
-    if redis.call('GETRANGE', key, text_of(data + old_size), text_of(data + old_size + 1)) == trailer then return 5 end
 
-    local new_ends, ranges, size, count = plan(chunk, offsets(q, chunk, 0, chunk.n - 1), standings(q, c, chunk))
+    local key = payloads.key(q, chunk)
+    local old_size = last[chunk.n - 1]
+    local data = chunk.n * (chunk.flags % 2 == 1 and 6 or 4)
+    if old_size <= MIN_SAVING then return 5 end
+
+    local trailer = redis.call('GETRANGE', key, text_of(data + old_size), text_of(data + old_size + 1))
+    if trailer == struct.pack(TRAILER, chunk.unacked) then return 5 end
+
+    local others, declared = payloads.read_needs(q, chunk)
+    if not others then return 5 end
+
+    local is_blocked = includes_all(others)
+    local is_declared = declared ~= payloads.ALL and size_of((unpack_set(declared, 1))) == chunk.unacked
+    if is_declared and is_blocked then return 5 + #others, true end
+
+    local work = chunk.n + #others
+    local ends = offsets(q, chunk, 0, chunk.n - 1)
+    local unacked = standings(q, c, chunk)
+    local _, _, own_size, count = plan(chunk, ends, unacked)
     -- Discard nothing unless every unacknowledged message is accounted for.
-    if count ~= chunk.unacked or old_size - size < max(size, MIN_SAVING) then return chunk.n end
-    local parts = { new_ends, has_id_table and redis.call('GETRANGE', key, text_of(chunk.n * 4), text_of(data - 1)) or '' }
-    for at = 1, #ranges, 2 do
-        parts[#parts + 1] = redis.call('GETRANGE', key, text_of(data + ranges[at]), text_of(data + ranges[at + 1] - 1))
-    end
-    parts[#parts + 1] = trailer
-    redis.call('SET', key, concat(parts))
-    return chunk.n + size / BYTES_PER_UNIT
+    if count ~= chunk.unacked or not is_worthwhile(old_size, own_size) then return work end
+
+    local own = from_marks(unacked, 0, chunk.n - 1)
+    if #others > 0 and not is_declared then payloads.declare_need(q, chunk, pack_set(own)) end
+    if is_blocked then return work, true end
+
+    return work + rewrite(key, chunk, data, ends, union(own, others)) / BYTES_PER_UNIT
 end
 
 functions.landline_compact = on_queue({ 'chunks:list' }, function(q, request)
     -- Acknowledged messages are still needed if they are retained, and during a seek or snapshot.
-    if q.retain or q.pinned > 0 then return { #request.chunks } end
+    if q.retain or q.pinned > 0 then return { #request.chunks, false } end
 
-    local work, handled = 0, 0
+    local work, handled, is_blocked = 0, 0, false
     while handled < #request.chunks and work < WORK_PER_CALL do
         handled = handled + 1
-        work = work + compact_chunk(q, tonumber(request.chunks[handled]))
+        local done, waits = compact_chunk(q, tonumber(request.chunks[handled]))
+        work = work + done
+        is_blocked = waits or is_blocked
     end
-    return { handled }
+    return { handled, is_blocked }
 end)
 
 return { functions = functions }

@@ -3,6 +3,7 @@
 local INFINITE = require('common').INFINITE
 local text_of = require('common').text_of
 local key_for = require('keys')
+local payloads = require('payloads')
 local by = require('queue').by
 
 local max = math.max
@@ -78,13 +79,13 @@ local function supersede_seeks(q, holder, min_age_ms)
     return true
 end
 
--- Removes some of the payloads whose IDs are in a list, and returns whether there were any.
+-- Releases some of the payloads in a list, and returns whether there were any.
 local function remove_listed(queue, list)
-    local payloads = redis.call('LPOP', list, text_of(REMOVED_PER_CALL))
-    if not payloads then return false end
+    local items = redis.call('LPOP', list, text_of(REMOVED_PER_CALL))
+    if not items then return false end
 
-    for at, id in ipairs(payloads) do payloads[at] = key_for.payload(queue, id) end
-    redis.call('UNLINK', unpack(payloads))
+    for at, item in ipairs(items) do items[at] = payloads.from_item(item) end
+    payloads.release(payloads.of_queue(queue), items)
     return true
 end
 

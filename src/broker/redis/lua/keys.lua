@@ -75,6 +75,8 @@ return {
     deduplication_expiries = suffixed(':dx'),
     unfinished_ids = suffixed(':du'),
     unfinished_publishes = suffixed(':di'),
+    shared_payload = by_id(':ps:'),
+    payload_holders = by_id(':ph:'),
     snapshot = by_name(':sn:'),
     snapshot_lock = by_name(':sl:'),
 

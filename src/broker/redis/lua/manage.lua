@@ -2,12 +2,12 @@
 
 local on_key = require('arguments').on_key
 local on_queue = require('arguments').on_queue
-local COLOCATED_FORMAT = require('common').COLOCATED_FORMAT
-local FORMAT = require('common').FORMAT
 local INFINITE = require('common').INFINITE
+local WITH_SHARING = require('common').WITH_SHARING
 local bulk = require('common').bulk
 local clock = require('common').clock
 local text_of = require('common').text_of
+local unsupported = require('common').unsupported
 local deduplication = require('deduplication')
 local deferring = require('defer')
 local end_hold = require('holds').end_hold
@@ -15,6 +15,7 @@ local remove_unindexed = require('holds').remove_unindexed
 local key_for = require('keys')
 local respond = require('notify').respond
 local tell = require('notify').tell
+local payloads = require('payloads')
 local permits = require('permits')
 local fresh_queue = require('queue').fresh_queue
 local open_at = require('queue').open_at
@@ -33,7 +34,7 @@ local sub = string.sub
 
 local functions = {}
 
-functions.landline_open_topic = on_key({ 'retention_ms:number', 'permit', 'lost_route:list' }, function(topic, request)
+functions.landline_open_topic = on_key({ 'retention_ms:number', 'format', 'permit', 'lost_route:list' }, function(topic, request)
     permits.redeem(topic, '', request.permit)
 
     local set_ms = struct.unpack('<i8', request.header)
@@ -44,7 +45,7 @@ functions.landline_open_topic = on_key({ 'retention_ms:number', 'permit', 'lost_
         -- No version of one that was lost.
         t = { key = topic, last_id = 0, last_ms = now, version = now, closed = false, retention = 0, snapshots = 0,
             next_seq = 1, since = 0 }
-        redis.call('HSET', topic, 'v', FORMAT)
+        redis.call('HSET', topic, 'v', request.format)
         bulk('HSET', key_for.route(topic), request.lost_route)
     end
     if t.closed then return redis.error_reply('LLGONE the topic is closed') end
@@ -124,7 +125,7 @@ functions.landline_open_queue = on_key({
     'retain_acked:boolean',
     'topic',
     'name',
-    'is_colocated:boolean',
+    'format',
     'permit',
 }, function(queue, request)
     permits.redeem(queue, '', request.permit)
@@ -136,11 +137,11 @@ functions.landline_open_queue = on_key({
     if not q then
         if redis.call('EXISTS', queue) == 1 then return err end
         local now = clock(set_ms)
-        q = fresh_queue(queue, node)
+        q = fresh_queue(queue, request.topic, node)
         q.now, q.last, q.lease, q.used = now, now, now * 1000, now
         -- What was leased from one that was lost is not here.
         q.barrier = q.lease + 1
-        redis.call('HSET', queue, 'v', request.is_colocated and COLOCATED_FORMAT or FORMAT, 't', request.topic, 'n', request.name)
+        redis.call('HSET', queue, 'v', request.format, 't', request.topic, 'n', request.name)
     end
 
     q.ordered = request.ordered
@@ -206,19 +207,19 @@ functions.landline_renew_topic = on_key({}, function(topic, request)
     write_topic(t)
 end)
 
+functions.landline_enable_sharing = on_key({ 'format:optional' }, function(key, request)
+    local stored = redis.call('HGET', key, 'v')
+    if stored and not WITH_SHARING[stored] then return unsupported(key, stored) end
+
+    local format = request.format or WITH_SHARING[stored]
+    if format then redis.call('HSET', key, 'v', format) end
+end)
+
 functions.landline_purge = on_key({}, function(queue)
     for _, holder in ipairs(redis.call('ZRANGE', key_for.holders(queue), '0', '-1')) do end_hold(queue, holder) end
 
     local rows = redis.call('XRANGE', key_for.index(queue), '-', '+', 'COUNT', '500')
-    local ids, payloads = {}, {}
-    for at, row in ipairs(rows) do
-        ids[at] = row[1]
-        payloads[at] = key_for.payload(queue, sub(row[2][2], 1, 8))
-    end
-    if #ids > 0 then
-        redis.call('XDEL', key_for.index(queue), unpack(ids))
-        redis.call('UNLINK', unpack(payloads))
-    end
+    payloads.remove_rows(payloads.of_queue(queue), key_for.index(queue), rows)
     if #rows == 500 or remove_unindexed(queue) then return { true } end
 
     redis.call('UNLINK', queue, key_for.index(queue), key_for.gone(queue), key_for.set_aside(queue), key_for.waiting_nodes(queue),

@@ -11,6 +11,7 @@ local HOLD_MS = require('holds').HOLD_MS
 local renew_plan = require('holds').renew_plan
 local running_plan = require('holds').running_plan
 local key_for = require('keys')
+local payloads = require('payloads')
 local ENTRY = require('queue').ENTRY
 local drop = require('queue').drop
 local read_entry = require('queue').read_entry
@@ -53,7 +54,7 @@ end
 local function remove_placed(p, e)
     redis.call('XDEL', key_for.plan_index(p.name), text_of(e.c) .. '-0')
     redis.call('HDEL', key_for.plan_gone(p.name), text_of(e.c))
-    redis.call('RPUSH', key_for.plan_unused(p.name), e.payload)
+    redis.call('RPUSH', key_for.plan_unused(p.name), payloads.to_item(e))
     p.stored = p.stored - e.n
     p.holes = max(p.holes, e.c + e.n)
 end

@@ -14,6 +14,7 @@ local key_changed = require('ordering').key_changed
 local key_start = require('ordering').key_start
 local key_starts = require('ordering').key_starts
 local load_keys = require('ordering').load_keys
+local payloads = require('payloads')
 local OFFER_MS = require('queue').OFFER_MS
 local PLACE = require('queue').PLACE
 local chunk_of = require('queue').chunk_of
@@ -51,7 +52,7 @@ end
 -- End offsets of the messages `lo` to `hi`, with the end of the one before at `lo - 1`.
 local function offsets(q, e, lo, hi)
     local from = max(lo - 1, 0)
-    local text = redis.call('GETRANGE', key_for.payload(q.key, e.payload), text_of(from * 4), text_of(hi * 4 + 3))
+    local text = redis.call('GETRANGE', payloads.key(q, e), text_of(from * 4), text_of(hi * 4 + 3))
     local ends = { [-1] = 0 }
     if #text ~= (hi - from + 1) * 4 then return nil end
     local at = 1

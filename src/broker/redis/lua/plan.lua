@@ -26,6 +26,7 @@ local read_plan = require('new_index').read_plan
 local write_plan = require('new_index').write_plan
 local respond = require('notify').respond
 local write_back = require('notify').write_back
+local payloads = require('payloads')
 local read_entry = require('queue').read_entry
 local drop_deliveries = require('seek').drop_deliveries
 local unpack_set = require('sets').unpack_set
@@ -100,8 +101,15 @@ local function abandon_plan(q, name)
     error({ err = 'LLSTAGED part of the seek was lost before it took effect' })
 end
 
+local function read_import(step)
+    local id, ms, at = struct.unpack('<I8I8', step, 2)
+    local e = read_part(sub(step, at))
+    complete(e, id, ms)
+    return e
+end
+
 -- One step of a plan: `K`eep an own entry, without what counts as acknowledged until the next seek, and without what is gone for
--- good; `D`iscard one; or `I`mport a copy. Returns the entry for the new index, if any.
+-- good; `D`iscard one; or `I`mport a copy or a reference. Returns the entry for the new index, if any.
 local function plan_step(q, name, text)
     local kind, at = sub(text, 1, 1), 2
     if kind == 'D' then
@@ -119,12 +127,9 @@ local function plan_step(q, name, text)
         if some == 1 then e.aside, at = unpack_set(text, at) end
         if byte(text, at) == 1 then e.gone = unpack_set(text, at + 1) end
     else
-        local id, ms
-        id, ms, at = struct.unpack('<I8I8', text, at)
-        e = read_part(sub(text, at))
-        complete(e, id, ms)
+        e = read_import(text)
         if not q.ordered then e.keys = '' end
-        if redis.call('EXISTS', key_for.payload(q.key, e.payload)) == 0 then abandon_plan(q, name) end
+        if not payloads.is_held(q, e) then abandon_plan(q, name) end
     end
     return e
 end
@@ -143,7 +148,7 @@ local function catch_up(q, p, count, floor_ms)
         if unmasked(e, e.gone) > 0 then
             place_entry(q, p, e)
         else
-            redis.call('RPUSH', key_for.plan_unused(p.name), e.payload)
+            redis.call('RPUSH', key_for.plan_unused(p.name), payloads.to_item(e))
         end
     end
     return #rows < count
@@ -180,16 +185,33 @@ functions.landline_seek_part = on_queue({
     return respond(q, false, is_done and 0 or 1)
 end)
 
+local function check_hold(queue, plan)
+    if not redis.call('ZSCORE', key_for.holders(queue), 's' .. plan) then error({ err = 'LLSTALE hold' }) end
+end
+
+functions.landline_seek_refer = on_queue({ 'plan', { 'sources', 'payload', 'snapshot:optional' } }, function(q, request)
+    check_hold(q.key, request.plan)
+
+    local referred = {}
+    for at, source in ipairs(request.sources) do
+        local e = { payload = source.payload, flags = payloads.SHARED }
+        referred[at] = payloads.refer(q, e, payloads.of_topic(q.topic, source.snapshot))
+        if referred[at] then redis.call('RPUSH', key_for.seek_copies(q.key), payloads.to_item(e)) end
+    end
+    return { referred }
+end)
+
 functions.landline_seek_push = on_key({ 'plan', 'steps:list' }, function(queue, request)
     local copies = {}
     for _, step in ipairs(request.steps) do
-        if sub(step, 1, 1) == 'I' then copies[#copies + 1] = select(3, struct.unpack('<I8I8c8', step, 2)) end
+        local e = sub(step, 1, 1) == 'I' and read_import(step)
+        if e and not payloads.is_shared(e) then copies[#copies + 1] = e.payload end
     end
 
     on_error.undo = function()
-        for _, id in ipairs(copies) do redis.call('UNLINK', key_for.payload(queue, id)) end
+        for _, id in ipairs(copies) do payloads.discard(queue, id) end
     end
-    if not redis.call('ZSCORE', key_for.holders(queue), 's' .. request.plan) then error({ err = 'LLSTALE hold' }) end
+    check_hold(queue, request.plan)
     bulk('RPUSH', key_for.seek_copies(queue), copies)
 
     local plan = key_for.plan(queue, request.plan)

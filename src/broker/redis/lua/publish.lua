@@ -14,6 +14,7 @@ local message_ids = require('ids')
 local key_for = require('keys')
 local finish = require('notify').finish
 local tell = require('notify').tell
+local payloads = require('payloads')
 local open_at = require('queue').open_at
 local advance = require('time').advance
 local log_chunk = require('topic').log_chunk
@@ -103,11 +104,13 @@ end
 
 -- Removes the expiry of the staged copies. Returns false and changes nothing if one is missing, as after a failover.
 local function keep_staged(recipients)
-    local payloads = {}
-    for _, recipient in ipairs(recipients) do payloads[#payloads + 1] = recipient.payload end
-    if not all_exist(payloads) then return false end
+    local staged = {}
+    for _, recipient in ipairs(recipients) do
+        staged[#staged + 1] = recipient.unindexed and payloads.key(recipient, recipient.unindexed)
+    end
+    if not all_exist(staged) then return false end
 
-    for _, payload in ipairs(payloads) do redis.call('PERSIST', payload) end
+    for _, payload in ipairs(staged) do redis.call('PERSIST', payload) end
     return true
 end
 
@@ -130,9 +133,9 @@ local function check_room(whole, copies)
     return redis.error_reply(string.format(text, needed, max(free, 0)))
 end
 
--- Adds a chunk to a queue and returns its status, or false if it has been deleted. `recipient.payload` is the key of its copy
--- until the queue owns that.
-local function add_to_queue(t, request, recipient, whole, source, may_move)
+-- Adds a chunk to a queue and returns its status, or false if it has been deleted. `recipient.unindexed` is the entry whose
+-- payload the queue holds, until its index has that.
+local function add_to_queue(t, request, recipient, whole, may_move)
     local q, failure = open_at(recipient.key, request.header, t.now)
     if not q and sub(failure.err, 1, 6) ~= 'LLGONE' then error(failure) end
     if not q then return false end
@@ -142,19 +145,20 @@ local function add_to_queue(t, request, recipient, whole, source, may_move)
 
     local e
     if recipient.chunk then
-        e = read_part(recipient.chunk)
+        e = recipient.unindexed
         complete(e, t.id, t.ms)
     else
         e = { payload = whole.payload, n = whole.n, bytes = whole.bytes, flags = whole.flags, keys = whole.keys, id = t.id,
             ms = t.ms, before = 0 }
     end
     if not q.ordered then e.keys = '' end
-    if not recipient.chunk then
-        recipient.payload = key_for.payload(q.key, e.payload)
-        redis.call(may_move and 'RENAME' or 'COPY', source, recipient.payload)
+
+    if not recipient.unindexed then
+        payloads.copy(t.key, whole.payload, q, e, may_move)
+        recipient.unindexed = e
     end
     enqueue(q, e)
-    recipient.payload = nil
+    recipient.unindexed = nil
 
     local node, leased = handoff.lease(q, e)
     local status = finish(q, false)
@@ -162,9 +166,9 @@ local function add_to_queue(t, request, recipient, whole, source, may_move)
     return status
 end
 
-local function remove_unowned_copies(recipients)
-    for _, recipient in ipairs(recipients) do
-        if recipient.payload then redis.call('UNLINK', recipient.payload) end
+local function release_unindexed(holders)
+    for _, holder in ipairs(holders) do
+        if holder.unindexed then payloads.release(holder, { holder.unindexed }) end
     end
 end
 
@@ -179,18 +183,20 @@ functions.landline_publish = on_key({
     { 'recipients', 'seen:number', 'chunk:optional' },
 }, function(topic, request, keys)
     local whole = read_part(request.chunk)
-    local source = key_for.payload(topic, whole.payload)
     local recipients = request.recipients
-    local with_whole, last_with_whole = 0, nil
+    -- The queues that get all messages, and the topic's log if it keeps them.
+    local holders = {}
     for at, recipient in ipairs(recipients) do
         recipient.key = keys[at + 1]
-        recipient.payload = recipient.chunk and key_for.payload(recipient.key, recipient.chunk)
-        if not recipient.chunk then with_whole, last_with_whole = with_whole + 1, at end
+        recipient.topic = topic
+        recipient.unindexed = recipient.chunk and read_part(recipient.chunk)
+        if not recipient.chunk then holders[#holders + 1] = recipient end
     end
 
     on_error.undo = function()
-        redis.call('UNLINK', source)
-        remove_unowned_copies(recipients)
+        payloads.discard(topic, whole.payload)
+        release_unindexed(recipients)
+        release_unindexed(holders)
     end
 
     -- The last key never exists.
@@ -206,34 +212,45 @@ functions.landline_publish = on_key({
         local outcome, _, _, logged = unpack(response)
         -- The first run of a repeated publish owns its payloads, and a node that needs IDs uses its staged copies again.
         local keeps_copies = outcome == 'stored' or (outcome == 'needs_ids' and request.are_copies_staged)
-        if not (outcome == 'stored' and logged == 1) then redis.call('UNLINK', source) end
-        if not keeps_copies then remove_unowned_copies(recipients) end
+        local is_log_copy = outcome == 'stored' and logged == 1
+            and not payloads.is_held(payloads.of_topic(topic), { payload = whole.payload, flags = payloads.SHARED })
+        if not is_log_copy then payloads.discard(topic, whole.payload) end
+        if not keeps_copies then release_unindexed(recipients) end
         return response
     end
 
-    local no_room = check_room(whole, t.logged and with_whole or with_whole - 1)
+    if t.logged then holders[#holders + 1] = payloads.of_topic(topic) end
+    local no_room = not t.shares and check_room(whole, #holders - 1)
     if no_room then
         on_error.undo()
         return no_room
     end
 
     if request.are_copies_staged and not keep_staged(recipients) then
-        redis.call('UNLINK', source)
+        payloads.discard(topic, whole.payload)
         return redis.error_reply('LLSTAGED a copy of the messages was lost before it was published')
     end
 
     complete(whole, t.id, t.ms)
-    local statuses = {}
-    for at, recipient in ipairs(recipients) do
-        statuses[at] = add_to_queue(t, request, recipient, whole, source, at == last_with_whole and not t.logged)
+    if t.shares and #holders > 0 then
+        payloads.share(topic, whole, holders)
+        for _, holder in ipairs(holders) do holder.unindexed = whole end
     end
-    remove_unowned_copies(recipients)
+
+    local statuses = {}
+    local is_moved = payloads.is_shared(whole)
+    for at, recipient in ipairs(recipients) do
+        local is_last = recipient == holders[#holders]
+        statuses[at] = add_to_queue(t, request, recipient, whole, is_last)
+        is_moved = is_moved or (is_last and statuses[at] ~= false)
+    end
+    release_unindexed(recipients)
     on_error.undo = nil
 
     if t.logged then
         log_chunk(t, whole, request.left_out)
-    elseif not statuses[last_with_whole] then
-        redis.call('UNLINK', source)
+    elseif not is_moved then
+        payloads.discard(topic, whole.payload)
     end
 
     local forgotten = d and deduplication.record(t, d) or 0

@@ -7,6 +7,7 @@ local on_key = require('arguments').on_key
 local on_error = require('common').on_error
 local key_for = require('keys')
 local respond = require('notify').respond
+local payloads = require('payloads')
 local open_at = require('queue').open_at
 local advance = require('time').advance
 local describe = require('topic').describe
@@ -52,8 +53,8 @@ functions.landline_put = on_key({
     'oldest_unfinished',
     'previous:optional',
 }, function(queue, request)
-    local payload = key_for.payload(queue, request.staged)
-    local function discard() redis.call('UNLINK', payload) end
+    local payload = request.staged
+    local function discard() payloads.discard(queue, payload) end
     on_error.undo = discard
 
     local q, err = open_at(queue, request.header)
@@ -72,8 +73,8 @@ functions.landline_put = on_key({
 
     local e = read_chunk_argument(request)
     if not q.ordered then e.keys = '' end
-    redis.call('RENAME', payload, key_for.payload(queue, e.payload))
-    payload = key_for.payload(queue, e.payload)
+    payloads.copy(queue, payload, q, e, true)
+    payload = e.payload
 
     late = note_late(q, e)
     enqueue(q, e)
@@ -94,10 +95,11 @@ functions.landline_put_log = on_key({
     local e = read_chunk_argument(request)
     local t, err = read_topic(topic, request.header)
     if not t or t.closed or (request.is_unfinished and not unfinished.finish(topic, request.first_id)) then
-        redis.call('UNLINK', key_for.payload(topic, e.payload))
+        payloads.discard(topic, e.payload)
         return err
     end
 
+    payloads.merge(payloads.of_topic(topic), e)
     log_chunk(t, e, request.left_out)
     write_topic(t)
 end)
@@ -112,10 +114,11 @@ functions.landline_put_snapshot = on_key({
     local e = read_chunk_argument(request)
     local exists = redis.call('HEXISTS', key_for.snapshots(topic), request.snapshot) == 1
     if not exists or (request.is_unfinished and not unfinished.add_to_snapshot(topic, request.first_id, request.snapshot)) then
-        redis.call('UNLINK', key_for.payload(topic, e.payload))
+        payloads.discard(topic, e.payload)
         return
     end
 
+    payloads.merge(payloads.of_topic(topic, request.snapshot), e)
     redis.call('XADD', key_for.snapshot(topic, request.snapshot), '*', 'd', describe(e))
 end)
 

@@ -1,14 +1,15 @@
 -- A queue's stored state: reading it, caching it during a call, and writing it back.
 
 local COLOCATED_FORMAT = require('common').COLOCATED_FORMAT
-local FORMAT = require('common').FORMAT
 local INFINITE = require('common').INFINITE
+local WITH_SHARING = require('common').WITH_SHARING
 local ZERO = require('common').ZERO
 local bulk = require('common').bulk
 local clock = require('common').clock
 local text_of = require('common').text_of
 local unsupported = require('common').unsupported
 local key_for = require('keys')
+local payloads = require('payloads')
 local pack_set = require('sets').pack_set
 local set_of = require('sets').set_of
 local size_of = require('sets').size_of
@@ -62,7 +63,7 @@ end
 -- The queue that a call works on, one at a time. Its table is used again and again: making one of this size would cost more than
 -- the rest of opening a queue.
 local current = {
-    key = '', node = '', seen = 0, now = 0, wakes = 0, expired = 0, dead = false, available = false,
+    key = '', topic = '', node = '', seen = 0, now = 0, wakes = 0, expired = 0, dead = false, available = false,
     ordered = false, once = false, retry_min = 0, retry_max = 0, max_attempts = 0, retention = 0, retain = false,
     detached = false, version = 0,
     next_seq = 1, cur = 1, skip = 0, lease = 0, barrier = 0, floor = 0, unacked = 0, bytes = 0, stored = 0, out = 0,
@@ -95,8 +96,9 @@ local function begin_queue(key, node, seen)
 end
 
 -- A queue that is new.
-local function fresh_queue(key, node)
+local function fresh_queue(key, topic, node)
     local q = begin_queue(key, node, 0)
+    q.topic = topic
     q.detached, q.retain, q.version = false, false, 0
     q.next_seq, q.cur, q.skip, q.barrier, q.floor, q.unacked, q.bytes, q.stored, q.out = 1, 1, 0, 0, 0, 0, 0, 0, 0
     q.total, q.op, q.due, q.told, q.waiting, q.redelivered = 0, 0, INFINITE, INFINITE, 0, 0
@@ -123,12 +125,12 @@ local TIMED_LEASES = 2
 -- where the caller knows it.
 local function open_at(key, header, now)
     local set_ms, node, seen = struct.unpack('<i8c4I8', header)
-    local stored = redis.call('HMGET', key, 'v', 'c', 's')
-    local is_colocated = stored[1] == COLOCATED_FORMAT
-    if stored[1] and stored[1] ~= FORMAT and not is_colocated then return nil, unsupported(key, stored[1]) end
+    local stored = redis.call('HMGET', key, 'v', 'c', 's', 't')
+    if stored[1] and not WITH_SHARING[stored[1]] then return nil, unsupported(key, stored[1]) end
     if not stored[3] then return nil, redis.error_reply('LLGONE no such queue') end
     local q = begin_queue(key, node, seen)
-    q.is_colocated = is_colocated
+    q.topic = stored[4]
+    q.is_colocated = WITH_SHARING[stored[1]] == WITH_SHARING[COLOCATED_FORMAT]
     read_config(q, stored[2])
     if q.version == INFINITE then return nil, redis.error_reply('LLGONE the queue is closed') end
     read_state(q, stored[3])
@@ -385,15 +387,14 @@ end
 
 -- A finished chunk leaves the index unless its messages are kept for seeking.
 local function forget_entries(q, list)
-    local ids, payloads = {}, {}
+    local ids = {}
     for _, e in ipairs(list) do
         ids[#ids + 1] = text_of(e.c) .. '-0'
-        payloads[#payloads + 1] = key_for.payload(q.key, e.payload)
         q.stored = q.stored - e.n
         q.holes = max(q.holes, e.c + e.n)
     end
     bulk('XDEL', key_for.index(q.key), ids)
-    for from = 1, #payloads, 1000 do redis.call('UNLINK', unpack(payloads, from, min(from + 999, #payloads))) end
+    payloads.release(q, list)
 end
 
 local function flush_chunks(q)
@@ -409,7 +410,7 @@ local function flush_chunks(q)
                 elseif c < q.pinned then
                     put_mask(q, key_for.gone, c, '*')
                 else
-                    finished[#finished + 1] = { c = c, payload = chunk.payload, n = chunk.n }
+                    finished[#finished + 1] = { c = c, payload = chunk.payload, flags = chunk.flags, n = chunk.n }
                 end
             else
                 put[#put + 1] = name

@@ -4,6 +4,7 @@ local on_key = require('arguments').on_key
 local record_cleanup = require('cleanups').record_cleanup
 local COLOCATED_FORMAT = require('common').COLOCATED_FORMAT
 local FORMAT = require('common').FORMAT
+local WITH_SHARING = require('common').WITH_SHARING
 local unsupported = require('common').unsupported
 local key_for = require('keys')
 
@@ -17,6 +18,8 @@ local functions = {}
 -- out and completes it: every effect may be repeated. So a crash leaves a change that nobody was told about, done or undone.
 
 local INTENT = '<I8I8I1'
+-- See catalog/notes.rs.
+local SHARING_NOTE = '\126'
 
 -- Deletes the record if `body` is false.
 local function write_record(catalog, request, version, body)
@@ -54,9 +57,10 @@ functions.landline_begin_change = on_key({
     'events_channel',
     'own_key:optional',
     'colocated_key:optional',
+    'new_format',
 }, function(catalog, request)
     local format = redis.call('HGET', catalog, 'v')
-    if format and format ~= FORMAT and format ~= COLOCATED_FORMAT then return unsupported(catalog, format) end
+    if format and not WITH_SHARING[format] then return unsupported(catalog, format) end
 
     local pending = redis.call('HGET', key_for.intents(catalog), request.kind .. request.name)
     if pending then return { false, pending } end
@@ -65,10 +69,13 @@ functions.landline_begin_change = on_key({
     if version ~= request.expected_version then return redis.error_reply('LLCONFLICT ' .. string.format('%.0f', version or 0)) end
 
     local next_version = redis.call('HINCRBY', catalog, 'n', '1')
-    if not format then redis.call('HSET', catalog, 'v', FORMAT) end
+    if not format then
+        format = request.new_format
+        redis.call('HSET', catalog, 'v', format)
+    end
     if request.own_key then
         redis.call('HSET', key_for.placements(catalog), request.own_key, request.colocated_key)
-        redis.call('HSET', catalog, 'v', COLOCATED_FORMAT)
+        if format == FORMAT then redis.call('HSET', catalog, 'v', COLOCATED_FORMAT) end
     end
 
     if not request.effect then
@@ -76,10 +83,11 @@ functions.landline_begin_change = on_key({
         return { true, next_version }
     end
 
+    local effect = (WITH_SHARING[format] == format and SHARING_NOTE or '') .. request.effect
     local time = redis.call('TIME')
     redis.call('HSET', key_for.intents(catalog), request.kind .. request.name, struct.pack(INTENT, next_version, time[1],
         request.has_body and 1 or 0)
-        .. struct.pack('<I4', #request.effect) .. request.effect .. request.body)
+        .. struct.pack('<I4', #effect) .. effect .. request.body)
     return { true, next_version }
 end)
 

@@ -1,7 +1,7 @@
 -- Records the chosen messages as a lease, and encodes them for the node.
 
 local text_of = require('common').text_of
-local key_for = require('keys')
+local payloads = require('payloads')
 local PARKED_PER_CALL = require('pick').PARKED_PER_CALL
 local by = require('queue').by
 local each = require('sets').each
@@ -69,7 +69,7 @@ end
 local function find_bytes(q, part)
     local chunk, set = part.chunk, part.set
     if chunk.bytes <= WHOLE_BYTES or (set.lo == 0 and set.hi == chunk.n - 1) then return end
-    local ends = redis.call('GETRANGE', key_for.payload(q.key, chunk.payload), text_of(max(set.lo - 1, 0) * 4),
+    local ends = redis.call('GETRANGE', payloads.key(q, chunk), text_of(max(set.lo - 1, 0) * 4),
         text_of(set.hi * 4 + 3))
     local size = #ends
     if size ~= (set.hi - max(set.lo - 1, 0) + 1) * 4 then return end
@@ -83,7 +83,7 @@ end
 -- Answers whether it is there.
 local function add_payload(q, part, values)
     local chunk, set, ends = part.chunk, part.set, part.ends
-    local name = key_for.payload(q.key, chunk.payload)
+    local name = payloads.key(q, chunk)
     local at = #values
     if not ends then
         local payload = redis.call('GET', name)

@@ -8,6 +8,7 @@ local INFINITE = require('common').INFINITE
 local on_error = require('common').on_error
 local text_of = require('common').text_of
 local key_for = require('keys')
+local payloads = require('payloads')
 local permits = require('permits')
 local read_topic = require('topic').read_topic
 local write_topic = require('topic').write_topic
@@ -31,19 +32,11 @@ local function check_lock(topic, snapshot, run)
     return tonumber(redis.call('HGET', key_for.snapshot_lock(topic, snapshot), run)) or error({ err = 'LLSTALE lock' })
 end
 
--- An entry begins with the ID of its payload.
-local function remove_payload(topic, entry)
-    redis.call('UNLINK', key_for.payload(topic, entry))
-end
-
 -- Returns a `Progress`.
 local function remove_copies(topic, snapshot)
     local index = key_for.snapshot(topic, snapshot)
     local rows = redis.call('XRANGE', index, '-', '+', 'COUNT', text_of(REMOVED_PER_CALL))
-    for _, row in ipairs(rows) do
-        redis.call('XDEL', index, row[1])
-        remove_payload(topic, row[2][2])
-    end
+    payloads.remove_rows(payloads.of_topic(topic, snapshot), index, rows)
     if #rows == REMOVED_PER_CALL then return { true } end
 
     redis.call('UNLINK', index)
@@ -75,14 +68,28 @@ functions.landline_clear_snapshot = on_key({ 'snapshot', 'run' }, function(topic
     return remove_copies(topic, request.snapshot)
 end)
 
-functions.landline_add_to_snapshot = on_key({ 'snapshot', 'run', 'entries:list' }, function(topic, request)
+functions.landline_add_to_snapshot = on_key({ 'snapshot', 'run', 'queue', 'entries:list' }, function(topic, request)
     on_error.undo = function()
-        for _, entry in ipairs(request.entries) do remove_payload(topic, entry) end
+        for _, text in ipairs(request.entries) do payloads.discard(topic, payloads.entry_of(text).payload) end
     end
-    local added = check_lock(topic, request.snapshot, request.run)
+    local before = check_lock(topic, request.snapshot, request.run)
 
-    for _, entry in ipairs(request.entries) do redis.call('XADD', key_for.snapshot(topic, request.snapshot), '*', 'd', entry) end
-    write_lock(topic, request.snapshot, request.run, added + #request.entries)
+    local snapshot = payloads.of_topic(topic, request.snapshot)
+    local queue = { key = request.queue, topic = topic }
+    local added = 0
+    for _, text in ipairs(request.entries) do
+        local e = payloads.entry_of(text)
+        if not payloads.is_shared(e) or payloads.refer(snapshot, e, queue) or payloads.is_held(snapshot, e) then
+            redis.call('XADD', key_for.snapshot(topic, request.snapshot), '*', 'd', text)
+            added = added + 1
+        elseif payloads.is_held(queue, e) then
+            -- Only a queue whose index is no longer held can have allowed a compaction.
+            error({ err = 'LLSTALE hold' })
+        end
+    end
+
+    write_lock(topic, request.snapshot, request.run, before + added)
+    return { added }
 end)
 
 -- A failover may have lost entries, or a node of an earlier release may have removed them.

@@ -3,10 +3,12 @@
 local on_key = require('arguments').on_key
 local FORMAT = require('common').FORMAT
 local INFINITE = require('common').INFINITE
+local WITH_SHARING = require('common').WITH_SHARING
 local clock = require('common').clock
 local text_of = require('common').text_of
 local unsupported = require('common').unsupported
 local key_for = require('keys')
+local payloads = require('payloads')
 
 local functions = {}
 
@@ -18,13 +20,13 @@ local EXAMINED_PER_PUBLISH = 20
 local function read_topic(key, header, publisher)
     local set_ms, node = struct.unpack('<i8c4', header)
     local stored = redis.call('HMGET', key, 'v', 's', publisher and 'w:' .. publisher or 'v')
-    if stored[1] and stored[1] ~= FORMAT then return nil, unsupported(key, stored[1]) end
+    local shares = stored[1] == WITH_SHARING[FORMAT]
+    if stored[1] and stored[1] ~= FORMAT and not shares then return nil, unsupported(key, stored[1]) end
     if not stored[2] then return nil, redis.error_reply('LLGONE no such topic') end
     local last_id, last_ms, version, closed, retention, snapshots, next_seq, since = struct.unpack(TOPIC, stored[2])
     return { key = key, node = node, last_id = last_id, last_ms = last_ms, version = version, closed = closed == 1,
         retention = retention, snapshots = snapshots, next_seq = next_seq, since = since, now = clock(set_ms, last_ms), id = 0,
-        ms = 0,
-        logged = false, last_publish = stored[3] }
+        ms = 0, shares = shares, logged = false, last_publish = stored[3] }
 end
 
 local function write_topic(t, ...)
@@ -33,7 +35,7 @@ local function write_topic(t, ...)
         t.next_seq, t.since), ...)
 end
 
--- Snapshots need the log's messages above this ID. They have their own copies of earlier ones.
+-- Snapshots need the log's messages above this ID. They have their own entries for earlier ones.
 local function oldest_boundary(t)
     if t.snapshots == 0 then return INFINITE end
 
@@ -50,10 +52,9 @@ local function trim_log(t, count)
     local name = key_for.index(t.key)
     local rows = redis.call('XRANGE', name, '-', '+', 'COUNT', text_of(count))
     for _, row in ipairs(rows) do
-        local payload, _, _, ms, first_id = struct.unpack('<c8I2I4I8I8', row[2][2])
+        local _, _, _, ms, first_id = struct.unpack('<c8I2I4I8I8', row[2][2])
         if first_id > boundary or (t.retention > 0 and ms + t.retention > t.now) then return false end
-        redis.call('XDEL', name, row[1])
-        redis.call('UNLINK', key_for.payload(t.key, payload))
+        payloads.remove_rows(payloads.of_topic(t.key), name, { row })
     end
     return #rows == count
 end

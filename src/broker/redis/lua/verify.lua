@@ -4,6 +4,7 @@ local on_key = require('arguments').on_key
 local text_of = require('common').text_of
 local running_plan = require('holds').running_plan
 local key_for = require('keys')
+local payloads = require('payloads')
 local open_at = require('queue').open_at
 local read_topic = require('topic').read_topic
 
@@ -16,15 +17,20 @@ local ENTRIES_PER_CALL = 500
 -- A repair marks a payload by this expiry time, in the year 9999. Storing the payload again removes the mark.
 local MARK_MS = 253400000000000
 local NO_EXPIRY = -1
+local NO_KEY = -2
 
 local function is_payload(suffix)
-    return sub(suffix, 1, 3) == ':p:'
+    return string.find(suffix, '^:ps?:') ~= nil
+end
+
+local function is_queue(base)
+    return sub(base, 1, 8) == 'gcp.sub.'
 end
 
 -- Returns the queue and the topic, of which at least one is nil. The queue's time is that of its last write.
 local function open(base, header)
     local q, t, failure
-    if sub(base, 1, 8) == 'gcp.sub.' then
+    if is_queue(base) then
         q, failure = open_at(base, header, 0)
     else
         t, failure = read_topic(base, header)
@@ -57,28 +63,32 @@ functions.landline_read_holdings = on_key({}, function(base, request)
     return { read_holdings(base, request.header) }
 end)
 
-functions.landline_check_index = on_key({ 'index', 'after:optional' }, function(base, request)
+functions.landline_check_index = on_key({ 'snapshot:optional', 'after:optional' }, function(base, request)
     local q = open(base, request.header)
     if q and q.unacked > 0 and redis.call('EXISTS', key_for.index(base)) == 0 then
         return redis.error_reply('LLCORRUPT the subscription has a backlog, but its index is missing')
     end
 
+    local holder = is_queue(base) and payloads.of_queue(base) or payloads.of_topic(base, request.snapshot)
+    local index = request.snapshot and key_for.snapshot(base, request.snapshot) or key_for.index(base)
     local from = request.after and '(' .. request.after or '-'
-    local rows = redis.call('XRANGE', request.index, from, '+', 'COUNT', text_of(ENTRIES_PER_CALL))
+    local rows = redis.call('XRANGE', index, from, '+', 'COUNT', text_of(ENTRIES_PER_CALL))
 
-    local payloads = {}
+    local private = {}
+    local shared = {}
     local messages = 0
     local lost = 0
-    for at, row in ipairs(rows) do
-        local payload, count, _, ms = struct.unpack('<c8I2I4I8', row[2][2])
-        payloads[at] = payload
+    for _, row in ipairs(rows) do
+        local _, count, _, ms = struct.unpack('<c8I2I4I8', row[2][2])
+        local e = payloads.entry_of(row[2][2])
+        table.insert(payloads.is_shared(e) and shared or private, e.payload)
         messages = messages + count
 
         -- An entry that expires during a seek can return without its payload, until retention removes it again.
         local has_expired = q and ms + q.retention <= q.now
-        if not has_expired and redis.call('EXISTS', key_for.payload(base, payload)) == 0 then lost = lost + count end
+        if not has_expired and holder.topic and not payloads.is_held(holder, e) then lost = lost + count end
     end
-    return { concat(payloads), messages, lost, #rows == ENTRIES_PER_CALL and rows[#rows][1] }
+    return { concat(private), concat(shared), messages, lost, #rows == ENTRIES_PER_CALL and rows[#rows][1] }
 end)
 
 functions.landline_measure_keys = on_key({ 'suffixes:list' }, function(base, request)
@@ -94,15 +104,17 @@ functions.landline_measure_keys = on_key({ 'suffixes:list' }, function(base, req
     return { found }
 end)
 
-functions.landline_mark_payloads = on_key({ 'ids:list' }, function(base, request)
-    for _, id in ipairs(request.ids) do redis.call('PEXPIREAT', key_for.payload(base, id), text_of(MARK_MS), 'NX') end
+functions.landline_mark_payloads = on_key({ 'suffixes:list' }, function(base, request)
+    for _, suffix in ipairs(request.suffixes) do
+        if is_payload(suffix) then redis.call('PEXPIREAT', base .. suffix, text_of(MARK_MS), 'NX') end
+    end
 end)
 
 functions.landline_remove_keys = on_key({ 'fingerprint', 'suffixes:list' }, function(base, request)
     if read_holdings(base, request.header) ~= request.fingerprint then return redis.error_reply('LLSTALE holdings') end
     for _, suffix in ipairs(request.suffixes) do
-        local has_lost_mark = is_payload(suffix) and redis.call('PEXPIRETIME', base .. suffix) ~= MARK_MS
-        if has_lost_mark then return redis.error_reply('LLSTALE mark') end
+        local expiry = is_payload(suffix) and redis.call('PEXPIRETIME', base .. suffix)
+        if expiry and expiry ~= MARK_MS and expiry ~= NO_KEY then return redis.error_reply('LLSTALE mark') end
     end
 
     for _, suffix in ipairs(request.suffixes) do redis.call('UNLINK', base .. suffix) end

@@ -7,7 +7,7 @@ use redis::{Value, cmd};
 use super::{Queues, view::QueueView};
 use crate::broker::{
     EngineError, QueueRef, QueueStats, Urgency,
-    redis::{calls, calls::NEVER, codec::Reader, format::is_supported},
+    redis::{calls, calls::NEVER, codec::Reader, format::Format},
 };
 
 /// Queues read in one round trip.
@@ -25,7 +25,7 @@ fn last_use_if_empty(fields: &Value) -> Option<u64> {
     };
     let number = |field: &[u8], at: usize| Reader(field.get(at..)?).u64().ok();
 
-    let is_open = is_supported(format) && number(config, VERSION_AT)? != NEVER;
+    let is_open = Format::parse(format).is_some() && number(config, VERSION_AT)? != NEVER;
     let is_empty = number(state, UNACKED_AT)? == 0 && number(state, STORED_AT)? == 0;
     number(state, USED_AT).filter(|_| is_open && is_empty)
 }

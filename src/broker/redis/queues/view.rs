@@ -6,12 +6,13 @@ mod recent;
 use std::{
     collections::{HashMap, HashSet},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
 use parking_lot::Mutex;
+use redis::cmd;
 use tokio::sync::Notify;
 
 use super::{
@@ -20,10 +21,11 @@ use super::{
     waking::Waking,
 };
 use crate::broker::{
-    LeaseToken, QueueRef, Session, Urgency,
+    EngineError, LeaseToken, QueueRef, Session, Urgency,
     batcher::Batcher,
     redis::{
-        executor::{Batching, Destination},
+        chunk::PayloadKeys,
+        executor::{Batching, Destination, Executor},
         keys::colocated_tag,
         slots::slot_of,
     },
@@ -67,6 +69,8 @@ pub struct QueueView {
     pub woken: Notify,
     /// In a Cluster, the latest publish from this node could not be stored here.
     pub put_failed: AtomicBool,
+    /// The key of its topic, once that has been read.
+    topic: OnceLock<Arc<str>>,
     /// When a session of this node last came or went.
     used_ms: AtomicU64,
     /// Largest operation number seen; a server that answers with a smaller one has lost data.
@@ -89,6 +93,7 @@ impl QueueView {
             handoff: Mutex::default(),
             woken: Notify::new(),
             put_failed: AtomicBool::new(false),
+            topic: OnceLock::new(),
             used_ms: AtomicU64::new(0),
             seen: AtomicU64::new(0),
             expired: AtomicU64::new(0),
@@ -100,6 +105,20 @@ impl QueueView {
         let batching =
             (urgency == Urgency::CanWait).then_some(Batching { incarnation: self.queue.incarnation, urgent: &self.woken });
         Destination { key: &self.key, slot: self.slot, keys: None, seen: self.seen(), batching }
+    }
+
+    /// The names are those of missing keys if Redis does not have the queue.
+    pub async fn payload_keys(&self, executor: &Executor) -> Result<PayloadKeys, EngineError> {
+        if self.topic.get().is_none()
+            && let Some(topic) = Box::pin(self.read_topic(executor)).await?
+        {
+            self.topic.get_or_init(|| topic.into());
+        }
+        Ok(PayloadKeys { base: self.key.clone(), topic: self.topic.get().unwrap_or(&self.key).clone() })
+    }
+
+    pub(super) async fn read_topic(&self, executor: &Executor) -> Result<Option<String>, EngineError> {
+        executor.query(&self.key, cmd("HGET").arg(&*self.key).arg("t")).await
     }
 
     /// Whether the queue has its topic's hash tag.

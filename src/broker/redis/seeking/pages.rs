@@ -83,10 +83,11 @@ impl Seeking {
 
     /// Returns the message IDs of each entry. They can be missing for one that has been removed.
     pub(super) async fn ids(&self, key: &str, entries: &[&Entry]) -> Result<Vec<Vec<u64>>, EngineError> {
+        let names = self.queues.payload_keys(key).await?;
         let mut reads = Vec::new();
         for entry in entries.iter().filter(|entry| entry.has_gaps()) {
             let count = usize::from(entry.count);
-            reads.push(cmd("GETRANGE").arg(entry.payload_key(key)).arg(count * 4).arg(count * 6 - 1).clone());
+            reads.push(cmd("GETRANGE").arg(entry.payload_key(&names)).arg(count * 4).arg(count * 6 - 1).clone());
         }
         let mut tables = self.executor.query_all::<Bytes>(key, reads).await?.into_iter();
 

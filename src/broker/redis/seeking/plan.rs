@@ -49,7 +49,7 @@ impl Seeking {
         let retained_from_ms = if held.retain { 0 } else { wanted.logged_from_ms };
         let restore_from_ms = retained_from_ms.max(future_ms);
 
-        let mut planner = Planner { seeking: self, queue, topic, held: &held, wanted };
+        let mut planner = Planner { seeking: self, queue, topic, name: &name, held: &held, wanted };
         let rebuild = async {
             let plan = self.write_plan(&mut planner, sources, &name).await?;
             self.check_snapshot(topic, &planner.wanted.target, &plan).await?;

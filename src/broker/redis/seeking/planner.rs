@@ -9,8 +9,9 @@ use crate::broker::{
     Cutoff, EngineError, Filter,
     bulk::Holder,
     redis::{
-        calls::{EntryState, HeldIndex, PlanStep, set_payload},
+        calls::{EntryState, HeldIndex, PlanStep, ReferInPlan, SharedSource, set_payload},
         chunk::{Chunk, Entry},
+        keys,
         queues::view::QueueView,
     },
 };
@@ -32,6 +33,7 @@ pub(super) enum Target {
 
 /// An entry, and the indexes of its messages that the seek still considers.
 struct Selection<'a> {
+    holder: Holder,
     entry: &'a Entry,
     ids: Vec<u64>,
     indexes: Vec<u16>,
@@ -58,6 +60,8 @@ pub(super) struct Planner<'a> {
     pub seeking: &'a Seeking,
     pub queue: &'a QueueView,
     pub topic: &'a str,
+    /// The plan's name.
+    pub name: &'a str,
     pub held: &'a HeldIndex,
     pub wanted: Wanted,
 }
@@ -107,13 +111,14 @@ impl Planner<'_> {
         page: &'p Page<'_>,
         is_holder: fn(&Holder) -> bool,
     ) -> Result<Vec<Selection<'p>>, EngineError> {
-        let entries: Vec<_> = page.entries.iter().filter(|(holder, _)| is_holder(holder)).map(|(_, entry)| entry).collect();
+        let held: Vec<_> = page.entries.iter().filter(|(holder, _)| is_holder(holder)).collect();
+        let entries: Vec<_> = held.iter().map(|(_, entry)| entry).collect();
         let ids = self.seeking.ids(key, &entries).await?;
 
-        let selections = entries.into_iter().zip(ids).map(|(entry, ids)| {
+        let selections = held.into_iter().zip(ids).map(|((holder, entry), ids)| {
             let rejected: HashSet<u16> = entry.left_out(self.queue.queue.incarnation).into_iter().collect();
             let indexes = (0..ids.len() as u16).filter(|index| !rejected.contains(index)).collect();
-            Selection { entry, ids, indexes, chunk: None }
+            Selection { holder: *holder, entry, ids, indexes, chunk: None }
         });
         Ok(selections.collect())
     }
@@ -183,7 +188,7 @@ impl Planner<'_> {
         retained.filter(|index| own.indexes.binary_search(index).is_err()).collect()
     }
 
-    /// Adds copies of what the queue lacks to `payloads`. Returns the steps that index the copies, with their ranks.
+    /// Returns the steps that index what the queue lacks, with their ranks. Adds to `payloads` what it cannot share.
     async fn copy_missing(
         &self,
         own: &mut [Selection<'_>],
@@ -195,9 +200,10 @@ impl Planner<'_> {
         sources.retain(|source| !present.has_all(source));
         self.read_chunks(self.topic, &mut sources, u64::MAX).await?;
 
-        let mut steps = Vec::new();
+        let mut missing = Vec::new();
+        let mut parts = Vec::new();
         for mut source in sources {
-            let Some(chunk) = source.chunk.take() else { continue };
+            let Some(chunk) = source.chunk.take().filter(|chunk| !chunk.lacks_any(&source.indexes)) else { continue };
             if let Some(filter) = &self.wanted.filter {
                 source.indexes.retain(|index| chunk.passes(*index, filter));
             }
@@ -206,11 +212,41 @@ impl Planner<'_> {
             }
             present.add(&mut source, own);
 
-            let part = chunk.part(executor.identity.payload_id(), &source.indexes);
-            payloads.push(set_payload(&self.queue.key, &part));
+            parts.push(chunk.part(executor.identity.payload_id(), &source.indexes));
+            missing.push(source);
+        }
+
+        let mut shared = self.share(&missing, own).await?;
+        let mut steps = Vec::new();
+        for (source, mut part) in missing.iter().zip(parts) {
+            match source.entry.shared_id().filter(|id| shared.remove(id)) {
+                Some(id) => part.refer_to(id),
+                None => payloads.push(set_payload(&self.queue.key, &part)),
+            }
             steps.push((source.rank(), PlanStep::import(source.entry, &part)));
         }
         Ok(steps)
+    }
+
+    /// Makes the queue a holder of the shared payloads that it needs whole, and returns their IDs.
+    async fn share(&self, missing: &[Selection<'_>], own: &[Selection<'_>]) -> Result<HashSet<u64>, EngineError> {
+        // The seek releases the payload of an entry that it replaces.
+        let held: HashSet<u64> = own.iter().filter_map(|own| own.entry.shared_id()).collect();
+
+        let mut sources = Vec::new();
+        for source in missing.iter().filter(|source| source.indexes.len() == usize::from(source.entry.count)) {
+            let Some(id) = source.entry.shared_id().filter(|id| !held.contains(id)) else { continue };
+            let snapshot =
+                if let Holder::Snapshot(snapshot) = source.holder { Some(keys::snapshot_name(snapshot)) } else { None };
+            sources.push(SharedSource { payload: id.to_be_bytes(), snapshot });
+        }
+        if sources.is_empty() || !self.seeking.queues.is_with_topic(self.queue, self.topic) {
+            return Ok(HashSet::new());
+        }
+
+        let referred = self.seeking.executor.run(&self.queue.key, ReferInPlan { plan: self.name, sources: &sources }).await?;
+        let shared = sources.iter().zip(referred).filter(|(_, is_referred)| *is_referred);
+        Ok(shared.map(|(source, _)| u64::from_be_bytes(source.payload)).collect())
     }
 }
 

@@ -1,4 +1,4 @@
-//! Snapshots. A snapshot is stored in its topic's slot: copies of the messages that were unacknowledged, and the last message ID
+//! Snapshots. A snapshot is stored in its topic's slot: an index of the messages that were unacknowledged, and the last message ID
 //! before it. From then on, the topic's log keeps everything.
 //!
 //! Several nodes can be asked to take the same snapshot. One copies under the lock of `lua/snapshot.lua`, and the others wait
@@ -74,8 +74,8 @@ impl Run<'_, '_> {
         }
     }
 
-    async fn add(&self, payloads: Vec<Cmd>, entries: &[Vec<u8>]) -> Result<(), EngineError> {
-        let call = calls::AddToSnapshot { snapshot: self.snapshot, run: &self.id, entries };
+    async fn add(&self, payloads: Vec<Cmd>, entries: &[Vec<u8>]) -> Result<u64, EngineError> {
+        let call = calls::AddToSnapshot { snapshot: self.snapshot, run: &self.id, queue: &self.queue.key, entries };
         self.seeking.executor.run(self.topic, WithPayloads { payloads, call }).await
     }
 
@@ -121,14 +121,16 @@ impl Run<'_, '_> {
             let mut payloads = Vec::new();
             let mut copies = Vec::new();
             for ((entry, indexes), chunk) in unacked.into_iter().zip(chunks) {
-                let Some(chunk) = chunk else { continue };
-                let part = chunk.part(seeking.executor.identity.payload_id(), &indexes);
-                payloads.push(set_payload(topic, &part));
+                let Some(chunk) = chunk.filter(|chunk| !chunk.lacks_any(&indexes)) else { continue };
+                let mut part = chunk.part(seeking.executor.identity.payload_id(), &indexes);
+                match entry.shared_id().filter(|_| indexes.len() == usize::from(entry.count)) {
+                    Some(id) => part.refer_to(id),
+                    None => payloads.push(set_payload(topic, &part)),
+                }
                 copies.push(entry.describe(&part));
             }
 
-            self.add(payloads, &copies).await?;
-            copied += copies.len();
+            copied += self.add(payloads, &copies).await? as usize;
         }
         Ok(copied)
     }

@@ -11,7 +11,10 @@ pub struct Store {
 
 impl Store {
     pub async fn new() -> Self {
-        let server = Server::start(&[]);
+        Self::on(Server::start(&[])).await
+    }
+
+    pub async fn on(server: Server) -> Self {
         let mut rig = quiet_rig(&server, Some(86_400_000)).await;
         let queue = rig.queue(1, |config| config.ordered = true).await;
 
@@ -22,7 +25,7 @@ impl Store {
     }
 
     pub fn keys(&self, pattern: &str) -> Vec<String> {
-        self.server.command(0, &["KEYS", pattern])
+        self.server.keys(pattern)
     }
 
     pub async fn other_node(&self) -> (Proxy, Rig) {
@@ -52,7 +55,7 @@ impl Store {
         assert_eq!(Vec::from_iter(leased.iter().map(text)), expected);
 
         self.rig.ack(&self.queue, &leased).await;
-        assert_eq!(self.keys("gcp.sub.*:p:*"), [""; 0]);
+        assert_eq!(self.server.queued_payloads(), [""; 0]);
         assert_eq!(self.keys("*:sg:*"), [""; 0]);
     }
 }
@@ -72,7 +75,7 @@ async fn a_topic_keeps_only_what_follows_its_oldest_snapshot() {
     for (snapshot, payloads) in [(2, 3), (1, 1), (3, 0)] {
         rig.delete_snapshot(snapshot).await;
         wait_for_cleanups(&rig).await;
-        assert_eq!(server.command::<Vec<String>>(0, &["KEYS", "*:p:*"]).len(), payloads);
+        assert_eq!(server.payloads().len(), payloads);
     }
 }
 
@@ -84,7 +87,7 @@ async fn another_node_removes_deleted_resources() {
     store.interrupt("landline_seek_switch", async |rig| store.seek(rig, 0).await).await;
     store.interrupt("landline_purge", async |rig| store.delete_queue(rig).await).await;
     store.interrupt("landline_trim", async |rig| rig.delete(Kind::Topic, "topic", close_topic).await).await;
-    assert_eq!(store.keys("*:p:*").len(), 4);
+    assert_eq!(store.server.payloads().len(), 4);
 
     // Spares the wait until the records count as abandoned.
     store.server.command::<()>(0, &["ZUNIONSTORE", keys::CLEANUPS, "1", keys::CLEANUPS, "WEIGHTS", "0"]);
@@ -98,7 +101,8 @@ async fn another_node_removes_deleted_resources() {
 #[ignore = "needs Redis; run tests/run"]
 async fn another_node_undoes_or_finishes_a_seek() {
     for (time_ms, step, backlog) in [
-        (0, "landline_seek_push", &["new"][..]),
+        (0, "landline_seek_refer", &["new"][..]),
+        (0, "landline_seek_push", &["new"]),
         (0, "landline_seek_part", &["new"]),
         (0, "landline_seek_switch", &["new"]),
         (0, "landline_tidy_queue", &["old", "new"]),
@@ -130,10 +134,10 @@ async fn another_node_removes_the_backlog_after_a_purge_or_a_detach() {
             }
         };
         store.interrupt("landline_tidy_queue", operation).await;
-        assert_eq!(store.keys("gcp.sub.*:p:*").len(), 1);
+        assert_eq!(store.server.queued_payloads().len(), 1);
 
         assert_intact(&store.rig.broker).await;
-        assert_eq!(store.keys("gcp.sub.*:p:*"), [""; 0]);
+        assert_eq!(store.server.queued_payloads(), [""; 0]);
     }
 }
 
@@ -153,7 +157,7 @@ async fn a_seek_is_undone_when_its_client_leaves() {
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
 async fn a_seek_that_resumes_after_it_was_undone_fails_and_leaves_nothing() {
-    for step in ["landline_seek_push", "landline_seek_part", "landline_seek_switch"] {
+    for step in ["landline_seek_refer", "landline_seek_push", "landline_seek_part", "landline_seek_switch"] {
         let store = Store::new().await;
         let (proxy, other) = store.other_node().await;
 
@@ -181,7 +185,7 @@ async fn a_seek_replaces_an_abandoned_one_whose_cleanup_comes_late() {
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
 async fn a_replay_that_does_not_fit_frees_its_copies() {
-    let server = Server::start(&[]);
+    let server = Server::without_sharing();
     let mut rig = quiet_rig(&server, Some(600_000)).await;
     for _ in 0..20 {
         rig.publish(&[&"x".repeat(1_000_000)]).await;
@@ -213,7 +217,7 @@ async fn a_node_renews_the_record_hold_and_plan_of_its_seek() {
 
     store.rig.pass(20_000);
     store.rig.broker.touch(&store.queue).await.unwrap();
-    assert_eq!(store.keys("gcp.sub.*:p:*").len(), 2);
+    assert_eq!(store.server.queued_payloads().len(), 2);
     assert_eq!(store.keys(keys::CLEANUPS).len(), 1);
     assert!(queues.adopt_abandoned_cleanups(600_000).await.unwrap().is_empty());
 }
@@ -258,5 +262,5 @@ async fn a_detach_during_a_seek_frees_the_backlog() {
     store.rig.broker.change(detach).await.unwrap();
 
     assert_intact(&store.rig.broker).await;
-    assert_eq!(store.keys("gcp.sub.*:p:*"), [""; 0]);
+    assert_eq!(store.server.queued_payloads(), [""; 0]);
 }

@@ -63,8 +63,14 @@ impl Cluster {
         format!("redis+cluster://{}", seeds.join(","))
     }
 
+    /// For the resources that are created from now on.
+    pub fn stop_sharing(&self) {
+        self.servers[Self::home(slot_of(CATALOG))].command::<()>(0, &super::server::OLD_FORMAT);
+    }
+
     /// Stands in for a node of release 0.3.0, so that new queues get slots of their own.
     pub async fn older_node(&self) -> redis::aio::PubSub {
+        self.stop_sharing();
         listen(&self.servers[1].url(0), &["gcp.build:aa:3:landline_0123456789abcdef", "gcp.node:aa"]).await
     }
 

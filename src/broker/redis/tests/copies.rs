@@ -18,12 +18,8 @@ fn data(number: u32) -> String {
     number.to_string().repeat(1 << 20)
 }
 
-pub fn payloads(server: &Server) -> Vec<String> {
-    server.command(0, &["KEYS", "*:p:*"])
-}
-
 async fn assert_nothing_stored(server: &Server, rig: &Rig, queues: &[QueueRef]) {
-    eventually("every copy is removed", async || payloads(server).is_empty()).await;
+    eventually("every copy is removed", async || server.payloads().is_empty()).await;
     for queue in queues {
         assert_eq!(rig.broker.stats(queue).await.unwrap().undelivered_messages, 0);
     }
@@ -36,7 +32,7 @@ async fn published_copies_are_complete_and_do_not_expire() {
     let mut rig = Rig::on(&server.url(0), None).await;
     let (queues, published) = publish_overlapping(&mut rig).await;
     published.unwrap();
-    let expiries: Vec<i64> = payloads(&server).iter().map(|key| server.command(0, &["PTTL", key])).collect();
+    let expiries: Vec<i64> = server.payloads().iter().map(|key| server.command(0, &["PTTL", key])).collect();
     assert_eq!(expiries, [-1; QUEUES as usize]);
     for (excluded, queue) in (0..).zip(&queues) {
         for number in (0..QUEUES).filter(|number| *number != excluded) {

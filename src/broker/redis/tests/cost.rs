@@ -42,27 +42,27 @@ async fn statistics_write_nothing_and_those_of_empty_queues_need_no_function_cal
     assert_eq!(changes(), before);
 }
 
-/// Bytes in the payloads of the subscription `s1`.
-fn stored_bytes(server: &Server) -> usize {
-    let keys: Vec<String> = server.command(0, &["KEYS", "gcp.sub.{p/s1}*:p:*"]);
+/// Bytes in the payloads that are shared or belong to the subscription `s1`.
+pub fn stored_bytes(server: &Server) -> usize {
+    let keys = [server.keys("*:ps:*"), server.keys("gcp.sub.{p/s1}*:p:*")].concat();
     keys.iter().map(|key| server.command::<usize>(0, &["STRLEN", key])).sum()
 }
 
 /// Publishes 300 messages of 1 KB as one chunk, which is large enough to be read by byte range.
-async fn publish_chunk(rig: &Rig, targets: Vec<Target>) {
+pub async fn publish_chunk(rig: &Rig, targets: Vec<Target>) {
     let message = |n: usize| EncodedMessage::encode(format!("{n:04}").repeat(250).as_bytes(), [], &format!("key{}", n % 100));
     rig.append((0..300).map(message).collect(), targets).await.unwrap();
 }
 
 /// Leases everything and acknowledges all but the messages at these positions. Returns everything.
-async fn leave(rig: &Rig, queue: &QueueRef, unacked: &[usize]) -> Vec<Leased> {
+pub async fn leave(rig: &Rig, queue: &QueueRef, unacked: &[usize]) -> Vec<Leased> {
     let all = rig.pull(queue, 1000).await;
     let acked: Vec<_> = (0..all.len()).filter(|at| !unacked.contains(at)).map(|at| all[at].clone()).collect();
     rig.ack(queue, &acked).await;
     all
 }
 
-fn contents<'a>(leased: impl IntoIterator<Item = &'a Leased>) -> Vec<bytes::Bytes> {
+pub fn contents<'a>(leased: impl IntoIterator<Item = &'a Leased>) -> Vec<bytes::Bytes> {
     leased.into_iter().map(|leased| leased.message.clone()).collect()
 }
 
@@ -118,7 +118,7 @@ async fn compaction_keeps_unacknowledged_messages_in_every_state() {
 #[ignore = "needs Redis; run tests/run"]
 async fn a_seek_restores_messages_that_were_compacted_away() {
     for target in [SeekTarget::Snapshot(9), SeekTarget::Time(0)] {
-        let server = Server::start(&[]);
+        let server = Server::without_sharing();
         let mut rig = quiet_rig(&server, Some(600_000)).await;
         let (queue, other) = (rig.queue(1, |_| {}).await, rig.queue(2, |_| {}).await);
         publish_chunk(&rig, Vec::new()).await;
@@ -146,8 +146,16 @@ async fn a_read_that_races_with_compaction_returns_the_right_message_or_none() {
     for (index, expected) in [(0, None), (1, Some(contents([&all[1]])))] {
         // The byte range from before the compaction, which now holds the next message.
         let (from, to) = (index * size, (index + 1) * size);
-        let stored =
-            codec::Stored { chunk: 1, payload, count: 300, publish_ms: START_MS, first_id: START_MS * 1000, flags: 0, from, to };
+        let stored = codec::Stored {
+            chunk: 1,
+            payload,
+            count: 300,
+            publish_ms: START_MS,
+            first_id: START_MS * 1000,
+            flags: codec::FLAG_SHARED,
+            from,
+            to,
+        };
         let set = codec::Set::from_sorted(&[index as u16]);
         assert_eq!(
             node.leasing.payloads.read(&node.queues.view(&queue).await.unwrap(), &[(&stored, &set)], Vec::new()).await.unwrap(),

@@ -41,7 +41,7 @@ async fn the_error_names_the_key() {
         rig.queue(1, |_| {}).await;
         let queue = rig.queue(2, |_| {}).await;
         rig.publish(&["first"]).await;
-        let command = command.replace("PAYLOAD", &server.command::<Vec<String>>(0, &["KEYS", "gcp.sub.{p/s2}:2:p:*"])[0]);
+        let command = command.replace("PAYLOAD", &server.command::<Vec<String>>(0, &["KEYS", "*:ps:*"])[0]);
         let words: Vec<_> = command.split(' ').collect();
         let _: redis::Value = server.command(0, &words);
         let result = exercise(&rig, &queue).await;
@@ -59,5 +59,5 @@ async fn a_publish_that_fails_on_a_foreign_entry_leaves_no_payload() {
     rig.queue(2, |_| {}).await;
     let _: String = server.command(0, &["XADD", "gcp.sub.{p/s1}:1:cx", "*", "field", "value"]);
     exercise(&rig, &queue).await.unwrap_err();
-    assert_eq!(server.command::<Vec<String>>(0, &["KEYS", "*:p:*"]), [""; 0]);
+    assert_eq!(server.payloads(), [""; 0]);
 }

@@ -39,7 +39,7 @@ async fn a_node_starts_and_every_way_to_free_memory_works() {
             |n: u64| change(Kind::Subscription, &format!("s{n}"), Expect::Absent, true, Effect::OpenQueue(rig.config(n)));
         assert!(matches!(rig.broker.change(create(1)).await, Err(EngineError::Conflict(_))));
         assert!(matches!(rig.broker.change(create(5)).await, Err(EngineError::Full(_))));
-        assert_eq!(copies::payloads(&server).len(), 6);
+        assert_eq!(server.payloads().len(), 6);
 
         rig.pass(700_000);
         assert_eq!(rig.ack(&acked, &rig.pull(&acked, 1).await).await, [Outcome::Done]);
@@ -53,7 +53,7 @@ async fn a_node_starts_and_every_way_to_free_memory_works() {
             rig.broker.change(change(kind, name, Expect::Version(version), false, effect)).await.unwrap();
         }
         rig.retain_by_topic(600_000).await;
-        eventually("every copy is removed", async || copies::payloads(&server).is_empty()).await;
+        eventually("every copy is removed", async || server.payloads().is_empty()).await;
 
         set_maxmemory(&server, 0);
         eventually("the node joins", async || server.command::<bool>(0, &is_member)).await;
@@ -102,7 +102,7 @@ async fn a_rejected_publish_names_the_largest_backlog() {
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
 async fn a_snapshot_that_does_not_fit_leaves_nothing_behind() {
-    let server = Server::start(&[]);
+    let server = Server::without_sharing();
     let mut rig = Rig::on(&server.url(0), None).await;
     let queue = rig.queue(1, |_| {}).await;
     for _ in 0..200 {
@@ -113,13 +113,13 @@ async fn a_snapshot_that_does_not_fit_leaves_nothing_behind() {
     assert!(matches!(rig.broker.change(take).await, Err(EngineError::Full(_))));
     assert_eq!(rig.broker.node.executor.read_hash::<bytes::Bytes>(keys::INTENTS).await, Ok(Vec::new()));
     rig.publish(&["not kept by the topic"]).await;
-    assert_eq!(copies::payloads(&server).len(), 201);
+    assert_eq!(server.payloads().len(), 201);
 }
 
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
 async fn a_publish_whose_copies_do_not_fit_is_rejected_whole() {
-    let server = Server::start(&[]);
+    let server = Server::without_sharing();
     let mut rig = quiet_rig(&server, None).await;
     for number in 1..=20 {
         rig.queue(number, |_| {}).await;
@@ -129,10 +129,10 @@ async fn a_publish_whose_copies_do_not_fit_is_rejected_whole() {
 
     let rejected = rig.append(vec![EncodedMessage::encode(&vec![0; 1_000_000], [], "")], Vec::new()).await;
     assert!(matches!(&rejected, Err(EngineError::Full(reason)) if reason.contains(EngineError::FAN_OUT_CAUSE)), "{rejected:?}");
-    assert_eq!(copies::payloads(&server).len(), 0);
+    assert_eq!(server.payloads().len(), 0);
 
     rig.publish(&[&"x".repeat(200_000)]).await;
-    assert_eq!(copies::payloads(&server).len(), 20);
+    assert_eq!(server.payloads().len(), 20);
     assert!(used_memory(&server) < limit);
 }
 
@@ -140,6 +140,7 @@ async fn a_publish_whose_copies_do_not_fit_is_rejected_whole() {
 #[ignore = "needs Redis; run tests/run"]
 async fn the_publish_after_a_rejected_one_uses_the_block_of_ids_that_it_reserved() {
     let cluster = cluster::Cluster::start(false).await;
+    cluster.stop_sharing();
     let mut rig = Rig::on(&cluster.url(), None).await;
     for number in 1..=20 {
         rig.queue(number, |_| {}).await;

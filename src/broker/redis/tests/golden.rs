@@ -112,6 +112,7 @@ async fn the_additions_of_revision_3_match_the_golden_file() {
 #[ignore = "needs Redis; run tests/run"]
 async fn the_placement_of_revision_4_matches_the_golden_file() {
     let cluster = Cluster::start(false).await;
+    cluster.stop_sharing();
     let clock = Arc::new(AtomicU64::new(START_MS));
     let mut rig = Rig::with_topic(quiet_node(&cluster.url(), &clock).await, clock, None).await;
     rig.queue(1, |_| {}).await;
@@ -125,7 +126,11 @@ async fn the_placement_of_revision_4_matches_the_golden_file() {
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
 async fn stored_bytes_match_the_golden_file() {
-    let server = Server::start(&[]);
+    compare("tests/formats/redis-revision-6.txt", &every_structure(Server::without_sharing()).await);
+    compare("tests/formats/redis-revision-7.txt", &every_structure(Server::start(&[])).await);
+}
+
+async fn every_structure(server: Server) -> String {
     let mut rig = quiet_rig(&server, None).await;
     write_every_structure(&mut rig).await;
     wait_for_cleanups(&rig).await;
@@ -151,10 +156,8 @@ async fn stored_bytes_match_the_golden_file() {
     let node = &rig.broker.node;
     let lane: Vec<u8> =
         server.command(0, &["HGET", &keys::topic_key(&rig.topic), &format!("w:{}", node.executor.identity.hex())]);
-    let dump = dump
-        .replace(&format!("  {} = ", show(&node.executor.identity.id)), "  0x<node> = ")
+    dump.replace(&format!("  {} = ", show(&node.executor.identity.id)), "  0x<node> = ")
         .replace(node.executor.identity.hex(), "<node>")
         .replace(&hex(&node.executor.identity.payload_id().to_be_bytes()[..4]), "<random>")
-        .replace(&hex(&lane[..8]), "<publish number>");
-    compare("tests/formats/redis-revision-6.txt", &dump);
+        .replace(&hex(&lane[..8]), "<publish number>")
 }

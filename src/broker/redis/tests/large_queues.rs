@@ -183,5 +183,5 @@ async fn a_purge_ends_a_seek_in_progress_and_its_copies_are_removed() {
 
     assert!(matches!(restored, Err(EngineError::Unavailable(_))), "{restored:?}");
     assert_eq!(rig.texts(&queue, 1).await, [""; 0]);
-    assert_eq!(server.command::<Vec<String>>(0, &["KEYS", "gcp.sub.*:p:*"]), [""; 0]);
+    assert_eq!(server.queued_payloads(), [""; 0]);
 }

@@ -108,7 +108,7 @@ async fn a_late_run_does_not_change_a_complete_snapshot() {
         };
         proxy.overtake(step, late.change(take_snapshot(&queue)), complete_and_consume).await.unwrap();
 
-        assert_eq!(keys_like(&server, "gcp.topic.*:p:*").len(), 1, "{step}");
+        assert_eq!(server.payloads().len(), 1, "{step}");
         rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(9), None).await.unwrap();
         assert_eq!(rig.texts(&queue, 5).await, ["m"], "{step}");
     }
@@ -139,13 +139,13 @@ async fn a_late_run_does_not_revive_a_deleted_snapshot() {
     proxy.overtake("landline_open_snapshot", late.change(take_snapshot(&queue)), complete_and_delete).await.unwrap_err();
 
     rig.publish(&["m"]).await;
-    assert!(keys_like(&server, "gcp.topic.*:p:*").is_empty(), "the topic keeps messages for the snapshot");
+    assert_eq!(server.payloads().len(), 1, "the topic keeps messages for the snapshot");
 }
 
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
 async fn a_seek_that_loses_its_snapshot_or_plan_changes_nothing() {
-    for (step, lost) in [("XRANGE", "snapshot"), ("landline_seek_part", "plan"), ("landline_seek_part", "copies")] {
+    for (step, lost) in [("XRANGE", "snapshot"), ("landline_seek_part", "plan"), ("landline_seek_part", "reference")] {
         let Race { server, proxy, late, mut rig } = Race::new().await;
         let queue = rig.queue(1, |_| {}).await;
         rig.publish(&["acknowledged"]).await;
@@ -157,7 +157,7 @@ async fn a_seek_that_loses_its_snapshot_or_plan_changes_nothing() {
             match lost {
                 "snapshot" => drop_snapshot(&rig).await,
                 "plan" => delete_like(&server, "*:sg:*"),
-                _ => delete_like(&server, &format!("*:p:{:08x}*", late.node.executor.identity.payload_id() >> 32)),
+                _ => server.command(0, &["HDEL", server.keys("*:ph:*").iter().min().unwrap(), "1"]),
             }
         };
         let sought = proxy.overtake(step, late.seek_filtered(&queue, SeekTarget::Snapshot(9), None), lose).await;

@@ -9,10 +9,18 @@ use super::{proxy::Proxy, server::Server, *};
 /// How often a connection breaks, of a thousand times that something passes over it: every caller loses several answers.
 const BREAKS_OF_THOUSAND: u32 = 15;
 
-async fn run(steps: Vec<Step>, kinds: Kinds) {
-    let mut rig = Rig::new().await;
+async fn run(steps: Vec<Step>, kinds: Kinds, shares_from_step: usize) {
+    let url = server::empty_database();
+    let [command, arguments @ ..] = server::OLD_FORMAT;
+    redis::cmd(command).arg(&arguments).exec(&mut redis::Client::open(&*url).unwrap()).unwrap();
+
+    let mut rig = Rig::on(&url, None).await;
     let mut account = Account::open(&mut rig, kinds, "x".repeat(1100)).await;
-    for step in steps {
+    for (number, step) in steps.into_iter().enumerate() {
+        if number == shares_from_step {
+            rig.broker.node.catalog.enable_sharing().await.unwrap();
+        }
+
         account.take(&rig, step).await;
         rig.broker.node.maintenance.compact_queue(&rig.config(1).queue).await.unwrap();
         account.check(&rig).await;
@@ -26,9 +34,13 @@ proptest! {
 
     #[test]
     #[ignore = "needs Redis; run tests/run"]
-    fn random_operations_keep_the_promises(steps in prop::collection::vec(step(), 1..120), kinds in kinds()) {
+    fn random_operations_keep_the_promises(
+        steps in prop::collection::vec(step(), 1..120),
+        kinds in kinds(),
+        shares_from_step in prop_oneof![Just(0), 0..120usize],
+    ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(run(steps, kinds));
+        runtime.block_on(run(steps, kinds, shares_from_step));
     }
 }
 

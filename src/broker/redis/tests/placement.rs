@@ -17,7 +17,7 @@ async fn key_of(rig: &Rig, queue: &QueueRef) -> String {
 }
 
 async fn catalog_format(rig: &Rig) -> String {
-    rig.broker.node.catalog.format_of(CATALOG).await.unwrap().unwrap()
+    rig.broker.node.catalog.format().await.unwrap().number().to_string()
 }
 
 pub async fn spread_queue(rig: &Rig, number: u64) -> QueueRef {

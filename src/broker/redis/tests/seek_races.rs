@@ -106,7 +106,7 @@ async fn an_ack_during_a_replay_is_final_if_nothing_retains_the_message() {
             race.rig.broker.seek_filtered(&race.queue, SeekTarget::Time(0), None).await.unwrap();
         }
         race.assert_backlog(&["early", "late"], step).await;
-        assert_eq!(race.keys_like("gcp.sub.*:p:*"), [""; 0], "{step}");
+        assert_eq!(race.server.queued_payloads(), [""; 0], "{step}");
     }
 }
 

@@ -5,6 +5,9 @@ use std::cell::RefCell;
 pub use crate::broker::conformance::ports::reserve as free_port;
 use crate::broker::conformance::redis_process::Redis;
 
+/// Gives the catalog the format of earlier releases.
+pub const OLD_FORMAT: [&str; 4] = ["HSET", super::CATALOG, "v", "1"];
+
 /// A server in a temporary directory, with a client that decodes responses.
 pub struct Server {
     process: Redis,
@@ -18,6 +21,37 @@ impl Server {
         let folder = tempfile::tempdir().unwrap();
         let process = Redis::launch(folder.path(), &[&["--repl-diskless-sync-delay", "0"], options].concat());
         Self { port: process.port, process, _folder: folder }
+    }
+
+    /// A server whose store an earlier release has created, so that it shares no payloads.
+    pub fn without_sharing() -> Self {
+        let server = Self::start(&[]);
+        server.command::<()>(0, &OLD_FORMAT);
+        server
+    }
+
+    pub fn keys(&self, pattern: &str) -> Vec<String> {
+        self.command(0, &["KEYS", pattern])
+    }
+
+    fn holders(&self, payload: &str) -> Vec<String> {
+        self.command(0, &["HKEYS", &payload.replace(":ps:", ":ph:")])
+    }
+
+    /// The key of each payload, once for each of its holders.
+    pub fn payloads(&self) -> Vec<String> {
+        let shared = self.keys("*:ps:*").into_iter().flat_map(|key| vec![key.clone(); self.holders(&key).len().max(1)]);
+        shared.chain(self.keys("*:p:*")).collect()
+    }
+
+    /// The payloads that a queue holds. If the topic's log has entries, one with a single holder counts as the log's.
+    pub fn queued_payloads(&self) -> Vec<String> {
+        let has_log = self.keys("gcp.topic.*:cx").iter().any(|log| self.command::<u64>(0, &["XLEN", log]) > 0);
+        let is_queued = |key: &String| match &self.holders(key)[..] {
+            [] => !has_log,
+            names => names.iter().any(|name| !name.starts_with('t')),
+        };
+        self.keys("*:ps:*").into_iter().filter(is_queued).chain(self.keys("gcp.sub.*:p:*")).collect()
     }
 
     /// Starts a sentinel that decides alone about the master on a port, which it calls `main`.

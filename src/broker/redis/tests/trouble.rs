@@ -445,7 +445,7 @@ async fn what_a_dead_seek_kept_goes_in_time() {
     let server = Server::start(&[]);
     let mut rig = Rig::on(&server.url(0), None).await;
     let queue = rig.queue(1, |_| {}).await;
-    let payloads = || server.command::<Vec<String>>(0, &["KEYS", "*:p:*"]).len();
+    let payloads = || server.payloads().len();
     for n in 0..1000 {
         rig.publish(&[&n.to_string()]).await;
     }

@@ -43,14 +43,14 @@ async fn a_newer_format_is_an_unsupported_version_and_fails_readiness() {
     let mut rig = Rig::on(&server.url(0), None).await;
     rig.queue(1, |_| {}).await;
     for key in ["gcp.sub.{p/s1}:1", "gcp.topic.{p/topic}:1", keys::CATALOG] {
-        let _: i64 = server.command(0, &["HSET", key, "v", "3"]);
+        let _: i64 = server.command(0, &["HSET", key, "v", "5"]);
         let rejected = match key {
             keys::CATALOG => Redis::start(&server.url(0), Options::default()).await.map(drop),
             _ => rig.append(vec![EncodedMessage::encode(b"m", [], "")], Vec::new()).await.map(drop),
         };
         for result in [rejected, rig.broker.ready().await] {
             let text = result.unwrap_err().to_string();
-            assert!(text.starts_with(&format!("unsupported version: Redis key {key} has format 3")), "{text}");
+            assert!(text.starts_with(&format!("unsupported version: Redis key {key} has format 5")), "{text}");
         }
         let _: i64 = server.command(0, &["HSET", key, "v", "1"]);
         rig.broker.ready().await.unwrap();

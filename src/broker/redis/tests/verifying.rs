@@ -1,6 +1,6 @@
 //! The checker finds planted faults, and a repair removes only what has leaked.
 
-use super::{cleanups::Store, *};
+use super::{cleanups::Store, server::Server, *};
 use crate::broker::{
     redis::verify::{check_keys, check_store},
     verification::{Mode, Problem},
@@ -58,14 +58,56 @@ async fn assert_repairs(store: &Store, leaking: &[&str]) {
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
 async fn a_payload_that_is_released_early_is_found_in_every_kind_of_index() {
+    for server in [Server::start(&[]), Server::without_sharing()] {
+        let store = Store::on(server).await;
+        store.rig.snapshot(9, &store.queue).await;
+        for key in store.server.payloads() {
+            store.server.command::<()>(0, &["DEL", &key]);
+        }
+
+        let lost = [(keys::index(QUEUE), 1), (keys::index(TOPIC), 2), (keys::snapshot(TOPIC, "9"), 1)];
+        assert_eq!(problems(&store.rig, Mode::Verify).await, lost.map(|(index, messages)| (index, Problem::Lost { messages })));
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn an_early_release_is_found_while_another_holder_keeps_the_payload() {
     let store = Store::new().await;
-    store.rig.snapshot(9, &store.queue).await;
-    for key in store.keys("*:p:*") {
-        store.server.command::<()>(0, &["DEL", &key]);
+    for holders in store.keys("*:ph:*") {
+        store.server.command::<()>(0, &["HDEL", &holders, "1"]);
     }
 
-    let lost = [(keys::index(QUEUE), 1), (keys::index(TOPIC), 2), (keys::snapshot(TOPIC, "9"), 1)];
-    assert_eq!(problems(&store.rig, Mode::Verify).await, lost.map(|(index, messages)| (index, Problem::Lost { messages })));
+    assert_eq!(problems(&store.rig, Mode::Verify).await, [(keys::index(QUEUE), Problem::Lost { messages: 1 })]);
+}
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn a_holder_that_never_releases_is_found_and_a_deleted_topic_keeps_its_other_payloads() {
+    let store = Store::new().await;
+    let oldest = store.keys("*:ph:*").into_iter().min().unwrap();
+    store.server.command::<()>(0, &["HSET", &oldest, "1", ""]);
+    store.rig.delete(Kind::Topic, "topic", Effect::CloseTopic(store.rig.topic.clone())).await;
+    wait_for_cleanups(&store.rig).await;
+
+    assert_repairs(&store, &[TOPIC]).await;
+    store.consume(&["new"]).await;
+    assert_only_expiring_keys(&store, "gcp.topic.*");
+}
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn a_repair_keeps_a_shared_payload_that_only_an_unfinished_seek_holds() {
+    let store = Store::new().await;
+    let (proxy, other) = store.other_node().await;
+    let repair = async {
+        store.rig.retain_by_topic(0).await;
+        store.rig.broker.node.queues.purge(TOPIC).await.unwrap();
+        assert_eq!(remove_leaks(&store.rig).await, []);
+    };
+    proxy.overtake("landline_seek_switch", store.seek(&other, 0), repair).await;
+
+    store.consume(&["old", "new"]).await;
 }
 
 #[tokio::test]
@@ -90,7 +132,7 @@ async fn a_full_redis_is_rid_of_leaked_payloads_and_keeps_all_others() {
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
 async fn a_repair_finishes_the_operations_of_an_earlier_release() {
-    let store = Store::new().await;
+    let store = Store::on(Server::without_sharing()).await;
     store.interrupt("landline_seal_snapshot", async |rig| rig.snapshot(9, &store.queue).await).await;
     store.interrupt("landline_tidy_queue", async |rig| store.seek(rig, 2 * START_MS).await).await;
     assert_eq!(problems(&store.rig, Mode::Repair).await, []);
@@ -137,7 +179,7 @@ async fn a_repair_keeps_the_resources_that_the_catalog_has_lost() {
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
 async fn a_repair_keeps_the_payloads_of_an_unreadable_or_missing_index() {
-    let store = Store::new().await;
+    let store = Store::on(Server::without_sharing()).await;
     for command in ["SET", "DEL"] {
         store.server.command::<()>(0, &[command, &keys::index(QUEUE), "foreign"]);
 
@@ -151,7 +193,7 @@ async fn a_repair_keeps_the_payloads_of_an_unreadable_or_missing_index() {
 #[ignore = "needs Redis; run tests/run"]
 async fn a_repair_keeps_the_copies_of_a_seek_that_takes_effect_during_or_after_it() {
     for step in [Some("landline_check_index"), Some("landline_measure_keys"), None] {
-        let store = Store::new().await;
+        let store = Store::on(Server::without_sharing()).await;
         store.interrupt("landline_seek_switch", async |rig| store.seek(rig, 0).await).await;
         forget_cleanups(&store);
 

@@ -17,25 +17,32 @@ const KEYS_PER_SCAN: usize = 1000;
 pub struct KeySet {
     /// By ID, because there can be millions.
     pub payloads: HashSet<u64>,
+    /// The same for the shared payloads and their holders.
+    pub shared: HashSet<u64>,
     /// By suffix. The resource's own key has the empty suffix.
     pub others: HashSet<String>,
 }
 
 impl KeySet {
     pub fn insert(&mut self, suffix: &str) {
-        match suffix.strip_prefix(":p:").and_then(|id| u64::from_str_radix(id, 16).ok()) {
-            Some(id) => self.payloads.insert(id),
-            None => self.others.insert(suffix.to_owned()),
+        let id = suffix.get(1..).and_then(|rest| rest.split_once(':')).map(|(kind, id)| (kind, u64::from_str_radix(id, 16)));
+        match id {
+            Some(("p", Ok(id))) => self.payloads.insert(id),
+            Some(("ps" | "ph", Ok(id))) => self.shared.insert(id),
+            _ => self.others.insert(suffix.to_owned()),
         };
     }
 
     pub fn count(&self) -> usize {
-        self.payloads.len() + self.others.len()
+        self.payloads.len() + self.shared.len() + self.others.len()
     }
 
-    /// The resource's own key comes last, because the removal of the others depends on it.
-    pub fn into_suffixes(self) -> Vec<String> {
-        let mut suffixes: Vec<_> = self.payloads.into_iter().map(|id| keys::payload("", id)).chain(self.others).collect();
+    /// A shared payload precedes its holders, and the resource's own key comes last, because the removal of the others depends on it.
+    pub fn suffixes(&self) -> Vec<String> {
+        let shared = self.shared.iter().flat_map(|id| [keys::shared_payload("", *id), keys::payload_holders("", *id)]);
+        let private = self.payloads.iter().map(|id| keys::payload("", *id));
+
+        let mut suffixes: Vec<_> = shared.chain(private).chain(self.others.iter().cloned()).collect();
         suffixes.sort_by_key(String::is_empty);
         suffixes
     }

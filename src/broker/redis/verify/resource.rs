@@ -1,5 +1,7 @@
 //! Checks and repairs one queue or topic.
 
+use std::collections::HashSet;
+
 use super::{
     inventory::KeySet,
     owners::{Operations, Owners},
@@ -19,6 +21,7 @@ use crate::broker::{
 const KEYS_PER_CALL: usize = 500;
 
 /// Its methods fail with [`EngineError::Stale`] if an operation in progress leaves the result in doubt.
+#[derive(Clone, Copy)]
 pub struct Check<'a> {
     pub node: &'a Node,
     /// As read after the resource's keys were found.
@@ -28,24 +31,36 @@ pub struct Check<'a> {
 }
 
 impl Check<'_> {
-    pub async fn run(&self, mut found: KeySet, report: &mut Verification) -> Result<(), EngineError> {
+    /// Takes the shared payloads that the resource refers to out of `unreferenced`.
+    pub async fn run(
+        &self,
+        mut found: KeySet,
+        unreferenced: &mut HashSet<u64>,
+        report: &mut Verification,
+    ) -> Result<(), EngineError> {
         let holdings = self.holdings().await?;
         if holdings.is_open && !self.owners.own(self.key) {
             report.problems.push((self.key.to_owned(), Problem::Unlisted));
             return Ok(());
         }
 
-        self.exclude_owned(&holdings, &mut found, report).await?;
+        self.exclude_owned(&holdings, &mut found, unreferenced, report).await?;
         self.check_keys(found, report).await?;
         self.check_snapshots(&holdings, report).await
     }
 
-    async fn holdings(&self) -> Result<Holdings, EngineError> {
+    pub async fn holdings(&self) -> Result<Holdings, EngineError> {
         self.node.executor.run(self.key, calls::ReadHoldings {}).await
     }
 
     /// Takes the keys that have an owner out of a set, and reports the index entries without a payload.
-    async fn exclude_owned(&self, holdings: &Holdings, found: &mut KeySet, report: &mut Verification) -> Result<(), EngineError> {
+    pub async fn exclude_owned(
+        &self,
+        holdings: &Holdings,
+        found: &mut KeySet,
+        shared: &mut HashSet<u64>,
+        report: &mut Verification,
+    ) -> Result<(), EngineError> {
         if !holdings.is_open && holdings.snapshots.is_empty() && !self.owners.own(self.key) {
             return Ok(());
         }
@@ -53,21 +68,30 @@ impl Check<'_> {
         // The resource itself owns everything but payloads, snapshots and the plans of seeks.
         found.others.retain(|suffix| suffix.starts_with(":sn:") || suffix.starts_with(":sg:"));
 
-        self.check_index(keys::index(self.key), found, report).await?;
+        self.check_index(None, found, shared, report).await?;
         for (name, _) in &holdings.snapshots {
             found.others.remove(&keys::snapshot("", name));
-            self.check_index(keys::snapshot(self.key, name), found, report).await?;
+            self.check_index(Some(name), found, shared, report).await?;
         }
         Ok(())
     }
 
-    async fn check_index(&self, index: String, found: &mut KeySet, report: &mut Verification) -> Result<(), EngineError> {
+    async fn check_index(
+        &self,
+        snapshot: Option<&str>,
+        found: &mut KeySet,
+        shared: &mut HashSet<u64>,
+        report: &mut Verification,
+    ) -> Result<(), EngineError> {
         let mut lost = 0;
         let mut after = None::<String>;
         loop {
-            let page = self.node.executor.run(self.key, calls::CheckIndex { index: &index, after: after.as_deref() }).await?;
-            for id in page.payloads.as_chunks().0 {
+            let page = self.node.executor.run(self.key, calls::CheckIndex { snapshot, after: after.as_deref() }).await?;
+            for id in page.private.as_chunks().0 {
                 found.payloads.remove(&u64::from_be_bytes(*id));
+            }
+            for id in page.shared.as_chunks().0 {
+                shared.remove(&u64::from_be_bytes(*id));
             }
             report.messages += page.messages;
             lost += page.lost_messages;
@@ -79,6 +103,7 @@ impl Check<'_> {
         }
 
         if lost > 0 {
+            let index = snapshot.map_or_else(|| keys::index(self.key), |name| keys::snapshot(self.key, name));
             report.problems.push((index, Problem::Lost { messages: lost }));
         }
         Ok(())
@@ -94,15 +119,30 @@ impl Check<'_> {
         let holdings = self.holdings().await?;
         if self.mode == Mode::Repair {
             self.require_idle(&holdings).await?;
-            for ids in Vec::from_iter(suspects.payloads.iter().map(|id| id.to_be_bytes())).chunks(KEYS_PER_CALL) {
-                self.node.executor.run(self.key, calls::MarkPayloads { ids }).await?;
-            }
+            self.mark(&suspects).await?;
         }
 
         // A staged payload or a seek's copy can have been indexed since the first search.
-        self.exclude_owned(&holdings, &mut suspects, &mut Verification::default()).await?;
+        self.exclude_owned(&holdings, &mut suspects, &mut HashSet::new(), &mut Verification::default()).await?;
         self.require_idle(&holdings).await?;
 
+        self.report_leaks(suspects, &holdings, report).await
+    }
+
+    pub async fn mark(&self, suspects: &KeySet) -> Result<(), EngineError> {
+        for suffixes in suspects.suffixes().chunks(KEYS_PER_CALL) {
+            self.node.executor.run(self.key, calls::MarkPayloads { suffixes }).await?;
+        }
+        Ok(())
+    }
+
+    /// Reports the keys that still exist. A repair also removes them.
+    pub async fn report_leaks(
+        &self,
+        suspects: KeySet,
+        holdings: &Holdings,
+        report: &mut Verification,
+    ) -> Result<(), EngineError> {
         let (leaked, bytes) = self.keep_persistent(suspects).await?;
         let keys = leaked.count();
         if keys == 0 {
@@ -110,7 +150,7 @@ impl Check<'_> {
         }
 
         if self.mode == Mode::Repair {
-            for suffixes in leaked.into_suffixes().chunks(KEYS_PER_CALL) {
+            for suffixes in leaked.suffixes().chunks(KEYS_PER_CALL) {
                 self.node.executor.write(self.key, calls::RemoveKeys { fingerprint: &holdings.fingerprint, suffixes }).await?;
             }
         }
@@ -119,10 +159,10 @@ impl Check<'_> {
     }
 
     /// Returns the keys that exist without an expiry, and the size of their payloads.
-    async fn keep_persistent(&self, keys: KeySet) -> Result<(KeySet, u64), EngineError> {
+    pub async fn keep_persistent(&self, keys: KeySet) -> Result<(KeySet, u64), EngineError> {
         let mut persistent = KeySet::default();
         let mut total_bytes = 0;
-        for suffixes in keys.into_suffixes().chunks(KEYS_PER_CALL) {
+        for suffixes in keys.suffixes().chunks(KEYS_PER_CALL) {
             for (suffix, bytes) in self.node.executor.run(self.key, calls::MeasureKeys { suffixes }).await? {
                 persistent.insert(&suffix);
                 total_bytes += bytes;
@@ -132,7 +172,7 @@ impl Check<'_> {
     }
 
     /// Fails if an operation on the resource is in progress, or has changed its holdings since they were read.
-    async fn require_idle(&self, holdings: &Holdings) -> Result<(), EngineError> {
+    pub async fn require_idle(&self, holdings: &Holdings) -> Result<(), EngineError> {
         let is_busy = holdings.is_seeking
             || Operations::read(&self.node.executor).await?.concern(self.key)
             || self.holdings().await?.fingerprint != holdings.fingerprint;

@@ -1,0 +1,92 @@
+//! Checks the store's format, and changes it to the one with shared payloads.
+
+use std::sync::atomic::Ordering;
+
+use super::Catalog;
+use crate::broker::{
+    EngineError,
+    redis::{
+        calls,
+        format::{Format, unsupported},
+        keys::{CATALOG, queue_of},
+    },
+};
+
+/// The layout revision that introduced shared payloads.
+const SHARING_REVISION: u32 = 7;
+
+impl Catalog {
+    /// Fails while the catalog, or the key that a function last rejected, has a format that this build cannot use.
+    pub async fn check_format(&self) -> Result<(), EngineError> {
+        let unsupported_key = &self.executor.shards.unsupported_key;
+        let rejected = unsupported_key.lock().clone();
+        if let Some(key) = rejected {
+            self.format_of(&key).await?;
+            unsupported_key.lock().take_if(|latest| *latest == key);
+        }
+
+        let format = self.format().await?;
+        let needed = match (format.colocates, self.executor.shards.is_cluster()) {
+            (true, false) => "a Cluster",
+            // On one server, a queue shares payloads with a topic in any hash slot.
+            (false, true) if format.shares => "a server without Cluster mode",
+            _ => return Ok(()),
+        };
+        Err(EngineError::UnsupportedVersion(format!(
+            "Redis key {CATALOG} has format {}, which needs {needed}; move the data with backup and restore",
+            format.number()
+        )))
+    }
+
+    async fn format_of(&self, key: &str) -> Result<Option<Format>, EngineError> {
+        let stored: Option<String> = self.field(key, "v").await?;
+        stored.map(|stored| Format::parse(stored.as_bytes()).ok_or_else(|| unsupported(key, &stored))).transpose()
+    }
+
+    /// The format that the catalog has, or gets with its first record.
+    pub async fn format(&self) -> Result<Format, EngineError> {
+        if let Some(format) = self.format_of(CATALOG).await? {
+            self.shares.store(format.shares, Ordering::Relaxed);
+            return Ok(format);
+        }
+
+        if self.older_nodes().await.is_ok_and(|count| count > 0) {
+            self.shares.store(false, Ordering::Relaxed);
+        }
+        Ok(self.initial_format())
+    }
+
+    pub(super) fn initial_format(&self) -> Format {
+        let shares = self.shares.load(Ordering::Relaxed);
+        Format { shares, colocates: shares && self.executor.shards.is_cluster() }
+    }
+
+    /// Counts the connected nodes that cannot read shared payloads. The formats stop a disconnected one.
+    async fn older_nodes(&self) -> Result<usize, EngineError> {
+        Ok(self.connected_builds().await?.values().filter(|build| build.revision < SHARING_REVISION).count())
+    }
+
+    /// Makes later publishes share their payloads. Running it again completes an interrupted run.
+    pub async fn enable_sharing(&self) -> Result<(), EngineError> {
+        let older = self.older_nodes().await?;
+        if older > 0 {
+            return Err(EngineError::Unavailable(format!(
+                "nodes of an earlier release are connected to this Redis server ({older}); upgrade or stop them first"
+            )));
+        }
+
+        // New resources follow the catalog. Those that are being created are completed, so that they are listed.
+        let format = Format { shares: true, colocates: self.executor.shards.is_cluster() };
+        self.executor.write(CATALOG, calls::EnableSharing { format: Some(format.number()) }).await?;
+        self.executor.learn_time().await?;
+        self.complete_interrupted(0).await?;
+
+        // A topic shares at once, so its queues must already reject earlier releases.
+        let mut resources = self.registered().await?;
+        resources.sort_by_cached_key(|key| queue_of(key).is_none());
+        for key in &resources {
+            self.executor.write(key, calls::EnableSharing { format: None }).await?;
+        }
+        Ok(())
+    }
+}
