@@ -26,6 +26,7 @@ mod rounds;
 mod route_holds;
 mod seek_races;
 pub mod server;
+mod sharing;
 mod spread;
 mod trouble;
 mod upgrades;
