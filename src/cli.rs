@@ -23,6 +23,7 @@ mod pubsub;
 pub mod repair;
 pub mod reset;
 mod serve;
+mod share_payloads;
 mod terminal;
 mod time;
 pub mod wait;
@@ -68,6 +69,7 @@ pub fn run() -> ExitCode {
         AnyCommand::Verify(asked) => {
             return exit_code(with_settings(&arguments, |loaded| repair::verify(&asked, &loaded.settings)));
         }
+        AnyCommand::SharePayloads => return exit_code(with_settings(&arguments, |loaded| share_payloads::run(&loaded.settings))),
         AnyCommand::Repair(asked) => {
             return exit_code(with_settings(&arguments, |loaded| repair::repair(&asked, &loaded.settings)));
         }

@@ -106,6 +106,11 @@ impl<'u> Location<'u> {
         if let Self::Redis(url) = self { Some(redis::verify(url, redis_options(options), mode).await) } else { None }
     }
 
+    /// Returns `None` for the engines that always share payloads between subscriptions.
+    pub(crate) async fn enable_sharing(self, options: &Options) -> Option<Result<(), EngineError>> {
+        if let Self::Redis(url) = self { Some(redis::enable_sharing(url, redis_options(options)).await) } else { None }
+    }
+
     pub(crate) async fn open(self, options: &Options) -> Result<Arc<dyn Engine>, EngineError> {
         match self {
             Self::Embedded(path) => open_embedded(path, options).await,

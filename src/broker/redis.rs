@@ -78,6 +78,14 @@ pub(crate) async fn probe(url: &str, durability: Durability) -> Result<super::Gu
     Shards::probe(Address::parse(url).map_err(EngineError::Unavailable)?, durability).await
 }
 
+/// Makes a store of an earlier release share payloads, after which that release cannot use it.
+pub(crate) async fn enable_sharing(url: &str, options: Options) -> Result<(), EngineError> {
+    let node = Node::connect(url, options, mpsc::unbounded_channel().0).await?;
+    let result = node.catalog.enable_sharing().await;
+    node.executor.shards.close();
+    result
+}
+
 /// Settings of the engine.
 #[derive(Debug, Clone, Default)]
 pub struct Options {

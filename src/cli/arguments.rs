@@ -72,10 +72,12 @@ pub(super) enum AnyCommand {
     Completions { shell: clap_complete::Shell },
     /// Move a subscription from the source of a running mirror to its destination, or back
     Cutover(Box<mirror::cutover::Options>),
-    /// Check the embedded broker's data directory for corruption; exits with 2 if there is any
+    /// Check a data directory or Redis for corrupt and leaked data; exits with 2 if there is any
     Verify(Verify),
-    /// Show what a corrupt data directory has lost, and with --yes make it start again
+    /// With --yes, make a corrupt data directory start again, or remove leaked keys from Redis
     Repair(Repair),
+    /// Make a Redis store of an earlier release keep each message once; rules out a rollback
+    SharePayloads,
 }
 
 /// What the program is asked to do.

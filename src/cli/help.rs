@@ -9,7 +9,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Troubleshoot", &["diagnose", "peek", "tail", "redrive", "inspect"]),
     ("Review", &["audit", "access"]),
     ("Back up and repair", &["backup", "restore", "verify", "repair"]),
-    ("Migrate", &["import", "mirror", "cutover"]),
+    ("Migrate", &["import", "mirror", "cutover", "share-payloads"]),
     ("Other", &[]),
 ];
 

@@ -2,7 +2,8 @@
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use landline::api::proto::pubsub::ListTopicsRequest;
+use landline::api::proto::pubsub::{DeleteSubscriptionRequest, ListTopicsRequest};
+use rustix::process::Signal;
 
 use super::{
     audit::Audit,
@@ -11,13 +12,16 @@ use super::{
 use crate::controls::{PAUSED, label, set_labels};
 use crate::deduplication::{deduplicating, keyed};
 use crate::fixture::{
-    Api, Received, Transport, eventually, message,
+    Api, Received, Transport,
+    api::{publish_request, pull},
+    eventually, message,
     node::{Node, NodeSpec, binary},
     ports,
     postgres::Postgres,
     redis::{Redis, RedisCluster},
 };
 use crate::placement::is_colocated;
+use crate::redis_repair::assert_output;
 
 /// Removing an unused library takes up to three minutes.
 const DEADLINE: Duration = Duration::from_secs(240);
@@ -96,6 +100,47 @@ async fn redis_cluster_colocates_subscriptions_once_the_old_nodes_have_stopped()
     first.delete_subscription(&after).await;
     let old_node = start(&released).await;
     deliver(&client(&old_node).await, &first, &["before", "during"], "rolled back").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a released binary; run tests/upgrade"]
+async fn redis_sharing() {
+    let directory = tempfile::tempdir().unwrap();
+    let server = Redis::start(directory.path());
+    let url = server.url();
+    let start = async |binary: &str| start_node(binary, &url, ports::reserve(), directory.path()).await;
+    let client = async |node: &Node| Api::connect(&[node.address], "upgrade".into(), Transport::Grpc).await;
+
+    let old_node = start(&released_binary()).await;
+    let old = client(&old_node).await;
+    let (topic, subscription) = old.pair().await;
+    old.publish_texts(&topic, &["before"]).await;
+    assert_output(&url, &["share-payloads"], 1, "nodes of an earlier release are connected").await;
+
+    old_node.signal(Signal::STOP);
+    server.command(&["CLIENT", "KILL", "USER", "default"]).unwrap();
+    let new_node = start(&binary()).await;
+    let new = client(&new_node).await;
+    assert_output(&url, &["share-payloads"], 0, "stores each new message once").await;
+    new.publish_texts(&topic, &["after"]).await;
+    assert_eq!(server.keys("*:ps:*").len(), 1);
+
+    old_node.signal(Signal::CONT);
+    eventually("the old node reports the format", DEADLINE, async || {
+        let failures = [
+            old.call(publish_request(&topic, [message("rejected")])).await.unwrap_err(),
+            old.call(pull(&subscription, 10)).await.unwrap_err(),
+            old.call(DeleteSubscriptionRequest { subscription: subscription.clone() }).await.unwrap_err(),
+        ];
+        failures.iter().any(|failure| failure.message.contains("format 3")) || old_node.log_tail().contains("format 3")
+    })
+    .await;
+    let refusal = Node::start(spec(&released_binary(), &url, ports::reserve(), directory.path())).map(drop).unwrap_err();
+    assert!(refusal.contains("format 3"), "{refusal}");
+
+    let received = new.pull_now(&subscription, 10).await;
+    assert_eq!(Vec::from_iter(received.iter().map(Received::text)), ["before", "after"]);
+    assert_output(&url, &["verify"], 0, "No problems found").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
