@@ -85,7 +85,7 @@ impl Run {
         let loads = self.workload.start_loads(pace);
         let changes = self.workload.catalog.start_changes(self.rounds, pace.interval);
         let mut quiet = self.workload.quiet.listen(&self.site, self.rounds).await;
-        let mut scripts = vec![self.workload.replay.start(pace.interval)];
+        let mut scripts = Vec::from_iter(self.workload.replays.iter().map(|replay| replay.start(pace.interval)));
         // The faults meet anything from the first requests on new streams to a steady load.
         sleep(round.duration.min(Duration::from_secs(4)) / 4).await;
 

@@ -25,7 +25,7 @@ use self::{
 };
 use super::{
     audit::Audit,
-    installation::{Installation, age},
+    installation::{Installation, age, store::StoreKind},
     load::{DUE, Load, Pace, Plan, Rules, SUBSCRIPTIONS, Target, next_number},
     retries::Retries,
 };
@@ -105,7 +105,7 @@ pub struct Workload {
     pub catalog: Catalog,
     pub bystander: Bystander,
     pub quiet: Quiet,
-    pub replay: Replay,
+    pub replays: Vec<Replay>,
     /// Only on Redis.
     pub staged: Option<Staged>,
     /// For the resources that faults create. They are deleted after each round.
@@ -174,7 +174,11 @@ impl Workload {
         }
         let machines = machines(site);
         let quiet = Quiet::create(site.client("quiet", machines).await, store.is_postgres()).await;
-        let replay = Replay::create(site.client("replay", machines).await).await;
+        let mut replays = vec![Replay::create(site.client("replay", machines).await).await];
+        if store == StoreKind::Cluster {
+            replays.push(Replay::create_spread(site.client("replay", machines).await).await);
+        }
+
         let mut staged = None;
         if store.is_redis() {
             staged = Some(Staged::create(site.client("staged", machines).await).await);
@@ -183,7 +187,7 @@ impl Workload {
 
         Self {
             quiet,
-            replay,
+            replays,
             staged,
             lanes,
             paused,
