@@ -23,21 +23,23 @@ PROJECT = "projects/shop"
 class SeaweedFS:
     """An S3 server with the bucket `lake`. The key for exports can only write, and anyone can read.
 
-    It also serves TLS with a self-signed certificate, and virtual-hosted addresses under `s3.test`.
+    It also serves TLS with a self-signed certificate, and virtual-hosted addresses under `s3.test`. Only the S3 API listens
+    on `host`.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, host: str = "127.0.0.1") -> None:
         self.directory = directory
+        self.host = host
         directory.mkdir()
         self.ports = {
             f"{service}.port{protocol}": free_port()
             for service in ("master", "volume", "filer", "s3")
             for protocol in ("", ".grpc")
         }
-        self.url = f"http://127.0.0.1:{self.ports['s3.port']}"
+        self.url = f"http://{host}:{self.ports['s3.port']}"
         self.ports["s3.port.https"] = free_port()
-        self.tls_url, self.certificate = f"https://127.0.0.1:{self.ports['s3.port.https']}", directory / "crt"
-        request = "req -x509 -newkey rsa:2048 -nodes -subj /CN=store -addext subjectAltName=IP:127.0.0.1 -keyout key -out crt"
+        self.tls_url, self.certificate = f"https://{host}:{self.ports['s3.port.https']}", directory / "crt"
+        request = f"req -x509 -newkey rsa:2048 -nodes -subj /CN=store -addext subjectAltName=IP:{host} -keyout key -out crt"
         subprocess.run(["openssl", *request.split()], cwd=directory, check=True, capture_output=True)
         identities = [
             {"name": "landline", "credentials": [{"accessKey": "id", "secretKey": "secret"}], "actions": ["Write"]},
@@ -61,6 +63,7 @@ class SeaweedFS:
             "volume.max": 100,
             "volume.preStopSeconds": 0,
             "s3": "true",
+            "s3.ip.bind": self.host,
             "s3.config": self.directory / "s3.json",
             "s3.cert.file": self.certificate,
             "s3.key.file": self.directory / "key",

@@ -60,6 +60,9 @@ class Release(unittest.TestCase):
         self.base.write_text(json.dumps(BASE_VALUES))
 
         self.namespace = f"test-{uuid.uuid4().hex[:8]}"
+        self.create_namespace()
+
+    def create_namespace(self) -> None:
         labels = {f"pod-security.kubernetes.io/{action}": "restricted" for action in ("enforce", "warn")}
         self.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": self.namespace, "labels": labels}})
 

@@ -1,65 +1,82 @@
-"""docs/operating/production.md, from its text."""
+"""One installation follows the production guide and the manual's next steps, from their text."""
 
-import ipaddress
+import os
 import re
-import shutil
-from pathlib import Path
+import ssl
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
 from custom_resources import define_custom_resources
+from deployment import SeaweedFS
 from external_brokers import own_address
-from release import Release, run, wait_for
-from support import BINARY, ROOT, Postgres, fetch, free_port, http_status
+from guide import GUIDE, Guide, inline
+from orders import Orders
+from release import manual, run, wait_for
+from support import BINARY, ROOT, Node, fetch, http_status
+from traffic import Clients, Traffic, connect
 
-GUIDE = (ROOT / "docs/operating/production.md").read_text(encoding="utf-8").partition("\n## Checklist\n")[0]
+MIGRATION = "using/migration.md"
+OPERATIONS = "operating/helm-releases.md"
+RECIPES = "using/recipes.md"
+RECOVERY = "operating/recovery.md"
 
 
-class Production(Release):
-    def start_postgres(self, primary_port: int | None = None) -> Postgres:
-        listen = f"listen_addresses=127.0.0.1,{own_address()}"
-        server = Postgres(free_port(), self.directory / "postgres.log", (listen,), primary_port)
-        self.addCleanup(server.kill)
-        return server
+def report(text: str) -> None:
+    print(f"\n  {text}", end=" ", flush=True)
 
-    def start_database(self) -> list[Postgres]:
-        """Returns a primary and two synchronous standbys, which require TLS from the pods."""
-        primary = self.start_postgres()
-        data = Path(primary.directory)
-        self.shell(f"""
-        openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=database-ca -keyout db-ca.key -out db-ca.crt
-        openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=database -keyout {data}/server.key -out {data}/server.crt \\
-            -CA db-ca.crt -CAkey db-ca.key -addext subjectAltName=IP:{own_address()} -addext basicConstraints=CA:FALSE
-        echo 'hostssl all landline all scram-sha-256' >>{data}/pg_hba.conf
-        """)
-        shutil.chown(data / "server.key", data.stat().st_uid)
 
-        primary.sql("ALTER SYSTEM SET ssl = on")
-        primary.sql("ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 (*)'")
-        primary.sql("SELECT pg_reload_conf()")
-        return [primary, self.start_postgres(primary.port), self.start_postgres(primary.port)]
+class RejectingProxy(BaseHTTPRequestHandler):
+    """Returns 501 for Terraform's requests to Google's userinfo endpoint and metadata server."""
 
-    def follow_guide(self, database: list[Postgres]) -> str:
-        """Saves the guide's files and runs its commands. Returns their output."""
-        for name, text in re.findall(r"Save this as `(.+?)`.*?```\w+\n(.*?)```", GUIDE, re.DOTALL):
-            (self.directory / name).write_text(text)
+    def log_message(self, *_: object) -> None:
+        pass
 
-        # Kubernetes assigns the first addresses of the range last.
-        first_address = self.get("service/kubernetes", "--namespace=default")["spec"]["clusterIP"]
 
-        try:
-            return self.shell(
-                "".join(re.findall(r"```sh\n(.*?)```", GUIDE, re.DOTALL)),
-                f"--set=postgres.port={database[0].port}",
-                NAMESPACE=self.namespace,
-                SERVICE_IP=str(ipaddress.ip_address(first_address) + 10),
-                IMAGE="localhost/landline",
-                APP_IMAGE="localhost/python:3",
-                DB_ADMIN_URL=database[0].url,
-                DB_HOSTS=",".join(f"{own_address()}:{server.port}" for server in database),
-                DB_CA="db-ca.crt",
-            )
-        except AssertionError as error:
-            error.add_note(self.shell("for pod in $(kubectl get pods -o name); do kubectl logs $pod 2>&1 || true; done"))
-            raise
+class Production(Guide):
+    def test_one_installation_follows_the_manual(self) -> None:
+        self.install()
+        self.check_access()
+        self.check_scrape_target()
+        containers = self.containers()
+
+        with self.port_forward():
+            with self.traffic():
+                self.apply_terraform()
+                self.migrate()
+                self.add_scheduler_job()
+                self.renew_certificate()
+                self.create_ca()
+
+            # This client has been restarted with both CAs.
+            with self.traffic():
+                self.change_ca()
+                self.send_backups_to_s3()
+                self.recover_subscription()
+
+        self.assertEqual(self.containers(), containers)
+        self.recover_site()
+        self.check_replication_is_required()
+
+    def traffic(self) -> Traffic:
+        return Traffic(f"{self.service_ip}:443", self.directory / "admin.json")
+
+    def application(self) -> Clients:
+        publisher, subscriber = connect(f"{self.service_ip}:443", self.directory / "app.json")
+        return self.enterContext(publisher), self.enterContext(subscriber)
+
+    def install(self) -> None:
+        define_custom_resources()
+        text = (ROOT / "docs" / GUIDE).read_text(encoding="utf-8").partition("\n## Checklist\n")[0]
+        for name, content in re.findall(r"Save this as `(.+?)`.*?```\w+\n(.*?)```", text, re.DOTALL):
+            (self.directory / name).write_text(content)
+
+        output = self.follow(*re.findall(r"```sh\n(.*?)```", text, re.DOTALL))
+        self.assertNotIn("WARNING", output)
+        self.assertIn("received order 1\n", output)
+        self.assertRegex(output, r"Saved .*/backups/")
+        self.assertIn("prometheusrule.monitoring.coreos.com/landline", output)
+        self.assertEqual(len(self.pods()), 2)
+        report("guide: installed")
 
     def create_topic(self, *flags: str, succeeds: bool = True) -> str:
         connection = [f"--endpoint=https://{self.forward(8085)}", "--ca-file=ca.crt"]
@@ -78,21 +95,197 @@ class Production(Release):
         [port] = [port["port"] for port in service["spec"]["ports"] if port["name"] == endpoint["port"]]
         self.assertIn(b"landline_build_info", fetch(f"http://{self.forward(port)}{endpoint['path']}"))
 
-    def test_the_guide_works_as_printed(self) -> None:
-        define_custom_resources()
-        database = self.start_database()
-        output = self.follow_guide(database)
+    def apply_terraform(self) -> None:
+        example = manual("using/clients.md", "Terraform", "hcl")[0].replace("http://", "https://")
+        (self.directory / "main.tf").write_text(re.sub("access_token.*", 'credentials = file("admin.json")', example))
 
-        self.assertNotIn("WARNING", output)
-        self.assertIn("received order 1\n", output)
-        self.assertRegex(output, r"Saved .*/backups/")
-        self.assertIn("prometheusrule.monitoring.coreos.com/landline", output)
-        self.assertEqual(len(self.pods()), 2)
-        self.check_access()
-        self.check_scrape_target()
+        proxy = self.enterContext(HTTPServer(("127.0.0.1", 0), RejectingProxy))
+        threading.Thread(target=proxy.serve_forever).start()
+        self.addCleanup(proxy.shutdown)
 
+        prefix = os.environ["TERRAFORM_PREFIX"]
+        environment = [f"{name}=127.0.0.1:{proxy.server_port}" for name in ("HTTP_PROXY", "HTTPS_PROXY", "GCE_METADATA_HOST")]
+        environment += [f"HOME={self.directory}", "CHECKPOINT_DISABLE=1", "SSL_CERT_FILE=ca.crt"]
+        terraform = ["env", "-i", *environment, f"{prefix}/bin/terraform"]
+        run(*terraform, "init", f"-plugin-dir={prefix}/plugins", cwd=self.directory)
+        run(*terraform, "apply", "-auto-approve", cwd=self.directory)
+
+        self.assertIn("projects/demo/topics/orders", self.administer("subscriptions describe demo/billing"))
+        report("Terraform: applied")
+
+    def start_pod(self, name: str, options: str, command: str) -> None:
+        """Runs a migration command in a pod, which connects to the Service by its name."""
+        service = inline(MIGRATION, "--to https://landline").replace("NAMESPACE", self.namespace)
+        options = options.replace("--to https://localhost:8085", service)
+        arguments = self.follow(options, command.replace("landline", "echo")).split()
+        self.follow(f"kubectl create secret generic {name} --from-file ca.crt --from-file admin.json")
+
+        node = self.pods()[0]["spec"]
+        container = {key: node["containers"][0][key] for key in ("name", "image", "securityContext")}
+        container |= {"args": arguments, "workingDir": "/keys", "volumeMounts": [{"name": "keys", "mountPath": "/keys"}]}
+        spec = {
+            "containers": [container],
+            "restartPolicy": "Never",
+            "securityContext": node["securityContext"],
+            "volumes": [{"name": "keys", "secret": {"secretName": name}}],
+        }
+        self.apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec})
+
+    def mirror_subscriptions(self) -> int:
+        return self.administer("subscriptions list --project shop").count("/landline-mirror-")
+
+    def migrate(self) -> None:
+        """Another Landline node stands in for Google."""
+        settings = {"BIND": own_address(), "AUTH": "off", "BROKER_URL": f"embedded:{self.directory}/source"}
+        settings["PRELOAD"] = "shop,orders:billing,dead-letters:dead-letters,reports"
+        source = self.enterContext(Node(settings, self.directory / "source.log"))
+        old_publisher, old_subscriber = connect(source.address)
+        publisher, subscriber = self.application()
+        options = manual(MIGRATION, "Credentials")[1] + f"FROM=(--from {source.address})"
+        catch_up, finish = manual(MIGRATION, "Finishing")[:2]
+
+        parked = [b"parked %d" % number for number in range(20)]
+        for data in parked:
+            old_publisher.publish("projects/shop/topics/dead-letters", data).result()
+
+        orders = Orders()
+        with orders.publishing(old_publisher):
+            with orders.consuming(old_subscriber):
+                self.follow(options, manual(MIGRATION, "1. Import the resources")[0])
+                self.start_pod("mirror", options, manual(MIGRATION, "2. Mirror the messages")[0])
+                wait_for("a route for each topic", lambda: self.mirror_subscriptions() == 3)
+                orders.wait_for(orders.publish(publisher, 20))
+                self.follow(options, manual(MIGRATION, "3. Cut each subscription over")[0])
+
+            orders.publish(old_publisher, 20)
+            self.follow(options, manual(MIGRATION, "Moving a backlog")[0])
+
+        with orders.consuming(subscriber):
+            with orders.publishing(publisher):
+                self.follow(options, catch_up)
+                self.kubectl("delete", "pod/mirror")
+                self.start_pod("finish", options, finish)
+                self.follow("kubectl wait pod/finish --for jsonpath={.status.phase}=Succeeded --timeout 5m")
+            orders.wait_for(orders.published)
+            self.follow("landline wait shop/billing --password-file password")
+
+        self.assertEqual(set(orders.received), set(orders.published))
+        self.assertCountEqual([data for data, _ in self.drain("shop/dead-letters")], parked)
+        self.assertEqual(self.mirror_subscriptions(), 0)
+        counts = f"{len(orders.published)} published, all received in {len(orders.received)} deliveries"
+        report(f"migration: {counts}; {len(parked)} dead letters moved")
+
+    def add_scheduler_job(self) -> None:
+        self.administer("subscriptions create shop/mailer --topic reports")
+        self.add_values(manual(RECIPES, "Cloud Scheduler", "yaml")[0])
+        self.add_values("scheduler: {keySecret: landline-scheduler}")
+        self.follow(manual(RECIPES, "Cloud Scheduler")[1], 'helm upgrade landline "$CHART" -f values.yaml')
+        self.run_scheduler_job()
+        report("scheduler job: received")
+
+    def run_scheduler_job(self) -> None:
+        self.follow(inline(RECIPES, "kubectl create job"), "kubectl wait job/now --for condition=Complete --timeout 5m")
+        self.kubectl("delete", "job/now")
+        # The schedule can also become due during the test.
+        self.assertEqual({data for data, _ in self.drain("shop/mailer")}, {b'{"period": "day"}'})
+
+    def replace_certificate(self) -> None:
+        addresses = [(pod["status"]["podIP"], 8085) for pod in self.pods()]
+        chain = (self.directory / "tls.crt").read_text()
+        self.assertNotIn(ssl.get_server_certificate(addresses[0]), chain)
+
+        self.follow(manual(OPERATIONS, "Renewing the certificate")[1])
+        wait_for("the new certificate", lambda: all(ssl.get_server_certificate(address) in chain for address in addresses))
+
+    def renew_certificate(self) -> None:
+        self.follow(manual(OPERATIONS, "Renewing the certificate")[0])
+        self.replace_certificate()
+        self.run_scheduler_job()
+        report("certificate: renewed")
+
+    def create_ca(self) -> None:
+        set_aside, trust_both = manual(OPERATIONS, "Changing the CA")[:2]
+        create = manual(GUIDE, "2. Create the certificate and the keys")[0].partition("kubectl create secret")[0]
+        self.follow(set_aside, create, trust_both)
+
+    def change_ca(self) -> None:
+        self.replace_certificate()
+        self.follow(manual(OPERATIONS, "Changing the CA")[2], manual(OPERATIONS, "Renewing the certificate")[1])
+        self.run_scheduler_job()
+        report("CA: changed")
+
+    def send_backups_to_s3(self) -> None:
+        self.store = SeaweedFS(self.directory / "s3", own_address())
+        self.addCleanup(self.store.kill)
+        self.store.create_bucket()
+        self.store.write_backup_file(self.directory / "s3.yaml")
+
+        self.follow("echo backups | tee id >secret", manual(OPERATIONS, "Backups in S3")[0])
+        values = manual(OPERATIONS, "Backups in S3", "yaml")[0]
+        values = values.replace("PUBLIC_KEY", self.follow("age-keygen -y backup.key").strip())
+        self.add_values(values.replace("https://s3.example.com", self.store.url).replace("s3://backups", "s3://lake"))
+
+    def back_up(self, orders: Orders) -> tuple[str, list[bytes], list[bytes]]:
+        """Publishes throughout a backup. Returns the archive, and the messages from before and after the backup."""
+        publisher, _ = self.application()
+        before = orders.publish(publisher, 200)
+        with orders.publishing(publisher):
+            [name] = re.findall(r"s3://lake/(\S+\.age)", self.follow(manual(OPERATIONS, "Backups in S3")[1]))
+
+        self.assertTrue(self.store.files(name)[0].startswith(b"age-encryption.org/v1\n"))
+        return f"s3://lake/{name}", before, orders.publish(publisher, 20)
+
+    def audit_restore(self, orders: Orders, before: list[bytes], after: list[bytes], restored: list[tuple[bytes, str]]) -> str:
+        """A message that was published during the backup may be missing. Returns the counts."""
+        found = dict(restored).keys()
+        during = orders.published.keys() - {*before, *after}
+        self.assertEqual(len(found), len(restored))
+        self.assertEqual(found - during, set(before))
+
+        periods = {"before": set(before), "during": during, "after": set(after)}
+        return ", ".join(f"{len(found & sent)} of {len(sent)} from {name}" for name, sent in periods.items()) + " the backup"
+
+    def recover_subscription(self) -> None:
+        self.administer("subscriptions create shop/shipping --topic orders")
+        resources = self.administer("subscriptions list --project shop")
+        orders = Orders()
+        archive, before, after = self.back_up(orders)
+
+        self.administer("subscriptions seek shop/billing --time $(date -u +%FT%T.%NZ)")
+        self.assertEqual(self.drain("shop/billing"), [])
+
+        commands = manual(RECOVERY, "A purged or deleted subscription")[0]
+        self.follow(commands.replace("\n", " --s3-file s3.yaml --identity-file backup.key\n"), ARCHIVE=archive)
+
+        counts = self.audit_restore(orders, before, after, self.drain("shop/billing"))
+        self.assertCountEqual(self.drain("shop/shipping"), orders.published.items())
+        self.assertEqual(self.administer("subscriptions list --project shop"), resources)
+        report(f"purged subscription: {counts}; its sibling received each of {len(orders.published)} once")
+
+    def recover_site(self) -> None:
+        orders = Orders()
+        archive, before, after = self.back_up(orders)
+        with self.port_forward():
+            resources = self.administer("subscriptions list --project shop")
+
+        self.replace_site()
+        self.follow(manual(GUIDE, "1. Create the database")[0], manual(RECIPES, "Cloud Scheduler")[1])
+        self.assertNotIn("WARNING", self.follow(manual(RECOVERY, "A lost site")[0], ARCHIVE=archive))
+
+        with self.port_forward():
+            self.assertEqual(self.administer("subscriptions list --project shop"), resources)
+            with self.traffic():
+                restored = self.drain("shop/billing")
+                self.assertLessEqual(set(restored), set(orders.published.items()))
+                report(f"lost site: {self.audit_restore(orders, before, after, restored)}, with their IDs")
+
+                self.assertIn("received order 1\n", self.follow(manual(GUIDE, "4. Connect the application")[0]))
+                self.run_scheduler_job()
+                self.assertIn("s3://lake/", self.follow(manual(OPERATIONS, "Backups in S3")[1]))
+
+    def check_replication_is_required(self) -> None:
         # A cluster manager may do this when it loses its standbys.
-        database[0].sql("ALTER SYSTEM RESET synchronous_standby_names")
-        database[0].sql("SELECT pg_reload_conf()")
+        self.database[0].sql("ALTER SYSTEM RESET synchronous_standby_names")
+        self.database[0].sql("SELECT pg_reload_conf()")
         readiness = f"http://{self.forward(9090)}/readyz"
         wait_for("the node to stop serving without replication", lambda: http_status(readiness) == 503)

@@ -6,10 +6,39 @@ import threading
 import time
 import uuid
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from pathlib import Path
 
+import grpc
+from google.auth import jwt
 from google.cloud import pubsub_v1
+from google.pubsub_v1.services.publisher.transports import PublisherGrpcTransport
+from google.pubsub_v1.services.subscriber.transports import SubscriberGrpcTransport
 from release import wait_for
 from support import http_status
+
+Clients = tuple[pubsub_v1.PublisherClient, pubsub_v1.SubscriberClient]
+
+
+def connect(address: str, key: Path | None = None) -> Clients:
+    """With a key, the clients use TLS under Google's host name, and trust the `ca.crt` in the key's directory."""
+    if key is None:
+        os.environ["PUBSUB_EMULATOR_HOST"] = address
+        clients = pubsub_v1.PublisherClient(), pubsub_v1.SubscriberClient()
+        del os.environ["PUBSUB_EMULATOR_HOST"]
+        return clients
+
+    def channel() -> grpc.Channel:
+        return PublisherGrpcTransport.create_channel(
+            address,
+            credentials=jwt.Credentials.from_service_account_file(key, audience="https://pubsub.googleapis.com/"),
+            ssl_credentials=grpc.ssl_channel_credentials(key.with_name("ca.crt").read_bytes()),
+            options=[("grpc.default_authority", "pubsub.googleapis.com:443")],
+        )
+
+    return (
+        pubsub_v1.PublisherClient(transport=PublisherGrpcTransport(channel=channel())),
+        pubsub_v1.SubscriberClient(transport=SubscriberGrpcTransport(channel=channel())),
+    )
 
 
 class Traffic:
@@ -19,11 +48,8 @@ class Traffic:
     redelivered after its ack was confirmed. An ack may fail when its deadline expires during an outage; see `failed_acks`.
     """
 
-    def __init__(self, address: str) -> None:
-        os.environ["PUBSUB_EMULATOR_HOST"] = address
-        self.publisher = pubsub_v1.PublisherClient()
-        self.subscriber = pubsub_v1.SubscriberClient()
-        del os.environ["PUBSUB_EMULATOR_HOST"]
+    def __init__(self, address: str, key: Path | None = None) -> None:
+        self.publisher, self.subscriber = connect(address, key)
 
         self.address = address
         self.topic = f"projects/shop/topics/audit-{uuid.uuid4().hex}"

@@ -1,0 +1,114 @@
+"""The surroundings of an installation from docs/operating/production.md: its database, shell and port-forward."""
+
+import base64
+import contextlib
+import ipaddress
+import json
+import re
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import yaml
+from external_brokers import own_address
+from release import Release, wait_for
+from support import ROOT, Postgres, accepts, free_port
+
+GUIDE = "operating/production.md"
+
+
+def inline(page: str, beginning: str) -> str:
+    """A command, or options, in the prose of a page of the manual."""
+    return re.findall(rf"`({re.escape(beginning)}[^`]*)`", (ROOT / "docs" / page).read_text(encoding="utf-8"))[0]
+
+
+class Guide(Release):
+    def setUp(self) -> None:
+        super().setUp()
+        self.site = self.enterContext(contextlib.ExitStack())
+        self.database = self.start_database()
+
+        # Kubernetes assigns the first addresses of the range last.
+        first_address = self.get("service/kubernetes", "--namespace=default")["spec"]["clusterIP"]
+        self.service_ip = str(ipaddress.ip_address(first_address) + 10)
+
+    def start_postgres(self, primary_port: int | None = None) -> Postgres:
+        listen = f"listen_addresses=127.0.0.1,{own_address()}"
+        server = Postgres(free_port(), self.directory / "postgres.log", (listen,), primary_port)
+        self.site.callback(server.kill)
+        return server
+
+    def start_database(self) -> list[Postgres]:
+        """Returns a primary and two synchronous standbys, which require TLS from the pods."""
+        primary = self.start_postgres()
+        data = Path(primary.directory)
+        self.shell(f"""
+        openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=database-ca -keyout db-ca.key -out db-ca.crt
+        openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=database -keyout {data}/server.key -out {data}/server.crt \\
+            -CA db-ca.crt -CAkey db-ca.key -addext subjectAltName=IP:{own_address()} -addext basicConstraints=CA:FALSE
+        echo 'hostssl all landline all scram-sha-256' >>{data}/pg_hba.conf
+        """)
+        shutil.chown(data / "server.key", data.stat().st_uid)
+
+        primary.sql("ALTER SYSTEM SET ssl = on")
+        primary.sql("ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 (*)'")
+        primary.sql("SELECT pg_reload_conf()")
+        return [primary, self.start_postgres(primary.port), self.start_postgres(primary.port)]
+
+    def replace_site(self) -> None:
+        """Leaves an empty namespace of the same name, and new database servers."""
+        self.site.close()
+        self.kubectl("delete", "namespace", self.namespace)
+
+        self.create_namespace()
+        self.database = self.start_database()
+
+    def follow(self, *blocks: str, **variables: str) -> str:
+        """Runs commands of the manual in a new shell with the guide's variables. Returns their output."""
+        try:
+            return self.shell(
+                "\n".join(blocks),
+                f"--set=postgres.port={self.database[0].port}",
+                NAMESPACE=self.namespace,
+                SERVICE_IP=self.service_ip,
+                IMAGE="localhost/landline",
+                APP_IMAGE="localhost/python:3",
+                DB_ADMIN_URL=self.database[0].url,
+                DB_HOSTS=",".join(f"{own_address()}:{server.port}" for server in self.database),
+                DB_CA="db-ca.crt",
+                **variables,
+            )
+        except AssertionError as error:
+            error.add_note(self.shell("for pod in $(kubectl get pods -o name); do kubectl logs $pod 2>&1 || true; done"))
+            raise
+
+    def add_values(self, text: str) -> None:
+        file = self.directory / "values.yaml"
+        values = yaml.safe_load(file.read_text())
+        for section, added in yaml.safe_load(text).items():
+            values[section] = values.get(section, {}) | added
+        file.write_text(yaml.safe_dump(values))
+
+    @contextlib.contextmanager
+    def port_forward(self) -> Iterator[None]:
+        """The ports are the guide's, because `admin.json` names one of them."""
+        self.assertFalse(accepts(8085) or accepts(9090), "the ports 8085 and 9090 must be free")
+
+        command = [*inline(GUIDE, "kubectl port-forward deployment").split(), f"--namespace={self.namespace}"]
+        with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
+            try:
+                wait_for("the port-forward", lambda: accepts(9090))
+                yield
+            finally:
+                process.kill()
+
+    def administer(self, arguments: str) -> str:
+        return self.shell(f"landline {arguments} {inline(GUIDE, '--endpoint https')}")
+
+    def drain(self, subscription: str) -> list[tuple[bytes, str]]:
+        """Acknowledges the available messages. Returns their data and IDs."""
+        messages = []
+        while batch := json.loads(self.administer(f"subscriptions pull {subscription} --limit 1000 --auto-ack --format json")):
+            messages += [(base64.b64decode(item["message"]["data"]), item["message"]["messageId"]) for item in batch]
+        return messages
