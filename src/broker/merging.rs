@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use super::{Append, deduplication::Keys};
 
-/// A publish that waits for a batch on Redis or PostgreSQL, with its keys if the topic detects duplicates. The rest of its
+/// A publish that waits for a batch on Redis, with its keys if the topic detects duplicates. The rest of its
 /// `AppendOptions` does not reach the write.
 pub type Publish = (Append, Option<Keys>);
 
@@ -32,14 +32,14 @@ impl Merger {
     }
 
     /// Adds a publish. Returns whether it fits, has the same settings as the earlier ones, and shares no key with them.
-    pub fn accepts(&mut self, (append, keys): &Publish) -> bool {
+    pub fn accepts(&mut self, append: &Append, keys: Option<&Keys>) -> bool {
         let bytes: usize = append.messages.iter().map(|message| message.wire().len()).sum();
         let fits = append.messages.len() <= self.messages_left && bytes <= self.bytes_left;
         self.messages_left = self.messages_left.saturating_sub(append.messages.len());
         self.bytes_left = self.bytes_left.saturating_sub(bytes);
 
         let queues = || append.targets.iter().map(|target| target.queue.incarnation);
-        let detection = keys.as_ref().map(|keys| (keys.window_ms, keys.limit));
+        let detection = keys.map(|keys| (keys.window_ms, keys.limit));
         let first = self.settings.get_or_insert_with(|| Settings {
             route_version: append.route_version,
             queues: queues().collect(),

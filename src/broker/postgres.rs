@@ -21,6 +21,7 @@ mod migrations;
 mod node;
 mod publishing;
 mod queue;
+mod sql;
 mod writer;
 
 use std::{
@@ -44,7 +45,7 @@ use self::{
     catalog::record_counts::RecordCounts,
     database::{Database, Purpose, closed, url::Url},
     delivery::{reader, statistics},
-    node::{Node, clock::Clock, notifications::Subject},
+    node::{Node, Publish, clock::Clock, notifications::Subject},
     publishing::append,
     queue::calls::{Call, Message, Reply, Settlement},
 };
@@ -215,7 +216,7 @@ impl Engine for Postgres {
         if !may_use_reserve {
             self.node.usage.check_limit().inspect_err(note)?;
         }
-        append::submit(&self.node, ((append, keys), matches), reservation).await.inspect_err(note)
+        append::submit(&self.node, Publish { append, keys, matches }, reservation).await.inspect_err(note)
     }
 
     fn attach(&self, queue: &QueueRef, session: &Arc<Session>) {

@@ -131,6 +131,7 @@ const POSTGRES_PARTS: &[&str] = &[
     "node",
     "queue",
     "log",
+    "sql",
     "migrations",
     "database",
 ];
@@ -187,8 +188,9 @@ fn the_redis_engines_parts_use_only_those_below_them_and_call_through_the_execut
 }
 
 #[test]
-fn the_postgres_engines_parts_use_only_those_below_them() {
-    check_engine("postgres", POSTGRES_PARTS, &[]);
+fn the_postgres_engines_parts_use_only_those_below_them_and_send_typed_requests() {
+    let owners: &[&str] = &["sql", "migrations", "database", "external"];
+    check_engine("postgres", POSTGRES_PARTS, &[("SELECT ", owners), (" landline.", owners), ("try_get", owners)]);
 }
 
 /// `markers` has pieces of text, each with the only parts that may contain it.

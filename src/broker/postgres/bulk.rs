@@ -8,12 +8,13 @@ use bytes::Bytes;
 use super::{
     Postgres,
     background::maintenance,
-    database::connection::{Connection, unsigned},
+    database::connection::Connection,
     delivery::reader,
     encoding::decode,
     log::{cache::Chunk, verdicts::Rejections},
     node::Node,
     publishing::append::Importer,
+    sql,
 };
 use crate::broker::{
     EngineError,
@@ -38,17 +39,15 @@ impl Bulk for Postgres {
             }
         }
         for id in &scope.snapshots {
-            for row in
-                connection.query_tables("SELECT unacked FROM landline.snapshots WHERE id = $1", &[&id.cast_signed()]).await?
-            {
-                holdings.add_snapshot(*id, decode(row.try_get(0)?)?, head);
+            if let Some(unacked) = connection.call(sql::ExportSnapshot { id: *id }).optional().await? {
+                holdings.add_snapshot(*id, decode(&unacked)?, head);
             }
         }
         Ok(Box::new(Exporter { node: self.node.clone(), topic, queues, held: holdings.all(), holdings, rest: 0..head }))
     }
 
     async fn has_outbox_rows(&self) -> Result<bool, EngineError> {
-        let rows = self.node.database.get().await?.query_tables("SELECT FROM landline.outbox LIMIT 1", &[]).await;
+        let rows = self.node.database.get().await?.call(sql::AnyOutboxRow {}).all().await;
         // An outbox that is locked, or that this role may not read, may have rows.
         Ok(rows.map_or(true, |rows| !rows.is_empty()))
     }
@@ -78,19 +77,19 @@ impl Exporter {
     async fn exclusions(&self, connection: &Connection, chunks: &[Chunk]) -> Result<BTreeMap<u64, SeqSet>, EngineError> {
         let (Some(first), Some(last)) = (chunks.first(), chunks.last()) else { return Ok(BTreeMap::new()) };
 
+        let verdicts =
+            sql::ExportVerdicts { queues: self.queues.clone(), ends: chunks.iter().map(|chunk| chunk.positions.end).collect() };
         // A backup does not upgrade the schema.
-        let is_revised = connection.row("SELECT to_regclass('landline.verdicts') IS NOT NULL", &[]).await?.try_get(0)?;
-        let (table, mut rejections) = if is_revised {
-            ("verdicts", Rejections::implied(connection, &self.queues, first.positions.start..last.positions.end).await?)
+        let (mut rejections, query) = if connection.call(sql::HasVerdicts {}).one().await? {
+            let range = first.positions.start..last.positions.end;
+            (Rejections::implied(connection, &self.queues, range).await?, connection.call(verdicts))
         } else {
-            ("exclusions", Rejections::default())
+            (Rejections::default(), connection.call(sql::ExportExclusions { verdicts }))
         };
 
-        let ends: Vec<i64> = chunks.iter().map(|chunk| chunk.positions.end.cast_signed()).collect();
-        let sql = &format!("SELECT queue, end_pos, bitmap FROM landline.{table} WHERE queue = ANY ($1) AND end_pos = ANY ($2)");
-        for row in connection.query_tables(sql, &[&self.queues, &ends]).await? {
-            let Ok(at) = ends.binary_search(&row.try_get("end_pos")?) else { continue };
-            rejections.apply(unsigned(&row, "queue")?, chunks[at].positions.clone(), row.try_get("bitmap")?);
+        for row in query.all().await? {
+            let Ok(at) = chunks.binary_search_by_key(&row.end_pos, |chunk| chunk.positions.end) else { continue };
+            rejections.apply(row.queue, chunks[at].positions.clone(), &row.bitmap);
         }
         Ok(rejections.0)
     }

@@ -7,14 +7,11 @@ pub mod verdicts;
 use std::ops::{Add, Range, Sub};
 
 use serde::{Deserialize, Serialize};
-use tokio_postgres::Row;
 
 use super::{
-    database::{
-        LazyConnection,
-        connection::{Connection, unsigned},
-    },
+    database::{LazyConnection, connection::Connection},
     encoding::{decode, is_format_2},
+    sql,
 };
 use crate::broker::{
     EngineError,
@@ -119,8 +116,8 @@ impl Header {
         Ok(Self { positions, published_ms, directory, excluded, unverified: Vec::new() })
     }
 
-    fn from_row(row: &Row) -> Result<Self, EngineError> {
-        Self::new(row.try_get("end_pos")?, row.try_get("published_ms")?, row.try_get("directory")?, row.try_get("excluded")?)
+    fn from_row(row: sql::ChunkHeader) -> Result<Self, EngineError> {
+        Self::new(row.end_pos, row.published_ms, &row.directory, row.excluded)
     }
 
     pub fn members(&self) -> impl Iterator<Item = Member> + '_ {
@@ -158,14 +155,9 @@ pub struct Log<'c> {
 impl Log<'_> {
     /// The chunks from a position on, with about `wanted` members. Chunks without members may be left out, except the first.
     pub async fn scan(&mut self, from: u64, wanted: u64) -> Result<Vec<Header>, EngineError> {
-        let sql = "SELECT * FROM landline.scan($1, $2, $3, $4)";
-        let rows = self
-            .connection
-            .get()
-            .await?
-            .query(sql, &[&self.topic, &self.queue, &from.cast_signed(), &wanted.cast_signed()])
-            .await?;
-        let headers = rows.iter().map(Header::from_row).collect::<Result<Vec<_>, _>>()?;
+        let request = sql::Scan { topic: self.topic, queue: self.queue, from, wanted };
+        let rows = self.connection.get().await?.call(request).all().await?;
+        let headers = rows.into_iter().map(Header::from_row).collect::<Result<Vec<_>, _>>()?;
         self.head = headers.last().map_or(self.head, |last| last.positions.end.max(self.head));
         Ok(headers)
     }
@@ -173,20 +165,17 @@ impl Log<'_> {
     /// The first stored position published at or after a time, or the head.
     pub async fn locate(&mut self, time_ms: u64) -> Result<u64, EngineError> {
         let time_ms = i64::try_from(time_ms).unwrap_or(i64::MAX);
-        let row = self.connection.get().await?.row("SELECT landline.locate($1, 0, $2) AS pos", &[&self.topic, &time_ms]).await?;
-        let position = unsigned(&row, "pos")?;
+        let position = self.connection.get().await?.call(sql::Locate { topic: self.topic, time_ms }).one().await?;
         self.head = self.head.max(position);
         Ok(position)
     }
 
     /// The chunks at some ascending positions, each with the queue's running total at its end.
     pub async fn chunks_at(&self, positions: Vec<u64>) -> Result<Vec<(Header, Tally)>, EngineError> {
-        let (sql, positions) =
-            ("SELECT * FROM landline.totals($1, $2, $3)", positions.into_iter().map(u64::cast_signed).collect::<Vec<_>>());
-        let rows = self.connection.get().await?.query(sql, &[&self.topic, &self.queue, &positions]).await?;
-        let total =
-            |row: &Row| Ok::<_, EngineError>(Tally { messages: row.try_get("end_messages")?, bytes: row.try_get("end_bytes")? });
-        rows.iter().map(|row| Ok((Header::from_row(row)?, total(row)?))).collect()
+        let request = sql::Totals { topic: self.topic, queue: self.queue, positions };
+        let rows = self.connection.get().await?.call(request).all().await?;
+        let tally = |total: sql::RunningTotal| Tally { messages: total.end_messages, bytes: total.end_bytes };
+        rows.into_iter().map(|(header, total)| Ok((Header::from_row(header)?, tally(total)))).collect()
     }
 
     /// The queue's running total at the head.
@@ -245,12 +234,8 @@ fn first_bounds(set: &SeqSet) -> Vec<(u64, u64)> {
 
 /// The positions in the gaps that end after a position.
 pub async fn gaps(connection: &Connection, topic: i64, from: u64) -> Result<SeqSet, EngineError> {
-    let sql = "SELECT coalesce(array_agg(start_pos), '{}'), coalesce(array_agg(end_pos), '{}')
-               FROM landline.gaps WHERE topic = $1 AND end_pos > $2";
+    let sql::GapBounds { starts, ends } = connection.call(sql::Gaps { topic, from }).one().await?;
     let mut gaps = SeqSet::default();
-    for row in connection.query_tables(sql, &[&topic, &from.cast_signed()]).await? {
-        let (starts, ends): (Vec<i64>, Vec<i64>) = (row.try_get(0)?, row.try_get(1)?);
-        starts.into_iter().zip(ends).for_each(|(start, end)| gaps.insert_range(start.cast_unsigned()..end.cast_unsigned()));
-    }
+    starts.into_iter().zip(ends).for_each(|(start, end)| gaps.insert_range(start..end));
     Ok(gaps)
 }

@@ -30,11 +30,14 @@ use super::{
     database::{Database, connection::Connection},
     log::cache::Cache,
     queue::spill,
+    sql,
 };
 use crate::{
     broker::{
-        EngineError, Event, Guarantee, Kind, Measure, MeasureValue, batcher::Batcher, deduplication::Deduplicated,
-        matches::Matches, merging::Publish,
+        Append, EngineError, Event, Guarantee, Kind, Measure, MeasureValue,
+        batcher::Batcher,
+        deduplication::{Deduplicated, Keys},
+        matches::Matches,
     },
     model::meter::{Histogram, add},
 };
@@ -47,8 +50,14 @@ const WITHOUT_NOTIFICATIONS: (Duration, usize) = (Duration::from_millis(150), 10
 /// This many polls cover all queues, however many there are. It bounds the delay after a lost notification.
 const MAX_POLLS_PER_ROUND: usize = 32;
 
-/// A publish, and what the filtered queues take of it.
-pub type MatchedPublish = (Publish, Matches);
+/// A publish that waits for a batch.
+pub struct Publish {
+    pub append: Append,
+    /// Present if the topic detects duplicates.
+    pub keys: Option<Keys>,
+    /// What the filtered queues take of it.
+    pub matches: Matches,
+}
 
 #[derive(Default)]
 pub struct Counters {
@@ -78,7 +87,7 @@ pub struct Node {
     pub takeover_ms: AtomicU64,
     pub events: broadcast::Sender<Event>,
     /// Waiting publishes by topic. A topic never has two batchers, because the writer takes one chunk per topic at a time.
-    pub publishes: Mutex<HashMap<u64, Arc<Batcher<MatchedPublish, Deduplicated>>>>,
+    pub publishes: Mutex<HashMap<u64, Arc<Batcher<Publish, Deduplicated>>>>,
     pub writes: WriteQueue,
     pub cache: Cache,
     pub workers: Registry,
@@ -124,7 +133,7 @@ impl Node {
 
     pub async fn ready(&self) -> Result<(), EngineError> {
         let connection = self.database.get().await?;
-        connection.query("SELECT FROM landline.begin_write($1)", &[&connection.durability()]).await.map(drop)
+        connection.call(sql::CheckWritable { durability: connection.durability() }).run().await
     }
 
     /// The time between polls, and the queues checked by each.

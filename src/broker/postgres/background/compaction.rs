@@ -20,14 +20,12 @@ use crate::{
     broker::{
         EngineError, QueueRef,
         postgres::{
-            database::{
-                Purpose,
-                connection::{Param, unsigned},
-            },
+            database::Purpose,
             encoding::decode,
             log::{self, Directory, Tally, verdicts},
             node::Node,
             queue::calls::Call,
+            sql,
         },
         queue::SeqSet,
     },
@@ -63,7 +61,7 @@ pub async fn run(node: Arc<Node>) {
             continue;
         }
         let due = due_topics(&node).await.inspect_err(|error| tracing::debug!(%error, "compaction could not start"));
-        for (topic, progress) in due.unwrap_or_default() {
+        for sql::DueTopic { id: topic, progress } in due.unwrap_or_default() {
             let (node, Ok(slot)) = (node.clone(), slots.clone().acquire_owned().await) else { return };
             let pass = node.stop.clone().run_until_cancelled_owned(async move {
                 if let Err(error) = compact(&node, topic, progress).await {
@@ -76,15 +74,13 @@ pub async fn run(node: Arc<Node>) {
     }
 }
 
-async fn due_topics(node: &Node) -> Result<Vec<(i64, i64)>, EngineError> {
+async fn due_topics(node: &Node) -> Result<Vec<sql::DueTopic>, EngineError> {
     let Criteria { min_bytes, min_age_ms, interval_ms } = if node.usage.is_nearly_full() { NEARLY_FULL } else { USUAL };
     if !node.usage.stores_at_least(min_bytes.cast_unsigned()) {
         return Ok(Vec::new());
     }
-    let before_ms = node.clock.now_ms().saturating_sub(min_age_ms).cast_signed();
-    let sql = "SELECT * FROM landline.compactable($1, $2, $3)";
-    let rows = node.database.get_for(Purpose::Cleanup).await?.query(sql, &[&min_bytes, &before_ms, &interval_ms]).await?;
-    rows.iter().map(|row| Ok((row.try_get("id")?, row.try_get("progress")?))).collect()
+    let before_ms = node.clock.now_ms().saturating_sub(min_age_ms);
+    node.database.get_for(Purpose::Cleanup).await?.call(sql::Compactable { min_bytes, before_ms, interval_ms }).all().await
 }
 
 /// Makes one pass over a topic. Returns whether the pass was complete.
@@ -92,11 +88,8 @@ pub async fn compact(node: &Arc<Node>, topic: i64, progress: i64) -> Result<bool
     let Some(pass) = Pass::begin(node, topic).await? else { return Ok(false) };
     let result = async { pass.rewrite(&pass.needs().await?).await }.await;
     let began_at = (result == Ok(true)).then_some(progress);
-    node.database
-        .get_for(Purpose::Cleanup)
-        .await?
-        .query("SELECT landline.end_compaction($1, $2, $3)", &[&topic, &pass.ticket, &began_at])
-        .await?;
+    let request = sql::EndCompaction { topic, ticket: pass.ticket, began_at };
+    node.database.get_for(Purpose::Cleanup).await?.call(request).run().await?;
     result
 }
 
@@ -120,13 +113,11 @@ impl<'n> Pass<'n> {
             return Ok(None);
         }
 
-        let sql = "DELETE FROM landline.compaction_tickets WHERE topic = $1 AND renewed_ms < landline.now_ms() - $2";
-        connection.query_tables(sql, &[&topic, &(TICKET_TIMEOUT.as_millis() as i64)]).await?;
+        connection.call(sql::ExpireTicket { topic, timeout_ms: TICKET_TIMEOUT.as_millis() as u64 }).run().await?;
 
-        let at_ms = cleanup_ms.saturating_sub(EXPIRY_GRACE_MS).cast_signed();
-        let rows = connection.query("SELECT * FROM landline.begin_compaction($1, $2, $3)", &[&topic, &ticket, &at_ms]).await?;
-        let Some(row) = rows.first() else { return Ok(None) };
-        Ok(Some(Self { node, topic, ticket, low: unsigned(row, "low")?, high: unsigned(row, "high")?, may_write }))
+        let at_ms = cleanup_ms.saturating_sub(EXPIRY_GRACE_MS);
+        let Some(row) = connection.call(sql::BeginCompaction { topic, ticket, at_ms }).optional().await? else { return Ok(None) };
+        Ok(Some(Self { node, topic, ticket, low: row.low, high: row.high, may_write }))
     }
 
     pub async fn needs(&self) -> Result<Needs, EngineError> {
@@ -134,15 +125,8 @@ impl<'n> Pass<'n> {
         if self.low >= self.high {
             return Ok(needs);
         }
-        let sql = "SELECT id, name, EXISTS (SELECT FROM landline.last_exclusion(id, $2)) AS filtered
-                   FROM landline.queues WHERE topic = $1 AND attached";
-        let queues = self
-            .node
-            .database
-            .get_for(Purpose::Cleanup)
-            .await?
-            .query_tables(sql, &[&self.topic, &self.high.cast_signed()])
-            .await?;
+        let request = sql::SurveyQueues { topic: self.topic, high: self.high };
+        let queues = self.node.database.get_for(Purpose::Cleanup).await?.call(request).all().await?;
         let mut renewed_at = Instant::now();
         for row in queues {
             if renewed_at.elapsed() > TICKET_TIMEOUT / 4 {
@@ -150,10 +134,10 @@ impl<'n> Pass<'n> {
                 renewed_at = Instant::now();
             }
 
-            let channel = row.try_get::<_, &str>("name")?.trim_start_matches("projects/").replacen("/subscriptions/", "/", 1);
-            let queue = QueueRef { channel: channel.into(), incarnation: unsigned(&row, "id")? };
+            let channel = row.name.trim_start_matches("projects/").replacen("/subscriptions/", "/", 1);
+            let queue = QueueRef { channel: channel.into(), incarnation: row.id };
             match self.node.call(&queue, Call::Needed).await {
-                Ok(needed) if row.try_get("filtered")? => _ = needs.filtered.insert(queue.incarnation, needed),
+                Ok(needed) if row.filtered => _ = needs.filtered.insert(queue.incarnation, needed),
                 Ok(needed) => needs.certain.insert_all(&needed),
                 Err(EngineError::Gone) => {}
                 Err(error) => return Err(error),
@@ -164,10 +148,10 @@ impl<'n> Pass<'n> {
             needs.sparse_from = verdicts::sparse_from(&connection, &needs.filtered_queues(), &(self.low..self.high)).await?;
         }
         // A snapshot that is taken from now on holds nothing that its queue did not need above.
-        let sql = "SELECT unacked FROM landline.snapshots WHERE topic = $1";
-        let snapshots = self.node.database.get_for(Purpose::Cleanup).await?.query_tables(sql, &[&self.topic]).await?;
-        for row in snapshots {
-            needs.certain.insert_all(&decode(row.try_get(0)?)?);
+        let request = sql::ListSnapshots { topic: self.topic };
+        let snapshots = self.node.database.get_for(Purpose::Cleanup).await?.call(request).all().await?;
+        for unacked in snapshots {
+            needs.certain.insert_all(&decode(&unacked)?);
         }
         Ok(needs)
     }
@@ -199,32 +183,29 @@ impl<'n> Pass<'n> {
 
     async fn survey(&self, position: u64, needs: &Needs) -> Result<Vec<Surveyed>, EngineError> {
         let (connection, mut chunks) = (self.node.database.get_for(Purpose::Cleanup).await?, Vec::new());
-        let sql = "SELECT * FROM landline.survey($1, $2, $3)";
-        for row in connection.query(sql, &[&self.topic, &position.cast_signed(), &self.high.cast_signed()]).await? {
-            let ((directory, count), end) = (Directory::decode(row.try_get("directory")?)?, unsigned(&row, "end_pos")?);
+        for row in connection.call(sql::SurveyChunks { topic: self.topic, position, high: self.high }).all().await? {
+            let (directory, count) = Directory::decode(&row.directory)?;
             chunks.push(Surveyed {
-                positions: end - count..end,
-                end_bytes: row.try_get("end_bytes")?,
-                end_size: row.try_get("end_size")?,
-                size: row.try_get("size")?,
-                first_id: row.try_get("first_id")?,
-                published_ms: row.try_get("published_ms")?,
+                positions: row.end_pos - count..row.end_pos,
+                end_bytes: row.end_bytes,
+                end_size: row.end_size,
+                size: row.size,
+                first_id: row.first_id,
+                published_ms: row.published_ms,
                 directory,
                 exclusions: BTreeMap::new(),
             });
         }
         if let (Some(first), Some(last), false) = (chunks.first(), chunks.last(), needs.filtered.is_empty()) {
-            let queues = needs.filtered_queues();
-            let [start, end] = [first.positions.start, last.positions.end].map(u64::cast_signed);
-            let sql = "SELECT *, log_bytes IS NOT NULL AS is_sparse FROM landline.verdicts
-                       WHERE queue = ANY ($1) AND end_pos > $2 AND end_pos <= $3";
-            for row in connection.query_tables(sql, &[&queues, &start, &end]).await? {
-                let Ok(at) = chunks.binary_search_by_key(&unsigned(&row, "end_pos")?, |chunk| chunk.positions.end) else {
+            let request =
+                sql::SurveyVerdicts { queues: needs.filtered_queues(), start: first.positions.start, end: last.positions.end };
+            for row in connection.call(request).all().await? {
+                let Ok(at) = chunks.binary_search_by_key(&row.end_pos, |chunk| chunk.positions.end) else {
                     continue;
                 };
-                let total = Tally { messages: row.try_get("end_messages")?, bytes: row.try_get("end_bytes")? };
-                let exclusion = Exclusion { total, bitmap: row.try_get("bitmap")?, is_sparse: row.try_get("is_sparse")? };
-                chunks[at].exclusions.insert(unsigned(&row, "queue")?, exclusion);
+                let total = Tally { messages: row.end_messages, bytes: row.end_bytes };
+                let exclusion = Exclusion { total, bitmap: row.bitmap, is_sparse: row.is_sparse };
+                chunks[at].exclusions.insert(row.queue, exclusion);
             }
         }
         Ok(chunks)
@@ -232,41 +213,37 @@ impl<'n> Pass<'n> {
 
     /// Returns the result of `landline.compact`. An empty plan only renews the ticket.
     async fn write(&self, plan: &Plan) -> Result<Option<bool>, EngineError> {
-        let column = |value: fn(&Piece) -> i64| plan.pieces.iter().map(value).collect::<Vec<_>>();
-        let (starts, ends): (Vec<_>, Vec<_>) =
-            plan.ranges.iter().map(|at| (at.start.cast_signed(), at.end.cast_signed())).unzip();
-        let mut exclusions = <(Vec<i64>, Vec<i64>, Vec<i64>, Vec<i64>, Vec<&[u8]>)>::default();
-        for piece in &plan.pieces {
-            for (queue, Exclusion { total, bitmap, .. }) in &piece.exclusions {
-                let end = piece.positions.end.cast_signed();
-                exclusions.extend([(queue.cast_signed(), end, total.messages, total.bytes, bitmap.as_slice())]);
+        let directories = plan.pieces.iter().map(Piece::directory).collect::<Result<Vec<_>, _>>()?;
+        let mut request = sql::Compact {
+            topic: self.topic,
+            ticket: self.ticket,
+            ranges: plan.ranges.iter().map(|range| sql::ReplacedRange { start: range.start, end: range.end }).collect(),
+            gain: plan.gain,
+            pieces: Vec::new(),
+            verdicts: Vec::new(),
+        };
+        for (piece, directory) in plan.pieces.iter().zip(&directories) {
+            let end = piece.positions.end;
+            let live = piece.live.as_ref();
+            request.pieces.push(sql::NewPiece {
+                end,
+                end_bytes: piece.end_bytes,
+                end_size: piece.end_size,
+                first_id: live.map_or(-1, |live| live.first_id),
+                published_ms: piece.published_ms,
+                count: piece.count(),
+                freed: piece.freed(),
+                source: live.map_or(0, |live| live.source),
+                offset: live.map_or(0, |live| live.body.start),
+                length: live.map_or(0, |live| live.body.end - live.body.start),
+                directory,
+            });
+            for (&queue, Exclusion { total, bitmap, .. }) in &piece.exclusions {
+                request.verdicts.push(sql::PieceVerdict { queue, end, messages: total.messages, bytes: total.bytes, bitmap });
             }
         }
-        let params: [&dyn Param; 21] = [
-            &self.topic,
-            &self.ticket,
-            &starts,
-            &ends,
-            &plan.gain,
-            &column(|piece| piece.positions.end.cast_signed()),
-            &column(|piece| piece.end_bytes),
-            &column(|piece| piece.end_size),
-            &column(|piece| piece.live.as_ref().map_or(-1, |live| live.first_id)),
-            &column(|piece| piece.published_ms),
-            &column(|piece| piece.count().cast_signed()),
-            &column(Piece::freed),
-            &column(|piece| piece.live.as_ref().map_or(0, |live| live.source.cast_signed())),
-            &column(|piece| piece.live.as_ref().map_or(0, |live| live.body.start)),
-            &column(|piece| piece.live.as_ref().map_or(0, |live| live.body.end - live.body.start)),
-            &plan.pieces.iter().map(Piece::directory).collect::<Result<Vec<_>, _>>()?,
-            &exclusions.0,
-            &exclusions.1,
-            &exclusions.2,
-            &exclusions.3,
-            &exclusions.4,
-        ];
-        let sql = "SELECT landline.compact($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, $20, $21)";
-        let written = self.node.database.get_for(Purpose::Cleanup).await?.row(sql, &params).await?.try_get(0)?;
+
+        let written = self.node.database.get_for(Purpose::Cleanup).await?.call(request).one().await?;
         if written == Some(true) {
             add(&self.node.counters.compacted_bytes, plan.gain.cast_unsigned());
         }

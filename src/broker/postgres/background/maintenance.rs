@@ -11,6 +11,7 @@ use crate::broker::{
     postgres::{
         database::{Purpose, connection::Connection},
         node::Node,
+        sql,
     },
 };
 
@@ -88,8 +89,8 @@ struct Round {
 /// A round for the topics that store at least `min_bytes`.
 async fn trim(node: &Node, min_bytes: i64) -> Result<Round, EngineError> {
     let connection = node.database.get_for(Purpose::Cleanup).await?;
-    let at_ms = node.clock.cleanup_ms(&connection).await?.saturating_sub(EXPIRY_GRACE_MS).cast_signed();
-    let topics: Vec<i64> = connection.row("SELECT landline.trimmable($1, $2)", &[&at_ms, &min_bytes]).await?.try_get(0)?;
+    let at_ms = node.clock.cleanup_ms(&connection).await?.saturating_sub(EXPIRY_GRACE_MS);
+    let topics = connection.call(sql::Trimmable { at_ms, min_bytes }).one().await?;
     // Compaction shares the connection, and gets it between batches.
     drop(connection);
 
@@ -98,8 +99,8 @@ async fn trim(node: &Node, min_bytes: i64) -> Result<Round, EngineError> {
     // A call without topics still removes what deleted queues have left.
     for batch in topics.chunks(TRIM_TOPICS).map(<[i64]>::to_vec).chain(topics.is_empty().then(Vec::new)) {
         let connection = node.database.get_for(Purpose::Cleanup).await?;
-        let row = connection.row("SELECT landline.trim_topics($1, $2, $3)", &[&batch, &at_ms, &TRIM_BYTES]).await?;
-        let Some(is_unfinished) = row.try_get::<_, Option<bool>>(0)? else {
+        let request = sql::TrimTopics { topics: batch, at_ms, max_bytes: TRIM_BYTES };
+        let Some(is_unfinished) = connection.call(request).one().await? else {
             was_blocked = true;
             break;
         };
@@ -108,13 +109,12 @@ async fn trim(node: &Node, min_bytes: i64) -> Result<Round, EngineError> {
 
     let connection = node.database.get_for(Purpose::Cleanup).await?;
     // A lock on the keys must not keep the space that was just freed from being noticed.
-    let sql = "SELECT landline.expire_keys($1, $2) FROM landline.limit_lock_waits('250ms')";
-    let more = match connection.row(sql, &[&at_ms, &EXPIRED_KEYS]).await {
+    let more = match connection.call(sql::ExpireKeys { at_ms, max_keys: EXPIRED_KEYS }).one().await {
         Err(error) if connection.is_closed() => return Err(error),
         Err(_) => more,
-        Ok(row) => more | row.try_get::<_, bool>(0)?,
+        Ok(has_more) => more | has_more,
     };
-    connection.script("SELECT landline.maintain_outbox_floor()").await?;
+    connection.call(sql::MaintainOutboxFloor {}).run().await?;
     let pause = measure(node, &connection).await?;
     Ok(Round { pause: if more { Duration::ZERO } else { pause }, was_blocked })
 }
@@ -127,12 +127,6 @@ async fn measure(node: &Node, connection: &Connection) -> Result<Duration, Engin
 }
 
 async fn report_streams(node: &Node, now_ms: u64) -> Result<(), EngineError> {
-    let sql = "UPDATE landline.queues SET streaming_ms = $2
-               WHERE id IN (SELECT id FROM landline.queues WHERE id = ANY ($1) FOR UPDATE SKIP LOCKED)";
-    node.database
-        .get_for(Purpose::Cleanup)
-        .await?
-        .query_tables(sql, &[&node.workers.with_sessions(), &now_ms.cast_signed()])
-        .await
-        .map(drop)
+    let connection = node.database.get_for(Purpose::Cleanup).await?;
+    connection.call(sql::ReportStreams { queues: node.workers.with_sessions(), now_ms }).run().await
 }

@@ -6,7 +6,6 @@ use std::{
 };
 
 use tokio::{sync::Mutex, time::timeout};
-use tokio_postgres::Row;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
@@ -15,20 +14,20 @@ use crate::{
         postgres::{
             catalog,
             database::{
-                activity::SESSIONS,
                 commits,
-                connection::{Connection, IDENTITY, unsigned},
-                stalls,
+                connection::Connection,
+                durability::Durability,
+                stalls::{self, check_sessions},
             },
             node::Node,
             queue::calls::Message,
+            sql,
         },
     },
     retry::Backoff,
     supervision::supervise,
 };
 
-const POLL: &str = "landline.poll_changes($1, $2), landline.last_matches($2)";
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 const DURABILITY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the URL is read to find a new user.
@@ -169,25 +168,25 @@ impl Monitor {
         let queues = node.workers.next_watched(&mut self.last_queue, max_queues);
         let (durability, checks_durability) = (node.database.server.durability, self.durability_due <= Instant::now());
         let schema = &node.database.server.url.schema;
-        let sql = if checks_durability {
-            let settings = durability.settings_query();
-            format!("SELECT *, {IDENTITY} FROM {POLL}, ({settings}) settings")
-        } else {
-            format!("SELECT *, {IDENTITY} FROM {POLL}")
-        };
+        let poll = sql::Poll { seen: self.seen, queues: queues.clone() };
+        let reads_settings = checks_durability && durability != Durability::None;
 
         let sent = Instant::now();
-        let row = match self.connection.prepared_row(&sql, &[&self.seen.map(u64::cast_signed), &queues]).await {
+        let result =
+            if reads_settings { self.connection.call(sql::PollWithSettings { poll }) } else { self.connection.call(poll) }
+                .one()
+                .await;
+        let (polled, row) = match result {
             // Only a lock timeout leaves the connection open. A locked table is not an outage for requests that do not need it.
             Err(_) if self.seen.is_some() && !self.connection.is_closed() => {
                 stalls::end(&self.connection, schema).await;
                 return Ok(());
             }
-            row => row?,
+            result => result?,
         };
         self.connection.check_primary(&row)?;
 
-        node.clock.observe(unsigned(&row, "clock_ms")?, sent);
+        node.clock.observe(polled.clock_ms, sent);
         if checks_durability {
             let sessions = check_sessions(&self.connection).await?;
             // Also during another outage, so that the node does not become ready in between.
@@ -196,46 +195,32 @@ impl Monitor {
             confirmed?;
             self.durability_due = Instant::now() + DURABILITY_INTERVAL;
         }
-        self.announce_changes(&row)?;
-        let (stamps, heads): (Vec<Option<i64>>, Vec<Option<i64>>) = (row.try_get("stamps")?, row.try_get("heads")?);
-        let last_matches: Vec<Option<i64>> = row.try_get("last_matches")?;
+
+        self.announce_changes(&polled);
         for (((queue, stamp), head), last_match) in
-            queues.into_iter().map(i64::cast_unsigned).zip(stamps).zip(heads).zip(last_matches)
+            queues.into_iter().zip(polled.stamps).zip(polled.heads).zip(polled.last_matches)
         {
-            let last_match = last_match.map(i64::cast_unsigned);
-            let head = head.unwrap_or_default().cast_unsigned();
-            node.workers
-                .hint(queue, Message::Polled { head, last_match, stamp: stamp.map(i64::cast_unsigned), sent: sent.into() });
+            let message = Message::Polled { head: head.unwrap_or_default(), last_match, stamp, sent: sent.into() };
+            node.workers.hint(queue.cast_unsigned(), message);
         }
         Ok(())
     }
 
-    fn announce_changes(&mut self, row: &Row) -> Result<(), EngineError> {
-        let (kinds, names): (Vec<&str>, Vec<&[u8]>) = (row.try_get("kinds")?, row.try_get("names")?);
-        let latest = unsigned(row, "latest")?;
+    fn announce_changes(&mut self, polled: &sql::Polled) {
+        let sql::Polled { kinds, names, .. } = polled;
+        let latest = polled.latest;
         let seen = self.seen.replace(latest).unwrap_or(latest);
         if seen + kinds.len() as u64 != latest {
             self.node.emit(Event::Reset);
         }
         let mut announced = self.node.announced.lock();
-        for (version, (kind, name)) in (seen + 1..).zip(kinds.into_iter().zip(names)) {
+        for (version, (kind, name)) in (seen + 1..).zip(kinds.iter().zip(names)) {
             if let Some(kind) = catalog::parse_kind(kind).filter(|_| !announced.contains(&version)) {
                 self.node.emit(Event::RecordChanged { kind, name: String::from_utf8_lossy(name).into() });
             }
         }
         announced.retain(|version| *version > latest);
-        Ok(())
     }
-}
-
-/// Terminates the stalled sessions that this connection can see, and returns a row for [`commits::observe`].
-async fn check_sessions(connection: &Connection) -> Result<Row, EngineError> {
-    let sql = format!("SELECT {} AS has_stalls, {} FROM {SESSIONS}", stalls::suspected(), commits::columns());
-    let row = connection.prepared_row(&sql, &[]).await?;
-    if row.try_get("has_stalls")? {
-        stalls::end(connection, &connection.server().url.schema).await;
-    }
-    Ok(row)
 }
 
 /// Covers the nodes that freeze before they have changed their user. Ends when the connection closes.

@@ -10,7 +10,7 @@ pub use crate::broker::durability::Durability;
 use crate::broker::{EngineError, Guarantee};
 
 /// Uses only what an unprivileged role can see, which does not include whether a standby is synchronous.
-const SETTINGS: &str = "
+pub const SETTINGS: &str = "
     SELECT current_setting('fsync')::bool AS fsync, current_setting('synchronous_standby_names') AS standby_names,
            coalesce(array_agg(coalesce(application_name, '')), '{}') AS senders,
            greatest(count(*) FILTER (WHERE application_name <> 'pg_basebackup' AND NOT EXISTS

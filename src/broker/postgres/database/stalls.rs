@@ -6,8 +6,11 @@
 
 use std::{sync::LazyLock, time::Duration};
 
+use tokio_postgres::Row;
+
 use super::{
     activity::SESSIONS,
+    commits,
     connection::{Connection, STATEMENT_TIMEOUT},
 };
 use crate::{broker::EngineError, retry::Throttle};
@@ -82,4 +85,14 @@ async fn terminate(connection: &Connection, scope: &str) -> Result<usize, Engine
         mark_key(scope)
     );
     Ok(connection.try_query(&sql, &[&paused.as_slice()], false).await?.len())
+}
+
+/// Terminates the stalled sessions that this connection can see, and returns a row for [`commits::observe`].
+pub async fn check_sessions(connection: &Connection) -> Result<Row, EngineError> {
+    let sql = format!("SELECT {} AS has_stalls, {} FROM {SESSIONS}", suspected(), commits::columns());
+    let row = connection.prepared_row(&sql, &[]).await?;
+    if row.try_get("has_stalls")? {
+        end(connection, &connection.server().url.schema).await;
+    }
+    Ok(row)
 }

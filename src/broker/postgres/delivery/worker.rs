@@ -41,7 +41,7 @@ use crate::{
                 replica::Replica,
                 step::{self, Step},
             },
-            writer,
+            sql, writer,
         },
         sessions::Sessions,
     },
@@ -458,7 +458,7 @@ impl Worker {
                 }
             }
             [Call::Seek(..) | Call::Discard(..)] => {
-                connection.get().await?.begin("SELECT pg_advisory_xact_lock_shared(landline.lock_key('trim', 0))").await?;
+                connection.get().await?.begin(sql::LOCK_TRIMMING).await?;
                 self.read(connection.get().await?, 0, true).await?
             }
             _ => match self.known_headers(calls).filter(|_| !contended) {

@@ -13,10 +13,7 @@ use super::{Address, Directory};
 use crate::{
     broker::{
         EngineError,
-        postgres::database::{
-            READ_TIMEOUT,
-            connection::{Connection, unsigned},
-        },
+        postgres::{database::connection::Connection, sql},
     },
     model::{Seal, budget::broker_buffer},
 };
@@ -37,6 +34,11 @@ pub struct Chunk {
 }
 
 impl Chunk {
+    pub fn decode(stored: sql::StoredChunk) -> Result<Self, EngineError> {
+        let (directory, _) = Directory::decode(&stored.directory)?;
+        Ok(Self::new(stored.end_pos, stored.published_ms, stored.first_id, &directory.lengths, stored.body))
+    }
+
     pub fn new(end: u64, published_ms: u64, first_id: u64, lengths: &[u32], body: Vec<u8>) -> Self {
         let ends = lengths.iter().scan(0, |offset, length| {
             *offset += *length as usize;
@@ -78,14 +80,8 @@ impl Chunk {
 
 /// The chunks at the first of some ascending positions. A trimmed position yields the next chunk that is stored.
 pub async fn fetch(connection: &Connection, topic: i64, positions: Vec<i64>) -> Result<Vec<Chunk>, EngineError> {
-    let mut chunks = Vec::new();
-    let sql = format!("SELECT * FROM {READ_TIMEOUT}, landline.bodies($1, $2, $3)");
-    for row in connection.prepared_query(&sql, &[&topic, &positions, &FETCH_BYTES]).await? {
-        let (directory, _) = Directory::decode(row.try_get("directory")?)?;
-        let [end, published_ms, first_id] = ["end_pos", "published_ms", "first_id"].map(|column| unsigned(&row, column));
-        chunks.push(Chunk::new(end?, published_ms?, first_id?, &directory.lengths, row.try_get("body")?));
-    }
-    Ok(chunks)
+    let chunks = connection.call(sql::Bodies { topic, positions, max_bytes: FETCH_BYTES }).all().await?;
+    chunks.into_iter().map(Chunk::decode).collect()
 }
 
 /// Evicts the oldest chunk first, which suits consumers that read the log in order.

@@ -8,21 +8,14 @@ use std::{collections::BTreeMap, ops::Range};
 use super::is_set;
 use crate::broker::{
     EngineError,
-    postgres::database::connection::{Connection, unsigned},
+    postgres::{database::connection::Connection, sql},
     queue::SeqSet,
 };
 
 /// For each of some queues that is sparse within a range, the position from which a chunk without a row was rejected.
 pub async fn sparse_from(connection: &Connection, queues: &[i64], range: &Range<u64>) -> Result<BTreeMap<u64, u64>, EngineError> {
-    let sql = "SELECT q, (
-                   SELECT end_pos FROM landline.verdicts WHERE queue = q AND log_bytes IS NOT NULL AND end_pos >= coalesce(
-                       (SELECT end_pos FROM landline.verdicts WHERE queue = q AND end_pos <= $2 ORDER BY 1 DESC LIMIT 1), 0)
-                   ORDER BY 1 LIMIT 1) AS pos
-               FROM unnest($1) q
-               WHERE (SELECT log_bytes IS NOT NULL FROM landline.verdicts
-                      WHERE queue = q AND end_pos <= $3 ORDER BY end_pos DESC LIMIT 1)";
-    let rows = connection.query_tables(sql, &[&queues.to_vec(), &range.start.cast_signed(), &range.end.cast_signed()]).await?;
-    rows.iter().map(|row| Ok((unsigned(row, "q")?, unsigned(row, "pos")?.max(range.start)))).collect()
+    let rows = connection.call(sql::SparseFrom { queues: queues.to_vec(), start: range.start, end: range.end }).all().await?;
+    Ok(rows.iter().map(|row| (row.queue, row.pos.max(range.start))).collect())
 }
 
 /// Rejected positions by queue. They are right for a chunk once its rows have been [applied](Self::apply).

@@ -11,7 +11,7 @@ use std::{
 use crate::broker::{
     EngineError,
     clock::StoreClock,
-    postgres::database::connection::{Connection, unsigned},
+    postgres::{database::connection::Connection, sql},
 };
 
 /// How soon a waiter notices that a manual clock was moved.
@@ -47,7 +47,7 @@ impl Clock {
             return Ok(now_ms.cast_unsigned());
         }
         let sent = Instant::now();
-        let reading = unsigned(&connection.row("SELECT landline.now_ms() AS clock_ms", &[]).await?, "clock_ms")?;
+        let reading = connection.call(sql::Now {}).one().await?;
         self.observe(reading, sent);
         Ok(reading.min(self.database.cleanup_ms()))
     }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use crate::broker::{
     EngineError,
-    postgres::database::connection::{Connection, unsigned},
+    postgres::{database::connection::Connection, sql},
 };
 
 /// Dead letters may exceed the size limit by 5%.
@@ -35,14 +35,12 @@ impl Usage {
 
     pub async fn refresh(&self, connection: &Connection) -> Result<(), EngineError> {
         let before = self.stored_bytes.load(Relaxed);
-        let sql = "SELECT *, CASE WHEN $1 THEN landline.journal_bytes() + landline.key_bytes() ELSE 0 END AS other_bytes
-                   FROM landline.usage()";
-        let row = connection.row(sql, &[&self.limit.is_some()]).await?;
-        let stored = unsigned(&row, "stored_bytes")? + unsigned(&row, "other_bytes")?;
+        let usage = connection.call(sql::MeasureUsage { counts_other: self.limit.is_some() }).one().await?;
+        let stored = usage.stored_bytes + usage.other_bytes;
         let published_meanwhile = self.stored_bytes.load(Relaxed).saturating_sub(before);
-        self.pinned_bytes.store(unsigned(&row, "pinned_bytes")?, Relaxed);
+        self.pinned_bytes.store(usage.pinned_bytes, Relaxed);
         self.stored_bytes.store(stored + published_meanwhile, Relaxed);
-        self.horizon_age.store(unsigned(&row, "horizon_age")?, Relaxed);
+        self.horizon_age.store(usage.horizon_age, Relaxed);
         Ok(())
     }
 

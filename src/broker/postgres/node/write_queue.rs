@@ -14,7 +14,7 @@ use tokio::{
 
 use crate::broker::{
     EngineError,
-    postgres::{database::closed, log::hints::Hint, queue::journal::NewRow},
+    postgres::{database::closed, log::hints::Hint, queue::journal::NewRow, sql::Placement},
 };
 
 /// Larger chunks and entries are written separately.
@@ -48,14 +48,6 @@ pub struct NewChunk {
     pub is_sparse: bool,
     /// For the other nodes. It has no publish time yet.
     pub hint: Option<Hint>,
-}
-
-/// What the database assigned to the messages of an append.
-#[derive(Clone, Copy)]
-pub struct Placement {
-    pub first_position: u64,
-    pub first_id: u64,
-    pub published_ms: u64,
 }
 
 /// Has `None` if the item was not written.

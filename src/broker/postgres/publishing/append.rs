@@ -9,29 +9,24 @@ use std::{
     time::Instant,
 };
 
-use tokio_postgres::Row;
-
 use self::draft::{Draft, drafts};
 pub use self::{import::Importer, once::write};
 use crate::{
     broker::{
-        Append, Appended, EngineError,
+        Appended, EngineError,
         batcher::Turn,
         deduplication::Deduplicated,
-        matches::Matches,
         merging::Merger,
         postgres::{
-            database::{
-                Purpose,
-                connection::{Connection, Param, unsigned},
-            },
+            database::{Purpose, connection::Connection},
             encoding::encode,
             log::{cache::Chunk, hints::Hint},
             node::{
-                MatchedPublish, Node,
+                Node, Publish,
                 notifications::Subject,
-                write_queue::{MAX_ITEM_BYTES, NewChunk, Placement},
+                write_queue::{MAX_ITEM_BYTES, NewChunk},
             },
+            sql::{self, Placement},
         },
     },
     model::{budget::Reservation, meter::add},
@@ -39,16 +34,12 @@ use crate::{
 
 const BATCH_BYTES: usize = 8 << 20;
 
-/// Queue, end of the chunk, excluded bytes and bitmap.
-type ExclusionColumns<'a> = (Vec<i64>, Vec<i64>, Vec<i64>, Vec<&'a [u8]>);
-
 pub async fn submit(
     node: &Arc<Node>,
-    publish: MatchedPublish,
+    publish: Publish,
     reservation: Option<Arc<Reservation>>,
 ) -> Result<Deduplicated, EngineError> {
-    let ((append, _), _) = &publish;
-    let topic = append.topic.incarnation;
+    let topic = publish.append.topic.incarnation;
     let (ticket, turn) = {
         let mut topics = node.publishes.lock();
         topics.entry(topic).or_default().push_reserved(publish, reservation)
@@ -59,14 +50,14 @@ pub async fn submit(
     ticket.await
 }
 
-async fn write_batches(node: Arc<Node>, topic: u64, mut turn: Turn<MatchedPublish, Deduplicated>) {
+async fn write_batches(node: Arc<Node>, topic: u64, mut turn: Turn<Publish, Deduplicated>) {
     let mut shares = true;
     loop {
         let mut merger = Merger::new(usize::MAX, BATCH_BYTES);
-        let Some(batch) = turn.next_batch(|(publish, _)| merger.accepts(publish)) else { break };
+        let Some(batch) = turn.next_batch(|publish| merger.accepts(&publish.append, publish.keys.as_ref())) else { break };
         let (publishes, replies): (Vec<_>, Vec<_>) = batch.into_iter().map(|entry| (entry.item, entry.reply)).unzip();
         match write_batch(&node, publishes, &mut shares).await {
-            Ok((results, stored)) => {
+            Ok(Written { results, stored }) => {
                 replies.into_iter().zip(results).for_each(|(reply, result)| reply.send(Ok(result)));
                 stored.into_iter().for_each(|stored| stored.announce(&node));
             }
@@ -79,22 +70,26 @@ async fn write_batches(node: Arc<Node>, topic: u64, mut turn: Turn<MatchedPublis
     }
 }
 
-/// The result of each publish, and what was stored unless all messages were duplicates.
-type Written = (Vec<Deduplicated>, Option<Stored>);
+pub struct Written {
+    /// One for each publish.
+    pub results: Vec<Deduplicated>,
+    /// `None` if all messages were duplicates.
+    pub stored: Option<Stored>,
+}
 
-async fn write_batch(node: &Node, publishes: Vec<MatchedPublish>, shares: &mut bool) -> Result<Written, EngineError> {
+async fn write_batch(node: &Node, publishes: Vec<Publish>, shares: &mut bool) -> Result<Written, EngineError> {
     node.usage.check_reserve()?;
-    if publishes.iter().any(|((_, keys), _)| keys.is_some()) {
+    if publishes.iter().any(|publish| publish.keys.is_some()) {
         return write(node, &*node.database.get_for(Purpose::KeyedPublish).await?, &publishes).await;
     }
-    let appends: Vec<_> = publishes.into_iter().map(|((append, _), matches)| (append, matches)).collect();
-    let stored = write_shared(node, &appends, shares).await?;
+
+    let stored = write_shared(node, &publishes, shares).await?;
     let mut ids = stored.placement.first_id..;
-    let appended = |(append, _): &(Append, Matches)| Appended {
-        message_ids: ids.by_ref().take(append.messages.len()).collect(),
+    let appended = |publish: &Publish| Appended {
+        message_ids: ids.by_ref().take(publish.append.messages.len()).collect(),
         publish_time_ms: stored.placement.published_ms,
     };
-    Ok((appends.iter().map(appended).map(Deduplicated::from).collect(), Some(stored)))
+    Ok(Written { results: publishes.iter().map(appended).map(Deduplicated::from).collect(), stored: Some(stored) })
 }
 
 /// A committed batch.
@@ -139,9 +134,9 @@ impl Stored {
 
 /// Appends publishes of one topic and route, in a commit with other topics if they are small. `shares` becomes false if that
 /// did not work, usually because another node publishes to the topic too.
-async fn write_shared(node: &Node, appends: &[(Append, Matches)], shares: &mut bool) -> Result<Stored, EngineError> {
-    let (first, matches) = appends.first().ok_or(EngineError::Gone)?;
-    let drafts = drafts(appends);
+async fn write_shared(node: &Node, publishes: &[Publish], shares: &mut bool) -> Result<Stored, EngineError> {
+    let publish @ Publish { append: first, matches, .. } = publishes.first().ok_or(EngineError::Gone)?;
+    let drafts = drafts(publishes);
     if let [draft] = drafts.as_slice()
         && *shares
         && matches.filtered.as_ref().is_none_or(|filtered| filtered.is_stored.load(Relaxed))
@@ -168,70 +163,58 @@ async fn write_shared(node: &Node, appends: &[(Append, Matches)], shares: &mut b
         }
     }
     let (connection, started) = (node.database.get_for(Purpose::Publish).await?, Instant::now());
-    let row = call(node, &connection, first, matches, &drafts, &[]).await?;
-    Ok(Stored::new(node, first.topic.incarnation, placement(&row)?, drafts, started))
+    let (sql::Appended::Stored(placement), _) = call(node, &connection, publish, &drafts, Vec::new()).await? else {
+        return Err(EngineError::Gone);
+    };
+    Ok(Stored::new(node, first.topic.incarnation, placement, drafts, started))
 }
 
-/// Calls `append`, or `append_once` if there are parameters for keys.
+/// Stores the chunks of a batch that begins with `first`, unless the topic has some of the `keys`.
 async fn call(
     node: &Node,
     connection: &Connection,
-    first: &Append,
-    matches: &Matches,
+    first: &Publish,
     drafts: &[Draft],
-    key_params: &[&dyn Param],
-) -> Result<Row, EngineError> {
-    let column = |value: fn(&Draft) -> usize| drafts.iter().map(|draft| value(draft) as i64).collect::<Vec<_>>();
-    let directories = drafts.iter().map(|draft| encode(&draft.directory)).collect::<Result<Vec<_>, _>>()?;
-    let bodies: Vec<&[u8]> = drafts.iter().map(|draft| draft.body.as_slice()).collect();
-    let mut excluded = ExclusionColumns::default();
-    for draft in drafts {
-        let end = draft.end() as i64;
-        excluded.extend(
-            draft.exclusions.iter().map(|(queue, (bitmap, bytes))| (queue.cast_signed(), end, *bytes, bitmap.as_slice())),
-        );
-    }
-    let params: [&dyn Param; 13] = [
-        &connection.durability(),
-        &first.topic.incarnation.cast_signed(),
-        &first.route_version.cast_signed(),
-        &node.clock.manual_ms(),
-        &column(Draft::count),
-        &column(Draft::bytes),
-        &column(Draft::disk_bytes),
-        &directories,
-        &bodies,
-        &excluded.0,
-        &excluded.1,
-        &excluded.2,
-        &excluded.3,
-    ];
-    let sql = if key_params.is_empty() {
-        "SELECT * FROM landline.append($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14)"
-    } else {
-        "SELECT * FROM landline.append_once($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19)"
-    };
-
+    keys: Vec<sql::PublishKey>,
+) -> Result<(sql::Appended, sql::Duplicates), EngineError> {
     // The filtered queues are sent once for each route. If the database loses them, it reports the route as stale.
-    let filtered: Option<Vec<i64>> = matches.filtered.as_ref().map(|filtered| {
+    let filtered = first.matches.filtered.as_ref().map(|filtered| {
         let unsent = if filtered.is_stored.load(Relaxed) { &[][..] } else { &filtered.queues };
         unsent.iter().map(|queue| queue.incarnation.cast_signed()).collect()
     });
-    let row = connection.row(sql, &[&params, key_params, &[&filtered]].concat()).await?;
-    if let Some(filtered) = matches.filtered.as_ref().filter(|_| placement(&row).is_ok()) {
+
+    let directories = drafts.iter().map(|draft| encode(&draft.directory)).collect::<Result<Vec<_>, _>>()?;
+    let mut append = sql::Append {
+        durability: connection.durability(),
+        topic: first.append.topic.incarnation,
+        route_version: first.append.route_version,
+        manual_ms: node.clock.manual_ms(),
+        chunks: Vec::new(),
+        exclusions: Vec::new(),
+        filtered,
+    };
+    for (draft, directory) in drafts.iter().zip(&directories) {
+        append.chunks.push(sql::AppendedChunk {
+            messages: draft.count() as u64,
+            bytes: draft.bytes() as u64,
+            disk_bytes: draft.disk_bytes() as u64,
+            directory,
+            body: &draft.body,
+        });
+        for (&queue, (bitmap, bytes)) in &draft.exclusions {
+            append.exclusions.push(sql::AppendedExclusion { queue, end: draft.end() as u64, bytes: *bytes, bitmap });
+        }
+    }
+
+    let (appended, duplicates) = match &first.keys {
+        Some(settings) if !keys.is_empty() => {
+            let request = sql::AppendOnce { append, keys, window_ms: settings.window_ms, max_keys: settings.limit };
+            connection.call(request).one().await?
+        }
+        _ => (connection.call(append).one().await?, sql::Duplicates::default()),
+    };
+    if let (sql::Appended::Stored(_), Some(filtered)) = (&appended, &first.matches.filtered) {
         filtered.is_stored.store(true, Relaxed);
     }
-    Ok(row)
-}
-
-fn placement(row: &Row) -> Result<Placement, EngineError> {
-    match row.try_get("outcome")? {
-        "ok" => Ok(Placement {
-            first_position: unsigned(row, "first_pos")?,
-            first_id: unsigned(row, "first_id")?,
-            published_ms: unsigned(row, "at_ms")?,
-        }),
-        "stale" => Err(EngineError::Stale),
-        _ => Err(EngineError::Gone),
-    }
+    Ok((appended, duplicates))
 }

@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use tokio_postgres::Row;
 
 use super::append;
 use crate::{
@@ -12,11 +11,9 @@ use crate::{
         deduplication::Deduplicated,
         outbox::{Outbox, OutboxRow, RowKey, Topics, Transfer},
         postgres::{
-            database::{
-                Purpose, READ_TIMEOUT, closed,
-                connection::{Param, unsigned},
-            },
-            node::Node,
+            database::{Purpose, closed},
+            node::{Node, Publish},
+            sql,
         },
     },
     model::EncodedMessage,
@@ -27,20 +24,18 @@ const MAX_BYTES: i64 = 4 << 20;
 /// The [leader](crate::broker::postgres::background::duty) finds new rows. The other nodes poll only in case it is busy or has failed.
 const FOLLOWER_SLOWDOWN: u32 = 4;
 
-fn outbox_row(row: &Row) -> Result<OutboxRow, EngineError> {
-    let message = if row.try_get("readable")? {
-        match serde_json::from_str::<BTreeMap<String, String>>(row.try_get("attributes")?) {
-            Ok(attributes) => {
-                let attributes = attributes.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-                Ok(EncodedMessage::encode(row.try_get("data")?, attributes, row.try_get("ordering_key")?))
-            }
-            Err(error) => Err(format!("invalid attributes: {error}")),
-        }
-    } else {
-        Err("the topic, the attributes or the ordering key cannot be converted to UTF-8".into())
-    };
-    let key = RowKey { id: unsigned(row, "id")?, stamp: unsigned(row, "stamp")? };
-    Ok(OutboxRow { key, topic: row.try_get("topic")?, message })
+fn encode_message(message: Option<sql::OutboxMessage>) -> Result<EncodedMessage, String> {
+    let message = message.ok_or("the topic, the attributes or the ordering key cannot be converted to UTF-8")?;
+    let attributes: BTreeMap<String, String> =
+        serde_json::from_str(&message.attributes).map_err(|error| format!("invalid attributes: {error}"))?;
+    let attributes = attributes.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+    Ok(EncodedMessage::encode(&message.data, attributes, &message.ordering_key))
+}
+
+/// `None` if the outbox is locked.
+fn outbox_row(row: sql::OutboxRow) -> Option<OutboxRow> {
+    let sql::OutboxRow::Found { id, stamp, topic, message } = row else { return None };
+    Some(OutboxRow { key: RowKey { id, stamp }, topic, message: encode_message(message) })
 }
 
 async fn write(node: Arc<Node>, transfer: Transfer) -> Result<Option<Deduplicated>, EngineError> {
@@ -57,9 +52,8 @@ async fn write(node: Arc<Node>, transfer: Transfer) -> Result<Option<Deduplicate
     let purpose = if transfer.keys.is_some() { Purpose::KeyedPublish } else { Purpose::Publish };
     let connection = node.database.get_for(purpose).await?;
     connection.begin("").await?;
-    let sql = "SELECT landline.take_outbox_rows($1, $2, $3, $4, $5)";
-    let row = connection.row(sql, &[&connection.durability(), &ids, &stamps, &rejected, &reasons]).await?;
-    let taken: Option<bool> = row.try_get(0)?;
+    let request = sql::TakeOutboxRows { durability: connection.durability(), ids, stamps, rejected, reasons };
+    let taken = connection.call(request).one().await?;
     if taken != Some(true) {
         connection.rollback().await?;
         let locked = || EngineError::Unavailable("another transaction has locked the table outbox or rejected".into());
@@ -67,7 +61,8 @@ async fn write(node: Arc<Node>, transfer: Transfer) -> Result<Option<Deduplicate
     }
     match transfer.append {
         Some(append) => {
-            let (mut results, stored) = append::write(&node, &connection, &[((append, transfer.keys), transfer.matches)]).await?;
+            let publish = Publish { append, keys: transfer.keys, matches: transfer.matches };
+            let append::Written { mut results, stored } = append::write(&node, &connection, &[publish]).await?;
             stored.into_iter().for_each(|stored| stored.announce(&node));
             Ok(results.pop())
         }
@@ -89,23 +84,19 @@ impl Outbox for Node {
         let mut reader = self.outbox_reader.lock().await;
         self.database.check_available()?;
         let open = reader.take().filter(|connection| !connection.is_closed());
-        let sql = &format!("SELECT * FROM {READ_TIMEOUT}, landline.outbox_rows($1, $2, $3, $4)");
-        let params: [&dyn Param; 4] = [&MAX_ROWS, &MAX_BYTES, &only, &skipped];
+        let request = sql::ReadOutbox { max_rows: MAX_ROWS, max_bytes: MAX_BYTES, only, skipped };
         let rows = if self.database.server.connections_are_scarce() {
             // Requests need the connection more.
             drop(open);
-            self.database.get().await?.query(sql, &params).await?
+            self.database.get().await?.call(request).all().await?
         } else {
             let connection = match open {
                 Some(connection) => connection,
                 None => self.database.server.connect(None).await?,
             };
-            reader.insert(connection).prepared_query(sql, &params).await?
+            reader.insert(connection).call(request).all().await?
         };
-        if rows.last().is_some_and(|row| matches!(row.try_get::<_, Option<i64>>("id"), Ok(None))) {
-            return Ok(None);
-        }
-        rows.iter().map(outbox_row).collect::<Result<_, _>>().map(Some)
+        Ok(rows.into_iter().map(outbox_row).collect())
     }
 
     async fn transfer(self: Arc<Self>, transfer: Transfer) -> Result<Option<Deduplicated>, EngineError> {

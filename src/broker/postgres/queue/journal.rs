@@ -12,11 +12,9 @@ use super::{
 use crate::broker::{
     Backoff, EngineError, QueueConfig,
     postgres::{
-        database::{
-            READ_TIMEOUT,
-            connection::{Connection, Param, unsigned},
-        },
+        database::connection::Connection,
         log::{Header, Tally},
+        sql,
     },
     queue::{Deferred, SeqSet},
 };
@@ -192,31 +190,22 @@ pub async fn read(
     wanted: u64,
     lock: bool,
 ) -> Result<Update, EngineError> {
-    let numbers = [queue, seen.version, seen.stamp, cursor, wanted].map(u64::cast_signed);
-    let params = numbers.each_ref().map(|number| number as &dyn Param);
-    let sql = format!("SELECT *, landline.now_ms() AS clock_ms FROM {READ_TIMEOUT}, landline.read_journal($1, $2, $3, $4, $5)");
-    let read = connection.prepared_row(&sql, &params);
-    let row = if lock {
-        let lock = format!("SELECT pg_advisory_xact_lock(landline.lock_key('queue', '{}'))", queue.cast_signed());
-        futures::future::try_join(connection.begin(&lock), read).await?.1
-    } else {
-        read.await?
-    };
+    let read =
+        connection.call(sql::ReadJournal { queue, seen_version: seen.version, seen_stamp: seen.stamp, cursor, wanted }).one();
+    let row =
+        if lock { futures::future::try_join(connection.begin(&sql::lock_queue(queue)), read).await?.1 } else { read.await? };
+
     let mut headers = Vec::new();
-    if let Some(ends) = row.try_get::<_, Option<Vec<i64>>>("ends")? {
-        let (times, directories): (Vec<i64>, Vec<&[u8]>) = (row.try_get("times")?, row.try_get("directories")?);
-        let exclusions: Vec<Option<Vec<u8>>> = row.try_get("exclusions")?;
-        for (((end, time), directory), excluded) in ends.into_iter().zip(times).zip(directories).zip(exclusions) {
-            headers.push(Header::new(end, time, directory, excluded)?);
-        }
+    for (((end, time), directory), excluded) in row.ends.into_iter().zip(row.times).zip(row.directories).zip(row.exclusions) {
+        headers.push(Header::new(end, time, &directory, excluded)?);
     }
     Ok(Update {
-        revision: Revision { version: unsigned(&row, "version")?, stamp: unsigned(&row, "stamp")? },
-        head: unsigned(&row, "head")?,
-        streaming_ms: unsigned(&row, "streaming_ms")?,
-        clock_ms: unsigned(&row, "clock_ms")?,
-        checkpoint: row.try_get("checkpoint")?,
-        entries: row.try_get::<_, Option<_>>("entries")?.unwrap_or_default(),
+        revision: Revision { version: row.version, stamp: row.stamp },
+        head: row.head,
+        streaming_ms: row.streaming_ms,
+        clock_ms: row.clock_ms,
+        checkpoint: row.checkpoint,
+        entries: row.entries,
         headers,
     })
 }
@@ -264,6 +253,24 @@ impl NewRow {
         (self.checkpoint.is_none() && self.entry.len() <= MAX_NOTIFIED_BYTES).then(|| self.entry.clone())
     }
 
+    pub fn columns(&self) -> sql::JournalRow<'_> {
+        sql::JournalRow {
+            queue: self.queue,
+            seen_version: self.seen.version,
+            seen_stamp: self.seen.stamp,
+            stamp: self.stamp,
+            cursor: self.cursor,
+            first_unacked: self.first_unacked,
+            first_needed: self.first_needed,
+            settled_messages: self.settled.messages,
+            settled_bytes: self.settled.bytes,
+            in_flight: self.in_flight,
+            active_ms: self.active_ms,
+            quiet: self.quiet,
+            entry: &self.entry,
+        }
+    }
+
     pub fn relies_on_hints(&self) -> bool {
         self.assumptions.iter().any(|assumption| !assumption.unverified.is_empty())
     }
@@ -272,40 +279,28 @@ impl NewRow {
 /// Writes a row that relies on no hint, and commits. Fails with [`EngineError::Stale`] if another node wrote first, if one of
 /// the row's assumptions is wrong, or if `clock_ms` is not the database's time.
 pub async fn write(connection: &Connection, row: &NewRow, clock_ms: Option<i64>) -> Result<(), EngineError> {
-    let column = |value: fn(&Assumption) -> u64| row.assumptions.iter().map(value).map(u64::cast_signed).collect::<Vec<_>>();
-    let params: [&dyn Param; 19] = [
-        &connection.durability(),
-        &row.queue.cast_signed(),
-        &row.seen.version.cast_signed(),
-        &row.seen.stamp.cast_signed(),
-        &row.stamp.cast_signed(),
-        &row.cursor.cast_signed(),
-        &row.first_unacked.cast_signed(),
-        &row.first_needed.cast_signed(),
-        &row.settled.messages,
-        &row.settled.bytes,
-        &row.in_flight.cast_signed(),
-        &row.active_ms.cast_signed(),
-        &row.quiet,
-        &row.entry,
-        &row.checkpoint.as_deref(),
-        &clock_ms,
-        &column(|chunk| chunk.end),
-        &column(|chunk| *chunk.published_ms.start()),
-        &column(|chunk| *chunk.published_ms.end()),
-    ];
-    let sql = "SELECT CASE WHEN landline.may_write($2, $16, $17, $18, $19)
-               THEN landline.write_queue($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15) ELSE false END";
-    let write = connection.prepared_row(sql, &params);
+    let check = |chunk: &Assumption| sql::ChunkCheck {
+        end: chunk.end,
+        earliest_ms: *chunk.published_ms.start(),
+        latest_ms: *chunk.published_ms.end(),
+    };
+    let request = sql::WriteEntry {
+        durability: connection.durability(),
+        clock_ms,
+        row: row.columns(),
+        checkpoint: row.checkpoint.as_deref(),
+        checks: row.assumptions.iter().map(check).collect(),
+    };
+    let write = connection.call(request).one();
+
     if row.restarts_journal {
-        if !write.await?.try_get::<_, bool>(0)? {
+        if !write.await? {
             return Err(EngineError::Stale);
         }
-        let sql = "DELETE FROM landline.journal WHERE queue = $1 AND version <= $2";
-        connection.query_tables(sql, &[&row.queue.cast_signed(), &row.seen.version.cast_signed()]).await?;
+        connection.call(sql::DeleteEntries { queue: row.queue, last_version: row.seen.version }).run().await?;
         return connection.commit().await;
     }
     // `try_join` polls in order, so both statements go out in that order and share a round trip.
     let (written, ()) = futures::future::try_join(write, connection.commit()).await?;
-    if written.try_get(0)? { Ok(()) } else { Err(EngineError::Stale) }
+    if written { Ok(()) } else { Err(EngineError::Stale) }
 }

@@ -1,24 +1,20 @@
 //! The statement that writes a batch, and the result of each item.
 
-use std::{
-    collections::{BTreeMap, HashSet},
-    fmt::Write,
-};
-
-use tokio_postgres::Row;
+use std::collections::{BTreeMap, HashSet};
 
 use crate::{
     broker::{
         EngineError,
         postgres::{
-            database::connection::{Connection, PAYLOAD_SETTING, Param},
-            log::{Address, Directory, cache::Chunk, hints::Hint},
+            database::connection::Connection,
+            log::{Address, cache::Chunk, hints::Hint},
             node::{
                 Node,
                 notifications::Subject,
-                write_queue::{NewChunk, Placement, Writes},
+                write_queue::{NewChunk, Writes},
             },
             queue::journal::{Assumption, NewRow},
+            sql::{self, Placement},
         },
     },
     model::meter::add,
@@ -28,132 +24,71 @@ use crate::{
 /// the batch's locks, and this node may freeze.
 const MAX_FETCHED_BYTES: u64 = 32 << 10;
 
-/// Selects from one or more functions.
-#[derive(Default)]
-struct Statement<'b> {
-    more_columns: String,
-    functions: String,
-    params: Vec<Box<dyn Param + 'b>>,
-}
-
-impl<'b> Statement<'b> {
-    /// Returns the parameter's number.
-    fn bind(&mut self, param: Box<dyn Param + 'b>) -> usize {
-        self.params.push(param);
-        self.params.len()
-    }
-
-    fn call(&mut self, function: &str, params: Vec<Box<dyn Param + 'b>>) {
-        let _ = write!(self.functions, "{} landline.{function}", if self.functions.is_empty() { "" } else { "," });
-        for (index, param) in params.into_iter().enumerate() {
-            let number = self.bind(param);
-            let _ = write!(self.functions, "{}${number}", if index == 0 { '(' } else { ',' });
-        }
-        self.functions.push(')');
-    }
-
-    /// If there is a template and all chunks are appended, leaves their notification for [`Connection::notify_pending`].
-    fn leave_notification(&mut self, chunks: &[&NewChunk], template: Option<&'b str>) {
-        let topics = self.bind(numbers(chunks, |chunk| chunk.topic));
-        let template = self.bind(Box::new(template));
-        self.more_columns = format!(
-            ", CASE WHEN ${template} IS NOT NULL AND appended = ${topics} \
-               THEN set_config('{PAYLOAD_SETTING}', format(${template}, VARIADIC ends || times), false) <> '' END AS has_payload"
-        );
-    }
-
-    fn sql(&self) -> String {
-        format!("SELECT *{} FROM{}", self.more_columns, self.functions)
-    }
-}
-
-fn column<'b, T: Copy, V>(items: &[T], value: impl FnMut(T) -> V) -> Box<dyn Param + 'b>
-where
-    Vec<V>: Param + 'b,
-{
-    Box::new(items.iter().copied().map(value).collect::<Vec<V>>())
-}
-
-fn numbers<'b, T: Copy>(items: &[T], value: impl Fn(T) -> u64) -> Box<dyn Param + 'b> {
-    column(items, |item| value(item).cast_signed())
-}
-
-/// An array that the function left NULL is empty.
-fn array(row: &Row, name: &str) -> Result<Vec<u64>, EngineError> {
-    Ok(row.try_get::<_, Option<Vec<i64>>>(name)?.unwrap_or_default().into_iter().map(i64::cast_unsigned).collect())
-}
-
 /// An assumption, with its row and that row's number in the batch.
 type Check<'b> = (u64, &'b NewRow, &'b Assumption);
 
-fn chunk_params<'b>(node: &Node, chunks: &[&'b NewChunk]) -> Vec<Box<dyn Param + 'b>> {
-    let exclusions: Vec<_> = chunks.iter().flat_map(|chunk| chunk.exclusions.iter().map(|found| (chunk.topic, found))).collect();
-    vec![
-        Box::new(node.database.server.durability.argument()),
-        Box::new(node.clock.manual_ms()),
-        numbers(chunks, |chunk| chunk.topic),
-        numbers(chunks, |chunk| chunk.route_version),
-        numbers(chunks, |chunk| chunk.messages),
-        numbers(chunks, |chunk| chunk.bytes),
-        numbers(chunks, |chunk| chunk.disk_bytes),
-        column(chunks, |chunk| chunk.directory.as_slice()),
-        column(chunks, |chunk| chunk.body.as_slice()),
-        numbers(&exclusions, |(topic, _)| topic),
-        numbers(&exclusions, |(_, (queue, _))| *queue),
-        column(&exclusions, |(_, (_, (_, bytes)))| *bytes),
-        column(&exclusions, |(_, (_, (bitmap, _)))| bitmap.as_slice()),
-        column(chunks, |chunk| chunk.is_sparse),
-    ]
+fn chunk_request<'b>(node: &Node, batch: &'b Writes, template: Option<&'b str>) -> sql::AppendChunks<'b> {
+    let mut chunks = Vec::new();
+    let mut exclusions = Vec::new();
+    for (chunk, _) in &batch.chunks {
+        chunks.push(sql::BatchChunk {
+            topic: chunk.topic,
+            route_version: chunk.route_version,
+            messages: chunk.messages,
+            bytes: chunk.bytes,
+            disk_bytes: chunk.disk_bytes,
+            directory: &chunk.directory,
+            body: &chunk.body,
+            is_sparse: chunk.is_sparse,
+        });
+        for (&queue, (bitmap, bytes)) in &chunk.exclusions {
+            exclusions.push(sql::BatchExclusion { topic: chunk.topic, queue, bytes: *bytes, bitmap });
+        }
+    }
+
+    let durability = node.database.server.durability.argument();
+    sql::AppendChunks { durability, manual_ms: node.clock.manual_ms(), chunks, exclusions, template }
 }
 
-fn entry_params<'b>(node: &Node, rows: &[&'b NewRow], checks: &[Check<'b>]) -> Vec<Box<dyn Param + 'b>> {
-    let (mut requested, mut room) = (HashSet::new(), MAX_FETCHED_BYTES);
-    let needs_body = |(_, row, chunk): Check| {
+fn entry_request<'b>(node: &Node, batch: &'b Writes, checks: &[Check<'b>]) -> sql::WriteEntries<'b> {
+    let mut request = sql::WriteEntries {
+        durability: node.database.server.durability.argument(),
+        clock_ms: node.clock.estimate_ms(),
+        rows: batch.entries.iter().map(|(row, _)| row.columns()).collect(),
+        checks: Vec::new(),
+    };
+
+    let mut requested = HashSet::new();
+    let mut room = MAX_FETCHED_BYTES;
+    for &(number, row, chunk) in checks {
         let last = Address { position: chunk.end.saturating_sub(1), published_ms: *chunk.published_ms.end() };
-        let is_needed = (1..=room).contains(&chunk.bytes)
+        let wants_body = (1..=room).contains(&chunk.bytes)
             && node.cache.get(row.topic, last).is_none()
             && requested.insert((row.topic, chunk.end));
-        room -= if is_needed { chunk.bytes } else { 0 };
-        is_needed
-    };
-    vec![
-        Box::new(node.database.server.durability.argument()),
-        Box::new(node.clock.estimate_ms()),
-        numbers(rows, |row| row.queue),
-        numbers(rows, |row| row.seen.version),
-        numbers(rows, |row| row.seen.stamp),
-        numbers(rows, |row| row.stamp),
-        numbers(rows, |row| row.cursor),
-        numbers(rows, |row| row.first_unacked),
-        numbers(rows, |row| row.first_needed),
-        column(rows, |row| row.settled.messages),
-        column(rows, |row| row.settled.bytes),
-        numbers(rows, |row| row.in_flight),
-        numbers(rows, |row| row.active_ms),
-        column(rows, |row| row.quiet),
-        column(rows, |row| row.entry.as_slice()),
-        numbers(checks, |(number, ..)| number),
-        numbers(checks, |(_, row, _)| row.topic),
-        numbers(checks, |(.., chunk)| chunk.end),
-        numbers(checks, |(.., chunk)| *chunk.published_ms.start()),
-        numbers(checks, |(.., chunk)| *chunk.published_ms.end()),
-        column(checks, |(.., chunk)| chunk.unverified.as_slice()),
-        column(checks, needs_body),
-    ]
+        room -= if wants_body { chunk.bytes } else { 0 };
+        request.checks.push(sql::BatchCheck {
+            row: number,
+            topic: row.topic,
+            end: chunk.end,
+            earliest_ms: *chunk.published_ms.start(),
+            latest_ms: *chunk.published_ms.end(),
+            contents: &chunk.unverified,
+            wants_body,
+        });
+    }
+    request
 }
 
 /// Saves the leases that loaded these chunks a query each.
-fn cache_fetched(node: &Node, result: &Row, checks: &[Check]) -> Result<(), EngineError> {
-    let bytes = |name| result.try_get::<_, Option<Vec<&[u8]>>>(name).map(Option::unwrap_or_default);
-    let contents = bytes("fetched_directories")?.into_iter().zip(bytes("fetched_bodies")?);
-    for ((number, first_id), (directory, body)) in
-        array(result, "fetched")?.into_iter().zip(array(result, "fetched_ids")?).zip(contents)
-    {
+fn cache_fetched(node: &Node, result: sql::EntriesWritten, checks: &[Check]) {
+    let contents = result.fetched_directories.into_iter().zip(result.fetched_bodies);
+    for ((number, first_id), (directory, body)) in result.fetched.into_iter().zip(result.fetched_ids).zip(contents) {
         let Some((_, row, chunk)) = checks.get(number as usize - 1) else { continue };
-        let Ok((Directory { lengths, .. }, _)) = Directory::decode(directory) else { continue };
-        node.cache.insert(row.topic, Chunk::new(chunk.end, *chunk.published_ms.end(), first_id, &lengths, body.to_vec()));
+        let stored = sql::StoredChunk { end_pos: chunk.end, published_ms: *chunk.published_ms.end(), first_id, directory, body };
+        if let Ok(chunk) = Chunk::decode(stored) {
+            node.cache.insert(row.topic, chunk);
+        }
     }
-    Ok(())
 }
 
 /// What a statement wrote.
@@ -167,35 +102,31 @@ struct Written {
 }
 
 async fn write(node: &Node, connection: &Connection, batch: &Writes, template: Option<&str>) -> Result<Written, EngineError> {
-    let chunks: Vec<&NewChunk> = batch.chunks.iter().map(|(chunk, _)| chunk).collect();
-    let rows: Vec<&NewRow> = batch.entries.iter().map(|(row, _)| &**row).collect();
     let mut checks: Vec<Check> = Vec::new();
-    for (number, row) in (1..).zip(&rows) {
-        checks.extend(row.assumptions.iter().map(|chunk| (number, *row, chunk)));
+    for (number, (row, _)) in (1..).zip(&batch.entries) {
+        checks.extend(row.assumptions.iter().map(|chunk| (number, &**row, chunk)));
     }
-    let mut statement = Statement::default();
-    if !chunks.is_empty() {
-        statement.call("append_chunks", chunk_params(node, &chunks));
-        statement.leave_notification(&chunks, template);
-    }
-    if !rows.is_empty() {
-        statement.call("write_entries", entry_params(node, &rows, &checks));
-    }
-    let params: Vec<&dyn Param> = statement.params.iter().map(Box::as_ref).collect();
-    let mut written = Written::default();
-    let Some(result) = connection.row_unless_raised(&statement.sql(), &params).await? else { return Ok(written) };
+
+    let chunks = chunk_request(node, batch, template);
+    let entries = entry_request(node, batch, &checks);
+    let result = if batch.entries.is_empty() {
+        connection.call(chunks).optional().await?.map(|chunks| (chunks, sql::EntriesWritten::default()))
+    } else if batch.chunks.is_empty() {
+        connection.call(entries).optional().await?.map(|entries| (sql::ChunksAppended::default(), entries))
+    } else {
+        connection.call(sql::WriteBatch { chunks, entries }).optional().await?
+    };
+    let Some((chunks, mut entries)) = result else { return Ok(Written::default()) };
     add(&node.counters.batches, 1);
-    if !chunks.is_empty() {
-        let [topics, ends, ids, times] = ["appended", "ends", "first_ids", "times"].map(|name| array(&result, name));
-        let placements = ends?.into_iter().zip(ids?).zip(times?).map(|((end, id), time)| (end, id, time));
-        written.chunks = topics?.into_iter().zip(placements).collect();
-        written.has_payload = result.try_get::<_, Option<bool>>("has_payload")?.unwrap_or_default();
-    }
-    if !rows.is_empty() {
-        cache_fetched(node, &result, &checks)?;
-        written.queues = array(&result, "written")?;
-    }
-    Ok(written)
+
+    let queues = std::mem::take(&mut entries.written);
+    cache_fetched(node, entries, &checks);
+    let placements = chunks.ends.into_iter().zip(chunks.first_ids).zip(chunks.times).map(|((end, id), time)| (end, id, time));
+    Ok(Written {
+        chunks: chunks.appended.into_iter().zip(placements).collect(),
+        queues,
+        has_payload: chunks.has_payload.unwrap_or_default(),
+    })
 }
 
 /// A chunk that the other nodes must hear of.

@@ -35,7 +35,7 @@ pub(super) struct MergedPublish {
 impl MergedPublish {
     pub(super) fn next(turn: &mut Turn<QueuedPublish, Deduplicated>) -> Option<Self> {
         let mut merger = Merger::new(MAX_GATHERED, MAX_GATHERED_BYTES);
-        let entries = turn.next_batch(|queued| merger.accepts(&queued.publish))?;
+        let entries = turn.next_batch(|queued| merger.accepts(&queued.publish.0, queued.publish.1.as_ref()))?;
 
         let mut merged: Option<Publish> = None;
         let mut appends = Vec::with_capacity(entries.len());

@@ -3,16 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    broker::{
-        Append,
-        matches::Matches,
-        postgres::{
-            encoding::encode,
-            log::{
-                Directory, SEAL_BYTES,
-                hints::{Hint, MAX_HINTED_MESSAGES},
-            },
+    broker::postgres::{
+        encoding::encode,
+        log::{
+            Directory, SEAL_BYTES,
+            hints::{Hint, MAX_HINTED_MESSAGES},
         },
+        node::Publish,
     },
     model::EncodedMessage,
 };
@@ -104,8 +101,8 @@ impl Draft {
 }
 
 /// The publishes have the same route.
-pub fn drafts(appends: &[(Append, Matches)]) -> Vec<Draft> {
-    let messages: Vec<&EncodedMessage> = appends.iter().flat_map(|(append, _)| &append.messages).collect();
+pub fn drafts(publishes: &[Publish]) -> Vec<Draft> {
+    let messages: Vec<&EncodedMessage> = publishes.iter().flat_map(|publish| &publish.append.messages).collect();
     let (mut drafts, mut start, mut bytes) = (Vec::new(), 0, 0);
     for (end, message) in (1..).zip(&messages) {
         bytes += message.wire().len();
@@ -115,7 +112,7 @@ pub fn drafts(appends: &[(Append, Matches)]) -> Vec<Draft> {
         }
     }
     let mut offset = 0;
-    for (append, matches) in appends {
+    for Publish { append, matches, .. } in publishes {
         for target in &append.targets {
             for index in target.filtered.iter().map(|index| offset + *index as usize) {
                 let at = drafts.partition_point(|draft| draft.end() <= index);
@@ -131,7 +128,7 @@ pub fn drafts(appends: &[(Append, Matches)]) -> Vec<Draft> {
         offset += append.messages.len();
     }
 
-    if let Some((append, matches)) = appends.first().filter(|(_, matches)| matches.filtered.is_some()) {
+    if let Some(Publish { append, matches, .. }) = publishes.first().filter(|first| first.matches.filtered.is_some()) {
         let all = append.targets.len() + matches.filtered_queues().len();
         for draft in &mut drafts {
             let unfiltered = append.targets.iter().map(|target| target.queue.incarnation);

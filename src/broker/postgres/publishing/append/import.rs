@@ -11,31 +11,20 @@ use crate::{
         bulk::{BATCH_MESSAGES, Batch, Holder, Import, Scope},
         matches::Matches,
         postgres::{
-            database::{
-                Purpose,
-                connection::{Param, unsigned},
-            },
+            database::Purpose,
             encoding::encode,
             log::{END, Log, SEAL_BYTES, Tally},
-            node::Node,
+            node::{Node, Publish},
             queue::{
                 journal::{self, Op},
                 replica::Replica,
             },
+            sql,
         },
         queue::{Holdings, SeqSet},
     },
     model::meter::add,
 };
-
-/// Returns the head of the log before the insert.
-const INSERT: &str = "
-    WITH chunks AS (INSERT INTO landline.chunks SELECT $2, * FROM unnest($3, $4, $5, $6, $7, $8, $9, $10)),
-         verdicts AS (INSERT INTO landline.verdicts
-                      SELECT q, pos, messages, bytes, bitmap, log_bytes
-                      FROM unnest($11, $12, $13, $14, $15, $16) x (q, pos, messages, bytes, log_bytes, bitmap)),
-         sparse AS (INSERT INTO landline.sparse_topics SELECT $2, 0 WHERE cardinality($11) > 0 ON CONFLICT DO NOTHING)
-    SELECT pos FROM landline.begin_write($1), landline.head($2)";
 
 /// Running totals of a queue.
 #[derive(Default, Clone, Copy)]
@@ -101,7 +90,8 @@ impl Importer {
             };
             let (messages, targets) = (batch.messages[run.clone()].to_vec(), targets.iter().map(within).collect());
             let append = Append { topic: self.scope.topic.clone(), messages, targets, route_version: 0 };
-            chunks.extend(drafts(&[(append, Matches::default())]).into_iter().map(|draft| (run.start + draft.start, draft)));
+            let publish = Publish { append, keys: None, matches: Matches::default() };
+            chunks.extend(drafts(&[publish]).into_iter().map(|draft| (run.start + draft.start, draft)));
         }
         chunks
     }
@@ -158,7 +148,7 @@ impl Importer {
             replica.window.set_attempts(attempts);
         }
         let (row, connection) = (replica.row(Vec::new(), true)?, connection.get().await?);
-        connection.begin(&format!("DELETE FROM landline.journal WHERE queue = '{}'", log.queue)).await?;
+        connection.begin(&sql::delete_journal(id)).await?;
         journal::write(connection, &row, None).await
     }
 }
@@ -168,9 +158,14 @@ impl Import for Importer {
     async fn write(&mut self, batch: &Batch) -> Result<(), EngineError> {
         self.node.usage.check_limit()?;
         let (mut chunks, head) = (self.chunks(batch), self.head);
-        let (mut numbers, mut directories, mut bodies) = (<[Vec<i64>; 6]>::default(), Vec::new(), Vec::new());
-        let (mut exclusions, mut bitmaps) = (<[Vec<i64>; 5]>::default(), Vec::new());
-        for (at, draft) in &mut chunks {
+        let directories = chunks.iter().map(|(_, draft)| encode(&draft.directory)).collect::<Result<Vec<_>, _>>()?;
+        let mut request = sql::ImportChunks {
+            durability: self.node.database.server.durability.argument(),
+            topic: self.scope.topic.incarnation,
+            chunks: Vec::new(),
+            verdicts: Vec::new(),
+        };
+        for ((at, draft), directory) in chunks.iter_mut().zip(&directories) {
             self.make_sparse(draft);
             let count = draft.count() as u64;
             self.head += count;
@@ -178,25 +173,31 @@ impl Import for Importer {
             self.disk_bytes += draft.disk_bytes() as u64;
             self.next_id = self.next_id.max(batch.ids[*at] + count);
             add(&self.node.usage.stored_bytes, draft.disk_bytes() as u64);
-            let row = [self.head, self.bytes, self.disk_bytes, batch.ids[*at], batch.published_ms[*at], count];
-            numbers.iter_mut().zip(row).for_each(|(column, value)| column.push(value.cast_signed()));
-            directories.push(encode(&draft.directory)?);
-            bodies.push(draft.body.as_slice());
-            for (queue, (bitmap, _)) in &draft.exclusions {
-                let total = self.totals[queue].excluded;
-                let row = [queue.cast_signed(), self.head.cast_signed(), total.messages, total.bytes, self.bytes.cast_signed()];
-                exclusions.iter_mut().zip(row).for_each(|(column, value)| column.push(value));
-                bitmaps.push(bitmap.as_slice());
+
+            request.chunks.push(sql::ImportedChunk {
+                end: self.head,
+                end_bytes: self.bytes,
+                end_size: self.disk_bytes,
+                first_id: batch.ids[*at],
+                published_ms: batch.published_ms[*at],
+                messages: count,
+                directory,
+                body: &draft.body,
+            });
+            for (&queue, (bitmap, _)) in &draft.exclusions {
+                let Tally { messages, bytes } = self.totals[&queue].excluded;
+                request.verdicts.push(sql::ImportedVerdict {
+                    queue,
+                    end: self.head,
+                    messages,
+                    bytes,
+                    bitmap,
+                    log_bytes: self.bytes,
+                });
             }
         }
-        let connection = self.node.database.get().await?;
-        let (durability, topic) = (connection.durability(), self.scope.topic.incarnation.cast_signed());
-        let mut params: Vec<&dyn Param> = vec![&durability, &topic];
-        params.extend(numbers.iter().map(|column| column as &dyn Param));
-        params.extend([&directories as &dyn Param, &bodies]);
-        params.extend(exclusions.iter().map(|column| column as &dyn Param));
-        params.push(&bitmaps);
-        if unsigned(&connection.row(INSERT, &params).await?, "pos")? != head {
+
+        if self.node.database.get().await?.call(request).one().await? != head {
             return Err(EngineError::Unavailable("PostgreSQL lost committed rows, as in a failover".into()));
         }
         Ok(())
@@ -206,8 +207,8 @@ impl Import for Importer {
         let connection = self.node.database.get().await?;
         for id in &self.scope.snapshots {
             let held = self.with_future(&[Holder::Snapshot(*id), Holder::SnapshotTail(*id)]);
-            let sql = "UPDATE landline.snapshots SET needed_pos = $2, unacked = $3 WHERE id = $1";
-            connection.query(sql, &[&id.cast_signed(), &held.next(0).unwrap_or(END).cast_signed(), &encode(&held)?]).await?;
+            let request = sql::UpdateSnapshot { id: *id, first: held.next(0).unwrap_or(END), unacked: encode(&held)? };
+            connection.call(request).run().await?;
         }
         drop(connection);
         for (config, _) in &self.scope.queues {
@@ -215,9 +216,12 @@ impl Import for Importer {
         }
         let connection = self.node.database.get().await?;
         let retained_from = self.holdings.of(&[Holder::Topic]).next(0).unwrap_or(self.head);
-        let [topic, retained_from, next_id] = [self.scope.topic.incarnation, retained_from, self.next_id].map(u64::cast_signed);
-        let sql = "WITH topic AS (UPDATE landline.topics SET retained_from = $3 WHERE id = $2)
-                   SELECT setval('landline.message_ids', greatest(last_value, $4)) FROM landline.begin_write($1), landline.message_ids";
-        connection.query(sql, &[&connection.durability(), &topic, &retained_from, &next_id]).await.map(drop)
+        let request = sql::FinishImport {
+            durability: connection.durability(),
+            topic: self.scope.topic.incarnation,
+            retained_from,
+            next_id: self.next_id,
+        };
+        connection.call(request).run().await
     }
 }

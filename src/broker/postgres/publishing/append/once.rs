@@ -2,13 +2,14 @@
 
 use std::time::Instant;
 
-use super::{Stored, Written, call, drafts, placement};
+use super::{Stored, Written, call, drafts};
 use crate::broker::{
     Appended, EngineError,
     deduplication::Deduplicated,
     postgres::{
-        database::connection::{Connection, Param, unsigned},
-        node::{MatchedPublish, Node},
+        database::connection::Connection,
+        node::{Node, Publish},
+        sql,
     },
 };
 
@@ -18,49 +19,50 @@ fn duplicates(ids: &[Option<u64>]) -> Vec<u32> {
 }
 
 /// Appends publishes of one topic with the same route and settings, and commits. They need not have keys.
-pub async fn write(node: &Node, connection: &Connection, publishes: &[MatchedPublish]) -> Result<Written, EngineError> {
-    let ((first, settings), matches) = publishes.first().ok_or(EngineError::Gone)?;
+pub async fn write(node: &Node, connection: &Connection, publishes: &[Publish]) -> Result<Written, EngineError> {
+    let first = publishes.first().ok_or(EngineError::Gone)?;
     let started = Instant::now();
-    let [window_ms, limit] = settings.as_ref().map_or([0; 2], |keys| [keys.window_ms, keys.limit].map(u64::cast_signed));
     // For each message that is a duplicate, the ID of its first copy.
     let mut originals: Vec<Vec<Option<u64>>> =
-        publishes.iter().map(|((append, _), _)| vec![None; append.messages.len()]).collect();
-    let (row, stored) = loop {
+        publishes.iter().map(|publish| vec![None; publish.append.messages.len()]).collect();
+
+    let (publish_time_ms, mut forgotten, stored) = loop {
         let mut rest = Vec::new();
-        for (((append, _), matches), ids) in publishes.iter().zip(&originals) {
-            let duplicates = duplicates(ids);
-            rest.push((append.without(&duplicates), matches.without(&duplicates)));
-        }
-        let (mut open, mut columns) = (Vec::new(), <(Vec<i64>, Vec<i64>, Vec<i64>)>::default());
-        for (((_, keys), _), ids) in publishes.iter().zip(&mut originals) {
+        let mut open = Vec::new();
+        let mut keys = Vec::new();
+        for (publish, ids) in publishes.iter().zip(&mut originals) {
+            let known = duplicates(ids);
+            rest.push(Publish { append: publish.append.without(&known), keys: None, matches: publish.matches.without(&known) });
             for (index, id) in ids.iter_mut().enumerate().filter(|(_, id)| id.is_none()) {
-                let hash = keys.as_ref().and_then(|keys| *keys.hashes.get(index)?);
-                columns.extend(hash.map(|hash| (open.len() as i64, (hash >> 64) as i64, hash as i64)));
+                if let Some(hash) = publish.keys.as_ref().and_then(|keys| *keys.hashes.get(index)?) {
+                    keys.push(sql::PublishKey { index: open.len() as u64, high: (hash >> 64) as u64, low: hash as u64 });
+                }
                 open.push(id);
             }
         }
-        let key_params: [&dyn Param; 5] = [&columns.0, &columns.1, &columns.2, &window_ms, &limit];
-        let (drafts, key_params) = (drafts(&rest), if columns.0.is_empty() { &[][..] } else { &key_params });
-        let row = call(node, connection, first, matches, &drafts, key_params).await?;
-        if row.try_get::<_, &str>("outcome")? != "duplicates" {
-            let placement = placement(&row)?;
-            connection.commit().await?;
-            break (row, Some(Stored::new(node, first.topic.incarnation, placement, drafts, started)));
-        }
-        let (indexes, ids): (Vec<i64>, Vec<i64>) = (row.try_get("duplicates")?, row.try_get("original_ids")?);
-        indexes.iter().zip(ids).for_each(|(index, id)| *open[*index as usize] = Some(id.cast_unsigned()));
-        if indexes.len() == open.len() {
-            connection.commit().await?;
-            break (row, None);
+
+        let drafts = drafts(&rest);
+        let (appended, found) = call(node, connection, first, &drafts, keys).await?;
+        found.duplicates.iter().zip(&found.original_ids).for_each(|(index, id)| *open[*index as usize] = Some(*id));
+        match appended {
+            sql::Appended::Stored(placement) => {
+                connection.commit().await?;
+                let stored = Stored::new(node, first.append.topic.incarnation, placement, drafts, started);
+                break (placement.published_ms, found.forgotten, Some(stored));
+            }
+            sql::Appended::HasDuplicates { at_ms } if found.duplicates.len() == open.len() => {
+                connection.commit().await?;
+                break (at_ms, found.forgotten, None);
+            }
+            sql::Appended::HasDuplicates { .. } => {}
         }
     };
-    // The result of `append` has no such column.
-    let (mut forgotten, publish_time_ms) = (unsigned(&row, "forgotten").unwrap_or_default(), unsigned(&row, "at_ms")?);
+
     let mut new_ids = stored.as_ref().map_or(0, |stored| stored.placement.first_id)..;
     let result = |ids: &Vec<Option<u64>>| Deduplicated {
         appended: Appended { message_ids: ids.iter().filter_map(|id| id.or_else(|| new_ids.next())).collect(), publish_time_ms },
         duplicates: duplicates(ids),
         forgotten: std::mem::take(&mut forgotten),
     };
-    Ok((originals.iter().map(result).collect(), stored))
+    Ok(Written { results: originals.iter().map(result).collect(), stored })
 }

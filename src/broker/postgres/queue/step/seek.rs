@@ -7,13 +7,13 @@ use crate::{
     broker::{
         Effect, EngineError, Filter, SeekTarget,
         postgres::{
-            database::connection::unsigned,
             encoding::{decode, encode},
             log::{END, cache, verdicts::Rejections},
             queue::{
                 backlog::Backlog,
                 journal::{Delivery, Op, Runs},
             },
+            sql,
         },
         queue::{SeqSet, lease_number_at},
     },
@@ -51,9 +51,9 @@ impl Step<'_> {
         let (log, mut unacked) = (&self.log, self.replica.unacked());
         unacked.insert_range(log.head..END);
         unacked.remove_all(&self.rejected_backlog().await?);
-        let [id, first] = [snapshot, unacked.next(0).unwrap_or(END)].map(u64::cast_signed);
-        let sql = "INSERT INTO landline.snapshots VALUES ($1, $2, $3, $4)";
-        log.connection.get().await?.query(sql, &[&id, &log.topic, &first, &encode(&unacked)?]).await.map(drop)
+        let first = unacked.next(0).unwrap_or(END);
+        let request = sql::InsertSnapshot { id: snapshot, topic: log.topic, first, unacked: encode(&unacked)? };
+        log.connection.get().await?.call(request).run().await
     }
 
     /// The positions after the cursor that the filter rejected, as far as [`MAX_SNAPSHOT_EXCLUSIONS`] rows tell.
@@ -62,17 +62,19 @@ impl Step<'_> {
         let connection = log.connection.get().await?;
         let cursor = self.replica.state.backlog.cursor().min(log.head);
 
-        let sql = "SELECT x.end_pos, x.bitmap, x.end_pos - c.messages AS start_pos
-                   FROM landline.verdicts x, landline.chunk_at($1, x.end_pos - 1) c
-                   WHERE x.queue = $2 AND x.end_pos > $3 AND x.end_pos <= $4 ORDER BY x.end_pos LIMIT $5";
-        let [low, high] = [cursor, log.head].map(u64::cast_signed);
-        let rows = connection.query(sql, &[&log.topic, &log.queue, &low, &high, &MAX_SNAPSHOT_EXCLUSIONS]).await?;
-        let end = rows.get(MAX_SNAPSHOT_EXCLUSIONS as usize - 1).map_or(Ok(log.head), |last| unsigned(last, "end_pos"))?;
+        let request = sql::ListRejections {
+            topic: log.topic,
+            queue: log.queue,
+            start: cursor,
+            end: log.head,
+            limit: MAX_SNAPSHOT_EXCLUSIONS,
+        };
+        let rows = connection.call(request).all().await?;
+        let end = rows.get(MAX_SNAPSHOT_EXCLUSIONS as usize - 1).map_or(log.head, |last| last.end_pos);
 
         let mut rejections = Rejections::implied(connection, &[log.queue], cursor..end).await?;
         for row in rows {
-            let chunk = unsigned(&row, "start_pos")?..unsigned(&row, "end_pos")?;
-            rejections.apply(log.queue.cast_unsigned(), chunk, row.try_get("bitmap")?);
+            rejections.apply(log.queue.cast_unsigned(), row.start_pos..row.end_pos, &row.bitmap);
         }
         Ok(rejections.0.into_values().next().unwrap_or_default())
     }
@@ -87,15 +89,13 @@ impl Step<'_> {
         if self.replica.state.backlog.pending.is_empty() {
             return Ok(true);
         }
-        let sql = "DELETE FROM landline.compaction_tickets WHERE topic = $1";
-        self.log.connection.get().await?.query(sql, &[&self.log.topic]).await?;
+        self.log.connection.get().await?.call(sql::VoidTicket { topic: self.log.topic }).run().await?;
         let (mut pending, time_ms) = match target {
             SeekTarget::Time(time_ms) => (self.reachable().await?, time_ms),
             SeekTarget::Snapshot(id) => {
-                let sql = "SELECT unacked FROM landline.snapshots WHERE id = $1 AND topic = $2";
-                let rows = self.log.connection.get().await?.query(sql, &[&id.cast_signed(), &self.log.topic]).await?;
-                let Some(row) = rows.first() else { return Ok(false) };
-                (decode(row.try_get(0)?)?, 0)
+                let request = sql::ReadSnapshot { id, topic: self.log.topic };
+                let Some(unacked) = self.log.connection.get().await?.call(request).optional().await? else { return Ok(false) };
+                (decode(&unacked)?, 0)
             }
         };
         pending.remove_range(0..self.log.locate(time_ms.max(self.live_since_ms())).await?);
@@ -125,10 +125,9 @@ impl Step<'_> {
     pub(super) async fn reachable(&self) -> Result<SeqSet, EngineError> {
         let mut reachable = self.replica.unacked();
         reachable.insert_all(&self.replica.state.backlog.retained);
-        let sql = "SELECT landline.locate(id, retained_from, $2 + 1 - retention_ms) AS pos
-                   FROM landline.topics WHERE id = $1 AND retention_ms IS NOT NULL";
-        for row in self.log.connection.get().await?.query(sql, &[&self.log.topic, &self.now_ms().cast_signed()]).await? {
-            reachable.insert_range(unsigned(&row, "pos")?..END);
+        let request = sql::LocateRetained { topic: self.log.topic, now_ms: self.now_ms() };
+        if let Some(first) = self.log.connection.get().await?.call(request).optional().await? {
+            reachable.insert_range(first..END);
         }
         Ok(reachable)
     }
