@@ -253,6 +253,11 @@ impl LazyConnection<'_> {
         Ok(self.pooled.get_or_try_init(|| Box::pin(self.database.get_for(self.purpose))).await?)
     }
 
+    /// Returns the connection to the pool.
+    pub fn release(&mut self) {
+        self.pooled.take();
+    }
+
     /// The connection, if it has an open transaction.
     pub fn transaction(&self) -> Option<&Connection> {
         self.pooled.get().map(Deref::deref).filter(|connection| connection.in_transaction())

@@ -25,7 +25,7 @@ impl Node {
         if self.stop.is_cancelled() {
             return;
         }
-        let start = |mailbox, inbox| self.spawn(Worker::new(self.clone(), queue.clone(), mailbox).run(inbox));
+        let start = |mailbox, inbox| self.spawn(Worker::run(self.clone(), queue.clone(), mailbox, inbox));
         let has_replaced = self.workers.send_or_start(queue.incarnation, message, start);
         debug_assert!(!has_replaced || self.stop.is_cancelled(), "the worker of {queue:?} panicked");
     }
