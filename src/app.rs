@@ -49,7 +49,7 @@ use crate::{
         reflection,
         workers::Workers,
     },
-    settings::{Settings, apply_last_loaded, team_settings},
+    settings::Settings,
     tls::TlsError,
 };
 
@@ -125,8 +125,9 @@ const BROKER_CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// # Errors
 /// Whatever keeps it from serving.
-pub fn serve(settings: Settings) -> Result<(), Error> {
-    apply_last_loaded(&settings.broker);
+pub fn serve(mut settings: Settings) -> Result<(), Error> {
+    settings.complete();
+    settings.apply_to_process();
 
     if let Err(error) = platform::raise_open_files() {
         tracing::debug!(%error, "can't raise the limit of open files");
@@ -145,9 +146,9 @@ async fn run(mut settings: Settings) -> Result<(), Error> {
     let mut signals = Signals::new().map_err(Error::System)?;
     // First, so that a busy port is noticed before anything is touched. Nothing is answered yet.
     let listeners = listen::open(&settings)?;
-    let teams = team_settings();
+    let teams = settings.additional().teams.clone();
     let auditing = Auditing::start(teams.audit_topic.clone(), settings.connector.emulator);
-    let files::Parts { tls, admin_tls, security, console, exporting } = files::open(&settings, &teams, &auditing.log)?;
+    let files::Parts { tls, admin_tls, security, console, exporting } = files::open(&settings, &auditing.log)?;
     let admin_listener = match listen::open_admin(&settings) {
         // Google's emulator needs only one port, so a conflict on the second must not stop its replacement.
         Err(error) if settings.connector.emulator => {
@@ -394,7 +395,7 @@ fn announce(settings: &Settings, addresses: &[SocketAddr], admin: Option<SocketA
         version = env!("CARGO_PKG_VERSION"),
         addresses = texts.join(" "),
         admin = admin.map(|address| address.to_string()),
-        console = team_settings().console_address.map(|address| address.to_string()),
+        console = settings.additional().teams.console_address.map(|address| address.to_string()),
         advertised = settings.advertised_endpoint,
         tls = settings.tls.is_set(),
         auth = ?settings.auth.mode(),

@@ -3,6 +3,7 @@
 //! Every key is described once, in [`keys::KEYS`]: that table drives reading, `landline check-config` and the table of
 //! the manual. A wrong or unknown key is an error; all of them are reported together.
 
+mod additional;
 pub(crate) mod emulator;
 pub mod keys;
 mod mask;
@@ -20,20 +21,18 @@ use std::{
     ops::{Deref, DerefMut},
     path::Path,
     path::PathBuf,
+    sync::Arc,
     time::Duration,
 };
 
-#[cfg(feature = "push")]
-use hyper_util::client::proxy::matcher::Matcher;
-use parking_lot::Mutex;
-
+use self::additional::Additional;
 pub use self::{
     mask::masked,
     preload::Preload,
     source::Given,
     value::{Bind, BrokerUrl, Durability, LogFormat, PreloadExisting},
 };
-use crate::{auth, broker::factory, connector, model::budget, telemetry, text_file, tls};
+use crate::{auth, broker::factory, connector, telemetry, text_file, tls};
 
 /// Where metrics are served unless something else is said. On this address alone the server does without when it is taken,
 /// so that two servers run side by side on one machine.
@@ -137,78 +136,11 @@ impl Default for Settings {
     }
 }
 
-/// Settings that apply to the whole process. They are kept apart because [`Settings`] is public and cannot gain a field.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Process {
-    /// 0 means the container's limit.
-    memory_limit: u64,
-    exports_file: PathBuf,
-    broker_url_file: PathBuf,
-    otlp_headers_file: PathBuf,
-    /// 0 means no limit, and `None` that the other settings decide.
-    max_connection_age_seconds: Option<u64>,
-    push_proxy: String,
-    push_no_proxy: String,
-    claims: auth::ClaimSettings,
-    teams: teams::TeamSettings,
-}
-
-/// The effective values.
-static PROCESS: Mutex<Option<Process>> = Mutex::new(None);
-/// The values from the latest [`load`]. They take effect only when a node starts, so that reading settings changes nothing.
-static LAST_LOADED: Mutex<Option<Process>> = Mutex::new(None);
-
-/// Applies the values that [`load`] could not return in [`Settings`].
-pub(crate) fn apply_last_loaded(broker: &BrokerUrl) {
-    if let Some(process) = &*LAST_LOADED.lock() {
-        process.apply(broker);
-    }
-}
-
-pub(crate) fn exports_file() -> Option<PathBuf> {
-    non_empty(&PROCESS.lock().as_ref()?.exports_file).map(Path::to_owned)
-}
-
-pub(crate) fn otlp_headers_file() -> Option<PathBuf> {
-    non_empty(&PROCESS.lock().as_ref()?.otlp_headers_file).map(Path::to_owned)
-}
-
-#[cfg(feature = "push")]
-pub(crate) fn push_proxies() -> Matcher {
-    let process = PROCESS.lock().clone().unwrap_or_default();
-    Matcher::builder().all(process.push_proxy).no(process.push_no_proxy).build()
-}
-
-pub(crate) fn oidc_claims() -> auth::ClaimSettings {
-    PROCESS.lock().as_ref().map(|process| process.claims.clone()).unwrap_or_default()
-}
-
-pub(crate) fn team_settings() -> teams::TeamSettings {
-    PROCESS.lock().as_ref().map(|process| process.teams.clone()).unwrap_or_default()
-}
-
-fn non_empty(path: &Path) -> Option<&Path> {
-    (!path.as_os_str().is_empty()).then_some(path)
-}
-
-impl Process {
-    /// Must be called before a broker is opened.
-    pub(crate) fn apply(&self, broker: &BrokerUrl) {
-        *PROCESS.lock() = Some(self.clone());
-        if let BrokerUrl::Redis(url) = broker
-            && let Some(path) = non_empty(&self.broker_url_file)
-        {
-            factory::url_file::follow(url, path);
-        }
-        budget::limit::configure(self.memory_limit);
-    }
-}
-
 /// Everything that a key can set.
 #[derive(Clone, Default)]
 pub(crate) struct Values {
     settings: Settings,
-    process: Process,
+    additional: Additional,
 }
 
 impl Deref for Values {
@@ -234,7 +166,7 @@ pub struct Wrong(String);
 #[derive(Debug, Clone)]
 pub struct Loaded {
     pub settings: Settings,
-    pub(crate) process: Process,
+    additional: Additional,
     /// One origin a key, in the order of [`keys::KEYS`].
     origins: Vec<Origin>,
 }
@@ -250,8 +182,9 @@ enum Origin {
 
 /// Reads the settings: `overrides` are `KEY=VALUE` texts of the command line.
 ///
-/// The settings that have no field in [`Settings`], such as `EXPORTS_FILE` and `MEMORY_LIMIT_BYTES`, apply to the whole process.
-/// [`serve`](crate::app::serve) takes them from the latest successful call of this function.
+/// The returned [`Settings`] also carry the settings that have no field, such as `EXPORTS_FILE`, so each node of a program can have its
+/// own. Only `MEMORY_LIMIT_BYTES` applies to the whole process. If a program builds its `Settings` itself, or replaces their
+/// `telemetry.environment`, [`serve`](crate::app::serve) takes those settings from the latest successful call of this function.
 ///
 /// # Errors
 /// Everything that is wrong, one item each.
@@ -262,12 +195,12 @@ pub fn load(
 ) -> Result<Loaded, Vec<Wrong>> {
     let (loaded, mut wrong) = read(file, environment, overrides);
     loaded.settings.contradictions_of_auth(&mut wrong);
-    loaded.process.teams.check(&loaded.settings, &mut wrong);
+    loaded.additional.teams.check(&loaded.settings, &mut wrong);
     if !wrong.is_empty() {
         return Err(wrong);
     }
 
-    *LAST_LOADED.lock() = Some(loaded.process.clone());
+    loaded.settings.note_loaded();
     Ok(loaded)
 }
 
@@ -296,8 +229,11 @@ fn read(
     source::environment(environment.clone(), &mut given);
     source::command_line(overrides, &mut given, &mut wrong);
 
-    let mut loaded =
-        Loaded { settings: Settings::default(), process: Process::default(), origins: vec![Origin::Default; keys::KEYS.len()] };
+    let mut loaded = Loaded {
+        settings: Settings::default(),
+        additional: Additional::default(),
+        origins: vec![Origin::Default; keys::KEYS.len()],
+    };
     for item in &given {
         match loaded.take(item, home.as_deref()) {
             Ok(()) => {}
@@ -307,6 +243,7 @@ fn read(
     wrong.extend(loaded.read_broker_url_file().err());
     let explicit = keys::KEYS.iter().zip(&loaded.origins).filter(|(_, origin)| **origin != Origin::Default);
     loaded.settings.telemetry.environment = telemetry::Environment::new(environment, explicit.map(|(key, _)| key.name).collect());
+    loaded.settings.telemetry.environment.attachment.set(Arc::new(loaded.additional.clone()));
     wrong.extend(loaded.settings.contradictions());
     (loaded, wrong)
 }
@@ -322,7 +259,7 @@ impl Loaded {
     }
 
     fn values(&self) -> Values {
-        Values { settings: self.settings.clone(), process: self.process.clone() }
+        Values { settings: self.settings.clone(), additional: self.additional.clone() }
     }
 
     /// Applies one given value.
@@ -345,7 +282,7 @@ impl Loaded {
             (key.set)(&mut values, reading).then_some(values)
         });
         match accepted {
-            Some(values) => (self.settings, self.process) = (values.settings, values.process),
+            Some(values) => (self.settings, self.additional) = (values.settings, values.additional),
             // Templates render an unset variable as an empty one.
             None if readings[0].is_empty() && given.origin != Origin::CommandLine => return Ok(()),
             None => return Err(wrong(&format!("must be {}", key.range))),
@@ -450,7 +387,7 @@ impl Settings {
         let may_move = self.broker.engine().is_external() && self.connector.exactly_once_scope == connector::Scope::Cluster;
         let default = may_move.then_some(DEFAULT_CONNECTION_AGE_SECONDS.min(self.connector.stream_close_seconds));
 
-        let given = PROCESS.lock().as_ref().and_then(|process| process.max_connection_age_seconds);
+        let given = self.additional().max_connection_age_seconds;
         given.or(default).filter(|seconds| *seconds > 0).map(Duration::from_secs)
     }
 

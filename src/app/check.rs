@@ -16,7 +16,7 @@ use crate::{
     connector::{Connector, CustomRoles, export::AnyDestination, record},
     model::Topic,
     resources::Caller,
-    settings::{BrokerUrl, Settings, team_settings},
+    settings::{BrokerUrl, Settings},
     tls::Acceptor,
 };
 
@@ -29,7 +29,7 @@ pub(crate) fn files(settings: &Settings) -> Result<(), Error> {
         preload::validate(settings, &node.connector).await?;
         warn_of_kms_keys(&node).await?;
         // Last, with no await after it, so that the background tasks that it spawns never run.
-        files::open(settings, &team_settings(), &AuditLog::default()).map(|parts| warn_of_chains(&parts))
+        files::open(settings, &AuditLog::default()).map(|parts| warn_of_chains(&parts))
     });
     runtime.shutdown_background();
     checked.map_err(|error| files::blame(settings, error))

@@ -8,7 +8,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     admin::Admin,
-    settings::{Settings, otlp_headers_file, secret_files::read_headers},
+    settings::{Settings, secret_files::read_headers},
     telemetry::{Collector, Counts, Options, Signal, SpanPipeline, Tracer},
 };
 
@@ -33,13 +33,14 @@ impl Exporting {
     /// What is wrong with the settings' files or headers.
     pub fn open(settings: &Settings) -> Result<Self, String> {
         // An unusable file is reported even if there is no collector.
-        otlp_headers_file().as_deref().map(read_headers).transpose()?;
+        let headers_file = settings.additional().otlp_headers_file();
+        headers_file.as_deref().map(read_headers).transpose()?;
 
         let (options, counts) = (&settings.telemetry, Arc::<Counts>::default());
         let collector = |signal| {
             let Some(target) = options.target(signal) else { return Ok(None) };
             let collector = Collector::new(&target, counts.clone())?;
-            match otlp_headers_file() {
+            match headers_file.clone() {
                 Some(path) => collector.with_headers_from(move || read_headers(&path)).map(Some),
                 None => Ok(Some(collector)),
             }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::Error;
 use crate::{
     connector::Connector,
-    settings::{exports_file, keys::ENVIRONMENT_PREFIX},
+    settings::{Settings, keys::ENVIRONMENT_PREFIX},
 };
 
 /// Empty if `EXPORTS_FILE` is not set.
@@ -17,8 +17,9 @@ fn unusable(why: &str) -> Error {
 
 #[cfg(feature = "exports")]
 impl Exports {
-    pub fn load() -> Result<Self, Error> {
-        exports_file().as_deref().map(crate::exports::Exports::load).transpose().map(Self).map_err(|why| unusable(&why))
+    pub fn load(settings: &Settings) -> Result<Self, Error> {
+        let file = settings.additional().exports_file();
+        file.as_deref().map(crate::exports::Exports::load).transpose().map(Self).map_err(|why| unusable(&why))
     }
 
     /// Allows export subscriptions to be created. No destination is contacted before [`start`](Self::start), so one that is down
@@ -38,8 +39,9 @@ impl Exports {
 
 #[cfg(not(feature = "exports"))]
 impl Exports {
-    pub fn load() -> Result<Self, Error> {
-        exports_file().map_or(Ok(Self()), |_| Err(unusable("this binary was built without the exports feature")))
+    pub fn load(settings: &Settings) -> Result<Self, Error> {
+        let file = settings.additional().exports_file();
+        file.map_or(Ok(Self()), |_| Err(unusable("this binary was built without the exports feature")))
     }
 
     pub fn attach(&self, _: &Connector) {}

@@ -14,7 +14,6 @@ use crate::{
     settings::{
         Settings,
         keys::{ENVIRONMENT_PREFIX, files},
-        teams::TeamSettings,
     },
     text_file,
     tls::{Acceptor, ClientAuth, ServerFiles},
@@ -30,12 +29,12 @@ pub struct Parts {
 }
 
 /// Spawns tasks that reload some of the files, so it needs a runtime.
-pub fn open(settings: &Settings, teams: &TeamSettings, audit_log: &AuditLog) -> Result<Parts, Error> {
+pub fn open(settings: &Settings, audit_log: &AuditLog) -> Result<Parts, Error> {
     let security = Security::open(settings, audit_log)?;
     Ok(Parts {
         tls: settings.tls.is_set().then(|| Acceptor::open(&settings.tls)).transpose()?,
         admin_tls: settings.admin_tls.is_set().then(|| Acceptor::open_http1(&admin_tls_files(settings))).transpose()?,
-        console: security::console(settings, security.sign_on(&teams.sign_on)?)?,
+        console: security::console(settings, security.sign_on(&settings.additional().teams.sign_on)?)?,
         security,
         exporting: Exporting::open(settings).map_err(Error::Telemetry)?,
     })

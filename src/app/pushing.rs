@@ -11,7 +11,7 @@ mod on {
         app::Error,
         connector::Connector,
         push::{Issuer, Options, Pusher},
-        settings::{Settings, push_proxies},
+        settings::Settings,
     };
 
     /// Push delivery under way.
@@ -36,8 +36,9 @@ mod on {
             let issuer = Arc::new(Issuer::new(connector.clone(), url));
             let options = Options { private_networks: settings.push_internal_networks, ca_file: settings.push_ca_file.clone() };
             let stop = CancellationToken::new();
-            let pusher = Pusher::with_proxies(connector.clone(), issuer.clone(), &options, push_proxies(), stop.clone())
-                .map_err(Error::Push)?;
+            let proxies = settings.additional().push_proxies();
+            let pusher =
+                Pusher::with_proxies(connector.clone(), issuer.clone(), &options, proxies, stop.clone()).map_err(Error::Push)?;
             Ok(Self { issuer, stop, task: crate::task::spawn(pusher.run()) })
         }
 

@@ -12,7 +12,7 @@ use crate::{
         sign_on::{SignOn, SignOnSettings},
     },
     connector::Connector,
-    settings::{Settings, oidc_claims},
+    settings::Settings,
     tls::Watched,
 };
 
@@ -30,7 +30,8 @@ impl Security {
     pub fn open(settings: &Settings, audit_log: &AuditLog) -> Result<Self, Error> {
         let options = Options { keys_file: settings.keys_file(), ..settings.auth.clone() };
         let mut authenticator =
-            Authenticator::with_claims(&options, &settings.advertised_endpoint, &oidc_claims()).map_err(Error::Auth)?;
+            Authenticator::with_claims(&options, &settings.advertised_endpoint, &settings.additional().claims)
+                .map_err(Error::Auth)?;
         authenticator.audit_log = audit_log.clone();
         let authenticator = Arc::new(authenticator);
         projects(&options)?;

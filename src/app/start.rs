@@ -42,7 +42,7 @@ pub struct Core {
 pub async fn open(settings: &Settings, port: u16, pools: &Arc<Pools>, audit_log: &AuditLog) -> Result<Core, Error> {
     let engine = settings.broker.engine();
     engine.check_url().map_err(Error::BrokerUrl)?;
-    let exports = Exports::load()?;
+    let exports = Exports::load(settings)?;
     let broker = engine.open(&settings.engine_options()).await?;
     let node_id = node::id(&settings.connector.node_id, engine.data_directory()).map_err(Error::NodeId)?;
     let options = Options { node_id, ..settings.connector.clone() };

@@ -1,15 +1,17 @@
 //! `BROKER_URL_FILE`: a file with the broker's URL, from which every new connection takes its user and password.
 //!
-//! The file is registered for the whole process, because the public settings and constructors carry only the URL.
+//! Each file is registered under its URL, because the public settings and constructors carry only the URL.
 
 use std::{
     path::{Path, PathBuf},
-    sync::OnceLock,
+    sync::Arc,
 };
+
+use parking_lot::Mutex;
 
 use crate::text_file;
 
-static FOLLOWED: OnceLock<Followed> = OnceLock::new();
+static FOLLOWED: Mutex<Vec<Arc<Followed>>> = Mutex::new(Vec::new());
 
 struct Followed {
     /// The URL that the node was started with.
@@ -35,10 +37,14 @@ pub(super) const OTHER_SERVER: &str = "the URL names another server, which requi
 /// Makes connections to `url` take their credentials from the file.
 pub(crate) fn follow(url: &str, path: &Path) {
     // A pipe can be read only once.
-    if path.is_file() {
+    if path.is_file() && followed(url).is_none() {
         let added_query = read(path).ok().and_then(|text| added_query(url, &text));
-        FOLLOWED.get_or_init(|| Followed { url: url.to_owned(), path: path.to_owned(), added_query });
+        FOLLOWED.lock().push(Arc::new(Followed { url: url.to_owned(), path: path.to_owned(), added_query }));
     }
+}
+
+fn followed(url: &str) -> Option<Arc<Followed>> {
+    FOLLOWED.lock().iter().find(|file| file.url == url).cloned()
 }
 
 /// The credentials may differ, because Kubernetes updates a container's variables and its files at different times.
@@ -69,6 +75,24 @@ pub(crate) fn read(path: &Path) -> Result<String, String> {
 
 /// Parses the current version of `url`: the contents of its file, or `url` itself if it has none.
 pub(super) fn parse_current<T>(url: &str, parse: impl FnOnce(&str) -> Result<T, String>) -> Result<T, String> {
-    let Some(file) = FOLLOWED.get().filter(|file| file.url == url) else { return parse(url) };
+    let Some(file) = followed(url) else { return parse(url) };
     file.current().and_then(|text| parse(&text)).map_err(|error| format!("BROKER_URL_FILE {}: {error}", file.path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_url_follows_its_own_file() {
+        let directory = tempfile::tempdir().unwrap();
+        for host in ["first.invalid", "second.invalid"] {
+            let path = directory.path().join(host);
+            let [url, rotated] = ["old", "new"].map(|password| format!("redis://:{password}@{host}"));
+            std::fs::write(&path, &rotated).unwrap();
+
+            follow(&url, &path);
+            assert_eq!(parse_current(&url, |text| Ok(text.to_owned())), Ok(rotated));
+        }
+    }
 }

@@ -175,7 +175,7 @@ fn check_file_flags(command: &clap::Command, matches: &ArgMatches) -> Result<(),
 
 /// Applies the process-wide settings, and warns of variables that lack the prefix. Their values can be secrets.
 fn adopt(loaded: &Loaded) {
-    loaded.process.apply(&loaded.settings.broker);
+    loaded.settings.apply_to_process();
     for (name, _) in environment().filter(|(name, _)| loaded.lacks_prefix(name)) {
         eprintln!("landline: warning: the environment variable {name} is ignored; use {ENVIRONMENT_PREFIX}{name} or --set");
     }

@@ -31,7 +31,7 @@ pub(crate) fn load(
         }
     }
     let overrides = [&ISOLATION.map(String::from)[..], overrides].concat();
-    let Loaded { mut settings, process, mut origins } = super::load(file, environment.clone(), &overrides)?;
+    let Loaded { mut settings, additional, mut origins } = super::load(file, environment.clone(), &overrides)?;
     for (key, origin) in KEYS.iter().zip(&mut origins) {
         if *origin == Origin::Environment && defaulted.contains(&key.name) {
             *origin = Origin::Default;
@@ -49,5 +49,5 @@ pub(crate) fn load(
         settings.cors_origins.push("localhost".into());
     }
     settings.connector.emulator = true;
-    Ok(Loaded { settings, process, origins })
+    Ok(Loaded { settings, additional, origins })
 }

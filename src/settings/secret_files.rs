@@ -12,9 +12,9 @@ impl Loaded {
         let file_origin = self.origin("BROKER_URL_FILE");
         let url_origin = self.origin("BROKER_URL");
         if url_origin > file_origin {
-            self.process.broker_url_file.clear();
+            self.additional.broker_url_file.clear();
         }
-        let path = &self.process.broker_url_file;
+        let path = &self.additional.broker_url_file;
         if path.as_os_str().is_empty() {
             return Ok(());
         }
@@ -69,7 +69,7 @@ mod tests {
 
         let overridden = load_with(contents, "", &["BROKER_URL=memory:".into()]).unwrap();
         assert_eq!(overridden.settings.broker, BrokerUrl::Memory);
-        assert_eq!(overridden.process.broker_url_file, Path::new(""));
+        assert_eq!(overridden.additional.broker_url_file, Path::new(""));
     }
 
     #[test]

@@ -365,3 +365,17 @@ fn the_password_of_the_push_proxy_is_not_shown() {
     assert!(!set(&["PUSH_PROXY=http://me:hunter2@proxy:3128"]).unwrap().to_string().contains("hunter2"));
     assert!(!error(set(&["PUSH_PROXY=hunter2@proxy:3128"])).contains("hunter2"));
 }
+
+#[test]
+fn settings_keep_what_has_no_field_when_others_are_loaded() {
+    let mut first = set(&["EXPORTS_FILE=first.yaml", "MAX_CONNECTION_AGE_SECONDS=77"]).unwrap().settings;
+    let mut plain = set(&[]).unwrap().settings;
+    set(&["EXPORTS_FILE=last.yaml", "AUDIT_TOPIC=projects/operations/topics/audit"]).unwrap();
+    first.complete();
+    plain.complete();
+
+    assert_eq!(first.additional().exports_file(), Some("first.yaml".into()));
+    assert_eq!(first.max_connection_age(), Some(Duration::from_secs(77)));
+    assert!(first.additional().teams.audit_topic.is_none());
+    assert_eq!(plain.additional().exports_file(), None);
+}

@@ -3,7 +3,7 @@
 //! Platforms inject `OTEL_*` variables into every pod, so an invalid one is logged and ignored, as the specification requires.
 //! Enumerated values are case-insensitive. The exporter library reads the compression from the process environment itself.
 
-use std::{collections::HashMap, path::PathBuf, str::FromStr, time::Duration};
+use std::{any::Any, collections::HashMap, panic::AssertUnwindSafe, path::PathBuf, str::FromStr, sync::Arc, time::Duration};
 
 use http::{HeaderName, HeaderValue};
 use opentelemetry::KeyValue;
@@ -26,6 +26,27 @@ const OTHER_EXPORTERS: [&str; 7] = ["none", "zipkin", "jaeger", "prometheus", "c
 pub struct Environment {
     variables: HashMap<String, String>,
     given: Vec<&'static str>,
+    pub(crate) attachment: Attachment,
+}
+
+/// A value that the loader of the settings keeps with them. Comparisons ignore it.
+#[derive(Clone, Default)]
+pub(crate) struct Attachment(Option<Arc<AssertUnwindSafe<Arc<dyn Any + Send + Sync>>>>);
+
+impl Attachment {
+    pub fn set(&mut self, value: Arc<dyn Any + Send + Sync>) {
+        self.0 = Some(Arc::new(AssertUnwindSafe(value)));
+    }
+
+    pub fn get<T: Any + Send + Sync>(&self) -> Option<Arc<T>> {
+        self.0.as_ref()?.0.clone().downcast().ok()
+    }
+}
+
+impl PartialEq for Attachment {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
 }
 
 /// Where one signal is sent.
@@ -43,7 +64,7 @@ pub(crate) struct Target {
 impl Environment {
     pub(crate) fn new(variables: Vec<(String, String)>, given: Vec<&'static str>) -> Self {
         let variables = variables.into_iter().filter(|(name, value)| name.starts_with("OTEL_") && !value.trim().is_empty());
-        Self { variables: variables.collect(), given }
+        Self { variables: variables.collect(), given, attachment: Attachment::default() }
     }
 
     fn get(&self, name: &str) -> Option<&str> {
