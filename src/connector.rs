@@ -104,7 +104,7 @@ impl Connector {
         let supervisor = Supervisor::new(broker.clone());
         let keyring = Keyring::open(&broker, &supervisor).await?;
         let observer = Arc::new(Observer::new(broker.clone(), options.clone(), pools.clone()));
-        let peers = Arc::new(Peers::new(broker.clone(), options.clone(), observer.clone()));
+        let peers = Arc::new(Peers::new(broker.clone(), options.clone(), observer.clone(), supervisor.membership.clone()));
         let transforms = Arc::new(Transforms::new(broker.clone(), options.clone(), pools.clone()));
         let resources =
             Arc::new(Resources::new(broker.clone(), options.clone(), pools, keyring, peers.clone(), transforms.clone()));

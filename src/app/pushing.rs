@@ -60,10 +60,7 @@ mod off {
 
     use crate::{
         app::Error,
-        connector::{
-            Connector,
-            cluster::liveness::{BEAT, Nodes},
-        },
+        connector::{Connector, cluster::liveness::Function},
         settings::Settings,
     };
 
@@ -77,16 +74,14 @@ mod off {
         pub fn start(_: &Settings, connector: &Arc<Connector>, _: u16) -> Result<Self, Error> {
             let (stop, is_shared) = (CancellationToken::new(), connector.engine().capabilities().multiple_nodes);
             let stopped = stop.clone();
-            let mut nodes = Nodes::not_pushing(connector.engine().clone()).electing(connector.supervisor.leadership.clone());
-            let nodes_changed = connector.supervisor.nodes_changed.clone();
+            let membership = connector.supervisor.membership.clone();
             let task = crate::task::spawn(async move {
-                while is_shared && let Some(has_changed) = stopped.run_until_cancelled(nodes.beat()).await {
-                    if has_changed == Ok(true) {
-                        nodes_changed.send_replace(());
-                    }
-                    stopped.run_until_cancelled(tokio::time::sleep(BEAT)).await;
+                if is_shared && let Some(announcement) = stopped.run_until_cancelled(membership.join(Function::NotPushing)).await
+                {
+                    stopped.cancelled().await;
+                    drop(announcement);
+                    membership.leave(Function::NotPushing).await;
                 }
-                nodes.leave().await;
             });
             Ok(Self { stop, task })
         }

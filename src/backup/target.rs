@@ -2,8 +2,6 @@
 //!
 //! During a restore a marker takes the place of the cluster secret, without which no release of Landline starts.
 
-use std::{collections::HashMap, time::Duration};
-
 use bytes::Bytes;
 use serde_json::json;
 
@@ -18,8 +16,6 @@ use crate::{
     model::{ExpirationPolicy, Subscription, limits::MIN_RETENTION_SECONDS},
 };
 
-const HEARTBEAT_POLL: Duration = Duration::from_millis(100);
-
 pub(super) struct Target<'b> {
     pub broker: &'b dyn Engine,
     /// The version of this restore's marker.
@@ -29,17 +25,10 @@ pub(super) struct Target<'b> {
 
 /// Fails if a node renews its heartbeat. The heartbeat of a killed node expires within seconds.
 async fn require_stopped_nodes(broker: &dyn Engine) -> Result<(), Error> {
-    let mut versions = HashMap::new();
-    loop {
-        let live = liveness::heartbeats(broker).await?;
-        if live.is_empty() {
-            return Ok(());
-        }
-        if live.into_iter().any(|beat| *versions.entry(beat.name).or_insert(beat.version) != beat.version) {
-            return Err(Error::Rejected("a node is running on this broker; stop all nodes before a restore".into()));
-        }
-        tokio::time::sleep(HEARTBEAT_POLL).await;
+    if liveness::is_any_running(broker).await? {
+        return Err(Error::Rejected("a node is running on this broker; stop all nodes before a restore".into()));
     }
+    Ok(())
 }
 
 /// Ignores the audit topic and its subscription, which a node creates in any empty broker.

@@ -77,6 +77,9 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// Tells an engine that keeps its state in the node's memory what else uses that memory.
     fn share_memory_with(&self, _pools: &Arc<Pools>) {}
 
+    /// Tells the engine whether its node does the periodic work that one node can do for all. It does until it is told otherwise.
+    fn set_leader(&self, _is_leader: bool) {}
+
     /// Returns once the store has shown that it works.
     async fn ready(&self) -> Result<(), EngineError>;
 

@@ -194,6 +194,10 @@ impl Engine for Postgres {
         self.node.clock.cleanup_ms(&*self.node.database.get().await?).await
     }
 
+    fn set_leader(&self, is_leader: bool) {
+        self.node.is_leader.store(is_leader, Relaxed);
+    }
+
     async fn ready(&self) -> Result<(), EngineError> {
         self.node.ready().await
     }

@@ -1,4 +1,6 @@
 //! What the nodes of a shared broker know of each other.
 
 pub(crate) mod liveness;
+pub(crate) mod membership;
+pub(crate) mod older;
 pub(crate) mod records;

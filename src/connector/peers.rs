@@ -1,7 +1,8 @@
 //! Queries to all nodes of a broker.
 //!
 //! Nodes have no connections to each other, so a query and its replies are short-lived system records. A node registers once
-//! and sends no heartbeat. If it misses a query, the caller removes its registration; if it is still running, it registers again.
+//! to receive queries. If it misses one or has no heartbeat, the caller reports it and removes its registration; if it is still
+//! running, it registers again.
 
 use std::{
     sync::{Arc, Weak},
@@ -19,7 +20,9 @@ use tokio::{
 use super::{
     Error, Options,
     cluster::{
-        liveness::{self, Feature},
+        liveness::{Function, Instance, Nodes},
+        membership::Membership,
+        older::{self, Feature},
         records::{self, ABSENT, delete, write},
     },
     observer::{Observer, taps::TapRequest},
@@ -68,6 +71,10 @@ pub(in crate::connector) struct Replies<T> {
 
 fn encode(value: &impl Serialize) -> Bytes {
     serde_json::to_vec(value).unwrap_or_default().into()
+}
+
+fn instance(registration: &Record) -> Instance {
+    Instance(registration.name.trim_start_matches(NODES).to_owned())
 }
 
 /// Returns each node's reply, which is empty if it did not arrive in time.
@@ -125,13 +132,14 @@ pub(crate) struct Peers {
     broker: Arc<dyn Engine>,
     options: Arc<Options>,
     observer: Arc<Observer>,
-    /// Identifies this process. Node IDs are not guaranteed to be unique.
-    instance: u64,
+    membership: Arc<Membership>,
+    /// Marks the queries of this node, so that it does not reply to them.
+    caller: u64,
 }
 
 impl Peers {
-    pub fn new(broker: Arc<dyn Engine>, options: Arc<Options>, observer: Arc<Observer>) -> Self {
-        Self { broker, options, observer, instance: rand::random() }
+    pub fn new(broker: Arc<dyn Engine>, options: Arc<Options>, observer: Arc<Observer>, membership: Arc<Membership>) -> Self {
+        Self { broker, options, observer, membership, caller: rand::random() }
     }
 
     /// Makes this node answer other nodes' queries until it drains.
@@ -140,6 +148,8 @@ impl Peers {
             return;
         }
         let serving = supervisor.draining.clone().run_until_cancelled_owned(serve(Arc::downgrade(self), self.broker.events()));
+        // A registered node without a heartbeat would be reported as failed.
+        let _ = timeout(REGISTRATION_TIMEOUT, self.membership.listed()).await;
         // `serve` retries if this fails.
         let _ = timeout(REGISTRATION_TIMEOUT, self.register()).await;
         let (broker, name) = (self.broker.clone(), self.registration());
@@ -156,16 +166,46 @@ impl Peers {
 
     /// Runs a query on every node, including this one.
     pub(in crate::connector) async fn query<T: DeserializeOwned>(&self, query: &Query) -> Result<Replies<T>, Error> {
-        let mut others = Vec::new();
-        if self.broker.capabilities().multiple_nodes {
-            others = records::list(self.broker.as_ref(), NODES).await?;
-            others.retain(|node| node.name != self.registration());
+        let mut others = self.others().await?;
+        let failed = self.remove_failed(&mut others).await?;
+
+        let mut replies = self.ask(query, others).await;
+        replies.unreachable.extend(failed);
+        replies.unreachable.sort();
+        Ok(replies)
+    }
+
+    /// The registrations of the other nodes.
+    async fn others(&self) -> Result<Vec<Record>, EngineError> {
+        if !self.broker.capabilities().multiple_nodes {
+            return Ok(Vec::new());
         }
+        let mut others = records::list(self.broker.as_ref(), NODES).await?;
+        others.retain(|node| node.name != self.registration());
+        Ok(others)
+    }
+
+    /// Removes the registrations of nodes that are not live, and returns their IDs. One without a version names no heartbeat.
+    async fn remove_failed(&self, others: &mut Vec<Record>) -> Result<Vec<String>, EngineError> {
+        if others.is_empty() || !self.membership.is_settled() {
+            return Ok(Vec::new());
+        }
+
+        let live = Nodes::read(self.broker.as_ref(), &Function::OF_EVERY_NODE).await?;
+        let has_failed = |instance: Instance| instance.version().is_some() && !live.contains(&instance);
+        let failed: Vec<_> = others.extract_if(.., |node| has_failed(instance(node))).collect();
+        for node in &failed {
+            delete(self.broker.as_ref(), &node.name, node.version).await;
+        }
+        Ok(failed.iter().map(|node| String::from_utf8_lossy(&node.body).into()).collect())
+    }
+
+    async fn ask<T: DeserializeOwned>(&self, query: &Query, others: Vec<Record>) -> Replies<T> {
         let mut bodies = vec![(self.options.node_id.clone(), self.evaluate(query).await)];
         if !others.is_empty() {
             let ids: Vec<String> = others.iter().map(|node| String::from_utf8_lossy(&node.body).into()).collect();
             // A task, so that the records are deleted even if the caller is cancelled.
-            let task = crate::task::spawn(exchange(self.broker.clone(), encode(&(self.instance, query)), others));
+            let task = crate::task::spawn(exchange(self.broker.clone(), encode(&(self.caller, query)), others));
             // A broker that rejects writes still leaves this node's reply.
             let received = task.await.ok().and_then(Result::ok).unwrap_or_else(|| vec![Bytes::new(); ids.len()]);
             bodies.extend(ids.into_iter().zip(received));
@@ -182,7 +222,7 @@ impl Peers {
                 Err(_) => replies.unreachable.push(node),
             }
         }
-        Ok(replies)
+        replies
     }
 
     /// Whether a node of an older release is running that lacks the feature.
@@ -190,11 +230,13 @@ impl Peers {
         if !self.broker.capabilities().multiple_nodes {
             return Ok(false);
         }
-        if liveness::missing_features(self.broker.as_ref()).await?.contains(&feature) {
+        if older::missing_features(self.broker.as_ref()).await?.contains(&feature) {
             return Ok(true);
         }
         // A node of release 0.2.0 that was built without push has no heartbeat, but replies that it does not know this query.
-        Ok(!self.query::<bool>(&Query::Deduplicates).await?.unsupported.is_empty())
+        let mut others = self.others().await?;
+        others.retain(|node| instance(node).version().is_none());
+        Ok(!self.ask::<bool>(&Query::Deduplicates, others).await.unsupported.is_empty())
     }
 
     async fn evaluate(&self, query: &Query) -> Bytes {
@@ -209,19 +251,19 @@ impl Peers {
     async fn reply(self: Arc<Self>, name: String) {
         let Ok(Some(record)) = self.broker.get(Kind::System, &name).await else { return };
         let body = match serde_json::from_slice::<(u64, Query)>(&record.body) {
-            Ok((caller, _)) if caller == self.instance => return,
+            Ok((caller, _)) if caller == self.caller => return,
             Ok((_, query)) => self.evaluate(&query).await,
             // A query of a later release.
             Err(_) => encode(&()),
         };
-        let name = format!("{REPLIES}{}/{:016x}", name.trim_start_matches(QUERIES), self.instance);
+        let name = format!("{REPLIES}{}/{}", name.trim_start_matches(QUERIES), self.membership.instance.0);
         if let Err(error) = write(self.broker.as_ref(), &name, ABSENT, body).await {
             tracing::debug!(%error, "cannot reply to another node");
         }
     }
 
     fn registration(&self) -> String {
-        format!("{NODES}{:016x}", self.instance)
+        format!("{NODES}{}", self.membership.instance.0)
     }
 
     async fn register(&self) -> Result<(), EngineError> {

@@ -35,7 +35,7 @@ use self::{
     subscriptions::export::Destinations,
 };
 use super::{
-    DefinitionError, Error, Options, cluster::liveness::Feature, peers::Peers, secret::Keyring, supervisor::Supervisor,
+    DefinitionError, Error, Options, cluster::older::Feature, peers::Peers, secret::Keyring, supervisor::Supervisor,
     transforms::Transforms,
 };
 use crate::{
@@ -85,7 +85,7 @@ impl Resources {
     pub(super) fn start(self: &Arc<Self>, supervisor: &Supervisor) {
         supervisor.spawn_past_drain(catalog::follow(Arc::downgrade(&self.catalog), self.broker.events()));
         let resources = Arc::downgrade(self);
-        let leadership = supervisor.leadership.clone();
+        let leadership = supervisor.membership.leadership.clone();
         supervisor.spawn_service("cleanup", move || janitor::run(resources.clone(), leadership.clone()));
     }
 

@@ -6,11 +6,11 @@ mod role;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tokio::{sync::watch, task::AbortHandle};
+use tokio::task::AbortHandle;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 pub(crate) use self::role::{Placement, Role};
-use super::cluster::liveness::Leadership;
+use super::cluster::membership::Membership;
 use crate::{broker::Engine, supervision::supervise};
 
 /// Dropping the supervisor aborts the tasks that it has spawned.
@@ -20,23 +20,27 @@ pub(crate) struct Supervisor {
     pub(super) draining: CancellationToken,
     /// Everything that must finish before the broker may be closed.
     pub(super) tasks: TaskTracker,
-    /// Signalled by the task that reads the heartbeats when a node has started or stopped.
-    pub nodes_changed: watch::Sender<()>,
-    /// Updated by the same task.
-    pub leadership: Leadership,
+    pub membership: Arc<Membership>,
     spawned: Mutex<Vec<AbortHandle>>,
 }
 
 impl Supervisor {
     pub fn new(broker: Arc<dyn Engine>) -> Self {
-        Self {
+        let membership = Arc::new(Membership::new(broker.clone()));
+        let supervisor = Self {
             broker,
             draining: CancellationToken::new(),
             tasks: TaskTracker::new(),
-            nodes_changed: watch::Sender::new(()),
-            leadership: Leadership::default(),
+            membership: membership.clone(),
             spawned: Mutex::default(),
+        };
+
+        if supervisor.broker.capabilities().multiple_nodes {
+            // Push is stopped separately, and can continue after a drain.
+            supervisor
+                .spawn_past_drain(async move { supervise("membership", &CancellationToken::new(), || membership.run()).await });
         }
+        supervisor
     }
 
     /// Spawns a task that a drain waits for.
@@ -72,7 +76,7 @@ impl Supervisor {
         role: R,
         stop: CancellationToken,
     ) -> impl Future<Output = ()> + use<R> {
-        role::run(&self.broker, owner, role, self.nodes_changed.clone(), self.leadership.clone(), stop)
+        role::run(&self.broker, owner, role, self.membership.clone(), stop)
     }
 
     /// Tells the tasks to stop, and waits for them.

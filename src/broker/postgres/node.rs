@@ -11,7 +11,7 @@ use std::{
     collections::{BTreeSet, HashMap},
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
@@ -81,6 +81,7 @@ pub struct Node {
     pub database: Database,
     pub clock: Clock,
     pub activation: Activation,
+    pub is_leader: AtomicBool,
     /// Tests lower it.
     pub spill_threshold: AtomicU64,
     /// How long a node waits for the one whose turn it is. Tests raise it.
@@ -112,6 +113,7 @@ impl Node {
             database,
             clock,
             activation: Activation::default(),
+            is_leader: AtomicBool::new(true),
             spill_threshold: AtomicU64::new(spill::THRESHOLD),
             takeover_ms: AtomicU64::new(TAKEOVER_MS),
             events: broadcast::Sender::new(EVENT_BUFFER),
@@ -141,6 +143,11 @@ impl Node {
         let (interval, queues) = if self.notifications.arrive() { WITH_NOTIFICATIONS } else { WITHOUT_NOTIFICATIONS };
         let queues = queues.max(self.workers.watched_count().div_ceil(MAX_POLLS_PER_ROUND));
         (self.database.server.url.poll_interval.unwrap_or(interval), queues)
+    }
+
+    /// Without notifications, as behind a pooler, every node does the periodic work.
+    pub fn is_leader(&self) -> bool {
+        self.is_leader.load(Relaxed) || !self.notifications.arrive()
     }
 
     pub fn spill_limits(&self) -> spill::Limits {

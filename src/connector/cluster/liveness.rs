@@ -1,261 +1,148 @@
-//! Which nodes are running, which of them pushes each subscription, and which is the leader.
+//! The heartbeats in a shared broker, and the list of live nodes that follows from them.
 //!
-//! Every node on a shared broker renews a record that says until when it is alive. Each reads all records and hashes a
-//! subscription to the same node. A node reads them again as soon as it hears of a new one. If that event is lost, two nodes
-//! push one subscription until the next heartbeat; each message is still leased to only one of them.
+//! A heartbeat is a system record that says until when its node is alive. A node has one for each of its functions, because the nodes
+//! of every release divide the work of a function by the names under its prefix.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    collections::{BTreeMap, HashMap},
     time::Duration,
 };
 
-use bytes::Bytes;
+use tokio::time::Instant;
 
-use super::records::{self, ABSENT};
+use super::records;
 use crate::broker::{Engine, EngineError, Record};
 
-/// How often a node says that it is alive.
-pub const BEAT: Duration = Duration::from_secs(2);
-/// How long it is believed: some beats may be lost or late.
-const LIFE_MS: u64 = 8000;
-/// A record nobody renewed for this long is removed, whoever sees it.
-const FORGET_MS: u64 = 600_000;
-/// The records of nodes that push, and of those built without push.
-const PUSHING: &str = "push-nodes/";
-const NOT_PUSHING: &str = "other-nodes/";
-/// Nodes with `EXPORTS_FILE` divide the export subscriptions in the same way.
-const EXPORTING: &str = "export-nodes/";
+/// How long a heartbeat is valid. Some renewals may be lost or late.
+pub(super) const LIFE_MS: u64 = 8000;
+const RENEWAL_POLL: Duration = Duration::from_millis(100);
+const VERSION_MARK: &str = "+v";
 
-/// Something that labels turn on, and that works only if every node has it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Feature {
-    Deduplication,
-    /// Delayed delivery, pause and limits.
-    Controls,
-    /// Push rates such as `30-per-minute`.
-    RateUnits,
+/// A role that a node announces.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Function {
+    Pushing,
+    /// The node was built without push.
+    NotPushing,
+    /// The node has `EXPORTS_FILE`.
+    Exporting,
 }
 
-impl Feature {
-    pub const ALL: [Self; 3] = [Self::Deduplication, Self::Controls, Self::RateUnits];
+impl Function {
+    /// A server has one of these.
+    pub const OF_EVERY_NODE: [Self; 2] = [Self::Pushing, Self::NotPushing];
 
-    /// Follows the random part of a record's name if the node has the feature. Other releases ignore the marks they do not know.
-    fn mark(self) -> &'static str {
+    pub(super) fn prefix(self) -> &'static str {
         match self {
-            Self::Deduplication => "+deduplication",
-            Self::Controls => "+controls",
-            Self::RateUnits => "+rate-units",
+            Self::Pushing => "push-nodes/",
+            Self::NotPushing => "other-nodes/",
+            Self::Exporting => "export-nodes/",
         }
     }
 }
 
-/// Whether this node does the work that one node can do for all. A node that does not know of another leader is one itself, so
-/// the work must tolerate several.
-#[derive(Clone, Default)]
-pub struct Leadership {
-    is_follower: Arc<AtomicBool>,
-}
+/// Identifies one run of a node, because a node ID may be configured twice. It is a random number followed by marks.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Instance(pub String);
 
-impl Leadership {
-    pub fn is_leader(&self) -> bool {
-        !self.is_follower.load(Relaxed)
+impl Instance {
+    pub(super) fn random(marks: &str) -> Self {
+        Self(format!("{:016x}{marks}{VERSION_MARK}{}", rand::random::<u64>(), env!("CARGO_PKG_VERSION")))
+    }
+
+    /// `None` for releases up to 0.5.0, which also use another instance in each of their records.
+    pub fn version(&self) -> Option<&str> {
+        self.0.split_once(VERSION_MARK)?.1.split('+').next()
+    }
+
+    pub(super) fn record_name(&self, function: Function) -> String {
+        [function.prefix(), &self.0].concat()
     }
 }
 
-/// The nodes that push, as this one knows them.
-pub struct Nodes {
-    broker: Arc<dyn Engine>,
-    prefix: &'static str,
-    /// This node's record: its name is new in every run, because a node id may be configured twice.
-    own: String,
-    version: u64,
-    alive: Vec<String>,
-    leadership: Leadership,
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum State {
+    Live,
+    Expired,
+    /// It was written before the store's clock moved back, as it can in a failover. A running node soon replaces it.
+    Ahead,
 }
+
+pub struct Heartbeat {
+    pub record: Record,
+    pub function: Function,
+    pub until_ms: u64,
+    pub state: State,
+}
+
+pub(super) async fn read(broker: &dyn Engine, functions: &[Function]) -> Result<Vec<Heartbeat>, EngineError> {
+    let asked_ms = broker.now_ms();
+    let mut heartbeats = Vec::new();
+    for &function in functions {
+        for record in records::list(broker, function.prefix()).await? {
+            let until_ms: u64 = std::str::from_utf8(&record.body).ok().and_then(|text| text.parse().ok()).unwrap_or(0);
+            let state = if until_ms <= asked_ms {
+                State::Expired
+            } else if until_ms > broker.now_ms() + 2 * LIFE_MS {
+                State::Ahead
+            } else {
+                State::Live
+            };
+            heartbeats.push(Heartbeat { record, function, until_ms, state });
+        }
+    }
+    Ok(heartbeats)
+}
+
+/// The live nodes, with the functions of each.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Nodes(pub(super) BTreeMap<Instance, Vec<Function>>);
 
 impl Nodes {
-    pub fn pushing(broker: Arc<dyn Engine>) -> Self {
-        Self::new(broker, PUSHING)
+    /// Reads those that have one of some functions.
+    pub async fn read(broker: &dyn Engine, functions: &[Function]) -> Result<Self, EngineError> {
+        Ok(Self::of(&read(broker, functions).await?))
     }
 
-    pub fn exporting(broker: Arc<dyn Engine>) -> Self {
-        Self::new(broker, EXPORTING)
-    }
-
-    #[cfg(not(feature = "push"))]
-    pub fn not_pushing(broker: Arc<dyn Engine>) -> Self {
-        Self::new(broker, NOT_PUSHING)
-    }
-
-    fn new(broker: Arc<dyn Engine>, prefix: &'static str) -> Self {
-        let own = format!("{prefix}{:016x}{}", rand::random::<u64>(), Feature::ALL.map(Feature::mark).concat());
-        Self { broker, prefix, alive: vec![own.clone()], own, version: ABSENT, leadership: Leadership::default() }
-    }
-
-    /// Makes each heartbeat update `leadership`.
-    pub fn electing(self, leadership: Leadership) -> Self {
-        Self { leadership, ..self }
-    }
-
-    /// Whether this node pushes the subscription.
-    pub fn owns(&self, subscription: &str) -> bool {
-        let owner = self.alive.iter().max_by_key(|node| (weight(node, subscription), node.as_str()));
-        owner.is_none_or(|owner| *owner == self.own)
-    }
-
-    /// Whether a system record is the heartbeat of a node that this one does not count yet.
-    pub fn is_newcomer(&self, name: &str) -> bool {
-        name.starts_with(self.prefix) && !self.alive.iter().any(|node| node == name)
-    }
-
-    /// Says that this node is alive and looks who else is. Answers whether that has changed.
-    ///
-    /// # Errors
-    /// The broker's; what was known stays.
-    pub async fn beat(&mut self) -> Result<bool, EngineError> {
-        let result = self.renew_and_list().await;
-
-        // A full broker may reject every heartbeat, and needs a leader to free space. An older release would omit some work.
-        let precedes = |node: &String| *node < self.own && Feature::ALL.iter().all(|feature| node.contains(feature.mark()));
-        self.leadership.is_follower.store(result.is_ok() && self.alive.iter().any(precedes), Relaxed);
-        result
-    }
-
-    async fn renew_and_list(&mut self) -> Result<bool, EngineError> {
-        let (broker, now_ms) = (self.broker.as_ref(), self.broker.now_ms());
-        match records::write(broker, &self.own, self.version, Bytes::from((now_ms + LIFE_MS).to_string())).await {
-            // A conflict means that the store lost data, or that this record was taken for a dead node's.
-            Ok(version) | Err(EngineError::Conflict(version)) => self.version = version,
-            Err(error) => return Err(error),
+    pub(super) fn of(heartbeats: &[Heartbeat]) -> Self {
+        let mut nodes = Self::default();
+        for Heartbeat { record, function, .. } in heartbeats.iter().filter(|heartbeat| heartbeat.state == State::Live) {
+            let instance = Instance(record.name.trim_start_matches(function.prefix()).to_owned());
+            nodes.0.entry(instance).or_default().push(*function);
         }
-        let mut alive = Vec::new();
-        for record in records::list(broker, self.prefix).await? {
-            let until_ms = until_ms(&record);
-            // A time far ahead was written before the store's clock moved back, as it can in a failover.
-            let is_current = until_ms > now_ms && until_ms <= broker.now_ms() + 2 * LIFE_MS;
-            if record.name == self.own || is_current {
-                alive.push(record.name);
-            } else if until_ms + FORGET_MS < now_ms {
-                records::delete(broker, &record.name, record.version).await;
-            }
-        }
-        if !alive.contains(&self.own) {
-            alive.push(self.own.clone());
-        }
-        let changed = alive != self.alive;
-        self.alive = alive;
-        Ok(changed)
+        nodes
     }
 
-    /// This node pushes no more.
-    pub async fn leave(&mut self) {
-        self.leadership.is_follower.store(false, Relaxed);
-        if self.version != ABSENT {
-            records::delete(self.broker.as_ref(), &self.own, std::mem::replace(&mut self.version, ABSENT)).await;
-        }
+    pub fn contains(&self, instance: &Instance) -> bool {
+        self.0.contains_key(instance)
     }
-}
 
-/// The heartbeats that have not expired. That of a killed node expires within seconds.
-pub async fn heartbeats(broker: &dyn Engine) -> Result<Vec<Record>, EngineError> {
-    let mut live = records::list(broker, PUSHING).await?;
-    live.extend(records::list(broker, NOT_PUSHING).await?);
-    live.retain(|record| until_ms(record) > broker.now_ms());
-    Ok(live)
-}
-
-/// The features that some node with a heartbeat lacks.
-pub async fn missing_features(broker: &dyn Engine) -> Result<Vec<Feature>, EngineError> {
-    let live = heartbeats(broker).await?;
-    Ok(Feature::ALL.into_iter().filter(|feature| live.iter().any(|record| !record.name.contains(feature.mark()))).collect())
+    pub(super) fn with(&self, function: Function) -> impl Iterator<Item = &Instance> {
+        self.0.iter().filter(move |(_, functions)| functions.contains(&function)).map(|(instance, _)| instance)
+    }
 }
 
 pub async fn is_any_exporting(broker: &dyn Engine) -> Result<bool, EngineError> {
-    Ok(records::list(broker, EXPORTING).await?.iter().any(|record| until_ms(record) > broker.now_ms()))
+    Ok(!Nodes::read(broker, &[Function::Exporting]).await?.0.is_empty())
 }
 
-fn until_ms(record: &Record) -> u64 {
-    std::str::from_utf8(&record.body).ok().and_then(|text| text.parse().ok()).unwrap_or(0)
-}
-
-/// How much a node wants a subscription. All nodes must agree, so this may never change (FNV-1a, then mixed).
-fn weight(node: &str, subscription: &str) -> u64 {
-    let bytes = node.bytes().chain([0]).chain(subscription.bytes());
-    let sum = bytes.fold(0xcbf2_9ce4_8422_2325, |sum: u64, byte| (sum ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3));
-    let sum = (sum ^ (sum >> 33)).wrapping_mul(0xff51_afd7_ed55_8ccd);
-    sum ^ (sum >> 33)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::atomic::{AtomicU64, Ordering};
-
-    use super::*;
-    use crate::broker::{
-        conformance::START_MS,
-        embedded::{Clock, Embedded},
-    };
-
-    #[tokio::test]
-    async fn a_failed_node_keeps_no_subscription_when_the_clock_moves_back() {
-        let clock = Arc::new(AtomicU64::new(START_MS));
-        let broker: Arc<dyn Engine> = Embedded::memory_with_clock(Clock::Manual(clock.clone()));
-        Nodes::pushing(broker.clone()).beat().await.unwrap();
-        clock.store(START_MS - 600_000, Ordering::Release);
-
-        let mut survivor = Nodes::pushing(broker);
-        survivor.beat().await.unwrap();
-        assert!((0..100).all(|number| survivor.owns(&format!("s{number}"))));
-    }
-
-    #[tokio::test]
-    async fn a_node_follows_only_a_live_node_that_has_all_features() {
-        let clock = Arc::new(AtomicU64::new(START_MS));
-        let broker: Arc<dyn Engine> = Embedded::memory_with_clock(Clock::Manual(clock.clone()));
-        let first_with = |marks: &str| Nodes { own: format!("{PUSHING}0{marks}"), ..Nodes::pushing(broker.clone()) };
-        let mut node = Nodes::pushing(broker.clone());
-        let mut is_leader = async || {
-            node.beat().await.unwrap();
-            node.leadership.is_leader()
-        };
-
-        first_with("+deduplication+controls").beat().await.unwrap();
-        assert!(is_leader().await);
-
-        first_with(&Feature::ALL.map(Feature::mark).concat()).beat().await.unwrap();
-        assert!(!is_leader().await);
-
-        clock.fetch_add(LIFE_MS, Ordering::Release);
-        assert!(is_leader().await);
-    }
-
-    #[tokio::test]
-    async fn every_subscription_has_one_owner_and_moves_when_its_node_leaves() {
-        let broker: Arc<dyn Engine> = Embedded::memory();
-        let mut nodes: Vec<Nodes> = (0..3).map(|_| Nodes::pushing(broker.clone())).collect();
-        for _ in 0..2 {
-            for node in &mut nodes {
-                node.beat().await.unwrap();
+/// Waits until a node renews its heartbeat, or until every running node would have. The store's clock can only shorten that wait.
+pub async fn is_any_running(broker: &dyn Engine) -> Result<bool, EngineError> {
+    let mut first_seen = HashMap::new();
+    loop {
+        let asked = Instant::now();
+        let mut may_renew = false;
+        for Heartbeat { record, state, .. } in read(broker, &Function::OF_EVERY_NODE).await? {
+            let (version, seen) = *first_seen.entry(record.name).or_insert((record.version, Instant::now()));
+            if version != record.version {
+                return Ok(true);
             }
+            may_renew |= state != State::Expired && asked < seen + Duration::from_millis(LIFE_MS);
         }
-        let names: Vec<String> = (0..300).map(|n| format!("projects/p/subscriptions/s{n}")).collect();
-        let owned = |nodes: &[Nodes]| -> Vec<usize> {
-            nodes.iter().map(|node| names.iter().filter(|name| node.owns(name)).count()).collect()
-        };
-        let before = owned(&nodes);
-        assert_eq!(before.iter().sum::<usize>(), 300);
-        assert!(before.iter().all(|count| (60..=140).contains(count)), "{before:?}");
-        let mut gone = nodes.pop().unwrap();
-        let orphans: Vec<_> = names.iter().filter(|name| gone.owns(name)).collect();
-        gone.leave().await;
-        for node in &mut nodes {
-            assert!(node.beat().await.unwrap());
-            assert!(!node.beat().await.unwrap());
+
+        if !may_renew {
+            return Ok(false);
         }
-        assert_eq!(owned(&nodes).iter().sum::<usize>(), 300);
-        assert!(orphans.iter().all(|name| nodes.iter().filter(|node| node.owns(name)).count() == 1));
+        tokio::time::sleep(RENEWAL_POLL).await;
     }
 }

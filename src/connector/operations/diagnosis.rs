@@ -26,7 +26,7 @@ use crate::{
     broker::{Kind, QueueStats},
     connector::{
         Error,
-        cluster::liveness::Feature,
+        cluster::older::Feature,
         observer::activity::{Consumer, RECENT_MS, Report},
         peers::Query,
         resources::{

@@ -11,7 +11,7 @@ use super::Resources;
 use crate::{
     connector::{
         DefinitionError, Error,
-        cluster::liveness::Feature,
+        cluster::older::Feature,
         observer::{DeduplicationMeter, Observer},
     },
     model::{EncodedMessage, Topic, migration::DEDUPLICATE_LABEL as BY_LABEL, resource::Labels, text::clipped},

@@ -9,7 +9,7 @@ use super::{Resources, catalog::queue_ref, subscriptions::export::Stored};
 use crate::{
     audit::{self, Actor, method},
     broker::{EngineError, Kind, Record, pages::Pages},
-    connector::{Error, cluster::liveness::Leadership, record},
+    connector::{Error, cluster::membership::Leadership, record},
     model::{ExpirationPolicy, Snapshot, Subscription},
     rules::controls::Controls,
 };
@@ -186,7 +186,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        connector::{Connector, Options, cluster::liveness::Nodes, rig::Rig},
+        connector::{Connector, Options, cluster::liveness::Function, rig::Rig},
         released::broker::tests::Counting,
     };
 
@@ -213,17 +213,19 @@ mod tests {
         rig.subscription("sub", |_| {}).await;
 
         let mut nodes = Vec::new();
+        let mut announcements = Vec::new();
         for _ in 0..3 {
             let calls = Counting::new(rig.broker.clone());
             let connector = Connector::open(calls.clone(), Options::default()).await.unwrap();
             // Other tasks read records too.
             connector.supervisor.abort_all();
-            let leadership = Leadership::default();
-            tokio::spawn(run(Arc::downgrade(&connector.resources), leadership.clone()));
-            nodes.push((Nodes::pushing(rig.broker.clone()).electing(leadership), calls, connector));
+            let membership = connector.supervisor.membership.clone();
+            announcements.push(membership.join(Function::Pushing).await);
+            tokio::spawn(run(Arc::downgrade(&connector.resources), membership.leadership.clone()));
+            nodes.push((membership, calls, connector));
         }
-        for index in [0, 1, 2, 0, 1] {
-            nodes[index].0.beat().await.unwrap();
+        for index in [0, 1] {
+            nodes[index].0.beat().await;
         }
 
         tokio::time::sleep(PERIOD * (ROUNDS + 5)).await;
@@ -232,8 +234,9 @@ mod tests {
         assert_eq!(reads, [2, 2, 4]);
 
         // A node that becomes a leader makes up for the pass that it skipped.
-        for (node, _, _) in &mut nodes {
-            node.leave().await;
+        drop(announcements);
+        for (node, _, _) in &nodes {
+            node.leave(Function::Pushing).await;
         }
         tokio::time::sleep(PERIOD * 2).await;
         assert!(nodes.iter().all(|(_, calls, _)| calls.records.load(Relaxed) == 4));

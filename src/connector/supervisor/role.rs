@@ -8,10 +8,7 @@ use std::{
 
 use futures::future::OptionFuture;
 use tokio::{
-    sync::{
-        broadcast::{Receiver, error::RecvError},
-        watch,
-    },
+    sync::broadcast::{Receiver, error::RecvError},
     task::{Id, JoinError, JoinSet},
     time::{Instant, sleep_until},
 };
@@ -20,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     broker::{Engine, EngineError, Event, Kind, Record, pages::Pages},
     connector::{
-        cluster::liveness::{self, Leadership, Nodes},
+        cluster::{liveness::Function, membership::Membership},
         names::subscription_name,
     },
     retry::Throttle,
@@ -70,8 +67,9 @@ struct Worker {
 struct RoleRunner<R> {
     role: Arc<R>,
     stop: CancellationToken,
-    nodes: Option<Nodes>,
-    nodes_changed: watch::Sender<()>,
+    membership: Arc<Membership>,
+    /// Present if the nodes with this function divide the resources.
+    function: Option<Function>,
     /// By resource name.
     workers: HashMap<String, Worker>,
     names: HashMap<Id, String>,
@@ -82,7 +80,6 @@ struct RoleRunner<R> {
 
 /// What the supervisor does next.
 enum Job {
-    Beat,
     Scan,
     Handle(Event),
     Reap(Result<(Id, ()), JoinError>),
@@ -93,20 +90,19 @@ pub(super) fn run<R: Role>(
     broker: &Arc<dyn Engine>,
     owner: &Arc<R::Owner>,
     role: R,
-    nodes_changed: watch::Sender<()>,
-    leadership: Leadership,
+    membership: Arc<Membership>,
     stop: CancellationToken,
 ) -> impl Future<Output = ()> + use<R> {
-    let nodes = match R::PLACEMENT {
-        Placement::OneNode => Some(Nodes::pushing(broker.clone()).electing(leadership)),
-        Placement::OneExportingNode => Some(Nodes::exporting(broker.clone())),
+    let function = match R::PLACEMENT {
+        Placement::OneNode => Some(Function::Pushing),
+        Placement::OneExportingNode => Some(Function::Exporting),
         Placement::EveryNode | Placement::OnDemand => None,
     };
     let runner = RoleRunner {
         role: Arc::new(role),
         stop,
-        nodes: nodes.filter(|_| broker.capabilities().multiple_nodes),
-        nodes_changed,
+        function: function.filter(|_| broker.capabilities().multiple_nodes),
+        membership,
         workers: HashMap::new(),
         names: HashMap::new(),
         tasks: JoinSet::new(),
@@ -120,26 +116,24 @@ impl<R: Role> RoleRunner<R> {
     #[tracing::instrument(name = "supervisor", skip_all, fields(role = R::NAME))]
     async fn run(mut self, owner: Weak<R::Owner>, broker: Weak<dyn Engine>, mut events: Receiver<Event>) {
         let stop = self.stop.clone();
-        let mut beat_at = self.nodes.as_ref().map(|_| Instant::now());
-        let mut nodes_changed = self.nodes_changed.subscribe();
+        let membership = self.membership.clone();
+        let joining = OptionFuture::from(self.function.map(|function| membership.join(function)));
+        let announcement = stop.run_until_cancelled(joining).await.flatten();
+        let mut nodes_changed = membership.watch();
+
         loop {
             let job = tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
-                Some(()) = OptionFuture::from(beat_at.map(sleep_until)) => Job::Beat,
                 Some(ended) = self.tasks.join_next_with_id() => Job::Reap(ended),
                 () = sleep_until(self.scan_at) => Job::Scan,
-                Ok(()) = nodes_changed.changed(), if R::PLACEMENT == Placement::OnDemand => Job::Scan,
+                Ok(()) = nodes_changed.changed(), if R::PLACEMENT != Placement::EveryNode => Job::Scan,
                 event = events.recv() => match event {
                     Ok(Event::Reset) | Err(RecvError::Lagged(_)) => Job::Scan,
-                    Ok(event) if self.announces_node(&event) => Job::Beat,
                     Ok(event) => Job::Handle(event),
                     Err(RecvError::Closed) => break,
                 },
             };
-            if matches!(job, Job::Beat) {
-                beat_at = Some(Instant::now() + liveness::BEAT);
-            }
             let Some((owner, broker)) = owner.upgrade().zip(broker.upgrade()) else { break };
             if let Some(Err(error)) = stop.run_until_cancelled(self.carry_out(&owner, broker.as_ref(), job)).await {
                 if self.warnings.is_due() {
@@ -148,30 +142,19 @@ impl<R: Role> RoleRunner<R> {
                 self.scan_at = Instant::now() + SCAN_RETRY_DELAY;
             }
         }
+
+        // The other nodes take over when the heartbeat expires, even if a worker is slow to end.
+        drop(announcement);
         self.workers.values().for_each(|worker| worker.stop.cancel());
         while self.tasks.join_next().await.is_some() {}
-        if let Some(nodes) = &mut self.nodes {
-            nodes.leave().await;
+        if let Some(function) = self.function {
+            membership.leave(function).await;
         }
-    }
-
-    /// A new node takes its share of the resources at once, so this one must give them up without waiting for its next heartbeat.
-    fn announces_node(&self, event: &Event) -> bool {
-        let Event::RecordChanged { kind: Kind::System, name } = event else { return false };
-        self.nodes.as_ref().is_some_and(|nodes| nodes.is_newcomer(name))
     }
 
     async fn carry_out(&mut self, owner: &Arc<R::Owner>, broker: &dyn Engine, job: Job) -> Result<(), EngineError> {
         let on_demand = R::PLACEMENT == Placement::OnDemand;
         match job {
-            Job::Beat => match OptionFuture::from(self.nodes.as_mut().map(Nodes::beat)).await {
-                Some(Ok(true)) => {
-                    self.nodes_changed.send_replace(());
-                    self.scan(owner, broker).await?;
-                }
-                Some(Err(error)) => tracing::debug!(%error, "cannot announce this node to the others"),
-                _ => {}
-            },
             Job::Scan => self.scan(owner, broker).await?,
             Job::Handle(Event::DeadLetters(queue)) if on_demand => self.start(owner, subscription_name(&queue)),
             Job::Handle(Event::RecordChanged { kind, name }) if R::KINDS.contains(&kind) => {
@@ -199,7 +182,7 @@ impl<R: Role> RoleRunner<R> {
     }
 
     async fn select(&self, owner: &R::Owner, kind: Kind, mut records: Vec<Record>) -> Vec<String> {
-        records.retain(|record| self.nodes.as_ref().is_none_or(|nodes| nodes.owns(&record.name)));
+        records.retain(|record| self.function.is_none_or(|function| self.membership.owns(function, &record.name)));
         self.role.select(owner, kind, records).await
     }
 

@@ -103,7 +103,8 @@ async fn reading_ahead_ends_at_a_key_with_a_due_message_before_a_scheduled_one()
 async fn labels_can_be_turned_off_but_not_on_while_an_older_node_is_running() {
     let broker = Redis::start(&empty_database(), StoreOptions::default()).await.unwrap();
     let connector = Connector::start(broker.clone(), Options::default()).await.unwrap();
-    crate::connector::cluster::liveness::Nodes::pushing(broker.clone()).beat().await.unwrap();
+    let current = crate::connector::cluster::membership::Membership::new(broker.clone());
+    current.join(crate::connector::cluster::liveness::Function::Pushing).await;
     connector.create_topic(topic_draft("t11")).await.unwrap();
     let name = connector.create_subscription(labelled(&[PAUSED, ("landline-push-rate", "5")])).await.unwrap().subscription.name;
     let is_reported = async || {
@@ -125,4 +126,24 @@ async fn labels_can_be_turned_off_but_not_on_while_an_older_node_is_running() {
     assert!(matches!(connector.create_subscription(delaying).await, Err(Error::Text(text)) if text.contains("older release")));
     let labels = [("landline-deduplicate-by".to_owned(), "id".to_owned())].into();
     connector.create_topic(TopicDraft { labels, ..topic_draft("t12") }).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn a_node_without_a_heartbeat_is_reported_and_never_queried() {
+    let broker: Arc<dyn crate::broker::Engine> = Redis::start(&empty_database(), StoreOptions::default()).await.unwrap();
+    let connector = Connector::start(broker.clone(), Options::default()).await.unwrap();
+    let _pushing = connector.supervisor.membership.join(crate::connector::cluster::liveness::Function::Pushing).await;
+    records::write(broker.as_ref(), "peers/nodes/0+v1", records::ABSENT, "killed".into()).await.unwrap();
+    let mut events = broker.events();
+
+    connector.create_topic(topic_draft("t11")).await.unwrap();
+    connector.create_subscription(labelled(&[PAUSED])).await.unwrap();
+    for expected in [&["killed"][..], &[]] {
+        let replies = connector.peers.query::<bool>(&crate::connector::peers::Query::Deduplicates).await.unwrap();
+        assert_eq!(replies.unreachable, expected);
+    }
+
+    let changes = format!("{:?}", Vec::from_iter(std::iter::from_fn(|| events.try_recv().ok())));
+    assert!(changes.contains("t11") && !changes.contains("peers/queries/"), "{changes}");
 }

@@ -41,7 +41,8 @@ async fn a_topic_with_an_invalid_label_from_an_earlier_release_keeps_working() {
 async fn detection_cannot_be_enabled_while_an_older_node_is_running() {
     let broker = Redis::start(&empty_database(), StoreOptions::default()).await.unwrap();
     let connector = Connector::start(broker.clone(), Options::default()).await.unwrap();
-    crate::connector::cluster::liveness::Nodes::pushing(broker.clone()).beat().await.unwrap();
+    let current = crate::connector::cluster::membership::Membership::new(broker.clone());
+    current.join(crate::connector::cluster::liveness::Function::Pushing).await;
     // The heartbeat of releases 0.1.0 and 0.2.0.
     let beat = async |version, until_ms: u64| {
         records::write(broker.as_ref(), "push-nodes/0123456789abcdef", version, until_ms.to_string().into()).await.unwrap()

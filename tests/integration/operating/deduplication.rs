@@ -29,9 +29,12 @@ async fn an_older_node_that_ignores_the_label_is_diagnosed(backend: Backend) {
     let broker = Redis::open(&site.fixture.redis.as_ref().unwrap().url(), Default::default()).await.unwrap();
     // The heartbeat of releases 0.1.0 and 0.2.0.
     let (name, body) = ("push-nodes/0123456789abcdef".into(), Some((broker.now_ms() + 3_600_000).to_string().into()));
-    broker.change(Change { kind: Kind::System, name, expect: Expect::Absent, body, effect: Effect::None }).await.unwrap();
+    let heartbeat = Change { kind: Kind::System, name, expect: Expect::Absent, body, effect: Effect::None };
+    broker.change(heartbeat.clone()).await.unwrap();
     assert_eq!([is_reported(&checked).await, is_reported(&plain).await], [true, false]);
     crate::fixture::eventually("the list of all problems has it", std::time::Duration::from_secs(90), async || {
+        // The nodes delete a heartbeat that is not renewed.
+        let _ = broker.change(heartbeat.clone()).await;
         site.run(&["diagnose", "--json"]).await.stdout.contains("label_ignored")
     })
     .await;

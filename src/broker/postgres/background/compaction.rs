@@ -57,7 +57,7 @@ pub async fn run(node: Arc<Node>) {
     let mut duty = Duty::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        if !duty.claim(&node.notifications) && !node.usage.is_nearly_full() {
+        if !duty.claim(node.is_leader()) && !node.usage.is_nearly_full() {
             continue;
         }
         let due = due_topics(&node).await.inspect_err(|error| tracing::debug!(%error, "compaction could not start"));

@@ -1,15 +1,12 @@
 //! Periodic work that one node does for all.
 //!
-//! The leader is the node with the lowest ID among those that hear each other. The work is safe on any number of nodes, so they
-//! need not agree: behind a pooler, where they hear nothing, each one leads.
+//! The connector elects the leader. The work is safe on any number of nodes, so they need not agree.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::broker::postgres::node::notifications::Notifications;
-
-/// The other nodes do the work this often, because a leader can be heard and still be unable to do it.
+/// The other nodes do the work this often, because a leader can be live and still be unable to do it.
 const FOLLOWER_INTERVAL: Duration = Duration::from_secs(120);
 
 pub struct Duty {
@@ -22,8 +19,8 @@ impl Duty {
     }
 
     /// Whether this node should do the work now.
-    pub fn claim(&mut self, notifications: &Notifications) -> bool {
-        let is_due = notifications.is_leader() || self.done_at.elapsed() >= FOLLOWER_INTERVAL;
+    pub fn claim(&mut self, is_leader: bool) -> bool {
+        let is_due = is_leader || self.done_at.elapsed() >= FOLLOWER_INTERVAL;
         if is_due {
             self.done_at = Instant::now();
         }
@@ -33,24 +30,17 @@ impl Duty {
 
 #[cfg(test)]
 mod tests {
-    use tokio::sync::Notify;
-
     use super::*;
-    use crate::broker::postgres::node::registry::Registry;
 
     #[tokio::test(start_paused = true)]
-    async fn a_follower_works_seldom_until_the_leader_falls_silent() {
-        let notifications = Notifications::new();
+    async fn a_follower_works_seldom_until_it_leads() {
         let mut duty = Duty::new();
         let mut claims = 0;
         for _ in 0..2 * FOLLOWER_INTERVAL.as_secs() + 1 {
-            notifications.receive("0", &Registry::default(), &Notify::new());
-            claims += u32::from(duty.claim(&notifications));
+            claims += u32::from(duty.claim(false));
             tokio::time::advance(Duration::from_secs(1)).await;
         }
         assert_eq!(claims, 2);
-
-        tokio::time::advance(Duration::from_secs(10)).await;
-        assert!(duty.claim(&notifications) && duty.claim(&notifications));
+        assert!(duty.claim(true) && duty.claim(true));
     }
 }

@@ -49,7 +49,7 @@ pub async fn run(node: Arc<Node>) {
         let commits = node.counters.publish_commits.load(Relaxed) + node.counters.journal_commits.load(Relaxed);
         let urgent = failing || pause.is_zero() || node.usage.check_limit().is_err();
         let is_due = (commits, stored_bytes) != trimmed_state || trimmed_at.elapsed() >= MAX_INTERVAL;
-        let result = if urgent || (is_due && (duty.claim(&node.notifications) || node.usage.is_nearly_full())) {
+        let result = if urgent || (is_due && (duty.claim(node.is_leader()) || node.usage.is_nearly_full())) {
             trimmed_at = Instant::now();
             trimmed_state = (commits, stored_bytes);
             let includes_small = small_topics_due <= trimmed_at || node.usage.is_nearly_full();
@@ -58,7 +58,7 @@ pub async fn run(node: Arc<Node>) {
                 small_topics_due = trimmed_at + (trimmed_at.elapsed() * SMALL_TOPICS_FACTOR).min(MAX_SMALL_TOPICS_INTERVAL);
             }
             result.map(|round| round.pause)
-        } else if node.usage.limit.is_some() || node.notifications.is_leader() || measured_at.elapsed() >= MAX_INTERVAL {
+        } else if node.usage.limit.is_some() || node.is_leader() || measured_at.elapsed() >= MAX_INTERVAL {
             measured_at = Instant::now();
             async { measure(&node, &*node.database.get_for(Purpose::Cleanup).await?).await }.await
         } else {

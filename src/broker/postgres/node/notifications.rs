@@ -122,11 +122,6 @@ impl Notifications {
         is_recent(self.heard_peers.lock().get(&peer).copied())
     }
 
-    /// See [`duty`](crate::broker::postgres::background::duty).
-    pub fn is_leader(&self) -> bool {
-        !self.heard_peers.lock().range(..self.sender).any(|(_, at)| is_recent(Some(*at)))
-    }
-
     pub fn post_presence(&self, queue: u64, presence: Presence) {
         self.presences.lock().insert(queue, presence);
         self.posted.notify_one();

@@ -73,7 +73,7 @@ async fn write(node: Arc<Node>, transfer: Transfer) -> Result<Option<Deduplicate
 #[async_trait]
 impl Outbox for Node {
     fn poll_interval(&self) -> Duration {
-        self.poll_pace().0 * if self.notifications.is_leader() { 1 } else { FOLLOWER_SLOWDOWN }
+        self.poll_pace().0 * if self.is_leader() { 1 } else { FOLLOWER_SLOWDOWN }
     }
 
     async fn rows(&self, topics: Topics<'_>) -> Result<Option<Vec<OutboxRow>>, EngineError> {

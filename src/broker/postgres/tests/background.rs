@@ -77,16 +77,14 @@ async fn changes_proceed_during_a_trim_and_keep_the_messages_that_they_need() {
 async fn one_node_trims_and_another_replaces_it() {
     let server = Server::start("log_statement = all\nlog_line_prefix = '%a '");
     let url = |name| format!("{}?application_name={name}", server.url());
-    let first = Rig::on(&url("first")).await;
-    let mut nodes = [("second", first.peer(&url("second")).await), ("first", first)];
-    nodes.sort_by_key(|(_, rig)| rig.broker.node.notifications.sender);
-    let [(_, leader), (name, follower)] = nodes;
+    let leader = Rig::on(&url("leader")).await;
+    let name = "follower";
+    let follower = leader.peer(&url(name)).await;
+    follower.broker.set_leader(false);
     let rounds = || server.log().lines().filter(|line| line.starts_with(name) && line.contains("landline.trimmable($")).count();
     let is_trimmed = async || server.sql("SELECT stored_bytes FROM landline.usage()") == "0";
-    eventually("the nodes have met", async || !follower.broker.node.notifications.is_leader()).await;
-    let node = &leader.broker.node;
+    eventually("notifications arrive", async || follower.broker.node.notifications.arrive()).await;
     assert_eq!(follower.broker.node.poll_interval(), 4 * follower.broker.node.poll_pace().0);
-    assert!(node.notifications.is_leader());
 
     // Large enough for every round.
     let payload = "x".repeat(1 << 20);
@@ -99,6 +97,7 @@ async fn one_node_trims_and_another_replaces_it() {
     assert_eq!(counts[0], counts[1]);
 
     leader.broker.close().await;
+    follower.broker.set_leader(true);
     follower.publish(&[&payload]).await;
     eventually("the follower has trimmed", async || rounds() > counts[1] && is_trimmed().await).await;
 }

@@ -2,7 +2,7 @@
 
 use super::{ERROR, Facts, Finding};
 use crate::{
-    connector::{Error, cluster::liveness::Feature, operations::Operations},
+    connector::{Error, cluster::older::Feature, operations::Operations},
     model::{Subscription, migration::DEDUPLICATE_LABEL},
     rules::controls,
 };

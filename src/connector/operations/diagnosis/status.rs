@@ -12,7 +12,7 @@ use crate::{
     broker::QueueStats,
     connector::{
         Error,
-        cluster::liveness::{self, Feature},
+        cluster::older::{self, Feature, RELEASE_WITHOUT_SURVEY},
         observer::{
             ConsumerCounts, NodeReport,
             activity::{Consumer, ConsumerKind, Report},
@@ -24,9 +24,6 @@ use crate::{
     model::Subscription,
     rules::controls::Controls,
 };
-
-/// The only release that answers queries but not [`Query::Survey`].
-const RELEASE_WITHOUT_SURVEY: &str = "0.2.0";
 
 /// In order of urgency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -164,7 +161,7 @@ impl Operations {
     pub(crate) async fn observations(&self) -> Result<Observations, Error> {
         let replies = self.peers.query::<NodeReport>(&Query::Survey).await?;
         let missing_features = if replies.unsupported.is_empty() {
-            liveness::missing_features(self.broker.as_ref()).await?
+            older::missing_features(self.broker.as_ref()).await?
         } else {
             Feature::ALL.into()
         };

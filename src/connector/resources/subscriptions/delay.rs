@@ -8,7 +8,7 @@ use crate::{
     broker::{Cutoff, Effect, Listing},
     connector::{
         Error, SubscriptionEntry,
-        cluster::liveness::{Feature, missing_features},
+        cluster::older::{Feature, missing_features},
         resources::Resources,
         retry_budget::RetryBudget,
     },

@@ -1,7 +1,7 @@
 //! Changes to a subscription's labels for delayed delivery, pause and limits.
 
 use crate::{
-    connector::{DefinitionError, Error, cluster::liveness::Feature, resources::Resources, retry_budget::RetryBudget},
+    connector::{DefinitionError, Error, cluster::older::Feature, resources::Resources, retry_budget::RetryBudget},
     model::{SubscriptionName, resource::Labels},
     rules::controls::{self, Controls, LABELS, PAUSED_LABEL, PUSH_RATE_LABEL},
 };
