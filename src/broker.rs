@@ -49,7 +49,7 @@ pub use self::{
     session::{Session, next_session_id},
 };
 pub(crate) use self::{
-    cutoff::Cutoff,
+    cutoff::{Cutoff, Reach},
     engine::Engine,
     error::EngineError,
     inspection::{Listing, ScheduleStats},

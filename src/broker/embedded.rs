@@ -58,7 +58,6 @@ use super::{
     EngineError, Event, Filter, Kind, LeaseToken, Leased, Listing, Measure, Outcome, Peek, PeekRequest, Peeked, QueueRef,
     QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, Urgency,
     controls::{Controls, DuplicateFilter},
-    cutoff::Reach,
     deduplication::Deduplicated,
     queue::{
         self, Effects, Need, Removed, Seen,
@@ -407,7 +406,7 @@ impl Engine for Embedded {
     }
 
     async fn find_expired(&self, queue: &QueueRef, cutoff: Cutoff) -> Result<SeqSet, EngineError> {
-        self.shared.cut_off(queue, Reach::Expiry, cutoff).await
+        self.shared.cut_off(queue, cutoff).await
     }
 
     async fn discard(&self, queue: &QueueRef, offsets: SeqSet) -> Result<(), EngineError> {

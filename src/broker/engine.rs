@@ -155,11 +155,11 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// [`EngineError::Gone`] for an unknown snapshot.
     async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError>;
 
-    /// A seek to the time of a cutoff, which treats the earlier messages that it spares like later ones.
+    /// A seek to the time of a cutoff, which treats the earlier messages that it spares like later ones. Its reach is
+    /// [`Replay`](super::Reach::Replay).
     async fn replay(&self, queue: &QueueRef, cutoff: Cutoff, filter: Option<Filter>) -> Result<(), EngineError>;
 
-    /// The offsets of the messages from before a cutoff that it does not spare, both unacknowledged and retained ones. Deferred
-    /// messages may be left out.
+    /// The offsets of the messages from before a cutoff that it does not spare. Deferred messages may be left out.
     async fn find_expired(&self, queue: &QueueRef, cutoff: Cutoff) -> Result<SeqSet, EngineError>;
 
     /// Removes messages wherever they are, as the end of their retention does.

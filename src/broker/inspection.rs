@@ -104,6 +104,7 @@ pub(crate) struct ScheduleStats {
     pub stats: QueueStats,
     /// As configured; `None` if the engine cannot tell.
     pub retention_ms: Option<u64>,
+    pub retains_acked: bool,
     /// So many messages wait for their keys that the engine reads no new ones.
     pub is_throttled: bool,
     /// The offsets, for a [`PeekRequest`], of the messages that are neither deferred nor behind a deferred message of their key.
@@ -111,6 +112,8 @@ pub(crate) struct ScheduleStats {
     pub listed: SeqSet,
     /// The hashes of the keys whose last messages are not listed, although they are not deferred.
     pub cut_keys: Vec<u64>,
+    /// The first unread offset. Listed messages from here on can follow the unlisted ones of a cut key.
+    pub cursor: u64,
     /// The unacknowledged messages that are not listed.
     pub unlisted: u64,
 }

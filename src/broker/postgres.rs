@@ -53,7 +53,6 @@ use super::{
     Append, AppendOptions, Capabilities, Change, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand, Engine, EngineError,
     Event, Expect, Filter, Guarantee, Kind, LeaseToken, Leased, Listing, Measure, Outcome, Peek, PeekRequest, Peeked, QueueRef,
     QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, Urgency,
-    cutoff::Reach,
     deduplication::Deduplicated,
     outbox::Outbox,
     room::{Fetched, Room},
@@ -288,12 +287,12 @@ impl Engine for Postgres {
     }
 
     async fn replay(&self, queue: &QueueRef, cutoff: Cutoff, filter: Option<Filter>) -> Result<(), EngineError> {
-        let skipped = self.node.cut_off(queue, Reach::Replay, cutoff).await?;
+        let skipped = self.node.cut_off(queue, cutoff).await?;
         self.node.call(queue, |reply| Call::Seek(SeekTarget::Time(0), skipped, filter, reply)).await
     }
 
     async fn find_expired(&self, queue: &QueueRef, cutoff: Cutoff) -> Result<SeqSet, EngineError> {
-        self.node.cut_off(queue, Reach::Expiry, cutoff).await
+        self.node.cut_off(queue, cutoff).await
     }
 
     async fn discard(&self, queue: &QueueRef, offsets: SeqSet) -> Result<(), EngineError> {

@@ -5,16 +5,23 @@
 
 mod sightings;
 
-use std::{collections::HashMap, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    time::Duration,
+};
 
 use self::sightings::Sighting;
 pub(super) use self::sightings::Sightings;
 use crate::{
     broker::{
-        Engine, EngineError, Listing, PeekRequest, Peeked, QueueRef, ScheduleStats, Standing,
+        Engine, EngineError, Listing, Peek, PeekRequest, Peeked, QueueRef, ScheduleStats, Standing,
         room::{Cost, Fetched, Room},
     },
-    model::budget::Account,
+    connector::SubscriptionEntry,
+    model::{
+        EncodedMessage,
+        budget::{Account, Permit},
+    },
     rules::controls::Timetable,
 };
 
@@ -31,7 +38,7 @@ const WAITING: u64 = u64::MAX;
 
 pub(super) struct Census<'a> {
     pub broker: &'a dyn Engine,
-    pub queue: &'a QueueRef,
+    pub entry: &'a SubscriptionEntry,
     pub timetable: &'a Timetable,
     pub memory: &'a Account,
     pub sightings: Sightings,
@@ -46,7 +53,8 @@ pub(super) struct Counts {
     pub early: u64,
     /// Those of them that a lease would add to the deferred ones.
     pub deferrable: u64,
-    pub expired: u64,
+    /// Messages that a lease would drop, because they have expired or are not for the subscription.
+    pub dropped: u64,
     pub oldest_due_ms: Option<u64>,
     /// The memory that all messages that were read would take together.
     pub read_bytes: usize,
@@ -55,6 +63,8 @@ pub(super) struct Counts {
     published_ms: u64,
     /// The latest time of each key so far.
     keys: HashMap<u64, u64>,
+    /// The keys whose unlisted messages may be due.
+    open_keys: HashSet<u64>,
 }
 
 impl Counts {
@@ -71,8 +81,8 @@ impl Counts {
         let timetable = census.timetable;
         let timing = timetable.timing_of_stored(&peeked.message, now_ms);
         self.published_ms = timing.published_ms;
-        if timetable.has_expired(&timing, now_ms) {
-            self.expired += 1;
+        if !census.entry.accepts_stored(&peeked.message) || timetable.has_expired(&timing, now_ms) {
+            self.dropped += 1;
             return;
         }
 
@@ -88,6 +98,9 @@ impl Counts {
         };
 
         if waits {
+            if let Some(key) = key.filter(|_| peeked.sequence < self.engine.cursor) {
+                self.open_keys.remove(&key);
+            }
             self.keys.extend(key.map(|key| (key, WAITING)));
             self.early += 1;
             self.deferrable += u64::from(ahead_ms.is_none());
@@ -106,23 +119,18 @@ impl Counts {
         self.due += 1;
         self.oldest_due_ms = Some(self.oldest_due_ms.map_or(due_ms, |oldest_ms| oldest_ms.min(due_ms)));
     }
-
-    /// Whether every message that was not listed is scheduled.
-    fn is_complete(&self) -> bool {
-        self.engine.cut_keys.iter().all(|key| self.keys.get(key) == Some(&WAITING))
-    }
 }
 
 impl Census<'_> {
     /// Ends early, with partial counts, once `is_enough` holds.
     pub async fn take(&self, is_enough: fn(&Counts) -> bool) -> Result<Counts, EngineError> {
-        let counts = self.read(self.broker.schedule_stats(self.queue, Listing::Heads).await?, is_enough).await?;
-        if is_enough(&counts) || counts.is_complete() {
+        let counts = self.read(self.broker.schedule_stats(&self.entry.queue, Listing::Heads).await?, is_enough).await?;
+        if is_enough(&counts) || counts.open_keys.is_empty() {
             return Ok(counts);
         }
         drop(counts);
 
-        let mut engine = self.broker.schedule_stats(self.queue, Listing::All).await?;
+        let mut engine = self.broker.schedule_stats(&self.entry.queue, Listing::All).await?;
         if !engine.cut_keys.is_empty() {
             engine.list_everything();
         }
@@ -134,17 +142,15 @@ impl Census<'_> {
         let listed = std::mem::take(&mut engine.listed);
         // Publishers must not keep the census from ending.
         let mut left = engine.stats.undelivered_messages;
-        let mut counts = Counts { sighting: Sighting::at(now_ms), ..Counts::of(engine) };
+        let open_keys = engine.cut_keys.drain(..).collect();
+        let mut counts = Counts { sighting: Sighting::at(now_ms), open_keys, ..Counts::of(engine) };
 
         let mut next = listed.next(0);
         while let Some(from) = next.filter(|_| left > 0 && !is_enough(&counts)) {
             let last = listed.iter_from(from).take_while(|offset| *offset < from + PAGE_MESSAGES).last().unwrap_or(from);
             let max_messages = (last - from + 1) as usize;
-            let request = PeekRequest { queue: self.queue.clone(), from, max_messages, max_bytes: PAGE_BYTES };
-            let room = Room::new(self.memory.permit(), COST, MEMORY_TIMEOUT);
-            let Fetched { value: page, memory: Ok(_permit) } = self.broker.peek(request, room).await? else {
-                return Err(EngineError::Unavailable("no memory to read the delivery times of the backlog".into()));
-            };
+            let request = PeekRequest { queue: self.entry.queue.clone(), from, max_messages, max_bytes: PAGE_BYTES };
+            let (page, _permit) = peek(self.broker, self.memory, request).await?;
 
             for peeked in &page.messages {
                 counts.read_bytes += peeked.message.len() + COST.per_message;
@@ -158,4 +164,29 @@ impl Census<'_> {
         }
         Ok(counts)
     }
+}
+
+async fn peek(broker: &dyn Engine, memory: &Account, request: PeekRequest) -> Result<(Peek, Option<Permit>), EngineError> {
+    match broker.peek(request, Room::new(memory.permit(), COST, MEMORY_TIMEOUT)).await? {
+        Fetched { value, memory: Ok(permit) } => Ok((value, permit)),
+        _ => Err(EngineError::Unavailable("no memory to read the delivery times of the backlog".into())),
+    }
+}
+
+/// The publish time of the first unacknowledged message. The one in a queue's statistics can be too early.
+pub(super) async fn first_published_ms(
+    broker: &dyn Engine,
+    memory: &Account,
+    queue: &QueueRef,
+) -> Result<Option<u64>, EngineError> {
+    let mut next = Some(0);
+    while let Some(from) = next {
+        let (page, _permit) =
+            peek(broker, memory, PeekRequest { queue: queue.clone(), from, max_messages: 1, max_bytes: 1 }).await?;
+        if let Some((_, published_ms)) = page.messages.first().and_then(|first| EncodedMessage::sealed(&first.message)) {
+            return Ok(Some(published_ms));
+        }
+        next = page.next;
+    }
+    Ok(None)
 }

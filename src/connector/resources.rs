@@ -54,6 +54,7 @@ pub(crate) struct Resources {
     peers: Arc<Peers>,
     transforms: Arc<Transforms>,
     custom_roles: Mutex<CustomRoles>,
+    expiry_requests: janitor::ExpiryRequests,
     audit_log: OnceLock<AuditLog>,
     destinations: OnceLock<Arc<dyn Destinations>>,
 }
@@ -76,6 +77,7 @@ impl Resources {
             peers,
             transforms,
             custom_roles: Mutex::new(CustomRoles::Defined(Default::default())),
+            expiry_requests: Default::default(),
             audit_log: OnceLock::new(),
             destinations: OnceLock::new(),
         }

@@ -1,13 +1,16 @@
 //! The subscription labels that delay, limit or pause delivery.
 
+mod bounds;
 mod holds;
 mod rate;
+mod replay;
 mod time;
 mod timetable;
 
 pub use self::{
     holds::Hold,
     rate::Rate,
+    replay::ReplayHistory,
     timetable::{DelayHistory, Deviation, MAX_DELAY_MS, Timetable},
 };
 use crate::model::{EncodedMessage, resource::Labels, text::clipped};

@@ -1,12 +1,13 @@
 //! Deferred messages, and the limit on outstanding ones.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, sync::mpsc};
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::*;
 use crate::broker::{
-    Cutoff, Deferral, Demand, Leased, Listing, Outcome, PeekRequest, QueueConfig, QueueRef, SeekTarget, Session, Standing,
+    Cutoff, Deferral, Demand, Leased, Listing, Outcome, PeekRequest, QueueConfig, QueueRef, Reach, SeekTarget, Session, Standing,
+    Target,
     conformance::{Shorthand, expect, lease_request, retry, text},
     next_session_id,
 };
@@ -19,6 +20,7 @@ macro_rules! tests {
             a_deferred_message_holds_back_only_the_later_ones_of_its_key,
             deferring_forgets_a_lease_that_expired_before_and_ignores_one_that_is_over,
             only_waking_offers_every_deferred_message,
+            a_cutoff_reads_only_the_queues_messages_that_its_bounds_leave_open,
             times_from_an_outdated_record_are_not_applied,
             deferred_messages_are_in_snapshots_and_are_purged_and_expire_like_others,
             scattered_messages_arrive_once_each_and_none_late,
@@ -271,8 +273,13 @@ async fn wake(rig: &Rig, config: QueueConfig) {
 }
 
 /// A cutoff at the present that spares the messages whose text starts with a plus sign.
-fn cutoff(rig: &Rig) -> Cutoff {
-    Cutoff::new(rig.now_ms(), true, |message, published_ms, _| if message.data()[0] == b'+' { u64::MAX } else { published_ms })
+fn cutoff(rig: &Rig, reach: Reach) -> Cutoff {
+    Cutoff::new(
+        rig.now_ms(),
+        reach,
+        true,
+        |message, published_ms, _| if message.data()[0] == b'+' { u64::MAX } else { published_ms },
+    )
 }
 
 /// Acknowledges all available messages, and returns their texts sorted.
@@ -315,7 +322,7 @@ pub async fn a_replay_keeps_the_earlier_messages_that_its_cutoff_spares(rigs: Ri
         rig.pass(1000);
         rig.publish(&["later"]).await;
 
-        rig.broker.replay(&queue, cutoff(&rig), None).await.unwrap();
+        rig.broker.replay(&queue, cutoff(&rig, Reach::Replay { logged_before_ms: u64::MAX }), None).await.unwrap();
         let is_retained = retain_acked || topic_retention_ms.is_some();
         let expected = &["+acked", "+deferred", "+unread", "behind", "later"][usize::from(!is_retained)..];
         assert_eq!(state(&rig, &queue).await.0, expected.len() as u64);
@@ -339,7 +346,7 @@ pub async fn expiry_removes_what_its_cutoff_does_not_spare_wherever_it_is(rigs: 
         rig.pass(1000);
         rig.publish(&["later"]).await;
 
-        let expired = rig.broker.find_expired(&queue, cutoff(&rig)).await.unwrap();
+        let expired = rig.broker.find_expired(&queue, cutoff(&rig, Reach::Held)).await.unwrap();
         for _ in 0..2 {
             rig.broker.discard(&queue, expired.clone()).await.unwrap();
             let stats = rig.broker.stats(&queue).await.unwrap();
@@ -366,12 +373,51 @@ pub async fn expiry_does_not_read_a_deferred_key_and_spares_its_later_messages(r
         rig.publish_keyed(&[("behind", "k"), ("other", "l")]).await;
         rig.pass(1000);
 
-        let cutoff = Cutoff::new(rig.now_ms(), true, |message, published_ms, is_unacked| {
-            assert_eq!(message.data(), if is_unacked { b"other" } else { b"acked" });
+        let cutoff = Cutoff::new(rig.now_ms(), Reach::Held, true, |message, published_ms, is_unacked| {
+            assert_ne!(message.data(), b"waiting");
+            assert_eq!(is_unacked, message.data() != b"acked");
             published_ms
         });
         assert_eq!(rig.broker.find_expired(&queue, cutoff).await.unwrap().len(), 2);
     }
+}
+
+pub async fn a_cutoff_reads_only_the_queues_messages_that_its_bounds_leave_open(rigs: Rigs) {
+    let mut rig = rigs.with_topic_retention(Some(HOUR_MS)).await;
+    let config = QueueConfig { ordered: true, retain_acked: true, ..rig.config(1) };
+    let queue = rig.queue(1, |c| *c = config).await;
+    let start_ms = rig.now_ms();
+    for message in [("early", "k"), ("late", "k"), ("behind", "k"), ("open", ""), ("deferred", "")] {
+        rig.publish_filtered(&[message, ("rejected", "k")], vec![Target { queue: queue.clone(), filtered: vec![1] }]).await;
+        rig.pass(1000);
+    }
+    let leased = rig.pull(&queue, 5).await;
+    rig.ack(&queue, &leased[..4]).await;
+    defer(&rig, &queue, &leased[4..], HOUR_MS).await;
+
+    let (reads, read) = mpsc::channel();
+    let cutoff = |reach| {
+        let reads = reads.clone();
+        let cutoff = Cutoff::new(rig.now_ms(), reach, true, move |message, published_ms, _| {
+            reads.send(String::from_utf8_lossy(message.data()).into_owned()).unwrap();
+            published_ms
+        });
+        cutoff.with_bounds(move |published_ms, _| match (published_ms - start_ms) / 1000 {
+            1 | 4 => u64::MAX..=u64::MAX,
+            3 => 0..=u64::MAX,
+            _ => 0..=published_ms,
+        })
+    };
+
+    let survey = Reach::Survey { from_ms: start_ms + 2000 };
+    for (reach, expected) in [(Reach::Acked, "open"), (Reach::Unacked, ""), (survey, "behind open deferred")] {
+        rig.broker.find_expired(&queue, cutoff(reach)).await.unwrap();
+        assert_eq!(read.try_iter().collect::<Vec<_>>().join(" "), expected);
+    }
+
+    rig.broker.replay(&queue, cutoff(Reach::Replay { logged_before_ms: 0 }), None).await.unwrap();
+    assert_eq!(read.try_iter().collect::<Vec<_>>(), ["open"]);
+    assert_eq!(drain(&rig, &queue).await, ["behind", "deferred", "late"]);
 }
 
 pub async fn a_lease_takes_a_limited_part_of_each_line(rigs: Rigs) {
@@ -420,7 +466,7 @@ pub async fn many_deferred_messages_survive_a_replay_and_repeated_waking(rigs: R
 
     defer_some(1900).await;
     rig.pass(1000);
-    rig.broker.replay(&queue, cutoff(&rig), None).await.unwrap();
+    rig.broker.replay(&queue, cutoff(&rig, Reach::Replay { logged_before_ms: u64::MAX }), None).await.unwrap();
 
     for count in [2000, 100] {
         defer_some(count).await;

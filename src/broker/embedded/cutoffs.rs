@@ -1,5 +1,7 @@
 //! Replay and expiry by a [`Cutoff`]. Messages are read outside the lock, one block of the index at a time.
 
+use bytes::Bytes;
+
 use super::{
     Shared,
     log::{AppendKind, Location},
@@ -7,11 +9,11 @@ use super::{
 };
 use crate::broker::{
     Cutoff, EngineError, Filter, QueueRef,
-    cutoff::Reach,
+    cutoff::{Candidate, Extent},
     queue::{
         Effects, Need, Queue, SeqSet,
         bits::{BLOCK, Bits},
-        topic_log::{Entry, TopicLog},
+        topic_log::TopicLog,
     },
 };
 
@@ -24,7 +26,7 @@ fn sequences_of(block: u64, bits: &Bits) -> Vec<u64> {
 
 impl Shared {
     pub(super) async fn replay(&self, queue: &QueueRef, cutoff: Cutoff, filter: Option<Filter>) -> Result<(), EngineError> {
-        let skipped = self.cut_off(queue, Reach::Replay, cutoff).await?;
+        let skipped = self.cut_off(queue, cutoff).await?;
         let (position, adopted) = self.seek_except(queue, skipped)?;
 
         if let Some(filter) = filter {
@@ -68,29 +70,27 @@ impl Shared {
     }
 
     /// The messages from before a cutoff that it does not spare.
-    pub(super) async fn cut_off(&self, queue: &QueueRef, reach: Reach, mut cutoff: Cutoff) -> Result<SeqSet, EngineError> {
-        let (candidates, unacked) = self.view(queue, Need::Nothing, |q, log| (q.within(reach, log), q.unacked().clone()))?;
-        let mut cut = SeqSet::default();
+    pub(super) async fn cut_off(&self, queue: &QueueRef, mut cutoff: Cutoff) -> Result<SeqSet, EngineError> {
+        let extent = self.view(queue, Need::Nothing, |q, log| q.extent(&cutoff, log))?;
+        let mut cut = extent.skipped.clone();
         let mut from = 0;
         let mut unreadable = None;
-        'pages: while let Some(first) = candidates.next(from) {
-            from = (first + 1).next_multiple_of(BLOCK);
-            let sequences = candidates.iter_from(first).take_while(|sequence| *sequence < from);
-            let page = self.view(queue, Need::Entries(&[first]), |q, log| page_of(sequences, q, log, cutoff.time_ms))?;
-            page.waiting.into_iter().for_each(|(key, sequence)| cutoff.spare_waiting(key, sequence));
-            from = page.next.unwrap_or(from);
+        'pages: while let Some(first) = extent.candidates.next(from) {
+            let page = self.view(queue, Need::Entries(&[first]), |q, log| page_at(first, &extent, &cutoff, q, log))?;
+            from = page.next;
 
-            let locations: Vec<Location> = page.entries.iter().map(|(_, entry)| entry.location).collect();
-            for ((sequence, entry), message) in page.entries.iter().zip(self.log.read_each(&locations).await?) {
+            let locations: Vec<Location> = page.candidates.iter().filter_map(|(_, location)| *location).collect();
+            let mut messages = self.log.read_each(&locations).await?.into_iter();
+            for (candidate, location) in page.candidates {
+                let message = if location.is_some() { messages.next().flatten() } else { Some(Bytes::new()) };
+
                 // Compaction may just have moved the message. Otherwise it is corrupt, and is left to delivery.
-                if message.is_none() && unreadable.replace(entry.location) != Some(entry.location) {
-                    from = *sequence;
+                if message.is_none() && std::mem::replace(&mut unreadable, location) != location {
+                    from = candidate.rank;
                     continue 'pages;
                 }
-                if message
-                    .is_some_and(|message| !cutoff.spares(message, entry.published_ms, *sequence, unacked.contains(*sequence)))
-                {
-                    cut.insert(*sequence);
+                if message.is_some_and(|message| !cutoff.spares(&candidate, message)) {
+                    cut.insert(candidate.rank);
                 }
             }
 
@@ -121,36 +121,33 @@ impl Shared {
     }
 }
 
-/// As many stored messages from before a cutoff as one read takes.
-#[derive(Default)]
+/// As many of a block's candidates as one read takes.
 struct Page {
-    entries: Vec<(u64, Entry)>,
-    /// The keys and sequences of the messages that wait, and are not read.
-    waiting: Vec<(u64, u64)>,
-    /// Where to continue, if the page is full.
-    next: Option<u64>,
+    /// Each with its location, if it must be read. A rank is a sequence.
+    candidates: Vec<(Candidate, Option<Location>)>,
+    next: u64,
     is_last: bool,
 }
 
-fn page_of(sequences: impl Iterator<Item = u64>, queue: &Queue, log: &TopicLog, before_ms: u64) -> Page {
-    let mut page = Page::default();
+fn page_at(first: u64, extent: &Extent, cutoff: &Cutoff, queue: &Queue, log: &TopicLog) -> Page {
+    let end = (first + 1).next_multiple_of(BLOCK);
+    let mut page = Page { candidates: Vec::new(), next: end, is_last: false };
     let mut bytes = 0;
-    for sequence in sequences.take_while(|sequence| *sequence < log.visible_end) {
+    for sequence in extent.candidates.iter_from(first).take_while(|sequence| *sequence < end.min(log.visible_end)) {
         let Some(entry) = log.entry(sequence).filter(|entry| entry.is_there()) else { continue };
-        if entry.published_ms >= before_ms {
+        if entry.published_ms >= cutoff.time_ms {
             return Page { is_last: true, ..page };
         }
 
         let key = log.key(sequence);
-        if queue.waits_at(key, sequence) {
-            page.waiting.push((key, sequence));
-            continue;
-        }
+        let custody = extent.custody(sequence, queue.waits_at(key, sequence));
+        let candidate = Candidate { published_ms: entry.published_ms, rank: sequence, key, custody };
+        let location = cutoff.must_read(&candidate).then_some(entry.location);
+        page.candidates.push((candidate, location));
 
-        page.entries.push((sequence, *entry));
-        bytes += u64::from(entry.location.length);
+        bytes += location.map_or(0, |location| u64::from(location.length));
         if bytes >= READ_BYTES {
-            return Page { next: Some(sequence + 1), ..page };
+            return Page { next: sequence + 1, ..page };
         }
     }
     page

@@ -3,8 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Effects, Pick, Place, Queue, Schedule, SeqSet, topic_log::TopicLog};
-use crate::broker::{Deferral, LeaseToken, Listing, QueueStats, ScheduleStats, cutoff::Reach};
+use super::{Effects, Pick, Place, Queue, Schedule, bits::BLOCK, topic_log::TopicLog};
+use crate::broker::{Cutoff, Deferral, LeaseToken, Listing, QueueStats, Reach, ScheduleStats, cutoff::Extent};
 
 /// A [`Deferral`] in a log or journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,7 +106,13 @@ impl Queue {
     /// Completes the queue's statistics.
     pub(crate) fn schedule_stats(&self, stats: QueueStats, listing: Listing) -> ScheduleStats {
         let retention_ms = Some(self.config.retention_ms);
-        let found = ScheduleStats { stats, retention_ms, is_throttled: self.is_memory_limited(), ..ScheduleStats::default() };
+        let found = ScheduleStats {
+            stats,
+            retention_ms,
+            retains_acked: self.config.retain_acked,
+            is_throttled: self.is_memory_limited(),
+            ..ScheduleStats::default()
+        };
         if listing == Listing::Nothing {
             return ScheduleStats { unlisted: self.schedule.waiting() + self.keys.deferred_messages(), ..found };
         }
@@ -122,15 +128,19 @@ impl Queue {
         leased.chain(retries).chain(in_line).for_each(|sequence| listed.insert(sequence));
 
         let unlisted = self.unacked.len().saturating_sub(listed.len());
-        ScheduleStats { listed, cut_keys: self.keys.undeferred_overflows(), unlisted, ..found }
+        ScheduleStats { listed, cut_keys: self.keys.undeferred_overflows(), cursor: self.cursor, unlisted, ..found }
     }
 
-    /// The messages that a cutoff must be asked about, and later ones.
-    pub(in crate::broker) fn within(&self, reach: Reach, topic: &TopicLog) -> SeqSet {
-        let mut sequences = if reach == Reach::Replay { topic.retained() } else { SeqSet::default() };
-        sequences.insert_all(self.needed());
-        sequences.remove_all(&self.schedule.waiting_set());
-        sequences
+    /// The candidates include the messages from after the cutoff. No block needs to be loaded.
+    pub(in crate::broker) fn extent(&self, cutoff: &Cutoff, topic: &TopicLog) -> Extent {
+        let mut extent = Extent::new(cutoff.reach, self.needed().clone(), self.unacked().clone(), &self.schedule.waiting_set());
+        extent.candidates.remove_range(0..topic.first_at(cutoff.reach.start_ms()));
+
+        if let Reach::Replay { logged_before_ms } = cutoff.reach {
+            // `first_at` can be up to a block early.
+            extent.add_logged(topic.retained(), topic.first_at(logged_before_ms) + BLOCK..topic.first_at(cutoff.time_ms));
+        }
+        extent
     }
 
     /// Estimated heap bytes of the schedule.

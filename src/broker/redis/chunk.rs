@@ -10,7 +10,7 @@ use super::{
     keys,
 };
 use crate::{
-    broker::{Cutoff, EngineError, Filter},
+    broker::{EngineError, Filter},
     model::EncodedMessage,
 };
 
@@ -99,7 +99,7 @@ impl Entry {
         Vec::new()
     }
 
-    fn key(&self, index: u16) -> u64 {
+    pub fn key(&self, index: u16) -> u64 {
         let at = if self.keys.len() == 8 { 0 } else { usize::from(index) * 8 };
         self.keys.get(at..at + 8).and_then(|b| b.try_into().ok()).map_or(0, u64::from_le_bytes)
     }
@@ -127,11 +127,9 @@ pub struct Chunk {
 }
 
 impl Chunk {
-    /// The ID of a message, if a cutoff spares it.
-    pub fn spared_id(&self, entry: &Entry, index: u16, is_unacked: bool, cutoff: &mut Cutoff) -> Option<u64> {
-        let (offset, wire, _) = self.messages.get(usize::from(index))?;
-        let id = entry.first_id + u64::from(*offset);
-        cutoff.spares(wire.clone(), entry.publish_ms, id, is_unacked).then_some(id)
+    /// A message as it was published; empty if it has been removed.
+    pub fn message(&self, index: u16) -> Bytes {
+        self.messages.get(usize::from(index)).map(|(_, wire, _)| wire.clone()).unwrap_or_default()
     }
 
     /// Takes a payload apart.

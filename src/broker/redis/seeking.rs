@@ -81,8 +81,10 @@ impl Seeking {
                 }
 
                 let retained_ms = kept.since_ms.max((self.executor.clock.now_ms() + 1).saturating_sub(kept.retention_ms));
-                let first_ms = if cutoff.is_some() { retained_ms } else { time_ms.max(retained_ms) };
-                let log = (kept.retention_ms > 0).then(|| log.selecting(move |entry| entry.publish_ms >= first_ms));
+                let first_ms = time_ms.max(retained_ms);
+                let earlier_ms = retained_ms..cutoff.as_ref().map_or(0, |cutoff| cutoff.reach.logged_before_ms());
+                let log = (kept.retention_ms > 0)
+                    .then(|| log.selecting(move |entry| entry.publish_ms >= first_ms || earlier_ms.contains(&entry.publish_ms)));
                 let logged_from_ms = if log.is_some() { first_ms } else { NEVER };
                 (Target::Time(time_ms), Vec::from_iter(log), logged_from_ms)
             }

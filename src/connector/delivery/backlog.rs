@@ -47,7 +47,7 @@ impl Backlog {
     fn of(counts: &Counts) -> Self {
         let scheduled = counts.engine.unlisted + counts.early;
         let mut stats = counts.engine.stats.clone();
-        stats.undelivered_messages = stats.undelivered_messages.saturating_sub(scheduled + counts.expired);
+        stats.undelivered_messages = stats.undelivered_messages.saturating_sub(scheduled + counts.dropped);
         stats.oldest_unacked_ms = counts.oldest_due_ms;
         Self { stats, scheduled, is_throttled: counts.engine.is_throttled }
     }
@@ -146,7 +146,7 @@ impl Delivery {
         let Some(timetable) = &entry.timetable else { return Ok(self.broker.stats(&entry.queue).await?.into()) };
         let channel = self.channel(&entry.queue);
         let sightings = channel.censuses.sightings.lock().clone();
-        let census = Census { broker: self.broker.as_ref(), queue: &entry.queue, timetable, memory: &channel.memory, sightings };
+        let census = Census { broker: self.broker.as_ref(), entry, timetable, memory: &channel.memory, sightings };
         let can_defer = |counts: &Counts| counts.deferrable > 0 && counts.due < MAX_DUE as u64;
 
         let mut started = Instant::now();

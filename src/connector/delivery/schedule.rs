@@ -51,7 +51,8 @@ impl LineLimit {
 
 impl Channel {
     /// Defers the messages that were not due when they were leased for `lease_ms`, releases the later ones of their ordering keys,
-    /// and drops expired ones. Returns how many left the batch. `delivers` tells that the others go to a recipient.
+    /// and drops those that have expired or are not for the subscription. Returns how many left the batch.
+    /// `delivers` tells that the others go to a recipient.
     pub(super) async fn defer_early(
         &self,
         resources: &Resources,
@@ -72,7 +73,7 @@ impl Channel {
             let mut alone = Run::default();
             let run = timing.key.map_or(&mut alone, |key| runs.entry(key).or_default());
 
-            if timetable.has_expired(&timing, now_ms) {
+            if !entry.accepts_stored(&leased.message) || timetable.has_expired(&timing, now_ms) {
                 verdicts.push(Verdict::Ack);
             } else if run.waiting == 0 && timing.wait_until_ms <= now_ms {
                 holds.extend(Hold::of(&timing, now_ms).filter(|hold| !timetable.history.holds.covers(hold)));
@@ -107,6 +108,8 @@ impl Channel {
             let mut decided = batch.decide(verdicts);
             decided.verdicts.record_version = entry.lease_version();
             decided.write().await;
+        }
+        if count > 0 || !batch.is_empty() {
             Box::pin(resources.align_retention_once(entry)).await;
         }
         if longest_wait_ms > entry.subscription.message_retention_ms / 2 {

@@ -31,13 +31,7 @@ impl Delivery {
     /// Acknowledges messages that the filter excludes or that are for other subscriptions, and transforms the rest.
     pub(super) async fn screen(&self, entry: &SubscriptionEntry, batch: &mut LeaseBatch) -> Result<(), Error> {
         let count = batch.messages.len();
-        let matches = |leased: &Leased| {
-            entry.is_recipient(&leased.message)
-                && entry
-                    .filter
-                    .as_ref()
-                    .is_none_or(|filter| EncodedMessage::scan_system(leased.message.clone()).map_or(true, |m| filter.matches(&m)))
-        };
+        let matches = |leased: &Leased| entry.accepts_stored(&leased.message);
         if !batch.messages.iter().all(matches) {
             let verdicts: Vec<_> = batch.messages.iter().map(|m| if matches(m) { Verdict::Keep } else { Verdict::Ack }).collect();
             batch.decide(verdicts).write().await;

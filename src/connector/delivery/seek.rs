@@ -1,17 +1,38 @@
 //! Seek: moves a subscription to another point of its retained messages.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use super::Delivery;
 use crate::{
-    broker::{Cutoff, EngineError, Filter, SeekTarget},
-    connector::{Error, SubscriptionEntry, addressed, draft::Span, resources::validate},
+    broker::{EngineError, Filter, Reach, SeekTarget},
+    connector::{
+        Error, SubscriptionEntry, addressed,
+        census::first_published_ms,
+        draft::Span,
+        resources::{subscriptions::export::Stored, validate},
+    },
     model::{Snapshot, SnapshotName, Subscription, SubscriptionName},
-    rules::controls::Timetable,
+    retry::Backoff,
 };
 
 /// With delayed delivery, a seek to a time that is at most this long ago is a purge. Clients purge by seeking to their own clock's time.
 const PURGE_WINDOW_MS: u64 = 60_000;
+const RECORD_RETRIES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+
+/// What a seek does on a subscription with delayed delivery.
+enum SeekKind {
+    /// Selects by due time, according to this record.
+    Replay {
+        time_ms: u64,
+        stored: Box<Stored>,
+    },
+    /// Selects by publish time. The messages that it removes are due at `latest_ms` at the latest.
+    Purge {
+        time_ms: u64,
+        latest_ms: u64,
+    },
+    Snapshot,
+}
 
 /// The time by which a seek to the past selects the messages of a subscription with delayed delivery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,18 +75,44 @@ impl Delivery {
         if subscription.dead_letter_policy.is_some() {
             self.flush_dead_letters(name).await?;
         }
-        let outcome = match (target, entry.timetable.clone()) {
-            (SeekTarget::Time(time_ms), Some(timetable))
-                if by == SeekBy::DeliveryTime && time_ms + PURGE_WINDOW_MS <= arrived_ms =>
-            {
-                self.broker.replay(&entry.queue, cutoff(time_ms, timetable, filter.clone()), filter).await.map(|()| 0)
+
+        if entry.timetable.is_none() {
+            let outcome = self.broker.seek_filtered(&entry.queue, target, filter).await;
+            return self.conclude_seek(&entry, target, outcome).await.map(|()| 0);
+        }
+
+        let kind = match target {
+            SeekTarget::Time(time_ms) if by == SeekBy::DeliveryTime && time_ms + PURGE_WINDOW_MS <= arrived_ms => {
+                SeekKind::Replay { time_ms, stored: Box::new(Box::pin(self.resources.align_retention(name)).await?) }
             }
-            (SeekTarget::Time(_), Some(_)) => self.purge(&entry, target, filter).await,
-            _ => self.broker.seek_filtered(&entry.queue, target, filter).await.map(|()| 0),
+            // The same request a minute later is a replay, and must not reach back to before this purge.
+            SeekTarget::Time(time_ms) if time_ms + PURGE_WINDOW_MS > arrived_ms => {
+                SeekKind::Purge { time_ms, latest_ms: time_ms.saturating_sub(1) }
+            }
+            SeekTarget::Time(time_ms) => SeekKind::Purge { time_ms, latest_ms: u64::MAX },
+            SeekTarget::Snapshot(_) => SeekKind::Snapshot,
         };
-        self.observer.traffic.mark_changed(subscription.incarnation);
+        let is_purge = matches!(kind, SeekKind::Purge { .. });
+        let before = if is_purge { self.backlog(&entry, None).await.map_or(0, |backlog| backlog.scheduled) } else { 0 };
+
+        // A seek that has taken effect must be recorded, even if the caller has left.
+        let task = self.tasks.spawn(self.clone().seek_delayed(entry.clone(), target, filter, kind));
+        task.await.map_err(|error| Error::Internal(format!("the seek of {name} failed: {error}")))??;
+
+        let after = if before > 0 { self.backlog(&entry, None).await.map_or(0, |backlog| backlog.scheduled) } else { 0 };
+        Ok(before.saturating_sub(after))
+    }
+
+    async fn conclude_seek(
+        &self,
+        entry: &SubscriptionEntry,
+        target: SeekTarget,
+        outcome: Result<(), EngineError>,
+    ) -> Result<(), Error> {
+        let name = &entry.subscription.name;
+        self.observer.traffic.mark_changed(entry.subscription.incarnation);
         match (outcome, target) {
-            (Ok(purged), _) => Ok(purged),
+            (Ok(()), _) => Ok(()),
             (Err(EngineError::Gone), SeekTarget::Time(_)) => Err(Error::not_found(name)),
             // The queue or the snapshot was deleted after it was read.
             (Err(EngineError::Gone), SeekTarget::Snapshot(_)) => match self.resources.read_subscription(name).await {
@@ -76,18 +123,67 @@ impl Delivery {
         }
     }
 
-    /// Returns how many scheduled messages it removed.
-    async fn purge(
-        self: &Arc<Self>,
-        entry: &SubscriptionEntry,
+    async fn seek_delayed(
+        self: Arc<Self>,
+        entry: Arc<SubscriptionEntry>,
         target: SeekTarget,
         filter: Option<Filter>,
-    ) -> Result<u64, EngineError> {
-        let before = self.backlog(entry, None).await?.scheduled;
-        self.broker.seek_filtered(&entry.queue, target, filter).await?;
+        kind: SeekKind,
+    ) -> Result<(), Error> {
+        let outcome = match &kind {
+            SeekKind::Replay { time_ms, stored } => {
+                let logged_before_ms = stored.replay_history.logged_before_ms(*time_ms);
+                let cutoff = stored.cutoff(*time_ms, Reach::Replay { logged_before_ms })?;
+                self.broker.replay(&entry.queue, cutoff, filter).await
+            }
+            _ => self.broker.seek_filtered(&entry.queue, target, filter).await,
+        };
+        let sought_ms = self.broker.now_ms();
+        self.conclude_seek(&entry, target, outcome).await?;
 
-        let after = self.backlog(entry, None).await.map_or(0, |backlog| backlog.scheduled);
-        Ok(before.saturating_sub(after))
+        // A seek is how operators free space and memory, so it must not fail for lack of them.
+        if let Err(error) = self.record_seek(&entry, &kind, sought_ms).await {
+            tracing::warn!(subscription = %entry.subscription.name, %error, "cannot record a seek yet; until then, a replay can undo a purge");
+            self.tasks.spawn(self.clone().retry_recording(entry, kind, sought_ms));
+        }
+        Ok(())
+    }
+
+    async fn retry_recording(self: Arc<Self>, entry: Arc<SubscriptionEntry>, kind: SeekKind, sought_ms: u64) {
+        let mut backoff = RECORD_RETRIES;
+        while backoff.wait_unless(&self.draining).await {
+            let found = self.resources.read_stored(&entry.subscription.name).await;
+            if found.is_ok_and(|(stored, _)| stored.replay_history.has_purge_after(sought_ms)) {
+                return;
+            }
+
+            let recorded = self.record_seek(&entry, &kind, sought_ms).await;
+            if !matches!(recorded, Err(Error::Full(_) | Error::Unavailable(_) | Error::Contended)) {
+                return;
+            }
+        }
+    }
+
+    /// Records which messages a completed seek has purged or brought back.
+    async fn record_seek(&self, entry: &SubscriptionEntry, kind: &SeekKind, sought_ms: u64) -> Result<(), Error> {
+        let channel = self.channel(&entry.queue);
+        let oldest_ms = match first_published_ms(self.broker.as_ref(), &channel.memory, &entry.queue).await {
+            Err(EngineError::Gone) => return Ok(()),
+            oldest_ms => oldest_ms?.unwrap_or(u64::MAX),
+        };
+
+        let recorded = self.resources.align_and_amend(&entry.subscription.name, |history| {
+            match kind {
+                SeekKind::Replay { time_ms, stored } => history.add_replay(&stored.replay_history, *time_ms, oldest_ms),
+                SeekKind::Purge { time_ms, latest_ms } => {
+                    history.add_purge(oldest_ms.min(*time_ms).min(sought_ms + 1), *time_ms, sought_ms.min(*latest_ms));
+                }
+                SeekKind::Snapshot => history.add_purge(oldest_ms.min(sought_ms), 0, sought_ms),
+            }
+            // A new version of the record also tells a concurrent expiry or survey that its result is outdated.
+            true
+        });
+        recorded.await.map(drop)
     }
 
     /// Which of the messages that a seek reaches are for the subscription; `None` if all are.
@@ -97,17 +193,6 @@ impl Delivery {
         }
         Ok(Some(Arc::new(move |message| entry.accepts(message))))
     }
-}
-
-fn cutoff(time_ms: u64, timetable: Timetable, filter: Option<Filter>) -> Cutoff {
-    Cutoff::new(time_ms, timetable.is_ordered, move |message, published_ms, is_unacked| {
-        // A message that the subscription never gets holds back no ordering key.
-        if filter.as_ref().is_some_and(|filter| !filter(message)) {
-            return published_ms;
-        }
-
-        timetable.retention_start_ms(message, published_ms, is_unacked)
-    })
 }
 
 fn check_topic(subscription: &Subscription, snapshot: &Snapshot) -> Result<(), Error> {

@@ -116,6 +116,10 @@ impl Resources {
             error => error.into(),
         })?;
 
+        if let Archived::Subscription(stored) = &resource {
+            self.align_after_change(stored).await;
+        }
+
         #[cfg(feature = "schemas")]
         if let Archived::Schema(schema) = &resource {
             self.renew_topics_of(&schema.name).await?;
@@ -141,6 +145,7 @@ impl Resources {
 
                 // These describe the IDs and publish times of the former backlog.
                 stored.delay_history = Default::default();
+                stored.replay_history = Default::default();
                 stored.retention_guard = None;
 
                 (record::encode(stored)?, Effect::OpenQueue(subscriptions::config(stored)), placement_of(&topic))

@@ -148,6 +148,13 @@ impl SubscriptionEntry {
         self.is_recipient(message.wire()) && self.filter.as_ref().is_none_or(|filter| filter.matches(message))
     }
 
+    /// The same for a message as the broker returns it. One that is corrupt passes the filter.
+    pub(crate) fn accepts_stored(&self, stored: &bytes::Bytes) -> bool {
+        let passes =
+            |filter: &Filter| EncodedMessage::scan_system(stored.clone()).map_or(true, |message| filter.matches(&message));
+        self.is_recipient(stored) && self.filter.as_ref().is_none_or(passes)
+    }
+
     /// What a lease request names as the record's version.
     pub fn lease_version(&self) -> u64 {
         if self.latest.load(Ordering::Acquire) { 0 } else { self.version }

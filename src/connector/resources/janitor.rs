@@ -1,16 +1,25 @@
 //! Periodic cleaning: snapshots whose time has come, and subscriptions that nobody used for their time to live. Every node
 //! does it at startup, and after that only the leader. If two overlap, the record's version lets only one of them win.
 
-use std::{sync::Weak, time::Duration};
+use std::{
+    collections::HashSet,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
+use tokio::{
+    sync::Notify,
+    time::{Instant, timeout_at},
+};
 
 use super::{Resources, catalog::queue_ref, subscriptions::export::Stored};
 use crate::{
     audit::{self, Actor, method},
     broker::{EngineError, Kind, Record, pages::Pages},
     connector::{Error, cluster::membership::Leadership, record},
-    model::{ExpirationPolicy, Snapshot, Subscription},
+    model::{ExpirationPolicy, Snapshot, Subscription, SubscriptionName},
     rules::controls::Controls,
 };
 
@@ -19,13 +28,34 @@ const PERIOD: Duration = Duration::from_secs(60);
 /// Rounds over the snapshots for one over the subscriptions, whose shortest time to live is a day and which take a broker
 /// call each.
 const ROUNDS: u32 = 15;
-/// How often within its retention period a delayed subscription is searched for expired messages. Each time reads those that were
-/// published before that period.
+/// How often within its retention period a delayed subscription is searched for expired messages.
 const SEARCHES_PER_RETENTION: u64 = 16;
 /// From the start to the first round, over everything: a server that is restarted often cleans as well.
 const FIRST: Duration = Duration::from_secs(2);
 /// Every resource name begins with it.
 const EVERYTHING: &str = "projects/";
+
+/// The subscriptions to search for expired messages at once, because this node has shortened their retention.
+#[derive(Default)]
+pub(super) struct ExpiryRequests {
+    names: Mutex<HashSet<SubscriptionName>>,
+    added: Arc<Notify>,
+}
+
+impl ExpiryRequests {
+    pub fn add(&self, name: SubscriptionName) {
+        self.names.lock().insert(name);
+        self.added.notify_one();
+    }
+}
+
+async fn serve_requests_until(resources: &Weak<Resources>, until: Instant) {
+    let Some(added) = resources.upgrade().map(|resources| resources.expiry_requests.added.clone()) else { return };
+    while Instant::now() < until && timeout_at(until, added.notified()).await.is_ok() {
+        let Some(resources) = resources.upgrade() else { return };
+        resources.serve_expiry_requests().await;
+    }
+}
 
 /// Cleans until the resources are dropped.
 #[tracing::instrument(name = "cleanup", skip_all)]
@@ -34,8 +64,10 @@ pub(super) async fn run(resources: Weak<Resources>, leadership: Leadership) {
     for round in 0u32.. {
         let pause = if round == 0 { FIRST } else { PERIOD };
         // Nodes that were started together must not all come at the same moment.
-        tokio::time::sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
+        serve_requests_until(&resources, Instant::now() + pause.mul_f64(rand::random_range(0.75..1.25))).await;
         let Some(resources) = resources.upgrade() else { return };
+        resources.serve_expiry_requests().await;
+
         let is_pass_due = round.is_multiple_of(ROUNDS);
         if round > 0 && !leadership.is_leader() {
             has_skipped_pass |= is_pass_due;
@@ -84,25 +116,35 @@ impl Resources {
         Ok(())
     }
 
+    /// A request that the broker could not serve stays for the next call.
+    async fn serve_expiry_requests(&self) {
+        let names = std::mem::take(&mut *self.expiry_requests.names.lock());
+        for name in names {
+            match self.expire_messages(&name, |_| true).await {
+                Err(Error::NotFound(_)) => {}
+                Err(Error::Unavailable(_) | Error::Contended) => _ = self.expiry_requests.names.lock().insert(name),
+                outcome => report(outcome),
+            }
+        }
+    }
+
     /// Applies retention to the subscriptions with delayed delivery whose turn it is in this pass; in pass 0, to all.
     pub(in crate::connector) async fn remove_expired_messages(&self, pass: u32) -> Result<(), Error> {
         let pass_ms = (PERIOD * ROUNDS).as_millis() as u64;
         let mut outcome = Ok(());
-        let mut in_turn = Vec::new();
+        let mut delayed = Vec::new();
         let mut records = Pages::new(self.broker.as_ref(), Kind::Subscription, EVERYTHING);
         while let Some(found) = records.next_record().await? {
-            let is_delayed = |stored: &Stored| !stored.subscription.detached && stored.timetable().is_some();
-            let Some(stored) = readable(&found).filter(is_delayed) else { continue };
-            outcome = outcome.and(self.align_retention(&stored, found.version).await);
-
-            let passes = stored.subscription.message_retention_ms / SEARCHES_PER_RETENTION / pass_ms;
-            if u64::from(pass).is_multiple_of(passes.max(1)) {
-                in_turn.push(stored.subscription.name);
-            }
+            let Some(stored) = readable(&found).filter(Stored::is_delayed) else { continue };
+            outcome = outcome.and(self.align_retention(&stored.subscription.name).await.map(drop));
+            delayed.push(stored.subscription.name);
         }
 
-        for name in in_turn {
-            outcome = outcome.and(self.expire_messages(&name).await);
+        let is_in_turn = |period_ms: u64| u64::from(pass).is_multiple_of((period_ms / SEARCHES_PER_RETENTION / pass_ms).max(1));
+        for name in delayed {
+            self.serve_expiry_requests().await;
+            outcome = outcome.and(self.expire_messages(&name, is_in_turn).await);
+            outcome = outcome.and(self.survey_messages(&name).await);
         }
         outcome
     }

@@ -13,7 +13,7 @@ use crate::{
     audit::method,
     broker::{Change, Effect, EngineError, Expect, Kind},
     connector::{
-        Error, Options,
+        Error, Options, SubscriptionEntry,
         census::{Census, Counts, Sightings},
         draft::{SnapshotDraft, Span},
         record,
@@ -117,8 +117,9 @@ impl Resources {
             // A migration learns from its snapshots whether any message is left, so scheduled ones must count there.
             Some(timetable) if !labels.contains_key(HELPER_LABEL) => {
                 let memory = &self.pools.deliveries.account(subscription.name.as_str());
+                let entry = &SubscriptionEntry::new(stored.clone(), 0)?;
                 let census =
-                    Census { broker: self.broker.as_ref(), queue, timetable, memory, sightings: Sightings::of_nothing_due() };
+                    Census { broker: self.broker.as_ref(), entry, timetable, memory, sightings: Sightings::of_nothing_due() };
                 census.take(Counts::has_oldest).await.map(|counts| counts.oldest_due_ms)
             }
             _ => self.broker.stats(queue).await.map(|stats| stats.oldest_unacked_ms),

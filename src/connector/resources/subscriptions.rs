@@ -19,6 +19,7 @@ use crate::{
     model::{ExpirationPolicy, PushConfig, Subscription, SubscriptionName, TopicName, export::Export, resource::Labels},
 };
 
+mod cutoffs;
 mod delay;
 pub(crate) mod export;
 mod fields;
@@ -48,7 +49,7 @@ pub(crate) fn config(stored: &Stored) -> QueueConfig {
         retry: subscription.retry_policy,
         max_delivery_attempts: policy.filter(|p| p.dead_letter_topic.is_some()).map(|p| p.max_delivery_attempts),
         retention_ms: stored.timetable().map_or(subscription.message_retention_ms, |_| delay::ENGINE_RETENTION_MS),
-        retain_acked: subscription.retain_acked_messages,
+        retain_acked: subscription.retain_acked_messages || stored.acked_retention_ms() > 0,
     }
 }
 
@@ -100,7 +101,10 @@ impl Resources {
         };
         self.catalog.yield_to_publishes(&topic).await;
         match self.catalog.change_placed(change, placement_of(&parent)).await {
-            Ok(_) => Ok(Ok(self.describe(stored).await?)),
+            Ok(_) => {
+                self.align_after_change(&stored).await;
+                Ok(Ok(self.describe(stored).await?))
+            }
             Err(EngineError::Conflict(_)) => Err(Error::exists(&name).into()),
             Err(EngineError::Gone) => Err(Error::not_found(&topic).into()),
             Err(error) => Err(error.into()),
@@ -261,6 +265,8 @@ impl Resources {
                 self.set_export_status(next.subscription.incarnation, &Status::default()).await?;
             }
             if self.write_update(&before, &mut next, version).await? {
+                self.align_after_change(&next).await;
+                self.expire_if_shortened(&before, &next);
                 return Ok(Ok(self.describe(next).await?));
             }
             retries.spend().await?;

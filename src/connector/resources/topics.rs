@@ -266,7 +266,12 @@ impl Resources {
                 self.set_topic_field(&mut next, field, &merged).await?;
             }
             match self.catalog.change(written(&next, Expect::Version(version))?).await {
-                Ok(_) => return Ok(self.topic_view(next).await?),
+                Ok(_) => {
+                    if paths.iter().any(|path| path.field == Field::Retention) {
+                        self.align_subscriptions_of(&next.topic).await?;
+                    }
+                    return Ok(self.topic_view(next).await?);
+                }
                 Err(EngineError::Conflict(_) | EngineError::Gone) => {}
                 Err(error) => return Err(error.into()),
             }

@@ -58,7 +58,7 @@ pub struct Timetable {
     released: Vec<(Delay, u64)>,
     pub history: DelayHistory,
     pub is_ordered: bool,
-    retention_ms: u64,
+    pub retention_ms: u64,
 }
 
 /// The times of one message.
@@ -95,6 +95,13 @@ impl Timetable {
         })
     }
 
+    /// Describes the current and former attributes, which decide every message's own time.
+    pub(super) fn attributes(&self) -> String {
+        let current = self.delay.iter().map(|delay| delay.attribute.clone());
+        let former = self.released.iter().map(|(delay, released_ms)| format!("{}@{released_ms}", delay.attribute));
+        current.chain(former).collect::<Vec<_>>().join(",")
+    }
+
     pub fn timing(&self, message: &EncodedMessage, published_ms: u64) -> Timing {
         let latest_ms = published_ms + MAX_DELAY_MS;
         let (wait_until_ms, deviation) = match self.delay.as_ref().map_or(DueTime::None, |delay| delay.time_of(message)) {
@@ -124,11 +131,6 @@ impl Timetable {
         }
     }
 
-    /// Messages whose retention started before this time have expired.
-    pub fn retained_since_ms(&self, now_ms: u64) -> u64 {
-        (now_ms + 1).saturating_sub(self.retention_ms)
-    }
-
     /// The time by which a message expires or is replayed, unless a retained earlier one of its key has a later time. Only an
     /// unacknowledged message outlasts the one that held it back.
     pub fn retention_start_ms(&self, message: &EncodedMessage, published_ms: u64, is_unacked: bool) -> u64 {
@@ -138,6 +140,6 @@ impl Timetable {
 
     /// Whether the message alone shows that it has expired. With a key, that depends on the messages before it.
     pub fn has_expired(&self, timing: &Timing, now_ms: u64) -> bool {
-        timing.key.is_none() && timing.due_ms < self.retained_since_ms(now_ms)
+        timing.key.is_none() && timing.due_ms.saturating_add(self.retention_ms) <= now_ms
     }
 }

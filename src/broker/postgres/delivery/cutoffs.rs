@@ -6,49 +6,86 @@ use bytes::Bytes;
 
 use crate::broker::{
     Cutoff, EngineError, QueueRef, SeqSet,
-    cutoff::Reach,
+    cutoff::Candidate,
     postgres::{
-        log::cache::fetch,
+        database::Purpose,
+        log::{
+            Log,
+            cache::{Chunk, fetch},
+        },
         node::Node,
         queue::calls::{Call, Earlier},
     },
 };
 
-const POSITIONS_PER_QUERY: usize = 4000;
+const POSITIONS_PER_QUERY: u64 = 4000;
 
 impl Node {
     /// The positions from before a cutoff that it does not spare.
     pub(in crate::broker::postgres) async fn cut_off(
         self: &Arc<Self>,
         queue: &QueueRef,
-        reach: Reach,
         mut cutoff: Cutoff,
     ) -> Result<SeqSet, EngineError> {
-        let Earlier { topic, positions: mut cut, unacked, waiting } =
-            self.call(queue, |reply| Call::Before(cutoff.time_ms, reach, reply)).await?;
-        for (key, position) in waiting {
-            if cut.remove(position) {
-                cutoff.spare_waiting(key, position);
-            }
-            tokio::task::consume_budget().await;
-        }
+        let Earlier { topic, extent, mut waiting } =
+            self.call(queue, |reply| Call::Before(cutoff.time_ms, cutoff.reach, reply)).await?;
+        waiting.sort_unstable();
+
+        // The positions that the filter rejected remain here, because a scan does not list them.
+        let mut cut = extent.skipped.clone();
+        cut.insert_all(&extent.candidates);
 
         let mut from = 0;
-        while cut.next(from).is_some() {
-            let positions = cut.iter_from(from).take(POSITIONS_PER_QUERY).map(u64::cast_signed).collect();
-            let chunks = fetch(&*self.database.get().await?, topic, positions).await?;
+        while let Some(first) = extent.candidates.next(from) {
+            let connection = self.database.lazy(Purpose::Delivery);
+            let mut log = Log { connection: &connection, topic, queue: queue.incarnation.cast_signed(), head: 0 };
+            let headers = log.scan(first, POSITIONS_PER_QUERY).await?;
+            drop(connection);
             // The last chunk of a log is never trimmed.
-            from = chunks.last().ok_or(EngineError::Gone)?.positions.end;
+            from = headers.last().ok_or(EngineError::Gone)?.positions.end;
 
-            for chunk in chunks {
-                for position in chunk.positions.clone() {
-                    let Some(message) = chunk.message(position).filter(|_| cut.contains(position)) else { continue };
-                    if cutoff.spares(Bytes::copy_from_slice(message), chunk.published_ms, position, unacked.contains(position)) {
-                        cut.remove(position);
-                    }
+            let mut candidates = Vec::new();
+            for header in &headers {
+                for member in
+                    header.members().filter(|member| member.position >= first && extent.candidates.contains(member.position))
+                {
+                    let custody = extent.custody(member.position, waiting.binary_search(&member.position).is_ok());
+                    candidates.push(Candidate {
+                        published_ms: header.published_ms,
+                        rank: member.position,
+                        key: member.key,
+                        custody,
+                    });
                 }
             }
+            self.remove_spared(topic, &candidates, &mut cutoff, &mut cut).await?;
         }
         Ok(cut)
+    }
+
+    /// A candidate's rank is its position.
+    async fn remove_spared(
+        &self,
+        topic: i64,
+        candidates: &[Candidate],
+        cutoff: &mut Cutoff,
+        cut: &mut SeqSet,
+    ) -> Result<(), EngineError> {
+        let mut chunks: Vec<Chunk> = Vec::new();
+        for (at, candidate) in candidates.iter().enumerate() {
+            let position = candidate.rank;
+            if cutoff.must_read(candidate) && chunks.last().is_none_or(|chunk| chunk.positions.end <= position) {
+                let positions =
+                    candidates[at..].iter().filter(|next| cutoff.must_read(next)).map(|next| next.rank.cast_signed()).collect();
+                chunks = fetch(&*self.database.get().await?, topic, positions).await?;
+            }
+
+            let chunk = chunks.get(chunks.partition_point(|chunk| chunk.positions.end <= position));
+            let message = chunk.and_then(|chunk| chunk.message(position)).unwrap_or_default();
+            if cutoff.spares(candidate, Bytes::copy_from_slice(message)) {
+                cut.remove(position);
+            }
+        }
+        Ok(())
     }
 }

@@ -11,7 +11,7 @@ use super::journal::Revision;
 use crate::broker::{
     Change, DeadlineChange, Deferral, Demand, EngineError, Filter, LeaseToken, Listing, Outcome, PeekRequest, QueueStats,
     ScheduleStats, SeekTarget, Session, Standing, Urgency,
-    cutoff::Reach,
+    cutoff::{Extent, Reach},
     postgres::log::{Selection, hints::Hint},
     queue::SeqSet,
 };
@@ -89,10 +89,9 @@ pub enum Settlement {
 /// The positions from before a time that a cutoff must be asked about.
 pub struct Earlier {
     pub topic: i64,
-    pub positions: SeqSet,
-    pub unacked: SeqSet,
-    /// The keys and positions of the messages that wait in the lines of deferred keys.
-    pub waiting: Vec<(u64, u64)>,
+    pub extent: Extent,
+    /// The positions of the messages that wait in the lines of deferred keys.
+    pub waiting: Vec<u64>,
 }
 
 pub enum Call {

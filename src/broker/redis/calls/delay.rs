@@ -80,7 +80,11 @@ call! {
     /// Reads some entries of the index from a sequence on, as far as they were published before a time.
     pub struct Held {
         pub from: u64,
+        /// The publish time to begin at, if `from` is 0.
+        pub from_ms: u64,
         pub before_ms: u64,
+        /// Includes the deferred messages that have no key.
+        pub with_deferred: bool,
     }
     function: "landline_held",
     response: Vec<HeldEntry>,
@@ -94,7 +98,7 @@ response! {
         pub row: Value,
         /// Whether the queue holds any of its messages, or a seek or a snapshot is reading it.
         pub is_needed: bool,
-        /// Those that it holds, except the deferred ones without a key.
+        /// Those that it holds.
         pub messages: Vec<HeldMessage>,
     }
 }
@@ -103,8 +107,8 @@ response! {
     pub struct HeldMessage {
         pub index: u64,
         pub is_unacked: bool,
-        /// Its ordering key, if that is deferred and has the message in its line.
-        pub waiting_key: Option<KeyHash>,
+        /// Whether its ordering key is deferred and has the message in its line.
+        pub is_waiting: bool,
     }
 }
 

@@ -195,6 +195,7 @@ response! {
         pub retention_ms: u64,
         /// More was due than one call handles.
         pub is_behind: bool,
+        pub retains_acked: bool,
     }
 }
 

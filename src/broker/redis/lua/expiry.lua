@@ -13,6 +13,7 @@ local standings = require('peek').standings
 local PLACE = require('queue').PLACE
 local drop = require('queue').drop
 local end_lease = require('queue').end_lease
+local find_entry = require('queue').find_entry
 local forget_retry = require('queue').forget_retry
 local get_chunk = require('queue').get_chunk
 local key_of = require('queue').key_of
@@ -53,16 +54,15 @@ local function freshness(q, e)
     return function(index) return index >= first and not (mask and has(mask, index)) end
 end
 
--- The key of a message that is in its line, or false unless the key waits for a delivery time.
-local function waiting_key(q, chunk, index)
+-- Whether the key of a message that is in its line waits for a delivery time.
+local function is_waiting(q, chunk, index)
     local k = key_of(q, chunk, index)
     local key = k and get_key(q, k)
-    return key and key.deferred and key.blocked > q.now and k or false
+    return key and key.deferred and key.blocked > q.now or false
 end
 
--- An entry's unacknowledged and retained messages, without the deferred ones that have no key, and whether the queue, a seek or a
--- snapshot needs the entry at all.
-local function held_of(q, e)
+-- An entry's unacknowledged and retained messages, and whether the queue, a seek or a snapshot needs the entry at all.
+local function held_of(q, e, with_deferred)
     local chunk = get_chunk(q, e.c)
     local known = chunk and standings(q, e.c, chunk) or {}
     local is_fresh = freshness(q, e)
@@ -75,24 +75,35 @@ local function held_of(q, e)
         local is_deferred = state and state[1] == 'D' and state[2] > q.now and state[3] == 0
         local is_retained = retains and not (gone and has(gone, index))
         local is_unacked = state ~= nil or is_fresh(index)
-        if (is_unacked or is_retained) and not is_deferred then
+        if (is_unacked or is_retained) and (with_deferred or not is_deferred) then
             held[#held + 1] = index
             held[#held + 1] = is_unacked
-            held[#held + 1] = state ~= nil and state[1] == 'N' and waiting_key(q, chunk, index)
+            held[#held + 1] = state ~= nil and state[1] == 'N' and is_waiting(q, chunk, index)
         end
     end
     return held, #held > 0 or chunk ~= nil or e.c < q.pinned
 end
 
-functions.landline_held = on_queue({ 'from:number', 'before_ms:number' }, function(q, request)
-    local rows = redis.call('XRANGE', key_for.index(q.key), text_of(request.from), '+', 'COUNT', text_of(ENTRIES_PER_CALL))
+functions.landline_held = on_queue({
+    'from:number',
+    'from_ms:number',
+    'before_ms:number',
+    'with_deferred:boolean',
+}, function(q, request)
+    local from = request.from
+    if from == 0 and request.from_ms > 0 then
+        local first = find_entry(q, request.from_ms)
+        from = first and first.c or q.next_seq
+    end
+
+    local rows = redis.call('XRANGE', key_for.index(q.key), text_of(from), '+', 'COUNT', text_of(ENTRIES_PER_CALL))
     local entries = {}
     local messages = 0
     for _, row in ipairs(rows) do
         local e = read_entry(row)
         if e.ms >= request.before_ms or messages >= MESSAGES_PER_CALL then break end
 
-        local held, is_needed = held_of(q, e)
+        local held, is_needed = held_of(q, e, request.with_deferred)
         entries[#entries + 1] = row
         entries[#entries + 1] = is_needed
         entries[#entries + 1] = held

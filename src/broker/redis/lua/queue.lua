@@ -224,6 +224,23 @@ local function read_entry(row)
         before = before, keys = length > 0 and sub(text, at, at + length - 1) or '' }
 end
 
+-- The first entry published at `ms` or later, or nil.
+local function find_entry(q, ms)
+    local lo, hi = 1, q.next_seq
+    while lo < hi do
+        local middle = floor((lo + hi) / 2)
+        local rows = redis.call('XRANGE', key_for.index(q.key), text_of(middle), '+', 'COUNT', '1')
+        if not rows[1] then
+            hi = middle
+        else
+            local e = read_entry(rows[1])
+            if e.ms >= ms then hi = middle else lo = e.c + 1 end
+        end
+    end
+    local rows = redis.call('XRANGE', key_for.index(q.key), text_of(lo), '+', 'COUNT', '1')
+    return rows[1] and read_entry(rows[1])
+end
+
 local function write_entry(q, c, e)
     redis.call('XADD', key_for.index(q.key), text_of(c) .. '-0', 'd',
         struct.pack(ENTRY, e.payload, e.n, e.bytes, e.ms, e.id, e.flags, e.before, #e.keys) .. e.keys)
@@ -472,6 +489,7 @@ return {
     current = current,
     drop = drop,
     end_lease = end_lease,
+    find_entry = find_entry,
     first_deadline = first_deadline,
     flush_chunks = flush_chunks,
     flush_lists = flush_lists,

@@ -10,6 +10,7 @@ local respond = require('notify').respond
 local write_back = require('notify').write_back
 local standings = require('peek').standings
 local end_lease = require('queue').end_lease
+local find_entry = require('queue').find_entry
 local flush_chunks = require('queue').flush_chunks
 local get_chunk = require('queue').get_chunk
 local put_mask = require('queue').put_mask
@@ -58,23 +59,6 @@ local function mask_acknowledged(q, c)
 
     if next(acknowledged) then put_mask(q, key_for.gone, c, pack_set(from_marks(acknowledged, 0, chunk.n - 1))) end
     return chunk.n
-end
-
--- The first entry published at `ms` or later, or nil.
-local function find_entry(q, ms)
-    local lo, hi = 1, q.next_seq
-    while lo < hi do
-        local middle = floor((lo + hi) / 2)
-        local rows = redis.call('XRANGE', key_for.index(q.key), text_of(middle), '+', 'COUNT', '1')
-        if not rows[1] then
-            hi = middle
-        else
-            local e = read_entry(rows[1])
-            if e.ms >= ms then hi = middle else lo = e.c + 1 end
-        end
-    end
-    local rows = redis.call('XRANGE', key_for.index(q.key), text_of(lo), '+', 'COUNT', '1')
-    return rows[1] and read_entry(rows[1])
 end
 
 -- Counts the messages and bytes from entry `first` on that are unacknowledged after the move.

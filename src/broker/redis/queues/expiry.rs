@@ -1,10 +1,11 @@
-//! Expires messages by a [`Cutoff`], for which the node reads their payloads.
+//! Expires messages by a [`Cutoff`].
 
 use std::sync::Arc;
 
 use super::Queues;
 use crate::broker::{
-    Cutoff, EngineError, QueueRef, SeqSet, Urgency,
+    Cutoff, EngineError, QueueRef, Reach, SeqSet, Urgency,
+    cutoff::{Candidate, Custody},
     redis::{calls, chunk::Entry},
 };
 
@@ -12,13 +13,29 @@ const DISCARDS_PER_CALL: usize = 200;
 /// A round trip ends with the payload that reaches this size.
 const READ_BYTES: u64 = 4 << 20;
 
+fn candidate(entry: &Entry, message: &calls::HeldMessage) -> Candidate {
+    let custody = match message.is_unacked {
+        true if message.is_waiting => Custody::Waiting,
+        true => Custody::Unacked,
+        false => Custody::Acked,
+    };
+    Candidate {
+        published_ms: entry.publish_ms,
+        rank: entry.sequence + message.index,
+        key: entry.key(message.index as u16),
+        custody,
+    }
+}
+
 impl Queues {
     pub async fn find_expired(self: &Arc<Self>, queue: &QueueRef, mut cutoff: Cutoff) -> Result<SeqSet, EngineError> {
         let queue = self.view(queue).await?;
         let mut expired = SeqSet::default();
         let mut from = 0;
         loop {
-            let page = self.executor.run(&*queue.key, calls::Held { from, before_ms: cutoff.time_ms }).await?;
+            let with_deferred = matches!(cutoff.reach, Reach::Survey { .. });
+            let call = calls::Held { from, from_ms: cutoff.reach.start_ms(), before_ms: cutoff.time_ms, with_deferred };
+            let page = self.executor.run(&*queue.key, call).await?;
             if page.is_empty() {
                 return Ok(expired);
             }
@@ -31,7 +48,7 @@ impl Queues {
                 if !held.is_needed {
                     expired.insert_range(entry.sequence..from);
                 } else {
-                    let must_read = held.messages.iter().any(|message| message.waiting_key.is_none());
+                    let must_read = held.messages.iter().any(|message| cutoff.must_read(&candidate(&entry, message)));
                     if must_read {
                         bytes += u64::from(entry.bytes);
                     }
@@ -46,13 +63,13 @@ impl Queues {
             let mut chunks = self.chunks(&queue.key, &unread).await?.into_iter();
             for (entry, messages, must_read) in entries {
                 let chunk = if must_read { chunks.next().flatten() } else { None };
+                if must_read && chunk.is_none() {
+                    continue;
+                }
+
                 for message in messages {
-                    if let Some(key) = message.waiting_key {
-                        // The message's ID is at least this.
-                        cutoff.spare_waiting(key.0, entry.first_id + message.index);
-                    } else if let Some(chunk) = &chunk
-                        && chunk.spared_id(&entry, message.index as u16, message.is_unacked, &mut cutoff).is_none()
-                    {
+                    let stored = chunk.as_ref().map(|chunk| chunk.message(message.index as u16));
+                    if !cutoff.spares(&candidate(&entry, &message), stored.unwrap_or_default()) {
                         expired.insert(entry.sequence + message.index);
                     }
                 }

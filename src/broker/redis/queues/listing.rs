@@ -27,6 +27,8 @@ impl Queues {
         let mut found = ScheduleStats {
             stats: self.stats_of(&queue, &counts),
             retention_ms: Some(counts.retention_ms),
+            retains_acked: counts.retains_acked,
+            cursor: counts.cursor,
             unlisted: counts.scheduled,
             ..ScheduleStats::default()
         };

@@ -66,7 +66,9 @@ impl Seeking {
 
     async fn write_plan(&self, planner: &mut Planner<'_>, mut indexes: Vec<Index>, name: &str) -> Result<Plan, EngineError> {
         // The queue comes last, so that a publish which arrives now is not both copied and kept.
-        indexes.push(index_of(planner.queue));
+        let own = index_of(planner.queue);
+        // A cutoff needs the ordering keys, which only selected entries keep.
+        indexes.push(if planner.wanted.cutoff.is_some() { own.selecting(|_| true) } else { own });
         let mut pages = Pages::new(self, indexes).await?;
 
         let mut plan = Plan { steps: 0, end: planner.held.next_seq, snapshot_entries: 0 };

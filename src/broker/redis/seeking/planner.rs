@@ -8,6 +8,7 @@ use super::{Seeking, pages::Page};
 use crate::broker::{
     Cutoff, EngineError, Filter,
     bulk::Holder,
+    cutoff::{Candidate, Custody},
     redis::{
         calls::{EntryState, HeldIndex, PlanStep, ReferInPlan, SharedSource, set_payload},
         chunk::{Chunk, Entry},
@@ -130,9 +131,12 @@ impl Planner<'_> {
         states: &[EntryState],
         sources: &mut [Selection<'p>],
     ) -> Result<(), EngineError> {
-        if self.wanted.cutoff.is_some() {
-            self.read_chunks(self.topic, sources, time_ms).await?;
-            self.read_chunks(&self.queue.key, own, time_ms).await?;
+        if let Some(cutoff) = &self.wanted.cutoff {
+            let must_read = |selection: &Selection, state: Option<&EntryState>| {
+                selection.indexes.iter().any(|index| cutoff.must_read(&candidate(selection, *index, state)))
+            };
+            self.read_chunks(self.topic, sources, |_, source| must_read(source, None)).await?;
+            self.read_chunks(&self.queue.key, own, |at, own| must_read(own, states.get(at))).await?;
         }
 
         let spared = self.find_spared(own, states, sources);
@@ -149,10 +153,19 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Reads the missing chunks of the selected messages that were published before a time.
-    async fn read_chunks(&self, key: &str, selections: &mut [Selection<'_>], before_ms: u64) -> Result<(), EngineError> {
-        let mut unread: Vec<_> = selections.iter_mut().filter(|selection| selection.chunk.is_none()).collect();
-        unread.retain(|selection| selection.entry.publish_ms < before_ms && !selection.indexes.is_empty());
+    /// Reads the missing chunks of the selections that `is_wanted` accepts. It also gets their positions.
+    async fn read_chunks(
+        &self,
+        key: &str,
+        selections: &mut [Selection<'_>],
+        is_wanted: impl Fn(usize, &Selection) -> bool,
+    ) -> Result<(), EngineError> {
+        let mut unread = Vec::new();
+        for (at, selection) in selections.iter_mut().enumerate() {
+            if selection.chunk.is_none() && !selection.indexes.is_empty() && is_wanted(at, selection) {
+                unread.push(selection);
+            }
+        }
 
         let entries: Vec<_> = unread.iter().map(|selection| selection.entry).collect();
         let chunks = self.seeking.queues.chunks(key, &entries).await?;
@@ -162,7 +175,7 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Returns the IDs of the messages that the cutoff spares, among the chunks that have been read.
+    /// Returns the IDs of the messages that the cutoff spares.
     fn find_spared(&mut self, own: &[Selection], states: &[EntryState], sources: &[Selection]) -> HashSet<u64> {
         let mut spared = HashSet::new();
         let Some(cutoff) = &mut self.wanted.cutoff else { return spared };
@@ -173,10 +186,12 @@ impl Planner<'_> {
         // A message spares the later ones of its ordering key.
         selections.sort_by_key(|(selection, _)| selection.entry.first_id);
         for (selection, state) in selections {
-            let Some(chunk) = &selection.chunk else { continue };
             for &index in &selection.indexes {
-                let is_unacked = state.is_some_and(|state| state.is_unacked(index.into()));
-                spared.extend(chunk.spared_id(selection.entry, index, is_unacked, cutoff));
+                let candidate = candidate(selection, index, state);
+                let stored = selection.chunk.as_ref().map(|chunk| chunk.message(index));
+                if cutoff.spares(&candidate, stored.unwrap_or_default()) {
+                    spared.insert(candidate.rank);
+                }
             }
         }
         spared
@@ -198,7 +213,7 @@ impl Planner<'_> {
         let executor = &self.seeking.executor;
         let mut present = Present::new(own);
         sources.retain(|source| !present.has_all(source));
-        self.read_chunks(self.topic, &mut sources, u64::MAX).await?;
+        self.read_chunks(self.topic, &mut sources, |_, _| true).await?;
 
         let mut missing = Vec::new();
         let mut parts = Vec::new();
@@ -248,6 +263,17 @@ impl Planner<'_> {
         let shared = sources.iter().zip(referred).filter(|(_, is_referred)| *is_referred);
         Ok(shared.map(|(source, _)| u64::from_be_bytes(source.payload)).collect())
     }
+}
+
+/// Only the queue's own entries have a `state`. The rank is the message's ID.
+fn candidate(selection: &Selection, index: u16, state: Option<&EntryState>) -> Candidate {
+    let custody = match state {
+        Some(state) if state.is_unacked(index.into()) => Custody::Unacked,
+        Some(_) => Custody::Acked,
+        None => Custody::Logged,
+    };
+    let entry = selection.entry;
+    Candidate { published_ms: entry.publish_ms, rank: selection.ids[usize::from(index)], key: entry.key(index), custody }
 }
 
 fn entries_of<'a>(selections: &[Selection<'a>]) -> Vec<&'a Entry> {

@@ -1,23 +1,50 @@
 //! The record and the retention of a subscription with delayed delivery.
 //!
 //! An engine knows only publish times. It is therefore told to keep such a subscription's messages, and the connector has them
-//! removed by their delivery times.
+//! removed by their delivery times. A topic's retention counts from the publish time too, so the queue itself retains acknowledged
+//! messages for that period.
+
+use futures::future::try_join_all;
 
 use super::{Stored, config, update, was_written};
 use crate::{
-    broker::{Cutoff, Effect, Listing},
+    broker::{Effect, EngineError, Listing},
     connector::{
         Error, SubscriptionEntry,
         cluster::older::{Feature, missing_features},
-        resources::Resources,
+        resources::{
+            Resources,
+            catalog::{queue_ref, topic_ref},
+        },
         retry_budget::RetryBudget,
     },
-    model::SubscriptionName,
-    rules::controls::{Controls, Hold, MAX_DELAY_MS},
+    model::{Subscription, SubscriptionName, Topic},
+    rules::controls::{Controls, Hold, MAX_DELAY_MS, ReplayHistory},
 };
 
 /// Longer than any message can wait and then be retained.
 pub(super) const ENGINE_RETENTION_MS: u64 = 2 * MAX_DELAY_MS;
+/// How many of a topic's subscriptions are read at a time.
+const CONCURRENCY: usize = 16;
+
+impl Stored {
+    pub(in crate::connector) fn is_delayed(&self) -> bool {
+        !self.subscription.detached && self.timetable().is_some()
+    }
+
+    /// For how long after its due time an acknowledged message is kept; 0 without delayed delivery.
+    pub(in crate::connector) fn acked_retention_ms(&self) -> u64 {
+        let own_ms = if self.subscription.retain_acked_messages { self.subscription.message_retention_ms } else { 0 };
+        if self.is_delayed() { own_ms.max(self.replay_history.topic_retention_ms) } else { 0 }
+    }
+
+    pub(super) fn rebase(&mut self, now_ms: u64) {
+        match self.timetable().filter(|_| self.acked_retention_ms() > 0) {
+            Some(timetable) => self.replay_history.rebase(&timetable, now_ms),
+            None => self.replay_history = ReplayHistory::default(),
+        }
+    }
+}
 
 impl Resources {
     /// Writes an update, which releases the scheduled messages if it removes or changes their label. Returns false when another
@@ -65,67 +92,134 @@ impl Resources {
         }
     }
 
-    /// Hands retention back to the engine once the released messages have expired, and takes it over from a queue that release 0.4.0
-    /// has configured. A concurrent change leaves that to the next call.
-    pub(in crate::connector) async fn align_retention(&self, stored: &Stored, version: u64) -> Result<(), Error> {
-        let now_ms = self.broker.now_ms();
-        let mut next = stored.clone();
-        next.delay_history.date_releases(now_ms);
-        next.delay_history.expire(&stored.subscription, self.broker.cleanup_ms().await?);
+    /// Brings the record and the queue's retention up to date with the time, the topic, and changes by earlier releases. Returns
+    /// the record.
+    pub(in crate::connector) async fn align_retention(&self, name: &SubscriptionName) -> Result<Stored, Error> {
+        self.align_and_amend(name, |_| false).await
+    }
 
-        let wanted = config(&next);
-        let found = self.broker.schedule_stats(&wanted.queue, Listing::Nothing).await?;
-        let age_ms = found.stats.oldest_unacked_ms.map(|oldest_ms| now_ms.saturating_sub(oldest_ms));
-        let has_guard_changed = next.review_guard(age_ms);
-        let is_misaligned = found.retention_ms.is_some_and(|ms| ms != wanted.retention_ms);
+    /// The same, with a further change in the same write. `change` returns whether it needs one.
+    pub(in crate::connector) async fn align_and_amend(
+        &self,
+        name: &SubscriptionName,
+        change: impl Fn(&mut ReplayHistory) -> bool,
+    ) -> Result<Stored, Error> {
+        let mut retries = RetryBudget::default();
+        loop {
+            let (stored, version) = self.read_stored(name).await?;
+            if !stored.is_delayed() {
+                return Ok(stored);
+            }
+
+            let mut next = stored.clone();
+            // Configuring the queue counts as use and puts off the subscription's expiration, so it is done only if necessary.
+            let is_misaligned = self.review(&mut next).await?;
+            let effect = if is_misaligned { Effect::OpenQueue(config(&next)) } else { Effect::None };
+
+            let must_write = (next.acked_retention_ms() > 0 && change(&mut next.replay_history))
+                || is_misaligned
+                || next.delay_history != stored.delay_history
+                || next.replay_history != stored.replay_history
+                || next.retention_guard.is_some() != stored.retention_guard.is_some();
+            if !must_write || self.write_with(&next, version, effect).await? {
+                self.expire_if_shortened(&stored, &next);
+                return Ok(next);
+            }
+            retries.spend().await?;
+        }
+    }
+
+    /// Updates a copy of the record. Returns whether the queue must be configured by it.
+    async fn review(&self, next: &mut Stored) -> Result<bool, Error> {
+        let found = self.broker.schedule_stats(&queue_ref(&next.subscription), Listing::Nothing).await?;
+        // An engine that does not report its retention cannot discard acknowledged messages either.
+        if found.retention_ms.is_some() {
+            next.replay_history.topic_retention_ms = self.topic_retention_ms(&next.subscription).await?;
+        }
+
+        let cleanup_ms = self.broker.cleanup_ms().await?;
+        let now_ms = self.broker.now_ms();
+        next.delay_history.date_releases(now_ms);
+        next.delay_history.expire(&next.subscription, cleanup_ms);
+        next.review_guard(found.stats.oldest_unacked_ms.map(|oldest_ms| now_ms.saturating_sub(oldest_ms)));
+        next.rebase(now_ms);
+
+        let wanted = config(next);
+        let has_other_period = found.retention_ms.is_some_and(|ms| ms != wanted.retention_ms);
+        let is_misaligned = has_other_period || (found.retention_ms.is_some() && found.retains_acked != wanted.retain_acked);
+        if is_misaligned && next.acked_retention_ms() > 0 {
+            next.replay_history.forget_learned(now_ms);
+        }
 
         // Release 0.4.0, which lacks that feature, records no holds.
         if next.subscription.enable_message_ordering
             && next.retention_guard.is_some()
             && next.timetable().is_some()
-            && (is_misaligned || missing_features(self.broker.as_ref()).await?.contains(&Feature::RateUnits))
+            && (has_other_period || missing_features(self.broker.as_ref()).await?.contains(&Feature::RateUnits))
         {
             next.delay_history.holds.add_unknown(now_ms, next.subscription.message_retention_ms);
         }
-
-        if is_misaligned || next.delay_history != stored.delay_history {
-            self.write(&next, version).await?;
-        } else if has_guard_changed {
-            // Configuring the queue would count as use, and put off the subscription's expiration.
-            self.write_with(&next, version, Effect::None).await?;
-        }
-        Ok(())
+        Ok(is_misaligned)
     }
 
-    /// Does that once for each version of the record. After a failure, the next call tries again.
+    pub(super) async fn topic_retention_ms(&self, subscription: &Subscription) -> Result<u64, Error> {
+        match self.read_topic(&subscription.topic).await {
+            Ok((topic, _)) if topic.incarnation == subscription.topic_incarnation => Ok(topic.message_retention_ms.unwrap_or(0)),
+            Ok(_) | Err(Error::NotFound(_)) => Ok(0),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Aligns once for each version of the record. After a failure, the next call tries again.
     pub(in crate::connector) async fn align_retention_once(&self, entry: &SubscriptionEntry) {
-        let align = || async {
-            let (stored, version) = self.read_stored(&entry.subscription.name).await?;
-            self.align_retention(&stored, version).await
-        };
-        if let Err(error) = entry.retention_aligned.get_or_try_init(align).await {
-            tracing::debug!(subscription = %entry.subscription.name, %error, "cannot check the queue's retention");
+        let name = &entry.subscription.name;
+        if let Err(error) = entry.retention_aligned.get_or_try_init(|| async { self.align_retention(name).await.map(drop) }).await
+        {
+            tracing::debug!(subscription = %name, %error, "cannot check the queue's retention");
         }
     }
 
-    /// Removes the messages whose retention has ended, acknowledged or not.
-    pub(in crate::connector) async fn expire_messages(&self, name: &SubscriptionName) -> Result<(), Error> {
-        let now_ms = self.broker.cleanup_ms().await?;
-        let (stored, version) = self.read_stored(name).await?;
-        let Some(timetable) = stored.timetable() else { return Ok(()) };
+    /// After a failure, the next delivery or the janitor tries again.
+    pub(in crate::connector) async fn align_after_change(&self, stored: &Stored) {
+        let name = &stored.subscription.name;
+        if stored.is_delayed()
+            && let Err(error) = Box::pin(self.align_retention(name)).await
+        {
+            tracing::debug!(subscription = %name, %error, "cannot check the queue's retention");
+        }
+    }
 
-        let entry = SubscriptionEntry::new(stored.clone(), version)?;
-        let since_ms = timetable.retained_since_ms(now_ms);
-        let cutoff = Cutoff::new(since_ms, timetable.is_ordered, move |message, published_ms, is_unacked| {
-            if entry.accepts(message) { timetable.retention_start_ms(message, published_ms, is_unacked) } else { published_ms }
-        });
-        let queue = config(&stored).queue;
-        let expired = self.broker.find_expired(&queue, cutoff).await?;
+    /// Passes a topic's retention period on to its delayed subscriptions.
+    pub(in crate::connector) async fn align_subscriptions_of(&self, topic: &Topic) -> Result<(), Error> {
+        let route = match self.broker.route(&topic_ref(&topic.name, topic.incarnation)).await {
+            Err(EngineError::Gone) => return Ok(()),
+            route => route?,
+        };
 
-        // A message that held back its key may have been acknowledged before the search reached it. The record then shows that.
-        if !expired.is_empty() && self.read_stored(name).await?.0.timetable() == stored.timetable() {
-            self.broker.discard(&queue, expired).await?;
+        for some in route.subscriptions.chunks(CONCURRENCY) {
+            try_join_all(some.iter().map(|attached| self.align_attached(&attached.name))).await?;
         }
         Ok(())
+    }
+
+    async fn align_attached(&self, name: &str) -> Result<(), Error> {
+        let name = SubscriptionName::parse(name)?;
+        match self.align_retention(&name).await {
+            Err(Error::Full(_)) => {
+                self.expiry_requests.add(name);
+                Ok(())
+            }
+            // A retry of the topic's update comes here again. A deleted or corrupt subscription must not fail it.
+            Err(error @ (Error::Unavailable(_) | Error::Contended)) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn expire_if_shortened(&self, before: &Stored, next: &Stored) {
+        let is_shortened = next.subscription.message_retention_ms < before.subscription.message_retention_ms
+            || next.acked_retention_ms() < before.acked_retention_ms();
+        if is_shortened && next.is_delayed() {
+            self.expiry_requests.add(next.subscription.name.clone());
+        }
     }
 }

@@ -19,7 +19,7 @@ use crate::{
         export::{Export, Fault, FaultKind},
         migration::HELPER_LABEL,
     },
-    rules::controls::{Controls, DelayHistory, Timetable},
+    rules::controls::{Controls, DelayHistory, ReplayHistory, Timetable},
 };
 
 const BIGQUERY: &str = "bigquery_config";
@@ -38,6 +38,8 @@ pub(crate) struct Stored {
     pub exact_durations: ExactDurations,
     #[serde(default, skip_serializing_if = "DelayHistory::is_empty")]
     pub delay_history: DelayHistory,
+    #[serde(default, skip_serializing_if = "ReplayHistory::is_empty")]
+    pub replay_history: ReplayHistory,
     /// With it, the record has the right retention period only if it is decoded as this type.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention_guard: Option<RetentionGuard>,
@@ -50,6 +52,7 @@ impl Stored {
             export,
             exact_durations: ExactDurations::default(),
             delay_history: DelayHistory::default(),
+            replay_history: ReplayHistory::default(),
             retention_guard: None,
         }
     }

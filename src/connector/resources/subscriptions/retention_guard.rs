@@ -25,12 +25,13 @@ impl Stored {
         self.retention_guard.replace(RetentionGuard::default()).is_none()
     }
 
-    /// Sets or ends the guard by the time since the oldest unacknowledged message was published. Returns whether that is a change.
-    pub(super) fn review_guard(&mut self, age_ms: Option<u64>) -> bool {
+    /// Sets or ends the guard by the time since the oldest unacknowledged message was published.
+    pub(super) fn review_guard(&mut self, age_ms: Option<u64>) {
         if self.needs_guard(age_ms.unwrap_or(0)) {
-            return self.guard_retention();
+            self.guard_retention();
+        } else if age_ms.is_none() {
+            self.retention_guard = None;
         }
-        age_ms.is_none() && self.retention_guard.take().is_some()
     }
 
     fn needs_guard(&self, age_ms: u64) -> bool {

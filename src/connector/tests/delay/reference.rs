@@ -138,7 +138,7 @@ impl Reference {
         self.seek(|number| reached.iter().any(|(other, _)| *other == number));
 
         if is_purge {
-            return self.mark_purged(target_ms);
+            return self.mark_purged(target_ms, self.now_ms.min(target_ms - 1));
         }
         for message in &mut self.messages {
             message.purged_ms.take_if(|purged_ms| *purged_ms >= target_ms);
@@ -149,12 +149,12 @@ impl Reference {
         self.seek(|number| was_unacked.get(number) != Some(&false));
 
         let oldest = self.messages.iter().find(|message| message.is_unacked());
-        self.mark_purged(oldest.map_or(self.now_ms, |message| message.published_ms));
+        self.mark_purged(oldest.map_or(self.now_ms, |message| message.published_ms), self.now_ms);
     }
 
-    fn mark_purged(&mut self, before_ms: u64) {
+    fn mark_purged(&mut self, before_ms: u64, at_ms: u64) {
         for message in &mut self.messages {
-            message.purged_ms = (message.published_ms < before_ms).then(|| message.purged_ms.unwrap_or(self.now_ms));
+            message.purged_ms = (message.published_ms < before_ms).then(|| message.purged_ms.unwrap_or(at_ms).min(at_ms));
         }
     }
 

@@ -7,6 +7,8 @@ on_every_broker!(
     only_a_seek_to_before_a_purge_undoes_it,
     the_topics_retention_counts_from_the_delivery_time,
     a_rejected_message_blocks_no_key_and_is_not_counted,
+    a_survey_learns_the_due_times_and_a_new_label_forgets_them,
+    a_replay_reads_the_topic_after_an_update_by_release_0_5,
 );
 
 impl Site {
@@ -26,6 +28,7 @@ async fn only_a_seek_to_before_a_purge_undoes_it(site: &mut Site) {
     site.pass(DAY_MS).await;
     site.publish([timed(2, "k", &[])]).await;
     assert_eq!(site.replay(HOUR_MS).await, [2]);
+    assert_eq!(site.replay(DAY_MS).await, [2], "the purge's own request, repeated");
     assert_eq!(site.backlog().await.scheduled, 0);
 
     assert_eq!(site.replay(DAY_MS + HOUR_MS).await, [1]);
@@ -59,4 +62,40 @@ async fn a_rejected_message_blocks_no_key_and_is_not_counted(site: &mut Site) {
     let backlog = site.backlog().await;
     assert_eq!([backlog.stats.undelivered_messages, backlog.scheduled], [1, 0]);
     assert_eq!(site.drain().await, [1]);
+}
+
+async fn a_survey_learns_the_due_times_and_a_new_label_forgets_them(site: &mut Site) {
+    site.create().await;
+    site.set_topic_retention(Some(7 * DAY_MS)).await;
+    site.publish([timed(0, "", &[("other", START_MS + 2 * DAY_MS)]), timed(1, "", &[("due", START_MS + DAY_MS)])]).await;
+    assert_eq!(site.drain().await, [0]);
+
+    site.pass(HOUR_MS).await;
+    let (stored, _) = site.node().resources.read_stored(&site.name()).await.unwrap();
+    assert_eq!(stored.replay_history.bounds_of(START_MS, false), START_MS..=START_MS + DAY_MS);
+
+    site.pass(2 * DAY_MS).await;
+    assert!(site.replay(2 * HOUR_MS).await.is_empty());
+
+    let draft = SubscriptionDraft { labels: [("landline-deliver-at".into(), "other".into())].into(), ..site.draft() };
+    site.node().update_subscription(draft, &mask(&["labels"])).await.unwrap();
+    assert_eq!(site.replay(2 * HOUR_MS).await, [0]);
+}
+
+async fn a_replay_reads_the_topic_after_an_update_by_release_0_5(site: &mut Site) {
+    site.create().await;
+    site.set_topic_retention(Some(7 * DAY_MS)).await;
+    site.pass(HOUR_MS).await;
+    site.publish([timed(0, "", &[("due", site.now_ms() + DAY_MS)])]).await;
+    site.pass(DAY_MS).await;
+    assert_eq!(site.drain().await, [0]);
+
+    // That release preserves the history, but has the queue drop its acknowledged messages.
+    let broker = site.node().engine();
+    let stored = broker.get(Kind::Subscription, site.name().as_str()).await.unwrap().unwrap();
+    let effect = Effect::OpenQueue(QueueConfig { retain_acked: false, ..queue_config(&record::decode(&stored).unwrap()) });
+    let expect = Expect::Version(stored.version);
+    broker.change(Change { kind: Kind::Subscription, name: stored.name, expect, body: Some(stored.body), effect }).await.unwrap();
+
+    assert_eq!(site.replay(HOUR_MS).await, [0]);
 }

@@ -3,7 +3,7 @@
 use super::Step;
 use crate::broker::{
     Deferral, EngineError, Listing, ScheduleStats, SeqSet,
-    cutoff::Reach,
+    cutoff::{Extent, Reach},
     postgres::{
         log::END,
         queue::{calls::Earlier, journal::Op},
@@ -38,7 +38,11 @@ impl Step<'_> {
     ) -> Result<ScheduleStats, EngineError> {
         let stats = self.stats(active_ms, expired_before).await?;
         let window = &self.replica.window;
-        let loaded = ScheduleStats { is_throttled: window.is_full(), ..window.queue.schedule_stats(stats, listing) };
+        let loaded = ScheduleStats {
+            is_throttled: window.is_full(),
+            retains_acked: self.replica.state.config.retain_acked,
+            ..window.queue.schedule_stats(stats, listing)
+        };
 
         let backlog = &self.replica.state.backlog;
         let spill = &backlog.spill;
@@ -56,20 +60,26 @@ impl Step<'_> {
         window.positions_of(&loaded.listed).for_each(|position| listed.insert(position));
 
         let cut_keys = spill.keys.keys().copied().filter(|key| !window.queue.is_key_deferred(*key)).collect();
-        Ok(ScheduleStats { listed, cut_keys, unlisted, ..loaded })
+        Ok(ScheduleStats { listed, cut_keys, cursor: backlog.cursor(), unlisted, ..loaded })
     }
 
     pub(super) async fn before(&mut self, time_ms: u64, reach: Reach) -> Result<Earlier, EngineError> {
-        let mut positions = match reach {
-            Reach::Expiry => self.needed().await?,
-            Reach::Replay => self.reachable().await?,
-        };
-        positions.remove_range(0..self.log.locate(0).await?);
-        positions.remove_range(self.log.locate(time_ms).await?..END);
-        positions.remove_all(&self.replica.state.backlog.spill.schedule.waiting_set());
+        let held = self.needed().await?;
+        let deferred = self.replica.state.backlog.spill.schedule.waiting_set();
+        let mut extent = Extent::new(reach, held, self.replica.unacked(), &deferred);
 
-        let waiting = if positions.is_empty() { Vec::new() } else { self.replica.window.deferred_lines().collect() };
-        Ok(Earlier { topic: self.log.topic, positions, unacked: self.replica.unacked(), waiting })
+        let end = self.log.locate(time_ms).await?;
+        if let Reach::Replay { logged_before_ms } = reach {
+            extent.add_logged(self.reachable().await?, self.log.locate(logged_before_ms).await?..end);
+        }
+        extent.candidates.remove_range(0..self.log.locate(reach.start_ms()).await?);
+        extent.candidates.remove_range(end..END);
+
+        let mut waiting = Vec::new();
+        if !extent.candidates.is_empty() {
+            waiting.extend(self.replica.window.deferred_lines().map(|(_, position)| position));
+        }
+        Ok(Earlier { topic: self.log.topic, extent, waiting })
     }
 
     /// Removes messages wherever they are, and from those that a seek can return to.

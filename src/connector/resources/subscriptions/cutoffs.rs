@@ -1,0 +1,113 @@
+//! Selects a delayed subscription's stored messages by their due times, to expire or to replay them.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::Stored;
+use crate::{
+    broker::{Cutoff, Effect, Reach},
+    connector::{Error, SubscriptionEntry, catalog::queue_ref, resources::Resources, retry_budget::RetryBudget},
+    model::{EncodedMessage, SubscriptionName},
+};
+
+/// A survey leaves out the most recent publish times, whose messages may not all have reached the queue.
+const SURVEY_LAG_MS: u64 = 60_000;
+
+/// A message that is not for the subscription counts by its publish time, so it holds back no ordering key.
+fn due_ms(entry: &SubscriptionEntry, message: &EncodedMessage, published_ms: u64, is_unacked: bool) -> u64 {
+    let timetable = entry.timetable.as_ref().filter(|_| entry.accepts(message));
+    timetable.map_or(published_ms, |timetable| timetable.retention_start_ms(message, published_ms, is_unacked))
+}
+
+impl Stored {
+    /// Spares the messages that are due at `time_ms` or later.
+    pub(in crate::connector) fn cutoff(&self, time_ms: u64, reach: Reach) -> Result<Cutoff, Error> {
+        let entry = SubscriptionEntry::new(self.clone(), 0)?;
+        let history = self.replay_history.clone();
+        let cutoff =
+            Cutoff::new(time_ms, reach, self.subscription.enable_message_ordering, move |message, published_ms, is_unacked| {
+                due_ms(&entry, message, published_ms, is_unacked).min(history.purged_ms(published_ms, is_unacked))
+            });
+
+        let history = self.replay_history.clone();
+        Ok(cutoff.with_bounds(move |published_ms, is_unacked| history.bounds_of(published_ms, is_unacked)))
+    }
+
+    /// The retention periods that the connector applies, each with its messages.
+    fn periods(&self) -> Vec<(u64, Reach)> {
+        let own_ms = self.subscription.message_retention_ms;
+        match self.acked_retention_ms() {
+            _ if !self.is_delayed() => Vec::new(),
+            acked_ms if acked_ms == 0 || acked_ms == own_ms => vec![(own_ms, Reach::Held)],
+            acked_ms => vec![(own_ms, Reach::Unacked), (acked_ms, Reach::Acked)],
+        }
+    }
+}
+
+impl Resources {
+    /// Removes the messages whose retention has ended, for the periods that `is_in_turn` accepts. It writes no record, so it also
+    /// works on a full broker.
+    pub(in crate::connector) async fn expire_messages(
+        &self,
+        name: &SubscriptionName,
+        is_in_turn: impl Fn(u64) -> bool,
+    ) -> Result<(), Error> {
+        let mut retries = RetryBudget::default();
+        'search: loop {
+            let (mut stored, version) = self.read_stored(name).await?;
+            stored.replay_history.topic_retention_ms = self.topic_retention_ms(&stored.subscription).await?;
+            stored.rebase(self.broker.now_ms());
+            let queue = queue_ref(&stored.subscription);
+
+            let mut periods = stored.periods();
+            periods.retain(|(period_ms, _)| is_in_turn(*period_ms));
+            for (period_ms, reach) in periods {
+                let since_ms = (self.broker.cleanup_ms().await? + 1).saturating_sub(period_ms);
+                let expired = self.broker.find_expired(&queue, stored.cutoff(since_ms, reach)?).await?;
+                if expired.is_empty() {
+                    continue;
+                }
+
+                // An update, a seek or the delivery of a message that held back its key can have made others due later.
+                if self.read_stored(name).await?.1 != version {
+                    retries.spend().await?;
+                    continue 'search;
+                }
+                self.broker.discard(&queue, expired).await?;
+            }
+            return Ok(());
+        }
+    }
+
+    /// Reads the messages that were published since the last survey, and records the bounds of their due times. After a
+    /// concurrent change of the record, the next survey reads them again.
+    pub(in crate::connector) async fn survey_messages(&self, name: &SubscriptionName) -> Result<(), Error> {
+        let (mut next, version) = self.read_stored(name).await?;
+        if next.acked_retention_ms() == 0 {
+            return Ok(());
+        }
+
+        let now_ms = self.broker.cleanup_ms().await?;
+        next.rebase(self.broker.now_ms());
+        let published_ms = next.replay_history.bounds.end_ms()..now_ms.saturating_sub(SURVEY_LAG_MS);
+        let bounds = Arc::new(Mutex::new(next.replay_history.bounds.clone()));
+
+        let entry = SubscriptionEntry::new(next.clone(), version)?;
+        let learned = bounds.clone();
+        let survey = Cutoff::survey(published_ms, move |message, published_ms| {
+            learned.lock().add(published_ms, due_ms(&entry, message, published_ms, false), message.wire().len() as u64);
+        });
+        self.broker.find_expired(&queue_ref(&next.subscription), survey).await?;
+
+        let mut bounds = bounds.lock().clone();
+        if bounds != next.replay_history.bounds {
+            // Expired messages stay until the next search, which needs their bounds.
+            let longest_ms = next.acked_retention_ms().max(next.subscription.message_retention_ms);
+            bounds.forget_due_before(now_ms.saturating_sub(2 * longest_ms));
+            next.replay_history.bounds = bounds;
+            self.write_with(&next, version, Effect::None).await?;
+        }
+        Ok(())
+    }
+}
