@@ -366,12 +366,13 @@ async fn a_scheduled_message_does_not_hide_the_due_ones_ahead_of_it(site: &mut S
 async fn a_shorter_retention_period_frees_the_backlog(site: &mut Site) {
     site.create().await;
     site.publish([timed(0, "", &[]), timed(1, "k", &[]), timed(2, "", &[("due", START_MS + 2 * DAY_MS)])]).await;
+    site.publish([timed(3, "", &[("due", START_MS + 3 * DAY_MS - 2 * HOUR_MS)])]).await;
 
-    // The search at a node's start could free one backlog, but not two.
+    // There are more steps than nodes, because each node also searches once after its start.
     let queue = &site.entry().await.queue;
     let engine = site.node().engine();
     site.pass(3 * DAY_MS).await;
-    for (retention_ms, left) in [(2 * DAY_MS, 1), (HOUR_MS, 0)] {
+    for (retention_ms, left) in [(2 * DAY_MS, 2), (3 * HOUR_MS, 1), (HOUR_MS, 0)] {
         let draft = SubscriptionDraft { message_retention: Some(Span::from_ms(retention_ms)), ..site.draft() };
         site.node().update_subscription(draft, &mask(&["message_retention_duration"])).await.unwrap();
         eventually(|| async { engine.stats(queue).await.unwrap().undelivered_messages == left }).await;

@@ -20,7 +20,8 @@ async fn random_sequences_agree_with_the_reference(site: &mut Site) {
     site.create().await;
 
     let setting = |name: &str, default: u64| std::env::var(name).map_or(default, |value| value.parse().unwrap());
-    let first = setting("DELAY_FIRST_SEED", 0);
+    // The default sequences replay after purges and from topic retention.
+    let first = setting("DELAY_FIRST_SEED", 16);
     for seed in first..first + setting("DELAY_SEEDS", 4) {
         site.id = format!("seed{seed}");
         let mut run = Run::start(site, seed).await;
