@@ -11,7 +11,6 @@ use crate::model::{access::Binding, names::is_project_id, status::CODES, text::c
 /// Longer than any valid resource name.
 const MAX_NAME_CHARS: usize = 600;
 const MAX_FIELDS: usize = 32;
-const MAX_FIELD_CHARS: usize = 80;
 const MAX_GRANTS: usize = 100;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
@@ -69,8 +68,12 @@ impl Record {
     }
 
     /// Sets the names of the changed fields. Their values can be secrets, and are never recorded.
-    pub fn with_fields(self, fields: &[String]) -> Self {
-        Self { fields: fields.iter().take(MAX_FIELDS).map(|field| truncated(field, MAX_FIELD_CHARS)).collect(), ..self }
+    pub fn with_fields(self, changed: &[String]) -> Self {
+        let mut fields: Vec<_> = changed.iter().take(MAX_FIELDS).map(|field| truncated(field, MAX_NAME_CHARS)).collect();
+        let omitted = changed.len() - fields.len();
+        fields.extend((omitted > 0).then(|| format!("{omitted} more")));
+
+        Self { fields, ..self }
     }
 
     /// Sets the difference between two policies. Each binding comes with the name of its resource.
@@ -215,5 +218,17 @@ fn remove_nulls(value: &mut Value) {
     if let Value::Object(members) = value {
         members.retain(|_, member| !member.is_null());
         members.values_mut().for_each(remove_nulls);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fields_keep_whole_names_and_count_the_omitted_ones() {
+        let field = format!("snapshot=projects/shop/snapshots/{}", "x".repeat(255));
+        let record = Record::new(Actor::default(), "Seek", "").with_fields(&vec![field.clone(); MAX_FIELDS + 3]);
+        assert_eq!(record.fields[MAX_FIELDS - 1..], [field, "3 more".to_owned()]);
     }
 }
