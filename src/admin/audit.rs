@@ -6,7 +6,7 @@ use http::StatusCode;
 use tonic::Code;
 
 use super::{Admin, access::Access, auth::operators::Operator, response::Failure};
-use crate::audit::{Actor, AuditLog, Record, method};
+use crate::audit::{Actor, AuditLog, Pending, Record, method};
 
 /// A method, and the admin port's name for the request.
 pub(super) type Action = (&'static str, &'static str);
@@ -21,6 +21,20 @@ pub(super) fn record(operator: Option<&Operator>, peer: IpAddr, (method, action)
     let mut record = Record::new(Actor { address: Some(peer), ..actor }, method, resource);
     record.action = Some(action);
     record
+}
+
+/// Records an outcome. A failure's text is omitted, because it can quote a secret.
+pub(super) fn finish<T>(
+    pending: Pending,
+    result: Result<T, impl Into<Failure>>,
+    describe: impl FnOnce(&T) -> String,
+) -> Result<T, Failure> {
+    let result: Result<T, Failure> = result.map_err(Into::into);
+    match &result {
+        Ok(done) => pending.finish(Code::Ok, &describe(done)),
+        Err(failure) => pending.finish(failure.code(), ""),
+    }
+    result
 }
 
 impl Failure {

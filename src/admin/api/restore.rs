@@ -7,11 +7,11 @@ use axum::{
     body::{Body, HttpBody, to_bytes},
 };
 use serde_json::{Value, json};
-use tonic::Code;
 
 use super::{ApiError, Authorized};
 use crate::{
-    audit::{Pending, method},
+    admin::audit::finish,
+    audit::method,
     auth::Cost,
     backup::partial::{
         node,
@@ -54,7 +54,7 @@ async fn run(caller: &Authorized, step: Step, messages: &[EncodedMessage]) -> Re
         Step::Append { claim, subscription, incarnation } => {
             let pending = caller.audit((method::RESTORE, ACTION), subscription.as_str());
             let result = node::append(&caller.connector, claim, &subscription, incarnation, messages).await;
-            json!(audited(pending, result, &format!("{} messages restored", messages.len()))?)
+            json!(finish(pending, result, |_| format!("{} messages restored", messages.len()))?)
         }
         Step::Finish(claim) => resources.finish_restore(claim).await.map(|()| Value::Null)?,
     })
@@ -73,14 +73,5 @@ async fn create(caller: &Authorized, resource: Archived, policy: Option<AccessPo
 
     let pending = caller.audit((method, ACTION), name);
     let outcome = if policy.is_some() { "restored with its IAM policy" } else { "restored" };
-    audited(pending, caller.connector.resources.recreate(resource, policy).await, outcome)
-}
-
-fn audited<T>(pending: Pending, result: Result<T, Error>, outcome: &str) -> Result<T, ApiError> {
-    let result = result.map_err(ApiError::from);
-    match &result {
-        Ok(_) => pending.finish(Code::Ok, outcome),
-        Err(failure) => pending.finish(failure.code(), ""),
-    }
-    result
+    finish(pending, caller.connector.resources.recreate(resource, policy).await, |_| outcome.to_owned())
 }

@@ -12,7 +12,7 @@ use tonic::Code;
 
 use super::{ApiError, Authorized, Reader, Viewer, message};
 use crate::{
-    admin::{Admin, diagnosis::diagnose},
+    admin::{Admin, audit::finish, diagnosis::diagnose},
     audit::method,
     connector::{
         operations::diagnosis::{Consumers, Diagnosis},
@@ -122,12 +122,7 @@ pub(super) async fn redrive(
             .redrive_until(&name, destination, selector, limit.unwrap_or(usize::MAX), cutoff_ms, caller.access.redriver())
             .await;
 
-        let result = result.map_err(ApiError::from);
-        match &result {
-            Ok(done) => pending.finish(Code::Ok, &format!("{} moved to {to}, {} failed", done.moved, done.failed)),
-            Err(failure) => pending.finish(failure.code(), ""),
-        }
-        result
+        finish(pending, result, |done| format!("{} moved to {to}, {} failed", done.moved, done.failed))
     });
     Ok(Json(task.await.map_err(|error| crate::connector::Error::Internal(error.to_string()))??))
 }

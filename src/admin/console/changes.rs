@@ -2,7 +2,6 @@
 
 use axum::extract::Path;
 use http::StatusCode;
-use tonic::Code;
 
 use super::{
     exchange::{Answer, Failure, TEXT, answer, see_other},
@@ -10,6 +9,7 @@ use super::{
     visit::{ResourcePath, Visit},
 };
 use crate::{
+    admin::audit::finish,
     audit::{Pending, Record, method},
     broker::Kind,
     connector::{
@@ -60,11 +60,7 @@ pub fn audited(mut pending: Pending, outcome: Result<Done, Failure>) -> Result<D
         pending.record.set_resource(name);
     }
 
-    match &outcome {
-        Ok(done) => pending.finish(Code::Ok, done.logged.as_ref().unwrap_or(&done.text)),
-        Err(failure) => pending.finish(failure.code(), ""),
-    }
-    outcome
+    finish(pending, outcome, |done| done.logged.as_ref().unwrap_or(&done.text).clone())
 }
 
 /// Returns `text` to a script, or shows it to a browser on the page `back`.
