@@ -100,6 +100,11 @@ pub fn run() -> ExitCode {
     exit_code(done.map(|done| done.map(|()| 0)))
 }
 
+/// The runtime of a command that mostly waits for responses.
+fn runtime() -> Result<tokio::runtime::Runtime, Error> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)
+}
+
 fn exit_code(done: Result<Result<u8, Error>, Vec<Wrong>>) -> ExitCode {
     match done {
         Ok(Ok(code)) => ExitCode::from(code),

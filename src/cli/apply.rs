@@ -47,7 +47,7 @@ pub struct Apply {
 pub fn run(apply: &Apply) -> Result<u8, Error> {
     let document = Document::read(&apply.file).map_err(|wrong| Error::Apply(wrong.join(NEXT_LINE)))?;
     check_scope(apply, &document).map_err(|why| Error::Apply(format!("nothing was changed: {why}")))?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)?;
+    let runtime = crate::cli::runtime()?;
     runtime.block_on(async {
         let connection = apply.destination.target.dialer(apply.google_auth).await.map_err(Error::Apply)?.open();
         let caller = Caller::remote(connection.clone()).map_err(|e| Error::Descriptors(e.to_string()))?;

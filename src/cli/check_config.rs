@@ -33,7 +33,7 @@ fn listing(loaded: &Loaded) -> String {
 
 /// Returns YAML comments. An unreachable broker is no error, because settings are often checked away from where they run.
 fn effective_durability(settings: &Settings) -> Result<String, Error> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)?;
+    let runtime = crate::cli::runtime()?;
     let options = settings.engine_options();
     let probed = runtime.block_on(async { tokio::time::timeout(PROBE_TIMEOUT, settings.broker.engine().probe(&options)).await });
     // A DNS lookup may still be blocking a thread.

@@ -49,7 +49,7 @@ pub struct Healthcheck {
 pub fn run(check: &Healthcheck, settings: &Settings) -> Result<(), Error> {
     let address = check.address.clone().unwrap_or_else(|| local_address(settings));
     let client = client(check, settings)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)?;
+    let runtime = crate::cli::runtime()?;
     let limit = Duration::from_secs(check.timeout_seconds);
     let status = runtime.block_on(async { tokio::time::timeout(limit, ask(&address, client)).await });
     match status {

@@ -74,7 +74,7 @@ pub struct Import {
 pub fn run(import: &Import) -> Result<(), Error> {
     let mut document = match &import.from {
         Some(endpoint) => {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)?;
+            let runtime = crate::cli::runtime()?;
             runtime.block_on(from_endpoint(import, endpoint))?
         }
         None => from_files(import)?,

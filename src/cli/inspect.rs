@@ -29,7 +29,7 @@ pub fn inspect(asked: &Inspect, settings: &Settings) -> Result<(), Error> {
         _ => SubscriptionName::parse(&asked.subscription),
     };
     let name = parsed.map_err(|e| wrong(e.to_string()))?.to_string();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)?;
+    let runtime = crate::cli::runtime()?;
     let text = runtime.block_on(report::describe(settings, &name)).map_err(wrong)?;
     let mut out = std::io::stdout().lock();
     out.write_all(text.as_bytes()).and_then(|()| out.flush()).map_err(Error::Output)

@@ -109,7 +109,7 @@ pub(super) fn run(operation: &Operation, settings: &Settings) -> Result<u8, Erro
         Operation::Tail(options) => options.common.target(),
         Operation::Redrive(options) => options.common.target(),
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)?;
+    let runtime = crate::cli::runtime()?;
     let settings = runtime.block_on(admin.endpoint.follow_environment(settings)).map_err(Error::Console)?;
     let client = runtime.block_on(AdminClient::new(admin, &settings)).map_err(Error::Console)?;
     let result = match operation {

@@ -37,7 +37,7 @@ pub fn run(reset: &Reset) -> Result<u8, Error> {
     }
     reset.destination.check().map_err(|why| Error::Reset(format!("nothing was deleted: {why}")))?;
     eprintln!("landline: reset: project {} at {}", reset.project, reset.destination.target.endpoint);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)?;
+    let runtime = crate::cli::runtime()?;
     runtime.block_on(async {
         let connection = reset.destination.target.connections(1).map_err(Error::Reset)?.remove(0);
         let caller = Caller::remote(connection).map_err(|e| Error::Descriptors(e.to_string()))?;

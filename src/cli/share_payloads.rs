@@ -5,7 +5,7 @@ use crate::settings::Settings;
 
 /// Returns the exit code.
 pub(super) fn run(settings: &Settings) -> Result<u8, Error> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)?;
+    let runtime = crate::cli::runtime()?;
     let Some(result) = runtime.block_on(settings.broker.engine().enable_sharing(&settings.engine_options())) else {
         return Err(Error::BrokerUrl("this command applies only to Redis; the other brokers always store a message once".into()));
     };

@@ -45,7 +45,7 @@ pub fn run(wait: &Wait, settings: &Settings) -> Result<(), Error> {
     names.iter().try_for_each(|name| require_project(name)).map_err(Error::Wait)?;
     let names: Vec<_> = names.iter().map(|name| escape(&full_name(name, "subscriptions"))).collect();
     let path = format!("/drained?subscription={}", names.join("&subscription="));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)?;
+    let runtime = crate::cli::runtime()?;
     let mut settings = runtime.block_on(wait.admin.endpoint.follow_environment(settings)).map_err(Error::Wait)?;
 
     // The admin address needs no password for this, and the user may be unable to read its file.

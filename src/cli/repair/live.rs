@@ -11,7 +11,7 @@ use crate::{
 
 /// Returns the exit code.
 pub(super) fn check(settings: &Settings, mode: Mode) -> Result<u8, Error> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)?;
+    let runtime = crate::cli::runtime()?;
     let Some(result) = runtime.block_on(settings.broker.engine().verify(&settings.engine_options(), mode)) else {
         return Err(Error::BrokerUrl("only the embedded broker's data directory and Redis can be verified or repaired".into()));
     };
