@@ -114,7 +114,8 @@ functions.landline_remove_keys = on_key({ 'fingerprint', 'suffixes:list' }, func
     if read_holdings(base, request.header) ~= request.fingerprint then return redis.error_reply('LLSTALE holdings') end
     for _, suffix in ipairs(request.suffixes) do
         local expiry = is_payload(suffix) and redis.call('PEXPIRETIME', base .. suffix)
-        if expiry and expiry ~= MARK_MS and expiry ~= NO_KEY then return redis.error_reply('LLSTALE mark') end
+        local has_only_holders = expiry == NO_KEY and sub(suffix, 1, 4) == ':ps:'
+        if expiry and expiry ~= MARK_MS and not has_only_holders then return redis.error_reply('LLSTALE mark') end
     end
 
     for _, suffix in ipairs(request.suffixes) do redis.call('UNLINK', base .. suffix) end
