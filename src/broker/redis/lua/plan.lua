@@ -189,7 +189,10 @@ local function check_hold(queue, plan)
     if not redis.call('ZSCORE', key_for.holders(queue), 's' .. plan) then error({ err = 'LLSTALE hold' }) end
 end
 
-functions.landline_seek_refer = on_queue({ 'plan', { 'sources', 'payload', 'snapshot:optional' } }, function(q, request)
+functions.landline_seek_refer = on_queue({
+    'plan',
+    { 'sources', 'payload', 'snapshot:optional' },
+}, function(q, request)
     check_hold(q.key, request.plan)
 
     local referred = {}

@@ -147,7 +147,7 @@ async fn consumers_finish_a_purge_whose_node_has_stopped() {
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
 async fn snapshots_and_seeks_copy_few_large_payloads_at_once() {
-    let server = Server::start(&[]);
+    let server = Server::without_sharing();
     let mut rig = quiet_rig(&server, None).await;
     let queue = rig.queue(1, |_| {}).await;
     for _ in 0..6 {

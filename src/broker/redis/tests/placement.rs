@@ -201,6 +201,7 @@ async fn a_publish_reopens_the_queues_that_were_lost_with_their_topic() {
 #[ignore = "needs Redis; run tests/run"]
 async fn a_colocated_queue_outlives_its_topic_and_a_failed_creation_leaves_no_placement() {
     let cluster = Cluster::start(false).await;
+    cluster.stop_sharing();
     let mut rig = Rig::on(&cluster.url(), None).await;
     let orphan = rig.queue(1, |_| {}).await;
     rig.publish(&["old"]).await;

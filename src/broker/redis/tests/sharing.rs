@@ -149,6 +149,8 @@ async fn an_existing_store_shares_only_after_a_step_that_an_older_node_prevents(
     for key in [CATALOG, &keys::topic_key(&store.rig.topic), &keys::queue_key(&store.queue), &keys::queue_key(&added)] {
         assert_eq!(store.server.command::<u32>(0, &["HGET", key, "v"]), 3, "{key}");
     }
+
+    assert_eq!(drain(&store.rig, &added).await, ["after"]);
     store.seek(&store.rig, 0).await;
     store.consume(&["old", "new", "before", "after"]).await;
 }
