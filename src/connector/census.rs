@@ -3,15 +3,11 @@
 //! The engine counts the messages that are deferred. The times of the others are known only from their attributes, so a census reads
 //! them, without leasing. Its cost therefore follows the backlog, and not the number of scheduled messages.
 
-mod sightings;
-
 use std::{
     collections::{HashMap, HashSet},
     time::Duration,
 };
 
-use self::sightings::Sighting;
-pub(super) use self::sightings::Sightings;
 use crate::{
     broker::{
         Engine, EngineError, Listing, Peek, PeekRequest, Peeked, QueueRef, ScheduleStats, Standing,
@@ -22,7 +18,7 @@ use crate::{
         EncodedMessage,
         budget::{Account, Permit},
     },
-    rules::controls::Timetable,
+    rules::controls::{Due, Timetable},
 };
 
 const PAGE_MESSAGES: u64 = 1000;
@@ -41,7 +37,8 @@ pub(super) struct Census<'a> {
     pub entry: &'a SubscriptionEntry,
     pub timetable: &'a Timetable,
     pub memory: &'a Account,
-    pub sightings: Sightings,
+    /// Chooses the time that counts where a due time is not known exactly.
+    pub pick_ms: fn(Due) -> u64,
 }
 
 #[derive(Default)]
@@ -58,7 +55,6 @@ pub(super) struct Counts {
     pub oldest_due_ms: Option<u64>,
     /// The memory that all messages that were read would take together.
     pub read_bytes: usize,
-    pub sighting: Sighting,
     /// Of the last message that was read.
     published_ms: u64,
     /// The latest time of each key so far.
@@ -107,14 +103,7 @@ impl Counts {
             return;
         }
 
-        let holds = &timetable.history.holds;
-        let mut due_ms = holds.earliest_due_ms(&timing).max(ahead_ms.unwrap_or(0)).min(now_ms);
-        if timing.key.is_some() {
-            let seen_ms = census.sightings.due_ms(peeked.sequence, timing.due_ms).clamp(due_ms, now_ms);
-            self.sighting.add(peeked.sequence, timing.due_ms, seen_ms);
-            due_ms = due_ms.max(seen_ms.min(holds.latest_due_ms(&timing)));
-        }
-
+        let due_ms = (census.pick_ms)(timetable.history.holds.due(&timing)).max(ahead_ms.unwrap_or(0)).min(now_ms);
         self.keys.extend(key.map(|key| (key, due_ms)));
         self.due += 1;
         self.oldest_due_ms = Some(self.oldest_due_ms.map_or(due_ms, |oldest_ms| oldest_ms.min(due_ms)));
@@ -143,7 +132,7 @@ impl Census<'_> {
         // Publishers must not keep the census from ending.
         let mut left = engine.stats.undelivered_messages;
         let open_keys = engine.cut_keys.drain(..).collect();
-        let mut counts = Counts { sighting: Sighting::at(now_ms), open_keys, ..Counts::of(engine) };
+        let mut counts = Counts { open_keys, ..Counts::of(engine) };
 
         let mut next = listed.next(0);
         while let Some(from) = next.filter(|_| left > 0 && !is_enough(&counts)) {

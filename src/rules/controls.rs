@@ -8,7 +8,7 @@ mod time;
 mod timetable;
 
 pub use self::{
-    holds::Hold,
+    holds::{Due, Hold},
     rate::Rate,
     replay::ReplayHistory,
     timetable::{DelayHistory, Deviation, MAX_DELAY_MS, Timetable},

@@ -13,7 +13,7 @@ use crate::{
     broker::{EngineError, Listing, QueueStats},
     connector::{
         Error, SubscriptionEntry,
-        census::{Census, Counts, Sightings},
+        census::{Census, Counts},
     },
 };
 
@@ -24,7 +24,7 @@ const LARGE_BYTES: usize = 2 << 20;
 /// It is reused for this many times as long as the census took, which limits the share of time that is spent on counting.
 const REUSE_FACTOR: u32 = 9;
 /// Longer than the usual interval between two readings of the metrics.
-const RECENT_MS: u64 = 300_000;
+const RECENT: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Backlog {
@@ -59,13 +59,12 @@ pub(super) struct Censuses {
     running: Arc<tokio::sync::Mutex<()>>,
     /// The last one, if it was large or its caller had left.
     kept: Mutex<Option<Kept>>,
-    sightings: Mutex<Sightings>,
 }
 
 impl Censuses {
-    /// Whether the next census is likely to build on them.
-    pub fn are_recent(&self, now_ms: u64) -> bool {
-        now_ms < self.sightings.lock().last_ms() + RECENT_MS
+    /// Whether the next caller is likely to need the last result.
+    pub fn are_recent(&self) -> bool {
+        self.kept.lock().as_ref().is_some_and(|kept| kept.until.elapsed() < RECENT)
     }
 }
 
@@ -145,8 +144,9 @@ impl Delivery {
     pub(in crate::connector) async fn count_backlog(&self, entry: &SubscriptionEntry) -> Result<Backlog, Error> {
         let Some(timetable) = &entry.timetable else { return Ok(self.broker.stats(&entry.queue).await?.into()) };
         let channel = self.channel(&entry.queue);
-        let sightings = channel.censuses.sightings.lock().clone();
-        let census = Census { broker: self.broker.as_ref(), entry, timetable, memory: &channel.memory, sightings };
+        // The latest time could make a stuck message look recent.
+        let census =
+            Census { broker: self.broker.as_ref(), entry, timetable, memory: &channel.memory, pick_ms: |due| due.earliest_ms };
         let can_defer = |counts: &Counts| counts.deferrable > 0 && counts.due < MAX_DUE as u64;
 
         let mut started = Instant::now();
@@ -158,8 +158,6 @@ impl Delivery {
         }
 
         let backlog = Backlog::of(&counts);
-        channel.censuses.sightings.lock().push(counts.sighting);
-
         let elapsed = started.elapsed();
         let reuse = if counts.read_bytes > LARGE_BYTES { elapsed * REUSE_FACTOR } else { Duration::ZERO };
         *channel.censuses.kept.lock() = (!reuse.is_zero() || elapsed > CENSUS_TIMEOUT).then(|| Kept {

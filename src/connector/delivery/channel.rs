@@ -73,8 +73,7 @@ impl Delivery {
             return channel.clone();
         }
         if channels.known.len() >= channels.purge_at {
-            let now_ms = self.broker.now_ms();
-            channels.known.retain(|_, channel| Arc::strong_count(channel) > 1 || channel.censuses.are_recent(now_ms));
+            channels.known.retain(|_, channel| Arc::strong_count(channel) > 1 || channel.censuses.are_recent());
             channels.purge_at = FEW_CHANNELS.max(channels.known.len() * 2);
         }
         let name = subscription_name(queue);

@@ -14,7 +14,7 @@ use crate::{
     broker::{Change, Effect, EngineError, Expect, Kind},
     connector::{
         Error, Options, SubscriptionEntry,
-        census::{Census, Counts, Sightings},
+        census::{Census, Counts},
         draft::{SnapshotDraft, Span},
         record,
         retry_budget::RetryBudget,
@@ -118,8 +118,7 @@ impl Resources {
             Some(timetable) if !labels.contains_key(HELPER_LABEL) => {
                 let memory = &self.pools.deliveries.account(subscription.name.as_str());
                 let entry = &SubscriptionEntry::new(stored.clone(), 0)?;
-                let census =
-                    Census { broker: self.broker.as_ref(), entry, timetable, memory, sightings: Sightings::of_nothing_due() };
+                let census = Census { broker: self.broker.as_ref(), entry, timetable, memory, pick_ms: |due| due.latest_ms };
                 census.take(Counts::has_oldest).await.map(|counts| counts.oldest_due_ms)
             }
             _ => self.broker.stats(queue).await.map(|stats| stats.oldest_unacked_ms),

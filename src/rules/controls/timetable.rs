@@ -135,7 +135,7 @@ impl Timetable {
     /// unacknowledged message outlasts the one that held it back.
     pub fn retention_start_ms(&self, message: &EncodedMessage, published_ms: u64, is_unacked: bool) -> u64 {
         let timing = self.timing(message, published_ms);
-        if is_unacked { self.history.holds.latest_due_ms(&timing) } else { timing.due_ms }
+        if is_unacked { self.history.holds.due(&timing).latest_ms } else { timing.due_ms }
     }
 
     /// Whether the message alone shows that it has expired. With a key, that depends on the messages before it.
