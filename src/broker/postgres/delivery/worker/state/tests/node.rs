@@ -112,7 +112,6 @@ impl Node {
             }
             Flight::Read(read, update) => {
                 let action = self.state.journal_read(&mut batch, &read, Instant::now(), update).unwrap();
-                self.state.pending.is_behind &= self.fault != Some(Fault::TrustsItsFirstRead);
                 self.request(&mut batch, action, database)
             }
             Flight::Request(Action::Write(write, receipt)) => self.write(store, write, receipt),
