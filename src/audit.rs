@@ -4,8 +4,8 @@
 
 pub(crate) mod method;
 mod record;
-pub(crate) mod summary;
 mod sample;
+pub(crate) mod summary;
 
 use std::sync::{
     Arc,
