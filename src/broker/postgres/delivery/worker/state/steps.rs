@@ -48,6 +48,7 @@ impl Batch {
 }
 
 /// What the worker must do to continue an attempt. An error ends the attempt.
+#[allow(clippy::large_enum_variant, reason = "never stored, and a box would cost an allocation for each write")]
 pub enum Action {
     /// Write the record of the batch's change, then call [`State::change_begun`].
     BeginChange,
