@@ -57,7 +57,7 @@ pub(super) struct Backup {
     #[arg(long, value_name = "COUNT", conflicts_with = "out")]
     keep: Option<NonZeroUsize>,
 
-    /// Leave out the embedded broker's corrupt messages instead of failing
+    /// Leave out corrupt or lost messages instead of failing
     #[arg(long)]
     skip_corrupt: bool,
 

@@ -76,6 +76,21 @@ impl Index {
         let range = cmd("XRANGE").arg(&self.stream).arg(from).arg(to).arg("COUNT").arg(PAGE_ENTRIES).clone();
         self.decode(self.read(executor, vec![range]).await?)
     }
+
+    /// Returns those of some entries that the index still has.
+    pub async fn remaining<'e>(&self, executor: &Executor, entries: &[&'e Entry]) -> Result<Vec<&'e Entry>, EngineError> {
+        let range = |entry: &&Entry| cmd("XRANGE").arg(&self.stream).arg(entry.sequence).arg(entry.sequence).clone();
+        let responses = self.read(executor, entries.iter().map(range).collect()).await?;
+
+        let mut remaining = Vec::new();
+        for (entry, rows) in entries.iter().zip(responses) {
+            // The entries of a snapshot can have the same sequence.
+            if self.decode(vec![rows])?.iter().any(|(_, found)| found.payload_item() == entry.payload_item()) {
+                remaining.push(*entry);
+            }
+        }
+        Ok(remaining)
+    }
 }
 
 struct Page {

@@ -7,6 +7,7 @@ mod copies;
 mod cost;
 pub mod declarations;
 mod duplicates;
+mod exporting;
 mod foreign;
 mod full;
 mod golden;

@@ -1,6 +1,9 @@
 //! Reads the copies of each publish and combines them into one set of messages. Nothing is written to Redis.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -33,6 +36,8 @@ struct Combined {
     messages: Vec<Option<Bytes>>,
     holders: BTreeMap<Holder, Members>,
     attempts: Vec<(u64, usize, Attempts)>,
+    /// The size of the largest copy whose payload is missing.
+    lost: u16,
 }
 
 impl Combined {
@@ -58,6 +63,8 @@ impl Combined {
     }
 
     fn append_to(self, batch: &mut Batch, (time_ms, first_id): Publish) -> Result<(), EngineError> {
+        batch.corrupt += u64::from(self.lost);
+
         let mut indexes = Vec::with_capacity(self.messages.len());
         for (id, message) in (first_id..).zip(self.messages) {
             indexes.push(message.is_some().then_some(batch.messages.len()));
@@ -88,6 +95,8 @@ pub struct Exporter {
     retained_from_ms: u64,
     /// Each snapshot holds the log above this ID.
     boundaries: Vec<(u64, u64)>,
+    /// The retention period of each queue.
+    retention_ms: HashMap<u64, u64>,
     until_ms: u64,
     exported: Publish,
     merge: Option<Merge>,
@@ -120,7 +129,10 @@ impl Exporter {
             let key = node.queues.view(&config.queue).await?.key.to_string();
             indexes.push(Index::new(Holder::Unacked(config.queue.incarnation), key.clone(), keys::index(&key)));
         }
-        Ok(Self { node, indexes, retained_from_ms, boundaries, until_ms: last_ms.max(now_ms), exported: (0, 0), merge: None })
+
+        let retention_ms = scope.queues.iter().map(|(config, _)| (config.queue.incarnation, config.retention_ms)).collect();
+        let until_ms = last_ms.max(now_ms);
+        Ok(Self { node, indexes, retained_from_ms, boundaries, retention_ms, until_ms, exported: (0, 0), merge: None })
     }
 
     /// After an error the next call makes a new merge, which continues after the last batch.
@@ -168,9 +180,12 @@ impl Exporter {
         let gets = entries.iter().map(|entry| cmd("GET").arg(entry.payload_key(&names)).clone()).collect();
         let payloads = index.read(&self.node.executor, gets).await?;
 
+        let mut missing = Vec::new();
         for (at, (entry, payload)) in entries.iter().zip(payloads).enumerate() {
-            // Otherwise the chunk was acknowledged or has expired.
-            let Value::BulkString(payload) = payload else { continue };
+            let Value::BulkString(payload) = payload else {
+                missing.push(entry);
+                continue;
+            };
             let chunk = Chunk::read(entry, payload.into()).map_err(|_| foreign_data(&entry.payload_key(&names)))?;
             let combined = into.entry((entry.publish_ms, entry.first_id)).or_default();
             match index.holder {
@@ -184,7 +199,23 @@ impl Exporter {
                 holder => combined.add(holder, &chunk, |_| true),
             }
         }
+
+        for entry in self.find_lost(index, missing).await? {
+            let combined = into.entry((entry.publish_ms, entry.first_id)).or_default();
+            combined.lost = combined.lost.max(entry.count);
+        }
         Ok(())
+    }
+
+    /// Takes entries whose payload was missing. An ack or a trim removes the entry too, so one that remains has lost its messages.
+    async fn find_lost<'e>(&self, index: &Index, mut missing: Vec<&'e Entry>) -> Result<Vec<&'e Entry>, EngineError> {
+        // An entry that expires during a seek can return without its payload.
+        if let Holder::Unacked(queue) = index.holder {
+            let now_ms = self.node.executor.clock.now_ms();
+            missing.retain(|entry| entry.publish_ms + self.retention_ms[&queue] > now_ms);
+        }
+
+        if missing.is_empty() { Ok(missing) } else { index.remaining(&self.node.executor, &missing).await }
     }
 }
 
