@@ -68,6 +68,10 @@ impl Catalog {
 
     /// Makes later publishes share their payloads. Running it again completes an interrupted run.
     pub async fn enable_sharing(&self) -> Result<(), EngineError> {
+        if self.format_of(CATALOG).await?.is_none() {
+            return Err(EngineError::Unavailable("the database has no Landline data; check BROKER_URL".into()));
+        }
+
         let older = self.older_nodes().await?;
         if older > 0 {
             return Err(EngineError::Unavailable(format!(

@@ -157,6 +157,17 @@ async fn an_existing_store_shares_only_after_a_step_that_an_older_node_prevents(
 
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
+async fn sharing_is_not_enabled_in_a_database_without_data() {
+    let server = Server::start(&[]);
+
+    let refusal = enable_sharing(&server.url(1), Options::default()).await.unwrap_err().to_string();
+
+    assert!(refusal.contains("no Landline data"), "{refusal}");
+    assert!(!server.command::<bool>(1, &["EXISTS", CATALOG]));
+}
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
 async fn an_empty_store_does_not_shut_out_an_older_node() {
     let server = Server::start(&[]);
     let older = listen(&server.url(0), &["gcp.node:aa"]).await;
