@@ -25,7 +25,6 @@ use super::{
     executor::Executor,
     keys::topic_key,
     queues::{Queues, view::QueueView},
-    slots::slot_of,
 };
 use crate::{
     broker::{
@@ -112,8 +111,7 @@ impl Publishing {
         deduplication: Option<DeduplicationKeys<'_>>,
     ) -> Result<Result<Receipt, Duplicates>, EngineError> {
         let queues = self.views_of(&append.targets).await?;
-        let slot = slot_of(topic);
-        let is_one_slot = !self.executor.shards.is_cluster() || queues.iter().all(|queue| queue.slot == slot);
+        let is_one_slot = self.queues.are_with_topic(queues.iter().map(Arc::as_ref), topic);
         if queues.iter().any(|queue| queue.put_failed.load(Ordering::Relaxed)) {
             Box::pin(self.require_recovery(topic, append)).await?;
         }

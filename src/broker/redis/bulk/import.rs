@@ -3,6 +3,7 @@
 use std::{collections::HashMap, ops::Range, sync::Arc};
 
 use async_trait::async_trait;
+use tokio::sync::OnceCell;
 
 use crate::broker::{
     EngineError, QueueRef,
@@ -36,6 +37,8 @@ pub struct Importer {
     retained_from_ms: Option<u64>,
     /// For each snapshot whose tail has begun, the highest ID before that. The topic's log holds the messages above it.
     boundaries: HashMap<u64, u64>,
+    /// Whether the store shares payloads, once that has been read.
+    store_shares: OnceCell<bool>,
     /// The payload IDs of the current batch's runs that their holders share, by the start of the run.
     shared: HashMap<usize, u64>,
 }
@@ -51,6 +54,7 @@ impl Importer {
             last_ms: 0,
             retained_from_ms: None,
             boundaries: HashMap::new(),
+            store_shares: OnceCell::new(),
             shared: HashMap::new(),
         }
     }
@@ -58,7 +62,8 @@ impl Importer {
     /// A run with one holder stays private, because a restore records the holders of every shared payload.
     async fn choose_shared(&mut self, batch: &Batch, runs: &[Range<usize>]) -> Result<(), EngineError> {
         self.shared.clear();
-        if !self.node.catalog.format().await?.shares {
+        let read_format = async || self.node.catalog.format().await.map(|format| format.shares);
+        if !*self.store_shares.get_or_try_init(read_format).await? {
             return Ok(());
         }
 
@@ -102,7 +107,7 @@ impl Importer {
         let id = queue.incarnation;
         let view = self.node.queues.view(queue).await?;
         let key = view.key.clone();
-        let may_share = self.node.queues.is_with_topic(&view, &self.topic);
+        let may_share = self.node.queues.are_with_topic([&*view], &self.topic);
         let unacked = batch.held_by(Holder::Unacked(id));
         let acked = batch.held_by(Holder::Acked(id));
         let held = |at: usize| unacked.contains(at) || acked.contains(at);

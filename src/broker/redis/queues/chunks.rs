@@ -22,9 +22,14 @@ impl Queues {
         }
     }
 
-    /// Whether a function call can use the keys of both the queue and this topic.
-    pub fn is_with_topic(&self, queue: &QueueView, topic: &str) -> bool {
-        !self.executor.shards.is_cluster() || queue.slot == slot_of(topic)
+    /// Whether a function call can use the keys of both these queues and this topic.
+    pub fn are_with_topic<'q>(&self, queues: impl IntoIterator<Item = &'q QueueView>, topic: &str) -> bool {
+        if !self.executor.shards.is_cluster() {
+            return true;
+        }
+
+        let slot = slot_of(topic);
+        queues.into_iter().all(|queue| queue.slot == slot)
     }
 
     /// `key` is that of a queue or a topic. A chunk that has been removed is `None`.

@@ -255,7 +255,7 @@ impl Planner<'_> {
                 if let Holder::Snapshot(snapshot) = source.holder { Some(keys::snapshot_name(snapshot)) } else { None };
             sources.push(SharedSource { payload: id.to_be_bytes(), snapshot });
         }
-        if sources.is_empty() || !self.seeking.queues.is_with_topic(self.queue, self.topic) {
+        if sources.is_empty() || !self.seeking.queues.are_with_topic([self.queue], self.topic) {
             return Ok(HashSet::new());
         }
 
