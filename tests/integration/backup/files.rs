@@ -2,16 +2,23 @@
 
 use std::{
     fs,
+    io::{BufRead, BufReader, Write},
+    net::TcpListener,
     os::unix::fs::{FileExt, PermissionsExt},
     path::Path,
-    process::Command,
+    process::{Command, Stdio},
     time::SystemTime,
 };
 
 use landline::broker::embedded::{Durability, Embedded};
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::{fails, format_1, succeeds};
-use crate::{aging, fixture::node::binary, formats::recordings};
+use crate::{
+    aging,
+    fixture::{eventually, node::binary, wait::SOON},
+    formats::recordings,
+};
 
 const HEADER_BYTES: usize = 20;
 
@@ -117,6 +124,31 @@ fn dated_archives_are_private_and_pruned_only_after_a_successful_backup() {
     assert_eq!([previous, other], [old[2], old[3]]);
     assert_eq!(fs::metadata(backups.join(new)).unwrap().permissions().mode() & 0o777, 0o600);
     succeeds(landline(root, &["restore", "--dry-run"]).arg(backups.join(new)));
+}
+
+#[tokio::test]
+async fn a_backup_that_is_interrupted_by_a_signal_leaves_no_file() {
+    // With a handler here, the command does not inherit an ignored SIGHUP if the tests run under nohup.
+    let _handler = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()).unwrap();
+
+    for signal in [Signal::INT, Signal::TERM, Signal::HUP] {
+        let directory = tempfile::tempdir().unwrap();
+        let admin = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = admin.local_addr().unwrap().to_string();
+        let mut backup = landline(directory.path(), &["backup", "--out", "archive", "--admin", &address]);
+        let child = backup.stderr(Stdio::piped()).spawn().unwrap();
+
+        // The response never ends.
+        let (mut connection, _) = admin.accept().unwrap();
+        BufReader::new(&connection).lines().find(|line| line.as_ref().unwrap().is_empty());
+        connection.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 1000\r\n\r\n").unwrap();
+        eventually("the partial file exists", SOON, async || !names(directory.path()).is_empty()).await;
+
+        kill_process(Pid::from_child(&child), signal).unwrap();
+        let stderr = String::from_utf8(child.wait_with_output().unwrap().stderr).unwrap();
+        assert!(stderr.contains("interrupted"), "{signal:?}: {stderr}");
+        assert_eq!(names(directory.path()), [""; 0]);
+    }
 }
 
 #[test]
