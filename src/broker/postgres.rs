@@ -47,12 +47,12 @@ use self::{
     delivery::{reader, statistics},
     node::{Node, Publish, clock::Clock, notifications::Subject},
     publishing::append,
-    queue::calls::{Call, Message, Reply, Settlement},
+    queue::calls::{Call, ChangeOptions, Message, Reply, Settlement},
 };
 use super::{
-    Append, AppendOptions, Capabilities, Change, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand, Engine, EngineError,
-    Event, Expect, Filter, Guarantee, Kind, LeaseToken, Leased, Listing, Measure, Outcome, Peek, PeekRequest, Peeked, QueueRef,
-    QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, Urgency,
+    Append, AppendOptions, Capabilities, Change, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand, Effect, Engine,
+    EngineError, Event, Expect, Filter, Guarantee, Kind, LeaseToken, Leased, Listing, Measure, Outcome, Peek, PeekRequest,
+    Peeked, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, Urgency,
     deduplication::Deduplicated,
     outbox::Outbox,
     room::{Fetched, Room},
@@ -124,11 +124,17 @@ impl Postgres {
         if self.is_read_only { Box::pin(reader::call(&self.node, queue, call)).await } else { self.node.call(queue, call).await }
     }
 
-    async fn write_change(&self, change: Change, wakes: bool) -> Result<u64, EngineError> {
+    async fn write_change(&self, change: Change, wakes_deferred: bool) -> Result<u64, EngineError> {
         let (kind, name) = (change.kind, change.name.clone());
         let is_renewal = kind == Kind::System && matches!(change.expect, Expect::Version(_)) && change.body.is_some();
         let version = match catalog::journaled_queue(&change.effect).cloned() {
-            Some(queue) => self.node.call(&queue, |reply| Call::Change(change, wakes, reply)).await?,
+            Some(queue) => {
+                let mut options = ChangeOptions { wakes_deferred, rejected: None };
+                if matches!(change.effect, Effect::TakeSnapshot { .. }) {
+                    options.rejected = Box::pin(reader::rejected_backlog(&self.node, queue.incarnation)).await?.map(Box::new);
+                }
+                self.node.call(&queue, |reply| Call::Change(change, options, reply)).await?
+            }
             // A busy caller must not keep the catalog locked.
             None => self.node.runtime.spawn(catalog::change(self.node.clone(), change)).await.map_err(|_| closed())??,
         };

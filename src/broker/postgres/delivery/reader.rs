@@ -1,4 +1,4 @@
-//! Reads the stored state without changing it, for `backup` and `inspect`.
+//! Reads the stored state without changing it, for `backup`, `inspect` and the preparation of a snapshot.
 //!
 //! The statements name tables and call none of the schema's functions. They therefore need only `SELECT`, and work on the schema
 //! of every release.
@@ -8,7 +8,7 @@ use crate::broker::{
     bulk::BATCH_BYTES,
     postgres::{
         database::{Purpose, closed, connection::Connection},
-        log::cache::Chunk,
+        log::{cache::Chunk, verdicts::Rejected},
         node::Node,
         queue::{
             calls::{Call, Reply},
@@ -62,6 +62,24 @@ pub async fn replica(connection: &Connection, queue: u64) -> Result<Option<Repli
 pub async fn chunks(connection: &Connection, topic: i64, positions: Vec<i64>) -> Result<Vec<Chunk>, EngineError> {
     let chunks = connection.call(sql::ExportChunks { topic, positions, max_bytes: BATCH_BYTES as u64 }).all().await?;
     chunks.into_iter().map(Chunk::decode).collect()
+}
+
+/// What a queue's filter rejected in its backlog. That can take seconds, so a snapshot reads it before it locks the catalog.
+pub async fn rejected_backlog(node: &Node, queue: u64) -> Result<Option<Rejected>, EngineError> {
+    let connection = node.database.get_for(Purpose::Delivery).await?;
+    connection.begin(SNAPSHOT).await?;
+
+    let mut rejected = None;
+    if let Some(Replica { state, .. }) = replica(&connection, queue).await? {
+        let topic = state.config.topic.incarnation.cast_signed();
+        let backlog = state.backlog.cursor()..head(&connection, topic).await?;
+        if !backlog.is_empty() {
+            rejected = Some(Rejected::read(&connection, topic, queue.cast_signed(), backlog).await?);
+        }
+    }
+
+    connection.commit().await?;
+    Ok(rejected)
 }
 
 /// Decides a call on a private copy of the queue's state, and discards what a worker would write to the journal. Unlike the

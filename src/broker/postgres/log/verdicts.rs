@@ -12,6 +12,8 @@ use crate::broker::{
     queue::SeqSet,
 };
 
+const ROWS_PER_QUERY: usize = 2000;
+
 /// For each of some queues that is sparse within a range, the position from which a chunk without a row was rejected.
 pub async fn sparse_from(connection: &Connection, queues: &[i64], range: &Range<u64>) -> Result<BTreeMap<u64, u64>, EngineError> {
     let rows = connection.call(sql::SparseFrom { queues: queues.to_vec(), start: range.start, end: range.end }).all().await?;
@@ -39,4 +41,48 @@ impl Rejections {
             set.insert(chunk.start + index as u64);
         }
     }
+}
+
+/// The positions that a queue rejected in a range, which must end with a chunk. Compaction must not be visible between its queries.
+pub async fn read_rejected(connection: &Connection, topic: i64, queue: i64, range: Range<u64>) -> Result<SeqSet, EngineError> {
+    let Range { mut start, end } = range;
+    if start >= end {
+        return Ok(SeqSet::default());
+    }
+
+    let mut rejections = Rejections::implied(connection, &[queue], start..end).await?;
+    while start < end {
+        let rows = connection.call(sql::ListRejections { topic, queue, start, end, limit: ROWS_PER_QUERY as i64 }).all().await?;
+        start = rows.get(ROWS_PER_QUERY - 1).map_or(end, |last| last.end_pos);
+
+        for row in rows {
+            rejections.apply(queue.cast_unsigned(), row.start_pos..row.end_pos, &row.bitmap);
+        }
+    }
+    Ok(rejections.0.into_values().next().unwrap_or_default())
+}
+
+/// What a queue rejected in a range, for use in a later transaction.
+pub struct Rejected {
+    pub range: Range<u64>,
+    pub positions: SeqSet,
+    last_published_ms: Option<u64>,
+}
+
+impl Rejected {
+    /// The range must not be empty.
+    pub async fn read(connection: &Connection, topic: i64, queue: i64, range: Range<u64>) -> Result<Self, EngineError> {
+        let positions = read_rejected(connection, topic, queue, range.clone()).await?;
+        let last_published_ms = published_ms(connection, topic, range.end - 1).await?;
+        Ok(Self { range, positions, last_published_ms })
+    }
+
+    /// False if the positions may have other messages now. A failover that loses commits reuses them, but with later times.
+    pub async fn is_current(&self, connection: &Connection, topic: i64) -> Result<bool, EngineError> {
+        Ok(published_ms(connection, topic, self.range.end - 1).await? == self.last_published_ms)
+    }
+}
+
+async fn published_ms(connection: &Connection, topic: i64, position: u64) -> Result<Option<u64>, EngineError> {
+    Ok(connection.call(sql::ReadChunkTime { topic, position }).optional().await?.map(|chunk| chunk.published_ms))
 }

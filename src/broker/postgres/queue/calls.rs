@@ -12,7 +12,7 @@ use crate::broker::{
     Change, DeadlineChange, Deferral, Demand, EngineError, Filter, LeaseToken, Listing, Outcome, PeekRequest, QueueStats,
     ScheduleStats, SeekTarget, Session, Standing, Urgency,
     cutoff::{Extent, Reach},
-    postgres::log::{Selection, hints::Hint},
+    postgres::log::{Selection, hints::Hint, verdicts::Rejected},
     queue::SeqSet,
 };
 
@@ -94,6 +94,12 @@ pub struct Earlier {
     pub waiting: Vec<u64>,
 }
 
+pub struct ChangeOptions {
+    pub wakes_deferred: bool,
+    /// For a snapshot.
+    pub rejected: Option<Box<Rejected>>,
+}
+
 pub enum Call {
     Settle(Settlement, Urgency, Reply<Vec<Outcome>>),
     AckOrder(Vec<LeaseToken>, Reply<Vec<Outcome>>),
@@ -108,8 +114,7 @@ pub enum Call {
     Discard(SeqSet, Reply<()>),
     /// The seek skips the positions in the set.
     Seek(SeekTarget, SeqSet, Option<Filter>, Reply<()>),
-    /// With `true`, the change also wakes the deferred messages.
-    Change(Change, bool, Reply<u64>),
+    Change(Change, ChangeOptions, Reply<u64>),
 }
 
 impl Call {

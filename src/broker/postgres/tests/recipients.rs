@@ -124,6 +124,23 @@ async fn a_tenants_snapshot_and_expiry_involve_only_its_own_messages() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run tests/run"]
+async fn a_snapshot_of_more_than_one_page_of_verdicts_has_only_the_tenants_messages() {
+    let mut rig = Rig::new().await;
+    let mut tenants = Tenants::create(&mut rig, 1).await;
+    for _ in 0..2001 {
+        tenants.publish(&rig, &[0, 1], 1, Form::Matches).await;
+    }
+    tenants.publish(&rig, &[1], 1, Form::Matches).await;
+    rig.snapshot(9, &tenants.queues[0]).await;
+
+    let unfiltered = rig.queue(1, |_| {}).await;
+    rig.broker.seek_filtered(&unfiltered, SeekTarget::Snapshot(9), None).await.unwrap();
+
+    assert_eq!(rig.consume(&unfiltered).await, tenants.backlogs[0]);
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run tests/run"]
 async fn a_change_waits_for_a_hold_on_the_route_but_not_forever() {
     let server = Server::start("");
     let mut rig = Rig::on(&server.url()).await;

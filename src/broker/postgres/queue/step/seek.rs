@@ -8,7 +8,10 @@ use crate::{
         Effect, EngineError, Filter, SeekTarget,
         postgres::{
             encoding::{decode, encode},
-            log::{END, cache, verdicts::Rejections},
+            log::{
+                END, Log, cache,
+                verdicts::{Rejected, read_rejected},
+            },
             queue::{
                 backlog::Backlog,
                 journal::{Delivery, Op, Runs},
@@ -24,11 +27,14 @@ use crate::{
 /// others at delivery, and until then they count as backlog.
 const MAX_SIFT_QUERIES: usize = 100;
 const SIFT_MESSAGES: usize = 1000;
-/// A snapshot leaves out the filtered messages of this many chunks. Only a seek by another subscription can see the rest.
-const MAX_SNAPSHOT_EXCLUSIONS: i64 = 2000;
 
 impl Step<'_> {
-    pub(super) async fn change(&mut self, effect: &Effect, record_version: u64) -> Result<(), EngineError> {
+    pub(super) async fn change(
+        &mut self,
+        effect: &Effect,
+        record_version: u64,
+        rejected: Option<&Rejected>,
+    ) -> Result<(), EngineError> {
         self.must_write = true;
         match effect {
             Effect::OpenQueue(config) if record_version != self.replica.state.record_version => {
@@ -40,43 +46,39 @@ impl Step<'_> {
                 self.apply(Op::Reset(Backlog::default()));
                 self.apply(Op::Configure { config: self.replica.state.config.clone(), record_version });
             }
-            Effect::TakeSnapshot { snapshot, .. } => self.take_snapshot(*snapshot).await?,
+            Effect::TakeSnapshot { snapshot, .. } => self.take_snapshot(*snapshot, rejected).await?,
             _ => {}
         }
         Ok(())
     }
 
-    async fn take_snapshot(&mut self, snapshot: u64) -> Result<(), EngineError> {
+    async fn take_snapshot(&mut self, snapshot: u64, rejected: Option<&Rejected>) -> Result<(), EngineError> {
         self.expire().await?;
         let (log, mut unacked) = (&self.log, self.replica.unacked());
         unacked.insert_range(log.head..END);
-        unacked.remove_all(&self.rejected_backlog().await?);
+        unacked.remove_all(&self.rejected_backlog(rejected).await?);
         let first = unacked.next(0).unwrap_or(END);
         let request = sql::InsertSnapshot { id: snapshot, topic: log.topic, first, unacked: encode(&unacked)? };
         log.connection.get().await?.call(request).run().await
     }
 
-    /// The positions after the cursor that the filter rejected, as far as [`MAX_SNAPSHOT_EXCLUSIONS`] rows tell.
-    async fn rejected_backlog(&self) -> Result<SeqSet, EngineError> {
-        let log = &self.log;
-        let connection = log.connection.get().await?;
-        let cursor = self.replica.state.backlog.cursor().min(log.head);
+    /// The positions after the cursor that the filter rejected. It reads only those that are not `known`.
+    async fn rejected_backlog(&self, known: Option<&Rejected>) -> Result<SeqSet, EngineError> {
+        let Log { topic, queue, head, .. } = self.log;
+        let connection = self.log.connection.get().await?;
+        let mut start = self.replica.state.backlog.cursor().min(head);
 
-        let request = sql::ListRejections {
-            topic: log.topic,
-            queue: log.queue,
-            start: cursor,
-            end: log.head,
-            limit: MAX_SNAPSHOT_EXCLUSIONS,
-        };
-        let rows = connection.call(request).all().await?;
-        let end = rows.get(MAX_SNAPSHOT_EXCLUSIONS as usize - 1).map_or(log.head, |last| last.end_pos);
-
-        let mut rejections = Rejections::implied(connection, &[log.queue], cursor..end).await?;
-        for row in rows {
-            rejections.apply(log.queue.cast_unsigned(), row.start_pos..row.end_pos, &row.bitmap);
+        let mut rejected = SeqSet::default();
+        if let Some(known) = known
+            && known.range.contains(&start)
+            && known.is_current(connection, topic).await?
+        {
+            rejected.insert_all(&known.positions);
+            start = known.range.end;
         }
-        Ok(rejections.0.into_values().next().unwrap_or_default())
+
+        rejected.insert_all(&read_rejected(connection, topic, queue, start..head).await?);
+        Ok(rejected)
     }
 
     /// Returns false if the snapshot does not exist.
