@@ -1,6 +1,7 @@
 -- Rewrites a payload without its acknowledged messages. They keep their place in the offset table with a length of zero, so the
 -- index, leases and ack IDs are unaffected. A trailer marks the payload as compacted and says how many messages it kept.
--- A shared payload keeps the messages that any of its holders needs.
+-- A shared payload keeps the messages that any of its holders needs. A queue that retains acknowledged messages needs them until
+-- they are discarded.
 
 local on_queue = require('arguments').on_queue
 local text_of = require('common').text_of
@@ -10,10 +11,13 @@ local offsets = require('pick').offsets
 local get_chunk = require('queue').get_chunk
 local each = require('sets').each
 local from_marks = require('sets').from_marks
+local has = require('sets').has
 local join = require('sets').join
 local pack_set = require('sets').pack_set
 local size_of = require('sets').size_of
 local unpack_set = require('sets').unpack_set
+local gone_of = require('time').gone_of
+local unmasked = require('time').unmasked
 
 local concat = table.concat
 local max = math.max
@@ -27,11 +31,11 @@ local MIN_SAVING = 1024
 local WORK_PER_CALL, BYTES_PER_UNIT = 1000, 1024
 
 -- Returns the new offset table, the byte ranges to keep as start, end, start, end..., their size, and the messages in them.
-local function plan(chunk, ends, unacked)
+local function plan(chunk, ends, needed)
     local new_ends, ranges, size, count = {}, {}, 0, 0
     for index = 0, chunk.n - 1 do
         local start, stop = ends[index - 1], ends[index]
-        if unacked[index] and stop > start then
+        if needed[index] and stop > start then
             if ranges[#ranges] == start then
                 ranges[#ranges] = stop
             else
@@ -84,7 +88,10 @@ end
 -- Returns the work done, and whether the chunk has to wait for the acks of another queue.
 local function compact_chunk(q, c)
     local chunk = c < q.cur and get_chunk(q, c)
-    local last = chunk and offsets(q, chunk, chunk.n - 1, chunk.n - 1)
+    local gone = chunk and q.retain and gone_of(q, c)
+    if not chunk or (q.retain and not gone) then return 1 end
+
+    local last = offsets(q, chunk, chunk.n - 1, chunk.n - 1)
     if not last then return 1 end
 
     local key = payloads.key(q, chunk)
@@ -92,24 +99,29 @@ local function compact_chunk(q, c)
     local data = chunk.n * (chunk.flags % 2 == 1 and 6 or 4)
     if old_size <= MIN_SAVING then return 5 end
 
+    local needed_count = gone and unmasked(chunk, gone) or chunk.unacked
     local trailer = redis.call('GETRANGE', key, text_of(data + old_size), text_of(data + old_size + 1))
-    if trailer == struct.pack(TRAILER, chunk.unacked) then return 5 end
+    if trailer == struct.pack(TRAILER, needed_count) then return 5 end
 
     local others, declared = payloads.read_needs(q, chunk)
     if not others then return 5 end
 
     local is_blocked = includes_all(others)
-    local is_declared = declared ~= payloads.ALL and size_of((unpack_set(declared, 1))) == chunk.unacked
+    local is_declared = declared ~= payloads.ALL and size_of((unpack_set(declared, 1))) == needed_count
     if is_declared and is_blocked then return 5 + #others, true end
 
     local work = chunk.n + #others
     local ends = offsets(q, chunk, 0, chunk.n - 1)
-    local unacked = standings(q, c, chunk)
-    local _, _, own_size, count = plan(chunk, ends, unacked)
-    -- Discard nothing unless every unacknowledged message is accounted for.
-    if count ~= chunk.unacked or not is_worthwhile(old_size, own_size) then return work end
+    local needed = standings(q, c, chunk)
+    if gone then
+        for index = 0, chunk.n - 1 do needed[index] = needed[index] or not has(gone, index) or nil end
+    end
 
-    local own = from_marks(unacked, 0, chunk.n - 1)
+    local _, _, own_size, count = plan(chunk, ends, needed)
+    -- Discard nothing unless every needed message is accounted for.
+    if count ~= needed_count or not is_worthwhile(old_size, own_size) then return work end
+
+    local own = from_marks(needed, 0, chunk.n - 1)
     if #others > 0 and not is_declared then payloads.declare_need(q, chunk, pack_set(own)) end
     if is_blocked then return work, true end
 
@@ -117,8 +129,8 @@ local function compact_chunk(q, c)
 end
 
 functions.landline_compact = on_queue({ 'chunks:list' }, function(q, request)
-    -- Acknowledged messages are still needed if they are retained, and during a seek or snapshot.
-    if q.retain or q.pinned > 0 then return { #request.chunks, false } end
+    -- Acknowledged messages are still needed during a seek or snapshot.
+    if q.pinned > 0 then return { #request.chunks, false } end
 
     local work, handled, is_blocked = 0, 0, false
     while handled < #request.chunks and work < WORK_PER_CALL do

@@ -29,9 +29,9 @@ local split = require('sets').split
 local add_mask = require('time').add_mask
 local advance = require('time').advance
 local forget_entry = require('time').forget_entry
+local gone_of = require('time').gone_of
 local is_kept = require('time').is_kept
 local mask_of = require('time').mask_of
-local read_mask = require('time').read_mask
 local unmasked = require('time').unmasked
 local withdraw = require('time').withdraw
 
@@ -39,11 +39,6 @@ local functions = {}
 
 local ENTRIES_PER_CALL = 32
 local MESSAGES_PER_CALL = 1000
-
-local function gone_of(q, c)
-    local text = c <= q.masked and redis.call('HGET', key_for.gone(q.key), text_of(c))
-    return text and read_mask(text)
-end
 
 -- Returns a function that tells whether a message of an entry is unacknowledged and has not been reached by the cursor.
 local function freshness(q, e)

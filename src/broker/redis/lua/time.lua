@@ -137,6 +137,12 @@ local function add_mask(q, mask_key, c, text)
     put_mask(q, mask_key, c, before == '*' and before or text)
 end
 
+-- The messages of an entry that no seek of this queue can restore from it, if there are any.
+local function gone_of(q, c)
+    local text = c <= q.masked and redis.call('HGET', key_for.gone(q.key), text_of(c))
+    return text and read_mask(text)
+end
+
 -- Messages of an entry from the cursor on that count as acknowledged: for good, or since the last seek.
 local function mask_of(q, c)
     if c > q.masked then return nil end
@@ -395,6 +401,7 @@ return {
     advance = advance,
     fail = fail,
     forget_entry = forget_entry,
+    gone_of = gone_of,
     is_kept = is_kept,
     mask_of = mask_of,
     put_back = put_back,

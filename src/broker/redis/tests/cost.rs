@@ -182,6 +182,35 @@ async fn compaction_waits_until_every_live_node_can_read_it() {
 
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
+async fn a_queue_that_retains_messages_frees_those_that_it_has_discarded() {
+    for server in [Server::start(&[]), Server::without_sharing()] {
+        let mut rig = quiet_rig(&server, None).await;
+        let queues = [rig.queue(1, |c| c.retain_acked = true).await, rig.queue(2, |c| c.retain_acked = true).await];
+        publish_chunk(&rig, Vec::new()).await;
+
+        let mut kept = Vec::new();
+        for (queue, retained) in queues.iter().zip([3, 200]) {
+            let all = leave(&rig, queue, &[7]).await;
+            let mut expired = SeqSet::default();
+            for at in (0..all.len()).filter(|at| ![7, retained].contains(at)) {
+                expired.insert(all[at].token.sequence);
+            }
+            rig.broker.discard(queue, expired).await.unwrap();
+
+            rig.broker.node.maintenance.compact_queue(queue).await.unwrap();
+            kept.push(contents([&all[retained.min(7)], &all[retained.max(7)]]));
+        }
+        assert!(stored_bytes(&server) < 5000);
+
+        for (queue, kept) in queues.iter().zip(kept) {
+            rig.broker.seek_filtered(queue, SeekTarget::Time(0), None).await.unwrap();
+            assert_eq!(contents(&rig.pull(queue, 1000).await), kept);
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
 async fn messages_that_a_seek_may_need_are_not_compacted() {
     for retained in [true, false] {
         let server = Server::start(&[]);
