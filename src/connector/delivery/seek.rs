@@ -2,6 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use tokio::sync::oneshot;
+
 use super::Delivery;
 use crate::{
     broker::{EngineError, Filter, Reach, SeekTarget},
@@ -95,9 +97,7 @@ impl Delivery {
         let is_purge = matches!(kind, SeekKind::Purge { .. });
         let before = if is_purge { self.backlog(&entry, None).await.map_or(0, |backlog| backlog.scheduled) } else { 0 };
 
-        // A seek that has taken effect must be recorded, even if the caller has left.
-        let task = self.tasks.spawn(self.clone().seek_delayed(entry.clone(), target, filter, kind));
-        task.await.map_err(|error| Error::Internal(format!("the seek of {name} failed: {error}")))??;
+        self.seek_delayed(&entry, target, filter, kind).await?;
 
         let after = if before > 0 { self.backlog(&entry, None).await.map_or(0, |backlog| backlog.scheduled) } else { 0 };
         Ok(before.saturating_sub(after))
@@ -123,30 +123,55 @@ impl Delivery {
         }
     }
 
+    /// The seek ends with its request, so that it cannot override a later one. Its record is written even if the caller has left.
     async fn seek_delayed(
-        self: Arc<Self>,
-        entry: Arc<SubscriptionEntry>,
+        self: &Arc<Self>,
+        entry: &Arc<SubscriptionEntry>,
         target: SeekTarget,
         filter: Option<Filter>,
         kind: SeekKind,
     ) -> Result<(), Error> {
-        let outcome = match &kind {
+        let cutoff = match &kind {
             SeekKind::Replay { time_ms, stored } => {
                 let logged_before_ms = stored.replay_history.logged_before_ms(*time_ms);
-                let cutoff = stored.cutoff(*time_ms, Reach::Replay { logged_before_ms })?;
-                self.broker.replay(&entry.queue, cutoff, filter).await
+                Some(stored.cutoff(*time_ms, Reach::Replay { logged_before_ms })?)
             }
-            _ => self.broker.seek_filtered(&entry.queue, target, filter).await,
+            _ => None,
         };
-        let sought_ms = self.broker.now_ms();
-        self.conclude_seek(&entry, target, outcome).await?;
+
+        let (report, reported) = oneshot::channel();
+        let recording = self.tasks.spawn(self.clone().record_when_ended(entry.clone(), kind, reported));
+        let outcome = match cutoff {
+            Some(cutoff) => self.broker.replay(&entry.queue, cutoff, filter).await,
+            None => self.broker.seek_filtered(&entry.queue, target, filter).await,
+        };
+        let _ = report.send(outcome.clone());
+        self.conclude_seek(entry, target, outcome).await?;
+
+        recording
+            .await
+            .map_err(|error| Error::Internal(format!("cannot record the seek of {}: {error}", entry.subscription.name)))
+    }
+
+    async fn record_when_ended(
+        self: Arc<Self>,
+        entry: Arc<SubscriptionEntry>,
+        kind: SeekKind,
+        outcome: oneshot::Receiver<Result<(), EngineError>>,
+    ) {
+        match outcome.await {
+            Ok(Ok(())) => {}
+            // It may have taken effect. The record of a purge follows from the backlog, so it is right in either case.
+            Err(_) | Ok(Err(EngineError::Unavailable(_))) if !matches!(kind, SeekKind::Replay { .. }) => {}
+            _ => return,
+        }
 
         // A seek is how operators free space and memory, so it must not fail for lack of them.
+        let sought_ms = self.broker.now_ms();
         if let Err(error) = self.record_seek(&entry, &kind, sought_ms).await {
             tracing::warn!(subscription = %entry.subscription.name, %error, "cannot record a seek yet; until then, a replay can undo a purge");
             self.tasks.spawn(self.clone().retry_recording(entry, kind, sought_ms));
         }
-        Ok(())
     }
 
     async fn retry_recording(self: Arc<Self>, entry: Arc<SubscriptionEntry>, kind: SeekKind, sought_ms: u64) {
