@@ -140,7 +140,7 @@ impl Resources {
         let cleanup_ms = self.broker.cleanup_ms().await?;
         let now_ms = self.broker.now_ms();
         next.delay_history.date_releases(now_ms);
-        next.delay_history.expire(&next.subscription, cleanup_ms);
+        next.delay_history.expire(&next.subscription, next.replay_history.topic_retention_ms, cleanup_ms);
         next.review_guard(found.stats.oldest_unacked_ms.map(|oldest_ms| now_ms.saturating_sub(oldest_ms)));
         next.rebase(now_ms);
 

@@ -107,7 +107,7 @@ impl Reference {
     }
 
     pub fn expire(&mut self) {
-        self.released_ms.retain(|_, ms| *ms + self.retention_ms > self.now_ms);
+        self.released_ms.retain(|_, ms| *ms + self.retention_ms.max(self.topic_retention_ms) > self.now_ms);
         let is_delayed = self.is_delayed();
         self.holds.retain(|(_, ms)| is_delayed && *ms + 2 * self.retention_ms > self.now_ms);
 

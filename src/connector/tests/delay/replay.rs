@@ -9,6 +9,8 @@ on_every_broker!(
     a_rejected_message_blocks_no_key_and_is_not_counted,
     a_survey_learns_the_due_times_and_a_new_label_forgets_them,
     a_replay_reads_the_topic_after_an_update_by_release_0_5,
+    a_former_label_applies_for_as_long_as_the_topics_retention,
+    an_abandoned_replay_does_not_undo_the_next_purge,
 );
 
 impl Site {
@@ -98,4 +100,46 @@ async fn a_replay_reads_the_topic_after_an_update_by_release_0_5(site: &mut Site
     broker.change(Change { kind: Kind::Subscription, name: stored.name, expect, body: Some(stored.body), effect }).await.unwrap();
 
     assert_eq!(site.replay(HOUR_MS).await, [0]);
+}
+
+async fn a_former_label_applies_for_as_long_as_the_topics_retention(site: &mut Site) {
+    site.create().await;
+    site.set_topic_retention(Some(20 * DAY_MS)).await;
+    site.publish([timed(0, "", &[("due", START_MS + 30 * DAY_MS)])]).await;
+    site.pass(30 * DAY_MS).await;
+    assert_eq!(site.drain().await, [0]);
+
+    let mut draft = SubscriptionDraft { labels: [("landline-deliver-at".into(), "other".into())].into(), ..site.draft() };
+    site.node().update_subscription(draft.clone(), &mask(&["labels"])).await.unwrap();
+    site.pass(10 * DAY_MS).await;
+
+    draft.message_retention = Some(Span::from_ms(20 * DAY_MS));
+    site.node().update_subscription(draft, &mask(&["message_retention_duration"])).await.unwrap();
+    assert_eq!(site.replay(11 * DAY_MS).await, [0]);
+}
+
+async fn an_abandoned_replay_does_not_undo_the_next_purge(site: &mut Site) {
+    // The replay has to read these, and so takes longer than the purge.
+    site.node().create_topic(topic_draft(&site.id)).await.unwrap();
+    site.set_topic_retention(Some(7 * DAY_MS)).await;
+    for _ in 0..10 {
+        site.publish((0..1000).map(|number| timed(number, "", &[]))).await;
+    }
+    site.pass(DAY_MS).await;
+    site.node().create_subscription(site.draft()).await.unwrap();
+    site.publish([timed(0, "", &[("due", site.now_ms() + DAY_MS)])]).await;
+
+    let delivery = &site.node().delivery;
+    let idle_tasks = delivery.tasks.len();
+    let name = site.name();
+    let target = SeekTo::Time(Span::from_ms(site.now_ms() - HOUR_MS));
+    tokio::select! {
+        biased;
+        _ = delivery.seek(&name, Some(target), SeekBy::DeliveryTime) => panic!("the replay was not abandoned"),
+        () = async { while delivery.tasks.len() == idle_tasks { tokio::task::yield_now().await } } => {}
+    }
+
+    site.seek(site.now_ms() + 1, SeekBy::DeliveryTime).await;
+    eventually(|| async { delivery.tasks.len() <= idle_tasks }).await;
+    assert_eq!(site.backlog().await.scheduled, 0);
 }
