@@ -207,7 +207,7 @@ fn seek(session: &Session) -> Result<(), String> {
 
     let purged = session.seek(&SeekRequest { subscription: name.clone(), target: Some(target) })?;
     if purged > 0 {
-        session.status(&format!("Removed scheduled messages: {purged}."));
+        session.status(&format!("Removed scheduled messages: {purged}. A seek to the last minute or later is a purge."));
     }
     session.print(json!({"subscriptionId": name, field: shown}), &Format::YAML)
 }
