@@ -28,11 +28,12 @@ RENAMED = {
 class Run(unittest.TestCase):
     def setUp(self) -> None:
         self.root = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        for name in ("bin", "tests"):
-            (self.root / name).mkdir()
-        for name in ("run", "tools.sh", "redis-versions", "simulate", "upgrade"):
-            shutil.copy(ROOT / "tests" / name, self.root / "tests")
-        for name in ("bash", "dirname", "cat", "cut", "sort", "mktemp", "rm", "sleep"):
+        for name in ("bin", "tests/support"):
+            (self.root / name).mkdir(parents=True)
+        shutil.copytree(ROOT / "tests/steps", self.root / "tests/steps")
+        for name in ("run", "support/tools.sh", "simulate"):
+            shutil.copy(ROOT / "tests" / name, self.root / "tests" / name, follow_symlinks=False)
+        for name in ("bash", "dirname", "realpath", "cat", "cut", "sort", "mktemp", "rm", "sleep"):
             (self.root / "bin" / name).symlink_to(str(shutil.which(name)))
         for name in ("cc", "cargo", "cargo-nextest", "redis-server"):
             self.program(name, "echo 99.0")
@@ -121,6 +122,14 @@ class Run(unittest.TestCase):
     def test_arguments_reach_the_script(self) -> None:
         self.program("cargo", 'echo "crashes=$LANDLINE_SIMULATION_CRASHES"')
         self.assertIn("crashes=12\n", self.run_steps("simulate", "--", "12")[1])
+
+    def test_the_script_paths_of_earlier_releases_work(self) -> None:
+        for name in ("crash", "failovers", "fuzz", "postgres-versions", "simulate", "upgrade"):
+            self.assertTrue((ROOT / "tests" / name).samefile(ROOT / "tests/steps" / name), name)
+
+        self.program("cargo", "pwd -P")
+        output = subprocess.check_output([self.root / "tests/simulate"], env={"PATH": str(self.root / "bin")}, text=True)
+        self.assertEqual(output.splitlines()[-1], str(self.root.resolve()))
 
     def test_the_list_and_the_guide_have_every_step(self) -> None:
         steps = set(re.findall(r"(?m)^step_([\w-]+)\(\)", (ROOT / "tests/run").read_text()))

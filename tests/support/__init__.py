@@ -1,6 +1,6 @@
 """Code that the Python suites and benchmarks share. It uses only the standard library.
 
-tests/tools.sh puts this package on PYTHONPATH. A script that is also run directly adds tests/ to sys.path itself.
+tools.sh puts this package on PYTHONPATH. A script that is also run directly adds tests/ to sys.path itself.
 """
 
 from .loopback import accepts, fetch, free_port, http_status

@@ -2,7 +2,7 @@
 # Installs the tools that the test scripts need; source it from Bash. Debian packages are installed with apt-get (as root or
 # with sudo), everything else under target/tools. Failures are checked explicitly, because callers may run without `set -e`.
 
-TOOLS="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)/target/tools"
+TOOLS="$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)/target/tools"
 # Debian installs haproxy, nginx and pgbouncer in sbin, which is only on root's PATH.
 export PATH="$TOOLS/bin:$PATH:/usr/sbin:/sbin"
 # For the package tests/support.
