@@ -1,6 +1,6 @@
 //! The API's descriptors against those of the official Python packages, fact by fact.
 //!
-//! `tests/descriptors.txt` holds the facts of the packages, printed by `tests/descriptors.py`.
+//! `tests/snapshots/descriptors.txt` holds the facts of the packages, printed by `tests/snapshots/descriptors.py`.
 
 use std::{collections::BTreeSet, path::PathBuf, process::Command};
 
@@ -13,8 +13,8 @@ use prost_reflect::{
 /// What the server has and the packages do not: nothing at present. Each line is a fact in the form of the file.
 const NEWER: [&str; 0] = [];
 
-fn tests_dir() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests")
+fn snapshots_dir() -> PathBuf {
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/snapshots")
 }
 
 fn type_of(field: &FieldDescriptor) -> String {
@@ -114,7 +114,7 @@ fn our_facts() -> BTreeSet<String> {
 }
 
 fn official_facts() -> BTreeSet<String> {
-    let file = std::fs::read_to_string(tests_dir().join("descriptors.txt")).unwrap();
+    let file = std::fs::read_to_string(snapshots_dir().join("descriptors.txt")).unwrap();
     file.lines().map(str::to_owned).collect()
 }
 
@@ -134,7 +134,7 @@ fn descriptors_have_only_the_listed_facts_beyond_the_official_packages() {
 #[test]
 #[ignore = "needs Google's Python client; run tests/run descriptors"]
 fn the_listed_facts_are_those_of_the_installed_packages() {
-    let output = Command::new("python3").arg(tests_dir().join("descriptors.py")).output().unwrap();
+    let output = Command::new("python3").arg(snapshots_dir().join("descriptors.py")).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let printed: BTreeSet<String> = String::from_utf8(output.stdout).unwrap().lines().map(str::to_owned).collect();
     assert_eq!(printed.symmetric_difference(&official_facts()).collect::<Vec<_>>(), Vec::<&String>::new());

@@ -126,6 +126,7 @@ class Run(unittest.TestCase):
     def test_the_script_paths_of_earlier_releases_work(self) -> None:
         for name in ("crash", "failovers", "fuzz", "postgres-versions", "simulate", "upgrade"):
             self.assertTrue((ROOT / "tests" / name).samefile(ROOT / "tests/steps" / name), name)
+        self.assertTrue((ROOT / "tests/public_api.py").samefile(ROOT / "tests/snapshots/public_api.py"))
 
         self.program("cargo", "pwd -P")
         output = subprocess.check_output([self.root / "tests/simulate"], env={"PATH": str(self.root / "bin")}, text=True)

@@ -1,9 +1,9 @@
-"""Prints the interface of the official Python packages, one fact per line, in the form that tests/descriptors.txt has.
+"""Prints the interface of the official Python packages, one fact per line, in the form that tests/snapshots/descriptors.txt has.
 
 The facts are names, numbers, types, labels, oneofs, enum values, methods and HTTP bindings. The integration test compares
 the file with the server's own descriptors, and with this script's output where the packages can be imported.
 
-    python3 tests/descriptors.py > tests/descriptors.txt
+    python3 tests/snapshots/descriptors.py > tests/snapshots/descriptors.txt
 
 Needs google-cloud-pubsub, which brings grpc-google-iam-v1 and googleapis-common-protos. Exits with 3 without them.
 """
