@@ -8,6 +8,9 @@ on:
 permissions:
   contents: read
 
+env:
+  CYCLONEDX_VERSION: "0.5.10"
+
 jobs:
   test:
     uses: ./.github/workflows/test.yaml
@@ -24,8 +27,9 @@ jobs:
       - uses: actions/checkout@v7
         with: {persist-credentials: false}
       - run: apt-get update && apt-get install --yes --no-install-recommends dpkg-dev python3
+      - run: cargo install --locked cargo-cyclonedx --version "$CYCLONEDX_VERSION"
       - run: >-
-          deploy/release/build archive deb --tag "$GITHUB_REF_NAME"
+          deploy/release/build archive deb sbom --tag "$GITHUB_REF_NAME"
           --maintainer "$GITHUB_REPOSITORY_OWNER <$GITHUB_REPOSITORY_OWNER@users.noreply.github.com>"
       - uses: actions/upload-artifact@v7
         with:
@@ -44,7 +48,8 @@ jobs:
       - uses: actions/checkout@v7
         with: {persist-credentials: false}
       - run: rustup toolchain install stable --profile minimal && rustup default stable
-      - run: deploy/release/build archive --tag "$GITHUB_REF_NAME"
+      - run: cargo install --locked cargo-cyclonedx --version "$CYCLONEDX_VERSION"
+      - run: deploy/release/build archive sbom --tag "$GITHUB_REF_NAME"
       - name: Start a node
         run: |
           target/optimized/landline serve &

@@ -1,6 +1,7 @@
 """The quick checks of a release. `tests/run packaging:release` builds and installs one."""
 
 import json
+import subprocess
 import sys
 import unittest
 
@@ -34,3 +35,23 @@ class Dependencies(unittest.TestCase):
                 for text in ("\ntokio 1.", "Fabrice Bellard", "Meta Platforms", "\nhtmx\n", "\nuplot\n"):
                     self.assertTrue(text in notices, text)
                 self.assertFalse("\nproptest " in notices)
+
+
+class BillOfMaterials(unittest.TestCase):
+    def build_without_tools(self, *parts: str) -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, "-B", str(ROOT / "deploy/release/build"), *parts]
+        return subprocess.run(command, env={"PATH": "/nonexistent"}, capture_output=True, text=True, check=False)
+
+    def test_naming_it_without_its_tool_is_an_error(self) -> None:
+        result = self.build_without_tools("sbom")
+        self.assertEqual(result.returncode, 2)
+        self.assertIn("sbom needs cargo-cyclonedx", result.stderr)
+
+    def test_the_default_parts_leave_it_out_with_a_warning(self) -> None:
+        self.assertIn("warning: leaving out the bill of materials", self.build_without_tools().stderr)
+
+    def test_the_workflow_builds_one_with_each_archive(self) -> None:
+        lines = (ROOT / ".github/workflows/release.yaml").read_text().splitlines()
+        builds = [line for line in lines if "deploy/release/build archive" in line]
+        self.assertTrue(builds)
+        self.assertEqual([line for line in builds if " sbom " not in line], [])

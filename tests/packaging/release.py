@@ -33,7 +33,8 @@ def only(pattern: str) -> Path:
 class Files(unittest.TestCase):
     def test_every_file_has_its_checksum(self) -> None:
         checked = run("env", "-C", dist, "sha256sum", "--check", "SHA256SUMS").stdout.splitlines()
-        self.assertCountEqual(checked, [f"{only(pattern).name}: OK" for pattern in ("*.tar.gz", "*.deb", "*.tgz")])
+        patterns = ("*.tar.gz", "*.deb", "*.tgz", "*.cdx.json")
+        self.assertCountEqual(checked, [f"{only(pattern).name}: OK" for pattern in patterns])
 
     def test_the_archive_has_the_binary_completions_and_licenses(self) -> None:
         files = unpack(only("*.tar.gz"), podman.directory)

@@ -81,6 +81,12 @@ need_nextest() {
         cargo install --locked --root "$TOOLS" cargo-nextest --version $version || die "install cargo-nextest $version or newer"
 }
 
+need_cyclonedx() {
+    local version=0.5.10
+    has_version $version cargo-cyclonedx cyclonedx --version ||
+        cargo install --locked --root "$TOOLS" cargo-cyclonedx --version $version || die "install cargo-cyclonedx $version or newer"
+}
+
 need_helm() {
     local version=4.2.0
     has_version 4.0 helm version --short || conda_commands kubernetes-helm=$version helm ||
