@@ -26,7 +26,7 @@ jobs:
           ${{ fromJSON((github.event_name == 'schedule' || github.ref_type == 'tag')
           && '[".ci/run", "tests/run scheduled"]' || '[".ci/run"]') }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 300
+    timeout-minutes: 360
     steps:
       - uses: actions/checkout@v7
         with: {fetch-depth: 0, persist-credentials: false}

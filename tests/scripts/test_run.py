@@ -82,6 +82,15 @@ class Run(unittest.TestCase):
         self.assertEqual(status, 1, output)
         self.assertIn("is not optional in CI\n-- redis-versions FAILED", output)
 
+    def test_ci_may_skip_the_benchmarks_whose_tools_are_not_installed(self) -> None:
+        (self.root / "tests/bench").mkdir()
+        for name in ("emulator", "hotspots"):
+            (self.root / f"tests/bench/{name}.py").touch(0o755)
+
+        status, output = self.run_steps("bench:emulator", "bench:hotspots:--only=latency", CI="1")
+        self.assertEqual(status, 0, output)
+        self.assertEqual(output.count("is optional in CI"), 2)
+
     def test_the_step_names_of_earlier_releases_work(self) -> None:
         self.replace_steps({step: f'echo "ran {step} $*"' for step in self.listed_steps()})
         for name, expected in RENAMED.items():

@@ -1,0 +1,73 @@
+#!/usr/bin/env python3
+"""Runs the benchmarks at a small size, to show that they still work. Their results mean nothing at that size.
+
+A benchmark passes if it succeeds, or if it ends by reporting only that it missed a target for a ratio. `tests/run scheduled`
+starts the others itself: neighbours.py has a step, and emulator.py and hotspots.py need tools that a machine may lack.
+"""
+
+import argparse
+import re
+import shlex
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from servers import BINARY
+
+# BINARY stands for the binary under test, which is also its own baseline.
+ARGUMENTS = {
+    "backlog": "0.001",
+    "backup": "--messages 1000",
+    "blocked_key": "--messages 2000 --drain-seconds 1",
+    "capacity": "--scale 0.01",
+    "compare": "--rounds 1 --seconds 0.1",
+    "console": "--subscriptions 10 --seconds 1",
+    "deduplication": "--keys 1000 --messages 1000 --rounds 1",
+    "delay": "--messages 2000 --seconds 0.5",
+    "exports": "--messages 40000",
+    "growth": "--dimensions nodes --systems redis --seconds 1 --rounds 1",
+    "instructions": "BINARY --requests 10 --batches 2 --rounds 1",
+    "many_topics": "--scenarios replicated quiet --seconds 1 --rounds 1",
+    "postgres": "--messages 2000 --rounds 1 --backlog 1000 --subscriptions 10 --seconds 1 --pause 0",
+    "publish_cpu": "BINARY BINARY --rounds 2",
+    "push": "--requests 1000 --rounds 1",
+    "recovery": "--megabytes 1 --messages 1000",
+    "redis_fan_out": "--baseline BINARY --rounds 1 --messages 100",
+    "soak": "0.1 --rate 200",
+    "stragglers": "--messages 8000 --baseline-messages 4000",
+    "sustained": "--seconds 1",
+    "team_lists": "--subscriptions 100 --rounds 1",
+}
+MISSED_RATIO = re.compile(r"a ratio is (above|below) [\d.]+")
+
+
+def passes(script: Path, arguments: list[str]) -> bool:
+    result = subprocess.run([sys.executable, "-B", script, *arguments], stderr=subprocess.PIPE, text=True, check=False)
+    print(result.stderr, end="", file=sys.stderr, flush=True)
+
+    last_line = result.stderr.rstrip().rpartition("\n")[2]
+    return result.returncode == 0 or MISSED_RATIO.fullmatch(last_line) is not None
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--only", nargs="+", choices=ARGUMENTS, default=list(ARGUMENTS))
+
+    failed = []
+    for name in parser.parse_args().only:
+        arguments = [str(BINARY.resolve()) if word == "BINARY" else word for word in ARGUMENTS[name].split()]
+        print(f"\n== {name}.py {shlex.join(arguments)}", flush=True)
+
+        started = time.monotonic()
+        passed = passes(Path(__file__).with_name(f"{name}.py"), arguments)
+        print(f"{name}.py {'passed' if passed else 'FAILED'} in {time.monotonic() - started:.0f} s", flush=True)
+        if not passed:
+            failed.append(name)
+
+    if failed:
+        sys.exit(f"failed: {' '.join(failed)}")
+
+
+if __name__ == "__main__":
+    main()
