@@ -1,4 +1,4 @@
-"""The README's figures are those of the performance page."""
+"""The figures of the README and the sizing page are those of the performance page."""
 
 import sys
 import unittest
@@ -7,6 +7,7 @@ from pages import ROOT
 
 sys.path.append(str(ROOT / "tests/bench"))
 import readme  # noqa: E402
+import sizing  # noqa: E402
 
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 
@@ -14,6 +15,11 @@ README = (ROOT / "README.md").read_text(encoding="utf-8")
 class Figures(unittest.TestCase):
     def test_the_readme_is_current(self) -> None:
         self.assertEqual(readme.updated(readme.QUOTED), README, "run tests/bench/readme.py")
+
+    def test_the_sizing_page_is_current(self) -> None:
+        page = sizing.PAGE.read_text(encoding="utf-8")
+        self.assertEqual(page.count("<!-- Generated: "), 2)
+        self.assertEqual(sizing.updated(), page, "run tests/bench/sizing.py")
 
     def test_both_tables_are_generated(self) -> None:
         for name in ("many-topics", "one-topic"):

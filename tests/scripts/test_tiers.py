@@ -21,7 +21,7 @@ LIST = subprocess.check_output([ROOT / "tests/run", "--list"], text=True)
 TIERS = {tier: steps.split() for tier, steps in re.findall(r"(?m)^(tests/run[ \w]*): (.*)", LIST)}
 SCHEDULED = TIERS["tests/run scheduled"]
 # These scripts are executable, but measure nothing.
-NOT_BENCHMARKS = {"readme", "short"}
+NOT_BENCHMARKS = {"readme", "short", "sizing"}
 
 
 def starts(command: str, steps: list[str]) -> bool:
