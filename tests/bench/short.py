@@ -43,11 +43,14 @@ MISSED_RATIO = re.compile(r"a ratio is (above|below) [\d.]+")
 
 
 def passes(script: Path, arguments: list[str]) -> bool:
-    result = subprocess.run([sys.executable, "-B", script, *arguments], stderr=subprocess.PIPE, text=True, check=False)
-    print(result.stderr, end="", file=sys.stderr, flush=True)
+    last_line = ""
+    # On Ctrl-C, subprocess.run would kill the script before it has stopped its servers.
+    with subprocess.Popen([sys.executable, "-B", script, *arguments], stderr=subprocess.PIPE, text=True) as process:
+        for line in process.stderr or ():
+            print(line, end="", file=sys.stderr, flush=True)
+            last_line = line.rstrip()
 
-    last_line = result.stderr.rstrip().rpartition("\n")[2]
-    return result.returncode == 0 or MISSED_RATIO.fullmatch(last_line) is not None
+    return process.returncode == 0 or MISSED_RATIO.fullmatch(last_line) is not None
 
 
 def main() -> None:
