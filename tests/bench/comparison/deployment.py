@@ -45,6 +45,8 @@ class Load:
     nodes: int = 2
     # Per subscription, each to another node.
     streams: int = 1
+    # Replaces Google's client with a cheaper one that makes the same calls.
+    lean: bool = False
 
 
 @dataclasses.dataclass(frozen=True)
@@ -82,9 +84,13 @@ class Deployment(contextlib.ExitStack):
         self.broker_calls: Callable[[], int] = lambda: 0
         self.nodes: list[Process] = []
         settings = secure_with_role(self.directory, "many") if system.is_secured else {}
+        if load.lean:
+            # The lean client does not reconnect.
+            settings |= {"MAX_CONNECTION_AGE_SECONDS": "0"}
         flags = self.start_nats(system, settings) if system.is_nats else self.start_landline(system, settings, load.nodes)
 
         flags |= {"topics": load.topics, "subscriptions": load.subscriptions, "feature": load.feature, "streams": load.streams}
+        flags |= {"lean": load.lean}
         command = [str(go_program("tests/clients/go/manytopics")), *(f"-{name}={value}" for name, value in flags.items())]
         # The client library must not look for Google's metadata server.
         environment = os.environ | {"GCE_METADATA_HOST": f"127.0.0.1:{free_port()}"}
@@ -206,7 +212,7 @@ class Deployment(contextlib.ExitStack):
         elapsed = time.monotonic() - start
         cost = {pid: (cpu_seconds(pid) - before[pid]) * 1e6 / (report["delivered"] or elapsed) for pid in before}
         for text, count in report.pop("errors").items():
-            print(f"{count} publishes failed: {text}", file=sys.stderr)
+            print(f"{count} calls failed: {text}", file=sys.stderr)
         nodes, shards = sum(cost[pid] for pid in node_pids), [cost[pid] for pid in self.broker_pids]
         return report | {
             "nodes": nodes,

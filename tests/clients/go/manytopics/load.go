@@ -3,6 +3,7 @@ package main
 import (
 	"crypto/rand"
 	"encoding/binary"
+	"maps"
 	random "math/rand/v2"
 	"slices"
 	"sync"
@@ -39,6 +40,7 @@ type load struct {
 	lock      sync.Mutex
 	awaited   map[delivery]time.Time
 	latencies []time.Duration
+	errors    map[string]int
 }
 
 func randomTopic(int) int { return random.IntN(*topics) }
@@ -53,6 +55,13 @@ func (l *load) receive(subscription int, data []byte) {
 	}
 }
 
+// fail counts a call that failed.
+func (l *load) fail(err error) {
+	l.lock.Lock()
+	defer l.lock.Unlock()
+	l.errors[err.Error()]++
+}
+
 func (l *load) outstanding() int {
 	l.lock.Lock()
 	defer l.lock.Unlock()
@@ -63,10 +72,11 @@ func (l *load) outstanding() int {
 func (l *load) run(count int, duration, timeout time.Duration, topicOf func(n int) int) result {
 	l.lock.Lock()
 	l.awaited, l.latencies = map[delivery]time.Time{}, nil
+	l.errors = map[string]int{}
 	l.lock.Unlock()
 	var delays []time.Duration
 	var calls sync.WaitGroup
-	errors, start := map[string]int{}, time.Now()
+	start := time.Now()
 	for n := range count {
 		due := start.Add(duration * time.Duration(n) / time.Duration(count))
 		time.Sleep(time.Until(due))
@@ -83,9 +93,7 @@ func (l *load) run(count int, duration, timeout time.Duration, topicOf func(n in
 		l.lock.Unlock()
 		calls.Go(func() {
 			if err := l.system.publish(topicOf(n), data); err != nil {
-				l.lock.Lock()
-				defer l.lock.Unlock()
-				errors[err.Error()]++
+				l.fail(err)
 			}
 		})
 	}
@@ -97,7 +105,7 @@ func (l *load) run(count int, duration, timeout time.Duration, topicOf func(n in
 	time.Sleep(ackTime)
 	l.lock.Lock()
 	defer l.lock.Unlock()
-	return result{count, len(l.latencies), len(l.awaited), errors, percentile(l.latencies, 50), percentile(l.latencies, 99), percentile(delays, 99)}
+	return result{count, len(l.latencies), len(l.awaited), maps.Clone(l.errors), percentile(l.latencies, 50), percentile(l.latencies, 99), percentile(delays, 99)}
 }
 
 // percentile returns milliseconds, and 0 if there are no values.

@@ -1,4 +1,5 @@
-// The load of tests/bench/many_topics.py: single messages to many topics, through Google's client or nats.go.
+// The load of tests/bench/many_topics.py: single messages to many topics, through Google's client, a lean imitation of it,
+// or nats.go.
 //
 // It creates the resources and prints a line. Each line "RATE SECONDS" on standard input then runs one round, whose result it prints
 // as JSON.
@@ -29,6 +30,7 @@ var (
 	keyFile   = flag.String("key-file", "", "a service account key, which turns on TLS; Landline only")
 	replicas  = flag.Int("replicas", 1, "copies of each stream; NATS only")
 	volatile  = flag.Bool("volatile", false, "the server drops the messages of a subscription that has no stream yet")
+	isLean    = flag.Bool("lean", false, "imitate Google's client for less CPU time, without -feature and -streams; Landline only")
 )
 
 // A system under test.
@@ -54,6 +56,8 @@ func main() {
 	load := &load{}
 	if strings.HasPrefix(*endpoints, "nats://") {
 		load.system = connectNATS(strings.Split(*endpoints, ","))
+	} else if *isLean {
+		load.system = connectLean(strings.Split(*endpoints, ","), load.fail)
 	} else {
 		load.system = connectPubSub(strings.Split(*endpoints, ","))
 	}

@@ -27,7 +27,7 @@ type pubSub struct {
 	address net.Addr
 }
 
-func connectPubSub(nodes []string) system {
+func connectPubSub(nodes []string) *pubSub {
 	listener := must(net.Listen("tcp", "127.0.0.1:0"))
 	p := &pubSub{routes: http.NewServeMux(), address: listener.Addr()}
 	go func() { check(http.Serve(listener, p.routes)) }()
@@ -57,6 +57,10 @@ func topicName(topic int) string {
 	return fmt.Sprintf("projects/%s/topics/topic-%d", project, topic)
 }
 
+func subscriptionName(topic, subscription int) string {
+	return fmt.Sprintf("projects/%s/subscriptions/topic-%d-%d", project, topic, subscription)
+}
+
 func (p *pubSub) create(topic int, receive func(int, []byte)) {
 	owner := p.clients[topic%clientCount]
 	if *feature != "filter" {
@@ -64,7 +68,7 @@ func (p *pubSub) create(topic int, receive func(int, []byte)) {
 	}
 	for subscription := range *fanout {
 		config := &pb.Subscription{
-			Name:                      fmt.Sprintf("projects/%s/subscriptions/topic-%d-%d", project, topic, subscription),
+			Name:                      subscriptionName(topic, subscription),
 			Topic:                     topicName(topic),
 			EnableMessageOrdering:     *feature == "ordering",
 			EnableExactlyOnceDelivery: *feature == "exactly-once",
