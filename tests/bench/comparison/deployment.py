@@ -47,6 +47,8 @@ class Load:
     streams: int = 1
     # Replaces Google's client with a cheaper one that makes the same calls.
     lean: bool = False
+    # If set, latency counts from a publish's scheduled time, and a round ends once its p99 must exceed this.
+    p99_limit_ms: int = 0
 
 
 @dataclasses.dataclass(frozen=True)
@@ -90,7 +92,7 @@ class Deployment(contextlib.ExitStack):
         flags = self.start_nats(system, settings) if system.is_nats else self.start_landline(system, settings, load.nodes)
 
         flags |= {"topics": load.topics, "subscriptions": load.subscriptions, "feature": load.feature, "streams": load.streams}
-        flags |= {"lean": load.lean}
+        flags |= {"lean": load.lean, "p99-limit": f"{load.p99_limit_ms}ms"}
         command = [str(go_program("tests/clients/go/manytopics")), *(f"-{name}={value}" for name, value in flags.items())]
         # The client library must not look for Google's metadata server.
         environment = os.environ | {"GCE_METADATA_HOST": f"127.0.0.1:{free_port()}"}
@@ -211,10 +213,12 @@ class Deployment(contextlib.ExitStack):
         report = json.loads(self.read_line())
         elapsed = time.monotonic() - start
         cost = {pid: (cpu_seconds(pid) - before[pid]) * 1e6 / (report["delivered"] or elapsed) for pid in before}
-        for text, count in report.pop("errors").items():
+        errors = report.pop("errors")
+        for text, count in errors.items():
             print(f"{count} calls failed: {text}", file=sys.stderr)
         nodes, shards = sum(cost[pid] for pid in node_pids), [cost[pid] for pid in self.broker_pids]
         return report | {
+            "failed_calls": sum(errors.values()),
             "nodes": nodes,
             "broker": sum(shards),
             "servers": nodes + sum(shards),

@@ -19,9 +19,11 @@ type result struct {
 	Published int `json:"published"`
 	Delivered int `json:"delivered"`
 	// Deliveries that did not happen, including those of failed publishes.
-	Missing int            `json:"missing"`
-	Errors  map[string]int `json:"errors"`
-	// From the start of the Publish call to the subscriber's callback.
+	Missing int `json:"missing"`
+	// Of those, the deliveries of confirmed publishes.
+	Lost   int            `json:"lost"`
+	Errors map[string]int `json:"errors"`
+	// From the start of the Publish call, or with a limit from its scheduled time, to the subscriber's callback.
 	P50 float64 `json:"p50_ms"`
 	P99 float64 `json:"p99_ms"`
 	// How far this program fell behind its schedule.
@@ -41,6 +43,11 @@ type load struct {
 	awaited   map[delivery]time.Time
 	latencies []time.Duration
 	errors    map[string]int
+	// The round's limit for p99, if not 0, and the number of deliveries that reached it.
+	limit time.Duration
+	slow  int
+	// Deliveries that are no longer awaited, because their publish failed.
+	abandoned int
 }
 
 func randomTopic(int) int { return random.IntN(*topics) }
@@ -52,6 +59,9 @@ func (l *load) receive(subscription int, data []byte) {
 	if sent, found := l.awaited[key]; found {
 		delete(l.awaited, key)
 		l.latencies = append(l.latencies, now.Sub(sent))
+		if l.limit > 0 && now.Sub(sent) >= l.limit {
+			l.slow++
+		}
 	}
 }
 
@@ -62,6 +72,28 @@ func (l *load) fail(err error) {
 	l.errors[err.Error()]++
 }
 
+func (l *load) abandon(message uint64) {
+	l.lock.Lock()
+	defer l.lock.Unlock()
+
+	for subscription := range *fanout {
+		key := delivery{message, subscription}
+		if _, found := l.awaited[key]; found {
+			delete(l.awaited, key)
+			l.abandoned++
+		}
+	}
+}
+
+// exceedsLimit reports whether a round of count publishes can no longer keep its p99 under the limit.
+func (l *load) exceedsLimit(count int) bool {
+	l.lock.Lock()
+	defer l.lock.Unlock()
+
+	deliveries := count * *fanout
+	return l.slow > deliveries/100
+}
+
 func (l *load) outstanding() int {
 	l.lock.Lock()
 	defer l.lock.Unlock()
@@ -69,35 +101,51 @@ func (l *load) outstanding() int {
 }
 
 // run publishes at a steady rate without waiting for responses, and then waits up to timeout for the deliveries.
-func (l *load) run(count int, duration, timeout time.Duration, topicOf func(n int) int) result {
+// It stops publishing once p99 must exceed a limit other than 0, which keeps the backlog of an overloaded system small.
+func (l *load) run(count int, duration, timeout, limit time.Duration, topicOf func(n int) int) result {
 	l.lock.Lock()
 	l.awaited, l.latencies = map[delivery]time.Time{}, nil
 	l.errors = map[string]int{}
+	l.limit = limit
+	l.slow = 0
+	l.abandoned = 0
 	l.lock.Unlock()
 	var delays []time.Duration
 	var calls sync.WaitGroup
 	start := time.Now()
+	end := start.Add(duration)
 	for n := range count {
+		if l.exceedsLimit(count) {
+			end = time.Now()
+			break
+		}
+
 		due := start.Add(duration * time.Duration(n) / time.Duration(count))
 		time.Sleep(time.Until(due))
 		l.next++
+		message := l.next
 		data := make([]byte, messageBytes)
 		must(rand.Read(data))
-		binary.LittleEndian.PutUint64(data, l.next)
+		binary.LittleEndian.PutUint64(data, message)
 		sent := time.Now()
 		delays = append(delays, sent.Sub(due))
+		if limit > 0 {
+			sent = due
+		}
+
 		l.lock.Lock()
 		for subscription := range *fanout {
-			l.awaited[delivery{l.next, subscription}] = sent
+			l.awaited[delivery{message, subscription}] = sent
 		}
 		l.lock.Unlock()
 		calls.Go(func() {
 			if err := l.system.publish(topicOf(n), data); err != nil {
 				l.fail(err)
+				l.abandon(message)
 			}
 		})
 	}
-	time.Sleep(time.Until(start.Add(duration)))
+	time.Sleep(time.Until(end))
 	for end := time.Now().Add(timeout); l.outstanding() > 0 && time.Now().Before(end); {
 		time.Sleep(10 * time.Millisecond)
 	}
@@ -105,7 +153,16 @@ func (l *load) run(count int, duration, timeout time.Duration, topicOf func(n in
 	time.Sleep(ackTime)
 	l.lock.Lock()
 	defer l.lock.Unlock()
-	return result{count, len(l.latencies), len(l.awaited), maps.Clone(l.errors), percentile(l.latencies, 50), percentile(l.latencies, 99), percentile(delays, 99)}
+	return result{
+		Published: len(delays),
+		Delivered: len(l.latencies),
+		Missing:   len(l.awaited) + l.abandoned,
+		Lost:      len(l.awaited),
+		Errors:    maps.Clone(l.errors),
+		P50:       percentile(l.latencies, 50),
+		P99:       percentile(l.latencies, 99),
+		LateP99:   percentile(delays, 99),
+	}
 }
 
 // percentile returns milliseconds, and 0 if there are no values.

@@ -12,6 +12,7 @@ import (
 	"fmt"
 	"log"
 	"os"
+	"runtime/debug"
 	"strings"
 	"sync"
 	"time"
@@ -31,6 +32,7 @@ var (
 	replicas  = flag.Int("replicas", 1, "copies of each stream; NATS only")
 	volatile  = flag.Bool("volatile", false, "the server drops the messages of a subscription that has no stream yet")
 	isLean    = flag.Bool("lean", false, "imitate Google's client for less CPU time, without -feature and -streams; Landline only")
+	p99Limit  = flag.Duration("p99-limit", 0, "measure latency from the scheduled time, and end a round once its p99 must exceed this")
 )
 
 // A system under test.
@@ -77,7 +79,7 @@ func main() {
 		timeout = time.Second
 	}
 	for {
-		warmUp := load.run(*topics, time.Duration(*topics)*2*time.Millisecond, timeout, func(n int) int { return n })
+		warmUp := load.run(*topics, time.Duration(*topics)*2*time.Millisecond, timeout, 0, func(n int) int { return n })
 		if warmUp.Missing == 0 {
 			break
 		}
@@ -86,11 +88,19 @@ func main() {
 		}
 	}
 	fmt.Println("ready")
+
+	timeout = 15 * time.Second
+	if *p99Limit > 0 {
+		// An overloaded system may redeliver a message only when the stream's ack deadline expires.
+		timeout += streamDeadlineSeconds * time.Second
+		// A small heap is collected many times a second.
+		debug.SetGCPercent(400)
+	}
 	for {
 		var rate, seconds int
 		if _, err := fmt.Scan(&rate, &seconds); err != nil {
 			return
 		}
-		check(json.NewEncoder(os.Stdout).Encode(load.run(rate*seconds, time.Duration(seconds)*time.Second, 15*time.Second, randomTopic)))
+		check(json.NewEncoder(os.Stdout).Encode(load.run(rate*seconds, time.Duration(seconds)*time.Second, timeout, *p99Limit, randomTopic)))
 	}
 }
