@@ -5,19 +5,20 @@ Every system but nats-no-sync syncs to disk, and Redis and PostgreSQL serve two 
 redis-far and postgres-far respond 2.5 ms late, and postgres-standby-far has a synchronous standby at that distance.
 BROKER-secured has TLS, AUTH=enforce and quotas. Replicated systems are secured and keep three copies. baseline stores nothing.
 LANDLINE_BINARY names the binary. Results are medians over the rounds, and ratios compare them within one run.
+
+max-rate finds the highest publish rate that holds with p99 under 100 ms. It uses a cheaper client that makes the same calls.
 """
 
 import argparse
 import dataclasses
 import functools
-import math
 import pathlib
 import signal
 import statistics
 import sys
 
 import readme
-from comparison import conditions, many_topics_tables, syncs
+from comparison import conditions, many_topics_tables, max_rate, syncs
 from comparison.deployment import (
     BROKERS,
     DISTANT,
@@ -33,14 +34,14 @@ from comparison.deployment import (
     deploy,
 )
 
-P99_LIMIT_MS = 100
 BASE = Load()
 SCENARIOS = {
     "base": BASE,
     "quiet": Load(rate=100),
     # NATS has a Raft group for each stream and consumer, and all three replicas share the machine.
     "replicated": Load(topics=20, rate=100),
-    "max-rate": BASE,
+    # The search starts at the rate.
+    "max-rate": Load(lean=True, p99_limit_ms=100),
     "2000-topics": Load(topics=2000),
     "idle": Load(rate=0),
     "ordering": Load(feature="ordering"),
@@ -49,7 +50,11 @@ SCENARIOS = {
     "one-topic": Load(topics=1, subscriptions=1, rate=1000),
 }
 # The other scenarios run on the single local servers.
-DEFAULT_SYSTEMS = {"base": [name for name in SYSTEMS if name not in REPLICATED], "replicated": REPLICATED}
+DEFAULT_SYSTEMS = {
+    "base": [name for name in SYSTEMS if name not in REPLICATED],
+    "replicated": REPLICATED,
+    "max-rate": ["nats", *BROKERS, *REPLICATED],
+}
 
 
 @functools.cache
@@ -58,25 +63,6 @@ def measure(system: System, load: Load, seconds: int, rounds: int) -> Result:
         results = [deployment.run(load.rate, seconds) for _ in range(rounds)]
     medians = {name: statistics.median(result[name] for result in results) for name in results[0]}
     return medians | {"missing": sum(result["missing"] for result in results)}
-
-
-def highest_rate(system: System, load: Load, seconds: int) -> tuple[int, str]:
-    """Doubles the rate until a round fails, and then bisects to within 20%. Also describes the lowest rate that failed."""
-    passed, failed, rate, limit = 0, 0, load.rate, ""
-    with deploy(system, load) as deployment:
-        while rate >= load.rate / 8 and not 0 < failed < passed * 1.2:
-            result = deployment.run(rate, seconds)
-            if result["missing"] == 0 and max(result["p99_ms"], result["late_p99_ms"]) < P99_LIMIT_MS:
-                passed = rate
-            else:
-                share = result["client"] / (result["client"] + result["servers"])
-                culprit = "client" if share > 0.5 or result["late_p99_ms"] > result["p99_ms"] else "server"
-                failed, limit = rate, f"{culprit} | {rate} | {result['p99_ms']:.0f} ms | {share:.0%}"
-            if result["missing"]:
-                # The backlog would distort further rounds.
-                break
-            rate = round(math.sqrt(passed * failed)) if passed and failed else rate * 2 if passed else rate // 2
-    return passed, limit
 
 
 def cell(value: float, reference: float | None = None) -> str:
@@ -93,13 +79,11 @@ def print_header(*titles: str) -> None:
     print("|---|" + "--:|" * len(titles))
 
 
-def report_rates(systems: list[System], load: Load, seconds: int) -> None:
-    print_header(f"Publishes/s with p99 under {P99_LIMIT_MS} ms", "Limit", "Failed at", "p99 there", "Client's share of CPU time")
-    nats = None
-    for system in systems:
-        rate, limit = highest_rate(system, load, seconds)
-        nats = rate if system.broker == "nats" else nats
-        print_row(system, cell(rate, nats), limit)
+def report_rates(systems: list[System], load: Load, seconds: int, hold_seconds: int) -> str:
+    """Prints the table, and returns it with its caption."""
+    results = max_rate.report({system: max_rate.find(system, load, seconds, hold_seconds) for system in systems})
+    print(results, flush=True)
+    return conditions.captioned(results, 1, f"{hold_seconds} s")
 
 
 def report_costs(systems: list[System], load: Load, seconds: int, rounds: int) -> bool:
@@ -187,7 +171,8 @@ def main() -> None:
     parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, default=list(SCENARIOS))
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, help="default: those in the scenario's table")
     parser.add_argument("--before", type=pathlib.Path, help="an older binary to measure as well")
-    parser.add_argument("--seconds", type=int, default=3, help="length of a round")
+    parser.add_argument("--seconds", type=int, default=3, help="length of a round, or of a probe of max-rate")
+    parser.add_argument("--hold-seconds", type=int, default=60, help="how long the result of max-rate must hold")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--update-docs", action="store_true", help="rewrite the tables in the README and docs/reference")
     options = parser.parse_args()
@@ -204,7 +189,9 @@ def main() -> None:
         rate = "" if name == "max-rate" else f", {load.rate} publishes/s"
         print(f"\n{name}: {load.topics} topics, {load.topics * load.subscriptions} subscriptions{rate}\n")
         if name == "max-rate":
-            report_rates(systems, load, options.seconds)
+            rates = report_rates(systems, load, options.seconds, options.hold_seconds)
+            if options.update_docs:
+                readme.update_pages({"max-rate": rates})
         else:
             is_complete &= report_costs(systems, load, options.seconds, options.rounds)
             report_scale(systems, load, options.seconds, options.rounds)
