@@ -16,8 +16,9 @@ use super::{
 };
 use crate::broker::EngineError;
 
-/// Batches overlap when commits are slow.
-const MAX_IN_FLIGHT: usize = 4;
+/// The writes that arrive while this many batches are in flight share the next. With one, a write waits for a whole commit on a
+/// standby; more only make the batches smaller.
+const MAX_IN_FLIGHT: usize = 2;
 
 /// Writes a row outside a transaction, with the errors of [`journal::write`]. `may_wait` says that no delivery depends on it.
 pub async fn write_row(node: &Node, row: NewRow, may_wait: bool) -> Result<(), EngineError> {
