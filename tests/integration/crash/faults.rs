@@ -240,7 +240,10 @@ impl Fault {
     /// The parts that no other fault may touch at the same time.
     fn occupies(self) -> Vec<Part> {
         match self.part {
-            Part::Node(_) | Part::Reader => vec![Part::AllNodes],
+            // The reader's fault begins with a publish, which needs the standby.
+            Part::Reader => vec![Part::AllNodes, Part::Reader],
+            Part::Replica if self.failure == Failure::Missing => vec![Part::Broker, Part::Reader],
+            Part::Node(_) => vec![Part::AllNodes],
             Part::Primary | Part::Replica | Part::Replication | Part::Slots | Part::Shard | Part::Table | Part::Row => {
                 vec![Part::Broker]
             }
