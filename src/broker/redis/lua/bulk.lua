@@ -26,6 +26,7 @@ local put_mask = require('queue').put_mask
 local read_entry = require('queue').read_entry
 local has = require('sets').has
 local size_of = require('sets').size_of
+local gone_of = require('time').gone_of
 local is_kept = require('time').is_kept
 local mask_of = require('time').mask_of
 local read_mask = require('time').read_mask
@@ -52,8 +53,7 @@ local function entry_state(q, c, count)
     if c > q.cur or (c == q.cur and (chunk or q.skip == 0)) then fresh = c == q.cur and q.skip or 0 end
     if not chunk and not mask then return string.rep(fresh == 0 and 'U' or acked, count), '' end
 
-    local gone = mask and redis.call('HGET', key_for.gone(q.key), text_of(c))
-    gone = gone and read_mask(gone)
+    local gone = mask and gone_of(q, c)
     local known, letters, attempts = chunk and standings(q, c, chunk) or {}, {}, {}
     for index = 0, count - 1 do
         local unacked = known[index] or (index >= fresh and not (mask and has(mask, index)))
