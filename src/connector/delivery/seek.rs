@@ -123,7 +123,7 @@ impl Delivery {
         }
     }
 
-    /// The seek ends with its request, so that it cannot override a later one. Its record is written even if the caller has left.
+    /// The seek ends with its request, so that it cannot override a later one. A purge is recorded even if the caller has left.
     async fn seek_delayed(
         self: &Arc<Self>,
         entry: &Arc<SubscriptionEntry>,
