@@ -21,6 +21,12 @@ def first_table(section: str) -> Table:
     return {row[0]: dict(zip(head[1:], row[1:], strict=True)) for row in rows}
 
 
+def published(name: str) -> Table:
+    """The first table in a generated section of the performance page."""
+    sections = {section[2]: section[0] for section in GENERATED.finditer(PAGE.read_text("utf-8"))}
+    return first_table(sections[name])
+
+
 def many_topics(results: Table) -> str:
     sources = {
         "Latency at 300 publishes/s in ms, p50 / p99": "Latency in ms, p50 / p99",
@@ -42,8 +48,7 @@ QUOTED = {"many-topics": ("many-topics", many_topics), "sustained": ("one-topic"
 
 def updated(names: Iterable[str]) -> str:
     """The README with the figures of these sections of the performance page."""
-    found = {section[2]: section[0] for section in GENERATED.finditer(PAGE.read_text("utf-8"))}
-    sections = {target: write(first_table(found[name])) for name, (target, write) in QUOTED.items() if name in names}
+    sections = {target: write(published(name)) for name, (target, write) in QUOTED.items() if name in names}
     return fill(README.read_text("utf-8"), sections)
 
 

@@ -4,7 +4,7 @@
 import re
 
 import readme
-from comparison.markdown import GENERATED, fill, table
+from comparison.markdown import fill, table
 
 PAGE = readme.ROOT / "docs/operating/sizing.md"
 # For each installation, its section and its row on the performance page.
@@ -46,8 +46,7 @@ def clusters(results: readme.Table) -> str:
 
 
 def updated() -> str:
-    found = {section[2]: section[0] for section in GENERATED.finditer(readme.PAGE.read_text("utf-8"))}
-    results = {name: readme.first_table(found[name]) for name in ("many-topics", "replicated")}
+    results = {name: readme.published(name) for name in ("many-topics", "replicated")}
     return fill(PAGE.read_text("utf-8"), {"cpu": installations(results), "cluster": clusters(results["many-topics"])})
 
 
