@@ -1,5 +1,7 @@
 //! The durability levels of the Redis and PostgreSQL engines.
 
+use super::{EngineError, Guarantee};
+
 /// What must have happened to a write before it is confirmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Durability {
@@ -13,4 +15,11 @@ pub enum Durability {
     Fsync,
     /// As the default, and at least this many replicas have it. PostgreSQL also needs `fsync = on`.
     Replicas(u32),
+}
+
+/// What a node would find on a server that it can reach.
+pub(crate) enum Probed {
+    Suitable(Guarantee),
+    /// A node would reject the server with this error.
+    Unsuitable(EngineError),
 }

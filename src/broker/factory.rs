@@ -5,7 +5,6 @@ use std::{path::Path, sync::Arc};
 pub(crate) use super::embedded::log::create_data_directory;
 #[cfg(feature = "exports")]
 pub(crate) use super::postgres::external as external_postgres;
-pub(crate) use super::url_file;
 use super::{
     Engine, EngineError, Guarantee, durability,
     embedded::{self, Embedded},
@@ -13,6 +12,7 @@ use super::{
     redis,
     verification::{Mode, Verification},
 };
+pub(crate) use super::{durability::Probed, url_file};
 
 /// Schemes of Redis URLs: plain or TLS; one server, a cluster, or found through Sentinel.
 fn is_redis_scheme(scheme: &str) -> bool {
@@ -87,10 +87,10 @@ impl<'u> Location<'u> {
     }
 
     /// Finds out which guarantee a node would give, without changing anything in the broker.
-    pub(crate) async fn probe(self, options: &Options) -> Result<Guarantee, EngineError> {
+    pub(crate) async fn probe(self, options: &Options) -> Result<Probed, EngineError> {
         match self {
-            Self::Embedded(_) => Ok(Guarantee::local(Some(options.durability != Some(Durability::None)))),
-            Self::Memory => Ok(Guarantee::local(None)),
+            Self::Embedded(_) => Ok(Probed::Suitable(Guarantee::local(Some(options.durability != Some(Durability::None))))),
+            Self::Memory => Ok(Probed::Suitable(Guarantee::local(None))),
             Self::Postgres(url) => postgres::probe(url, postgres_options(options).durability).await,
             Self::Redis(url) => redis::probe(url, redis_options(options).durability).await,
         }

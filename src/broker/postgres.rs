@@ -54,6 +54,7 @@ use super::{
     EngineError, Event, Expect, Filter, Guarantee, Kind, LeaseToken, Leased, Listing, Measure, Outcome, Peek, PeekRequest,
     Peeked, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, Urgency,
     deduplication::Deduplicated,
+    durability::Probed,
     outbox::Outbox,
     room::{Fetched, Room},
 };
@@ -77,9 +78,15 @@ pub fn check_url(url: &str) -> Result<(), String> {
 }
 
 /// Connects and reports the durability in effect, without writing anything.
-pub async fn probe(url: &str, durability: Durability) -> Result<Guarantee, EngineError> {
+pub async fn probe(url: &str, durability: Durability) -> Result<Probed, EngineError> {
     let database = Database::new(Url::parse(url).map_err(EngineError::Unavailable)?, durability, Handle::current())?;
-    durability.check(&*database.get().await?).await
+    let connection = database.get().await?;
+
+    match durability.check(&connection).await {
+        Ok(guarantee) => Ok(Probed::Suitable(guarantee)),
+        Err(error) if connection.is_closed() => Err(error),
+        Err(error) => Ok(Probed::Unsuitable(error)),
+    }
 }
 
 pub struct Postgres {

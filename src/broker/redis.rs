@@ -55,6 +55,7 @@ use super::{
     EngineError, Event, Expect, Filter, Kind, LeaseToken, Leased, Listing, Measure, Outcome, Peek, PeekRequest, Placement,
     QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, Urgency,
     deduplication::Deduplicated,
+    durability::Probed,
     room::{Fetched, Room},
     streams::{Direction, NativeStream},
 };
@@ -74,7 +75,7 @@ pub fn check_url(url: &str) -> Result<(), String> {
 }
 
 /// Reads the guarantee that a node would give on these servers, without writing to them.
-pub(crate) async fn probe(url: &str, durability: Durability) -> Result<super::Guarantee, EngineError> {
+pub(crate) async fn probe(url: &str, durability: Durability) -> Result<Probed, EngineError> {
     Shards::probe(Address::parse(url).map_err(EngineError::Unavailable)?, durability).await
 }
 

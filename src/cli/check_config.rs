@@ -5,6 +5,7 @@ use std::{io::Write, time::Duration};
 use super::Error;
 use crate::{
     app::check,
+    broker::factory::Probed,
     settings::{Loaded, Settings},
 };
 
@@ -14,12 +15,18 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Prints the settings in force to standard output.
 ///
 /// # Errors
-/// When standard output can't be written.
+/// When a file is invalid, a node would reject the broker, or standard output can't be written.
 pub fn print(loaded: &Loaded) -> Result<(), Error> {
     check::files(&loaded.settings)?;
-    let (settings, durability) = (listing(loaded), effective_durability(&loaded.settings)?);
+    let probed = probe(&loaded.settings)?;
+
     let mut out = std::io::stdout().lock();
-    write!(out, "{settings}{durability}").and_then(|()| out.flush()).map_err(Error::Output)
+    write!(out, "{}{}", listing(loaded), effective_durability(&probed)).and_then(|()| out.flush()).map_err(Error::Output)?;
+
+    match probed {
+        Ok(Probed::Unsuitable(error)) => Err(Error::BrokerUrl(printable(&error.to_string()))),
+        _ => Ok(()),
+    }
 }
 
 /// The default of `fsync` applies only to the embedded broker. Printing it for another would claim more than is enforced.
@@ -31,19 +38,34 @@ fn listing(loaded: &Loaded) -> String {
         .collect()
 }
 
-/// Returns YAML comments. An unreachable broker is no error, because settings are often checked away from where they run.
-fn effective_durability(settings: &Settings) -> Result<String, Error> {
+/// The inner error says why the broker is unreachable. That does not fail the command, because settings are often checked away
+/// from where they run.
+fn probe(settings: &Settings) -> Result<Result<Probed, String>, Error> {
     let runtime = crate::cli::runtime()?;
     let options = settings.engine_options();
     let probed = runtime.block_on(async { tokio::time::timeout(PROBE_TIMEOUT, settings.broker.engine().probe(&options)).await });
     // A DNS lookup may still be blocking a thread.
     runtime.shutdown_background();
+
+    Ok(match probed {
+        Ok(result) => result.map_err(|error| error.to_string()),
+        Err(_) => Err("the broker did not respond".to_owned()),
+    })
+}
+
+/// Returns YAML comments.
+fn effective_durability(probed: &Result<Probed, String>) -> String {
     let (summary, warnings) = match probed {
-        Ok(Ok(guarantee)) => (guarantee.to_string(), guarantee.risks),
-        Ok(Err(error)) => ("unknown".to_owned(), vec![error.to_string()]),
-        Err(_) => ("unknown".to_owned(), vec!["the broker did not respond".to_owned()]),
+        Ok(Probed::Suitable(guarantee)) => (guarantee.to_string(), guarantee.risks.clone()),
+        Ok(Probed::Unsuitable(error)) => ("unknown".to_owned(), vec![error.to_string()]),
+        Err(reason) => ("unknown".to_owned(), vec![reason.clone()]),
     };
+
     let mut text = format!("# effective durability: {summary}\n");
-    text.extend(warnings.iter().map(|warning| format!("# warning: {}\n", warning.replace(char::is_control, " "))));
-    Ok(text)
+    text.extend(warnings.iter().map(|warning| format!("# warning: {}\n", printable(warning))));
+    text
+}
+
+fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
 }

@@ -43,7 +43,7 @@ use super::{
     slots::{SlotMap, slot_of},
 };
 use crate::{
-    broker::{EngineError, Guarantee, Measure, MeasureValue},
+    broker::{EngineError, Guarantee, Measure, MeasureValue, durability::Probed},
     model::meter::{Histogram, add},
     retry::Throttle,
 };
@@ -144,18 +144,24 @@ impl Shards {
     /// Reads the guarantee that a node would give, without writing anything to Redis.
     ///
     /// # Errors
-    /// [`EngineError::Unavailable`] if a primary is unreachable or a node would reject its settings.
-    pub async fn probe(address: Address, durability: Durability) -> Result<Guarantee, EngineError> {
+    /// [`EngineError::Unavailable`] if a primary is unreachable.
+    pub async fn probe(address: Address, durability: Durability) -> Result<Probed, EngineError> {
         let shards = Self::new(address, durability, mpsc::unbounded_channel().0);
         if shards.is_cluster() {
             shards.refresh_slots().await?;
         }
+
         let mut guarantees = Vec::new();
         for endpoint in shards.masters() {
-            let (_, _, status) = shards.dial_primary(&endpoint).await?;
+            let (server, mut connection, status) = shards.dial_primary(&endpoint).await?;
+            if let Err(error) = shards.check_primary(&server, &mut connection, &status).await {
+                let is_reachable = redis::cmd("PING").exec_async(&mut *connection).await.is_ok();
+                return if is_reachable { Ok(Probed::Unsuitable(error)) } else { Err(error) };
+            }
             guarantees.push(status.guarantee(durability, status.replication.online()));
         }
-        Ok(guarantees.into_iter().reduce(Guarantee::weakest).unwrap_or_default())
+
+        Ok(Probed::Suitable(guarantees.into_iter().reduce(Guarantee::weakest).unwrap_or_default()))
     }
 
     /// Runs a loop until the broker is closed.

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use crate::{
-    fixture::{Backend, Fixture, OWN_ADDRESS, eventually, node::binary, ports, redis::Redis, wait::SOON},
+    fixture::{Backend, Fixture, OWN_ADDRESS, eventually, node::binary, ports, postgres::Postgres, redis::Redis, wait::SOON},
     tests_on,
 };
 
@@ -51,4 +51,21 @@ fn check_config_writes_nothing_to_redis() {
     let redis = Redis::start_with(directory.path(), &["--appendfsync", "always"]);
     assert!(check_config(&redis.url()).ends_with("# effective durability: fsync\n"));
     assert!(redis.command(&["INFO", "persistence"]).unwrap().contains("rdb_changes_since_last_save:0\r"));
+}
+
+#[test]
+#[ignore = "needs Redis and PostgreSQL; run tests/run"]
+fn check_config_fails_for_a_broker_that_a_node_would_reject() {
+    let directory = tempfile::tempdir().unwrap();
+    let redis = Redis::start_with(directory.path(), &[]);
+    let postgres = Postgres::start("");
+
+    for url in [redis.url(), postgres.url()] {
+        let settings = [("CONNECTORS_GCP_BROKER_URL", url.as_str()), ("CONNECTORS_GCP_DURABILITY", "fsync")];
+        let output = Command::new(binary()).arg("check-config").envs(settings).output().unwrap();
+
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("fsync"), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stdout).contains("# effective durability: unknown"), "{output:?}");
+    }
 }

@@ -101,7 +101,9 @@ async fn each_sslmode_verifies_what_libpq_verifies() {
 #[ignore = "needs PostgreSQL; run tests/run"]
 async fn a_server_without_fsync_is_a_risk_or_an_error() {
     let server = Server::start("");
-    let guarantee = probe(&server.url(), Durability::default()).await.unwrap();
+    let Ok(Probed::Suitable(guarantee)) = probe(&server.url(), Durability::default()).await else {
+        panic!("the server was rejected")
+    };
     assert!(!guarantee.fsync);
     assert_mentions(&guarantee.risks.concat(), "set fsync = on");
     assert_mentions(&refusal(&server.url(), Durability::Fsync).await, "fsync = off");

@@ -171,7 +171,7 @@ impl Shards {
         }
     }
 
-    /// Connects to the primary behind an endpoint and checks its settings.
+    /// Connects to the primary behind an endpoint and reads its settings.
     pub(super) async fn dial_primary(&self, endpoint: &Endpoint) -> Result<(Endpoint, Connection, Status), EngineError> {
         let server = match &self.address.arrangement {
             Arrangement::Sentinel(name) => self.ask_sentinels(name).await?.0,
@@ -179,13 +179,23 @@ impl Shards {
         };
         let mut connection = dial::connect(&self.address, &server, &self.address.login()).await?;
         let status = Status::read(&mut connection, true).await.map_err(|e| unavailable(&server, e))?;
-        status.check(self.durability).map_err(|e| unavailable(&server, e))?;
-        self.check_wait(&mut connection, &status.replication).await.map_err(|e| unavailable(&server, e))?;
         Ok((server, connection, status))
+    }
+
+    /// Fails if the server cannot confirm writes at this node's durability.
+    pub(super) async fn check_primary(
+        &self,
+        server: &Endpoint,
+        connection: &mut Connection,
+        status: &Status,
+    ) -> Result<(), EngineError> {
+        status.check(self.durability).map_err(|e| unavailable(server, e))?;
+        self.check_wait(connection, &status.replication).await.map_err(|e| unavailable(server, e))
     }
 
     async fn connect(&self, link: &Link, generation: u64) -> Result<Live, EngineError> {
         let (server, mut connection, status) = self.dial_primary(&link.endpoint).await?;
+        self.check_primary(&server, &mut connection, &status).await?;
         status.rewrite_inherited_file(&mut connection).await.map_err(|e| unavailable(&server, e))?;
         functions::verify(&mut connection, &server.to_string()).await?;
         let live = Live { connection, generation, server: Arc::new(server), run: status.run.as_str().into() };

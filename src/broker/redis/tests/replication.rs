@@ -31,7 +31,10 @@ fn url_without_config(server: &Server) -> String {
 }
 
 async fn guarantee(url: &str, durability: Durability) -> Result<Guarantee, String> {
-    let probed = probe(url, durability).await;
+    let probed = probe(url, durability).await.and_then(|probed| match probed {
+        Probed::Suitable(guarantee) => Ok(guarantee),
+        Probed::Unsuitable(error) => Err(error),
+    });
     let started = Redis::start(url, Options { durability, ..Options::default() }).await.map(|node| node.guarantee().unwrap());
     assert_eq!(probed, started);
     started.map_err(|error| error.to_string())
