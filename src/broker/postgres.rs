@@ -135,11 +135,11 @@ impl Postgres {
         let (kind, name) = (change.kind, change.name.clone());
         let is_renewal = kind == Kind::System && matches!(change.expect, Expect::Version(_)) && change.body.is_some();
         let version = match catalog::journaled_queue(&change.effect).cloned() {
+            Some(queue) if matches!(change.effect, Effect::TakeSnapshot { .. }) => {
+                Box::pin(self.take_snapshot(&queue, change)).await?
+            }
             Some(queue) => {
-                let mut options = ChangeOptions { wakes_deferred, rejected: None };
-                if matches!(change.effect, Effect::TakeSnapshot { .. }) {
-                    options.rejected = Box::pin(reader::rejected_backlog(&self.node, queue.incarnation)).await?.map(Box::new);
-                }
+                let options = ChangeOptions { wakes_deferred, rejected: None };
                 self.node.call(&queue, |reply| Call::Change(change, options, reply)).await?
             }
             // A busy caller must not keep the catalog locked.
@@ -152,6 +152,18 @@ impl Postgres {
             self.node.notifications.post(Subject::Records, version, None);
         }
         Ok(version)
+    }
+
+    /// Reads the filter's verdicts before the catalog is locked, and again if a seek or a failover has outdated them.
+    async fn take_snapshot(&self, queue: &QueueRef, change: Change) -> Result<u64, EngineError> {
+        loop {
+            let rejected = reader::rejected_backlog(&self.node, queue.incarnation).await?.map(Box::new);
+            let options = ChangeOptions { wakes_deferred: false, rejected };
+            match self.node.call(queue, |reply| Call::Change(change.clone(), options, reply)).await {
+                Err(EngineError::Stale) => {}
+                result => return result,
+            }
+        }
     }
 
     async fn settle(&self, queue: &QueueRef, settlement: Settlement, urgency: Urgency) -> Result<Vec<Outcome>, EngineError> {

@@ -72,10 +72,8 @@ pub async fn rejected_backlog(node: &Node, queue: u64) -> Result<Option<Rejected
     let mut rejected = None;
     if let Some(Replica { state, .. }) = replica(&connection, queue).await? {
         let topic = state.config.topic.incarnation.cast_signed();
-        let backlog = state.backlog.cursor()..head(&connection, topic).await?;
-        if !backlog.is_empty() {
-            rejected = Some(Rejected::read(&connection, topic, queue.cast_signed(), backlog).await?);
-        }
+        let head = head(&connection, topic).await?;
+        rejected = Some(Rejected::read(&connection, topic, queue.cast_signed(), state.backlog.cursor().min(head)..head).await?);
     }
 
     connection.commit().await?;

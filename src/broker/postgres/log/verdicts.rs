@@ -70,16 +70,16 @@ pub struct Rejected {
 }
 
 impl Rejected {
-    /// The range must not be empty.
     pub async fn read(connection: &Connection, topic: i64, queue: i64, range: Range<u64>) -> Result<Self, EngineError> {
         let positions = read_rejected(connection, topic, queue, range.clone()).await?;
-        let last_published_ms = published_ms(connection, topic, range.end - 1).await?;
+        let last_published_ms = published_ms(connection, topic, range.end.saturating_sub(1)).await?;
         Ok(Self { range, positions, last_published_ms })
     }
 
-    /// False if the positions may have other messages now. A failover that loses commits reuses them, but with later times.
-    pub async fn is_current(&self, connection: &Connection, topic: i64) -> Result<bool, EngineError> {
-        Ok(published_ms(connection, topic, self.range.end - 1).await? == self.last_published_ms)
+    /// Whether the verdicts from `start` on are here and still right. A failover that loses commits reuses their positions, but
+    /// with later times.
+    pub async fn covers(&self, connection: &Connection, topic: i64, start: u64) -> Result<bool, EngineError> {
+        Ok(self.range.contains(&start) && published_ms(connection, topic, self.range.end - 1).await? == self.last_published_ms)
     }
 }
 

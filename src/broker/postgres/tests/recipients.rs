@@ -141,6 +141,31 @@ async fn a_snapshot_of_more_than_one_page_of_verdicts_has_only_the_tenants_messa
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run tests/run"]
+async fn a_snapshot_that_a_seek_overtakes_reads_its_verdicts_again_without_the_catalog_lock() {
+    let mut rig = Rig::new().await;
+    let mut tenants = Tenants::create(&mut rig, 1).await;
+    let queue = tenants.queues[0].clone();
+    rig.snapshot(8, &queue).await;
+    tenants.publish(&rig, &[0, 1, 0], 1, Form::Matches).await;
+    let expected = tenants.backlogs[0].clone();
+    tenants.consume(&rig, 0).await;
+
+    let rejected = reader::rejected_backlog(&rig.broker.node, queue.incarnation).await.unwrap().map(Box::new);
+    rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(8), None).await.unwrap();
+    let effect = Effect::TakeSnapshot { snapshot: 9, queue: queue.clone() };
+    let snapshot = change(Kind::Snapshot, "snapshot9", Expect::Absent, true, effect);
+    let options = ChangeOptions { wakes_deferred: false, rejected };
+    assert_eq!(rig.broker.node.call(&queue, |reply| Call::Change(snapshot, options, reply)).await, Err(EngineError::Stale));
+
+    // The record was rolled back, so the name is free.
+    rig.snapshot(9, &queue).await;
+    let unfiltered = rig.queue(1, |_| {}).await;
+    rig.broker.seek_filtered(&unfiltered, SeekTarget::Snapshot(9), None).await.unwrap();
+    assert_eq!(rig.consume(&unfiltered).await, expected);
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run tests/run"]
 async fn a_change_waits_for_a_hold_on_the_route_but_not_forever() {
     let server = Server::start("");
     let mut rig = Rig::on(&server.url()).await;

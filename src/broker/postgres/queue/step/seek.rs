@@ -62,17 +62,18 @@ impl Step<'_> {
         log.connection.get().await?.call(request).run().await
     }
 
-    /// The positions after the cursor that the filter rejected. It reads only those that are not `known`.
+    /// The positions after the cursor that the filter rejected. It reads only those after the `known` ones, because the catalog is
+    /// locked. If it needs earlier ones, it fails with [`EngineError::Stale`].
     async fn rejected_backlog(&self, known: Option<&Rejected>) -> Result<SeqSet, EngineError> {
         let Log { topic, queue, head, .. } = self.log;
         let connection = self.log.connection.get().await?;
         let mut start = self.replica.state.backlog.cursor().min(head);
 
         let mut rejected = SeqSet::default();
-        if let Some(known) = known
-            && known.range.contains(&start)
-            && known.is_current(connection, topic).await?
-        {
+        if let Some(known) = known.filter(|known| start < known.range.end) {
+            if !known.covers(connection, topic, start).await? {
+                return Err(EngineError::Stale);
+            }
             rejected.insert_all(&known.positions);
             start = known.range.end;
         }
