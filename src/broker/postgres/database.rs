@@ -168,12 +168,15 @@ impl managed::Manager for Manager {
     type Type = Connection;
     type Error = EngineError;
 
-    async fn create(&self) -> Result<Connection, EngineError> {
-        let connection = self.0.connect(None).await?;
-        if self.0.writes_batches.load(Relaxed) {
-            connection.warm_up().await?;
-        }
-        Ok(connection)
+    /// Boxed, because the future would otherwise be part of every call that waits for a connection.
+    fn create(&self) -> impl Future<Output = Result<Connection, EngineError>> + Send {
+        Box::pin(async {
+            let connection = self.0.connect(None).await?;
+            if self.0.writes_batches.load(Relaxed) {
+                connection.warm_up().await?;
+            }
+            Ok(connection)
+        })
     }
 
     async fn recycle(&self, connection: &mut Connection, metrics: &Metrics) -> RecycleResult<EngineError> {
@@ -402,5 +405,20 @@ impl Database {
         self.shares.iter().for_each(|share| share.close());
         self.pool.close();
         self.disconnect();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// When a node restarts, thousands of streams wait at once, and each has three futures that contain this one.
+    #[tokio::test]
+    async fn waiting_for_a_connection_takes_little_memory() {
+        let url = Url::parse("postgres://landline@127.0.0.1/landline").unwrap();
+        let database = Database::new(url, Durability::default(), Handle::current()).unwrap();
+
+        let bytes = size_of_val(&database.get_for(Purpose::Delivery));
+        assert!(bytes <= 2048, "{bytes}");
     }
 }
