@@ -5,9 +5,9 @@
 
 mod statement;
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc, time::Duration};
 
-use tokio::sync::Semaphore;
+use tokio::{sync::Semaphore, time::timeout};
 
 use super::{
     database::Purpose,
@@ -19,6 +19,10 @@ use crate::broker::EngineError;
 /// The writes that arrive while this many batches are in flight share the next. With one, a write waits for a whole commit on a
 /// standby; more only make the batches smaller.
 const MAX_IN_FLIGHT: usize = 2;
+/// A batch that takes longer no longer counts as in flight, so that a connection that hangs does not delay the other topics.
+const SLOW_BATCH: Duration = Duration::from_millis(250);
+/// For all batches, including the slow ones.
+const MAX_CONNECTIONS: usize = 4;
 
 /// Writes a row outside a transaction, with the errors of [`journal::write`]. `may_wait` says that no delivery depends on it.
 pub async fn write_row(node: &Node, row: NewRow, may_wait: bool) -> Result<(), EngineError> {
@@ -36,13 +40,23 @@ pub async fn write_row(node: &Node, row: NewRow, may_wait: bool) -> Result<(), E
 
 /// Sends the batches. It runs until the engine's runtime ends, because workers still write while the broker closes.
 pub async fn run(node: Arc<Node>) {
+    let connections = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let slots = Arc::new(Semaphore::new(MAX_IN_FLIGHT));
-    while let Ok(slot) = slots.clone().acquire_owned().await {
+
+    while let Ok(connection) = connections.clone().acquire_owned().await
+        && let Ok(slot) = slots.clone().acquire_owned().await
+    {
         let batch = node.writes.next().await;
         let node = node.clone();
         crate::task::spawn(async move {
-            statement::execute(&node, batch).await;
+            let mut statement = pin!(statement::execute(&node, batch));
+            let is_slow = timeout(SLOW_BATCH, &mut statement).await.is_err();
             drop(slot);
+
+            if is_slow {
+                statement.await;
+            }
+            drop(connection);
         });
     }
 }

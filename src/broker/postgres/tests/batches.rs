@@ -175,3 +175,27 @@ async fn idle_connections_keep_only_their_share_of_large_buffers() {
     database.close_idle();
     assert!(database.server.buffer_bytes.load(Relaxed) <= share);
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run tests/run"]
+async fn three_batches_that_hang_do_not_stop_the_other_topics() {
+    let server = Server::start("");
+    let rig = Rig::on(&server.url()).await;
+    let mut topics = topics(&rig, 4).await;
+    let (healthy, queue) = topics.pop().unwrap();
+    server.sql(
+        "CREATE FUNCTION hang() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(60); RETURN NEW; END';
+         CREATE TRIGGER hang BEFORE INSERT ON landline.chunks FOR EACH ROW WHEN (NEW.topic < 103) EXECUTE FUNCTION hang()",
+    );
+
+    let mut hanging = Vec::new();
+    for (topic, _) in topics {
+        hanging.push(tokio::spawn(async move { topic.append(vec![EncodedMessage::encode(b"a", [], "")], Vec::new()).await }));
+        let sleeping = || server.sql("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'");
+        eventually("the batch hangs", async || sleeping() == hanging.len().to_string()).await;
+    }
+
+    healthy.publish(&["b"]).await;
+    assert_eq!(healthy.texts(&queue, 1).await, ["b"]);
+    assert!(hanging.iter().all(|publish| !publish.is_finished()));
+}
