@@ -3,6 +3,7 @@
 //! Whatever holds message bytes or occupies a worker has a [`Permit`] from a [`MemoryPool`] or a slot of a [`WorkerPool`]. The pools
 //! belong to a node, in its [`Pools`]. They are sized from the memory limit, which applies to the process.
 
+pub(crate) mod allocator;
 mod idle;
 mod ledger;
 pub(crate) mod limit;

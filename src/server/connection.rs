@@ -97,7 +97,7 @@ impl Server {
             .adaptive_window(false)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .max_frame_size(if limit::planned() < 1 << 30 { SMALL_NODE_FRAME_BYTES } else { FRAME_BYTES })
+            .max_frame_size(if limit::is_small() { SMALL_NODE_FRAME_BYTES } else { FRAME_BYTES })
             .max_header_list_size(HEADER_LIST_BYTES)
             .max_send_buf_size(SEND_BUFFER_BYTES)
             .max_concurrent_streams(settings.max_concurrent_streams)

@@ -77,5 +77,6 @@ impl Settings {
             factory::url_file::follow(url, path);
         }
         budget::limit::configure(additional.memory_limit);
+        budget::allocator::configure();
     }
 }

@@ -40,6 +40,11 @@ pub(crate) fn planned() -> u64 {
     effective().unwrap_or(DETECTED.1.min(UNLIMITED_BUDGET))
 }
 
+/// Whether the node saves memory at the cost of some speed.
+pub(crate) fn is_small() -> bool {
+    planned() < 1 << 30
+}
+
 fn read(root: &Path, path: impl AsRef<Path>) -> String {
     fs::read_to_string(root.join(path)).unwrap_or_default()
 }
