@@ -3,13 +3,14 @@
 
 Each case has a new node with a 512 MiB limit. Its peak memory excludes the publishing. Files go to a directory, and everything
 syncs to disk. COPY loads the same payloads from a file with psql, in one transaction. LANDLINE_BINARY selects the binary. Each
-result is a line of JSON.
+result is a line of JSON. A sample lasts about a second and varies widely, so the cases take turns and the results are medians.
 """
 
 import argparse
 import contextlib
 import json
 import re
+import statistics
 import tempfile
 import time
 from collections.abc import Iterator
@@ -58,12 +59,11 @@ def export(directory: Path, messages: int, load: list[str], field: str, config: 
         return {"messages_per_second": round(done / (time.monotonic() - began)), "peak_mib": peak_mib(server)}
 
 
-def report(case: str, result: Json, baseline: str, rate: float) -> None:
-    ratio = round(result["messages_per_second"] / rate, 2)
-    print(json.dumps({"case": case, **result, f"{baseline}_per_second": round(rate), "ratio": ratio}), flush=True)
+def compared(result: Json, baseline: str, rate: float) -> Json:
+    return {**result, f"{baseline}_per_second": round(rate), "ratio": round(result["messages_per_second"] / rate, 2)}
 
 
-def measure(directory: Path, database: Postgres, messages: int, size: int) -> None:
+def measure(directory: Path, database: Postgres, messages: int, size: int) -> Iterator[tuple[str, Json]]:
     bucket, load = directory / "bucket", [f"--messages={messages}", f"--bytes={size}"]
     bucket.mkdir()
     mapping = {
@@ -76,7 +76,7 @@ def measure(directory: Path, database: Postgres, messages: int, size: int) -> No
     formats: dict[str, Json] = {"text": {}, "avro": {"avroConfig": {"writeMetadata": True}}}
     for case, options in formats.items():
         files = export(directory, messages - OPEN_MESSAGES, load, "cloudStorageConfig", {"bucket": "bucket", **options})
-        report(case, files, "streaming_pull", pulled)
+        yield case, compared(files, "streaming_pull", pulled)
 
     database.sql("CREATE TABLE exported (data bytea); CREATE TABLE copied (data bytea)")
     rows = export(directory, messages, load, "bigqueryConfig", {"table": "bench.dataset.exported"})
@@ -86,7 +86,7 @@ def measure(directory: Path, database: Postgres, messages: int, size: int) -> No
     database.sql("CHECKPOINT")
     began = time.monotonic()
     database.sql(f"\\copy copied FROM '{directory}/rows'")
-    report("rows", rows, "copy", messages / (time.monotonic() - began))
+    yield "rows", compared(rows, "copy", messages / (time.monotonic() - began))
 
 
 def main() -> None:
@@ -94,14 +94,23 @@ def main() -> None:
     parser.add_argument("--messages", type=int, default=200_000, help=f"more than {OPEN_MESSAGES}")
     parser.add_argument("--bytes", type=int, default=1000, help="per message")
     parser.add_argument("--directory", help="where to create the data directories and the bucket")
+    parser.add_argument("--rounds", type=int, default=5)
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory(dir=options.directory) as name:
-        directory = Path(name).resolve()
-        database = Postgres(servers.free_port(), directory / "log", ("shared_buffers=256MB", "max_wal_size=4GB"))
-        try:
-            measure(directory, database, options.messages, options.bytes)
-        finally:
-            database.kill()
+
+    samples: dict[str, list[Json]] = {}
+    for _ in range(options.rounds):
+        with tempfile.TemporaryDirectory(dir=options.directory) as name:
+            directory = Path(name).resolve()
+            database = Postgres(servers.free_port(), directory / "log", ("shared_buffers=256MB", "max_wal_size=4GB"))
+            try:
+                for case, result in measure(directory, database, options.messages, options.bytes):
+                    samples.setdefault(case, []).append(result)
+            finally:
+                database.kill()
+
+    for case, results in samples.items():
+        medians = {key: statistics.median(result[key] for result in results) for key in results[0]}
+        print(json.dumps({"case": case, **medians, "ratios": sorted(result["ratio"] for result in results)}))
 
 
 if __name__ == "__main__":

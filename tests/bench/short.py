@@ -25,7 +25,7 @@ ARGUMENTS = {
     "console": "--subscriptions 10 --seconds 1",
     "deduplication": "--keys 1000 --messages 1000 --rounds 1",
     "delay": "--messages 2000 --seconds 0.5",
-    "exports": "--messages 40000",
+    "exports": "--messages 40000 --rounds 1",
     "growth": "--dimensions nodes --systems redis --seconds 1 --rounds 1",
     "instructions": "BINARY --requests 10 --batches 2 --rounds 1",
     "many_topics": "--scenarios replicated quiet --seconds 1 --rounds 1",
