@@ -82,6 +82,8 @@ class Outcome:
     # 0 if no rate held, and then without a round.
     rate: int
     held: Result | None
+    # The highest rate that held for the length of a probe.
+    probed_rate: int
     # The next higher rate that failed.
     failed_rate: int
     failed: Result
@@ -99,7 +101,7 @@ def find(system: System, load: Load, probe_seconds: int, hold_seconds: int) -> O
         rate = search.confirm(candidate, hold_seconds)
 
     failed_rate = min(failed for failed in search.failures if failed > rate)
-    return Outcome(rate, search.successes.get(rate), failed_rate, search.failures[failed_rate])
+    return Outcome(rate, search.successes.get(rate), candidate, failed_rate, search.failures[failed_rate])
 
 
 def report(outcomes: dict[System, Outcome]) -> str:
@@ -110,10 +112,11 @@ def report(outcomes: dict[System, Outcome]) -> str:
         limit = f"{'Generator' if outcome.is_bound_by_generator else 'Servers'}, at {outcome.failed_rate:,}"
 
         if not (held := outcome.held):
-            return [title, "None", "", "", "", limit]
+            return [title, "None", "", "", "", limit, f"{outcome.probed_rate:,}"]
 
         latency = f"{held['p50_ms']:.1f} / {held['p99_ms']:.1f}"
-        return [title, f"{outcome.rate:,}", ratio, latency, f"{number(held['servers'])} / {number(held['client'])}", limit]
+        cpu = f"{number(held['servers'])} / {number(held['client'])}"
+        return [title, f"{outcome.rate:,}", ratio, latency, cpu, limit, f"{outcome.probed_rate:,}"]
 
     head = [
         "System",
@@ -122,5 +125,6 @@ def report(outcomes: dict[System, Outcome]) -> str:
         "Latency in ms, p50 / p99",
         "CPU time per delivery in µs, servers / generator",
         "Limit",
+        "Best short probe",
     ]
     return table(head, (row(system, outcome) for system, outcome in outcomes.items()))
