@@ -26,7 +26,7 @@ pub(crate) use self::{
     workers::WorkerPool,
 };
 
-/// Percentages of the memory limit.
+/// Percentages of the [`pool_base`], and for the broker's state of the memory limit.
 const REQUESTS_PERCENT: usize = 18;
 const ACKS_PERCENT: usize = 2;
 const DELIVERIES_PERCENT: usize = 15;
@@ -37,6 +37,8 @@ const BASE_BYTES: u64 = 50 << 20;
 const TRANSFORM_WORKER_BYTES: u64 = 24 << 20;
 /// In addition, for a worker whose function needs a lot of memory.
 const LARGE_TRANSFORM_BYTES: u64 = 150 << 20;
+/// The documented minimum of the memory limit.
+const MIN_LIMIT_BYTES: u64 = 256 << 20;
 
 /// The size of the broker's message cache or write buffer, if `useful` bytes are the most that help.
 pub(crate) fn broker_buffer(useful: usize) -> usize {
@@ -55,7 +57,16 @@ fn state_within(limit: u64, others: u64) -> u64 {
 }
 
 fn percent(share: usize) -> usize {
-    one_per(100) * share
+    usize::try_from(pool_base(limit::planned()) / 100).unwrap_or(usize::MAX / 100) * share
+}
+
+/// The memory that the pools are sized from. A small node also has a worker for large transforms, and leaves room for it.
+fn pool_base(limit: u64) -> u64 {
+    if (MIN_LIMIT_BYTES..limit::SMALL_BELOW).contains(&limit) {
+        (limit - LARGE_TRANSFORM_BYTES).max(MIN_LIMIT_BYTES)
+    } else {
+        limit
+    }
 }
 
 fn one_per(bytes: u64) -> usize {
@@ -67,11 +78,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_small_node_leaves_room_for_a_large_transform() {
+        let bases = [128, 256, 300, 512, 1024].map(|mebibytes: u64| pool_base(mebibytes << 20) >> 20);
+        assert_eq!(bases, [128, 256, 256, 362, 1024]);
+    }
+
+    #[test]
     fn all_parts_together_fit_the_limit() {
         let pools = (REQUESTS_PERCENT + ACKS_PERCENT + DELIVERIES_PERCENT + BROKER_BUFFER_PERCENT) as u64;
         for (mebibytes, workers, large, max_percent) in [(256, 0, 0, 95), (512, 3, 1, 100), (1024, 0, 0, 80), (1024, 5, 1, 100)] {
             let limit: u64 = mebibytes << 20;
-            let others = BASE_BYTES + limit / 100 * pools + workers * TRANSFORM_WORKER_BYTES + large * LARGE_TRANSFORM_BYTES;
+            let others =
+                BASE_BYTES + pool_base(limit) / 100 * pools + workers * TRANSFORM_WORKER_BYTES + large * LARGE_TRANSFORM_BYTES;
             assert!(others + state_within(limit, others) <= limit * max_percent / 100, "{mebibytes} MiB, {workers} workers");
         }
     }

@@ -12,6 +12,9 @@ use std::{
 /// The budget of a node without a limit, which shares its machine with other programs.
 const UNLIMITED_BUDGET: u64 = 1 << 30;
 
+/// A node with less than this is [small](is_small).
+pub(super) const SMALL_BELOW: u64 = 1 << 30;
+
 /// 0 if no limit is configured.
 static CONFIGURED: AtomicU64 = AtomicU64::new(0);
 
@@ -42,7 +45,7 @@ pub(crate) fn planned() -> u64 {
 
 /// Whether the node saves memory at the cost of some speed.
 pub(crate) fn is_small() -> bool {
-    planned() < 1 << 30
+    planned() < SMALL_BELOW
 }
 
 fn read(root: &Path, path: impl AsRef<Path>) -> String {
