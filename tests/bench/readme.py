@@ -27,6 +27,12 @@ def published(name: str) -> Table:
     return first_table(sections[name])
 
 
+def max_rate(results: Table) -> str:
+    columns = ["Publishes per second", "Relative to NATS"]
+    rows = ([system, *(row[column] for column in columns)] for system, row in results.items())
+    return table(["Highest rate with p99 under 100 ms", *columns], rows)
+
+
 def many_topics(results: Table) -> str:
     sources = {
         "Latency at 300 publishes/s in ms, p50 / p99": "Latency in ms, p50 / p99",
@@ -43,7 +49,7 @@ def one_topic(results: Table) -> str:
 
 
 # For each section of the performance page that the README quotes, the README's section and its contents.
-QUOTED = {"many-topics": ("many-topics", many_topics), "sustained": ("one-topic", one_topic)}
+QUOTED = {"max-rate": ("max-rate", max_rate), "many-topics": ("many-topics", many_topics), "sustained": ("one-topic", one_topic)}
 
 
 def updated(names: Iterable[str]) -> str:
