@@ -154,7 +154,8 @@ impl Shards {
         let mut guarantees = Vec::new();
         for endpoint in shards.masters() {
             let (server, mut connection, status) = shards.dial_primary(&endpoint).await?;
-            if let Err(error) = shards.check_primary(&server, &mut connection, &status).await {
+            if let Err(reason) = shards.check_primary(&mut connection, &status).await {
+                let error = dial::unavailable(&server, reason);
                 let is_reachable = redis::cmd("PING").exec_async(&mut *connection).await.is_ok();
                 return if is_reachable { Ok(Probed::Unsuitable(error)) } else { Err(error) };
             }

@@ -183,19 +183,14 @@ impl Shards {
     }
 
     /// Fails if the server cannot confirm writes at this node's durability.
-    pub(super) async fn check_primary(
-        &self,
-        server: &Endpoint,
-        connection: &mut Connection,
-        status: &Status,
-    ) -> Result<(), EngineError> {
-        status.check(self.durability).map_err(|e| unavailable(server, e))?;
-        self.check_wait(connection, &status.replication).await.map_err(|e| unavailable(server, e))
+    pub(super) async fn check_primary(&self, connection: &mut Connection, status: &Status) -> Result<(), String> {
+        status.check(self.durability)?;
+        self.check_wait(connection, &status.replication).await
     }
 
     async fn connect(&self, link: &Link, generation: u64) -> Result<Live, EngineError> {
         let (server, mut connection, status) = self.dial_primary(&link.endpoint).await?;
-        self.check_primary(&server, &mut connection, &status).await?;
+        self.check_primary(&mut connection, &status).await.map_err(|e| unavailable(&server, e))?;
         status.rewrite_inherited_file(&mut connection).await.map_err(|e| unavailable(&server, e))?;
         functions::verify(&mut connection, &server.to_string()).await?;
         let live = Live { connection, generation, server: Arc::new(server), run: status.run.as_str().into() };
@@ -211,8 +206,7 @@ impl Shards {
         let with_config = link.status.lock().as_ref().is_none_or(Status::has_config);
         let status = Status::read(&mut live.connection, with_config).await.map_err(|e| e.to_string())?;
         *link.status.lock() = Some(status.clone());
-        status.check(self.durability)?;
-        self.check_wait(&mut live.connection, &status.replication).await?;
+        self.check_primary(&mut live.connection, &status).await?;
         self.observe_replicas(link, live, &status.replication).await;
         Ok(())
     }
