@@ -2,7 +2,7 @@
 
 use std::{io::Write, time::Duration};
 
-use super::Error;
+use super::{Error, terminal::printable};
 use crate::{
     app::check,
     broker::factory::Probed,
@@ -64,8 +64,4 @@ fn effective_durability(probed: &Result<Probed, String>) -> String {
     let mut text = format!("# effective durability: {summary}\n");
     text.extend(warnings.iter().map(|warning| format!("# warning: {}\n", printable(warning))));
     text
-}
-
-fn printable(text: &str) -> String {
-    text.replace(char::is_control, " ")
 }
