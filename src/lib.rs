@@ -139,6 +139,7 @@ mod retry;
 pub mod rules;
 mod server;
 pub mod settings;
+mod stderr;
 mod supervision;
 mod task;
 pub mod telemetry;

@@ -1,6 +1,6 @@
 //! `landline cutover`: moves one subscription between the two sides of a mirror.
 
-use std::io::{self, Write};
+use std::io;
 
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -9,6 +9,7 @@ use crate::{
     app::{EXIT_CUT_SHORT, Error, signals::Signals},
     mirror::cutover::{self, Options},
     platform,
+    stderr::note,
 };
 
 /// Returns the exit code. After a signal, the cutover leaves one side delivering. A second signal exits at once.
@@ -27,10 +28,7 @@ pub(super) fn run(options: &Options) -> Result<u8, Error> {
             std::process::exit(EXIT_CUT_SHORT)
         });
         let Err(error) = cutover::run(options, &stop).await else { return Ok(0) };
-        for line in error.lines() {
-            // The terminal may be closed.
-            let _ = writeln!(io::stderr(), "landline: cutover: {line}");
-        }
+        error.lines().for_each(|line| note(&format!("landline: cutover: {line}")));
         Ok(1)
     })
 }

@@ -13,7 +13,7 @@ use http::{Extensions, HeaderMap};
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use crate::text_file;
+use crate::{stderr::note, text_file};
 
 /// The library caches a token and renews it minutes before it expires, so most polls make no request.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -37,7 +37,7 @@ async fn refresh(mut credentials: Option<Credentials>, headers: Weak<Mutex<Heade
                 credentials = Some(working);
                 *headers.lock() = current;
             }
-            Err(error) => eprintln!("landline: warning: {error}"),
+            Err(error) => note(&format!("landline: warning: {error}")),
         }
     }
 }

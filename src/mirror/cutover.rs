@@ -29,13 +29,13 @@ use super::{
     endpoints::Endpoints,
     finish::FINISHING_LABEL,
     is_name,
-    progress::note,
     side::{Side, field, millis},
     subscription::{MirrorSubscription, check_direction, mirror_subscription},
 };
 use crate::{
     resources::import::{endpoints::EndpointMap, parse_project, rename},
     rules::controls::Controls,
+    stderr::note,
 };
 
 /// Arguments of `landline cutover`.

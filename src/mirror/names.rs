@@ -22,6 +22,7 @@ use crate::{
         migration::{Revision, SCHEMA_NAME, SCHEMA_REVISION, digest},
     },
     resources::{Failure, Remote, import::rename},
+    stderr::note,
 };
 
 const DEAD_LETTER_PROJECT: &str = "CloudPubSubDeadLetterSourceSubscriptionProject";
@@ -150,7 +151,7 @@ impl Names {
             Err(Unmapped::Failed(failure)) if failure.status == "PERMISSION_DENIED" => {
                 if !cache.matches.contains_key(revision) {
                     let cause = failure.about(&format!("cannot match {revision} by its definition"));
-                    super::progress::note(&format!("warning: {cause}"));
+                    note(&format!("warning: {cause}"));
                 }
                 Ok(None)
             }

@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeMap,
-    io::Write,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -13,16 +12,12 @@ use std::{
 use parking_lot::Mutex;
 
 use super::Route;
+use crate::stderr::note;
 
 /// A trouble is told again after this time if it is still the same one.
 const REPEAT: Duration = Duration::from_secs(30);
 /// A rejected message is retried every few seconds. After this long without a rejection, it is no longer blocking the route.
 const REJECTION_GAP: Duration = Duration::from_secs(15);
-
-/// Prints a line on standard error. `eprintln!` panics on a closed pipe, which would end a cutover with both sides stopped.
-pub(super) fn note(line: &str) {
-    let _ = writeln!(std::io::stderr(), "{line}");
-}
 
 /// Counters of one pair.
 #[derive(Default)]

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use http::Method;
 use serde_json::{Value, json};
 
-use super::progress::note;
 use crate::{
     client::{Connection, Dialer, Target},
     model::migration::{BY_PUBLISH_TIME_HEADER, HELPER_LABEL, digest},
     resources::{Caller, Failure, Remote},
     retry::Backoff,
+    stderr::note,
 };
 
 /// A snapshot expires this long after the oldest unacknowledged message was published.

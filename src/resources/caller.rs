@@ -23,6 +23,7 @@ use crate::{
     },
     client::Connection,
     retry::Backoff,
+    stderr::note,
 };
 
 /// Attempts of a call over the network, and the delays between them.
@@ -182,7 +183,7 @@ where
 
     fn waits(&self, failure: &Failure) -> bool {
         let announce = || {
-            eprintln!("landline: {}", failure.about("retrying"));
+            note(&format!("landline: {}", failure.about("retrying")));
             Instant::now()
         };
         self.tries > 1 && self.failing_since.lock().get_or_insert_with(announce).elapsed() < RETRY_TIMEOUT

@@ -18,12 +18,13 @@ use crate::{
         audit::Outcome,
         endpoints::Links,
         park::ParkFile,
-        progress::{Progress, note},
+        progress::Progress,
         publish::BACKOFF,
         route::{self, Backlog, Config},
         side::{SNAPSHOT_LIFETIME, millis, retention, sibling},
     },
     model::migration::{Audit, BACKLOG_LABEL, PAUSE_LABEL, digest},
+    stderr::note,
 };
 
 const PURPOSE: &str = "backlog";

@@ -14,10 +14,10 @@ use super::{Cutover, End, record::Record, say};
 use crate::{
     mirror::{
         audit::Outcome,
-        progress::note,
         side::{millis, retention, timestamp},
     },
     model::migration::Audit,
+    stderr::note,
 };
 
 impl End {

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{
     LONG,
-    harness::{Migration, ORDERS, inventory, other_service, subscription, transform, until},
+    harness::{Migration, ORDERS, Process, inventory, landline, other_service, subscription, transform, until},
     store::Store,
 };
 use crate::{
@@ -302,11 +302,16 @@ async fn a_failed_or_interrupted_cutover_leaves_the_source_pushing(backend: Back
 
     // With a handler here, the command does not inherit an ignored SIGHUP if the tests run under nohup.
     let _handler = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()).unwrap();
-    let cutover = migration.across("cutover shop/hook --backlog");
+    let line = format!("cutover shop/hook --backlog --from {} --to {}", old.address(), migration.new.address());
+    let cutover = Process::spawn_with_closed_stderr(&mut landline(&line), migration.directory.path());
     cutover.prints("wait for the mirror from the destination").await;
     assert_eq!(migration.delivering("hook").await, [false, false]);
+
+    // The recovery has to retry this call, and cannot report that.
+    let fault = json!({"method": "GetSubscription", "error": "RESOURCE_EXHAUSTED"});
+    rest::json(old.address(), "POST", "/emulator/faults", fault).await.success();
     cutover.hang_up();
-    cutover.exits(1, "interrupted").await;
+    cutover.exits(1, "start push at the source").await;
     assert_eq!(migration.delivering("hook").await, [true, false]);
 
     let _mirror = migration.mirror("--both-ways").await;

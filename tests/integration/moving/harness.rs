@@ -4,7 +4,7 @@ use std::{
     fs::{self, File},
     net::{SocketAddr, TcpStream},
     path::{Path, PathBuf},
-    process::{Child, Command},
+    process::{Child, Command, Stdio},
 };
 
 use http_body_util::{BodyExt, Full};
@@ -32,10 +32,19 @@ pub struct Process {
 
 impl Process {
     pub fn spawn(command: &mut Command, directory: &Path) -> Self {
+        Self::spawn_with(command, directory, Stdio::from)
+    }
+
+    /// Every write to standard error fails, as it does once a terminal is closed.
+    pub fn spawn_with_closed_stderr(command: &mut Command, directory: &Path) -> Self {
+        Self::spawn_with(command, directory, |_| std::io::pipe().unwrap().1.into())
+    }
+
+    fn spawn_with(command: &mut Command, directory: &Path, stderr: fn(File) -> Stdio) -> Self {
         let id: u64 = rand::random();
         let files = ["out", "err"].map(|kind| directory.join(format!("{id}.{kind}")));
         let [out, err] = files.each_ref().map(|path| File::create(path).unwrap());
-        Self { child: command.current_dir(directory).stdout(out).stderr(err).spawn().unwrap(), files }
+        Self { child: command.current_dir(directory).stdout(out).stderr(stderr(err)).spawn().unwrap(), files }
     }
 
     pub fn stdout(&self) -> String {
