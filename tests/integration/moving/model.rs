@@ -357,9 +357,12 @@ impl<'a> Model<'a> {
     }
 
     async fn redrive(&mut self, side: Side) {
-        let (admin, to) =
-            (&self.servers[side as usize].admins[0], ["source-subscription", "source-subscription", "source-topic"]);
-        let to = to.choose(&mut self.reactions).unwrap();
+        // A message that is redriven to its topic is mirrored, and another service labels the copy with its newest revision.
+        let keeps_revision = self.source_is_landline || self.revision == 0;
+        let targets = ["source-subscription", "source-subscription", "source-topic"];
+        let to = targets.choose(&mut self.reactions).filter(|_| keeps_revision).unwrap_or(&targets[0]);
+
+        let admin = &self.servers[side as usize].admins[0];
         let line = format!("redrive shop/parked --all --json --to {to} --admin {admin} --password-file password");
         let result: serde_json::Value = serde_json::from_str(&self.migration.run(&line).exits(0, "").await.stdout()).unwrap();
         let moved = result["moved"].as_u64().unwrap() as usize;
