@@ -32,7 +32,7 @@ def installations(results: dict[str, readme.Table]) -> str:
     for title, (section, name) in INSTALLATIONS.items():
         total, broker = (value(results[section][name][column]) for column in (TOTAL, BROKER))
         rows.append([title, per_core(total - broker), per_core(broker)])
-    return table(["Deliveries per second per core", "Nodes", "Broker"], rows)
+    return table(["Deliveries per second", "Per core of the nodes", "Per core of the broker"], rows)
 
 
 def clusters(results: readme.Table) -> str:
