@@ -41,7 +41,7 @@ impl Tenants {
         tenants
     }
 
-    async fn add<B: Engine>(&mut self, rig: &mut Rig<B>) {
+    pub async fn add<B: Engine>(&mut self, rig: &mut Rig<B>) {
         self.queues.push(rig.queue(1000 + self.queues.len() as u64, |_| {}).await);
         self.backlogs.push(Vec::new());
         self.filtered = FilteredQueues::new(self.queues.clone());

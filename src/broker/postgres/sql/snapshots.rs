@@ -22,11 +22,13 @@ requests! {
     ListSnapshots { topic: i64 } -> Vec<u8>, Tables,
     "SELECT unacked FROM landline.snapshots WHERE topic = $topic";
 
-    /// What a queue's filter rejected in a range, which a snapshot leaves out.
+    /// What a queue's filter rejected in a range, which a snapshot leaves out. Trimming keeps a queue's last verdict for its totals,
+    /// so a verdict can lack its chunk.
     ListRejections { topic: i64, queue: i64, start: u64, end: u64, limit: i64 } -> Rejection, Plain,
     "SELECT x.end_pos, x.bitmap, x.end_pos - c.messages AS start_pos
      FROM landline.verdicts x, landline.chunk_at($topic, x.end_pos - 1) c
-     WHERE x.queue = $queue AND x.end_pos > $start AND x.end_pos <= $end ORDER BY x.end_pos LIMIT $limit";
+     WHERE x.queue = $queue AND x.end_pos > $start AND x.end_pos <= $end AND c.end_pos = x.end_pos
+     ORDER BY x.end_pos LIMIT $limit";
 }
 
 responses! {

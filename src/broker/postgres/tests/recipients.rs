@@ -141,6 +141,25 @@ async fn a_snapshot_of_more_than_one_page_of_verdicts_has_only_the_tenants_messa
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run tests/run"]
+async fn a_verdict_whose_chunk_was_trimmed_takes_no_later_message_out_of_a_snapshot() {
+    let mut rig = Rig::new().await;
+    let mut tenants = Tenants::create(&mut rig, 1).await;
+    tenants.publish(&rig, &[2; 100], 1, Form::Matches).await;
+    tenants.publish(&rig, &[2], 1, Form::Matches).await;
+
+    // Trimming passes the first tenant's cursor, and stops at the second one's backlog.
+    tenants.add(&mut rig).await;
+    tenants.publish(&rig, &[1], 1, Form::Matches).await;
+    rig.trim().await;
+    rig.snapshot(9, &tenants.queues[0]).await;
+
+    tenants.publish(&rig, &[0; 10], 1, Form::Matches).await;
+    rig.broker.seek_filtered(&tenants.queues[0], SeekTarget::Snapshot(9), None).await.unwrap();
+    assert_eq!(rig.consume(&tenants.queues[0]).await, tenants.backlogs[0]);
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run tests/run"]
 async fn a_snapshot_that_a_seek_overtakes_reads_its_verdicts_again_without_the_catalog_lock() {
     let mut rig = Rig::new().await;
     let mut tenants = Tenants::create(&mut rig, 1).await;
