@@ -82,6 +82,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("tls", &[]),
     ("platform", &[]),
     ("retry", &[]),
+    ("stderr", &[]),
     ("supervision", &[]),
     ("task", &[]),
     ("text_file", &[]),
@@ -137,7 +138,7 @@ const POSTGRES_PARTS: &[&str] = &[
 ];
 
 /// Layers that import only each other, and that every layer may import.
-const UTILITIES: &[&str] = &["platform", "retry", "supervision", "task", "text_file"];
+const UTILITIES: &[&str] = &["platform", "retry", "stderr", "supervision", "task", "text_file"];
 
 /// The crate's root and the released paths name everything; the others are compiled for tests only, which stand on a real engine.
 const SKIPPED: &[&str] = &["lib.rs", "released.rs", "tests.rs", "rig.rs"];
