@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{
     LONG,
-    harness::{Migration, ORDERS, Process, inventory, landline, other_service, subscription, transform, until},
+    harness::{Migration, ORDERS, Process, inventory, other_service, subscription, transform, until},
     store::Store,
 };
 use crate::{
@@ -287,27 +287,32 @@ async fn a_failed_or_interrupted_cutover_leaves_the_source_pushing(backend: Back
     let mirror = migration.mirror("--both-ways").await;
     let fault = json!({"method": "Seek", "error": "PERMISSION_DENIED"});
     rest::json(old.address(), "POST", "/emulator/faults", fault).await.success();
-    migration.across("cutover shop/hook --backlog").exits(1, "unfinished").await;
+    let line = "cutover shop/hook --backlog";
+    migration.across(line).exits(1, "unfinished").await;
     assert_eq!(migration.delivering("hook").await, [true, false]);
 
     // Without the mirror, the cutover waits after it has stopped push.
     mirror.terminate();
     mirror.exits(0, "").await;
     migration.new.publish(ORDERS, [message("waiting")]).await;
-    let cutover = migration.across("cutover shop/hook --backlog");
-    cutover.prints("wait for the mirror from the destination").await;
-    assert_eq!(migration.delivering("hook").await, [false, false]);
-    cutover.terminate();
-    cutover.exits(1, "interrupted").await;
+    let stops_push = async |cutover: &Process| {
+        cutover.prints("wait for the mirror from the destination").await;
+        assert_eq!(migration.delivering("hook").await, [false, false]);
+    };
 
     // With a handler here, the command does not inherit an ignored SIGHUP if the tests run under nohup.
     let _handler = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()).unwrap();
-    let line = format!("cutover shop/hook --backlog --from {} --to {}", old.address(), migration.new.address());
-    let cutover = Process::spawn_with_closed_stderr(&mut landline(&line), migration.directory.path());
-    cutover.prints("wait for the mirror from the destination").await;
-    assert_eq!(migration.delivering("hook").await, [false, false]);
+    for interrupt in [Process::terminate, Process::hang_up] {
+        let cutover = migration.across(line);
+        stops_push(&cutover).await;
+        interrupt(&cutover);
+        cutover.exits(1, "interrupted").await;
+        assert_eq!(migration.delivering("hook").await, [true, false]);
+    }
 
-    // The recovery has to retry this call, and cannot report that.
+    // The recovery has to retry the call that fails here, and cannot report that.
+    let cutover = Process::spawn_with_closed_stderr(&mut migration.command_across(line), migration.directory.path());
+    stops_push(&cutover).await;
     let fault = json!({"method": "GetSubscription", "error": "RESOURCE_EXHAUSTED"});
     rest::json(old.address(), "POST", "/emulator/faults", fault).await.success();
     cutover.hang_up();

@@ -135,7 +135,11 @@ impl Migration {
 
     /// Runs a command with `--from` and `--to`.
     pub fn across(&self, line: &str) -> Process {
-        self.run(&format!("{line} --from {} --to {}", self.old.address(), self.new.address()))
+        Process::spawn(&mut self.command_across(line), self.directory.path())
+    }
+
+    pub fn command_across(&self, line: &str) -> Command {
+        landline(&format!("{line} --from {} --to {}", self.old.address(), self.new.address()))
     }
 
     pub async fn apply(&self, side: &Api, resources: &Value) -> String {
