@@ -37,6 +37,8 @@ const BASE_BYTES: u64 = 50 << 20;
 const TRANSFORM_WORKER_BYTES: u64 = 24 << 20;
 /// In addition, for a worker whose function needs a lot of memory.
 const LARGE_TRANSFORM_BYTES: u64 = 150 << 20;
+/// Not counting the spare worker.
+const MIN_TRANSFORM_WORKERS: usize = 2;
 /// The documented minimum of the memory limit.
 const MIN_LIMIT_BYTES: u64 = 256 << 20;
 
@@ -60,13 +62,10 @@ fn percent(share: usize) -> usize {
     usize::try_from(pool_base(limit::planned()) / 100).unwrap_or(usize::MAX / 100) * share
 }
 
-/// The memory that the pools are sized from. A small node also has a worker for large transforms, and leaves room for it.
+/// The memory that the pools are sized from. The transform workers can take much of a small node's limit, so it leaves room for them.
 fn pool_base(limit: u64) -> u64 {
-    if (MIN_LIMIT_BYTES..limit::SMALL_BELOW).contains(&limit) {
-        (limit - LARGE_TRANSFORM_BYTES).max(MIN_LIMIT_BYTES)
-    } else {
-        limit
-    }
+    let workers = (MIN_TRANSFORM_WORKERS as u64 + 1) * TRANSFORM_WORKER_BYTES + LARGE_TRANSFORM_BYTES;
+    if (MIN_LIMIT_BYTES..limit::SMALL_BELOW).contains(&limit) { (limit - workers).max(MIN_LIMIT_BYTES) } else { limit }
 }
 
 fn one_per(bytes: u64) -> usize {
@@ -78,9 +77,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_small_node_leaves_room_for_a_large_transform() {
+    fn a_small_node_leaves_room_for_its_transform_workers() {
         let bases = [128, 256, 300, 512, 1024].map(|mebibytes: u64| pool_base(mebibytes << 20) >> 20);
-        assert_eq!(bases, [128, 256, 256, 362, 1024]);
+        assert_eq!(bases, [128, 256, 256, 290, 1024]);
     }
 
     #[test]

@@ -8,8 +8,8 @@ use std::{
 };
 
 use super::{
-    ACKS_PERCENT, DELIVERIES_PERCENT, LARGE_TRANSFORM_BYTES, MemoryPool, REQUESTS_PERCENT, TRANSFORM_WORKER_BYTES, WorkerPool,
-    one_per, percent, publish_queue::PublishQueue,
+    ACKS_PERCENT, DELIVERIES_PERCENT, LARGE_TRANSFORM_BYTES, MIN_TRANSFORM_WORKERS, MemoryPool, REQUESTS_PERCENT,
+    TRANSFORM_WORKER_BYTES, WorkerPool, one_per, percent, publish_queue::PublishQueue,
 };
 
 const MAX_TRANSFORM_WORKERS: usize = 8;
@@ -44,7 +44,7 @@ pub(crate) struct Pools {
 impl Default for Pools {
     fn default() -> Self {
         let cores = available_parallelism().map_or(2, NonZero::get);
-        let transform_workers = cores.min(one_per(256 << 20)).clamp(2, MAX_TRANSFORM_WORKERS) + 1;
+        let transform_workers = cores.min(one_per(256 << 20)).clamp(MIN_TRANSFORM_WORKERS, MAX_TRANSFORM_WORKERS) + 1;
         let large_transform_workers = one_per(1 << 30).clamp(1, MAX_TRANSFORM_WORKERS);
 
         Self {
