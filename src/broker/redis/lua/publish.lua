@@ -15,6 +15,7 @@ local key_for = require('keys')
 local payloads = require('payloads')
 local open_at = require('queue').open_at
 local advance = require('time').advance
+local has_open_snapshot = require('topic').has_open_snapshot
 local log_chunk = require('topic').log_chunk
 local read_topic = require('topic').read_topic
 local write_topic = require('topic').write_topic
@@ -84,7 +85,7 @@ local function assign_ids(topic, request, count, d)
     t.last_id = t.id + count - 1
     t.ms = t.now
     t.last_ms = t.now
-    t.logged = t.retention > 0 or t.snapshots > t.closed_snapshots
+    t.logged = t.retention > 0 or has_open_snapshot(t)
     return t
 end
 

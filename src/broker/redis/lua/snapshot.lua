@@ -34,15 +34,6 @@ local function check_lock(topic, snapshot, run)
     return tonumber(redis.call('HGET', key_for.snapshot_lock(topic, snapshot), run)) or error({ err = 'LLSTALE lock' })
 end
 
--- Counts afresh, because release 0.6.0 can drop a closed snapshot without updating the count.
-local function count_closed(topic)
-    local count = 0
-    for _, boundary in ipairs(redis.call('HVALS', key_for.snapshots(topic))) do
-        if tonumber(boundary) == CLOSED then count = count + 1 end
-    end
-    if count > 0 then redis.call('HSET', topic, 'cs', text_of(count)) else redis.call('HDEL', topic, 'cs') end
-end
-
 -- Returns a `Progress`.
 local function remove_copies(topic, snapshot)
     local index = key_for.snapshot(topic, snapshot)
@@ -71,7 +62,6 @@ functions.landline_open_snapshot = on_key({ 'snapshot', 'run', 'permit' }, funct
     write_lock(topic, request.snapshot, request.run, 0)
     t.snapshots = t.snapshots + redis.call('HSETNX', key_for.snapshots(topic), request.snapshot, text_of(t.last_id))
     write_topic(t)
-    count_closed(topic)
     return { 'acquired', redis.call('HGET', key_for.snapshots(topic), request.snapshot) }
 end)
 
@@ -147,7 +137,6 @@ functions.landline_close_snapshot = on_key({ 'snapshot', 'before:optional' }, fu
     if has_later and #rows == COPIED_PER_CALL then return { rows[#rows][1] } end
 
     redis.call('HSET', key_for.snapshots(topic), request.snapshot, text_of(CLOSED))
-    count_closed(topic)
     return { false }
 end)
 
@@ -161,7 +150,6 @@ functions.landline_drop_snapshot = on_key({ 'snapshot' }, function(topic, reques
         redis.call('HDEL', topic, 'c:' .. request.snapshot)
         t.snapshots = max(t.snapshots - 1, 0)
         write_topic(t)
-        count_closed(topic)
     elseif redis.call('EXISTS', topic) == 0 then
         redis.call('HDEL', key_for.snapshots(topic), request.snapshot)
     end

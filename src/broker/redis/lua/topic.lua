@@ -15,20 +15,20 @@ local functions = {}
 local TOPIC = '<I8I8I8I1I8I4I8I8'
 -- The log entries and snapshots that a publish examines.
 local EXAMINED_PER_PUBLISH = 20
--- The boundary of a snapshot that holds no later messages. The topic's field `cs` counts those.
+-- The boundary of a snapshot that holds no later messages.
 local CLOSED = INFINITE - 1
 
 -- `since` is the time since when the topic retains messages. With `publisher`, that node's last publish is read too.
 local function read_topic(key, header, publisher)
     local set_ms, node = struct.unpack('<i8c4', header)
-    local stored = redis.call('HMGET', key, 'v', 's', publisher and 'w:' .. publisher or 'v', 'cs')
+    local stored = redis.call('HMGET', key, 'v', 's', publisher and 'w:' .. publisher or 'v')
     local shares = stored[1] == WITH_SHARING[FORMAT]
     if stored[1] and stored[1] ~= FORMAT and not shares then return nil, unsupported(key, stored[1]) end
     if not stored[2] then return nil, redis.error_reply('LLGONE no such topic') end
     local last_id, last_ms, version, closed, retention, snapshots, next_seq, since = struct.unpack(TOPIC, stored[2])
     return { key = key, node = node, last_id = last_id, last_ms = last_ms, version = version, closed = closed == 1,
         retention = retention, snapshots = snapshots, next_seq = next_seq, since = since, now = clock(set_ms, last_ms), id = 0,
-        ms = 0, shares = shares, logged = false, last_publish = stored[3], closed_snapshots = tonumber(stored[4]) or 0 }
+        ms = 0, shares = shares, logged = false, last_publish = stored[3] }
 end
 
 local function write_topic(t, ...)
@@ -46,6 +46,20 @@ local function oldest_boundary(t)
         oldest = math.min(oldest or INFINITE, tonumber(boundary))
     end
     return oldest or 0
+end
+
+-- Whether a snapshot needs the messages that are published now. Closed ones are rare, so one sample usually decides.
+local function has_open_snapshot(t)
+    if t.snapshots == 0 then return false end
+
+    local snapshots = key_for.snapshots(t.key)
+    local closed = text_of(CLOSED)
+    if redis.call('HRANDFIELD', snapshots, '1', 'WITHVALUES')[2] ~= closed then return true end
+
+    for _, boundary in ipairs(redis.call('HVALS', snapshots)) do
+        if boundary ~= closed then return true end
+    end
+    return false
 end
 
 -- Forgets up to `count` old chunks of the topic's log; answers whether there may be more.
@@ -89,6 +103,7 @@ return {
     CLOSED = CLOSED,
     describe = describe,
     functions = functions,
+    has_open_snapshot = has_open_snapshot,
     log_chunk = log_chunk,
     read_topic = read_topic,
     trim_log = trim_log,

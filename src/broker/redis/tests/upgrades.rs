@@ -255,16 +255,25 @@ async fn a_cluster_needs_its_own_url_and_a_store_that_was_created_without_it_is_
 
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
-async fn a_snapshot_keeps_later_messages_after_release_0_6_has_dropped_a_closed_one() {
+async fn a_topic_logs_its_messages_only_for_an_open_snapshot_whichever_release_has_opened_it() {
     let server = Server::start(&[]);
     let mut rig = quiet_rig(&server, None).await;
     let queue = rig.queue(1, |_| {}).await;
-    server.command::<()>(0, &["HSET", &keys::topic_key(&rig.topic), "cs", "1"]);
+    let topic = keys::topic_key(&rig.topic);
+    let logged = || server.command::<usize>(0, &["XLEN", &keys::index(&topic)]);
 
-    rig.snapshot(9, &queue).await;
-    rig.publish(&["later"]).await;
-    rig.ack(&queue, &rig.pull(&queue, 1).await).await;
+    for snapshot in 10..20 {
+        rig.snapshot(snapshot, &queue).await;
+        rig.broker.bulk().unwrap().close_snapshot(&rig.topic, snapshot).await.unwrap();
+    }
+    rig.publish(&["unneeded"]).await;
+    assert_eq!(logged(), 0);
 
-    rig.broker.seek_filtered(&queue, SeekTarget::Snapshot(9), None).await.unwrap();
-    assert_eq!(rig.texts(&queue, 10).await, ["later"]);
+    // Release 0.6.0 drops a closed snapshot and opens another.
+    server.command::<()>(0, &["HDEL", &keys::snapshots(&topic), &keys::snapshot_name(10)]);
+    server.command::<()>(0, &["HSET", &keys::snapshots(&topic), &keys::snapshot_name(20), "0"]);
+    for count in 1..=20 {
+        rig.publish(&["needed"]).await;
+        assert_eq!(logged(), count);
+    }
 }
