@@ -24,7 +24,7 @@ use crate::broker::{
         keys::{CATALOG, topic_key},
         permits::Intent,
         queues::{
-            cleanups::{Action, Cleanup},
+            cleanups::{Action, Cleanup, CleanupGuard},
             view::QueueView,
         },
     },
@@ -94,9 +94,7 @@ impl Catalog {
                         && !earlier.creates
                     {
                         // The update cannot be completed, and its settings are about to lose their effect.
-                        Completion { catalog: self, writer, intent: intent(version), note: &earlier }
-                            .end(None, true, None)
-                            .await?;
+                        Completion { catalog: self, writer, intent: intent(version), note: &earlier }.give_up(None, None).await?;
                     } else {
                         self.complete_for_other(writer, intent(version), &earlier).await?;
                     }
@@ -277,13 +275,9 @@ impl<'a> Completion<'a, '_> {
             (Err(error), _) => return Err(error),
         };
 
-        // Only the runner that gives the change up may remove what it has stored: for any other, it may have succeeded.
         let cleanup = self.cleanup_if_given_up(queue.as_deref(), topic.as_deref());
-        if self.end(resource, true, cleanup.as_ref()).await?
-            && let Some(cleanup) = cleanup
-        {
-            self.writer.order_writes().await?;
-            self.catalog.queues.adopt_cleanup(cleanup).run().await?;
+        if let Some(cleanup) = self.give_up(resource, cleanup).await? {
+            cleanup.run().await?;
         }
         Err(reason)
     }
@@ -325,13 +319,16 @@ impl<'a> Completion<'a, '_> {
         let topic = self.catalog.registered_topic(queue).await?.or_else(|| self.note.topic.clone());
 
         let cleanup = self.cleanup_if_given_up(None, topic.as_deref());
-        if self.end(Some(queue), true, cleanup.as_ref()).await?
-            && let Some(cleanup) = cleanup
-        {
-            self.writer.order_writes().await?;
-            drop(self.catalog.queues.adopt_cleanup(cleanup));
-        }
-        Ok(())
+        self.give_up(Some(queue), cleanup).await.map(drop)
+    }
+
+    /// Only the runner that gives the change up gets the cleanup: for any other, the change may have succeeded.
+    async fn give_up(&self, resource: Option<&str>, cleanup: Option<Cleanup>) -> Result<Option<CleanupGuard>, EngineError> {
+        let has_ended = self.end(resource, true, cleanup.as_ref()).await?;
+        let Some(cleanup) = cleanup.filter(|_| has_ended) else { return Ok(None) };
+
+        self.writer.order_writes().await?;
+        Ok(Some(self.catalog.queues.adopt_cleanup(cleanup)))
     }
 
     /// Returns false if another runner has ended the change.
