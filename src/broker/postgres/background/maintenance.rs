@@ -69,7 +69,7 @@ pub async fn run(node: Arc<Node>) {
         }
         (failing, pause) = (result.is_err(), result.unwrap_or(MIN_INTERVAL));
         let now_ms = node.clock.now_ms();
-        if now_ms.abs_diff(reported_ms) >= STREAM_REPORT_MS && report_streams(&node, now_ms).await.is_ok() {
+        if now_ms.abs_diff(reported_ms) >= STREAM_REPORT_MS && review_queues(&node, now_ms).await.is_ok() {
             reported_ms = now_ms;
         }
     }
@@ -126,7 +126,13 @@ async fn measure(node: &Node, connection: &Connection) -> Result<Duration, Engin
     Ok((started.elapsed() * IDLE_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL))
 }
 
-async fn report_streams(node: &Node, now_ms: u64) -> Result<(), EngineError> {
+/// Records idle streams as use, and drops the counters of queues that were deleted while they had no worker on this node.
+async fn review_queues(node: &Node, now_ms: u64) -> Result<(), EngineError> {
     let connection = node.database.get_for(Purpose::Cleanup).await?;
-    connection.call(sql::ReportStreams { queues: node.workers.with_sessions(), now_ms }).run().await
+    connection.call(sql::ReportStreams { queues: node.workers.with_sessions(), now_ms }).run().await?;
+
+    for queue in connection.call(sql::DeletedQueues { ids: node.workers.with_expired_leases() }).one().await? {
+        node.workers.set_expired_leases(queue.cast_unsigned(), 0);
+    }
+    Ok(())
 }

@@ -117,6 +117,10 @@ impl Registry {
         self.0.lock().expired_leases.get(&queue).copied().unwrap_or_default()
     }
 
+    pub fn with_expired_leases(&self) -> Vec<i64> {
+        self.0.lock().expired_leases.keys().map(|queue| queue.cast_signed()).collect()
+    }
+
     pub fn set_expired_leases(&self, queue: u64, count: u64) {
         let counts = &mut self.0.lock().expired_leases;
         if count == 0 {

@@ -47,6 +47,10 @@ requests! {
     QuietQueues { ids: Vec<u64>, now_ms: u64 } -> QuietQueue, Plain,
     "SELECT * FROM landline.quiet_queues($ids, $now_ms)";
 
+    /// Returns those that no longer exist.
+    DeletedQueues { ids: Vec<i64> } -> Vec<i64>, Tables,
+    "SELECT ARRAY(SELECT given FROM unnest($ids::bigint[]) given WHERE NOT EXISTS (SELECT FROM landline.queues WHERE id = given))";
+
     ReportStreams { queues: Vec<i64>, now_ms: u64 } -> (), Tables,
     "UPDATE landline.queues SET streaming_ms = $now_ms
      WHERE id IN (SELECT id FROM landline.queues WHERE id = ANY ($queues) FOR UPDATE SKIP LOCKED)";

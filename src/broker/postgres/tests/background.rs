@@ -133,3 +133,21 @@ async fn open_transactions_do_not_make_polls_reread_the_outbox_and_their_rows_ke
     server.sql("DELETE FROM landline.outbox");
     eventually("polls skip them again", is_cheap).await;
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run tests/run"]
+async fn a_node_drops_the_counter_of_a_queue_that_another_has_deleted() {
+    let server = Server::start("");
+    let mut rig = Rig::on(&server.url()).await;
+    let deleted = rig.queue(1, |_| {}).await;
+    rig.queue(2, |_| {}).await;
+
+    let peer = rig.peer(&server.url()).await;
+    let workers = &peer.broker.node.workers;
+    workers.set_expired_leases(1, 5);
+    workers.set_expired_leases(2, 5);
+
+    rig.delete(Kind::Subscription, "s1", Effect::CloseQueue(deleted)).await;
+    rig.pass(3_600_000);
+    eventually("the counter is dropped", async || workers.with_expired_leases() == [2]).await;
+}
