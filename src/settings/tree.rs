@@ -182,13 +182,20 @@ impl fmt::Display for BrokerConfig {
 }
 
 /// Push delivery.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub(crate) struct PusherConfig {
     pub internal_networks: bool,
     pub ca_file: PathBuf,
     pub proxy: String,
     pub no_proxy: String,
     pub issuer: String,
+}
+
+/// The proxy's URL can contain a password.
+impl fmt::Debug for PusherConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PusherConfig").finish_non_exhaustive()
+    }
 }
 
 impl Default for PusherConfig {
