@@ -38,6 +38,8 @@ impl Node {
     /// `MEMORY_LIMIT_BYTES` applies to the whole process. If Redis or PostgreSQL is unreachable, the node starts and returns
     /// `UNAVAILABLE` until it has connected.
     ///
+    /// If the future is dropped, the node stops in the background. Its data directory stays locked until any recovery has ended.
+    ///
     /// # Errors
     /// If a setting or a file is invalid, a port is in use, or the broker cannot be used. Nothing is left running.
     pub async fn start(settings: impl IntoIterator<Item = impl Into<String>>) -> Result<Self, StartError> {
