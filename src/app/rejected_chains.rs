@@ -104,3 +104,15 @@ async fn store(broker: &dyn Engine, name: &str, report: Option<&Report>) -> Resu
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_matches_its_fixture() {
+        let stored = include_str!("../../tests/formats/rejected-chain.json").trim_end();
+        let report: Report = serde_json::from_str(stored).unwrap();
+        assert_eq!(serde_json::to_string(&report).unwrap(), stored);
+    }
+}

@@ -141,3 +141,26 @@ impl Resources {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::Record;
+
+    fn read(body: &'static str) -> Checkpoint {
+        record::deserialize(&Record { name: record_name(1), version: 1, body: body.into() }).unwrap()
+    }
+
+    #[test]
+    fn a_checkpoint_matches_its_fixture() {
+        let stored = include_str!("../../../tests/formats/restore-progress.json").trim_end();
+        assert_eq!(record::serialize(&read(stored)).unwrap(), stored);
+    }
+
+    #[test]
+    fn a_checkpoint_of_release_0_6_has_no_progress() {
+        let checkpoint = read(r#"{"format":1,"resource":{"targets":77,"messages":1500,"updated_ms":1}}"#);
+        assert_eq!(checkpoint.messages, 1500);
+        assert!(checkpoint.progress.restored.is_empty());
+    }
+}

@@ -160,6 +160,11 @@ async fn the_additions_of_revision_8_match_the_golden_file() {
         writeln!(dump, "{} has {}", keys::CLEANUPS, Cleanup { action, id: "v7".into(), key: "KEY".into() }.encode()).unwrap();
     }
 
+    let last_puts = format!("{}:w", keys::queue_key(&trimmed));
+    server.command::<()>(0, &["HSET", &last_puts, "0a0b0c0d", "1"]);
+    rig.broker.seek_filtered(&trimmed, SeekTarget::Time(START_MS), None).await.unwrap();
+    writeln!(dump, "unchanged = {}", server.command::<String>(0, &["HGET", &last_puts, "unchanged"])).unwrap();
+
     compare("tests/formats/redis-revision-8.txt", &dump.replace(rig.broker.node.executor.identity.hex(), "<node>"));
 }
 
