@@ -224,6 +224,8 @@ impl Consumer {
     fn prepare_wait(&mut self, entry: &SubscriptionEntry, outcome: &Outcome, messages: usize, bytes: u64) {
         match *outcome {
             Outcome::WaitForMemory { size } => {
+                self.channel.memory.set_push(self.recipient == Recipient::Endpoint);
+
                 let until = Instant::now() + self.probes.next_delay();
                 self.wait = Wait::Memory { account: self.account(entry), size, messages, bytes, granted: None, until };
                 self.pass_turn();

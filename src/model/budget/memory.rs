@@ -2,7 +2,10 @@
 
 mod rule;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Notify, time::timeout};
@@ -88,6 +91,11 @@ impl Account {
     /// For bytes that a peer sends or receives at its own pace. Their permit must be watched by an [`Idle`](super::Idle).
     pub fn for_peer(self) -> Self {
         Self { has_peer: true, ..self }
+    }
+
+    /// States whether the owner's messages go to a push endpoint, which affects the [order of turns](rule).
+    pub fn set_push(&self, is_push: bool) {
+        self.owner.own.history[Tier::Short].is_push.store(is_push, Relaxed);
     }
 
     /// An empty permit.

@@ -2,7 +2,8 @@
 //!
 //! Holdings are kept apart in [tiers](Tier) by how long they last. In each tier, an owner that is denied gets a ticket. Tickets
 //! take turns at the head, by project and then by owner, and other grants must leave free what the head needs. A turn therefore
-//! lasts only until the tier's earlier holdings have ended.
+//! lasts only until the tier's earlier holdings have ended. In the short tier, a project's pushes alternate with its other work,
+//! because one publish can make any number of hung endpoints use their whole turns.
 //!
 //! A grant must also leave free half of what its owner and its project hold, so that few owners cannot fill a tier. Small
 //! holders can instead use a fixed slice of the tier, which the head never needs.
@@ -11,7 +12,7 @@ use std::{
     ops::Index,
     sync::{
         Arc, Weak,
-        atomic::{AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -56,6 +57,8 @@ pub(super) struct Holding {
     main: AtomicUsize,
     slice: AtomicUsize,
     last_turn: AtomicUsize,
+    /// Whether the owner pushes. For a project, this describes the owner that had its last turn.
+    pub is_push: AtomicBool,
     /// An owner's waiters use its ticket in the order of their arrival.
     pub waiters: tokio::sync::Mutex<()>,
 }
@@ -143,7 +146,7 @@ impl Ticket {
     }
 
     /// The project's value of a counter, and then the owner's.
-    fn rank(&self, counter: impl Fn(&Holding) -> usize) -> (usize, usize) {
+    fn rank<T>(&self, counter: impl Fn(&Holding) -> T) -> (T, T) {
         (counter(&self.owner.project.history[self.tier]), counter(&self.owner.own.history[self.tier]))
     }
 }
@@ -355,8 +358,11 @@ impl State {
             let Ticket { owner, tier, .. } = self.tickets.remove(index);
             if self.heads[tier as usize] == ended {
                 self.turns += 1;
-                owner.own.history[tier].last_turn.store(self.turns, Relaxed);
-                owner.project.history[tier].last_turn.store(self.turns, Relaxed);
+                let own = &owner.own.history[tier];
+                let project = &owner.project.history[tier];
+                own.last_turn.store(self.turns, Relaxed);
+                project.last_turn.store(self.turns, Relaxed);
+                project.is_push.store(own.is_push.load(Relaxed), Relaxed);
             }
         }
 
@@ -377,8 +383,14 @@ impl State {
         }
     }
 
-    fn position(&self, ticket: &Ticket) -> (usize, usize) {
-        if self.has(Fault::SmallestFirst) { (ticket.size, 0) } else { ticket.rank(|holding| holding.last_turn.load(Relaxed)) }
+    fn position(&self, ticket: &Ticket) -> (usize, bool, usize) {
+        if self.has(Fault::SmallestFirst) {
+            return (ticket.size, false, 0);
+        }
+
+        let (project_turn, own_turn) = ticket.rank(|holding| holding.last_turn.load(Relaxed));
+        let (was_push, is_push) = ticket.rank(|holding| holding.is_push.load(Relaxed));
+        (project_turn, is_push == was_push, own_turn)
     }
 
     #[cfg(test)]

@@ -136,21 +136,36 @@ async fn a_cancelled_wait_holds_nothing_and_its_reservation_expires() {
     assert!(take(pool, "projects/d/topics/t", 8 * MIB).is_some());
 }
 
-#[tokio::test(start_paused = true)]
-async fn waiters_are_served_in_turn_by_project_and_owner() {
+/// Lets each name wait for the whole pool, and returns their last characters in the order of the grants.
+async fn order_of_turns(names: &[&str]) -> String {
     let pool = &bytes(16 * MIB);
     let first = pool.account("projects/c/topics/s").acquire(16 * MIB).await;
-    let names = ["a/topics/x", "a/topics/x", "a/topics/y", "a/topics/y", "b/topics/z", "b/topics/z"];
     let order = Mutex::new(Vec::new());
-    let mut waiters = Box::pin(futures::future::join_all(names.map(async |name| {
-        let _permit = pool.account(&format!("projects/{name}")).acquire(16 * MIB).await;
+    let mut waiters = Box::pin(futures::future::join_all(names.iter().map(async |name| {
+        let account = pool.account(&format!("projects/{name}"));
+        account.set_push(name.contains("push"));
+
+        let _permit = account.acquire(16 * MIB).await;
         order.lock().push(&name[name.len() - 1..]);
         tokio::time::sleep(SHORT_HOLD).await;
     })));
     assert!((&mut waiters).now_or_never().is_none());
+
     drop(first);
     waiters.await;
-    assert_eq!(order.lock().concat(), "xzyzxy");
+    order.into_inner().concat()
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiters_are_served_in_turn_by_project_and_owner() {
+    let names = ["a/topics/x", "a/topics/x", "a/topics/y", "a/topics/y", "b/topics/z", "b/topics/z"];
+    assert_eq!(order_of_turns(&names).await, "xzyzxy");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_pushes_of_a_project_alternate_with_its_pulls() {
+    let names = ["a/push/1", "a/push/2", "a/push/3", "a/push/4", "a/push/5", "a/pull/x", "a/pull/x", "a/pull/y"];
+    assert_eq!(order_of_turns(&names).await, "1x2y3x45");
 }
 
 #[tokio::test(start_paused = true)]
