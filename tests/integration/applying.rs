@@ -388,6 +388,7 @@ subscriptions: [{name: projects/P/subscriptions/billing, topic: projects/P/topic
         let topic = api.topic("orders");
         let (_, _, error) = apply(&fixture, &api, &failing, &[]);
         assert!(error.contains("accept no message"), "{error}");
+        assert_eq!(api.get_topic(&topic).await.unwrap().labels["landline-incomplete"], "apply");
         assert_eq!(api.fails(publish_request(&topic, [message("early")])).await, Code::Unavailable);
 
         assert_eq!(apply(&fixture, &api, file, &[]).0, Some(0));
