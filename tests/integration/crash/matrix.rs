@@ -36,7 +36,8 @@ fn production(store: StoreKind) -> Layout {
 #[ignore = "needs Traefik, PostgreSQL and Google's clients; run tests/crash short"]
 async fn embedded_behind_traefik() {
     let layout = Layout { store: StoreKind::Embedded, balancer: BalancerKind::Traefik, node_scope: false, secured: false };
-    survives(layout, &["python"], &["endpoint:full+node-0:killed", "stream:frozen", "node-0:restarted", "undo:killed"]).await;
+    let rounds = ["endpoint:full+node-0:killed", "stream:frozen", "node-0:restarted", "undo:killed", "other-endpoints:frozen"];
+    survives(layout, &["python"], &rounds).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
