@@ -127,7 +127,7 @@ impl Connector {
         let monitor = Arc::new(Monitor::new(resources.clone(), delivery.clone(), observer.clone(), peers.clone()));
         resources.start(&supervisor);
         publisher.start(&supervisor);
-        delivery.start(&supervisor);
+        delivery.start(&supervisor, peers.clone());
         Ok(Arc::new(Self {
             broker,
             views: Default::default(),

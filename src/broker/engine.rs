@@ -81,6 +81,11 @@ pub(crate) trait Engine: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Whether every such part responds to this node.
+    async fn reaches_all_shards(&self) -> bool {
+        true
+    }
+
     /// Reads which subscriptions are attached to a topic.
     async fn route(&self, topic: &TopicRef) -> Result<Route, EngineError>;
 

@@ -176,6 +176,11 @@ impl Engine for Redis {
         self.node.queues.unreachable(queues).await
     }
 
+    async fn reaches_all_shards(&self) -> bool {
+        let shards = &self.node.executor.shards;
+        !shards.is_cluster() || shards.ping_primaries().await
+    }
+
     async fn route(&self, topic: &TopicRef) -> Result<Route, EngineError> {
         self.node.catalog.route(topic).await
     }

@@ -91,14 +91,14 @@ impl Delivery {
     }
 
     /// Starts forwarding dead letters and checking the broker.
-    pub(super) fn start(self: &Arc<Self>, supervisor: &Supervisor) {
+    pub(super) fn start(self: &Arc<Self>, supervisor: &Supervisor, peers: Arc<Peers>) {
         supervisor.spawn_role(self, Forwarder);
 
-        let shared = (self.outages.clone(), self.broker.clone(), supervisor.membership.clone(), self.draining.clone());
+        let shared = (self.outages.clone(), self.broker.clone(), supervisor.membership.clone(), peers, self.draining.clone());
         supervisor.spawn_service("outage_detector", move || {
-            let (outages, broker, membership, draining) = shared.clone();
+            let (outages, broker, membership, peers, draining) = shared.clone();
             async move {
-                draining.run_until_cancelled(outages.run(broker.as_ref(), &membership)).await;
+                draining.run_until_cancelled(outages.run(broker.as_ref(), &membership, &peers)).await;
             }
         });
     }

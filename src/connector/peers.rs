@@ -68,6 +68,7 @@ pub(in crate::connector) enum Query {
     HistoryLength,
     /// Those samples, from the node with this ID.
     History(String),
+    ReachesAllShards,
 }
 
 /// The streams of a queue that have one of these sessions, or this origin.
@@ -81,7 +82,9 @@ pub(in crate::connector) struct Streams {
 impl Query {
     fn timeout(&self) -> Duration {
         match self {
-            Self::OpenStreams(_) | Self::TopicCounters(_) | Self::SubscriptionCounters(_) => SHORT_REPLY_TIMEOUT,
+            Self::OpenStreams(_) | Self::TopicCounters(_) | Self::SubscriptionCounters(_) | Self::ReachesAllShards => {
+                SHORT_REPLY_TIMEOUT
+            }
             _ => REPLY_TIMEOUT,
         }
     }
@@ -294,6 +297,10 @@ impl Peers {
             Query::OpenStreams(entries) => {
                 let open = |streams: &Streams| self.observer.open_streams(&streams.queue, &streams.sessions, streams.origin);
                 encode(&entries.iter().map(open).collect::<Vec<_>>())
+            }
+            // A hung shard must not make the reply late.
+            Query::ReachesAllShards => {
+                encode(&(timeout(query.timeout() / 2, self.broker.reaches_all_shards()).await == Ok(true)))
             }
             Query::Survey => encode(&self.observer.node_report()),
             Query::TopicCounters(channel) => encode(&self.observer.topic_counters(channel)),

@@ -18,7 +18,11 @@ use tokio::{
 
 use crate::{
     broker::{Engine, EngineError, QueueRef},
-    connector::{ConnectorError, cluster::membership::Membership},
+    connector::{
+        ConnectorError,
+        cluster::membership::Membership,
+        peers::{Peers, Query},
+    },
 };
 
 /// The pause between checks. Two in a row must fail, so a quick reconnection ends no stream.
@@ -33,7 +37,7 @@ type FailedAt = Option<Instant>;
 /// Checks the broker on behalf of all streams and connections of a node.
 #[derive(Clone, Default)]
 pub(crate) struct OutageDetector {
-    /// Set once the whole broker has been unreachable for [`CUT_OFF_AFTER`], if clients have another node to go to.
+    /// Set once the broker or a shard has been unreachable for [`CUT_OFF_AFTER`], if clients have another node to go to.
     cut_off_at: Arc<RwLock<FailedAt>>,
     queues: Arc<Mutex<HashMap<QueueRef, watch::Sender<FailedAt>>>>,
 }
@@ -50,7 +54,7 @@ impl OutageDetector {
     }
 
     /// Never returns. A single node makes no broker call while it has no streams.
-    pub(super) async fn run(&self, broker: &dyn Engine, membership: &Membership) {
+    pub(super) async fn run(&self, broker: &dyn Engine, membership: &Membership, peers: &Peers) {
         let mut previous_start = Instant::now();
         let mut lost_at: Option<Instant> = None;
         let mut previous_failures = HashSet::new();
@@ -60,18 +64,19 @@ impl OutageDetector {
             let start = Instant::now();
             let queues = self.watched_queues();
             let has_others = membership.has_others();
-            let (is_lost, failures) =
-                if has_others || !queues.is_empty() { unreachable(broker, queues).await } else { Default::default() };
-
-            lost_at = (is_lost && has_others).then(|| lost_at.unwrap_or(start));
-            let is_cut_off = lost_at.is_some_and(|lost_at| start - lost_at >= CUT_OFF_AFTER);
-            *self.cut_off_at.write() = is_cut_off.then_some(previous_start);
+            let (contact, failures) =
+                if has_others || !queues.is_empty() { check(broker, queues).await } else { Default::default() };
 
             for queue in failures.intersection(&previous_failures) {
                 if let Some(failed_at) = self.queues.lock().get(queue) {
                     failed_at.send_replace(Some(previous_start));
                 }
             }
+
+            let is_lost = has_others && contact.is_better_elsewhere(peers).await;
+            lost_at = is_lost.then(|| lost_at.unwrap_or(start));
+            let is_cut_off = lost_at.is_some_and(|lost_at| start - lost_at >= CUT_OFF_AFTER);
+            *self.cut_off_at.write() = is_cut_off.then_some(previous_start);
 
             previous_start = start;
             previous_failures = failures;
@@ -85,14 +90,37 @@ impl OutageDetector {
     }
 }
 
-/// Whether the whole broker is unreachable, and which of the queues are. A full broker does not count, because it needs its
-/// subscribers to free space.
+/// How much of the broker a node can reach.
+#[derive(Default)]
+enum Contact {
+    #[default]
+    Whole,
+    Partial,
+    None,
+}
+
+impl Contact {
+    /// If a shard has failed for every node, retiring connections would only disturb the topics of the other shards.
+    async fn is_better_elsewhere(&self, peers: &Peers) -> bool {
+        match self {
+            Self::Whole => false,
+            Self::Partial => {
+                let replies = peers.poll::<bool>(&Query::ReachesAllShards).await;
+                replies.is_ok_and(|replies| replies.received.iter().any(|(_, reaches_all)| *reaches_all))
+            }
+            Self::None => true,
+        }
+    }
+}
+
+/// Also returns the unreachable queues. A full broker counts as reachable, because it needs its subscribers to free space.
 ///
 /// The engine's timeouts bound the calls. A shorter one would take a busy broker for a lost one, and leave a dead connection pooled.
-async fn unreachable(broker: &dyn Engine, queues: Vec<QueueRef>) -> (bool, HashSet<QueueRef>) {
-    match tokio::join!(broker.ready(), broker.unreachable_queues(&queues)) {
-        (Err(EngineError::Unavailable(_)), _) => (true, HashSet::from_iter(queues)),
-        (_, unreachable) => (false, HashSet::from_iter(unreachable)),
+async fn check(broker: &dyn Engine, queues: Vec<QueueRef>) -> (Contact, HashSet<QueueRef>) {
+    match tokio::join!(broker.ready(), broker.reaches_all_shards(), broker.unreachable_queues(&queues)) {
+        (Err(EngineError::Unavailable(_)), ..) => (Contact::None, HashSet::from_iter(queues)),
+        (_, false, unreachable) => (Contact::Partial, HashSet::from_iter(unreachable)),
+        (_, true, unreachable) => (Contact::Whole, HashSet::from_iter(unreachable)),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::{StreamExt, stream::FuturesUnordered};
+use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
 use rand::seq::SliceRandom;
 use redis::{Cmd, Value, cmd};
 
@@ -78,6 +78,19 @@ impl Shards {
             values.extend(Box::pin(self.call(slot, &Request::One(command.clone()))).await?);
         }
         Ok(values)
+    }
+
+    /// Returns whether all of them responded. One that did not may have been replaced, so the slot map is then read again.
+    pub async fn ping_primaries(&self) -> bool {
+        let ping = Request::One(cmd("PING"));
+        let primaries = self.masters();
+        let responses = join_all(primaries.iter().map(|primary| self.call_at(primary, &ping, false))).await;
+
+        let have_responded = responses.iter().all(Result::is_ok);
+        if !have_responded {
+            self.topology_stale.notify_one();
+        }
+        have_responded
     }
 
     /// Starts the task that rereads the slot map. Any number of failed calls share one read.
