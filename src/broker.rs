@@ -63,3 +63,6 @@ pub(crate) use self::{
     session::ClientTag,
 };
 pub use crate::released::broker::{Broker, BrokerError, LeaseRequest};
+
+/// An outage that lasts longer is not an ordinary failover.
+pub(crate) const FAILOVER_TIME: std::time::Duration = std::time::Duration::from_secs(30);

@@ -86,6 +86,11 @@ pub(crate) trait Engine: Send + Sync + 'static {
         true
     }
 
+    /// Whether a deletion or detach would now go ahead without reaching the queue's shard.
+    async fn is_queue_lost(&self, _queue: &QueueRef) -> bool {
+        false
+    }
+
     /// Reads which subscriptions are attached to a topic.
     async fn route(&self, topic: &TopicRef) -> Result<Route, EngineError>;
 

@@ -181,6 +181,10 @@ impl Engine for Redis {
         !shards.is_cluster() || shards.ping_primaries().await
     }
 
+    async fn is_queue_lost(&self, queue: &QueueRef) -> bool {
+        self.node.catalog.lost_queue(queue).await.is_some()
+    }
+
     async fn route(&self, topic: &TopicRef) -> Result<Route, EngineError> {
         self.node.catalog.route(topic).await
     }

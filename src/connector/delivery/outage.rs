@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use crate::{
-    broker::{Engine, EngineError, QueueRef},
+    broker::{Engine, EngineError, FAILOVER_TIME, QueueRef},
     connector::{
         ConnectorError,
         cluster::membership::Membership,
@@ -28,16 +28,14 @@ use crate::{
 /// The pause between checks. Two in a row must fail, so a quick reconnection ends no stream.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Longer than a failover of the broker. That makes every node unready, and a client that lost its connection would back off.
-const CUT_OFF_AFTER: Duration = Duration::from_secs(30);
-
 /// When the earlier of the last two consecutive failed checks began.
 type FailedAt = Option<Instant>;
 
 /// Checks the broker on behalf of all streams and connections of a node.
 #[derive(Clone, Default)]
 pub(crate) struct OutageDetector {
-    /// Set once the broker or a shard has been unreachable for [`CUT_OFF_AFTER`], if clients have another node to go to.
+    /// Set once the broker or a shard has been unreachable for [`FAILOVER_TIME`], if clients have another node to go to.
+    /// A failover makes every node unready, and a client that lost its connection then would back off.
     cut_off_at: Arc<RwLock<FailedAt>>,
     queues: Arc<Mutex<HashMap<QueueRef, watch::Sender<FailedAt>>>>,
 }
@@ -75,7 +73,7 @@ impl OutageDetector {
 
             let is_lost = has_others && contact.is_better_elsewhere(peers).await;
             lost_at = is_lost.then(|| lost_at.unwrap_or(start));
-            let is_cut_off = lost_at.is_some_and(|lost_at| start - lost_at >= CUT_OFF_AFTER);
+            let is_cut_off = lost_at.is_some_and(|lost_at| start - lost_at >= FAILOVER_TIME);
             *self.cut_off_at.write() = is_cut_off.then_some(previous_start);
 
             previous_start = start;

@@ -1,5 +1,7 @@
 //! `landline undo`.
 
+mod shards;
+
 use std::{collections::BTreeSet, fs, process::Command, time::Duration};
 
 use serde_json::{Value, json};

@@ -208,7 +208,7 @@ impl Catalog {
     }
 
     /// The queue, if it has a slot of its own and that is unreachable.
-    async fn lost_queue(&self, queue: &QueueRef) -> Option<Arc<QueueView>> {
+    pub async fn lost_queue(&self, queue: &QueueRef) -> Option<Arc<QueueView>> {
         let view = self.queues.view(queue).await.ok().filter(|view| !view.is_colocated())?;
         (!self.queues.unreachable(std::slice::from_ref(queue)).await.is_empty()).then_some(view)
     }

@@ -1,9 +1,13 @@
 //! Writes the record for an undo before its change.
 
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
 use super::{Action, Kept, PREFIX, Stage, Undoable, has_message_before};
 use crate::{
     audit,
-    broker::{ChangeOptions, Effect, EngineError, Expect, Kind, Placement, bulk::Load, pages::Pages},
+    broker::{ChangeOptions, Effect, EngineError, Expect, FAILOVER_TIME, Kind, Placement, QueueRef, bulk::Load, pages::Pages},
     connector::{
         ConnectorError,
         resources::{
@@ -17,6 +21,8 @@ use crate::{
     },
     model::{Snapshot, SnapshotName, Subscription, resource::Labels},
 };
+
+const SHARD_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The names of a resource's records begin with this.
 fn resource_prefix(undoable: &Undoable) -> String {
@@ -164,8 +170,9 @@ impl Resources {
         let Kept { undoable, resource: Archived::Subscription(stored), .. } = kept else { return Ok(Some(Effect::None)) };
         let queue = queue_ref(&stored.subscription);
 
-        let is_reachable = self.broker.unreachable_queues(std::slice::from_ref(&queue)).await.is_empty();
-        let stats = match if is_reachable { self.broker.stats(&queue).await } else { Err(EngineError::Gone) } {
+        // A change that needs the queue's shard fails here instead, so that its retry keeps the messages.
+        let is_lost = !matches!(undoable.action, Action::Purge { .. }) && self.stays_lost(&queue).await;
+        let stats = match if is_lost { Err(EngineError::Gone) } else { self.broker.stats(&queue).await } {
             Err(EngineError::Gone | EngineError::Damaged(_)) => {
                 self.record_loss(undoable, "its messages were not kept, because they cannot be read");
                 return Ok(Some(Effect::None));
@@ -182,6 +189,16 @@ impl Resources {
         }
         undoable.backlog = Some((stats.undelivered_messages, stats.backlog_bytes));
         Ok(Some(Effect::TakeSnapshot { snapshot: undoable.id(), queue }))
+    }
+
+    /// Waits for a failover, after which the messages can be kept.
+    async fn stays_lost(&self, queue: &QueueRef) -> bool {
+        let recovery = async {
+            while self.broker.is_queue_lost(queue).await {
+                sleep(SHARD_POLL_INTERVAL).await;
+            }
+        };
+        timeout(FAILOVER_TIME, recovery).await.is_err()
     }
 
     /// On Redis, a snapshot copies the messages that its subscription does not share. That must not fill the broker.
