@@ -122,13 +122,14 @@ impl Status {
         if let Some(policy) = &self.eviction {
             risks.push(format!("Redis evicts messages (maxmemory-policy {policy}): set noeviction"));
         }
+        let hint = if durability == Durability::Fsync { "" } else { MANAGED };
         risks.extend(match &self.persistence {
             Persistence::Off | Persistence::Unverified if address.has_managed_persistence && durability != Durability::Fsync => {
                 None
             }
-            Persistence::Off => Some(format!("a restart of Redis loses messages (appendonly no): set appendonly yes; {MANAGED}")),
+            Persistence::Off => Some(format!("a restart of Redis loses messages (appendonly no): set appendonly yes{hint}")),
             Persistence::Unverified => Some(format!(
-                "fsync cannot be verified, because Redis denies CONFIG GET: allow it, and set {SYNC_SETTINGS}; {MANAGED}"
+                "fsync cannot be verified, because Redis denies CONFIG GET: allow it, and set {SYNC_SETTINGS}{hint}"
             )),
             Persistence::Deferred(setting) => {
                 Some(format!("a power failure of Redis loses recent writes ({setting}): set {SYNC_SETTINGS}"))
@@ -139,7 +140,7 @@ impl Status {
     }
 }
 
-const MANAGED: &str = "if a managed service keeps the data by its own means, add persistence=managed to BROKER_URL";
+const MANAGED: &str = "; if a managed service keeps the data by its own means, add persistence=managed to BROKER_URL";
 const SYNC_SETTINGS: &str = "appendonly yes and appendfsync always, with no-appendfsync-on-rewrite no";
 
 async fn read_sync_policy(connection: &mut MultiplexedConnection) -> RedisResult<Persistence> {

@@ -344,7 +344,8 @@ async fn managed_persistence_removes_only_the_risks_that_a_node_cannot_judge() {
     assert!(guarantee(&managed, Durability::Fsync).await.unwrap_err().ends_with("appendonly no"));
 
     run(&server, "CONFIG SET appendonly yes appendfsync everysec");
-    assert!(guarantee(&managed, Durability::Fsync).await.unwrap().risks[0].starts_with("fsync cannot be verified"));
+    let risks = guarantee(&managed, Durability::Fsync).await.unwrap().risks;
+    assert!(risks[0].starts_with("fsync cannot be verified") && !risks[0].contains("persistence=managed"), "{risks:?}");
 
     let visible = guarantee(&format!("{}?persistence=managed", server.url(0)), Durability::AsConfigured).await.unwrap();
     assert!(visible.risks[0].contains("appendfsync everysec"), "{visible:?}");
