@@ -99,7 +99,7 @@ impl Status {
         let problem = Problem {
             cause: "backlog_unreadable",
             severity: ERROR,
-            summary: "The broker cannot read the backlog.".into(),
+            summary: "The broker cannot read the backlog. One of its servers may be unreachable.".into(),
             remedy: "Check the node's log, and that every server of the broker is reachable.",
         };
         Self { state: State::Error, findings: vec![problem], consumer_count, is_conclusive: true }
