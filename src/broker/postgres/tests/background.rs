@@ -148,6 +148,9 @@ async fn a_node_drops_the_counter_of_a_queue_that_another_has_deleted() {
     workers.set_expired_leases(2, 5);
 
     rig.delete(Kind::Subscription, "s1", Effect::CloseQueue(deleted)).await;
-    rig.pass(3_600_000);
-    eventually("the counter is dropped", async || workers.with_expired_leases() == [2]).await;
+    eventually("the counter is dropped", async || {
+        rig.pass(60_000);
+        workers.with_expired_leases() == [2]
+    })
+    .await;
 }
