@@ -111,8 +111,8 @@ mod tests {
 
     #[test]
     fn a_report_matches_its_fixture() {
-        let stored = include_str!("../../tests/formats/rejected-chain.json").trim_end();
-        let report: Report = serde_json::from_str(stored).unwrap();
-        assert_eq!(serde_json::to_string(&report).unwrap(), stored);
+        let stored = std::fs::read_to_string("tests/formats/rejected-chain.json").unwrap();
+        let report: Report = serde_json::from_str(&stored).unwrap();
+        assert_eq!(serde_json::to_string(&report).unwrap(), stored.trim_end());
     }
 }

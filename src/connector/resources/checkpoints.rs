@@ -147,14 +147,14 @@ mod tests {
     use super::*;
     use crate::broker::Record;
 
-    fn read(body: &'static str) -> Checkpoint {
-        record::deserialize(&Record { name: record_name(1), version: 1, body: body.into() }).unwrap()
+    fn read(body: &str) -> Checkpoint {
+        record::deserialize(&Record { name: record_name(1), version: 1, body: body.to_owned().into() }).unwrap()
     }
 
     #[test]
     fn a_checkpoint_matches_its_fixture() {
-        let stored = include_str!("../../../tests/formats/restore-progress.json").trim_end();
-        assert_eq!(record::serialize(&read(stored)).unwrap(), stored);
+        let stored = std::fs::read_to_string("tests/formats/restore-progress.json").unwrap();
+        assert_eq!(record::serialize(&read(&stored)).unwrap(), stored.trim_end());
     }
 
     #[test]
