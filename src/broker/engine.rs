@@ -86,9 +86,9 @@ pub(crate) trait Engine: Send + Sync + 'static {
         true
     }
 
-    /// Whether a deletion or detach would now go ahead without reaching the queue's shard.
-    async fn is_queue_lost(&self, _queue: &QueueRef) -> bool {
-        false
+    /// If a deletion or detach would now go ahead without reaching the queue's shard: how long that is known to have been down.
+    async fn queue_outage(&self, _queue: &QueueRef) -> Option<Duration> {
+        None
     }
 
     /// Reads which subscriptions are attached to a topic.

@@ -181,8 +181,9 @@ impl Engine for Redis {
         !shards.is_cluster() || shards.ping_primaries().await
     }
 
-    async fn is_queue_lost(&self, queue: &QueueRef) -> bool {
-        self.node.catalog.lost_queue(queue).await.is_some()
+    async fn queue_outage(&self, queue: &QueueRef) -> Option<Duration> {
+        let lost = self.node.catalog.lost_queue(queue).await?;
+        Some(self.node.executor.shards.downtime(lost.slot))
     }
 
     async fn route(&self, topic: &TopicRef) -> Result<Route, EngineError> {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::{Action, Kept, PREFIX, Stage, Undoable, has_message_before};
 use crate::{
@@ -191,14 +191,17 @@ impl Resources {
         Ok(Some(Effect::TakeSnapshot { snapshot: undoable.id(), queue }))
     }
 
-    /// Waits for a failover, after which the messages can be kept.
+    /// Waits for a failover, after which the messages can be kept. The time counts from the start of the outage, or a client with
+    /// a shorter deadline could never remove the subscription.
     async fn stays_lost(&self, queue: &QueueRef) -> bool {
-        let recovery = async {
-            while self.broker.is_queue_lost(queue).await {
-                sleep(SHARD_POLL_INTERVAL).await;
+        let started = Instant::now();
+        while let Some(outage) = self.broker.queue_outage(queue).await {
+            if outage.max(started.elapsed()) >= FAILOVER_TIME {
+                return true;
             }
-        };
-        timeout(FAILOVER_TIME, recovery).await.is_err()
+            sleep(SHARD_POLL_INTERVAL).await;
+        }
+        false
     }
 
     /// On Redis, a snapshot copies the messages that its subscription does not share. That must not fill the broker.

@@ -73,7 +73,13 @@ async fn a_spread_subscription_is_deleted_without_its_messages_only_after_a_long
     tokio::join!(api.delete_subscription(&name), recovery);
     assert_eq!(restored(&fixture, &format!("shop/{id}")), 2);
 
+    // The client's deadline is shorter than the wait for a failover.
     shards(&mut fixture)[shard].kill();
-    api.delete_subscription(&name).await;
+    let is_deleted = async || {
+        let deletion = api.call(DeleteSubscriptionRequest { subscription: name.clone() });
+        let response = tokio::time::timeout(Duration::from_secs(10), deletion).await;
+        response.is_ok_and(|result| result.err().is_none_or(|failure| failure.code == Code::NotFound))
+    };
+    eventually("the deletion", 8 * SOON, is_deleted).await;
     assert!(fixture.nodes[0].log_tail().contains("its messages were not kept"));
 }
