@@ -304,6 +304,9 @@ async fn a_change_that_was_not_kept_is_not_reported_as_undone(backend: Backend) 
     for id in ["purged", "unrecorded", "deleted", "holder"] {
         subscribe(&api, id, "orders", json!({"filter": "NOT attributes:other"})).await;
     }
+    api.delete_subscription(&api.subscription("unrecorded")).await;
+    assert_eq!(restored(&fixture, "shop/unrecorded"), 0);
+
     api.publish_texts(&orders, &["poison"]).await;
     seek(&api, "purged", 5).await;
     seek(&api, "unrecorded", 5).await;

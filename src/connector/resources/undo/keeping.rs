@@ -24,11 +24,6 @@ use crate::{
 
 const SHARD_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The names of a resource's records begin with this.
-fn resource_prefix(undoable: &Undoable) -> String {
-    format!("{PREFIX}{:016x}/", undoable.resource_incarnation)
-}
-
 impl Resources {
     /// Runs a change that returns whether it took effect, and keeps what it removes from the resource `name`. A change without an
     /// [actor](audit::acting) is the node's own housekeeping, and is not kept.
@@ -89,12 +84,13 @@ impl Resources {
         }
     }
 
-    /// An undo would otherwise take one of them for the change that has no record.
+    /// An undo would otherwise take one of them for the change that has no record. It selects by name, so this includes the
+    /// changes of earlier resources with that name.
     async fn remove_earlier_changes(&self, unrecorded: &Undoable) -> Result<(), ConnectorError> {
-        let prefix = resource_prefix(unrecorded);
-        let mut pages = Pages::new(self.broker.as_ref(), Kind::Snapshot, &prefix);
+        let has_name = |earlier: &Undoable| earlier.resource_name == unrecorded.resource_name;
+        let mut pages = Pages::new(self.broker.as_ref(), Kind::Snapshot, PREFIX);
         while let Some(found) = pages.next_record().await? {
-            let Ok(earlier) = Undoable::decode(&found) else { continue };
+            let Some(earlier) = Undoable::decode(&found).ok().filter(has_name) else { continue };
             if self.remove_undoable(&earlier).await? && !earlier.has_ended() {
                 self.record_loss(&earlier, "the broker is full");
             }
@@ -143,9 +139,11 @@ impl Resources {
 
     /// Names the record. All attempts at one change get the same name, so a retry takes over the earlier snapshot instead of copying
     /// the backlog again. Returns the version of that attempt's record.
+    ///
+    /// If that attempt kept no messages, neither does the retry: some may be gone by now, and an undo of the rest would look complete.
     async fn find_earlier_attempt(&self, undoable: &mut Undoable) -> Result<Option<u64>, ConnectorError> {
         let time_ms = if let Action::Purge { time_ms } = undoable.action { time_ms } else { 0 };
-        let prefix = format!("{}{}-{time_ms}/", resource_prefix(undoable), undoable.action.verb());
+        let prefix = format!("{PREFIX}{:016x}/{}-{time_ms}/", undoable.resource_incarnation, undoable.action.verb());
 
         let mut last = None;
         let mut pages = Pages::new(self.broker.as_ref(), Kind::Snapshot, &prefix);
