@@ -53,7 +53,8 @@ SCENARIOS = {
 DEFAULT_SYSTEMS = {
     "base": [name for name in SYSTEMS if name not in REPLICATED],
     "replicated": REPLICATED,
-    "max-rate": [*LOCAL, *REPLICATED],
+    # The baseline shows what the transport and the generator leave to any broker.
+    "max-rate": [*LOCAL, "baseline"],
 }
 
 
