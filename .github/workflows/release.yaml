@@ -28,8 +28,12 @@ jobs:
         with: {persist-credentials: false}
       - run: apt-get update && apt-get install --yes --no-install-recommends dpkg-dev python3
       - run: cargo install --locked cargo-cyclonedx --version "$CYCLONEDX_VERSION"
+      # The load for the profile is a Go program.
+      - uses: actions/setup-go@v6
+        with: {go-version-file: tests/clients/go/go.mod, cache: false}
+      - run: rustup component add llvm-tools && deploy/release/pgo
       - run: >-
-          deploy/release/build archive deb sbom --tag "$GITHUB_REF_NAME"
+          deploy/release/build archive deb sbom --tag "$GITHUB_REF_NAME" --binary target/pgo/landline
           --maintainer "$GITHUB_REPOSITORY_OWNER <$GITHUB_REPOSITORY_OWNER@users.noreply.github.com>"
       - uses: actions/upload-artifact@v7
         with:

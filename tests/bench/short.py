@@ -42,6 +42,7 @@ ARGUMENTS = {
     "stragglers": "--messages 8000 --baseline-messages 4000",
     "sustained": "--seconds 1",
     "team_lists": "--subscriptions 100 --rounds 1",
+    "training": "--seconds 1",
 }
 MISSED_RATIO = re.compile(r"a ratio is (above|below) [\d.]+")
 
