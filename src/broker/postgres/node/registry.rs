@@ -109,6 +109,11 @@ impl Registry {
         self.0.lock().watched.len()
     }
 
+    #[cfg(test)]
+    pub fn has_worker(&self, queue: u64) -> bool {
+        self.0.lock().mailboxes.contains_key(&queue)
+    }
+
     pub fn has_sessions(&self, queue: u64) -> bool {
         self.0.lock().watched.contains_key(&queue)
     }

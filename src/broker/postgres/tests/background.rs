@@ -154,3 +154,23 @@ async fn a_node_drops_the_counter_of_a_queue_that_another_has_deleted() {
     })
     .await;
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run tests/run"]
+async fn the_worker_of_a_deleted_queue_ends_before_its_idle_timeout() {
+    let server = Server::start("");
+    let mut rig = Rig::on(&server.url()).await;
+    let deleted = rig.queue(1, |_| {}).await;
+    let kept = rig.queue(2, |_| {}).await;
+    rig.publish(&["m"]).await;
+
+    rig.delete(Kind::Subscription, "s1", Effect::CloseQueue(deleted.clone())).await;
+    let workers = &rig.broker.node.workers;
+    eventually("the worker has ended", async || !workers.has_worker(1)).await;
+
+    assert_eq!(rig.broker.stats(&deleted).await.err(), Some(EngineError::Gone));
+    eventually("the worker of the late call has ended", async || !workers.has_worker(1)).await;
+
+    assert!(workers.has_worker(2));
+    assert_eq!(rig.consume(&kept).await, ["m"]);
+}

@@ -38,7 +38,7 @@ use crate::broker::{
 const GATHERING: Duration = Duration::from_millis(3);
 /// The pause before work that no caller waits for is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// A worker without sessions, leases or calls ends after this long.
+/// A worker without sessions, leases or calls ends after this long, or up to twice that. That of a deleted queue ends at once.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub struct State<H> {
@@ -82,6 +82,8 @@ struct Activity {
     expired_leases: u64,
     /// The last lease call came from a stream.
     is_streaming: bool,
+    /// The last step, or a hint since then, found that the queue does not exist.
+    is_deleted: bool,
     last_step: Instant,
     /// When a read or a write last showed that the replica was current.
     last_verified: Instant,
@@ -120,6 +122,7 @@ impl<H: Host> State<H> {
                 used_ms: 0,
                 expired_leases,
                 is_streaming: false,
+                is_deleted: false,
                 last_step: now,
                 last_verified: now,
                 last_call: now,
@@ -180,9 +183,13 @@ impl<H: Host> State<H> {
     }
 
     pub fn is_idle(&self) -> bool {
+        if !self.sessions.is_empty() || !self.pending.calls.is_empty() {
+            return false;
+        }
+
         // An expiring lease may produce a dead letter, which some node has to notice.
         let has_leases = || self.replica.as_ref().is_some_and(|replica| replica.window.stats().outstanding_messages > 0);
-        self.sessions.is_empty() && self.activity.last_call.elapsed() >= IDLE_TIMEOUT && !has_leases()
+        self.activity.is_deleted || (self.activity.last_call.elapsed() >= IDLE_TIMEOUT && !has_leases())
     }
 
     fn discard_replica(&mut self) {

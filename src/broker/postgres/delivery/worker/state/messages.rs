@@ -53,7 +53,8 @@ impl<H: Host> State<H> {
                 self.wake_sessions();
             }
             Message::Journal(stamp) => {
-                self.pending.is_behind |= stamp != self.replica.as_ref().map(|replica| replica.revision.stamp)
+                self.pending.is_behind |= stamp != self.replica.as_ref().map(|replica| replica.revision.stamp);
+                self.activity.is_deleted = stamp.is_none();
             }
             Message::Entry(revision, entry) => self.follow(revision, &entry),
             Message::Presence(node, presence) => {

@@ -233,6 +233,7 @@ impl<H: Host> State<H> {
         }
 
         self.activity.last_step = Instant::now();
+        self.activity.is_deleted = *result == Err(EngineError::Gone);
         match result {
             Ok(()) => self.committed(&batch.calls),
             Err(error) => self.failed(error),
