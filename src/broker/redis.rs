@@ -183,7 +183,7 @@ impl Engine for Redis {
 
     async fn queue_outage(&self, queue: &QueueRef) -> Option<Duration> {
         let lost = self.node.catalog.lost_queue(queue).await?;
-        Some(self.node.executor.shards.downtime(lost.slot))
+        Some(self.node.executor.shards.downtime(&lost.key))
     }
 
     async fn route(&self, topic: &TopicRef) -> Result<Route, EngineError> {

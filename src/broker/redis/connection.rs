@@ -11,6 +11,7 @@ mod dial;
 mod functions;
 mod link;
 mod listener;
+mod outage;
 mod replication;
 mod request;
 mod sentinels;

@@ -23,6 +23,7 @@ use super::{
     dial::{Connection, unavailable},
     functions,
     listener::Listener,
+    outage::Outage,
     replication::Replicas,
 };
 use crate::{
@@ -74,9 +75,8 @@ pub(super) struct Link {
     pub replicas: Replicas,
     pub batcher: Batcher,
     pub listener: Listener,
+    pub outage: Mutex<Outage>,
     state: watch::Sender<State>,
-    /// Set while the link tries to connect.
-    disconnected_at: Mutex<Option<Instant>>,
     /// Counts the connections.
     generations: AtomicU64,
     recheck: Notify,
@@ -143,8 +143,8 @@ impl Shards {
             replicas: Replicas::new(self.slots.read().siblings_of(endpoint)),
             batcher: Batcher::default(),
             listener: Listener::default(),
+            outage: Mutex::default(),
             state: watch::Sender::new(State::Connecting),
-            disconnected_at: Mutex::default(),
             generations: AtomicU64::new(0),
             recheck: Notify::new(),
             closed: self.stop.child_token(),
@@ -161,12 +161,6 @@ impl Shards {
 
     pub(super) fn connected(&self) -> Vec<(Arc<Link>, Live)> {
         self.links.lock().values().filter_map(|link| Some((link.clone(), link.current()?))).collect()
-    }
-
-    /// How long this node has been trying to connect to the primary of a slot.
-    pub fn downtime(&self, slot: u16) -> Duration {
-        let disconnected_at = self.owner(slot).ok().and_then(|owner| *self.link(&owner).disconnected_at.lock());
-        disconnected_at.map_or(Duration::ZERO, |at| at.elapsed())
     }
 
     /// Drops a connection, unless it has been replaced already.
@@ -232,9 +226,9 @@ async fn maintain(shards: Weak<Shards>, link: Arc<Link>) -> Option<()> {
     let mut previous: Option<(Arc<Endpoint>, Arc<str>)> = None;
     loop {
         let generation = link.generations.fetch_add(1, Ordering::Relaxed) + 1;
-        *link.disconnected_at.lock() = Some(Instant::now());
+        link.outage.lock().disconnected_at = Some(Instant::now());
         let mut live = reconnect(&shards, &link, generation).await?;
-        *link.disconnected_at.lock() = None;
+        link.outage.lock().disconnected_at = None;
 
         let happened = shards.upgrade()?.happened.clone();
         let failed = matches!(link.state.send_replace(State::Connected(live.clone())), State::Failed(_));

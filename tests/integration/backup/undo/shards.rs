@@ -14,6 +14,7 @@ use crate::{
 
 tests_on! { [redis_cluster RedisCluster] a_change_that_is_retried_after_a_failover_is_kept }
 tests_on! { [redis_cluster RedisCluster] a_spread_subscription_is_deleted_without_its_messages_only_after_a_long_outage }
+tests_on! { [redis_cluster RedisCluster] a_spread_subscription_is_deleted_from_a_shard_that_rejects_commands }
 
 fn shards(fixture: &mut Fixture) -> &mut [Redis] {
     &mut fixture.cluster.as_mut().unwrap().nodes
@@ -73,10 +74,25 @@ async fn a_spread_subscription_is_deleted_without_its_messages_only_after_a_long
     tokio::join!(api.delete_subscription(&name), recovery);
     assert_eq!(restored(&fixture, &format!("shop/{id}")), 2);
 
-    // The client's deadline is shorter than the wait for a failover.
     shards(&mut fixture)[shard].kill();
+    delete_with_short_deadlines(&fixture, &api, &name).await;
+}
+
+async fn a_spread_subscription_is_deleted_from_a_shard_that_rejects_commands(backend: Backend) {
+    let (mut fixture, api, _password) = with_window(backend, "1h").await;
+    let (id, shard) = place_subscription(&mut fixture, &api, "spread").await;
+
+    let shard = &shards(&mut fixture)[shard];
+    let slot = shard.command(&["CLUSTER", "KEYSLOT", &shard.keys(&format!("gcp.sub.*/{id}[:}}]*"))[0]]).unwrap();
+    shard.command(&["CLUSTER", "DELSLOTS", slot.trim().trim_start_matches(':')]).unwrap();
+
+    delete_with_short_deadlines(&fixture, &api, &api.subscription(&id)).await;
+}
+
+/// Each deadline is shorter than the wait for a failover.
+async fn delete_with_short_deadlines(fixture: &Fixture, api: &Api, name: &str) {
     let is_deleted = async || {
-        let deletion = api.call(DeleteSubscriptionRequest { subscription: name.clone() });
+        let deletion = api.call(DeleteSubscriptionRequest { subscription: name.into() });
         let response = tokio::time::timeout(Duration::from_secs(10), deletion).await;
         response.is_ok_and(|result| result.err().is_none_or(|failure| failure.code == Code::NotFound))
     };
