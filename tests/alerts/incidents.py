@@ -156,7 +156,14 @@ def unaudited(site: Installation) -> Iterator[None]:
     site.start()
     yield
 
-    site.call("DELETE", "topics/audit")
+    # No audit record matches this schema.
+    definition = '{"type": "record", "name": "Order", "fields": [{"name": "total", "type": "long"}]}'
+    schema = site.call("POST", "schemas?schemaId=order", type="AVRO", definition=definition)
+    assert "error" not in schema, schema
+
+    topic = {"schemaSettings": {"schema": schema["name"], "encoding": "JSON"}}
+    updated = site.call("PATCH", "topics/audit", topic=topic, updateMask="schemaSettings")
+    assert "error" not in updated, updated
 
 
 def over_quota(site: Installation) -> Iterator[None]:
