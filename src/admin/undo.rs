@@ -156,7 +156,9 @@ impl Undoer<'_> {
         let names = full_names(&options.name)?;
         let newest = |name: &String| {
             let has_id = |kept: &Kept| options.id.as_ref().is_none_or(|id| *id == format_id(kept.undoable.id()));
-            permitted.iter().position(|kept| kept.undoable.resource_name == *name && has_id(kept))
+            let index = permitted.iter().position(|kept| kept.undoable.resource_name == *name && has_id(kept))?;
+            let is_certain = options.id.is_some() || !self.connector.resources.is_undone_past_window(&permitted[index].undoable);
+            is_certain.then_some(index)
         };
 
         match names.iter().filter_map(newest).collect::<Vec<_>>()[..] {

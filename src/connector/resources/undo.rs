@@ -6,6 +6,7 @@
 mod cleanup;
 mod keeping;
 mod record;
+mod tombstones;
 
 use std::cmp::Reverse;
 
@@ -13,6 +14,7 @@ use tonic::Code;
 
 pub(super) use self::cleanup::{SpaceRequests, run};
 pub(crate) use self::record::{Action, Kept, PREFIX, Stage, Undoable};
+use self::tombstones::Spare;
 use super::Resources;
 use crate::{
     audit::{self, Actor, method},
@@ -24,6 +26,11 @@ use crate::{
 impl Resources {
     pub(crate) fn undo_window_ms(&self) -> u64 {
         self.options.undo_window.as_millis() as u64
+    }
+
+    /// An undo extends its record's deadline, so the record can outlive those of later changes to its resource.
+    pub(crate) fn is_undone_past_window(&self, undoable: &Undoable) -> bool {
+        matches!(undoable.stage, Stage::Undone { .. }) && undoable.at_ms + self.undo_window_ms() <= self.broker.now_ms()
     }
 
     /// Whether the change of a pending record has taken effect.
@@ -77,15 +84,22 @@ impl Resources {
 
     /// Frees a record's messages, and ends its undo. Returns false if it has changed since it was read.
     pub(crate) async fn discard_undoable(&self, undoable: &Undoable) -> Result<bool, ConnectorError> {
-        if undoable.is_pending() {
+        if undoable.is_pending() && matches!(self.has_happened(undoable).await, Ok(false)) {
             return self.remove_undoable(undoable).await;
         }
 
         match self.advance_undoable(undoable, Stage::Discarded).await {
             // A full disk may allow only deletions, and the snapshot may be lost.
-            Err(ConnectorError::Full(_) | ConnectorError::Contended) => self.remove_undoable(undoable).await,
-            advanced => Ok(advanced?.is_some()),
+            Err(ConnectorError::Full(_) | ConnectorError::Contended) => {}
+            advanced => return Ok(advanced?.is_some()),
         }
+
+        let Some(kept) = self.read_kept(undoable).await? else { return Ok(false) };
+        let is_removed = self.remove_undoable(undoable).await?;
+        if is_removed {
+            self.write_tombstone(kept, Spare::Messages).await?;
+        }
+        Ok(is_removed)
     }
 
     async fn remove_undoable(&self, undoable: &Undoable) -> Result<bool, ConnectorError> {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::{sync::oneshot, time::sleep};
 
 use crate::{
     audit::{self, Actor},
@@ -69,6 +69,59 @@ async fn a_deletion_that_failed_is_not_listed_and_is_forgotten() {
     assert!(records(&rig).await.is_empty());
 }
 
+/// A deletion that takes effect after `meanwhile`.
+async fn delete_after(rig: &Rig, name: &SubscriptionName, meanwhile: impl Future<Output = ()>) {
+    let resources = &rig.connector.resources;
+    let (started, has_started) = oneshot::channel();
+    let (ended, has_ended) = oneshot::channel();
+
+    let change = async {
+        started.send(()).unwrap();
+        Ok(has_ended.await.is_ok())
+    };
+    // Outside the request, the deletion writes no record of its own.
+    let deletion = async {
+        has_started.await.unwrap();
+        meanwhile.await;
+        rig.delete(name).await;
+        ended.send(()).unwrap();
+    };
+    tokio::join!(requested(resources.undoably(Action::DeleteSubscription, name.as_str(), change)), deletion).0.unwrap();
+}
+
+async fn stages(rig: &Rig) -> Vec<Stage> {
+    records(rig).await.into_iter().map(|found| found.stage).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_that_takes_minutes_is_kept() {
+    let rig = rig().await;
+    let name = rig.subscription("sub", |_| {}).await;
+    rig.publish(&["unread"]).await;
+
+    delete_after(&rig, &name, sleep(Duration::from_secs(200))).await;
+    assert_eq!(stages(&rig).await, [Stage::Kept]);
+    assert!(held_bytes(&rig, &records(&rig).await[0]).await > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_that_is_discarded_before_its_confirmation_leaves_a_record() {
+    let rig = rig().await;
+    let discard_pending = async || {
+        let pending = records(&rig).await.into_iter().find(Undoable::is_pending).unwrap();
+        assert!(rig.connector.resources.discard_undoable(&pending).await.unwrap());
+    };
+
+    delete_after(&rig, &rig.subscription("running", |_| {}).await, discard_pending()).await;
+    assert_eq!(stages(&rig).await, [Stage::Discarded]);
+
+    let interrupted = rig.subscription("interrupted", |_| {}).await;
+    interrupt_deletion(&rig, &interrupted).await;
+    rig.delete(&interrupted).await;
+    discard_pending().await;
+    assert_eq!(stages(&rig).await, [Stage::Discarded, Stage::Discarded]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_retry_takes_over_the_snapshot_of_its_first_attempt() {
     let rig = rig().await;
@@ -101,10 +154,10 @@ async fn an_expired_subscription_is_kept_until_the_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn empty_subscriptions_do_not_displace_a_backlog() {
+async fn empty_subscriptions_displace_neither_a_backlog_nor_the_last_change_of_its_name() {
     let rig = rig().await;
-    for number in 0..=1000 {
-        let name = rig.subscription(&format!("sub{number}"), |_| {}).await;
+    for number in 0..=1001 {
+        let name = rig.subscription(&format!("sub{}", number.max(1)), |_| {}).await;
         if number == 0 {
             rig.publish(&["valuable"]).await;
         }
@@ -114,5 +167,6 @@ async fn empty_subscriptions_do_not_displace_a_backlog() {
 
     sleep(Duration::from_secs(5)).await;
     let all = records(&rig).await;
-    assert_eq!((all.len(), all.iter().filter(|found| found.bytes() > 0).count()), (1000, 1));
+    assert_eq!((all.len(), all.iter().filter(|found| found.bytes() > 0).count()), (1001, 1));
+    assert_eq!(all.iter().filter(|found| found.resource_name.ends_with("/sub1")).count(), 2);
 }

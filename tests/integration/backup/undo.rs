@@ -37,6 +37,7 @@ for_every_backend!(
 for_durable_backends!(what_is_kept_survives_a_crash_and_holds_no_later_message);
 for_one_backend!(
     nothing_is_kept_by_default_or_past_the_deadline,
+    a_finished_undo_is_reported_past_the_window_only_by_its_id,
     a_mistaken_undo_changes_nothing,
     the_console_undoes_and_discards
 );
@@ -341,6 +342,23 @@ async fn nothing_is_kept_by_default_or_past_the_deadline(backend: Backend) {
     api.delete_topic(&api.create_topic("orders").await).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     fails(&mut undo(&fixture, "shop/orders"), "the deadline may have passed");
+}
+
+async fn a_finished_undo_is_reported_past_the_window_only_by_its_id(backend: Backend) {
+    let (mut fixture, api, _password) = with_window(backend, "1h").await;
+    let orders = api.create_topic("orders").await;
+    api.delete_topic(&orders).await;
+    let outcome = undo_json(&fixture, "shop/orders").remove(0);
+    let id = outcome["change"]["id"].as_str().unwrap();
+
+    fixture.nodes[0].spec.env.push(("CONNECTORS_GCP_UNDO_WINDOW".into(), "1s".into()));
+    let api = start(&mut fixture).await;
+    eventually("the node serves", SOON, async || api.get_topic(&orders).await.is_ok()).await;
+    api.delete_topic(&orders).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+
+    fails(&mut undo(&fixture, "shop/orders"), "the deadline may have passed");
+    assert_eq!(undo_json(&fixture, &format!("shop/orders --id {id}"))[0]["state"], "already_undone");
 }
 
 async fn a_mistaken_undo_changes_nothing(backend: Backend) {

@@ -5,7 +5,7 @@
 use std::{
     cmp::Reverse,
     collections::{HashMap, HashSet},
-    sync::Weak,
+    sync::{LazyLock, Weak},
     time::Duration,
 };
 
@@ -26,8 +26,8 @@ use crate::{
 };
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// A change that has not taken effect this long after its record was written has failed.
-const ABANDONED_AFTER: Duration = Duration::from_secs(60);
+/// A change that has not taken effect this long after its record was last written has failed.
+pub(super) const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 const MAX_PER_PROJECT: usize = 1000;
 /// The broker is near its limit if it has less free space than this fraction of the kept bytes. One eviction frees that much.
 const HEADROOM_DIVISOR: u64 = 4;
@@ -150,6 +150,7 @@ impl Cleanup {
         let mut by_value: Vec<_> = self.records.values().collect();
         by_value.sort_by_key(|(found, _)| Reverse((found.is_restoring(), found.takes_space(), !found.has_ended(), found.at_ms)));
 
+        let superseding = LazyLock::new(|| self.superseding_records());
         let mut counts = HashMap::<&str, usize>::new();
         for (undoable, seen_at) in by_value {
             let count = counts.entry(undoable.project()).or_default();
@@ -157,7 +158,7 @@ impl Cleanup {
 
             let ended = if undoable.snapshot.expire_time_ms <= resources.broker.now_ms() {
                 expire(resources, undoable).await
-            } else if *count > MAX_PER_PROJECT {
+            } else if *count > MAX_PER_PROJECT && !superseding.contains(&undoable.id()) {
                 remove_excess(resources, undoable).await
             } else if undoable.is_pending() && seen_at.elapsed() > PERIOD {
                 conclude(resources, undoable, seen_at.elapsed()).await
@@ -167,6 +168,18 @@ impl Cleanup {
             outcome = outcome.and(ended);
         }
         outcome
+    }
+
+    /// The ID of the newest record of each name that has several. Without it, an undo would select an earlier change.
+    fn superseding_records(&self) -> HashSet<u64> {
+        let mut by_name = HashMap::<&str, Vec<&Undoable>>::new();
+        for (undoable, _) in self.records.values() {
+            by_name.entry(&undoable.resource_name).or_default().push(undoable);
+        }
+
+        let repeated = by_name.into_values().filter(|records| records.len() > 1);
+        let newest = repeated.filter_map(|records| records.into_iter().max_by_key(|found| (found.at_ms, found.version)));
+        newest.map(Undoable::id).collect()
     }
 
     /// Evicts the oldest messages of each shard that is near its limit. Those of a running undo go only for a waiting publish, and last.

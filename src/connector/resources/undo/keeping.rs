@@ -1,10 +1,10 @@
 //! Writes the record for an undo before its change.
 
-use std::time::Duration;
+use std::{convert::Infallible, time::Duration};
 
 use tokio::time::{Instant, sleep};
 
-use super::{Action, Kept, PREFIX, Stage, Undoable, has_message_before};
+use super::{Action, Kept, PREFIX, Stage, Undoable, cleanup::ABANDONED_AFTER, has_message_before, tombstones::Spare};
 use crate::{
     audit,
     broker::{ChangeOptions, Effect, EngineError, Expect, FAILOVER_TIME, Kind, Placement, QueueRef, bulk::Load, pages::Pages},
@@ -34,25 +34,50 @@ impl Resources {
         change: impl Future<Output = Result<bool, ConnectorError>>,
     ) -> Result<bool, ConnectorError> {
         let Some(actor) = audit::current_actor().filter(|_| self.undo_window_ms() > 0) else { return change.await };
-        let Some(undoable) = Box::pin(self.keep(action, name, actor)).await? else { return change.await };
+        let Some(kept) = Box::pin(self.keep(action, name, actor)).await?.map(Box::new) else { return change.await };
 
-        // Otherwise the record stays pending, for the next attempt or the cleanup.
-        let has_happened = change.await?;
-        if has_happened && let Err(error) = Box::pin(self.finish_keeping(&undoable)).await {
+        // If the change fails, the record stays pending, for the next attempt or the cleanup.
+        let has_happened = tokio::select! {
+            has_happened = change => has_happened?,
+            never = Box::pin(self.renew_while_running(&kept.undoable)) => match never {},
+        };
+        if has_happened && let Err(error) = Box::pin(self.finish_keeping(*kept)).await {
             tracing::warn!(resource = name, %error, "cannot complete the record for an undo yet");
         }
         Ok(has_happened)
     }
 
-    async fn finish_keeping(&self, undoable: &Undoable) -> Result<(), ConnectorError> {
-        if !self.confirm_undoable(undoable).await? && self.read_kept(undoable).await?.is_none() {
-            self.record_loss(undoable, "it was discarded before the change had ended");
+    /// The cleanup removes a pending record that has kept its version for [`ABANDONED_AFTER`].
+    async fn renew_while_running(&self, undoable: &Undoable) -> Infallible {
+        loop {
+            sleep(ABANDONED_AFTER / 6).await;
+
+            if let Ok(Some(Kept { undoable: stored, .. })) = self.read_kept(undoable).await
+                && stored.is_pending()
+                && let Err(error) = self.advance_undoable(&stored, Stage::Pending).await
+            {
+                tracing::debug!(resource = undoable.resource_name, %error, "cannot renew the record for an undo");
+            }
         }
-        Ok(())
     }
 
-    /// Returns `None` if the change removes nothing, or nothing can be kept.
-    async fn keep(&self, action: Action, name: &str, actor: String) -> Result<Option<Undoable>, ConnectorError> {
+    async fn finish_keeping(&self, kept: Kept) -> Result<(), ConnectorError> {
+        let mut retries = RetryBudget::default();
+        while let Some(Kept { undoable: stored, .. }) = self.read_kept(&kept.undoable).await? {
+            if !stored.is_pending() || self.confirm_undoable(&stored).await? {
+                return Ok(());
+            }
+            retries.spend().await?;
+        }
+
+        if kept.undoable.is_pending() {
+            self.record_loss(&kept.undoable, "it was discarded before the change had ended");
+        }
+        self.write_tombstone(kept, Spare::Nothing).await
+    }
+
+    /// Returns `None` if the change removes nothing, or the broker is full. A record that is not pending has not been written.
+    async fn keep(&self, action: Action, name: &str, actor: String) -> Result<Option<Kept>, ConnectorError> {
         let Some(described) = self.describe_undoable(action, name, actor).await? else { return Ok(None) };
 
         let mut retries = RetryBudget::default();
@@ -67,35 +92,22 @@ impl Resources {
             };
 
             match self.broker.change(kept.change(expect, effect)?, ChangeOptions::default()).await {
-                Ok(version) => return Ok(Some(Undoable { version, ..kept.undoable })),
+                Ok(_) => return Ok(Some(kept)),
                 Err(EngineError::Conflict(_)) => retries.spend().await?,
                 // Deleting is how operators free space and remove what is damaged.
                 Err(EngineError::Full(_)) => {
                     self.record_loss(&kept.undoable, "nothing was kept, because the broker is full");
-                    self.remove_earlier_changes(&kept.undoable).await?;
+                    self.remove_earlier_changes(&kept.undoable, Spare::Nothing).await?;
                     return Ok(None);
                 }
                 Err(EngineError::Gone | EngineError::Damaged(_)) => {
                     self.record_loss(&kept.undoable, "nothing was kept, because the broker has lost the backlog");
-                    return Ok(None);
+                    kept.undoable.stage = Stage::Discarded;
+                    return Ok(Some(kept));
                 }
                 Err(error) => return Err(error.into()),
             }
         }
-    }
-
-    /// An undo would otherwise take one of them for the change that has no record. It selects by name, so this includes the
-    /// changes of earlier resources with that name.
-    async fn remove_earlier_changes(&self, unrecorded: &Undoable) -> Result<(), ConnectorError> {
-        let has_name = |earlier: &Undoable| earlier.resource_name == unrecorded.resource_name;
-        let mut pages = Pages::new(self.broker.as_ref(), Kind::Snapshot, PREFIX);
-        while let Some(found) = pages.next_record().await? {
-            let Some(earlier) = Undoable::decode(&found).ok().filter(has_name) else { continue };
-            if self.remove_undoable(&earlier).await? && !earlier.has_ended() {
-                self.record_loss(&earlier, "the broker is full");
-            }
-        }
-        Ok(())
     }
 
     async fn describe_undoable(&self, action: Action, name: &str, actor: String) -> Result<Option<Kept>, ConnectorError> {
