@@ -104,6 +104,12 @@ fn deleted_subscriptions(undoable: &Undoable, others: &[Kept]) -> Vec<String> {
     deleted.filter(|other| other.topic() == undoable.topic()).map(|other| other.resource_name.clone()).collect()
 }
 
+/// Whether a request asks for what a finished undo into `target` has done.
+fn repeats_undo(options: &Options, target: &str) -> bool {
+    let requested = options.rename.as_ref().unwrap_or(&options.name);
+    !options.discard && requested.rsplit('/').next() == target.rsplit('/').next()
+}
+
 impl Undoer<'_> {
     pub async fn run(&self, running: &RunningUndos, options: &Options) -> Result<Outcome, Failure> {
         let mut others = permitted(self.connector, self.access).await?;
@@ -116,6 +122,11 @@ impl Undoer<'_> {
         let still_deleted = deleted_subscriptions(&undoable, &others);
 
         match undoable.stage {
+            Stage::Undone { ref target, .. } if !repeats_undo(options, target) => {
+                let text =
+                    format!("Nothing was changed. That change was already undone, into {target}. Select another with --id.");
+                return Err(Failure::new(StatusCode::CONFLICT, text));
+            }
             Stage::Undone { messages, .. } if undoable.action == Action::DeleteTopic => {
                 return Ok(Outcome { state: State::AlreadyUndone, messages, still_deleted, ..outcome });
             }

@@ -121,6 +121,7 @@ async fn a_deleted_subscription_returns_as_it_was(backend: Backend) {
     );
     assert_eq!(restored(&fixture, "shop/billing"), 4);
     assert_eq!(undo_json(&fixture, "shop/billing")[0]["state"], "already_undone");
+    fails(&mut undo(&fixture, "shop/billing --discard"), "already undone");
     assert_eq!(listed(&fixture), [""; 0]);
     assert!(fixture.nodes[0].log_tail().contains("landline.Undo"));
 
@@ -131,6 +132,8 @@ async fn a_deleted_subscription_returns_as_it_was(backend: Backend) {
     // The restored messages are addressed to `billing`, and must still reach a copy of it.
     api.delete_subscription(&billing).await;
     assert_eq!(restored(&fixture, "shop/billing --as copy"), 1);
+    assert_eq!(undo_json(&fixture, "shop/billing --as shop/copy")[0]["state"], "already_undone");
+    fails(&mut undo(&fixture, "shop/billing"), "already undone, into projects/shop/subscriptions/copy");
     drain(&api, "copy", 0).await;
     call(&api, "PATCH", "subscriptions/copy", json!({"subscription": {}, "updateMask": "labels"})).await;
     assert_eq!(texts(&drain(&api, "copy", 1).await), ["later"]);
