@@ -100,7 +100,7 @@ impl Step {
                 // Putting messages back into their own subscription duplicates none, and can only reorder a key.
                 let is_own = existing.incarnation == undoable.resource_incarnation && !existing.is_ordered;
                 let conflict = existing.conflict(stored, options.paused, options.append || is_own || self.continues(), RENAME)?;
-                Some(format!("{conflict} After any deletion, select this change with --id {id}."))
+                Some(format!("{conflict} If you delete the subscription first, add --id {id}."))
             }
             (Archived::Subscription(stored), _) if self.is_renamed() && stored.is_sending() => {
                 Some("would push or export to the same destination as the original. Add --paused.".into())
