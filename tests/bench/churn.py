@@ -21,7 +21,7 @@ from support import Postgres, http_status, wait_until
 
 MAX_RATIO = 1.1
 PASSWORD = "the password of the benchmark"
-# A node frees the state of a deleted subscription within 15 seconds, and its worker on PostgreSQL after 90.
+# A node frees the state of a deleted subscription within 15 seconds. The broker's cleanup can take longer.
 SETTLE_SECONDS = 105
 
 
