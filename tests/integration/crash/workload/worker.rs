@@ -60,26 +60,52 @@ impl Worker {
             max_outstanding_messages: 1,
             ..stream::first(&subscription)
         };
-        let (sender, mut deliveries) = mpsc::unbounded_channel();
-        let open = || AbortOnDropHandle::new(tokio::spawn(keep_streaming(self.api.clone(), request.clone(), sender.clone())));
-
-        let first = open();
-        let running = deliveries.recv().await.expect("the stream's task");
+        let (mut first, running) = receive_on_new_stream(&api, &request).await;
         steps.call(&api, modify(&subscription, [&running], 600), Code::Ok).await;
-        drop(first);
 
-        Job { api, running, deliveries, _stream: open() }
+        // A stream that the node has not closed yet counts as a parallel one, and the next would get its own limit.
+        first.half_close();
+        assert!(receive(&mut first).await.is_none(), "a stream exceeded its limit of one job");
+
+        let (sender, deliveries) = mpsc::unbounded_channel();
+        let stream = tokio::spawn(keep_streaming(api.clone(), request, sender));
+        Job { api, running, deliveries, _stream: AbortOnDropHandle::new(stream) }
+    }
+}
+
+/// Returns `None` at the end of the stream.
+async fn receive(stream: &mut Stream) -> Option<Received> {
+    loop {
+        let mut response = stream.response(Duration::MAX).await.ok()??;
+        if let Some(job) = response.received_messages.pop() {
+            assert!(response.received_messages.is_empty(), "a response exceeded the limit of one job");
+            return Some(Received::decode(job));
+        }
+    }
+}
+
+/// Opens one stream after another until a job arrives.
+async fn receive_on_new_stream(api: &Api, request: &StreamingPullRequest) -> (Stream, Received) {
+    loop {
+        if let Ok(Ok(mut stream)) = timeout(ATTEMPT_TIMEOUT, Stream::open(api.channel(), request.clone())).await {
+            stream.keep_alive();
+            if let Some(job) = receive(&mut stream).await {
+                return (stream, job);
+            }
+        }
+        sleep(RETRY_DELAY).await;
     }
 }
 
 async fn keep_streaming(api: Arc<Api>, request: StreamingPullRequest, deliveries: mpsc::UnboundedSender<Received>) {
     loop {
-        if let Ok(Ok(mut stream)) = timeout(ATTEMPT_TIMEOUT, Stream::open(api.channel(), request.clone())).await {
-            stream.keep_alive();
-            while let Ok(Some(response)) = stream.response(Duration::MAX).await {
-                response.received_messages.into_iter().for_each(|job| drop(deliveries.send(Received::decode(job))));
-            }
+        let (mut stream, job) = receive_on_new_stream(&api, &request).await;
+        let _ = deliveries.send(job);
+
+        while let Some(job) = receive(&mut stream).await {
+            let _ = deliveries.send(job);
         }
+        drop(stream);
         sleep(RETRY_DELAY).await;
     }
 }
