@@ -284,7 +284,7 @@ async fn begin(connector: &Connector, step: &Step) -> Result<Undoable, Connector
     let resources = &connector.resources;
     let mut undoable = step.kept.undoable.clone();
     if undoable.is_pending() {
-        resources.confirm_undoable(&undoable).await?;
+        resources.confirm_kept(step.kept.clone()).await?;
         undoable = resources.read_kept(&undoable).await?.ok_or_else(interfered)?.undoable;
     }
     if undoable.has_ended() {

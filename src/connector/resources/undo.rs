@@ -51,19 +51,25 @@ impl Resources {
     }
 
     /// Closes the snapshot of a change that has taken effect. Returns false if the record has changed since it was read.
-    pub(crate) async fn confirm_undoable(&self, undoable: &Undoable) -> Result<bool, ConnectorError> {
+    pub(crate) async fn confirm_kept(&self, kept: Kept) -> Result<bool, ConnectorError> {
+        let undoable = &kept.undoable;
         if let Some(bulk) = self.broker.bulk().filter(|_| undoable.backlog.is_some()) {
             bulk.close_snapshot(&undoable.topic(), undoable.id()).await?;
         }
 
         let has_nothing = undoable.backlog.is_none() && matches!(undoable.action, Action::Purge { .. });
-        Ok(self.advance_undoable(undoable, if has_nothing { Stage::Discarded } else { Stage::Kept }).await?.is_some())
+        Ok(self.advance_kept(kept, if has_nothing { Stage::Discarded } else { Stage::Kept }).await?.is_some())
     }
 
     /// Returns `None` if the record has changed since it was read.
     pub(crate) async fn advance_undoable(&self, undoable: &Undoable, stage: Stage) -> Result<Option<Undoable>, ConnectorError> {
-        let Some(mut kept) = self.read_kept(undoable).await? else { return Ok(None) };
-        kept.undoable = Undoable { stage, ..undoable.clone() };
+        let Some(kept) = self.read_unchanged(undoable).await? else { return Ok(None) };
+        self.advance_kept(kept, stage).await
+    }
+
+    async fn advance_kept(&self, mut kept: Kept, stage: Stage) -> Result<Option<Undoable>, ConnectorError> {
+        let undoable = kept.undoable.clone();
+        kept.undoable.stage = stage;
 
         let mut effect = Effect::None;
         if kept.undoable.has_ended() {
@@ -88,13 +94,13 @@ impl Resources {
             return self.remove_undoable(undoable).await;
         }
 
-        match self.advance_undoable(undoable, Stage::Discarded).await {
+        let Some(kept) = self.read_unchanged(undoable).await? else { return Ok(false) };
+        match self.advance_kept(kept.clone(), Stage::Discarded).await {
             // A full disk may allow only deletions, and the snapshot may be lost.
             Err(ConnectorError::Full(_) | ConnectorError::Contended) => {}
             advanced => return Ok(advanced?.is_some()),
         }
 
-        let Some(kept) = self.read_kept(undoable).await? else { return Ok(false) };
         let is_removed = self.remove_undoable(undoable).await?;
         if is_removed {
             self.write_tombstone(kept, Spare::Messages).await?;
@@ -124,6 +130,10 @@ impl Resources {
     pub(crate) async fn read_kept(&self, undoable: &Undoable) -> Result<Option<Kept>, ConnectorError> {
         let found = self.broker.get(Kind::Snapshot, &undoable.record_name).await?;
         Ok(found.as_ref().map(Kept::decode).transpose()?.filter(|kept| kept.undoable.id() == undoable.id()))
+    }
+
+    async fn read_unchanged(&self, undoable: &Undoable) -> Result<Option<Kept>, ConnectorError> {
+        Ok(self.read_kept(undoable).await?.filter(|kept| kept.undoable.version == undoable.version))
     }
 
     /// The changes within their deadlines, newest first.

@@ -233,13 +233,14 @@ async fn conclude(resources: &Resources, pending: &Undoable, age: Duration) -> R
         return if age > ABANDONED_AFTER { resources.remove_undoable(pending).await.map(drop) } else { Ok(()) };
     }
 
+    let Some(mut kept) = resources.read_unchanged(pending).await? else { return Ok(()) };
+
     // The snapshot has also received what was published since.
-    let mut grown = pending.clone();
-    if let Some((_, bytes)) = &mut grown.backlog {
+    if let Some((_, bytes)) = &mut kept.undoable.backlog {
         let holders = Holders { snapshots: vec![pending.id()], ..Holders::none(pending.topic()) };
         *bytes = resources.broker.held_bytes(&holders).await?.max(*bytes);
     }
-    resources.confirm_undoable(&grown).await.map(drop)
+    resources.confirm_kept(kept).await.map(drop)
 }
 
 async fn expire(resources: &Resources, undoable: &Undoable) -> Result<(), ConnectorError> {

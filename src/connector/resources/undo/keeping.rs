@@ -52,9 +52,9 @@ impl Resources {
         loop {
             sleep(ABANDONED_AFTER / 6).await;
 
-            if let Ok(Some(Kept { undoable: stored, .. })) = self.read_kept(undoable).await
-                && stored.is_pending()
-                && let Err(error) = self.advance_undoable(&stored, Stage::Pending).await
+            if let Ok(Some(stored)) = self.read_kept(undoable).await
+                && stored.undoable.is_pending()
+                && let Err(error) = self.advance_kept(stored, Stage::Pending).await
             {
                 tracing::debug!(resource = undoable.resource_name, %error, "cannot renew the record for an undo");
             }
@@ -63,8 +63,8 @@ impl Resources {
 
     async fn finish_keeping(&self, kept: Kept) -> Result<(), ConnectorError> {
         let mut retries = RetryBudget::default();
-        while let Some(Kept { undoable: stored, .. }) = self.read_kept(&kept.undoable).await? {
-            if !stored.is_pending() || self.confirm_undoable(&stored).await? {
+        while let Some(stored) = self.read_kept(&kept.undoable).await? {
+            if !stored.undoable.is_pending() || self.confirm_kept(stored).await? {
                 return Ok(());
             }
             retries.spend().await?;
