@@ -132,7 +132,10 @@ impl Measurer {
                 return Ok(figures);
             };
 
-            monitor.resources.evict_undoable(&self.undoables[oldest], "its project is near the quota for stored bytes").await?;
+            monitor
+                .resources
+                .evict_undoables(&[&self.undoables[oldest]], "its project is near the quota for stored bytes")
+                .await?;
             self.undoables.remove(oldest);
         }
     }

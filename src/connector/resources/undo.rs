@@ -14,7 +14,7 @@ use tonic::Code;
 
 pub(super) use self::cleanup::{SpaceRequests, run};
 pub(crate) use self::record::{Action, Kept, PREFIX, Stage, Undoable};
-use self::tombstones::Spare;
+use self::tombstones::{Spare, Unrecorded};
 use super::Resources;
 use crate::{
     audit::{self, Actor, method},
@@ -90,6 +90,14 @@ impl Resources {
 
     /// Frees a record's messages, and ends its undo. Returns false if it has changed since it was read.
     pub(crate) async fn discard_undoable(&self, undoable: &Undoable) -> Result<bool, ConnectorError> {
+        let mut unrecorded = Unrecorded::default();
+        let is_discarded = self.discard_record(undoable, &mut unrecorded).await?;
+
+        self.remove_earlier_changes(unrecorded, Spare::Messages).await?;
+        Ok(is_discarded)
+    }
+
+    async fn discard_record(&self, undoable: &Undoable, unrecorded: &mut Unrecorded) -> Result<bool, ConnectorError> {
         if undoable.is_pending() && matches!(self.has_happened(undoable).await, Ok(false)) {
             return self.remove_undoable(undoable).await;
         }
@@ -103,7 +111,7 @@ impl Resources {
 
         let is_removed = self.remove_undoable(undoable).await?;
         if is_removed {
-            self.write_tombstone(kept, Spare::Messages).await?;
+            self.write_tombstone(kept, unrecorded).await?;
         }
         Ok(is_removed)
     }
@@ -112,12 +120,27 @@ impl Resources {
         self.delete_record(Kind::Snapshot, &undoable.record_name, undoable.version, undoable.drop_effect()).await
     }
 
-    /// Discards a record before its deadline, because its space is needed.
-    pub(in crate::connector) async fn evict_undoable(&self, undoable: &Undoable, reason: &str) -> Result<(), ConnectorError> {
-        if self.discard_undoable(undoable).await? {
-            self.record_loss(undoable, reason);
+    /// Discards records before their deadlines, because their space is needed.
+    pub(in crate::connector) async fn evict_undoables(
+        &self,
+        undoables: &[&Undoable],
+        reason: &str,
+    ) -> Result<(), ConnectorError> {
+        let mut unrecorded = Unrecorded::default();
+        let mut outcome = Ok(());
+        for undoable in undoables {
+            match self.discard_record(undoable, &mut unrecorded).await {
+                Ok(true) => self.record_loss(undoable, reason),
+                Ok(false) => {}
+                Err(error) => {
+                    outcome = Err(error);
+                    break;
+                }
+            }
         }
-        Ok(())
+
+        self.remove_earlier_changes(unrecorded, Spare::Messages).await?;
+        outcome
     }
 
     fn record_loss(&self, undoable: &Undoable, reason: &str) {

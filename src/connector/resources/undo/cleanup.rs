@@ -205,7 +205,8 @@ impl Cleanup {
             let headroom = holders.iter().map(|undoable| undoable.bytes()).sum::<u64>() / HEADROOM_DIVISOR;
             let loads = [(oldest.topic(), Load { bytes: headroom, delivered_bytes: headroom, ..Load::default() })];
             if is_full || matches!(bulk.check_space(&loads).await, Err(EngineError::Full(_))) {
-                evict(resources, &holders, headroom).await?;
+                holders.truncate(count_to_free(&holders, headroom));
+                resources.evict_undoables(&holders, "the broker is near its limit").await?;
                 self.next_eviction = Instant::now() + EVICTION_INTERVAL;
                 bulk.reclaim(&[]).await?;
             }
@@ -214,17 +215,14 @@ impl Cleanup {
     }
 }
 
-/// Evicts the first records, at least one, until they add up to `bytes`.
-async fn evict(resources: &Resources, undoables: &[&Undoable], bytes: u64) -> Result<(), ConnectorError> {
+/// How many of the first records, at least one, add up to `bytes`.
+fn count_to_free(undoables: &[&Undoable], bytes: u64) -> usize {
     let mut freed = 0;
-    for undoable in undoables {
-        resources.evict_undoable(undoable, "the broker is near its limit").await?;
+    let last = undoables.iter().position(|undoable| {
         freed += undoable.bytes();
-        if freed >= bytes {
-            break;
-        }
-    }
-    Ok(())
+        freed >= bytes
+    });
+    last.map_or(undoables.len(), |last| last + 1)
 }
 
 /// Does what an interrupted request has left undone.

@@ -4,7 +4,12 @@ use std::{convert::Infallible, time::Duration};
 
 use tokio::time::{Instant, sleep};
 
-use super::{Action, Kept, PREFIX, Stage, Undoable, cleanup::ABANDONED_AFTER, has_message_before, tombstones::Spare};
+use super::{
+    Action, Kept, PREFIX, Stage, Undoable,
+    cleanup::ABANDONED_AFTER,
+    has_message_before,
+    tombstones::{Spare, Unrecorded},
+};
 use crate::{
     audit,
     broker::{ChangeOptions, Effect, EngineError, Expect, FAILOVER_TIME, Kind, Placement, QueueRef, bulk::Load, pages::Pages},
@@ -73,7 +78,10 @@ impl Resources {
         if kept.undoable.is_pending() {
             self.record_loss(&kept.undoable, "it was discarded before the change had ended");
         }
-        self.write_tombstone(kept, Spare::Nothing).await
+
+        let mut unrecorded = Unrecorded::default();
+        self.write_tombstone(kept, &mut unrecorded).await?;
+        self.remove_earlier_changes(unrecorded, Spare::Nothing).await
     }
 
     /// Returns `None` if the change removes nothing, or the broker is full. A record that is not pending has not been written.
@@ -97,7 +105,7 @@ impl Resources {
                 // Deleting is how operators free space and remove what is damaged.
                 Err(EngineError::Full(_)) => {
                     self.record_loss(&kept.undoable, "nothing was kept, because the broker is full");
-                    self.remove_earlier_changes(&kept.undoable, Spare::Nothing).await?;
+                    self.remove_earlier_changes(Unrecorded::of(&kept.undoable), Spare::Nothing).await?;
                     return Ok(None);
                 }
                 Err(EngineError::Gone | EngineError::Damaged(_)) => {
