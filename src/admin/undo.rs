@@ -21,7 +21,7 @@ use crate::{
     backup::{
         partial::protocol::Found,
         undo::{
-            Plan, Step,
+            Plan, Step, parse_rename,
             protocol::{List, Listed, Options, Outcome, State, format_id},
         },
     },
@@ -105,9 +105,12 @@ fn deleted_subscriptions(undoable: &Undoable, others: &[Kept]) -> Vec<String> {
 }
 
 /// Whether a request asks for what a finished undo into `target` has done.
-fn repeats_undo(options: &Options, target: &str) -> bool {
-    let requested = options.rename.as_ref().unwrap_or(&options.name);
-    !options.discard && requested.rsplit('/').next() == target.rsplit('/').next()
+fn repeats_undo(options: &Options, undoable: &Undoable, target: &str) -> Result<bool, ConnectorError> {
+    let has_target = match &options.rename {
+        Some(rename) => parse_rename(undoable.project(), rename)?.as_str() == target,
+        None => undoable.resource_name == target,
+    };
+    Ok(has_target && !options.discard)
 }
 
 impl Undoer<'_> {
@@ -122,7 +125,7 @@ impl Undoer<'_> {
         let still_deleted = deleted_subscriptions(&undoable, &others);
 
         match undoable.stage {
-            Stage::Undone { ref target, .. } if !repeats_undo(options, target) => {
+            Stage::Undone { ref target, .. } if !repeats_undo(options, &undoable, target)? => {
                 let text =
                     format!("Nothing was changed. That change was already undone, into {target}. Select another with --id.");
                 return Err(Failure::new(StatusCode::CONFLICT, text));

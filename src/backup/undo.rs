@@ -140,15 +140,19 @@ impl Step {
     }
 }
 
+/// Parses the value of `--as`.
+pub(crate) fn parse_rename(project: &str, rename: &str) -> Result<SubscriptionName, ConnectorError> {
+    let prefixes = [format!("projects/{project}/subscriptions/"), format!("{project}/")];
+    let id = prefixes.iter().find_map(|prefix| rename.strip_prefix(prefix)).unwrap_or(rename);
+
+    let invalid = |_| ConnectorError::Text(format!("--as must be a subscription ID in the project {project}."));
+    SubscriptionName::new(project, id).map_err(invalid)
+}
+
 /// Applies `--as` and `--paused`.
 fn adapt(stored: &mut Stored, options: &Options) -> Result<(), ConnectorError> {
     if let Some(rename) = &options.rename {
-        let project = stored.subscription.name.project();
-        let prefixes = [format!("projects/{project}/subscriptions/"), format!("{project}/")];
-        let id = prefixes.iter().find_map(|prefix| rename.strip_prefix(prefix)).unwrap_or(rename);
-
-        let invalid = |_| ConnectorError::Text(format!("--as must be a subscription ID in the project {project}."));
-        stored.subscription.name = SubscriptionName::new(project, id).map_err(invalid)?;
+        stored.subscription.name = parse_rename(stored.subscription.name.project(), rename)?;
     }
     if options.paused && stored.is_sending() {
         stored.subscription.labels.insert(PAUSED_LABEL.into(), "true".into());

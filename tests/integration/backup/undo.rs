@@ -133,6 +133,7 @@ async fn a_deleted_subscription_returns_as_it_was(backend: Backend) {
     api.delete_subscription(&billing).await;
     assert_eq!(restored(&fixture, "shop/billing --as copy"), 1);
     assert_eq!(undo_json(&fixture, "shop/billing --as shop/copy")[0]["state"], "already_undone");
+    fails(&mut undo(&fixture, "shop/billing --as other/copy"), "in the project shop");
     fails(&mut undo(&fixture, "shop/billing"), "already undone, into projects/shop/subscriptions/copy");
     drain(&api, "copy", 0).await;
     call(&api, "PATCH", "subscriptions/copy", json!({"subscription": {}, "updateMask": "labels"})).await;
