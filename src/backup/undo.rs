@@ -288,6 +288,9 @@ async fn begin(connector: &Connector, step: &Step) -> Result<Undoable, Connector
     let resources = &connector.resources;
     let mut undoable = step.kept.undoable.clone();
     if undoable.is_pending() {
+        if !resources.has_happened(&undoable).await? {
+            return Err(ConnectorError::Contended);
+        }
         resources.confirm_kept(step.kept.clone()).await?;
         undoable = resources.read_kept(&undoable).await?.ok_or_else(interfered)?.undoable;
     }

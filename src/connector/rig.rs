@@ -139,7 +139,7 @@ impl Rig {
         self.change(Kind::Topic, name.as_str(), None, Effect::CloseTopic(topic)).await;
     }
 
-    async fn change(&self, kind: Kind, name: &str, body: Option<bytes::Bytes>, effect: Effect) {
+    pub async fn change(&self, kind: Kind, name: &str, body: Option<bytes::Bytes>, effect: Effect) {
         let found = self.broker.get(kind, name).await.unwrap();
         let expect = found.map_or(Expect::Absent, |record| Expect::Version(record.version));
         self.broker.change(Change { kind, name: name.into(), expect, body, effect }, Default::default()).await.unwrap();

@@ -34,7 +34,7 @@ impl Resources {
     }
 
     /// Whether the change of a pending record has taken effect.
-    async fn has_happened(&self, undoable: &Undoable) -> Result<bool, ConnectorError> {
+    pub(crate) async fn has_happened(&self, undoable: &Undoable) -> Result<bool, ConnectorError> {
         let found = self.broker.get(undoable.action.kind(), &undoable.resource_name).await?;
         let Some(found) = found.filter(|found| found.incarnation() == Some(undoable.resource_incarnation)) else {
             return Ok(true);
@@ -159,7 +159,8 @@ impl Resources {
         Ok(self.read_kept(undoable).await?.filter(|kept| kept.undoable.version == undoable.version))
     }
 
-    /// The changes within their deadlines, newest first.
+    /// The changes within their deadlines, newest first. One whose outcome cannot be read is included, or an undo would select an
+    /// earlier change of its resource.
     pub(crate) async fn list_kept(&self) -> Result<Vec<Kept>, ConnectorError> {
         let now_ms = self.broker.now_ms();
         let mut listed = Vec::new();
@@ -169,7 +170,7 @@ impl Resources {
             let Some(kept) = Kept::decode(&found).ok().filter(|kept| kept.undoable.snapshot.expire_time_ms > now_ms) else {
                 continue;
             };
-            if !kept.undoable.is_pending() || self.has_happened(&kept.undoable).await.unwrap_or(false) {
+            if !kept.undoable.is_pending() || self.has_happened(&kept.undoable).await.unwrap_or(true) {
                 listed.push(kept);
             }
         }

@@ -6,7 +6,7 @@ use tokio::{sync::oneshot, time::sleep};
 
 use crate::{
     audit::{self, Actor},
-    broker::{Holders, Kind},
+    broker::{Effect, Holders, Kind},
     connector::{
         ConnectorError,
         resources::undo::{Action, PREFIX, Stage, Undoable},
@@ -67,6 +67,23 @@ async fn a_deletion_that_failed_is_not_listed_and_is_forgotten() {
     assert_eq!(records(&rig).await.len(), 1);
     sleep(Duration::from_secs(20)).await;
     assert!(records(&rig).await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_purge_whose_outcome_cannot_be_read_is_listed() {
+    let rig = rig().await;
+    let resources = &rig.connector.resources;
+    let name = rig.subscription("sub", |_| {}).await;
+    rig.publish(&["unread"]).await;
+    rig.pass(Duration::from_secs(1));
+
+    let purge = Action::Purge { time_ms: rig.connector.engine().now_ms() };
+    requested(resources.undoably(purge, name.as_str(), async { Err(ConnectorError::Closing) })).await.unwrap_err();
+    assert!(resources.list_kept().await.unwrap().is_empty());
+
+    let unreadable = format!(r#"{{"resource": {{"incarnation": {}}}}}"#, records(&rig).await[0].resource_incarnation);
+    rig.change(Kind::Subscription, name.as_str(), Some(unreadable.into()), Effect::None).await;
+    assert_eq!(resources.list_kept().await.unwrap().len(), 1);
 }
 
 /// A deletion that takes effect after `meanwhile`.
