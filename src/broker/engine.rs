@@ -127,7 +127,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
         Ok(Vec::new())
     }
 
-    /// Makes the outstanding messages of the session `from` count against `to`, which is attached and has not leased yet. Their
+    /// Makes the outstanding messages of the session `from` count against `to`, which is attached and has none itself. Their
     /// tokens, deadlines and ordering keys are unaffected. Returns whether there were any.
     async fn transfer_leases(&self, _queue: &QueueRef, _from: u64, _to: &Arc<Session>) -> Result<bool, EngineError> {
         Ok(false)

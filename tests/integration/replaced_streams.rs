@@ -16,6 +16,7 @@ use crate::{
 
 for_every_backend!(
     a_busy_worker_gets_no_second_job_on_its_next_streams,
+    a_stream_that_closes_late_is_replaced_when_the_second_job_expires,
     each_of_a_clients_streams_has_its_own_allowance,
     node_js_is_recognized_on_a_new_connection_and_behind_a_proxy,
 );
@@ -86,6 +87,22 @@ async fn a_busy_worker_gets_no_second_job_on_its_next_streams(backend: Backend) 
     rest.ack(&subscription, [&job]).await;
     assert_eq!(stream.message().await.text(), "3");
     assert_full(&mut stream).await;
+}
+
+async fn a_stream_that_closes_late_is_replaced_when_the_second_job_expires(backend: Backend) {
+    let fixture = Fixture::start(backend).await;
+    let api = fixture.api().await;
+    let (subscription, first, job) = start_job(&api).await;
+
+    let other = fixture.api_of_node(fixture.nodes.len() - 1, &api).await;
+    let request = StreamingPullRequest { stream_ack_deadline_seconds: 10, ..one_job(&subscription, CLIENT) };
+    let mut second = Stream::open(other.channel(), request).await.unwrap();
+    assert_eq!(second.message().await.text(), "2");
+    drop(first);
+    assert!(second.try_message(Duration::from_secs(14)).await.is_none(), "a busy worker got another job");
+
+    api.ack(&subscription, [&job]).await;
+    second.message().await;
 }
 
 async fn each_of_a_clients_streams_has_its_own_allowance(backend: Backend) {

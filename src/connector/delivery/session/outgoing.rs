@@ -9,7 +9,7 @@ use tokio::{sync::oneshot, time::Instant};
 use super::{
     Handover, Response, StreamResponse, Unread,
     origin::Origin,
-    replacement::REPLACEABLE,
+    replacement::{REPLACEABLE, Takeover},
     retirement::Progress,
     shared::{Next, Shared, Unsent},
     sharing::Sharing,
@@ -59,8 +59,10 @@ pub(super) struct Outgoing {
     /// When to lease again even if nothing wakes the stream.
     lease_at: Option<Instant>,
     gone: u32,
-    /// The stream has looked for one that it replaces.
-    has_taken_over: bool,
+    takeover: Takeover,
+    /// The stream looks for one that it replaces if it next has no messages at this time or later: at its start, and when an
+    /// undecided stream's messages may have expired unread.
+    take_over_from: Option<Instant>,
     origin: Option<Origin>,
     /// Set from a guess until the next delivery.
     check_guess_at: Option<Instant>,
@@ -107,7 +109,8 @@ impl Outgoing {
             outage,
             lease_at: None,
             gone: 0,
-            has_taken_over: false,
+            takeover: Takeover::Done,
+            take_over_from: Some(Instant::now()),
             origin,
             check_guess_at: None,
             ended: false,
@@ -200,7 +203,8 @@ impl Outgoing {
             // The stream is about to end; the messages go to other nodes at once.
             return Ok(None);
         }
-        if !std::mem::replace(&mut self.has_taken_over, true) {
+        let is_empty = self.consumer.session().outstanding_messages() == 0;
+        if is_empty && self.take_over_from.take().is_some_and(|from| from <= Instant::now()) {
             // Boxed, because it would enlarge the future of every stream.
             Box::pin(self.take_over()).await?;
         }
@@ -234,14 +238,21 @@ impl Outgoing {
     }
 
     async fn take_over(&mut self) -> Result<(), ConnectorError> {
+        // The stream may be full afterwards, so no message may wait for it.
+        self.consumer.rest();
+
         let session = self.consumer.session();
         let origin = self.origin.as_ref();
-        match self.delivery.replacements.take_over(&self.channel.queue, session, self.shared.life, origin).await {
-            Ok(true) => self.check_guess_at = Some(Instant::now() + GUESS_CHECK_INTERVAL),
-            Ok(false) => origin.into_iter().for_each(|origin| origin.mark_certain(session.id)),
+        self.takeover = match self.delivery.replacements.take_over(&self.channel.queue, session, self.shared.life, origin).await {
             // The lease call finds out what has become of the subscription.
-            Err(EngineError::Gone) => {}
-            Err(error) => return Err(error.into()),
+            Err(EngineError::Gone) => return Ok(()),
+            takeover => takeover?,
+        };
+
+        if self.takeover == Takeover::Guessed {
+            self.check_guess_at = Some(Instant::now() + GUESS_CHECK_INTERVAL);
+        } else if let Some(origin) = origin {
+            origin.mark_certain(session.id);
         }
 
         self.progress.record_sent(session.outstanding_messages() as usize);
@@ -276,6 +287,11 @@ impl Outgoing {
         // The session now holds a message of this client, so its successor need not guess.
         if let Some(origin) = self.check_guess_at.take().and(self.origin.as_ref()) {
             origin.mark_certain(self.consumer.session().id);
+        }
+
+        // Slightly early, because the broker's clock decides when they expire.
+        if self.takeover == Takeover::Undecided {
+            self.take_over_from = Some(Instant::now() + Duration::from_millis(left_ms - left_ms / 10));
         }
 
         let expires = Some(Instant::now() + Duration::from_millis(left_ms));

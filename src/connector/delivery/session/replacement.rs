@@ -23,6 +23,16 @@ const MAX_STREAMS_PER_QUERY: usize = 2000;
 /// A stream can be replaced for this long after its scheduled end.
 pub(super) const REPLACEABLE: Duration = Duration::from_secs(600);
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Takeover {
+    /// The stream has replaced one of its client's, or there is none to replace.
+    Done,
+    /// It has replaced one that [may be another client's](super::origin).
+    Guessed,
+    /// It has replaced none, but an open stream has messages. The client may already have left that one.
+    Undecided,
+}
+
 pub(in crate::connector::delivery) struct Replacements {
     broker: Arc<dyn Engine>,
     peers: Arc<Peers>,
@@ -34,22 +44,21 @@ impl Replacements {
         Self { broker, peers, queries: Arc::default() }
     }
 
-    /// Charges a new stream's session with the messages of one closed stream of its client, if there is one. Returns whether
-    /// that was a [guess](super::origin).
+    /// Charges a session that has no messages with those of one closed stream of its client, if there is one.
     pub(super) async fn take_over(
         &self,
         queue: &QueueRef,
         session: &Arc<Session>,
         life: Duration,
         origin: Option<&Origin>,
-    ) -> Result<bool, EngineError> {
+    ) -> Result<Takeover, EngineError> {
         if ClientTag::of_session(session.id).is_none() {
-            return Ok(false);
+            return Ok(Takeover::Done);
         }
 
         let others = self.broker.join_client(queue, session, life + REPLACEABLE).await?;
         if others.is_empty() {
-            return Ok(false);
+            return Ok(Takeover::Done);
         }
 
         let open = self.open_streams(queue, others.clone(), origin).await?;
@@ -60,10 +69,12 @@ impl Replacements {
         // Another new stream of the client may have taken a session's messages first.
         for closed in [certain.as_slice(), guesses.as_slice()].concat() {
             if self.broker.transfer_leases(queue, closed, session).await? {
-                return Ok(guesses.contains(&closed));
+                return Ok(if guesses.contains(&closed) { Takeover::Guessed } else { Takeover::Done });
             }
         }
-        Ok(false)
+
+        // The open streams of an origin can be those of other workers.
+        Ok(if open.is_empty() || origin.is_some() { Takeover::Done } else { Takeover::Undecided })
     }
 
     /// Those of the sessions that are open on any node, and all open ones of the origin.
