@@ -38,7 +38,12 @@ use crate::{
 /// A request returns after this long, before a proxy or the console gives up on it.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
-type Job = Shared<BoxFuture<'static, Result<Outcome, Failure>>>;
+#[derive(Clone)]
+struct Job {
+    /// The resource that the change is undone into.
+    target: String,
+    outcome: Shared<BoxFuture<'static, Result<Outcome, Failure>>>,
+}
 
 /// By the ID of the change, so that a repeated request waits for the first.
 #[derive(Default)]
@@ -104,13 +109,10 @@ fn deleted_subscriptions(undoable: &Undoable, others: &[Kept]) -> Vec<String> {
     deleted.filter(|other| other.topic() == undoable.topic()).map(|other| other.resource_name.clone()).collect()
 }
 
-/// Whether a request asks for what a finished undo into `target` has done.
-fn repeats_undo(options: &Options, undoable: &Undoable, target: &str) -> Result<bool, ConnectorError> {
-    let has_target = match &options.rename {
-        Some(rename) => parse_rename(undoable.project(), rename)?.as_str() == target,
-        None => undoable.resource_name == target,
-    };
-    Ok(has_target && !options.discard)
+/// The resource that a request undoes a change into.
+fn target_of(options: &Options, undoable: &Undoable) -> Result<String, ConnectorError> {
+    let Some(rename) = &options.rename else { return Ok(undoable.resource_name.clone()) };
+    Ok(parse_rename(undoable.project(), rename)?.as_str().to_owned())
 }
 
 impl Undoer<'_> {
@@ -125,7 +127,7 @@ impl Undoer<'_> {
         let still_deleted = deleted_subscriptions(&undoable, &others);
 
         match undoable.stage {
-            Stage::Undone { ref target, .. } if !repeats_undo(options, &undoable, target)? => {
+            Stage::Undone { ref target, .. } if options.discard || *target != target_of(options, &undoable)? => {
                 let text =
                     format!("Nothing was changed. That change was already undone, into {target}. Select another with --id.");
                 return Err(Failure::new(StatusCode::CONFLICT, text));
@@ -159,10 +161,15 @@ impl Undoer<'_> {
                 if options.dry_run {
                     return Ok(Outcome { state: State::Planned, ..outcome });
                 }
-                self.start(running, undoable.id(), plan, outcome.clone())
+                self.start(running, undoable.id(), target_of(options, &undoable)?, plan, outcome.clone())
             }
         };
-        tokio::time::timeout(RESPONSE_TIMEOUT, job).await.unwrap_or(Ok(outcome))
+
+        if job.target != target_of(options, &undoable)? {
+            let text = format!("Nothing was changed. That change is being undone, into {}.", job.target);
+            return Err(Failure::new(StatusCode::CONFLICT, text));
+        }
+        tokio::time::timeout(RESPONSE_TIMEOUT, job.outcome).await.unwrap_or(Ok(outcome))
     }
 
     /// Returns the index of the change that a request names.
@@ -250,7 +257,7 @@ impl Undoer<'_> {
     }
 
     /// A task, so that the undo and its audit records do not depend on the client's connection.
-    fn start(&self, running: &RunningUndos, id: u64, plan: Plan, outcome: Outcome) -> Job {
+    fn start(&self, running: &RunningUndos, id: u64, target: String, plan: Plan, outcome: Outcome) -> Job {
         let mut jobs = running.0.lock();
         if let Some(job) = jobs.get(&id) {
             return job.clone();
@@ -277,10 +284,11 @@ impl Undoer<'_> {
             Ok(Outcome { state: State::Undone, messages: counts.map_err(incomplete)?.iter().sum(), ..outcome })
         });
 
-        let job = task
+        let outcome = task
             .map(|joined| joined.unwrap_or_else(|error| Err(ConnectorError::Internal(error.to_string()).into())))
             .boxed()
             .shared();
+        let job = Job { target, outcome };
         jobs.insert(id, job.clone());
         job
     }

@@ -39,6 +39,7 @@ for_one_backend!(
     nothing_is_kept_by_default_or_past_the_deadline,
     a_finished_undo_is_reported_past_the_window_only_by_its_id,
     a_mistaken_undo_changes_nothing,
+    only_one_of_two_undos_into_different_names_succeeds,
     the_console_undoes_and_discards
 );
 tests_on! { [redis Redis] a_change_that_was_not_kept_is_not_reported_as_undone }
@@ -396,6 +397,22 @@ async fn a_mistaken_undo_changes_nothing(backend: Backend) {
 
     restored(&fixture, "projects/shop/subscriptions/orders --as copy --paused");
     assert_eq!(get(&api, "subscriptions/copy").await["labels"]["landline-paused"], "true");
+}
+
+async fn only_one_of_two_undos_into_different_names_succeeds(backend: Backend) {
+    let (fixture, api, _password) = with_window(backend, "1h").await;
+    let orders = api.create_topic("orders").await;
+    subscribe(&api, "billing", "orders", json!({})).await;
+    for _ in 0..20 {
+        api.publish_texts(&orders, &["order"; 1000]).await;
+    }
+    api.delete_subscription(&api.subscription("billing")).await;
+
+    let commands = ["first", "second"].map(|id| (id, undo(&fixture, &format!("shop/billing --as {id}")).spawn()));
+    let statuses = commands.map(|(id, child)| (id, child.unwrap().wait().unwrap()));
+    let succeeded: Vec<_> = statuses.iter().filter(|(_, status)| status.success()).map(|(id, _)| id).collect();
+    assert_eq!(succeeded.len(), 1, "{statuses:?}");
+    api.pull(&api.subscription(succeeded[0]), 1).await;
 }
 
 async fn the_console_undoes_and_discards(backend: Backend) {
