@@ -60,8 +60,6 @@ pub(super) struct Outgoing {
     lease_at: Option<Instant>,
     gone: u32,
     takeover: Takeover,
-    /// The stream looks for one that it replaces if it next has no messages at this time or later: at its start, and when an
-    /// undecided stream's messages may have expired unread.
     take_over_from: Option<Instant>,
     origin: Option<Origin>,
     /// Set from a guess until the next delivery.
@@ -203,8 +201,7 @@ impl Outgoing {
             // The stream is about to end; the messages go to other nodes at once.
             return Ok(None);
         }
-        let is_empty = self.consumer.session().outstanding_messages() == 0;
-        if is_empty && self.take_over_from.take().is_some_and(|from| from <= Instant::now()) {
+        if self.should_take_over() {
             // Boxed, because it would enlarge the future of every stream.
             Box::pin(self.take_over()).await?;
         }
@@ -237,6 +234,16 @@ impl Outgoing {
         batch.deadline_at_ms() > Some(self.delivery.broker.now_ms())
     }
 
+    /// True at the stream's start, and if an undecided stream was full until all of its messages could have expired unread.
+    fn should_take_over(&mut self) -> bool {
+        let session = self.consumer.session();
+        let messages = session.outstanding_messages();
+        let has_room = self.limits.budget(messages, session.outstanding_bytes()).is_some();
+
+        let from = self.take_over_from.take_if(|_| has_room);
+        messages == 0 && from.is_some_and(|from| from <= Instant::now())
+    }
+
     async fn take_over(&mut self) -> Result<(), ConnectorError> {
         // The stream may be full afterwards, so no message may wait for it.
         self.consumer.rest();
@@ -246,6 +253,8 @@ impl Outgoing {
         self.takeover = match self.delivery.replacements.take_over(&self.channel.queue, session, self.shared.life, origin).await {
             // The lease call finds out what has become of the subscription.
             Err(EngineError::Gone) => return Ok(()),
+            // A stream that already delivers continues, and looks again later.
+            Err(_) if self.takeover == Takeover::Undecided => return Ok(()),
             takeover => takeover?,
         };
 
