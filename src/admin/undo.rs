@@ -25,6 +25,7 @@ use crate::{
             protocol::{List, Listed, Options, Outcome, State, format_id},
         },
     },
+    broker::Kind,
     connector::{
         Connector, ConnectorError,
         resources::{
@@ -109,6 +110,17 @@ fn deleted_subscriptions(undoable: &Undoable, others: &[Kept]) -> Vec<String> {
     deleted.filter(|other| other.topic() == undoable.topic()).map(|other| other.resource_name.clone()).collect()
 }
 
+/// A name can have been deleted several times, and can be in use again.
+async fn absent_subscriptions(connector: &Connector, names: Vec<String>) -> Result<Vec<String>, ConnectorError> {
+    let mut absent = Vec::new();
+    for name in names {
+        if !absent.contains(&name) && connector.engine().get(Kind::Subscription, &name).await?.is_none() {
+            absent.push(name);
+        }
+    }
+    Ok(absent)
+}
+
 /// The resource that a request undoes a change into.
 fn target_of(options: &Options, undoable: &Undoable) -> Result<String, ConnectorError> {
     let Some(rename) = &options.rename else { return Ok(undoable.resource_name.clone()) };
@@ -124,7 +136,7 @@ impl Undoer<'_> {
         others.retain(|kept| !kept.undoable.has_ended());
         let mut outcome = initial_outcome(&undoable, &others);
 
-        let still_deleted = deleted_subscriptions(&undoable, &others);
+        let mut deleted = deleted_subscriptions(&undoable, &others);
 
         match undoable.stage {
             Stage::Undone { ref target, .. } if options.discard || *target != target_of(options, &undoable)? => {
@@ -133,6 +145,7 @@ impl Undoer<'_> {
                 return Err(Failure::new(StatusCode::CONFLICT, text));
             }
             Stage::Undone { messages, .. } if undoable.action == Action::DeleteTopic => {
+                let still_deleted = absent_subscriptions(self.connector, deleted).await?;
                 return Ok(Outcome { state: State::AlreadyUndone, messages, still_deleted, ..outcome });
             }
             Stage::Undone { messages, .. } => return Ok(Outcome { state: State::AlreadyUndone, messages, ..outcome }),
@@ -155,8 +168,8 @@ impl Undoer<'_> {
                 outcome.plan = plan.describe();
                 outcome.lacks_messages = plan.steps.iter().any(Step::lacks_messages);
                 if plan.restores_topic() {
-                    let is_left_out = |name: &String| plan.steps.iter().all(|step| step.kept.undoable.resource_name != *name);
-                    outcome.still_deleted = still_deleted.into_iter().filter(is_left_out).collect();
+                    deleted.retain(|name| plan.steps.iter().all(|step| step.kept.undoable.resource_name != *name));
+                    outcome.still_deleted = absent_subscriptions(self.connector, deleted).await?;
                 }
                 if options.dry_run {
                     return Ok(Outcome { state: State::Planned, ..outcome });

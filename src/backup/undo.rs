@@ -262,9 +262,10 @@ impl Plan {
         for (at, (step, (undoable, incarnation))) in self.steps.iter().zip(begun).enumerate().rev() {
             let claim = copy_messages(&connector, step, incarnation).await?;
             counts[at] = claim.iter().flat_map(|claim| claim.checkpoint.progress.restored.values()).sum();
+            let messages = if undoable.action == Action::DeleteTopic { counts.iter().sum() } else { counts[at] };
 
             // An export of a snapshot that is dropped meanwhile just ends, so only this shows that it was complete.
-            let undone = Stage::Undone { target: step.target.name().to_owned(), messages: counts[at] };
+            let undone = Stage::Undone { target: step.target.name().to_owned(), messages };
             resources.advance_undoable(&undoable, undone).await?.ok_or_else(interfered)?;
 
             if let Some(claim) = claim

@@ -253,6 +253,10 @@ async fn a_deleted_topic_returns_with_its_subscriptions(backend: Backend) {
     api.publish_texts(&orders, &["after"]).await;
     drain(&api, "first", 2).await;
     drain(&api, "second", 2).await;
+
+    subscribe(&api, "survivor", "orders", json!({})).await;
+    let repeated = undo_json(&fixture, "shop/orders").remove(0);
+    assert_eq!((&repeated["messages"], &repeated["still_deleted"]), (&json!(1), &json!([])));
 }
 
 async fn what_is_kept_survives_a_crash_and_holds_no_later_message(backend: Backend) {
