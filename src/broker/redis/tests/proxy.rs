@@ -39,7 +39,7 @@ impl Renaming {
     fn apply(&self, bytes: &mut [u8]) -> usize {
         let word = self.from.as_bytes();
         let mut at = 0;
-        while let Some(found) = bytes[at..].windows(word.len()).position(|w| w == word) {
+        while let Some(found) = find(&bytes[at..], word) {
             bytes[at + found..at + found + word.len()].copy_from_slice(self.to.as_bytes());
             self.renamed.fetch_add(1, Ordering::AcqRel);
             at += found + word.len();
@@ -47,6 +47,19 @@ impl Renaming {
         let rest = (1..word.len()).rev().find(|count| bytes[at..].ends_with(&word[..*count])).unwrap_or(0);
         bytes.len() - rest
     }
+}
+
+/// Unlike `windows`, `skip_until` runs optimized code in a debug build.
+fn find(bytes: &[u8], word: &[u8]) -> Option<usize> {
+    let mut rest = bytes;
+    while !rest.is_empty() {
+        std::io::BufRead::skip_until(&mut rest, word[0]).unwrap();
+        let at = bytes.len() - rest.len() - 1;
+        if bytes[at..].starts_with(word) {
+            return Some(at);
+        }
+    }
+    None
 }
 
 /// Passes everything on between its own port and a server's.
@@ -186,7 +199,8 @@ impl State {
                 if let Some(renames) = state.renames.as_ref().filter(|_| !answers) {
                     kept.extend_from_slice(bytes);
                     let passed = renames.apply(&mut kept);
-                    whole = kept.drain(..passed).collect::<Vec<_>>();
+                    let rest = kept.split_off(passed);
+                    whole = std::mem::replace(&mut kept, rest);
                     bytes = &whole;
                 }
                 state.hold_if_asked(bytes);
