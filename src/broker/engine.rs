@@ -127,8 +127,8 @@ pub(crate) trait Engine: Send + Sync + 'static {
         Ok(Vec::new())
     }
 
-    /// Makes the outstanding messages of the session `from` count against `to`, which is attached and has none itself. Their
-    /// tokens, deadlines and ordering keys are unaffected. Returns whether there were any.
+    /// Makes the outstanding messages of the session `from` count against `to`, which is attached and has no lease call in
+    /// progress. Their tokens, deadlines and ordering keys are unaffected. Returns whether there were any.
     async fn transfer_leases(&self, _queue: &QueueRef, _from: u64, _to: &Arc<Session>) -> Result<bool, EngineError> {
         Ok(false)
     }

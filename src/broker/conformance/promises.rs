@@ -54,6 +54,7 @@ macro_rules! tests {
             budgets_and_the_inflight_cap_bound_a_lease,
             transferred_leases_count_against_the_clients_next_session_until_they_end,
             a_transfer_leaves_ordering_keys_blocked,
+            a_transfer_counts_the_sessions_own_messages_once,
             room_under_the_inflight_cap_goes_to_whoever_waits_for_it,
             purged_messages_that_are_retained_return_with_an_earlier_seek,
             waiting_sessions_are_woken_and_budgets_freed_by_any_caller,
@@ -907,6 +908,25 @@ pub async fn transferred_leases_count_against_the_clients_next_session_until_the
     rig.broker.seek_filtered(&queue, SeekTarget::Time(0), None).await.unwrap();
     assert_eq!(rig.broker.stats(&queue).await.unwrap().outstanding_messages, 0);
     assert_eq!((third.outstanding_messages(), third.outstanding_bytes()), (0, 0));
+}
+
+pub async fn a_transfer_counts_the_sessions_own_messages_once(rigs: Rigs) {
+    let mut rig = rigs.start().await;
+    let queue = rig.queue(1, |_| {}).await;
+    rig.publish(&["a", "b", "c"]).await;
+    let (first, _) = rig.client_session(&queue, "worker").await;
+    let mut leased = rig.lease(&queue, &first, 1).await;
+    let (second, _) = rig.client_session(&queue, "worker").await;
+    leased.extend(rig.lease(&queue, &second, 2).await);
+    rig.broker.detach(&queue, &first);
+
+    for has_moved in [true, false] {
+        assert_eq!(rig.broker.transfer_leases(&queue, first.id, &second).await.unwrap(), has_moved);
+        assert_eq!(second.outstanding_messages(), 3);
+    }
+
+    rig.ack(&queue, &leased).await;
+    assert_eq!((second.outstanding_messages(), second.outstanding_bytes()), (0, 0));
 }
 
 /// The client may not have received what its closed stream was given.

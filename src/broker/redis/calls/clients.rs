@@ -19,7 +19,7 @@ call! {
 }
 
 call! {
-    /// Gives the leases of one of a client's sessions to another that has none yet.
+    /// Gives the leases of one of a client's sessions to another. The response can include those that it already had.
     pub struct Transfer {
         pub client: u32,
         /// The low half of the session's ID.

@@ -26,9 +26,19 @@ impl Leasing {
         let Some(client) = ClientTag::of_session(from) else { return Ok(false) };
         let queue = self.queues.view(queue).await?;
 
+        // A later withdrawal would mistake the transferred leases for unclaimed handoffs, and release them.
+        let withdrawal = queue.handoff.lock().replace(None);
+        if let Some(withdrawal) = withdrawal {
+            self.queues.run(&queue, Urgency::Now, withdrawal).await?;
+        }
+
         let call = calls::Transfer { client: client.0, from: from as u32, to: self.executor.identity.session_name(to.id) };
         let mut groups = Vec::new();
         for held in self.queues.run(&queue, Urgency::Now, call).await? {
+            // The response can include the session's own leases.
+            if queue.is_held_by(to, held.chunk, held.lease) {
+                continue;
+            }
             queue.hold(to, held.chunk, held.lease, &held.set, &held.sizes(), 0);
             groups.push(Group { chunk: held.chunk, lease: held.lease, attempt: 1, set: held.set });
         }

@@ -93,6 +93,30 @@ async fn nothing_is_leased_in_advance_to_a_session_that_forgoes_handoffs() {
     assert_eq!(receive(&rig, &queue, &session, 10).await.len(), 1);
 }
 
+#[tokio::test]
+#[ignore = "needs Redis; run tests/run"]
+async fn a_withdrawal_does_not_release_transferred_messages() {
+    let server = Server::start(&[]);
+    let mut rig = listening(quiet_rig(&server, None).await).await;
+    let queue = rig.queue(1, |_| {}).await;
+    let (new, _) = rig.client_session(&queue, "worker").await;
+    new.woken().await;
+    assert!(rig.lease_as_stream(&queue, &new, 10).await.is_empty());
+    rig.publish(&["handed off"]).await;
+    assert_eq!(outstanding(&rig, &queue).await, 1);
+
+    // This message is too large for a handoff, so another node can lease it while the request stands.
+    rig.publish(&[&"x".repeat(20_000)]).await;
+    let other = second(&rig, &server.url(0)).await;
+    let (old, _) = other.client_session(&queue, "worker").await;
+    assert_eq!(other.lease(&queue, &old, 10).await.len(), 1);
+    other.broker.detach(&queue, &old);
+
+    assert!(rig.broker.transfer_leases(&queue, old.id, &new).await.unwrap());
+    assert_eq!(rig.lease(&queue, &new, 10).await.iter().map(text).collect::<Vec<_>>(), ["handed off"]);
+    assert_eq!(new.outstanding_messages(), 2);
+}
+
 /// Requests that the node has sent to Redis.
 fn round_trips(rig: &Rig) -> u64 {
     let measures = rig.broker.measures().into_iter().map(|measure| measure.value);

@@ -23,6 +23,10 @@ impl QueueView {
         self.view.lock().held.insert((chunk, lease), held);
     }
 
+    pub fn is_held_by(&self, session: &Session, chunk: u64, lease: u64) -> bool {
+        self.view.lock().held.get(&(chunk, lease)).is_some_and(|held| held.session.id == session.id)
+    }
+
     /// Frees the flow control of leases that have ended.
     pub fn ended(&self, leases: &[EndedLease]) {
         for ended in leases {
