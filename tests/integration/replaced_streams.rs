@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use landline::api::proto::pubsub::StreamingPullRequest;
+use landline::api::proto::pubsub::{PubsubMessage, StreamingPullRequest};
 use tonic::{
     Code,
     metadata::MetadataMap,
@@ -16,11 +16,13 @@ use crate::{
 
 for_every_backend!(
     a_busy_worker_gets_no_second_job_on_its_next_streams,
-    a_stream_that_closes_late_is_replaced_when_the_second_job_expires,
+    a_stream_that_closes_late_is_replaced_before_jobs_use_up_their_attempts,
+    an_idle_stream_keeps_its_allowance_beside_an_open_or_reopened_one,
     each_of_a_clients_streams_has_its_own_allowance,
     node_js_is_recognized_on_a_new_connection_and_behind_a_proxy,
 );
 for_one_backend!(
+    a_stream_that_keeps_up_does_not_wait_for_the_messages_of_one_that_closed_late,
     a_stream_that_the_node_closes_passes_on_its_bytes,
     other_clients_and_those_without_an_id_start_at_zero,
     node_js_workers_that_share_an_address_keep_their_own_limits,
@@ -89,20 +91,110 @@ async fn a_busy_worker_gets_no_second_job_on_its_next_streams(backend: Backend) 
     assert_full(&mut stream).await;
 }
 
-async fn a_stream_that_closes_late_is_replaced_when_the_second_job_expires(backend: Backend) {
+/// A worker that holds its whole limit reconnects, and processes nothing from its new stream.
+#[derive(Clone, Copy, Debug)]
+struct LateClose {
+    limit: usize,
+    waiting: usize,
+    /// Of the waiting jobs; 0 without ordering.
+    keys: usize,
+    reconnects_twice: bool,
+}
+
+impl LateClose {
+    async fn check(self, fixture: &Fixture) {
+        let api = fixture.api().await;
+        let other = fixture.api_of_node(fixture.nodes.len() - 1, &api).await;
+        let (topic, subscription) = api.pair_with(|subscription| subscription.enable_message_ordering = self.keys > 0).await;
+        let publish = async |text: &str, count: usize, keys: usize| {
+            for job in 0..count {
+                let ordering_key = job.checked_rem(keys).map(|key| format!("{text}{key}")).unwrap_or_default();
+                api.publish(&topic, [PubsubMessage { ordering_key, ..message(text.to_owned()) }]).await;
+            }
+        };
+        let open = async |api: &Api, stream_ack_deadline_seconds| {
+            let max_outstanding_messages = self.limit as i64;
+            let request =
+                StreamingPullRequest { stream_ack_deadline_seconds, max_outstanding_messages, ..one_job(&subscription, CLIENT) };
+            Stream::open(api.channel(), request).await.unwrap()
+        };
+
+        publish("running", self.limit, self.limit).await;
+        let mut old = open(&api, 600).await;
+        let running = old.messages(self.limit).await;
+        publish("waiting", self.waiting, self.keys).await;
+
+        let mut new = open(&other, 10).await;
+        new.message().await;
+        if self.reconnects_twice {
+            drop(new);
+            new = open(&other, 10).await;
+            new.message_within(Duration::from_secs(60)).await;
+        }
+        drop(old);
+
+        // On a busy machine, the jobs can expire once before the takeover.
+        let mut deliveries = 1;
+        while new.try_message(Duration::from_secs(14)).await.is_some() {
+            deliveries += 1;
+            assert!(deliveries <= 2 * self.waiting, "a busy worker keeps getting jobs: {self:?}");
+        }
+
+        api.ack(&subscription, &running).await;
+        assert_eq!(new.message().await.text(), "waiting");
+    }
+}
+
+async fn a_stream_that_closes_late_is_replaced_before_jobs_use_up_their_attempts(backend: Backend) {
+    let fixture = Fixture::start(backend).await;
+    let single = LateClose { limit: 1, waiting: 1, keys: 0, reconnects_twice: false };
+    let cases = [
+        single,
+        LateClose { reconnects_twice: true, ..single },
+        LateClose { limit: 10, waiting: 3, ..single },
+        LateClose { limit: 10, waiting: 10, keys: 1, ..single },
+        LateClose { limit: 10, waiting: 10, keys: 10, ..single },
+    ];
+    futures::future::join_all(cases.map(|case| case.check(&fixture))).await;
+}
+
+async fn a_stream_that_keeps_up_does_not_wait_for_the_messages_of_one_that_closed_late(backend: Backend) {
     let fixture = Fixture::start(backend).await;
     let api = fixture.api().await;
-    let (subscription, first, job) = start_job(&api).await;
+    let (topic, subscription) = api.pair().await;
+    api.publish(&topic, (0..62).map(|job| message(job.to_string()))).await;
+    let mut old = worker(&api, &subscription, CLIENT).await;
+    old.message().await;
 
+    let mut new = worker(&api, &subscription, CLIENT).await;
+    let mut job = new.message().await;
+    drop(old);
+    for _ in 0..60 {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        new.ack(&job);
+        job = new.message().await;
+    }
+    assert_eq!(job.text(), "61");
+}
+
+async fn an_idle_stream_keeps_its_allowance_beside_an_open_or_reopened_one(backend: Backend) {
+    let fixture = Fixture::start(backend).await;
+    let api = fixture.api().await;
     let other = fixture.api_of_node(fixture.nodes.len() - 1, &api).await;
-    let request = StreamingPullRequest { stream_ack_deadline_seconds: 10, ..one_job(&subscription, CLIENT) };
-    let mut second = Stream::open(other.channel(), request).await.unwrap();
-    assert_eq!(second.message().await.text(), "2");
-    drop(first);
-    assert!(second.try_message(Duration::from_secs(14)).await.is_none(), "a busy worker got another job");
+    let (topic, subscription) = api.pair().await;
+    api.publish_texts(&topic, &["1"]).await;
+    let mut busy = worker(&api, &subscription, CLIENT).await;
+    busy.message().await;
 
-    api.ack(&subscription, [&job]).await;
-    second.message().await;
+    let mut idle = worker(&other, &subscription, CLIENT).await;
+    assert!(idle.try_message(Duration::from_secs(9)).await.is_none());
+    drop(busy);
+    let mut reopened = worker(&api, &subscription, CLIENT).await;
+    assert!(idle.try_message(Duration::from_secs(9)).await.is_none());
+
+    api.publish_texts(&topic, &["2", "3"]).await;
+    assert_eq!(idle.message().await.text(), "2");
+    assert_full(&mut reopened).await;
 }
 
 async fn each_of_a_clients_streams_has_its_own_allowance(backend: Backend) {

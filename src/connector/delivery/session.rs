@@ -11,6 +11,7 @@ mod replacement;
 mod retirement;
 mod shared;
 mod sharing;
+mod siblings;
 
 use std::{sync::Arc, time::Duration};
 

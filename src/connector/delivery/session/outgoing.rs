@@ -13,6 +13,7 @@ use super::{
     retirement::Progress,
     shared::{Next, Shared, Unsent},
     sharing::Sharing,
+    siblings::Siblings,
 };
 use crate::{
     broker::{ClientTag, EngineError, LeaseMode, fair_share::FairShare, next_session_id, room::Cost},
@@ -59,8 +60,9 @@ pub(super) struct Outgoing {
     /// When to lease again even if nothing wakes the stream.
     lease_at: Option<Instant>,
     gone: u32,
-    takeover: Takeover,
-    take_over_from: Option<Instant>,
+    /// The stream has not yet looked for one to replace.
+    is_new: bool,
+    siblings: Option<Siblings>,
     origin: Option<Origin>,
     /// Set from a guess until the next delivery.
     check_guess_at: Option<Instant>,
@@ -107,8 +109,8 @@ impl Outgoing {
             outage,
             lease_at: None,
             gone: 0,
-            takeover: Takeover::Done,
-            take_over_from: Some(Instant::now()),
+            is_new: true,
+            siblings: None,
             origin,
             check_guess_at: None,
             ended: false,
@@ -201,10 +203,15 @@ impl Outgoing {
             // The stream is about to end; the messages go to other nodes at once.
             return Ok(None);
         }
-        if self.should_take_over() {
-            // Boxed, because it would enlarge the future of every stream.
+
+        // Boxed, because they would enlarge the future of every stream.
+        if std::mem::take(&mut self.is_new) {
             Box::pin(self.take_over()).await?;
         }
+        while let Some(sibling) = self.next_abandoned() {
+            Box::pin(self.take_over_from(sibling)).await?;
+        }
+
         let entry = self.shared.entry();
         let Some(Budget { messages, bytes }) = self.budget(entry.subscription.enable_message_ordering) else {
             self.gauge.set(StreamState::Limited);
@@ -234,37 +241,51 @@ impl Outgoing {
         batch.deadline_at_ms() > Some(self.delivery.broker.now_ms())
     }
 
-    /// True at the stream's start, and if an undecided stream was full until all of its messages could have expired unread.
-    fn should_take_over(&mut self) -> bool {
-        let session = self.consumer.session();
-        let messages = session.outstanding_messages();
-        let has_room = self.limits.budget(messages, session.outstanding_bytes()).is_some();
-
-        let from = self.take_over_from.take_if(|_| has_room);
-        messages == 0 && from.is_some_and(|from| from <= Instant::now())
-    }
-
     async fn take_over(&mut self) -> Result<(), ConnectorError> {
-        // The stream may be full afterwards, so no message may wait for it.
-        self.consumer.rest();
-
-        let session = self.consumer.session();
+        let (queue, session) = (&self.channel.queue, self.consumer.session());
         let origin = self.origin.as_ref();
-        self.takeover = match self.delivery.replacements.take_over(&self.channel.queue, session, self.shared.life, origin).await {
-            // The lease call finds out what has become of the subscription.
-            Err(EngineError::Gone) => return Ok(()),
-            // A stream that already delivers continues, and looks again later.
-            Err(_) if self.takeover == Takeover::Undecided => return Ok(()),
-            takeover => takeover?,
-        };
+        let Takeover { is_guess, siblings } =
+            match self.delivery.replacements.take_over(queue, session, self.shared.life, origin).await {
+                // The lease call finds out what has become of the subscription.
+                Err(EngineError::Gone) => return Ok(()),
+                takeover => takeover?,
+            };
 
-        if self.takeover == Takeover::Guessed {
+        if is_guess {
             self.check_guess_at = Some(Instant::now() + GUESS_CHECK_INTERVAL);
         } else if let Some(origin) = origin {
             origin.mark_certain(session.id);
         }
 
+        if !siblings.is_empty() {
+            self.siblings =
+                Some(Siblings::watch(self.delivery.clone(), queue.clone(), self.progress.clone(), self.shared.life, siblings));
+        }
+
         self.progress.record_sent(session.outstanding_messages() as usize);
+        Ok(())
+    }
+
+    /// A full stream leaves its siblings' messages to a stream that the client may still open.
+    fn next_abandoned(&self) -> Option<u64> {
+        let siblings = self.siblings.as_ref()?;
+        let session = self.consumer.session();
+        self.limits.budget(session.outstanding_messages(), session.outstanding_bytes()).and_then(|_| siblings.next_abandoned())
+    }
+
+    async fn take_over_from(&mut self, sibling: u64) -> Result<(), ConnectorError> {
+        // The stream may be full afterwards, so no message may wait for it.
+        self.consumer.rest();
+
+        let session = self.consumer.session();
+        let before = session.outstanding_messages();
+        match self.delivery.broker.transfer_leases(&self.channel.queue, sibling, session).await {
+            Ok(_) | Err(EngineError::Gone) => {}
+            // The transfer may have happened without being counted. The next stream counts it.
+            Err(error) => return Err(error.into()),
+        }
+
+        self.progress.record_sent(session.outstanding_messages().saturating_sub(before) as usize);
         Ok(())
     }
 
@@ -272,7 +293,7 @@ impl Outgoing {
     async fn check_guess(&mut self, mut due: Instant) -> Result<(), ConnectorError> {
         if let Some(origin) = self.origin.as_ref().filter(|_| due <= Instant::now()) {
             let open = self.delivery.replacements.open_streams(&self.channel.queue, Vec::new(), Some(origin)).await?;
-            if !origin.is_alone(&open) {
+            if !origin.is_alone(&open.sessions) {
                 return Err(ConnectorError::Closing);
             }
             due = Instant::now() + GUESS_CHECK_INTERVAL;
@@ -296,11 +317,6 @@ impl Outgoing {
         // The session now holds a message of this client, so its successor need not guess.
         if let Some(origin) = self.check_guess_at.take().and(self.origin.as_ref()) {
             origin.mark_certain(self.consumer.session().id);
-        }
-
-        // Slightly early, because the broker's clock decides when they expire.
-        if self.takeover == Takeover::Undecided {
-            self.take_over_from = Some(Instant::now() + Duration::from_millis(left_ms - left_ms / 10));
         }
 
         let expires = Some(Instant::now() + Duration::from_millis(left_ms));

@@ -58,7 +58,7 @@ impl Retirement {
 
 #[derive(Debug)]
 pub(super) struct Progress {
-    session: Arc<Session>,
+    pub session: Arc<Session>,
     sent: AtomicU64,
     opened_at: Instant,
     /// With the number of messages that were finished by then.
@@ -70,10 +70,19 @@ impl Progress {
         self.sent.fetch_add(messages as u64, Relaxed);
     }
 
+    pub fn sent(&self) -> u64 {
+        self.sent.load(Relaxed)
+    }
+
+    /// The messages that were acked or nacked, or have expired.
+    pub fn finished(&self) -> u64 {
+        self.sent().saturating_sub(self.session.outstanding_messages())
+    }
+
     /// The recent rate reveals a client that has stalled, and the overall rate one whose slow handlers finish together.
     fn keeps_up(&self) -> bool {
         let outstanding = self.session.outstanding_messages();
-        let finished = self.sent.load(Relaxed).saturating_sub(outstanding);
+        let finished = self.finished();
         let (checked_at, finished_before) = std::mem::replace(&mut *self.last_check.lock(), (Instant::now(), finished));
 
         let is_fast =
