@@ -48,7 +48,7 @@ use self::{
     project::Projects,
     runner::{Directions, copy_routes},
 };
-use crate::resources::import::parse_project;
+use crate::{model::text::count, resources::import::parse_project};
 
 /// The options that cannot be combined with those for whole projects.
 const EXPLICIT_ROUTES: [&str; 3] = ["subscription", "topic", "routes"];
@@ -189,8 +189,8 @@ async fn mirror_projects(options: &Options, projects: &Projects<'_>, stop: &Canc
         eprintln!("mirror: warning: {gap}");
     }
     eprintln!(
-        "mirror: subscribed to {} topics at the source and {} at the destination",
-        routes.forward.len(),
+        "mirror: subscribed to {} at the source and {} at the destination",
+        count(routes.forward.len() as u64, "topic"),
         routes.reverse.len()
     );
 

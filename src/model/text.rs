@@ -15,6 +15,11 @@ pub fn clipped(text: &str) -> Cow<'_, str> {
     format!("{}...", &text[..end]).into()
 }
 
+/// A number with a noun whose plural ends in "s".
+pub(crate) fn count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
 /// An error's message followed by those of its sources.
 pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
     let sources = std::iter::successors(error.source(), |error| error.source());

@@ -2,6 +2,8 @@
 
 use std::fmt::Write;
 
+pub(crate) use crate::model::text::count;
+
 /// A length of time, in its largest unit.
 pub fn duration(seconds: f64) -> String {
     let whole = seconds.max(0.0) as u64;
@@ -28,11 +30,6 @@ pub fn age(since_ms: Option<u64>, now_ms: u64) -> String {
 /// A number of messages per second.
 pub fn rate(per_second: f64) -> String {
     format!("{per_second:.*}/s", usize::from(per_second > 0.0 && per_second < 10.0))
-}
-
-/// A number with a noun whose plural ends in "s".
-pub fn count(number: u64, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// A number of bytes.

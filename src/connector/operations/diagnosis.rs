@@ -36,7 +36,10 @@ use crate::{
             deduplication::Deduplication,
         },
     },
-    model::{Subscription, SubscriptionName, Topic, text::clipped},
+    model::{
+        Subscription, SubscriptionName, Topic,
+        text::{clipped, count},
+    },
     rules::controls::Controls,
 };
 
@@ -247,10 +250,6 @@ impl Facts {
 
 fn duration(ms: u64) -> String {
     humantime::format_duration(Duration::from_secs(ms / 1000)).to_string()
-}
-
-fn count(number: u64, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 impl Operations {

@@ -9,14 +9,17 @@ use futures::future::select_all;
 use tokio::{sync::mpsc, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 
-use crate::mirror::{
-    endpoints::Links,
-    error::{Error, Result},
-    progress::Progress,
-    project::{Projects, concurrently},
-    routes::Route,
-    side::Side,
-    source::Source,
+use crate::{
+    mirror::{
+        endpoints::Links,
+        error::{Error, Result},
+        progress::Progress,
+        project::{Projects, concurrently},
+        routes::Route,
+        side::Side,
+        source::Source,
+    },
+    model::text::count,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -35,7 +38,8 @@ pub(super) async fn until_quiet(projects: &Projects<'_>, quiet: Duration, timeou
         return Ok(());
     }
 
-    eprintln!("mirror: watching {} topics at the {} for publishers for {} s", topics.len(), from.role, quiet.as_secs());
+    let watched = count(topics.len() as u64, "topic");
+    eprintln!("mirror: watching {watched} at the {} for publishers for {} s", from.role, quiet.as_secs());
     let probes = concurrently(topics.iter().map(|(topic, _)| from.create_probe(topic, "watch")).collect()).await?;
 
     let links = Links::new(from, to, probes.len());

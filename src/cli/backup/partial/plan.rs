@@ -20,7 +20,7 @@ use crate::{
         archived::Archived,
         checkpoints::{Checkpoint, Progress},
     },
-    model::TopicName,
+    model::{TopicName, text::count},
     rules::controls::Controls,
 };
 
@@ -71,10 +71,6 @@ fn select_survivors(contents: &Contents, topic: &Entry, all: Vec<Survivor>) -> O
 
 fn topic_name(entry: &Entry) -> Option<&TopicName> {
     if let Archived::Topic(stored) = &entry.resource { Some(&stored.topic.name) } else { None }
-}
-
-fn counted(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 impl<'c> Plan<'c> {
@@ -210,7 +206,7 @@ impl<'c> Plan<'c> {
                     if is_missing && Controls::of(&stored.subscription.labels).is_paused {
                         line += ", paused";
                     }
-                    line += &format!(": add {}", counted(self.remaining(entry), "message"));
+                    line += &format!(": add {}", count(self.remaining(entry), "message"));
 
                     let policy = stored.subscription.dead_letter_policy.as_ref().filter(|_| is_missing);
                     if let Some(topic) = policy.and_then(|policy| policy.dead_letter_topic.as_ref()) {
@@ -232,7 +228,7 @@ impl<'c> Plan<'c> {
             eprintln!("  skip   {name}: it was detached or its topic was deleted; to restore it, name it in --only");
         }
         if !self.restored.is_empty() {
-            eprintln!("This continues an interrupted run, which restored {}", counted(self.restored.values().sum(), "message"));
+            eprintln!("This continues an interrupted run, which restored {}", count(self.restored.values().sum(), "message"));
         }
     }
 
@@ -267,8 +263,8 @@ impl<'c> Plan<'c> {
 
 impl fmt::Display for Plan<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let resources = counted(self.missing().len() as u64, "resource");
-        write!(f, "{resources} and {} of {}", counted(self.messages(), "message"), self.contents.selection.target)?;
+        let resources = count(self.missing().len() as u64, "resource");
+        write!(f, "{resources} and {} of {}", count(self.messages(), "message"), self.contents.selection.target)?;
         match self.restored.values().sum::<u64>() {
             0 => Ok(()),
             earlier => write!(f, ", in addition to the {earlier} of an interrupted run"),
