@@ -109,7 +109,7 @@ impl LateClose {
         let publish = async |text: &str, count: usize, keys: usize| {
             for job in 0..count {
                 let ordering_key = job.checked_rem(keys).map(|key| format!("{text}{key}")).unwrap_or_default();
-                api.publish(&topic, [PubsubMessage { ordering_key, ..message(text.to_owned()) }]).await;
+                api.publish(&topic, [PubsubMessage { ordering_key, ..message(text) }]).await;
             }
         };
         let open = async |api: &Api, stream_ack_deadline_seconds| {
