@@ -73,6 +73,32 @@ impl Rig {
         uncached(Embedded::start(options, Clock::Manual(clock.clone())).unwrap())
     }
 
+    /// Like [`on_disk`](Self::on_disk), but background work runs only when the test steps it.
+    pub async fn stepped(directory: &Path) -> Self {
+        let clock = Arc::new(AtomicU64::new(START_MS));
+        let broker = uncached(Self::open_stepped(directory, &clock));
+        Self::with_topic(broker, clock, None).await
+    }
+
+    fn open_stepped(directory: &Path, clock: &Arc<AtomicU64>) -> Arc<Embedded> {
+        let options = LogOptions { segment_bytes: SEGMENT_BYTES, ..LogOptions::on_disk(directory, Durability::None) };
+        Embedded::start_on(&log::Volume::stepped(Arc::new(log::Os)), options, Clock::Manual(clock.clone())).unwrap()
+    }
+
+    /// Lets a stepped log prepare its next segment and its reserve.
+    pub fn prepare_segments(&self) {
+        (0..3).for_each(|_| self.broker.shared.log.step_pool());
+    }
+
+    /// A restart, checkpoint or compaction can leave a small segment almost full before the next one is ready.
+    pub async fn wait_for_log_space(&self) {
+        let started = Instant::now();
+        while self.broker.shared.log.admit(AppendKind::Data).is_err() {
+            assert!(started.elapsed().as_secs() < 60, "the log has no next segment");
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    }
+
     /// The broker again, from what is on disk.
     pub fn restart(self, directory: &Path) -> Self {
         let Self { broker, clock, topic, versions } = self;
@@ -101,6 +127,21 @@ impl Rig {
     pub fn checkpoint(&self) {
         let shared = &self.broker.shared;
         shared.log.block_on(maintenance::checkpoint(shared)).unwrap();
+    }
+
+    /// Writes checkpoints until all complete pages of the index and of keys are in the log. A checkpoint stores them inline
+    /// while the log's next segment is being prepared.
+    pub fn checkpoint_with_pages_logged(&self) {
+        let started = Instant::now();
+        loop {
+            self.checkpoint();
+
+            let state = self.broker.shared.state.lock();
+            if state.index.unwritten().is_empty() && state.keys.unwritten().is_empty() {
+                return;
+            }
+            assert!(started.elapsed().as_secs() < 60, "the pages are never written to the log");
+        }
     }
 }
 

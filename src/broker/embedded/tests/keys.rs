@@ -46,7 +46,7 @@ async fn keys_survive_restarts_checkpoints_compaction_and_repair() {
 
     rig.pass(10);
     rig.broker.seek_filtered(&queue, SeekTarget::Time(rig.now_ms()), None).await.unwrap();
-    rig.checkpoint();
+    rig.checkpoint_with_pages_logged();
     let before = logged(&rig);
     assert!(checkpoint_of(directory.path()).body.len() < 12_000, "only the last page is in the checkpoint");
     rig = rig.restart(directory.path());
@@ -57,6 +57,7 @@ async fn keys_survive_restarts_checkpoints_compaction_and_repair() {
     }
     rig.gather(u64::MAX);
     assert!(!rig.broker.shared.log.segments().contains(&before[0][0].segment));
+    rig.checkpoint_with_pages_logged();
     assert_eq!(logged(&rig).len(), before.len());
     let Rig { broker, clock, topic, versions } = rig;
     drop(broker);
@@ -68,13 +69,45 @@ async fn keys_survive_restarts_checkpoints_compaction_and_repair() {
 }
 
 #[tokio::test]
+async fn keys_survive_compaction_while_the_next_segment_is_not_ready() {
+    let directory = tempfile::tempdir().unwrap();
+    let rig = Rig::stepped(directory.path()).await;
+    let shared = &rig.broker.shared;
+    let expected = (publish(&rig, 0..3000).await.0, 3000);
+
+    rig.prepare_segments();
+    rig.checkpoint();
+    assert_eq!(logged(&rig).iter().map(|[copy, _]| copy.segment).collect::<Vec<_>>(), [1; 5]);
+
+    let header = encode(&Op::Pages).unwrap();
+    while shared.log.admit(AppendKind::Control).is_ok() {
+        let appended = shared.log.append(AppendKind::Control, false, &header, &[[&[0; 1000], &[]]]).unwrap();
+        shared.log.written(appended.position).await.unwrap();
+    }
+
+    // `Rig::gather` would also step the pool.
+    compaction::compact(shared, &[1]).await.unwrap();
+    maintenance::checkpoint(shared).await.unwrap();
+    assert!(logged(&rig).is_empty());
+
+    rig.prepare_segments();
+    assert!(!shared.log.segment_path(1).exists());
+
+    let rig = rig.restart(directory.path());
+    assert_eq!(publish(&rig, 0..3000).await, expected);
+
+    rig.checkpoint_with_pages_logged();
+    assert_eq!(logged(&rig).len(), 5);
+}
+
+#[tokio::test]
 async fn an_idle_topic_releases_its_keys_and_returns_to_format_2() {
     let directory = tempfile::tempdir().unwrap();
     let rig = Rig::on_disk(directory.path()).await;
     rig.checkpoint();
     assert_eq!(checkpoint_of(directory.path()).format, 2);
     publish(&rig, 0..10_000).await;
-    rig.checkpoint();
+    rig.checkpoint_with_pages_logged();
     let (first_segment, shared) = (logged(&rig)[0][0].segment, &rig.broker.shared);
     assert_eq!(checkpoint_of(directory.path()).format, 3);
     assert!(first_segment < shared.log.current_segment());
@@ -91,7 +124,7 @@ async fn a_corrupt_page_of_keys_is_reported_and_costs_only_its_keys() {
     let directory = tempfile::tempdir().unwrap();
     let mut rig = Rig::on_disk(directory.path()).await;
     publish(&rig, 0..1500).await;
-    rig.checkpoint();
+    rig.checkpoint_with_pages_logged();
     // A later checkpoint, so that recovery does not read the records of the pages.
     rig.queue(1, |_| {}).await;
     rig.checkpoint();

@@ -56,12 +56,7 @@ async fn run(steps: Vec<Step>, kinds: Kinds, directory: Option<&Path>) {
                 rig.broker.shared.state.lock().reclaim(now_ms);
             }
         }
-        // A restart or compaction can leave one of these small segments almost full before the next one is ready.
-        let (log, until) = (&rig.broker.shared.log, Instant::now() + Duration::from_secs(60));
-        while log.admit(AppendKind::Data).is_err() {
-            assert!(Instant::now() < until, "the log has no next segment");
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
+        rig.wait_for_log_space().await;
         account.check(&rig).await;
     }
     account.drain(&rig).await;

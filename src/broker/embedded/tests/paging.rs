@@ -111,6 +111,8 @@ async fn random_run(seed: u64) {
             12 => rig.checkpoint(),
             _ => rig = rig.restart(directory.path()),
         }
+        rig.wait_for_log_space().await;
+
         published.retain(|_, at| *at + RETENTION_MS > rig.now_ms());
         unacked.retain(|n| published.contains_key(n));
         // Not at every step: reading the statistics loads blocks and completes the byte count.
@@ -144,13 +146,7 @@ async fn with_backlog(directory: &Path, thousands: u64, keys: u64) -> (Rig, Queu
         rig.publish_numbers(n * 1000..(n + 1) * 1000, keys, &queue, 1).await;
         rig.pass(1);
     }
-    rig.checkpoint();
-    // Pages stay in the checkpoint while the log's next segment is still being prepared, and a later checkpoint moves them.
-    let started = std::time::Instant::now();
-    while !rig.broker.shared.state.lock().index.unwritten().is_empty() {
-        assert!(started.elapsed().as_secs() < 60, "index pages are never written to the log");
-        rig.checkpoint();
-    }
+    rig.checkpoint_with_pages_logged();
     (rig.restart(directory), queue)
 }
 
@@ -304,9 +300,7 @@ async fn a_rebuilt_block_has_the_times_and_keys_of_messages_that_compaction_move
     let blocks = || Vec::from_iter((0..8).map(|index| rig.broker.shared.state.lock().block((1, index)).unwrap().cloned()));
     let before = blocks();
     assert!(before[0].as_ref().unwrap().entries[0].location.segment > 1);
-    while !rig.broker.shared.state.lock().index.unwritten().is_empty() {
-        rig.checkpoint();
-    }
+    rig.checkpoint_with_pages_logged();
     assert_eq!(rig.destroy_pages(2), 8);
     assert!(blocks() == before);
 }

@@ -8,7 +8,7 @@ use crate::broker::conformance::history;
 #[tokio::test]
 async fn a_checkpoint_in_the_middle_of_a_publish_loses_nothing() {
     let folder = tempfile::tempdir().unwrap();
-    let mut rig = Rig::on_disk(folder.path()).await;
+    let mut rig = Rig::stepped(folder.path()).await;
     let queue = rig.queue(1, |c| c.ordered = true).await;
     let (one, other) = (rig.session(&queue), rig.session(&queue));
     rig.publish_keyed(&[("k1", "k")]).await;
@@ -45,7 +45,7 @@ async fn what_expired_stays_gone_after_a_restart() {
 #[tokio::test]
 async fn a_publish_that_ends_after_its_topic_wakes_who_waits() {
     let folder = tempfile::tempdir().unwrap();
-    let mut rig = Rig::on_disk(folder.path()).await;
+    let mut rig = Rig::stepped(folder.path()).await;
     let queue = rig.queue(1, |_| {}).await;
     let session = rig.session(&queue);
     session.woken().await;

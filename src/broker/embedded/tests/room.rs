@@ -14,7 +14,7 @@ impl Rig {
 #[tokio::test]
 async fn a_few_old_messages_do_not_hold_the_log() {
     let directory = tempfile::tempdir().unwrap();
-    let mut rig = Rig::on_disk(directory.path()).await;
+    let mut rig = Rig::stepped(directory.path()).await;
     let queue = rig.queue(1, |_| {}).await;
     let large = "y".repeat(20_000);
     let mut old = Vec::new();
@@ -24,6 +24,7 @@ async fn a_few_old_messages_do_not_hold_the_log() {
         let leased = rig.pull(&queue, 10).await;
         rig.ack(&queue, &leased[1..]).await;
         rig.modify(&queue, &leased[..1], 600_000).await;
+        rig.prepare_segments();
         old.push(name);
     }
     let segments = |rig: &Rig| rig.broker.shared.log.usage().segments;
@@ -83,17 +84,14 @@ async fn a_start_frees_the_segments_that_neither_copy_of_the_checkpoint_needs() 
     for has_older_copy in [false, true] {
         let directory = tempfile::tempdir().unwrap();
         let clock = Arc::new(AtomicU64::new(START_MS));
-        let start = || {
-            let options = LogOptions { segment_bytes: SEGMENT_BYTES, ..LogOptions::on_disk(directory.path(), Durability::None) };
-            Embedded::start_on(&log::Volume::stepped(Arc::new(log::Os)), options, Clock::Manual(clock.clone())).unwrap()
-        };
+        let start = || Rig::open_stepped(directory.path(), &clock);
 
         let mut rig = Rig::with_topic(start(), clock.clone(), None).await;
         let queue = rig.queue(1, |_| {}).await;
         rig.publish(&["kept"]).await;
         for _ in 0..60 {
             rig.publish(&[&large]).await;
-            (0..3).for_each(|_| rig.broker.shared.log.step_pool());
+            rig.prepare_segments();
         }
         rig.checkpoint();
         let all = rig.broker.shared.log.segments();
