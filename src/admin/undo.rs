@@ -140,7 +140,7 @@ fn conflict(text: &str) -> Failure {
 /// The resource that a request undoes a change into.
 fn target_of(options: &Options, change: &RecordedChange) -> Result<String, ConnectorError> {
     let Some(rename) = &options.rename else { return Ok(change.resource_name.clone()) };
-    Ok(parse_rename(change.project(), rename)?.as_str().to_owned())
+    Ok(parse_rename(change.project(), rename, options.wording())?.as_str().to_owned())
 }
 
 impl Undoer<'_> {
@@ -204,7 +204,8 @@ impl Undoer<'_> {
             return if options.discard { Ok(outcome) } else { Err(Failure::new(StatusCode::CONFLICT, text)) };
         };
         if options.discard || *target != target_of(options, change)? {
-            return Err(conflict(&format!("That change was already undone, into {target}. Select another with --id.")));
+            let select = (options.wording().select)("ID");
+            return Err(conflict(&format!("That change was already undone, into {target}. To select another, {select}.")));
         }
 
         if change.action == Action::DeleteTopic {
@@ -234,8 +235,8 @@ impl Undoer<'_> {
         self.access.require(permission, &names[0]).await?;
 
         let reason = match self.connector.resources.undo_window_ms() {
-            0 => "UNDO_WINDOW is not set on this node",
-            _ => "the deadline may have passed, or the broker was full. `landline undo` lists the changes",
+            0 => "UNDO_WINDOW is not set on this node".into(),
+            _ => format!("the deadline may have passed, or the broker was full. {} lists the changes", options.wording().list),
         };
         Err(Failure::new(StatusCode::NOT_FOUND, format!("No such change of {} can be undone: {reason}.", clipped(&options.name))))
     }

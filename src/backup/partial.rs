@@ -13,6 +13,7 @@ mod totals;
 
 pub(crate) use self::{
     batches::{Batches, MAX_RECIPIENTS, SharedMessages, Wanted},
+    conflict::Remedies,
     contents::{Contents, Entry},
     selection::Selection,
     totals::{AddedBytes, Totals},

@@ -7,9 +7,13 @@ mod messages;
 mod policy;
 pub(crate) mod protocol;
 mod step;
+mod wording;
 
 use self::protocol::Options;
-pub(crate) use self::step::{Step, parse_rename};
+pub(crate) use self::{
+    step::{Step, parse_rename},
+    wording::FrontEnd,
+};
 use super::partial::{
     Totals,
     protocol::{Found, Needs},
@@ -85,7 +89,7 @@ impl Plan {
         options: &Options,
     ) -> Result<(), ConnectorError> {
         if options.rename.is_some() {
-            return Err(ConnectorError::Text("--as applies only to a subscription.".into()));
+            return Err(ConnectorError::Text(format!("{} applies only to a subscription.", options.wording().rename_option)));
         }
 
         for record in history.others {

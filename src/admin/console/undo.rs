@@ -16,7 +16,10 @@ use crate::{
         audit::Action,
         undo::{self, Undoer},
     },
-    backup::undo::protocol::{Listed, Options, Outcome, State},
+    backup::undo::{
+        FrontEnd,
+        protocol::{Listed, Options, Outcome, State},
+    },
 };
 
 const COLUMNS: &[Column<Row>] = &[
@@ -25,17 +28,6 @@ const COLUMNS: &[Column<Row>] = &[
     Column { id: "time", label: "When", is_numeric: true, key: |row| Key::Number(row.change.at_ms as f64) },
     Column { id: "backlog", label: "Backlog", is_numeric: true, key: |row| Key::Number(row.change.messages.unwrap_or(0) as f64) },
     Column { id: "deadline", label: "Kept for", is_numeric: true, key: |row| Key::Number(row.change.deadline_ms as f64) },
-];
-
-/// The command's wording of each remedy, and the console's.
-const REMEDIES: [(&str, &str); 7] = [
-    ("under another name with --as NAME", "under another ID"),
-    ("with --append", "with “Add behind its backlog”"),
-    ("Add --paused", "Select “Pause push and export”"),
-    ("use --discard", "discard this change"),
-    ("--as ", "The other ID "),
-    ("Run `landline subscriptions pause`", "Pause it"),
-    ("`landline undo`", "The Undo page"),
 ];
 
 struct Row {
@@ -98,12 +90,6 @@ fn link_to(change: &Listed) -> String {
     format!("/undo?name={}&id={}", segment(&change.name), change.id)
 }
 
-/// The console selects every change by its ID, so it leaves out the advice to do that.
-fn without_flags(text: &str) -> String {
-    let text: String = text.split_inclusive(". ").filter(|sentence| !sentence.contains("--id")).collect();
-    REMEDIES.iter().fold(text.trim_end().to_owned(), |text, (command, console)| text.replace(command, console))
-}
-
 fn summarize(outcome: &Outcome) -> String {
     outcome.summary(&format!("the {} of {}", outcome.change.action, short_name(&outcome.change.name)))
 }
@@ -128,6 +114,7 @@ fn read_options(field: impl Fn(&str) -> String) -> Options {
         paused: text("paused").is_some(),
         dry_run: false,
         discard: text("discard").is_some(),
+        front_end: FrontEnd::Console,
     }
 }
 
@@ -164,8 +151,6 @@ async fn show_list(visit: &Visit) -> Result<Answer, Failure> {
 
 /// Shows a plan, or why there is none, with the options that can resolve that.
 async fn show_plan(visit: &Visit, options: Options, planned: Result<Outcome, Failure>) -> Result<Answer, Failure> {
-    let planned = planned.map_err(|failure| Failure::new(failure.status, without_flags(&failure.text)));
-
     let changes = undo::list(&visit.connector, &visit.access).await?.changes;
     let Some(change) = changes.into_iter().find(|change| Some(&change.id) == options.id.as_ref()) else {
         return Err(Failure::new(StatusCode::CONFLICT, summarize(&planned?)));
@@ -178,7 +163,7 @@ async fn show_plan(visit: &Visit, options: Options, planned: Result<Outcome, Fai
     match planned {
         Ok(outcome) => {
             page.remarks.extend((outcome.state != State::Planned).then(|| summarize(&outcome)));
-            page.remarks.extend(outcome.remarks().iter().map(|remark| without_flags(remark)));
+            page.remarks.extend(outcome.remarks(FrontEnd::Console));
             page.steps = outcome.plan;
         }
         Err(failure) => page.problem = Some(failure.text),
@@ -195,8 +180,8 @@ pub async fn submit(visit: Visit) -> Result<Answer, Failure> {
     match run(&visit, &options).await {
         outcome if !visit.is_browser() => Ok(respond(&visit, outcome?.describe(), "/undo")),
         Ok(outcome) => {
-            let text = [vec![summarize(&outcome)], outcome.remarks()].concat().join(" ");
-            Ok(respond(&visit, without_flags(&text), "/undo"))
+            let text = [vec![summarize(&outcome)], outcome.remarks(FrontEnd::Console)].concat().join(" ");
+            Ok(respond(&visit, text, "/undo"))
         }
         failed => show_plan(&visit, options, failed).await,
     }

@@ -4,6 +4,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
+use super::wording::{FrontEnd, Wording};
 use crate::{connector::resources::undo::RecordedChange, model::text::count};
 
 pub(crate) fn format_id(id: u64) -> String {
@@ -76,6 +77,14 @@ pub(crate) struct Options {
     pub paused: bool,
     pub dry_run: bool,
     pub discard: bool,
+    #[serde(skip)]
+    pub front_end: FrontEnd,
+}
+
+impl Options {
+    pub fn wording(&self) -> &'static Wording {
+        self.front_end.wording()
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,7 +133,7 @@ impl Outcome {
     pub fn describe(&self) -> String {
         let Listed { action, name, time, .. } = &self.change;
         let mut sentences = vec![self.summary(&format!("the {action} of {name} at {time}"))];
-        sentences.extend(self.remarks());
+        sentences.extend(self.remarks(FrontEnd::Command));
         if !self.others.is_empty() {
             sentences.push(format!("Other changes of it can be undone by their IDs: {}.", self.others.join(", ")));
         }
@@ -145,15 +154,16 @@ impl Outcome {
     }
 
     /// What the user has to know or do in addition.
-    pub fn remarks(&self) -> Vec<String> {
+    pub fn remarks(&self, front_end: FrontEnd) -> Vec<String> {
         let mut remarks = Vec::new();
         if self.lacks_messages {
             remarks.push("A subscription's messages were not kept, or were lost; restore them from a backup.".into());
         }
         if self.rejected > 0 {
             remarks.push(format!(
-                "The subscription's filter rejects {}, which can still be undone under another name with --as NAME.",
-                count(self.rejected, "message")
+                "The subscription's filter rejects {}. To restore what it rejects, {}.",
+                count(self.rejected, "message"),
+                front_end.wording().remedies.rename
             ));
         }
 

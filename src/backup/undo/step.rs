@@ -4,6 +4,7 @@ use super::{
     messages::Count,
     policy::policy_for,
     protocol::{Options, format_id},
+    wording::Wording,
 };
 use crate::{
     backup::partial::{node, protocol::Found},
@@ -198,26 +199,27 @@ impl Step {
 
     /// Why the undo cannot go ahead, with the remedies.
     pub(super) fn conflict(&self, options: &Options) -> Option<String> {
-        const RENAME: &str = "undo it under another name with --as NAME";
+        let Wording { remedies, add_paused, discard, select, .. } = options.wording();
         let change = &self.record.change;
-        let select = format!("To select this change after a deletion, add --id {}.", format_id(change.id()));
+        let select = format!("To select this change after a deletion, {}.", select(&format_id(change.id())));
         let is_purge = matches!(change.action, Action::Purge { .. });
 
         match (&self.target, &self.found) {
             (Archived::Subscription(stored), Found::Subscription(existing)) => {
                 // Putting messages back into their own subscription duplicates none, and can only reorder a key.
                 let is_own = existing.incarnation == change.resource_incarnation && !existing.is_ordered;
-                let conflict = existing.conflict(stored, options.paused, options.append || is_own || self.continues(), RENAME)?;
+                let conflict =
+                    existing.conflict(stored, options.paused, options.append || is_own || self.continues(), remedies)?;
                 Some(format!("{conflict} {select}"))
             }
             (Archived::Subscription(stored), _) if self.is_renamed() && stored.is_sending() => {
-                Some("would push or export to the same destination as the original. Add --paused.".into())
+                Some(format!("would push or export to the same destination as the original. {add_paused}."))
             }
             (Archived::Subscription(_), _) if is_purge && !self.is_renamed() => {
-                Some(format!("was deleted after the purge. Undo the deletion first, or {RENAME}."))
+                Some(format!("was deleted after the purge. Undo the deletion first, or {}.", remedies.rename))
             }
             (_, Found::SchemaOrTopic) if !self.continues() => Some(format!(
-                "exists again. If it was restored, use --discard. If it is a new topic, let its subscriptions drain, delete them and the \
+                "exists again. If it was restored, {discard}. If it is a new topic, let its subscriptions drain, delete them and the \
                  topic, and repeat the undo. {select}"
             )),
             _ => self.missing_schema.as_ref().map(|schema| {
@@ -261,11 +263,12 @@ impl Step {
 }
 
 /// Parses the value of `--as`.
-pub(crate) fn parse_rename(project: &str, rename: &str) -> Result<SubscriptionName, ConnectorError> {
+pub(crate) fn parse_rename(project: &str, rename: &str, wording: &Wording) -> Result<SubscriptionName, ConnectorError> {
     let prefixes = [format!("projects/{project}/subscriptions/"), format!("{project}/")];
     let id = prefixes.iter().find_map(|prefix| rename.strip_prefix(prefix)).unwrap_or(rename);
 
-    let invalid = |_| ConnectorError::Text(format!("--as must be a subscription ID in the project {project}."));
+    let invalid =
+        |_| ConnectorError::Text(format!("{} must be a subscription ID in the project {project}.", wording.rename_option));
     SubscriptionName::new(project, id).map_err(invalid)
 }
 
@@ -273,7 +276,7 @@ pub(crate) fn parse_rename(project: &str, rename: &str) -> Result<SubscriptionNa
 fn adapted(mut resource: Archived, options: &Options) -> Result<Archived, ConnectorError> {
     if let Archived::Subscription(stored) = &mut resource {
         if let Some(rename) = &options.rename {
-            stored.subscription.name = parse_rename(stored.subscription.name.project(), rename)?;
+            stored.subscription.name = parse_rename(stored.subscription.name.project(), rename, options.wording())?;
         }
         if options.paused && stored.is_sending() {
             stored.subscription.labels.insert(PAUSED_LABEL.into(), "true".into());

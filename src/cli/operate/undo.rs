@@ -68,6 +68,7 @@ impl Operation for Undo {
             paused: self.paused,
             dry_run: self.dry_run,
             discard: self.discard,
+            ..Options::default()
         };
 
         let mut outcome = submit(client, &options).await?;

@@ -10,7 +10,7 @@ use crate::{
     backup::{
         Error,
         partial::{
-            Contents, Entry, Wanted,
+            Contents, Entry, Remedies, Wanted,
             protocol::{Existing, Found, Step, Survivor},
         },
     },
@@ -246,7 +246,11 @@ impl<'c> Plan<'c> {
     }
 
     fn conflict(&self, entry: &Entry, found: &Found, options: &Restore) -> Option<String> {
-        const RENAME: &str = "restore it under another name with --only SUBSCRIPTION --as NAME";
+        const REMEDIES: &Remedies = &Remedies {
+            rename: "restore it under another name with --only SUBSCRIPTION --as NAME",
+            append: "--append",
+            pause: "Run `landline subscriptions pause`",
+        };
 
         let Archived::Subscription(archived) = &entry.resource else { return None };
         let Found::Subscription(existing) = found else {
@@ -255,9 +259,9 @@ impl<'c> Plan<'c> {
         };
 
         if self.remaining(entry) == 0 {
-            return existing.topic_conflict(archived, RENAME);
+            return existing.topic_conflict(archived, REMEDIES);
         }
-        existing.conflict(archived, options.paused, self.continues(existing) || options.append, RENAME)
+        existing.conflict(archived, options.paused, self.continues(existing) || options.append, REMEDIES)
     }
 }
 
