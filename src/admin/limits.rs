@@ -46,16 +46,19 @@ async fn exceeded_byte_quotas(
 ) -> Result<Vec<String>, ConnectorError> {
     let Some(limits) = admin.guard().map(|guard| guard.meter().limits(project)) else { return Ok(Vec::new()) };
 
-    let mut exceeded = Vec::new();
-    for (quota, added) in [(Quota::StoredBytes, added.stored), (Quota::BacklogBytes, added.backlog)] {
-        let limit = limits.of(quota);
-        if limit == 0 || added == 0 {
-            continue;
-        }
+    let mut additions = vec![(Quota::StoredBytes, added.stored), (Quota::BacklogBytes, added.backlog)];
+    additions.retain(|(quota, added)| limits.of(*quota) > 0 && *added > 0);
+    if additions.is_empty() {
+        return Ok(Vec::new());
+    }
 
+    let backlog_bytes = connector.monitor.read_backlog_bytes(project).await?;
+    let mut exceeded = Vec::new();
+    for (quota, added) in additions {
+        let limit = limits.of(quota);
         let used = match quota {
             Quota::StoredBytes => connector.monitor.read_stored_bytes(project).await?,
-            _ => connector.monitor.read_backlog_bytes(project).await?,
+            _ => backlog_bytes,
         };
         if used.saturating_add(added) >= limit {
             exceeded.push(format!(

@@ -151,10 +151,15 @@ async fn show_list(visit: &Visit) -> Result<Answer, Failure> {
 
 /// Shows a plan, or why there is none, with the options that can resolve that.
 async fn show_plan(visit: &Visit, options: Options, planned: Result<Outcome, Failure>) -> Result<Answer, Failure> {
-    let changes = undo::list(&visit.connector, &visit.access).await?.changes;
-    let Some(change) = changes.into_iter().find(|change| Some(&change.id) == options.id.as_ref()) else {
-        return Err(Failure::new(StatusCode::CONFLICT, summarize(&planned?)));
+    let change = match &planned {
+        Ok(outcome) if outcome.state == State::Planned || outcome.rejected > 0 => Some(outcome.change.clone()),
+        Ok(_) => None,
+        Err(_) => {
+            let changes = undo::list(&visit.connector, &visit.access).await?.changes;
+            changes.into_iter().find(|change| Some(&change.id) == options.id.as_ref())
+        }
     };
+    let Some(change) = change else { return Err(Failure::new(StatusCode::CONFLICT, summarize(&planned?))) };
 
     let row = Row::new(change, visit.connector.engine().now_ms());
     let mut page =

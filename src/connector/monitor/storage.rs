@@ -101,18 +101,15 @@ impl Monitor {
     /// Reads the backlogs of a project now, and returns their sum. One that cannot be read counts with its last figures.
     pub(crate) async fn read_backlog_bytes(&self, project: &str) -> Result<u64, ConnectorError> {
         self.inventory.sync().await?;
-        let items = || -> Vec<_> {
-            let resources = self.inventory.resources();
-            resources.subscriptions.values().filter(|item| item.summary.name.project() == project).cloned().collect()
-        };
+        let items = || -> Vec<_> { self.inventory.resources().subscriptions_of(project).cloned().collect() };
 
         let _ = self.inventory.refresh(&mut items()).await;
         Ok(items().iter().map(|item| item.backlog_bytes()).sum())
     }
 
-    /// Measures a project's stored bytes now, without what is kept for undo, which makes way before a publish is rejected.
+    /// Measures a project's stored bytes now, without what is kept for undo, which makes way before a publish is rejected. It
+    /// uses the backlogs as [`read_backlog_bytes`](Self::read_backlog_bytes) has last read them.
     pub(crate) async fn read_stored_bytes(&self, project: &str) -> Result<u64, ConnectorError> {
-        self.read_backlog_bytes(project).await?;
         let mut measurer = Measurer::new(self);
         measurer.read_snapshots(self).await?;
 
