@@ -22,13 +22,9 @@ use crate::{
     broker::Kind,
     connector::{
         Connector, ConnectorError,
-        resources::undo::{Action, RecordedChange, Stage, UndoRecord},
+        resources::undo::{Action, RecordedChange, UndoRecord},
     },
 };
-
-/// A subscription went with its topic if the same caller deleted both within this time. Terraform deletes a subscription before its
-/// topic, and takes minutes for a large configuration.
-const ACCIDENT_MS: u64 = 10 * 60_000;
 
 /// The records from which a plan is made, newest first.
 #[derive(Clone, Copy)]
@@ -45,14 +41,6 @@ pub(crate) struct Plan {
     pub conflicts: Vec<String>,
     /// Why a resource will not work as before.
     pub problems: Vec<String>,
-}
-
-fn went_with(subscription: &RecordedChange, topic: &RecordedChange) -> bool {
-    subscription.action == Action::DeleteSubscription
-        && !matches!(subscription.stage, Stage::Undone { .. })
-        && subscription.topic() == topic.topic()
-        && subscription.actor == topic.actor
-        && subscription.at_ms.abs_diff(topic.at_ms) <= ACCIDENT_MS
 }
 
 impl Plan {
@@ -94,7 +82,7 @@ impl Plan {
 
         for record in history.others {
             let is_newest = || self.steps.iter().all(|step| step.target.name() != record.change.resource_name);
-            if went_with(&record.change, topic) && is_newest() {
+            if record.change.went_with(topic) && is_newest() {
                 let step = Step::new(connector, record, history.all, options).await?;
                 self.steps.extend((step.creates() || step.continues()).then_some(step));
             }

@@ -11,20 +11,29 @@ use crate::{
 };
 
 impl Resources {
-    /// Reads every subscription, because those of a topic can be in any project. `is_wanted` selects the topics.
-    pub(crate) async fn deleted_topics_with_survivors(
+    /// The name and incarnation of each topic that has subscriptions, even if it was deleted. `is_wanted` selects the topics. This
+    /// reads every subscription, because those of a topic can be in any project.
+    pub(super) async fn subscribed_topics(
         &self,
         is_wanted: impl Fn(&TopicName) -> bool,
-    ) -> Result<Vec<TopicName>, ConnectorError> {
+    ) -> Result<BTreeSet<(TopicName, u64)>, ConnectorError> {
         let mut subscribed = BTreeSet::new();
         let mut subscriptions = Pages::new(self.broker.as_ref(), Kind::Subscription, "projects/");
         while let Some(found) = subscriptions.next_record().await? {
             // An unreadable record must not keep a node from starting.
-            let Ok(Subscription { topic, detached, .. }) = record::deserialize(&found) else { continue };
+            let Ok(Subscription { topic, topic_incarnation, detached, .. }) = record::deserialize(&found) else { continue };
             if !detached && is_wanted(&topic) {
-                subscribed.insert(topic);
+                subscribed.insert((topic, topic_incarnation));
             }
         }
+        Ok(subscribed)
+    }
+
+    pub(crate) async fn deleted_topics_with_survivors(
+        &self,
+        is_wanted: impl Fn(&TopicName) -> bool,
+    ) -> Result<Vec<TopicName>, ConnectorError> {
+        let subscribed: BTreeSet<_> = self.subscribed_topics(is_wanted).await?.into_iter().map(|(topic, _)| topic).collect();
 
         // The topics are read last, because another node may be creating a topic and its subscriptions.
         let mut deleted = Vec::new();

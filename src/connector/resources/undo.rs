@@ -4,6 +4,7 @@
 //! so it also receives the messages that arrive until then. After the change it is closed, and receives no more.
 
 mod cleanup;
+mod excess;
 mod keeping;
 mod record;
 #[cfg(feature = "schemas")]

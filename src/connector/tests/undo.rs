@@ -210,3 +210,34 @@ async fn empty_subscriptions_displace_neither_a_backlog_nor_the_last_change_of_i
     assert_eq!((all.len(), all.iter().filter(|found| found.bytes() > 0).count()), (1001, 1));
     assert_eq!(all.iter().filter(|found| found.resource_name.ends_with("/sub1")).count(), 2);
 }
+
+#[tokio::test(start_paused = true)]
+async fn short_lived_resources_displace_neither_a_topic_with_survivors_nor_a_part_of_a_larger_accident() {
+    let rig = rig().await;
+    let resources = &rig.connector.resources;
+
+    let survived = rig.topic("survived").await;
+    rig.subscription_on("survivor", "survived", |_| {}).await;
+    requested(resources.delete_topic(&survived)).await.unwrap();
+
+    let busy = rig.subscription("busy", |_| {}).await;
+    let destroyed = resources.subscription(&busy).await.unwrap().subscription.topic.clone();
+    rig.publish(&["a", "b"]).await;
+    let idle = rig.subscription("idle", |_| {}).await;
+    for name in [&busy, &idle] {
+        requested(resources.delete_subscription(name)).await.unwrap();
+    }
+    requested(resources.delete_topic(&destroyed)).await.unwrap();
+
+    for number in 0..1010 {
+        rig.pass(Duration::from_millis(1));
+        requested(resources.delete_topic(&rig.topic(&format!("scratch{number}")).await)).await.unwrap();
+    }
+
+    sleep(Duration::from_secs(6)).await;
+    let names: Vec<_> = records(&rig).await.into_iter().map(|found| found.resource_name).collect();
+    assert_eq!(names.len(), 1001);
+    for kept in [survived.to_string(), destroyed.to_string(), busy.to_string(), idle.to_string()] {
+        assert!(names.contains(&kept), "{kept}");
+    }
+}

@@ -3,9 +3,8 @@
 //! Every node follows the records, because any node can find the broker full. Only the leader does the rest.
 
 use std::{
-    cmp::Reverse,
     collections::{HashMap, HashSet},
-    sync::{LazyLock, Weak},
+    sync::Weak,
     time::Duration,
 };
 
@@ -15,7 +14,7 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval, sleep},
 };
 
-use super::{Action, PREFIX, RecordedChange, usage::Usage};
+use super::{PREFIX, RecordedChange, usage::Usage};
 use crate::{
     broker::{
         EngineError, Event, Holders, Kind, Record, TopicRef,
@@ -28,7 +27,6 @@ use crate::{
 const PERIOD: Duration = Duration::from_secs(1);
 /// A change that has not taken effect this long after its record was last written has failed.
 pub(super) const ABANDONED_AFTER: Duration = Duration::from_secs(60);
-const MAX_PER_PROJECT: usize = 1000;
 /// The broker is near its limit if it has less free space than this fraction of the kept bytes. One eviction frees that much.
 const HEADROOM_DIVISOR: u64 = 4;
 /// Engines free space in the background, so the effect of one eviction is not visible sooner.
@@ -67,13 +65,15 @@ struct Cleanup {
     records: HashMap<String, (RecordedChange, Instant)>,
     must_reload: bool,
     next_eviction: Instant,
+    /// When to count the records again, if there is a new one. That can read every subscription, so it waits for more.
+    next_count: Option<Instant>,
 }
 
 /// Makes no call while nothing is kept.
 #[tracing::instrument(name = "undo", skip_all)]
 pub(in crate::connector::resources) async fn run(resources: Weak<Resources>, leadership: Leadership) {
     let Some(mut events) = resources.upgrade().map(|resources| resources.broker.events()) else { return };
-    let mut cleanup = Cleanup { records: HashMap::new(), must_reload: true, next_eviction: Instant::now() };
+    let mut cleanup = Cleanup { records: HashMap::new(), must_reload: true, next_eviction: Instant::now(), next_count: None };
     let mut usage = Usage::default();
     let mut ticks = interval(PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -114,6 +114,10 @@ pub(in crate::connector::resources) async fn run(resources: Weak<Resources>, lea
 
 impl Cleanup {
     fn note(&mut self, found: &Record, earlier: Option<(RecordedChange, Instant)>) {
+        if earlier.is_none() {
+            self.next_count.get_or_insert_with(|| Instant::now() + EVICTION_INTERVAL);
+        }
+
         let seen_at = earlier.filter(|(earlier, _)| earlier.version == found.version).map_or_else(Instant::now, |(_, at)| at);
         match RecordedChange::decode(found) {
             Ok(change) => _ = self.records.insert(found.name.clone(), (change, seen_at)),
@@ -156,56 +160,24 @@ impl Cleanup {
             return outcome;
         }
 
-        let superseding = LazyLock::new(|| self.superseding_records());
-        let mut counts = HashMap::<&str, usize>::new();
-        for (change, seen_at) in self.by_value() {
-            let count = counts.entry(change.project()).or_default();
-            *count += 1;
+        let mut remaining = Vec::new();
+        for (change, seen_at) in self.records.values() {
+            if change.snapshot.expire_time_ms <= resources.broker.now_ms() {
+                outcome = outcome.and(expire(resources, change).await);
+                continue;
+            }
 
-            let ended = if change.snapshot.expire_time_ms <= resources.broker.now_ms() {
-                expire(resources, change).await
-            } else if *count > MAX_PER_PROJECT && !superseding.contains(&change.id()) {
-                remove_excess(resources, change).await
-            } else if change.is_pending() && seen_at.elapsed() > PERIOD {
-                conclude(resources, change, seen_at.elapsed()).await
-            } else {
-                Ok(())
-            };
-            outcome = outcome.and(ended);
+            if change.is_pending() && seen_at.elapsed() > PERIOD {
+                outcome = outcome.and(conclude(resources, change, seen_at.elapsed()).await);
+            }
+            remaining.push(change);
+        }
+
+        if self.next_count.is_some_and(|due| due <= Instant::now()) {
+            resources.remove_excess_changes(remaining).await?;
+            self.next_count = None;
         }
         outcome
-    }
-
-    /// The records in the order in which they deserve a place, the largest backlogs first. A topic's deletion is worth as much as
-    /// the backlogs that need the topic.
-    fn by_value(&self) -> Vec<&(RecordedChange, Instant)> {
-        let mut largest_of_topic = HashMap::<u64, (u64, u64)>::new();
-        for (change, _) in self.records.values() {
-            let largest = largest_of_topic.entry(change.snapshot.topic_incarnation).or_default();
-            *largest = change.backlog.unwrap_or_default().max(*largest);
-        }
-
-        let mut records: Vec<_> = self.records.values().collect();
-        records.sort_by_key(|(change, _)| {
-            let backlog = match change.action {
-                Action::DeleteTopic if !change.has_ended() => largest_of_topic[&change.snapshot.topic_incarnation],
-                _ => change.backlog.unwrap_or_default(),
-            };
-            Reverse((change.is_restoring(), change.is_pending(), backlog, !change.has_ended(), change.at_ms))
-        });
-        records
-    }
-
-    /// The ID of the newest record of each name that has several. Without it, an undo would select an earlier change.
-    fn superseding_records(&self) -> HashSet<u64> {
-        let mut by_name = HashMap::<&str, Vec<&RecordedChange>>::new();
-        for (change, _) in self.records.values() {
-            by_name.entry(&change.resource_name).or_default().push(change);
-        }
-
-        let repeated = by_name.into_values().filter(|records| records.len() > 1);
-        let newest = repeated.filter_map(|records| records.into_iter().max_by_key(|found| (found.at_ms, found.version)));
-        newest.map(RecordedChange::id).collect()
     }
 
     /// Evicts the oldest messages of each shard that is near its limit. Those of a running undo go only for a waiting publish, and last.
@@ -271,13 +243,6 @@ async fn expire(resources: &Resources, change: &RecordedChange) -> Result<(), Co
     if change.snapshot.expire_time_ms <= resources.broker.cleanup_ms().await? {
         resources.abandon_undo(change).await?;
         resources.remove_change(change).await?;
-    }
-    Ok(())
-}
-
-async fn remove_excess(resources: &Resources, change: &RecordedChange) -> Result<(), ConnectorError> {
-    if resources.remove_change(change).await? && !change.has_ended() {
-        resources.record_loss(change, "its project has too many changes that can be undone");
     }
     Ok(())
 }

@@ -14,6 +14,8 @@ use crate::{
 };
 
 pub(crate) const PREFIX: &str = "undo/";
+/// Terraform deletes a subscription before its topic, and takes minutes for a large configuration.
+const ACCIDENT_MS: u64 = 10 * 60_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -108,6 +110,15 @@ impl RecordedChange {
             Stage::Discarded => true,
             Stage::Pending | Stage::Ready | Stage::Restoring { .. } => false,
         }
+    }
+
+    /// Whether this is the deletion of a subscription by the same caller as that of its topic, at about the same time.
+    pub fn went_with(&self, topic: &Self) -> bool {
+        self.action == Action::DeleteSubscription
+            && !matches!(self.stage, Stage::Undone { .. })
+            && self.topic() == topic.topic()
+            && self.actor == topic.actor
+            && self.at_ms.abs_diff(topic.at_ms) <= ACCIDENT_MS
     }
 
     /// About how many messages an undo has to restore. `None` if the record owns no snapshot.
