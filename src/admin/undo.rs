@@ -62,7 +62,7 @@ pub(super) async fn list(connector: &Connector, access: &Access) -> Result<List,
     let all = connector.resources.list_undo_records().await?;
     let visible = permissions::visible(connector, access, &all).await?;
 
-    let changes = visible.iter().map(|record| &record.change).filter(|change| !change.has_ended()).map(Listed::from);
+    let changes = undoable(&visible).map(Listed::from);
     Ok(List { window_seconds: connector.resources.undo_window_ms() / 1000, changes: changes.collect() })
 }
 
@@ -75,9 +75,14 @@ fn full_names(name: &str) -> Result<Vec<String>, Failure> {
     }
 }
 
-/// `others` are the other changes that can be undone.
+/// The changes that can still be undone.
+fn undoable<'a>(records: &[&'a UndoRecord]) -> impl Iterator<Item = &'a RecordedChange> {
+    records.iter().map(|record| &record.change).filter(|change| !change.has_ended())
+}
+
+/// `others` are the other changes that the caller may see.
 fn initial_outcome(change: &RecordedChange, others: &[&UndoRecord]) -> Outcome {
-    let of_resource = others.iter().map(|record| &record.change).filter(|other| other.resource_name == change.resource_name);
+    let of_resource = undoable(others).filter(|other| other.resource_name == change.resource_name);
     Outcome {
         state: State::Running,
         change: Listed::from(change),
@@ -97,7 +102,7 @@ fn with_plan(outcome: Outcome, plan: &Plan) -> Outcome {
         plan: plan.describe(),
         lacks_messages: plan.steps.iter().any(|step| step.lacks_messages),
         rejected: plan.steps.iter().filter_map(|step| step.count).map(|count| count.rejected).sum(),
-        problems: plan.problems.clone(),
+        problems: plan.problems(),
         warnings: plan.warnings(),
         ..outcome
     }
@@ -112,7 +117,7 @@ async fn still_deleted(
     steps: &[Step],
 ) -> Result<Vec<String>, ConnectorError> {
     let mut absent = Vec::new();
-    for UndoRecord { change: other, .. } in others {
+    for other in Vec::from_iter(undoable(others)) {
         let name = &other.resource_name;
         let is_candidate = other.action == Action::DeleteSubscription
             && other.topic() == change.topic()
@@ -153,7 +158,6 @@ impl Undoer<'_> {
         let chosen = others.remove(self.choose(&others, options).await?);
         let change = &chosen.change;
 
-        others.retain(|record| !record.change.has_ended());
         let mut outcome = initial_outcome(change, &others);
         if change.has_ended() {
             return self.report_ended(change, &others, options, outcome).await;
@@ -259,7 +263,7 @@ impl Undoer<'_> {
         self.access.charge(chosen.change.project(), Cost::Call).await?;
 
         let mut plan = Plan::new(self.connector, chosen, history, options).await?;
-        permissions::authorize(self.access, &mut plan, chosen.change.id()).await?;
+        permissions::authorize(self.access, &mut plan).await?;
         Ok(plan)
     }
 

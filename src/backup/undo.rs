@@ -9,7 +9,9 @@ pub(crate) mod protocol;
 mod step;
 mod wording;
 
-use self::protocol::Options;
+use std::collections::HashSet;
+
+use self::protocol::{Options, format_id};
 pub(crate) use self::{
     step::{Step, parse_rename},
     wording::FrontEnd,
@@ -24,23 +26,35 @@ use crate::{
         Connector, ConnectorError,
         resources::undo::{Action, RecordedChange, UndoRecord},
     },
+    model::TopicName,
 };
 
 /// The records from which a plan is made, newest first.
 #[derive(Clone, Copy)]
 pub(crate) struct History<'a> {
     pub all: &'a [UndoRecord],
-    /// The other changes that the caller may undo.
+    /// The other changes that the caller may see, including those that have ended.
     pub others: &'a [&'a UndoRecord],
+}
+
+impl<'a> History<'a> {
+    /// The deletions of the topics with this name that can be undone.
+    fn deletions_of(self, topic: &TopicName) -> impl Iterator<Item = &'a UndoRecord> {
+        self.others.iter().copied().filter(move |UndoRecord { change, .. }| {
+            change.action == Action::DeleteTopic && change.snapshot.topic == *topic && !change.has_ended()
+        })
+    }
 }
 
 /// A topic comes first, and then its subscriptions.
 pub(crate) struct Plan {
     pub steps: Vec<Step>,
+    /// The ID of the change that the request names.
+    pub chosen_id: u64,
     /// Why the undo cannot go ahead.
     pub conflicts: Vec<String>,
-    /// Why a resource will not work as before.
-    pub problems: Vec<String>,
+    /// What the accident took and no step brings back, with the reason.
+    pub omissions: Vec<String>,
 }
 
 impl Plan {
@@ -52,19 +66,19 @@ impl Plan {
         options: &Options,
     ) -> Result<Self, ConnectorError> {
         let first = Step::new(connector, chosen, history.all, options).await?;
-        let mut plan = Self { steps: vec![first], conflicts: Vec::new(), problems: Vec::new() };
+        let mut plan = Self { steps: vec![first], chosen_id: chosen.change.id(), conflicts: Vec::new(), omissions: Vec::new() };
 
         if chosen.change.action == Action::DeleteTopic {
             plan.add_subscriptions(connector, &chosen.change, history, options).await?;
         } else {
             plan.add_topic(connector, &chosen.change, history, options).await?;
         }
+        plan.add_interrupted(connector, history, options).await?;
 
         for step in &plan.steps {
-            let name = step.target.name();
-            plan.conflicts.extend(step.conflict(options).map(|conflict| format!("{name} {conflict}")));
-            plan.problems.extend(step.problems.iter().map(|problem| format!("{name} {problem}")));
+            plan.conflicts.extend(step.conflict(options).map(|conflict| format!("{} {conflict}", step.target.name())));
         }
+        plan.check_earlier_topics(history, options);
         plan.check_dead_letter_topics(connector).await?;
         Ok(plan)
     }
@@ -80,14 +94,37 @@ impl Plan {
             return Err(ConnectorError::Text(format!("{} applies only to a subscription.", options.wording().rename_option)));
         }
 
+        // Only the newest deletion of a name counts.
+        let mut names = HashSet::new();
         for record in history.others {
-            let is_newest = || self.steps.iter().all(|step| step.target.name() != record.change.resource_name);
-            if record.change.went_with(topic) && is_newest() {
-                let step = Step::new(connector, record, history.all, options).await?;
-                self.steps.extend((step.creates() || step.continues()).then_some(step));
+            let change = &record.change;
+            let name = &change.resource_name;
+            if !change.went_with(topic) || !names.insert(name) {
+                continue;
+            }
+
+            if change.has_ended() {
+                if connector.engine().get(Kind::Subscription, name).await?.is_none() {
+                    self.omissions.push(format!("{name} is not restored, because its deletion was discarded. Use a backup."));
+                }
+                continue;
+            }
+
+            let step = Step::new(connector, record, history.all, options).await?;
+            if step.creates() || step.continues() {
+                self.steps.push(step);
+            } else if change.messages() != Some(0) || !self.is_attached(&step) {
+                self.omissions.push(format!("{name} is not restored, because its name is in use. Undo it by name."));
             }
         }
         Ok(())
+    }
+
+    /// Whether the subscription that has the name of a step's target will receive the messages of the plan's topic.
+    fn is_attached(&self, step: &Step) -> bool {
+        let topic = &self.steps[0];
+        topic.survivors.iter().any(|survivor| survivor.as_str() == step.target.name())
+            || matches!(&step.found, Found::Subscription(existing) if existing.topic.as_ref() == Some(&topic.record.change.snapshot.topic))
     }
 
     async fn add_topic(
@@ -100,11 +137,8 @@ impl Plan {
         let topic = &subscription.snapshot.topic;
         let exists = connector.engine().get(Kind::Topic, topic.as_str()).await?.is_some();
 
-        let is_candidate = |change: &RecordedChange| {
-            change.action == Action::DeleteTopic && change.snapshot.topic == *topic && (!exists || change.is_restoring())
-        };
-        let candidates = history.others.iter().filter(|record| is_candidate(&record.change));
-        let Some(record) = candidates.min_by_key(|record| record.change.topic() != subscription.topic()).copied() else {
+        let candidates = history.deletions_of(topic).filter(|record| !exists || record.change.is_restoring());
+        let Some(record) = candidates.min_by_key(|record| record.change.topic() != subscription.topic()) else {
             if !exists {
                 self.conflicts.push(format!("{topic} does not exist. Restore it from a backup, or create it."));
             }
@@ -123,19 +157,67 @@ impl Plan {
         Ok(())
     }
 
-    /// The same accident may have deleted a dead-letter topic.
-    async fn check_dead_letter_topics(&mut self, connector: &Connector) -> Result<(), ConnectorError> {
-        for step in self.steps.iter().filter(|step| step.creates()) {
-            let policy = step.subscription().and_then(|subscription| subscription.dead_letter_policy.as_ref());
-            let Some(topic) = policy.and_then(|policy| policy.dead_letter_topic.as_ref()) else { continue };
+    /// A plan that continues the undo of a topic opens it to publishers, so it also continues the undo of each of its subscriptions.
+    async fn add_interrupted(
+        &mut self,
+        connector: &Connector,
+        history: History<'_>,
+        options: &Options,
+    ) -> Result<(), ConnectorError> {
+        if !self.restores_topic() || !self.steps[0].continues() {
+            return Ok(());
+        }
 
-            let is_restored = topic.as_str() == self.steps[0].target.name();
-            if !is_restored && connector.engine().get(Kind::Topic, topic.as_str()).await?.is_none() {
-                let name = step.target.name();
-                self.problems.push(format!("{name} cannot forward dead letters until you bring back {topic}."));
+        let topic = self.steps[0].record.change.topic();
+        let options = Options { rename: None, ..options.clone() };
+        for record in history.others.iter().filter(|record| record.change.is_restoring() && record.change.topic() == topic) {
+            if self.steps.iter().all(|step| step.record.change.resource_name != record.change.resource_name) {
+                let step = Step::new(connector, record, history.all, &options).await?;
+                self.steps.extend(step.continues().then_some(step));
             }
         }
         Ok(())
+    }
+
+    /// After a replacement of a deleted topic has been deleted too, its deletion is the newest. Bringing it back would confirm
+    /// messages that the subscriptions of the original never receive.
+    fn check_earlier_topics(&mut self, history: History<'_>, options: &Options) {
+        let step = &self.steps[0];
+        let topic = &step.record.change.snapshot.topic;
+        let stranded = history.deletions_of(topic).find_map(|UndoRecord { change, .. }| {
+            let survivor =
+                step.survivors_of_others.iter().find(|found| found.topic_incarnation == change.resource_incarnation)?;
+            Some((&survivor.name, change.id()))
+        });
+        let Some((name, other_id)) = stranded else { return };
+
+        let select = |id| (options.wording().select)(&format_id(id));
+        let reason = format!("{name} belongs to another deleted topic named {topic}, and receives nothing from this one.");
+        if options.id.is_none() && step.survivors.is_empty() && step.record.change.id() == self.chosen_id {
+            let choice = format!("To bring back its topic, {}. For this one, {}.", select(other_id), select(self.chosen_id));
+            self.conflicts.push(format!("{reason} {choice}"));
+        } else {
+            self.omissions.push(reason);
+        }
+    }
+
+    /// The same accident may have deleted a dead-letter topic.
+    async fn check_dead_letter_topics(&mut self, connector: &Connector) -> Result<(), ConnectorError> {
+        let first = self.steps[0].target.name().to_owned();
+        for step in self.steps.iter_mut().filter(|step| step.creates() || step.continues()) {
+            let policy = step.subscription().and_then(|subscription| subscription.dead_letter_policy.as_ref());
+            let Some(topic) = policy.and_then(|policy| policy.dead_letter_topic.clone()) else { continue };
+
+            if topic.as_str() != first && connector.engine().get(Kind::Topic, topic.as_str()).await?.is_none() {
+                step.problems.push(format!("cannot forward dead letters until you bring back {topic}."));
+            }
+        }
+        Ok(())
+    }
+
+    /// Why a resource will be missing, or will not work as before.
+    pub fn problems(&self) -> Vec<String> {
+        self.steps.iter().flat_map(Step::describe_problems).chain(self.omissions.iter().cloned()).collect()
     }
 
     pub fn restores_topic(&self) -> bool {
@@ -144,7 +226,12 @@ impl Plan {
 
     /// A line for each resource.
     pub fn describe(&self) -> Vec<String> {
-        self.steps.iter().flat_map(Step::describe).collect()
+        let mut lines: Vec<_> = self.steps.iter().flat_map(Step::describe).collect();
+        if self.steps.iter().any(|step| self.fills_first(step)) {
+            let topic = self.steps[0].target.name();
+            lines.push(format!("reject publishes to {topic} until its ordered subscriptions have their backlogs"));
+        }
+        lines
     }
 
     /// Whether an ordered subscription gets its backlog before its topic accepts messages. Only a topic that the undo itself creates

@@ -77,7 +77,7 @@ async fn holds(connector: &Connector, access: &Access, record: &UndoRecord, perm
 }
 
 /// Requires what the API would for the same effects. A subscription that only went with the chosen topic is left out instead.
-pub(super) async fn authorize(access: &Access, plan: &mut Plan, chosen_id: u64) -> Result<(), Failure> {
+pub(super) async fn authorize(access: &Access, plan: &mut Plan) -> Result<(), Failure> {
     let mut denied = Vec::new();
     for (at, step) in plan.steps.iter().enumerate() {
         let authorized = match (&step.target, &step.found) {
@@ -87,7 +87,7 @@ pub(super) async fn authorize(access: &Access, plan: &mut Plan, chosen_id: u64) 
             _ => Ok(()),
         };
 
-        let is_companion = step.subscription().is_some() && step.record.change.id() != chosen_id;
+        let is_companion = step.subscription().is_some() && step.record.change.id() != plan.chosen_id;
         match authorized {
             Err(failure) if is_companion && failure.status == StatusCode::FORBIDDEN => denied.push((at, failure.text)),
             authorized => authorized?,
@@ -96,7 +96,7 @@ pub(super) async fn authorize(access: &Access, plan: &mut Plan, chosen_id: u64) 
 
     for (at, reason) in denied.into_iter().rev() {
         let step = plan.steps.remove(at);
-        plan.problems.push(format!("{} is not restored. {reason}", step.target.name()));
+        plan.omissions.push(format!("{} is not restored. {reason}", step.target.name()));
     }
     Ok(())
 }

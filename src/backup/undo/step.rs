@@ -7,7 +7,10 @@ use super::{
     wording::Wording,
 };
 use crate::{
-    backup::partial::{node, protocol::Found},
+    backup::partial::{
+        node,
+        protocol::{Found, Survivor},
+    },
     broker::Kind,
     connector::{
         Connector, ConnectorError,
@@ -41,6 +44,8 @@ pub(crate) struct Step {
     missing_schema: Option<SchemaName>,
     /// The subscriptions that a missing topic attaches again.
     pub(super) survivors: Vec<SubscriptionName>,
+    /// The subscriptions of other deleted topics with that name.
+    pub(super) survivors_of_others: Vec<Survivor>,
     /// The change removed messages that were not kept, or that the broker has lost.
     pub lacks_messages: bool,
     /// How many messages an interrupted undo has restored into the target.
@@ -68,6 +73,7 @@ impl Step {
             schema: None,
             missing_schema: None,
             survivors: Vec::new(),
+            survivors_of_others: Vec::new(),
             lacks_messages: false,
             restored_earlier: 0,
             count: None,
@@ -95,8 +101,10 @@ impl Step {
         if self.creates() {
             let change = &self.record.change;
             let all = node::survivors(connector, [change.snapshot.topic.clone()].into()).await?;
-            let own = all.into_iter().filter(|found| found.topic_incarnation == change.resource_incarnation);
-            self.survivors = own.map(|found| found.name).collect();
+            let (own, others): (Vec<_>, _) =
+                all.into_iter().partition(|found| found.topic_incarnation == change.resource_incarnation);
+            self.survivors = own.into_iter().map(|found| found.name).collect();
+            self.survivors_of_others = others;
         }
         Ok(())
     }
@@ -246,6 +254,10 @@ impl Step {
         lines.push(own + &self.describe_messages());
         lines.extend(self.survivors.iter().map(|survivor| format!("attach {survivor} to {name}")));
         lines
+    }
+
+    pub(super) fn describe_problems(&self) -> Vec<String> {
+        self.problems.iter().map(|problem| format!("{} {problem}", self.target.name())).collect()
     }
 
     fn describe_messages(&self) -> String {

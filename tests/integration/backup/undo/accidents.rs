@@ -30,6 +30,7 @@ for_every_backend!(
 for_one_backend!(
     a_topic_waits_for_a_schema_that_was_not_kept,
     a_missing_dead_letter_topic_is_reported,
+    a_subscription_that_cannot_return_with_its_topic_is_reported,
     messages_beyond_a_byte_quota_are_not_restored
 );
 tests_on! { [redis Redis] a_lost_snapshot_is_not_reported_as_restored }
@@ -112,6 +113,33 @@ async fn a_missing_dead_letter_topic_is_reported(backend: Backend) {
 
     restored(&fixture, "shop/dead");
     restored(&fixture, "shop/orders");
+}
+
+async fn a_subscription_that_cannot_return_with_its_topic_is_reported(backend: Backend) {
+    let (fixture, api, _password) = with_window(backend, "1h").await;
+    for id in ["orders", "other"] {
+        api.create_topic(id).await;
+    }
+    for id in ["billing", "discarded", "reused", "replaced"] {
+        subscribe(&api, id, "orders", json!({})).await;
+    }
+
+    // This one has lost no message, and survives the topic.
+    delete(&api, &["subscriptions/replaced"]).await;
+    subscribe(&api, "replaced", "orders", json!({})).await;
+
+    delete(&api, &["subscriptions/billing", "subscriptions/discarded", "subscriptions/reused", "topics/orders"]).await;
+    succeeds(&mut undo(&fixture, "shop/discarded --discard"));
+    subscribe(&api, "reused", "other", json!({})).await;
+
+    let expected = json!([
+        "projects/shop/subscriptions/reused is not restored, because its name is in use. Undo it by name.",
+        "projects/shop/subscriptions/discarded is not restored, because its deletion was discarded. Use a backup.",
+    ]);
+    for arguments in ["shop/orders --dry-run", "shop/orders"] {
+        assert_eq!(incomplete(&fixture, arguments)["problems"], expected, "{arguments}");
+    }
+    drain(&api, "billing", 0).await;
 }
 
 async fn a_common_backlog_is_kept_and_restored_once(backend: Backend) {
