@@ -133,9 +133,9 @@ async fn still_deleted(
 
 /// Completes the outcome of a change that an earlier request has undone.
 fn already_undone(change: &RecordedChange, outcome: Outcome) -> Outcome {
-    let Stage::Undone { messages, lacks_messages, .. } = change.stage else { return outcome };
+    let Stage::Undone { messages, lacks_messages, problems, .. } = change.stage.clone() else { return outcome };
     let rejected = change.remainder.as_ref().map_or(0, |remainder| remainder.messages);
-    Outcome { state: State::AlreadyUndone, messages, lacks_messages, rejected, ..outcome }
+    Outcome { state: State::AlreadyUndone, messages, lacks_messages, rejected, problems, ..outcome }
 }
 
 fn conflict(text: &str) -> Failure {

@@ -49,9 +49,9 @@ impl Plan {
                 sum.messages += count.accepted;
                 sum.rejected += count.rejected;
                 sum.lacks_messages |= lacks_messages;
-                finish(&connector, step, results[at]).await?;
+                self.finish(&connector, step, results[at]).await?;
             } else {
-                finish(&connector, step, Restored { rejected: 0, ..sum }).await?;
+                self.finish(&connector, step, Restored { rejected: 0, ..sum }).await?;
             }
 
             if let Some(claim) = claim
@@ -61,6 +61,15 @@ impl Plan {
             }
         }
         Ok((results, sum))
+    }
+
+    /// An export of a snapshot that is dropped meanwhile just ends, so only this write shows that it was complete.
+    async fn finish(&self, connector: &Connector, step: &Step, restored: Restored) -> Result<(), ConnectorError> {
+        let filter = step.subscription().map_or("", |subscription| &subscription.filter);
+        let problems = if step.record.change.id() == self.chosen_id { self.problems() } else { step.describe_problems() };
+
+        let finished = connector.resources.finish_undo(step.record.clone(), step.target.name(), filter, restored, problems);
+        if finished.await? { Ok(()) } else { Err(interfered()) }
     }
 
     /// Lets a restored topic accept messages.
@@ -88,11 +97,4 @@ async fn create(connector: &Connector, step: &Step) -> Result<u64, ConnectorErro
 
     let former = (!step.survivors.is_empty()).then_some(step.record.change.resource_incarnation);
     resources.recreate(step.target.clone(), step.policy.clone(), former).await
-}
-
-/// An export of a snapshot that is dropped meanwhile just ends, so only this write shows that it was complete.
-async fn finish(connector: &Connector, step: &Step, restored: Restored) -> Result<(), ConnectorError> {
-    let filter = step.subscription().map_or("", |subscription| &subscription.filter);
-    let is_finished = connector.resources.finish_undo(step.record.clone(), step.target.name(), filter, restored).await?;
-    if is_finished { Ok(()) } else { Err(interfered()) }
 }

@@ -76,9 +76,6 @@ impl Operation for Undo {
             eprintln!("  {}", printable(line));
         }
 
-        // The response to a repeated request can lack the problems of the plan.
-        let is_plan_complete = outcome.is_complete();
-
         // A later change of the same resource must not take this one's place.
         options.id = Some(outcome.change.id.clone());
         while outcome.state == State::Running {
@@ -87,7 +84,7 @@ impl Operation for Undo {
         }
 
         print(&[if self.json { json!(outcome).to_string() } else { outcome.describe() }])?;
-        Ok(if is_plan_complete && outcome.is_complete() { 0 } else { PROBLEM })
+        Ok(if outcome.is_complete() { 0 } else { PROBLEM })
     }
 }
 

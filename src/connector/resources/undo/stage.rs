@@ -32,6 +32,9 @@ use crate::{
     model::{TopicName, incomplete::BY_UNDO},
 };
 
+/// A topic can have a problem for each of its subscriptions, and its record must stay small.
+const MAX_STORED_PROBLEMS: usize = 20;
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Stage {
@@ -49,6 +52,9 @@ pub(crate) enum Stage {
         /// Some messages were not kept, or the broker has lost them.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         lacks_messages: bool,
+        /// The first problems that the undo has reported, for a repeated request.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        problems: Vec<String>,
     },
     /// Its messages were evicted, discarded or never kept. The record stays for the same reason.
     Discarded,
@@ -109,9 +115,11 @@ impl Resources {
         target: &str,
         filter: &str,
         restored: Restored,
+        mut problems: Vec<String>,
     ) -> Result<bool, ConnectorError> {
+        problems.truncate(MAX_STORED_PROBLEMS);
         let Restored { messages, rejected, lacks_messages } = restored;
-        let stage = Stage::Undone { target: target.to_owned(), messages, lacks_messages };
+        let stage = Stage::Undone { target: target.to_owned(), messages, lacks_messages, problems };
 
         let mut restored_filters = record.change.restored_filters().to_vec();
         restored_filters.push(filter.to_owned());

@@ -136,7 +136,7 @@ async fn a_subscription_that_cannot_return_with_its_topic_is_reported(backend: B
         "projects/shop/subscriptions/reused is not restored, because its name is in use. Undo it by name.",
         "projects/shop/subscriptions/discarded is not restored, because its deletion was discarded. Use a backup.",
     ]);
-    for arguments in ["shop/orders --dry-run", "shop/orders"] {
+    for arguments in ["shop/orders --dry-run", "shop/orders", "shop/orders"] {
         assert_eq!(incomplete(&fixture, arguments)["problems"], expected, "{arguments}");
     }
     drain(&api, "billing", 0).await;
