@@ -101,17 +101,30 @@ pub(crate) async fn publish(
         }
     }
 
-    for (number, chunk) in messages.chunks(MAX_PUBLISH_MESSAGES).enumerate() {
-        let start = (number * MAX_PUBLISH_MESSAGES) as u32;
-        let of_chunk = recipients.iter().filter_map(|(Recipient { name, indexes }, _)| {
-            let indexes = indexes.iter().filter_map(|index| index.checked_sub(start));
-            let indexes: Vec<_> = indexes.take_while(|index| (*index as usize) < chunk.len()).collect();
-            (!indexes.is_empty()).then(|| Recipient { name: name.clone(), indexes })
-        });
-        let of_chunk: Vec<_> = of_chunk.collect();
+    for (recipients, chunk) in requests(recipients, messages) {
+        let of_chunk = recipients.into_iter().map(|(recipient, _)| recipient);
+        let of_chunk: Vec<_> = of_chunk.filter(|recipient| !recipient.indexes.is_empty()).collect();
 
         try_join_all(claims.iter().map(|claim| resources.check_claim(claim))).await?;
         connector.publisher.publish(PublishRequest::accepted(Destination::Subscriptions(&of_chunk), chunk)).await?;
     }
     Ok(())
+}
+
+/// Recipients with their incarnations, and the messages that their indexes refer to.
+type Request<'a> = (Vec<(Recipient, u64)>, &'a [EncodedMessage]);
+
+/// Divides a batch into publish requests. Each has all recipients, even those without a message in it.
+pub(crate) fn requests<'a>(recipients: &[(Recipient, u64)], messages: &'a [EncodedMessage]) -> Vec<Request<'a>> {
+    let mut requests = Vec::new();
+    for (number, chunk) in messages.chunks(MAX_PUBLISH_MESSAGES).enumerate() {
+        let start = (number * MAX_PUBLISH_MESSAGES) as u32;
+        let of_chunk = recipients.iter().map(|(Recipient { name, indexes }, incarnation)| {
+            let indexes = indexes.iter().filter_map(|index| index.checked_sub(start));
+            let indexes = indexes.take_while(|index| (*index as usize) < chunk.len()).collect();
+            (Recipient { name: name.clone(), indexes }, *incarnation)
+        });
+        requests.push((of_chunk.collect(), chunk));
+    }
+    requests
 }

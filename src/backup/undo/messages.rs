@@ -222,18 +222,22 @@ async fn restore_group(
     Ok(claims)
 }
 
-/// Stores a batch and then the checkpoints, so that a failure can duplicate the batch but not lose it.
+/// Stores one request's worth of messages at a time and then the checkpoints, so that a failure can duplicate those messages but
+/// not lose them.
 async fn store(
     connector: &Connector,
-    claims: Vec<Claim>,
+    mut claims: Vec<Claim>,
     recipients: &[(Recipient, u64)],
     messages: &[EncodedMessage],
 ) -> Result<Vec<Claim>, ConnectorError> {
-    node::publish(connector, &claims, recipients, messages).await?;
+    for (recipients, messages) in node::requests(recipients, messages) {
+        node::publish(connector, &claims, &recipients, messages).await?;
 
-    let mut advances = Vec::new();
-    for (claim, (recipient, incarnation)) in claims.into_iter().zip(recipients) {
-        advances.push(connector.resources.advance_restore(claim, vec![(*incarnation, recipient.indexes.len() as u64)]));
+        let mut advances = Vec::new();
+        for (claim, (recipient, incarnation)) in claims.into_iter().zip(&recipients) {
+            advances.push(connector.resources.advance_restore(claim, vec![(*incarnation, recipient.indexes.len() as u64)]));
+        }
+        claims = try_join_all(advances).await?;
     }
-    try_join_all(advances).await
+    Ok(claims)
 }
