@@ -122,6 +122,14 @@ pub static TOPICS: &[Family<TopicRow>] = &[
         about: "Entries waiting in the Redis stream; 0 on standby nodes",
         values: |row| bridged(&row.meter.redis_stream, |meter| &meter.length),
     },
+    Family {
+        name: "landline_topic_incomplete",
+        kind: Kind::Gauge,
+        label: "",
+        google: "",
+        about: "1 while the topic rejects publishes, because an undo, a restore or an apply has not finished",
+        values: |row| Values::One(f64::from(u8::from(row.is_incomplete))),
+    },
 ];
 
 /// Metrics of subscriptions, labelled with `project_id` and `subscription_id`.

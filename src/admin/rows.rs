@@ -7,7 +7,7 @@ use crate::{
     connector::{
         Connector, ConnectorError,
         meters::{MAX_NAMES, Names, SubscriptionMeter, TopicMeter},
-        monitor::inventory::Item,
+        monitor::inventory::{Item, TopicSummary},
         observer::DeduplicationMeter,
     },
 };
@@ -22,6 +22,7 @@ pub struct TopicRow {
     pub meter: Arc<TopicMeter>,
     /// `None` if nothing was published with duplicate detection.
     pub(crate) deduplication: Option<Arc<DeduplicationMeter>>,
+    pub is_incomplete: bool,
 }
 
 /// A subscription's numbers, or those of several that share a sample.
@@ -99,23 +100,39 @@ pub async fn read(connector: &Connector) -> Result<(Rows<TopicRow>, Rows<Subscri
 fn topic_rows(connector: &Connector) -> Rows<TopicRow> {
     let meters = &connector.meters().topics;
     let deduplication = &connector.observer.deduplication_meters;
-    let names: Vec<_> = connector.monitor.inventory.resources().topics.values().map(|topic| topic.name.clone()).collect();
+    let topics: Vec<_> = connector.monitor.inventory.resources().topics.values().cloned().collect();
 
     let mut places = Places::new(meters);
     let mut rows = Vec::new();
-    for name in &names {
+    let mut is_other_incomplete = false;
+    for TopicSummary { name, is_incomplete, .. } in topics.iter().map(Arc::as_ref) {
         let channel = name.short();
-        let Some(meter) = places.meter(&channel) else { continue };
+        let Some(meter) = places.meter(&channel) else {
+            is_other_incomplete |= is_incomplete;
+            continue;
+        };
+
         let deduplication = deduplication.existing(&channel);
-        rows.push(TopicRow { project: name.project().into(), id: name.id().into(), meter, deduplication });
+        rows.push(TopicRow {
+            project: name.project().into(),
+            id: name.id().into(),
+            meter,
+            deduplication,
+            is_incomplete: *is_incomplete,
+        });
     }
 
-    let unmetered = names.len() - rows.len();
+    let unmetered = topics.len() - rows.len();
     if unmetered > 0 || meters.is_rest_used() {
-        let deduplication = Some(deduplication.rest().clone());
-        rows.push(TopicRow { project: String::new(), id: OTHER.into(), meter: meters.rest().clone(), deduplication });
+        rows.push(TopicRow {
+            project: String::new(),
+            id: OTHER.into(),
+            meter: meters.rest().clone(),
+            deduplication: Some(deduplication.rest().clone()),
+            is_incomplete: is_other_incomplete,
+        });
     }
-    Rows { rows, total: names.len(), unmetered }
+    Rows { rows, total: topics.len(), unmetered }
 }
 
 fn subscription_rows(connector: &Connector, items: &[Item]) -> Rows<SubscriptionRow> {

@@ -231,6 +231,7 @@ async fn check(inventory: &Inventory, connector: &Connector, items: &[Item]) -> 
                         subscription: summary.settings.clone(),
                         version: item.record_version,
                         topic_exists: topic.is_some_and(|topic| topic.incarnation == summary.topic_incarnation),
+                        is_topic_incomplete: topic.is_some_and(|topic| topic.is_incomplete),
                         topic_deduplicates: topic.is_some_and(|topic| topic.deduplicates),
                         dead_letter_topic: dead_letter_topic.map(|topic| DeadLetterTopic {
                             retention_ms: topic.retention_ms,

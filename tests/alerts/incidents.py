@@ -87,6 +87,7 @@ def orphaned(site: Installation) -> Iterator[None]:
     yield
 
     site.call("DELETE", "topics/orders")
+    site.call("PUT", "topics/restored", labels={"landline-incomplete": "undo"})
 
 
 def reminders(site: Installation) -> Iterator[None]:
@@ -219,7 +220,7 @@ ON_EVERY_BROKER: dict[Incident, set[str]] = {
     crashing: {"Restarting"},
     outage: {"NotReady", "Errors"},
     consumers: {"BacklogOld", "PausedBacklogExpires", "LeasesExpire", "DeadLettersStuck", "PushFails"},
-    orphaned: {"TopicDeleted"},
+    orphaned: {"TopicDeleted", "TopicIncomplete"},
     unaudited: {"AuditRecordsUnpublished"},
     over_quota: {"QuotaNearLimit", "QuotaExceeded"},
     old_key: {"KeyExpiresSoon"},

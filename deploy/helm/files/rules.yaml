@@ -108,6 +108,13 @@ groups:
         annotations:
           summary: "The topic of {{ $labels.subscription_id }} was deleted, so it receives no messages"
           description: "If that was a mistake, do not delete the subscription or create the topic. Run landline undo TOPIC, or landline restore ARCHIVE --only TOPIC. landline diagnose names the topic."
+      - alert: LandlineTopicIncomplete
+        expr: max by (project_id, topic_id) (landline_topic_incomplete) == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.topic_id }} rejects publishes, because an undo, a restore or an apply has not finished"
+          description: "If the command was interrupted, run it again. The topic's label landline-incomplete names it."
       - alert: LandlineWaitingKeysLimit
         expr: max by (project_id, subscription_id) (landline_subscription_waiting_keys_limit_reached) == 1
         for: 1m

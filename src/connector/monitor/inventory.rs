@@ -23,7 +23,7 @@ use crate::{
         export::Stored,
         record, resources,
     },
-    model::{Subscription, SubscriptionName, Topic, TopicName, resource::Labels},
+    model::{Subscription, SubscriptionName, Topic, TopicName, incomplete::INCOMPLETE_LABEL, resource::Labels},
     rules::controls::Controls,
 };
 
@@ -38,6 +38,8 @@ pub struct TopicSummary {
     pub incarnation: u64,
     pub retention_ms: Option<u64>,
     pub deduplicates: bool,
+    /// It rejects publishes until a command has restored or created its subscriptions.
+    pub is_incomplete: bool,
     /// The lowercase text that a search matches.
     pub keywords: String,
 }
@@ -188,6 +190,7 @@ impl Resources {
             let keywords = keywords(topic.name.short(), &topic.labels);
             let summary = TopicSummary {
                 deduplicates: crate::connector::resources::deduplication::Deduplication::of(&topic).is_some(),
+                is_incomplete: topic.labels.contains_key(INCOMPLETE_LABEL),
                 name: topic.name,
                 incarnation: topic.incarnation,
                 retention_ms: topic.message_retention_ms,

@@ -38,6 +38,7 @@ use crate::{
     },
     model::{
         Subscription, SubscriptionName, Topic,
+        incomplete::INCOMPLETE_LABEL,
         text::{clipped, count},
     },
     rules::controls::Controls,
@@ -49,6 +50,7 @@ const WARNING: &str = "warning";
 /// Root causes come before the symptoms that they can produce.
 const CHECKS: &[fn(&Facts) -> Option<Finding>] = &[
     configuration::attachment,
+    configuration::incomplete_topic,
     failures::lost_payloads,
     controls::paused,
     controls::waiting_keys,
@@ -80,6 +82,7 @@ const CHECKS: &[fn(&Facts) -> Option<Finding>] = &[
 /// A pause explains the backlog, so only these checks apply during one.
 const CHECKS_WHILE_PAUSED: &[fn(&Facts) -> Option<Finding>] = &[
     configuration::attachment,
+    configuration::incomplete_topic,
     failures::lost_payloads,
     controls::paused,
     configuration::dead_letter_topic,
@@ -148,6 +151,7 @@ struct Facts {
     subscription: Arc<Subscription>,
     version: u64,
     topic_exists: bool,
+    is_topic_incomplete: bool,
     retains_audit_records: bool,
     controls: Controls,
     ignored_labels: Vec<&'static str>,
@@ -266,6 +270,7 @@ impl Operations {
         let facts = Facts {
             controls: Controls::of(&subscription.labels),
             ignored_labels: labels::ignored_by(Release::oldest(self.broker.as_ref()).await?, &subscription, topic_deduplicates),
+            is_topic_incomplete: topic.as_ref().is_some_and(|(topic, _)| topic.labels.contains_key(INCOMPLETE_LABEL)),
             topic_exists: topic.is_some_and(|(topic, _)| topic.incarnation == subscription.topic_incarnation),
             dead_letter_topic: self.dead_letter_topic_of(&subscription).await?,
             is_on_dead_letter_topic: false,

@@ -1,6 +1,7 @@
 //! `landline undo`.
 
 mod accidents;
+mod interruptions;
 mod shards;
 
 use std::{collections::BTreeSet, fs, process::Command, time::Duration};

@@ -1,7 +1,7 @@
 //! Causes in a subscription's settings.
 
 use super::{DeadLetterTopic, ERROR, Facts, Finding, WARNING, count, duration};
-use crate::{connector::publish::deduplication::MAX_KEYS, rules::filter::Filter};
+use crate::{connector::publish::deduplication::MAX_KEYS, model::incomplete::INCOMPLETE_LABEL, rules::filter::Filter};
 
 /// A filter that has matched before is reported only after this long and this many messages without a match.
 const UNMATCHED_MS: u64 = 3_600_000;
@@ -30,6 +30,18 @@ pub(super) fn attachment(facts: &Facts) -> Option<Finding> {
              undo TOPIC`, or from a backup with `landline restore ARCHIVE --only TOPIC`; both attach the subscription again. If the \
              topic is no longer needed, consume the remaining backlog before you delete the subscription."
         },
+    })
+}
+
+pub(super) fn incomplete_topic(facts: &Facts) -> Option<Finding> {
+    let is_attached = facts.topic_exists && !facts.subscription.detached;
+    (is_attached && facts.is_topic_incomplete).then(|| Finding {
+        cause: "topic_incomplete",
+        severity: ERROR,
+        summary: "The topic rejects publishes until an undo, a restore or an apply has finished.".into(),
+        evidence: vec![format!("{} has the label {INCOMPLETE_LABEL}, which names the command.", facts.subscription.topic)],
+        remedy: "If the command was interrupted, run it again. To accept messages at once, remove the label; subscriptions that \
+                 are still missing then lack those messages, and ordered ones can get them before their restored backlogs.",
     })
 }
 

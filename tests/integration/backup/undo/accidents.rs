@@ -51,7 +51,7 @@ async fn delete(api: &Api, paths: &[&str]) {
     }
 }
 
-async fn metric(fixture: &Fixture, series: &str) -> Option<u64> {
+pub(super) async fn metric(fixture: &Fixture, series: &str) -> Option<u64> {
     let metrics = reqwest::get(format!("http://{}/metrics", fixture.admins[0])).await.unwrap().text().await.unwrap();
     metrics.lines().find_map(|line| line.strip_prefix(series)?.trim().parse().ok())
 }
@@ -249,7 +249,7 @@ async fn publish_during(api: &Api, first: u32, work: impl Future<Output = ()>) -
 }
 
 /// Receives and acknowledges the backlog, up to a last message that this function publishes.
-async fn consume(api: &Api, id: &str) -> Vec<u32> {
+pub(super) async fn consume(api: &Api, id: &str) -> Vec<u32> {
     let name = api.subscription(id);
     api.publish(&api.topic("orders"), [message(u32::MAX.to_string()).key("k")]).await;
 
