@@ -14,6 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tracing::Instrument;
 
@@ -38,6 +39,8 @@ use crate::{
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Passes per node, so that a large topic does not hold up the others.
 const MAX_PASSES: usize = 3;
+/// The passes after dropped snapshots are this many times their duration apart, because snapshots can expire continuously.
+const IDLE_FACTOR: u32 = 10;
 /// A batch is tried this often while the trim lock is busy or the floor is rising.
 const MAX_TRIES: u32 = 8;
 /// A ticket that was not renewed for this long belongs to a node that has stopped. The schema's own limit is a minute.
@@ -58,22 +61,31 @@ const NEARLY_FULL: Criteria = Criteria { min_bytes: 16 << 10, min_age_ms: 2000, 
 pub async fn run(node: Arc<Node>) {
     let slots = Arc::new(Semaphore::new(MAX_PASSES));
     let mut duty = Duty::new();
+    let released_due = Arc::new(Mutex::new(Instant::now()));
     loop {
         tokio::time::sleep(INTERVAL).await;
         let mut due = BTreeMap::new();
         if duty.claim(node.is_leader()) || node.usage.is_nearly_full() {
             due = due_topics(&node, criteria(&node)).await.unwrap_or_default();
         }
-        let released = released_topics(&node).await;
+
+        let is_due = *released_due.lock() <= Instant::now() || node.usage.is_nearly_full();
+        let released = if is_due { released_topics(&node).await } else { BTreeMap::new() };
         due.extend(&released);
 
         for (topic, progress) in due {
             let (node, Ok(slot)) = (node.clone(), slots.clone().acquire_owned().await) else { return };
             let is_released = released.contains_key(&topic);
+            let released_due = released_due.clone();
             let pass = node.stop.clone().run_until_cancelled_owned(async move {
+                let started = Instant::now();
                 let result = compact(&node, topic, progress).await;
                 if let Err(error) = &result {
                     tracing::warn!(%error, topic, "a topic could not be compacted; retrying");
+                }
+
+                if is_released {
+                    *released_due.lock() = Instant::now() + started.elapsed() * IDLE_FACTOR;
                 }
 
                 // The pass that has kept this one from running may have seen the snapshot.
