@@ -67,7 +67,7 @@ fn time_span(time: Timestamp) -> Span {
     Span { seconds: time.seconds, nanos: time.nanos }
 }
 
-fn timestamp_ms(ms: u64) -> Timestamp {
+pub(super) fn timestamp_ms(ms: u64) -> Timestamp {
     let Span { seconds, nanos } = Span::from_ms(ms);
     Timestamp { seconds, nanos }
 }

@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     api::{
+        convert::timestamp_ms,
         proto::{
             google_api::{
                 self,
@@ -246,7 +247,7 @@ impl Query {
             let value = if is_double { Value::DoubleValue(value?) } else { Value::Int64Value(value? as i64) };
             let end_ms = timeline.end_ms - period * self.period_ms();
             let interval =
-                pb::TimeInterval { start_time: Some(timestamp(end_ms - length_ms)), end_time: Some(timestamp(end_ms)) };
+                pb::TimeInterval { start_time: Some(timestamp_ms(end_ms - length_ms)), end_time: Some(timestamp_ms(end_ms)) };
             Some(pb::Point { interval: Some(interval), value: Some(pb::TypedValue { value: Some(value) }) })
         })
     }
@@ -304,8 +305,4 @@ fn parse_interval(interval: pb::TimeInterval, now_ms: u64, clock_offset_ms: u64)
 fn milliseconds(time: Timestamp) -> u64 {
     const MAX_SECONDS: i64 = 253_402_300_799;
     time.seconds.clamp(0, MAX_SECONDS) as u64 * 1000 + time.nanos.clamp(0, 999_999_999) as u64 / 1_000_000
-}
-
-fn timestamp(milliseconds: u64) -> Timestamp {
-    Timestamp { seconds: (milliseconds / 1000) as i64, nanos: (milliseconds % 1000) as i32 * 1_000_000 }
 }
