@@ -263,10 +263,17 @@ impl Front {
         }
     }
 
-    /// Flushes the audit log and the telemetry, which need the broker, and then closes it.
+    /// Flushes the audit log, the telemetry and the counts of traffic, which need the broker, and then closes it.
     async fn close(&self, core: Option<Core>) {
         self.auditing.close().await;
-        self.exporting.end().await;
+
+        let last_report = async {
+            if let Some(core) = &core {
+                core.connector.monitor.stop().await;
+            }
+        };
+        tokio::join!(self.exporting.end(), last_report);
+
         if let Some(core) = core
             && tokio::time::timeout(BROKER_CLOSE_TIMEOUT, core.broker.close()).await.is_err()
         {

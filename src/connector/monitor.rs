@@ -27,11 +27,16 @@ use self::{
     inventory::Inventory,
     reports::{Batch, Reports},
 };
-use super::{ConnectorError, delivery::Delivery, observer::Observer, peers::Peers, resources::Resources, supervisor::Supervisor};
-use crate::broker::Engine;
+use super::{
+    ConnectorError, cluster::membership::Membership, delivery::Delivery, observer::Observer, peers::Peers, resources::Resources,
+    supervisor::Supervisor,
+};
+use crate::{broker::Engine, supervision::supervise};
 
 /// The time that other nodes get to write their reports.
 const REPORT_DELAY: Duration = Duration::from_millis(500);
+/// An unreachable broker must not keep a node from stopping.
+const LAST_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// After a stall or a jump of the clock, counts are spread over at most this many intervals.
 const MAX_BATCH_INTERVALS: u64 = 60;
 
@@ -46,6 +51,9 @@ pub(crate) struct Monitor {
     started: Once,
     /// Cancelled once something on this node needs the samples.
     enabled: CancellationToken,
+    stopped: CancellationToken,
+    /// `None` unless this node reports its traffic. The sampling task holds the lock.
+    reports: tokio::sync::Mutex<Option<Reports>>,
 }
 
 impl Monitor {
@@ -63,6 +71,8 @@ impl Monitor {
             history,
             started: Once::new(),
             enabled: CancellationToken::new(),
+            stopped: CancellationToken::new(),
+            reports: Default::default(),
         }
     }
 
@@ -71,11 +81,14 @@ impl Monitor {
         self.enabled.cancel();
     }
 
-    /// Samples until the node drains. Only the first call has an effect.
+    /// Samples until [`stop`](Self::stop), because a node has traffic while it drains. Only the first call has an effect.
     pub fn start(self: &Arc<Self>, supervisor: &Supervisor) {
         self.started.call_once(|| {
             let monitor = self.clone();
-            supervisor.spawn_service("monitor", move || monitor.clone().sample_periodically());
+            let membership = supervisor.membership.clone();
+            supervisor.spawn_past_drain(async move {
+                supervise("monitor", &monitor.stopped, || monitor.sample_periodically(&membership)).await;
+            });
 
             if self.broker.capabilities().multiple_nodes {
                 let monitor = self.clone();
@@ -84,8 +97,22 @@ impl Monitor {
         });
     }
 
+    /// Ends the sampling, and tells the other nodes of the traffic since the last report.
+    pub async fn stop(&self) {
+        self.stopped.cancel();
+
+        let report = async {
+            let Some(mut reports) = self.reports.lock().await.take() else { return Ok(()) };
+            let interval = self.broker.now_ms() / INTERVAL_MS + 1;
+            reports.send(&self.take_counts(interval, interval)).await
+        };
+        if !matches!(tokio::time::timeout(LAST_REPORT_TIMEOUT, report).await, Ok(Ok(()))) {
+            tracing::debug!("cannot report the last traffic to other nodes");
+        }
+    }
+
     #[tracing::instrument(name = "monitor", skip_all)]
-    async fn sample_periodically(self: Arc<Self>) {
+    async fn sample_periodically(&self, membership: &Membership) {
         let broker = &self.broker;
         let started = Instant::now();
         let is_requested = self.enabled.run_until_cancelled(reports::requested(broker.as_ref())).await.is_some();
@@ -93,7 +120,10 @@ impl Monitor {
             // These counts accumulated over an unknown period.
             self.observer.traffic.take();
         }
-        let mut reports = broker.capabilities().multiple_nodes.then(|| Reports::new(broker.clone()));
+
+        let mut reports = self.reports.lock().await;
+        *reports = broker.capabilities().multiple_nodes.then(|| Reports::new(broker.clone()));
+        let mut departures = membership.departures();
         let mut previous = broker.now_ms() / INTERVAL_MS;
         let mut missing = HashSet::new();
         loop {
@@ -107,12 +137,16 @@ impl Monitor {
             let first = (previous + 1).clamp(last.saturating_sub(spread), last);
             previous = last;
             let batch = self.take_counts(first, last);
-            if let Some(reports) = &mut reports
+            if let Some(reports) = reports.as_mut()
                 && let Err(error) = reports.send(&batch).await
             {
                 tracing::debug!(%error, "cannot report traffic to other nodes");
             }
             if self.enabled.is_cancelled() {
+                if std::mem::replace(&mut departures, membership.departures()) != departures {
+                    self.inventory.recheck_idle();
+                }
+
                 let sampled = self.sample(reports.as_mut()).await;
                 let sampled = sampled.inspect_err(|error| tracing::debug!(%error, "cannot sample backlogs"));
                 let backlogs = self.inventory.backlogs();

@@ -16,11 +16,12 @@ use crate::{
         monitoring::{BACKLOG, Monitoring, SERVICE, elements, interval, request, values},
         rest,
     },
-    for_every_backend, for_one_backend, for_redis,
+    for_every_backend, for_one_backend, for_redis, for_two_nodes,
 };
 
 for_every_backend!(every_node_reports_the_backlog_and_the_counts);
 for_redis!(an_unreachable_broker_is_an_error_and_not_an_empty_backlog);
+for_two_nodes!(the_last_traffic_of_a_stopped_node_is_counted, the_backlogs_are_read_again_after_a_node_has_failed);
 for_one_backend!(
     the_first_query_and_a_new_subscription_get_a_current_point,
     descriptors_describe_the_metrics,
@@ -114,6 +115,51 @@ async fn every_node_reports_the_backlog_and_the_counts(backend: Backend) {
         let age = client.values(request("subscription/oldest_unacked_message_age", billing)).await[0][0];
         assert!(age <= started.elapsed().unwrap().as_secs_f64(), "{age}");
     }
+}
+
+/// Returns a client of the first node, which has sampled the empty subscriptions, and a client of the second node.
+async fn observe_idle_subscriptions(fixture: &Fixture, count: usize) -> (Monitoring, Api) {
+    let api = fixture.api().await;
+    let topic = api.create_topic("orders").await;
+    for number in 0..count {
+        api.create_subscription(&format!("billing-{number}"), &topic).await;
+    }
+
+    // This ends just after a sample, so the caller's traffic comes well before the second node's next report.
+    let other = fixture.api_of_node(1, &api).await;
+    let client = Monitoring::like(&api, fixture.nodes[0].address);
+    let probe = api.create_topic("probe").await;
+    eventually("a report", SAMPLED, async || {
+        other.publish_texts(&probe, &["a"]).await;
+        client.values(request(PUBLISHED, "resource.labels.topic_id=probe")).await[0][0] > 0.0
+    })
+    .await;
+    (client, other)
+}
+
+async fn the_last_traffic_of_a_stopped_node_is_counted(backend: Backend) {
+    let mut fixture = Fixture::start_with(backend, &[("ADMIN_ADDRESS", OWN_ADDRESS)]).await;
+    let (client, other) = observe_idle_subscriptions(&fixture, 1).await;
+
+    other.publish_texts(&other.topic("orders"), &["a", "b", "c"]).await;
+    fixture.nodes[1].terminate();
+    fixture.nodes[1].wait(SAMPLED).unwrap();
+
+    let published = async || client.values(request(PUBLISHED, "resource.labels.topic_id=orders")).await[0].iter().sum::<f64>();
+    eventually("the count", SAMPLED, async || published().await == 3.0).await;
+    assert_eq!(client.values(request(BACKLOG, "")).await[0][0], 3.0);
+}
+
+/// The regular sweep reads 20 idle backlogs a minute.
+async fn the_backlogs_are_read_again_after_a_node_has_failed(backend: Backend) {
+    let mut fixture = Fixture::start_with(backend, &[("ADMIN_ADDRESS", OWN_ADDRESS)]).await;
+    let (client, other) = observe_idle_subscriptions(&fixture, 50).await;
+
+    other.publish_texts(&other.topic("orders"), &["a"]).await;
+    fixture.nodes[1].kill();
+
+    let total = async || client.values(request(BACKLOG, "")).await.iter().map(|series| series[0]).sum::<f64>();
+    eventually("every backlog", SAMPLED, async || total().await == 50.0).await;
 }
 
 async fn an_unreachable_broker_is_an_error_and_not_an_empty_backlog(backend: Backend) {

@@ -10,7 +10,7 @@ use std::{
     collections::{BTreeMap, HashMap},
     sync::{
         Arc, Weak,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -110,6 +110,7 @@ pub struct Membership {
     pub leadership: Leadership,
     /// The live nodes except this one.
     others: watch::Sender<Nodes>,
+    departures: AtomicU64,
     renewal: watch::Sender<Option<Renewal>>,
     records: Mutex<Records>,
 }
@@ -121,6 +122,7 @@ impl Membership {
             instance: Instance::random(),
             leadership: Leadership::default(),
             others: watch::Sender::new(Nodes::default()),
+            departures: AtomicU64::new(0),
             renewal: watch::Sender::new(None),
             records: Mutex::default(),
         }
@@ -164,6 +166,11 @@ impl Membership {
     /// Whether another node was live when the broker last responded.
     pub fn has_others(&self) -> bool {
         !self.others.borrow().0.is_empty()
+    }
+
+    /// Increases when another node has stopped or failed.
+    pub fn departures(&self) -> u64 {
+        self.departures.load(Relaxed)
     }
 
     /// Changes when another node starts or stops.
@@ -273,6 +280,9 @@ impl Membership {
         if std::mem::replace(&mut records.has_listed, true) && nodes.0.keys().any(is_too_old) {
             tracing::error!("{}", older_nodes::ADVICE);
         }
+
+        let departed = self.others.borrow().0.keys().filter(|other| !nodes.contains(other)).count();
+        self.departures.fetch_add(departed as u64, Relaxed);
 
         if *self.others.borrow() != nodes {
             tracing::debug!(?nodes, "the other nodes have changed");

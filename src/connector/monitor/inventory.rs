@@ -241,6 +241,8 @@ pub struct Inventory {
     resources: Mutex<Resources>,
     changes: tokio::sync::Mutex<Changes>,
     swept_at: Mutex<Option<Instant>>,
+    /// A backlog that was last read before this time may have had traffic that no node has reported.
+    trusted_since: Mutex<Option<Instant>>,
     /// Idle backlogs that every sample reads.
     sweep_reads: AtomicUsize,
 }
@@ -254,6 +256,7 @@ impl Inventory {
             resources: Mutex::default(),
             changes: Default::default(),
             swept_at: Mutex::default(),
+            trusted_since: Mutex::default(),
             sweep_reads: AtomicUsize::new(0),
         }
     }

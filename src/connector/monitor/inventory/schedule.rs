@@ -17,7 +17,7 @@ use crate::connector::{
 const MAX_CHANGED_READS: usize = 1000;
 /// The same between two samples, for the projects that are near their quota.
 const MAX_QUOTA_READS: usize = 200;
-/// A share of the idle backlogs is read this often, in case a node failed before it reported a change.
+/// A share of the idle backlogs is read this often, in case a report of a change was lost.
 const SWEEP_PERIOD: Duration = Duration::from_secs(60);
 const SWEEPS_PER_CYCLE: usize = 30;
 const MIN_SWEEP_READS: usize = 20;
@@ -72,10 +72,19 @@ impl Inventory {
                 resources.subscriptions.values().partition(|item| item.may_have_changed(now_ms));
             let unknown = changed.iter().filter(|item| item.read_at.is_none()).count();
             let mut due = most_urgent(changed, limit.max(2 * unknown));
+
+            let trusted_since = *self.trusted_since.lock();
+            let (doubtful, idle): (Vec<_>, Vec<_>) = idle.into_iter().partition(|item| item.read_at < trusted_since);
+            due.extend(stalest(doubtful, limit.saturating_sub(due.len()).max(MIN_SWEEP_READS)));
             due.extend(self.sweep(idle));
             due
         };
         self.refresh_in_batches(due).await
+    }
+
+    /// Makes the next samples read every idle backlog, with the reads that the changed backlogs leave.
+    pub fn recheck_idle(&self) {
+        *self.trusted_since.lock() = Some(Instant::now());
     }
 
     /// Makes every sample read this many idle backlogs.
