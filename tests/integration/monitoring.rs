@@ -267,6 +267,8 @@ async fn unsupported_requests_get_an_error_that_names_the_cause(backend: Backend
         (request(BACKLOG, "AND resource.labels.topic_id = a"), "topic_id is not supported"),
         (request(BACKLOG, "AND resource.type = pubsub_topic"), "cannot match"),
         (request(BACKLOG, "AND project = other"), "cannot match"),
+        (request(BACKLOG, "AND resource.type != pubsub_subscription AND resource.labels.subscription_id = a"), "cannot match"),
+        (request("subscription/unacked_bytes_by_region", r#"metric.labels.region = starts_with("europe")"#), "cannot match"),
         (backlog(json!({"interval": {}})), "interval.end_time"),
         (backlog(json!({"interval": interval(SystemTime::now() - hours, 60)})), "only the last hour"),
         (backlog(json!({"interval": interval(SystemTime::now() + hours, 60)})), "in the future"),

@@ -93,12 +93,30 @@ impl Filter {
     }
 
     pub fn matches(&self, fields: &Fields) -> bool {
+        self.evaluate(fields) == Some(true)
+    }
+
+    /// `None` if the result depends on other fields.
+    pub fn evaluate(&self, fields: &[(&str, &str)]) -> Option<bool> {
         match self {
-            Self::All(parts) => parts.iter().all(|part| part.matches(fields)),
-            Self::Any(parts) => parts.iter().any(|part| part.matches(fields)),
-            Self::Not(inner) => !inner.matches(fields),
-            Self::Test(field, pattern) => fields.iter().any(|(name, value)| name == field && pattern.matches(value)),
+            Self::All(parts) => Self::has_result(parts, fields, false).map(|has_false| !has_false),
+            Self::Any(parts) => Self::has_result(parts, fields, true),
+            Self::Not(inner) => inner.evaluate(fields).map(|matches| !matches),
+            Self::Test(field, pattern) => fields.iter().find(|(name, _)| name == field).map(|(_, value)| pattern.matches(value)),
         }
+    }
+
+    /// Whether one of the parts evaluates to `result`. `None` if that depends on other fields.
+    fn has_result(parts: &[Self], fields: &[(&str, &str)], result: bool) -> Option<bool> {
+        let mut found = Some(false);
+        for part in parts {
+            match part.evaluate(fields) {
+                Some(own) if own == result => return Some(true),
+                Some(_) => {}
+                None => found = None,
+            }
+        }
+        found
     }
 
     /// If the filter limits a field to a list of values, that list. No series with another value matches.

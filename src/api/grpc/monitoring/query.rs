@@ -126,10 +126,9 @@ impl Query {
             check_field("aggregation.group_by_fields", field, &known)?;
         }
 
-        for (field, value) in shared {
-            if self.filter.allowed_values(field).is_some_and(|allowed| !allowed.contains(&value)) {
-                return Err(invalid("filter", format!("it cannot match, because {field} is \"{value}\" in every series")));
-            }
+        if self.filter.evaluate(&shared) == Some(false) {
+            let values: Vec<_> = shared.iter().map(|(field, value)| format!("{field} = {value:?}")).collect();
+            return Err(invalid("filter", format!("it cannot match, because every series has {}", values.join(", "))));
         }
         Ok(())
     }
