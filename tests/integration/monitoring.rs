@@ -24,6 +24,7 @@ for_redis!(an_unreachable_broker_is_an_error_and_not_an_empty_backlog);
 for_two_nodes!(the_last_traffic_of_a_stopped_node_is_counted, the_backlogs_are_read_again_after_a_node_has_failed);
 for_one_backend!(
     the_first_query_and_a_new_subscription_get_a_current_point,
+    time_before_the_first_sample_is_neither_empty_nor_part_of_a_rate,
     descriptors_describe_the_metrics,
     unsupported_requests_get_an_error_that_names_the_cause,
 );
@@ -197,6 +198,31 @@ async fn the_first_query_and_a_new_subscription_get_a_current_point(backend: Bac
             let age = end.duration_since(time(&series["points"][0]["interval"]["endTime"])).unwrap();
             assert!(age <= Duration::from_secs(15), "{series}");
         }
+    }
+}
+
+async fn time_before_the_first_sample_is_neither_empty_nor_part_of_a_rate(backend: Backend) {
+    let before = SystemTime::now() - Duration::from_secs(30);
+    let fixture = Fixture::start_with(backend, &[("ADMIN_ADDRESS", OWN_ADDRESS)]).await;
+
+    for api in fixture.apis().await {
+        create_backlogs(&api).await;
+        let client = Monitoring::like(&api, api.address());
+
+        for metric in [BACKLOG, PUBLISHED] {
+            let failure = client.list(with(request(metric, ""), json!({"interval": interval(before, 300)}))).await.unwrap_err();
+            assert!(failure.code == Code::OutOfRange && failure.message.contains("no sample"), "{failure:?}");
+        }
+
+        // Both queries end at the same sample.
+        let counted = async || client.list(aggregated(PUBLISHED, "ALIGN_DELTA", "REDUCE_NONE")).await.unwrap();
+        eventually("the count", SAMPLED, async || values(&counted().await) == [[6.0]]).await;
+        let observed = counted().await["timeSeries"][0]["points"][0]["interval"].clone();
+        let rate = with(aggregated(PUBLISHED, "ALIGN_RATE", "REDUCE_NONE"), json!({"interval": observed}));
+
+        assert!(time(&observed["startTime"]) > before, "{observed}");
+        let seconds = time(&observed["endTime"]).duration_since(time(&observed["startTime"])).unwrap().as_secs_f64();
+        assert!((client.values(rate).await[0][0] * seconds - 6.0).abs() < 1e-9);
     }
 }
 
@@ -475,6 +501,9 @@ async fn the_emulator_is_exact_and_follows_its_clock() {
             assert!((10_800.0..11_400.0).contains(&values(&response)[0][0]), "{response}");
         }
         assert_eq!(newest(PUBLISHED).await, 0.0);
+
+        let skipped = with(request(BACKLOG, ""), json!({"interval": interval(now - Duration::from_secs(600), 60)}));
+        assert_eq!(client.list(skipped).await.unwrap_err().code, Code::OutOfRange);
 
         // The next round shows that the figures are exact again after the clock has been set back.
         assert!(emulator.post("/reset", json!({})).await.status.is_success());

@@ -239,6 +239,8 @@ impl History {
 
     /// Adds the sizes of the subscriptions to the interval that has just been finished.
     pub fn add_sizes(&mut self, interval: u64, sizes: &[(u64, Option<u64>)]) {
+        // This marks where the sizes begin, because a history from release 0.7.0 has none.
+        self.sizes.set(TOTAL, interval, Some(0));
         for &(key, size) in sizes {
             self.sizes.set(key, interval, size);
         }
@@ -253,6 +255,16 @@ impl History {
 
     fn is_sampled(&self, interval: u64) -> bool {
         self.range.is_some_and(|(start, last)| (start..=last).contains(&interval)) && !self.failed.contains(&interval)
+    }
+
+    /// Whether [`sample`](Self::sample) knows the subscriptions of an interval.
+    pub fn has_samples(&self, interval: u64) -> bool {
+        self.is_sampled(interval) && self.sizes.at(TOTAL, interval).is_some()
+    }
+
+    /// Whether a subscription existed in an interval, but its backlog could not be read.
+    pub fn was_unreadable(&self, key: u64, interval: u64) -> bool {
+        self.sizes.at(key, interval).is_some_and(|point| point.value.is_none())
     }
 
     /// The interval of the newest sample that was taken at most `max_age_ms` before a time.
@@ -454,6 +466,7 @@ mod tests {
 
         let samples = (1..=6).map(|interval| history.sample(7, interval).map(|sample| (sample.backlog.messages, sample.bytes)));
         assert_eq!(samples.collect::<Vec<_>>(), [None, Some((0, 0)), None, Some((9, 9)), None, None]);
+        assert_eq!([1, 4, 5].map(|interval| history.was_unreadable(7, interval)), [false, false, true]);
         assert_eq!([19_999, 39_999, 40_000].map(|at_ms| history.newest_sample(at_ms, 15_000)), [Some(2), Some(5), None]);
     }
 
@@ -481,6 +494,7 @@ mod tests {
         let returned = History::decode(&postcard::to_stdvec(&older).unwrap()).unwrap();
         assert_eq!(returned.chart(&[7], &[7]).backlog_messages, [Some(3)]);
         assert_eq!(returned.sample(7, 1), None);
+        assert!(history.has_samples(1) && !returned.has_samples(1));
     }
 
     #[test]

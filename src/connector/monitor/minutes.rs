@@ -51,14 +51,18 @@ pub(crate) struct Timeline {
     interval: u64,
     /// The clock, if the query is about the present.
     now_ms: Option<u64>,
-    /// The number of minutes that the history covers.
-    length: usize,
+    /// The time up to `end_ms` that the history covers. It can end with a part of a minute.
+    pub covered_ms: u64,
 }
 
 impl Timeline {
-    /// Whether the query needs the current backlog of a subscription, and that could not be read.
-    pub fn lacks(&self, source: &Source, quantity: Quantity) -> bool {
-        self.now_ms.is_some() && !matches!(quantity, Quantity::Count(_)) && source.latest.is_none()
+    fn minutes(&self) -> usize {
+        self.covered_ms.div_ceil(MINUTE_MS) as usize
+    }
+
+    /// The last interval of each of at most `count` minutes.
+    fn intervals(&self, count: usize) -> impl Iterator<Item = u64> {
+        (0..count.min(self.minutes()) as u64).map(|minute| self.interval - minute * MINUTE_INTERVALS)
     }
 }
 
@@ -82,12 +86,33 @@ impl Monitor {
 
         let first = self.history.lock().first_interval().unwrap_or(now_ms / INTERVAL_MS);
         let first = first.max((now_ms / INTERVAL_MS).saturating_sub(INTERVALS - 2));
-        Ok(Timeline {
-            end_ms: end_ms.min(interval * INTERVAL_MS),
-            interval,
-            now_ms: is_present.then_some(now_ms),
-            length: (interval + 1).saturating_sub(first).div_ceil(MINUTE_INTERVALS) as usize,
-        })
+        let mut covered_ms = (interval + 1).saturating_sub(first) * INTERVAL_MS;
+        if self.resources.options.emulator {
+            // It has had no traffic before its history begins.
+            covered_ms = covered_ms.next_multiple_of(MINUTE_MS);
+        }
+
+        Ok(Timeline { end_ms: end_ms.min(interval * INTERVAL_MS), interval, now_ms: is_present.then_some(now_ms), covered_ms })
+    }
+
+    /// Whether the node knows nothing of the first `count` minutes, although there may have been messages.
+    pub fn has_missed(&self, timeline: &Timeline, quantity: Quantity, count: usize) -> bool {
+        if timeline.covered_ms == 0 {
+            return !self.resources.options.emulator;
+        }
+
+        let history = self.history.lock();
+        let needs_samples = timeline.now_ms.is_none() && !matches!(quantity, Quantity::Count(_));
+        needs_samples && !timeline.intervals(count).any(|interval| history.has_samples(interval))
+    }
+
+    /// Whether the backlog of a subscription could not be read at the end of a timeline.
+    pub fn lacks(&self, timeline: &Timeline, source: &Source, quantity: Quantity) -> bool {
+        match (quantity, timeline.now_ms) {
+            (Quantity::Count(_), _) => false,
+            (_, Some(_)) => source.latest.is_none(),
+            (_, None) => self.history.lock().was_unreadable(source.incarnation, timeline.interval),
+        }
     }
 
     /// The interval of the newest sample up to `end_ms`. A node that has just begun to sample waits for its first sample instead.
@@ -149,7 +174,7 @@ impl Monitor {
 
     /// The values of at most `count` minutes, newest first. `None` stands for a minute without a sample.
     pub fn minutes(&self, timeline: &Timeline, source: &Source, quantity: Quantity, count: usize) -> Vec<Option<u64>> {
-        let count = count.min(timeline.length);
+        let count = count.min(timeline.minutes());
         let history = self.history.lock();
 
         let value: fn(Sample) -> u64 = match quantity {
@@ -167,10 +192,9 @@ impl Monitor {
 
         // The history has no sample yet of a new subscription, or of the emulator's interval in progress.
         let current = timeline.now_ms.zip(source.latest).map(|(at_ms, (backlog, bytes))| Sample { backlog, bytes, at_ms });
-        let samples = (0..count as u64).map(|minute| {
-            let sampled = history.sample(source.incarnation, timeline.interval - minute * MINUTE_INTERVALS);
-            sampled.or(current.filter(|_| minute == 0))
-        });
+        let samples = timeline
+            .intervals(count)
+            .map(|interval| history.sample(source.incarnation, interval).or(current.filter(|_| interval == timeline.interval)));
         samples.map(|sample| sample.map(value)).collect()
     }
 }

@@ -28,7 +28,7 @@ enum Statistic {
     Count,
     Mean,
     StandardDeviation,
-    /// Per second, from counts per minute.
+    /// The sum, per second of the period that was observed.
     Rate,
 }
 
@@ -64,11 +64,10 @@ impl Summary {
             Statistic::Newest => self.first,
             Statistic::Min => self.min,
             Statistic::Max => self.max,
-            Statistic::Sum => self.sum,
+            Statistic::Sum | Statistic::Rate => self.sum,
             Statistic::Count => self.count,
             Statistic::Mean => self.sum / self.count,
             Statistic::StandardDeviation => (self.deviations / self.count).sqrt(),
-            Statistic::Rate => self.sum / self.count / MINUTE_SECONDS as f64,
         })
     }
 }
@@ -128,17 +127,24 @@ impl Aggregation {
         }
     }
 
-    /// Combines the minutes of a group of series into one value for each period. Both are in the order newest first.
-    pub fn apply(&self, group: impl Iterator<Item = Vec<Option<u64>>>) -> Vec<Option<f64>> {
+    /// Combines the minutes of a group of series into one value for each period. Both are in the order newest first. The
+    /// minutes cover `covered_ms`, so the oldest can be incomplete.
+    pub fn apply(&self, group: impl Iterator<Item = Vec<Option<u64>>>, covered_ms: u64) -> Vec<Option<f64>> {
+        let period_ms = self.period_minutes as u64 * MINUTE_MS;
+        let divisor = |period: u64| match self.aligner {
+            Statistic::Rate => period_ms.min(covered_ms - period * period_ms) as f64 / 1000.0,
+            _ => 1.0,
+        };
+
         let mut periods: Vec<Summary> = Vec::new();
         for minutes in group {
             periods.resize(periods.len().max(minutes.len().div_ceil(self.period_minutes)), Summary::default());
 
-            for (period, minutes) in periods.iter_mut().zip(minutes.chunks(self.period_minutes)) {
+            for ((number, period), minutes) in (0..).zip(&mut periods).zip(minutes.chunks(self.period_minutes)) {
                 let mut own = Summary::default();
                 minutes.iter().flatten().for_each(|value| own.add(*value as f64));
                 if let Some(aligned) = own.get(self.aligner) {
-                    period.add(aligned);
+                    period.add(aligned / divisor(number));
                 }
             }
         }

@@ -154,14 +154,21 @@ impl Query {
     ) -> Result<pb::ListTimeSeriesResponse, Status> {
         let shared = self.shared_fields();
         let sources = self.select(&sources, &shared)?;
-        let mut response = pb::ListTimeSeriesResponse {
-            execution_errors: self.check_readable(timeline, &sources)?,
-            unit: self.aggregation.unit(self.metric.unit()),
-            ..Default::default()
-        };
 
         let periods = timeline.end_ms.saturating_sub(self.start_ms).div_ceil(self.period_ms()) as usize;
         let minutes = periods * self.aggregation.period_minutes;
+        if !sources.is_empty() && monitor.has_missed(timeline, self.metric.quantity, minutes) {
+            // Clients would retry UNAVAILABLE with the same interval.
+            let text = "Landline has no sample in this interval, because it was not running or sampling then, or could not reach its \
+                        broker. Use an interval that ends now.";
+            return Err(with_details(Code::OutOfRange, text.into()));
+        }
+
+        let mut response = pb::ListTimeSeriesResponse {
+            execution_errors: self.check_readable(monitor, timeline, &sources)?,
+            unit: self.aggregation.unit(self.metric.unit()),
+            ..Default::default()
+        };
         let group_size = if self.preserves(self.metric.resource().id_field) { 1 } else { usize::MAX };
 
         let mut room = self.page_size;
@@ -173,7 +180,8 @@ impl Query {
 
             let series = group.iter().map(|source| monitor.minutes(timeline, source, self.metric.quantity, minutes));
             let skipped = if id == self.page.id { self.page.skipped } else { 0 };
-            let mut points: Vec<_> = self.points(timeline, self.aggregation.apply(series)).skip(skipped).collect();
+            let mut points: Vec<_> =
+                self.points(timeline, self.aggregation.apply(series, timeline.covered_ms)).skip(skipped).collect();
             if points.is_empty() {
                 continue;
             }
@@ -217,8 +225,8 @@ impl Query {
     }
 
     /// A subscription whose backlog cannot be read does not hide the others. If there are no others, the request fails.
-    fn check_readable(&self, timeline: &Timeline, sources: &[&Source]) -> Result<Vec<rpc::Status>, Status> {
-        let unreadable: Vec<_> = sources.iter().filter(|source| timeline.lacks(source, self.metric.quantity)).collect();
+    fn check_readable(&self, monitor: &Monitor, timeline: &Timeline, sources: &[&Source]) -> Result<Vec<rpc::Status>, Status> {
+        let unreadable: Vec<_> = sources.iter().filter(|source| monitor.lacks(timeline, source, self.metric.quantity)).collect();
         let Some(first) = unreadable.first() else { return Ok(Vec::new()) };
 
         let message = format!("{} of the selected backlogs cannot be read, such as that of {}.", unreadable.len(), first.id());
@@ -244,9 +252,10 @@ impl Query {
 
         (0..).zip(values).filter_map(move |(period, value)| {
             let value = if is_double { Value::DoubleValue(value?) } else { Value::Int64Value(value? as i64) };
-            let end_ms = timeline.end_ms - period * self.period_ms();
-            let interval =
-                pb::TimeInterval { start_time: Some(timestamp_ms(end_ms - length_ms)), end_time: Some(timestamp_ms(end_ms)) };
+            let age_ms = period * self.period_ms();
+            let end_ms = timeline.end_ms - age_ms;
+            let start_ms = end_ms - length_ms.min(timeline.covered_ms - age_ms);
+            let interval = pb::TimeInterval { start_time: Some(timestamp_ms(start_ms)), end_time: Some(timestamp_ms(end_ms)) };
             Some(pb::Point { interval: Some(interval), value: Some(pb::TypedValue { value: Some(value) }) })
         })
     }
