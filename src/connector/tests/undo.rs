@@ -12,7 +12,7 @@ use crate::{
         resources::undo::{Action, PREFIX, RecordedChange, Stage},
         rig::Rig,
     },
-    model::{ExpirationPolicy, SubscriptionName},
+    model::{EncodedMessage, ExpirationPolicy, SubscriptionName},
 };
 
 const WINDOW: Duration = Duration::from_secs(3 * 86_400);
@@ -189,7 +189,7 @@ async fn subscriptions_with_one_message_displace_neither_a_larger_backlog_nor_it
 
     sleep(Duration::from_secs(5)).await;
     let names: Vec<_> = records(&rig).await.into_iter().map(|found| found.resource_name).collect();
-    assert_eq!(names.len(), 1000);
+    assert_eq!(names.len(), 1000 + 1, "the topic is counted apart from its subscriptions");
     assert!(names.contains(&valuable.to_string()) && names.contains(&topic.to_string()));
 }
 
@@ -236,8 +236,33 @@ async fn short_lived_resources_displace_neither_a_topic_with_survivors_nor_a_par
 
     sleep(Duration::from_secs(6)).await;
     let names: Vec<_> = records(&rig).await.into_iter().map(|found| found.resource_name).collect();
-    assert_eq!(names.len(), 1001);
+    assert_eq!(names.len(), 1000 + 3);
     for kept in [survived.to_string(), destroyed.to_string(), busy.to_string(), idle.to_string()] {
         assert!(names.contains(&kept), "{kept}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn empty_subscriptions_do_not_rank_by_the_backlog_of_a_sibling() {
+    let rig = rig().await;
+    let resources = &rig.connector.resources;
+    let destroyed = rig.topic("destroyed").await;
+    let billing = rig.subscription_on("billing", "destroyed", |_| {}).await;
+    rig.publish_to("destroyed", vec![EncodedMessage::encode(b"a", [], "")]).await;
+    requested(resources.delete_subscription(&billing)).await.unwrap();
+    requested(resources.delete_topic(&destroyed)).await.unwrap();
+
+    let collector = rig.subscription("collector", |_| {}).await;
+    let scratch = resources.subscription(&collector).await.unwrap().subscription.topic.clone();
+    rig.publish(&["a", "b"]).await;
+    for number in 0..1010 {
+        requested(resources.delete_subscription(&rig.subscription(&format!("sub{number}"), |_| {}).await)).await.unwrap();
+    }
+    requested(resources.delete_subscription(&collector)).await.unwrap();
+    requested(resources.delete_topic(&scratch)).await.unwrap();
+
+    sleep(Duration::from_secs(6)).await;
+    let names: Vec<_> = records(&rig).await.into_iter().map(|found| found.resource_name).collect();
+    assert_eq!(names.len(), 1000 + 2);
+    assert!(names.contains(&billing.to_string()));
 }

@@ -1,8 +1,6 @@
 //! Limits the number of records in a project, so that short-lived resources neither fill the broker nor push out a real accident.
 //!
-//! An *accident* is a topic's deletion with the subscriptions that went with it, or any other change by itself. Accidents with
-//! larger backlogs stay. A topic whose subscriptions survive has no backlog of its own to show its value, so those topics have a
-//! separate limit.
+//! The largest backlogs stay. Two kinds of changes matter even without a backlog, so each has a limit of its own: see [`Class`].
 
 use std::{
     cmp::Reverse,
@@ -13,6 +11,16 @@ use super::{Action, RecordedChange};
 use crate::connector::{ConnectorError, resources::Resources};
 
 const MAX_PER_PROJECT: usize = 1000;
+
+/// The changes of one class do not displace those of another.
+#[derive(PartialEq, Eq, Hash)]
+enum Class {
+    /// The deletion of a topic whose subscriptions still exist.
+    SurvivedTopic,
+    /// The deletion of a subscription that went with its topic. Without it, the topic would return incomplete.
+    Companion,
+    Other,
+}
 
 impl Resources {
     /// One record that cannot be removed does not keep the others.
@@ -60,26 +68,27 @@ fn excess<'a>(mut changes: Vec<&'a RecordedChange>, subscribed: &HashSet<u64>) -
         *largest = change.backlog.unwrap_or_default().max(*largest);
     }
 
-    // The topic's deletion, if the change is part of that accident.
-    let topic_of = |change: &RecordedChange| {
-        let topic = topics.get(&change.snapshot.topic_incarnation).copied()?;
-        (topic.id() == change.id() || change.went_with(topic)).then_some(topic)
-    };
+    let companion_of =
+        |change: &RecordedChange| topics.get(&change.snapshot.topic_incarnation).filter(|topic| change.went_with(topic));
 
+    // A topic's deletion is worth as much as the backlogs that need the topic.
     changes.sort_by_cached_key(|change| {
-        let backlog = change.backlog.unwrap_or_default();
-        let accident = match topic_of(change) {
-            Some(topic) => (largest_of_topic[&topic.resource_incarnation], true, topic.at_ms),
-            None => (backlog, !change.has_ended(), change.at_ms),
-        };
-        Reverse((change.is_restoring(), change.is_pending(), accident, is_kept_topic(change), backlog, change.at_ms))
+        let largest = largest_of_topic[&change.snapshot.topic_incarnation];
+        let backlog = if is_kept_topic(change) { largest } else { change.backlog.unwrap_or_default() };
+        let accident = companion_of(change).map(|_| largest);
+        Reverse((change.is_restoring(), change.is_pending(), backlog, accident, !change.has_ended(), change.at_ms))
     });
 
     let superseding = superseding_records(&changes);
-    let mut counts = HashMap::<(&str, bool), usize>::new();
+    let mut counts = HashMap::<(&str, Class), usize>::new();
     changes.retain(|&change| {
-        let has_survivors = topic_of(change).is_some_and(|topic| subscribed.contains(&topic.resource_incarnation));
-        let count = counts.entry((change.project(), has_survivors)).or_default();
+        let class = match companion_of(change) {
+            Some(_) => Class::Companion,
+            None if is_kept_topic(change) && subscribed.contains(&change.resource_incarnation) => Class::SurvivedTopic,
+            None => Class::Other,
+        };
+
+        let count = counts.entry((change.project(), class)).or_default();
         *count += 1;
         *count > MAX_PER_PROJECT && !superseding.contains(&change.id())
     });
