@@ -26,7 +26,7 @@ use crate::{
         Connector, ConnectorError,
         resources::undo::{Action, RecordedChange, UndoRecord},
     },
-    model::TopicName,
+    model::{TopicName, text::count},
 };
 
 /// The records from which a plan is made, newest first.
@@ -94,12 +94,20 @@ impl Plan {
             return Err(ConnectorError::Text(format!("{} applies only to a subscription.", options.wording().rename_option)));
         }
 
-        // Only the newest deletion of a name counts.
         let mut names = HashSet::new();
         for record in history.others {
             let change = &record.change;
             let name = &change.resource_name;
-            if !change.went_with(topic) || !names.insert(name) {
+            if !change.went_with(topic) {
+                continue;
+            }
+
+            // Only the newest deletion of a name returns with the topic.
+            if !names.insert(name) {
+                if change.messages().is_some_and(|messages| messages > 0) {
+                    let select = (options.wording().select)(&format_id(change.id()));
+                    self.omissions.push(format!("{name} was replaced before. To undo that deletion too, {select}."));
+                }
                 continue;
             }
 
@@ -184,20 +192,20 @@ impl Plan {
     fn check_earlier_topics(&mut self, history: History<'_>, options: &Options) {
         let step = &self.steps[0];
         let topic = &step.record.change.snapshot.topic;
-        let stranded = history.deletions_of(topic).find_map(|UndoRecord { change, .. }| {
-            let survivor =
-                step.survivors_of_others.iter().find(|found| found.topic_incarnation == change.resource_incarnation)?;
-            Some((&survivor.name, change.id()))
-        });
-        let Some((name, other_id)) = stranded else { return };
+        if step.stranded.is_empty() {
+            return;
+        }
 
-        let select = |id| (options.wording().select)(&format_id(id));
-        let reason = format!("{name} belongs to another deleted topic named {topic}, and receives nothing from this one.");
-        if options.id.is_none() && step.survivors.is_empty() && step.record.change.id() == self.chosen_id {
-            let choice = format!("To bring back its topic, {}. For this one, {}.", select(other_id), select(self.chosen_id));
-            self.conflicts.push(format!("{reason} {choice}"));
-        } else {
-            self.omissions.push(reason);
+        let stranded = count(step.stranded.len() as u64, "subscription");
+        let reason = format!("{topic} does not reach {stranded} of another deleted topic with that name.");
+        let is_doubtful = options.id.is_none() && step.survivors.is_empty() && step.record.change.id() == self.chosen_id;
+
+        match history.deletions_of(topic).find(|other| step.stranded.contains(&other.change.resource_incarnation)) {
+            Some(other) if is_doubtful => {
+                let [other, own] = [other.change.id(), self.chosen_id].map(|id| (options.wording().select)(&format_id(id)));
+                self.conflicts.push(format!("{reason} To bring back that topic, {other}. For this one, {own}."));
+            }
+            _ => self.omissions.push(reason),
         }
     }
 

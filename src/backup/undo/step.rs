@@ -7,10 +7,7 @@ use super::{
     wording::Wording,
 };
 use crate::{
-    backup::partial::{
-        node,
-        protocol::{Found, Survivor},
-    },
+    backup::partial::{node, protocol::Found},
     broker::Kind,
     connector::{
         Connector, ConnectorError,
@@ -44,8 +41,8 @@ pub(crate) struct Step {
     missing_schema: Option<SchemaName>,
     /// The subscriptions that a missing topic attaches again.
     pub(super) survivors: Vec<SubscriptionName>,
-    /// The subscriptions of other deleted topics with that name.
-    pub(super) survivors_of_others: Vec<Survivor>,
+    /// For each subscription of another deleted topic with that name, the incarnation of its topic.
+    pub(super) stranded: Vec<u64>,
     /// The change removed messages that were not kept, or that the broker has lost.
     pub lacks_messages: bool,
     /// How many messages an interrupted undo has restored into the target.
@@ -73,7 +70,7 @@ impl Step {
             schema: None,
             missing_schema: None,
             survivors: Vec::new(),
-            survivors_of_others: Vec::new(),
+            stranded: Vec::new(),
             lacks_messages: false,
             restored_earlier: 0,
             count: None,
@@ -101,10 +98,10 @@ impl Step {
         if self.creates() {
             let change = &self.record.change;
             let all = node::survivors(connector, [change.snapshot.topic.clone()].into()).await?;
-            let (own, others): (Vec<_>, _) =
+            let (own, others): (Vec<_>, Vec<_>) =
                 all.into_iter().partition(|found| found.topic_incarnation == change.resource_incarnation);
             self.survivors = own.into_iter().map(|found| found.name).collect();
-            self.survivors_of_others = others;
+            self.stranded = others.into_iter().map(|found| found.topic_incarnation).collect();
         }
         Ok(())
     }

@@ -236,7 +236,7 @@ async fn a_deleted_topic_returns_with_its_subscriptions(backend: Backend) {
     api.create_topic("orders").await;
     fails(&mut undo(&fixture, "shop/orders"), &format!("--id {id}"));
     api.delete_topic(&orders).await;
-    fails(&mut undo(&fixture, "shop/orders"), &format!("To bring back its topic, add --id {id}"));
+    fails(&mut undo(&fixture, "shop/orders"), &format!("To bring back that topic, add --id {id}"));
 
     let plan = succeeds(&mut undo(&fixture, &format!("shop/orders --id {id} --dry-run")));
     assert!(plan.contains("attach projects/shop/subscriptions/survivor"), "{plan}");

@@ -31,6 +31,7 @@ for_one_backend!(
     a_topic_waits_for_a_schema_that_was_not_kept,
     a_missing_dead_letter_topic_is_reported,
     a_subscription_that_cannot_return_with_its_topic_is_reported,
+    what_belongs_to_an_earlier_resource_of_the_same_name_is_reported,
     messages_beyond_a_byte_quota_are_not_restored
 );
 tests_on! { [redis Redis] a_lost_snapshot_is_not_reported_as_restored }
@@ -140,6 +141,29 @@ async fn a_subscription_that_cannot_return_with_its_topic_is_reported(backend: B
         assert_eq!(incomplete(&fixture, arguments)["problems"], expected, "{arguments}");
     }
     drain(&api, "billing", 0).await;
+}
+
+async fn what_belongs_to_an_earlier_resource_of_the_same_name_is_reported(backend: Backend) {
+    let (fixture, api, _password) = with_window(backend, "1h").await;
+    let orders = api.create_topic("orders").await;
+    subscribe(&api, "survivor", "orders", json!({})).await;
+    delete(&api, &["topics/orders"]).await;
+    succeeds(&mut undo(&fixture, "shop/orders --discard"));
+
+    api.create_topic("orders").await;
+    subscribe(&api, "billing", "orders", json!({})).await;
+    api.publish_texts(&orders, &["a"]).await;
+    delete(&api, &["subscriptions/billing"]).await;
+    let id = undo_json(&fixture, "")[0]["id"].as_str().unwrap().to_owned();
+    subscribe(&api, "billing", "orders", json!({})).await;
+    delete(&api, &["subscriptions/billing", "topics/orders"]).await;
+
+    let expected = json!([
+        format!("projects/shop/subscriptions/billing was replaced before. To undo that deletion too, add --id {id}."),
+        format!("{orders} does not reach 1 subscription of another deleted topic with that name."),
+    ]);
+    assert_eq!(incomplete(&fixture, "shop/orders")["problems"], expected);
+    assert_eq!(restored(&fixture, &format!("shop/billing --id {id}")), 1);
 }
 
 async fn a_common_backlog_is_kept_and_restored_once(backend: Backend) {
