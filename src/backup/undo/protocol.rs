@@ -167,6 +167,9 @@ impl Outcome {
             ));
         }
 
+        if self.state == State::AlreadyUndone && !self.problems.is_empty() {
+            remarks.push("That request reported the following, which may have been fixed since.".into());
+        }
         remarks.extend(self.problems.iter().chain(&self.warnings).cloned());
         if !self.still_deleted.is_empty() {
             remarks.push(format!(

@@ -108,7 +108,8 @@ impl Resources {
         self.write_stage(record, Stage::Restoring { target: target.to_owned() }).await
     }
 
-    /// `filter` is the target's. Returns false if the record has changed since its undo began.
+    /// `filter` is the target's, and each problem begins with the name of its resource. Returns false if the record has changed since
+    /// its undo began.
     pub(crate) async fn finish_undo(
         &self,
         mut record: UndoRecord,
@@ -117,7 +118,14 @@ impl Resources {
         restored: Restored,
         mut problems: Vec<String>,
     ) -> Result<bool, ConnectorError> {
+        // Whoever repeats the undo may have no role in other projects.
+        let own_project = format!("projects/{}/", record.change.project());
+        for problem in problems.iter_mut().filter(|problem| !problem.starts_with(&own_project)) {
+            *problem = "A resource of another project is missing, or does not work as before.".into();
+        }
+        problems.dedup();
         problems.truncate(MAX_STORED_PROBLEMS);
+
         let Restored { messages, rejected, lacks_messages } = restored;
         let stage = Stage::Undone { target: target.to_owned(), messages, lacks_messages, problems };
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use landline::api::proto::pubsub::Subscription;
 use serde_json::{Value, json};
 use tonic::Code;
 
@@ -30,6 +31,7 @@ for_every_backend!(
 for_one_backend!(
     a_topic_waits_for_a_schema_that_was_not_kept,
     a_missing_dead_letter_topic_is_reported,
+    a_repeated_undo_names_no_resource_of_another_project,
     a_subscription_that_cannot_return_with_its_topic_is_reported,
     what_belongs_to_an_earlier_resource_of_the_same_name_is_reported,
     messages_beyond_a_byte_quota_are_not_restored
@@ -114,6 +116,19 @@ async fn a_missing_dead_letter_topic_is_reported(backend: Backend) {
 
     restored(&fixture, "shop/dead");
     restored(&fixture, "shop/orders");
+}
+
+async fn a_repeated_undo_names_no_resource_of_another_project(backend: Backend) {
+    const SECRET: &str = "projects/other/subscriptions/secret";
+    let (fixture, api, _password) = with_window(backend, "1h").await;
+    let topic = api.create_topic("orders").await;
+    api.ok(Subscription { name: SECRET.into(), topic, ..Subscription::default() }).await;
+    api.delete_subscription(SECRET).await;
+    delete(&api, &["topics/orders"]).await;
+    succeeds(&mut undo(&fixture, "other/secret --discard"));
+
+    assert!(incomplete(&fixture, "shop/orders").to_string().contains(SECRET));
+    assert!(!incomplete(&fixture, "shop/orders").to_string().contains(SECRET));
 }
 
 async fn a_subscription_that_cannot_return_with_its_topic_is_reported(backend: Backend) {
