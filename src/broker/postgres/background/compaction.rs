@@ -39,7 +39,7 @@ use crate::{
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Passes per node, so that a large topic does not hold up the others.
 const MAX_PASSES: usize = 3;
-/// The passes after dropped snapshots are this many times their duration apart, because snapshots can expire continuously.
+/// A topic's passes after dropped snapshots are this many times their duration apart, because snapshots can expire continuously.
 const IDLE_FACTOR: u32 = 10;
 /// A batch is tried this often while the trim lock is busy or the floor is rising.
 const MAX_TRIES: u32 = 8;
@@ -61,7 +61,7 @@ const NEARLY_FULL: Criteria = Criteria { min_bytes: 16 << 10, min_age_ms: 2000, 
 pub async fn run(node: Arc<Node>) {
     let slots = Arc::new(Semaphore::new(MAX_PASSES));
     let mut duty = Duty::new();
-    let released_due = Arc::new(Mutex::new(Instant::now()));
+    let resting_until = Arc::new(Mutex::new(BTreeMap::<i64, Instant>::new()));
     loop {
         tokio::time::sleep(INTERVAL).await;
         let mut due = BTreeMap::new();
@@ -69,14 +69,15 @@ pub async fn run(node: Arc<Node>) {
             due = due_topics(&node, criteria(&node)).await.unwrap_or_default();
         }
 
-        let is_due = *released_due.lock() <= Instant::now() || node.usage.is_nearly_full();
-        let released = if is_due { released_topics(&node).await } else { BTreeMap::new() };
+        resting_until.lock().retain(|_, until| *until > Instant::now() && !node.usage.is_nearly_full());
+        let resting = resting_until.lock().keys().copied().collect();
+        let released = released_topics(&node, &resting).await;
         due.extend(&released);
 
         for (topic, progress) in due {
             let (node, Ok(slot)) = (node.clone(), slots.clone().acquire_owned().await) else { return };
             let is_released = released.contains_key(&topic);
-            let released_due = released_due.clone();
+            let resting_until = resting_until.clone();
             let pass = node.stop.clone().run_until_cancelled_owned(async move {
                 let started = Instant::now();
                 let result = compact(&node, topic, progress).await;
@@ -85,7 +86,7 @@ pub async fn run(node: Arc<Node>) {
                 }
 
                 if is_released {
-                    *released_due.lock() = Instant::now() + started.elapsed() * IDLE_FACTOR;
+                    resting_until.lock().insert(topic, Instant::now() + started.elapsed() * IDLE_FACTOR);
                 }
 
                 // The pass that has kept this one from running may have seen the snapshot.
@@ -116,9 +117,10 @@ async fn due_topics(node: &Node, criteria: Criteria) -> Result<BTreeMap<i64, i64
     Ok(due.into_iter().map(|topic| (topic.id, topic.progress)).collect())
 }
 
-/// The topics that have lost a snapshot and are large enough for a pass, however recent the last one is.
-async fn released_topics(node: &Node) -> BTreeMap<i64, i64> {
-    let released: BTreeSet<i64> = std::mem::take(&mut *node.released_topics.lock());
+/// The topics that have lost a snapshot and are large enough for a pass, except those that are `resting` after their last one.
+async fn released_topics(node: &Node, resting: &BTreeSet<i64>) -> BTreeMap<i64, i64> {
+    let released = &*node.released_topics.lock() - resting;
+    node.released_topics.lock().retain(|topic| !released.contains(topic));
     if released.is_empty() {
         return BTreeMap::new();
     }
