@@ -240,7 +240,10 @@ impl Undoer<'_> {
 
         let reason = match self.connector.resources.undo_window_ms() {
             0 => "UNDO_WINDOW is not set on this node".into(),
-            _ => format!("the deadline may have passed, or the broker was full. {} lists the changes", options.wording().list),
+            _ => format!(
+                "check the name; the deadline may have passed, or the broker was full. {} lists the changes",
+                options.wording().list
+            ),
         };
         Err(Failure::new(StatusCode::NOT_FOUND, format!("No such change of {} can be undone: {reason}.", clipped(&options.name))))
     }
