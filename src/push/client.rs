@@ -3,7 +3,13 @@
 //! It is built on hyper because reqwest does not expose its sockets. By default, the kernel accepts megabytes of a body that the
 //! endpoint does not read, and charges them to the container.
 
-use std::{error::Error, io, path::Path, sync::Arc, time::Duration};
+use std::{
+    error::Error,
+    io,
+    path::Path,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -12,7 +18,10 @@ use http_body_util::{Either, Full};
 use hyper::body::Incoming;
 use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
 use hyper_util::{
-    client::legacy,
+    client::legacy::{
+        self,
+        connect::{CaptureConnection, capture_connection},
+    },
     rt::{TokioExecutor, TokioTimer},
 };
 use percent_encoding::percent_decode_str;
@@ -48,6 +57,16 @@ pub enum Body {
 type Connector = BoxCloneSyncService<Uri, MaybeHttpsStream<Socket>, BoxError>;
 type HttpBody = WhileLeased<Either<Full<Bytes>, Transfer<fn()>>>;
 
+/// Tells an endpoint that cannot be reached from one that is slow, also after the request has been dropped.
+#[derive(Default)]
+pub(super) struct Contact(OnceLock<CaptureConnection>);
+
+impl Contact {
+    pub fn has_connected(&self) -> bool {
+        self.0.get().is_some_and(|connection| connection.connection_metadata().is_some())
+    }
+}
+
 pub struct Client {
     http: legacy::Client<Connector, HttpBody>,
     router: Arc<Router>,
@@ -77,12 +96,13 @@ impl Client {
     }
 
     /// Returns as soon as the head of the response has arrived. Fails if `term` ends before the request is sent.
-    pub async fn post(
+    pub(super) async fn post(
         &self,
         target: &Target,
         mut headers: HeaderMap,
         body: Body,
         term: &Arc<Term>,
+        contact: &Contact,
     ) -> Result<Response<Incoming>, legacy::Error> {
         headers.insert(header::USER_AGENT, HeaderValue::from_static(USER_AGENT));
         headers.entry(header::ACCEPT).or_insert(HeaderValue::from_static("*/*"));
@@ -98,6 +118,7 @@ impl Client {
             *request.method_mut() = http::Method::POST;
             *request.uri_mut() = target.uri.clone();
             *request.headers_mut() = headers;
+            contact.0.get_or_init(|| capture_connection(&mut request));
             self.http.request(request).await
         };
         let bytes = match body {

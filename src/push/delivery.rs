@@ -255,22 +255,29 @@ impl Endpoint {
             return Ok(Sent::Withdrawn);
         }
 
+        let contact = client::Contact::default();
+        let timed_out = |why: String| {
+            if contact.has_connected() {
+                failed(PushAnswer::DeadlineExceeded, why)
+            } else {
+                failed(PushAnswer::Unreachable, "the attempt to connect timed out".into())
+            }
+        };
+
         let response = tokio::select! {
             biased;
             Some(revoked) = OptionFuture::from(revoked) => return match revoked {
                 Revoked::ForWaiter => Ok(Sent::Withdrawn),
-                Revoked::Stalled => Err(failed(PushAnswer::DeadlineExceeded, "the endpoint stopped reading the request".into())),
+                Revoked::Stalled => Err(timed_out("the endpoint stopped reading the request".into())),
             },
-            response = tokio::time::timeout(timeout(entry), outside.client.post(&target, headers, body, term)) => response,
+            response = tokio::time::timeout(timeout(entry), outside.client.post(&target, headers, body, term, &contact)) => response,
         };
         let response = match response {
             Ok(Ok(response)) => response,
             Ok(Err(error)) if term.has_ended() && !error.is_connect() => return Ok(Sent::Withdrawn),
-            Ok(Err(error)) if client::is_timeout(&error) => {
-                return Err(failed(PushAnswer::DeadlineExceeded, with_causes(&error)));
-            }
+            Ok(Err(error)) if client::is_timeout(&error) => return Err(timed_out(with_causes(&error))),
             Ok(Err(error)) => return Err(failed(PushAnswer::Unreachable, with_causes(&error))),
-            Err(_) => return Err(failed(PushAnswer::DeadlineExceeded, "the request timed out at the ack deadline".into())),
+            Err(_) => return Err(timed_out("the request timed out at the ack deadline".into())),
         };
 
         let status = response.status();

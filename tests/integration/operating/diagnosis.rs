@@ -163,6 +163,8 @@ async fn delivery_failures_are_diagnosed(backend: Backend) {
     let api = &site.api;
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let timing_out = site.stage("timeout", 1, pushing(format!("http://{}/", silent.local_addr().unwrap()))).await;
+    // The handshake gets no response, as behind a firewall. The ack deadline expires together with the connection timeout.
+    let blocked = site.stage("blocked", 1, pushing(format!("https://{}/", silent.local_addr().unwrap()))).await;
 
     let transformed = site.stage("transform", 1, throwing).await;
     let mut stream = site.hold(&transformed, 10, 0).await;
@@ -207,6 +209,7 @@ async fn delivery_failures_are_diagnosed(backend: Backend) {
     let diagnosis = site.expect(&refused, &["push_unreachable"], &["Connection refused"]).await;
     assert!(!diagnosis.to_string().contains("secret-token"), "{diagnosis}");
     site.expect(&timing_out, &["push_timeout"], &["10 seconds"]).await;
+    site.expect(&blocked, &["push_unreachable"], &["the attempt to connect timed out", "network policy"]).await;
 }
 
 async fn consumer_problems_are_diagnosed(backend: Backend) {

@@ -75,7 +75,8 @@ pub(super) fn push(facts: &Facts) -> Option<Finding> {
         None if latest.subject == PushAnswer::Unreachable.label() => (
             "push_unreachable",
             "The push endpoint is unreachable.".into(),
-            "Check that the endpoint is running, and that its host, port and certificate are valid from the node's network.",
+            "Check that the endpoint is running, that its host, port and certificate are valid from the node's network, and that \
+             no firewall or network policy blocks the port.",
         ),
         None if latest.subject == PushAnswer::DeadlineExceeded.label() => (
             "push_timeout",
