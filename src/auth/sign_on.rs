@@ -28,8 +28,9 @@ const DISCOVERY_REUSE: Duration = Duration::from_secs(10);
 /// Longer than for other requests: a code or a rotating refresh token is spent even if its response is abandoned.
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The errors of a token endpoint that concern the provider or the console's own credentials, and not the user.
-const NOT_ABOUT_THE_USER: [&str; 6] =
-    ["invalid_client", "unauthorized_client", "invalid_request", "server_error", "temporarily_unavailable", "slow_down"];
+/// `invalid_request` is not among them: Dex returns it for a refresh token that is revoked or expired.
+const NOT_ABOUT_THE_USER: [&str; 5] =
+    ["invalid_client", "unauthorized_client", "server_error", "temporarily_unavailable", "slow_down"];
 /// Shorter text can occur in an error by chance.
 const MIN_SECRET_BYTES: usize = 6;
 

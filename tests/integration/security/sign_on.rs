@@ -214,7 +214,10 @@ async fn a_session_follows_its_user_on_every_node(backend: Backend) {
 
 async fn user_info_renews_a_session_without_a_new_id_token(backend: Backend) {
     let (site, provider) = start_short_lived(backend).await;
-    for issues_refresh_tokens in [false, true] {
+    // The last is Dex's response to a revoked refresh token.
+    for (issues_refresh_tokens, revoked) in
+        [(false, (401, "invalid_grant")), (true, (401, "invalid_grant")), (true, (400, "invalid_request"))]
+    {
         provider.state().error = None;
         provider.state().issues_refresh_tokens = issues_refresh_tokens;
         provider.state().renews_id_tokens = false;
@@ -225,7 +228,7 @@ async fn user_info_renews_a_session_without_a_new_id_token(backend: Backend) {
         // Keycloak omits an empty list.
         provider.state().user_info = json!({"sub": "ann"});
         eventually("the loss of the group", SOON, async || browser.status(TOPIC).await == 403).await;
-        provider.state().error = Some((401, "invalid_grant"));
+        provider.state().error = Some(revoked);
         eventually("the end of the session", SOON, async || browser.status(TOPIC).await == 303).await;
     }
 }
@@ -234,6 +237,7 @@ async fn a_failing_provider_ends_no_session(backend: Backend) {
     let (site, provider) = start_short_lived(backend).await;
     for (status, error, cause) in [
         (503, "invalid_grant", "HTTP status 503"),
+        (500, "invalid_request", "HTTP status 500"),
         (429, "slow_down", "HTTP status 429"),
         (401, "invalid_client", "invalid_client"),
     ] {
