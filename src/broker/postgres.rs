@@ -83,7 +83,7 @@ pub async fn probe(url: &str, durability: Durability) -> Result<Probed, EngineEr
     let database = Database::new(Url::parse(url).map_err(EngineError::Unavailable)?, durability, Handle::current())?;
     let connection = database.get().await?;
 
-    match durability.check(&connection).await {
+    match durability.check(&database.server.url, &connection).await {
         Ok(guarantee) => Ok(Probed::Suitable(guarantee)),
         Err(error) if connection.is_closed() => Err(error),
         Err(error) => Ok(Probed::Unsuitable(error)),

@@ -81,7 +81,7 @@ impl Server {
         let row = connection.row(&format!("SELECT *, {IDENTITY} FROM ({}) settings", durability.settings_query()), &[]).await?;
         connection.check_primary(&row)?;
 
-        let guarantee = durability.check_row(connection, &row).await?;
+        let guarantee = durability.check_row(&self.database.server.url, connection, &row).await?;
         if !guarantee.risks.is_empty() && self.risk_warnings.is_due_every(RISK_INTERVAL) {
             tracing::warn!("the destination of an export: {}", guarantee.risks.join("; "));
         }

@@ -191,7 +191,7 @@ impl Monitor {
             stalls::note_busy_processes(&self.connection, &sessions)?;
             // Also during another outage, so that the node does not become ready in between.
             let confirmed = commits::observe(&self.connection, &sessions);
-            *node.guarantee.lock() = durability.guarantee(&row)?;
+            *node.guarantee.lock() = durability.guarantee(&node.database.server.url, &row)?;
             confirmed?;
             self.durability_due = Instant::now() + DURABILITY_INTERVAL;
         }

@@ -21,7 +21,7 @@ impl Node {
             tracing::warn!("{warning}");
         }
         // Before the first commit, which would hang without its standby.
-        server.durability.check(&connection).await?;
+        server.durability.check(&server.url, &connection).await?;
 
         if migrations::has_data(&connection, &server.url.schema).await? {
             let list = |prefix| catalog::list(&connection, Kind::System, prefix, "", usize::MAX);

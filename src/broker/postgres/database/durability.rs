@@ -6,6 +6,7 @@ use super::{
     commits,
     connection::Connection,
     standbys::{Role, Sender, StandbyNames},
+    url::Url,
 };
 pub use crate::broker::durability::Durability;
 use crate::broker::{EngineError, Guarantee};
@@ -41,17 +42,18 @@ impl Durability {
     }
 
     /// Fails if the server cannot confirm writes at this level now.
-    pub(in crate::broker::postgres) async fn check(self, connection: &Connection) -> Result<Guarantee, EngineError> {
-        self.check_row(connection, &connection.row(self.settings_query(), &[]).await?).await
+    pub(in crate::broker::postgres) async fn check(self, url: &Url, connection: &Connection) -> Result<Guarantee, EngineError> {
+        self.check_row(url, connection, &connection.row(self.settings_query(), &[]).await?).await
     }
 
     /// The same for a caller that has a row with the columns of [`Self::settings_query`].
     pub(in crate::broker::postgres) async fn check_row(
         self,
+        url: &Url,
         connection: &Connection,
         row: &Row,
     ) -> Result<Guarantee, EngineError> {
-        let guarantee = self.guarantee(row)?;
+        let guarantee = self.guarantee(url, row)?;
         if self != Self::None && StandbyNames::parse(row.try_get("standby_names")?).awaited > 0 {
             commits::check(connection).await?;
         }
@@ -59,7 +61,7 @@ impl Durability {
     }
 
     /// Judges only the settings, in a row that has the columns of [`Self::settings_query`].
-    pub(in crate::broker::postgres) fn guarantee(self, row: &Row) -> Result<Guarantee, EngineError> {
+    pub(in crate::broker::postgres) fn guarantee(self, url: &Url, row: &Row) -> Result<Guarantee, EngineError> {
         if self == Self::None {
             let risk = "DURABILITY is none, so a crash or failover of PostgreSQL can lose confirmed messages; unset DURABILITY";
             return Ok(Guarantee { risks: vec![risk.into()], ..Guarantee::default() });
@@ -70,6 +72,7 @@ impl Durability {
             names: StandbyNames::parse(row.try_get("standby_names")?),
             senders: Sender::all(row)?,
             has_physical_slot: row.try_get("has_physical_slot")?,
+            has_managed_failover: url.has_managed_failover,
         };
         match server.problem(self) {
             Some(problem) => Err(EngineError::Unavailable(format!("PostgreSQL: {problem}"))),
@@ -83,6 +86,7 @@ struct Configuration {
     names: StandbyNames,
     senders: Vec<Sender>,
     has_physical_slot: bool,
+    has_managed_failover: bool,
 }
 
 impl Configuration {
@@ -139,8 +143,13 @@ impl Configuration {
         let mut failover = |cause: &str, remedy: &str| {
             risks.push(format!("{cause}, so a failover can lose confirmed messages; {remedy}"));
         };
-        if self.names.awaited == 0 && (self.has_physical_slot || self.senders.iter().any(Sender::may_be_standby)) {
-            failover("PostgreSQL replicates asynchronously", "set synchronous_standby_names, for example to 'ANY 1 (db2, db3)'");
+        let has_standby = self.has_physical_slot || self.senders.iter().any(Sender::may_be_standby);
+        if self.names.awaited == 0 && has_standby && !self.has_managed_failover {
+            failover(
+                "PostgreSQL replicates asynchronously",
+                "set synchronous_standby_names, for example to 'ANY 1 (db2, db3)', or add failover=managed to the URL if the \
+                 standbys are read replicas that are never promoted",
+            );
         }
         if let Some(substitution) = self.substitution().filter(|_| self.replicas() == 0) {
             failover(&substitution, NAME_STANDBYS);

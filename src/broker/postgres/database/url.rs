@@ -58,6 +58,8 @@ pub struct Url {
     pub connect_timeout: Duration,
     /// Whether to use `LISTEN`; `None` uses it unless there is a pooler.
     pub listen: Option<bool>,
+    /// A service fails over by replication that a node cannot see, and never to an asynchronous standby.
+    pub has_managed_failover: bool,
     /// Connections to older servers fail.
     pub oldest_server_version: i32,
     /// Settings that were found and not used.
@@ -96,6 +98,7 @@ impl Url {
             warnings,
             oldest_server_version: OLDEST_BROKER_VERSION,
             listen: take(given, "listen", "on or off", switch)?,
+            has_managed_failover: take(given, "failover", "managed", |text| (text == "managed").then_some(()))?.is_some(),
             schema: take(given, "schema", "up to 63 lowercase letters, digits and underscores", identifier)?
                 .unwrap_or_else(|| DEFAULT_SCHEMA.into()),
             #[cfg(feature = "exports")]

@@ -155,6 +155,10 @@ async fn an_asynchronous_standby_is_reported_and_its_promotion_harms_no_later_me
     let mut cluster = Cluster::start(false).await;
     let mut rig = Rig::on(&cluster.url()).await;
     assert_mentions(&rig.broker.guarantee().unwrap().risks.concat(), "a failover can lose confirmed messages");
+    let managed = crate::broker::postgres::probe(&format!("{}?failover=managed", cluster.url()), Durability::AsConfigured).await;
+    let Ok(crate::broker::durability::Probed::Suitable(guarantee)) = managed else { panic!("the server is rejected") };
+    assert_eq!((guarantee.replicas, guarantee.risks), (0, Vec::new()));
+
     let queue = rig.queue(1, |_| {}).await;
     cluster.catch_up().await;
     cluster.link.swallow_answers(true);

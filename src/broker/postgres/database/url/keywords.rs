@@ -42,6 +42,7 @@ pub const APPLIED: &[(&str, &str)] = &[
     ("user", "PGUSER"),
     // The driver's name for `keepalives_count`.
     ("keepalives_retries", ""),
+    ("failover", ""),
     ("libpq_env", ""),
     ("listen", ""),
     ("max_size", ""),
