@@ -200,6 +200,13 @@ async fn a_redis_reached_by_ip_is_verified_by_server_name_or_pin(_: Backend) {
             (Err(error), Some(expected)) if error.to_string().contains(expected) => {}
             (opened, _) => panic!("{parameters}: {:?}", opened.err()),
         }
+
+        let checked = std::process::Command::new(crate::fixture::node::binary())
+            .args(["check-config", "--set", &format!("BROKER_URL={url}")])
+            .output()
+            .unwrap();
+        assert_eq!(checked.status.success(), expected.is_none(), "{parameters}: {checked:?}");
+        assert!(String::from_utf8_lossy(&checked.stderr).contains(expected.unwrap_or_default()), "{checked:?}");
     }
 }
 

@@ -12,6 +12,7 @@ mod functions;
 mod link;
 mod listener;
 mod outage;
+mod probe;
 mod replication;
 mod request;
 mod sentinels;
@@ -45,7 +46,7 @@ use super::{
     slots::{SlotMap, slot_of},
 };
 use crate::{
-    broker::{EngineError, Guarantee, Measure, MeasureValue, durability::Probed},
+    broker::{EngineError, Guarantee, Measure, MeasureValue},
     model::meter::{Histogram, add},
     retry::Throttle,
 };
@@ -141,37 +142,6 @@ impl Shards {
         }
         stop_on_error.disarm();
         Ok(shards)
-    }
-
-    /// Reads the guarantee that a node would give, without writing anything to Redis.
-    ///
-    /// # Errors
-    /// [`EngineError::Unavailable`] if a primary is unreachable.
-    pub async fn probe(address: Address, durability: Durability) -> Result<Probed, EngineError> {
-        let shards = Self::new(address, durability, mpsc::unbounded_channel().0);
-        if shards.is_cluster()
-            && let Err(error) = shards.refresh_slots().await
-        {
-            let is_standalone =
-                shards.dial_primary(&shards.address.endpoints[0]).await.is_ok_and(|(.., status)| !status.is_cluster);
-            return if is_standalone { Ok(Probed::Unsuitable(error)) } else { Err(error) };
-        }
-
-        let mut guarantees = Vec::new();
-        for endpoint in shards.masters() {
-            let (server, mut connection, status) = shards.dial_primary(&endpoint).await?;
-            if let Err(reason) = shards.check_primary(&mut connection, &status).await {
-                let error = dial::unavailable(&server, reason);
-                let is_reachable = redis::cmd("PING").exec_async(&mut *connection).await.is_ok();
-                return if is_reachable { Ok(Probed::Unsuitable(error)) } else { Err(error) };
-            }
-            if let Some(reason) = functions::obstacle(&mut connection).await {
-                return Ok(Probed::Unsuitable(dial::unavailable(&server, reason)));
-            }
-            guarantees.push(status.guarantee(&shards.address, durability, status.replication.online()));
-        }
-
-        Ok(Probed::Suitable(guarantees.into_iter().reduce(Guarantee::weakest).unwrap_or_default()))
     }
 
     /// Runs a loop until the broker is closed.

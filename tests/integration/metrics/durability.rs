@@ -69,3 +69,15 @@ fn check_config_fails_for_a_broker_that_a_node_would_reject() {
         assert!(String::from_utf8_lossy(&output.stdout).contains("# effective durability: unknown"), "{output:?}");
     }
 }
+
+#[test]
+#[ignore = "needs Redis; run tests/run"]
+fn check_config_fails_for_a_login_that_redis_rejects() {
+    let directory = tempfile::tempdir().unwrap();
+    let redis = Redis::start_with(directory.path(), &[]);
+    let url = redis.url().replace("://", "://nobody:s3cret@");
+
+    let output = Command::new(binary()).arg("check-config").env("CONNECTORS_GCP_BROKER_URL", url).output().unwrap();
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(!format!("{output:?}").contains("s3cret"), "{output:?}");
+}

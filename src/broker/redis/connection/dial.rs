@@ -9,7 +9,7 @@ use std::{
 };
 
 use redis::{
-    AsyncConnectionConfig, ProtocolVersion, PushInfo, RedisConnectionInfo,
+    AsyncConnectionConfig, ErrorKind, ProtocolVersion, PushInfo, RedisConnectionInfo,
     aio::{MultiplexedConnection, PubSub},
 };
 use socket2::{SockRef, TcpKeepalive};
@@ -60,6 +60,31 @@ impl DerefMut for Connection {
     }
 }
 
+/// Why a connection could not be opened.
+enum DialError {
+    /// The server has responded, but TLS or the login failed. Waiting will not help.
+    Rejected(EngineError),
+    Unreachable(EngineError),
+}
+
+impl DialError {
+    fn new(is_rejected: bool, error: EngineError) -> Self {
+        if is_rejected { Self::Rejected(error) } else { Self::Unreachable(error) }
+    }
+}
+
+impl From<EngineError> for DialError {
+    fn from(error: EngineError) -> Self {
+        Self::Unreachable(error)
+    }
+}
+
+impl From<DialError> for EngineError {
+    fn from((DialError::Rejected(error) | DialError::Unreachable(error)): DialError) -> Self {
+        error
+    }
+}
+
 pub(super) fn unavailable(server: &Endpoint, error: impl Display) -> EngineError {
     EngineError::Unavailable(format!("{server}: {error}"))
 }
@@ -70,17 +95,24 @@ pub(super) async fn bounded<T>(
     server: &Endpoint,
     step: impl Future<Output = Result<T, EngineError>>,
 ) -> Result<T, EngineError> {
-    let timeout = if address.tls.is_some() { TLS_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
-    tokio::time::timeout(timeout, step).await.map_err(|_| unavailable(server, "timed out"))?
+    in_time(address, server, step).await?
 }
 
-async fn socket(address: &Address, server: &Endpoint) -> Result<Either<TcpStream, Box<TlsStream<TcpStream>>>, EngineError> {
+async fn in_time<T>(address: &Address, server: &Endpoint, step: impl Future<Output = T>) -> Result<T, EngineError> {
+    let timeout = if address.tls.is_some() { TLS_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
+    tokio::time::timeout(timeout, step).await.map_err(|_| unavailable(server, "timed out"))
+}
+
+async fn socket(address: &Address, server: &Endpoint) -> Result<Either<TcpStream, Box<TlsStream<TcpStream>>>, DialError> {
     let tcp = TcpStream::connect((server.host.as_str(), server.port)).await.map_err(|e| unavailable(server, e))?;
     configure(&tcp).map_err(|e| unavailable(server, e))?;
     let Some(tls) = &address.tls else { return Ok(Either::Left(tcp)) };
     let connector = TlsConnector::from(Arc::new(tls.config().map_err(EngineError::Unavailable)?));
     let name = tls.server_name(server).map_err(EngineError::Unavailable)?;
-    let stream = connector.connect(name, tcp).await.map_err(|e| unavailable(server, format!("{e}{}", tls_hint(&e))))?;
+    let stream = connector.connect(name, tcp).await.map_err(|error| {
+        let is_rejected = error.get_ref().is_some_and(|cause| cause.is::<rustls::Error>());
+        DialError::new(is_rejected, unavailable(server, format!("{error}{}", tls_hint(&error))))
+    })?;
     Ok(Either::Right(Box::new(stream)))
 }
 
@@ -111,7 +143,15 @@ pub(super) async fn connect(
     server: &Endpoint,
     login: &RedisConnectionInfo,
 ) -> Result<Connection, EngineError> {
-    connect_with(address, server, login, AsyncConnectionConfig::new()).await
+    Ok(connect_with(address, server, login, AsyncConnectionConfig::new()).await?)
+}
+
+/// Connects, and returns the error if the server is reachable but TLS or the login fails.
+pub(super) async fn rejection(address: &Address, server: &Endpoint, login: &RedisConnectionInfo) -> Option<EngineError> {
+    match connect_with(address, server, login, AsyncConnectionConfig::new()).await {
+        Err(DialError::Rejected(error)) => Some(error),
+        Ok(_) | Err(DialError::Unreachable(_)) => None,
+    }
 }
 
 /// Opens a RESP3 connection, because the crate's `PubSub` has no shard channels.
@@ -121,7 +161,7 @@ pub(super) async fn connect_with_pushes(
     pushes: mpsc::UnboundedSender<PushInfo>,
 ) -> Result<Connection, EngineError> {
     let login = address.login().set_protocol(ProtocolVersion::RESP3);
-    connect_with(address, server, &login, AsyncConnectionConfig::new().set_push_sender(pushes)).await
+    Ok(connect_with(address, server, &login, AsyncConnectionConfig::new().set_push_sender(pushes)).await?)
 }
 
 async fn connect_with(
@@ -129,15 +169,16 @@ async fn connect_with(
     server: &Endpoint,
     login: &RedisConnectionInfo,
     config: AsyncConnectionConfig,
-) -> Result<Connection, EngineError> {
+) -> Result<Connection, DialError> {
     let open = async {
         let config = config.set_response_timeout(Some(RESPONSE_TIMEOUT));
         let opened = MultiplexedConnection::new_with_config(login, socket(address, server).await?, config).await;
-        let (inner, driver) = opened.map_err(|e| unavailable(server, e))?;
+        let (inner, driver) =
+            opened.map_err(|e| DialError::new(e.kind() == ErrorKind::AuthenticationFailed, unavailable(server, e)))?;
         Ok(Connection { inner, driver: Arc::new(AbortOnDropHandle::new(crate::task::spawn(driver))) })
     };
     // Boxed, so that the handshake's state does not enlarge the future of every call that might reconnect.
-    bounded(address, server, Box::pin(open)).await
+    in_time(address, server, Box::pin(open)).await?
 }
 
 pub(super) async fn pubsub(address: &Address, server: &Endpoint, login: &RedisConnectionInfo) -> Result<PubSub, EngineError> {
