@@ -40,10 +40,12 @@ const GROWTH_BYTES: usize = 28 << 20;
 const PARTS_PER_SIZE: usize = 500;
 const PARTS_IN_FLIGHT: usize = 3;
 const BLOCK_BYTES: usize = 1 << 20;
+/// The end of an archive identifies it: it has the checksum of all data, or the last tag of the encryption.
+const TAIL_BYTES: usize = 64;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10));
 const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
-/// Until the store has responded once, its address may be wrong.
+/// Until a request has succeeded, the address or the credentials may be wrong.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An object, or a prefix.
@@ -76,6 +78,9 @@ pub(crate) struct Upload {
     /// With their indexes, in the order in which they ended.
     stored: Vec<(usize, PartId)>,
     in_flight: JoinSet<io::Result<(usize, PartId)>>,
+    length: u64,
+    /// The last [`TAIL_BYTES`] that were written.
+    tail: Vec<u8>,
     is_complete: bool,
 }
 
@@ -114,8 +119,8 @@ impl Store {
 
             let timeout = match failure(&error) {
                 Failure::Permanent => Duration::ZERO,
-                Failure::NoResponse if !self.has_responded.load(Relaxed) => FIRST_CONTACT_TIMEOUT,
-                Failure::NoResponse | Failure::Transient => RETRY_TIMEOUT,
+                Failure::Ambiguous if !self.has_responded.load(Relaxed) => FIRST_CONTACT_TIMEOUT,
+                Failure::Ambiguous | Failure::Transient => RETRY_TIMEOUT,
             };
             let reason = format!("S3: {}", fault(error).reason);
             if started.elapsed() >= timeout {
@@ -175,6 +180,8 @@ impl Location {
             buffer: new_buffer(),
             stored: Vec::new(),
             in_flight: JoinSet::new(),
+            length: 0,
+            tail: Vec::new(),
             is_complete: false,
         })
     }
@@ -197,7 +204,9 @@ impl Object {
 
         let ranges = stream::iter((0..size).step_by(PART_BYTES)).map(move |start| {
             let range = start..size.min(start + PART_BYTES as u64);
-            let options = GetOptions::default().with_range(Some(range)).with_if_match(e_tag.clone());
+            // A small archive is then also readable from a server that ignores ranges.
+            let range = (size > PART_BYTES as u64).then_some(range);
+            let options = GetOptions::default().with_range(range).with_if_match(e_tag.clone());
             let store = store.clone();
             let key = key.clone();
             crate::task::spawn(async move {
@@ -217,9 +226,27 @@ impl Upload {
 
         self.stored.sort_by_key(|(index, _)| *index);
         let parts = || self.stored.iter().map(|(_, part)| part.clone()).collect();
-        self.location.send(|client| client.complete_multipart(&self.location.key, &self.id, parts()))?;
+        let completed = self.location.send(|client| client.complete_multipart(&self.location.key, &self.id, parts()));
+
+        // If the response to a completion is lost, the retry fails because the upload no longer exists.
+        if let Err(error) = completed
+            && !self.is_stored()
+        {
+            return Err(error);
+        }
         self.is_complete = true;
         Ok(())
+    }
+
+    /// Whether the object is known to be this upload, and not an earlier archive of the same name.
+    fn is_stored(&self) -> bool {
+        let Location { store, key, runtime } = &self.location;
+        let range = self.length - self.tail.len() as u64..self.length;
+        let compare = async {
+            let found = store.client.get_opts(key, GetOptions::default().with_range(Some(range))).await.ok()?;
+            Some(found.meta.size == self.length && found.bytes().await.ok()? == self.tail)
+        };
+        runtime.block_on(store.interrupted.run_until_cancelled(compare)).flatten().unwrap_or(false)
     }
 
     fn send_part(&mut self) -> io::Result<()> {
@@ -261,6 +288,10 @@ impl Write for Upload {
 
         let length = bytes.len().min(self.remaining());
         self.buffer.extend_from_slice(&bytes[..length]);
+
+        self.length += length as u64;
+        self.tail.extend_from_slice(&bytes[length.saturating_sub(TAIL_BYTES)..length]);
+        self.tail.drain(..self.tail.len().saturating_sub(TAIL_BYTES));
         Ok(length)
     }
 

@@ -4,7 +4,7 @@ use std::{error::Error, fmt, path::Path};
 
 use async_trait::async_trait;
 use base64::{Engine, engine::general_purpose::STANDARD};
-use http::{HeaderValue, Method, StatusCode};
+use http::{HeaderValue, Method, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use md5::{Digest, Md5};
 use object_store::{
@@ -40,8 +40,8 @@ const TRANSIENT_CODES: [&str; 9] = [
 pub(in crate::exports) enum Failure {
     Permanent,
     Transient,
-    /// Either an outage, or a wrong address or certificate.
-    NoResponse,
+    /// Either an outage, or a wrong address, certificate or web identity token.
+    Ambiguous,
 }
 
 #[derive(Debug, Clone)]
@@ -102,7 +102,9 @@ pub(super) fn failure(error: &(dyn Error + 'static)) -> Failure {
     let causes = || std::iter::successors(Some(error), |error| (*error).source());
     match causes().find_map(|cause| cause.downcast_ref::<Refusal>()) {
         Some(refusal) if refusal.is_transient() => Failure::Transient,
-        None if causes().any(|cause| cause.is::<reqwest::Error>()) => Failure::NoResponse,
+        // STS also returns this when it cannot fetch the identity provider's keys.
+        Some(refusal) if refusal.cause == "InvalidIdentityToken" => Failure::Ambiguous,
+        None if causes().any(|cause| cause.is::<reqwest::Error>()) => Failure::Ambiguous,
         _ => Failure::Permanent,
     }
 }
@@ -142,6 +144,17 @@ async fn content_md5(mut body: HttpRequestBody) -> Option<HeaderValue> {
     STANDARD.encode(digest.finalize()).try_into().ok()
 }
 
+/// Some servers, such as rclone's, send a range with the status 200. The library compares `Content-Range` with its request.
+fn accept_as_range(response: &mut http::response::Parts) -> Result<(), HttpError> {
+    if !response.headers.contains_key(header::CONTENT_RANGE) {
+        let cause = "and ignores ranges; download the archive with another tool, and restore the file".into();
+        return Err(HttpError::new(HttpErrorKind::Unknown, Refusal { status: response.status, cause, message: String::new() }));
+    }
+
+    response.status = StatusCode::PARTIAL_CONTENT;
+    Ok(())
+}
+
 impl Http {
     pub fn new(ca_file: Option<&Path>) -> Result<Self, String> {
         let builder = tls::store_client(ca_file.unwrap_or(Path::new("")))
@@ -168,8 +181,13 @@ impl HttpService for Http {
             head.headers.insert("content-md5", checksum);
         }
         let body = body.as_bytes().cloned().map_or_else(|| reqwest::Body::wrap(body), reqwest::Body::from);
+        let asks_for_range = head.headers.contains_key(header::RANGE);
         let request = self.0.request(head.method.clone(), head.uri.to_string()).headers(head.headers).body(body);
-        let (response, body) = http::Response::from(request.send().await.map_err(interrupted)?).into_parts();
+        let (mut response, body) = http::Response::from(request.send().await.map_err(interrupted)?).into_parts();
+        if asks_for_range && response.status == StatusCode::OK {
+            accept_as_range(&mut response)?;
+        }
+
         let limit = if head.method == Method::GET { MAX_DOWNLOAD_BYTES } else { MAX_RESPONSE_BYTES };
         let body = Limited::new(body, limit).collect().await;
         let body = body.map_err(|error| HttpError::new_boxed(HttpErrorKind::Interrupted, error))?.to_bytes();
