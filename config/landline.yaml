@@ -98,10 +98,9 @@ broker_url: "embedded:./data"
 # Values: the path of a file, or empty
 broker_url_file: ""
 
-# What a publish or ack waits for before it is confirmed: nothing, a disk sync, or N replicas (Redis and PostgreSQL). Redis replicas are awaited unless this is none.
+# What a publish or ack waits for before it is confirmed: nothing, a disk sync, or N replicas (Redis and PostgreSQL). Redis replicas are awaited unless this is none. If unset, the embedded broker syncs, and Redis and PostgreSQL are used as they are configured; fsync also rejects a server that does not sync every write.
 # Values: none, fsync or replicas:N (N from 1 to 16)
-# If set, fsync also rejects a broker that does not sync every write.
-# durability: "fsync"
+durability: ""
 
 # Connect topics and subscriptions labelled `redis-stream=true` to plain Redis streams, which IAM does not protect.
 # Values: true or false

@@ -21,21 +21,12 @@ pub(crate) fn print(effective: &Effective) -> Result<(), Error> {
     let probed = probe(&effective.config)?;
 
     let mut out = std::io::stdout().lock();
-    write!(out, "{}{}", listing(effective), effective_durability(&probed)).and_then(|()| out.flush()).map_err(Error::Output)?;
+    write!(out, "{effective}{}", effective_durability(&probed)).and_then(|()| out.flush()).map_err(Error::Output)?;
 
     match probed {
         Ok(Probed::Unsuitable(error)) => Err(Error::BrokerUrl(printable(&error.to_string()))),
         _ => Ok(()),
     }
-}
-
-/// The default of `fsync` applies only to the embedded broker. Printing it for another would claim more than is enforced.
-fn listing(effective: &Effective) -> String {
-    let unset = effective.config.broker.durability.is_none() && effective.config.broker.engine().data_directory().is_none();
-    let text = effective.to_string();
-    text.split_inclusive('\n')
-        .map(|line| if unset && line.starts_with("durability:") { "# durability is not set\n" } else { line })
-        .collect()
 }
 
 /// The inner error says why the broker is unreachable. That does not fail the command, because settings are often checked away

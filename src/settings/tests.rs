@@ -277,7 +277,7 @@ fn the_examples_hold_every_key_with_its_default() {
     ] {
         let loaded = file(name, text).unwrap_or_else(|e| panic!("{name}: {e:?}"));
         for (key, origin) in keys::KEYS.iter().zip(&loaded.origins) {
-            // Setting DURABILITY to its default is stricter than leaving it unset.
+            // No value of DURABILITY means the same as its default, so the examples leave it empty.
             assert_eq!(*origin == Origin::File, key.name != "DURABILITY", "{} in {name}", key.name);
             assert_eq!((key.get)(&loaded.config), (key.get)(&Config::default()), "{} in {name}", key.name);
         }

@@ -42,12 +42,7 @@ fn example(separator: &str) -> String {
         let default = row.split('|').nth(2).expect("a default column").trim_matches([' ', '`']);
         let bare = default.parse::<u64>().is_ok() || default.parse::<bool>().is_ok();
         let value = if bare { default.to_owned() } else { format!("{default:?}") };
-        let unset = if key.name == "DURABILITY" {
-            "# If set, fsync also rejects a broker that does not sync every write.\n# "
-        } else {
-            ""
-        };
-        text += &format!("\n# {}\n# Values: {}\n{unset}{}{separator}{value}\n", key.about, key.range, key.name.to_lowercase());
+        text += &format!("\n# {}\n# Values: {}\n{}{separator}{value}\n", key.about, key.range, key.name.to_lowercase());
     }
     text
 }
