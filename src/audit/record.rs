@@ -6,7 +6,12 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use super::{METHOD, TARGET, method};
-use crate::model::{access::Binding, names::is_project_id, status::CODES, text::clipped};
+use crate::model::{
+    access::{Binding, Permission},
+    names::is_project_id,
+    status::CODES,
+    text::clipped,
+};
 
 /// Longer than any valid resource name.
 const MAX_NAME_CHARS: usize = 600;
@@ -170,7 +175,7 @@ impl Record {
         );
     }
 
-    /// Google's `AuthorizationInfo`: the permission that was missing, or the one that allowed the request.
+    /// Google's `AuthorizationInfo`: the permission that was missing, or those that allowed the request.
     fn authorization(&self) -> Option<Value> {
         let is_granted = self.status != Code::PermissionDenied;
         // The owner of a topic can delete a snapshot that blocks it.
@@ -181,7 +186,12 @@ impl Record {
         } else {
             Some(self.method).filter(|method| method.starts_with("pubsub.") || method.starts_with("iam."))?
         };
-        Some(json!([{"resource": resource, "permission": permission, "granted": is_granted}]))
+        let mut entries = vec![json!({"resource": resource, "permission": permission, "granted": is_granted})];
+
+        if let Some(topic) = self.topic.as_ref().filter(|_| is_granted && self.method == method::CREATE_SUBSCRIPTION) {
+            entries.push(json!({"resource": topic, "permission": Permission::TopicsAttachSubscription.name(), "granted": true}));
+        }
+        Some(entries.into())
     }
 
     /// Google's record has the whole request. This one has only the names, because the settings can hold secrets.

@@ -310,7 +310,12 @@ async fn an_entry_has_the_fields_that_detection_rules_read(backend: Backend) {
         for (entry, method, verb, is_granted) in [(created, "Create", "create", true), (denied, "Delete", "delete", false)] {
             let permission = format!("pubsub.subscriptions.{verb}");
             assert_eq!(entry["methodName"], format!("google.pubsub.v1.Subscriber.{method}Subscription"));
-            assert_eq!(entry["authorizationInfo"], json!([{"resource": name, "permission": permission, "granted": is_granted}]));
+
+            let mut expected = vec![json!({"resource": name, "permission": permission, "granted": is_granted})];
+            if is_granted {
+                expected.push(json!({"resource": topic, "permission": "pubsub.topics.attachSubscription", "granted": true}));
+            }
+            assert_eq!(entry["authorizationInfo"], json!(expected));
         }
     }
 }
