@@ -91,7 +91,14 @@ fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>,
 
 /// The first private key of a PEM text.
 fn private_key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
-    PrivateKeyDer::from_pem_slice(pem).map_err(|_| TlsError::Content(path.to_owned(), "private key"))
+    PrivateKeyDer::from_pem_slice(pem).map_err(|_| {
+        let text = String::from_utf8_lossy(pem);
+        if text.contains("-----BEGIN ENCRYPTED PRIVATE KEY-----") || text.contains("Proc-Type: 4,ENCRYPTED") {
+            TlsError::Refused(path.to_owned(), "the private key is encrypted; decrypt it with `openssl pkey`".into())
+        } else {
+            TlsError::Content(path.to_owned(), "private key")
+        }
+    })
 }
 
 /// The certificates of a PEM text as what a peer's certificate must lead to.
@@ -101,4 +108,21 @@ fn roots(path: &Path, pem: &[u8]) -> Result<rustls::RootCertStore, TlsError> {
         store.add(certificate).map_err(|e| TlsError::Refused(path.to_owned(), e.to_string()))?;
     }
     Ok(store)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_encrypted_key_is_reported_as_such() {
+        let error = |label: &str, headers: &str| {
+            let pem = format!("-----BEGIN {label}-----\n{headers}AAAA\n-----END {label}-----\n");
+            private_key(Path::new("tls.key"), pem.as_bytes()).err().map(|error| error.to_string()).unwrap_or_default()
+        };
+
+        assert!(error("ENCRYPTED PRIVATE KEY", "").contains("is encrypted"));
+        assert!(error("RSA PRIVATE KEY", "Proc-Type: 4,ENCRYPTED\nDEK-Info: AES-256-CBC,00\n\n").contains("is encrypted"));
+        assert!(error("CERTIFICATE", "").contains("no private key"));
+    }
 }
