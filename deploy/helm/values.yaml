@@ -127,6 +127,9 @@ tls:
   clientAuth: "off"
   # The Secret with the clients' CA certificates in ca.crt. Empty: secretName.
   clientCaSecretName: ""
+  # Creates the ServersTransport with which Traefik verifies the nodes behind an Ingress. Needs Traefik's CRDs, ca.crt in
+  # secretName, and a certificate for FULLNAME.NAMESPACE.
+  traefikTransport: false
 
 # Metrics and spans for an OpenTelemetry collector.
 otlp:
@@ -278,6 +281,7 @@ metrics:
     enabled: false
     interval: 30s
     # How Prometheus verifies the certificate when the port uses TLS, for example `ca` and `serverName`.
+    # Empty with `tls`: by ca.crt in tls.secretName, and the name FULLNAME-pods.NAMESPACE.svc.
     tlsConfig: {}
     labels: {}
   # Google's metric names, and alerts.

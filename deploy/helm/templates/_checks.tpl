@@ -42,6 +42,8 @@
 {{- end -}}
 {{- else if ne .Values.tls.clientAuth "off" -}}
 {{- fail "tls.clientAuth needs tls.secretName" -}}
+{{- else if .Values.tls.traefikTransport -}}
+{{- fail "tls.traefikTransport needs tls.secretName" -}}
 {{- end -}}
 {{- if and (eq (include "landline.clientAuth" .) "required") (not .Values.metrics.enabled) -}}
 {{- fail "tls.clientAuth required needs metrics.enabled: the probes have no client certificate and use the admin port" -}}

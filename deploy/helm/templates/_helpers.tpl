@@ -99,6 +99,22 @@ grpc: {port: 8085}
 {{- if or .Values.metrics.tls .Values.settings.ADMIN_TLS_CERT_FILE -}}true{{- end -}}
 {{- end -}}
 
+{{- /* The annotations, as JSON, with which a Service selects the chart's ServersTransport. */ -}}
+{{- define "landline.transportAnnotations" -}}
+{{- $name := printf "%s-%s@kubernetescrd" .Release.Namespace (include "landline.fullname" .) -}}
+{{- ternary dict (dict "traefik.ingress.kubernetes.io/service.serverstransport" $name) (empty .Values.tls.traefikTransport) | toJson -}}
+{{- end -}}
+
+{{- /* How the ServiceMonitor verifies the admin port, as JSON. Prometheus connects to a pod's address, which no certificate names. */ -}}
+{{- define "landline.scrapeTls" -}}
+{{- $config := .Values.metrics.serviceMonitor.tlsConfig | default dict -}}
+{{- if and .Values.metrics.tls (not $config) -}}
+  {{- $ca := dict "secret" (dict "name" .Values.tls.secretName "key" "ca.crt") -}}
+  {{- $config = dict "ca" $ca "serverName" (include "landline.adminHost" .) -}}
+{{- end -}}
+{{- toJson $config -}}
+{{- end -}}
+
 {{- /* The value of OTLP_RESOURCE_ATTRIBUTES. */ -}}
 {{- define "landline.resource" -}}
 {{- $given := merge (dict) .Values.otlp.resourceAttributes (dict "k8s.namespace.name" .Release.Namespace) -}}

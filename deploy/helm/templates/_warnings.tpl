@@ -148,6 +148,24 @@ The network policy does not allow port {{ . }} of redis.url. Unless a Service ma
 {{- end -}}
 {{- end -}}
 
+{{- /* Not errors: Traefik may have a default transport that trusts the nodes. An Ingress without a class may be Traefik's. */ -}}
+{{- define "landline.verificationWarnings" -}}
+{{- $ingresses := list -}}
+{{- $hasOwnTransport := hasKey (.Values.service.annotations | default dict) "traefik.ingress.kubernetes.io/service.serverstransport" -}}
+{{- if and (include "landline.tls" .) (not $hasOwnTransport) }}{{ $ingresses = append $ingresses .Values.ingress }}{{ end -}}
+{{- if include "landline.adminTls" . }}{{ $ingresses = append $ingresses .Values.console.ingress }}{{ end -}}
+{{- $mayBeTraefik := false -}}
+{{- range $ingresses -}}
+  {{- if and .enabled (contains "traefik" (.className | default "traefik")) }}{{ $mayBeTraefik = true }}{{ end -}}
+{{- end -}}
+{{- if and $mayBeTraefik (not .Values.tls.traefikTransport) }}
+Traefik fails every request of an Ingress unless a ServersTransport tells it how to verify the nodes. If you use Traefik, set tls.traefikTransport.
+{{- end -}}
+{{- if and .Values.metrics.serviceMonitor.enabled (include "landline.adminTls" .) (eq (include "landline.scrapeTls" .) "{}") }}
+Prometheus cannot verify the admin port. Set ca and serverName in metrics.serviceMonitor.tlsConfig.
+{{- end -}}
+{{- end -}}
+
 {{- /* One warning per line. Fails where a warning would come too late. */ -}}
 {{- define "landline.warnings" -}}
 {{- include "landline.modeWarnings" . -}}
@@ -158,5 +176,6 @@ The network policy does not allow port {{ . }} of redis.url. Unless a Service ma
 {{- include "landline.accessWarnings" . -}}
 {{- include "landline.credentialWarnings" . -}}
 {{- include "landline.routingWarnings" . -}}
+{{- include "landline.verificationWarnings" . -}}
 {{- include "landline.consoleWarnings" . -}}
 {{- end -}}

@@ -9,7 +9,8 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}
-  {{- include "landline.metadata" (dict "root" .) | nindent 2 }}
+  {{- $transport := and .Values.metrics.tls (include "landline.transportAnnotations" . | fromJson) }}
+  {{- include "landline.metadata" (dict "root" . "annotations" $transport) | nindent 2 }}
 spec:
   selector:
     {{- include "landline.selector" . | nindent 4 }}

@@ -16,7 +16,7 @@ spec:
       interval: {{ .Values.metrics.serviceMonitor.interval }}
       {{- if include "landline.adminTls" . }}
       scheme: https
-      tlsConfig: {{ .Values.metrics.serviceMonitor.tlsConfig | default dict | toJson }}
+      tlsConfig: {{ include "landline.scrapeTls" . }}
       {{- end }}
 {{- end }}
 {{- if .Values.metrics.prometheusRule.enabled }}

@@ -4,7 +4,7 @@ kind: Service
 metadata:
   name: {{ include "landline.fullname" . }}
   {{- /* Traefik reads the protocol of an Ingress's backend from the Service. */}}
-  {{- $annotations := dict }}
+  {{- $annotations := include "landline.transportAnnotations" . | fromJson }}
   {{- if .Values.ingress.enabled }}
   {{- $_ := set $annotations "traefik.ingress.kubernetes.io/service.serversscheme" (ternary "h2c" "https" (empty (include "landline.tls" .))) }}
   {{- end }}
