@@ -16,6 +16,7 @@ mod global_flags;
 pub mod healthcheck;
 mod help;
 pub mod import;
+mod init;
 pub mod inspect;
 pub mod keys;
 pub mod mirror;

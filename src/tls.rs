@@ -7,6 +7,7 @@ mod chain;
 mod client;
 mod files;
 mod handshakes;
+pub(crate) mod identity;
 mod peer;
 mod read_ahead;
 mod server;

@@ -182,14 +182,18 @@ impl Registry {
     /// Replaces the file atomically.
     pub(crate) fn store(self, path: &Path) -> Result<(), KeysError> {
         let failed = |error| KeysError::File(path.to_owned(), error);
-        let format = if self.keys.iter().any(|key| key.expires.is_some()) { FORMAT } else { FORMAT_WITHOUT_EXPIRY };
-        let stored = Stored { format, keys: self.keys };
-        let mut text = serde_json::to_vec_pretty(&stored).map_err(|e| failed(e.into()))?;
-        text.push(b'\n');
+        let text = self.into_json()?;
         let next = path.with_extension("new");
         let mut file = File::create(&next).map_err(failed)?;
-        file.write_all(&text).and_then(|()| platform::sync_all(&file)).map_err(failed)?;
+        file.write_all(text.as_bytes()).and_then(|()| platform::sync_all(&file)).map_err(failed)?;
         fs::rename(&next, path).map_err(failed)
+    }
+
+    /// The content of the file.
+    pub(crate) fn into_json(self) -> Result<String, KeysError> {
+        let format = if self.keys.iter().any(|key| key.expires.is_some()) { FORMAT } else { FORMAT_WITHOUT_EXPIRY };
+        let text = serde_json::to_string_pretty(&Stored { format, keys: self.keys });
+        Ok(text.map_err(|_| KeysError::Make("cannot encode the public keys"))? + "\n")
     }
 }
 
@@ -198,7 +202,7 @@ impl Registry {
 pub struct KeyFile {
     r#type: String,
     project_id: String,
-    pub(super) private_key_id: String,
+    pub(crate) private_key_id: String,
     private_key: String,
     pub client_email: String,
     #[serde(default, deserialize_with = "super::jwt::nullable")]
@@ -275,7 +279,7 @@ impl KeyFile {
     }
 }
 
-fn pem(label: &str, der: &[u8]) -> String {
+pub(crate) fn pem(label: &str, der: &[u8]) -> String {
     let text = STANDARD.encode(der);
     let lines: Vec<_> = text.as_bytes().chunks(PEM_LINE).map(String::from_utf8_lossy).collect();
     format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", lines.join("\n"))

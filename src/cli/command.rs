@@ -12,6 +12,7 @@ use super::{
     emulator::{self, Emulator},
     healthcheck::{self, Healthcheck},
     import::{self, Import},
+    init::{self, arguments::Init},
     inspect::{self, Inspect},
     keys::{self, arguments::Keys},
     mirror,
@@ -38,6 +39,9 @@ use crate::app;
 pub(crate) enum Command {
     /// Run a node (the default)
     Serve(Serve),
+    /// Write the certificate, keys and settings of a secured installation; later, add a key or renew the certificate
+    #[command(subcommand)]
+    Init(Init),
     /// Validate the settings and print their effective values, with secrets masked
     CheckConfig,
     /// Check the health of a running node; exits with 0 if it is serving
@@ -105,6 +109,7 @@ impl Command {
 
         Ok(match self {
             Self::Serve(flags) => serve::run(flags, sources).map(succeeded)?,
+            Self::Init(platform) => init::run(platform)?,
             Self::CheckConfig => check_config::print(&node_settings()?).map(succeeded)?,
             Self::Healthcheck(flags) => healthcheck::run(flags, &sources.for_tool()?).map(succeeded)?,
             Self::Keys(verb) => keys::run(verb, &sources.for_tool()?).map(succeeded)?,

@@ -29,6 +29,7 @@ mod formats;
 mod fuzzing;
 mod handover;
 mod hostile;
+mod initializing;
 mod inspecting;
 mod large_acks;
 mod layers;

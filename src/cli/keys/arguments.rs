@@ -80,7 +80,7 @@ pub(crate) fn parse_email(text: &str) -> Result<String, String> {
     if legal { Ok(text.to_owned()) } else { Err("must look like orders@shop.example".into()) }
 }
 
-fn parse_lifetime(text: &str) -> Result<Duration, &'static str> {
+pub(crate) fn parse_lifetime(text: &str) -> Result<Duration, &'static str> {
     let lifetime = humantime::parse_duration(text).ok().filter(|time| (1..=MAX_LIFETIME_SECONDS).contains(&time.as_secs()));
     lifetime.ok_or("must be a duration of up to 100 years, such as 12h or 90d")
 }

@@ -1,0 +1,137 @@
+//! `landline init`: writes a directory with the files of a secured installation.
+//!
+//! The first run creates the files, and records its flags. A later run adds keys or renews the certificate. The files that the
+//! nodes reload, which are the certificate, the public keys and the policy, are the same on Kubernetes and on a host.
+
+mod accounts;
+pub(crate) mod arguments;
+mod certificate;
+mod database;
+mod directory;
+mod error;
+mod host;
+mod kubernetes;
+mod setup;
+
+use std::path::Path;
+
+use self::{
+    accounts::Account,
+    arguments::{Common, Init},
+    directory::{Directory, NewFile},
+    error::InitError,
+    setup::{Platform, Setup},
+};
+use super::{Error, USAGE, terminal};
+
+/// Receives the audit log. No team or application may have this project, because its roles would let it change the log.
+const AUDIT_PROJECT: &str = "landline-audit";
+const PASSWORD: &str = "password";
+
+/// Names only what must stay out of version control, because the directory can have other files.
+const GITIGNORE: &str = "\
+# Secrets. Keep a copy of them in a safe place.
+*.key
+*.json
+!init.json
+!keys.json
+password
+broker-url
+database.sql
+
+keys.lock
+";
+
+/// Returns the exit code.
+pub(super) fn run(command: &Init) -> Result<u8, Error> {
+    match initialize(command) {
+        Ok(report) => terminal::print(&report).map(|_| 0).map_err(Error::File),
+        Err(error) => {
+            eprintln!("landline: init: {}", terminal::printable(&error.to_string()));
+            Ok(if error.is_usage() { USAGE } else { 1 })
+        }
+    }
+}
+
+/// Returns the lines to print.
+fn initialize(command: &Init) -> Result<Vec<String>, InitError> {
+    let (common, given) = command.parts();
+    let accounts = Account::requested(common);
+
+    if !common.directory.join(setup::RECORD).exists() {
+        return create(common, &given, &accounts);
+    }
+
+    let directory = Directory::lock(&common.directory)?;
+    let setup = Setup::read(&directory)?;
+    setup.check_unchanged(&given)?;
+
+    let mut report = accounts::add(&directory, &accounts, &setup.token_uri(), common.expires_in)?;
+    if report.is_empty() {
+        report.push(certificate::renew(&directory, &setup)?);
+    }
+
+    report.extend([String::new(), "Apply the change. The nodes need no restart:".to_owned()]);
+    report.extend(commands(&common.directory, vec![apply_command(&setup)]));
+    Ok(report)
+}
+
+/// Writes all files or none.
+fn create(common: &Common, setup: &Setup, accounts: &[Account]) -> Result<Vec<String>, InitError> {
+    setup.check_complete()?;
+
+    let mut files = certificate::files(setup)?;
+    files.extend(accounts::files(setup, accounts, common.expires_in)?);
+    files.push(NewFile::secret(PASSWORD, "the password of the console and the backups", random_password() + "\n"));
+    files.extend(database::files(setup)?);
+
+    let (platform_files, next) = match &setup.platform {
+        Platform::Kubernetes(cluster) => (kubernetes::files(setup, cluster), kubernetes::commands(setup, cluster)),
+        Platform::Host => (host::files(setup), host::commands(setup)),
+    };
+    files.extend(platform_files);
+    files.push(NewFile::public(".gitignore", "excludes the secrets", GITIGNORE.to_owned()));
+    // The record comes last: it marks the directory as complete.
+    files.push(setup.record()?);
+
+    Directory::create(&common.directory)?.write_new(&files)?;
+
+    let mut report = listing("Keep these files in version control:", files.iter().filter(|file| !file.is_secret));
+    report.extend(listing("Keep these secrets out of it, and store a copy safely:", files.iter().filter(|file| file.is_secret)));
+    report.extend(database::advice(setup).into_iter().flat_map(|advice| [advice.to_owned(), String::new()]));
+
+    report.push("Next, run:".to_owned());
+    report.extend(commands(&common.directory, database::command(setup).into_iter().chain(next).collect()));
+    Ok(report)
+}
+
+fn listing<'a>(heading: &str, files: impl Iterator<Item = &'a NewFile>) -> Vec<String> {
+    let mut lines = vec![heading.to_owned()];
+    lines.extend(files.map(|file| format!("  {:<24} {}", file.name, file.purpose)));
+    lines.push(String::new());
+    lines
+}
+
+/// The command that gives the nodes the current certificate, keys and policy.
+fn apply_command(setup: &Setup) -> String {
+    match setup.platform {
+        Platform::Kubernetes(_) => kubernetes::APPLY.to_owned(),
+        Platform::Host => host::APPLY.to_owned(),
+    }
+}
+
+/// Indents the commands, after one that enters the directory.
+fn commands(directory: &Path, commands: Vec<String>) -> impl Iterator<Item = String> {
+    let quoted = directory.to_string_lossy().replace('\'', r"'\''");
+    let enter = (directory != Path::new(".")).then(|| format!("cd -- '{quoted}'"));
+    enter.into_iter().chain(commands).map(|command| format!("  {command}"))
+}
+
+fn random_password() -> String {
+    format!("{:032x}", rand::random::<u128>())
+}
+
+/// A YAML string or list of strings, in JSON's syntax.
+fn yaml(value: impl Into<serde_json::Value>) -> String {
+    value.into().to_string()
+}

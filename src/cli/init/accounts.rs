@@ -1,0 +1,175 @@
+//! The keys and roles of the administrator, applications and teams.
+
+use std::{fs, path::Path, time::Duration};
+
+use super::{
+    InitError,
+    arguments::Common,
+    directory::{Directory, NewFile},
+    setup::Setup,
+    yaml,
+};
+use crate::{
+    auth::{KeyFile, ProjectPolicies, Registry, keys::IssuedKey},
+    text_file,
+};
+
+/// The name of a team's own key.
+pub(super) const TEAM: &str = "team";
+
+const KEYS: &str = "keys.json";
+const POLICY: &str = "policy.yaml";
+
+const EMPTY_POLICY: &str = "\
+# Roles and quotas: AUTH_POLICY_FILE in the manual. The documents of this file are merged, and `landline init` appends one
+# for each application and team.
+projects: {}
+";
+
+/// The service account of an application or a team.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Account {
+    project: String,
+    name: String,
+}
+
+impl Account {
+    pub fn requested(common: &Common) -> Vec<Self> {
+        let teams = common.team.iter().map(|project| (project.clone(), TEAM.to_owned()));
+        let mut accounts: Vec<_> =
+            common.app.iter().cloned().chain(teams).map(|(project, name)| Self { project, name }).collect();
+
+        accounts.sort();
+        accounts.dedup();
+        accounts
+    }
+
+    fn email(&self) -> String {
+        format!("{}@{}.landline.local", self.name, self.project)
+    }
+
+    fn member(&self) -> String {
+        format!("serviceAccount:{}", self.email())
+    }
+
+    fn file_name(&self) -> String {
+        format!("{}-{}.json", self.project, self.name)
+    }
+
+    /// A document of the policy file.
+    fn grants(&self) -> String {
+        let (roles, members) = match self.name.as_str() {
+            TEAM => (&["editor"][..], vec![self.member(), format!("group:{}", self.project)]),
+            _ => (&["publisher", "subscriber"][..], vec![self.member()]),
+        };
+
+        let mut text = format!("---\nprojects:\n  {}:\n", yaml(self.project.as_str()));
+        for role in roles {
+            text += &format!("    - role: roles/pubsub.{role}\n      members: {}\n", yaml(members.clone()));
+        }
+        text
+    }
+
+    fn create_key(&self, token_uri: &str, lifetime: Option<Duration>) -> Result<(NewFile, IssuedKey), InitError> {
+        let (file, mut key) = create_key(&self.file_name(), &self.email(), &self.project, token_uri)?;
+        key.expires = lifetime.map(|lifetime| key.created + lifetime.as_secs());
+        Ok((file, key))
+    }
+
+    /// Fails if the account's key file exists but the nodes would not accept it as that account's.
+    fn has_key(&self, directory: &Directory, registry: &Registry) -> Result<bool, InitError> {
+        let path = directory.join(&self.file_name());
+        if path.symlink_metadata().is_err() {
+            return Ok(false);
+        }
+
+        let email = self.email();
+        let registered = registry.find(&KeyFile::read(&path)?.private_key_id);
+        if registered.is_some_and(|key| key.email == email && !key.has_expired()) {
+            Ok(true)
+        } else {
+            Err(InitError::OtherKey { path, email })
+        }
+    }
+}
+
+fn create_key(name: &str, email: &str, project: &str, token_uri: &str) -> Result<(NewFile, IssuedKey), InitError> {
+    let (private, public) = KeyFile::create(email, project, token_uri)?;
+    let content = format!("{:#}\n", serde_json::json!(private));
+    Ok((NewFile::secret(name, &format!("the key of serviceAccount:{email}"), content), public))
+}
+
+/// The first keys and the policy.
+pub(super) fn files(setup: &Setup, accounts: &[Account], lifetime: Option<Duration>) -> Result<Vec<NewFile>, InitError> {
+    let project = accounts.first().map_or("landline", |account| &account.project);
+    let mut keys = vec![create_key("admin.json", setup.admin_email(), project, &setup.admin_token_uri())?];
+    let mut policy = EMPTY_POLICY.to_owned();
+    for account in accounts {
+        keys.push(account.create_key(&setup.token_uri(), lifetime)?);
+        policy += &account.grants();
+    }
+
+    let (mut files, keys): (Vec<_>, Vec<_>) = keys.into_iter().unzip();
+    files.push(NewFile::public(KEYS, "the public keys that the nodes accept", Registry { keys }.into_json()?));
+    files.push(NewFile::public(POLICY, "roles and quotas", policy));
+    Ok(files)
+}
+
+/// Creates a key for each account that has no key file. Returns a line for each.
+pub(super) fn add(
+    directory: &Directory,
+    accounts: &[Account],
+    token_uri: &str,
+    lifetime: Option<Duration>,
+) -> Result<Vec<String>, InitError> {
+    // A missing file would count as empty, and applying the new one would revoke every other key.
+    let keys_path = directory.join(KEYS);
+    fs::metadata(&keys_path).map_err(InitError::file(&keys_path))?;
+    let registry = Registry::load(&keys_path)?;
+
+    let mut added = Vec::new();
+    for account in accounts {
+        if !account.has_key(directory, &registry)? {
+            added.push(account);
+        }
+    }
+    if added.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let policy = extended_policy(directory, &added)?;
+    let created: Result<Vec<_>, _> = added.iter().map(|account| account.create_key(token_uri, lifetime)).collect();
+    let (files, keys): (Vec<_>, Vec<_>) = created?.into_iter().unzip();
+
+    // In this order, an interrupted run leaves no key that the nodes accept without its file or its roles.
+    directory.write_new(&files)?;
+    if let Some(policy) = policy {
+        directory.commit(POLICY, policy)?;
+    }
+    Registry::change(&keys_path, |registry| {
+        registry.keys.extend(keys);
+        Ok(())
+    })?;
+
+    let mut report: Vec<_> = files.iter().map(|file| format!("Created the secret {}, {}.", file.name, file.purpose)).collect();
+    report.push(format!("Commit {KEYS} and {POLICY} to version control."));
+    Ok(report)
+}
+
+/// Appends the roles of the accounts that the policy does not name yet. An account that gets a second key keeps its roles.
+fn extended_policy(directory: &Directory, accounts: &[&Account]) -> Result<Option<tempfile::NamedTempFile>, InitError> {
+    let path = directory.join(POLICY);
+    let load = |path: &Path| ProjectPolicies::load(Some(path), &[]).map_err(|error| InitError::Policy(error.into()));
+    let current = load(&path)?;
+
+    let is_named = |account: &Account| current.bindings().any(|(_, binding)| binding.members.contains(&account.member()));
+    let grants: String = accounts.iter().filter(|account| !is_named(account)).map(|account| account.grants()).collect();
+    if grants.is_empty() {
+        return Ok(None);
+    }
+
+    let text = text_file::read(&path).map_err(InitError::file(&path))?;
+    let staged = directory.stage(POLICY, &format!("{}\n{grants}", text.trim_end_matches('\n')))?;
+    load(staged.path())?;
+    Ok(Some(staged))
+}

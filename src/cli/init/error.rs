@@ -1,0 +1,59 @@
+//! Why `landline init` failed.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
+
+use crate::{auth::KeysError, tls::TlsError};
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InitError {
+    #[error("{0} is required for a new installation")]
+    MissingFlag(&'static str),
+    #[error("this directory was created with another value of --{0}; edit its files, or use a new directory")]
+    ChangedFlag(String),
+    #[error("this directory was created by `landline init {0}`")]
+    OtherPlatform(&'static str),
+
+    #[error("{path}: {source}", path = .0.display(), source = .1)]
+    File(PathBuf, #[source] io::Error),
+    #[error("{} already exists, so nothing was written; move it, or use another directory", .0.display())]
+    Exists(PathBuf),
+    #[error("another `landline init` is running in {}", .0.display())]
+    Busy(PathBuf),
+    #[error("{path}: {source}", path = .0.display(), source = .1)]
+    Record(PathBuf, #[source] serde_json::Error),
+
+    #[error(transparent)]
+    Keys(#[from] KeysError),
+    #[error("{} is not a current key of serviceAccount:{email}; move the file to create a new key", path.display())]
+    OtherKey { path: PathBuf, email: String },
+    #[error("{0}; nothing was changed")]
+    Policy(#[source] Box<dyn std::error::Error + Send + Sync>),
+
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error("can't create the certificate: {0}")]
+    Issue(#[from] rcgen::Error),
+    #[error("{path}: the certificate is not valid for {name}, {user}", path = path.display())]
+    MissingName { path: PathBuf, name: String, user: &'static str },
+    #[error("{}: the certificate has no DNS name", .0.display())]
+    NoNames(PathBuf),
+    #[error("the certificate was not renewed, because issuer.key, issuer.crt and ca.crt can't issue a valid one: {0}")]
+    Renewal(#[source] rustls::Error),
+    #[error("there is no key to add, and cert-manager renews the certificate")]
+    RenewedByCertManager,
+    #[error("there is no key to add, and the certificate is from your own CA; to renew it, replace tls.crt and tls.key")]
+    RenewedByOwner,
+}
+
+impl InitError {
+    pub fn file(path: &Path) -> impl FnOnce(io::Error) -> Self {
+        move |error| Self::File(path.to_owned(), error)
+    }
+
+    pub fn is_usage(&self) -> bool {
+        matches!(self, Self::MissingFlag(_) | Self::ChangedFlag(_) | Self::OtherPlatform(_))
+    }
+}

@@ -1,0 +1,144 @@
+//! The settings for deploy/systemd/landline.service, a backup timer, and the files for Prometheus.
+
+use super::{AUDIT_PROJECT, database, directory::NewFile, setup::Setup, yaml};
+
+pub(super) const PORT: u16 = 8085;
+/// The issuer's key and the clients' keys stay in the directory, where the node cannot read them.
+pub(super) const APPLY: &str = "sudo install -o landline -m 600 -t /etc/landline tls.crt tls.key keys.json policy.yaml";
+
+const RULES: &str = include_str!("../../../deploy/helm/files/rules.yaml");
+
+const BACKUP_SERVICE: &str = "\
+[Unit]
+Description=Backup of Landline
+After=landline.service
+
+[Service]
+Type=oneshot
+User=landline
+Environment=LANDLINE_CONFIG=/etc/landline/landline.yaml
+ExecStart=landline backup --admin https://ADMIN --ca-file /etc/landline/ca.crt --out-dir /var/lib/landline-backup --keep 7
+StateDirectory=landline-backup
+StateDirectoryMode=0700
+# A backup that takes longer fails, so that it cannot block the following ones.
+TimeoutStartSec=6h
+# After a boot, a missed backup can start before the node is ready.
+Restart=on-failure
+RestartSec=10min
+
+NoNewPrivileges=yes
+PrivateDevices=yes
+PrivateTmp=yes
+ProtectHome=yes
+ProtectSystem=strict
+";
+
+const BACKUP_TIMER: &str = "\
+[Unit]
+Description=Nightly backup of Landline
+
+[Timer]
+OnCalendar=03:00
+Persistent=true
+
+[Install]
+WantedBy=timers.target
+";
+
+pub(super) fn files(setup: &Setup) -> Vec<NewFile> {
+    // A certificate from another CA rarely has the name localhost. The console's port serves backups on every address.
+    let admin = if setup.has_own_ca() { "localhost:9090".to_owned() } else { format!("{}:9091", setup.api_host()) };
+
+    vec![
+        NewFile::public("landline.yaml", "the node's settings", settings(setup)),
+        NewFile::public("landline-backup.service", "takes a backup", BACKUP_SERVICE.replace("ADMIN", &admin)),
+        NewFile::public("landline-backup.timer", "starts it every night", BACKUP_TIMER.to_owned()),
+        NewFile::public("prometheus.yaml", "a scrape configuration", scrape_configuration(setup)),
+        NewFile::public("rules.yaml", "the alerts", RULES.to_owned()),
+    ]
+}
+
+pub(super) fn commands(setup: &Setup) -> Vec<String> {
+    let mut install = format!("{APPLY} ca.crt password landline.yaml");
+    if !setup.site.postgres.is_empty() {
+        install += &format!(" {}", database::URL);
+    }
+    if setup.site.postgres_ca_file.is_some() {
+        install += &format!(" {}", database::CA);
+    }
+
+    vec![
+        install,
+        "sudo install -m 644 -t /etc/systemd/system landline-backup.service landline-backup.timer".to_owned(),
+        "sudo systemctl enable --now landline landline-backup.timer".to_owned(),
+        "until sudo landline healthcheck --config /etc/landline/landline.yaml; do sleep 1; done".to_owned(),
+    ]
+}
+
+fn settings(setup: &Setup) -> String {
+    format!(
+        "# Settings for /etc/landline/landline.yaml. Restart the node after a change.
+{broker}
+bind: 0.0.0.0
+port: {PORT}
+advertised_endpoint: {endpoint}
+tls_cert_file: /etc/landline/tls.crt
+tls_key_file: /etc/landline/tls.key
+
+auth: enforce
+auth_admins: {admin}
+auth_keys_file: /etc/landline/keys.json
+auth_policy_file: /etc/landline/policy.yaml
+audit_topic: projects/{AUDIT_PROJECT}/topics/audit
+limit_stored_bytes: 30GiB  # for each project
+undo_window: 1d  # for purges and deletions
+
+admin_address: 127.0.0.1:9090  # its metrics need no credentials
+console_address: 0.0.0.0:9091
+admin_hosts: {hosts}
+admin_password_file: /etc/landline/password
+admin_tls_cert_file: /etc/landline/tls.crt
+admin_tls_key_file: /etc/landline/tls.key
+",
+        broker = broker(setup),
+        endpoint = yaml(setup.endpoint()),
+        admin = yaml(format!("serviceAccount:{}", setup.admin_email())),
+        hosts = yaml(setup.site.name.join(",")),
+    )
+}
+
+fn broker(setup: &Setup) -> String {
+    if setup.site.postgres.is_empty() {
+        return "broker_url: embedded:/var/lib/landline/data\n".to_owned();
+    }
+
+    let mut url = format!("{}?sslmode=verify-full&max_size={}", database::url(setup, ""), database::MAX_SIZE);
+    if setup.site.postgres_ca_file.is_some() {
+        url += &format!("&sslrootcert=/etc/landline/{}", database::CA);
+    }
+
+    format!(
+        "# Set max_size to about 70% of the database's disk.
+broker_url: {}
+broker_url_file: /etc/landline/{}  # supplies the password
+{}
+",
+        yaml(url),
+        database::URL,
+        database::durability(setup, "durability")
+    )
+}
+
+fn scrape_configuration(setup: &Setup) -> String {
+    format!(
+        "# Merge this into the configuration of a Prometheus on this host, and copy rules.yaml and ca.crt next to it.
+rule_files: [rules.yaml]
+scrape_configs:
+  - job_name: landline
+    scheme: https
+    tls_config: {{ca_file: ca.crt, server_name: {}}}
+    static_configs: [{{targets: [\"127.0.0.1:9090\"]}}]
+",
+        yaml(setup.api_host())
+    )
+}

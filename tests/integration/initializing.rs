@@ -1,0 +1,178 @@
+//! What `landline init` writes, keeps and rejects. tests/deploy, tests/manual and tests/kubernetes run its results.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    os::unix::fs::PermissionsExt,
+    path::Path,
+    process::{Command, Output},
+};
+
+use landline::auth::{ProjectPolicies, Registry};
+
+use crate::fixture::{certificates::Authority, node::binary};
+
+const HOST: &str = "host --name pubsub.shop.example";
+
+fn init(directory: &Path, arguments: &str) -> Output {
+    Command::new(binary()).arg("init").args(arguments.split(' ')).current_dir(directory).output().unwrap()
+}
+
+#[track_caller]
+fn succeeds(directory: &Path, arguments: &str) -> String {
+    let output = init(directory, arguments);
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[track_caller]
+fn fails_without_a_change(directory: &Path, arguments: &str, code: i32, reason: &str) {
+    let before = contents(directory);
+    let output = init(directory, arguments);
+
+    assert_eq!(output.status.code(), Some(code), "{arguments}: {output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains(reason), "{arguments}: {output:?}");
+    assert!(contents(directory) == before, "{arguments} has changed the directory");
+}
+
+fn contents(directory: &Path) -> BTreeMap<String, String> {
+    let entries = fs::read_dir(directory).unwrap().map(Result::unwrap);
+    entries.map(|entry| (entry.file_name().into_string().unwrap(), fs::read_to_string(entry.path()).unwrap())).collect()
+}
+
+/// The files that are new or differ.
+fn changed(before: &BTreeMap<String, String>, directory: &Path) -> Vec<String> {
+    contents(directory).into_iter().filter(|(name, text)| before.get(name) != Some(text)).map(|(name, _)| name).collect()
+}
+
+#[test]
+fn only_the_owner_can_read_a_file_with_a_secret() {
+    for platform in [HOST, "kubernetes --namespace queues"] {
+        let directory = tempfile::tempdir().unwrap();
+        let output = succeeds(directory.path(), &format!("{platform} --postgres db1,db2 --app shop/app"));
+        let (public_listing, secret_listing) = output.split_once("Keep these secrets").unwrap();
+
+        let files = contents(directory.path());
+        let database_password = files["database.sql"].split('\'').nth(1).unwrap();
+        let secrets = ["PRIVATE KEY", files["password"].trim(), database_password];
+        assert!(!secrets.iter().any(|secret| output.contains(secret)), "{output}");
+
+        for (name, text) in &files {
+            let is_secret = secrets.iter().any(|secret| text.contains(secret));
+            let listing = if is_secret { secret_listing } else { public_listing };
+            assert!(listing.contains(&format!("\n  {name} ")), "{name}: {output}");
+
+            let mode = fs::metadata(directory.path().join(name)).unwrap().permissions().mode();
+            assert!(!is_secret || mode & 0o777 == 0o600, "{name}: {mode:o}");
+        }
+    }
+}
+
+#[test]
+fn an_existing_file_prevents_the_first_run() {
+    for name in ["ca.crt", "landline.yaml", ".gitignore"] {
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join(name), "mine").unwrap();
+        fails_without_a_change(directory.path(), HOST, 1, &format!("{name} already exists"));
+    }
+}
+
+#[test]
+fn invalid_flags_are_usage_errors() {
+    let directory = tempfile::tempdir().unwrap();
+    for (arguments, reason) in [
+        ("host", "--name is required"),
+        ("kubernetes", "--namespace is required"),
+        ("kubernetes --namespace a;b", "lowercase letters"),
+        ("kubernetes --namespace a --image https://registry.example/landline", "must be an image"),
+        ("host --name 192.0.2.1", "not an IP address"),
+        ("host --name a --team ../a", "lowercase letters"),
+        ("host --name a --team landline-audit", "reserved for the audit log"),
+        ("host --name a --app orders", "such as shop/orders"),
+        ("host --name a --postgres db1:70000", "optional port"),
+    ] {
+        fails_without_a_change(directory.path(), arguments, 2, reason);
+    }
+}
+
+#[test]
+fn a_second_run_renews_the_certificate_and_changes_nothing_else() {
+    let directory = tempfile::tempdir().unwrap();
+    let arguments = format!("{HOST} --app shop/app");
+    succeeds(directory.path(), &arguments);
+
+    for (arguments, copy) in [(arguments.as_str(), "tls.crt.1"), ("host", "tls.crt.2")] {
+        let before = contents(directory.path());
+        assert!(succeeds(directory.path(), arguments).starts_with("Renewed tls.crt until 2"));
+        assert_eq!(changed(&before, directory.path()), ["tls.crt", copy]);
+        assert_eq!(contents(directory.path())[copy], before["tls.crt"]);
+    }
+
+    fails_without_a_change(directory.path(), "host --name other.example", 2, "another value of --name");
+    fails_without_a_change(directory.path(), "kubernetes", 2, "created by `landline init host`");
+
+    fs::write(directory.path().join("ca.crt"), Authority::new().pem()).unwrap();
+    fails_without_a_change(directory.path(), "host", 1, "was not renewed");
+}
+
+#[test]
+fn a_team_is_appended_to_an_edited_policy_once() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name);
+    succeeds(directory.path(), HOST);
+    let edited = "# Mine\nprojects:\n  billing: [{role: roles/pubsub.viewer, members: ['group:audit']}]";
+    fs::write(path("policy.yaml"), edited).unwrap();
+
+    let before = contents(directory.path());
+    succeeds(directory.path(), "host --team billing --team 007");
+    let added = ["007-team.json", "billing-team.json", "keys.json", "keys.lock", "policy.yaml"];
+    assert_eq!(changed(&before, directory.path()), added);
+    assert!(contents(directory.path())["policy.yaml"].starts_with(edited));
+    ProjectPolicies::load(Some(&path("policy.yaml")), &[]).unwrap();
+
+    // A second key for the same account.
+    fs::rename(path("billing-team.json"), path("handed-over.json")).unwrap();
+    let before = contents(directory.path());
+    succeeds(directory.path(), "host --team billing");
+    assert_eq!(changed(&before, directory.path()), ["billing-team.json", "keys.json"]);
+    assert_eq!(Registry::load(&path("keys.json")).unwrap().keys.len(), 4);
+
+    fs::copy(path("admin.json"), path("sales-team.json")).unwrap();
+    fails_without_a_change(directory.path(), "host --team sales", 1, "is not a current key of");
+    fs::write(path("policy.yaml"), "projects: [").unwrap();
+    fails_without_a_change(directory.path(), "host --team support", 1, "policy.yaml");
+    fs::remove_file(path("keys.json")).unwrap();
+    fails_without_a_change(directory.path(), "host --team support", 1, "keys.json");
+}
+
+#[test]
+fn an_existing_certificate_is_verified_and_copied_without_its_key() {
+    let source = tempfile::tempdir().unwrap();
+    let authority = Authority::new();
+    let ca = authority.write(source.path(), "ca");
+    let own = authority.issue(source.path(), "own");
+    let other = authority.issue(source.path(), "other");
+    let other_ca = Authority::new().write(source.path(), "other-ca");
+
+    let combined = source.path().join("combined.pem");
+    fs::write(&combined, fs::read_to_string(&own.key).unwrap() + &fs::read_to_string(&own.certificate).unwrap()).unwrap();
+    let flags = |platform: &str, key: &Path, ca: &Path| {
+        format!("{platform} --cert-file {} --key-file {} --ca-file {}", combined.display(), key.display(), ca.display())
+    };
+
+    let directory = tempfile::tempdir().unwrap();
+    for (arguments, reason) in [
+        (flags("host --name localhost", &other.key, &ca), "is not the key of"),
+        (flags("host --name localhost", &own.key, &other_ca), "reject it"),
+        (flags(HOST, &own.key, &ca), "not valid for pubsub.shop.example"),
+        (flags("kubernetes --namespace a --name localhost", &own.key, &ca), "not valid for landline-pods.a.svc"),
+    ] {
+        fails_without_a_change(directory.path(), &arguments, 1, reason);
+    }
+
+    succeeds(directory.path(), &flags("host --name localhost", &combined, &ca));
+    let files = contents(directory.path());
+    assert_eq!(files["tls.crt"], fs::read_to_string(&own.certificate).unwrap());
+    assert_eq!(files["tls.key"], fs::read_to_string(&own.key).unwrap());
+    fails_without_a_change(directory.path(), "host", 1, "replace tls.crt and tls.key");
+}
