@@ -1,4 +1,4 @@
-"""The files that the production guide creates. tests/kubernetes installs them."""
+"""The files that the production guide creates. tests/kubernetes installs them, and tests/manual runs those for a host."""
 
 import json
 import os
@@ -13,39 +13,127 @@ import yaml
 from support import BINARY, ROOT
 from test_chart import CHART
 
-GUIDE = (ROOT / "docs/operating/production.md").read_text(encoding="utf-8").split("\n## 2. ")[1].split("\n## 4. ")[0]
+PAGE = (ROOT / "docs/operating/production.md").read_text(encoding="utf-8")
+GUIDE = PAGE.split("\n## 3. ")[0]
+BY_HAND = (ROOT / "docs/operating/tls.md").read_text(encoding="utf-8").split("### Secrets for Kubernetes")[1].split("###")[0]
 TOPIC = "projects/shop/topics/orders"
-VARIABLES = {"NAMESPACE": "queues", "IMAGE": "registry.example:5000/landline", "SERVICE_IP": "10.96.0.11", "CHART": "chart"}
+GOOGLE = {"pubsub.googleapis.com", "monitoring.googleapis.com"}
+VARIABLES = {
+    "NAMESPACE": "queues",
+    "IMAGE": "registry.example:5000/landline",
+    "SERVICE_IP": "10.96.0.11",
+    "CHART": "chart",
+    "DB_ADMIN_URL": "postgres://db1",
+    "DB_HOSTS": "db1:5432,db2:5432,db3:5433",
+    "DB_CA": "db-ca.crt",
+}
+DATABASE_CA = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=db -keyout /dev/null -out db-ca.crt\n"
+
+
+def blocks(text: str, language: str = "sh") -> list[str]:
+    return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
+
+
+def shell(directory: Path, script: str) -> str:
+    """Runs the script without a cluster or a database."""
+    functions = f'kubectl() {{ :; }}; helm() {{ :; }}; psql() {{ :; }}; landline() {{ "{BINARY}" "$@"; }}\n'
+    command = ["bash", "-euc", functions + script]
+    result = subprocess.run(command, cwd=directory, env=os.environ | VARIABLES, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
+
+
+def load(path: Path) -> dict:
+    return yaml.safe_load(path.read_text(encoding="utf-8"))
+
+
+def render(directory: Path) -> str:
+    values = load(directory / "values.yaml")
+    values["scheduler"] = {"keySecret": "landline-keys", "jobs": {"a": {"schedule": "@daily", "topic": TOPIC, "data": "x"}}}
+    return helm.run("template", "landline", CHART, "--namespace=queues", values=values)
+
+
+def is_valid(directory: Path, host: str, certificate: str = "tls.crt") -> bool:
+    verify = f"openssl verify -purpose sslserver -CAfile ca.crt -untrusted tls.crt -verify_hostname {host} {certificate}"
+    return subprocess.run(verify.split(), cwd=directory, capture_output=True, check=False).returncode == 0
 
 
 class ProductionGuide(unittest.TestCase):
     directory: Path
+    output: str
+    manifests: str
 
     @classmethod
     def setUpClass(cls) -> None:
         cls.directory = Path(cls.enterClassContext(tempfile.TemporaryDirectory()))
-        functions = f'kubectl() {{ :; }}; helm() {{ :; }}; landline() {{ "{BINARY}" "$@"; }}\n'
-        script = functions + "".join(re.findall(r"```sh\n(.*?)```", GUIDE, re.DOTALL))
-        subprocess.run(["bash", "-euc", script], cwd=cls.directory, env=os.environ | VARIABLES, check=True, capture_output=True)
+        cls.output = shell(cls.directory, DATABASE_CA + "".join(blocks(GUIDE)))
+        cls.manifests = render(cls.directory)
 
-    def render(self, *flags: str) -> str:
-        values = yaml.safe_load((self.directory / "values.yaml").read_text(encoding="utf-8"))
-        values["scheduler"] = {"keySecret": "key", "jobs": {"a": {"schedule": "@daily", "topic": TOPIC, "data": "x"}}}
-        return helm.run("template", "landline", CHART, "--namespace=queues", *flags, values=values)
+    def new_directory(self, script: str) -> Path:
+        directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        shell(directory, script)
+        return directory
 
-    def test_the_certificate_has_the_names_that_the_jobs_connect_to(self) -> None:
-        hosts = set(re.findall(r"--(?:admin|endpoint)=https://([\w.-]+)", self.render("--set=metrics.tls=true")))
+    def test_the_guide_shows_what_init_prints(self) -> None:
+        self.assertEqual(self.output, blocks(GUIDE, "text")[0])
+
+    def test_the_certificates_have_every_name_that_the_chart_serves(self) -> None:
+        hosts = set(re.findall(r"--(?:admin|endpoint)=https://([\w.-]+)", self.manifests))
         self.assertLessEqual({"landline.queues", "landline-pods.queues.svc"}, hosts)
 
-        for host in (*hosts, "pubsub.googleapis.com", "localhost", "landline.queues.svc.cluster.local"):
-            verify = f"openssl verify -CAfile ca.crt -untrusted tls.crt -verify_hostname {host} tls.crt"
-            subprocess.run(verify.split(), cwd=self.directory, check=True, capture_output=True)
+        services = [item["metadata"]["name"] for item in yaml.safe_load_all(self.manifests) if item["kind"] == "Service"]
+        self.assertIn("landline-console", services)
+        hosts |= {f"{service}.queues{suffix}" for service in services for suffix in ("", ".svc", ".svc.cluster.local")}
 
-    def test_the_values_file_has_the_image_and_the_address(self) -> None:
-        manifests = self.render()
-        self.assertIn(VARIABLES["IMAGE"], manifests)
-        self.assertIn(f'clusterIP: "{VARIABLES["SERVICE_IP"]}"', manifests)
+        renewed = self.new_directory("landline init kubernetes --namespace queues; landline init kubernetes")
+        for directory in (self.directory, renewed, self.new_directory(blocks(BY_HAND)[0])):
+            self.assertEqual([host for host in hosts | GOOGLE | {"localhost"} if not is_valid(directory, host)], [])
+
+    def test_the_issuer_cannot_sign_another_name(self) -> None:
+        directory = self.new_directory("landline init host --name pubsub.shop.example")
+        for name, expected in {**dict.fromkeys(GOOGLE, True), "storage.googleapis.com": False}.items():
+            sign = "openssl req -x509 -key tls.key -subj /O=other -CA issuer.crt -CAkey issuer.key -out other.crt"
+            shell(directory, f"{sign} -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:{name}")
+            self.assertEqual(is_valid(directory, name, "other.crt"), expected, name)
+
+    def test_the_values_have_the_flags_and_cause_no_warning(self) -> None:
+        self.assertIn(VARIABLES["IMAGE"], self.manifests)
+        self.assertIn(f'clusterIP: "{VARIABLES["SERVICE_IP"]}"', self.manifests)
+        self.assertRegex(self.manifests, r"(?s)port: 5432.*port: 5433")
+        self.assertNotIn("WARNING", self.manifests)
+
+    def test_the_kustomization_creates_what_the_pods_mount(self) -> None:
+        embedded = self.new_directory("landline init kubernetes --namespace queues")
+        for directory in (self.directory, embedded):
+            kustomization = load(directory / "kustomization.yaml")
+            secrets = {item["name"] for item in kustomization["secretGenerator"]}
+            self.assertEqual(set(re.findall(r'secretName: "?([\w-]+)', render(directory))) - secrets, set())
+
+            for item in kustomization["secretGenerator"] + kustomization["configMapGenerator"]:
+                self.assertIn(item["name"], render(directory))
+                self.assertTrue(all((directory / file.split("=")[-1]).is_file() for file in item["files"]), item)
+
+    def test_git_ignores_exactly_the_files_that_only_their_owner_can_read(self) -> None:
+        ignored = shell(self.directory, "git init --quiet; git ls-files --others --ignored --exclude-per-directory=.gitignore")
+        secrets = [path.name for path in self.directory.iterdir() if path.stat().st_mode & 0o777 == 0o600]
+        self.assertIn("issuer.key", secrets)
+        self.assertCountEqual(ignored.split(), secrets)
+
+    def test_cert_manager_is_asked_for_googles_names_only_on_request(self) -> None:
+        for flags, expected in (("", set()), ("--name pubsub.googleapis.com", GOOGLE)):
+            directory = self.new_directory(f"landline init kubernetes --namespace queues --cluster-issuer company {flags}")
+            request = load(directory / "certificate.yaml")["spec"]
+
+            self.assertEqual(set(request["dnsNames"]) & GOOGLE, expected)
+            self.assertIn("landline-console.queues.svc", request["dnsNames"])
+            self.assertEqual(request["secretName"], load(directory / "values.yaml")["tls"]["secretName"])
+            self.assertEqual(list(directory.glob("*.key")), [])
 
     def test_the_administrator_gets_tokens_through_the_port_forward(self) -> None:
         key = json.loads((self.directory / "admin.json").read_text(encoding="utf-8"))
         self.assertEqual(key["token_uri"], "https://localhost:8085/token")
+
+    def test_systemd_and_prometheus_accept_the_files_of_a_host(self) -> None:
+        directory = self.new_directory("landline init host --name pubsub.shop.example; promtool check config prometheus.yaml")
+        shell(directory, f"sed -i 's|^ExecStart=landline|ExecStart={BINARY}|' landline-backup.service")
+        self.assertNotIn("landline-backup", shell(directory, "systemd-analyze verify ./landline-backup.* 2>&1"))

@@ -5,12 +5,18 @@ import json
 from release import TIMEOUT_SECONDS, run
 
 GATEWAY_API = "gateway.networking.k8s.io"
+TRAEFIK = "traefik.io"
 KINDS = {
     GATEWAY_API: ["GatewayClass", "Gateway", "GRPCRoute", "HTTPRoute", "TLSRoute", "ReferenceGrant", "BackendTLSPolicy"],
     "gateway.envoyproxy.io": ["BackendTrafficPolicy"],
     "monitoring.coreos.com": ["ServiceMonitor", "PrometheusRule"],
+    # Traefik's provider starts only when all of them exist.
+    TRAEFIK: [
+        *("IngressRoute", "IngressRouteTCP", "IngressRouteUDP", "Middleware", "MiddlewareTCP"),
+        *("ServersTransport", "ServersTransportTCP", "TLSOption", "TLSStore", "TraefikService"),
+    ],
 }
-VERSIONS = {"ReferenceGrant": "v1beta1", "BackendTrafficPolicy": "v1alpha1"}
+VERSIONS = {"ReferenceGrant": "v1beta1", "BackendTrafficPolicy": "v1alpha1"} | dict.fromkeys(KINDS[TRAEFIK], "v1alpha1")
 
 
 def any_object(**properties: dict) -> dict:

@@ -6,6 +6,7 @@ import ipaddress
 import json
 import re
 import shutil
+import ssl
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -62,14 +63,21 @@ class Guide(Release):
         self.kubectl("delete", "namespace", self.namespace)
 
         self.create_namespace()
+        previous = self.database
         self.database = self.start_database()
 
-    def follow(self, *blocks: str, **variables: str) -> str:
+        # The new servers have another CA and other ports.
+        shutil.copy(self.directory / "db-ca.crt", self.directory / "postgres-ca.crt")
+        ports = {str(old.port): str(new.port) for old, new in zip(previous, self.database, strict=True)}
+        for file in (self.directory / "broker-url", self.directory / "values.yaml"):
+            file.write_text(re.sub(rf"\b({'|'.join(ports)})\b", lambda found: ports[found[0]], file.read_text()))
+
+    def follow(self, *blocks: str, helm_flags: str = "", **variables: str) -> str:
         """Runs commands of the manual in a new shell with the guide's variables. Returns their output."""
         try:
             return self.shell(
                 "\n".join(blocks),
-                f"--set=postgres.port={self.database[0].port}",
+                helm_flags,
                 NAMESPACE=self.namespace,
                 SERVICE_IP=self.service_ip,
                 IMAGE="localhost/landline",
@@ -91,17 +99,27 @@ class Guide(Release):
         file.write_text(yaml.safe_dump(values))
 
     @contextlib.contextmanager
-    def port_forward(self) -> Iterator[None]:
+    def port_forward(self, page: str = GUIDE) -> Iterator[None]:
         """The ports are the guide's, because `admin.json` names one of them."""
-        self.assertFalse(accepts(8085) or accepts(9090), "the ports 8085 and 9090 must be free")
+        command = inline(page, "kubectl port-forward deployment").split()
+        ports = [int(port) for port in command[3:]]
+        self.assertFalse(any(map(accepts, ports)), f"the ports {ports} must be free")
 
-        command = [*inline(GUIDE, "kubectl port-forward deployment").split(), f"--namespace={self.namespace}"]
-        with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
+        with subprocess.Popen([*command, f"--namespace={self.namespace}"], stdout=subprocess.DEVNULL) as process:
             try:
-                wait_for("the port-forward", lambda: accepts(9090))
+                wait_for("the port-forward", lambda: all(map(accepts, ports)))
                 yield
             finally:
                 process.kill()
+
+    def replace_certificate(self, commands: str) -> None:
+        addresses = [(pod["status"]["podIP"], 8085) for pod in self.pods()]
+        previous = ssl.get_server_certificate(addresses[0])
+        self.follow(commands)
+
+        chain = (self.directory / "tls.crt").read_text()
+        self.assertNotIn(previous, chain)
+        wait_for("the new certificate", lambda: all(ssl.get_server_certificate(address) in chain for address in addresses))
 
     def administer(self, arguments: str) -> str:
         return self.shell(f"landline {arguments} {inline(GUIDE, '--endpoint https')}")

@@ -16,7 +16,7 @@ ADMIN = ["--ca-file=ca.crt", "--key-file=admin.json"]
 
 class Examples(Release):
     def create_secrets(self) -> None:
-        certificate, keys = manual("operating/production.md", "2. Create the certificate and the keys")[:2]
+        certificate, keys = manual("operating/tls.md", "Secrets for Kubernetes")[:2]
         self.shell(certificate + keys, NAMESPACE=self.namespace)
 
     def install_and_use(self, heading: str, pods: int, url: str = "", flags: str = "") -> None:

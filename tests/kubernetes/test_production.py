@@ -1,24 +1,28 @@
 """One installation follows the production guide and the manual's next steps, from their text."""
 
+import base64
 import os
 import re
-import ssl
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
+import requests
 from custom_resources import define_custom_resources
 from deployment import SeaweedFS
 from external_brokers import own_address
 from guide import GUIDE, Guide, inline
 from orders import Orders
-from release import manual, run, wait_for
-from support import BINARY, ROOT, Node, fetch, http_status
+from release import RELEASES, manual, run, wait_for
+from support import BINARY, ROOT, Node
 from traffic import Clients, Traffic, connect
 
 MIGRATION = "using/migration.md"
 OPERATIONS = "operating/helm-releases.md"
+ONBOARDING = "operating/onboarding.md"
 RECIPES = "using/recipes.md"
 RECOVERY = "operating/recovery.md"
+TLS = "operating/tls.md"
+ADMIN = inline(GUIDE, "--admin https")
 
 
 def report(text: str) -> None:
@@ -38,6 +42,7 @@ class Production(Guide):
         self.check_access()
         self.check_scrape_target()
         containers = self.containers()
+        self.onboard_team()
 
         with self.port_forward():
             with self.traffic():
@@ -61,12 +66,12 @@ class Production(Guide):
         return Traffic(f"{self.service_ip}:443", self.directory / "admin.json")
 
     def application(self) -> Clients:
-        publisher, subscriber = connect(f"{self.service_ip}:443", self.directory / "app.json")
+        publisher, subscriber = connect(f"{self.service_ip}:443", self.directory / "shop-app.json")
         return self.enterContext(publisher), self.enterContext(subscriber)
 
     def install(self) -> None:
         define_custom_resources()
-        text = (ROOT / "docs" / GUIDE).read_text(encoding="utf-8").partition("\n## Checklist\n")[0]
+        text = (ROOT / "docs" / GUIDE).read_text(encoding="utf-8").partition("\n## Installing on a host\n")[0]
         for name, content in re.findall(r"Save this as `(.+?)`.*?```\w+\n(.*?)```", text, re.DOTALL):
             (self.directory / name).write_text(content)
 
@@ -84,7 +89,7 @@ class Production(Guide):
 
     def check_access(self) -> None:
         self.assertIn("UNAUTHENTICATED", self.create_topic(succeeds=False))
-        self.assertIn("PERMISSION_DENIED", self.create_topic("--key-file=app.json", succeeds=False))
+        self.assertIn("PERMISSION_DENIED", self.create_topic("--key-file=shop-app.json", succeeds=False))
         self.create_topic("--key-file=admin.json")
 
     def check_scrape_target(self) -> None:
@@ -93,7 +98,19 @@ class Production(Guide):
         [service] = self.get("services", f"--selector={selector}")["items"]
         [endpoint] = monitor["endpoints"]
         [port] = [port["port"] for port in service["spec"]["ports"] if port["name"] == endpoint["port"]]
-        self.assertIn(b"landline_build_info", fetch(f"http://{self.forward(port)}{endpoint['path']}"))
+
+        tls = endpoint["tlsConfig"]
+        ca = self.get(f"secret/{tls['ca']['secret']['name']}")["data"][tls["ca"]["secret"]["key"]]
+        (self.directory / "scrape-ca.crt").write_bytes(base64.b64decode(ca))
+        url = f"{endpoint['scheme']}://{tls['serverName']}{endpoint['path']}"
+        scrape = f"curl --fail --cacert scrape-ca.crt --connect-to ::{self.forward(port)} {url}"
+        self.assertIn("landline_build_info", self.shell(scrape))
+
+    def onboard_team(self) -> None:
+        add, _on_a_host, *use = manual(ONBOARDING, "1. Add the team")
+        with self.port_forward(ONBOARDING):
+            self.assertRegex(self.follow(add, *use), r"(?s)invoice 1042.*roles/pubsub.editor")
+        report("team: added")
 
     def apply_terraform(self) -> None:
         example = manual("using/clients.md", "Terraform", "hcl")[0].replace("http://", "https://")
@@ -167,7 +184,7 @@ class Production(Guide):
                 self.start_pod("finish", options, finish)
                 self.follow("kubectl wait pod/finish --for jsonpath={.status.phase}=Succeeded --timeout 5m")
             orders.wait_for(orders.published)
-            self.follow("landline wait shop/billing --password-file password")
+            self.follow("landline wait shop/billing " + ADMIN)
 
         self.assertEqual(set(orders.received), set(orders.published))
         self.assertCountEqual([data for data, _ in self.drain("shop/dead-letters")], parked)
@@ -189,28 +206,18 @@ class Production(Guide):
         # The schedule can also become due during the test.
         self.assertEqual({data for data, _ in self.drain("shop/mailer")}, {b'{"period": "day"}'})
 
-    def replace_certificate(self) -> None:
-        addresses = [(pod["status"]["podIP"], 8085) for pod in self.pods()]
-        chain = (self.directory / "tls.crt").read_text()
-        self.assertNotIn(ssl.get_server_certificate(addresses[0]), chain)
-
-        self.follow(manual(OPERATIONS, "Renewing the certificate")[1])
-        wait_for("the new certificate", lambda: all(ssl.get_server_certificate(address) in chain for address in addresses))
-
     def renew_certificate(self) -> None:
-        self.follow(manual(OPERATIONS, "Renewing the certificate")[0])
-        self.replace_certificate()
+        self.replace_certificate(manual(TLS, "Renewing the certificate")[0])
         self.run_scheduler_job()
         report("certificate: renewed")
 
     def create_ca(self) -> None:
-        set_aside, trust_both = manual(OPERATIONS, "Changing the CA")[:2]
-        create = manual(GUIDE, "2. Create the certificate and the keys")[0].partition("kubectl create secret")[0]
-        self.follow(set_aside, create, trust_both)
+        self.follow(*manual(TLS, "Changing the CA")[:2])
 
     def change_ca(self) -> None:
-        self.replace_certificate()
-        self.follow(manual(OPERATIONS, "Changing the CA")[2], manual(OPERATIONS, "Renewing the certificate")[1])
+        switch, remove_old = manual(TLS, "Changing the CA")[2:4]
+        self.replace_certificate(switch)
+        self.follow(remove_old)
         self.run_scheduler_job()
         report("CA: changed")
 
@@ -255,7 +262,7 @@ class Production(Guide):
         self.assertEqual(self.drain("shop/billing"), [])
 
         commands = manual(RECOVERY, "A purged or deleted subscription")[0]
-        self.follow(commands.replace("\n", " --s3-file s3.yaml --identity-file backup.key\n"), ARCHIVE=archive)
+        self.follow(commands.replace("--password-file password", ADMIN).replace("\n", " --s3-file s3.yaml --identity-file backup.key\n"), ARCHIVE=archive)
 
         counts = self.audit_restore(orders, before, after, self.drain("shop/billing"))
         self.assertCountEqual(self.drain("shop/shipping"), orders.published.items())
@@ -270,7 +277,9 @@ class Production(Guide):
 
         self.replace_site()
         self.follow(manual(GUIDE, "1. Create the database")[0], manual(RECIPES, "Cloud Scheduler")[1])
-        self.assertNotIn("WARNING", self.follow(manual(RECOVERY, "A lost site")[0], ARCHIVE=archive))
+        # The guide's step has created these Secrets.
+        commands = re.sub(r"kubectl create secret generic landline-(tls|keys|console) .*\n", "", manual(RECOVERY, "A lost site")[0])
+        self.assertNotIn("WARNING", self.follow(commands, ARCHIVE=archive))
 
         with self.port_forward():
             self.assertEqual(self.administer("subscriptions list --project shop"), resources)
@@ -279,7 +288,7 @@ class Production(Guide):
                 self.assertLessEqual(set(restored), set(orders.published.items()))
                 report(f"lost site: {self.audit_restore(orders, before, after, restored)}, with their IDs")
 
-                self.assertIn("received order 1\n", self.follow(manual(GUIDE, "4. Connect the application")[0]))
+                self.assertIn("received order 1\n", self.follow(manual(GUIDE, "3. Connect the application")[0]))
                 self.run_scheduler_job()
                 self.assertIn("s3://lake/", self.follow(manual(OPERATIONS, "Backups in S3")[1]))
 
@@ -287,5 +296,23 @@ class Production(Guide):
         # A cluster manager may do this when it loses its standbys.
         self.database[0].sql("ALTER SYSTEM RESET synchronous_standby_names")
         self.database[0].sql("SELECT pg_reload_conf()")
-        readiness = f"http://{self.forward(9090)}/readyz"
-        wait_for("the node to stop serving without replication", lambda: http_status(readiness) == 503)
+        readiness = f"https://{self.forward(9090)}/readyz"
+        ca = str(self.directory / "ca.crt")
+        wait_for("the node to stop without replication", lambda: requests.get(readiness, verify=ca, timeout=60).status_code == 503)
+
+
+class ReleasedGuide(Guide):
+    def test_an_installation_from_the_last_guide_upgrades_and_renews_its_certificate(self) -> None:
+        define_custom_resources()
+        text = run("git", "show", f"{RELEASES['0.7.0']}:docs/{GUIDE}", cwd=ROOT).partition("\n## 4. ")[0]
+        port = f"--set=postgres.port={self.database[0].port}"
+        released = f"{port} --set=image.repository=localhost/released"
+        self.follow(*re.findall(r"```sh\n(.*?)```", text, re.DOTALL), helm_flags=released, CHART=str(self.released_chart("0.7.0")))
+
+        with Traffic(f"{self.service_ip}:443", self.directory / "admin.json") as traffic:
+            self.assertNotIn("WARNING", self.follow('helm upgrade landline "$CHART" -f values.yaml', helm_flags=port))
+            self.wait_for_rollout()
+            traffic.wait_for_progress()
+
+            self.replace_certificate("".join(manual(TLS, "Renewing by hand")))
+            self.assertIn("Saved", self.run_job("landline-backup"))

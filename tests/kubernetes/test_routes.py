@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
 
+import requests
 import yaml
 from custom_resources import define_custom_resources
 from external_brokers import Redis
@@ -20,7 +21,7 @@ INGRESS = {"ingress": {"enabled": True, "hosts": ["localhost"]}}
 
 
 @contextlib.contextmanager
-def traefik(directory: Path, port: int, kubernetes: dict) -> Iterator[None]:
+def traefik(directory: Path, port: int, kubernetes: dict, more_providers: tuple[str, ...] = ()) -> Iterator[None]:
     """Runs Traefik with the manual's configuration and these options of its providers. Enters once its readiness probe passes."""
     install, routers = manual("operating/kubernetes.md", "Traefik", "yaml")[:2]
     (directory / "routers.yaml").write_text(routers)
@@ -30,6 +31,7 @@ def traefik(directory: Path, port: int, kubernetes: dict) -> Iterator[None]:
     config["global"] = {"checkNewVersion": False, "sendAnonymousUsage": False}
     config["entryPoints"]["pubsub"]["address"] = f"127.0.0.1:{port}"
     config["entryPoints"]["traefik"] = {"address": probed}
+    config["providers"] |= {name: {} for name in more_providers}
     for provider in config["providers"].values():
         provider.update(kubernetes)
     config["providers"]["file"] = {"filename": str(directory / "routers.yaml")}
@@ -88,3 +90,18 @@ class Routes(Release):
 
     def test_clients_of_the_ingress_outlast_the_only_pod(self) -> None:
         self.upgrade_behind_traefik(INGRESS)
+
+    def test_traefik_verifies_nodes_with_tls_behind_both_ingresses(self) -> None:
+        self.shell(f"landline init kubernetes --namespace {self.namespace}; kubectl apply -k .")
+        values = yaml.safe_load(manual("operating/kubernetes.md", "Traefik", "yaml")[2]) | INGRESS
+        values["console"] = {"url": "http://console.example", "ingress": {"enabled": True}}
+        (self.directory / "routes.yaml").write_text(yaml.safe_dump(values))
+        self.deploy({}, *(f"--values={self.directory / name}" for name in ("values.yaml", "routes.yaml")))
+
+        port = free_port()
+        self.enterContext(traefik(self.directory, port, {"namespaces": [self.namespace]}, ("kubernetesCRD",)))
+        command = [BINARY, "topics", "list", "--project=shop", f"--endpoint=localhost:{port}", "--key-file=admin.json"]
+        wait_for("the API", lambda: subprocess.run(command, cwd=self.directory, capture_output=True).returncode == 0)
+
+        login = f"http://localhost:{port}/login"
+        wait_for("the console", lambda: requests.get(login, headers={"Host": "console.example"}, timeout=60).ok)

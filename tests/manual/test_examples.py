@@ -17,6 +17,19 @@ from support import BINARY, free_port
 
 PORTS = ["8085", "8086", "9090", "9091", "6379", "6380"]
 TIMEOUT_SECONDS = 180
+# Stands in for the package and systemd, under the current directory. tests/packaging runs the guide with the real ones.
+HOST = r"""
+HOST=localhost PACKAGE=
+export LANDLINE_CONFIG=etc/landline/landline.yaml
+sudo() { "$@"; }
+apt-get() { mkdir -p etc/landline etc/systemd/system var/lib/landline-backup; }
+install() { local words=${*#/}; command install ${words/-o landline/}; }
+systemctl() {
+    sed -i -E "s#/(etc|var)/#$PWD&#g; s/0\.0\.0\.0/127.0.0.1/; s/80[8]5/8085/; s/90[9]0/9090/; s/90[9]1/9091/" \
+        $LANDLINE_CONFIG etc/systemd/system/*
+    landline serve 2>node.log &
+}
+"""
 
 
 def in_another_terminal(serve: str) -> str:
@@ -81,14 +94,18 @@ class Examples(unittest.TestCase):
             _, found, output = output.partition(without_message_ids(shown))
             self.assertTrue(found, f"missing from the output, or out of order:\n{shown}")
 
-    def test_onboarding(self) -> None:
-        blocks = code_blocks("docs/operating/onboarding.md", "sh")
+    def test_host_installation_and_onboarding(self) -> None:
+        [guide] = code_blocks("docs/operating/production.md", "sh", "Installing on a host")
+        _on_kubernetes, *onboarding = code_blocks("docs/operating/onboarding.md", "sh")
         # Records reach the audit topic in the background, so the page's review is repeated once the purge is there.
-        recorded = "until landline audit --key-file platform.json | grep -q Seek; do sleep 0.2; done"
-        output = self.shell(*blocks, recorded, blocks[-1])
+        recorded = 'until landline audit --project billing "${CONSOLE[@]}" | grep -q Seek; do sleep 0.2; done'
+        backup = "$(sed -n 's/^ExecStart=//p' etc/systemd/system/landline-backup.service)"
+        output = self.shell(HOST, guide.replace("--config /etc", "--config etc"), *onboarding, recorded, onboarding[-1], backup)
 
+        self.assertIn(code_blocks("docs/operating/onboarding.md", "text")[0], output)
         self.assertRegex(output, r"(?s)invoice 1042.*consume denied.*roles/pubsub.editor.*AUTH_POLICY_FILE.*expires 2")
-        self.assertRegex(output, r"deploy@billing.example .* Seek +projects/billing/subscriptions/mailer +OK .*backlog: 1")
+        self.assertRegex(output, r"team@billing.landline.local .* Seek +projects/billing/subscriptions/mailer +OK .*backlog: 1")
+        self.assertEqual(len(list(self.directory.glob("var/lib/landline-backup/*"))), 1)
 
     def test_pubsub_commands(self):
         commands = code_blocks("docs/reference/cli.md", "sh", "Topics, subscriptions, snapshots and schemas")

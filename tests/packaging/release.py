@@ -109,6 +109,17 @@ class Package(unittest.TestCase):
         self.shell("systemctl stop landline")
         self.assertEqual((self.unit("Result"), self.unit("ExecMainStatus")), ("success", "0"))
 
+    def test_the_production_guide_gives_a_secured_node_with_backups(self) -> None:
+        section = (ROOT / "docs/operating/production.md").read_text(encoding="utf-8").split("\n## Installing on a host\n")[1]
+        commands = section.split("```sh\n")[1].split("```")[0]
+        variables = 'sudo() { "$@"; }; PACKAGE=$(echo /dist/*.deb); HOST=localhost; mkdir /root/site; cd /root/site\n'
+        self.assertIn("SERVING", self.shell(variables + commands))
+
+        create = "landline topics create shop/orders --endpoint https://localhost:8085 --ca-file /root/site/ca.crt"
+        self.assertIn("UNAUTHENTICATED", self.shell(f"! {create} 2>&1"))
+        self.shell(f"{create} --key-file /root/site/admin.json; systemctl start landline-backup")
+        self.assertRegex(self.shell("ls /var/lib/landline-backup"), r"\.backup$")
+
 
 if __name__ == "__main__":
     unittest.main()
