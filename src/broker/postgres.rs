@@ -81,7 +81,10 @@ pub fn check_url(url: &str) -> Result<(), String> {
 /// Connects and reports the durability in effect, without writing anything.
 pub async fn probe(url: &str, durability: Durability) -> Result<Probed, EngineError> {
     let database = Database::new(Url::parse(url).map_err(EngineError::Unavailable)?, durability, Handle::current())?;
-    let connection = database.get().await?;
+    let connection = match database.get().await {
+        Err(error) if database.server.has_failed_login.load(Relaxed) => return Ok(Probed::Unsuitable(error)),
+        connected => connected?,
+    };
 
     match durability.check(&database.server.url, &connection).await {
         Ok(guarantee) => Ok(Probed::Suitable(guarantee)),

@@ -113,6 +113,8 @@ pub struct Server {
     refused_at: Mutex<Option<Instant>>,
     /// When the server last rejected a connection, and why.
     pub rejection: Mutex<Option<(Instant, SqlState)>>,
+    /// A server has responded, but TLS or the login failed, or the database does not exist.
+    pub has_failed_login: AtomicBool,
 }
 
 impl Server {
@@ -125,6 +127,11 @@ impl Server {
         if let Some(code) = error.code() {
             *self.rejection.lock() = Some((Instant::now(), code.clone()));
         }
+        let is_denied = |code: &SqlState| code.code().starts_with("28") || *code == SqlState::INVALID_CATALOG_NAME;
+        if error.code().is_some_and(is_denied) || tls::is_tls_error(error) {
+            self.has_failed_login.store(true, Relaxed);
+        }
+
         // PgBouncer has no code of its own for this.
         if error.code() == Some(&SqlState::TOO_MANY_CONNECTIONS) || describe(error).contains("no more connections allowed") {
             let previous = self.refused_at.lock().replace(Instant::now());
@@ -306,6 +313,7 @@ impl Database {
             connections,
             refused_at,
             rejection,
+            has_failed_login: AtomicBool::new(false),
             current_id: 0.into(),
             current_user: Mutex::default(),
             commits: Waits::default(),

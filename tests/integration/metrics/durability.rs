@@ -71,13 +71,18 @@ fn check_config_fails_for_a_broker_that_a_node_would_reject() {
 }
 
 #[test]
-#[ignore = "needs Redis; run tests/run"]
-fn check_config_fails_for_a_login_that_redis_rejects() {
+#[ignore = "needs Redis and PostgreSQL; run tests/run"]
+fn check_config_fails_for_a_login_that_the_broker_rejects() {
     let directory = tempfile::tempdir().unwrap();
     let redis = Redis::start_with(directory.path(), &[]);
-    let url = redis.url().replace("://", "://nobody:s3cret@");
+    let postgres = Postgres::start("");
 
-    let output = Command::new(binary()).arg("check-config").env("CONNECTORS_GCP_BROKER_URL", url).output().unwrap();
-    assert_eq!(output.status.code(), Some(1), "{output:?}");
-    assert!(!format!("{output:?}").contains("s3cret"), "{output:?}");
+    for url in [redis.url(), postgres.url()] {
+        let (scheme, rest) = url.split_once("://").unwrap();
+        let url = format!("{scheme}://nobody:s3cret@{}", rest.rsplit('@').next().unwrap());
+
+        let output = Command::new(binary()).arg("check-config").env("CONNECTORS_GCP_BROKER_URL", url).output().unwrap();
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        assert!(!format!("{output:?}").contains("s3cret"), "{output:?}");
+    }
 }

@@ -89,9 +89,7 @@ impl TlsOptions {
     /// Whether to try again without TLS, as libpq does for `prefer` when the handshake fails or `pg_hba.conf` rejects the
     /// connection. Unlike libpq, never if there are CA certificates to verify the server with.
     pub fn falls_back(&self, error: &tokio_postgres::Error) -> bool {
-        // With TLS 1.3, a rejected client certificate is reported after the handshake.
-        let cause = error.source().and_then(|cause| cause.downcast_ref::<std::io::Error>()?.get_ref());
-        let tls_failed = cause.is_some_and(|cause| cause.is::<rustls::Error>()) || error.to_string().contains("TLS handshake");
+        let tls_failed = is_tls_error(error) || error.to_string().contains("TLS handshake");
         let rejected = error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION);
         self.mode == Mode::Prefer && self.ca_file.is_none() && (tls_failed || rejected)
     }
@@ -167,6 +165,12 @@ fn take_versions(given: &mut Parameters) -> Result<Vec<&'static SupportedProtoco
         return Err("ssl_min_protocol_version and ssl_max_protocol_version must allow TLSv1.2 or TLSv1.3".into());
     }
     Ok(versions)
+}
+
+/// With TLS 1.3, a rejected client certificate is reported after the handshake.
+pub fn is_tls_error(error: &tokio_postgres::Error) -> bool {
+    let cause = error.source().and_then(|cause| cause.downcast_ref::<std::io::Error>()?.get_ref());
+    cause.is_some_and(|cause| cause.is::<rustls::Error>())
 }
 
 fn objects<T: PemObject>(parameter: &str, path: &Path, what: &str) -> Result<Vec<T>, String> {
