@@ -27,7 +27,9 @@ VARIABLES = {
     "DB_HOSTS": "db1:5432,db2:5432,db3:5433",
     "DB_CA": "db-ca.crt",
 }
-DATABASE_CA = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=db -keyout /dev/null -out db-ca.crt\n"
+DATABASE_CA = (
+    "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=db -keyout /dev/null -out db-ca.crt\n"
+)
 
 
 def blocks(text: str, language: str = "sh") -> list[str]:
@@ -129,9 +131,16 @@ class ProductionGuide(unittest.TestCase):
             self.assertEqual(request["secretName"], load(directory / "values.yaml")["tls"]["secretName"])
             self.assertEqual(list(directory.glob("*.key")), [])
 
-    def test_the_administrator_gets_tokens_through_the_port_forward(self) -> None:
-        key = json.loads((self.directory / "admin.json").read_text(encoding="utf-8"))
-        self.assertEqual(key["token_uri"], "https://localhost:8085/token")
+    def test_no_key_requests_its_tokens_from_one_of_googles_names(self) -> None:
+        regional = self.new_directory(
+            "landline init kubernetes --namespace queues --name us-east1-pubsub.googleapis.com --team a"
+        )
+        for file, host in (
+            (self.directory / "admin.json", "localhost:8085"),
+            (self.directory / "shop-app.json", "landline.queues"),
+            (regional / "a-team.json", "landline.queues"),
+        ):
+            self.assertEqual(json.loads(file.read_text(encoding="utf-8"))["token_uri"], f"https://{host}/token")
 
     def test_systemd_and_prometheus_accept_the_files_of_a_host(self) -> None:
         directory = self.new_directory("landline init host --name pubsub.shop.example; promtool check config prometheus.yaml")

@@ -109,15 +109,13 @@ impl Setup {
         names
     }
 
-    /// The host name at which applications reach the API.
+    /// The host name at which applications request tokens. One of Google's names would lead to Google unless it is redirected.
     pub fn api_host(&self) -> String {
-        match (self.site.name.first(), &self.platform) {
-            (Some(name), _) => name.clone(),
-            (None, Platform::Kubernetes(cluster)) if cluster.service_ip.is_none() || !self.has_own_ca() => {
-                kubernetes::service_name(cluster)
-            }
-            (None, _) => PUBSUB.to_owned(),
-        }
+        let own = self.site.name.iter().find(|name| !name.ends_with(".googleapis.com")).cloned();
+        own.unwrap_or_else(|| match &self.platform {
+            Platform::Kubernetes(cluster) => kubernetes::service_name(cluster),
+            Platform::Host => "localhost".to_owned(),
+        })
     }
 
     /// The value of `ADVERTISED_ENDPOINT`.
