@@ -40,7 +40,8 @@ fn without_any_source_every_key_has_its_documented_default() {
 
 #[test]
 fn every_default_is_in_its_own_range() {
-    for key in keys::KEYS {
+    // If DURABILITY accepted its empty default, an empty variable would override `replicas:N` in the settings file.
+    for key in keys::KEYS.iter().filter(|key| key.name != "DURABILITY") {
         let mut config = Config::default();
         let default = (key.get)(&config);
         assert!((key.set)(&mut config, &default), "{} = {default:?}", key.name);
