@@ -6,7 +6,8 @@ import helm
 from test_chart import CHART, one, render
 
 TRANSPORT = "traefik.ingress.kubernetes.io/service.serverstransport"
-TLS = {"tls": {"secretName": "tls"}, "settings": {"AUTH": "enforce"}, "auth": {"keysSecret": "keys"}}
+AUTH = {"keysSecret": "keys", "admins": ["user:ann@shop.example"]}
+TLS = {"tls": {"secretName": "tls"}, "settings": {"AUTH": "enforce"}, "auth": AUTH}
 INGRESS = {"ingress": {"enabled": True, "className": "traefik", "hosts": ["pubsub.example"]}}
 CONSOLE = {
     "metrics": {"tls": True},
@@ -23,7 +24,9 @@ def warnings(values: dict) -> str:
 class Verification(unittest.TestCase):
     def test_both_services_select_the_transport(self) -> None:
         objects = render(TLS | INGRESS | CONSOLE | WITH_TRANSPORT, "landline")
-        self.assertEqual(one(objects, "ServersTransport")["spec"], {"serverName": "landline.somewhere", "rootCAsSecrets": ["tls"]})
+        self.assertEqual(
+            one(objects, "ServersTransport")["spec"], {"serverName": "landline.somewhere", "rootCAsSecrets": ["tls"]}
+        )
 
         for suffix in ("", "-console"):
             annotations = one(objects, "Service", suffix)["metadata"]["annotations"]

@@ -262,7 +262,10 @@ class Production(Guide):
         self.assertEqual(self.drain("shop/billing"), [])
 
         commands = manual(RECOVERY, "A purged or deleted subscription")[0]
-        self.follow(commands.replace("--password-file password", ADMIN).replace("\n", " --s3-file s3.yaml --identity-file backup.key\n"), ARCHIVE=archive)
+        self.follow(
+            commands.replace("--password-file password", ADMIN).replace("\n", " --s3-file s3.yaml --identity-file backup.key\n"),
+            ARCHIVE=archive,
+        )
 
         counts = self.audit_restore(orders, before, after, self.drain("shop/billing"))
         self.assertCountEqual(self.drain("shop/shipping"), orders.published.items())
@@ -278,7 +281,9 @@ class Production(Guide):
         self.replace_site()
         self.follow(manual(GUIDE, "1. Create the database")[0], manual(RECIPES, "Cloud Scheduler")[1])
         # The guide's step has created these Secrets.
-        commands = re.sub(r"kubectl create secret generic landline-(tls|keys|console) .*\n", "", manual(RECOVERY, "A lost site")[0])
+        commands = re.sub(
+            r"kubectl create secret generic landline-(tls|keys|console) .*\n", "", manual(RECOVERY, "A lost site")[0]
+        )
         self.assertNotIn("WARNING", self.follow(commands, ARCHIVE=archive))
 
         with self.port_forward():
@@ -298,7 +303,9 @@ class Production(Guide):
         self.database[0].sql("SELECT pg_reload_conf()")
         readiness = f"https://{self.forward(9090)}/readyz"
         ca = str(self.directory / "ca.crt")
-        wait_for("the node to stop without replication", lambda: requests.get(readiness, verify=ca, timeout=60).status_code == 503)
+        wait_for(
+            "the node to stop without replication", lambda: requests.get(readiness, verify=ca, timeout=60).status_code == 503
+        )
 
 
 class ReleasedGuide(Guide):
@@ -307,7 +314,9 @@ class ReleasedGuide(Guide):
         text = run("git", "show", f"{RELEASES['0.7.0']}:docs/{GUIDE}", cwd=ROOT).partition("\n## 4. ")[0]
         port = f"--set=postgres.port={self.database[0].port}"
         released = f"{port} --set=image.repository=localhost/released"
-        self.follow(*re.findall(r"```sh\n(.*?)```", text, re.DOTALL), helm_flags=released, CHART=str(self.released_chart("0.7.0")))
+        self.follow(
+            *re.findall(r"```sh\n(.*?)```", text, re.DOTALL), helm_flags=released, CHART=str(self.released_chart("0.7.0"))
+        )
 
         with Traffic(f"{self.service_ip}:443", self.directory / "admin.json") as traffic:
             self.assertNotIn("WARNING", self.follow('helm upgrade landline "$CHART" -f values.yaml', helm_flags=port))
