@@ -86,3 +86,17 @@ fn check_config_fails_for_a_login_that_the_broker_rejects() {
         assert!(!format!("{output:?}").contains("s3cret"), "{output:?}");
     }
 }
+
+#[test]
+#[ignore = "needs Redis; run tests/run"]
+fn check_config_fails_for_a_missing_password_or_database() {
+    let directory = tempfile::tempdir().unwrap();
+    let redis = Redis::start_with(directory.path(), &[]);
+    let exit_code = |url: String| {
+        Command::new(binary()).arg("check-config").env("CONNECTORS_GCP_BROKER_URL", url).output().unwrap().status.code()
+    };
+
+    assert_eq!(exit_code(format!("{}?db=99", redis.url())), Some(1));
+    redis.command(&["CONFIG", "SET", "requirepass", "s3cret"]).unwrap();
+    assert_eq!(exit_code(redis.url()), Some(1));
+}

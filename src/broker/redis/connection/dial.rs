@@ -150,8 +150,21 @@ pub(super) async fn connect(
 pub(super) async fn rejection(address: &Address, server: &Endpoint, login: &RedisConnectionInfo) -> Option<EngineError> {
     match connect_with(address, server, login, AsyncConnectionConfig::new()).await {
         Err(DialError::Rejected(error)) => Some(error),
-        Ok(_) | Err(DialError::Unreachable(_)) => None,
+        Err(DialError::Unreachable(_)) => None,
+        // A missing password or client certificate shows only in the response to a command.
+        Ok(mut connection) => {
+            let error = redis::cmd("PING").exec_async(&mut *connection).await.err()?;
+            is_rejection(&error).then(|| unavailable(server, error))
+        }
     }
+}
+
+/// The crate reports a TLS alert and a database that does not exist only as text.
+fn is_rejection(error: &redis::RedisError) -> bool {
+    let text = error.to_string();
+    error.kind() == ErrorKind::AuthenticationFailed
+        || error.code() == Some("NOAUTH")
+        || ["received fatal alert", "refused to switch database"].iter().any(|cause| text.contains(cause))
 }
 
 /// Opens a RESP3 connection, because the crate's `PubSub` has no shard channels.
@@ -173,8 +186,7 @@ async fn connect_with(
     let open = async {
         let config = config.set_response_timeout(Some(RESPONSE_TIMEOUT));
         let opened = MultiplexedConnection::new_with_config(login, socket(address, server).await?, config).await;
-        let (inner, driver) =
-            opened.map_err(|e| DialError::new(e.kind() == ErrorKind::AuthenticationFailed, unavailable(server, e)))?;
+        let (inner, driver) = opened.map_err(|e| DialError::new(is_rejection(&e), unavailable(server, e)))?;
         Ok(Connection { inner, driver: Arc::new(AbortOnDropHandle::new(crate::task::spawn(driver))) })
     };
     // Boxed, so that the handshake's state does not enlarge the future of every call that might reconnect.
