@@ -260,7 +260,8 @@ impl Endpoint {
             if contact.has_connected() {
                 failed(PushAnswer::DeadlineExceeded, why)
             } else {
-                failed(PushAnswer::Unreachable, "the attempt to connect timed out".into())
+                // With hyper's prefix, the diagnosis knows that the text does not come from the endpoint.
+                failed(PushAnswer::Unreachable, "client error (Connect): the attempt to connect timed out".into())
             }
         };
 
