@@ -50,6 +50,11 @@ pub(crate) struct Sources {
 }
 
 impl Sources {
+    /// Whether `--set` was given.
+    pub fn has_overrides(&self) -> bool {
+        !self.set.is_empty()
+    }
+
     /// The settings of a node. `flags` are the command's own, in the form of `--set`.
     pub fn for_node(&self, flags: &[String]) -> Result<Effective, Vec<Wrong>> {
         settings::load_for_node(self.config.as_deref(), environment(), &[&self.set[..], flags].concat()).inspect(adopt)

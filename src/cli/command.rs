@@ -109,7 +109,7 @@ impl Command {
 
         Ok(match self {
             Self::Serve(flags) => serve::run(flags, sources).map(succeeded)?,
-            Self::Init(platform) => init::run(platform)?,
+            Self::Init(platform) => init::run(platform, sources)?,
             Self::CheckConfig => check_config::print(&node_settings()?).map(succeeded)?,
             Self::Healthcheck(flags) => healthcheck::run(flags, &sources.for_tool()?).map(succeeded)?,
             Self::Keys(verb) => keys::run(verb, &sources.for_tool()?).map(succeeded)?,

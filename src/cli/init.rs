@@ -22,11 +22,13 @@ use self::{
     error::InitError,
     setup::{Platform, Setup},
 };
-use super::{Error, USAGE, terminal};
+use super::{Error, USAGE, arguments::Sources, terminal};
 
 /// Receives the audit log. No team or application may have this project, because its roles would let it change the log.
 const AUDIT_PROJECT: &str = "landline-audit";
 const PASSWORD: &str = "password";
+
+const NOTHING_TO_ADD: &str = "The key files exist, so nothing was changed. To renew the certificate, leave out --app and --team.";
 
 /// Names only what must stay out of version control, because the directory can have other files.
 const GITIGNORE: &str = "\
@@ -43,8 +45,9 @@ keys.lock
 ";
 
 /// Returns the exit code.
-pub(super) fn run(command: &Init) -> Result<u8, Error> {
-    match initialize(command) {
+pub(super) fn run(command: &Init, sources: &Sources) -> Result<u8, Error> {
+    let result = if sources.has_overrides() { Err(InitError::Setting) } else { initialize(command) };
+    match result {
         Ok(report) => terminal::print(&report).map(|_| 0).map_err(Error::File),
         Err(error) => {
             eprintln!("landline: init: {}", terminal::printable(&error.to_string()));
@@ -66,13 +69,22 @@ fn initialize(command: &Init) -> Result<Vec<String>, InitError> {
     let setup = Setup::read(&directory)?;
     setup.check_unchanged(&given)?;
 
-    let mut report = accounts::add(&directory, &accounts, &setup.token_uri(), common.expires_in)?;
-    if report.is_empty() {
-        report.push(certificate::renew(&directory, &setup)?);
-    }
+    let (mut report, changed) = if accounts.is_empty() {
+        (vec![certificate::renew(&directory, &setup)?], certificate::CHAIN)
+    } else {
+        let added = accounts::add(&directory, &accounts, &setup.token_uri(), common.expires_in)?;
+        if added.is_empty() {
+            return Ok(vec![NOTHING_TO_ADD.to_owned()]);
+        }
+        (added, accounts::CHANGED_FILES)
+    };
 
+    let apply = match setup.platform {
+        Platform::Kubernetes(_) => kubernetes::APPLY.to_owned(),
+        Platform::Host => host::install(changed),
+    };
     report.extend([String::new(), "Apply the change. The nodes need no restart:".to_owned()]);
-    report.extend(commands(&common.directory, vec![apply_command(&setup)]));
+    report.extend(commands(&common.directory, vec![apply]));
     Ok(report)
 }
 
@@ -100,7 +112,7 @@ fn create(common: &Common, setup: &Setup, accounts: &[Account]) -> Result<Vec<St
     report.extend(listing("Keep these secrets out of it, and store a copy safely:", files.iter().filter(|file| file.is_secret)));
     report.extend(database::advice(setup).into_iter().flat_map(|advice| [advice.to_owned(), String::new()]));
 
-    report.push("Next, run:".to_owned());
+    report.push("Next, for a new installation, run:".to_owned());
     report.extend(commands(&common.directory, database::command(setup).into_iter().chain(next).collect()));
     Ok(report)
 }
@@ -110,14 +122,6 @@ fn listing<'a>(heading: &str, files: impl Iterator<Item = &'a NewFile>) -> Vec<S
     lines.extend(files.map(|file| format!("  {:<24} {}", file.name, file.purpose)));
     lines.push(String::new());
     lines
-}
-
-/// The command that gives the nodes the current certificate, keys and policy.
-fn apply_command(setup: &Setup) -> String {
-    match setup.platform {
-        Platform::Kubernetes(_) => kubernetes::APPLY.to_owned(),
-        Platform::Host => host::APPLY.to_owned(),
-    }
 }
 
 /// Indents the commands, after one that enters the directory.

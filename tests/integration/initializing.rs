@@ -85,6 +85,7 @@ fn invalid_flags_are_usage_errors() {
         ("kubernetes", "--namespace is required"),
         ("kubernetes --namespace a;b", "lowercase letters"),
         ("kubernetes --namespace a --image https://registry.example/landline", "must be an image"),
+        ("host --name a --set PORT=443", "--set has no effect"),
         ("host --name 192.0.2.1", "not an IP address"),
         ("host --name a --team ../a", "lowercase letters"),
         ("host --name a --team landline-audit", "reserved for the audit log"),
@@ -98,12 +99,17 @@ fn invalid_flags_are_usage_errors() {
 #[test]
 fn a_second_run_renews_the_certificate_and_changes_nothing_else() {
     let directory = tempfile::tempdir().unwrap();
-    let arguments = format!("{HOST} --app shop/app");
-    succeeds(directory.path(), &arguments);
+    let first = format!("{HOST} --app shop/app");
+    succeeds(directory.path(), &first);
 
-    for (arguments, copy) in [(arguments.as_str(), "tls.crt.1"), ("host", "tls.crt.2")] {
+    let before = contents(directory.path());
+    assert!(succeeds(directory.path(), &first).contains("nothing was changed"));
+    assert!(contents(directory.path()) == before);
+
+    for (arguments, copy) in [(HOST, "tls.crt.1"), ("host", "tls.crt.2")] {
         let before = contents(directory.path());
-        assert!(succeeds(directory.path(), arguments).starts_with("Renewed tls.crt until 2"));
+        let output = succeeds(directory.path(), arguments);
+        assert!(output.starts_with("Renewed tls.crt until 2") && output.ends_with("/etc/landline tls.crt\n"), "{output}");
         assert_eq!(changed(&before, directory.path()), ["tls.crt", copy]);
         assert_eq!(contents(directory.path())[copy], before["tls.crt"]);
     }
@@ -138,7 +144,9 @@ fn a_team_is_appended_to_an_edited_policy_once() {
     assert_eq!(Registry::load(&path("keys.json")).unwrap().keys.len(), 4);
 
     fs::copy(path("admin.json"), path("sales-team.json")).unwrap();
-    fails_without_a_change(directory.path(), "host --team sales", 1, "is not a current key of");
+    fails_without_a_change(directory.path(), "host --team sales", 1, "choose another name");
+    fs::write(path("keys.json"), r#"{"format": 1, "keys": []}"#).unwrap();
+    fails_without_a_change(directory.path(), "host --team billing", 1, "is not a current key of");
     fs::write(path("policy.yaml"), "projects: [").unwrap();
     fails_without_a_change(directory.path(), "host --team support", 1, "policy.yaml");
     fs::remove_file(path("keys.json")).unwrap();

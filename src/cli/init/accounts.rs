@@ -19,6 +19,8 @@ pub(super) const TEAM: &str = "team";
 
 const KEYS: &str = "keys.json";
 const POLICY: &str = "policy.yaml";
+/// What the nodes need after [`add`].
+pub(super) const CHANGED_FILES: &str = "keys.json policy.yaml";
 
 const EMPTY_POLICY: &str = "\
 # Roles and quotas: AUTH_POLICY_FILE in the manual. The documents of this file are merged, and `landline init` appends one
@@ -83,13 +85,13 @@ impl Account {
             return Ok(false);
         }
 
-        let email = self.email();
-        let registered = registry.find(&KeyFile::read(&path)?.private_key_id);
-        if registered.is_some_and(|key| key.email == email && !key.has_expired()) {
-            Ok(true)
-        } else {
-            Err(InitError::OtherKey { path, email })
+        let file = KeyFile::read(&path)?;
+        if file.client_email != self.email() {
+            return Err(InitError::OtherAccount { path, email: file.client_email });
         }
+
+        let is_current = registry.find(&file.private_key_id).is_some_and(|key| !key.has_expired());
+        if is_current { Ok(true) } else { Err(InitError::OtherKey { path, email: file.client_email }) }
     }
 }
 

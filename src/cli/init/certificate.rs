@@ -26,7 +26,7 @@ use crate::{
 const CA: &str = "ca.crt";
 const ISSUER: &str = "issuer.crt";
 const ISSUER_KEY: &str = "issuer.key";
-const CHAIN: &str = "tls.crt";
+pub(super) const CHAIN: &str = "tls.crt";
 const KEY: &str = "tls.key";
 
 const CA_LIFETIME: Duration = Duration::from_secs(3650 * 86_400);

@@ -11,10 +11,14 @@ use crate::{auth::KeysError, tls::TlsError};
 pub(super) enum InitError {
     #[error("{0} is required for a new installation")]
     MissingFlag(&'static str),
-    #[error("this directory was created with another value of --{0}; edit its files, or use a new directory")]
+    #[error(
+        "this directory was created with another value of --{0}; edit its files instead. Another name needs another CA; see Changing the CA in the manual"
+    )]
     ChangedFlag(String),
     #[error("this directory was created by `landline init {0}`")]
     OtherPlatform(&'static str),
+    #[error("--set has no effect on this command; edit the settings that it writes")]
+    Setting,
 
     #[error("{path}: {source}", path = .0.display(), source = .1)]
     File(PathBuf, #[source] io::Error),
@@ -29,6 +33,8 @@ pub(super) enum InitError {
     Keys(#[from] KeysError),
     #[error("{} is not a current key of serviceAccount:{email}; move the file to create a new key", path.display())]
     OtherKey { path: PathBuf, email: String },
+    #[error("{} is the key of serviceAccount:{email}; choose another name", path.display())]
+    OtherAccount { path: PathBuf, email: String },
     #[error("{0}; nothing was changed")]
     Policy(#[source] Box<dyn std::error::Error + Send + Sync>),
 
@@ -42,9 +48,9 @@ pub(super) enum InitError {
     NoNames(PathBuf),
     #[error("the certificate was not renewed, because issuer.key, issuer.crt and ca.crt can't issue a valid one: {0}")]
     Renewal(#[source] rustls::Error),
-    #[error("there is no key to add, and cert-manager renews the certificate")]
+    #[error("cert-manager renews the certificate; to add a key, use --app or --team")]
     RenewedByCertManager,
-    #[error("there is no key to add, and the certificate is from your own CA; to renew it, replace tls.crt and tls.key")]
+    #[error("the certificate is from your own CA; to renew it, replace tls.crt and tls.key")]
     RenewedByOwner,
 }
 
@@ -54,6 +60,6 @@ impl InitError {
     }
 
     pub fn is_usage(&self) -> bool {
-        matches!(self, Self::MissingFlag(_) | Self::ChangedFlag(_) | Self::OtherPlatform(_))
+        matches!(self, Self::MissingFlag(_) | Self::ChangedFlag(_) | Self::OtherPlatform(_) | Self::Setting)
     }
 }

@@ -3,8 +3,6 @@
 use super::{AUDIT_PROJECT, database, directory::NewFile, setup::Setup, yaml};
 
 pub(super) const PORT: u16 = 8085;
-/// The issuer's key and the clients' keys stay in the directory, where the node cannot read them.
-pub(super) const APPLY: &str = "sudo install -o landline -m 600 -t /etc/landline tls.crt tls.key keys.json policy.yaml";
 
 const RULES: &str = include_str!("../../../deploy/helm/files/rules.yaml");
 
@@ -58,8 +56,13 @@ pub(super) fn files(setup: &Setup) -> Vec<NewFile> {
     ]
 }
 
+/// The command that gives the node these files. The issuer's key and the clients' keys stay where it cannot read them.
+pub(super) fn install(files: &str) -> String {
+    format!("sudo install -o landline -m 600 -t /etc/landline {files}")
+}
+
 pub(super) fn commands(setup: &Setup) -> Vec<String> {
-    let mut install = format!("{APPLY} ca.crt password landline.yaml");
+    let mut install = install("tls.crt tls.key keys.json policy.yaml ca.crt password landline.yaml");
     if !setup.site.postgres.is_empty() {
         install += &format!(" {}", database::URL);
     }
@@ -87,6 +90,7 @@ tls_key_file: /etc/landline/tls.key
 
 auth: enforce
 auth_admins: {admin}
+# These two are copies. Change them in the directory of `landline init`, and install them again.
 auth_keys_file: /etc/landline/keys.json
 auth_policy_file: /etc/landline/policy.yaml
 audit_topic: projects/{AUDIT_PROJECT}/topics/audit

@@ -46,7 +46,8 @@ pub(super) fn files(setup: &Setup, cluster: &Cluster) -> Vec<NewFile> {
 pub(super) fn commands(setup: &Setup, cluster: &Cluster) -> Vec<String> {
     let namespace = namespace(cluster);
     let mut commands = vec![
-        APPLY.to_owned(),
+        // Unlike `apply`, this cannot replace the Secrets of an existing installation.
+        "kubectl create -k . --save-config".to_owned(),
         format!(r#"helm install landline "$CHART" --namespace {namespace} -f values.yaml"#),
         format!(
             "kubectl rollout status {}/landline --namespace {namespace} --timeout 5m",
