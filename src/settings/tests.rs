@@ -265,7 +265,7 @@ fn variables_of_the_emulator_image_join_the_preload() {
 
 #[test]
 fn the_settings_in_force_are_a_settings_file() {
-    let shown = set(&["BIND=0.0.0.0,[::1]", "AUTH=off", "PRELOAD=p,aaa:bbb"]).unwrap();
+    let shown = set(&["DURABILITY=none", "BIND=0.0.0.0,[::1]", "AUTH=off", "PRELOAD=p,aaa:bbb"]).unwrap();
     let again = file("again.yaml", &shown.to_string()).unwrap();
     assert_eq!(again.to_string().replace("# file", ""), shown.to_string().replace("# default", "").replace("# command line", ""));
 }
