@@ -280,11 +280,7 @@ class Production(Guide):
 
         self.replace_site()
         self.follow(manual(GUIDE, "1. Create the database")[0], manual(RECIPES, "Cloud Scheduler")[1])
-        # The guide's step has created these Secrets.
-        commands = re.sub(
-            r"kubectl create secret generic landline-(tls|keys|console) .*\n", "", manual(RECOVERY, "A lost site")[0]
-        )
-        self.assertNotIn("WARNING", self.follow(commands, ARCHIVE=archive))
+        self.assertNotIn("WARNING", self.follow(manual(RECOVERY, "A lost site")[0], ARCHIVE=archive))
 
         with self.port_forward():
             self.assertEqual(self.administer("subscriptions list --project shop"), resources)
