@@ -287,6 +287,8 @@ metrics:
   # Google's metric names, and alerts.
   prometheusRule:
     enabled: false
+    # The URL of your copy of docs/operating/runbooks.md. Each alert's runbook_url adds its section. Empty: that path.
+    runbookUrl: ""
     labels: {}
   # A ConfigMap that Grafana's sidecar picks up.
   dashboard:

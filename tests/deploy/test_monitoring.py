@@ -250,6 +250,7 @@ class Monitoring(unittest.TestCase):
                                     "exp_annotations": {
                                         "summary": "The broker is out of space, and p/s has the largest backlog",
                                         "description": "It holds 2kiB. Consume it, purge it, shorten its retention or delete it.",
+                                        "runbook_url": "docs/operating/runbooks.md#landlinelargestbacklog",
                                     },
                                 }
                             ],
@@ -264,6 +265,7 @@ class Monitoring(unittest.TestCase):
                                     "exp_annotations": {
                                         "summary": "a is not ready",
                                         "description": "The broker is unreachable or the node is draining. Check the node's log.",
+                                        "runbook_url": "docs/operating/runbooks.md#landlinenotready",
                                     },
                                 }
                             ],
@@ -278,6 +280,7 @@ class Monitoring(unittest.TestCase):
                                     "exp_annotations": {
                                         "summary": "paused is paused, and its oldest messages will expire soon",
                                         "description": "Resume it, or increase its message retention.",
+                                        "runbook_url": "docs/operating/runbooks.md#landlinepausedbacklogexpires",
                                     },
                                 }
                             ],
@@ -293,6 +296,7 @@ class Monitoring(unittest.TestCase):
                                         "summary": "paused delivers no new messages, because too many ordering keys wait",
                                         "description": "Raise the memory limit of the nodes, or publish scheduled messages "
                                         "without ordering keys.",
+                                        "runbook_url": "docs/operating/runbooks.md#landlinewaitingkeyslimit",
                                     },
                                 }
                             ],
@@ -308,6 +312,7 @@ class Monitoring(unittest.TestCase):
                                         "summary": "Messages of s have been unacknowledged for over ten minutes",
                                         "description": "Subscribers are missing or cannot keep up: see open_streaming_pulls "
                                         "and sent_messages.",
+                                        "runbook_url": "docs/operating/runbooks.md#landlinebacklogold",
                                     },
                                 }
                             ],

@@ -32,6 +32,9 @@ spec:
   {{- if not (contains "landline" $backupPrefix) }}
   {{- $rules = replace ".*landline.*-backup" (print $backupPrefix "-backup") $rules }}
   {{- end }}
+  {{- with .Values.metrics.prometheusRule.runbookUrl }}
+  {{- $rules = replace "docs/operating/runbooks.md#" (print . "#") $rules }}
+  {{- end }}
   {{- $rules | fromYaml | toYaml | nindent 2 }}
 {{- end }}
 {{- if .Values.metrics.dashboard.enabled }}
