@@ -6,6 +6,7 @@
 //! in the log; memory holds a summary per block of messages, and the state of deliveries. Stores like fjall or LMDB were measured
 //! at a third to a seventh of the throughput of the plain segmented log used here.
 
+mod background;
 mod bulk;
 mod checkpoint;
 mod checkpoint_file;

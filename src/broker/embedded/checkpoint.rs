@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    Shared, checkpoint_file, encode,
+    Shared, background, checkpoint_file, encode,
     headroom::{BLOCK_BYTES, Headroom, is_full},
     index::LiveBytes,
     log::{AppendKind, Body, Location, Log, Volume},
@@ -105,9 +105,10 @@ async fn write_copies<Id: Copy>(
         bodies.push([&SECTOR[..SECTOR.len().saturating_sub(bytes - largest)], &[]]);
         bodies.extend_from_within(..batch.len());
         let appended = {
+            let record_bytes = 2 * bytes + SECTOR.len();
             // Space that the log has promised to an operation is protected only by this lock.
-            let _state = shared.state.lock();
-            let fits = log.control_room() >= keep_free + (2 * bytes + SECTOR.len()) as u64;
+            let _state = background::lock_for_append(shared, record_bytes).await;
+            let fits = log.control_room() >= keep_free + record_bytes as u64;
             let kind = if fits { AppendKind::Control } else { AppendKind::Data };
             log.admit(kind).and_then(|()| log.append(kind, false, &header, &bodies))
         };

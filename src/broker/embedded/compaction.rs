@@ -1,9 +1,9 @@
 //! Compaction: empties partly used segments by appending their needed messages to the log again. The next checkpoint frees them.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use super::{
-    Shared, encode,
+    Shared, background, encode,
     index::{BlockId, LiveBytes},
     log::{AppendKind, Body, Location, Log, LogError},
     op::Op,
@@ -15,9 +15,8 @@ use crate::broker::{EngineError, queue::bits::Bits};
 const RECORD_BYTES: u32 = 1 << 20;
 /// Bytes moved in one round where segments are smaller than this.
 const ROUND_BYTES: u64 = 32 << 20;
-/// How often, and how long each time, a round waits for the log before it gives up.
+/// How often a round retries an append that the log has rejected before it gives up.
 const MAX_WAITS: u32 = 100;
-const WAIT: Duration = Duration::from_millis(10);
 
 /// Rounds without progress after which compaction pauses.
 const MAX_FUTILE_ROUNDS: u32 = 8;
@@ -151,10 +150,11 @@ async fn move_messages(shared: &Shared, id: BlockId, places: &[(usize, Location)
         }
     }
     let ((topic, index), mut waits) = (id, 0..MAX_WAITS);
+    let bytes = bodies.iter().map(|[message, _]| message.len()).sum();
     let position = loop {
         log.preempt().await;
         let appended = {
-            let mut state = shared.state.lock();
+            let mut state = background::lock_for_append(shared, bytes).await;
             let now_ms = shared.tick(&mut state);
             // Loaded first, so that nothing can fail between the record and its effect.
             state.block(id)?;
@@ -164,8 +164,8 @@ async fn move_messages(shared: &Shared, id: BlockId, places: &[(usize, Location)
                 .and_then(|placed| state.gather(topic, emptied, &[(index, moved)], &placed.bodies).map(|()| placed.position))
         };
         match appended {
-            // The next segment is being prepared, or the disk is behind.
-            Err(LogError::Unavailable(_)) if waits.next().is_some() && (log.volume().stepped || shared.timer.pause(WAIT)) => {}
+            // The disk is behind.
+            Err(LogError::Unavailable(_)) if waits.next().is_some() && background::pause(shared) => {}
             appended => break appended?,
         }
     };

@@ -389,6 +389,11 @@ impl Log {
         self.disk().is_some_and(|disk| disk.shrink_current_segment(bytes))
     }
 
+    /// Whether `bytes` would use the end of the segment, which acks and leases need until the next one is ready. Requests that one.
+    pub(crate) fn awaits_spare(&self, bytes: usize) -> bool {
+        self.disk().is_some_and(|disk| disk.awaits_spare(bytes))
+    }
+
     /// Allocated bytes that control records can still use.
     pub(crate) fn control_room(&self) -> u64 {
         self.disk().map_or(u64::MAX, Disk::control_room)

@@ -107,6 +107,18 @@ impl Disk {
         self.shared.head.lock().admit(kind)
     }
 
+    pub fn awaits_spare(&self, bytes: usize) -> bool {
+        let mut head = self.shared.head.lock();
+        let must_wait = head.awaits_spare(bytes);
+        let notify_pool = must_wait && head.request_spare(true);
+        drop(head);
+
+        if notify_pool {
+            self.shared.pool_signal.notify();
+        }
+        must_wait
+    }
+
     pub fn short_of_space(&self) -> bool {
         self.shared.head.lock().pool.shortage().is_some()
     }

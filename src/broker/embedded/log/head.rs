@@ -13,7 +13,7 @@ use super::{
 // While there is no spare, the end of the active segment is kept free. Each amount is the segment's size divided by:
 /// For messages, after the spare could not be allocated. Acks must continue on a full disk, or it would stay full.
 const FULL_DISK_DIVISOR: u32 = 2;
-/// For messages, while the spare is still being prepared.
+/// For messages and background work, while the spare is still being prepared.
 const PREPARING_DIVISOR: u32 = 4;
 /// For [`Head::admit`], which guarantees space for the control records of one operation.
 const ADMIT_DIVISOR: u32 = 64;
@@ -127,6 +127,13 @@ impl Head {
             return Err(self.too_much_pending());
         }
         self.check_space(kind, 0)
+    }
+
+    /// Whether background work must wait for the spare before it appends `bytes`.
+    pub fn awaits_spare(&self, bytes: usize) -> bool {
+        let is_preparing = matches!(self.pool.spare(), Spare::NotRequested | Spare::Requested);
+        let kept = self.segment.capacity() / PREPARING_DIVISOR;
+        is_preparing && (self.free_bytes() as usize) < bytes + kept as usize && self.check_health(true).is_ok()
     }
 
     /// While a write is being retried, only operations that have begun may continue.

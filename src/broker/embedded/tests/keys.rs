@@ -85,7 +85,8 @@ async fn keys_survive_compaction_while_the_next_segment_is_not_ready() {
         shared.log.written(appended.position).await.unwrap();
     }
 
-    // `Rig::gather` would also step the pool.
+    // The checkpoint of a shutdown does not wait for the next segment. `Rig::gather` would also step the pool.
+    shared.timer.stop();
     compaction::compact(shared, &[1]).await.unwrap();
     maintenance::checkpoint(shared).await.unwrap();
     assert!(logged(&rig).is_empty());
