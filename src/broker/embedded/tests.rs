@@ -1,6 +1,7 @@
 //! The engine through the port, on a clock that is set by hand, checked against what the port promises.
 
 mod clock;
+mod faults;
 mod format;
 mod full_disk;
 mod keys;
@@ -130,7 +131,7 @@ impl Rig {
     }
 
     /// Writes checkpoints until all complete pages of the index and of keys are in the log. A checkpoint stores them inline
-    /// while the log's next segment is being prepared.
+    /// if the log rejects them.
     pub fn checkpoint_with_pages_logged(&self) {
         let started = Instant::now();
         loop {

@@ -25,6 +25,8 @@ pub(crate) struct DiskState {
     pub error_rate: f64,
     /// The process dies after this many more calls: every later call fails and has no effect.
     pub calls_left: Option<u32>,
+    /// Every sync of a file fails and writes nothing.
+    pub loses_syncs: bool,
     pub errors: u64,
     pub failed_syncs: u64,
     /// A checksum of everything that was written.
@@ -90,6 +92,7 @@ impl SimulatedDisk {
             capacity,
             error_rate: 0.0,
             calls_left: None,
+            loses_syncs: false,
             errors: 0,
             failed_syncs: 0,
             digest: 0,
@@ -310,6 +313,11 @@ impl File for Handle {
     fn sync_data(&self) -> io::Result<()> {
         let mut state = self.disk.state();
         state.count_call()?;
+        if state.loses_syncs {
+            self.link.lock().unsynced.clear();
+            return Err(io::Error::from_raw_os_error(libc::EIO));
+        }
+
         let result = state.inject_error();
         state.failed_syncs += u64::from(result.is_err());
         self.link.lock().write_back(&mut state.random, if result.is_ok() { 1.0 } else { 0.5 });

@@ -85,12 +85,6 @@ fn rare_sequences_of_faults_pass() {
     for seed in [71_000_002_025, 71_000_005_007, 72_000_001_944, 72_000_002_355, 72_000_003_015, 72_000_004_994] {
         run(seed, None, false);
     }
-    // The space of a shortened segment goes to the next checkpoint, although the log has none left.
-    run(73_000_009_830, None, false);
-    // The sync fails after recovery has erased the first frame of a segment.
-    run(72_000_006_639, None, false);
-    // A segment is lost after compaction has moved its ordered messages, but before the next checkpoint.
-    run(73_000_007_487, None, false);
 }
 
 #[test]
