@@ -189,8 +189,9 @@ async fn a_failed_sync_during_recovery_does_not_corrupt_the_log_at_the_next_powe
         host.disk.state().loses_syncs = false;
     });
     rig.prepare_segments();
-    rig.publish(&["kept"]).await;
     rig.checkpoint();
+    rig.publish(&["kept"]).await;
+    rig.broker.shared.log.sync_files().unwrap();
 
     let rig = host.restart(rig, || host.disk.state().lose_power());
     assert_eq!(rig.texts(&queue, 1).await, ["kept"]);
