@@ -21,7 +21,7 @@ pub(crate) use self::workers::{Slot, WorkerAccount};
 pub(crate) use self::{
     idle::{Idle, Revoked},
     ledger::Usage,
-    memory::{Account, MemoryPool, Permit, Tier},
+    memory::{Account, MemoryPool, Permit, RESPONSE_BYTES, Tier},
     pools::Pools,
     request::{Exhausted, RequestKind, Reservation, UNCOUNTED_BYTES},
     transfer::{CHUNK_BYTES, Chunks, Stalled, Transfer},

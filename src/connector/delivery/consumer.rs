@@ -69,7 +69,7 @@ enum Wait {
         /// When to ask the broker again, because the messages may have gone meanwhile.
         until: Instant,
     },
-    /// Room in the long tier for what a large push keeps until its response.
+    /// Room in the response tier for a push that starts in another tier.
     Room,
     /// The end of a grace period.
     Until(Instant),
@@ -88,7 +88,7 @@ pub(crate) struct Consumer {
     pub grace: Arc<Grace>,
     /// The messages of the last lease that were not due.
     pub(super) deferred: usize,
-    /// The last lease asked for several messages and got them all.
+    /// The last lease was for several messages, and got all that the memory allowed.
     pub(super) was_filled: bool,
     /// The average memory cost of the last messages that were leased.
     message_cost: usize,
@@ -204,7 +204,7 @@ impl Consumer {
         let outcome = round.outcome(self.was_caught_up);
 
         self.deferred = deferred;
-        self.was_filled = messages > 1 && leased >= messages;
+        self.was_filled = wanted.messages > 1 && leased >= messages;
         self.message_cost = shortfall.unwrap_or(batch.reserved()).checked_div(round.deliverable).unwrap_or(self.message_cost);
         self.record_idleness(entry, leased == 0);
         self.prepare_wait(entry, &outcome, leased, bytes);
@@ -224,7 +224,16 @@ impl Consumer {
     fn prepare_wait(&mut self, entry: &SubscriptionEntry, outcome: &Outcome, messages: usize, bytes: u64) {
         match *outcome {
             Outcome::WaitForMemory { size } => {
-                self.channel.memory.set_push(self.recipient == Recipient::Endpoint);
+                let is_push = self.recipient == Recipient::Endpoint;
+                self.channel.memory.set_push(is_push);
+                if is_push && self.tier(entry) != Tier::Response {
+                    // The messages may have been denied there before their size was known.
+                    self.response_account().withdraw();
+                }
+
+                // Only a single push is sure to find room beside hung endpoints.
+                let is_in_response_tier = self.tier(entry) == Tier::Response;
+                let (size, messages) = if is_in_response_tier { (self.message_cost, 1) } else { (size, messages) };
 
                 let until = Instant::now() + self.probes.next_delay();
                 self.wait = Wait::Memory { account: self.account(entry), size, messages, bytes, granted: None, until };
@@ -288,15 +297,20 @@ impl Consumer {
         if self.profile.role.delivers() && self.recipient != Recipient::Destination { account.for_peer() } else { account }
     }
 
-    /// What a large push keeps until its response.
+    fn response_account(&self) -> Account {
+        self.channel.memory.in_tier(Tier::Response)
+    }
+
+    /// The most that a push keeps until its response.
     fn response_cost(&self) -> usize {
         self.profile.cost.per_message + BUFFERED_BYTES
     }
 
     /// How many messages could await their responses. Any more would be read only to be released.
     fn max_responses(&self, entry: &SubscriptionEntry) -> usize {
-        let is_large_push = self.recipient == Recipient::Endpoint && self.tier(entry) == Tier::Short;
-        if is_large_push { self.channel.memory.in_tier(Tier::Long).room() / self.response_cost() } else { usize::MAX }
+        let starts_elsewhere =
+            self.recipient == Recipient::Endpoint && (self.tier(entry) != Tier::Response || self.channel.memory.is_slow());
+        if starts_elsewhere { self.response_account().room_for(self.response_cost()) } else { usize::MAX }
     }
 
     /// Returns a permit to begin with, and the messages and bytes to ask for. `None` while memory is still lacking.
@@ -322,7 +336,7 @@ impl Consumer {
         };
         self.wait = Wait::Messages;
 
-        let max_leased = if self.is_transformed(entry) { MAX_LEASED } else { max_responses };
+        let max_leased = if self.is_transformed(entry) { MAX_LEASED.min(max_responses) } else { max_responses };
         let messages = messages.min(wanted.messages).min(max_leased);
         Some((permit, messages.max(1), bytes.min(wanted.bytes).max(1)))
     }
@@ -366,7 +380,7 @@ impl Consumer {
                 *granted = timeout_at(*until, account.acquire(*size)).await.ok();
             }
             Wait::Memory { .. } => {}
-            Wait::Room => self.channel.memory.in_tier(Tier::Long).wait_for_room(self.response_cost()).await,
+            Wait::Room => self.response_account().wait_for_room(self.response_cost()).await,
             Wait::Until(time) => {
                 sleep_until(*time).await;
                 self.wait = Wait::Messages;

@@ -2,11 +2,9 @@
 
 use crate::{
     broker::room::Cost,
-    model::budget::{CHUNK_BYTES, Tier},
+    model::budget::{CHUNK_BYTES, RESPONSE_BYTES, Tier},
 };
 
-/// A message that costs more takes far more memory to send than to await a response for.
-const LARGE_COST: usize = 1 << 20;
 /// About how much of a body that an endpoint does not read is buffered by hyper, TLS and the kernel together.
 pub(crate) const BUFFERED_BYTES: usize = 4 * CHUNK_BYTES;
 
@@ -48,8 +46,9 @@ impl Recipient {
         match self {
             _ if is_transformed => Tier::Long,
             Self::Client => Tier::Short,
-            Self::Endpoint if message_cost > LARGE_COST => Tier::Short,
-            Self::Endpoint | Self::Destination => Tier::Long,
+            Self::Endpoint if message_cost > RESPONSE_BYTES => Tier::Short,
+            Self::Endpoint => Tier::Response,
+            Self::Destination => Tier::Long,
         }
     }
 }

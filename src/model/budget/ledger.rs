@@ -175,7 +175,7 @@ impl<H> Owner<H> {
         known.map_or(estimate, |known| known.size)
     }
 
-    fn just_denied(&self) -> usize {
+    pub fn just_denied(&self) -> usize {
         if self.denied.is_running() { self.denied_size.load(Relaxed) } else { 0 }
     }
 }

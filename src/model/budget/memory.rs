@@ -16,12 +16,14 @@ pub(crate) use self::rule::Tier;
 use self::rule::{Owner, State};
 use super::{CHUNK_BYTES, ledger::Usage};
 
-/// How long a transfer may keep memory that others wait for.
+/// How long a transfer may keep memory that the head of a tier waits for.
 pub(super) const SHORT_HOLD: Duration = Duration::from_secs(2);
 /// How often a waiter renews its ticket, and a holder checks whether it must give way.
 pub(super) const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A permit of this size covers a single chunk, which the transport takes at once even for a slow peer.
 const SINGLE_CHUNK_BYTES: usize = 2 * CHUNK_BYTES;
+/// The response tier keeps this much for an owner's first request. It covers what a push of any size holds until its response.
+pub(crate) const RESPONSE_BYTES: usize = 5 * CHUNK_BYTES;
 
 pub(crate) struct MemoryPool {
     name: &'static str,
@@ -42,6 +44,8 @@ pub(crate) struct Account {
 pub(crate) struct Permit {
     account: Account,
     size: usize,
+    /// Its transfer has lasted longer than [`SHORT_HOLD`].
+    is_slow: bool,
 }
 
 impl MemoryPool {
@@ -100,40 +104,70 @@ impl Account {
 
     /// An empty permit.
     pub fn permit(&self) -> Permit {
-        Permit { account: self.clone(), size: 0 }
+        Permit { account: self.clone(), size: 0, is_slow: false }
     }
 
-    /// The largest permit that would be granted now.
+    /// The largest permit for a batch that would be granted now.
     pub fn room(&self) -> usize {
         let state = self.pool.lock();
         let room = state.room(&self.owner, self.tier).largest();
         match self.tier_for(room) {
-            Tier::Slow => state.room(&self.owner, Tier::Slow).largest().max(SINGLE_CHUNK_BYTES),
+            Tier::Slow => state.room(&self.owner, Tier::Slow).largest().max(state.lendable(&self.owner)).max(SINGLE_CHUNK_BYTES),
             _ => room,
         }
     }
 
+    /// How many permits of this size would be granted now.
+    pub fn room_for(&self, size: usize) -> usize {
+        let state = self.pool.lock();
+        let count = state.room(&self.owner, self.tier).largest() / size;
+        if count > 0 { count } else { state.has_room(&self.owner, self.tier, size).into() }
+    }
+
+    /// Whether the owner's large transfers queue for the slow tier.
+    pub fn is_slow(&self) -> bool {
+        self.owner.is_slow()
+    }
+
+    /// Gives up the turn that a denied request has kept for its retry.
+    pub fn withdraw(&self) {
+        self.pool.lock().withdraw(&self.owner, self.tier);
+    }
+
     /// Waits for a permit. Cancelling the wait does not cost the account its turn.
     pub async fn acquire(&self, size: usize) -> Permit {
-        let account = self.in_tier(self.tier_for(size));
-        account.when_fits(size, |state| state.take(&account.owner, account.tier, size)).await;
-        Permit { account, size }
+        let Self { owner, .. } = self;
+        let tier = self.tier_for(size);
+        let attempt = |state: &mut State, waiter: &Arc<Notify>| {
+            let may_borrow = tier == Tier::Slow && !state.has_room(owner, tier, size) && size <= state.lendable(owner);
+            if may_borrow && state.borrow(owner, (tier, 0), size) {
+                return Some(Tier::Long);
+            }
+
+            state.fits_or_queue(owner, tier, size, waiter).then(|| {
+                state.take(owner, tier, size);
+                tier
+            })
+        };
+
+        let granted_in = self.wait(tier, attempt).await;
+        Permit { account: self.in_tier(granted_in), size, is_slow: false }
     }
 
     /// Waits until a permit would be granted. The account keeps its turn for as long as after a denial.
     pub async fn wait_for_room(&self, size: usize) {
-        self.when_fits(size, |_| {}).await;
+        self.wait(self.tier, |state, waiter| state.fits_or_queue(&self.owner, self.tier, size, waiter).then_some(())).await;
     }
 
-    async fn when_fits(&self, size: usize, act: impl Fn(&mut State)) {
-        let _first_of_owner = self.owner.own.history[self.tier].waiters.lock().await;
+    /// Repeats an attempt that queues for a tier until it succeeds.
+    async fn wait<T>(&self, tier: Tier, attempt: impl Fn(&mut State, &Arc<Notify>) -> Option<T>) -> T {
+        let _first_of_owner = self.owner.own.history[tier].waiters.lock().await;
         let waiter = Arc::new(Notify::new());
-        let attempt = || {
-            let mut state = self.pool.lock();
-            state.fits_or_queue(&self.owner, self.tier, size, &waiter).then(|| act(&mut state))
-        };
-
-        while attempt().is_none() {
+        loop {
+            let outcome = attempt(&mut self.pool.lock(), &waiter);
+            if let Some(outcome) = outcome {
+                return outcome;
+            }
             let _ = timeout(RECHECK_INTERVAL, waiter.notified()).await;
         }
     }
@@ -172,7 +206,7 @@ impl Permit {
         }
 
         let tier = self.account.tier_for(size);
-        let is_granted = self.try_replace(tier, size);
+        let is_granted = self.try_replace(tier, size) || (tier == Tier::Slow && self.try_borrow(size));
         if !is_granted {
             self.account.pool.lock().deny(&self.account.owner, tier, size);
         }
@@ -181,9 +215,9 @@ impl Permit {
 
     /// Enlarges the permit of a request that is arriving, and will probably need `estimate` in the end, or 0 if that is unknown.
     ///
-    /// An owner that has the turn takes all of that at once, so that its request cannot be rejected halfway. Others grow step by
-    /// step in the room that is left, which for a slow one includes that of the long tier. If the request outgrows the estimate
-    /// and is rejected, its retry asks for the size that it had reached.
+    /// An owner that has the turn takes all of that as soon as it fits, so that its request cannot be rejected halfway. Others grow
+    /// step by step in the room that is left. If the request outgrows the estimate and is rejected, its retry asks for the size
+    /// that it had reached.
     pub(super) fn try_grow(&mut self, size: usize, estimate: usize) -> bool {
         if size <= self.size {
             return true;
@@ -191,16 +225,14 @@ impl Permit {
 
         let expected = self.account.owner.corrected(estimate).max(size);
         let mut tier = self.account.tier_for(expected);
-        let has_turn = self.account.pool.lock().has_turn(&self.account.owner, tier);
-        let is_granted = if has_turn {
-            self.try_replace(tier, expected)
-        } else {
-            self.try_replace(tier, size) || (tier == Tier::Slow && self.try_replace(Tier::Long, size))
-        };
-        if is_granted {
-            if has_turn {
+        if self.account.pool.lock().has_turn(&self.account.owner, tier) {
+            if self.try_replace(tier, expected) {
                 self.account.owner.forget_outgrown(estimate);
+                return true;
             }
+            self.account.pool.lock().keep_place(&self.account.owner, tier, expected);
+        }
+        if self.try_step(tier, size) {
             return true;
         }
 
@@ -208,13 +240,26 @@ impl Permit {
             self.account.owner.note_outgrown(estimate, expected);
         }
 
-        // The retry of a request that has given way is as slow.
-        if tier != Tier::Short {
+        // The retry of a slow request is as slow. A turn in the short tier would displace others without letting it finish.
+        if self.is_slow || tier != Tier::Short {
             self.account.owner.mark_slow();
             tier = Tier::Slow;
         }
         self.account.pool.lock().deny(&self.account.owner, tier, expected);
         false
+    }
+
+    /// Enlarges a request that belongs in `tier` by one step.
+    fn try_step(&mut self, tier: Tier, size: usize) -> bool {
+        if tier == Tier::Short && !self.is_slow {
+            return self.try_replace(tier, size);
+        }
+
+        // A rejection would waste the time that a slow request has spent, so that may even return to the short tier.
+        (self.account.tier == Tier::Slow && self.try_replace(Tier::Slow, size))
+            || self.try_borrow(size)
+            || self.try_replace(Tier::Slow, size)
+            || (self.is_slow && self.try_replace(Tier::Short, size))
     }
 
     /// Changes the size without a check. An increase is for memory that is already in use.
@@ -225,31 +270,60 @@ impl Permit {
         }
     }
 
-    /// Exchanges a permit of the short tier for one of the long tier, for a holder that cannot give way. If that takes too long,
-    /// the holder must drop it.
+    /// Exchanges the permit for one of the response tier. If that takes too long, the holder must drop it.
     #[cfg_attr(not(feature = "push"), allow(dead_code))]
     pub async fn prolong(&mut self) -> bool {
-        if self.account.tier == Tier::Short {
-            let long = Account { has_peer: false, ..self.account.in_tier(Tier::Long) };
-            let Ok(permit) = timeout(SHORT_HOLD / 2, long.acquire(self.size)).await else { return false };
+        if self.account.tier != Tier::Response {
+            let account = Account { has_peer: false, ..self.account.in_tier(Tier::Response) };
+            let Ok(permit) = timeout(SHORT_HOLD / 2, account.acquire(self.size)).await else { return false };
             *self = permit;
         }
         true
     }
 
-    /// Moves the permit to a slower tier if anyone waits for its own. If none has room, the holder must drop the permit. Its owner
-    /// is then marked as slow, so that the next attempt queues for the slow tier, where it can finish.
+    /// Moves the permit of a slow transfer out of a tier that anyone waits for. If there is no room for it and a turn is overdue,
+    /// the holder must drop the permit. Its owner is then marked as slow, so that the next attempt queues for the slow tier.
+    ///
+    /// That attempt stays in the queue while it runs on borrowed memory, and therefore finishes in its turn at the latest.
     pub(super) fn give_way(&mut self) -> bool {
+        self.is_slow = true;
         let current = self.account.tier;
-        if current == Tier::Slow || !self.account.pool.lock().is_wanted(current) {
+        if current == Tier::Slow {
             return true;
         }
 
-        let is_moved = [Tier::Long, Tier::Slow].into_iter().any(|tier| tier > current && self.try_replace(tier, self.size));
-        if !is_moved {
-            self.account.owner.mark_slow();
+        let is_wanted = self.account.pool.lock().is_wanted(current);
+        let is_marked = self.account.owner.is_slow();
+        let is_moved = (is_wanted && current != Tier::Long && self.try_borrow(self.size))
+            || ((is_wanted || is_marked) && self.try_replace(Tier::Slow, self.size));
+        if is_moved {
+            return true;
         }
-        is_moved
+
+        let Account { pool, owner, .. } = &self.account;
+        let mut state = pool.lock();
+        if is_marked {
+            state.keep_place(owner, Tier::Slow, self.size);
+        }
+
+        let is_abandoned = is_wanted && state.is_overdue(current);
+        if is_abandoned {
+            owner.mark_slow();
+        }
+        !is_abandoned
+    }
+
+    /// Moves the permit to the long tier with this size. A transfer that is already in progress may use any room there.
+    fn try_borrow(&mut self, size: usize) -> bool {
+        let Account { pool, owner, tier, .. } = &mut self.account;
+        let mut state = pool.lock();
+        let is_in_progress = self.is_slow || (*tier == Tier::Long && self.size > 0);
+        let is_granted = (is_in_progress || size <= state.lendable(owner)) && state.borrow(owner, (*tier, self.size), size);
+        if is_granted {
+            *tier = Tier::Long;
+            self.size = size;
+        }
+        is_granted
     }
 
     fn try_replace(&mut self, tier: Tier, size: usize) -> bool {
@@ -264,7 +338,7 @@ impl Permit {
 
     /// Moves up to `size` into a permit of its own.
     pub fn split(&mut self, size: usize) -> Self {
-        let part = Self { account: self.account.clone(), size: size.min(self.size) };
+        let part = Self { account: self.account.clone(), size: size.min(self.size), is_slow: self.is_slow };
         self.size -= part.size;
         part
     }

@@ -190,6 +190,25 @@ mod tests {
         publish_within(2, 4 * LENGTH).await;
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn slow_uploads_use_all_of_their_share() {
+        // Half of the pool holds 15 of the uploads, and all of it about 27.
+        for (topics, rounds) in [(1, 4), (6, 3), (48, 3)] {
+            let pools = Arc::new(Pools { requests: MemoryPool::new("test", 184 << 20), ..Pools::default() });
+            let publish = async |number: u32| {
+                let topic = format!("projects/p{}/topics/t{}", number % topics % 6, number % topics);
+                sleep(Duration::from_millis(20) * number).await;
+                while !upload_slowly(&pools, &topic, LENGTH).await {
+                    sleep(Duration::from_millis(500) + Duration::from_millis(40) * number).await;
+                }
+            };
+
+            let start = Instant::now();
+            futures::future::join_all((0..48).map(publish)).await;
+            assert!(start.elapsed() <= Duration::from_secs(15) * rounds, "{topics} topics took {:?}", start.elapsed());
+        }
+    }
+
     /// Each of many topics must complete an upload within so many of its turns.
     async fn publish_within(turns: u32, growth: usize) {
         const TOPICS: u64 = 24;

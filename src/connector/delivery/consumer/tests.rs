@@ -1,8 +1,9 @@
-//! Subscriptions compete for a node's memory on paused time. Every wait must end within the bound in docs/operating/memory.md.
+//! Subscriptions compete for a node's memory on paused time, and [`properties`] checks what they went through.
 
 mod owners;
+mod properties;
 
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use rand::{Rng, SeedableRng, rngs::StdRng};
@@ -11,7 +12,10 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use self::owners::{Asking, Behavior, Owner, PUSH, Reading, WANTED};
+use self::{
+    owners::{Asking, Behavior, Owner, PUSH, Reading, WANTED},
+    properties::{Breach, Counts, History, SHORT_TURN, Sample},
+};
 use super::{Consumer, Found, Wanted};
 use crate::{
     broker::embedded::Embedded,
@@ -30,28 +34,13 @@ const CAPACITY: usize = 8 << 20;
 const LENGTH: Duration = Duration::from_secs(150);
 /// The number of subscriptions for each seed.
 const OWNERS: [usize; 12] = [1, 4, 8, 12, 40, 12, 2, 4, 8, 12, 40, 200];
-const SHORT_TURN: Duration = Duration::from_secs(3);
-/// What a turn can take in addition if its client has left.
-const ABSENCE: Duration = Duration::from_secs(7);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 const LONGEST_READ: Duration = Duration::from_secs(60);
-
-/// From the first denial until the messages arrive, or until the client or the simulation ends.
-#[derive(Debug, Clone)]
-struct Wait {
-    owner: usize,
-    project: usize,
-    tier: Tier,
-    /// False while the owner holds as much as it asks for.
-    takes_turns: bool,
-    is_intermittent: bool,
-    began: Instant,
-    ended: Option<Instant>,
-}
 
 struct World {
     node: Arc<Connector>,
     longest_response: Duration,
-    waits: Mutex<Vec<Wait>>,
+    history: Mutex<History>,
 }
 
 impl World {
@@ -60,35 +49,7 @@ impl World {
         pools.deliveries = MemoryPool::with_fault(CAPACITY, fault);
         let parts = crate::connector::NodeParts { pools: Arc::new(pools), ..Default::default() };
         let node = Connector::start_with(Embedded::memory(), ConnectorConfig::default(), parts).await.unwrap();
-        Arc::new(Self { node, longest_response, waits: Mutex::default() })
-    }
-}
-
-impl Wait {
-    fn competes_with(&self, other: &Self, now: Instant) -> bool {
-        // A slow reader's mark can end during its wait.
-        let shares_tier = (self.tier == Tier::Long) == (other.tier == Tier::Long);
-        let overlaps = self.began <= other.ended.unwrap_or(now) && other.began <= self.ended.unwrap_or(now) + ABSENCE;
-        self.owner != other.owner && self.takes_turns && shares_tier && overlaps
-    }
-
-    /// One turn of each other project, for each waiting subscription of its own project.
-    fn bound(&self, all: &[Self], longest_response: Duration, now: Instant) -> Duration {
-        let rivals: Vec<_> = all.iter().filter(|other| other.competes_with(self, now)).collect();
-        let in_project: HashSet<_> =
-            rivals.iter().filter(|rival| rival.project == self.project).map(|rival| rival.owner).collect();
-        let projects: HashSet<_> = rivals.iter().map(|rival| rival.project).chain([self.project]).collect();
-        let turns = (in_project.len() + 1) * projects.len();
-
-        let hold = match self.tier {
-            Tier::Short => SHORT_TURN,
-            Tier::Long => longest_response.max(SHORT_TURN),
-            Tier::Slow => LONGEST_READ,
-        };
-        let has_absences = self.is_intermittent || rivals.iter().any(|rival| rival.is_intermittent);
-        let turn = if has_absences { hold + ABSENCE } else { hold };
-        // A subscription that holds memory first waits for that to return.
-        turn * turns as u32 + if self.tier == Tier::Long { hold } else { Duration::ZERO }
+        Arc::new(Self { node, longest_response, history: Mutex::default() })
     }
 }
 
@@ -103,6 +64,8 @@ struct Member {
     behavior: Behavior,
     messages: usize,
     size: usize,
+    /// How long the consumer stays.
+    stay: Duration,
 }
 
 struct Scenario {
@@ -118,15 +81,21 @@ impl Member {
             let reading = choose(random, &[Reading::Quick, Reading::Quick, Reading::Quick, Reading::Slow, Reading::Stalled]);
             let asking = choose(random, &[Asking::Steadily, Asking::Steadily, Asking::WithCancellations, Asking::ByPolls]);
             let size = choose(random, &[10, 200_000, 500_000, 500_000, 1_000_000, 3_000_000]);
-            return Self { project, behavior: Behavior::Reader(reading, asking), messages: 1, size };
+            let stay = choose(random, &[LENGTH, LENGTH, LENGTH / 5]);
+            return Self { stay, ..Self::new(project, Behavior::Reader(reading, asking), 1, size) };
         }
 
-        let (behavior, size) = if random.random_bool(0.1) {
-            (Behavior::Export, choose(random, &[10, 100_000]))
-        } else {
-            (Behavior::Endpoint(Recipient::Endpoint), choose(random, &[10, 10, 10, 20_000]))
+        let (behavior, size) = match random.random_range(0..10) {
+            0 => (Behavior::Export, choose(random, &[10, 100_000])),
+            1 => (Behavior::Quick(Recipient::Destination), choose(random, &[10, 100_000])),
+            2 => (Behavior::Quick(Recipient::Endpoint), choose(random, &[10, 20_000])),
+            _ => (Behavior::Endpoint(Recipient::Endpoint), choose(random, &[10, 10, 10, 20_000])),
         };
-        Self { project, behavior, messages: random.random_range(1..=30), size }
+        Self::new(project, behavior, random.random_range(1..=30), size)
+    }
+
+    fn new(project: usize, behavior: Behavior, messages: usize, size: usize) -> Self {
+        Self { project, behavior, messages, size, stay: LENGTH }
     }
 }
 
@@ -147,16 +116,19 @@ impl Scenario {
         Self { members, longest_response, fault: None, random }
     }
 
-    /// A healthy reader of large messages beside `count` rivals, each in a project of its own.
-    fn against(count: usize, behavior: Behavior, messages: usize, size: usize, fault: Option<Fault>) -> Self {
-        let reader =
-            Member { project: 0, behavior: Behavior::Reader(Reading::Quick, Asking::Steadily), messages: 1, size: 3_000_000 };
-        let members = (1..=count).map(|project| Member { project, behavior, messages, size }).chain([reader]).collect();
+    fn of(members: impl IntoIterator<Item = Member>, fault: Option<Fault>) -> Self {
+        let members = members.into_iter().collect();
         Self { members, longest_response: Duration::from_secs(600), fault, random: StdRng::seed_from_u64(0) }
     }
 
-    /// Returns the number of waits, or the first that exceeded its bound.
-    fn run(self) -> Result<usize, String> {
+    /// A healthy reader of large messages beside `count` rivals, each in a project of its own.
+    fn against(count: usize, behavior: Behavior, messages: usize, size: usize, fault: Option<Fault>) -> Self {
+        let reader = Member::new(0, Behavior::Reader(Reading::Quick, Asking::Steadily), 1, 3_000_000);
+        let rivals = (1..=count).map(|project| Member::new(project, behavior, messages, size));
+        Self::of(rivals.chain([reader]), fault)
+    }
+
+    fn run(self) -> Result<Counts, Breach> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
         runtime.block_on(simulate(self))
     }
@@ -173,45 +145,97 @@ async fn create(node: &Connector, project: usize, number: usize, messages: Vec<b
     name
 }
 
-async fn simulate(Scenario { members, longest_response, fault, mut random }: Scenario) -> Result<usize, String> {
+async fn simulate(Scenario { members, longest_response, fault, mut random }: Scenario) -> Result<Counts, Breach> {
     let world = World::start(fault, longest_response).await;
     // One message may exceed its tier.
     let max_used = CAPACITY + 2 * members.iter().map(|member| member.size).max().unwrap();
+    let is_endpoint = |member: &&Member| matches!(member.behavior, Behavior::Endpoint(_) | Behavior::Quick(Recipient::Endpoint));
+    let endpoints = members.iter().filter(is_endpoint).count();
+
     let mut tasks = JoinSet::new();
-    for (number, Member { project, behavior, messages, size }) in members.into_iter().enumerate() {
+    for (number, Member { project, behavior, messages, size, stay }) in members.into_iter().enumerate() {
         let message = EncodedMessage::encode(&vec![0; size], [], "").wire().clone();
         let name = create(&world.node, project, number, vec![message; messages]).await;
         let owner = Owner::new(&world, &name, number, project, StdRng::seed_from_u64(random.random())).await;
-        tasks.spawn(owner.run(behavior));
+        tasks.spawn(timeout(stay, owner.run(behavior)));
     }
-    for _ in 0..LENGTH.as_secs() {
-        sleep(Duration::from_secs(1)).await;
+
+    let end = Instant::now() + LENGTH;
+    while Instant::now() < end {
+        sleep(SAMPLE_INTERVAL).await;
         let used = world.node.resources.pools.deliveries.usage(0).used;
         assert!(used <= max_used, "{used} bytes are in use");
+        world.history.lock().samples.push(Sample { at: Instant::now(), used });
     }
-    assert!(tasks.try_join_next().is_none(), "an owner has failed");
+    while let Some(ended) = tasks.try_join_next() {
+        assert!(ended.unwrap().is_err(), "an owner has ended early");
+    }
 
-    let now = Instant::now();
-    let waits = world.waits.lock();
-    for wait in waits.iter() {
-        let length = wait.ended.unwrap_or(now) - wait.began;
-        if length > SHORT_TURN && length > wait.bound(&waits, longest_response, now) {
-            let bound = wait.bound(&waits, longest_response, now);
-            return Err(format!("owner {} waited {length:?} of {bound:?} in {:?}", wait.owner, wait.tier));
-        }
-    }
-    Ok(waits.len())
+    world.history.lock().check(endpoints, longest_response)
 }
 
 /// `PROPTEST_CASES` sets the number of seeds.
 #[test]
 fn every_wait_for_memory_ends_within_its_bound() {
     let seeds = std::env::var("PROPTEST_CASES").map_or(OWNERS.len() as u64, |cases| cases.parse().unwrap());
-    let run = |seed| Scenario::random(seed).run().unwrap_or_else(|breach| panic!("seed {seed}: {breach}"));
-    let waits: usize = (0..seeds).map(run).sum();
+    let mut total = Counts::default();
+    for seed in 0..seeds {
+        let counts = Scenario::random(seed).run().unwrap_or_else(|breach| panic!("seed {seed}: {breach:?}"));
+        total.waits += counts.waits;
+        total.healthy_waits += counts.healthy_waits;
+        total.abandoned += counts.abandoned;
+    }
 
-    println!("{seeds} seeds, {waits} waits");
-    assert!(waits > 1000, "only {waits} waits");
+    println!("{seeds} seeds: {total:?}");
+    assert!(total.waits > 1000 && total.healthy_waits > 100, "{total:?}");
+}
+
+#[test]
+fn nobody_waits_while_memory_is_free() {
+    // Stalled readers and an export displace the slow readers, and then leave.
+    let run = |fault| {
+        let reader = |project, reading, size| Member::new(project, Behavior::Reader(reading, Asking::Steadily), 1, size);
+        let slow = (0..4).map(|project| reader(project, Reading::Slow, 400_000));
+        let large = (4..7).map(|project| Member { stay: LENGTH / 5, ..reader(project, Reading::Stalled, 2_500_000) });
+        let writer = Member { stay: LENGTH / 5, ..Member::new(7, Behavior::Quick(Recipient::Destination), 1, 3_000_000) };
+        Scenario::of(slow.chain(large).chain([writer]), fault).run()
+    };
+
+    let outcomes = [None, Some(Fault::NoLending)].map(run);
+    println!("{outcomes:#?}");
+    assert!(matches!(outcomes, [Ok(_), Err(Breach::WaitWithFreeMemory(_))]));
+}
+
+#[test]
+fn no_transfer_is_abandoned_before_a_turn_requires_it() {
+    let run = |seed, fault| {
+        let slow = (0..8).map(|project| Member::new(project, Behavior::Reader(Reading::Slow, Asking::Steadily), 1, 1_500_000));
+        Scenario { random: StdRng::seed_from_u64(seed), ..Scenario::of(slow, fault) }.run()
+    };
+
+    let finds_fault = |seed: &u64| matches!(run(*seed, Some(Fault::AbandonsAtOnce)), Err(Breach::NeedlessAbandonment(_)));
+    let seed = (0..10).find(finds_fault).expect("the planted fault is not found");
+    println!("seed {seed}: {:?}", run(seed, None).unwrap());
+}
+
+#[test]
+fn a_healthy_subscription_does_not_wait_for_hung_endpoints() {
+    // The healthy subscriptions are in the project of the hung endpoints and in another.
+    let run = |hung, healthy, size, fault| {
+        let hung = (0..12).map(|_| Member::new(0, Behavior::Endpoint(hung), 30, 10));
+        let healthy = [0, 1].map(|project| Member::new(project, Behavior::Quick(healthy), 1, size));
+        Scenario::of(hung.chain(healthy), fault).run()
+    };
+
+    let outcomes = [
+        run(Recipient::Endpoint, Recipient::Destination, 1_000_000, None),
+        run(Recipient::Endpoint, Recipient::Endpoint, 20_000, None),
+        // The pushes share the tier of the exports.
+        run(Recipient::Destination, Recipient::Destination, 1_000_000, None),
+        run(Recipient::Endpoint, Recipient::Endpoint, 20_000, Some(Fault::GreedySlice)),
+    ];
+    println!("{outcomes:#?}");
+    assert!(matches!(outcomes, [Ok(_), Ok(_), Err(Breach::WaitForAckDeadline(_)), Err(Breach::WaitForAckDeadline(_))]));
 }
 
 #[test]
@@ -253,7 +277,7 @@ async fn a_large_push_is_not_leased_until_it_can_await_its_response() {
 
     let hold = |number| {
         let name = format!("projects/other{number}/subscriptions/s");
-        let mut permit = world.node.resources.pools.deliveries.account(&name).in_tier(Tier::Long).permit();
+        let mut permit = world.node.resources.pools.deliveries.account(&name).in_tier(Tier::Response).permit();
         permit.try_resize(32 << 10).then_some(permit)
     };
     let held: Vec<_> = (0..).map_while(hold).collect();

@@ -7,6 +7,9 @@
 //!
 //! A grant must also leave free half of what its owner and its project hold, so that few owners cannot fill a tier. Small
 //! holders can instead use a fixed slice of the tier, which the head never needs.
+//!
+//! A slow transfer can borrow free memory of the long tier. Outside the slow tier, a transfer is abandoned only for a head whose
+//! turn would otherwise last too long.
 
 use std::{
     ops::Index,
@@ -19,20 +22,27 @@ use std::{
 
 use tokio::{sync::Notify, time::Instant};
 
+use super::{RESPONSE_BYTES, SHORT_HOLD};
 use crate::model::budget::ledger::{self, DENIAL_PERIOD, Ledger, Period, Usage};
 
 /// How long a pool counts as contended after a denial.
 const CONTENDED_PERIOD: Duration = Duration::from_secs(30);
 /// Every change of a pool visits its tickets, so beyond this many only a waiter gets one.
 const MAX_TICKETS: usize = 256;
-const TIERS: [Tier; 3] = [Tier::Short, Tier::Long, Tier::Slow];
+const TIERS: [Tier; 4] = [Tier::Short, Tier::Long, Tier::Response, Tier::Slow];
+/// Beyond its first request, an owner gets only this fraction of what is free in the response tier's slice. A hung endpoint keeps
+/// what it gets, so the slice must last for hundreds of them.
+const RESPONSE_SLICE_DIVISOR: usize = 128;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Tier {
     /// Work that waits only for the broker, and the start of a transfer. It has what the other tiers leave: at least an eighth.
     Short,
-    /// Work that waits for an endpoint, a destination or a transform.
+    /// Work that waits for a destination or a transform, and transfers that borrow. It has what the response tier leaves of three
+    /// quarters: at least a sixteenth.
     Long,
+    /// Pushes that wait for a response. They cannot give way, and can last for their ack deadline.
+    Response,
     /// Transfers that have had to give way.
     Slow,
 }
@@ -43,13 +53,16 @@ pub(crate) enum Fault {
     NoReservation,
     SmallestFirst,
     NoGivingWay,
+    NoLending,
+    AbandonsAtOnce,
+    GreedySlice,
 }
 
 pub(super) type Owner = ledger::Owner<Holdings>;
 
 /// What an owner, a project or the whole pool has of each tier. The counters change only under the pool's lock.
 #[derive(Default)]
-pub(super) struct Holdings([Holding; 3]);
+pub(super) struct Holdings([Holding; TIERS.len()]);
 
 /// All of an owner's bytes are either in the main part of a tier or in its slice.
 #[derive(Default)]
@@ -73,6 +86,8 @@ enum Part {
 pub(super) struct Room {
     main: usize,
     slice: usize,
+    /// What the slice grants to an owner that holds nothing yet.
+    first: usize,
     /// A request counts as no more than this, so that the largest message passes on the smallest node.
     max_need: usize,
 }
@@ -95,7 +110,9 @@ pub(super) struct State {
     totals: Holdings,
     tickets: Vec<Ticket>,
     /// Each tier's index in `tickets`.
-    heads: [Option<usize>; 3],
+    heads: [Option<usize>; TIERS.len()],
+    /// When each tier's latest turn began or ended.
+    turn_changed_at: [Option<Instant>; TIERS.len()],
     turns: usize,
     pub fault: Option<Fault>,
 }
@@ -145,6 +162,11 @@ impl Ticket {
         self.waiter.strong_count() > 0
     }
 
+    /// False if the ticket only keeps the place of a transfer that is running on borrowed memory.
+    fn is_waiting(&self) -> bool {
+        self.has_waiter() || self.owner.just_denied() > 0
+    }
+
     /// The project's value of a counter, and then the owner's.
     fn rank<T>(&self, counter: impl Fn(&Holding) -> T) -> (T, T) {
         (counter(&self.owner.project.history[self.tier]), counter(&self.owner.own.history[self.tier]))
@@ -157,7 +179,7 @@ impl State {
     }
 
     pub fn usage(&self, count: usize) -> Usage {
-        let waiting = self.tickets.iter().map(|ticket| (&ticket.owner, ticket.size));
+        let waiting = self.tickets.iter().filter(|ticket| ticket.is_waiting()).map(|ticket| (&ticket.owner, ticket.size));
         Usage { capacity: self.capacity, revoked: self.revoked, ..self.ledger.usage(count, waiting) }
     }
 
@@ -167,9 +189,15 @@ impl State {
         let unit = self.capacity / 64;
         match tier {
             Tier::Short => (self.capacity, 4 * unit, unit / 2),
-            Tier::Long => (48 * unit, 4 * unit, 2 * unit),
+            Tier::Long => (self.shared_size() - self.claim(Tier::Response), 2 * unit, unit),
+            Tier::Response => (44 * unit, 8 * unit, RESPONSE_BYTES),
             Tier::Slow => (8 * unit, unit, unit / 2),
         }
+    }
+
+    /// What the long tier and the response tier can hold together.
+    fn shared_size(&self) -> usize {
+        self.capacity / 64 * 48
     }
 
     fn head(&self, tier: Tier) -> Option<&Ticket> {
@@ -192,10 +220,26 @@ impl State {
     }
 
     pub fn room(&self, owner: &Arc<Owner>, tier: Tier) -> Room {
+        let mut room = self.room_within(owner, tier);
+        if tier == Tier::Response {
+            // The long tier shrinks only as its holdings end.
+            let taken = |tier| self.totals[tier].main() + self.sizes(tier).1;
+            let left = self.shared_size().saturating_sub(taken(Tier::Long) + taken(Tier::Response));
+            room.main = room.main.min(left);
+        }
+        room
+    }
+
+    /// The room if every other tier is within its size.
+    fn room_within(&self, owner: &Arc<Owner>, tier: Tier) -> Room {
         let (own, project, total) = (&owner.own.history[tier], &owner.project.history[tier], &self.totals[tier]);
         let (limit, slice_size, max_holding) = self.sizes(tier);
         let claimed: usize = TIERS.into_iter().filter(|other| *other != tier).map(|other| self.claim(other)).sum();
-        let space = self.capacity.saturating_sub(claimed + slice_size);
+        let mut space = self.capacity.saturating_sub(claimed + slice_size);
+        if tier == Tier::Response {
+            // Otherwise one project's share would be nearly all of the tier.
+            space = space.min(self.shared_size());
+        }
         let main_size = if tier == Tier::Short { space } else { limit - slice_size };
         let max_need = main_size.min(self.capacity / 2);
 
@@ -209,8 +253,12 @@ impl State {
         }
 
         let slice_taken = total.slice() - own.slice() + (project.slice() - own.slice()) / 2;
-        let slice = (slice_size.saturating_sub(slice_taken) / 2).min(max_holding).saturating_sub(own.held());
-        Room { main, slice, max_need }
+        let slice_free = slice_size.saturating_sub(slice_taken);
+        let first = (slice_free / 2).min(max_holding);
+        let is_rationed = tier == Tier::Response && !self.has(Fault::GreedySlice);
+        let share = if is_rationed { slice_free / RESPONSE_SLICE_DIVISOR } else { first };
+
+        Room { main, slice: share.saturating_sub(own.held()), first: if own.held() == 0 { first } else { 0 }, max_need }
     }
 
     /// Where a request fits now.
@@ -220,11 +268,19 @@ impl State {
         let is_ready = |head: &Ticket| head.tier > tier && head.has_waiter() && self.fits(head);
         let may_exceed = || room.main >= room.max_need && !TIERS.into_iter().filter_map(|tier| self.head(tier)).any(is_ready);
 
-        if size <= room.main || may_exceed() { Some(Part::Main) } else { (size <= room.slice).then_some(Part::Slice) }
+        if size <= room.main || may_exceed() {
+            Some(Part::Main)
+        } else {
+            (size <= room.slice.max(room.first)).then_some(Part::Slice)
+        }
+    }
+
+    pub fn has_room(&self, owner: &Arc<Owner>, tier: Tier, size: usize) -> bool {
+        self.place(owner, tier, size).is_some()
     }
 
     fn fits(&self, ticket: &Ticket) -> bool {
-        self.place(&ticket.owner, ticket.tier, ticket.size).is_some()
+        self.has_room(&ticket.owner, ticket.tier, ticket.size)
     }
 
     fn ticket_of(&self, owner: &Arc<Owner>, tier: Tier) -> Option<usize> {
@@ -233,7 +289,7 @@ impl State {
 
     /// Whether the request of an owner's first waiter fits. If not, issues or renews its ticket.
     pub fn fits_or_queue(&mut self, owner: &Arc<Owner>, tier: Tier, size: usize, waiter: &Arc<Notify>) -> bool {
-        if self.place(owner, tier, size).is_some() {
+        if self.has_room(owner, tier, size) {
             return true;
         }
 
@@ -268,6 +324,41 @@ impl State {
         true
     }
 
+    /// Exchanges a holding for one of the long tier. A loan never exceeds the tier, and does not end its owner's turn elsewhere.
+    pub fn borrow(&mut self, owner: &Arc<Owner>, (old_tier, old_size): (Tier, usize), size: usize) -> bool {
+        let old_part = owner.own.history[old_tier].part();
+        self.book(owner, old_tier, old_size, 0, old_part);
+        if size > self.room(owner, Tier::Long).main {
+            self.book(owner, old_tier, 0, old_size, old_part);
+            return false;
+        }
+
+        self.book(owner, Tier::Long, 0, size, Part::Main);
+        self.settle(None);
+        true
+    }
+
+    /// What the long tier would lend to a new transfer. That is nothing just after a wait there, which the loan would repeat.
+    pub fn lendable(&self, owner: &Arc<Owner>) -> usize {
+        let has_waiter = self.tickets.iter().any(|ticket| ticket.tier == Tier::Long);
+        let had_waiter = self.turn_changed_at[Tier::Long as usize].is_some_and(|at| at.elapsed() < DENIAL_PERIOD);
+        if has_waiter || had_waiter || self.has(Fault::NoLending) { 0 } else { self.room(owner, Tier::Long).main }
+    }
+
+    /// Renews or issues the ticket of an owner that goes on with less than its turn would give it.
+    pub fn keep_place(&mut self, owner: &Arc<Owner>, tier: Tier, size: usize) {
+        match self.ticket_of(owner, tier) {
+            Some(index) => self.tickets[index].expires_at = Instant::now() + DENIAL_PERIOD,
+            None if self.tickets.len() < MAX_TICKETS => self.issue(None, owner, tier, size, Weak::new()),
+            None => {}
+        }
+    }
+
+    /// Removes the ticket of a request that will not be retried in this tier.
+    pub fn withdraw(&mut self, owner: &Arc<Owner>, tier: Tier) {
+        self.settle(self.ticket_of(owner, tier).filter(|index| !self.tickets[*index].has_waiter()));
+    }
+
     /// Issues a ticket without a waiter. Only a retry of the request, or a larger one, renews it.
     pub fn deny(&mut self, owner: &Arc<Owner>, tier: Tier, size: usize) {
         self.ledger.denials += 1;
@@ -290,17 +381,35 @@ impl State {
         self.settle(None);
     }
 
+    /// Whether a ticket lacks memory that a tier holds.
+    fn waits_for(&self, ticket: &Ticket, tier: Tier) -> bool {
+        let is_held_there = match (ticket.tier, tier) {
+            _ if ticket.tier == tier => true,
+            (_, Tier::Short) => TIERS.into_iter().map(|tier| self.claim(tier)).sum::<usize>() > self.capacity,
+            (Tier::Response, Tier::Long) => ticket.size <= self.room_within(&ticket.owner, Tier::Response).main,
+            _ => false,
+        };
+        is_held_there && ticket.is_waiting() && !self.fits(ticket)
+    }
+
     /// Whether anyone waits for the memory of a tier.
     pub fn is_wanted(&self, tier: Tier) -> bool {
-        let is_overfull = || TIERS.into_iter().map(|tier| self.claim(tier)).sum::<usize>() > self.capacity;
-        let wants = |ticket: &Ticket| ticket.tier == tier || (tier == Tier::Short && is_overfull());
-        self.tickets.iter().any(wants) && !self.has(Fault::NoGivingWay)
+        self.tickets.iter().any(|ticket| self.waits_for(ticket, tier)) && !self.has(Fault::NoGivingWay)
+    }
+
+    /// Whether a head has waited for the memory of a tier for as long as a turn may last. Until then, transfers that make progress
+    /// often free enough.
+    pub fn is_overdue(&self, tier: Tier) -> bool {
+        let has_lasted = |head: &Ticket| self.turn_changed_at[head.tier as usize].is_some_and(|at| at.elapsed() >= SHORT_HOLD);
+        let mut heads = TIERS.into_iter().filter_map(|tier| self.head(tier));
+        heads.any(|head| has_lasted(head) && self.waits_for(head, tier)) || self.has(Fault::AbandonsAtOnce)
     }
 
     /// Whether another owner waits that holds less than this one, or than it asks for. A small holding moves to the slice instead.
     pub fn reclaim(&mut self, owner: &Arc<Owner>, tier: Tier) -> bool {
         let own = &owner.own.history[tier];
-        let wants = |ticket: &Ticket| ticket.tier == tier && !ticket.is_of(owner) && ticket.held() < own.held().max(ticket.size);
+        let wants =
+            |ticket: &Ticket| !ticket.is_of(owner) && ticket.held() < own.held().max(ticket.size) && self.waits_for(ticket, tier);
         if own.part() == Part::Slice || !self.tickets.iter().any(wants) {
             return false;
         }
@@ -354,10 +463,12 @@ impl State {
             return;
         }
 
+        let earlier_heads = self.heads;
         if let Some(index) = ended {
             let Ticket { owner, tier, .. } = self.tickets.remove(index);
             if self.heads[tier as usize] == ended {
                 self.turns += 1;
+                self.turn_changed_at[tier as usize] = Some(Instant::now());
                 let own = &owner.own.history[tier];
                 let project = &owner.project.history[tier];
                 own.last_turn.store(self.turns, Relaxed);
@@ -374,6 +485,10 @@ impl State {
         });
 
         for tier in TIERS {
+            if earlier_heads[tier as usize].is_none() && self.head(tier).is_some() {
+                self.turn_changed_at[tier as usize] = Some(Instant::now());
+            }
+
             let is_ready = |ticket: &&Ticket| ticket.tier == tier && ticket.has_waiter() && self.fits(ticket);
             let smallest_holder = || self.tickets.iter().filter(is_ready).min_by_key(|ticket| ticket.rank(Holding::held));
             let next = self.head(tier).filter(is_ready).or_else(smallest_holder);

@@ -190,12 +190,87 @@ async fn a_slow_transfer_gives_way_and_its_next_attempt_finishes() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_transfer_is_not_abandoned_if_another_ends_in_time() {
+    let pool = &bytes(64 * MIB);
+    let _long = fill_long_tier(pool);
+    let _slow = pool.account("slow").in_tier(Tier::Slow).acquire(7 * MIB).await;
+    let quick = pool.account("quick").acquire(2 * MIB).await;
+    let mut transfer = pool.account("transfer").for_peer().acquire(MIB).await;
+    let [first, second] = ["first", "second"].map(|name| pool.account(name));
+
+    let mut waiter = Box::pin(first.acquire(2 * MIB));
+    assert!(timeout(SHORT_HOLD / 2, &mut waiter).await.is_err());
+    assert!(transfer.give_way());
+    drop(quick);
+    let _granted = waiter.await;
+
+    // The next turn has its own time.
+    let mut waiter = Box::pin(second.acquire(2 * MIB));
+    for is_kept in [true, false] {
+        assert!(timeout(SHORT_HOLD * 3 / 4, &mut waiter).await.is_err());
+        assert_eq!(transfer.give_way(), is_kept);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transfer_on_borrowed_memory_keeps_its_place_in_the_slow_tier() {
+    let pool = &bytes(64 * MIB);
+    let [first, borrower, later] = ["first", "borrower", "later"].map(|name| pool.account(name).for_peer());
+    [&first, &borrower, &later].iter().for_each(|account| account.owner.mark_slow());
+    let occupant = first.acquire(6 * MIB).await;
+    let mut borrowed = borrower.acquire(6 * MIB).now_or_never().expect("it waits although memory is free");
+
+    for _ in 0..30 {
+        assert!(borrowed.give_way());
+        tokio::time::sleep(RECHECK_INTERVAL).await;
+    }
+    assert_eq!(pool.usage(1).waiters, []);
+
+    drop(occupant);
+    assert_eq!(later.acquire(6 * MIB).await.account.tier, Tier::Long);
+    assert!(borrowed.give_way());
+    assert_eq!(borrowed.account.tier, Tier::Slow);
+}
+
+#[tokio::test(start_paused = true)]
+async fn hundreds_of_hung_endpoints_leave_room_for_a_push_and_an_export_of_any_size() {
+    for (count, size) in [(300, 32 << 10), (60, 288 << 10)] {
+        let pool = &bytes(154 * MIB);
+        let hold = |name: &str, tier, size| {
+            let mut permit = pool.account(name).in_tier(tier).permit();
+            permit.try_resize(size).then_some(permit)
+        };
+
+        let names: Vec<_> = (0..count).map(|number| format!("projects/p{number}/subscriptions/hung")).collect();
+        let _held: Vec<_> = names.iter().flat_map(|name| std::iter::from_fn(|| hold(name, Tier::Response, size))).collect();
+        assert!(hold("projects/p0/subscriptions/healthy", Tier::Response, size).is_some(), "beside {count}");
+        assert!(hold("projects/p0/subscriptions/export", Tier::Long, 40 * MIB).is_some());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn open_files_give_way_to_pushes() {
+    let pool = &bytes(64 * MIB);
+    let _held = fill_long_tier(pool);
+    let file = pool.account("projects/p0/subscriptions/s").in_tier(Tier::Long);
+    let mut large = file.permit();
+    large.resize(MIB);
+
+    let push = pool.account("projects/other/subscriptions/s").in_tier(Tier::Response);
+    tokio::select! {
+        biased;
+        _ = push.acquire(4 * MIB) => panic!("the tiers exceed their common size"),
+        reclaimed = timeout(SHORT_HOLD, file.reclaimed()) => reclaimed.unwrap(),
+    }
+}
+
 proptest! {
     #[test]
     fn the_books_balance(steps in prop::collection::vec((0..3u8, 0..6usize, 0..16usize, 0..400usize), 0..200)) {
         let pool = &bytes(1000);
         let account = |n: usize| pool.account(&format!("projects/p{}/topics/t{}", n % 2, n % 8));
-        let mut permits: Vec<_> = (0..16).map(|n| account(n).in_tier([Tier::Short, Tier::Long, Tier::Slow][n % 3]).permit()).collect();
+        let mut permits: Vec<_> = (0..16).map(|n| account(n).in_tier([Tier::Short, Tier::Long, Tier::Response, Tier::Slow][n % 7 % 4]).permit()).collect();
         for (operation, scale, index, size) in steps {
             let size = size >> scale;
             match operation {

@@ -9,14 +9,14 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{LONGEST_READ, Wait, World};
+use super::{LONGEST_READ, World, properties::Wait};
 use crate::{
     broker::room::Cost,
     connector::{
         ConnectorConfig, SubscriptionEntry,
         delivery::{
             batch::{LeaseBatch, Verdict},
-            consumer::{Consumer, Found, Wanted},
+            consumer::{self, Consumer, Found, Wanted},
             profile::{Profile, Recipient},
             sink::{Limits, SerialSink, Supply},
         },
@@ -38,6 +38,8 @@ pub enum Behavior {
     Reader(Reading, Asking),
     /// The consumer declares this recipient, which should be the endpoint.
     Endpoint(Recipient),
+    /// A healthy endpoint or destination, which gets one batch at a time and responds within a second.
+    Quick(Recipient),
     /// Keeps its messages in an open file for as long as it may.
     Export,
 }
@@ -66,21 +68,35 @@ pub struct Owner {
     random: StdRng,
     /// The index of the current wait.
     wait: Option<usize>,
+    is_healthy: bool,
+}
+
+impl Drop for Owner {
+    fn drop(&mut self) {
+        if let Some(index) = self.wait {
+            let wait = &mut self.world.history.lock().waits[index];
+            wait.ended = Some(Instant::now());
+            wait.is_intermittent = true;
+        }
+    }
 }
 
 impl Owner {
     pub async fn new(world: &Arc<World>, name: &str, number: usize, project: usize, random: StdRng) -> Self {
         let entry = world.node.subscription(&SubscriptionName::parse(name).unwrap()).await.unwrap();
-        Self { world: world.clone(), entry, number, project, random, wait: None }
+        Self { world: world.clone(), entry, number, project, random, wait: None, is_healthy: false }
     }
 
     pub async fn run(mut self, behavior: Behavior) {
         sleep(self.up_to(Duration::from_secs(10))).await;
+        self.is_healthy = matches!(behavior, Behavior::Quick(_));
         match behavior {
+            Behavior::Quick(recipient) => self.respond_quickly(recipient).await,
             Behavior::Reader(reading, asking) => self.read(reading, asking).await,
             Behavior::Endpoint(recipient) => self.respond(recipient).await,
             Behavior::Export => {
                 let name = self.entry.subscription.name.as_str();
+                self.world.history.lock().exports.push(name.to_owned());
                 self.world.node.delivery.drive_serially(name, CancellationToken::new(), |_| Some(OpenFile)).await;
             }
         }
@@ -97,12 +113,25 @@ impl Owner {
     /// Leases once, and records when a wait for memory begins or ends.
     async fn lease(&mut self, consumer: &mut Consumer, tier: Tier, is_intermittent: bool, held: usize) -> Option<LeaseBatch> {
         let found = consumer.lease(&self.world.node.delivery, &self.entry, WANTED).await.unwrap();
-        let waits = &mut *self.world.waits.lock();
+        let waits = &mut self.world.history.lock().waits;
         let Found::Messages(batch) = found else {
-            if consumer.lacks_memory() && self.wait.is_none() {
-                let Self { number: owner, project, .. } = *self;
+            if let consumer::Wait::Memory { size: need, .. } = consumer.wait
+                && self.wait.is_none()
+            {
+                let Self { number: owner, project, is_healthy, .. } = *self;
+                let began = Instant::now();
                 self.wait = Some(waits.len());
-                waits.push(Wait { owner, project, tier, takes_turns: true, is_intermittent, began: Instant::now(), ended: None });
+                waits.push(Wait {
+                    owner,
+                    project,
+                    tier,
+                    need,
+                    is_healthy,
+                    takes_turns: true,
+                    is_intermittent,
+                    began,
+                    ended: None,
+                });
             }
             return None;
         };
@@ -167,6 +196,7 @@ impl Owner {
                 revoked = cut_off => {
                     if revoked == Revoked::ForWaiter {
                         slow_until = Instant::now() + SLOW_PERIOD;
+                        self.record_abandonment();
                     }
                 }
                 () = read => {}
@@ -176,13 +206,39 @@ impl Owner {
         }
     }
 
+    fn record_abandonment(&self) {
+        let history = &mut *self.world.history.lock();
+        let waiters = self.world.node.resources.pools.deliveries.usage(usize::MAX).waiters;
+        if !waiters.iter().any(|(name, _)| history.exports.contains(name)) {
+            history.abandonments.push(Instant::now());
+        }
+    }
+
+    async fn respond_quickly(&mut self, recipient: Recipient) {
+        let is_push = recipient == Recipient::Endpoint;
+        let mut consumer = self.consumer(if is_push { &PUSH } else { &STREAM });
+        consumer.recipient = recipient;
+        loop {
+            let Some(mut batch) = self.lease(&mut consumer, recipient.tier(false, 0), false, 0).await else {
+                consumer.ready().await;
+                continue;
+            };
+            sleep(self.up_to(Duration::from_secs(1))).await;
+            batch.decide([]).write().await;
+            drop(batch);
+
+            // Others can take the memory meanwhile.
+            sleep(self.up_to(Duration::from_secs(2))).await;
+        }
+    }
+
     async fn respond(&mut self, recipient: Recipient) {
         let mut consumer = self.consumer(&PUSH);
         consumer.recipient = recipient;
         let mut requests = JoinSet::new();
         loop {
             while requests.try_join_next().is_some() {}
-            let Some(mut batch) = self.lease(&mut consumer, Tier::Long, false, requests.len()).await else {
+            let Some(mut batch) = self.lease(&mut consumer, Tier::Response, false, requests.len()).await else {
                 consumer.ready().await;
                 continue;
             };
