@@ -38,14 +38,16 @@ impl Idle {
     }
 
     /// Resolves at the deadline, or when `give_way` fails. The caller must then release its memory.
-    pub(super) async fn expired(self, give_way: impl Fn() -> bool) -> Revoked {
+    ///
+    /// `give_way` is told whether the transfer has stopped while the pool is contended.
+    pub(super) async fn expired(self, give_way: impl Fn(bool) -> bool) -> Revoked {
         sleep(SHORT_HOLD).await;
         let revoked = loop {
             let idle = self.moved_at.lock().elapsed();
             if idle >= IDLE_TIMEOUT || (idle >= CONTENDED_IDLE_TIMEOUT && self.pool.is_contended()) {
                 break Revoked::Stalled;
             }
-            if !give_way() {
+            if !give_way(idle >= SHORT_HOLD && self.pool.is_contended()) {
                 break Revoked::ForWaiter;
             }
             sleep(RECHECK_INTERVAL).await;
@@ -70,12 +72,12 @@ mod tests {
                 idle.moved();
             }
         };
-        tokio::join!(idle.clone().expired(|| true), moving);
+        tokio::join!(idle.clone().expired(|_| true), moving);
         assert_eq!(start.elapsed(), IDLE_TIMEOUT * 6);
         let [mut holder, mut denied] = ["holder", "denied"].map(|name| pool.account(name).permit());
         assert!(holder.try_resize(1000) && !denied.try_resize(100));
         let start = Instant::now();
-        Idle::new(pool).expired(|| true).await;
+        Idle::new(pool).expired(|_| true).await;
         assert_eq!((start.elapsed(), pool.usage(0).revoked), (CONTENDED_IDLE_TIMEOUT, 2));
     }
 }

@@ -285,8 +285,13 @@ impl Permit {
     /// the holder must drop the permit. Its owner is then marked as slow, so that the next attempt queues for the slow tier.
     ///
     /// That attempt stays in the queue while it runs on borrowed memory, and therefore finishes in its turn at the latest.
-    pub(super) fn give_way(&mut self) -> bool {
+    pub(super) fn give_way(&mut self, has_stopped: bool) -> bool {
         self.is_slow = true;
+        if has_stopped {
+            // Otherwise each transfer to a peer that reads nothing would cost the others a whole turn.
+            self.account.owner.mark_slow();
+        }
+
         let current = self.account.tier;
         if current == Tier::Slow {
             return true;

@@ -114,7 +114,7 @@ impl Reservation {
 
     /// Resolves when a body that is still arriving must release its memory.
     pub async fn revoked(self: Arc<Self>, idle: Idle) -> Revoked {
-        idle.expired(|| self.state.lock().permit.as_mut().is_none_or(Permit::give_way)).await
+        idle.expired(|has_stopped| self.state.lock().permit.as_mut().is_none_or(|permit| permit.give_way(has_stopped))).await
     }
 
     pub fn is_publish(&self) -> bool {

@@ -141,7 +141,9 @@ impl<G: Send + 'static> Transfer<G> {
 }
 
 async fn revoke_when_expired<G>(idle: Idle, state: Arc<Mutex<Option<State<G>>>>, report: oneshot::Sender<Revoked>) {
-    let give_way = || state.lock().as_mut().and_then(|state| state.permit.as_mut()).is_none_or(Permit::give_way);
+    let give_way = |has_stopped| {
+        state.lock().as_mut().and_then(|state| state.permit.as_mut()).is_none_or(|permit| permit.give_way(has_stopped))
+    };
     let _ = report.send(idle.expired(give_way).await);
 
     // The guard is dropped outside the lock.

@@ -201,7 +201,7 @@ async fn a_transfer_is_not_abandoned_if_another_ends_in_time() {
 
     let mut waiter = Box::pin(first.acquire(2 * MIB));
     assert!(timeout(SHORT_HOLD / 2, &mut waiter).await.is_err());
-    assert!(transfer.give_way());
+    assert!(transfer.give_way(false));
     drop(quick);
     let _granted = waiter.await;
 
@@ -209,8 +209,21 @@ async fn a_transfer_is_not_abandoned_if_another_ends_in_time() {
     let mut waiter = Box::pin(second.acquire(2 * MIB));
     for is_kept in [true, false] {
         assert!(timeout(SHORT_HOLD * 3 / 4, &mut waiter).await.is_err());
-        assert_eq!(transfer.give_way(), is_kept);
+        assert_eq!(transfer.give_way(false), is_kept);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transfer_that_stops_marks_its_owner_only_in_a_contended_pool() {
+    let pool = &bytes(64 * MIB);
+    let account = pool.account("stopped").for_peer();
+    let _transfer = Transfer::new(Chunks::copy_of(&vec![0; 8 * MIB]), Some(account.acquire(8 * MIB).await), ());
+    tokio::time::sleep(2 * SHORT_HOLD).await;
+    assert!(!account.is_slow());
+
+    let _held = fill(pool, subscriptions("other", 1), MIB);
+    tokio::time::sleep(SHORT_HOLD).await;
+    assert!(account.is_slow());
 }
 
 #[tokio::test(start_paused = true)]
@@ -222,14 +235,14 @@ async fn a_transfer_on_borrowed_memory_keeps_its_place_in_the_slow_tier() {
     let mut borrowed = borrower.acquire(6 * MIB).now_or_never().expect("it waits although memory is free");
 
     for _ in 0..30 {
-        assert!(borrowed.give_way());
+        assert!(borrowed.give_way(false));
         tokio::time::sleep(RECHECK_INTERVAL).await;
     }
     assert_eq!(pool.usage(1).waiters, []);
 
     drop(occupant);
     assert_eq!(later.acquire(6 * MIB).await.account.tier, Tier::Long);
-    assert!(borrowed.give_way());
+    assert!(borrowed.give_way(false));
     assert_eq!(borrowed.account.tier, Tier::Slow);
 }
 

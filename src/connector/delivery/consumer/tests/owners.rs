@@ -30,8 +30,6 @@ use crate::{
 const STREAM: Profile = Profile::delivering("streaming_pull", Cost { copies: 2, per_message: 512 });
 pub const PUSH: Profile = Profile::delivering("push", Cost { copies: 3, per_message: 32 << 10 });
 pub const WANTED: Wanted = Wanted { messages: 100, bytes: 10 << 20, deadline_ms: 3_600_000, max_inflight: 1000 };
-/// How long a subscription counts as slow after a transfer was cut off.
-const SLOW_PERIOD: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Copy)]
 pub enum Behavior {
@@ -169,9 +167,9 @@ impl Owner {
     }
 
     async fn read(&mut self, reading: Reading, asking: Asking) {
-        let mut slow_until = Instant::now();
+        let memory = self.world.node.delivery.channel(&self.entry.queue).memory.clone();
         loop {
-            let tier = if Instant::now() < slow_until { Tier::Slow } else { Tier::Short };
+            let tier = if memory.is_slow() { Tier::Slow } else { Tier::Short };
             let mut batch = self.ask(asking, tier).await;
             let (messages, permit) = batch.send();
             let size = messages[0].message.len();
@@ -195,7 +193,6 @@ impl Owner {
                 biased;
                 revoked = cut_off => {
                     if revoked == Revoked::ForWaiter {
-                        slow_until = Instant::now() + SLOW_PERIOD;
                         self.record_abandonment();
                     }
                 }
