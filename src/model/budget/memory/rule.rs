@@ -30,8 +30,8 @@ const CONTENDED_PERIOD: Duration = Duration::from_secs(30);
 /// Every change of a pool visits its tickets, so beyond this many only a waiter gets one.
 const MAX_TICKETS: usize = 256;
 const TIERS: [Tier; 4] = [Tier::Short, Tier::Long, Tier::Response, Tier::Slow];
-/// Beyond its first request, an owner gets only this fraction of what is free in the response tier's slice. A hung endpoint keeps
-/// what it gets, so the slice must last for hundreds of them.
+/// Until its endpoint responds, an owner gets only one request, or this fraction of what is free in the response tier's slice. A hung
+/// endpoint keeps what it gets, so the slice must last for hundreds of them.
 const RESPONSE_SLICE_DIVISOR: usize = 128;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,6 +70,9 @@ pub(super) struct Holding {
     main: AtomicUsize,
     slice: AtomicUsize,
     last_turn: AtomicUsize,
+    /// What an owner has returned to the response tier's slice since its responses last paused.
+    returned: AtomicUsize,
+    responding: Period,
     /// Whether the owner pushes. For a project, this describes the owner that had its last turn.
     pub is_push: AtomicBool,
     /// An owner's waiters use its ticket in the order of their arrival.
@@ -136,6 +139,10 @@ impl Holding {
 
     fn held(&self) -> usize {
         self.main() + self.slice()
+    }
+
+    fn recently_returned(&self) -> usize {
+        if self.responding.is_running() { self.returned.load(Relaxed) } else { 0 }
     }
 
     fn part(&self) -> Part {
@@ -256,7 +263,13 @@ impl State {
         let slice_free = slice_size.saturating_sub(slice_taken);
         let first = (slice_free / 2).min(max_holding);
         let is_rationed = tier == Tier::Response && !self.has(Fault::GreedySlice);
-        let share = if is_rationed { slice_free / RESPONSE_SLICE_DIVISOR } else { first };
+        let share = if is_rationed {
+            // An endpoint that keeps responding earns more, out of the first half of the slice.
+            let earned = own.recently_returned().min(slice_free.saturating_sub(slice_size / 2) / 2);
+            earned.max(slice_free / RESPONSE_SLICE_DIVISOR)
+        } else {
+            first
+        };
 
         Room { main, slice: share.saturating_sub(own.held()), first: if own.held() == 0 { first } else { 0 }, max_need }
     }
@@ -377,7 +390,13 @@ impl State {
 
     /// The holding stays in its part. Leaving the slice unchecked would let a tier grow without a limit.
     pub fn resize(&mut self, owner: &Owner, tier: Tier, from: usize, to: usize) {
-        self.book(owner, tier, from, to, owner.own.history[tier].part());
+        let own = &owner.own.history[tier];
+        if tier == Tier::Response && own.part() == Part::Slice && to == 0 {
+            own.returned.store(own.recently_returned().saturating_add(from), Relaxed);
+            own.responding.extend(DENIAL_PERIOD);
+        }
+
+        self.book(owner, tier, from, to, own.part());
         self.settle(None);
     }
 

@@ -263,6 +263,29 @@ async fn hundreds_of_hung_endpoints_leave_room_for_a_push_and_an_export_of_any_s
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_an_endpoint_that_keeps_responding_gets_many_requests_beside_hung_ones() {
+    let pool = &bytes(43 * MIB);
+    let requests = |name: &str| {
+        let account = pool.account(name).in_tier(Tier::Response);
+        let request = || {
+            let mut permit = account.permit();
+            permit.try_resize(32 << 10).then_some(permit)
+        };
+        std::iter::from_fn(request).collect::<Vec<_>>()
+    };
+    let _hung: Vec<_> = subscriptions("a", 6).chain(subscriptions("b", 6)).map(|name| requests(&name)).collect();
+
+    let windows = [(); 8].map(|()| requests("projects/c/subscriptions/healthy").len());
+    assert!(windows[0] == 1 && windows[7] >= 32, "{windows:?}");
+
+    for _ in 0..8 {
+        let timed_out = requests("projects/d/subscriptions/hung");
+        assert_eq!(timed_out.len(), 1);
+        tokio::time::advance(2 * DENIAL_PERIOD).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn open_files_give_way_to_pushes() {
     let pool = &bytes(64 * MIB);
     let _held = fill_long_tier(pool);
