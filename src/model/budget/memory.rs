@@ -286,6 +286,10 @@ impl Permit {
     ///
     /// That attempt stays in the queue while it runs on borrowed memory, and therefore finishes in its turn at the latest.
     pub(super) fn give_way(&mut self, has_stopped: bool) -> bool {
+        if self.account.pool.lock().has(rule::Fault::NoGivingWay) {
+            return true;
+        }
+
         self.is_slow = true;
         if has_stopped {
             // Otherwise each transfer to a peer that reads nothing would cost the others a whole turn.

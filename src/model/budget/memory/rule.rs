@@ -413,14 +413,14 @@ impl State {
 
     /// Whether anyone waits for the memory of a tier.
     pub fn is_wanted(&self, tier: Tier) -> bool {
-        self.tickets.iter().any(|ticket| self.waits_for(ticket, tier)) && !self.has(Fault::NoGivingWay)
+        self.tickets.iter().any(|ticket| self.waits_for(ticket, tier))
     }
 
     /// Whether a head has waited for the memory of a tier for as long as a turn may last. Until then, transfers that make progress
-    /// often free enough.
+    /// often free enough. A turn in the slow tier may last for a whole transfer.
     pub fn is_overdue(&self, tier: Tier) -> bool {
         let has_lasted = |head: &Ticket| self.turn_changed_at[head.tier as usize].is_some_and(|at| at.elapsed() >= SHORT_HOLD);
-        let mut heads = TIERS.into_iter().filter_map(|tier| self.head(tier));
+        let mut heads = TIERS.into_iter().filter(|tier| *tier != Tier::Slow).filter_map(|tier| self.head(tier));
         heads.any(|head| has_lasted(head) && self.waits_for(head, tier)) || self.has(Fault::AbandonsAtOnce)
     }
 
@@ -532,7 +532,7 @@ impl State {
         self.totals.0.iter().all(|total| total.held() == 0)
     }
 
-    fn has(&self, fault: Fault) -> bool {
+    pub fn has(&self, fault: Fault) -> bool {
         cfg!(test) && self.fault == Some(fault)
     }
 }
