@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use landline::api::proto::pubsub::StreamingPullRequest;
+use rustix::process::Signal;
 use tonic::{
     Code,
     metadata::MetadataMap,
@@ -26,7 +27,10 @@ for_one_backend!(
     other_clients_and_those_without_an_id_start_at_zero,
     inherited_messages_stop_counting_at_their_deadline,
 );
-for_two_nodes!(a_stream_is_replaced_on_another_node_after_a_drain_or_a_crash);
+for_two_nodes!(
+    a_stream_is_replaced_on_another_node_after_a_drain_or_a_crash,
+    a_stream_counts_as_closed_if_its_node_does_not_reply,
+);
 for_durable_backends!(a_stream_is_replaced_after_a_restart);
 
 const CLIENT: &str = "worker";
@@ -270,6 +274,21 @@ async fn a_stream_is_replaced_on_another_node_after_a_drain_or_a_crash(backend: 
     assert_full(&mut stream).await;
 
     first.ack(&subscription, [&job]).await;
+    assert_eq!(stream.message().await.text(), "2");
+}
+
+async fn a_stream_counts_as_closed_if_its_node_does_not_reply(backend: Backend) {
+    let fixture = Fixture::start(backend).await;
+    let api = fixture.api().await;
+    let (first, second) = (fixture.api_of_node(0, &api).await, fixture.api_of_node(1, &api).await);
+    let (subscription, _open, job) = start_job(&first).await;
+
+    // The node's heartbeat is still valid, so it is asked.
+    fixture.nodes[0].signal(Signal::STOP);
+    let mut stream = worker(&second, &subscription, CLIENT).await;
+    assert_full(&mut stream).await;
+
+    second.ack(&subscription, [&job]).await;
     assert_eq!(stream.message().await.text(), "2");
 }
 
