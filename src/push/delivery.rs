@@ -281,6 +281,8 @@ impl Endpoint {
             Err(_) => return Err(timed_out("the request timed out at the ack deadline".into())),
         };
 
+        permit.note_response(timeout(entry));
+
         let status = response.status();
         let delay = response::retry_after(&response);
         if let Some(delay) = delay {

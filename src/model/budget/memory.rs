@@ -281,6 +281,13 @@ impl Permit {
         true
     }
 
+    /// Call when the endpoint has responded to the push that holds this permit. That earns its owner more requests beside hung
+    /// endpoints, for as long as the next response can take.
+    #[cfg_attr(not(feature = "push"), allow(dead_code))]
+    pub fn note_response(&self, ack_deadline: Duration) {
+        self.account.pool.lock().note_response(&self.account.owner, self.size, ack_deadline);
+    }
+
     /// Moves the permit of a slow transfer out of a tier that anyone waits for. If there is no room for it and a turn is overdue,
     /// the holder must drop the permit. Its owner is then marked as slow, so that the next attempt queues for the slow tier.
     ///

@@ -391,13 +391,17 @@ impl State {
     /// The holding stays in its part. Leaving the slice unchecked would let a tier grow without a limit.
     pub fn resize(&mut self, owner: &Owner, tier: Tier, from: usize, to: usize) {
         let own = &owner.own.history[tier];
-        if tier == Tier::Response && own.part() == Part::Slice && to == 0 {
-            own.returned.store(own.recently_returned().saturating_add(from), Relaxed);
-            own.responding.extend(DENIAL_PERIOD);
-        }
-
         self.book(owner, tier, from, to, own.part());
         self.settle(None);
+    }
+
+    /// Raises an owner's share of the response tier's slice by what a request has held there, until `period` passes without a response.
+    pub fn note_response(&mut self, owner: &Owner, size: usize, period: Duration) {
+        let own = &owner.own.history[Tier::Response];
+        if own.part() == Part::Slice {
+            own.returned.store(own.recently_returned().saturating_add(size), Relaxed);
+            own.responding.extend(period);
+        }
     }
 
     /// Whether a ticket lacks memory that a tier holds.

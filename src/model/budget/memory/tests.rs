@@ -275,13 +275,20 @@ async fn only_an_endpoint_that_keeps_responding_gets_many_requests_beside_hung_o
     };
     let _hung: Vec<_> = subscriptions("a", 6).chain(subscriptions("b", 6)).map(|name| requests(&name)).collect();
 
-    let windows = [(); 8].map(|()| requests("projects/c/subscriptions/healthy").len());
+    let ack_deadline = Duration::from_secs(60);
+    let mut windows = Vec::new();
+    for _ in 0..8 {
+        let slow = requests("projects/c/subscriptions/slow");
+        windows.push(slow.len());
+        tokio::time::advance(ack_deadline / 2).await;
+        slow.iter().for_each(|permit| permit.note_response(ack_deadline));
+    }
     assert!(windows[0] == 1 && windows[7] >= 32, "{windows:?}");
 
+    tokio::time::advance(2 * ack_deadline).await;
     for _ in 0..8 {
-        let timed_out = requests("projects/d/subscriptions/hung");
+        let timed_out = requests("projects/c/subscriptions/slow");
         assert_eq!(timed_out.len(), 1);
-        tokio::time::advance(2 * DENIAL_PERIOD).await;
     }
 }
 
