@@ -76,7 +76,8 @@ async fn store(
     messages: &[EncodedMessage],
 ) -> Result<Claim, ApiError> {
     let pending: Vec<_> = recipients.iter().map(|(to, _)| caller.audit((method::RESTORE, ACTION), to.name.as_str())).collect();
-    let result = node::store(&caller.connector, claim, recipients, messages).await.map_err(ApiError::from);
+    let stored = node::store(&caller.connector, vec![(claim, recipients)], messages).await;
+    let result = stored.map(|mut claims| claims.remove(0)).map_err(ApiError::from);
 
     for (pending, (to, _)) in pending.into_iter().zip(recipients) {
         let outcome = result.as_ref().map_err(|failure| ApiError::new(failure.status, ""));

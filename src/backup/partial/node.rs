@@ -1,6 +1,6 @@
 //! A node's side of a partial restore.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, ops::Range};
 
 use futures::future::try_join_all;
 
@@ -14,7 +14,7 @@ use crate::{
         record,
         resources::{archived::Archived, checkpoints::Claim},
     },
-    model::{EncodedMessage, Subscription, TopicName, limits::MAX_PUBLISH_MESSAGES},
+    model::{EncodedMessage, Subscription, SubscriptionName, TopicName, limits::MAX_PUBLISH_MESSAGES},
     rules::controls::DELIVER_AT_LABEL,
 };
 
@@ -71,60 +71,56 @@ pub(crate) async fn lack_of_space(
     }
 }
 
-/// Stores a batch and then the checkpoint, so that a failure can duplicate the batch but not lose it.
+/// A claim, and the recipients whose messages its checkpoint counts, with their incarnations.
+pub(crate) type Claimed<'a> = (Claim, &'a [(Recipient, u64)]);
+
+/// Stores each message once for all its recipients, as long as the claims hold. Returns the claims in their order.
+///
+/// The checkpoints advance after each publish request, so a failure can duplicate the messages of one request but not lose them.
 pub(crate) async fn store(
     connector: &Connector,
-    claim: Claim,
-    recipients: &[(Recipient, u64)],
+    claimed: Vec<Claimed<'_>>,
     messages: &[EncodedMessage],
-) -> Result<Claim, ConnectorError> {
-    publish(connector, std::slice::from_ref(&claim), recipients, messages).await?;
-
-    let added = recipients.iter().map(|(recipient, incarnation)| (*incarnation, recipient.indexes.len() as u64));
-    connector.resources.advance_restore(claim, added.collect()).await
-}
-
-/// Stores each message once for all its recipients, as long as the claims hold.
-pub(crate) async fn publish(
-    connector: &Connector,
-    claims: &[Claim],
-    recipients: &[(Recipient, u64)],
-    messages: &[EncodedMessage],
-) -> Result<(), ConnectorError> {
+) -> Result<Vec<Claim>, ConnectorError> {
     let resources = &connector.resources;
-    for (Recipient { name, indexes }, incarnation) in recipients {
+    let (mut claims, groups): (Vec<_>, Vec<_>) = claimed.into_iter().unzip();
+    let recipients = || groups.iter().copied().flatten();
+
+    for (Recipient { indexes, .. }, _) in recipients() {
         if !indexes.is_sorted_by(|a, b| a < b) || indexes.last().is_some_and(|last| *last as usize >= messages.len()) {
             return Err(ConnectorError::argument("body", "a recipient's indexes are invalid"));
         }
-        if resources.read_stored(name).await?.0.subscription.incarnation != *incarnation {
-            return Err(ConnectorError::Text(format!("{name} was deleted during the restore.")));
-        }
     }
 
-    for (recipients, chunk) in requests(recipients, messages) {
-        let of_chunk = recipients.into_iter().map(|(recipient, _)| recipient);
-        let of_chunk: Vec<_> = of_chunk.filter(|recipient| !recipient.indexes.is_empty()).collect();
+    for (number, request) in messages.chunks(MAX_PUBLISH_MESSAGES).enumerate() {
+        let start = (number * MAX_PUBLISH_MESSAGES) as u32;
+        let range = start..start + request.len() as u32;
 
+        try_join_all(recipients().map(|(recipient, incarnation)| check_exists(connector, &recipient.name, *incarnation))).await?;
         try_join_all(claims.iter().map(|claim| resources.check_claim(claim))).await?;
-        connector.publisher.publish(PublishRequest::accepted(Destination::Subscriptions(&of_chunk), chunk)).await?;
+
+        let addressed = recipients().map(|(to, _)| Recipient { name: to.name.clone(), indexes: within(to, &range).collect() });
+        let addressed: Vec<_> = addressed.filter(|recipient| !recipient.indexes.is_empty()).collect();
+        connector.publisher.publish(PublishRequest::accepted(Destination::Subscriptions(&addressed), request)).await?;
+
+        let advances = claims.into_iter().zip(&groups).map(|(claim, group)| {
+            let added = group.iter().map(|(recipient, incarnation)| (*incarnation, within(recipient, &range).count() as u64));
+            resources.advance_restore(claim, added.collect())
+        });
+        claims = try_join_all(advances.collect::<Vec<_>>()).await?;
     }
-    Ok(())
+    Ok(claims)
 }
 
-/// Recipients with their incarnations, and the messages that their indexes refer to.
-type Request<'a> = (Vec<(Recipient, u64)>, &'a [EncodedMessage]);
+/// A recipient's indexes in a range, counted from its start.
+fn within<'a>(recipient: &'a Recipient, range: &'a Range<u32>) -> impl Iterator<Item = u32> + 'a {
+    recipient.indexes.iter().filter(|index| range.contains(index)).map(|index| index - range.start)
+}
 
-/// Divides a batch into publish requests. Each has all recipients, even those without a message in it.
-pub(crate) fn requests<'a>(recipients: &[(Recipient, u64)], messages: &'a [EncodedMessage]) -> Vec<Request<'a>> {
-    let mut requests = Vec::new();
-    for (number, chunk) in messages.chunks(MAX_PUBLISH_MESSAGES).enumerate() {
-        let start = (number * MAX_PUBLISH_MESSAGES) as u32;
-        let of_chunk = recipients.iter().map(|(Recipient { name, indexes }, incarnation)| {
-            let indexes = indexes.iter().filter_map(|index| index.checked_sub(start));
-            let indexes = indexes.take_while(|index| (*index as usize) < chunk.len()).collect();
-            (Recipient { name: name.clone(), indexes }, *incarnation)
-        });
-        requests.push((of_chunk.collect(), chunk));
+async fn check_exists(connector: &Connector, name: &SubscriptionName, incarnation: u64) -> Result<(), ConnectorError> {
+    let (stored, _) = connector.resources.read_stored(name).await?;
+    if stored.subscription.incarnation != incarnation {
+        return Err(ConnectorError::Text(format!("{name} was deleted during the restore.")));
     }
-    requests
+    Ok(())
 }

@@ -5,8 +5,6 @@
 
 use std::collections::BTreeMap;
 
-use futures::future::try_join_all;
-
 use super::Step;
 use crate::{
     backup::partial::{MAX_RECIPIENTS, Totals, node},
@@ -214,30 +212,11 @@ async fn restore_group(
             (Recipient { name: selector.name.clone(), indexes }, incarnations[selector.at])
         };
         let recipients: Vec<_> = group.iter().zip(indexes).map(recipient).collect();
+        let claimed = claims.into_iter().zip(recipients.chunks(1)).collect();
 
-        let (stored, read) = tokio::join!(store(connector, claims, &recipients, &messages), export.next());
+        let (stored, read) = tokio::join!(node::store(connector, claimed, &messages), export.next());
         claims = stored?;
         next = read?;
-    }
-    Ok(claims)
-}
-
-/// Stores one request's worth of messages at a time and then the checkpoints, so that a failure can duplicate those messages but
-/// not lose them.
-async fn store(
-    connector: &Connector,
-    mut claims: Vec<Claim>,
-    recipients: &[(Recipient, u64)],
-    messages: &[EncodedMessage],
-) -> Result<Vec<Claim>, ConnectorError> {
-    for (recipients, messages) in node::requests(recipients, messages) {
-        node::publish(connector, &claims, &recipients, messages).await?;
-
-        let mut advances = Vec::new();
-        for (claim, (recipient, incarnation)) in claims.into_iter().zip(&recipients) {
-            advances.push(connector.resources.advance_restore(claim, vec![(*incarnation, recipient.indexes.len() as u64)]));
-        }
-        claims = try_join_all(advances).await?;
     }
     Ok(claims)
 }
