@@ -27,7 +27,7 @@ use crate::{
             sink::{Limits, Sink, Term},
         },
         meters::PushAnswer,
-        observer::activity::Registration,
+        observer::activity::{CONNECT_ERROR, Registration},
         traces::facts,
     },
     model::{
@@ -260,8 +260,8 @@ impl Endpoint {
             if contact.has_connected() {
                 failed(PushAnswer::DeadlineExceeded, why)
             } else {
-                // With hyper's prefix, the diagnosis knows that the text does not come from the endpoint.
-                failed(PushAnswer::Unreachable, "client error (Connect): the attempt to connect timed out".into())
+                // With this prefix, the diagnosis knows that the text does not come from the endpoint.
+                failed(PushAnswer::Unreachable, format!("{CONNECT_ERROR}: the attempt to connect timed out"))
             }
         };
 

@@ -32,7 +32,7 @@ const SAMPLE_INTERVAL_MS: u64 = 10_000;
 /// Stale entries are not removed from a smaller table.
 const MIN_PURGE_SIZE: usize = 1024;
 /// How hyper's client begins the text of an error that occurred before it sent the request.
-const CONNECT_ERROR: &str = "client error (Connect)";
+pub(crate) const CONNECT_ERROR: &str = "client error (Connect)";
 
 pub(in crate::connector) type Attributes = Arc<BTreeMap<String, String>>;
 
