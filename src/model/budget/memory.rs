@@ -285,7 +285,7 @@ impl Permit {
     /// endpoints, for as long as the next response can take.
     #[cfg_attr(not(feature = "push"), allow(dead_code))]
     pub fn note_response(&self, ack_deadline: Duration) {
-        self.account.pool.lock().note_response(&self.account.owner, self.size, ack_deadline);
+        self.account.owner.note_response(self.size, ack_deadline);
     }
 
     /// Moves the permit of a slow transfer out of a tier that anyone waits for. If there is no room for it and a turn is overdue,

@@ -60,7 +60,7 @@ pub(crate) enum Fault {
 
 pub(super) type Owner = ledger::Owner<Holdings>;
 
-/// What an owner, a project or the whole pool has of each tier. The counters change only under the pool's lock.
+/// What an owner, a project or the whole pool has of each tier. The holdings change only under the pool's lock.
 #[derive(Default)]
 pub(super) struct Holdings([Holding; TIERS.len()]);
 
@@ -70,7 +70,7 @@ pub(super) struct Holding {
     main: AtomicUsize,
     slice: AtomicUsize,
     last_turn: AtomicUsize,
-    /// What an owner has returned to the response tier's slice since its responses last paused.
+    /// What an owner has earned in the response tier since its responses last paused.
     returned: AtomicUsize,
     responding: Period,
     /// Whether the owner pushes. For a project, this describes the owner that had its last turn.
@@ -125,6 +125,24 @@ impl Index<Tier> for Holdings {
 
     fn index(&self, tier: Tier) -> &Holding {
         &self.0[tier as usize]
+    }
+}
+
+impl Owner {
+    /// Raises the share of the response tier's slice by what a request has held, until `period` passes without a response.
+    ///
+    /// An owner that lacks nothing earns nothing. Otherwise every endpoint that hangs later would bring a share with it.
+    pub fn note_response(&self, size: usize, period: Duration) {
+        let own = &self.own.history[Tier::Response];
+        if own.part() == Part::Main && self.just_denied() == 0 {
+            return;
+        }
+
+        if !own.responding.is_running() {
+            own.returned.store(0, Relaxed);
+        }
+        own.returned.fetch_add(size, Relaxed);
+        own.responding.extend(period);
     }
 }
 
@@ -393,15 +411,6 @@ impl State {
         let own = &owner.own.history[tier];
         self.book(owner, tier, from, to, own.part());
         self.settle(None);
-    }
-
-    /// Raises an owner's share of the response tier's slice by what a request has held there, until `period` passes without a response.
-    pub fn note_response(&mut self, owner: &Owner, size: usize, period: Duration) {
-        let own = &owner.own.history[Tier::Response];
-        if own.part() == Part::Slice {
-            own.returned.store(own.recently_returned().saturating_add(size), Relaxed);
-            own.responding.extend(period);
-        }
     }
 
     /// Whether a ticket lacks memory that a tier holds.

@@ -20,6 +20,16 @@ fn fill(pool: &Arc<MemoryPool>, names: impl Iterator<Item = String>, size: usize
     names.flat_map(|name| std::iter::from_fn(move || take(pool, &name, size))).collect()
 }
 
+/// As many small pushes as the subscription can start.
+fn push_requests(pool: &Arc<MemoryPool>, name: &str) -> Vec<Permit> {
+    let account = pool.account(name).in_tier(Tier::Response);
+    let request = || {
+        let mut permit = account.permit();
+        permit.try_resize(32 << 10).then_some(permit)
+    };
+    std::iter::from_fn(request).collect()
+}
+
 fn subscriptions(project: &str, count: usize) -> impl Iterator<Item = String> {
     (0..count).map(move |n| format!("projects/{project}/subscriptions/s{n}"))
 }
@@ -265,14 +275,7 @@ async fn hundreds_of_hung_endpoints_leave_room_for_a_push_and_an_export_of_any_s
 #[tokio::test(start_paused = true)]
 async fn only_an_endpoint_that_keeps_responding_gets_many_requests_beside_hung_ones() {
     let pool = &bytes(43 * MIB);
-    let requests = |name: &str| {
-        let account = pool.account(name).in_tier(Tier::Response);
-        let request = || {
-            let mut permit = account.permit();
-            permit.try_resize(32 << 10).then_some(permit)
-        };
-        std::iter::from_fn(request).collect::<Vec<_>>()
-    };
+    let requests = |name: &str| push_requests(pool, name);
     let _hung: Vec<_> = subscriptions("a", 6).chain(subscriptions("b", 6)).map(|name| requests(&name)).collect();
 
     let ack_deadline = Duration::from_secs(60);
@@ -290,6 +293,21 @@ async fn only_an_endpoint_that_keeps_responding_gets_many_requests_beside_hung_o
         let timed_out = requests("projects/c/subscriptions/slow");
         assert_eq!(timed_out.len(), 1);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_endpoint_that_gets_a_few_requests_beside_hung_ones_of_its_project_earns_more() {
+    let pool = &bytes(43 * MIB);
+    let _hung: Vec<_> = subscriptions("a", 3).map(|name| push_requests(pool, &name)).collect();
+
+    let mut windows = Vec::new();
+    for _ in 0..5 {
+        let healthy = push_requests(pool, "projects/a/subscriptions/healthy");
+        windows.push(healthy.len());
+        tokio::time::advance(Duration::from_millis(500)).await;
+        healthy.iter().for_each(|permit| permit.note_response(Duration::from_secs(10)));
+    }
+    assert!((2..16).contains(&windows[0]) && windows[4] >= 32, "{windows:?}");
 }
 
 #[tokio::test(start_paused = true)]
