@@ -293,9 +293,11 @@ impl Permit {
     ///
     /// That attempt stays in the queue while it runs on borrowed memory, and therefore finishes in its turn at the latest.
     pub(super) fn give_way(&mut self, has_stopped: bool) -> bool {
-        if self.account.pool.lock().has(rule::Fault::NoGivingWay) {
-            return true;
-        }
+        let current = self.account.tier;
+        let is_wanted = match self.account.pool.lock() {
+            state if state.has(rule::Fault::NoGivingWay) => return true,
+            state => state.is_wanted(current),
+        };
 
         self.is_slow = true;
         if has_stopped {
@@ -303,12 +305,10 @@ impl Permit {
             self.account.owner.mark_slow();
         }
 
-        let current = self.account.tier;
         if current == Tier::Slow {
             return true;
         }
 
-        let is_wanted = self.account.pool.lock().is_wanted(current);
         let is_marked = self.account.owner.is_slow();
         let is_moved = (is_wanted && current != Tier::Long && self.try_borrow(self.size))
             || ((is_wanted || is_marked) && self.try_replace(Tier::Slow, self.size));
