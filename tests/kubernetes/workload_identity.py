@@ -25,7 +25,8 @@ TOPIC, SUBSCRIPTION = "projects/shop/topics/orders", "projects/shop/subscription
 
 def use_pod(name: str, port: int) -> dict:
     """Installs the manual's credentials file as the application default credentials. Returns the client options."""
-    credentials = json.loads(re.findall(r"```json\n(.*?)```", (ROOT / "docs/operating/security.md").read_text(), re.DOTALL)[0])
+    page = (ROOT / "docs/operating/authentication.md").read_text()
+    credentials = json.loads(re.findall(r"```json\n(.*?)```", page, re.DOTALL)[0])
     credentials.update(token_url=f"https://localhost:{port}/token", credential_source={"file": f"{name}.token"})
     Path(f"{name}.json").write_text(json.dumps(credentials))
     os.environ["GOOGLE_APPLICATION_CREDENTIALS"] = f"{name}.json"

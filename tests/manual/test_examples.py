@@ -138,8 +138,12 @@ class Examples(unittest.TestCase):
         self.assertEqual(bodies[0], shown)
 
     def test_security_setup(self):
-        output = self.shell(*code_blocks("docs/operating/security.md", "sh", "Example setup"))
-        self.assertRegex(output, r"(?s)UNAUTHENTICATED.*published \d+.*received b'hello'")
+        page = "docs/operating/security.md"
+        [create_key] = code_blocks("docs/operating/authentication.md", "sh")
+        output = self.shell(*code_blocks(page, "sh", "Example setup"), create_key)
+        for shown in code_blocks(page, "text", "Example setup"):
+            self.assertIn(without_message_ids(shown), without_message_ids(output))
+        self.assertRegex(output, r"orders.json: key \w+ of serviceAccount:orders@shop.example")
         key = json.loads((self.directory / "key.json").read_text(encoding="utf-8"))
         self.assertRegex(key["token_uri"], r"^https://localhost:\d+/token$")
 
