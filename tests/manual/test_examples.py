@@ -40,6 +40,11 @@ def without_message_ids(output: str) -> str:
     return re.sub(r"\d{16}", "ID", output)
 
 
+def without_varying_fields(output: str) -> str:
+    """Masks times, the IDs of changes, and backlog sizes, which vary by a few bytes."""
+    return re.sub(r"\d{4}-\d\d-\d\dT[\d:]+Z|\b[0-9a-f]{16}\b|(?<= )\d\d[\d ](?= )", "*", output)
+
+
 class Examples(unittest.TestCase):
     def setUp(self):
         self.directory = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
@@ -146,6 +151,29 @@ class Examples(unittest.TestCase):
         self.assertRegex(output, r"orders.json: key \w+ of serviceAccount:orders@shop.example")
         key = json.loads((self.directory / "key.json").read_text(encoding="utf-8"))
         self.assertRegex(key["token_uri"], r"^https://localhost:\d+/token$")
+
+    def test_undo_and_recovery(self) -> None:
+        undo, recovery = "docs/operating/undo.md", "docs/operating/recovery.md"
+        (self.directory / "password").write_text("a password for the test")
+        delete_subscription, delete_topic = "landline subscriptions delete shop/billing", "landline topics delete shop/orders"
+        output = self.shell(
+            in_another_terminal("landline serve --set UNDO_WINDOW=1d --set ADMIN_PASSWORD_FILE=password 2>node.log"),
+            "landline topics create shop/orders",
+            "for id in audit billing; do landline subscriptions create shop/$id --topic orders; done",
+            "for data in m1 m2 m3; do landline topics publish shop/orders --message $data; done",
+            "ARCHIVE=shop.backup; landline backup --admin localhost:9090 --password-file password --out $ARCHIVE",
+            delete_subscription,
+            delete_topic,
+            *code_blocks(undo, "sh"),
+            delete_subscription,
+            *code_blocks(recovery, "sh", "A purged or deleted subscription"),
+            delete_topic,
+            *code_blocks(recovery, "sh", "A deleted topic"),
+            *code_blocks(recovery, "sh", "Testing a backup"),
+        )
+
+        for shown in code_blocks(undo, "text") + code_blocks(recovery, "text"):
+            self.assertIn(without_varying_fields(shown), without_varying_fields(output))
 
     def test_python_client(self):
         program = "".join(code_blocks("docs/using/clients.md", "python", "Python"))
