@@ -79,13 +79,12 @@ class Examples(unittest.TestCase):
     def test_quick_start(self):
         start, requests, _test = code_blocks("README.md", "sh", "Quick start")
         # The binary under test stands in for the one that Cargo would build and run.
-        [(profile, arguments)] = re.findall(r"^cargo run --locked --profile (\w+) -- (.+)$", start)
-        self.assertIn(f"[profile.{profile}]", (ROOT / "Cargo.toml").read_text(encoding="utf-8"))
-        (self.directory / "target" / profile).mkdir(parents=True)
-        (self.directory / "landline").rename(self.directory / "target" / profile / "landline")
+        [arguments] = re.findall(r"^cargo run --locked -- (.+)$", start)
+        (self.directory / "target" / "debug").mkdir(parents=True)
+        (self.directory / "landline").rename(self.directory / "target" / "debug" / "landline")
         for number, flags in enumerate(["", "--port 8086"]):
             with self.subTest(flags=flags):
-                serve = f"target/{profile}/landline {arguments} {flags} --broker embedded:data{number} 2>log{number} &"
+                serve = f"target/debug/landline {arguments} {flags} --broker embedded:data{number} 2>log{number} &"
                 paste = f'until line=$(grep -s "export PUBSUB_EMULATOR_HOST=" log{number}); do sleep 0.2; done; eval "$line"'
                 output = self.shell(serve, paste, requests, "landline wait demo/billing")
                 self.assertRegex(output, r"DATA +MESSAGE_ID\nhello +\d+\n")

@@ -1,10 +1,15 @@
-"""A fast check of what `cargo install --git` requires. `tests/run install` performs the installation."""
+"""Fast checks of what the README's build commands require. `tests/run install` performs the installation."""
 
 import json
 import subprocess
 import unittest
 
 from pages import ROOT
+
+
+def packages_with_features(edges):
+    command = ["cargo", "tree", "--locked", "--no-dedupe", "--prefix=none", "--format={p} {f}", f"--edges={edges}"]
+    return set(subprocess.check_output(command, cwd=ROOT, text=True).splitlines())
 
 
 class Install(unittest.TestCase):
@@ -16,3 +21,7 @@ class Install(unittest.TestCase):
             for package in json.loads(subprocess.check_output(command))["packages"]:
                 binaries += [target["name"] for target in package["targets"] if "bin" in target["kind"]]
         self.assertEqual(binaries, ["landline"])
+
+    def test_the_tests_add_no_feature_to_a_dependency_of_the_server(self):
+        compiled_again = packages_with_features("normal,build") - packages_with_features("normal,build,dev")
+        self.assertEqual(compiled_again, set(), "enable the tests' features of these packages in Cargo.toml")
