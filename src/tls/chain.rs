@@ -162,8 +162,12 @@ impl Chain {
 
     fn is_trusted_by_system(&self) -> bool {
         let Some(name) = EndEntityCert::try_from(&self.leaf).ok().and_then(|leaf| host_names(&leaf).pop()) else { return false };
-        let Ok(system) = PlatformVerifier::new(provider()) else { return false };
-        system.verify_server_cert(&self.leaf, &self.issuers(), &name, &[], UnixTime::now()).is_ok()
+
+        // The verifier logs each failure as an error, but here a failure is an ordinary result.
+        tracing::dispatcher::with_default(&tracing::Dispatch::none(), || {
+            let Ok(system) = PlatformVerifier::new(provider()) else { return false };
+            system.verify_server_cert(&self.leaf, &self.issuers(), &name, &[], UnixTime::now()).is_ok()
+        })
     }
 }
 
