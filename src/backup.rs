@@ -20,6 +20,7 @@ pub(crate) use self::{
 use crate::{
     broker::{Engine, EngineError, bulk::Bulk},
     connector,
+    model::text,
 };
 
 #[derive(Debug, thiserror::Error)]
@@ -81,7 +82,7 @@ impl fmt::Display for Summary {
             (self.schemas, "schema"),
             (self.messages, "message"),
         ];
-        let counts = counts.map(|(count, noun)| format!("{count} {noun}{}", if count == 1 { "" } else { "s" }));
+        let counts = counts.map(|(number, noun)| text::count(number, noun));
         let started = prost_types::Timestamp { seconds: (self.started_ms / 1000).cast_signed(), nanos: 0 };
         write!(f, "{} as of {started}", counts.join(", "))?;
         if self.corrupt > 0 {

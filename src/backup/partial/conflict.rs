@@ -1,7 +1,7 @@
 //! Whether a subscription that exists can take the messages of an earlier one.
 
 use super::protocol::Existing;
-use crate::{connector::export::Stored, rules::controls::DELIVER_AT_LABEL};
+use crate::{connector::export::Stored, model::text, rules::controls::DELIVER_AT_LABEL};
 
 /// How the user of a command or page resolves a conflict. Each is part of a sentence.
 pub(crate) struct Remedies {
@@ -15,7 +15,7 @@ pub(crate) struct Remedies {
 
 impl Existing {
     fn backlog_text(&self) -> String {
-        format!("{} unacknowledged message{}", self.backlog, if self.backlog == 1 { "" } else { "s" })
+        text::count(self.backlog, "unacknowledged message")
     }
 
     /// Says why the subscription is not on the topic of `earlier`, if it is not.
