@@ -29,7 +29,13 @@ impl RunningBackup {
 
 impl Drop for RunningBackup {
     fn drop(&mut self) {
-        let counter = if self.is_complete { &self.counts.completed } else { &self.counts.failed };
-        counter.fetch_add(1, Relaxed);
+        if self.is_complete {
+            self.counts.completed.fetch_add(1, Relaxed);
+        } else {
+            self.counts.failed.fetch_add(1, Relaxed);
+            tracing::warn!(
+                "a backup ended before its archive was complete; unless an error precedes this, its connection closed"
+            );
+        }
     }
 }

@@ -51,6 +51,7 @@ for_durable_backends!(
     a_broker_with_only_the_audit_topic_counts_as_empty,
 );
 tests_on! { [redis Redis] a_node_does_not_report_a_finished_restore_as_a_stopped_node }
+tests_on! { [embedded Embedded] a_backup_whose_client_disconnects_is_logged }
 for_two_nodes!(a_broker_with_running_nodes_is_rejected);
 
 const PASSWORD: &str = "correct horse battery";
@@ -365,4 +366,22 @@ async fn a_node_does_not_report_a_finished_restore_as_a_stopped_node(backend: Ba
     eventually("only the node is registered", 4 * SOON, async || nodes(&fixture) == ":1\r\n").await;
     let log = fixture.nodes[0].log_tail();
     assert!(!log.contains("a node has stopped"), "{log}");
+}
+
+async fn a_backup_whose_client_disconnects_is_logged(backend: Backend) {
+    let (fixture, _password) = with_admin(backend).await;
+    let api = client(&fixture).await;
+    let (topic, _) = api.pair().await;
+    // More than the buffers between the broker and this test hold.
+    for seed in 0..28 {
+        api.publish(&topic, [incompressible(seed, 1 << 20)]).await;
+    }
+
+    let mut command = landline(&fixture, &["backup", "--out", "-", "--admin", &fixture.admins[0]]);
+    let mut backup = command.stdout(Stdio::piped()).spawn().unwrap();
+    backup.stdout.as_mut().unwrap().read_exact(&mut [0; 1000]).unwrap();
+    backup.kill().unwrap();
+    backup.wait().unwrap();
+
+    eventually("the warning", SOON, async || fixture.nodes[0].log_tail().contains("before its archive was complete")).await;
 }
