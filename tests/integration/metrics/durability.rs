@@ -100,3 +100,21 @@ fn check_config_fails_for_a_missing_password_or_database() {
     redis.command(&["CONFIG", "SET", "requirepass", "s3cret"]).unwrap();
     assert_eq!(exit_code(redis.url()), Some(1));
 }
+
+#[test]
+#[ignore = "needs Redis; run tests/run"]
+fn check_config_does_not_blame_the_url_for_a_redis_at_maxclients() {
+    use std::io::{Read, Write};
+
+    let directory = tempfile::tempdir().unwrap();
+    let redis = Redis::start_with(directory.path(), &[]);
+    let mut only_client = std::net::TcpStream::connect(redis.address()).unwrap();
+    only_client.write_all(b"CONFIG SET requirepass s3cret maxclients 1\r\n").unwrap();
+    let mut response = [0; 3];
+    only_client.read_exact(&mut response).unwrap();
+    assert_eq!(&response, b"+OK");
+
+    for url in [format!("redis://:s3cret@{}", redis.address()), format!("redis://{}?db=1", redis.address())] {
+        assert!(check_config(&url).contains("# effective durability: unknown"));
+    }
+}

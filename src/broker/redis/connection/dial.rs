@@ -13,7 +13,11 @@ use redis::{
     aio::{MultiplexedConnection, PubSub},
 };
 use socket2::{SockRef, TcpKeepalive};
-use tokio::{net::TcpStream, sync::mpsc};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    sync::mpsc,
+};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::{either::Either, task::AbortOnDropHandle};
 
@@ -22,6 +26,8 @@ use crate::broker::{
     redis::address::{Address, Endpoint},
 };
 
+/// Part of the error with which Redis closes a connection beyond `maxclients`.
+const CLIENT_LIMIT_ERROR: &str = "max number of clients";
 /// Longest time for one attempt to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same with TLS. Its handshake takes more round trips and some milliseconds of work on both sides, and a server that was
@@ -167,6 +173,17 @@ fn is_rejection(error: &redis::RedisError) -> bool {
         || ["received fatal alert", "refused to switch database"].iter().any(|cause| text.contains(cause))
 }
 
+/// The crate reports any error in response to AUTH as a wrong password, without its text, so this asks the server again.
+async fn is_at_client_limit(address: &Address, server: &Endpoint) -> bool {
+    let Ok(mut socket) = socket(address, server).await else { return false };
+    // The server may have sent its error and closed the connection already.
+    let _ = socket.write_all(b"PING\r\n").await;
+
+    let mut response = [0; 128];
+    let length = socket.read(&mut response).await.unwrap_or(0);
+    String::from_utf8_lossy(&response[..length]).contains(CLIENT_LIMIT_ERROR)
+}
+
 /// Opens a RESP3 connection, because the crate's `PubSub` has no shard channels.
 pub(super) async fn connect_with_pushes(
     address: &Address,
@@ -186,7 +203,14 @@ async fn connect_with(
     let open = async {
         let config = config.set_response_timeout(Some(RESPONSE_TIMEOUT));
         let opened = MultiplexedConnection::new_with_config(login, socket(address, server).await?, config).await;
-        let (inner, driver) = opened.map_err(|e| DialError::new(is_rejection(&e), unavailable(server, e)))?;
+        let (inner, driver) = match opened {
+            Ok(opened) => opened,
+            Err(error) if is_rejection(&error) && is_at_client_limit(address, server).await => {
+                return Err(unavailable(server, "the server has reached maxclients").into());
+            }
+            Err(error) => return Err(DialError::new(is_rejection(&error), unavailable(server, error))),
+        };
+
         Ok(Connection { inner, driver: Arc::new(AbortOnDropHandle::new(crate::task::spawn(driver))) })
     };
     // Boxed, so that the handshake's state does not enlarge the future of every call that might reconnect.
@@ -200,7 +224,7 @@ pub(super) async fn pubsub(address: &Address, server: &Endpoint, login: &RedisCo
 
 #[cfg(test)]
 mod tests {
-    use tokio::{io::AsyncReadExt, net::TcpListener};
+    use tokio::net::TcpListener;
 
     use super::*;
 
