@@ -69,7 +69,8 @@ async fn a_waiting_stream_ends_when_its_node_loses_its_shard(backend: Backend) {
     }
     let (_, mut cut_off) = streams.remove(&lost).unwrap();
     let (topic, mut other) = streams.into_values().next().unwrap();
-    shards[lost].kill();
+    // A killed shard would close its connections, and that alone ends a stream that has room for a message.
+    shards[lost].pause();
 
     assert_eq!(cut_off.end(PATIENCE).await.map(|failure| failure.code), Some(Code::Unavailable));
     api.publish_texts(&topic, &["after"]).await;
