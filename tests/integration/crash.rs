@@ -33,13 +33,7 @@ fn large_batch(topic: &str) -> landline::api::proto::pubsub::PublishRequest {
 
 /// No confirmed message is lost on a disk that fills up; space comes back as messages are acknowledged.
 async fn a_full_disk_refuses_publishes_and_loses_nothing(backend: Backend) {
-    // The server runs in a mount namespace of its own with 200 MB under its folder: room for three segments of the log.
-    let wrapper = |folder: &std::path::Path| {
-        let data = folder.join("data");
-        let script = format!("mkdir -p {0} && mount -t tmpfs -o size=200m tmpfs {0} && exec \"$0\"", data.display());
-        ["unshare", "--map-root-user", "--mount", "sh", "-c", &script].map(str::to_owned).to_vec()
-    };
-    let fixture = Fixture::try_start_in(backend, &[], wrapper).unwrap_or_else(|e| panic!("{e}"));
+    let fixture = Fixture::start_on_small_disk(backend, &[]);
     let api = fixture.api().await;
     let (topic, subscription) = api.pair_with(|s| s.ack_deadline_seconds = 600).await;
     for round in 0..2 {

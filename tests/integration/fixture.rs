@@ -180,6 +180,16 @@ impl Fixture {
         Self::try_start(backend, settings).unwrap_or_else(|e| panic!("start: {e}"))
     }
 
+    /// The node has 200 MB for its data, in its own mount namespace. That is enough for three segments of the log.
+    pub fn start_on_small_disk(backend: Backend, settings: &[(&str, &str)]) -> Self {
+        let wrapper = |folder: &Path| {
+            let data = folder.join("data");
+            let script = format!("mkdir -p {0} && mount -t tmpfs -o size=200m tmpfs {0} && exec \"$0\"", data.display());
+            ["unshare", "--map-root-user", "--mount", "sh", "-c", &script].map(str::to_owned).to_vec()
+        };
+        Self::try_start_in(backend, settings, wrapper).unwrap_or_else(|e| panic!("start: {e}"))
+    }
+
     /// The same, for tests that expect the start to fail.
     ///
     /// # Errors

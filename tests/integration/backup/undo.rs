@@ -48,6 +48,10 @@ for_one_backend!(
     #[ignore = "needs libfaketime; run tests/run"]
     a_topic_does_not_bring_back_an_older_deletion
 );
+for_one_backend!(
+    #[ignore = "needs unshare; run tests/run"]
+    a_full_disk_does_not_make_an_undo_select_an_earlier_change
+);
 tests_on! { [redis Redis] a_change_that_was_not_kept_is_not_reported_as_undone }
 tests_on! { [redis Redis, postgres Postgres] the_oldest_change_makes_way_for_publishes }
 
@@ -489,4 +493,32 @@ async fn the_console_undoes_and_discards(backend: Backend) {
     assert!(send("POST", "/undo", "name=shop/billing").await.contains("1 message was restored"));
     assert_eq!(listed(&fixture), [""; 0]);
     drain(&api, "billing", 1).await;
+}
+
+async fn a_full_disk_does_not_make_an_undo_select_an_earlier_change(backend: Backend) {
+    let password = NamedTempFile::new().unwrap();
+    fs::write(&password, PASSWORD).unwrap();
+    let path = password.path().to_str().unwrap();
+    let settings = [("ADMIN_ADDRESS", OWN_ADDRESS), ("ADMIN_PASSWORD_FILE", path), ("UNDO_WINDOW", "1h")];
+    let fixture = Fixture::start_on_small_disk(backend, &settings);
+    let api = last_node(&fixture).await;
+
+    let orders = api.create_topic("orders").await;
+    subscribe(&api, "billing", "orders", json!({})).await;
+    api.publish_texts(&orders, &["order"]).await;
+    seek(&api, "billing", 5).await;
+    assert_eq!(restored(&fixture, "shop/billing"), 1);
+    seek(&api, "billing", 6).await;
+    assert_eq!(listed(&fixture).len(), 1);
+
+    let filler = api.create_topic("filler").await;
+    subscribe(&api, "filler", "filler", json!({})).await;
+    let is_full = async || {
+        let published = api.call(publish_request(&filler, [message(vec![b'x'; 1_000_000])])).await;
+        published.is_err_and(|failure| failure.code == Code::ResourceExhausted)
+    };
+    eventually("the eviction of the second purge", 6 * SOON, async || is_full().await && listed(&fixture).is_empty()).await;
+
+    // The first purge would be reported as already undone.
+    assert_eq!(undo(&fixture, "shop/billing").output().unwrap().status.code(), Some(1));
 }
