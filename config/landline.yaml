@@ -202,7 +202,7 @@ limit_subscriptions: 0
 # Values: 0..1099511627776 (0 means no limit)
 limit_backlog_bytes: 0
 
-# Maximum bytes that a project keeps in backlogs, retention and snapshots, above which publishes that add to them are rejected. Enforcement lags by a few seconds.
+# Maximum bytes that a project keeps in backlogs, retention, snapshots and for undo, above which publishes that add to them are rejected. Enforcement lags by a few seconds.
 # Values: 0..1099511627776 (0 means no limit)
 limit_stored_bytes: 0
 

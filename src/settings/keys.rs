@@ -411,8 +411,8 @@ pub static KEYS: &[Key] = &[
     Key {
         name: "LIMIT_STORED_BYTES",
         range: "0..1099511627776 (0 means no limit)",
-        about: "Maximum bytes that a project keeps in backlogs, retention and snapshots, above which publishes that add to them are \
-                rejected. Enforcement lags by a few seconds.",
+        about: "Maximum bytes that a project keeps in backlogs, retention, snapshots and for undo, above which publishes that add to \
+                them are rejected. Enforcement lags by a few seconds.",
         set: |s, v| store(s.auth.limits.of_mut(Quota::StoredBytes), integer(v, 0..=MOST_BYTES)),
         get: |s| s.auth.limits.of(Quota::StoredBytes).to_string(),
     },
