@@ -6,7 +6,8 @@ redis-far and postgres-far respond 2.5 ms late, and postgres-standby-far has a s
 BROKER-secured has TLS, AUTH=enforce and quotas. Replicated systems are secured and keep three copies. baseline stores nothing.
 LANDLINE_BINARY names the binary. Results are medians over the rounds, and ratios compare them within one run.
 
-max-rate finds the highest publish rate that holds with p99 under 100 ms. It uses a cheaper client that makes the same calls.
+max-rate charts latency at fixed rates, and derives the highest rate with p99 under 100 ms. It uses a cheaper client that makes
+the same calls, and writes its results to target/performance.
 """
 
 import argparse
@@ -18,7 +19,8 @@ import statistics
 import sys
 
 import readme
-from comparison import conditions, many_topics_tables, max_rate, syncs
+from comparison import conditions, latency_chart, many_topics_tables, max_rate, syncs
+from comparison.curves import OVERLOAD_MS
 from comparison.deployment import (
     BROKERS,
     DISTANT,
@@ -34,14 +36,19 @@ from comparison.deployment import (
     deploy,
 )
 
+OUTPUT = readme.ROOT / "target" / "performance"
+CHART = "max-rate.svg"
+ROUNDS = 3
+# Near its highest rate, a system's p99 varies widely between samples.
+MAX_RATE_ROUNDS = 5
 BASE = Load()
 SCENARIOS = {
     "base": BASE,
     "quiet": Load(rate=100),
     # NATS has a Raft group for each stream and consumer, and all three replicas share the machine.
     "replicated": Load(topics=20, rate=100),
-    # The search starts at the rate.
-    "max-rate": Load(lean=True, p99_limit_ms=100),
+    # --rates replaces the rate.
+    "max-rate": Load(lean=True, p99_limit_ms=OVERLOAD_MS),
     "2000-topics": Load(topics=2000),
     "idle": Load(rate=0),
     "ordering": Load(feature="ordering"),
@@ -53,8 +60,6 @@ SCENARIOS = {
 DEFAULT_SYSTEMS = {
     "base": [name for name in SYSTEMS if name not in REPLICATED],
     "replicated": REPLICATED,
-    # The baseline shows what the transport and the generator leave to any broker.
-    "max-rate": [*LOCAL, "baseline"],
 }
 
 
@@ -80,12 +85,25 @@ def print_header(*titles: str) -> None:
     print("|---|" + "--:|" * len(titles))
 
 
-def report_rates(systems: list[System], load: Load, seconds: int, hold_seconds: int, rounds: int) -> str:
-    """Prints the table, and returns it with its caption."""
-    runs = [{system: max_rate.find(system, load, seconds, hold_seconds) for system in systems} for _ in range(rounds)]
-    results = max_rate.report(runs)
-    print(results, flush=True)
-    return f"{results}\n\n{conditions.build()}; rates and ratios are the range of {rounds} runs that hold for {hold_seconds} s."
+def report_rates(systems: list[System], load: Load, options: argparse.Namespace) -> None:
+    rounds = options.rounds or MAX_RATE_ROUNDS
+    curves = max_rate.measure(systems, load, options.rates, options.seconds, rounds)
+
+    summary = conditions.captioned(max_rate.summary(curves), rounds, f"{options.seconds} s")
+    if options.before:
+        summary += f'\n"Before" is {conditions.build(options.before)}.'
+    report = f"{max_rate.details(curves)}\n\n{summary}\n"
+    print(report, flush=True)
+
+    chart = latency_chart.draw(curves)
+    OUTPUT.mkdir(parents=True, exist_ok=True)
+    (OUTPUT / "max-rate.md").write_text(report, "utf-8")
+    (OUTPUT / CHART).write_text(chart, "utf-8")
+    print(f"Chart: {OUTPUT / CHART}", flush=True)
+
+    if options.update_docs:
+        readme.PAGE.with_name(CHART).write_text(chart, "utf-8")
+        readme.update_pages({"max-rate": f"![p50 and p99 latency against the publish rate]({CHART})\n\n{summary}"})
 
 
 def report_costs(systems: list[System], load: Load, seconds: int, rounds: int) -> bool:
@@ -171,14 +189,18 @@ def main() -> None:
     parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, default=list(SCENARIOS))
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, help="default: those in the scenario's table")
     parser.add_argument("--before", type=pathlib.Path, help="an older binary to measure as well")
-    parser.add_argument("--seconds", type=int, default=3, help="length of a round, or of a probe of max-rate")
-    parser.add_argument("--hold-seconds", type=int, default=60, help="how long the result of max-rate must hold")
-    parser.add_argument("--rounds", type=int, default=3, help="samples of each cell, or whole searches of max-rate")
+    parser.add_argument("--seconds", type=int, default=3, help="length of a sample")
+    parser.add_argument("--rounds", type=int, help=f"samples of each cell; default: {ROUNDS}, or {MAX_RATE_ROUNDS} for max-rate")
+    parser.add_argument("--rates", nargs="+", type=int, default=max_rate.RATES, help="publishes per second of max-rate")
     parser.add_argument("--update-docs", action="store_true", help="rewrite the tables in the README and docs/reference")
     options = parser.parse_args()
     if options.update_docs and options.systems:
         parser.error("--update-docs needs the default systems")
+    if min(options.rates) < 1:
+        parser.error("--rates must be positive")
+
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    rounds = options.rounds or ROUNDS
     is_complete = True
     for name in options.scenarios:
         chosen = options.systems or DEFAULT_SYSTEMS.get(name, LOCAL)
@@ -189,16 +211,14 @@ def main() -> None:
         rate = "" if name == "max-rate" else f", {load.rate} publishes/s"
         print(f"\n{name}: {load.topics} topics, {load.topics * load.subscriptions} subscriptions{rate}\n")
         if name == "max-rate":
-            rates = report_rates(systems, load, options.seconds, options.hold_seconds, options.rounds)
-            if options.update_docs:
-                readme.update_pages({"max-rate": rates})
+            report_rates(systems, load, options)
         else:
-            is_complete &= report_costs(systems, load, options.seconds, options.rounds)
-            report_scale(systems, load, options.seconds, options.rounds)
+            is_complete &= report_costs(systems, load, options.seconds, rounds)
+            report_scale(systems, load, options.seconds, rounds)
             if "baseline" in chosen and load.rate:
-                report_floor(systems, load, options.seconds, options.rounds)
+                report_floor(systems, load, options.seconds, rounds)
     if options.update_docs and is_complete:
-        update_docs(options.scenarios, options.seconds, options.rounds)
+        update_docs(options.scenarios, options.seconds, rounds)
     sys.exit(0 if is_complete else 1)
 
 

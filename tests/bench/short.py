@@ -30,7 +30,7 @@ ARGUMENTS = {
     "exports": "--messages 40000 --rounds 1",
     "growth": "--dimensions nodes --systems redis --seconds 1 --rounds 1",
     "instructions": "BINARY --requests 10 --batches 2 --rounds 1",
-    "many_topics": "--scenarios replicated quiet --seconds 1 --rounds 1",
+    "many_topics": "--scenarios replicated quiet max-rate --rates 50 100 --seconds 1 --rounds 1",
     "monitoring": "--subscriptions 10 --seconds 1",
     "pauses": "--rate 100 --seconds 2",
     "postgres": "--messages 2000 --rounds 1 --backlog 1000 --subscriptions 10 --seconds 1 --pause 0",

@@ -30,11 +30,11 @@ def setup() -> str:
     return table(["Setup", ""], rows)
 
 
-def build() -> str:
+def build(binary: pathlib.Path = BINARY) -> str:
     """Cargo names a binary's directory after its profile."""
-    directory = BINARY.resolve().parent.name
+    directory = binary.resolve().parent.name
     profile = f"`{directory}`" if directory in ("debug", "quick", "release", "optimized", "profiling") else "unknown"
-    return f"Landline {version(str(BINARY))}, {profile} build"
+    return f"Landline {version(str(binary))}, {profile} build"
 
 
 def captioned(results: str, rounds: int, sample: str) -> str:

@@ -64,8 +64,12 @@ class System:
     def is_secured(self) -> bool:
         return self.broker in (*SECURED, *REPLICATED)
 
+    @property
+    def is_before(self) -> bool:
+        return self.binary != BINARY
+
     def __str__(self) -> str:
-        return self.broker + ("" if self.binary == BINARY else ", before")
+        return self.broker + (", before" if self.is_before else "")
 
 
 def distant(port: int) -> int:

@@ -1,6 +1,6 @@
 """The tables that many_topics.py writes to docs/reference/performance.md."""
 
-from .deployment import DISTANT, ROUND_TRIP_MS, SECURED, SHARDS, Result
+from .deployment import DISTANT, ROUND_TRIP_MS, SECURED, SHARDS, Result, System
 from .markdown import number, table
 from .systems import BASELINE, FSYNC, NATS, NATS_SYNC, POSTGRES, REDIS
 
@@ -21,6 +21,10 @@ TITLES = {
     "postgres-far": f"PostgreSQL, {ROUND_TRIP_MS} ms away",
     "postgres-standby-far": f"PostgreSQL, synchronous standby {ROUND_TRIP_MS} ms away",
 }
+
+
+def title(system: System) -> str:
+    return TITLES[system.broker] + (", before" if system.is_before else "")
 
 
 def base(results: dict[str, Result]) -> str:

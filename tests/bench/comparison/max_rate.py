@@ -1,153 +1,129 @@
-"""Finds the highest publish rate that a system holds with its p99 under a limit."""
+"""Measures the systems in turns at fixed publish rates, and tabulates the results."""
 
-import dataclasses
+import contextlib
 import math
+import os
 import sys
 import time
-from collections.abc import Callable
 
 from servers import Failed
 
+from .curves import Curve, highest_rate, keeps_up, medians
 from .deployment import REPLICATED, Deployment, Load, Result, System, deploy
-from .many_topics_tables import TITLES
+from .many_topics_tables import title
 from .markdown import number, table
 
-# Probes end when the rates that passed and failed are within this factor.
-PRECISION = 1.1
-LOWEST_RATE = 10
+RATES = [200, 300, 450, 600, 850, 1200, 1700, 2400, 3400, 4800, 6800, 9600, 13600]
+# The summary gives latency and CPU time at this rate.
+REFERENCE_RATE = 600
 # After an overload, a system gets this long to finish its acks.
 RECOVERY_SECONDS = 1
 
 
-@dataclasses.dataclass
-class Search:
-    system: System
-    deployment: Deployment
-    p99_limit_ms: int
-    # The latest round at each rate, by its verdict.
-    successes: dict[int, Result] = dataclasses.field(default_factory=dict)
-    failures: dict[int, Result] = dataclasses.field(default_factory=dict)
+def take_turn(system: System, deployment: Deployment, rate: int, seconds: int) -> Result:
+    # Otherwise, the kernel would write the dirty pages of a system without sync during this turn.
+    os.sync()
 
-    def holds(self, rate: int, seconds: int) -> bool:
-        result = self.deployment.run(rate, seconds)
-        if result["lost"]:
-            raise Failed(f"{self.system} lost {result['lost']} deliveries of confirmed publishes at {rate} publishes/s")
+    result = deployment.run(rate, seconds)
+    if result["lost"]:
+        raise Failed(f"{system} lost {result['lost']} deliveries of confirmed publishes at {rate} publishes/s")
 
-        has_held = not result["failed_calls"] and result["p99_ms"] < self.p99_limit_ms
-        print(
-            f"{self.system}: {rate}/s for {seconds} s {'held' if has_held else 'failed'};"
-            f" p99 {result['p99_ms']:.0f} ms, generator's lag {result['late_p99_ms']:.0f} ms;"
-            f" CPU µs per delivery: servers {result['servers']:.0f}, generator {result['client']:.0f}",
-            file=sys.stderr,
-        )
+    print(
+        f"{system}: {rate}/s; p50 {result['p50_ms']:.1f} ms, p99 {result['p99_ms']:.1f} ms;"
+        f" {result['servers']:.0f} µs of CPU time per delivery",
+        file=sys.stderr,
+    )
 
-        if has_held:
-            self.successes[rate] = result
-            self.failures.pop(rate, None)
-        else:
-            self.failures[rate] = result
-            time.sleep(RECOVERY_SECONDS)
-        return has_held
-
-    def probe(self, rate: int, seconds: int) -> int:
-        """Doubles or halves the rate, and then bisects. Returns the highest rate that held, or 0."""
-        passed = 0
-        failed = 0
-        while rate >= LOWEST_RATE and not 0 < failed <= passed * PRECISION:
-            # One stall fails a short round but not a long one, so a rate gets a second chance.
-            if self.holds(rate, seconds) or self.holds(rate, seconds):
-                passed = rate
-            else:
-                failed = rate
-
-            if passed and failed:
-                rate = round(math.sqrt(passed * failed))
-            else:
-                rate = rate * 2 if passed else rate // 2
-        return passed
-
-    def confirm(self, rate: int, seconds: int) -> int:
-        """Lowers the rate in growing steps until it holds. Returns that rate, or 0."""
-        step = PRECISION
-        while rate >= LOWEST_RATE:
-            if self.holds(rate, seconds):
-                return rate
-
-            rate = int(rate / step)
-            step *= PRECISION
-        return 0
+    if not keeps_up(result):
+        time.sleep(RECOVERY_SECONDS)
+    return result
 
 
-@dataclasses.dataclass(frozen=True)
-class Outcome:
-    # 0 if no rate held, and then without a round.
-    rate: int
-    held: Result | None
-    # The highest rate that held for the length of a probe.
-    probed_rate: int
-    # The next higher rate that failed.
-    failed_rate: int
-    failed: Result
+def measure(systems: list[System], load: Load, rates: list[int], seconds: int, rounds: int) -> dict[System, Curve]:
+    """Each system is deployed once. The rates ascend, so the rate that overloads a system is its last."""
+    curves: dict[System, Curve] = {system: {} for system in systems}
 
-    @property
-    def is_bound_by_generator(self) -> bool:
-        """Whether the generator caused most of the CPU time or of the latency in the round that failed."""
-        return self.failed["client"] > self.failed["servers"] or self.failed["late_p99_ms"] > self.failed["p99_ms"] / 2
+    with contextlib.ExitStack() as stack:
+        running = {system: stack.enter_context(deploy(system, load)) for system in curves}
 
+        for rate in sorted(set(rates)):
+            samples: dict[System, list[Result]] = {system: [] for system in running}
+            for _ in range(rounds):
+                for system, deployment in running.items():
+                    samples[system].append(take_turn(system, deployment, rate, seconds))
 
-def find(system: System, load: Load, probe_seconds: int, hold_seconds: int) -> Outcome:
-    with deploy(system, load) as deployment:
-        search = Search(system, deployment, load.p99_limit_ms)
-        candidate = search.probe(load.rate, probe_seconds)
-        rate = search.confirm(candidate, hold_seconds)
+            for system, results in samples.items():
+                curves[system][rate] = medians(results)
+                if not keeps_up(curves[system][rate]):
+                    running.pop(system).close()
 
-    failed_rate = min(failed for failed in search.failures if failed > rate)
-    return Outcome(rate, search.successes.get(rate), candidate, failed_rate, search.failures[failed_rate])
+    return curves
 
 
-def spread(values: list[float], write: Callable[[float], str]) -> str:
-    """The lowest and the highest value, or one if they look the same."""
-    return " to ".join(dict.fromkeys(map(write, (min(values), max(values))))) if values else ""
+def details(curves: dict[System, Curve]) -> str:
+    """A row for each system and rate."""
+    columns = {
+        "p50 in ms": "p50_ms",
+        "p99 in ms": "p99_ms",
+        "CPU time per delivery in µs": "servers",
+        "Generator's CPU time per delivery in µs": "client",
+        "Generator's p99 lag in ms": "late_p99_ms",
+    }
+    rows = (
+        [title(system), f"{rate:,}", *(number(result[name]) for name in columns.values())]
+        for system, curve in curves.items()
+        for rate, result in curve.items()
+    )
+    return table(["System", "Publishes per second", *columns], rows)
 
 
-def two_digits(ratio: float) -> str:
-    return f"{ratio:#.2g}".rstrip(".")
+def rate_cell(curve: Curve) -> str:
+    rate = highest_rate(curve)
+    if rate == 0:
+        return f"under {min(curve):,}"
+    if rate == math.inf:
+        return f"over {max(curve):,}"
+    return number(rate)
 
 
-def report(runs: list[dict[System, Outcome]]) -> str:
-    """Rates and ratios are ranges over the runs. The other columns describe the run with the median rate."""
+def ratio_cell(curve: Curve, reference: Curve | None) -> str:
+    """Empty unless both curves cross the limit."""
+    if reference is None:
+        return ""
 
-    def ratio(system: System, reference: str) -> str:
-        pairs = [(run[system], run.get(System(reference))) for run in runs if not system.is_nats]
-        return spread([own.rate / nats.rate for own, nats in pairs if nats and nats.rate], two_digits)
+    own = highest_rate(curve)
+    other = highest_rate(reference)
+    if not (0 < own < math.inf and 0 < other < math.inf):
+        return ""
+    return f"{own / other:#.2g}".rstrip(".")
 
-    def row(system: System) -> list[str]:
-        title = TITLES[system.broker] + str(system).removeprefix(system.broker)
-        outcomes = sorted((run[system] for run in runs), key=lambda outcome: outcome.rate)
-        rates = spread([outcome.rate for outcome in outcomes], "{:,}".format)
+
+def reference_cells(curve: Curve) -> list[str]:
+    """Empty unless the system kept up at the reference rate."""
+    result = curve.get(REFERENCE_RATE)
+    if result is None or not keeps_up(result):
+        return ["", "", ""]
+    return [f"{result['p50_ms']:.1f}", f"{result['p99_ms']:.1f}", number(result["servers"])]
+
+
+def summary(curves: dict[System, Curve]) -> str:
+    """A row for each system."""
+
+    def ratios(system: System) -> list[str]:
+        if system.is_nats:
+            return ["", ""]
         if system.broker in REPLICATED:
-            ratios = [ratio(system, "nats-replicated"), ""]
-        else:
-            ratios = [ratio(system, "nats"), ratio(system, "nats-no-sync")]
-
-        outcome = outcomes[len(outcomes) // 2]
-        limit = f"{'Generator' if outcome.is_bound_by_generator else 'Servers'}, at {outcome.failed_rate:,}"
-
-        if not (held := outcome.held):
-            return [title, rates, *ratios, "", "", limit, f"{outcome.probed_rate:,}"]
-
-        latency = f"{held['p50_ms']:.1f} / {held['p99_ms']:.1f}"
-        cpu = f"{number(held['servers'])} / {number(held['client'])}"
-        return [title, rates, *ratios, latency, cpu, limit, f"{outcome.probed_rate:,}"]
+            return [ratio_cell(curves[system], curves.get(System("nats-replicated"))), ""]
+        return [ratio_cell(curves[system], curves.get(System(name))) for name in ("nats", "nats-no-sync")]
 
     head = [
         "System",
         "Publishes per second",
         "Relative to NATS",
         "Relative to NATS without sync",
-        "Latency in ms, p50 / p99",
-        "CPU time per delivery in µs, servers / generator",
-        "Limit",
-        "Best short probe",
+        f"p50 at {REFERENCE_RATE}/s in ms",
+        f"p99 at {REFERENCE_RATE}/s in ms",
+        f"CPU time per delivery at {REFERENCE_RATE}/s in µs",
     ]
-    return table(head, map(row, runs[0]))
+    rows = ([title(system), rate_cell(curve), *ratios(system), *reference_cells(curve)] for system, curve in curves.items())
+    return table(head, rows)
