@@ -34,6 +34,7 @@ mod publishing;
 mod queue;
 mod records;
 pub mod redis;
+pub(crate) mod redis_extras;
 pub(crate) mod room;
 mod seq_set;
 mod session;

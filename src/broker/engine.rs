@@ -19,10 +19,10 @@ use super::{
     outbox,
     publishing::{Append, AppendOptions, Route},
     records::{Change, ChangeOptions, Event, Kind, QueueRef, Record, TopicRef},
+    redis_extras::RedisExtras,
     room::{Fetched, Room},
     seq_set::SeqSet,
     session::Session,
-    streams,
     unread::{LeaseState, UnreadAction},
 };
 use crate::model::budget::Pools;
@@ -76,21 +76,6 @@ pub(crate) trait Engine: Send + Sync + 'static {
 
     /// Returns once the store has shown that it works.
     async fn ready(&self) -> Result<(), EngineError>;
-
-    /// Those of the queues that are in a part of the store that this node cannot use, and that [`ready`](Self::ready) does not check.
-    async fn unreachable_queues(&self, _queues: &[QueueRef]) -> Vec<QueueRef> {
-        Vec::new()
-    }
-
-    /// Whether every such part responds to this node.
-    async fn reaches_all_shards(&self) -> bool {
-        true
-    }
-
-    /// If a deletion or detach would now go ahead without reaching the queue's shard: how long that is known to have been down.
-    async fn queue_outage(&self, _queue: &QueueRef) -> Option<Duration> {
-        None
-    }
 
     /// Reads which subscriptions are attached to a topic.
     async fn route(&self, topic: &TopicRef) -> Result<Route, EngineError>;
@@ -221,11 +206,6 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// The same with the deferred messages told apart. It takes longer.
     async fn schedule_stats(&self, queue: &QueueRef, listing: Listing) -> Result<ScheduleStats, EngineError>;
 
-    /// How many of a queue's oldest messages have lost their payloads. An engine that drops such messages has none.
-    async fn lost_messages(&self, _queue: &QueueRef) -> Result<u64, EngineError> {
-        Ok(0)
-    }
-
     /// The statistics of those queues, by incarnation, that the engine can report in bulk. The others need
     /// [`stats`](Self::stats). The time of last use may lag by some minutes.
     async fn quiet_stats(&self, _queues: &[QueueRef]) -> Result<HashMap<u64, QueueStats>, EngineError> {
@@ -255,20 +235,9 @@ pub(crate) trait Engine: Send + Sync + 'static {
         None
     }
 
-    /// The plain stream of the topic or subscription `project/id`, if the store has streams.
-    fn native_stream(&self, _direction: streams::Direction, _channel: &str) -> Option<Box<dyn streams::NativeStream>> {
-        None
-    }
-
     /// The engine's own state on this node. Does not block.
     fn measures(&self) -> Vec<Measure> {
         Vec::new()
-    }
-
-    /// The subscription that had the largest backlog when a publish was last rejected with [`EngineError::Full`], if the engine
-    /// looks for it. It can be in any project.
-    async fn largest_backlog(&self) -> Option<String> {
-        None
     }
 
     /// The messages that applications write directly into the store, if the engine offers that.
@@ -278,6 +247,11 @@ pub(crate) trait Engine: Send + Sync + 'static {
 
     /// Export and import for backups, if the engine offers them.
     fn bulk(&self) -> Option<&dyn bulk::Bulk> {
+        None
+    }
+
+    /// The calls that exist for Redis alone, if the engine has them.
+    fn redis_extras(&self) -> Option<&dyn RedisExtras> {
         None
     }
 

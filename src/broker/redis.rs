@@ -57,6 +57,7 @@ use super::{
     Urgency,
     deduplication::Deduplicated,
     durability::Probed,
+    redis_extras::RedisExtras,
     room::{Fetched, Room},
     streams::{Direction, NativeStream},
 };
@@ -171,20 +172,6 @@ impl Engine for Redis {
     async fn ready(&self) -> Result<(), EngineError> {
         futures::future::try_join(self.node.executor.learn_time(), self.node.catalog.check_format()).await?;
         self.node.executor.shards.check_writable().await
-    }
-
-    async fn unreachable_queues(&self, queues: &[QueueRef]) -> Vec<QueueRef> {
-        self.node.queues.unreachable(queues).await
-    }
-
-    async fn reaches_all_shards(&self) -> bool {
-        let shards = &self.node.executor.shards;
-        !shards.is_cluster() || shards.ping_primaries().await
-    }
-
-    async fn queue_outage(&self, queue: &QueueRef) -> Option<Duration> {
-        let lost = self.node.catalog.lost_queue(queue).await?;
-        Some(self.node.executor.shards.downtime(&lost.key))
     }
 
     async fn route(&self, topic: &TopicRef) -> Result<Route, EngineError> {
@@ -302,10 +289,6 @@ impl Engine for Redis {
         self.node.queues.schedule_stats(queue, listing).await
     }
 
-    async fn lost_messages(&self, queue: &QueueRef) -> Result<u64, EngineError> {
-        self.node.queues.lost_messages(queue).await
-    }
-
     async fn quiet_stats(&self, queues: &[QueueRef]) -> Result<HashMap<u64, QueueStats>, EngineError> {
         Ok(self.node.queues.quiet_stats(queues).await)
     }
@@ -327,24 +310,49 @@ impl Engine for Redis {
         self.node.executor.shards.guarantee()
     }
 
-    fn native_stream(&self, direction: Direction, channel: &str) -> Option<Box<dyn NativeStream>> {
-        Some(Box::new(streams::RedisStream::new(self.node.executor.clone(), direction, channel)))
-    }
-
     fn measures(&self) -> Vec<Measure> {
         self.node.executor.shards.measures().into_iter().chain([self.node.publishing.fullness.measure()]).collect()
-    }
-
-    async fn largest_backlog(&self) -> Option<String> {
-        self.node.publishing.fullness.largest_backlog().await
     }
 
     fn bulk(&self) -> Option<&dyn super::bulk::Bulk> {
         Some(self)
     }
 
+    fn redis_extras(&self) -> Option<&dyn RedisExtras> {
+        Some(self)
+    }
+
     async fn close(&self) {
         self.node.leasing.finish_withdrawals().await;
         self.node.executor.shards.close();
+    }
+}
+
+#[async_trait]
+impl RedisExtras for Redis {
+    async fn unreachable_queues(&self, queues: &[QueueRef]) -> Vec<QueueRef> {
+        self.node.queues.unreachable(queues).await
+    }
+
+    async fn reaches_all_shards(&self) -> bool {
+        let shards = &self.node.executor.shards;
+        !shards.is_cluster() || shards.ping_primaries().await
+    }
+
+    async fn queue_outage(&self, queue: &QueueRef) -> Option<Duration> {
+        let lost = self.node.catalog.lost_queue(queue).await?;
+        Some(self.node.executor.shards.downtime(&lost.key))
+    }
+
+    async fn lost_messages(&self, queue: &QueueRef) -> Result<u64, EngineError> {
+        self.node.queues.lost_messages(queue).await
+    }
+
+    async fn largest_backlog(&self) -> Option<String> {
+        self.node.publishing.fullness.largest_backlog().await
+    }
+
+    fn native_stream(&self, direction: Direction, channel: &str) -> Option<Box<dyn NativeStream>> {
+        Some(Box::new(streams::RedisStream::new(self.node.executor.clone(), direction, channel)))
     }
 }

@@ -298,9 +298,10 @@ impl Peers {
                 encode(&entries.iter().map(open).collect::<Vec<_>>())
             }
             // A hung shard must not make the reply late.
-            Query::ReachesAllShards => {
-                encode(&(timeout(query.timeout() / 2, self.broker.reaches_all_shards()).await == Ok(true)))
-            }
+            Query::ReachesAllShards => match self.broker.redis_extras() {
+                Some(redis) => encode(&(timeout(query.timeout() / 2, redis.reaches_all_shards()).await == Ok(true))),
+                None => encode(&true),
+            },
             Query::Survey => encode(&self.observer.node_report()),
             Query::TopicCounters(channel) => encode(&self.observer.topic_counters(channel)),
             Query::SubscriptionCounters(queue) => encode(&self.observer.subscription_counters(queue).await),

@@ -115,7 +115,12 @@ impl Contact {
 ///
 /// The engine's timeouts bound the calls. A shorter one would take a busy broker for a lost one, and leave a dead connection pooled.
 async fn check(broker: &dyn Engine, queues: Vec<QueueRef>) -> (Contact, HashSet<QueueRef>) {
-    match tokio::join!(broker.ready(), broker.reaches_all_shards(), broker.unreachable_queues(&queues)) {
+    let results = match broker.redis_extras() {
+        Some(redis) => tokio::join!(broker.ready(), redis.reaches_all_shards(), redis.unreachable_queues(&queues)),
+        None => (broker.ready().await, true, Vec::new()),
+    };
+
+    match results {
         (Err(EngineError::Unavailable(_)), ..) => (Contact::None, HashSet::from_iter(queues)),
         (_, false, unreachable) => (Contact::Partial, HashSet::from_iter(unreachable)),
         (_, true, unreachable) => (Contact::Whole, HashSet::from_iter(unreachable)),

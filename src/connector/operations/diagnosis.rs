@@ -265,7 +265,10 @@ impl Operations {
         let now_ms = self.broker.now_ms();
         let sample = if backlog.stats.undelivered_messages == 0 { Vec::new() } else { self.sample(&subscription).await? };
         let is_empty = backlog.stats.undelivered_messages + backlog.scheduled == 0;
-        let lost_messages = if is_empty { 0 } else { self.broker.lost_messages(&queue_ref(&subscription)).await? };
+        let lost_messages = match self.broker.redis_extras() {
+            Some(redis) if !is_empty => redis.lost_messages(&queue_ref(&subscription)).await?,
+            _ => 0,
+        };
         let topic_deduplicates = topic.as_ref().is_some_and(|(topic, _)| Deduplication::of(topic).is_some());
         let facts = Facts {
             controls: Controls::of(&subscription.labels),

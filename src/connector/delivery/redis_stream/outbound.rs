@@ -106,7 +106,7 @@ impl SerialSink for Outbound {
 
 impl Outbound {
     pub fn open(delivery: Arc<Delivery>, channel: &Channel) -> Option<Self> {
-        let stream = delivery.broker.native_stream(Direction::Outbound, &channel.queue.channel)?;
+        let stream = delivery.broker.redis_extras()?.native_stream(Direction::Outbound, &channel.queue.channel)?;
         Some(Self { delivery, target: LockedStream::new(stream, channel.meter.redis_stream.clone()), state: Mutex::default() })
     }
 

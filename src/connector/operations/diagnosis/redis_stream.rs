@@ -22,7 +22,7 @@ impl RedisStream {
     /// `None` unless the subscription is delivered to a stream.
     pub async fn of(operations: &Operations, subscription: &Subscription) -> Option<Self> {
         let queue = operations.options.is_bridged(subscription).then(|| queue_ref(subscription))?;
-        let stream = operations.broker.native_stream(Direction::Outbound, &queue.channel)?;
+        let stream = operations.broker.redis_extras()?.native_stream(Direction::Outbound, &queue.channel)?;
         Some(Self { status: Some(stream.status().await), max_length: operations.options.redis_streams_max_length })
     }
 

@@ -213,8 +213,10 @@ impl Resources {
     /// Waits for a failover, after which the messages can be kept. The time counts from the start of the outage, or a client with
     /// a shorter deadline could never remove the subscription.
     async fn stays_lost(&self, queue: &QueueRef) -> bool {
+        let Some(redis) = self.broker.redis_extras() else { return false };
+
         let started = Instant::now();
-        while let Some(outage) = self.broker.queue_outage(queue).await {
+        while let Some(outage) = redis.queue_outage(queue).await {
             if outage.max(started.elapsed()) >= FAILOVER_TIME {
                 return true;
             }
