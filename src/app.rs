@@ -1,7 +1,7 @@
 //! Builds a node from its configuration, and runs it as the process's server.
 //!
-//! The modules `apply`, `cli`, `healthcheck`, `import`, `keys`, `mirror`, `reset` and `wait` belong to the command line. They are
-//! re-exported here only for programs written against 0.1.0 and 0.2.0; new programs call [`run`](crate::run).
+//! The hidden modules `apply`, `cli`, `healthcheck`, `import`, `keys`, `mirror`, `reset` and `wait` belong to the command line. They
+//! are re-exported here only for programs written against 0.1.0 and 0.2.0; new programs call [`run`](crate::run).
 
 mod auditing;
 pub(crate) mod check;
@@ -12,8 +12,10 @@ pub(crate) mod error;
 mod exporting;
 mod exports;
 mod files;
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub mod floor;
 mod lifecycle;
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub mod logs;
 mod node;
 mod preload;
@@ -35,6 +37,7 @@ use self::{
     lifecycle::{Control, Started},
     signals::Signals,
 };
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub use crate::released::app::{apply, cli, healthcheck, import, keys, mirror, reset, serve, wait};
 use crate::{platform, settings::Config};
 

@@ -45,9 +45,11 @@ pub(crate) mod url_file;
 pub(crate) mod verification;
 
 pub(crate) use self::holders::{Holders, QueueHolder};
+pub use self::inspection::{QueueStats, Standing};
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub use self::{
     capabilities::{Capabilities, Guarantee},
-    inspection::{Measure, MeasureValue, Peek, PeekRequest, Peeked, QueueStats, Standing},
+    inspection::{Measure, MeasureValue, Peek, PeekRequest, Peeked},
     leasing::{Backoff, DeadLetter, DeadlineChange, Filter, LeaseToken, Leased, Outcome, SeekTarget},
     publishing::{Append, Appended, Attached, Route, Target},
     records::{Change, Effect, Event, Expect, Kind, QueueConfig, QueueRef, Record, TopicConfig, TopicRef},
@@ -65,7 +67,9 @@ pub(crate) use self::{
     session::ClientTag,
     unread::{LeaseState, Renewal, UnreadAction},
 };
-pub use crate::released::broker::{Broker, BrokerError, LeaseRequest};
+#[cfg_attr(not(all_docs), doc(hidden))]
+pub use crate::released::broker::LeaseRequest;
+pub use crate::released::broker::{Broker, BrokerError};
 
 /// An outage that lasts longer is not an ordinary failover.
 pub(crate) const FAILOVER_TIME: std::time::Duration = std::time::Duration::from_secs(30);

@@ -31,12 +31,15 @@ pub mod draft;
 mod emulation;
 pub mod error;
 mod memory;
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub mod meters;
 pub(crate) mod monitor;
 pub(crate) mod observer;
 pub(crate) mod operations;
 mod peers;
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub mod publish;
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub mod record;
 pub(crate) mod resources;
 mod retry_budget;
@@ -45,24 +48,31 @@ pub(crate) mod rig;
 pub(crate) mod secret;
 pub(crate) mod selector;
 pub(crate) mod supervisor;
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub mod traces;
 pub(crate) mod traffic;
 pub mod transforms;
 
 pub(crate) use self::config::ConnectorConfig;
 pub use self::config::Scope;
+pub use crate::released::connector::Options;
 #[doc(no_inline)]
 pub use crate::released::connector::error::Error;
-pub use crate::released::connector::{Acks, Lane, Options, note_settled, validate};
+#[cfg_attr(not(all_docs), doc(hidden))]
+pub use crate::released::connector::{Acks, Lane, note_settled, validate};
 pub(crate) use delivery::outage::OutageDetector;
 pub(crate) use delivery::seek::SeekBy;
-pub use delivery::{ack_id, dead_letter, pull, seek::SeekTo, session};
+#[cfg_attr(not(all_docs), doc(hidden))]
+pub use delivery::{ack_id, dead_letter};
+pub use delivery::{pull, seek::SeekTo, session};
 pub(crate) use error::ConnectorError;
 pub use error::{AckFailure, SchemaViolation};
 pub use operations::{peek, replay};
+#[cfg_attr(not(all_docs), doc(hidden))]
+pub use resources::catalog;
 pub(crate) use resources::subscriptions::export::{self, Described, Rejection};
 pub use resources::{
-    catalog::{self, SubscriptionEntry, TopicEntry},
+    catalog::{SubscriptionEntry, TopicEntry},
     listing::{Page, PageRequest},
     schemas,
     snapshots::SnapshotView,
@@ -70,6 +80,7 @@ pub use resources::{
     topics::TopicView,
 };
 pub(crate) use resources::{placement::placement_of, policies::CustomRoles, subscriptions::config as queue_config};
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub use secret::Secret;
 
 /// What a connector shares with the rest of its node.

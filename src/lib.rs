@@ -2,16 +2,22 @@
 //!
 //! # Where to start
 //!
+//! To embed a node, call [`Node::start`] with the settings of `landline serve`, and connect a Pub/Sub client to its address. To
+//! call a node without a port, open a [`connector::Connector`] on a broker instead. Both have an example below.
+//!
 //! | To | Use |
 //! |---|---|
 //! | Serve gRPC and REST from your program | [`Node`] |
+//! | Call that node over gRPC | Any Pub/Sub client, or the generated ones in [`api::proto::pubsub`] |
 //! | Run a node in your process and call it directly | [`connector::Connector`], with [`connector::Options`] and the requests in [`connector::draft`] |
 //! | Keep its data in memory or in a directory | [`broker::embedded::Embedded`] |
+//! | Keep its data in Redis | [`broker::redis::Redis`] |
 //! | Build and read names and messages | [`model::TopicName`], [`model::SubscriptionName`], [`model::EncodedMessage`] |
 //! | Provide the whole `landline` command | [`run`] |
 //! | Run message transforms in child processes, which can be stopped if they hang | [`use_worker_processes`], first in `main` |
 //!
-//! The other public items are the server's own parts. They stay available and compatible, but few programs need them.
+//! The server's own parts are public too, and stay compatible, but this documentation hides them because few programs need them.
+//! To see them, run `RUSTDOCFLAGS="--cfg all_docs" cargo doc --no-deps --lib` in Landline's repository.
 //!
 //! # A server in your program
 //!
@@ -79,35 +85,46 @@
 // The futures of exports and deliveries nest deeper than the default of 128.
 #![recursion_limit = "256"]
 
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub mod admin;
 pub mod api;
 pub mod app;
 mod audit;
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub mod auth;
 mod backup;
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub mod bench;
 pub mod broker;
 mod cli;
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub mod client;
 pub mod connector;
 #[cfg(feature = "exports")]
 mod exports;
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub mod mirror;
 pub mod model;
 mod platform;
 #[cfg(feature = "push")]
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub mod push;
 mod released;
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub mod resources;
 mod retry;
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub mod rules;
 mod server;
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub mod settings;
 mod stderr;
 mod supervision;
 mod task;
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub mod telemetry;
 mod text_file;
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub mod tls;
 
 pub use app::{embedding::Node, error::StartError};

@@ -7,6 +7,7 @@ pub(crate) mod export;
 pub(crate) mod incomplete;
 pub mod limits;
 pub mod message;
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub mod meter;
 pub(crate) mod migration;
 pub mod names;
@@ -17,6 +18,7 @@ pub mod resource;
 pub mod schema;
 pub(crate) mod status;
 pub(crate) mod survivors;
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub mod text;
 pub(crate) mod trigger;
 

@@ -21,6 +21,7 @@ mod inspection;
 mod keys;
 mod leasing;
 mod limits;
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub mod log;
 mod maintenance;
 mod op;

@@ -1,4 +1,4 @@
-//! Resources as a caller sent them: the API's shape, nothing checked yet. The transports fill them in, [`super::validate`]
+//! Resources as a caller sent them: the API's shape, nothing checked yet. The transports fill them in, and the connector
 //! turns them into the model's types.
 
 use std::fmt;

@@ -119,6 +119,9 @@ pub struct LeaseRequest {
 ///
 /// All futures may be dropped at any point: what was asked for then happens or not, and a lease that nobody received is
 /// given back uncounted.
+///
+/// A program passes a broker to [`Connector::open`](crate::connector::Connector::open), and calls [`close`](Self::close) after the
+/// connector's drain. The other methods are for the connector, and most of their types are hidden from this documentation.
 #[async_trait]
 pub trait Broker: Send + Sync + 'static {
     /// Reads one record.

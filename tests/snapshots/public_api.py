@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
 """Compares the library's public items, as rustdoc lists them, with tests/snapshots/public-api.txt.
 
-Run it after `cargo doc --no-deps --lib`. `--update` adds the new items to the snapshot; it never removes one. Signatures are
-checked by `tests/run upgrade:api`, and the generated protocol types by the descriptor test.
+Run it after `RUSTDOCFLAGS="--cfg all_docs" cargo doc --no-deps --lib`, which also lists the items that are otherwise hidden.
+`--update` adds the new items to the snapshot; it never removes one. Signatures are checked by `tests/run upgrade:api`, and the
+generated protocol types by the descriptor test.
 """
 
 import argparse

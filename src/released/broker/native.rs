@@ -32,6 +32,7 @@ impl Embedded {
     ///
     /// # Errors
     /// As [`open`](Self::open).
+    #[cfg_attr(not(all_docs), doc(hidden))]
     pub fn start(options: LogOptions, clock: Clock) -> Result<Arc<Self>, BrokerError> {
         Ok(Self::start_on(&Volume::os(), options, clock)?)
     }
