@@ -7,7 +7,7 @@ use crate::{
     audit::method,
     connector::{
         Connector, ConnectorError,
-        operations::diagnosis::{Diagnosis, Finding, Reveal, status::State},
+        operations::diagnosis::{Diagnosis, Finding, Reveal, causes, status::State},
     },
     model::{Subscription, SubscriptionName, TopicName, access::Permission, quota::Quota},
 };
@@ -97,10 +97,9 @@ async fn exceeded_quotas(
     }
 
     (!evidence.is_empty()).then(|| Finding {
-        cause: "quota_exceeded",
+        cause: causes::QUOTA_EXCEEDED,
         severity: State::Error.label(),
         summary: "A quota of the project is rejecting requests.".into(),
         evidence,
-        remedy: "Reduce the project's backlog, retention or request rate, or raise its limit under `quotas` in AUTH_POLICY_FILE.",
     })
 }

@@ -94,7 +94,7 @@ impl Group {
         for row in urgent {
             let position = *positions.entry((row.state().label(), row.problem().to_owned())).or_insert(groups.len());
             if position == groups.len() {
-                let cause = row.status.as_ref().and_then(|status| status.findings.first()).map(|finding| finding.cause);
+                let cause = row.status.as_ref().and_then(|status| status.findings.first()).map(|finding| finding.cause.name);
                 let earlier = causes.entry(cause).or_default();
                 groups.push(Self { named: Vec::new(), count: 0, backlog: Backlog::default(), rank: *earlier });
                 *earlier += 1;

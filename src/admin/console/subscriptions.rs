@@ -56,7 +56,10 @@ struct Page {
 impl Page {
     /// Whether a finding already links to the dead letters.
     fn offers_redrive(&self) -> bool {
-        self.diagnosis.iter().flat_map(|diagnosis| &diagnosis.findings).any(|finding| finding.cause == "dead_letters_waiting")
+        self.diagnosis
+            .iter()
+            .flat_map(|diagnosis| &diagnosis.findings)
+            .any(|finding| finding.cause.name == "dead_letters_waiting")
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! This module gathers the facts; its submodules are pure functions of them. Nothing here counts as use of the subscription.
 
+pub(crate) mod causes;
 mod configuration;
 mod consumption;
 mod contention;
@@ -18,7 +19,7 @@ use std::{sync::Arc, time::Duration};
 
 use serde::Serialize;
 
-use self::sample::Sampled;
+use self::{causes::Cause, sample::Sampled};
 use super::Operations;
 pub(crate) use crate::connector::observer::protected::Reveal;
 use crate::{
@@ -99,13 +100,12 @@ const OVERLOADED: [&str; 3] = ["consumer_hoarding", "ack_deadlines_expiring", "h
 
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Finding {
-    /// A stable identifier.
-    pub cause: &'static str,
+    #[serde(flatten)]
+    pub cause: &'static Cause,
     /// `error` or `warning`.
     pub severity: &'static str,
     pub summary: String,
     pub evidence: Vec<String>,
-    pub remedy: &'static str,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -218,8 +218,8 @@ impl Facts {
         };
 
         let mut findings: Vec<_> = checks.iter().filter_map(|check| check(&self)).collect();
-        if findings.iter().any(|finding| OVERLOADED.contains(&finding.cause)) {
-            findings.retain(|finding| !LIMIT_REACHED.contains(&finding.cause));
+        if findings.iter().any(|finding| OVERLOADED.contains(&finding.cause.name)) {
+            findings.retain(|finding| !LIMIT_REACHED.contains(&finding.cause.name));
         }
         if findings.is_empty() && self.export.is_none() && !self.retains_audit_records {
             findings.extend(consumption::slow_consumers(&self));

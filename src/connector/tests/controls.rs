@@ -109,7 +109,7 @@ async fn labels_can_be_turned_off_but_not_on_while_an_older_node_is_running() {
     let name = connector.create_subscription(labelled(&[PAUSED, ("landline-push-rate", "5")])).await.unwrap().subscription.name;
     let is_reported = async || {
         let findings = connector.operations.diagnose(&name, Default::default()).await.unwrap().findings;
-        findings.iter().any(|finding| finding.cause == "label_ignored")
+        findings.iter().any(|finding| finding.cause.name == "label_ignored")
     };
     assert!(!is_reported().await);
 

@@ -69,7 +69,10 @@ async fn forgotten_keys_are_counted_and_diagnosed() {
     let subscription = rig.subscription("s11", "t11").await;
     let finding = async || {
         let findings = rig.connector.operations.diagnose(&subscription.name, Default::default()).await.unwrap().findings;
-        findings.into_iter().find(|finding| finding.cause == "deduplication_key_limit").map(|finding| finding.evidence.concat())
+        findings
+            .into_iter()
+            .find(|finding| finding.cause.name == "deduplication_key_limit")
+            .map(|finding| finding.evidence.concat())
     };
     let publish = async |keys: &[&str]| {
         let messages = keys.iter().map(|key| EncodedMessage::encode(b"m", [("id", *key)], "").wire().clone()).collect();

@@ -328,7 +328,7 @@ async fn a_diagnosis_reports_the_payloads_that_redis_has_lost() {
 
     let evidence = async || {
         let findings = connector.operations.diagnose(&name, Default::default()).await.unwrap().findings;
-        findings.into_iter().find(|finding| finding.cause == "payloads_lost").map(|finding| finding.evidence.concat())
+        findings.into_iter().find(|finding| finding.cause.name == "payloads_lost").map(|finding| finding.evidence.concat())
     };
     assert_eq!(evidence().await, None);
 

@@ -1,6 +1,6 @@
 //! Causes in a subscription's settings.
 
-use super::{DeadLetterTopic, ERROR, Facts, Finding, WARNING, count, duration};
+use super::{DeadLetterTopic, ERROR, Facts, Finding, WARNING, causes, count, duration};
 use crate::{connector::publish::deduplication::MAX_KEYS, model::incomplete::INCOMPLETE_LABEL, rules::filter::Filter};
 
 /// A filter that has matched before is reported only after this long and this many messages without a match.
@@ -13,8 +13,10 @@ const RETENTION_PERCENT: u64 = 80;
 pub(super) fn attachment(facts: &Facts) -> Option<Finding> {
     let topic = &facts.subscription.topic;
     let (cause, evidence) = match (facts.subscription.detached, facts.topic_exists) {
-        (true, _) => ("detached", format!("It was detached from {topic}.")),
-        (false, false) => ("topic_deleted", format!("{topic} was deleted. A new topic with the same name is a different topic.")),
+        (true, _) => (causes::DETACHED, format!("It was detached from {topic}.")),
+        (false, false) => {
+            (causes::TOPIC_DELETED, format!("{topic} was deleted. A new topic with the same name is a different topic."))
+        }
         (false, true) => return None,
     };
     Some(Finding {
@@ -22,26 +24,16 @@ pub(super) fn attachment(facts: &Facts) -> Option<Finding> {
         severity: ERROR,
         summary: "The subscription has no topic and receives no new messages.".into(),
         evidence: vec![evidence],
-        remedy: if facts.subscription.detached {
-            "If the detach was a mistake and UNDO_WINDOW is set, `landline undo` attaches the subscription again with its backlog. \
-             Otherwise delete the subscription and create it again."
-        } else {
-            "If the deletion was a mistake, do not delete the subscription or create the topic. Bring the topic back with `landline \
-             undo TOPIC`, or from a backup with `landline restore ARCHIVE --only TOPIC`; both attach the subscription again. If the \
-             topic is no longer needed, consume the remaining backlog before you delete the subscription."
-        },
     })
 }
 
 pub(super) fn incomplete_topic(facts: &Facts) -> Option<Finding> {
     let is_attached = facts.topic_exists && !facts.subscription.detached;
     (is_attached && facts.is_topic_incomplete).then(|| Finding {
-        cause: "topic_incomplete",
+        cause: causes::TOPIC_INCOMPLETE,
         severity: ERROR,
         summary: "The topic rejects publishes until an undo, a restore or an apply has finished.".into(),
         evidence: vec![format!("{} has the label {INCOMPLETE_LABEL}, which names the command.", facts.subscription.topic)],
-        remedy: "If the command was interrupted, run it again. To accept messages at once, remove the label; subscriptions that \
-                 are still missing then lack those messages, and ordered ones can get them before their restored backlogs.",
     })
 }
 
@@ -73,12 +65,10 @@ pub(super) fn filter(facts: &Facts) -> Option<Finding> {
         }
     }
     Some(Finding {
-        cause: "filter_matches_nothing",
+        cause: causes::FILTER_MATCHES_NOTHING,
         severity: WARNING,
         summary: "The filter matches none of the published messages.".into(),
         evidence,
-        remedy: "Compare the filter with the publishers' attributes; both are case-sensitive. A filter cannot be changed, so \
-                 correct it by creating a new subscription.",
     })
 }
 
@@ -87,22 +77,20 @@ pub(super) fn dead_letter_topic(facts: &Facts) -> Option<Finding> {
     let (name, attempts) = (policy.dead_letter_topic.as_ref()?, policy.max_delivery_attempts);
     match &facts.dead_letter_topic {
         None => Some(Finding {
-            cause: "dead_letter_topic_missing",
+            cause: causes::DEAD_LETTER_TOPIC_MISSING,
             severity: ERROR,
             summary: "The dead-letter topic does not exist.".into(),
             evidence: vec![format!(
                 "Messages that fail {attempts} times cannot be forwarded to {name} and keep being redelivered."
             )],
-            remedy: "Create the topic and a subscription on it, or change the dead-letter policy.",
         }),
         Some(DeadLetterTopic { retention_ms, subscriptions: 0 }) => {
             let when = retention_ms.map_or("immediately".into(), |ms| format!("after {}", duration(ms)));
             Some(Finding {
-                cause: "dead_letter_topic_unsubscribed",
+                cause: causes::DEAD_LETTER_TOPIC_UNSUBSCRIBED,
                 severity: WARNING,
                 summary: "The dead-letter topic has no subscription.".into(),
                 evidence: vec![format!("Messages that fail {attempts} times go to {name}, which discards them {when}.")],
-                remedy: "Create a subscription on the dead-letter topic.",
             })
         }
         Some(_) => None,
@@ -112,7 +100,7 @@ pub(super) fn dead_letter_topic(facts: &Facts) -> Option<Finding> {
 pub(super) fn deduplication_limit(facts: &Facts) -> Option<Finding> {
     let (forgotten, at_ms) = (facts.total(|report| report.forgotten_keys), facts.latest(|report| report.forgot_keys_ms));
     (forgotten > 0 && facts.is_recent(at_ms)).then(|| Finding {
-        cause: "deduplication_key_limit",
+        cause: causes::DEDUPLICATION_KEY_LIMIT,
         severity: WARNING,
         summary: "The topic forgets deduplication keys before their window ends, so late duplicates are delivered.".into(),
         evidence: vec![
@@ -124,8 +112,6 @@ pub(super) fn deduplication_limit(facts: &Facts) -> Option<Finding> {
             ),
             format!("A topic keeps at most {MAX_KEYS} keys, and on the embedded broker only as many as fit its share of memory."),
         ],
-        remedy: "Shorten the window with the label landline-deduplicate-for, or divide the messages among more topics. On the \
-                 embedded broker, raise the memory limit.",
     })
 }
 
@@ -133,10 +119,9 @@ pub(super) fn retention(facts: &Facts) -> Option<Finding> {
     let retention_ms = facts.subscription.message_retention_ms;
     let age_ms = facts.oldest_age_ms();
     (age_ms * 100 >= retention_ms * RETENTION_PERCENT).then(|| Finding {
-        cause: "backlog_near_retention",
+        cause: causes::BACKLOG_NEAR_RETENTION,
         severity: ERROR,
         summary: format!("Unacknowledged messages will be deleted in {}.", duration(retention_ms.saturating_sub(age_ms))),
         evidence: vec![facts.describe_backlog(), format!("The retention period is {}.", duration(retention_ms))],
-        remedy: "Increase the subscription's message retention duration now, then drain the backlog.",
     })
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{ERROR, Facts, Finding, WARNING, count, dead_letters, duration};
+use super::{ERROR, Facts, Finding, WARNING, causes, count, dead_letters, duration};
 use crate::{
     broker::{Standing, fair_share::FairShare},
     connector::{
@@ -72,37 +72,29 @@ pub(super) fn no_consumer(facts: &Facts) -> Option<Finding> {
         return Some(finding);
     }
     let nodes = count(facts.connected.nodes.len() as u64, "node");
-    let (found, remedy) = if is_push {
-        ("no push worker", "Check the nodes' logs, and that they were built with push support.")
+    let (cause, found) = if is_push {
+        (causes::NO_PUSH_WORKER, "no push worker")
     } else if !facts.redis_streams_enabled && is_labelled(&facts.subscription.labels) {
-        (
-            "no consumer, and the redis-stream label has no effect because REDIS_STREAMS is off",
-            "Start every node with --set REDIS_STREAMS=true, which requires a Redis or Valkey broker, or start a subscriber.",
-        )
+        (causes::REDIS_STREAMS_OFF, "no consumer, and the redis-stream label has no effect because REDIS_STREAMS is off")
     } else {
-        (
-            "no open stream and no Pull request in the last minute",
-            "Start a subscriber. If one is running, check its endpoint, project, subscription name and credentials.",
-        )
+        (causes::NO_CONSUMER, "no open stream and no Pull request in the last minute")
     };
     Some(Finding {
-        cause: "no_consumer",
+        cause,
         // The consumer may be on a node that did not reply.
         severity: if facts.connected.unreachable_nodes.is_empty() { ERROR } else { WARNING },
         summary: "No consumer is connected.".into(),
         evidence: vec![facts.describe_backlog(), format!("{nodes} reported {found}."), facts.describe_last_ack()],
-        remedy,
     })
 }
 
 pub(super) fn in_flight_limit(facts: &Facts) -> Option<Finding> {
     let at_limit = reaches(&facts.subscription, facts.stats.outstanding_messages, facts.max_in_flight);
     (facts.is_lagging() && facts.waiting() > 0 && at_limit).then(|| Finding {
-        cause: "in_flight_limit",
+        cause: causes::IN_FLIGHT_LIMIT,
         severity: WARNING,
         summary: format!("The subscription has reached the limit of {} in flight.", count(facts.max_in_flight, "message")),
         evidence: vec![facts.describe_backlog(), facts.describe_last_ack()],
-        remedy: "Check that consumers acknowledge messages. If they can process more at once, raise MAX_INFLIGHT_PER_SUBSCRIPTION.",
     })
 }
 
@@ -121,14 +113,13 @@ pub(super) fn hot_key(facts: &Facts) -> Option<Finding> {
     let (key, (messages, failing)) = keys.into_iter().find(|(_, (messages, _))| messages * 2 > sampled)?;
     let key = key?;
     (!failing && messages >= MIN_IMBALANCE).then(|| Finding {
-        cause: "hot_ordering_key",
+        cause: causes::HOT_ORDERING_KEY,
         severity: WARNING,
         summary: "One ordering key dominates the backlog, and only one consumer at a time can process it.".into(),
         evidence: vec![
             format!("{messages} of the {sampled} oldest messages have the key {}.", facts.quote(key)),
             facts.describe_backlog(),
         ],
-        remedy: "Publish with finer-grained ordering keys, or process each message faster. More consumers do not help.",
     })
 }
 
@@ -141,29 +132,25 @@ pub(super) fn hoarding(facts: &Facts) -> Option<Finding> {
     let held_ms = facts.sample.iter().find(|peeked| matches!(peeked.standing, Standing::Leased { .. }) && peeked.failures == 0);
     let held_ms = facts.since(held_ms?.publish_time_ms).min(largest.connected_seconds * 1000);
     let stall_ms = STALL_MS.max(u64::from(facts.subscription.ack_deadline_seconds) * 1000);
-    let (summary, remedy) = if idle > 0
+    let (cause, summary) = if idle > 0
         && largest.outstanding_messages >= MIN_IMBALANCE
         && held_ms >= LAG_MS
         && hot_key(facts).is_none()
     {
         (
+            causes::ONE_STREAM_HOARDING,
             format!("One stream holds {} messages, leaving {} idle.", largest.outstanding_messages, count(idle, "other stream")),
-            "Lower that client's maximum outstanding messages to what it processes concurrently. Restart it if it hangs.",
         )
     } else if held_ms.min(facts.since(facts.latest(|report| report.acked_ms))) >= stall_ms {
-        (
-            "Consumers hold messages without acknowledging any.".into(),
-            "Check that the client acks or nacks every message, and restart it if it hangs. Higher limits do not help.",
-        )
+        (causes::NOTHING_ACKNOWLEDGED, "Consumers hold messages without acknowledging any.".into())
     } else {
         return None;
     };
     Some(Finding {
-        cause: "consumer_hoarding",
+        cause,
         severity: WARNING,
         summary,
         evidence: vec![describe(largest), facts.describe_last_ack(), facts.describe_backlog()],
-        remedy,
     })
 }
 
@@ -172,7 +159,7 @@ pub(super) fn flow_control(facts: &Facts) -> Option<Finding> {
         facts.connected.consumers.iter().filter(|consumer| consumer.kind == ConsumerKind::StreamingPull).collect();
     let all_limited = !streams.is_empty() && streams.iter().all(|stream| stream.at_limit);
     (all_limited && facts.is_lagging() && facts.waiting() > 0 && hot_key(facts).is_none()).then(|| Finding {
-        cause: "flow_control_limit",
+        cause: causes::FLOW_CONTROL_LIMIT,
         severity: WARNING,
         summary: "Every stream is at its flow control limit.".into(),
         evidence: streams
@@ -181,18 +168,14 @@ pub(super) fn flow_control(facts: &Facts) -> Option<Finding> {
             .map(describe)
             .chain([facts.describe_last_ack(), facts.describe_backlog()])
             .collect(),
-        remedy: "Check that consumers acknowledge messages. Then add consumers, or raise their maximum outstanding messages and \
-                 bytes. A client that acks on a timer needs a limit above the number of messages per interval. If it sets no \
-                 limit, raise MAX_OUTSTANDING_MESSAGES or shorten its interval.",
     })
 }
 
 pub(super) fn slow_consumers(facts: &Facts) -> Option<Finding> {
     (facts.oldest_age_ms() >= OLD_BACKLOG_MS).then(|| Finding {
-        cause: "slow_consumers",
+        cause: causes::SLOW_CONSUMERS,
         severity: WARNING,
         summary: format!("Consumers are {} behind.", duration(facts.oldest_age_ms())),
         evidence: vec![facts.describe_backlog(), facts.describe_last_ack()],
-        remedy: "If the backlog is not shrinking, add consumers or look for one that hangs on the oldest message.",
     })
 }

@@ -1,6 +1,6 @@
 //! Waits for a node's memory or transform workers, and who holds them.
 
-use super::{Facts, Finding, WARNING};
+use super::{Facts, Finding, WARNING, causes};
 use crate::connector::observer::contention::Contention;
 
 fn evidence(facts: &Facts, applies: impl Fn(&Contention) -> bool) -> Option<Vec<String>> {
@@ -16,30 +16,27 @@ fn evidence(facts: &Facts, applies: impl Fn(&Contention) -> bool) -> Option<Vec<
 
 pub(super) fn memory_wait(facts: &Facts) -> Option<Finding> {
     Some(Finding {
-        cause: "waiting_for_memory",
+        cause: causes::WAITING_FOR_MEMORY,
         severity: WARNING,
         summary: "Deliveries wait for a node's memory. The wait costs no delivery attempts.".into(),
         evidence: evidence(facts, |pool| pool.is_memory && pool.waits)?,
-        remedy: "Check the consumers or endpoints of the largest holders. If they are healthy, add nodes or raise the memory limit.",
     })
 }
 
 pub(super) fn worker_wait(facts: &Facts) -> Option<Finding> {
     Some(Finding {
-        cause: "waiting_for_transform_workers",
+        cause: causes::WAITING_FOR_TRANSFORM_WORKERS,
         severity: WARNING,
         summary: "Deliveries wait for a node's transform workers.".into(),
         evidence: evidence(facts, |pool| !pool.is_memory && pool.waits)?,
-        remedy: "Make the functions of the largest holders faster, or add nodes.",
     })
 }
 
 pub(super) fn memory_held(facts: &Facts) -> Option<Finding> {
     Some(Finding {
-        cause: "holding_memory",
+        cause: causes::HOLDING_MEMORY,
         severity: WARNING,
         summary: "This subscription holds memory that other subscriptions wait for.".into(),
         evidence: evidence(facts, |pool| pool.is_memory && pool.holds && !pool.waits)?,
-        remedy: "Check that its consumers read their responses, or that its endpoint reads requests and responds promptly.",
     })
 }

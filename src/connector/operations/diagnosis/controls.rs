@@ -1,6 +1,6 @@
 //! Causes in a subscription's labels for delayed delivery, pause and limits.
 
-use super::{ERROR, Facts, Finding, WARNING, consumption::reaches, count, duration, failures};
+use super::{ERROR, Facts, Finding, WARNING, causes, consumption::reaches, count, duration, failures};
 use crate::{
     connector::observer::activity::{MissedTimes, Report},
     rules::controls::{MAX_OUTSTANDING_LABEL, PAUSED_LABEL, PUSH_RATE_LABEL},
@@ -8,11 +8,10 @@ use crate::{
 
 pub(super) fn paused(facts: &Facts) -> Option<Finding> {
     facts.controls.is_paused.then(|| Finding {
-        cause: "paused",
+        cause: causes::PAUSED,
         severity: WARNING,
         summary: "The subscription is paused.".into(),
         evidence: vec![format!("It has the label {PAUSED_LABEL}=true."), facts.describe_backlog()],
-        remedy: "Run `landline subscriptions resume`, or remove the label. Messages still expire at the end of the retention period.",
     })
 }
 
@@ -20,7 +19,7 @@ pub(super) fn max_outstanding(facts: &Facts) -> Option<Finding> {
     let limit = facts.controls.max_outstanding.filter(|limit| *limit < facts.max_in_flight)?;
     let at_limit = reaches(&facts.subscription, facts.stats.outstanding_messages, limit);
     (facts.is_lagging() && facts.waiting() > 0 && at_limit).then(|| Finding {
-        cause: "max_outstanding_limit",
+        cause: causes::MAX_OUTSTANDING_LIMIT,
         severity: WARNING,
         summary: format!("The subscription has reached its limit of {}.", count(limit, "outstanding message")),
         evidence: vec![
@@ -28,7 +27,6 @@ pub(super) fn max_outstanding(facts: &Facts) -> Option<Finding> {
             facts.describe_backlog(),
             facts.describe_last_ack(),
         ],
-        remedy: "Check that consumers acknowledge messages. If they can process more at once, raise or remove the label.",
     })
 }
 
@@ -39,7 +37,7 @@ pub(super) fn push_rate(facts: &Facts) -> Option<Finding> {
     let is_limited = is_pushing && facts.is_lagging() && needed_ms >= 1000;
     // A higher rate helps neither an endpoint that fails nor one that has all the requests that it may have at once.
     (is_limited && failures::push(facts).is_none() && max_outstanding(facts).is_none()).then(|| Finding {
-        cause: "push_rate_limit",
+        cause: causes::PUSH_RATE_LIMIT,
         severity: WARNING,
         summary: format!("Push is limited to {} per {}.", count(u64::from(rate.count), "request"), rate.unit),
         evidence: vec![
@@ -47,7 +45,6 @@ pub(super) fn push_rate(facts: &Facts) -> Option<Finding> {
             facts.describe_backlog(),
             format!("At this rate, the available messages take at least {}.", duration(needed_ms)),
         ],
-        remedy: "If the endpoint can accept more requests, raise or remove the label.",
     })
 }
 
@@ -66,11 +63,10 @@ pub(super) fn unreadable_times(facts: &Facts) -> Option<Finding> {
     facts.controls.delay.as_ref()?;
     let series = recent(facts, |report| &report.unreadable_times)?;
     Some(Finding {
-        cause: "delivery_time_unreadable",
+        cause: causes::DELIVERY_TIME_UNREADABLE,
         severity: WARNING,
         summary: "Messages with an unreadable delivery time are delivered at once.".into(),
         evidence: vec![describe(facts, &series), format!("The last value was {}.", facts.quote(&series.last_value))],
-        remedy: "Publish a time with a UTC offset, such as 2026-01-31T12:00:00Z, or a Unix timestamp. A delay such as 900 is not a time.",
     })
 }
 
@@ -82,20 +78,18 @@ pub(super) fn times_beyond_retention(facts: &Facts) -> Option<Finding> {
         _ => describe(facts, &series),
     };
     Some(Finding {
-        cause: "delivery_time_beyond_retention",
+        cause: causes::DELIVERY_TIME_BEYOND_RETENTION,
         severity: WARNING,
         summary: "Messages are delivered before their time, because it is more than 366 days after their publish time.".into(),
         evidence: vec![seen],
-        remedy: "Publish with earlier times. For a longer wait, have the subscriber publish the message again.",
     })
 }
 
 pub(super) fn waiting_keys(facts: &Facts) -> Option<Finding> {
     facts.is_throttled.then(|| Finding {
-        cause: "waiting_keys_limit",
+        cause: causes::WAITING_KEYS_LIMIT,
         severity: ERROR,
         summary: "New messages are not delivered, because the waiting ones have used up the subscription's memory.".into(),
         evidence: vec![format!("It has {}.", count(facts.scheduled, "scheduled message")), facts.describe_backlog()],
-        remedy: "Raise the memory limit of the nodes, or publish scheduled messages without ordering keys.",
     })
 }

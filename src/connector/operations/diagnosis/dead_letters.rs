@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{ERROR, Facts, Finding, WARNING, count, duration, export, failures};
+use super::{ERROR, Facts, Finding, WARNING, causes, count, duration, export, failures};
 use crate::connector::observer::{activity::DeadLetters, protected::Protected};
 
 /// Fewer dead letters are the occasional bad message that a dead-letter policy is for.
@@ -27,7 +27,7 @@ pub(super) fn source(facts: &Facts) -> Option<Finding> {
     let summary =
         if is_total { "Messages are dead-lettered, and none are acknowledged." } else { "Some messages are dead-lettered." };
     Some(Finding {
-        cause: "messages_dead_lettered",
+        cause: causes::MESSAGES_DEAD_LETTERED,
         severity: if is_total { ERROR } else { WARNING },
         summary: summary.into(),
         evidence: vec![
@@ -39,8 +39,6 @@ pub(super) fn source(facts: &Facts) -> Option<Finding> {
             ),
             facts.describe_last_ack(),
         ],
-        remedy: "Look in the consumers' logs for why they nack messages or miss the ack deadline. After the fix, redrive the \
-                 dead letters from a subscription of the dead-letter topic.",
     })
 }
 
@@ -61,11 +59,9 @@ pub(super) fn holder(facts: &Facts) -> Option<Finding> {
     let mut evidence = vec![facts.describe_backlog()];
     evidence.extend((!names.is_empty()).then(|| format!("The oldest come from {}.", names.join(", "))));
     Some(Finding {
-        cause: "dead_letters_waiting",
+        cause: causes::DEAD_LETTERS_WAITING,
         severity: WARNING,
         summary: "Dead letters are waiting for review.".into(),
         evidence,
-        remedy: "Search them with `landline peek`. Fix the consumers of the subscription that they come from, and then send \
-                 them back with `landline redrive`.",
     })
 }

@@ -1,6 +1,6 @@
 //! Causes that stop or slow an export subscription.
 
-use super::{ERROR, Facts, Finding, WARNING, duration};
+use super::{ERROR, Facts, Finding, WARNING, causes, duration};
 use crate::{
     connector::{
         ConnectorError,
@@ -79,21 +79,16 @@ pub(super) fn destination(facts: &Facts) -> Option<Finding> {
     let reason = reason.cloned().unwrap_or_else(|| format!("The cause is: {}", facts.quote(&fault.reason)));
     let detail = fault.detail.as_ref().map(|detail| format!("The error was: {}", facts.quote(detail)));
     Some(Finding {
-        cause: "export_destination",
+        cause: match fault.kind {
+            FaultKind::Unmapped => causes::EXPORT_UNMAPPED,
+            FaultKind::NotFound => causes::EXPORT_NOT_FOUND,
+            FaultKind::PermissionDenied => causes::EXPORT_DENIED,
+            FaultKind::SchemaMismatch => causes::EXPORT_SCHEMA_MISMATCH,
+            FaultKind::Unavailable => causes::EXPORT_UNAVAILABLE,
+        },
         severity: ERROR,
         summary: format!("Export to {} is paused in the state {}.", export.destination, fault.kind.state()),
         evidence: [Some(reason), detail, Some(facts.describe_backlog())].into_iter().flatten().collect(),
-        remedy: match fault.kind {
-            FaultKind::Unmapped => "Map the destination for this project in EXPORTS_FILE, on every node.",
-            FaultKind::NotFound => "Create the directory, bucket, table or partition. The export resumes by itself.",
-            FaultKind::PermissionDenied => {
-                "Check the credentials in EXPORTS_FILE and their permissions. The export resumes by itself."
-            }
-            FaultKind::SchemaMismatch => {
-                "Change the table, the topic's schema or the subscription. The export resumes by itself."
-            }
-            FaultKind::Unavailable => "Check that the destination is reachable and has free space. The export resumes by itself.",
-        },
     })
 }
 
@@ -104,24 +99,22 @@ pub(super) fn messages(facts: &Facts) -> Option<Finding> {
         id => format!("Message {id}"),
     };
     (facts.since(*at_ms) < FAILURE_MS).then(|| Finding {
-        cause: "export_messages_failing",
+        cause: causes::EXPORT_MESSAGES_FAILING,
         severity: WARNING,
         summary: "Some messages cannot be exported.".into(),
         evidence: vec![
             format!("{message} failed {} ago: {}", duration(facts.since(*at_ms)), facts.quote(reason)),
             facts.describe_backlog(),
         ],
-        remedy: "Change the publisher or the table. Without a dead-letter policy, such messages are retried until retention ends.",
     })
 }
 
 pub(super) fn lag(facts: &Facts) -> Option<Finding> {
     let export = facts.export.as_ref().filter(|export| export.fault.is_none())?;
     (facts.waiting() > 0 && facts.oldest_age_ms() > export.max_duration_ms + LAG_MS).then(|| Finding {
-        cause: "export_lagging",
+        cause: causes::EXPORT_LAGGING,
         severity: WARNING,
         summary: format!("Export to {} is behind.", export.destination),
         evidence: vec![facts.describe_backlog()],
-        remedy: "Check how fast the destination accepts writes, and the nodes' logs.",
     })
 }

@@ -1,6 +1,6 @@
 //! Causes that make deliveries fail.
 
-use super::{ERROR, Facts, Finding, WARNING, count, duration, sample::Sampled};
+use super::{Cause, ERROR, Facts, Finding, WARNING, causes, count, duration, sample::Sampled};
 use crate::{
     broker::Standing,
     connector::{
@@ -45,65 +45,54 @@ impl Facts {
 
 pub(super) fn lost_payloads(facts: &Facts) -> Option<Finding> {
     (facts.lost_messages > 0).then(|| Finding {
-        cause: "payloads_lost",
+        cause: causes::PAYLOADS_LOST,
         severity: ERROR,
         summary: "The broker has lost the contents of some messages, so they cannot be delivered.".into(),
         evidence: vec![format!("The payloads of at least {} are missing.", count(facts.lost_messages, "message"))],
-        remedy: "Run `landline verify` to find all that is missing. Let the other messages drain, purge the subscription, and \
-                 publish the lost messages again or restore them from a backup.",
     })
 }
 
 pub(super) fn transform(facts: &Facts) -> Option<Finding> {
     let (latest, failures) = facts.unresolved(|report| &report.transform)?;
     Some(Finding {
-        cause: "transform_failing",
+        cause: causes::TRANSFORM_FAILING,
         severity: ERROR,
         summary: format!("The message transform {} fails, so messages do not reach consumers.", latest.subject),
         evidence: vec![
             facts.describe_series(latest, failures),
             format!("The error for message {} was {}.", latest.message_id, facts.quote(&latest.error)),
         ],
-        remedy: "Correct or disable the transform. The change also applies to the existing backlog.",
     })
 }
 
 pub(super) fn push(facts: &Facts) -> Option<Finding> {
     let (latest, failures) = facts.unresolved(|report| &report.push)?;
-    let (cause, summary, remedy) = match latest.status {
-        Some(status) => ("push_rejected", format!("The push endpoint responds with HTTP {status}."), status_remedy(status)),
-        None if latest.subject == PushAnswer::Unreachable.label() => (
-            "push_unreachable",
-            "The push endpoint is unreachable.".into(),
-            "Check that the endpoint is running, that its host, port and certificate are valid from the node's network, and that \
-             no firewall or network policy blocks the port.",
-        ),
-        None if latest.subject == PushAnswer::DeadlineExceeded.label() => (
-            "push_timeout",
-            format!("The push endpoint does not respond within {} seconds.", facts.subscription.ack_deadline_seconds),
-            "Make the endpoint respond sooner, or increase the ack deadline.",
-        ),
-        None => {
-            ("push_not_sent", "Push requests cannot be sent.".into(), "Correct the endpoint URL or the node's push settings.")
+    let (cause, summary) = match latest.status {
+        Some(status) => (cause_of_status(status), format!("The push endpoint responds with HTTP {status}.")),
+        None if latest.subject == PushAnswer::Unreachable.label() => {
+            (causes::PUSH_UNREACHABLE, "The push endpoint is unreachable.".into())
         }
+        None if latest.subject == PushAnswer::DeadlineExceeded.label() => (
+            causes::PUSH_TIMEOUT,
+            format!("The push endpoint does not respond within {} seconds.", facts.subscription.ack_deadline_seconds),
+        ),
+        None => (causes::PUSH_NOT_SENT, "Push requests cannot be sent.".into()),
     };
     let is_partial = facts.latest(|report| report.acked_ms) > latest.at_ms;
     let error = latest.public_error.clone().unwrap_or_else(|| facts.quote(&latest.error));
     let mut evidence = vec![facts.describe_series(latest, failures), format!("The last error was: {error}")];
     evidence.extend(facts.most_failed().map(|message| facts.describe_message(message)));
     evidence.extend(is_partial.then(|| "Other requests have succeeded since then.".to_owned()));
-    Some(Finding { cause, severity: if is_partial { WARNING } else { ERROR }, summary, evidence, remedy })
+    Some(Finding { cause, severity: if is_partial { WARNING } else { ERROR }, summary, evidence })
 }
 
-fn status_remedy(status: u16) -> &'static str {
+fn cause_of_status(status: u16) -> &'static Cause {
     match status {
-        300..=399 => "Push does not follow redirects. Set the endpoint to the final URL.",
-        401 | 403 => {
-            "Check the subscription's OIDC service account and audience, and that the endpoint trusts Landline's token issuer."
-        }
-        404 | 405 => "Check the endpoint's path, and that it accepts POST.",
-        429 | 503 => "Add capacity to the endpoint, or raise its rate limit.",
-        _ => "Check the endpoint's log. It must respond with 200, 201, 202 or 204 to acknowledge a message.",
+        300..=399 => causes::PUSH_REDIRECTED,
+        401 | 403 => causes::PUSH_DENIED,
+        404 | 405 => causes::PUSH_NOT_FOUND,
+        429 | 503 => causes::PUSH_OVERLOADED,
+        _ => causes::PUSH_REJECTED,
     }
 }
 
@@ -122,12 +111,10 @@ pub(super) fn ordering_backoff(facts: &Facts) -> Option<Finding> {
         Some(format!("{} It blocks {bound}{behind} and is retried in {wait}.", facts.describe_message(head)))
     };
     Some(Finding {
-        cause: "ordering_key_in_backoff",
+        cause: causes::ORDERING_KEY_IN_BACKOFF,
         severity: ERROR,
         summary: format!("Retry backoff is blocking {}.", count(keys, "ordering key")),
         evidence: facts.sample.iter().filter_map(describe).take(MAX_LISTED_KEYS).chain([facts.describe_backlog()]).collect(),
-        remedy: "Fix what makes the key's first message fail. A dead-letter policy sets such messages aside, and removing \
-                 the retry policy ends the backoff immediately.",
     })
 }
 
@@ -135,7 +122,7 @@ pub(super) fn expiring_leases(facts: &Facts) -> Option<Finding> {
     let (message, expired) = (facts.most_failed()?, facts.total(|report| report.expired_leases));
     // Expirations have no timestamps, so they are blamed only if nothing else explains the failed deliveries better.
     (expired > facts.recent_nacks() && transform(facts).is_none() && push(facts).is_none()).then(|| Finding {
-        cause: "ack_deadlines_expiring",
+        cause: causes::ACK_DEADLINES_EXPIRING,
         severity: WARNING,
         summary: "Ack deadlines expire, so messages are redelivered.".into(),
         evidence: vec![
@@ -143,8 +130,6 @@ pub(super) fn expiring_leases(facts: &Facts) -> Option<Finding> {
             facts.describe_message(message),
             format!("The ack deadline is {} seconds, unless a stream sets its own.", facts.subscription.ack_deadline_seconds),
         ],
-        remedy: "Check that consumers acknowledge every message and do not crash. If they need more time, increase the ack \
-                 deadline or the client's maximum lease extension, or lower its flow control limits.",
     })
 }
 
@@ -153,13 +138,12 @@ pub(super) fn nacks(facts: &Facts) -> Option<Finding> {
     let delayed = facts.stats.delayed_messages.saturating_sub(facts.stats.blocked_ordering_keys);
     let is_stuck = message.failures >= REPEATED_FAILURES || delayed * 2 > facts.stats.undelivered_messages;
     (nacks > 0 && is_stuck).then(|| Finding {
-        cause: "messages_nacked",
+        cause: causes::MESSAGES_NACKED,
         severity: WARNING,
         summary: "Consumers nack messages.".into(),
         evidence: vec![
             format!("{} received; {} in retry backoff.", count(nacks, "nack"), count(facts.stats.delayed_messages, "message")),
             facts.describe_message(message),
         ],
-        remedy: "Look for the error in the consumers' logs. A dead-letter policy sets aside messages that always fail.",
     })
 }

@@ -1,6 +1,6 @@
 //! Labels that some nodes do not act on.
 
-use super::{ERROR, Facts, Finding};
+use super::{ERROR, Facts, Finding, causes};
 use crate::{
     connector::cluster::releases::Release,
     model::{Subscription, migration::DEDUPLICATE_LABEL},
@@ -16,10 +16,9 @@ pub(super) fn ignored_by(oldest: Release, subscription: &Subscription, topic_ded
 
 pub(super) fn ignored(facts: &Facts) -> Option<Finding> {
     (!facts.ignored_labels.is_empty()).then(|| Finding {
-        cause: "label_ignored",
+        cause: causes::LABEL_IGNORED,
         severity: ERROR,
         summary: "A node of an older release can ignore labels of the subscription or its topic.".into(),
         evidence: vec![format!("These labels need a later release on every node: {}.", facts.ignored_labels.join(", "))],
-        remedy: "Upgrade or stop the older nodes.",
     })
 }

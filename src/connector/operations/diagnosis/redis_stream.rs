@@ -1,6 +1,6 @@
 //! Causes that stop delivery to a Redis stream.
 
-use super::{ERROR, Facts, Finding, WARNING, count};
+use super::{ERROR, Facts, Finding, WARNING, causes, count};
 use crate::{
     broker::{
         EngineError,
@@ -38,11 +38,10 @@ pub(super) fn check(facts: &Facts) -> Option<Finding> {
     match stream.status.as_ref()? {
         Ok(status) => (status.length >= stream.max_length).then(|| full(facts, status)),
         Err(error) => Some(Finding {
-            cause: "redis_stream_unavailable",
+            cause: causes::REDIS_STREAM_UNAVAILABLE,
             severity: ERROR,
             summary: "The subscription's Redis stream cannot be read.".into(),
             evidence: vec![error.to_string(), facts.describe_backlog()],
-            remedy: "Check that the key is a stream or does not exist, and that its Redis server is reachable.",
         }),
     }
 }
@@ -53,10 +52,9 @@ fn full(facts: &Facts, status: &Status) -> Finding {
     });
     let total = format!("The stream has {}.", count(status.groups.len() as u64, "consumer group"));
     Finding {
-        cause: "redis_stream_full",
+        cause: causes::REDIS_STREAM_FULL,
         severity: if status.groups.is_empty() { ERROR } else { WARNING },
         summary: format!("Delivery is paused, because the Redis stream holds {}.", count(status.length, "message")),
         evidence: [total].into_iter().chain(groups).chain([facts.describe_backlog()]).collect(),
-        remedy: "Read the stream with XREADGROUP and XACK each entry. Destroy unused groups, or raise REDIS_STREAMS_MAX_LENGTH.",
     }
 }

@@ -7,7 +7,9 @@ use std::{collections::HashMap, sync::Arc};
 
 use serde::Serialize;
 
-use super::{Consumers, DeadLetterTopic, Diagnosis, ERROR, Facts, Finding, Reveal, labels, redis_stream::RedisStream};
+use super::{
+    Cause, Consumers, DeadLetterTopic, Diagnosis, ERROR, Facts, Finding, Reveal, causes, labels, redis_stream::RedisStream,
+};
 use crate::{
     broker::QueueStats,
     connector::{
@@ -55,10 +57,10 @@ impl State {
 /// A finding without its evidence.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Problem {
-    pub cause: &'static str,
+    #[serde(flatten)]
+    pub cause: &'static Cause,
     pub severity: &'static str,
     pub summary: String,
-    pub remedy: &'static str,
 }
 
 /// The short form of a diagnosis.
@@ -74,12 +76,8 @@ pub(crate) struct Status {
 
 impl Status {
     pub fn of(diagnosis: &Diagnosis) -> Self {
-        let problem = |Finding { cause, severity, summary, remedy, .. }: &Finding| Problem {
-            cause,
-            severity,
-            summary: summary.clone(),
-            remedy,
-        };
+        let problem =
+            |finding: &Finding| Problem { cause: finding.cause, severity: finding.severity, summary: finding.summary.clone() };
         let state = match diagnosis.findings.first() {
             Some(finding) if finding.severity == ERROR => State::Error,
             Some(_) => State::Warning,
@@ -97,10 +95,9 @@ impl Status {
     /// The status of a subscription whose statistics the broker does not return.
     pub fn unreadable(consumer_count: usize) -> Self {
         let problem = Problem {
-            cause: "backlog_unreadable",
+            cause: causes::BACKLOG_UNREADABLE,
             severity: ERROR,
             summary: "The broker cannot read the backlog. One of its servers may be unreachable.".into(),
-            remedy: "Check the node's log, and that every server of the broker is reachable.",
         };
         Self { state: State::Error, findings: vec![problem], consumer_count, is_conclusive: true }
     }
