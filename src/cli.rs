@@ -12,6 +12,8 @@ mod cutover;
 mod destination;
 mod display;
 mod emulator;
+pub mod error;
+pub mod exit;
 mod global_flags;
 pub mod healthcheck;
 mod help;
@@ -32,30 +34,25 @@ pub mod wait;
 
 use std::process::ExitCode;
 
-use self::{arguments::CommandLine, command::Command};
-use crate::app::{Error, error::StartError};
-
-/// Exit code for a wrong command line or setting, as clap's own.
-const USAGE: u8 = 2;
+use self::{
+    arguments::CommandLine,
+    command::Command,
+    error::CommandError,
+    exit::{Conclusion, Exit},
+};
+use crate::stderr::note;
 
 /// Runs the `landline` command with the arguments of this process.
 pub fn run() -> ExitCode {
     let CommandLine { sources, command } = CommandLine::read();
+    let command = command.unwrap_or_else(|| Command::Serve(Default::default()));
 
-    match command.unwrap_or_else(|| Command::Serve(Default::default())).run(&sources) {
-        Ok(code) => ExitCode::from(code),
-        Err(StartError::Settings(wrong)) => {
-            wrong.iter().for_each(|line| eprintln!("landline: {line}"));
-            ExitCode::from(USAGE)
-        }
-        Err(StartError::Failed(error)) => {
-            eprintln!("landline: {error}");
-            ExitCode::FAILURE
-        }
-    }
+    let Exit { code, messages } = Exit::of(command.run(&sources));
+    messages.iter().for_each(|message| note(&format!("landline: {message}")));
+    ExitCode::from(code)
 }
 
 /// The runtime of a command that mostly waits for responses.
-fn runtime() -> Result<tokio::runtime::Runtime, Error> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::System)
+fn runtime() -> Result<tokio::runtime::Runtime, CommandError> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CommandError::System)
 }

@@ -13,7 +13,7 @@ mod copy;
 pub(crate) mod cutover;
 mod echoes;
 mod endpoints;
-mod error;
+pub(crate) mod error;
 mod finish;
 mod grpc;
 mod lanes;

@@ -1,4 +1,4 @@
-//! Why a node or a command failed.
+//! Why a node failed. The released functions that run a command also return these errors.
 
 use std::{io, net::SocketAddr};
 

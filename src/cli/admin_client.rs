@@ -1,6 +1,7 @@
 //! The HTTP client for a node's admin endpoint.
 
 use std::{
+    io,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -84,7 +85,7 @@ impl AdminEndpoint {
 
     /// Unless `--admin` or `ADMIN_ADDRESS` is given, changes the admin address in `config` to that of the node that client
     /// libraries would connect to. Warns if that node cannot be asked and may be another than the one in the settings.
-    pub async fn follow_environment(&self, config: &Config) -> Result<Config, String> {
+    pub async fn follow_environment(&self, config: &Config) -> Result<Config, AdminSetupError> {
         let mut config = config.clone();
         let Some((variable, endpoint)) = destination::from_environment().filter(|_| self.admin.is_none()) else {
             return Ok(config);
@@ -92,11 +93,7 @@ impl AdminEndpoint {
         let port = destination::local_port(&endpoint);
         let found = if config.admin.address == Some(DEFAULT_ADMIN) && port.is_some() { addresses(&endpoint).await } else { None };
         match (found.filter(|found| Some(found.port) == port), config.admin.address) {
-            (Some(Addresses { admin: None, .. }), _) => {
-                return Err(format!(
-                    "the node at {variable} ({endpoint}) has no admin endpoint; start it with a free ADMIN_ADDRESS"
-                ));
-            }
+            (Some(Addresses { admin: None, .. }), _) => return Err(AdminSetupError::NoAdminEndpoint { variable, endpoint }),
             (Some(found), _) => config.admin.address = found.admin,
             (None, Some(admin)) if port != Some(config.api.port) => eprintln!(
                 "landline: warning: {variable} is {endpoint:?} but PORT is {}, so the admin endpoint {admin} may belong to \
@@ -124,10 +121,22 @@ pub(crate) struct AdminError {
     pub message: String,
 }
 
-impl From<AdminError> for String {
-    fn from(error: AdminError) -> Self {
-        error.message
-    }
+/// Why no request can be sent.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AdminSetupError {
+    #[error("ADMIN_ADDRESS is empty; --admin must be given")]
+    NoAddress,
+    #[error("the node at {variable} ({endpoint}) has no admin endpoint; start it with a free ADMIN_ADDRESS")]
+    NoAdminEndpoint { variable: &'static str, endpoint: String },
+    #[error("{path}: {source}", path = text_file::path::shown(.0), source = .1)]
+    PasswordFile(PathBuf, #[source] io::Error),
+    #[error("{}: the file must contain the password on one line", .0.display())]
+    InvalidPassword(PathBuf),
+    /// The service account key or the Application Default Credentials are unusable.
+    #[error("{0}")]
+    Credentials(String),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
 }
 
 pub(crate) struct AdminClient {
@@ -139,7 +148,7 @@ pub(crate) struct AdminClient {
 
 impl AdminClient {
     /// A client that sends the credentials in `options`, or else the admin password in `config`.
-    pub async fn new(options: &AdminOptions, config: &Config) -> Result<Self, String> {
+    pub async fn new(options: &AdminOptions, config: &Config) -> Result<Self, AdminSetupError> {
         let is_principal = options.has_token() || options.certificate().is_some();
         let file = options.password_file.as_deref().or((!is_principal).then_some(config.admin.password_file.as_path()));
         let password = file.filter(|file| !file.as_os_str().is_empty()).map(read_password).transpose()?;
@@ -148,26 +157,26 @@ impl AdminClient {
         if options.has_token() {
             let ca_file = options.endpoint.ca_file.clone();
             let target = Target { key_file: options.key_file.clone(), ca_file, ..Target::plain(&client.base) };
-            client.tokens = Some(target.dialer(options.google_auth).await?);
+            client.tokens = Some(target.dialer(options.google_auth).await.map_err(AdminSetupError::Credentials)?);
         }
         Ok(client)
     }
 
     /// A client for the routes that need no password.
-    pub fn anonymous(endpoint: &AdminEndpoint, config: &Config) -> Result<Self, String> {
+    pub fn anonymous(endpoint: &AdminEndpoint, config: &Config) -> Result<Self, AdminSetupError> {
         Self::build(&AdminOptions { endpoint: endpoint.clone(), ..AdminOptions::default() }, config, None)
     }
 
-    fn build(options: &AdminOptions, config: &Config, password: Option<String>) -> Result<Self, String> {
+    fn build(options: &AdminOptions, config: &Config, password: Option<String>) -> Result<Self, AdminSetupError> {
         let endpoint = &options.endpoint;
         let scheme = if config.admin.tls.is_set() || endpoint.ca_file.is_some() { "https" } else { "http" };
         let base = match (&endpoint.admin, config.admin.address) {
             (Some(url), _) if url.contains("://") => url.trim_end_matches('/').to_owned(),
             (Some(address), _) => format!("{scheme}://{address}"),
             (None, Some(address)) => format!("{scheme}://{address}"),
-            (None, None) => return Err("ADMIN_ADDRESS is empty; --admin must be given".into()),
+            (None, None) => return Err(AdminSetupError::NoAddress),
         };
-        let http = http_client(options, config, password.is_some() || options.has_token()).map_err(|error| error.to_string())?;
+        let http = http_client(options, config, password.is_some() || options.has_token())?;
         Ok(Self { http, base, password, tokens: None })
     }
 
@@ -231,11 +240,11 @@ fn http_client(options: &AdminOptions, config: &Config, sends_secret: bool) -> R
     builder.build().map_err(|error| TlsError::Setup(with_causes(&error)))
 }
 
-fn read_password(file: &Path) -> Result<String, String> {
-    let content = text_file::read(file).map_err(|error| format!("{}: {error}", text_file::path::shown(file)))?;
+fn read_password(file: &Path) -> Result<String, AdminSetupError> {
+    let content = text_file::read(file).map_err(|error| AdminSetupError::PasswordFile(file.to_owned(), error))?;
     let password = content.trim();
     if password.is_empty() || password.contains('\n') {
-        return Err(format!("{}: the file must contain the password on one line", file.display()));
+        return Err(AdminSetupError::InvalidPassword(file.to_owned()));
     }
     Ok(password.to_owned())
 }
@@ -263,13 +272,13 @@ impl DefaultProject {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("{0}: the name must be PROJECT/ID or projects/PROJECT/subscriptions/ID")]
+pub(crate) struct MissingProject(String);
+
 /// Rejects a subscription ID without a project.
-pub(crate) fn require_project(name: &str) -> Result<(), String> {
-    if name.contains('/') {
-        Ok(())
-    } else {
-        Err(format!("{name}: the name must be PROJECT/ID or projects/PROJECT/subscriptions/ID"))
-    }
+pub(crate) fn require_project(name: &str) -> Result<(), MissingProject> {
+    if name.contains('/') { Ok(()) } else { Err(MissingProject(name.to_owned())) }
 }
 
 /// Expands `PROJECT/ID` to a full resource name, and returns anything else unchanged.

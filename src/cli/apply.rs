@@ -1,19 +1,21 @@
 //! `landline apply`: brings an endpoint's resources to the state of a file.
 
-use std::{io::Write, path::PathBuf};
+use std::{collections::BTreeSet, io::Write, path::PathBuf};
 
 use clap::Args;
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
-use super::{Error, destination::Destination};
+use super::{
+    CommandError, Conclusion,
+    destination::{AmbiguousEndpoint, Destination},
+    terminal::OutputError,
+};
 use crate::{
     app::check,
     client::Connection,
     resources::{Action, Caller, Document, Failure, Kind, Plan, Remote, Step, describe_replaced},
 };
 
-/// Exit code of a dry run that found differences.
-const DIFFERENCES: u8 = 2;
 /// Separates the lines of an error.
 const NEXT_LINE: &str = "\nlandline: apply: ";
 
@@ -44,58 +46,94 @@ pub struct Apply {
     replace_deleted_topics: bool,
 }
 
-/// Prints what differs and then changes it; answers the exit code. When the file wants what can't be changed, nothing is.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ApplyError {
+    // Before any change.
+    #[error("{}", .0.join(NEXT_LINE))]
+    InvalidFile(Vec<String>),
+    #[error(
+        "nothing was changed: {} is empty or has no resources of project {project:?}, so --prune would delete them all; use \
+         `landline reset` for that",
+        file.display()
+    )]
+    PrunesEverything { file: PathBuf, project: String },
+    #[error("nothing was changed: {0}")]
+    AmbiguousEndpoint(#[from] AmbiguousEndpoint),
+    /// The endpoint, its certificates or the credentials are unusable.
+    #[error("{0}")]
+    Connection(String),
+    #[error("{} (endpoint {endpoint})", failure.about(place))]
+    Plan { place: String, failure: Failure, endpoint: String },
+    #[error("{}", .0.about("cannot look for deleted topics"))]
+    DeletedTopicsUnknown(Failure),
+    #[error(
+        "{}nothing was changed; to create a new topic anyway, add --replace-deleted-topics",
+        .0.iter().map(|topic| describe_replaced(topic) + NEXT_LINE).collect::<String>()
+    )]
+    DeletedTopics(BTreeSet<String>),
+    #[error("{}{NEXT_LINE}nothing was changed", describe(.0))]
+    Rehearsal(Vec<(Step, Failure)>),
+    #[error("nothing was changed: the file changes immutable fields (the lines with !)")]
+    ImmutableFields,
+
+    // While the plan is carried out.
+    #[error("{}", describe(.0))]
+    Steps(Vec<(Step, Failure)>),
+    #[error("{}", failure.about(topic))]
+    TopicCompletion { topic: String, failure: Failure },
+    #[error("{0}{NEXT_LINE}the new topics accept no message until this command succeeds")]
+    IncompleteTopics(#[source] Box<Self>),
+}
+
+/// Prints what differs and then changes it. When the file wants what can't be changed, nothing is.
 ///
 /// # Errors
 /// A mistake in the file, or what the API says against it.
-pub fn run(apply: &Apply) -> Result<u8, Error> {
-    let document = Document::read(&apply.file).map_err(|wrong| Error::Apply(wrong.join(NEXT_LINE)))?;
-    check_scope(apply, &document).map_err(|why| Error::Apply(format!("nothing was changed: {why}")))?;
+pub(crate) fn run(apply: &Apply) -> Result<Conclusion, CommandError> {
+    let document = Document::read(&apply.file).map_err(ApplyError::InvalidFile)?;
+    check_scope(apply, &document)?;
     let runtime = crate::cli::runtime()?;
     runtime.block_on(async {
-        let connection = apply.destination.target.dialer(apply.google_auth).await.map_err(Error::Apply)?.open();
-        let caller = Caller::remote(connection.clone()).map_err(|e| Error::Descriptors(e.to_string()))?;
+        let connection = apply.destination.target.dialer(apply.google_auth).await.map_err(ApplyError::Connection)?.open();
+        let caller = Caller::remote(connection.clone())?;
         let plan = Plan::make(&document, &caller, &apply.prune).await;
-        let mut plan = plan.map_err(|(at, failure)| {
-            Error::Apply(format!("{} (endpoint {})", failure.about(&at), apply.destination.target.endpoint))
+        let mut plan = plan.map_err(|(place, failure)| ApplyError::Plan {
+            place,
+            failure,
+            endpoint: apply.destination.target.endpoint.clone(),
         })?;
         let mut out = std::io::stdout().lock();
-        write!(out, "{plan}").and_then(|()| out.flush()).map_err(Error::Output)?;
+        write!(out, "{plan}").and_then(|()| out.flush()).map_err(OutputError)?;
         plan.warnings().for_each(|warning| eprintln!("landline: apply: warning: {warning}"));
         if !apply.replace_deleted_topics && is_landline(connection.clone()).await {
-            check_deleted_topics(&plan, &caller).await.map_err(Error::Apply)?;
+            check_deleted_topics(&plan, &caller).await?;
         }
         if let Err(failures) = plan.rehearse(&caller, &check::sandbox().await?).await {
             if is_landline(connection.clone()).await {
-                return Err(Error::Apply(format!("{}{NEXT_LINE}nothing was changed", describe(&failures))));
+                return Err(ApplyError::Rehearsal(failures).into());
             }
             // Google accepts settings that Landline does not, such as Bigtable subscriptions.
             eprintln!("landline: apply: warning: a Landline server would reject this:{NEXT_LINE}{}", describe(&failures));
         }
         if plan.count(Action::Impossible) > 0 {
-            return Err(Error::Apply("nothing was changed: the file changes immutable fields (the lines with !)".into()));
+            return Err(ApplyError::ImmutableFields.into());
         }
         if apply.dry_run {
-            return Ok(if plan.steps.is_empty() { 0 } else { DIFFERENCES });
+            return Ok(if plan.steps.is_empty() { Conclusion::Success } else { Conclusion::Differences });
         }
-        carry_out(&mut plan, &caller, connection).await.map_err(Error::Apply)?;
+        carry_out(&mut plan, &caller, connection).await?;
         let [created, updated, deleted] = [Action::Create, Action::Update, Action::Delete].map(|action| plan.count(action));
-        writeln!(out, "applied: {created} created, {updated} updated, {deleted} deleted").map_err(Error::Output)?;
-        Ok(0)
+        writeln!(out, "applied: {created} created, {updated} updated, {deleted} deleted").map_err(OutputError)?;
+        Ok(Conclusion::Success)
     })
 }
 
-async fn check_deleted_topics(plan: &Plan, caller: &Remote) -> Result<(), String> {
-    let replaced = plan.replaced_topics(caller).await.map_err(|failure| failure.about("cannot look for deleted topics"))?;
-    if replaced.is_empty() {
-        return Ok(());
-    }
-
-    let lines: String = replaced.iter().map(|topic| describe_replaced(topic) + NEXT_LINE).collect();
-    Err(format!("{lines}nothing was changed; to create a new topic anyway, add --replace-deleted-topics"))
+async fn check_deleted_topics(plan: &Plan, caller: &Remote) -> Result<(), ApplyError> {
+    let replaced = plan.replaced_topics(caller).await.map_err(ApplyError::DeletedTopicsUnknown)?;
+    if replaced.is_empty() { Ok(()) } else { Err(ApplyError::DeletedTopics(replaced)) }
 }
 
-async fn carry_out(plan: &mut Plan, caller: &Remote, connection: Connection) -> Result<(), String> {
+async fn carry_out(plan: &mut Plan, caller: &Remote, connection: Connection) -> Result<(), ApplyError> {
     if is_landline(connection).await {
         if plan.may_mark_topics(caller).await {
             plan.mark_new_topics();
@@ -108,25 +146,20 @@ async fn carry_out(plan: &mut Plan, caller: &Remote, connection: Connection) -> 
 
     let incomplete = plan.incomplete_topics();
     let result = match plan.carry_out(caller).await {
-        Ok(()) => incomplete.complete(caller).await.map_err(|(topic, failure)| failure.about(&topic)),
-        Err(failures) => Err(describe(&failures)),
+        Ok(()) => incomplete.complete(caller).await.map_err(|(topic, failure)| ApplyError::TopicCompletion { topic, failure }),
+        Err(failures) => Err(ApplyError::Steps(failures)),
     };
     match result {
-        Err(error) if !incomplete.is_empty() => {
-            Err(format!("{error}{NEXT_LINE}the new topics accept no message until this command succeeds"))
-        }
+        Err(error) if !incomplete.is_empty() => Err(ApplyError::IncompleteTopics(Box::new(error))),
         result => result,
     }
 }
 
 /// Keeps `--prune` from emptying a project by accident, or from deleting on the wrong server.
-fn check_scope(apply: &Apply, document: &Document) -> Result<(), String> {
+fn check_scope(apply: &Apply, document: &Document) -> Result<(), ApplyError> {
     let has_resources = |project: &str| document.resources.iter().any(|r| r.kind != Kind::Policy && r.project() == project);
     if let Some(project) = apply.prune.iter().find(|project| !has_resources(project)) {
-        return Err(format!(
-            "{} is empty or has no resources of project {project:?}, so --prune would delete them all; use `landline reset` for that",
-            apply.file.display()
-        ));
+        return Err(ApplyError::PrunesEverything { file: apply.file.clone(), project: project.clone() });
     }
     match apply.destination.check() {
         Err(why) if apply.prune.is_empty() => eprintln!("landline: apply: warning: {why}"),

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser};
 
-use super::{StartError, command::Command};
+use super::{CommandError, command::Command};
 use crate::{
     settings::{self, Config, Effective, Wrong, keys::ENVIRONMENT_PREFIX},
     text_file,
@@ -60,24 +60,31 @@ impl Sources {
         settings::load_for_node(self.config.as_deref(), environment(), &[&self.set[..], flags].concat()).inspect(adopt)
     }
 
-    pub fn for_emulator(&self, flags: &[String]) -> Result<Config, StartError> {
+    pub fn for_emulator(&self, flags: &[String]) -> Result<Config, CommandError> {
         let loaded = settings::emulator::load(self.config.as_deref(), environment().collect(), &[&self.set[..], flags].concat());
-        Ok(loaded.inspect(adopt).map_err(StartError::Settings)?.config)
+        Ok(loaded.inspect(adopt).map_err(CommandError::Settings)?.config)
     }
 
     /// The settings of a command that opens no port.
-    pub fn for_tool(&self) -> Result<Config, StartError> {
+    pub fn for_tool(&self) -> Result<Config, CommandError> {
         let loaded = settings::load_for_tool(self.config.as_deref(), environment(), &self.set);
-        Ok(loaded.inspect(adopt).map_err(StartError::Settings)?.config)
+        Ok(loaded.inspect(adopt).map_err(CommandError::Settings)?.config)
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("--{flag} {reason}")]
+struct FileFlagError {
+    flag: String,
+    reason: &'static str,
+}
+
 /// Rejects a file's contents in place of its path, before an error can print them.
-fn check_file_flags(command: &clap::Command, matches: &ArgMatches) -> Result<(), String> {
+fn check_file_flags(command: &clap::Command, matches: &ArgMatches) -> Result<(), FileFlagError> {
     for argument in command.get_arguments() {
         let Some(flag) = argument.get_long().filter(|flag| flag.ends_with("-file") || *flag == "config") else { continue };
         for value in matches.try_get_raw(argument.get_id().as_str()).ok().flatten().into_iter().flatten() {
-            text_file::path::check(&value.to_string_lossy()).map_err(|why| format!("--{flag} {why}"))?;
+            text_file::path::check(&value.to_string_lossy()).map_err(|reason| FileFlagError { flag: flag.to_owned(), reason })?;
         }
     }
 

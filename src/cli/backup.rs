@@ -31,7 +31,10 @@ use tokio_util::{
 };
 
 use self::{destination::Destination, input::Input, s3::S3Options};
-use super::admin_client::{AdminClient, AdminOptions};
+use super::{
+    CommandError,
+    admin_client::{AdminClient, AdminOptions, AdminSetupError},
+};
 use crate::{
     backup::{self, Error, Restored, Summary, archive::Reader},
     broker::{Engine, EngineError},
@@ -113,14 +116,14 @@ pub(crate) struct Restore {
     admin: AdminOptions,
 }
 
-pub(super) fn backup(options: &Backup, settings: &Config) -> Result<u8, super::Error> {
-    write(options, settings).map(|()| 0).map_err(|error| super::Error::File(format!("backup: {error}")))
+pub(super) fn backup(options: &Backup, settings: &Config) -> Result<(), CommandError> {
+    write(options, settings).map_err(CommandError::Backup)
 }
 
-pub(super) fn restore(options: &Restore, settings: &Config) -> Result<u8, super::Error> {
-    let failed = |error| super::Error::File(format!("restore {}: {error}", masked(&options.file.to_string_lossy())));
+pub(super) fn restore(options: &Restore, settings: &Config) -> Result<(), CommandError> {
+    let failed = |source| CommandError::Restore { archive: options.file.clone(), source };
     if let Some(only) = &options.only {
-        return partial::restore(only, options, settings).map(|()| 0).map_err(failed);
+        return partial::restore(only, options, settings).map_err(failed);
     }
 
     let Restored { summary, expired, paused } = read(options, settings).map_err(failed)?;
@@ -137,7 +140,13 @@ pub(super) fn restore(options: &Restore, settings: &Config) -> Result<u8, super:
             "warning: {expired} unacknowledged messages are past their subscription's retention period and will not be delivered"
         );
     }
-    Ok(0)
+    Ok(())
+}
+
+impl From<AdminSetupError> for Error {
+    fn from(error: AdminSetupError) -> Self {
+        Self::Rejected(error.to_string())
+    }
 }
 
 fn runtime() -> io::Result<Runtime> {
@@ -178,7 +187,7 @@ fn write(options: &Backup, settings: &Config) -> Result<(), Error> {
     let chunks = runtime.block_on(async {
         let chunks = match &opened {
             Some(opened) => backup::export(opened.broker.clone()).boxed(),
-            None => download(&options.admin, settings).await.map_err(Error::Rejected)?,
+            None => download(&options.admin, settings).await?,
         };
         Ok::<_, Error>(if options.out.as_deref() == Some(Path::new("-")) { chunks } else { interruptible(chunks, interrupted)? })
     })?;
@@ -251,7 +260,7 @@ impl<R: Read> Read for Tee<'_, R> {
     }
 }
 
-async fn download(options: &AdminOptions, settings: &Config) -> Result<Chunks, String> {
+async fn download(options: &AdminOptions, settings: &Config) -> Result<Chunks, Error> {
     let client = AdminClient::new(options, settings).await?;
     let response = client.send(client.request(Method::GET, "/api/v1/backup")).await?;
     let chunks = futures::stream::unfold((client, response), |(client, mut response)| async move {

@@ -5,7 +5,7 @@ use std::io::Write;
 use clap::Args;
 use tokio::runtime::Builder;
 
-use super::Error;
+use super::{CommandError, terminal::OutputError};
 use crate::bench;
 
 /// Arguments of `landline bench`.
@@ -18,11 +18,12 @@ pub(crate) struct Bench {
     pub consumers: bench::Consumers,
 }
 
-pub(crate) fn run(Bench { options, consumers }: &Bench) -> Result<(), Error> {
+pub(crate) fn run(Bench { options, consumers }: &Bench) -> Result<(), CommandError> {
     // Handing requests between threads costs more than a second thread gains for so few connections.
     let mut runtime = if options.connections <= 2 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
-    let runtime = runtime.enable_all().build().map_err(Error::System)?;
-    let report = runtime.block_on(bench::run_with(options, *consumers)).map_err(Error::Bench)?;
+    let runtime = runtime.enable_all().build().map_err(CommandError::System)?;
+    let report = runtime.block_on(bench::run_with(options, *consumers)).map_err(CommandError::Bench)?;
     let mut out = std::io::stdout().lock();
-    writeln!(out, "{}", serde_json::json!(report)).and_then(|()| out.flush()).map_err(Error::Output)
+    writeln!(out, "{}", serde_json::json!(report)).and_then(|()| out.flush()).map_err(OutputError)?;
+    Ok(())
 }

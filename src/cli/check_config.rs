@@ -2,36 +2,48 @@
 
 use std::{io::Write, time::Duration};
 
-use super::{Error, terminal::printable};
+use super::{
+    CommandError,
+    error::UnsuitableBroker,
+    terminal::{OutputError, printable},
+};
 use crate::{
     app::check,
-    broker::factory::Probed,
+    broker::{EngineError, factory::Probed},
     settings::{Config, Effective},
 };
 
 /// How long an external broker has to report its configuration.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
+#[derive(Debug, thiserror::Error)]
+enum ProbeError {
+    #[error(transparent)]
+    Broker(EngineError),
+    #[error("the broker did not respond")]
+    Timeout,
+}
+
 /// Prints the settings in force to standard output.
 ///
 /// # Errors
 /// When a file is invalid, a node would reject the broker, or standard output can't be written.
-pub(crate) fn print(effective: &Effective) -> Result<(), Error> {
+pub(crate) fn print(effective: &Effective) -> Result<(), CommandError> {
     check::files(&effective.config)?;
     let probed = probe(&effective.config)?;
 
     let mut out = std::io::stdout().lock();
-    write!(out, "{effective}{}", effective_durability(&probed)).and_then(|()| out.flush()).map_err(Error::Output)?;
+    write!(out, "{effective}{}", effective_durability(&probed)).and_then(|()| out.flush()).map_err(OutputError)?;
 
     match probed {
-        Ok(Probed::Unsuitable(error)) => Err(Error::BrokerUrl(printable(&error.to_string()))),
+        Ok(Probed::Unsuitable(error)) => Err(UnsuitableBroker::Rejected(error).into()),
         _ => Ok(()),
     }
 }
 
 /// The inner error says why the broker is unreachable. That does not fail the command, because settings are often checked away
 /// from where they run.
-fn probe(config: &Config) -> Result<Result<Probed, String>, Error> {
+fn probe(config: &Config) -> Result<Result<Probed, ProbeError>, CommandError> {
     let runtime = crate::cli::runtime()?;
     let options = config.engine_options();
     let probed = runtime.block_on(async { tokio::time::timeout(PROBE_TIMEOUT, config.broker.engine().probe(&options)).await });
@@ -39,17 +51,17 @@ fn probe(config: &Config) -> Result<Result<Probed, String>, Error> {
     runtime.shutdown_background();
 
     Ok(match probed {
-        Ok(result) => result.map_err(|error| error.to_string()),
-        Err(_) => Err("the broker did not respond".to_owned()),
+        Ok(result) => result.map_err(ProbeError::Broker),
+        Err(_) => Err(ProbeError::Timeout),
     })
 }
 
 /// Returns YAML comments.
-fn effective_durability(probed: &Result<Probed, String>) -> String {
+fn effective_durability(probed: &Result<Probed, ProbeError>) -> String {
     let (summary, warnings) = match probed {
         Ok(Probed::Suitable(guarantee)) => (guarantee.to_string(), guarantee.risks.clone()),
         Ok(Probed::Unsuitable(error)) => ("unknown".to_owned(), vec![error.to_string()]),
-        Err(reason) => ("unknown".to_owned(), vec![reason.clone()]),
+        Err(reason) => ("unknown".to_owned(), vec![reason.to_string()]),
     };
 
     let mut text = format!("# effective durability: {summary}\n");

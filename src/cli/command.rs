@@ -3,7 +3,7 @@
 use clap::Subcommand;
 
 use super::{
-    StartError,
+    CommandError, Conclusion,
     apply::{self, Apply},
     arguments::Sources,
     backup::{self, Backup, Restore},
@@ -102,14 +102,13 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// Returns the exit code.
-    pub(super) fn run(&self, sources: &Sources) -> Result<u8, StartError> {
-        let succeeded = |()| 0;
-        let node_settings = || sources.for_node(&[]).map_err(StartError::Settings);
+    pub(super) fn run(&self, sources: &Sources) -> Result<Conclusion, CommandError> {
+        let succeeded = |()| Conclusion::Success;
+        let node_settings = || sources.for_node(&[]).map_err(CommandError::Settings);
 
         Ok(match self {
             Self::Serve(flags) => serve::run(flags, sources).map(succeeded)?,
-            Self::Init(platform) => init::run(platform, sources)?,
+            Self::Init(platform) => init::run(platform, sources).map(succeeded)?,
             Self::CheckConfig => check_config::print(&node_settings()?).map(succeeded)?,
             Self::Healthcheck(flags) => healthcheck::run(flags, &sources.for_tool()?).map(succeeded)?,
             Self::Keys(verb) => keys::run(verb, &sources.for_tool()?).map(succeeded)?,
@@ -121,8 +120,8 @@ impl Command {
             Self::Reset(flags) => reset::run(flags)?,
             Self::Bench(flags) => bench::run(flags).map(succeeded)?,
             Self::Floor => app::floor::serve_until_signal(&node_settings()?.config).map(succeeded)?,
-            Self::Backup(flags) => backup::backup(flags, &sources.for_tool()?)?,
-            Self::Restore(flags) => backup::restore(flags, &sources.for_tool()?)?,
+            Self::Backup(flags) => backup::backup(flags, &sources.for_tool()?).map(succeeded)?,
+            Self::Restore(flags) => backup::restore(flags, &sources.for_tool()?).map(succeeded)?,
             Self::Undo(flags) => operate::run(flags, &sources.for_tool()?)?,
             Self::Emulator(flags) => emulator::run(flags, sources).map(succeeded)?,
             Self::Diagnose(flags) => operate::run(flags, &sources.for_tool()?)?,
@@ -131,12 +130,12 @@ impl Command {
             Self::Redrive(flags) => operate::run(flags, &sources.for_tool()?)?,
             Self::Access(flags) => operate::run(flags, &sources.for_tool()?)?,
             Self::Audit(flags) => operate::run(flags, &sources.for_tool()?)?,
-            Self::Pubsub(invocation) => invocation.run(),
-            Self::Completions { shell } => completions::print(*shell)?,
-            Self::Cutover(flags) => cutover::run(flags)?,
+            Self::Pubsub(invocation) => invocation.run().map(succeeded)?,
+            Self::Completions { shell } => completions::print(*shell).map(succeeded)?,
+            Self::Cutover(flags) => cutover::run(flags).map(succeeded)?,
             Self::Verify(flags) => repair::verify(flags, &sources.for_tool()?)?,
             Self::Repair(flags) => repair::repair(flags, &sources.for_tool()?)?,
-            Self::SharePayloads => share_payloads::run(&sources.for_tool()?)?,
+            Self::SharePayloads => share_payloads::run(&sources.for_tool()?).map(succeeded)?,
         })
     }
 }

@@ -5,20 +5,20 @@ use std::io;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
+use super::CommandError;
 use crate::{
-    app::{EXIT_CUT_SHORT, Error, signals::Signals},
+    app::{EXIT_CUT_SHORT, signals::Signals},
     mirror::cutover::{self, Options},
     platform,
-    stderr::note,
 };
 
-/// Returns the exit code. After a signal, the cutover leaves one side delivering. A second signal exits at once.
-pub(super) fn run(options: &Options) -> Result<u8, Error> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(Error::System)?;
+/// After a signal, the cutover leaves one side delivering. A second signal exits at once.
+pub(super) fn run(options: &Options) -> Result<(), CommandError> {
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(CommandError::System)?;
     runtime.block_on(async {
-        let mut signals = Signals::new().map_err(Error::System)?;
+        let mut signals = Signals::new().map_err(CommandError::System)?;
         let stop = CancellationToken::new();
-        stop_on_hangup(stop.clone()).map_err(Error::System)?;
+        stop_on_hangup(stop.clone()).map_err(CommandError::System)?;
 
         let stopped = stop.clone();
         crate::task::spawn(async move {
@@ -27,9 +27,7 @@ pub(super) fn run(options: &Options) -> Result<u8, Error> {
             signals.next().await;
             std::process::exit(EXIT_CUT_SHORT)
         });
-        let Err(error) = cutover::run(options, &stop).await else { return Ok(0) };
-        error.to_string().lines().for_each(|line| note(&format!("landline: cutover: {line}")));
-        Ok(1)
+        cutover::run(options, &stop).await.map_err(|error| CommandError::Cutover(Box::new(error)))
     })
 }
 

@@ -6,12 +6,23 @@ use clap::{ArgMatches, Args, Command, FromArgMatches, parser::ValueSource};
 use http::Uri;
 
 use super::arguments::environment;
-use crate::{client::Target, settings};
+use crate::{
+    client::Target,
+    settings::{self, Wrong},
+};
 
 /// The variable from which Google's client libraries take the server's address.
 const EMULATOR_HOST: &str = "PUBSUB_EMULATOR_HOST";
 /// The variable from which gcloud takes it.
 const GCLOUD_ENDPOINT: &str = "CLOUDSDK_API_ENDPOINT_OVERRIDES_PUBSUB";
+
+/// `--endpoint` is absent, and the user may mean another server than the default.
+#[derive(Debug, thiserror::Error)]
+#[error("the default endpoint is {default}, but {disagreement}; name the server with --endpoint")]
+pub(crate) struct AmbiguousEndpoint {
+    default: String,
+    disagreement: String,
+}
 
 /// A [`Target`], with the other arguments that say where the server is.
 #[derive(Debug, Clone)]
@@ -24,26 +35,22 @@ pub(super) struct Destination {
 
 impl Destination {
     /// Fails if `--endpoint` is absent and the settings or `PUBSUB_EMULATOR_HOST` name a server other than the default.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), AmbiguousEndpoint> {
         match self.disagreement(environment().collect()) {
             None => Ok(()),
-            Some(other) => {
-                Err(format!("the default endpoint is {}, but {other}; name the server with --endpoint", self.target.endpoint))
-            }
+            Some(disagreement) => Err(AmbiguousEndpoint { default: self.target.endpoint.clone(), disagreement }),
         }
     }
 
     /// The target. Without `--endpoint`, it is the server of gcloud, of the client libraries, or of the settings, in this order.
-    pub fn resolve(self) -> Result<Target, String> {
+    pub fn resolve(self) -> Result<Target, Vec<Wrong>> {
         if !self.is_default {
             return Ok(self.target);
         }
         let endpoint = match from_environment() {
             Some((_, endpoint)) => endpoint,
             None => {
-                let loaded = settings::load_for_tool(self.config.as_deref(), environment(), &self.overrides);
-                let lines = |errors: Vec<settings::Wrong>| errors.iter().map(|error| format!("{error}\n")).collect::<String>();
-                let config = loaded.map_err(lines)?.config;
+                let config = settings::load_for_tool(self.config.as_deref(), environment(), &self.overrides)?.config;
                 local_endpoint(&super::healthcheck::local_address(&config), config.api.tls.is_set())
             }
         };

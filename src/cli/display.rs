@@ -3,6 +3,7 @@
 //! Everything else is rejected by name before a command has an effect. `tests/clients/gcloud/commands.txt` compares the output
 //! with gcloud's.
 
+mod error;
 mod field;
 mod filter;
 mod format;
@@ -15,7 +16,12 @@ use std::cmp::Ordering;
 
 use serde_json::Value;
 
-pub(super) use self::{field::Column, format::Format, table::Table};
+pub(super) use self::{
+    error::{DisplayError, SyntaxError},
+    field::Column,
+    format::Format,
+    table::Table,
+};
 use self::{field::Key, filter::Filter};
 
 /// The flags as they were written.
@@ -45,24 +51,24 @@ struct Order {
 
 impl Display {
     /// `base` is gcloud's default table for the command, or empty. Formats inherit its transforms, and its headings name fields.
-    pub fn parse(flags: &Flags, base: &str) -> Result<Self, String> {
-        let base = Format::base(base)?;
+    pub fn parse(flags: &Flags, base: &str) -> Result<Self, DisplayError> {
+        let base = Format::base(base).map_err(DisplayError::Base)?;
         let format = flags.format.filter(|text| !text.trim().is_empty()).map(|text| Format::parse(text, &base));
-        let format = format.transpose().map_err(|error| format!("--format: {error}"))?;
+        let format = format.transpose().map_err(DisplayError::Format)?;
         let aliases = [format.as_ref().map_or(&[][..], Format::columns), base.columns()].concat();
         let filter = flags.filter.map(|text| Filter::parse(text, &aliases));
-        let filter = filter.transpose().map_err(|error| format!("--filter: {error}"))?;
+        let filter = filter.transpose().map_err(DisplayError::Filter)?;
         let flatten: Result<_, _> = flags.flatten.iter().map(|text| Key::parse(text, &[])).collect();
         let order = |text: &String| {
             let key = Key::parse(&text.trim().trim_start_matches('~').replace("[]", "[0]"), &aliases)?;
-            Ok::<_, String>(Order { key, is_reversed: text.trim().starts_with('~') })
+            Ok(Order { key, is_reversed: text.trim().starts_with('~') })
         };
         let sort_by: Result<_, _> = flags.sort_by.iter().map(order).collect();
         Ok(Self {
             format,
-            flatten: flatten.map_err(|error| format!("--flatten: {error}"))?,
+            flatten: flatten.map_err(DisplayError::Flatten)?,
             filter,
-            sort_by: sort_by.map_err(|error| format!("--sort-by: {error}"))?,
+            sort_by: sort_by.map_err(DisplayError::SortBy)?,
             limit: flags.limit,
         })
     }
@@ -146,7 +152,7 @@ mod tests {
     fn deep_filters_are_rejected() {
         for text in ["(".repeat(100_000), "NOT ".repeat(100_000)] {
             let error = Display::parse(&Flags { filter: Some(&text), ..Flags::default() }, "").err().unwrap();
-            assert!(error.contains("nested"), "{error}");
+            assert!(error.to_string().contains("nested"), "{error}");
         }
     }
 

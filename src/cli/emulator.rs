@@ -4,7 +4,7 @@ use std::net::ToSocketAddrs;
 
 use clap::Args;
 
-use super::{StartError, arguments::Sources};
+use super::{CommandError, arguments::Sources};
 use crate::app;
 
 /// Arguments of `landline emulator`.
@@ -48,7 +48,7 @@ impl Emulator {
     }
 }
 
-pub(super) fn run(flags: &Emulator, sources: &Sources) -> Result<(), StartError> {
+pub(super) fn run(flags: &Emulator, sources: &Sources) -> Result<(), CommandError> {
     crate::model::names::accept_any_project_id();
     let config = sources.for_emulator(&flags.overrides())?;
 

@@ -3,10 +3,13 @@
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 use clap::Args;
-use tonic::transport::{Channel, Endpoint};
+use tonic::{
+    Status,
+    transport::{self, Channel, Endpoint},
+};
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
 
-use super::Error;
+use super::CommandError;
 use crate::{
     model::text::with_causes,
     settings::Config,
@@ -42,29 +45,45 @@ pub struct Healthcheck {
     pub timeout_seconds: u64,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HealthError {
+    #[error("not an address: {0}")]
+    InvalidAddress(#[source] transport::Error),
+    #[error("{}", with_causes(.0))]
+    Connection(#[source] transport::Error),
+    #[error("{}", .0.message())]
+    Request(#[source] Status),
+    #[error("no response within {seconds} s")]
+    Timeout { seconds: u64 },
+    #[error("{}", .0.as_str_name())]
+    NotServing(ServingStatus),
+}
+
 /// Prints the status.
 ///
 /// # Errors
-/// [`Error::Unhealthy`] when the server can't be reached in time or does not serve.
-pub(crate) fn run(check: &Healthcheck, config: &Config) -> Result<(), Error> {
+/// [`CommandError::Unhealthy`] when the server can't be reached in time or does not serve.
+pub(crate) fn run(check: &Healthcheck, config: &Config) -> Result<(), CommandError> {
     let address = check.address.clone().unwrap_or_else(|| local_address(config));
     let client = client(check, config)?;
     let runtime = crate::cli::runtime()?;
     let limit = Duration::from_secs(check.timeout_seconds);
     let status = runtime.block_on(async { tokio::time::timeout(limit, ask(&address, client)).await });
-    match status {
+
+    let source = match status {
         Ok(Ok(ServingStatus::Serving)) => {
             println!("{address}: SERVING");
-            Ok(())
+            return Ok(());
         }
-        Ok(Ok(other)) => Err(Error::Unhealthy(address, other.as_str_name().into())),
-        Ok(Err(error)) => Err(Error::Unhealthy(address, error)),
-        Err(_) => Err(Error::Unhealthy(address, format!("no response within {} s", check.timeout_seconds))),
-    }
+        Ok(Ok(other)) => HealthError::NotServing(other),
+        Ok(Err(error)) => error,
+        Err(_) => HealthError::Timeout { seconds: check.timeout_seconds },
+    };
+    Err(CommandError::Unhealthy { address, source })
 }
 
 /// The client's end of TLS, if it is spoken.
-fn client(check: &Healthcheck, config: &Config) -> Result<Option<Client>, Error> {
+fn client(check: &Healthcheck, config: &Config) -> Result<Option<Client>, CommandError> {
     if !(check.tls || check.ca_file.is_some() || config.api.tls.is_set()) {
         return Ok(None);
     }
@@ -77,8 +96,8 @@ fn client(check: &Healthcheck, config: &Config) -> Result<Option<Client>, Error>
     Ok(Some(Client::new(&trust, identity)?))
 }
 
-async fn connect(address: &str, client: Option<Client>) -> Result<Channel, String> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|e| format!("not an address: {e}"))?;
+async fn connect(address: &str, client: Option<Client>) -> Result<Channel, HealthError> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(HealthError::InvalidAddress)?;
     let connected = match client {
         None => endpoint.connect().await,
         Some(client) => {
@@ -89,13 +108,13 @@ async fn connect(address: &str, client: Option<Client>) -> Result<Channel, Strin
             endpoint.connect_with_connector(connector).await
         }
     };
-    connected.map_err(|e| with_causes(&e))
+    connected.map_err(HealthError::Connection)
 }
 
-async fn ask(address: &str, client: Option<Client>) -> Result<ServingStatus, String> {
+async fn ask(address: &str, client: Option<Client>) -> Result<ServingStatus, HealthError> {
     let channel = connect(address, client).await?;
     let answer = HealthClient::new(channel).check(HealthCheckRequest::default()).await;
-    answer.map(|answer| answer.into_inner().status()).map_err(|status| status.message().to_owned())
+    answer.map(|answer| answer.into_inner().status()).map_err(HealthError::Request)
 }
 
 /// Where a server with these settings is reached from the same machine.

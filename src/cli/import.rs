@@ -5,12 +5,12 @@ use std::{collections::BTreeSet, io::Write, path::PathBuf};
 use clap::Args;
 use serde_json::Value;
 
-use super::Error;
+use super::{CommandError, terminal::OutputError};
 use crate::{
     app::check,
     client::Target,
     resources::{
-        Caller, Document, Kind, Plan,
+        Caller, Document, Failure, Kind, Plan,
         import::{
             Lists, convert,
             differences::{custom_roles, differences, hold_exports, hold_push},
@@ -67,11 +67,31 @@ pub struct Import {
     project: Vec<(String, String)>,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ImportError {
+    /// The source's endpoint, its certificates or the credentials are unusable.
+    #[error("{0}")]
+    Connection(String),
+    /// A request to the source failed.
+    #[error("{0}")]
+    Source(String),
+    /// A file with gcloud's list is unreadable or invalid. The text names the file.
+    #[error("{0}")]
+    ListFile(String),
+    #[error("{}: {reason}", path.display())]
+    PolicyFile { path: PathBuf, reason: String },
+    /// The result could not be tried on an empty server.
+    #[error("{}", failure.about(place))]
+    Plan { place: String, failure: Failure },
+    #[error(transparent)]
+    Encoding(serde_json::Error),
+}
+
 /// Prints the file to standard output, and what it can't carry to standard error.
 ///
 /// # Errors
 /// When a list can't be read or the output can't be written.
-pub fn run(import: &Import) -> Result<(), Error> {
+pub(crate) fn run(import: &Import) -> Result<(), CommandError> {
     let mut document = match &import.from {
         Some(endpoint) => {
             let runtime = crate::cli::runtime()?;
@@ -84,22 +104,23 @@ pub fn run(import: &Import) -> Result<(), Error> {
     hold_push(&mut document, import.standby).iter().for_each(|line| eprintln!("{line}"));
     hold_exports(&mut document, import.standby).iter().for_each(|line| eprintln!("{line}"));
     keep_destination_labels(&mut document);
-    let text = serde_json::to_string_pretty(&document).map_err(|e| Error::Import(e.to_string()))?;
+    let text = serde_json::to_string_pretty(&document).map_err(ImportError::Encoding)?;
     let mut out = std::io::stdout().lock();
-    writeln!(out, "{text}").and_then(|()| out.flush()).map_err(Error::Output)
+    writeln!(out, "{text}").and_then(|()| out.flush()).map_err(OutputError)?;
+    Ok(())
 }
 
 fn report(heading: &str, lines: Vec<String>) {
     lines.iter().for_each(|line| eprintln!("{heading}: {line}"));
 }
 
-async fn from_endpoint(import: &Import, endpoint: &str) -> Result<Value, Error> {
+async fn from_endpoint(import: &Import, endpoint: &str) -> Result<Value, CommandError> {
     let target =
         Target { ca_file: import.from_ca_file.clone(), key_file: import.from_key_file.clone(), ..Target::plain(endpoint) };
-    let dialer = target.dialer(import.from_google_auth).await.map_err(Error::Import)?;
-    let source = Caller::remote(dialer.open()).map_err(|e| Error::Descriptors(e.to_string()))?;
+    let dialer = target.dialer(import.from_google_auth).await.map_err(ImportError::Connection)?;
+    let source = Caller::remote(dialer.open())?;
     let projects: BTreeSet<_> = import.project.iter().map(|(project, _)| project.as_str()).collect();
-    let (lists, unread) = live::read(&source, &Vec::from_iter(projects)).await.map_err(Error::Import)?;
+    let (lists, unread) = live::read(&source, &Vec::from_iter(projects)).await.map_err(ImportError::Source)?;
     let (document, left_out) = convert(lists, &import.project);
     report("left out", [left_out, unread].concat());
     report("differs", differences(&document));
@@ -108,13 +129,13 @@ async fn from_endpoint(import: &Import, endpoint: &str) -> Result<Value, Error> 
 }
 
 /// Applies the file to an empty server in this process, and returns every error.
-async fn rejections(document: &Value) -> Result<Vec<String>, Error> {
+async fn rejections(document: &Value) -> Result<Vec<String>, CommandError> {
     let document = match Document::parse("output", &format!("{document:#}")) {
         Ok(document) => document,
         Err(errors) => return Ok(errors),
     };
     let (sandbox, mut errors) = (check::sandbox().await?, Vec::new());
-    let plan = Plan::make(&document, &sandbox, &[]).await.map_err(|(place, failure)| Error::Import(failure.about(&place)))?;
+    let plan = Plan::make(&document, &sandbox, &[]).await.map_err(|(place, failure)| ImportError::Plan { place, failure })?;
     for step in plan.steps {
         let failures = Plan { steps: vec![step], unchanged: 0 }.carry_out(&sandbox).await.err().unwrap_or_default();
         errors.extend(failures.iter().map(|(step, failure)| failure.about(&format!("{} {}", step.kind.noun(), step.name))));
@@ -122,15 +143,15 @@ async fn rejections(document: &Value) -> Result<Vec<String>, Error> {
     Ok(errors)
 }
 
-fn from_files(import: &Import) -> Result<Value, Error> {
+fn from_files(import: &Import) -> Result<Value, ImportError> {
     let mut lists = Lists {
-        topics: read_all(Kind::Topic, &import.topics).map_err(Error::Import)?,
-        subscriptions: read_all(Kind::Subscription, &import.subscriptions).map_err(Error::Import)?,
-        schemas: read_all(Kind::Schema, &import.schemas).map_err(Error::Import)?,
+        topics: read_all(Kind::Topic, &import.topics).map_err(ImportError::ListFile)?,
+        subscriptions: read_all(Kind::Subscription, &import.subscriptions).map_err(ImportError::ListFile)?,
+        schemas: read_all(Kind::Schema, &import.schemas).map_err(ImportError::ListFile)?,
         ..Lists::default()
     };
     for (resource, path) in &import.policy {
-        let policy = read_policy(path).map_err(|why| Error::Import(format!("{}: {why}", path.display())))?;
+        let policy = read_policy(path).map_err(|reason| ImportError::PolicyFile { path: path.clone(), reason })?;
         lists.policies.push((resource.clone(), policy));
     }
     let (document, left_out) = convert(lists, &import.project);

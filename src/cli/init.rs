@@ -15,14 +15,14 @@ mod setup;
 
 use std::path::Path;
 
+pub(super) use self::error::InitError;
 use self::{
     accounts::Account,
     arguments::{Common, Init},
     directory::{Directory, NewFile},
-    error::InitError,
     setup::{Platform, Setup},
 };
-use super::{Error, USAGE, arguments::Sources, terminal};
+use super::{CommandError, arguments::Sources, terminal};
 
 /// Receives the audit log. No team or application may have this project, because its roles would let it change the log.
 const AUDIT_PROJECT: &str = "landline-audit";
@@ -44,16 +44,13 @@ database.sql
 keys.lock
 ";
 
-/// Returns the exit code.
-pub(super) fn run(command: &Init, sources: &Sources) -> Result<u8, Error> {
-    let result = if sources.has_overrides() { Err(InitError::Setting) } else { initialize(command) };
-    match result {
-        Ok(report) => terminal::print(&report).map(|_| 0).map_err(Error::File),
-        Err(error) => {
-            eprintln!("landline: init: {}", terminal::printable(&error.to_string()));
-            Ok(if error.is_usage() { USAGE } else { 1 })
-        }
+pub(super) fn run(command: &Init, sources: &Sources) -> Result<(), CommandError> {
+    if sources.has_overrides() {
+        return Err(InitError::Setting.into());
     }
+
+    terminal::print(&initialize(command)?)?;
+    Ok(())
 }
 
 /// Returns the lines to print.

@@ -6,8 +6,16 @@ use std::io::Write;
 
 use clap::Args;
 
-use super::{Error, admin_client::require_project};
-use crate::{model::SubscriptionName, settings::Config};
+use self::report::ReportError;
+use super::{
+    CommandError,
+    admin_client::{MissingProject, require_project},
+    terminal::OutputError,
+};
+use crate::{
+    model::{NameError, SubscriptionName},
+    settings::Config,
+};
 
 /// Arguments of `landline inspect`.
 #[derive(Debug, Clone, Args)]
@@ -17,20 +25,33 @@ pub struct Inspect {
     pub subscription: String,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InspectError {
+    #[error(transparent)]
+    MissingProject(MissingProject),
+    #[error("{0}: {1}")]
+    InvalidName(String, #[source] NameError),
+    #[error("{0}: {1}")]
+    Report(String, #[source] ReportError),
+}
+
 /// Prints the backlog of a subscription.
 ///
 /// # Errors
 /// When the subscription does not exist or the broker cannot be read.
-pub(crate) fn inspect(asked: &Inspect, config: &Config) -> Result<(), Error> {
-    require_project(&asked.subscription).map_err(Error::Inspect)?;
-    let wrong = |why: String| Error::Inspect(format!("{}: {why}", asked.subscription));
+pub(crate) fn inspect(asked: &Inspect, config: &Config) -> Result<(), CommandError> {
+    require_project(&asked.subscription).map_err(InspectError::MissingProject)?;
     let parsed = match asked.subscription.split_once('/') {
         Some((project, id)) if !asked.subscription.starts_with("projects/") => SubscriptionName::new(project, id),
         _ => SubscriptionName::parse(&asked.subscription),
     };
-    let name = parsed.map_err(|e| wrong(e.to_string()))?.to_string();
+    let name = parsed.map_err(|error| InspectError::InvalidName(asked.subscription.clone(), error))?.to_string();
+
     let runtime = crate::cli::runtime()?;
-    let text = runtime.block_on(report::describe(config, &name)).map_err(wrong)?;
+    let text = runtime.block_on(report::describe(config, &name));
+    let text = text.map_err(|error| InspectError::Report(asked.subscription.clone(), error))?;
+
     let mut out = std::io::stdout().lock();
-    out.write_all(text.as_bytes()).and_then(|()| out.flush()).map_err(Error::Output)
+    out.write_all(text.as_bytes()).and_then(|()| out.flush()).map_err(OutputError)?;
+    Ok(())
 }

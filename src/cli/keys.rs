@@ -9,7 +9,7 @@ use std::{
 };
 
 use self::arguments::{Create, Import, Keys};
-use super::Error;
+use super::{CommandError, terminal::OutputError};
 use crate::{
     auth::{
         KeyFile, KeysError, Registry, jwt,
@@ -19,12 +19,10 @@ use crate::{
     settings::Config,
 };
 
-pub(crate) fn run(command: &Keys, config: &Config) -> Result<(), Error> {
+pub(crate) fn run(command: &Keys, config: &Config) -> Result<(), CommandError> {
     let path = config.keys_file();
     if path.as_os_str().is_empty() {
-        return Err(Error::Auth(
-            "AUTH_KEYS_FILE is required with this broker: set it to the file that stores the public keys".into(),
-        ));
+        return Err(CommandError::NoKeysFile);
     }
 
     let output = match command {
@@ -35,7 +33,8 @@ pub(crate) fn run(command: &Keys, config: &Config) -> Result<(), Error> {
     }?;
 
     let mut out = std::io::stdout().lock();
-    out.write_all(output.as_bytes()).and_then(|()| out.flush()).map_err(Error::Output)
+    out.write_all(output.as_bytes()).and_then(|()| out.flush()).map_err(OutputError)?;
+    Ok(())
 }
 
 fn create(arguments: &Create, path: &Path, config: &Config) -> Result<String, KeysError> {

@@ -3,8 +3,9 @@
 use futures::FutureExt;
 use tokio_util::sync::CancellationToken;
 
+use super::CommandError;
 use crate::{
-    app::{EXIT_CUT_SHORT, Error, signals::Signals},
+    app::{EXIT_CUT_SHORT, signals::Signals},
     mirror::{self, Options},
 };
 
@@ -12,10 +13,10 @@ use crate::{
 ///
 /// # Errors
 /// What keeps it from copying.
-pub fn run(options: &Options) -> Result<(), Error> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(Error::System)?;
+pub(crate) fn run(options: &Options) -> Result<(), CommandError> {
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(CommandError::System)?;
     runtime.block_on(async {
-        let mut signals = Signals::new().map_err(Error::System)?;
+        let mut signals = Signals::new().map_err(CommandError::System)?;
         let stop = CancellationToken::new();
         let stopped = stop.clone();
         crate::task::spawn(async move {
@@ -26,6 +27,6 @@ pub fn run(options: &Options) -> Result<(), Error> {
             std::process::exit(EXIT_CUT_SHORT)
         });
         // Boxing requires `Send`, which programs that spawn this future rely on.
-        mirror::run(options, stop).boxed().await.map_err(Error::Mirror)
+        mirror::run(options, stop).boxed().await.map_err(CommandError::Mirror)
     })
 }

@@ -11,22 +11,33 @@ use clap::{Args, builder::NonEmptyStringValueParser};
 use serde_json::Value;
 
 use super::{
-    Error,
-    admin_client::{AdminClient, AdminOptions, DefaultProject, escape, full_name},
-    terminal::{print, printable},
+    CommandError, Conclusion,
+    admin_client::{AdminClient, AdminError, AdminOptions, DefaultProject, escape, full_name},
+    terminal::{OutputError, print, printable},
 };
 use crate::settings::Config;
 
-/// The exit code of a command that ran and found a problem.
-const PROBLEM: u8 = 2;
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OperationError {
+    #[error("the name must be PROJECT/ID or projects/PROJECT/{collection}/ID, unless --project is given")]
+    InvalidName { collection: String },
+    #[error(transparent)]
+    Request(#[from] AdminError),
+    /// The node ended a stream with this text.
+    #[error("{0}")]
+    Stream(String),
+    #[error("the node closed the stream")]
+    StreamClosed,
+    #[error(transparent)]
+    Output(#[from] OutputError),
+}
 
 /// A command that calls the admin API.
 pub(super) trait Operation {
     /// The resource that errors name, if there is one, and how to reach the node.
     fn target(&self) -> (Option<&str>, &AdminOptions);
 
-    /// Returns the exit code.
-    async fn run(&self, client: &AdminClient) -> Result<u8, String>;
+    async fn run(&self, client: &AdminClient) -> Result<Conclusion, OperationError>;
 }
 
 #[derive(Debug, Clone, Args)]
@@ -48,7 +59,7 @@ pub(super) struct Common {
 
 impl Common {
     /// The API path of the named resource.
-    fn path(&self, collection: &str) -> Result<String, String> {
+    fn path(&self, collection: &str) -> Result<String, OperationError> {
         resource_path(&self.project.qualify(&self.name), collection)
     }
 
@@ -57,12 +68,12 @@ impl Common {
     }
 }
 
-fn resource_path(name: &str, collection: &str) -> Result<String, String> {
+fn resource_path(name: &str, collection: &str) -> Result<String, OperationError> {
     match full_name(name, collection).split('/').collect::<Vec<_>>()[..] {
         ["projects", project, given, id] if given == collection && !project.is_empty() && !id.is_empty() => {
             Ok(format!("/api/v1/{collection}/{}/{}", escape(project), escape(id)))
         }
-        _ => Err(format!("the name must be PROJECT/ID or projects/PROJECT/{collection}/ID, unless --project is given")),
+        _ => Err(OperationError::InvalidName { collection: collection.to_owned() }),
     }
 }
 
@@ -93,16 +104,14 @@ impl Selection {
     }
 }
 
-/// Returns the exit code.
-pub(super) fn run(operation: &impl Operation, config: &Config) -> Result<u8, Error> {
+pub(super) fn run(operation: &impl Operation, config: &Config) -> Result<Conclusion, CommandError> {
     let (name, admin) = operation.target();
     let runtime = crate::cli::runtime()?;
-    let config = runtime.block_on(admin.endpoint.follow_environment(config)).map_err(Error::Console)?;
-    let client = runtime.block_on(AdminClient::new(admin, &config)).map_err(Error::Console)?;
+    let config = runtime.block_on(admin.endpoint.follow_environment(config))?;
+    let client = runtime.block_on(AdminClient::new(admin, &config))?;
 
     let result = runtime.block_on(operation.run(&client));
-    let prefix = name.map(|name| format!("{name}: ")).unwrap_or_default();
-    result.map_err(|error| Error::Console(printable(&format!("{prefix}{error}"))))
+    result.map_err(|source| CommandError::Operation { resource: name.map(str::to_owned), source })
 }
 
 fn text(value: &Value) -> &str {

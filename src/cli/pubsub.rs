@@ -3,6 +3,7 @@
 //! Like `apply`, they call any Pub/Sub endpoint in the API's JSON form and leave validation to the server.
 
 mod delivery;
+mod error;
 mod fields;
 mod flags;
 mod iam;
@@ -14,8 +15,9 @@ mod values;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches, Subcommand};
 
+pub(super) use self::error::PubsubError;
 use self::session::Session;
-use super::{USAGE, global_flags, terminal::printable};
+use super::{CommandError, global_flags};
 
 /// A kind of resource, and the command that manages it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,7 +33,7 @@ struct Verb {
     name: &'static str,
     about: &'static str,
     arguments: fn(Collection) -> Vec<Arg>,
-    run: fn(&Session) -> Result<(), String>,
+    run: fn(&Session) -> Result<(), PubsubError>,
 }
 
 impl Collection {
@@ -127,24 +129,17 @@ fn with_negations(mut arguments: Vec<Arg>) -> Vec<Arg> {
 pub(crate) struct Invocation {
     collection: Collection,
     verb: &'static str,
-    run: fn(&Session) -> Result<(), String>,
+    run: fn(&Session) -> Result<(), PubsubError>,
     matches: ArgMatches,
 }
 
 impl Invocation {
-    /// Returns the exit code.
-    pub(super) fn run(&self) -> u8 {
-        let fail = |error: String, code| {
-            error.lines().for_each(|line| eprintln!("landline: {}", printable(line)));
-            code
-        };
-        let display = match session::display(&self.matches, self.verb, self.collection.base_format(self.verb)) {
-            Ok(display) => display,
-            Err(error) => return fail(error, USAGE),
-        };
+    pub(super) fn run(&self) -> Result<(), CommandError> {
+        let display = session::display(&self.matches, self.verb, self.collection.base_format(self.verb))?;
         global_flags::warn_of_ignored(&self.matches);
-        let done = Session::open(self.collection, self.matches.clone(), display).and_then(|session| (self.run)(&session));
-        done.map_or_else(|error| fail(error, 1), |()| 0)
+
+        let session = Session::open(self.collection, self.matches.clone(), display)?;
+        Ok((self.run)(&session)?)
     }
 
     fn find(matches: &ArgMatches) -> Option<Self> {

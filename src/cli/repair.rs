@@ -9,7 +9,7 @@ use std::{
 
 use clap::Args;
 
-use super::Error;
+use super::{CommandError, Conclusion, error::UnsuitableBroker, terminal::OutputError};
 use crate::{
     auth::Registry,
     broker::{
@@ -22,8 +22,6 @@ use crate::{
     settings::Config,
 };
 
-/// Exit code when corruption was found and not repaired.
-const CORRUPT: u8 = 2;
 /// The default of `AUTH_KEYS_FILE`, in the data directory. A node does not start if it is corrupt.
 const KEYS_FILE: &str = "keys.json";
 
@@ -60,7 +58,7 @@ impl Verify {
 }
 
 /// If the public keys are corrupt, returns the finding and the keys that remain.
-fn check_keys(directory: &Path) -> Result<Option<(Damage, Registry)>, Error> {
+fn check_keys(directory: &Path) -> Result<Option<(Damage, Registry)>, CommandError> {
     let path = directory.join(KEYS_FILE);
     Ok(Registry::salvage(&path)?.map(|intact| {
         let what =
@@ -69,25 +67,23 @@ fn check_keys(directory: &Path) -> Result<Option<(Damage, Registry)>, Error> {
     }))
 }
 
-/// Returns the exit code.
-pub(crate) fn verify(arguments: &Verify, config: &Config) -> Result<u8, Error> {
+pub(crate) fn verify(arguments: &Verify, config: &Config) -> Result<Conclusion, CommandError> {
     let Some(directory) = arguments.directory(config) else { return live::check(config, Mode::Verify) };
     let mut report = repair::verify(directory)?;
     report.findings.extend(check_keys(directory)?.map(|(finding, _)| finding));
     let command = format!("landline repair --yes {}", directory.display());
     print(&report, &format!("Nothing was changed. Restore a backup, or run `{command}` to accept this result."))
-        .map_err(Error::Output)?;
-    Ok(if report.findings.is_empty() { 0 } else { CORRUPT })
+        .map_err(OutputError)?;
+    Ok(if report.findings.is_empty() { Conclusion::Success } else { Conclusion::ProblemFound })
 }
 
-/// Returns the exit code.
-pub(crate) fn repair(arguments: &Repair, config: &Config) -> Result<u8, Error> {
+pub(crate) fn repair(arguments: &Repair, config: &Config) -> Result<Conclusion, CommandError> {
     if !arguments.yes {
         return verify(&arguments.target, config);
     }
     let Some(directory) = arguments.target.directory(config) else {
         if arguments.quarantine.is_some() {
-            return Err(Error::BrokerUrl("--quarantine applies only to the embedded broker".into()));
+            return Err(UnsuitableBroker::NoQuarantine.into());
         }
         return live::check(config, if arguments.remove_unlisted_snapshots { Mode::RepairSnapshots } else { Mode::Repair });
     };
@@ -96,18 +92,16 @@ pub(crate) fn repair(arguments: &Repair, config: &Config) -> Result<u8, Error> {
     let (log_is_corrupt, (keys_finding, intact_keys)) = (!report.findings.is_empty(), check_keys(directory)?.unzip());
     report.findings.extend(keys_finding.clone());
     if !report.findings.is_empty() {
-        copies = repair::quarantine(directory, &report, &copies).map_err(|error| {
-            let advice = "Nothing was changed; --quarantine selects another directory";
-            Error::File(format!("cannot copy the corrupt files to {}: {error}. {advice}", copies.display()))
-        })?;
+        copies = repair::quarantine(directory, &report, &copies)
+            .map_err(|source| CommandError::Quarantine { directory: copies, source })?;
         if log_is_corrupt {
             report = repair::repair(directory)?;
             report.findings.extend(keys_finding);
         }
         intact_keys.map(|keys| keys.store(&directory.join(KEYS_FILE))).transpose()?;
     }
-    print(&report, &format!("Repaired. The original files are in {}.", copies.display())).map_err(Error::Output)?;
-    Ok(0)
+    print(&report, &format!("Repaired. The original files are in {}.", copies.display())).map_err(OutputError)?;
+    Ok(Conclusion::Success)
 }
 
 /// `conclusion` is the last line if there is corruption.

@@ -5,11 +5,12 @@ use std::io::Write;
 use clap::Args;
 use http::Method;
 
-use super::{Error, destination::Destination};
+use super::{
+    CommandError, Conclusion,
+    destination::{AmbiguousEndpoint, Destination},
+    terminal::OutputError,
+};
 use crate::resources::{Caller, Document, Failure, Plan};
-
-/// Exit code when nothing was deleted because nobody said that it should be.
-const NOT_SAID: u8 = 2;
 
 /// Arguments of `landline reset`.
 #[derive(Debug, Clone, Args)]
@@ -26,21 +27,34 @@ pub struct Reset {
     yes: bool,
 }
 
-/// Deletes subscriptions, snapshots, topics and schemas; answers the exit code.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ResetError {
+    #[error("{0:?} is not a valid project ID")]
+    InvalidProject(String),
+    #[error("nothing was deleted: {0}")]
+    AmbiguousEndpoint(#[source] AmbiguousEndpoint),
+    /// The endpoint, its certificates or the credentials are unusable.
+    #[error("{0}")]
+    Connection(String),
+    #[error("{}", failure.about(&format!("projects/{project}")))]
+    Request { project: String, failure: Failure },
+}
+
+/// Deletes subscriptions, snapshots, topics and schemas.
 ///
 /// # Errors
 /// What the API says against it.
-pub fn run(reset: &Reset) -> Result<u8, Error> {
-    let wrong = |failure: Failure| Error::Reset(format!("projects/{}: {}: {}", reset.project, failure.status, failure.message));
+pub(crate) fn run(reset: &Reset) -> Result<Conclusion, CommandError> {
+    let wrong = |failure: Failure| CommandError::Reset(ResetError::Request { project: reset.project.clone(), failure });
     if reset.project.is_empty() || reset.project.contains(['/', '?', '#', ' ']) {
-        return Err(Error::Reset(format!("{:?} is not a valid project ID", reset.project)));
+        return Err(ResetError::InvalidProject(reset.project.clone()).into());
     }
-    reset.destination.check().map_err(|why| Error::Reset(format!("nothing was deleted: {why}")))?;
+    reset.destination.check().map_err(ResetError::AmbiguousEndpoint)?;
     eprintln!("landline: reset: project {} at {}", reset.project, reset.destination.target.endpoint);
     let runtime = crate::cli::runtime()?;
     runtime.block_on(async {
-        let connection = reset.destination.target.connections(1).map_err(Error::Reset)?.remove(0);
-        let caller = Caller::remote(connection).map_err(|e| Error::Descriptors(e.to_string()))?;
+        let connection = reset.destination.target.connections(1).map_err(ResetError::Connection)?.remove(0);
+        let caller = Caller::remote(connection)?;
         let snapshots = caller.list(&format!("projects/{}/snapshots", reset.project), "snapshots").await.map_err(wrong)?;
         let snapshots: Vec<_> = snapshots.iter().filter_map(|item| item["name"].as_str()).collect();
         let plan = Plan::make(&Document::default(), &caller, std::slice::from_ref(&reset.project)).await;
@@ -48,10 +62,10 @@ pub fn run(reset: &Reset) -> Result<u8, Error> {
         let names = snapshots.iter().copied().chain(plan.steps.iter().map(|step| step.name.as_str()));
         let text: String = names.map(|name| format!("- {name}\n")).collect();
         let mut out = std::io::stdout().lock();
-        out.write_all(text.as_bytes()).and_then(|()| out.flush()).map_err(Error::Output)?;
+        out.write_all(text.as_bytes()).and_then(|()| out.flush()).map_err(OutputError)?;
         if !reset.yes && !text.is_empty() {
             eprintln!("landline: reset: nothing was deleted; --yes deletes all of this");
-            return Ok(NOT_SAID);
+            return Ok(Conclusion::Unconfirmed);
         }
         for name in snapshots {
             match caller.call(&Method::DELETE, name, None).await {
@@ -60,6 +74,6 @@ pub fn run(reset: &Reset) -> Result<u8, Error> {
             }
         }
         plan.carry_out(&caller).await.map_err(|mut failures| wrong(failures.remove(0).1))?;
-        Ok(0)
+        Ok(Conclusion::Success)
     })
 }

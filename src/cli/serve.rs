@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::{StartError, arguments::Sources};
+use super::{CommandError, arguments::Sources};
 use crate::app;
 
 /// Arguments of `landline serve`, which are shorthands for `--set`.
@@ -26,8 +26,8 @@ impl Serve {
     }
 }
 
-pub(super) fn run(flags: &Serve, sources: &Sources) -> Result<(), StartError> {
-    let config = sources.for_node(&flags.overrides()).map_err(StartError::Settings)?.config;
+pub(super) fn run(flags: &Serve, sources: &Sources) -> Result<(), CommandError> {
+    let config = sources.for_node(&flags.overrides()).map_err(CommandError::Settings)?.config;
 
     app::logs::init(&config);
     Ok(app::serve_until_signal(&config)?)

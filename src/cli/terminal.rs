@@ -1,8 +1,10 @@
 //! Output that is safe to show on a terminal.
 
-use std::io::{ErrorKind, Write};
+use std::io::{self, ErrorKind, Write};
 
-use super::Error;
+#[derive(Debug, thiserror::Error)]
+#[error("can't write to standard output: {0}")]
+pub(crate) struct OutputError(#[source] pub io::Error);
 
 /// Escapes control characters and bidirectional overrides, so that a message cannot control the terminal. JSON stays valid.
 pub(super) fn printable(text: &str) -> String {
@@ -20,16 +22,16 @@ pub(super) fn printable(text: &str) -> String {
 }
 
 /// Prints lines to standard output. Returns false if the reader has closed it, as `head` does.
-pub(super) fn print(lines: &[String]) -> Result<bool, String> {
+pub(super) fn print(lines: &[String]) -> Result<bool, OutputError> {
     write(&lines.iter().map(|line| printable(line) + "\n").collect::<String>())
 }
 
 /// As [`print`], for text whose untrusted parts are already escaped.
-pub(super) fn write(text: &str) -> Result<bool, String> {
-    let mut stdout = std::io::stdout().lock();
+pub(super) fn write(text: &str) -> Result<bool, OutputError> {
+    let mut stdout = io::stdout().lock();
     match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => Err(Error::Output(error).to_string()),
+        Err(error) => Err(OutputError(error)),
     }
 }

@@ -7,8 +7,11 @@ use http::Method;
 use serde_json::Value;
 
 use super::{
-    Error,
-    admin_client::{AdminClient, AdminOptions, DefaultProject, escape, full_name, require_project},
+    CommandError,
+    admin_client::{
+        AdminClient, AdminError, AdminOptions, AdminSetupError, DefaultProject, MissingProject, escape, full_name,
+        require_project,
+    },
     terminal::printable,
 };
 use crate::{settings::Config, stderr::note};
@@ -37,31 +40,50 @@ pub struct Wait {
     timeout_seconds: u64,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum WaitError {
+    #[error(transparent)]
+    Name(MissingProject),
+    #[error(transparent)]
+    AdminSetup(AdminSetupError),
+    #[error(transparent)]
+    Unreachable(AdminError),
+    /// The node's response, which a retry would not change.
+    #[error("{0}")]
+    Rejected(String),
+    /// The node's response, which a retry may change.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The counts of each subscription.
+    #[error("not drained in time: {0}")]
+    NotDrained(Value),
+}
+
 /// Comes back when everything is drained.
 ///
 /// # Errors
 /// When that does not happen in time, there is no such subscription, or there is no admin address to ask.
-pub(crate) fn run(wait: &Wait, config: &Config) -> Result<(), Error> {
+pub(crate) fn run(wait: &Wait, config: &Config) -> Result<(), CommandError> {
     let names: Vec<_> = wait.subscriptions.iter().map(|name| wait.project.qualify(name)).collect();
-    names.iter().try_for_each(|name| require_project(name)).map_err(Error::Wait)?;
+    names.iter().try_for_each(|name| require_project(name)).map_err(WaitError::Name)?;
     let names: Vec<_> = names.iter().map(|name| escape(&full_name(name, "subscriptions"))).collect();
     let path = format!("/drained?subscription={}", names.join("&subscription="));
     let runtime = crate::cli::runtime()?;
-    let mut config = runtime.block_on(wait.admin.endpoint.follow_environment(config)).map_err(Error::Wait)?;
+    let mut config = runtime.block_on(wait.admin.endpoint.follow_environment(config)).map_err(WaitError::AdminSetup)?;
 
     // The admin address needs no password for this, and the user may be unable to read its file.
     config.admin.password_file.clear();
-    let client = runtime.block_on(AdminClient::new(&wait.admin, &config)).map_err(Error::Wait)?;
-    runtime.block_on(ask(&client, &path, Instant::now() + Duration::from_secs(wait.timeout_seconds))).map_err(Error::Wait)
+    let client = runtime.block_on(AdminClient::new(&wait.admin, &config)).map_err(WaitError::AdminSetup)?;
+    runtime.block_on(ask(&client, &path, Instant::now() + Duration::from_secs(wait.timeout_seconds))).map_err(CommandError::Wait)
 }
 
-async fn ask(client: &AdminClient, path: &str, limit: Instant) -> Result<(), String> {
+async fn ask(client: &AdminClient, path: &str, limit: Instant) -> Result<(), WaitError> {
     loop {
         let left = limit.saturating_duration_since(Instant::now());
         let slice = left.min(SLICE);
         let request = client.request(Method::GET, &format!("{path}&timeout={:.3}s", slice.as_secs_f64())).timeout(slice + SLICE);
-        let told = match request.send().await {
-            Err(error) => Err(client.failure(&error.without_url()).message),
+        let error = match request.send().await {
+            Err(error) => WaitError::Unreachable(client.failure(&error.without_url())),
             Ok(answer) => {
                 let status = answer.status().as_u16();
                 let text = answer.text().await.unwrap_or_default();
@@ -71,16 +93,16 @@ async fn ask(client: &AdminClient, path: &str, limit: Instant) -> Result<(), Str
                         warn_of_scheduled(&value);
                         return Ok(());
                     }
-                    (400 | 401 | 403 | 404, told) => return Err(told.unwrap_or(&text).trim().to_owned()),
-                    (504, None) => Ok(format!("not drained in time: {}", value["subscriptions"])),
-                    (_, told) => Err(told.unwrap_or(&text).trim().to_owned()),
+                    (400 | 401 | 403 | 404, told) => return Err(WaitError::Rejected(told.unwrap_or(&text).trim().to_owned())),
+                    (504, None) => WaitError::NotDrained(value["subscriptions"].clone()),
+                    (_, told) => WaitError::Unavailable(told.unwrap_or(&text).trim().to_owned()),
                 }
             }
         };
         if Instant::now() >= limit {
-            return Err(told.unwrap_or_else(|error| error));
+            return Err(error);
         }
-        if told.is_err() {
+        if !matches!(error, WaitError::NotDrained(_)) {
             tokio::time::sleep(PAUSE).await;
         }
     }

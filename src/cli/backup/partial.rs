@@ -150,8 +150,8 @@ struct Node(AdminClient);
 impl Node {
     /// Tests the address and the credentials, because reading the archive can take long.
     async fn connect(options: &Restore, settings: &Config) -> Result<Self, Error> {
-        let settings = options.admin.endpoint.follow_environment(settings).await.map_err(Error::Rejected)?;
-        let node = Self(AdminClient::new(&options.admin, &settings).await.map_err(Error::Rejected)?);
+        let settings = options.admin.endpoint.follow_environment(settings).await?;
+        let node = Self(AdminClient::new(&options.admin, &settings).await?);
 
         match node.send::<Vec<String>>(&Step::Check(Needs::default()), &[]).await {
             Err(AdminError { status: Some(StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST), message }) => Err(Error::Rejected(

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde_json::{Map, Value};
 
-use super::{scanner::Scanner, transform::Transform};
+use super::{SyntaxError, scanner::Scanner, transform::Transform};
 use crate::text_file::scalar::same_name;
 
 /// Characters that end a name unless it is quoted.
@@ -67,7 +67,7 @@ impl Column {
 
 impl Field {
     /// A leading name that is the label of one of `aliases` stands for that column's key.
-    pub fn read(scanner: &mut Scanner, aliases: &[Column]) -> Result<Self, String> {
+    pub fn read(scanner: &mut Scanner, aliases: &[Column]) -> Result<Self, SyntaxError> {
         let mut field = Self::default();
         if scanner.skip_spaces().take(".") {
             return Ok(field);
@@ -78,7 +78,7 @@ impl Field {
             if scanner.take("(") {
                 field.transforms.push(Transform::read(&name, scanner)?);
             } else if !field.transforms.is_empty() {
-                return Err(format!("{name:?} follows a transform, so it must be one too"));
+                return Err(SyntaxError::FieldAfterTransform(name));
             } else {
                 match aliases.iter().find(|column| field.key.0.is_empty() && column.label == name) {
                     Some(column) => field.key = column.field.key.clone(),
@@ -87,7 +87,7 @@ impl Field {
                 field.key.read_indexes(scanner)?;
             }
             if field.key.0.len() > MAX_STEPS {
-                return Err(format!("a path has more than {MAX_STEPS} parts"));
+                return Err(SyntaxError::LongPath(MAX_STEPS));
             }
             if !scanner.take(".") {
                 return Ok(field);
@@ -141,22 +141,20 @@ impl Field {
 }
 
 impl Key {
-    pub fn parse(text: &str, aliases: &[Column]) -> Result<Self, String> {
+    pub fn parse(text: &str, aliases: &[Column]) -> Result<Self, SyntaxError> {
         let mut scanner = Scanner::new(text);
         let field = Field::read(&mut scanner, aliases)?;
         scanner.expect_end()?;
-        if field.transforms.is_empty() { Ok(field.key) } else { Err(format!("{text:?} has a transform; give only a field")) }
+        if field.transforms.is_empty() { Ok(field.key) } else { Err(SyntaxError::TransformInKey(text.to_owned())) }
     }
 
-    fn read_indexes(&mut self, scanner: &mut Scanner) -> Result<(), String> {
+    fn read_indexes(&mut self, scanner: &mut Scanner) -> Result<(), SyntaxError> {
         while scanner.take("[") {
             let is_quoted = scanner.is_at("'") || scanner.is_at("\"");
             self.0.push(match scanner.token("]")? {
                 None => Step::Every,
                 Some(name) if is_quoted => Step::Name(name),
-                Some(range) if range.contains([':', '*']) => {
-                    return Err(format!("[{range}] is not supported; use [] or [INDEX]"));
-                }
+                Some(range) if range.contains([':', '*']) => return Err(SyntaxError::Range(range)),
                 Some(text) => text.parse().map_or(Step::Name(text), Step::Index),
             });
             scanner.expect("]")?;

@@ -7,6 +7,7 @@ use regex_lite::Regex;
 use serde_json::Value;
 
 use super::{
+    SyntaxError,
     field::{Column, Field, Key},
     scanner::Scanner,
     transform::text,
@@ -57,7 +58,7 @@ pub(super) struct Operand {
 }
 
 impl Filter {
-    pub fn parse(text: &str, aliases: &[Column]) -> Result<Self, String> {
+    pub fn parse(text: &str, aliases: &[Column]) -> Result<Self, SyntaxError> {
         let mut parser = Parser { scanner: Scanner::new(text), aliases };
         let filter = parser.expression(0)?;
         parser.scanner.expect_end().map(|()| filter)
@@ -94,18 +95,18 @@ impl Filter {
 }
 
 impl Test {
-    fn new(operator: &str, text: String) -> Result<Self, String> {
+    fn new(operator: &str, text: String) -> Result<Self, SyntaxError> {
         let operand = |text: String| Operand { time: time::parse(&text, Timestamp::now()).ok(), text };
         Ok(match operator {
             ":" => match text.to_lowercase().split('*').collect::<Vec<_>>()[..] {
                 ["", ""] => Self::Exists,
                 [part] => Self::Contains(part.into()),
                 [prefix, suffix] => Self::Wildcard { prefix: prefix.into(), suffix: suffix.into() },
-                _ => return Err(format!("{text:?} has more than one *; without any, : matches a part of the text")),
+                _ => return Err(SyntaxError::SeveralWildcards(text)),
             },
             "=" | "!=" => Self::Equals { operand: operand(text), is_negated: operator == "!=" },
             "~" | "!~" => {
-                let pattern = Regex::new(&text).map_err(|error| format!("regular expression {text:?}: {error}"))?;
+                let pattern = Regex::new(&text).map_err(|error| SyntaxError::Regex(text, error))?;
                 Self::Matches { pattern, is_negated: operator == "!~" }
             }
             "<" => Self::Compares { operand: operand(text), accepts: Ordering::is_lt },
@@ -171,14 +172,14 @@ struct Parser<'a> {
 
 impl Parser<'_> {
     /// Adjacent terms must all match, and bind less tightly than `OR`.
-    fn expression(&mut self, depth: usize) -> Result<Filter, String> {
+    fn expression(&mut self, depth: usize) -> Result<Filter, SyntaxError> {
         let mut groups = Vec::new();
         let mut keyword = None;
         while !self.scanner.skip_spaces().is_at_end() && !self.scanner.is_at(")") {
             let mut terms = vec![self.term(depth)?];
             while let Some(next) = ["AND", "OR"].into_iter().find(|word| self.scanner.take_keyword(word)) {
                 if *keyword.get_or_insert(next) != next {
-                    return Err("AND and OR can be combined only with parentheses".into());
+                    return Err(SyntaxError::MixedOperators);
                 }
                 terms.push(self.term(depth)?);
             }
@@ -187,9 +188,9 @@ impl Parser<'_> {
         Ok(Filter::All(groups))
     }
 
-    fn term(&mut self, depth: usize) -> Result<Filter, String> {
+    fn term(&mut self, depth: usize) -> Result<Filter, SyntaxError> {
         if depth > MAX_DEPTH {
-            return Err(format!("the expression is nested more than {MAX_DEPTH} levels deep"));
+            return Err(SyntaxError::DeepNesting(MAX_DEPTH));
         }
         if self.scanner.take_keyword("NOT") || self.scanner.take("-") {
             return Ok(Filter::Not(Box::new(self.term(depth + 1)?)));
@@ -213,7 +214,7 @@ impl Parser<'_> {
     }
 
     /// One operand or, after `:` and `=`, a list such as `(a b)` or `(a, b)`.
-    fn operands(&mut self, operator: &str) -> Result<Vec<String>, String> {
+    fn operands(&mut self, operator: &str) -> Result<Vec<String>, SyntaxError> {
         let scanner = &mut self.scanner;
         if OPERATORS.iter().any(|other| scanner.is_at(other)) {
             return Err(scanner.error(&format!("unknown operator: {operator} is followed by another")));

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::{
-    Order,
+    Order, SyntaxError,
     field::{Column, Field},
     scanner::Scanner,
     sort,
@@ -39,11 +39,11 @@ impl Format {
     pub const YAML: Self = Self::Yaml(Vec::new());
 
     /// Parses a command's default table, which may be empty.
-    pub fn base(text: &str) -> Result<Self, String> {
+    pub fn base(text: &str) -> Result<Self, SyntaxError> {
         if text.is_empty() { Ok(Self::None) } else { Self::parse(text, &Self::None) }
     }
 
-    pub(super) fn parse(text: &str, base: &Self) -> Result<Self, String> {
+    pub(super) fn parse(text: &str, base: &Self) -> Result<Self, SyntaxError> {
         let mut scanner = Scanner::new(text);
         let name = scanner.token("[(:")?.unwrap_or_default();
         let mut attributes = Vec::new();
@@ -64,12 +64,12 @@ impl Format {
         scanner.expect_end()?;
         let mut format = Self::named(&name, columns)?;
         for (attribute, value) in attributes {
-            format.set(&attribute, value).ok_or_else(|| format!("{name}[{attribute}] is not supported"))?;
+            format.set(&attribute, value).ok_or_else(|| SyntaxError::UnknownAttribute { format: name.clone(), attribute })?;
         }
         Ok(format)
     }
 
-    fn named(name: &str, columns: Vec<Column>) -> Result<Self, String> {
+    fn named(name: &str, columns: Vec<Column>) -> Result<Self, SyntaxError> {
         let lines = |is_csv: bool| Lines {
             has_heading: is_csv,
             quotes: is_csv,
@@ -77,15 +77,14 @@ impl Format {
             delimiter: ";".into(),
             terminator: "\n".into(),
         };
-        let expected = "use json, yaml, none, or table, csv or value with fields, as in value(name)";
         match name {
             "none" | "disable" => Ok(Self::None),
             "json" => Ok(Self::Json(columns)),
             "yaml" | "default" => Ok(Self::Yaml(columns)),
-            "table" | "csv" | "value" | "get" if columns.is_empty() => Err(format!("{name} needs fields; {expected}")),
+            "table" | "csv" | "value" | "get" if columns.is_empty() => Err(SyntaxError::NoFields(name.to_owned())),
             "table" => Ok(Self::Table(columns, Table::PLAIN)),
             "csv" | "value" | "get" => Ok(Self::Lines(columns, lines(name == "csv"))),
-            _ => Err(format!("{name:?} is not supported; {expected}")),
+            _ => Err(SyntaxError::UnknownFormat(name.to_owned())),
         }
     }
 
@@ -173,7 +172,7 @@ impl Lines {
 }
 
 /// With `inherits`, a field without transforms gets those that it has in `base`.
-fn read_column(scanner: &mut Scanner, earlier: &[Column], base: &[Column], inherits: bool) -> Result<Column, String> {
+fn read_column(scanner: &mut Scanner, earlier: &[Column], base: &[Column], inherits: bool) -> Result<Column, SyntaxError> {
     let mut field = Field::read(scanner, base)?;
     let inherited = base.iter().find(|column| column.field.key == field.key);
     let has_own = field.transforms.iter().any(|transform| !matches!(transform, Transform::DecodeText));
@@ -189,14 +188,10 @@ fn read_column(scanner: &mut Scanner, earlier: &[Column], base: &[Column], inher
         let (name, value) = scanner.attribute(":,)")?;
         match (name.as_str(), value) {
             ("label", Some(label)) => column.label = label,
-            ("sort", Some(rank)) => column.sort_rank = Some(rank.parse().map_err(|_| format!("sort={rank} is not a number"))?),
+            ("sort", Some(rank)) => column.sort_rank = Some(rank.parse().map_err(|_| SyntaxError::SortRank(rank))?),
             ("reverse", None) => column.is_reversed = true,
             ("optional", None) => column.is_optional = true,
-            _ => {
-                return Err(format!(
-                    "the column attribute {name} is not supported; there are label=TEXT, sort=N, reverse and optional"
-                ));
-            }
+            _ => return Err(SyntaxError::UnknownColumnAttribute(name)),
         }
     }
     Ok(column)

@@ -1,5 +1,6 @@
 //! The tokens that formats, filters and field names share.
 
+use super::SyntaxError;
 use crate::model::text::clipped;
 
 #[derive(Clone, Copy)]
@@ -36,21 +37,26 @@ impl<'a> Scanner<'a> {
         after.is_some_and(|after| after.chars().next().is_none_or(|next| next.is_whitespace() || next == '(')) && self.take(word)
     }
 
-    pub fn expect(&mut self, text: &str) -> Result<(), String> {
+    pub fn expect(&mut self, text: &str) -> Result<(), SyntaxError> {
         if self.skip_spaces().take(text) { Ok(()) } else { Err(self.error(&format!("expected {text}"))) }
     }
 
-    pub fn expect_end(&mut self) -> Result<(), String> {
+    pub fn expect_end(&mut self) -> Result<(), SyntaxError> {
         if self.skip_spaces().is_at_end() { Ok(()) } else { Err(self.error("unexpected text")) }
     }
 
-    pub fn error(&self, what: &str) -> String {
-        if self.is_at_end() { format!("{what} at the end") } else { format!("{what} at {:?}", clipped(self.rest)) }
+    pub fn error(&self, what: &str) -> SyntaxError {
+        let problem = what.to_owned();
+        if self.is_at_end() {
+            SyntaxError::UnexpectedEnd { problem }
+        } else {
+            SyntaxError::UnexpectedText { problem, rest: clipped(self.rest).into_owned() }
+        }
     }
 
     /// Reads up to a space or one of `terminators` outside quotes. A backslash escapes only a quote or another backslash.
     /// Returns `None` if there is neither text nor a pair of quotes.
-    pub fn token(&mut self, terminators: &str) -> Result<Option<String>, String> {
+    pub fn token(&mut self, terminators: &str) -> Result<Option<String>, SyntaxError> {
         let start = *self.skip_spaces();
         let mut token: Option<String> = None;
         let mut quote = None;
@@ -76,7 +82,11 @@ impl<'a> Scanner<'a> {
     }
 
     /// Reads items that are separated by commas, and then `end`.
-    pub fn list<T>(&mut self, end: &str, mut item: impl FnMut(&mut Self) -> Result<T, String>) -> Result<Vec<T>, String> {
+    pub fn list<T>(
+        &mut self,
+        end: &str,
+        mut item: impl FnMut(&mut Self) -> Result<T, SyntaxError>,
+    ) -> Result<Vec<T>, SyntaxError> {
         let mut items = Vec::new();
         while !self.skip_spaces().take(end) {
             if !items.is_empty() && !self.take(",") {
@@ -88,7 +98,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Reads `NAME` or `NAME=VALUE`.
-    pub fn attribute(&mut self, terminators: &str) -> Result<(String, Option<String>), String> {
+    pub fn attribute(&mut self, terminators: &str) -> Result<(String, Option<String>), SyntaxError> {
         let name = self.token(&format!("={terminators}"))?.ok_or_else(|| self.error("expected a name"))?;
         let value = self.take("=").then(|| self.token(terminators)).transpose()?;
         Ok((name, value.map(Option::unwrap_or_default)))

@@ -4,9 +4,9 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use chrono::{DateTime, Local};
 use serde_json::Value;
 
-use super::scanner::Scanner;
+use super::{SyntaxError, scanner::Scanner};
 
-const SUPPORTED: &str = "basename, date, decode, flatten, join, len, list, lower, scope, segment, upper and yesno";
+pub(super) const SUPPORTED: &str = "basename, date, decode, flatten, join, len, list, lower, scope, segment, upper and yesno";
 /// The `strftime` conversions that mean the same here as in gcloud.
 const DATE_CONVERSIONS: &str = "aAbBdFHIjmMpsSTyYz%";
 
@@ -39,7 +39,7 @@ pub(super) enum Transform {
 
 impl Transform {
     /// Reads the arguments, after the opening parenthesis.
-    pub fn read(name: &str, scanner: &mut Scanner) -> Result<Self, String> {
+    pub fn read(name: &str, scanner: &mut Scanner) -> Result<Self, SyntaxError> {
         let mut given = scanner.list(")", |scanner| {
             let is_empty = scanner.is_at("''") || scanner.is_at("\"\"");
             scanner.token(",)")?.filter(|text| is_empty || !text.is_empty()).ok_or_else(|| scanner.error("expected an argument"))
@@ -52,7 +52,7 @@ impl Transform {
             }
             given.first().is_some_and(|text| is_positional && !text.contains('=')).then(|| given.remove(0))
         };
-        let unsupported = |value: &str| format!("{name}() does not support {value:?}");
+        let unsupported = |value: &str| SyntaxError::UnsupportedArgument { transform: name.to_owned(), value: value.to_owned() };
         let transform = match name {
             "basename" => Self::Basename,
             "date" => {
@@ -94,7 +94,7 @@ impl Transform {
             }
             "upper" => Self::Upper,
             "yesno" => Self::YesNo { yes: argument("yes", true), no: argument("no", true).unwrap_or_else(|| "No".into()) },
-            _ => return Err(format!("the transform {name}() is not supported; there are {SUPPORTED}")),
+            _ => return Err(SyntaxError::UnknownTransform(name.to_owned())),
         };
         given.first().map_or(Ok(transform), |extra| Err(unsupported(extra)))
     }

@@ -8,7 +8,7 @@ use std::{
 use crate::{auth::KeysError, tls::TlsError};
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum InitError {
+pub(crate) enum InitError {
     #[error("{0} is required for a new installation")]
     MissingFlag(&'static str),
     #[error(

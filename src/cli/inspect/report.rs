@@ -1,6 +1,6 @@
 //! Describes a subscription's backlog, on any broker.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use serde_json::Value;
 
@@ -12,21 +12,34 @@ use crate::{
     settings::Config,
 };
 
-const NOT_FOUND: &str = "there is no such subscription";
 /// How many of the oldest messages are listed.
 const MAX_MESSAGES: usize = 10;
 const MAX_PEEKED_BYTES: u64 = 16 << 20;
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(10);
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ReportError {
+    #[error("there is no such subscription")]
+    NotFound,
+    #[error("{} is not a data directory", .0.display())]
+    NoDataDirectory(PathBuf),
+    #[error(transparent)]
+    Broker(EngineError),
+    /// The broker could not be opened, and the node that may have it open could not be asked.
+    #[error("{broker}; admin endpoint {admin}: {source}")]
+    Unreachable { broker: EngineError, admin: SocketAddr, source: Box<dyn std::error::Error> },
+}
+
 /// Reads the broker, or asks the node's admin endpoint where only that node can open the data.
-pub(super) async fn describe(config: &Config, name: &str) -> Result<String, String> {
-    let explain = |error: EngineError| if error == EngineError::Gone { NOT_FOUND.to_owned() } else { error.to_string() };
+pub(super) async fn describe(config: &Config, name: &str) -> Result<String, ReportError> {
+    let explain =
+        |error: EngineError| if error == EngineError::Gone { ReportError::NotFound } else { ReportError::Broker(error) };
     let engine = config.broker.engine();
     if let Some(described) = engine.describe(name).await {
         return described.map_err(explain);
     }
     let opened = match engine.data_directory() {
-        Some(directory) if !directory.is_dir() => return Err(format!("{} is not a data directory", directory.display())),
+        Some(directory) if !directory.is_dir() => return Err(ReportError::NoDataDirectory(directory.to_owned())),
         _ => engine.open_read_only().await,
     };
     match (opened, config.admin.address) {
@@ -37,8 +50,8 @@ pub(super) async fn describe(config: &Config, name: &str) -> Result<String, Stri
         }
         (Err(error @ EngineError::Unavailable(_)), Some(admin)) if !engine.is_external() => from_node(config, admin, name)
             .await
-            .map_err(|why| format!("{error}; admin endpoint {admin}: {why}"))?
-            .ok_or(NOT_FOUND.into()),
+            .map_err(|source| ReportError::Unreachable { broker: error, admin, source })?
+            .ok_or(ReportError::NotFound),
         (Err(error), _) => Err(explain(error)),
     }
 }

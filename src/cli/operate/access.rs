@@ -4,7 +4,7 @@ use clap::Args;
 use http::Method;
 use serde_json::Value;
 
-use super::{AdminClient, AdminOptions, Operation, escape, items, print, text};
+use super::{AdminClient, AdminOptions, Conclusion, Operation, OperationError, escape, items, print, text};
 use crate::cli::keys::describe_times;
 
 #[derive(Debug, Clone, Args)]
@@ -26,12 +26,12 @@ impl Operation for Access {
         (None, &self.admin)
     }
 
-    async fn run(&self, client: &AdminClient) -> Result<u8, String> {
+    async fn run(&self, client: &AdminClient) -> Result<Conclusion, OperationError> {
         let query: Vec<_> = self.principals.iter().map(|principal| format!("principal={}", escape(principal))).collect();
         let review: Value = client.json(client.request(Method::GET, &format!("/api/v1/access?{}", query.join("&")))).await?;
 
         print(&if self.json { vec![review.to_string()] } else { render(&review) })?;
-        Ok(0)
+        Ok(Conclusion::Success)
     }
 }
 

@@ -4,7 +4,7 @@ use clap::{Args, builder::NonEmptyStringValueParser};
 use http::Method;
 use serde_json::Value;
 
-use super::{AdminClient, AdminOptions, Operation, escape, items, print};
+use super::{AdminClient, AdminOptions, Conclusion, Operation, OperationError, escape, items, print};
 use crate::{audit::summary::Summary, connector::peek::MAX_FOUND};
 
 #[derive(Debug, Clone, Args)]
@@ -34,7 +34,7 @@ impl Operation for Audit {
         (None, &self.admin)
     }
 
-    async fn run(&self, client: &AdminClient) -> Result<u8, String> {
+    async fn run(&self, client: &AdminClient) -> Result<Conclusion, OperationError> {
         let resource = escape(self.resource.as_deref().unwrap_or_default());
         let project = escape(self.project.as_deref().unwrap_or_default());
         let mut remaining = self.limit as usize;
@@ -52,7 +52,7 @@ impl Operation for Audit {
             remaining = remaining.saturating_sub(lines.len());
             before = format!("&before={}", page["next"]);
         }
-        Ok(0)
+        Ok(Conclusion::Success)
     }
 }
 

@@ -4,7 +4,9 @@ use clap::Args;
 use http::Method;
 use serde_json::Value;
 
-use super::{AdminClient, AdminOptions, DefaultProject, Operation, PROBLEM, items, print, resource_path, text};
+use super::{
+    AdminClient, AdminOptions, Conclusion, DefaultProject, Operation, OperationError, items, print, resource_path, text,
+};
 
 const MAX_LISTED_CONSUMERS: usize = 20;
 
@@ -30,7 +32,7 @@ impl Operation for Diagnose {
         (self.name.as_deref(), &self.admin)
     }
 
-    async fn run(&self, client: &AdminClient) -> Result<u8, String> {
+    async fn run(&self, client: &AdminClient) -> Result<Conclusion, OperationError> {
         let base = self
             .name
             .as_ref()
@@ -41,7 +43,9 @@ impl Operation for Diagnose {
             None => (render_all(&result), &result["subscriptions"]),
         };
         print(&if self.json { vec![result.to_string()] } else { lines })?;
-        Ok(if items(problems).is_empty() && !has_exceeded_quota(&result) { 0 } else { PROBLEM })
+
+        let is_healthy = items(problems).is_empty() && !has_exceeded_quota(&result);
+        Ok(if is_healthy { Conclusion::Success } else { Conclusion::ProblemFound })
     }
 }
 

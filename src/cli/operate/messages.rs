@@ -6,7 +6,9 @@ use clap::{Args, value_parser};
 use http::Method;
 use serde_json::Value;
 
-use super::{AdminClient, AdminOptions, Common, Operation, Selection, escape, items, print, printable, text};
+use super::{
+    AdminClient, AdminOptions, Common, Conclusion, Operation, OperationError, Selection, escape, items, print, printable, text,
+};
 use crate::connector::peek::MAX_FOUND;
 
 /// The node sends a heartbeat much more often than this.
@@ -34,7 +36,7 @@ impl Operation for Peek {
         self.common.target()
     }
 
-    async fn run(&self, client: &AdminClient) -> Result<u8, String> {
+    async fn run(&self, client: &AdminClient) -> Result<Conclusion, OperationError> {
         let ids = escape(&self.message_id.join(","));
         let path = format!("{}/messages?{}&message_id={ids}", self.common.path("subscriptions")?, self.selection.query());
         let (mut next, mut printed) = (Some(0), 0);
@@ -43,7 +45,7 @@ impl Operation for Peek {
             let page: Value = client.json(client.request(Method::GET, &format!("{path}&from={from}&limit={limit}"))).await?;
             for message in items(&page["messages"]) {
                 if !print(&render(message, self.common.json))? {
-                    return Ok(0);
+                    return Ok(Conclusion::Success);
                 }
                 printed += 1;
             }
@@ -54,7 +56,7 @@ impl Operation for Peek {
         } else if next.is_some() {
             eprintln!("Stopped at --limit {printed}; there may be more messages.");
         }
-        Ok(0)
+        Ok(Conclusion::Success)
     }
 }
 
@@ -80,7 +82,7 @@ impl Operation for Tail {
         self.common.target()
     }
 
-    async fn run(&self, client: &AdminClient) -> Result<u8, String> {
+    async fn run(&self, client: &AdminClient) -> Result<Conclusion, OperationError> {
         let is_topic = self.topic || self.common.name.contains("/topics/");
         let path =
             format!("{}/tail?{}", self.common.path(if is_topic { "topics" } else { "subscriptions" })?, self.selection.query());
@@ -88,13 +90,13 @@ impl Operation for Tail {
         let (mut line, mut printed) = (Vec::new(), 0);
         loop {
             let chunk = tokio::time::timeout(SILENCE_TIMEOUT, response.chunk()).await.map_err(|error| client.failure(&error))?;
-            let chunk = chunk.map_err(|error| client.failure(&error))?.ok_or("the node closed the stream")?;
+            let chunk = chunk.map_err(|error| client.failure(&error))?.ok_or(OperationError::StreamClosed)?;
             for part in chunk.split_inclusive(|byte| *byte == b'\n') {
                 line.extend_from_slice(part);
                 if part.ends_with(b"\n") {
                     let event = serde_json::from_slice(&std::mem::take(&mut line)).map_err(|error| client.failure(&error))?;
                     if !self.handle(&event, &mut printed)? {
-                        return Ok(0);
+                        return Ok(Conclusion::Success);
                     }
                 }
             }
@@ -104,13 +106,13 @@ impl Operation for Tail {
 
 impl Tail {
     /// Returns whether to continue.
-    fn handle(&self, event: &Value, printed: &mut u64) -> Result<bool, String> {
+    fn handle(&self, event: &Value, printed: &mut u64) -> Result<bool, OperationError> {
         match text(&event["type"]) {
             "message" => {
                 *printed += 1;
                 return Ok(print(&render(&event["message"], self.common.json))? && self.limit != Some(*printed));
             }
-            "error" => return Err(text(&event["error"]).to_owned()),
+            "error" => return Err(OperationError::Stream(text(&event["error"]).to_owned())),
             "ready" => eprintln!("Waiting for new messages. Press Ctrl-C to stop."),
             "skipped" => eprintln!("Skipped {} messages to keep up. Use --filter or --contains to select fewer.", event["count"]),
             "unreachable" => eprintln!("Node {} did not reply; its messages may be missing.", printable(text(&event["node"]))),

@@ -6,7 +6,7 @@ use clap::{ArgGroup, Args};
 use http::{Method, header};
 use serde_json::json;
 
-use super::{AdminClient, AdminOptions, Common, Operation, PROBLEM, Selection, full_name, print};
+use super::{AdminClient, AdminOptions, Common, Conclusion, Operation, OperationError, Selection, full_name, print};
 use crate::connector::replay::Redriven;
 
 const CRITERIA: [&str; 4] = ["message_id", "contains", "filter", "ordering_key"];
@@ -50,7 +50,7 @@ impl Operation for Redrive {
         self.common.target()
     }
 
-    async fn run(&self, client: &AdminClient) -> Result<u8, String> {
+    async fn run(&self, client: &AdminClient) -> Result<Conclusion, OperationError> {
         let path = self.common.path("subscriptions")? + "/redrive";
         let mut body = json!({"to": self.to, "message_ids": Some(&self.message_id).filter(|ids| !ids.is_empty())});
         for (name, value) in self.selection.fields() {
@@ -75,6 +75,6 @@ impl Operation for Redrive {
         lines.extend(total.reasons.iter().map(|(reason, count)| format!("  {count} failed: {reason}")));
         lines.extend(is_incomplete.then(|| "The search reached its limit before the end of the backlog.".to_owned()));
         print(&if self.common.json { vec![json!(total).to_string()] } else { lines })?;
-        Ok(if total.failed > 0 || is_incomplete { PROBLEM } else { 0 })
+        Ok(if total.failed > 0 || is_incomplete { Conclusion::Incomplete } else { Conclusion::Success })
     }
 }

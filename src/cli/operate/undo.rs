@@ -4,7 +4,7 @@ use clap::{Args, builder::NonEmptyStringValueParser};
 use http::{Method, header};
 use serde_json::json;
 
-use super::{AdminClient, AdminOptions, DefaultProject, Operation, PROBLEM, print, printable};
+use super::{AdminClient, AdminOptions, Conclusion, DefaultProject, Operation, OperationError, print, printable};
 use crate::{
     backup::undo::protocol::{List, Listed, Options, Outcome, State},
     cli::display::Table,
@@ -58,7 +58,7 @@ impl Operation for Undo {
         (None, &self.admin)
     }
 
-    async fn run(&self, client: &AdminClient) -> Result<u8, String> {
+    async fn run(&self, client: &AdminClient) -> Result<Conclusion, OperationError> {
         let Some(name) = &self.name else { return self.list(client).await };
         let mut options = Options {
             name: self.project.qualify(name),
@@ -84,12 +84,12 @@ impl Operation for Undo {
         }
 
         print(&[if self.json { json!(outcome).to_string() } else { outcome.describe() }])?;
-        Ok(if outcome.is_complete() { 0 } else { PROBLEM })
+        Ok(if outcome.is_complete() { Conclusion::Success } else { Conclusion::Incomplete })
     }
 }
 
 impl Undo {
-    async fn list(&self, client: &AdminClient) -> Result<u8, String> {
+    async fn list(&self, client: &AdminClient) -> Result<Conclusion, OperationError> {
         let List { window_seconds, changes } = client.json(client.request(Method::GET, PATH)).await?;
         if window_seconds == 0 {
             eprintln!("landline: UNDO_WINDOW is not set on this node, so it keeps nothing");
@@ -100,11 +100,11 @@ impl Undo {
         let lines: Vec<_> =
             if self.json { changes.iter().map(|change| json!(change).to_string()).collect() } else { table(changes) };
         print(&lines)?;
-        Ok(0)
+        Ok(Conclusion::Success)
     }
 }
 
-async fn submit(client: &AdminClient, options: &Options) -> Result<Outcome, String> {
+async fn submit(client: &AdminClient, options: &Options) -> Result<Outcome, OperationError> {
     let request = client.request(Method::POST, PATH).header(header::CONTENT_TYPE, "application/json");
     Ok(client.json(request.body(json!(options).to_string())).await?)
 }

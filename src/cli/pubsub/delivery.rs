@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{
-    Verb, fields,
+    PubsubError, Verb, fields,
     session::{Session, option, resource, selection_options, switch},
     values,
 };
@@ -98,12 +98,12 @@ fn ack_ids() -> Arg {
     fields::list("ack-ids", "ACK_ID,...", "The ack IDs that pull printed").required(true).allow_hyphen_values(true)
 }
 
-fn pull(session: &Session) -> Result<(), String> {
+fn pull(session: &Session) -> Result<(), PubsubError> {
     let name = session.name()?;
     let auto_ack = session.is_set("auto-ack");
     let columns = session.format().map_or(&[][..], Format::columns);
     if let Some(unknown) = columns.iter().find(|column| auto_ack && !is_known(column)) {
-        return Err(format!("--format: a pulled message has no field {}, so nothing was pulled", unknown.path()));
+        return Err(PubsubError::UnknownField(unknown.path()));
     }
     let request = json!({"maxMessages": session.get::<i32>("limit"), "returnImmediately": session.is_set("return-immediately")});
     let mut response = session.post(&name, "pull", &request)?;
@@ -128,14 +128,14 @@ fn pull(session: &Session) -> Result<(), String> {
     let is_missing =
         |column: &Column| !column.starts_with(&["message", "data"]) && received.iter().all(|item| column.is_empty_in(item));
     if !columns.is_empty() && columns.iter().all(is_missing) {
-        return Err("--format selected nothing, so the messages were not acknowledged".into());
+        return Err(PubsubError::NothingSelected);
     }
     // Printing comes first, so that a full disk or a closed pipe does not lose the messages.
     if !print_messages(session, received)? {
-        return Err("standard output was closed, so the messages were not acknowledged".into());
+        return Err(PubsubError::OutputClosed);
     }
     let acknowledged = session.post(&name, "acknowledge", &json!({ "ackIds": ids }));
-    acknowledged.map(drop).map_err(|error| format!("{error}\nthe printed messages may be redelivered"))
+    acknowledged.map(drop).map_err(|error| PubsubError::NotAcknowledged(Box::new(error)))
 }
 
 fn is_known(column: &Column) -> bool {
@@ -146,7 +146,7 @@ fn is_known(column: &Column) -> bool {
 }
 
 /// Returns false if the reader has closed standard output.
-fn print_messages(session: &Session, received: Vec<Value>) -> Result<bool, String> {
+fn print_messages(session: &Session, received: Vec<Value>) -> Result<bool, PubsubError> {
     let shows_data =
         session.format().is_some_and(|format| format.columns().iter().any(|column| column.starts_with(&["message", "data"])));
     for item in received.iter().filter(|item| shows_data && data_as_text(item).is_none()) {
@@ -162,7 +162,7 @@ fn print_messages(session: &Session, received: Vec<Value>) -> Result<bool, Strin
         (None, Some(items)) => table(items, !session.is_set("auto-ack")),
         _ => session.render(&selected, &Format::None),
     };
-    terminal::write(&output)
+    Ok(terminal::write(&output)?)
 }
 
 /// gcloud's columns, without those that are empty, and one line for each message.
@@ -191,7 +191,7 @@ fn cells(item: &Value, with_ack_id: bool) -> [String; 6] {
     ]
 }
 
-fn seek(session: &Session) -> Result<(), String> {
+fn seek(session: &Session) -> Result<(), PubsubError> {
     let name = session.name()?;
     let (field, shown, target) = match session.get::<String>("snapshot") {
         Some(snapshot) => {
@@ -199,8 +199,8 @@ fn seek(session: &Session) -> Result<(), String> {
             ("snapshotId", snapshot.clone(), Target::Snapshot(snapshot))
         }
         None => {
-            let time = format!("{:.6}", session.get::<Timestamp>("time").ok_or("pass --time or --snapshot")?);
-            let target = Target::Time(time.parse().map_err(|error| format!("--time: {error}"))?);
+            let time = format!("{:.6}", session.get::<Timestamp>("time").ok_or(PubsubError::NoSeekTarget)?);
+            let target = Target::Time(time.parse().map_err(PubsubError::SeekTime)?);
             ("time", time, target)
         }
     };

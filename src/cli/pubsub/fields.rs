@@ -6,7 +6,7 @@ use clap::{Arg, ArgAction, builder::PossibleValuesParser};
 use serde_json::{Value, json};
 
 use super::{
-    Collection,
+    Collection, PubsubError,
     session::{Session, option, switch},
     values,
 };
@@ -87,7 +87,7 @@ impl Flag {
     }
 
     /// `None` if the flag was not given, and null if it removes the field.
-    fn value(&self, session: &Session, owner: &str) -> Result<Option<Value>, String> {
+    fn value(&self, session: &Session, owner: &str) -> Result<Option<Value>, PubsubError> {
         if session.matches.value_source(self.name).is_none() {
             return Ok(None);
         }
@@ -106,7 +106,7 @@ impl Flag {
             Input::Clear => session.is_set(self.name).then_some(Value::Null),
             Input::Transforms => {
                 let kind = if session.collection == Collection::Topics { Kind::Topic } else { Kind::Subscription };
-                Some(Resource::read_part(Path::new(text()), kind, owner, Some(self.path))?)
+                Some(Resource::read_part(Path::new(text()), kind, owner, Some(self.path)).map_err(PubsubError::ResourceFile)?)
             }
         })
     }
@@ -128,7 +128,7 @@ pub(super) fn arguments(flags: &[Flag]) -> Vec<Arg> {
 
 /// The fields that the given flags set on the resource `name`, and their update mask. As in gcloud, a flag replaces its whole
 /// top-level field.
-pub(super) fn collect(session: &Session, flags: &[Flag], name: &str) -> Result<(Value, Vec<&'static str>), String> {
+pub(super) fn collect(session: &Session, flags: &[Flag], name: &str) -> Result<(Value, Vec<&'static str>), PubsubError> {
     let (mut fields, mut mask) = (json!({}), Vec::new());
     for flag in flags {
         let Some(value) = flag.value(session, name)? else { continue };

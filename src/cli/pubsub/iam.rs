@@ -7,7 +7,7 @@ use http::Method;
 use serde_json::{Value, json};
 
 use super::{
-    Collection, Verb, manage,
+    Collection, PubsubError, Verb, manage,
     session::{Session, option, resource},
 };
 use crate::{
@@ -30,7 +30,8 @@ pub(super) const VERBS: [Verb; 4] = [
         },
         run: |session| {
             let file = session.get::<String>("file").map_or("", String::as_str);
-            set(session, &Resource::read_part(Path::new(file), Kind::Policy, &session.name()?, None)?)
+            let policy = Resource::read_part(Path::new(file), Kind::Policy, &session.name()?, None);
+            set(session, &policy.map_err(PubsubError::ResourceFile)?)
         },
     },
     Verb {
@@ -55,11 +56,11 @@ fn binding(collection: Collection) -> Vec<Arg> {
     ]
 }
 
-fn get(session: &Session) -> Result<Value, String> {
+fn get(session: &Session) -> Result<Value, PubsubError> {
     session.call(&Method::GET, &format!("{}:getIamPolicy?options.requestedPolicyVersion=3", session.name()?), None)
 }
 
-fn set(session: &Session, policy: &Value) -> Result<(), String> {
+fn set(session: &Session, policy: &Value) -> Result<(), PubsubError> {
     let name = session.name()?;
     let policy = session.post(&name, "setIamPolicy", &json!({ "policy": policy }))?;
     session.status(&format!("Updated IAM policy for {} [{name}].", session.collection.noun()));
@@ -67,7 +68,7 @@ fn set(session: &Session, policy: &Value) -> Result<(), String> {
 }
 
 /// Adds the member to the role's unconditional binding, or removes it. The policy's etag detects a concurrent change.
-fn change(session: &Session, grant: bool) -> Result<(), String> {
+fn change(session: &Session, grant: bool) -> Result<(), PubsubError> {
     let [member, role] = ["member", "role"].map(|id| json!(session.get::<String>(id)));
     let mut policy = get(session)?;
     let mut bindings = policy["bindings"].as_array().cloned().unwrap_or_default();
@@ -82,11 +83,7 @@ fn change(session: &Session, grant: bool) -> Result<(), String> {
         members.extend(grant.then(|| member.clone()));
     }
     if !grant && !was_member {
-        // Scripts look for gcloud's sentence.
-        return Err(format!(
-            "{}: Policy binding with the specified principal and role not found! There is no unconditional binding of {member} to {role}.",
-            session.name()?
-        ));
+        return Err(PubsubError::NoBinding { resource: session.name()?, member, role });
     }
     bindings.retain(|binding| binding["members"] != json!([]));
     policy["bindings"] = bindings.into();

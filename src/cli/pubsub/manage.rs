@@ -5,7 +5,7 @@ use http::Method;
 use serde_json::{Value, json};
 
 use super::{
-    Collection, Verb, fields, flags,
+    Collection, PubsubError, Verb, fields, flags,
     session::{Session, option, resource, selection_options, switch},
 };
 use crate::{
@@ -101,7 +101,7 @@ pub(super) const PAUSE: Verb = Verb {
     arguments: |collection| vec![resource(collection).num_args(1..)],
     run: |session| {
         if session.target.is_google() {
-            return Err("Google's service cannot pause a subscription".into());
+            return Err(PubsubError::PauseOnGoogle);
         }
         for_each(session, session.collection, "Paused", |name| set_paused(session, name, true))
     },
@@ -114,7 +114,7 @@ pub(super) const RESUME: Verb = Verb {
     run: |session| for_each(session, session.collection, "Resumed", |name| set_paused(session, name, false)),
 };
 
-fn set_paused(session: &Session, name: &str, is_paused: bool) -> Result<Value, String> {
+fn set_paused(session: &Session, name: &str, is_paused: bool) -> Result<Value, PubsubError> {
     let mut labels = session.call(&Method::GET, name, None)?["labels"].as_object().cloned().unwrap_or_default();
     if is_paused {
         labels.insert(PAUSED_LABEL.into(), "true".into());
@@ -129,8 +129,8 @@ fn for_each(
     session: &Session,
     collection: Collection,
     done: &str,
-    request: impl Fn(&str) -> Result<Value, String>,
-) -> Result<(), String> {
+    request: impl Fn(&str) -> Result<Value, PubsubError>,
+) -> Result<(), PubsubError> {
     let (mut results, mut errors) = (Vec::new(), Vec::new());
     for name in session.names(collection)? {
         match request(&name) {
@@ -145,7 +145,7 @@ fn for_each(
         }
     }
     session.print(results.into(), &Format::None)?;
-    if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
+    if errors.is_empty() { Ok(()) } else { Err(PubsubError::Several(errors)) }
 }
 
 pub(super) fn list_options() -> Vec<Arg> {
@@ -161,7 +161,7 @@ fn uri() -> Arg {
     switch("uri", "Print only the URL of each resource")
 }
 
-fn list(session: &Session, parent: &str, collection: Collection) -> Result<(), String> {
+fn list(session: &Session, parent: &str, collection: Collection) -> Result<(), PubsubError> {
     let mut items = session.list(&format!("{parent}/{}", collection.plural()), collection.plural())?;
     if collection == Collection::Snapshots {
         items.iter_mut().for_each(add_snapshot_ids);
@@ -177,7 +177,7 @@ fn add_snapshot_ids(snapshot: &mut Value) {
     }
 }
 
-pub(super) fn print_list(session: &Session, items: Vec<Value>, default: &Format) -> Result<(), String> {
+pub(super) fn print_list(session: &Session, items: Vec<Value>, default: &Format) -> Result<(), PubsubError> {
     for key in session.display.absent_filter_keys(&items) {
         session.status(&format!("landline: warning: --filter: no result has the field {key}"));
     }
@@ -186,15 +186,17 @@ pub(super) fn print_list(session: &Session, items: Vec<Value>, default: &Format)
         session.status("Listed 0 items.");
     }
     if !session.is_set("uri") {
-        return terminal::write(&session.render(&selected, default)).map(drop);
+        terminal::write(&session.render(&selected, default))?;
+        return Ok(());
     }
     for item in selected.as_array_mut().into_iter().flatten() {
         *item = format!("{}/v1/{}", session.target.url(), item["name"].as_str().or(item.as_str()).unwrap_or_default()).into();
     }
-    terminal::write(&session.render(&selected, &Format::base("value(.)")?)).map(drop)
+    terminal::write(&session.render(&selected, &Format::base("value(.)")?))?;
+    Ok(())
 }
 
-fn update(session: &Session) -> Result<(), String> {
+fn update(session: &Session) -> Result<(), PubsubError> {
     let (name, noun) = (session.name()?, session.collection.noun());
     let (mut body, mut mask) = fields::collect(session, &flags::update(session.collection), &name)?;
     if let Some(labels) = updated_labels(session, &name)? {
@@ -202,7 +204,7 @@ fn update(session: &Session) -> Result<(), String> {
         mask.push("labels");
     }
     if mask.is_empty() {
-        return Err(format!("{name}: no setting to update was given; see --help"));
+        return Err(PubsubError::NothingToUpdate(name));
     }
     let updated = session.call(&Method::PATCH, &name, Some(&json!({noun: body, "updateMask": mask.join(",")})))?;
     session.status(&format!("Updated {noun} [{name}]."));
@@ -210,7 +212,7 @@ fn update(session: &Session) -> Result<(), String> {
 }
 
 /// `None` if no flag changes the labels.
-fn updated_labels(session: &Session, name: &str) -> Result<Option<Value>, String> {
+fn updated_labels(session: &Session, name: &str) -> Result<Option<Value>, PubsubError> {
     let (added, removed) = (session.items::<(String, String)>("update-labels"), session.items::<String>("remove-labels"));
     let mut labels = if session.is_set("clear-labels") {
         serde_json::Map::new()

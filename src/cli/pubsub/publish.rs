@@ -14,7 +14,7 @@ use prost::Message;
 use serde_json::json;
 
 use super::{
-    Verb, fields,
+    PubsubError, Verb, fields,
     session::{Session, option, resource, switch},
 };
 use crate::{
@@ -49,7 +49,7 @@ pub(super) const PUBLISH: Verb = Verb {
     run,
 };
 
-fn run(session: &Session) -> Result<(), String> {
+fn run(session: &Session) -> Result<(), PubsubError> {
     let metadata = PubsubMessage {
         attributes: session.items::<(String, String)>("attribute").into_iter().collect(),
         ordering_key: session.get::<String>("ordering-key").cloned().unwrap_or_default(),
@@ -61,13 +61,13 @@ fn run(session: &Session) -> Result<(), String> {
         return publisher.publish_lines(file.map_or(Path::new("-"), PathBuf::as_path));
     }
     let data = match file {
-        Some(path) => read_message(path).map_err(|error| format!("{}: {error}", path.display()))?,
+        Some(path) => read_message(path).map_err(PubsubError::file(path))?,
         None => session.get::<OsString>("message").cloned().unwrap_or_default().into_encoded_bytes(),
     };
     if data.is_empty() && publisher.metadata.attributes.is_empty() {
-        return Err("the message is empty; give --message, --file, --lines or --attribute".into());
+        return Err(PubsubError::EmptyMessage);
     }
-    let ids = publisher.publish([data.into()]).map_err(|failure| session.explain(&publisher.topic, &failure))?;
+    let ids = publisher.publish([data.into()]).map_err(|failure| session.explain(&publisher.topic, failure))?;
     session.print(json!({ "messageIds": ids }), &Format::YAML)
 }
 
@@ -120,12 +120,12 @@ impl Publisher<'_> {
         self.session.publish(&PublishRequest { topic: self.topic.clone(), messages })
     }
 
-    fn publish_lines(&self, path: &Path) -> Result<(), String> {
-        let lines = open(path).and_then(Lines::new).map_err(|error| format!("{}: {error}", path.display()))?;
+    fn publish_lines(&self, path: &Path) -> Result<(), PubsubError> {
+        let lines = open(path).and_then(Lines::new).map_err(PubsubError::file(path))?;
         let keeps_ids = self.session.format().is_some_and(|format| !matches!(format, Format::None));
         let mut progress = Progress { ids: keeps_ids.then(Vec::new), ..Progress::default() };
         self.publish_all(lines, path, &mut progress)
-            .map_err(|error| format!("{error}\nstopped after publishing {}", progress.messages()))?;
+            .map_err(|error| PubsubError::PartlyPublished { published: progress.messages(), source: Box::new(error) })?;
         let summary = if progress.duplicates > 0 || progress.published > 0 && self.detects_duplicates() {
             // The response does not tell whether the first line repeats the key of an earlier publish.
             format!(
@@ -142,9 +142,9 @@ impl Publisher<'_> {
     }
 
     /// Publishes one batch at a time, which keeps the lines in order.
-    fn publish_all(&self, mut lines: Lines, path: &Path, progress: &mut Progress) -> Result<(), String> {
+    fn publish_all(&self, mut lines: Lines, path: &Path, progress: &mut Progress) -> Result<(), PubsubError> {
         loop {
-            let batch = lines.batch(self.metadata.encoded_len()).map_err(|error| format!("{}: {error}", path.display()))?;
+            let batch = lines.batch(self.metadata.encoded_len()).map_err(PubsubError::file(path))?;
             if batch.is_empty() {
                 return Ok(());
             }
@@ -153,7 +153,7 @@ impl Publisher<'_> {
     }
 
     /// The server rejects a whole request without saying which message is invalid, so such a batch is published in halves.
-    fn publish_batch(&self, batch: &[Line], progress: &mut Progress) -> Result<(), String> {
+    fn publish_batch(&self, batch: &[Line], progress: &mut Progress) -> Result<(), PubsubError> {
         match self.publish(batch.iter().map(|line| line.data.clone())) {
             Ok(ids) => ids.into_iter().for_each(|id| progress.record(id)),
             Err(failure) if failure.status == "INVALID_ARGUMENT" && batch.len() > 1 => {
@@ -161,7 +161,10 @@ impl Publisher<'_> {
                 self.publish_batch(first, progress)?;
                 self.publish_batch(second, progress)?;
             }
-            Err(failure) => return Err(format!("line {}: {}", batch[0].number, self.session.explain(&self.topic, &failure))),
+            Err(failure) => {
+                let source = Box::new(self.session.explain(&self.topic, failure));
+                return Err(PubsubError::Line { number: batch[0].number, source });
+            }
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use http::Method;
 use serde_json::{Value, json};
 
 use super::{
-    Collection, Verb, manage,
+    Collection, PubsubError, Verb, manage,
     session::{Session, option, resource},
 };
 use crate::{cli::display::Format, text_file};
@@ -132,26 +132,26 @@ fn definition_flags(alternative: Option<&'static str>) -> Vec<Arg> {
     ]
 }
 
-fn definition(session: &Session) -> Result<Value, String> {
+fn definition(session: &Session) -> Result<Value, PubsubError> {
     let text = match session.get::<PathBuf>("definition-file") {
-        Some(path) => text_file::read(path).map_err(|error| format!("{}: {error}", path.display()))?,
+        Some(path) => text_file::read(path).map_err(PubsubError::file(path))?,
         None => session.get::<String>("definition").cloned().unwrap_or_default(),
     };
     Ok(json!({"type": chosen(session, "type"), "definition": text}))
 }
 
-fn list(session: &Session, path: &str, table: &str) -> Result<(), String> {
+fn list(session: &Session, path: &str, table: &str) -> Result<(), PubsubError> {
     let schemas = session.list(&format!("{path}?view={}", chosen(session, "view").unwrap_or_default()), "schemas")?;
     manage::print_list(session, schemas, &Format::base(table)?)
 }
 
-fn add_revision(session: &Session, method: &str, request: &Value) -> Result<(), String> {
+fn add_revision(session: &Session, method: &str, request: &Value) -> Result<(), PubsubError> {
     let schema = session.post(&session.name()?, method, request)?;
     session.status(&format!("Created schema revision [{}].", schema["name"].as_str().unwrap_or_default()));
     session.print(schema, &Format::YAML)
 }
 
-fn validate(session: &Session, method: &str, request: &Value, subject: &str) -> Result<(), String> {
+fn validate(session: &Session, method: &str, request: &Value, subject: &str) -> Result<(), PubsubError> {
     // A full schema name needs no --project.
     let project = request["name"].as_str().and_then(|name| name.split_once("/schemas/"));
     let parent = project.map_or_else(|| session.parent(), |(parent, _)| Ok(parent.to_owned()))?;

@@ -8,13 +8,13 @@ use serde_json::Value;
 use tokio::runtime::{Builder, Runtime};
 use tonic_types::StatusExt;
 
-use super::{Collection, fields};
+use super::{Collection, PubsubError, fields};
 use crate::{
     api::proto::pubsub::{PublishRequest, SeekRequest, publisher_client::PublisherClient, subscriber_client::SubscriberClient},
     cli::{
-        Error,
+        CommandError,
         destination::Destination,
-        display::{Display, Flags, Format},
+        display::{Display, DisplayError, Flags, Format},
         global_flags,
         terminal::{self, printable},
     },
@@ -67,7 +67,7 @@ pub(super) fn selection_options() -> Vec<Arg> {
     ]
 }
 
-pub(super) fn display(matches: &ArgMatches, verb: &str, base: &str) -> Result<Display, String> {
+pub(super) fn display(matches: &ArgMatches, verb: &str, base: &str) -> Result<Display, DisplayError> {
     let text = |id| matches.try_get_one::<String>(id).ok().flatten().map(String::as_str);
     let flags = Flags {
         format: text("format"),
@@ -95,14 +95,17 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub fn open(collection: Collection, matches: ArgMatches, display: Display) -> Result<Self, String> {
-        let target = Destination::from_arg_matches(&matches).map_err(|error| error.to_string())?.resolve()?;
+    pub fn open(collection: Collection, matches: ArgMatches, display: Display) -> Result<Self, CommandError> {
+        let destination = Destination::from_arg_matches(&matches).map_err(PubsubError::Arguments)?;
+        let target = destination.resolve().map_err(PubsubError::Settings)?;
+
         // The worker answers the server's pings while the main thread waits for input.
-        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
-        let runtime = runtime.map_err(|error| Error::System(error).to_string())?;
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().map_err(CommandError::System)?;
+
         let google_auth = matches.get_flag("google-auth");
-        let connection = runtime.block_on(async { target.dialer(google_auth).await.map(|dialer| dialer.open()) })?;
-        let caller = Caller::remote(connection.clone()).map_err(|error| error.to_string())?;
+        let connection = runtime.block_on(async { target.dialer(google_auth).await.map(|dialer| dialer.open()) });
+        let connection = connection.map_err(PubsubError::Connection)?;
+        let caller = Caller::remote(connection.clone()).map_err(PubsubError::Descriptors)?;
         Ok(Self { collection, matches, display, target, connection, caller, runtime })
     }
 
@@ -125,31 +128,31 @@ impl Session {
     }
 
     /// `projects/PROJECT`.
-    pub fn parent(&self) -> Result<String, String> {
+    pub fn parent(&self) -> Result<String, PubsubError> {
         match self.project() {
             Some(project) if is_project_id(project) => Ok(format!("projects/{project}")),
-            Some(project) => Err(format!("{project:?} is not a valid project ID")),
-            None => Err("no project is set; pass --project or set CLOUDSDK_CORE_PROJECT".into()),
+            Some(project) => Err(PubsubError::InvalidProject(project.to_owned())),
+            None => Err(PubsubError::NoProject),
         }
     }
 
     /// The full names of the positional arguments.
-    pub fn names(&self, collection: Collection) -> Result<Vec<String>, String> {
+    pub fn names(&self, collection: Collection) -> Result<Vec<String>, PubsubError> {
         let given = self.matches.get_many::<String>(NAME).into_iter().flatten();
         given.map(|name| self.full_name(name, collection)).collect()
     }
 
-    pub fn full_name(&self, name: &str, collection: Collection) -> Result<String, String> {
+    pub fn full_name(&self, name: &str, collection: Collection) -> Result<String, PubsubError> {
         full_name(name, collection.plural(), self.project())
     }
 
-    pub fn name(&self) -> Result<String, String> {
+    pub fn name(&self) -> Result<String, PubsubError> {
         Ok(self.names(self.collection)?.pop().unwrap_or_default())
     }
 
     /// The full name of another resource that `owner` refers to. A plain ID is in the project of the flag `project_flag`, of
     /// `--project`, of an owner that was given as `PROJECT/ID`, of the environment, or of the owner, in this order.
-    pub fn reference(&self, name: &str, collection: &str, project_flag: &str, owner: &str) -> Result<String, String> {
+    pub fn reference(&self, name: &str, collection: &str, project_flag: &str, owner: &str) -> Result<String, PubsubError> {
         let owner_parts: Vec<_> = owner.split('/').collect();
         let short_name = owner_parts.iter().copied().skip(1).step_by(2).collect::<Vec<_>>().join("/");
         let was_given_short = self.matches.get_many::<String>(NAME).into_iter().flatten().any(|given| *given == short_name);
@@ -159,12 +162,12 @@ impl Session {
         full_name(name, collection, project)
     }
 
-    pub fn call(&self, method: &Method, path: &str, body: Option<&Value>) -> Result<Value, String> {
-        self.runtime.block_on(self.caller.call(method, path, body)).map_err(|failure| self.explain(path, &failure))
+    pub fn call(&self, method: &Method, path: &str, body: Option<&Value>) -> Result<Value, PubsubError> {
+        self.runtime.block_on(self.caller.call(method, path, body)).map_err(|failure| self.explain(path, failure))
     }
 
     /// Calls a custom method such as `pull`.
-    pub fn post(&self, name: &str, method: &str, body: &Value) -> Result<Value, String> {
+    pub fn post(&self, name: &str, method: &str, body: &Value) -> Result<Value, PubsubError> {
         self.call(&Method::POST, &format!("{name}:{method}"), Some(body))
     }
 
@@ -185,29 +188,30 @@ impl Session {
     }
 
     /// Returns how many scheduled messages the seek removed, which the JSON form does not tell.
-    pub fn seek(&self, request: &SeekRequest) -> Result<u64, String> {
+    pub fn seek(&self, request: &SeekRequest) -> Result<u64, PubsubError> {
         let path = format!("{}:seek", request.subscription);
         let attempt = || async {
             SubscriberClient::new(self.connection.clone()).seek(request.clone()).await.map_err(|status| Failure::of(&status))
         };
         let response =
-            self.runtime.block_on(self.caller.retrying(&path, attempt)).map_err(|failure| self.explain(&path, &failure))?;
+            self.runtime.block_on(self.caller.retrying(&path, attempt)).map_err(|failure| self.explain(&path, failure))?;
 
         let count = response.metadata().get(PURGED_SCHEDULED_HEADER);
         Ok(count.and_then(|count| count.to_str().ok()?.parse().ok()).unwrap_or(0))
     }
 
     /// Reads all pages of a list, in the size of `--page-size`.
-    pub fn list(&self, path: &str, field: &str) -> Result<Vec<Value>, String> {
+    pub fn list(&self, path: &str, field: &str) -> Result<Vec<Value>, PubsubError> {
         let separator = if path.contains('?') { '&' } else { '?' };
         let path =
             self.get::<u32>("page-size").map_or_else(|| path.to_owned(), |size| format!("{path}{separator}pageSize={size}"));
-        self.runtime.block_on(self.caller.list(&path, field)).map_err(|failure| self.explain(&path, &failure))
+        self.runtime.block_on(self.caller.list(&path, field)).map_err(|failure| self.explain(&path, failure))
     }
 
-    pub fn explain(&self, path: &str, failure: &Failure) -> String {
-        let hint = self.target.scheme_hint(&failure.message).map(|hint| format!("; {hint}")).unwrap_or_default();
-        format!("{} (endpoint {}{hint})", failure.about(path.split('?').next().unwrap_or(path)), self.target.endpoint)
+    pub fn explain(&self, path: &str, failure: Failure) -> PubsubError {
+        let resource = path.split('?').next().unwrap_or(path).to_owned();
+        let hint = self.target.scheme_hint(&failure.message);
+        PubsubError::Request { resource, failure, endpoint: self.target.endpoint.clone(), hint }
     }
 
     pub fn format(&self) -> Option<&Format> {
@@ -220,8 +224,9 @@ impl Session {
     }
 
     /// Selects from a result or an array of results, and prints them.
-    pub fn print(&self, result: Value, default: &Format) -> Result<(), String> {
-        terminal::write(&self.render(&self.display.select(result), default)).map(drop)
+    pub fn print(&self, result: Value, default: &Format) -> Result<(), PubsubError> {
+        terminal::write(&self.render(&self.display.select(result), default))?;
+        Ok(())
     }
 
     /// Reports progress on standard error.
@@ -233,21 +238,21 @@ impl Session {
 }
 
 /// Expands `ID` and `PROJECT/ID`. Characters that would select another resource or method in a URL are rejected.
-fn full_name(name: &str, collection: &str, project: Option<&str>) -> Result<String, String> {
+fn full_name(name: &str, collection: &str, project: Option<&str>) -> Result<String, PubsubError> {
     let (project, id) = match name.split('/').collect::<Vec<_>>()[..] {
-        [id] => (project.ok_or_else(|| format!("{name:?} has no project; write PROJECT/ID or pass --project"))?, id),
+        [id] => (project.ok_or_else(|| PubsubError::NameWithoutProject(name.to_owned()))?, id),
         [project, id] => (project, id),
         ["projects", project, given, id] if given == collection => (project, id),
-        _ => return Err(format!("{name:?} is not a valid name; expected ID, PROJECT/ID or projects/PROJECT/{collection}/ID")),
+        _ => return Err(PubsubError::InvalidName { name: name.to_owned(), collection: collection.to_owned() }),
     };
     if !is_project_id(project) {
-        return Err(format!("{project:?} is not a valid project ID"));
+        return Err(PubsubError::InvalidProject(project.to_owned()));
     }
     let is_valid = |character: char| {
         character.is_ascii_alphanumeric() || "-_.~+%".contains(character) || character == '@' && collection == "schemas"
     };
     if id.is_empty() || !id.chars().all(is_valid) {
-        return Err(format!("{id:?} is not a valid ID; use letters, digits and the characters - _ . ~ + %"));
+        return Err(PubsubError::InvalidId(id.to_owned()));
     }
     Ok(format!("projects/{project}/{collection}/{id}"))
 }

@@ -2,25 +2,27 @@
 
 use std::io::{self, Write};
 
-use super::CORRUPT;
 use crate::{
     broker::verification::{Mode, Problem, Verification},
-    cli::{Error, terminal::printable},
+    cli::{
+        CommandError, Conclusion,
+        error::UnsuitableBroker,
+        terminal::{OutputError, printable},
+    },
     settings::Config,
 };
 
-/// Returns the exit code.
-pub(super) fn check(config: &Config, mode: Mode) -> Result<u8, Error> {
+pub(super) fn check(config: &Config, mode: Mode) -> Result<Conclusion, CommandError> {
     let runtime = crate::cli::runtime()?;
     let Some(result) = runtime.block_on(config.broker.engine().verify(&config.engine_options(), mode)) else {
-        return Err(Error::BrokerUrl("only the embedded broker's data directory and Redis can be verified or repaired".into()));
+        return Err(UnsuitableBroker::NoVerification.into());
     };
 
-    let report = result.map_err(|error| Error::Broker(error.into()))?;
-    print(&report, mode).map_err(Error::Output)?;
+    let report = result?;
+    print(&report, mode).map_err(OutputError)?;
 
     let is_intact = report.problems.iter().all(|(_, problem)| mode.removes(problem));
-    Ok(if is_intact { 0 } else { CORRUPT })
+    Ok(if is_intact { Conclusion::Success } else { Conclusion::ProblemFound })
 }
 
 fn describe(problem: &Problem, mode: Mode) -> (&'static str, String) {

@@ -136,7 +136,7 @@ impl Args for Arguments {
 /// # Errors
 /// When a file is invalid, a node would reject the broker, or standard output can't be written.
 pub fn print(loaded: &Loaded) -> Result<(), Error> {
-    cli::check_config::print(&loaded.to_effective())
+    Ok(cli::check_config::print(&loaded.to_effective())?)
 }
 
 /// Prints the backlog of a subscription.
@@ -144,7 +144,7 @@ pub fn print(loaded: &Loaded) -> Result<(), Error> {
 /// # Errors
 /// When the subscription does not exist or the broker cannot be read.
 pub fn inspect(asked: &Inspect, settings: &Settings) -> Result<(), Error> {
-    cli::inspect::inspect(asked, &settings.to_config())
+    Ok(cli::inspect::inspect(asked, &settings.to_config())?)
 }
 
 /// Runs a load and prints its report.
@@ -153,7 +153,7 @@ pub fn inspect(asked: &Inspect, settings: &Settings) -> Result<(), Error> {
 /// When the load could not be carried out.
 #[deprecated(since = "0.3.0", note = "use `bench::run`, which returns the report")]
 pub fn run_bench(options: &bench::Options) -> Result<(), Error> {
-    cli::bench::run(&Bench { options: options.clone(), consumers: Default::default() })
+    Ok(cli::bench::run(&Bench { options: options.clone(), consumers: Default::default() })?)
 }
 
 #[cfg(test)]

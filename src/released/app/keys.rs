@@ -70,5 +70,5 @@ pub fn run(command: &KeysCommand, settings: &Settings) -> Result<(), Error> {
         KeysCommand::List => Keys::List { long: false },
         KeysCommand::Delete { id } => Keys::Delete { id },
     };
-    crate::cli::keys::run(&command, &settings.to_config())
+    Ok(crate::cli::keys::run(&command, &settings.to_config())?)
 }
