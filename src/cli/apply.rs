@@ -92,6 +92,11 @@ pub(crate) enum ApplyError {
 pub(crate) fn run(apply: &Apply) -> Result<Conclusion, CommandError> {
     let document = Document::read(&apply.file).map_err(ApplyError::InvalidFile)?;
     check_scope(apply, &document)?;
+    // A failed command leaves an empty file behind its redirection. A template can also produce one, so it is no error.
+    if document.resources.is_empty() {
+        eprintln!("landline: apply: warning: {} has no resources", apply.file.display());
+    }
+
     let runtime = crate::cli::runtime()?;
     runtime.block_on(async {
         let connection = apply.destination.target.dialer(apply.google_auth).await.map_err(ApplyError::Connection)?.open();

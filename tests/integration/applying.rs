@@ -24,6 +24,7 @@ for_every_backend!(
 for_durable_backends!(a_start_does_not_replace_a_deleted_topic_with_subscriptions);
 for_one_backend!(
     prune_rejects_a_file_without_resources_of_the_project,
+    an_empty_file_gets_a_warning,
     a_file_is_read_from_standard_input,
     what_the_file_does_not_have_is_deleted_only_on_demand,
     mistakes_in_the_file_are_named_with_their_place,
@@ -453,4 +454,12 @@ policies:
     let forwarding = "projects/shop/subscriptions/forwarding";
     eventually("its subscription is preloaded", SOON, async || api.get_subscription(forwarding).await.is_ok()).await;
     assert_eq!(api.get_subscription(forwarding).await.unwrap().dead_letter_policy, None);
+}
+
+async fn an_empty_file_gets_a_warning(backend: Backend) {
+    let server = Fixture::start(backend).await;
+    let api = server.api().await;
+
+    let (code, _, error) = apply(&server, &api, "", &[]);
+    assert!(code == Some(0) && error.contains("has no resources"), "{error}");
 }
