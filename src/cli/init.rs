@@ -41,6 +41,10 @@ password
 broker-url
 database.sql
 
+# Archives, and the data of a node or a restore that ran here. They contain messages and signing keys.
+*.backup
+/data/
+
 keys.lock
 ";
 
