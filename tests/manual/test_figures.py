@@ -14,13 +14,12 @@ README = (ROOT / "README.md").read_text(encoding="utf-8")
 
 class Figures(unittest.TestCase):
     def test_the_readme_is_current(self) -> None:
-        self.assertEqual(readme.updated(readme.QUOTED), README, "run tests/bench/readme.py")
+        self.assertEqual(readme.updated(), README, "run tests/bench/readme.py")
 
     def test_the_sizing_page_is_current(self) -> None:
         page = sizing.PAGE.read_text(encoding="utf-8")
         self.assertEqual(page.count("<!-- Generated: "), 2)
         self.assertEqual(sizing.updated(), page, "run tests/bench/sizing.py")
 
-    def test_both_tables_are_generated(self) -> None:
-        for name in ("many-topics", "one-topic"):
-            self.assertIn(f"<!-- Generated: {name} -->", README)
+    def test_the_readme_has_one_generated_table(self) -> None:
+        self.assertEqual(README.count("<!-- Generated: "), 1)
