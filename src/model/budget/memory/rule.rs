@@ -33,6 +33,8 @@ const TIERS: [Tier; 4] = [Tier::Short, Tier::Long, Tier::Response, Tier::Slow];
 /// Until its endpoint responds, an owner gets only one request, or this fraction of what is free in the response tier's slice. A hung
 /// endpoint keeps what it gets, so the slice must last for hundreds of them.
 const RESPONSE_SLICE_DIVISOR: usize = 128;
+/// What 16 small pushes hold.
+const FEW_REQUESTS_BYTES: usize = 512 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Tier {
@@ -131,10 +133,12 @@ impl Index<Tier> for Holdings {
 impl Owner {
     /// Raises the share of the response tier's slice by what a request has held, until `period` passes without a response.
     ///
-    /// An owner that lacks nothing earns nothing. Otherwise every endpoint that hangs later would bring a share with it.
+    /// In the main part, only an owner that is held to a few requests earns. Otherwise every busy endpoint that hangs later would
+    /// take a share of the slice with it.
     pub fn note_response(&self, size: usize, period: Duration) {
         let own = &self.own.history[Tier::Response];
-        if own.part() == Part::Main && self.just_denied() == 0 {
+        let is_starved = own.held() < FEW_REQUESTS_BYTES && self.just_denied() > 0;
+        if own.part() == Part::Main && !is_starved {
             return;
         }
 

@@ -311,6 +311,23 @@ async fn an_endpoint_that_gets_a_few_requests_beside_hung_ones_of_its_project_ea
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_endpoint_with_many_requests_takes_nothing_from_the_slice_when_it_hangs() {
+    let pool = &bytes(43 * MIB);
+    let _hung: Vec<_> = subscriptions("a", 2).map(|name| push_requests(pool, &name)).collect();
+    let name = "projects/a/subscriptions/busy";
+
+    let busy = push_requests(pool, name);
+    let window = busy.len();
+    assert!((16..40).contains(&window), "{window}");
+
+    for _ in 0..2 {
+        busy.iter().for_each(|permit| permit.note_response(Duration::from_secs(600)));
+    }
+    drop(busy);
+    assert_eq!(push_requests(pool, name).len(), window);
+}
+
+#[tokio::test(start_paused = true)]
 async fn open_files_give_way_to_pushes() {
     let pool = &bytes(64 * MIB);
     let _held = fill_long_tier(pool);
