@@ -12,7 +12,7 @@ import tempfile
 import threading
 import unittest
 
-from pages import ROOT, code_blocks
+from pages import code_blocks
 from support import BINARY, free_port
 
 PORTS = ["8085", "8086", "9090", "9091", "6379", "6380"]
