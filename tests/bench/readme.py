@@ -26,14 +26,18 @@ def published(name: str) -> Table:
     return first_table(sections[name])
 
 
-def updated() -> str:
-    """The README with the highest rates of the performance page, except for replicated systems, whose copies share one disk."""
-    results = published("max-rate")
+def max_rate(results: Table) -> str:
+    """Leaves out the replicated systems, whose three copies share one disk."""
     columns = [column for column in results[SYSTEMS[0]] if column.startswith(("Publishes", "p50", "p99"))]
     titles = [column.replace("Publishes per second", "Most publishes per second with p99 under 100 ms") for column in columns]
 
     rows = ([system, *(results[system][column] for column in columns)] for system in SYSTEMS if system in results)
-    return fill(README.read_text("utf-8"), {"max-rate": table(["System", *titles], rows)})
+    return table(["System", *titles], rows)
+
+
+def updated() -> str:
+    """The README with the figures of the performance page."""
+    return fill(README.read_text("utf-8"), {"max-rate": max_rate(published("max-rate"))})
 
 
 def update_pages(sections: dict[str, str]) -> None:

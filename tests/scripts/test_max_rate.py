@@ -78,7 +78,7 @@ class Summary(unittest.TestCase):
         self.assertIn("Embedded, fsync, before", self.table)
 
         quoted = readme.max_rate(self.table)
-        self.assertIn("| Embedded, fsync | 1,200 |  | 2.0 |\n", quoted)
+        self.assertIn("| Embedded, fsync | 1,200 | 2.0 | 50.0 |\n", quoted)
         self.assertNotIn("before", quoted)
 
 
