@@ -3,12 +3,14 @@
 //! An endpoint with `https` gets TLS; a key file makes every call say whose it is, with tokens that the key signs itself,
 //! as Google's own clients do. Landline and Google take them alike.
 
+mod error;
 #[cfg(feature = "google-auth")]
 mod google;
 mod layered;
 mod proxy;
 
 use std::{
+    fmt::Display,
     path::{Path, PathBuf},
     sync::Arc,
     task::{Context, Poll},
@@ -25,7 +27,7 @@ use tonic::{
 };
 use tower::Service;
 
-pub(crate) use self::layered::Socket;
+pub(crate) use self::{error::TargetError, layered::Socket};
 use crate::{
     auth::KeyFile,
     tls::{self, Trust},
@@ -108,31 +110,34 @@ impl Target {
     /// # Errors
     /// A file or an endpoint that is not legal. Whether there is a server shows at the first call.
     pub fn connections(&self, count: usize) -> Result<Vec<Connection>, String> {
-        let dialer = self.configure()?;
+        let dialer = self.configure().map_err(|error| error.to_string())?;
         Ok((0..count.max(1)).map(|_| dialer.open()).collect())
     }
 
     /// With `google_auth`, calls carry Google's Application Default Credentials.
-    pub(crate) async fn dialer(&self, google_auth: bool) -> Result<Dialer, String> {
+    pub(crate) async fn dialer(&self, google_auth: bool) -> Result<Dialer, TargetError> {
         let dialer = self.configure()?;
         if !google_auth {
             return Ok(dialer);
         }
         if dialer.tls.is_none() && !proxy::is_loopback(dialer.endpoint.uri()) {
-            return Err(format!("endpoint {}: Application Default Credentials require https://", self.endpoint));
+            return Err(self.invalid_endpoint(&"Application Default Credentials require https://"));
         }
         #[cfg(feature = "google-auth")]
         let headers = google::headers().await;
         #[cfg(not(feature = "google-auth"))]
         let headers = Err("Application Default Credentials require a build with the google-auth feature".to_owned());
-        headers.map(|headers| Dialer { google: Some(headers), ..dialer })
+        headers.map(|headers| Dialer { google: Some(headers), ..dialer }).map_err(TargetError::DefaultCredentials)
     }
 
-    fn configure(&self) -> Result<Dialer, String> {
+    fn invalid_endpoint(&self, reason: &dyn Display) -> TargetError {
+        TargetError::Endpoint { endpoint: self.endpoint.clone(), reason: reason.to_string() }
+    }
+
+    fn configure(&self) -> Result<Dialer, TargetError> {
         let url = self.url();
-        let bad = |e: &dyn std::fmt::Display| format!("endpoint {}: {e}", self.endpoint);
         if !(url.starts_with("http://") || url.starts_with("https://")) {
-            return Err(bad(&"must be a URL with http:// or https://, or HOST:PORT"));
+            return Err(self.invalid_endpoint(&"must be a URL with http:// or https://, or HOST:PORT"));
         }
         let credentials = self.key_file.as_deref().map(Credentials::load).transpose()?;
         let tls = url.strip_prefix("https://").map(|address| self.tls().map(|client| (client, format!("http://{address}"))));
@@ -140,7 +145,7 @@ impl Target {
         // The transport has no TLS of its own: the connector brings it.
         let address = tls.as_ref().map_or(&url, |(_, address)| address);
         let endpoint = Endpoint::from_shared(address.clone())
-            .map_err(|e| bad(&e))?
+            .map_err(|e| self.invalid_endpoint(&e))?
             .tcp_nodelay(true)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .initial_stream_window_size(STREAM_WINDOW)
@@ -150,15 +155,16 @@ impl Target {
             .http2_keep_alive_interval(PING.0)
             .keep_alive_timeout(PING.1)
             .connect_timeout(CONNECT_TIMEOUT);
-        let endpoint = if tls.is_some() { endpoint.origin(url.parse().map_err(|e| bad(&e))?) } else { endpoint };
-        let proxy = proxy::find(&url.parse().map_err(|e| bad(&e))?)?;
+        let endpoint =
+            if tls.is_some() { endpoint.origin(url.parse().map_err(|e| self.invalid_endpoint(&e))?) } else { endpoint };
+        let proxy = proxy::find(&url.parse().map_err(|e| self.invalid_endpoint(&e))?)?;
         Ok(Dialer { endpoint, tls: tls.map(|(client, _)| client), proxy, credentials, google: None })
     }
 
-    fn tls(&self) -> Result<tls::Client, String> {
+    fn tls(&self) -> Result<tls::Client, TargetError> {
         let trust = self.ca_file.clone().map_or(Trust::System, Trust::Roots);
         let identity = self.client_cert_file.as_deref().zip(self.client_key_file.as_deref());
-        tls::Client::new(&trust, identity).map_err(|e| e.to_string())
+        Ok(tls::Client::new(&trust, identity)?)
     }
 }
 
@@ -208,8 +214,8 @@ struct Credentials {
 }
 
 impl Credentials {
-    fn load(path: &Path) -> Result<Arc<Self>, String> {
-        let key = KeyFile::read(path).map_err(|e| e.to_string())?;
+    fn load(path: &Path) -> Result<Arc<Self>, TargetError> {
+        let key = KeyFile::read(path)?;
         let token = Mutex::new((sign(&key)?, Instant::now()));
         Ok(Arc::new(Self { key, token }))
     }
@@ -225,9 +231,9 @@ impl Credentials {
     }
 }
 
-fn sign(key: &KeyFile) -> Result<HeaderValue, String> {
-    let token = key.sign(AUDIENCE).map_err(|e| e.to_string())?;
-    let mut value = HeaderValue::try_from(format!("Bearer {token}")).map_err(|_| "the token is not text".to_owned())?;
+fn sign(key: &KeyFile) -> Result<HeaderValue, TargetError> {
+    let token = key.sign(AUDIENCE)?;
+    let mut value = HeaderValue::try_from(format!("Bearer {token}")).map_err(|_| TargetError::Token)?;
     value.set_sensitive(true);
     Ok(value)
 }

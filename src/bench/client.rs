@@ -45,7 +45,9 @@ impl Client {
     pub async fn open(options: &Options, consumers: Consumers) -> Result<Self, String> {
         let target =
             Target { ca_file: options.ca_file.clone(), key_file: options.key_file.clone(), ..Target::plain(&options.endpoint) };
-        let channels = target.connections_through(options.connections as usize, super::transport::buffered)?;
+        let channels = target
+            .connections_through(options.connections as usize, super::transport::buffered)
+            .map_err(|error| error.to_string())?;
         let run = format!("{:x}", now_nanos());
         let count = match options.scenario {
             Scenario::FanOut | Scenario::Idle => options.subscriptions,

@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use super::destination;
 use crate::{
-    client::{Dialer, Target},
+    client::{Dialer, Target, TargetError},
     model::{
         addresses::{ADDRESSES_PATH, Addresses},
         text::with_causes,
@@ -132,9 +132,8 @@ pub(crate) enum AdminSetupError {
     PasswordFile(PathBuf, #[source] io::Error),
     #[error("{}: the file must contain the password on one line", .0.display())]
     InvalidPassword(PathBuf),
-    /// The service account key or the Application Default Credentials are unusable.
-    #[error("{0}")]
-    Credentials(String),
+    #[error(transparent)]
+    Target(#[from] TargetError),
     #[error(transparent)]
     Tls(#[from] TlsError),
 }
@@ -157,7 +156,7 @@ impl AdminClient {
         if options.has_token() {
             let ca_file = options.endpoint.ca_file.clone();
             let target = Target { key_file: options.key_file.clone(), ca_file, ..Target::plain(&client.base) };
-            client.tokens = Some(target.dialer(options.google_auth).await.map_err(AdminSetupError::Credentials)?);
+            client.tokens = Some(target.dialer(options.google_auth).await?);
         }
         Ok(client)
     }

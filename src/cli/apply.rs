@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     app::check,
-    client::Connection,
+    client::{Connection, TargetError},
     resources::{Action, Caller, Document, Failure, Kind, Plan, Remote, Step, describe_replaced},
 };
 
@@ -59,9 +59,8 @@ pub(crate) enum ApplyError {
     PrunesEverything { file: PathBuf, project: String },
     #[error("nothing was changed: {0}")]
     AmbiguousEndpoint(#[from] AmbiguousEndpoint),
-    /// The endpoint, its certificates or the credentials are unusable.
-    #[error("{0}")]
-    Connection(String),
+    #[error(transparent)]
+    Target(#[from] TargetError),
     #[error("{} (endpoint {endpoint})", failure.about(place))]
     Plan { place: String, failure: Failure, endpoint: String },
     #[error("{}", .0.about("cannot look for deleted topics"))]
@@ -99,7 +98,7 @@ pub(crate) fn run(apply: &Apply) -> Result<Conclusion, CommandError> {
 
     let runtime = crate::cli::runtime()?;
     runtime.block_on(async {
-        let connection = apply.destination.target.dialer(apply.google_auth).await.map_err(ApplyError::Connection)?.open();
+        let connection = apply.destination.target.dialer(apply.google_auth).await.map_err(ApplyError::Target)?.open();
         let caller = Caller::remote(connection.clone())?;
         let plan = Plan::make(&document, &caller, &apply.prune).await;
         let mut plan = plan.map_err(|(place, failure)| ApplyError::Plan {

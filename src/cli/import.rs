@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::{CommandError, terminal::OutputError};
 use crate::{
     app::check,
-    client::Target,
+    client::{Target, TargetError},
     resources::{
         Caller, Document, Failure, Kind, Plan,
         import::{
@@ -69,9 +69,8 @@ pub struct Import {
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ImportError {
-    /// The source's endpoint, its certificates or the credentials are unusable.
-    #[error("{0}")]
-    Connection(String),
+    #[error(transparent)]
+    Target(#[from] TargetError),
     /// A request to the source failed.
     #[error("{0}")]
     Source(String),
@@ -117,7 +116,7 @@ fn report(heading: &str, lines: Vec<String>) {
 async fn from_endpoint(import: &Import, endpoint: &str) -> Result<Value, CommandError> {
     let target =
         Target { ca_file: import.from_ca_file.clone(), key_file: import.from_key_file.clone(), ..Target::plain(endpoint) };
-    let dialer = target.dialer(import.from_google_auth).await.map_err(ImportError::Connection)?;
+    let dialer = target.dialer(import.from_google_auth).await.map_err(ImportError::Target)?;
     let source = Caller::remote(dialer.open())?;
     let projects: BTreeSet<_> = import.project.iter().map(|(project, _)| project.as_str()).collect();
     let (lists, unread) = live::read(&source, &Vec::from_iter(projects)).await.map_err(ImportError::Source)?;

@@ -10,7 +10,10 @@ use super::{
     destination::{AmbiguousEndpoint, Destination},
     terminal::OutputError,
 };
-use crate::resources::{Caller, Document, Failure, Plan};
+use crate::{
+    client::TargetError,
+    resources::{Caller, Document, Failure, Plan},
+};
 
 /// Arguments of `landline reset`.
 #[derive(Debug, Clone, Args)]
@@ -33,9 +36,8 @@ pub(crate) enum ResetError {
     InvalidProject(String),
     #[error("nothing was deleted: {0}")]
     AmbiguousEndpoint(#[source] AmbiguousEndpoint),
-    /// The endpoint, its certificates or the credentials are unusable.
-    #[error("{0}")]
-    Connection(String),
+    #[error(transparent)]
+    Target(#[from] TargetError),
     #[error("{}", failure.about(&format!("projects/{project}")))]
     Request { project: String, failure: Failure },
 }
@@ -53,7 +55,7 @@ pub(crate) fn run(reset: &Reset) -> Result<Conclusion, CommandError> {
     eprintln!("landline: reset: project {} at {}", reset.project, reset.destination.target.endpoint);
     let runtime = crate::cli::runtime()?;
     runtime.block_on(async {
-        let connection = reset.destination.target.connections(1).map_err(ResetError::Connection)?.remove(0);
+        let connection = reset.destination.target.dialer(false).await.map_err(ResetError::Target)?.open();
         let caller = Caller::remote(connection)?;
         let snapshots = caller.list(&format!("projects/{}/snapshots", reset.project), "snapshots").await.map_err(wrong)?;
         let snapshots: Vec<_> = snapshots.iter().filter_map(|item| item["name"].as_str()).collect();

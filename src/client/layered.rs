@@ -5,7 +5,7 @@ use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tower::{BoxError, ServiceExt};
 
-use super::{Connection, Dialer, Target, connect_tls};
+use super::{Connection, Dialer, Target, TargetError, connect_tls};
 
 pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -16,7 +16,7 @@ pub(crate) type Socket = Box<dyn Io>;
 
 impl Target {
     /// Like [`connections`](Self::connections), with `layer` applied to each socket.
-    pub(crate) fn connections_through(&self, count: usize, layer: fn(Socket) -> Socket) -> Result<Vec<Connection>, String> {
+    pub(crate) fn connections_through(&self, count: usize, layer: fn(Socket) -> Socket) -> Result<Vec<Connection>, TargetError> {
         let Dialer { endpoint, tls, proxy, credentials, google } = self.configure()?;
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(true);

@@ -13,6 +13,7 @@ use hyper_util::{
 use tokio::net::TcpStream;
 use tower::{ServiceExt, service_fn};
 
+use super::TargetError;
 use crate::tls;
 
 pub(super) fn is_loopback(url: &Uri) -> bool {
@@ -21,13 +22,11 @@ pub(super) fn is_loopback(url: &Uri) -> bool {
 }
 
 /// The proxy for an `https` endpoint, unless it is on this host or listed in `NO_PROXY`.
-pub(super) fn find(url: &Uri) -> Result<Option<Intercept>, String> {
+pub(super) fn find(url: &Uri) -> Result<Option<Intercept>, TargetError> {
     let variable = |name: &str| std::env::var(name).or_else(|_| std::env::var(name.to_lowercase())).unwrap_or_default();
     let matcher = Matcher::builder().https(variable("HTTPS_PROXY").trim()).no(variable("NO_PROXY")).build();
     match matcher.intercept(url).filter(|_| !is_loopback(url)) {
-        Some(proxy) if proxy.uri().scheme_str() != Some("http") => {
-            Err("HTTPS_PROXY must be an http:// URL; to connect directly, add the endpoint's host to NO_PROXY".into())
-        }
+        Some(proxy) if proxy.uri().scheme_str() != Some("http") => Err(TargetError::ProxyScheme),
         proxy => Ok(proxy),
     }
 }

@@ -10,7 +10,10 @@ use tonic::Status;
 use super::{
     grpc::text, names::Unmapped, release::UPGRADE, side::Role, subscription::DESTINATION_LABEL, watermark::Unacknowledged,
 };
-use crate::{api::proto::rpc::Code, model::migration::AUDIT_HEADER, resources::Failure, rules::controls::DELIVER_AT_LABEL};
+use crate::{
+    api::proto::rpc::Code, client::TargetError, model::migration::AUDIT_HEADER, resources::Failure,
+    rules::controls::DELIVER_AT_LABEL,
+};
 
 const USE_CONSUME: &str = "add --consume to read the subscription itself";
 const CUT_OVER_AGAIN: &str = "With the mirror running, move each back with `cutover --reverse`, then run `cutover --backlog`";
@@ -36,9 +39,8 @@ pub(crate) enum Error {
     ParkFile { path: PathBuf, source: io::Error },
     #[error("--metrics-address {address}: {source}")]
     MetricsAddress { address: String, source: io::Error },
-    /// The address, the certificates or the credentials of an endpoint are not usable.
-    #[error("{0}")]
-    Endpoint(String),
+    #[error(transparent)]
+    Target(#[from] TargetError),
 
     // Calls to an endpoint.
     #[error("{}", .failure.about(.subject))]

@@ -54,7 +54,7 @@ pub(super) struct Side {
 
 impl Side {
     pub async fn connect(role: Role, target: Target, google_auth: bool) -> Result<Self> {
-        let dialer = target.dialer(google_auth).await.map_err(Error::Endpoint)?;
+        let dialer = target.dialer(google_auth).await?;
         let api = Api::new(dialer.open());
         Ok(Self { role, target, dialer, api, owner: String::new() })
     }

@@ -10,6 +10,7 @@ use serde_json::Value;
 use crate::{
     api::rest::SetupError,
     cli::{display::SyntaxError, error::lines, terminal::OutputError},
+    client::TargetError,
     resources::Failure,
     settings::Wrong,
 };
@@ -22,9 +23,8 @@ pub(crate) enum PubsubError {
     /// The settings were needed to find the endpoint.
     #[error("{}", lines(.0))]
     Settings(Vec<Wrong>),
-    /// The endpoint, its certificates or the credentials are unusable.
-    #[error("{0}")]
-    Connection(String),
+    #[error(transparent)]
+    Target(#[from] TargetError),
     #[error(transparent)]
     Descriptors(SetupError),
 

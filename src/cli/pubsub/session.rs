@@ -104,7 +104,7 @@ impl Session {
 
         let google_auth = matches.get_flag("google-auth");
         let connection = runtime.block_on(async { target.dialer(google_auth).await.map(|dialer| dialer.open()) });
-        let connection = connection.map_err(PubsubError::Connection)?;
+        let connection = connection.map_err(PubsubError::Target)?;
         let caller = Caller::remote(connection.clone()).map_err(PubsubError::Descriptors)?;
         Ok(Self { collection, matches, display, target, connection, caller, runtime })
     }
