@@ -250,6 +250,12 @@ pub(crate) trait Engine: Send + Sync + 'static {
         None
     }
 
+    /// The subscription that had the largest backlog when a publish was last rejected with [`EngineError::Full`], if the engine
+    /// tracks that. It can be in any project.
+    async fn largest_backlog(&self) -> Option<String> {
+        None
+    }
+
     /// The calls that exist for Redis alone, if the engine has them.
     fn redis_extras(&self) -> Option<&dyn RedisExtras> {
         None

@@ -318,6 +318,10 @@ impl Engine for Redis {
         Some(self)
     }
 
+    async fn largest_backlog(&self) -> Option<String> {
+        self.node.publishing.fullness.largest_backlog().await
+    }
+
     fn redis_extras(&self) -> Option<&dyn RedisExtras> {
         Some(self)
     }
@@ -346,10 +350,6 @@ impl RedisExtras for Redis {
 
     async fn lost_messages(&self, queue: &QueueRef) -> Result<u64, EngineError> {
         self.node.queues.lost_messages(queue).await
-    }
-
-    async fn largest_backlog(&self) -> Option<String> {
-        self.node.publishing.fullness.largest_backlog().await
     }
 
     fn native_stream(&self, direction: Direction, channel: &str) -> Option<Box<dyn NativeStream>> {

@@ -26,10 +26,6 @@ pub(crate) trait RedisExtras: Send + Sync {
     /// How many of a queue's oldest messages have lost their payloads.
     async fn lost_messages(&self, queue: &QueueRef) -> Result<u64, EngineError>;
 
-    /// The subscription that had the largest backlog when a publish was last rejected with [`EngineError::Full`]. It can be in any
-    /// project.
-    async fn largest_backlog(&self) -> Option<String>;
-
     /// The plain stream of the topic or subscription `project/id`, if the store has streams.
     fn native_stream(&self, direction: Direction, channel: &str) -> Option<Box<dyn NativeStream>>;
 }

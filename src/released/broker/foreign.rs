@@ -12,9 +12,7 @@ use crate::broker::{
     Engine, EngineError, Event, Filter, Guarantee, Kind, LeaseToken, Leased, Listing, Measure, Outcome, Peek, PeekRequest,
     QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, Urgency,
     deduplication::Deduplicated,
-    redis_extras::RedisExtras,
     room::{Fetched, Room},
-    streams::{Direction, NativeStream},
 };
 
 pub(super) struct Foreign(pub Arc<dyn Broker>);
@@ -204,39 +202,11 @@ impl Engine for Foreign {
         self.0.measures()
     }
 
-    fn redis_extras(&self) -> Option<&dyn RedisExtras> {
-        Some(self)
-    }
-
-    async fn close(&self) {
-        self.0.close().await;
-    }
-}
-
-/// Of these calls, a [`Broker`] has only `largest_backlog`.
-#[async_trait]
-impl RedisExtras for Foreign {
-    async fn unreachable_queues(&self, _: &[QueueRef]) -> Vec<QueueRef> {
-        Vec::new()
-    }
-
-    async fn reaches_all_shards(&self) -> bool {
-        true
-    }
-
-    async fn queue_outage(&self, _: &QueueRef) -> Option<Duration> {
-        None
-    }
-
-    async fn lost_messages(&self, _: &QueueRef) -> Result<u64, EngineError> {
-        Ok(0)
-    }
-
     async fn largest_backlog(&self) -> Option<String> {
         self.0.largest_backlog().await
     }
 
-    fn native_stream(&self, _: Direction, _: &str) -> Option<Box<dyn NativeStream>> {
-        None
+    async fn close(&self) {
+        self.0.close().await;
     }
 }

@@ -252,7 +252,7 @@ macro_rules! implement_broker {
             }
 
             async fn largest_backlog(&self) -> Option<String> {
-                self.engine().redis_extras()?.largest_backlog().await
+                self.engine().largest_backlog().await
             }
 
             async fn close(&self) {

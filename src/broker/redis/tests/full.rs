@@ -95,7 +95,7 @@ async fn a_rejected_publish_names_the_largest_backlog() {
     set_maxmemory(&server, 1);
     let error = rig.append(vec![EncodedMessage::encode(b"m", [], "")], Vec::new()).await.unwrap_err().to_string();
     assert!(error.ends_with(&format!("the largest backlog is in s2 ({bytes} bytes)")), "{error}");
-    assert_eq!(rig.broker.redis_extras().unwrap().largest_backlog().await.as_deref(), Some("s2"));
+    assert_eq!(rig.broker.largest_backlog().await.as_deref(), Some("s2"));
     assert_eq!(gauge(), crate::broker::MeasureValue::Gauge(1.0));
 }
 
