@@ -19,7 +19,7 @@ use crate::{
     connector::{
         export::Stored,
         monitor::inventory::Item,
-        operations::diagnosis::{Diagnosis, status::Status},
+        operations::diagnosis::{Diagnosis, Finding, status::Status},
     },
     model::{ExpirationPolicy, PushWrapper, Subscription, SubscriptionName, export::Export},
 };
@@ -56,10 +56,7 @@ struct Page {
 impl Page {
     /// Whether a finding already links to the dead letters.
     fn offers_redrive(&self) -> bool {
-        self.diagnosis
-            .iter()
-            .flat_map(|diagnosis| &diagnosis.findings)
-            .any(|finding| finding.cause.name == "dead_letters_waiting")
+        self.diagnosis.iter().flat_map(|diagnosis| &diagnosis.findings).any(Finding::suggests_redrive)
     }
 }
 

@@ -94,9 +94,15 @@ const CHECKS_WHILE_PAUSED: &[fn(&Facts) -> Option<Finding>] = &[
 const CHECKS_OF_AUDIT_RECORDS: &[fn(&Facts) -> Option<Finding>] = &[configuration::attachment];
 
 /// Causes whose remedy is to let consumers hold more messages.
-const LIMIT_REACHED: [&str; 3] = ["flow_control_limit", "in_flight_limit", "max_outstanding_limit"];
+const LIMIT_REACHED: [&str; 3] =
+    [causes::FLOW_CONTROL_LIMIT.name, causes::IN_FLIGHT_LIMIT.name, causes::MAX_OUTSTANDING_LIMIT.name];
 /// Causes that show that consumers hold too many already. A limit is then only a symptom, and raising it does harm.
-const OVERLOADED: [&str; 3] = ["consumer_hoarding", "ack_deadlines_expiring", "holding_memory"];
+const OVERLOADED: [&str; 4] = [
+    causes::ONE_STREAM_HOARDING.name,
+    causes::NOTHING_ACKNOWLEDGED.name,
+    causes::ACK_DEADLINES_EXPIRING.name,
+    causes::HOLDING_MEMORY.name,
+];
 
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Finding {
@@ -106,6 +112,12 @@ pub(crate) struct Finding {
     pub severity: &'static str,
     pub summary: String,
     pub evidence: Vec<String>,
+}
+
+impl Finding {
+    pub fn suggests_redrive(&self) -> bool {
+        self.cause.name == causes::DEAD_LETTERS_WAITING.name
+    }
 }
 
 #[derive(Debug, Clone, Serialize)]
