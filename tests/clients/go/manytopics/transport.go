@@ -30,6 +30,9 @@ const (
 	callTimeout = time.Minute
 )
 
+// The payload of grpc-go's pings, from its bdp_estimator.go. A node answers any other ping at once.
+var bandwidthProbe = [8]byte{2, 4, 16, 16, 9, 14, 7, 7}
+
 // A connection sends gRPC calls as HTTP/2 frames. grpc-go spends too much CPU time on a call to saturate a node from the same machine.
 //
 // It ignores the flow control of single streams: Landline's window of 4 MiB exceeds all that this program sends on one.
@@ -186,11 +189,11 @@ func (c *connection) readFrames() {
 		switch frame := must(reader.ReadFrame()).(type) {
 		case *http2.DataFrame:
 			received += frame.Length
-			// grpc-go estimates the bandwidth with these pings, and a node spends CPU time on them.
+			// grpc-go estimates the bandwidth with these pings.
 			if !isPinging && received > 0 {
 				c.write(func() {
 					check(c.framer.WriteWindowUpdate(0, received))
-					check(c.framer.WritePing(false, [8]byte{}))
+					check(c.framer.WritePing(false, bandwidthProbe))
 				})
 				received = 0
 				isPinging = true
