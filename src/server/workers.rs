@@ -14,7 +14,10 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, watch};
+use tokio::{
+    runtime::{Builder, Runtime},
+    sync::{mpsc, watch},
+};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{age::Retired, connection::Server};
@@ -71,7 +74,7 @@ impl Workers {
         let mut workers = Vec::with_capacity(count);
         for number in 0..count {
             let (inbox, accepted) = mpsc::unbounded_channel();
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            let runtime = runtime()?;
             let (server, abort, alive) = (server.clone(), abort.clone(), alive.clone());
             std::thread::Builder::new().name(format!("worker-{number}")).spawn(move || {
                 runtime.block_on(work(accepted, server, abort));
@@ -121,6 +124,12 @@ impl Workers {
     }
 }
 
+/// Alternates between the tasks that other threads have woken and those that this thread has woken. Deliveries are among the
+/// first, and newly read acks among the second. Tokio's default of 1 in 31 would let a busy thread's deliveries wait for its acks.
+fn runtime() -> io::Result<Runtime> {
+    Builder::new_current_thread().global_queue_interval(2).enable_all().build()
+}
+
 async fn work(mut inbox: mpsc::UnboundedReceiver<(TcpStream, Load)>, server: Server, abort: CancellationToken) {
     let connections = TaskTracker::new();
     let serving = async {
@@ -139,5 +148,41 @@ async fn work(mut inbox: mpsc::UnboundedReceiver<(TcpStream, Load)>, server: Ser
     tokio::select! {
         () = serving => {}
         () = abort.cancelled() => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Queues tasks from the runtime's own thread and from another, and returns whether each came from the other, as they ran.
+    fn order_of_tasks(local: usize, remote: usize) -> Vec<bool> {
+        let runtime = runtime().unwrap();
+        let (sender, mut ran) = mpsc::unbounded_channel();
+        let spawn = |count: usize, is_remote: bool| {
+            for sender in vec![sender.clone(); count] {
+                runtime.spawn(async move { sender.send(is_remote).unwrap() });
+            }
+        };
+
+        runtime.block_on(async {
+            spawn(local, false);
+            std::thread::scope(|scope| scope.spawn(|| spawn(remote, true)).join().unwrap());
+
+            let mut order = Vec::new();
+            while order.len() < local + remote {
+                order.extend(ran.recv().await);
+            }
+            order
+        })
+    }
+
+    #[test]
+    fn tasks_from_other_threads_and_local_tasks_take_turns() {
+        let last_remote = order_of_tasks(1000, 50).iter().rposition(|is_remote| *is_remote).unwrap();
+        assert!(last_remote <= 100, "{last_remote}");
+
+        let last_local = order_of_tasks(50, 1000).iter().rposition(|is_remote| !is_remote).unwrap();
+        assert!(last_local <= 100, "{last_local}");
     }
 }
