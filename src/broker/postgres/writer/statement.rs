@@ -1,9 +1,6 @@
 //! The statement that writes a batch, and the result of each item.
 
-use std::{
-    collections::{BTreeMap, HashSet},
-    time::{Duration, Instant},
-};
+use std::collections::{BTreeMap, HashSet};
 
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -159,34 +156,28 @@ fn respond(batch: Writes, result: &Result<Written, EngineError>) -> Vec<Appended
     appended
 }
 
-/// Writes a batch, responds to each of its items, and notifies the other nodes of its chunks. Returns the round trip, if anything
-/// was committed.
-pub(super) async fn execute(node: &Node, batch: Writes, share: OwnedSemaphorePermit) -> Option<Duration> {
+/// Writes a batch, responds to each of its items, and notifies the other nodes of its chunks.
+pub(super) async fn execute(node: &Node, batch: Writes, share: OwnedSemaphorePermit) {
     let connection = match node.database.get_with(share).await {
         Ok(connection) => connection,
         Err(error) => {
             respond(batch, &Err(error));
-            return None;
+            return;
         }
     };
     let hints = batch.chunks.iter().map(|(chunk, _)| (chunk.topic, chunk.hint.as_ref()));
     let template = node.notifications.template(hints).filter(|_| connection.has_session());
     let commit = async {
-        let sent = Instant::now();
         let result = write(node, &connection, &batch, template.as_deref()).await;
-        let has_committed = result.as_ref().is_ok_and(|written| !written.chunks.is_empty() || !written.queues.is_empty());
-        let round_trip = has_committed.then(|| sent.elapsed());
-
         let appended = respond(batch, &result);
-        (appended, result.is_ok_and(|written| written.has_payload), round_trip)
+        (appended, result.is_ok_and(|written| written.has_payload))
     };
     let notify = async { template.is_some() && connection.notify_pending().await.is_ok() };
     // `join` polls in order, so the server notifies as soon as it has committed.
-    let ((appended, has_payload, round_trip), is_sent) = futures::future::join(commit, notify).await;
+    let ((appended, has_payload), is_sent) = futures::future::join(commit, notify).await;
     if !(has_payload && is_sent) {
         for Appended { topic, end, hint } in appended {
             node.notifications.post(Subject::Topic(topic), end, hint.as_ref());
         }
     }
-    round_trip
 }
