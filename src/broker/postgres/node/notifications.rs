@@ -38,8 +38,6 @@ use crate::broker::{
 const HEARTBEAT: Duration = Duration::from_secs(3);
 /// A node that has not been heard for this long is taken to be absent.
 const SILENCE: Duration = Duration::from_secs(10);
-/// The shortest time between two notifications.
-const SPACING: Duration = Duration::from_millis(1);
 /// No item is added to a payload of this size. PostgreSQL's limit is 8000 bytes.
 const FULL_PAYLOAD_BYTES: usize = 6500;
 const MAX_SUBJECT_BYTES: usize = 1400;
@@ -210,7 +208,6 @@ impl Notifications {
             if let Err(error) = self.send().await {
                 tracing::debug!(%error, "a notification was not sent");
             }
-            tokio::time::sleep(SPACING).await;
             let _ = tokio::time::timeout(HEARTBEAT, self.posted.notified()).await;
         }
     }
