@@ -227,13 +227,7 @@ impl Shards {
     async fn exchange(&self, endpoint: &Endpoint, request: &Request, asking: bool) -> Result<Vec<Value>, Failure> {
         let link = self.link(endpoint);
         let mut live = link.live().await?;
-        let batch = if asking { None } else { link.batcher.take_for(request) };
-        let first = match batch {
-            Some(batch) => Box::pin(batch.follow(request, live.connection.clone())).await,
-            None => request::send(&mut live.connection, request, asking).await,
-        };
-
-        let answer = functions::complete(&mut live.connection, request, asking, first).await;
+        let answer = functions::send(&mut live.connection, request, asking).await;
         match &answer {
             Err(Failure::Lost(_)) => self.broken(&link, live.generation),
             // The server is no longer the primary.

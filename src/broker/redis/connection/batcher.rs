@@ -1,7 +1,4 @@
 //! Sends calls that are not urgent together, so that they share a round trip and an fsync. Each has its own result.
-//!
-//! A transaction costs an fsync anyway, so a batch that has waited for half of its window goes along with the next one. It is
-//! sent alone only if none comes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,8 +17,6 @@ const WINDOW_PER_SHARD: Duration = Duration::from_millis(40);
 const MAX_WINDOW: Duration = Duration::from_millis(100);
 /// A batch occupies Redis for a millisecond or two.
 const MAX_CALLS: usize = 32;
-/// A larger transaction takes no batch along, because that copies it.
-const MAX_TRANSACTION_BYTES: usize = 64 << 10;
 
 /// `None` means that the call was not carried out.
 type Reply = oneshot::Sender<Option<Result<Value, Failure>>>;
@@ -34,12 +29,10 @@ struct Waiting {
 }
 
 /// Calls that are sent together.
-pub(super) struct Batch {
+struct Batch {
     calls: Vec<Waiting>,
     /// Sends them early.
     flush: Arc<Notify>,
-    /// From this time on, they go with a transaction.
-    ready_at: Instant,
 }
 
 impl Batch {
@@ -77,33 +70,6 @@ struct State {
 /// The calls that wait for one primary.
 #[derive(Default)]
 pub(super) struct Batcher(Mutex<State>);
-
-impl Batcher {
-    /// Takes the waiting calls if they should go with this request.
-    pub(super) fn take_for(&self, request: &Request) -> Option<Batch> {
-        let is_suitable = || matches!(request, Request::Atomic(_)) && request.bytes() <= MAX_TRANSACTION_BYTES;
-        self.0.lock().batch.take_if(|batch| batch.ready_at <= Instant::now() && is_suitable())
-    }
-}
-
-impl Batch {
-    /// Sends a request and then the batch in one write, so that Redis reads both before it syncs. Returns the request's response.
-    pub(super) async fn follow(self, request: &Request, mut connection: super::dial::Connection) -> Result<Vec<Value>, Failure> {
-        let own_values = request.response_count();
-        let mut pipeline = request.to_pipeline(false);
-        for command in self.commands() {
-            pipeline.add_command(command);
-        }
-
-        // The batch gets its results even if the request is cancelled.
-        let exchange = crate::task::spawn(async move {
-            let mut response = super::request::send_pipeline(&mut connection, &pipeline).await;
-            self.respond(response.as_mut().map(|values| values.split_off(own_values)).map_err(|failure| failure.clone()));
-            response
-        });
-        request.results(exchange.await.map_err(|_| Failure::Lost("the node is stopping".into()))??)
-    }
-}
 
 impl Shards {
     /// Like [`call`](Self::call), but may wait for other calls to the same server until `urgent` resolves. `queue`
@@ -154,7 +120,7 @@ impl Shards {
         if state.batch.is_none() && has_company {
             let flush = Arc::new(Notify::new());
             crate::task::spawn(self.this.upgrade()?.send_batch(link.clone(), flush.clone(), window));
-            state.batch = Some(Batch { calls: Vec::new(), flush, ready_at: now + window / 2 });
+            state.batch = Some(Batch { calls: Vec::new(), flush });
         }
 
         let batch = state.batch.as_mut()?;
@@ -166,10 +132,10 @@ impl Shards {
         Some(batch.flush.clone())
     }
 
-    /// Sends the batch that has this signal once it is due, unless a transaction has taken it along.
+    /// Sends the waiting calls at the end of the window, or at their signal.
     async fn send_batch(self: Arc<Self>, link: Arc<Link>, flush: Arc<Notify>, window: Duration) {
         let _ = tokio::time::timeout(window, flush.notified()).await;
-        let Some(batch) = link.batcher.0.lock().batch.take_if(|batch| Arc::ptr_eq(&batch.flush, &flush)) else { return };
+        let Some(batch) = link.batcher.0.lock().batch.take() else { return };
 
         let response = self.call_at(&link.endpoint, &Request::Independent(batch.commands()), false).await;
         batch.respond(response);

@@ -20,18 +20,7 @@ pub(super) fn arguments(command: &Cmd) -> impl Iterator<Item = &[u8]> {
 
 /// Sends a request. Only its last command may be a function call, and those before that must be safe to repeat.
 pub(super) async fn send(connection: &mut MultiplexedConnection, request: &Request, asking: bool) -> Response {
-    let response = request::send(connection, request, asking).await;
-    complete(connection, request, asking, response).await
-}
-
-/// The same for a request that has been sent once.
-pub(super) async fn complete(
-    connection: &mut MultiplexedConnection,
-    request: &Request,
-    asking: bool,
-    first: Response,
-) -> Response {
-    match first {
+    match request::send(connection, request, asking).await {
         Err(Failure::Refused(_, text)) if text.contains("Function not found") => {
             Box::pin(send_without_library(connection, request, asking)).await
         }

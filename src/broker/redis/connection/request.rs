@@ -1,6 +1,6 @@
 //! One request on one connection, and how it can fail.
 
-use redis::{Arg, Cmd, Pipeline, RedisError, Value, aio::MultiplexedConnection};
+use redis::{Cmd, Pipeline, RedisError, Value, aio::MultiplexedConnection};
 
 /// Why a call failed.
 #[derive(Debug, Clone)]
@@ -58,7 +58,7 @@ impl Request {
 
     /// A transaction also has the responses to `MULTI` and `EXEC`. All are read, because that to `EXEC` does not say why a command
     /// was rejected.
-    pub(super) fn response_count(&self) -> usize {
+    fn response_count(&self) -> usize {
         match self {
             Self::One(_) => 1,
             Self::Many(many) | Self::Independent(many) => many.len(),
@@ -67,7 +67,7 @@ impl Request {
     }
 
     /// `ASKING` applies only to the next command or transaction, so other requests are split before they are redirected.
-    pub(super) fn to_pipeline(&self, asking: bool) -> Pipeline {
+    fn to_pipeline(&self, asking: bool) -> Pipeline {
         let is_atomic = matches!(self, Self::Atomic(_));
         let mut pipeline = Pipeline::with_capacity(self.response_count() + 1);
         if asking {
@@ -86,14 +86,8 @@ impl Request {
         pipeline
     }
 
-    /// The size of the arguments.
-    pub(super) fn bytes(&self) -> usize {
-        let arguments = self.commands().into_iter().flat_map(Cmd::args_iter);
-        arguments.map(|argument| if let Arg::Simple(bytes) = argument { bytes.len() } else { 0 }).sum()
-    }
-
     /// Takes all of the request's responses.
-    pub(super) fn results(&self, values: Vec<Value>) -> Result<Vec<Value>, Failure> {
+    fn results(&self, values: Vec<Value>) -> Result<Vec<Value>, Failure> {
         match self {
             Self::Independent(_) => Ok(values),
             Self::Atomic(Transaction(commands)) => match check(values)?.into_iter().next_back() {
@@ -139,9 +133,4 @@ pub(super) async fn send(connection: &mut MultiplexedConnection, request: &Reque
     };
 
     request.results(sent.map_err(|e| failure(&e))?)
-}
-
-/// Returns the value or the error of each command.
-pub(super) async fn send_pipeline(connection: &mut MultiplexedConnection, pipeline: &Pipeline) -> Result<Vec<Value>, Failure> {
-    connection.send_packed_commands(pipeline, 0, pipeline.len()).await.map_err(|e| failure(&e))
 }

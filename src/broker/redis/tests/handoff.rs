@@ -157,7 +157,7 @@ async fn acks_of_idle_streams_share_a_round_trip_and_fail_separately() {
 
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
-async fn acks_that_go_with_a_publish_succeed_or_fail_independently_of_it() {
+async fn batched_acks_succeed_or_fail_independently_also_on_a_full_redis() {
     let server = Server::start(&[]);
     let mut rig = quiet_rig(&server, None).await;
     let mut queues = Vec::new();
@@ -169,21 +169,13 @@ async fn acks_that_go_with_a_publish_succeed_or_fail_independently_of_it() {
     for queue in &queues {
         held.push((queue, conformance::tokens(&rig.pull(queue, 2).await)));
     }
-    let route_version = rig.broker.route(&rig.topic).await.unwrap().version;
     let _: String = server.command(0, &["SET", "gcp.sub.{p/s7}:7:ch", "foreign"]);
 
     for (round, is_full) in [false, true].into_iter().enumerate() {
         let _: String = server.command(0, &["CONFIG", "SET", "maxmemory", if is_full { "1" } else { "0" }]);
         let acks = held.iter().map(|(queue, tokens)| rig.broker.acknowledge(queue, &tokens[round..=round], Urgency::CanWait));
-        let publish = async {
-            // The batch is then between half of its window and all of it.
-            tokio::time::sleep(Duration::from_millis(25)).await;
-            let messages = vec![EncodedMessage::encode(b"m", [], "")];
-            rig.broker.appended(Append { topic: rig.topic.clone(), messages, targets: Vec::new(), route_version }).await
-        };
+        let acks = futures::future::join_all(acks).await;
 
-        let (acks, publish) = tokio::join!(futures::future::join_all(acks), publish);
-        assert_eq!(publish.is_err(), is_full, "{publish:?}");
         for (queue, result) in queues.iter().zip(acks) {
             assert_eq!(result.is_ok(), queue.incarnation != 7, "{queue:?}: {result:?}");
         }
