@@ -34,8 +34,6 @@ use crate::broker::{
     sessions::Sessions,
 };
 
-/// How long calls that delay no delivery wait for others to share their entry.
-const GATHERING: Duration = Duration::from_millis(3);
 /// The pause before work that no caller waits for is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// A worker without sessions, leases or calls ends after this long, or up to twice that. That of a deleted queue ends at once.
@@ -87,7 +85,6 @@ struct Activity {
     last_step: Instant,
     /// When a read or a write last showed that the replica was current.
     last_verified: Instant,
-    /// When the pending calls last stopped being empty.
     last_call: Instant,
 }
 
@@ -159,9 +156,6 @@ impl<H: Host> State<H> {
         let remote_acks = self.time_to_remote_acks();
         let has_work = !self.pending.undelivered.is_empty() || (self.pending.is_behind && !self.sessions.is_empty());
         match &self.replica {
-            _ if !self.pending.calls.is_empty() && self.can_wait(&self.pending.calls) => {
-                GATHERING.saturating_sub(self.activity.last_call.elapsed())
-            }
             _ if !self.pending.calls.is_empty() => Duration::ZERO,
             Some(_) if has_work => Duration::ZERO,
             Some(replica) => {

@@ -12,9 +12,7 @@ impl<H: Host> State<H> {
     pub fn receive(&mut self, message: Message) {
         match message {
             Message::Call(call) => {
-                if self.pending.calls.is_empty() {
-                    self.activity.last_call = Instant::now();
-                }
+                self.activity.last_call = Instant::now();
                 self.pending.calls.push_back(*call);
             }
             Message::Attach(session) => {
