@@ -27,6 +27,7 @@ ARGUMENTS = {
     "crowds": "--crowds small-node quiet-exports --seconds 3",
     "deduplication": "--keys 1000 --messages 1000 --rounds 1",
     "delay": "--messages 2000 --seconds 0.5",
+    "delivery_counts": "--brokers embedded --seconds 1",
     "exports": "--messages 40000 --rounds 1",
     "growth": "--dimensions nodes --systems redis --seconds 1 --rounds 1",
     "instructions": "BINARY --requests 10 --batches 2 --rounds 1",
