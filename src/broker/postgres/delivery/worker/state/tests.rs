@@ -45,6 +45,7 @@ use crate::broker::{
 /// A consumer may wait this many times the delay of a takeover, which is far less than an ack deadline.
 const MAX_TICKS: u32 = 20;
 const MAX_ROUNDS_PER_TICK: u32 = 2000;
+const RANDOM_PHASES: u32 = 6;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Network {
@@ -241,12 +242,36 @@ impl World {
         self.happen(at, event);
     }
 
+    /// Publishes a message and lets the nodes wake a consumer. All consumers but one then stop before they lease. Random events
+    /// seldom produce this, because almost any later one wakes a consumer again.
+    fn leave_after_wake_up(&mut self, random: &mut StdRng) {
+        self.happen(random.random_range(0..self.nodes.len()), Event::Publish { messages: 1, has_hint: true });
+        for _ in 0..MAX_ROUNDS_PER_TICK {
+            if !self.round_of_nodes() {
+                break;
+            }
+        }
+
+        let remaining = random.random_range(0..self.consumers.len());
+        for consumer in 0..self.consumers.len() {
+            if consumer != remaining && self.consumers[consumer].wants_messages() {
+                self.happen(self.consumers[consumer].node, Event::StopOrResume { consumer, rests: random.random() });
+            }
+        }
+    }
+
     /// Returns whether anything happened.
-    fn round(&mut self) -> bool {
+    fn round_of_nodes(&mut self) -> bool {
         let mut is_busy = false;
         for at in 0..self.nodes.len() {
             is_busy |= self.happen(at, Event::Receive) | self.happen(at, Event::Work);
         }
+        is_busy
+    }
+
+    /// The same for the nodes and then the consumers.
+    fn round(&mut self) -> bool {
+        let mut is_busy = self.round_of_nodes();
         for consumer in 0..self.consumers.len() {
             is_busy |= self.happen(self.consumers[consumer].node, Event::Consume(consumer));
         }
@@ -326,10 +351,15 @@ async fn search(workload: Workload, fault: Option<Fault>, is_wanted: impl Fn(Vio
             history: Vec::new(),
         };
 
-        for _ in 0..6 {
-            for _ in 0..random.random_range(0..80) {
-                world.happen_at_random(&mut random).await;
+        for phase in 0..=RANDOM_PHASES {
+            if phase == RANDOM_PHASES {
+                world.leave_after_wake_up(&mut random);
+            } else {
+                for _ in 0..random.random_range(0..80) {
+                    world.happen_at_random(&mut random).await;
+                }
             }
+
             match world.settle().await {
                 Ok(()) => {}
                 Err(found) if is_wanted(found) => {
