@@ -6,6 +6,7 @@ node are subtracted, and the broker's own work is not counted. Needs Valgrind an
 """
 
 import argparse
+import os
 import pathlib
 import re
 import shlex
@@ -97,9 +98,15 @@ def main() -> None:
     parser.add_argument("--seconds", type=int, default=5)
     options = parser.parse_args()
 
+    binaries = [*options.others, BINARY]
+    if missing := [binary for binary in binaries if not (binary.is_file() and os.access(binary, os.X_OK))]:
+        parser.error(f"{missing[0]} is not an executable file")
+    if min(options.rate, options.seconds) < 1:
+        parser.error("--rate and --seconds must be positive")
+
     rows = []
     for broker in options.brokers:
-        for binary in [*options.others, BINARY]:
+        for binary in binaries:
             load = (System(broker, binary), options.rate, options.seconds)
             rows.append([broker, str(binary), f"{instructions(*load):,.0f}", f"{system_calls(*load):.1f}"])
     print(table(["Broker", "Binary", "Instructions per delivery", "System calls per delivery"], rows))
