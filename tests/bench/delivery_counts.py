@@ -14,6 +14,7 @@ import subprocess
 import tempfile
 from collections.abc import Callable
 
+from comparison import callgrind
 from comparison.deployment import BROKERS, Deployment, Load, System, deploy
 from comparison.markdown import table
 from servers import BINARY, Failed
@@ -23,18 +24,10 @@ LOAD = Load(topics=40, nodes=1, lean=True)
 
 def under_callgrind(binary: pathlib.Path, directory: pathlib.Path) -> pathlib.Path:
     """Writes a script that runs the binary. Callgrind then leaves its counts in the same directory."""
-    options = ["--tool=callgrind", "--instr-atstart=no", f"--callgrind-out-file={directory}/counts"]
-    # Callgrind counts every byte that `rep movsb` copies as an instruction.
-    command = ["env", f"GLIBC_TUNABLES=glibc.cpu.x86_rep_movsb_threshold={2**30}", "valgrind", *options, str(binary.resolve())]
-
     script = directory / "landline"
-    script.write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n', "utf-8")
+    script.write_text(f'#!/bin/sh\nexec {shlex.join(callgrind.command(binary, directory))} "$@"\n', "utf-8")
     script.chmod(0o755)
     return script
-
-
-def control(deployment: Deployment, *command: str) -> None:
-    subprocess.run(["vgdb", f"--pid={deployment.nodes[0].pid}", *command], check=True, capture_output=True)
 
 
 def run(deployment: Deployment, rate: int, seconds: int) -> None:
@@ -52,19 +45,13 @@ def per_delivery(count: Callable[[int], int], rate: int, seconds: int) -> float:
 def instructions(system: System, rate: int, seconds: int) -> float:
     with tempfile.TemporaryDirectory() as name:
         directory = pathlib.Path(name)
-
-        def count(rate: int) -> int:
-            control(deployment, "zero")
-            run(deployment, rate, seconds)
-            control(deployment, "dump")
-
-            [dump] = directory.glob("counts.*")
-            [total] = re.findall(rb"^totals: (\d+)", dump.read_bytes(), re.MULTILINE)
-            dump.unlink()
-            return int(total)
-
         with deploy(System(system.broker, under_callgrind(system.binary, directory)), LOAD) as deployment:
-            control(deployment, "instrumentation", "on")
+            pid = deployment.nodes[0].pid
+            callgrind.instrument(pid)
+
+            def count(rate: int) -> int:
+                return callgrind.count(pid, directory, lambda: run(deployment, rate, seconds))
+
             return per_delivery(count, rate, seconds)
 
 

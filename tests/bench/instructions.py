@@ -9,13 +9,12 @@ import argparse
 import contextlib
 import json
 import pathlib
-import re
 import statistics
-import subprocess
 import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 
+from comparison import callgrind
 from comparison.systems import secure_with_role, wait_until_ready
 from comparison.target import Target
 from servers import BINARY, Failed, Process
@@ -29,18 +28,15 @@ def start(stack: contextlib.ExitStack, binary: pathlib.Path, more: dict[str, str
     settings = secure_with_role(directory, "bench") | {"TLS_CERT_FILE": "", "TLS_KEY_FILE": ""}
     settings |= {"PORT": "PORT", "BIND": "127.0.0.1", "ADMIN_ADDRESS": "", "BROKER_URL": "memory:", "WORKERS": "1"} | more
 
-    callgrind = ["valgrind", "--tool=callgrind", "--instr-atstart=no", f"--callgrind-out-file={directory}/callgrind"]
     environment = {f"CONNECTORS_GCP_{name}": value for name, value in settings.items()}
-    # Callgrind counts every byte that `rep movsb` copies as an instruction.
-    environment["GLIBC_TUNABLES"] = f"glibc.cpu.x86_rep_movsb_threshold={2**30}"
     if "PRELOAD" in settings:
         environment |= slow_clock()
-    node = Process([*callgrind, str(binary), "serve"], environment, seconds=300)
+    node = Process([*callgrind.command(binary, directory), "serve"], environment, seconds=300)
     stack.callback(node.stop)
 
     target = Target(node, directory)
     wait_until_ready(target)
-    control(target, "instrumentation", "on")
+    callgrind.instrument(node.pid)
     run(target, "drain", BATCH, 1)
     return target
 
@@ -60,24 +56,17 @@ def idle_subscriptions(count: int) -> dict[str, str]:
     return {"PRELOAD": ",".join(["bench", *topics])} if count else {}
 
 
-def control(target: Target, *command: str) -> None:
-    subprocess.run(["vgdb", f"--pid={target.server.pid}", *command], check=True, capture_output=True)
-
-
 def run(target: Target, scenario: str, batch: int, requests: int) -> int:
     """Returns the instructions of all the node's threads."""
     # With concurrent requests, the count would depend on how the node happens to batch them.
     load = f"{scenario} --batch={batch} --publishers=1 --connections=1 --key-file={target.directory}/key.json"
-    control(target, "zero")
-    # Valgrind translates code on its first use, which delays the first delivery.
-    if target.bench(f"{load} --patience-seconds=300", batch * requests)["duplicates"]:
-        raise Failed("messages were redelivered, so the counts are not comparable")
-    control(target, "dump")
 
-    [dump] = target.directory.glob("callgrind.*")
-    [total] = re.findall(rb"^totals: (\d+)", dump.read_bytes(), re.MULTILINE)
-    dump.unlink()
-    return int(total)
+    def send() -> None:
+        # Valgrind translates code on its first use, which delays the first delivery.
+        if target.bench(f"{load} --patience-seconds=300", batch * requests)["duplicates"]:
+            raise Failed("messages were redelivered, so the counts are not comparable")
+
+    return callgrind.count(target.server.pid, target.directory, send)
 
 
 def per_message(target: Target, scenario: str, batch: int, requests: int) -> float:
