@@ -16,7 +16,10 @@ use tokio::{
     time::Instant,
 };
 
-use crate::{api::proxy::Proxy, connector::session::Retirement};
+use crate::{
+    api::proxy::Proxy,
+    connector::session::{LastRead, Retirement},
+};
 
 /// The `User-Agent` products that are tested to continue on a new connection after a GOAWAY. Many HTTP/2 clients do not: tonic,
 /// httpx, grpclib and JDK 17's HttpClient fail a request, and grpc-js drops the connection at its next keepalive ping.
@@ -46,6 +49,7 @@ impl Retired {
 
 pub(super) struct Age {
     pub opened_at: Instant,
+    pub last_read: LastRead,
     expires_at: Option<Instant>,
     retired: Retired,
     /// Set once this connection is retired.
@@ -58,7 +62,7 @@ impl Age {
         let jittered = limit.map(|limit| limit.mul_f64(1.0 + rand::rng().random_range(-JITTER..JITTER)));
         let opened_at = Instant::now();
         let expires_at = jittered.map(|limit| opened_at + limit);
-        Self { opened_at, expires_at, retired, permit: OnceLock::new(), retirement: Arc::default() }
+        Self { opened_at, last_read: LastRead::now(), expires_at, retired, permit: OnceLock::new(), retirement: Arc::default() }
     }
 
     /// Counts the connection as retired. Returns false if too many others are.

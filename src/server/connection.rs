@@ -23,12 +23,12 @@ use hyper_util::{
     server::graceful::GracefulConnection,
 };
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_util::sync::CancellationToken;
+use tokio_util::{io::InspectReader, sync::CancellationToken};
 
 use super::{
     age::{Age, Retired},
     body::{Client, STREAMING_PULL},
-    coalesce::{Coalesce, Flusher, Protocol, coalesce},
+    coalesce::{Flusher, Protocol, coalesce},
     dispatch::{Answer, Dispatch},
     linger::linger,
     plaintext,
@@ -37,6 +37,7 @@ use super::{
 use crate::{
     api::proxy::Proxy,
     auth::Peer,
+    connector::session::PING_INTERVAL,
     model::budget::limit,
     settings::Config,
     tls::{Acceptor, PeerName, ReadAhead},
@@ -69,10 +70,8 @@ const PENDING_RESETS: usize = 2048;
 /// Resets we send for the peer's mistakes before the connection is given up; a client that races its cancellations
 /// against our answers collects some.
 const LOCAL_RESETS: usize = 4096;
-/// A ping after this much silence, and the time its answer may take: leases of a client whose machine went away should
-/// not wait for ever behind a dead connection.
-const PING_INTERVAL: Duration = Duration::from_secs(60);
-const PING_TIMEOUT: Duration = Duration::from_secs(20);
+/// A connection is closed if the response to a ping takes longer. A Node.js handler that blocks its event loop delays that response.
+const PING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How connections are served; cheap to clone.
 #[derive(Clone)]
@@ -173,12 +172,14 @@ impl Server {
     {
         let Shared { http1, http2, dispatch, drain, .. } = &*self.shared;
         let Socket { descriptor, address } = socket;
+        let last_read = age.last_read.clone();
+        let stream = InspectReader::new(stream, move |_| last_read.record());
         let (io, flusher) = coalesce(stream, dispatch.pools.requests.clone());
         let protocol = tokio::select! {
             protocol = tokio::time::timeout(FIRST_BYTES_TIMEOUT, io.protocol()) => protocol.unwrap_or(Err(io::ErrorKind::TimedOut.into()))?,
             () = drain.cancelled() => return Ok(()),
         };
-        let io: TokioIo<Coalesce<S>> = TokioIo::new(io.for_protocol(protocol));
+        let io = TokioIo::new(io.for_protocol(protocol));
         let dispatch =
             dispatch.for_peer(peer.at(address.map(|address| address.ip()))).with_client(Client { address, drain: drain.clone() });
 
@@ -198,6 +199,10 @@ impl Server {
 fn respond(dispatch: &Dispatch, mut request: Request<Incoming>, age: &Arc<Age>, closing: &CancellationToken) -> Answer {
     if request.uri().path() == STREAMING_PULL {
         request.extensions_mut().insert(age.retirement.clone());
+        // HTTP/1 has no pings.
+        if request.version() == Version::HTTP_2 {
+            request.extensions_mut().insert(age.last_read.liveness());
+        }
         if let Some(proxy) = Proxy::of(&request) {
             request.extensions_mut().insert(proxy);
         }

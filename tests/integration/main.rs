@@ -68,6 +68,7 @@ mod seeking;
 mod server;
 mod sessions;
 mod settling;
+mod silent_connections;
 mod startup;
 mod streaming;
 mod telemetry;

@@ -7,6 +7,7 @@
 
 mod incoming;
 mod keeper;
+mod liveness;
 mod outgoing;
 mod reader;
 mod replacement;
@@ -23,7 +24,11 @@ use rand::Rng;
 use tokio::{sync::oneshot, time::Instant};
 
 use self::{incoming::Incoming, keeper::Keeper, outgoing::Outgoing, shared::Shared};
-pub(crate) use self::{reader::Reader, retirement::Retirement};
+pub(crate) use self::{
+    liveness::{LastRead, Liveness, PING_INTERVAL},
+    reader::Reader,
+    retirement::Retirement,
+};
 pub(super) use self::{replacement::Replacements, returns::Returns};
 use super::{Delivery, pull::Delivered};
 use crate::{
@@ -65,6 +70,7 @@ pub(crate) struct Timing {
     pub empty_response: EmptyResponse,
     pub reader: Reader,
     pub retirement: Arc<Retirement>,
+    pub liveness: Liveness,
 }
 
 /// The first request of a stream.
@@ -211,7 +217,7 @@ impl Delivery {
         let parent = telemetry::caller();
         let incoming = incoming.run(opening.request, Box::pin(requests), gone);
         self.tasks.spawn(crate::task::boxed(telemetry::with_caller(parent.clone(), incoming)));
-        Ok(Outgoing::new(self.clone(), channel, shared, consumer, alive, parent).into_stream())
+        Ok(Outgoing::new(self.clone(), channel, shared, consumer, timing.liveness, alive, parent).into_stream())
     }
 
     fn stream_life(&self, closes_by: Option<Instant>, client_timeout: Option<Duration>) -> Duration {

@@ -10,7 +10,7 @@ use opentelemetry::trace::SpanContext;
 use tokio::{sync::oneshot, time::Instant};
 
 use super::{
-    Handover, LatestResponse, Response, StreamResponse,
+    Handover, LatestResponse, Liveness, Response, StreamResponse,
     reader::{Reader, is_python_paused},
     retirement::Progress,
     shared::{Next, Shared},
@@ -55,6 +55,7 @@ pub(super) struct Outgoing {
     sharing: Sharing,
     progress: Arc<Progress>,
     outage: OutageWatch,
+    liveness: Liveness,
     /// When to lease again even if nothing wakes the stream.
     lease_at: Option<Instant>,
     gone: u32,
@@ -82,6 +83,7 @@ impl Outgoing {
         channel: Arc<Channel>,
         shared: Arc<Shared>,
         consumer: Consumer,
+        liveness: Liveness,
         alive: oneshot::Sender<()>,
         parent: Option<SpanContext>,
     ) -> Self {
@@ -99,6 +101,7 @@ impl Outgoing {
             sharing: Sharing::default(),
             progress,
             outage,
+            liveness,
             lease_at: None,
             gone: 0,
             is_new: true,
@@ -150,6 +153,7 @@ impl Outgoing {
                 Some(()) = timer => {}
                 () = self.consumer.ready(), if may_lease => {}
                 () = session.woken(), if !may_lease => {}
+                () = self.liveness.resumed(), if !may_lease => {}
                 () = self.shared.changed.notified() => {}
                 error = self.outage.detected() => return self.end(Err(error)),
             }
@@ -189,6 +193,7 @@ impl Outgoing {
     fn is_paused(&mut self, is_ordered: bool) -> bool {
         let stream = &self.shared.stream;
         let is_paused = match self.shared.reader {
+            _ if self.liveness.is_silent() => true,
             Reader::NodeJs => {
                 self.lease_at = self.channel.returns.held_back_until(&stream.client.address);
                 self.lease_at.is_some() || stream.unread_messages.load(Relaxed) > 0 || self.is_sibling_unread()
