@@ -71,7 +71,7 @@ const PENDING_RESETS: usize = 2048;
 /// against our answers collects some.
 const LOCAL_RESETS: usize = 4096;
 /// A connection is closed if the response to a ping takes longer. A Node.js handler that blocks its event loop delays that response.
-const PING_TIMEOUT: Duration = Duration::from_secs(60);
+const PING_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// How connections are served; cheap to clone.
 #[derive(Clone)]

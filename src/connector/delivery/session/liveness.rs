@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use tokio::{sync::watch, time::Instant};
 
-/// The server pings a connection after this much silence.
-pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(20);
-/// With the shortest ack deadline, a broken connection uses three of a message's five or more attempts within this time.
-const MAX_SILENCE: Duration = PING_INTERVAL.saturating_add(Duration::from_secs(5));
+/// The server pings a connection after this much silence. Google's libraries send a heartbeat every 30 seconds, so they get no pings.
+/// That matters behind a proxy, where a ping would wait behind the messages that a busy client has not read.
+pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(35);
+/// Less than four of the shortest ack deadlines, so that the last of a message's five attempts goes to a live client.
+const MAX_SILENCE: Duration = PING_INTERVAL.saturating_add(Duration::from_secs(3));
 
 /// The time at which a connection last received any bytes.
 #[derive(Debug, Clone)]
@@ -23,8 +24,11 @@ impl LastRead {
     }
 
     pub fn record(&self) {
-        let now = Instant::now();
-        self.0.send_if_modified(|last| now - std::mem::replace(last, now) >= MAX_SILENCE);
+        // The clock is read under the lock, so that no stream has seen a longer silence.
+        self.0.send_if_modified(|last| {
+            let now = Instant::now();
+            now - std::mem::replace(last, now) >= MAX_SILENCE
+        });
     }
 
     pub fn liveness(&self) -> Liveness {
