@@ -7,6 +7,7 @@ use std::{
     io,
     mem::MaybeUninit,
     os::{fd::RawFd, unix::fs::FileExt},
+    time::Duration,
 };
 
 use rustix::{
@@ -137,6 +138,24 @@ pub(crate) fn unacknowledged_bytes(socket: RawFd) -> usize {
     // SAFETY: the call writes at most one `int` to the pointer.
     let is_known = unsafe { libc::ioctl(socket, libc::TIOCOUTQ, &raw mut bytes) } == 0;
     if is_known { usize::try_from(bytes).unwrap_or_default() } else { 0 }
+}
+
+/// Makes the kernel close a TCP connection whose sent bytes stay unacknowledged, or whose peer's window stays closed, for this long.
+#[cfg(target_os = "linux")]
+#[allow(unsafe_code, reason = "socket2 and rustix need a borrowed descriptor, and the caller has a raw one")]
+pub(crate) fn set_send_timeout(socket: RawFd, timeout: Duration) -> io::Result<()> {
+    let ms = libc::c_uint::try_from(timeout.as_millis()).unwrap_or(libc::c_uint::MAX);
+    let size = size_of_val(&ms) as libc::socklen_t;
+
+    // SAFETY: the call reads `size` bytes from the pointer.
+    let result = unsafe { libc::setsockopt(socket, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, (&raw const ms).cast(), size) };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Only Linux has that option.
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn set_send_timeout(_socket: RawFd, _timeout: Duration) -> io::Result<()> {
+    Ok(())
 }
 
 /// Whether this process ignores SIGHUP, as it does under `nohup`.

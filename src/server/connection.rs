@@ -39,6 +39,7 @@ use crate::{
     auth::Peer,
     connector::session::PING_INTERVAL,
     model::budget::limit,
+    platform,
     settings::Config,
     tls::{Acceptor, PeerName, ReadAhead},
 };
@@ -72,6 +73,9 @@ const PENDING_RESETS: usize = 2048;
 const LOCAL_RESETS: usize = 4096;
 /// A connection is closed if the response to a ping takes longer. A Node.js handler that blocks its event loop delays that response.
 const PING_TIMEOUT: Duration = Duration::from_secs(45);
+/// Replaces the usual timeout of a socket on which a proxy has opened a StreamingPull. nginx stops reading the socket while a busy
+/// client does not read its stream, and Google's libraries extend a job's deadline for up to an hour.
+const PROXIED_STREAM_SEND_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// How connections are served; cheap to clone.
 #[derive(Clone)]
@@ -184,7 +188,7 @@ impl Server {
             dispatch.for_peer(peer.at(address.map(|address| address.ip()))).with_client(Client { address, drain: drain.clone() });
 
         let closing = drain.child_token();
-        let service = service_fn(|request| respond(&dispatch, request, age, &closing));
+        let service = service_fn(|request| respond(&dispatch, request, descriptor, age, &closing));
         match protocol {
             Protocol::Http1 => drive(http1.serve_connection(io, service), &flusher, &closing).await?,
             Protocol::Http2 => drive(http2.serve_connection(io, service), &flusher, &closing).await?,
@@ -196,16 +200,15 @@ impl Server {
 }
 
 /// Dispatches a request, and asks the client of an old or stranded connection to send the next one on a new connection.
-fn respond(dispatch: &Dispatch, mut request: Request<Incoming>, age: &Arc<Age>, closing: &CancellationToken) -> Answer {
+fn respond(
+    dispatch: &Dispatch,
+    mut request: Request<Incoming>,
+    socket: RawFd,
+    age: &Arc<Age>,
+    closing: &CancellationToken,
+) -> Answer {
     if request.uri().path() == STREAMING_PULL {
-        request.extensions_mut().insert(age.retirement.clone());
-        // HTTP/1 has no pings.
-        if request.version() == Version::HTTP_2 {
-            request.extensions_mut().insert(age.last_read.liveness());
-        }
-        if let Some(proxy) = Proxy::of(&request) {
-            request.extensions_mut().insert(proxy);
-        }
+        prepare_stream(&mut request, socket, age);
     }
 
     if let Some(stranded) = dispatch.outages().and_then(|outages| Stranded::of(&request, outages, age, closing)) {
@@ -230,6 +233,22 @@ fn respond(dispatch: &Dispatch, mut request: Request<Incoming>, age: &Arc<Age>, 
         }
         response
     }))
+}
+
+/// Gives a StreamingPull what it needs to know about its connection.
+fn prepare_stream(request: &mut Request<Incoming>, socket: RawFd, age: &Age) {
+    request.extensions_mut().insert(age.retirement.clone());
+    // HTTP/1 has no pings.
+    if request.version() == Version::HTTP_2 {
+        request.extensions_mut().insert(age.last_read.liveness());
+    }
+
+    if let Some(proxy) = Proxy::of(request) {
+        request.extensions_mut().insert(proxy);
+        if let Err(error) = platform::set_send_timeout(socket, PROXIED_STREAM_SEND_TIMEOUT) {
+            tracing::debug!(target: LOG_TARGET, %error, "cannot change the socket's timeout");
+        }
+    }
 }
 
 /// Why a connection ended early.

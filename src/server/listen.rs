@@ -3,6 +3,7 @@
 use std::{
     io,
     net::{IpAddr, SocketAddr},
+    os::fd::AsRawFd,
     sync::Arc,
     time::Duration,
 };
@@ -13,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::workers::Workers;
 use crate::{
+    platform,
     retry::Throttle,
     settings::{Bind, Config, DEFAULT_ADMIN},
 };
@@ -29,7 +31,6 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// The kernel closes a connection when sent bytes stay unacknowledged, or the peer's window stays closed, for this long. That
 /// frees the buffers of a client that has stopped reading.
-#[cfg(target_os = "linux")]
 const UNACKNOWLEDGED_BYTES_TIMEOUT: Duration = Duration::from_secs(30);
 /// Unsent bytes that the kernel accepts. Without a limit it takes megabytes, which count against the container's memory and hide
 /// whether a slow client still reads.
@@ -142,8 +143,7 @@ pub async fn accept(listener: TcpListener, workers: Arc<Workers>, max_connection
 
 fn hand_over(stream: TcpStream, workers: &Workers) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    #[cfg(target_os = "linux")]
-    socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED_BYTES_TIMEOUT))?;
+    platform::set_send_timeout(stream.as_raw_fd(), UNACKNOWLEDGED_BYTES_TIMEOUT)?;
     #[cfg(target_os = "linux")]
     socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES)?;
     workers.take(stream.into_std()?);
