@@ -142,14 +142,11 @@ pub(crate) fn unacknowledged_bytes(socket: RawFd) -> usize {
 
 /// Makes the kernel close a TCP connection whose sent bytes stay unacknowledged, or whose peer's window stays closed, for this long.
 #[cfg(target_os = "linux")]
-#[allow(unsafe_code, reason = "socket2 and rustix need a borrowed descriptor, and the caller has a raw one")]
+#[allow(unsafe_code, reason = "a request handler knows only the raw descriptor of its connection")]
 pub(crate) fn set_send_timeout(socket: RawFd, timeout: Duration) -> io::Result<()> {
-    let ms = libc::c_uint::try_from(timeout.as_millis()).unwrap_or(libc::c_uint::MAX);
-    let size = size_of_val(&ms) as libc::socklen_t;
-
-    // SAFETY: the call reads `size` bytes from the pointer.
-    let result = unsafe { libc::setsockopt(socket, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, (&raw const ms).cast(), size) };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    // SAFETY: the callers run in the task that owns the socket, so it stays open during this call.
+    let socket = unsafe { std::os::fd::BorrowedFd::borrow_raw(socket) };
+    socket2::SockRef::from(&socket).set_tcp_user_timeout(Some(timeout))
 }
 
 /// Only Linux has that option.
