@@ -9,7 +9,7 @@ LIMITS = [1, 5, 10, 0]
 DEFAULT_LIMIT = 1000
 EVENTS = ["none", "close", "rolling-restart", "killed-node", "killed-worker", "resubscribe"]
 KILLS = ["killed-node", "killed-worker"]
-MODES = ["unordered", "ordered", "exactly-once"]
+MODES = ["unordered", "ordered", "exactly-once", "large"]
 
 # The workers set their libraries to this.
 ACK_DEADLINE_SECONDS = 10
@@ -37,6 +37,13 @@ class Cell:
     @property
     def jobs(self) -> int:
         return ROUNDS * self.concurrency
+
+    @property
+    def padding_kb(self) -> int:
+        """Large messages fill the HTTP/2 windows and socket buffers of a client that has stopped reading."""
+        if self.mode != "large":
+            return 0
+        return 90 if self.limit else 2
 
     @property
     def ideal_seconds(self) -> int:
@@ -89,7 +96,7 @@ class Result:
 
 def all_cells() -> list[Cell]:
     shapes = [(limit, workers, "unordered") for limit in LIMITS for workers in (1, 2)]
-    shapes += [(5, 1, "ordered"), (5, 2, "exactly-once")]
+    shapes += [(5, 1, "ordered"), (5, 2, "exactly-once"), (5, 1, "large"), (0, 1, "large")]
     return [Cell(event, client, *shape) for event in EVENTS for client in CLIENTS for shape in shapes]
 
 

@@ -5,6 +5,7 @@ import math
 import time
 from collections import Counter
 from contextlib import ExitStack
+from functools import partial
 
 from cell import ACK_DEADLINE_SECONDS, JOB_SECONDS, Cell, Result
 from deployment import Deployment
@@ -25,9 +26,9 @@ class Trial:
         self.published_at = math.inf
 
         self.create_resources()
-        self.workers = [self.start_worker() for _ in range(cell.workers)]
+        self.workers = [self.start_worker(number) for number in range(cell.workers)]
         # Loaded in advance, so that a busy machine does not lengthen the restart.
-        self.replacement = self.start_worker() if cell.event == "killed-worker" else None
+        self.replacement = self.start_worker(cell.workers) if cell.event == "killed-worker" else None
 
     def call(self, method: str, path: str, body: dict) -> dict:
         return self.deployment.nodes[-1].call(method, path, body)
@@ -43,16 +44,17 @@ class Trial:
             self.call("PUT", f"topics/{resource}", {})
             self.call("PUT", f"subscriptions/{resource}", {"topic": f"projects/shop/topics/{resource}", **fields})
 
-    def start_worker(self) -> Worker:
+    def start_worker(self, number: int) -> Worker:
         cell = self.cell
         arguments = [cell.client, cell.name, str(cell.limit), str(JOB_SECONDS)]
-        worker = Worker(arguments, self.deployment.address, self.deployment.folder / f"{cell.name}.log", self.observe)
+        log = self.deployment.folder / f"{cell.name}.log"
+        worker = Worker(arguments, self.deployment.address, log, partial(self.observe, number))
         self.stack.callback(worker.kill)
 
         worker.wait_until_ready()
         return worker
 
-    def observe(self, words: list[str]) -> None:
+    def observe(self, worker: int, words: list[str]) -> None:
         match words:
             case ["run", job, attempt]:
                 self.runs[job] += 1
@@ -61,7 +63,7 @@ class Trial:
                 self.done.setdefault(job, time.monotonic())
 
         with (self.deployment.folder / f"{self.cell.name}.log").open("a") as log:
-            print(f"{time.monotonic() - self.published_at:.1f}", *words, file=log)
+            print(f"{time.monotonic() - self.published_at:.1f} worker-{worker}", *words, file=log)
 
     def subscribe(self) -> None:
         for worker in self.workers:
@@ -71,12 +73,13 @@ class Trial:
         """With ordering, there are as many keys as jobs can run at once. A request has one key."""
         keys = self.cell.concurrency if self.cell.mode == "ordered" else 0
         size = 1 if keys else PUBLISH_BATCH
+        attributes = {f"padding-{number}": "x" * 1000 for number in range(self.cell.padding_kb)}
         self.published_at = time.monotonic()
 
         for first in range(0, self.cell.jobs, size):
             jobs = range(first, min(first + size, self.cell.jobs))
             key = {"orderingKey": f"key-{first % keys}"} if keys else {}
-            messages = [{"data": base64.b64encode(b"%d" % job).decode(), **key} for job in jobs]
+            messages = [{"data": base64.b64encode(b"%d" % job).decode(), "attributes": attributes, **key} for job in jobs]
             self.call("POST", f"topics/{self.cell.name}:publish", {"messages": messages})
 
     def disturb(self) -> None:
