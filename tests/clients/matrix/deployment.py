@@ -9,7 +9,7 @@ from pathlib import Path
 from support import ROOT, Node, Postgres, RedisProcess, accepts, free_port, wait_until
 
 BROKERS = ["redis", "postgres", "embedded"]
-BALANCERS = ["haproxy", "nginx"]
+BALANCERS = ["haproxy", "nginx", "traefik"]
 
 
 class Deployment:
@@ -26,9 +26,17 @@ class Deployment:
 
         # The shipped files expect the same ports on each node.
         settings |= {"PORT": free_port(), "ADMIN_PORT": free_port()}
+        if balancer == "traefik":
+            settings["DRAIN_DELAY_SECONDS"] = 3
         self.nodes = [self.start_node(binary, f"127.0.0.{2 + number}", settings) for number, binary in enumerate(binaries)]
         self.address = f"127.0.0.1:{(port := free_port())}"
-        self.start_haproxy(settings["ADMIN_PORT"]) if balancer == "haproxy" else self.start_nginx()
+        match balancer:
+            case "haproxy":
+                self.start_haproxy(settings["ADMIN_PORT"])
+            case "nginx":
+                self.start_nginx()
+            case "traefik":
+                self.start_traefik()
         wait_until(lambda: accepts(port), balancer)
 
     def start_broker(self, broker: str) -> str:
@@ -81,6 +89,16 @@ class Deployment:
             "access_log off;": "access_log off;" + "".join(f" {kind}_temp_path {kind};" for kind in kinds),
         }
         self.start_balancer(["nginx", "-p", self.folder, "-e", "stderr", "-c", self.configure("nginx.conf", changes)])
+
+    def start_traefik(self) -> None:
+        """Each request goes to the next node, and each stream ends after a minute."""
+        changes = {
+            '":8085"': self.address,
+            "127.0.0.1:8084": f"127.0.0.1:{free_port()}",
+            "/etc/traefik/traefik.yaml": str(self.folder / "traefik.yaml"),
+            "strategy: hrw": "",
+        }
+        self.start_balancer(["traefik", "--configFile", self.configure("traefik.yaml", changes)])
 
     def start_balancer(self, command: list[str | Path]) -> None:
         with (self.folder / "balancer.log").open("w") as log:
