@@ -66,7 +66,7 @@ impl Replacements {
     }
 
     /// Those of the sessions that are open on any node. The streams of a node that does not reply count as closed.
-    async fn open_streams(&self, queue: &QueueRef, sessions: Vec<u64>) -> Result<Vec<u64>, EngineError> {
+    pub(super) async fn open_streams(&self, queue: &QueueRef, sessions: Vec<u64>) -> Result<Vec<u64>, EngineError> {
         let (ticket, turn) = self.queries.push(Streams { queue: queue.clone(), sessions });
         if let Some(turn) = turn {
             crate::task::spawn(run_queries(self.peers.clone(), turn));

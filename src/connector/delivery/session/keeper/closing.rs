@@ -142,7 +142,17 @@ impl Closing {
         }
 
         // The others open their next stream only when they are done with this one, and that stream takes over the read messages.
-        Ok(!keeper.holders().await?.contains(&keeper.shared.stream.session.id))
+        let holders = keeper.holders().await?;
+        if holders.is_empty() {
+            return Ok(true);
+        }
+        if holders.contains(&keeper.shared.stream.session.id) {
+            return Ok(false);
+        }
+
+        // If this stream opened before the receipts of its predecessor arrived, that closed stream still holds the read messages.
+        let open = keeper.delivery.replacements.open_streams(&keeper.channel.queue, holders).await?;
+        Ok(!open.is_empty())
     }
 
     /// A Node.js handler that blocks the event loop also holds up its receipt, and the end of the stream.

@@ -291,6 +291,26 @@ async fn python_can_fill_its_limit_after_a_close() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_stream_that_opened_before_a_receipt_keeps_its_unread_messages_after_its_close() {
+    let world = World::new(4, |options| options.stream_close_seconds = 20).await;
+    let library = Library { receipt_delay: Some(Duration::from_secs(2)), ..Library::new(Reader::Python, 2) };
+    let mut worker = world.worker("python", library).await;
+    let duration = Duration::from_secs(40);
+
+    world.run(1, [&mut worker], duration).await;
+    worker.resubscribe();
+    world.run(15, [&mut worker], duration).await;
+    assert_eq!(world.unread().await, 2);
+
+    // The node has closed the second stream, and the worker will still read it.
+    world.run(19, [&mut worker], duration).await;
+    assert_eq!((world.unread().await, world.available().await), (2, Vec::new()));
+
+    world.run(100, [&mut worker], duration).await;
+    assert_eq!(worker.runs, ["0", "1", "2", "3"].map(|job| (job.to_owned(), 1)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_drain_leaves_node_js_the_job_that_blocks_its_event_loop() {
     let world = World::new(1, |_| {}).await;
     let _blocked = world.worker("node", Library::new(Reader::NodeJs, 1)).await;
