@@ -4,6 +4,8 @@ import math
 from dataclasses import dataclass
 
 CLIENTS = ["python", "node5", "node", "go", "java", "rust", "plain"]
+# Node.js 6 with `maxStreams: 1`, as the manual recommends.
+ONE_STREAM = "node-one-stream"
 # 0 is the library's default.
 LIMITS = [1, 5, 10, 0]
 DEFAULT_LIMIT = 1000
@@ -51,11 +53,6 @@ class Cell:
         return JOB_SECONDS * (ROUNDS + (self.event == "killed-worker"))
 
     @property
-    def may_need_extra_round(self) -> bool:
-        """Python leaves up to a fifth of its limit unused. A Node.js 6 worker takes jobs that the other could start."""
-        return self.limit != 1 and (self.client == "python" or (self.client == "node" and self.workers > 1))
-
-    @property
     def max_attempt(self) -> int:
         """While Go stops, it nacks a job that arrives between its last ack and the end of its stream."""
         return 2 if (self.client, self.event) == ("go", "resubscribe") else 1
@@ -65,6 +62,7 @@ class Cell:
 class Result:
     cell: Cell
     runs: int
+    runs_of_busiest_worker: int
     # Jobs that ran several times although no kill interrupted them.
     repeated: int
     max_attempt: int
@@ -76,9 +74,20 @@ class Result:
     def slowdown(self) -> float:
         return self.seconds / self.cell.ideal_seconds
 
+    @property
+    def extra_rounds(self) -> int:
+        """Python leaves up to a fifth of its limit unused. Five streams of Node.js 6 take jobs that another worker could start."""
+        cell = self.cell
+        if cell.limit == 1:
+            return 0
+
+        if cell.client == "node" and cell.workers > 1:
+            return max(math.ceil(self.runs_of_busiest_worker / (cell.limit or DEFAULT_LIMIT)) - ROUNDS, 1)
+        return 1 if cell.client == "python" else 0
+
     def problems(self, is_timed: bool) -> list[str]:
         has_kill = self.cell.event in KILLS
-        max_seconds = MAX_SLOWDOWN * self.cell.ideal_seconds + JOB_SECONDS * self.cell.may_need_extra_round
+        max_seconds = MAX_SLOWDOWN * self.cell.ideal_seconds + JOB_SECONDS * self.extra_rounds
         found = {
             "repeated": self.repeated > 0,
             "attempts": self.max_attempt > self.cell.max_attempt and not has_kill,
@@ -96,8 +105,11 @@ class Result:
 
 def all_cells() -> list[Cell]:
     shapes = [(limit, workers, "unordered") for limit in LIMITS for workers in (1, 2)]
-    shapes += [(5, 1, "ordered"), (5, 2, "exactly-once"), (5, 1, "large"), (0, 1, "large")]
-    return [Cell(event, client, *shape) for event in EVENTS for client in CLIENTS for shape in shapes]
+    large = [(5, 1, "large"), (0, 1, "large")]
+    shapes += [(5, 1, "ordered"), (5, 2, "exactly-once"), *large]
+
+    shapes_of = dict.fromkeys(CLIENTS, shapes) | {ONE_STREAM: [(5, 2, "unordered"), (0, 2, "unordered"), *large]}
+    return [Cell(event, client, *shape) for event in EVENTS for client in shapes_of for shape in shapes_of[client]]
 
 
 def short_cells() -> list[Cell]:

@@ -72,12 +72,12 @@ def run_together(cells: list[Cell], binaries: list[str], options: argparse.Names
 
 
 def print_row(name: str, figures: list[object], remark: str = "") -> None:
-    print(f"{name:58}" + "".join(f"{figure:>10}" for figure in figures), remark, flush=True)
+    print(f"{name:68}" + "".join(f"{figure:>10}" for figure in figures), remark, flush=True)
 
 
 def print_result(name: str, result: Result, problems: list[str]) -> None:
-    figures = [result.cell.jobs, result.runs, result.repeated, result.max_attempt, result.dead_letters, f"{result.slowdown:.2f}"]
-    print_row(name, figures, ", ".join(problems))
+    runs = [result.cell.jobs, result.runs, result.runs_of_busiest_worker, result.repeated]
+    print_row(name, [*runs, result.max_attempt, result.dead_letters, f"{result.slowdown:.2f}"], ", ".join(problems))
 
 
 def main() -> None:
@@ -88,7 +88,7 @@ def main() -> None:
 
     folder = Path(tempfile.mkdtemp(prefix="landline-matrix-"))
     print(f"The logs are in {folder}, which is kept if the run fails.")
-    print_row("cell", ["jobs", "runs", "repeated", "attempt", "dead", "of ideal"])
+    print_row("cell", ["jobs", "runs", "busiest", "repeated", "attempt", "dead", "of ideal"])
 
     failed = 0
     for first in range(0, len(cells), options.at_once):

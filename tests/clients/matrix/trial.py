@@ -20,6 +20,7 @@ class Trial:
         self.deployment = deployment
         self.stack = stack
         self.runs: Counter[str] = Counter()
+        self.runs_by_worker: Counter[int] = Counter()
         self.max_attempt = 0
         self.done: dict[str, float] = {}
         self.interrupted: set[str] = set()
@@ -58,6 +59,7 @@ class Trial:
         match words:
             case ["run", job, attempt]:
                 self.runs[job] += 1
+                self.runs_by_worker[worker] += 1
                 self.max_attempt = max(self.max_attempt, int(attempt))
             case ["done", job]:
                 self.done.setdefault(job, time.monotonic())
@@ -108,4 +110,5 @@ class Trial:
         runs = self.runs.copy()
         repeated = sum(count > 1 + (job in self.interrupted) for job, count in runs.items())
         seconds = max(self.done.values()) - self.published_at if self.is_done() else math.inf
-        return Result(self.cell, runs.total(), repeated, self.max_attempt, dead_letters, seconds)
+        busiest = max(self.runs_by_worker.values(), default=0)
+        return Result(self.cell, runs.total(), busiest, repeated, self.max_attempt, dead_letters, seconds)

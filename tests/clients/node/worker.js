@@ -1,11 +1,12 @@
 'use strict';
-// A worker of the subscriber matrix. matrix/worker.py describes its arguments, commands and output.
+// A worker of the subscriber matrix. matrix/worker.py describes its arguments, commands and output. A fourth argument sets the
+// number of streams.
 
 const {createInterface} = require('node:readline');
 const {setTimeout: sleep} = require('node:timers/promises');
 const {PubSub} = require('@google-cloud/pubsub');
 
-const [id, limit, seconds] = process.argv.slice(2);
+const [id, limit, seconds, streams] = process.argv.slice(2);
 const pubsub = new PubSub({projectId: 'shop'});
 
 async function handle(message) {
@@ -17,7 +18,8 @@ async function handle(message) {
 
 function subscribe() {
   const flow = Number(limit) ? {flowControl: {maxMessages: Number(limit)}} : {};
-  const subscription = pubsub.subscription(id, {...flow, closeOptions: {behavior: 'WAIT'}});
+  const streaming = streams ? {streamingOptions: {maxStreams: Number(streams)}} : {};
+  const subscription = pubsub.subscription(id, {...flow, ...streaming, closeOptions: {behavior: 'WAIT'}});
   return subscription.on('error', error => console.error(error.message)).on('message', handle);
 }
 
