@@ -54,9 +54,9 @@ def run_together(cells: list[Cell], binaries: list[str], options: argparse.Names
             trial.subscribe()
         time.sleep(CONNECT_SECONDS + len(trials) / 10)
 
-        started = time.monotonic()
         list(pool.map(Trial.publish, sorted(trials, key=lambda trial: trial.cell.jobs)))
-        time.sleep(max(started + EVENT_SECONDS - time.monotonic(), 0))
+        started = time.monotonic()
+        time.sleep(EVENT_SECONDS)
 
         for trial in trials:
             trial.disturb()
