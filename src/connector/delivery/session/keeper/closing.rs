@@ -11,9 +11,12 @@ use std::{
     time::Duration,
 };
 
-use tokio::{task::JoinHandle, time::Instant};
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, timeout},
+};
 
-use super::{Keeper, MAX_WAIT, Reader};
+use super::{Keeper, MAX_WAIT, QUERY_TIMEOUT, Reader};
 use crate::{
     broker::{EngineError, UnreadAction},
     connector::delivery::session::unread::Receipts,
@@ -151,8 +154,9 @@ impl Closing {
         }
 
         // If this stream opened before the receipts of its predecessor arrived, that closed stream still holds the read messages.
-        let open = keeper.delivery.replacements.open_streams(&keeper.channel.queue, holders).await?;
-        Ok(!open.is_empty())
+        // Without a timely reply, the messages are renewed and the next check asks again.
+        let query = keeper.delivery.replacements.open_streams(&keeper.channel.queue, holders);
+        Ok(matches!(timeout(QUERY_TIMEOUT, query).await, Ok(Ok(open)) if !open.is_empty()))
     }
 
     /// A Node.js handler that blocks the event loop also holds up its receipt, and the end of the stream.
