@@ -76,7 +76,7 @@ class Result:
 
     @property
     def extra_rounds(self) -> int:
-        """Python leaves up to a fifth of its limit unused. Five streams of Node.js 6 take jobs that another worker could start."""
+        """Python leaves up to a fifth of its limit unused. Five Node.js 6 streams take jobs that another worker could start."""
         cell = self.cell
         if cell.limit == 1:
             return 0
