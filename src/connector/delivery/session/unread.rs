@@ -72,6 +72,10 @@ impl Unread {
         self.responses.is_empty()
     }
 
+    pub fn messages(&self) -> usize {
+        self.messages
+    }
+
     /// Adds a response whose first lease ends at `expires_at`.
     pub fn record(&mut self, tokens: Vec<LeaseToken>, expires_at: Instant, now: Instant) {
         self.messages += tokens.len();

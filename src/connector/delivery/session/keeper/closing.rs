@@ -44,6 +44,8 @@ struct Closing {
     closed_at: Instant,
     release_at: Instant,
     may_still_read: bool,
+    /// The number of unread messages when the client last seemed to have moved on.
+    unread_at_last_sign: Option<usize>,
 }
 
 impl Keeper {
@@ -64,6 +66,7 @@ impl Keeper {
             closed_at: now,
             release_at: now + RECEIPT_DELAY,
             may_still_read: !ending.is_by_client,
+            unread_at_last_sign: None,
         };
         Some(self.delivery.tasks.spawn(crate::task::boxed(closing.run())))
     }
@@ -113,14 +116,14 @@ impl Closing {
 
     /// Returns whether nothing is left to do.
     async fn check(&mut self) -> Result<bool, EngineError> {
-        let keeper = &self.keeper;
+        let keeper = self.keeper.clone();
         keeper.inspect().await?;
         let Some(first_expiry) = keeper.shared.unread(|unread| unread.last_first_expiry()) else { return Ok(true) };
         if !keeper.extends() && !keeper.is_busy().await? {
             return Ok(true);
         }
 
-        self.may_still_read = self.may_still_read && !keeper.is_recalled() && !self.has_moved_on().await?;
+        self.may_still_read = !self.ending.is_by_client && !keeper.is_recalled() && !self.has_moved_on().await?;
         if self.may_still_read && !self.is_draining() {
             self.release_at = Instant::now() + RECEIPT_DELAY;
         }
@@ -136,15 +139,24 @@ impl Closing {
         Ok(false)
     }
 
-    async fn has_moved_on(&self) -> Result<bool, EngineError> {
-        let keeper = &self.keeper;
-
+    async fn has_moved_on(&mut self) -> Result<bool, EngineError> {
         // Node.js sees the end at once, unless it is behind more data than the connection's window lets through.
-        if keeper.shared.reader == Reader::NodeJs {
+        if self.keeper.shared.reader == Reader::NodeJs {
             return Ok(!self.may_be_blocked() || self.closed_at.elapsed() >= MAX_NODE_JS_DELAY);
         }
 
-        // The others open their next stream only when they are done with this one, and that stream takes over the read messages.
+        if !self.seems_to_have_moved_on().await? {
+            return Ok(false);
+        }
+
+        // A client also holds nothing between two jobs. So it takes two signs, with no message read between them.
+        let unread = self.keeper.shared.unread(|unread| unread.messages());
+        Ok(self.unread_at_last_sign.replace(unread) == Some(unread))
+    }
+
+    /// A library opens its next stream only when it is done with this one, and that stream takes over the read messages.
+    async fn seems_to_have_moved_on(&self) -> Result<bool, EngineError> {
+        let keeper = &self.keeper;
         let holders = keeper.holders().await?;
         if holders.is_empty() {
             return Ok(true);

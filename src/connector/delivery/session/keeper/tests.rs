@@ -311,6 +311,31 @@ async fn a_stream_that_opened_before_a_receipt_keeps_its_unread_messages_after_i
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_closed_stream_keeps_its_unread_messages_while_its_client_is_between_jobs() {
+    const JOBS: usize = 400;
+
+    // The client holds no read message from an ack until the next receipt: briefly but often, or for several checks.
+    for (receipt_delay, duration) in [(STEP, 2 * STEP), (Duration::from_secs(2), Duration::from_secs(5))] {
+        let world = World::new(0, |options| options.stream_close_seconds = 5).await;
+        let library = Library { receipt_delay: Some(receipt_delay), ..overfilled(Reader::Python) };
+        let mut worker = world.worker("python", library).await;
+
+        // Each job gets a response of its own.
+        for job in 0..JOBS {
+            world.rig.publish(&[&job.to_string()]).await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        world.run(4, [&mut worker], Duration::from_secs(5)).await;
+
+        for _ in 0..150 {
+            world.run(1, [&mut worker], duration).await;
+            assert_eq!(world.available().await, Vec::<u32>::new(), "jobs of {duration:?}");
+        }
+        assert!(worker.opened_streams == 1 && (2..JOBS).contains(&worker.runs.len()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_drain_leaves_node_js_the_job_that_blocks_its_event_loop() {
     let world = World::new(1, |_| {}).await;
     let _blocked = world.worker("node", Library::new(Reader::NodeJs, 1)).await;
