@@ -57,7 +57,7 @@ class Member:
 
     def start(self) -> None:
         with self.log.open("a", encoding="utf-8") as log:
-            self.process = subprocess.Popen(["patroni", self.config], stdout=log, stderr=log, env=ENVIRONMENT, **AS_OWNER)
+            self.process = subprocess.Popen([*AS_OWNER, "patroni", self.config], stdout=log, stderr=log, env=ENVIRONMENT)
 
     def has_role(self, role: str) -> bool:
         """Asks the health check of that name, such as `primary` or `synchronous`."""

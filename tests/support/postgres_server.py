@@ -9,8 +9,9 @@ import tempfile
 import time
 
 NOBODY = 65534
-# PostgreSQL does not run as root.
-AS_OWNER: dict = {"user": NOBODY, "group": NOBODY, "cwd": "/"} if os.geteuid() == 0 else {}
+AS_NOBODY = ["setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups", "env", "--chdir=/"]
+# PostgreSQL does not run as root. Popen's `user` option would run gRPC's fork handlers, which can crash the child.
+AS_OWNER = AS_NOBODY if os.geteuid() == 0 else []
 
 
 def program(name: str) -> str:
@@ -33,9 +34,9 @@ class Postgres:
             create = [program("pg_basebackup"), "-R", "-c", "fast", "-h", "127.0.0.1", "-p", str(primary_port)]
         options = [f"--{setting}" for setting in ("listen_addresses=127.0.0.1", "unix_socket_directories=", *settings)]
         with log.open("a", encoding="utf-8") as file:
-            subprocess.run([*create, "-N", "-U", "postgres", "-D", self.directory], check=True, stdout=file, **AS_OWNER)
-            command = [program("postgres"), "-D", self.directory, "-p", str(port), *options]
-            self.process = subprocess.Popen(command, stderr=file, **AS_OWNER)
+            subprocess.run([*AS_OWNER, *create, "-N", "-U", "postgres", "-D", self.directory], check=True, stdout=file)
+            command = [*AS_OWNER, program("postgres"), "-D", self.directory, "-p", str(port), *options]
+            self.process = subprocess.Popen(command, stderr=file)
         while subprocess.run([program("pg_isready"), "-q", "-d", self.url], check=False).returncode != 0:
             if self.process.poll() is not None:
                 raise RuntimeError(f"PostgreSQL did not start: {log.read_text(encoding='utf-8')}")
