@@ -44,6 +44,7 @@ database.sql
 # Archives, and the data of a node or a restore that ran here. They contain messages and signing keys.
 *.backup
 /data/
+/rehearsal/
 
 keys.lock
 ";
