@@ -46,6 +46,8 @@ struct Closing {
     may_still_read: bool,
     /// The number of unread messages when the client last seemed to have moved on.
     unread_at_last_sign: Option<usize>,
+    /// The client's other streams that a query has found open. They may have closed since.
+    successors: Vec<u64>,
 }
 
 impl Keeper {
@@ -67,6 +69,7 @@ impl Keeper {
             release_at: now + RECEIPT_DELAY,
             may_still_read: !ending.is_by_client,
             unread_at_last_sign: None,
+            successors: Vec::new(),
         };
         Some(self.delivery.tasks.spawn(crate::task::boxed(closing.run())))
     }
@@ -155,7 +158,7 @@ impl Closing {
     }
 
     /// A library opens its next stream only when it is done with this one, and that stream takes over the read messages.
-    async fn seems_to_have_moved_on(&self) -> Result<bool, EngineError> {
+    async fn seems_to_have_moved_on(&mut self) -> Result<bool, EngineError> {
         let keeper = &self.keeper;
         let holders = keeper.holders().await?;
         if holders.is_empty() {
@@ -164,11 +167,17 @@ impl Closing {
         if holders.contains(&keeper.shared.stream.session.id) {
             return Ok(false);
         }
+        if holders.iter().any(|holder| self.successors.contains(holder)) {
+            return Ok(true);
+        }
 
         // If this stream opened before the receipts of its predecessor arrived, that closed stream still holds the read messages.
         // Without a timely reply, the messages are renewed and the next check asks again.
         let query = keeper.delivery.replacements.open_streams(&keeper.channel.queue, holders);
-        Ok(matches!(timeout(QUERY_TIMEOUT, query).await, Ok(Ok(open)) if !open.is_empty()))
+        let Ok(Ok(open)) = timeout(QUERY_TIMEOUT, query).await else { return Ok(false) };
+
+        self.successors = open;
+        Ok(!self.successors.is_empty())
     }
 
     /// A Node.js handler that blocks the event loop also holds up its receipt, and the end of the stream.

@@ -365,6 +365,30 @@ async fn a_drain_releases_what_node_js_drops_and_keeps_what_python_reads_later()
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_drain_releases_what_a_client_dropped_when_it_opened_its_next_stream() {
+    let world = World::new(0, |options| options.stream_close_seconds = 20).await;
+    let other = world.rig.node("n2", |_| {}).await;
+    let mut worker = busy_worker(&world, overfilled(Reader::Go), 3).await;
+    while worker.has_open_stream() {
+        world.step().await;
+        worker.step(|| HOUR).await;
+    }
+
+    worker.resubscribe();
+    world.run(3, [&mut worker], HOUR).await;
+    assert_eq!((worker.opened_streams, world.unread().await), (2, 3));
+
+    // This closes the next stream before the messages of the first are released.
+    let connector = world.rig.connector.clone();
+    let drain = tokio::spawn(async move { connector.drain().await });
+    world.run(8, [&mut worker], HOUR).await;
+    assert!(drain.is_finished());
+
+    let pulled = other.pull(&world.subscription, 10, Duration::ZERO).await.unwrap().messages;
+    assert_eq!(Vec::from_iter(pulled.iter().map(|message| message.delivery_attempt)), [1; 3]);
+}
+
 #[test]
 fn a_client_that_keeps_up_causes_no_check() {
     let mut unread = Unread::new(Reader::Other);

@@ -122,6 +122,10 @@ impl Worker {
         }
     }
 
+    pub fn has_open_stream(&self) -> bool {
+        self.streams.iter().any(|stream| !stream.transport.is_finished())
+    }
+
     pub fn is_idle(&self) -> bool {
         self.running.is_empty()
     }
