@@ -254,7 +254,7 @@ async fn every_sample_has_the_labels_of_the_table(backend: Backend) {
     // These have samples only while an owner holds or waits for something.
     let transient = ["memory_held_bytes", "memory_waiting_bytes", "workers_held", "workers_waiting"];
     seen.extend(transient.map(|name| format!("landline_{name}")));
-    // Those without a sample here: the node has no audit topic, key, collector, quota or certificate.
+    // Those without a sample here: the node has no audit topic, key, collector, quota, undo window or certificate.
     let unseen: Vec<_> = labels.keys().filter(|name| !seen.contains(*name)).map(String::as_str).collect();
     assert_eq!(
         unseen,
@@ -266,6 +266,7 @@ async fn every_sample_has_the_labels_of_the_table(backend: Backend) {
             "landline_project_quota_limit",
             "landline_project_quota_refusals_total",
             "landline_project_quota_usage",
+            "landline_project_undo_bytes",
             "landline_tls_certificate_expiry_timestamp_seconds",
             "landline_tls_handshake_failures_total"
         ]
