@@ -135,13 +135,23 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
+/// Makes the database report that no topic is due.
+fn disable_background_compaction(server: &Server) {
+    server.sql(
+        "CREATE OR REPLACE FUNCTION landline.compactable(min_bytes bigint, before_ms bigint, interval_ms bigint)
+         RETURNS TABLE (id bigint, progress bigint) LANGUAGE plpgsql AS 'BEGIN END'",
+    );
+}
+
 /// Everything that callers see of some steps. Returns the bytes that were compacted too.
 async fn history(steps: &[Step], compacts: bool) -> (Vec<String>, u64) {
-    let url = empty_schema();
-    let mut rig = Rig::on(&url).await;
-    let other = rig.peer(&url).await;
-    rig.broker.set_leader(compacts);
-    other.broker.set_leader(compacts);
+    let server = Server::start("");
+    let mut rig = Rig::on(&server.url()).await;
+    let other = rig.peer(&server.url()).await;
+    if !compacts {
+        disable_background_compaction(&server);
+    }
+
     let compact = async || {
         if compacts {
             other.compact().await;
@@ -230,7 +240,8 @@ proptest! {
         steps.splice(0..0, [Step::Publish(50, 1), Step::Receive(0, 0), Step::Receive(1, 0), Step::Compact]);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let [(plain, none), (compacted, some)] = [false, true].map(|compacts| runtime.block_on(history(&steps, compacts)));
-        prop_assert!(none == 0 && some > 0);
+        prop_assert_eq!(none, 0);
+        prop_assert!(some > 0);
         for (index, (plain, compacted)) in plain.iter().zip(&compacted).enumerate() {
             prop_assert_eq!(plain, compacted, "observation {}", index);
         }
