@@ -34,6 +34,11 @@ class Guide(Release):
         first_address = self.get("service/kubernetes", "--namespace=default")["spec"]["clusterIP"]
         self.service_ip = str(ipaddress.ip_address(first_address) + 10)
 
+    def tearDown(self) -> None:
+        # The namespace is deleted in the background, and the next test needs the Service's address at once.
+        self.kubectl("delete", "services", "--all")
+        super().tearDown()
+
     def start_postgres(self, name: str, primary_port: int | None = None) -> Postgres:
         listen = f"listen_addresses=127.0.0.1,{own_address()}"
         server = Postgres(free_port(), self.directory / "postgres.log", (listen, f"cluster_name={name}"), primary_port)
