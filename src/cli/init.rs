@@ -40,9 +40,12 @@ const GITIGNORE: &str = "\
 password
 broker-url
 database.sql
+/id
+/secret
 
 # Archives, and the data of a node or a restore that ran here. They contain messages and signing keys.
 *.backup
+*.backup.age
 /data/
 /rehearsal/
 

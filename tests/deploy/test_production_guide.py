@@ -121,6 +121,11 @@ class ProductionGuide(unittest.TestCase):
         self.assertIn("issuer.key", secrets)
         self.assertCountEqual(ignored.split(), secrets)
 
+    def test_git_ignores_the_secrets_that_the_backup_guides_create(self) -> None:
+        names = ["id", "secret", "backup.key", "shop.backup", "shop.backup.age", "rehearsal/data"]
+        ignored = shell(self.directory, f"git init --quiet; git check-ignore {' '.join(names)}")
+        self.assertEqual(ignored.split(), names)
+
     def test_cert_manager_is_asked_for_googles_names_only_on_request(self) -> None:
         for flags, expected in (("", set()), ("--name pubsub.googleapis.com", GOOGLE)):
             directory = self.new_directory(f"landline init kubernetes --namespace queues --cluster-issuer company {flags}")
