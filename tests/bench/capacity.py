@@ -33,7 +33,8 @@ def streams(systems: Systems, scale: float) -> Table:
 
 
 def keys(systems: Systems, scale: float) -> Table:
-    count = round(100_000 * scale)
+    # One stream holds at most 50,000 messages, and a single key gets seven eighths of those.
+    count = round(40_000 * scale)
     yield [f"{count:,} outstanding ordered messages", "Keys", "Peak memory growth in MiB, node + Redis server"]
     for name in (FSYNC, REDIS):
         for distinct in (1, count):
