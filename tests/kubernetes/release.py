@@ -24,6 +24,7 @@ RELEASES = {
     "0.5.0": "bc45c2c3",
     "0.6.0": "030fdc63",
     "0.7.0": "04cef1aa",
+    "0.8.0": "d0b27af6",
 }
 TIMEOUT_SECONDS = 300
 # Small requests, so that two cores hold every pod.
