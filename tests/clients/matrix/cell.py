@@ -1,133 +1,125 @@
-"""One combination of a client, its settings and an event, and what is required of it."""
+"""One combination of a client, its jobs, a deployment and an event."""
 
+import heapq
 import math
-from dataclasses import dataclass
+from dataclasses import MISSING, dataclass, fields
+from functools import cached_property
 
-CLIENTS = ["python", "node5", "node", "go", "java", "rust", "plain"]
-# Node.js 6 with `maxStreams: 1`, as the manual recommends.
-ONE_STREAM = "node-one-stream"
-# 0 is the library's default.
-LIMITS = [1, 5, 10, 0]
-DEFAULT_LIMIT = 1000
-EVENTS = ["none", "close", "rolling-restart", "killed-node", "killed-worker", "resubscribe"]
-KILLS = ["killed-node", "killed-worker"]
-MODES = ["unordered", "ordered", "exactly-once", "large"]
+from clients import CLIENTS, DEFAULT_LIMIT, NODE_JS, RUBY_THREADS
 
-# The workers set their libraries to this.
-ACK_DEADLINE_SECONDS = 10
-JOB_SECONDS = 25
-ROUNDS = 3
-MAX_SLOWDOWN = 1.25
+BROKERS = ["redis", "postgres", "embedded"]
+HTTP_PROXIES = ["nginx", "traefik"]
+BALANCERS = ["haproxy", *HTTP_PROXIES, "nginx-tcp", "traefik-tcp", "none"]
+
+# The events in which something fails.
+FAULTS = ["killed-node", "killed-worker", "hung-worker"]
+# The events that need nodes which no cell with another timetable uses.
+NODE_EVENTS = ["rolling-restart", "killed-node"]
+EVENTS = ["none", "close", *NODE_EVENTS, "killed-worker", "hung-worker", "resubscribe", "purge"]
+
+
+@dataclass(frozen=True)
+class Batch:
+    """Jobs that are published together, `at` seconds after the start, or one by one if there is a `gap`."""
+
+    count: int
+    # The jobs take these durations and sizes in turn.
+    seconds: tuple[int, ...]
+    sizes: tuple[int, ...] = (100,)
+    at: int = 0
+    gap: float = 0
+    # This many jobs at the start of the batch fail at their first attempt. Only the partial clients support that.
+    failing: int = 0
+
+
+@dataclass(frozen=True)
+class Job:
+    number: int
+    seconds: int
+    size: int
+    at: float
+    fails: bool
+    key: str
 
 
 @dataclass(frozen=True)
 class Cell:
-    event: str
+    name: str
     client: str
-    limit: int
-    workers: int
-    mode: str = "unordered"
+    batches: tuple[Batch, ...]
+    # For these three, 0 is the library's default.
+    limit: int = 0
+    streams: int = 0
+    deadline: int = 0
+    workers: int = 1
+    # Whether the first jobs are published before the workers subscribe.
+    has_backlog: bool = False
+    ordering_keys: int = 0
+    is_exactly_once: bool = False
+    broker: str = "embedded"
+    balancer: str = "none"
+    # Whether the balancer keeps a client on one node, as most shipped files do, or uses the nodes in turn.
+    is_sticky: bool = True
+    event: str = "none"
+    event_at: int = 0
+
+    def source(self) -> str:
+        """The cell as it would be written in fixed.py."""
+        changed = [field.name for field in fields(self) if field.default is MISSING or getattr(self, field.name) != field.default]
+        return "Cell(" + ", ".join(f"{name}={getattr(self, name)!r}" for name in changed) + ")"
+
+    @cached_property
+    def jobs(self) -> list[Job]:
+        jobs: list[Job] = []
+        for batch in self.batches:
+            for index in range(batch.count):
+                seconds = batch.seconds[index % len(batch.seconds)]
+                size = batch.sizes[index % len(batch.sizes)]
+                key = f"key-{len(jobs) % self.ordering_keys}" if self.ordering_keys else ""
+                jobs.append(Job(len(jobs), seconds, size, batch.at + index * batch.gap, index < batch.failing, key))
+        return jobs
 
     @property
-    def name(self) -> str:
-        return f"{self.event}.{self.client}.limit-{self.limit or 'default'}.workers-{self.workers}.{self.mode}"
+    def stream_count(self) -> int:
+        return self.streams or CLIENTS[self.client].streams or 1
 
     @property
-    def concurrency(self) -> int:
-        return (self.limit or DEFAULT_LIMIT) * self.workers
+    def ack_deadline(self) -> int:
+        if self.client in NODE_JS and self.is_exactly_once:
+            return 60
+        return self.deadline or CLIENTS[self.client].deadline
 
     @property
-    def jobs(self) -> int:
-        return ROUNDS * self.concurrency
+    def worker_limit(self) -> int:
+        """How many jobs a worker is set to run at once. Ruby rounds up each stream's share of the limit."""
+        limit = self.limit or DEFAULT_LIMIT
+        if self.client == "ruby":
+            return min(math.ceil(limit / self.stream_count), RUBY_THREADS) * self.stream_count
+        return limit
 
     @property
-    def padding_kb(self) -> int:
-        """Large messages fill the HTTP/2 windows and socket buffers of a client that has stopped reading."""
-        if self.mode != "large":
-            return 0
-        return 90 if self.limit else 2
+    def mib(self) -> int:
+        """The memory of the workers. One that runs a thousand jobs can have a thread for each."""
+        processes = self.workers + (self.event == "killed-worker")
+        return processes * (CLIENTS[self.client].mib + min(len(self.jobs), self.worker_limit) // 40)
+
+    @cached_property
+    def slow_seconds(self) -> float:
+        """How long the jobs take if one worker gets them all, and uses only 70% of its limit."""
+        free_at = [0.0] * max(1, self.worker_limit * 7 // 10)
+        key_free_at: dict[str, float] = {}
+
+        for job in sorted(self.jobs, key=lambda job: job.at):
+            start = max(heapq.heappop(free_at), job.at, key_free_at.get(job.key, 0))
+            end = start + job.seconds + job.fails * self.ack_deadline
+            heapq.heappush(free_at, end)
+            if job.key:
+                key_free_at[job.key] = end
+        return max(free_at)
 
     @property
-    def ideal_seconds(self) -> int:
-        """A killed worker loses one round."""
-        return JOB_SECONDS * (ROUNDS + (self.event == "killed-worker"))
-
-    @property
-    def max_attempt(self) -> int:
-        """While Go stops, it nacks a job that arrives between its last ack and the end of its stream."""
-        return 2 if (self.client, self.event) == ("go", "resubscribe") else 1
-
-
-@dataclass
-class Result:
-    cell: Cell
-    runs: int
-    runs_of_busiest_worker: int
-    # Jobs that ran several times although no kill interrupted them.
-    repeated: int
-    max_attempt: int
-    dead_letters: int
-    # Infinite if some job was never done.
-    seconds: float
-
-    @property
-    def slowdown(self) -> float:
-        return self.seconds / self.cell.ideal_seconds
-
-    @property
-    def extra_rounds(self) -> int:
-        """Python leaves up to a fifth of its limit unused. Five Node.js 6 streams take jobs that another worker could start."""
-        cell = self.cell
-        if cell.limit == 1:
-            return 0
-
-        if cell.client == "node" and cell.workers > 1:
-            return max(math.ceil(self.runs_of_busiest_worker / (cell.limit or DEFAULT_LIMIT)) - ROUNDS, 1)
-        return 1 if cell.client == "python" else 0
-
-    def problems(self, is_timed: bool) -> list[str]:
-        has_kill = self.cell.event in KILLS
-        max_seconds = MAX_SLOWDOWN * self.cell.ideal_seconds + JOB_SECONDS * self.extra_rounds
-        found = {
-            "repeated": self.repeated > 0,
-            "attempts": self.max_attempt > self.cell.max_attempt and not has_kill,
-            "dead letters": self.dead_letters > 0,
-            "unfinished": math.isinf(self.seconds),
-            "slow": is_timed and not has_kill and max_seconds < self.seconds < math.inf,
-        }
-        return [problem for problem, is_found in found.items() if is_found]
-
-    def is_worse_than(self, other: "Result") -> bool:
-        """Times within the allowed slowdown count as equal, as do those within a job's duration of each other."""
-        is_slower = self.slowdown > MAX_SLOWDOWN and self.seconds > other.seconds + JOB_SECONDS
-        return is_slower or self.repeated > other.repeated or self.dead_letters > other.dead_letters
-
-
-def all_cells() -> list[Cell]:
-    shapes = [(limit, workers, "unordered") for limit in LIMITS for workers in (1, 2)]
-    large = [(5, 1, "large"), (0, 1, "large")]
-    shapes += [(5, 1, "ordered"), (5, 2, "exactly-once"), *large]
-
-    shapes_of = dict.fromkeys(CLIENTS, shapes) | {ONE_STREAM: [(5, 2, "unordered"), (0, 2, "unordered"), *large]}
-    return [Cell(event, client, *shape) for event in EVENTS for client in shapes_of for shape in shapes_of[client]]
-
-
-def short_cells() -> list[Cell]:
-    """Those of CI, which has neither the Java nor the Rust library."""
-    return [
-        Cell("none", "node", 0, 1),
-        Cell("none", "node", 10, 1),
-        Cell("none", "python", 10, 2),
-        Cell("close", "node", 5, 1, "ordered"),
-        Cell("close", "node5", 1, 1),
-        Cell("close", "python", 5, 1),
-        Cell("close", "plain", 5, 1),
-        Cell("rolling-restart", "node", 1, 2),
-        Cell("rolling-restart", "node", 5, 2, "exactly-once"),
-        Cell("rolling-restart", "go", 5, 1),
-        Cell("killed-node", "node", 10, 1),
-        Cell("killed-node", "python", 1, 2),
-        Cell("killed-worker", "node", 5, 1),
-        Cell("resubscribe", "go", 1, 1),
-        Cell("resubscribe", "node", 10, 1),
-    ]
+    def timeout_seconds(self) -> float:
+        """A job that is not done by then counts as unfinished. An event can cost the longest job and an ack deadline."""
+        longest = max(job.seconds for job in self.jobs)
+        lost = 0 if self.event in ("none", "close", "purge") else longest + self.ack_deadline
+        return 1.25 * self.slow_seconds + lost + self.ack_deadline + 60

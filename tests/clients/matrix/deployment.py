@@ -1,109 +1,151 @@
-"""The nodes of a run: one on the embedded broker, or two on Redis or PostgreSQL behind a load balancer."""
+"""The nodes of a cell, one on the embedded broker or two on Redis or PostgreSQL, and the load balancers in front of them."""
 
+import itertools
 import re
 import subprocess
+import threading
 import time
 from contextlib import ExitStack
+from dataclasses import dataclass
 from pathlib import Path
 
-from support import ROOT, Node, Postgres, RedisProcess, accepts, free_port, wait_until
+from support import ROOT, Node, Postgres, RedisProcess, fetch, free_port, http_status, wait_until
 
-BROKERS = ["redis", "postgres", "embedded"]
-BALANCERS = ["haproxy", "nginx", "traefik"]
+CLOSE_SECONDS = 20
+# Traefik notices a stopping node only by its health check.
+TRAEFIK_DRAIN_DELAY_SECONDS = 3
+
+
+@dataclass(frozen=True)
+class Layout:
+    broker: str
+    # The binary of each node. The embedded broker has only the first.
+    binaries: tuple[str, str]
+    closes_streams: bool = False
+    drain_delay: int = 0
+
+
+class Deployments:
+    """Starts deployments, and keeps those that cells can share. All use one PostgreSQL server, each with its own database."""
+
+    def __init__(self, folder: Path) -> None:
+        self.stack = ExitStack()
+        self.folder = folder
+        self.lock = threading.RLock()
+        self.postgres: Postgres | None = None
+        self.databases = itertools.count()
+        self.running: dict[Layout, Deployment] = {}
+
+    def shared(self, layout: Layout) -> "Deployment":
+        with self.lock:
+            if layout not in self.running:
+                folder = self.folder / f"shared-{len(self.running)}-{layout.broker}"
+                self.running[layout] = self.start(layout, self.stack, folder)
+            return self.running[layout]
+
+    def start(self, layout: Layout, stack: ExitStack, folder: Path) -> "Deployment":
+        folder.mkdir(parents=True)
+        own = stack.enter_context(ExitStack())
+        return Deployment(own, folder, layout, self.start_broker(layout.broker, own, folder))
+
+    def start_broker(self, broker: str, stack: ExitStack, folder: Path) -> str:
+        if broker == "embedded":
+            return f"embedded:{folder / 'data'}"
+
+        if broker == "redis":
+            redis = RedisProcess(folder, ["--appendonly", "no"])
+            stack.callback(redis.kill)
+            return f"redis://127.0.0.1:{redis.port}"
+
+        postgres = self.start_postgres()
+        database = f"cells_{next(self.databases)}"
+        postgres.sql(f"CREATE DATABASE {database}")
+        stack.callback(postgres.sql, f"DROP DATABASE {database} WITH (FORCE)")
+        return f"{postgres.url.rpartition('/')[0]}/{database}"
+
+    def start_postgres(self) -> Postgres:
+        with self.lock:
+            if not self.postgres:
+                self.postgres = Postgres(free_port(), self.folder / "postgres.log", ("max_connections=1000", "fsync=off"))
+            return self.postgres
+
+    def close(self) -> None:
+        self.stack.close()
+        if self.postgres:
+            self.postgres.kill()
 
 
 class Deployment:
-    def __init__(self, stack: ExitStack, folder: Path, broker: str, balancer: str, binaries: list[str], settings: dict) -> None:
+    def __init__(self, stack: ExitStack, folder: Path, layout: Layout, broker_url: str) -> None:
         self.stack = stack
         self.folder = folder
-        folder.mkdir(parents=True)
-
-        settings = {"BROKER_URL": self.start_broker(broker), **settings}
-        if broker == "embedded":
-            self.nodes = [self.start_node(binaries[0], "127.0.0.1", settings)]
-            self.address = self.nodes[0].address
-            return
+        self.lock = threading.Lock()
+        self.balancers: dict[str, str] = {}
 
         # The shipped files expect the same ports on each node.
-        settings |= {"PORT": free_port(), "ADMIN_PORT": free_port()}
-        if balancer == "traefik":
-            settings["DRAIN_DELAY_SECONDS"] = 3
+        self.admin_port = free_port()
+        settings = {"BROKER_URL": broker_url, "PORT": free_port(), "DRAIN_DELAY_SECONDS": layout.drain_delay}
+        if layout.closes_streams:
+            settings["STREAM_CLOSE_SECONDS"] = CLOSE_SECONDS
+
+        binaries = layout.binaries[:1] if layout.broker == "embedded" else layout.binaries
         self.nodes = [self.start_node(binary, f"127.0.0.{2 + number}", settings) for number, binary in enumerate(binaries)]
-        self.address = f"127.0.0.1:{(port := free_port())}"
-        match balancer:
-            case "haproxy":
-                self.start_haproxy(settings["ADMIN_PORT"])
-            case "nginx":
-                self.start_nginx()
-            case "traefik":
-                self.start_traefik()
-        wait_until(lambda: accepts(port), balancer)
-
-    def start_broker(self, broker: str) -> str:
-        if broker == "redis":
-            redis = RedisProcess(self.folder, [])
-            self.stack.callback(redis.kill)
-            return f"redis://127.0.0.1:{redis.port}"
-
-        if broker == "postgres":
-            postgres = Postgres(free_port(), self.folder / "postgres.log")
-            self.stack.callback(postgres.kill)
-            return postgres.url
-
-        return f"embedded:{self.folder / 'data'}"
 
     def start_node(self, binary: str, host: str, settings: dict) -> Node:
-        own = settings | {"BIND": host}
-        own["ADMIN_ADDRESS"] = f"{host}:{own.pop('ADMIN_PORT', None) or free_port()}"
-
+        own = settings | {"BIND": host, "ADMIN_ADDRESS": f"{host}:{self.admin_port}"}
         node = self.stack.enter_context(Node(own, self.folder / f"node-{host}.log", [binary]))
         wait_until(node.is_ready, "a node", node.output)
         return node
 
-    def configure(self, name: str, changes: dict[str, str]) -> Path:
-        """Copies a shipped file, with these patterns replaced."""
-        text = (ROOT / "deploy/balancers" / name).read_text()
-        changes = changes | {"node-a:8085": self.nodes[0].address, "node-b:8085": self.nodes[1].address}
-        for old, new in changes.items():
-            text, count = re.subn(old, new, text)
-            assert count > 0, old
+    def addresses(self, balancer: str, is_sticky: bool, only_first_node: bool) -> list[str]:
+        """Where workers connect. A balancer starts when it is first needed."""
+        nodes = [node.address for node in (self.nodes[:1] if only_first_node else self.nodes)]
+        if balancer == "none":
+            return nodes
 
-        path = self.folder / name
-        path.write_text(text)
-        return path
+        is_sticky = is_sticky or len(nodes) == 1
+        name = f"{balancer}-{len(nodes)}-{'sticky' if is_sticky else 'in-turn'}"
+        with self.lock:
+            if name not in self.balancers:
+                self.balancers[name] = self.start_balancer(balancer, is_sticky, nodes, self.folder / name)
+            return [self.balancers[name]]
 
-    def start_haproxy(self, admin_port: int) -> None:
-        """Each connection goes to the next node."""
-        changes = {"bind :8085": f"bind {self.address}", "port 9090": f"port {admin_port}"}
-        changes["(?s)balance source.*track-sc0 src"] = "balance roundrobin"
-        self.start_balancer(["haproxy", "-db", "-f", self.configure("haproxy.cfg", changes)])
+    def start_balancer(self, balancer: str, is_sticky: bool, nodes: list[str], folder: Path) -> str:
+        folder.mkdir()
+        address, rest_address = (f"127.0.0.1:{free_port()}" for _ in range(2))
+        command, changes, in_turn = self.recipe(balancer, folder, address, rest_address)
 
-    def start_nginx(self) -> None:
-        """Each request goes to the next node, so half of the receipts miss the node of their stream."""
-        kinds = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
-        changes = {
-            "listen 8085": f"listen {self.address}",
-            "listen 8086": f"listen 127.0.0.1:{free_port()}",
-            r"hash \$remote_addr consistent;": "",
-            "worker_rlimit_nofile.*": "daemon off; master_process off; pid nginx.pid;",
-            "access_log off;": "access_log off;" + "".join(f" {kind}_temp_path {kind};" for kind in kinds),
-        }
-        self.start_balancer(["nginx", "-p", self.folder, "-e", "stderr", "-c", self.configure("nginx.conf", changes)])
-
-    def start_traefik(self) -> None:
-        """Each request goes to the next node, and each stream ends after a minute."""
-        changes = {
-            '":8085"': self.address,
-            "127.0.0.1:8084": f"127.0.0.1:{free_port()}",
-            "/etc/traefik/traefik.yaml": str(self.folder / "traefik.yaml"),
-            "strategy: hrw": "",
-        }
-        self.start_balancer(["traefik", "--configFile", self.configure("traefik.yaml", changes)])
-
-    def start_balancer(self, command: list[str | Path]) -> None:
-        with (self.folder / "balancer.log").open("w") as log:
+        changes |= {"node-a:8085": nodes[0], "node-b:8085": nodes[-1]} | ({} if is_sticky else in_turn)
+        configure(Path(command[-1]), changes)
+        log_file = folder / "log"
+        with log_file.open("w") as log:
             process = self.stack.enter_context(subprocess.Popen(command, stdout=log, stderr=log))
         self.stack.callback(process.kill)
+
+        url = f"http://{rest_address if balancer == 'nginx' else address}/"
+        wait_until(lambda: http_status(url) == 200, balancer, log_file.read_text, interval=0.2)
+        return address
+
+    def recipe(self, balancer: str, folder: Path, address: str, rest_address: str) -> tuple[list, dict, dict]:
+        """The command, which ends with the file; the patterns to replace in it; and those that make it use the nodes in turn."""
+        if balancer == "haproxy":
+            changes = {"bind :8085": f"bind {address}", "port 9090": f"port {self.admin_port}"}
+            in_turn = {"(?s)balance source.*track-sc0 src": "balance roundrobin"}
+            return ["haproxy", "-db", "-f", folder / "haproxy.cfg"], changes, in_turn
+
+        if balancer.startswith("nginx"):
+            changes = {"listen 8085": f"listen {address}", "worker_rlimit_nofile.*": "daemon off; master_process off; pid pid;"}
+            if balancer == "nginx":
+                paths = "".join(f" {kind}_temp_path {kind};" for kind in ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"])
+                changes |= {"listen 8086": f"listen {rest_address}", "access_log off;": f"access_log off;{paths}"}
+            in_turn = {r"hash \$remote_addr consistent;": ""}
+            return ["nginx", "-p", folder, "-e", "stderr", "-c", folder / f"{balancer}.conf"], changes, in_turn
+
+        file = folder / f"{balancer}.yaml"
+        changes = {'":8085"': address, "/etc/traefik/traefik.yaml": str(file)}
+        if balancer == "traefik":
+            return ["traefik", "--configFile", file], changes | {"127.0.0.1:8084": rest_address}, {"strategy: hrw": ""}
+        return ["traefik", "--configFile", file], changes | {"port: 9090": f"port: {self.admin_port}"}, {}
 
     def restart_each_node(self) -> None:
         for node in self.nodes:
@@ -114,5 +156,22 @@ class Deployment:
             time.sleep(6)
 
     def kill_a_node(self) -> None:
-        self.nodes[0].kill()
-        self.nodes[0].start()
+        """Kills the node with the most streams: a sticky balancer can leave the other without any."""
+        node = max(self.nodes, key=open_streams)
+        node.kill()
+        node.start()
+        wait_until(node.is_ready, "a restarted node", node.output)
+
+
+def open_streams(node: Node) -> float:
+    metrics = fetch(f"{node.admin}/metrics").decode()
+    return sum(map(float, re.findall(r"(?m)^landline_subscription_open_streaming_pulls\{.*\} (\S+)$", metrics)))
+
+
+def configure(path: Path, changes: dict[str, str]) -> None:
+    """Copies the shipped file of this name, with these patterns replaced."""
+    text = (ROOT / "deploy/balancers" / path.name).read_text()
+    for old, new in changes.items():
+        text, count = re.subn(old, new, text)
+        assert count > 0, old
+    path.write_text(text)

@@ -2,114 +2,217 @@
 
 import argparse
 import itertools
+import math
 import re
 import shutil
+import signal
 import sys
 import tempfile
 import time
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+import traceback
+from collections import Counter, defaultdict
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
-from cell import JOB_SECONDS, ROUNDS, Cell, Result, all_cells, short_cells
-from deployment import BALANCERS, BROKERS, Deployment
+import fixed
+import grid
+import rules
+import timetable
+from cell import BALANCERS, BROKERS, Cell
+from deployment import Deployments
+from drawing import draw
+from pool import Task, run_all
+from record import Outcome
 from support import BINARY
-from trial import Trial
+from timetable import Side
 
-# In the middle of the second round, and no multiple of an ack deadline.
-EVENT_SECONDS = JOB_SECONDS + 8
-CLOSE_SECONDS = 20
-CONNECT_SECONDS = 5
-LIMIT_SECONDS = 2 * ROUNDS * JOB_SECONDS
-# A repeated job can start after the last one is done.
-QUIET_SECONDS = 3
-# Events that need nodes of their own.
-NODE_EVENTS = ["close", "rolling-restart", "killed-node"]
+# So many cells of the grid share the restart of their nodes.
+GRID_CELLS_TOGETHER = 12
+# The first run of a failing cell, and two more.
+RUNS_TO_CONFIRM = 3
+# The memory of the deployments that cells share.
+SHARED_MIB = 1000
+# The cells with twins in CI. They end before the grid's cells do, and need no further tool.
+SHORT_FIXED_CELLS = 2
+SHORT_SEEDS = [10, 46, 100, 117]
+COLUMNS = ["jobs", "runs", "repeats", "lost", "dead", "undone", "at once", "seconds"]
 
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("pattern", nargs="?", default="", help="selects the cells whose names match this regular expression")
-    parser.add_argument("--short", action="store_true", help="runs the cells of CI, and allows any time")
-    parser.add_argument("--broker", choices=BROKERS, default=BROKERS[0])
-    parser.add_argument("--balancer", choices=BALANCERS, default=BALANCERS[0])
-    parser.add_argument("--beside", metavar="BINARY", help="runs the second node from this binary")
-    parser.add_argument("--previous", metavar="BINARY", help="also runs each cell on this binary, and fails if that does better")
-    parser.add_argument("--at-once", type=int, default=70, metavar="CELLS")
+    add = parser.add_argument
+    add("pattern", nargs="?", default="", help="selects the cells whose names match this regular expression")
+    add("--short", action="store_true", help="runs the cells of CI, and allows those of the grid any time")
+    add("--fixed", action="store_true", help="runs the fixed cells instead of the grid")
+    add("--seeds", type=seeds, default=[], metavar="FIRST..END", help="runs random cells instead of the grid; also 7 or 7,12")
+    add("--list", action="store_true", help="prints the selected cells instead of running them")
+    add("--twin", type=binary, metavar="BINARY", help="runs the twins on this binary")
+    add("--beside", type=binary, metavar="BINARY", help="runs the second node from this binary")
+    add("--previous", type=binary, metavar="BINARY", help="also runs the grid on this binary, and fails if that does better")
+    add("--broker", choices=BROKERS, default=BROKERS[0], help="of the grid")
+    add("--balancer", choices=BALANCERS, default=BALANCERS[0], help="of the grid")
+    add("--at-once", type=int, default=70, metavar="CELLS")
+    add("--memory", type=float, default=8, metavar="GIB", help="runs no more cells at once than are estimated to fit")
+    add("--minutes", type=float, default=math.inf, help="starts no further cell after this time, except to confirm a failure")
     return parser.parse_args()
 
 
-def run_together(cells: list[Cell], binaries: list[str], options: argparse.Namespace, folder: Path) -> list[Result]:
-    def group(cell: Cell) -> str:
-        return cell.event if cell.event in NODE_EVENTS else "steady"
-
-    with ExitStack() as stack, ThreadPoolExecutor(3) as pool:
-        deployments = {}
-        for name in {group(cell) for cell in cells}:
-            settings = {"STREAM_CLOSE_SECONDS": CLOSE_SECONDS} if name == "close" else {}
-            deployments[name] = Deployment(stack, folder / name, options.broker, options.balancer, binaries, settings)
-
-        trials = list(pool.map(lambda cell: Trial(cell, deployments[group(cell)], stack), cells))
-        for trial in trials:
-            trial.subscribe()
-        time.sleep(CONNECT_SECONDS + len(trials) / 10)
-
-        list(pool.map(Trial.publish, sorted(trials, key=lambda trial: trial.cell.jobs)))
-        started = time.monotonic()
-        time.sleep(EVENT_SECONDS)
-
-        for trial in trials:
-            trial.disturb()
-        if "killed-node" in deployments:
-            deployments["killed-node"].kill_a_node()
-        if "rolling-restart" in deployments:
-            deployments["rolling-restart"].restart_each_node()
-
-        while not all(trial.is_done() for trial in trials) and time.monotonic() < started + LIMIT_SECONDS:
-            time.sleep(1)
-        time.sleep(QUIET_SECONDS)
-        return [trial.result() for trial in trials]
+def seeds(text: str) -> list[int]:
+    first, is_range, end = text.partition("..")
+    return list(range(int(first), int(end))) if is_range else [int(seed) for seed in text.split(",")]
 
 
-def print_row(name: str, figures: list[object], remark: str = "") -> None:
-    print(f"{name:68}" + "".join(f"{figure:>10}" for figure in figures), remark, flush=True)
+def binary(path: str) -> str:
+    if not Path(path).is_file():
+        raise argparse.ArgumentTypeError(f"{path} is not a file")
+    return str(Path(path).resolve())
 
 
-def print_result(name: str, result: Result, problems: list[str]) -> None:
-    runs = [result.cell.jobs, result.runs, result.runs_of_busiest_worker, result.repeated]
-    print_row(name, [*runs, result.max_attempt, result.dead_letters, f"{result.slowdown:.2f}"], ", ".join(problems))
+def select(options: argparse.Namespace) -> tuple[list[Cell], list[Cell]]:
+    """The cells of the grid, and those that have twins."""
+    if options.short:
+        chosen, twinned = grid.short_cells(), fixed.CELLS[:SHORT_FIXED_CELLS] + [draw(seed) for seed in SHORT_SEEDS]
+    else:
+        twinned = (fixed.CELLS if options.fixed else []) + [draw(seed) for seed in options.seeds]
+        chosen = [] if options.fixed or options.seeds else grid.all_cells()
+
+    chosen = [replace(cell, broker=options.broker, balancer=options.balancer) for cell in chosen]
+    is_selected = re.compile(options.pattern).search
+    return [cell for cell in chosen if is_selected(cell.name)], [cell for cell in twinned if is_selected(cell.name)]
+
+
+class Run:
+    """Makes the tasks, and prints and counts their results."""
+
+    def __init__(self, options: argparse.Namespace, deployments: Deployments, folder: Path) -> None:
+        self.options = options
+        self.deployments = deployments
+        self.folder = folder
+        self.numbers = itertools.count()
+        self.results: dict[str, list[str]] = defaultdict(list)
+        self.costs: Counter[str] = Counter()
+        self.problems: dict[str, list[list[str]]] = defaultdict(list)
+
+    def side(self, name: str, first_binary: str) -> Side:
+        return Side(name, (first_binary, self.options.beside or first_binary))
+
+    def grid_tasks(self, cells: list[Cell]) -> list[Task]:
+        previous = self.options.previous
+        sides = [self.side("cell", BINARY), *([Side("previous", (previous, previous))] if previous else [])]
+        size = max(1, min(GRID_CELLS_TOGETHER, self.options.at_once) // len(sides))
+
+        by_event = [[cell for cell in cells if cell.event == event] for event in grid.EVENTS]
+        groups = [alike[first : first + size] for alike in by_event for first in range(0, len(alike), size)]
+        return [self.task(group, sides, self.report_grid_cell, lambda *_: True) for group in groups]
+
+    def twin_task(self, cell: Cell) -> Task:
+        twin = replace(self.side("twin", self.options.twin or BINARY), labels=rules.TWIN_LABELS)
+        sides = [replace(side, only_first_node=bool(self.options.beside)) for side in [self.side("cell", BINARY), twin]]
+        return self.task([cell], sides, self.report_twins, rules.needs_twin)
+
+    def task(self, cells: list[Cell], sides: list[Side], report: Callable[..., list[Task]], needs_other_sides: Callable) -> Task:
+        def run() -> Callable[[], list[Task]]:
+            folder = self.folder / f"{next(self.numbers)}-{cells[0].name}"
+            try:
+                rows = timetable.run_together(cells, sides, self.deployments, folder, needs_other_sides)
+            except timetable.Stopped:
+                return lambda: []
+            except Exception:
+                return partial(self.report_error, cells, traceback.format_exc())
+            return lambda: [task for cell, row in zip(cells, rows, strict=True) for task in report(cell, folder, *row)]
+
+        return Task(len(cells), timetable.mib(cells, sides), run)
+
+    def report_error(self, cells: list[Cell], error: str) -> list[Task]:
+        print(*(cell.name for cell in cells), "could not run:", error, flush=True)
+        self.results["errors"] += [cell.name for cell in cells]
+        return []
+
+    def report_grid_cell(self, cell: Cell, folder: Path, outcome: Outcome, previous: Outcome | None = None) -> list[Task]:
+        problems = grid.problems(cell, outcome, previous, is_timed=not self.options.short)
+        print_outcome(cell.name, cell, outcome, ", ".join(problems))
+        if previous:
+            print_outcome("  the previous release", cell, previous, str(folder) if problems else "")
+
+        self.results["failed" if problems else "passed"].append(cell.name)
+        return []
+
+    def report_twins(self, cell: Cell, folder: Path, outcome: Outcome, twin: Outcome) -> list[Task]:
+        """Returns the further runs of a cell that has just failed for the first time."""
+        verdict = rules.judge(cell, outcome, twin)
+        runs = self.problems[cell.name]
+        runs.append(verdict.problems)
+
+        remarks = verdict.problems + [f"cost {name}" for name in verdict.costs]
+        print_outcome(cell.name + (f" (run {len(runs)})" if len(runs) > 1 else ""), cell, outcome, ", ".join(remarks))
+        print_outcome("  its twin", cell, twin, str(folder) if runs[0] else "")
+
+        if len(runs) == 1:
+            self.costs.update(verdict.costs)
+            if verdict.problems:
+                return [self.twin_task(cell) for _ in range(RUNS_TO_CONFIRM - 1)]
+            self.results["passed"].append(cell.name)
+            shutil.rmtree(folder)
+        elif len(runs) == RUNS_TO_CONFIRM:
+            problems = rules.confirmed(runs)
+            self.results["failed" if problems else "unconfirmed"].append(cell.name)
+            if problems:
+                print(f"  confirmed: {', '.join(problems)}\n  {cell.source()}", flush=True)
+        return []
+
+    def summarize(self, selected: int) -> None:
+        results = self.results
+        failing = {name: runs for name, runs in self.problems.items() if runs[0]}
+        results["failed, and not run again"] = [name for name, runs in failing.items() if len(runs) < RUNS_TO_CONFIRM]
+        for kind, names in results.items():
+            if names and kind != "passed":
+                print(f"{kind}:", *names, sep="\n  ")
+        for name, count in self.costs.items():
+            print(f"{count} with the cost {name}")
+
+        counts = ", ".join(f"{len(results[kind])} {kind}" for kind in ["passed", "failed", "unconfirmed", "errors"])
+        print(f"{selected} cells: {counts}")
+
+
+def print_row(name: str, figures: list, remark: str = "") -> None:
+    print(f"{name:64}" + "".join(f"{figure:>8}" for figure in figures), remark, flush=True)
+
+
+def print_outcome(name: str, cell: Cell, outcome: Outcome, remark: str) -> None:
+    faults = [outcome.repeats, outcome.lost_attempts, outcome.dead_letters, outcome.unfinished]
+    print_row(name, [len(cell.jobs), outcome.runs, *faults, outcome.at_once, f"{outcome.seconds:.0f}"], remark)
 
 
 def main() -> None:
     options = parse_arguments()
-    cells = [cell for cell in (short_cells() if options.short else all_cells()) if re.search(options.pattern, cell.name)]
-    if not cells:
+    chosen, twinned = select(options)
+    if not chosen and not twinned:
         sys.exit(f"no cell matches {options.pattern}")
+    if options.list:
+        print(*(cell.source() for cell in chosen + twinned), sep="\n")
+        return
 
     folder = Path(tempfile.mkdtemp(prefix="landline-matrix-"))
-    print(f"The logs are in {folder}, which is kept if the run fails.")
-    print_row("cell", ["jobs", "runs", "busiest", "repeated", "attempt", "dead", "of ideal"])
+    print(f"The logs are in {folder}, which is kept unless every cell passes.")
+    print_row("cell", COLUMNS)
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda *_: timetable.stopping.set())
 
-    failed = 0
-    for first in range(0, len(cells), options.at_once):
-        batch = cells[first : first + options.at_once]
-        results = run_together(batch, [BINARY, options.beside or BINARY], options, folder / str(first))
-        earlier = run_together(batch, [options.previous] * 2, options, folder / f"{first}-previous") if options.previous else []
+    end = time.monotonic() + 60 * options.minutes
+    with closing(Deployments(folder)) as deployments:
+        run = Run(options, deployments, folder)
+        tasks = run.grid_tasks(chosen) + [run.twin_task(cell) for cell in twinned]
+        max_mib = int(options.memory * 1024) - SHARED_MIB
+        run_all(tasks, options.at_once, max_mib, lambda: time.monotonic() < end and not timetable.stopping.is_set())
 
-        for result, previous in itertools.zip_longest(results, earlier):
-            problems = result.problems(is_timed=not options.short)
-            if previous and result.is_worse_than(previous):
-                problems.append("worse than the previous release")
-            failed += bool(problems)
-
-            print_result(result.cell.name, result, problems)
-            if previous:
-                print_result("  the previous release", previous, [])
-
-    print(f"{len(cells) - failed} passed, {failed} failed")
-    if failed:
+    run.summarize(len(chosen) + len(twinned))
+    if run.results["failed"] or run.results["errors"] or timetable.stopping.is_set():
         sys.exit(1)
-    shutil.rmtree(folder)
+    if not run.results["unconfirmed"]:
+        shutil.rmtree(folder)
 
 
 if __name__ == "__main__":

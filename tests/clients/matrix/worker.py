@@ -1,12 +1,16 @@
 """A subscriber process of the matrix.
 
-`tests/clients/run --work CLIENT SUBSCRIPTION LIMIT SECONDS` starts one for the project `shop` at PUBSUB_EMULATOR_HOST. A limit
-of 0 means the library's default, and each job takes SECONDS. The process prints `ready`, and then follows the commands on its
-input: `start` subscribes, and `stop` ends that once the running jobs are done. It prints `run JOB ATTEMPT` when a handler starts,
-and `done JOB` when it acknowledges the job.
+`tests/clients/run --work CLIENT SUBSCRIPTION LIMIT STREAMS DEADLINE` starts one for the project `shop` at PUBSUB_EMULATOR_HOST.
+For each number, 0 means the library's default. The process prints `ready`, and then follows the commands on its input: `start`
+subscribes, and `stop` ends that once the running jobs are done.
+
+A message's attributes give the number of its `job`, and the `seconds` that it takes. The process prints `run JOB ATTEMPT` when a
+handler starts, and `done JOB` just before it acknowledges the job. If the attribute `fails` is present, a partial client prints
+`failed JOB` at the first attempt, and lets the message expire.
 """
 
 import os
+import signal
 import subprocess
 import threading
 from collections.abc import Callable
@@ -18,7 +22,6 @@ from support import ROOT, wait_until
 class Worker:
     def __init__(self, arguments: list[str], address: str, log: Path, observe: Callable[[list[str]], None]) -> None:
         self.is_ready = False
-        self.running: set[str] = set()
         self.log = log
         self.observe = observe
 
@@ -37,14 +40,10 @@ class Worker:
     def read(self) -> None:
         assert self.process.stdout
         for line in self.process.stdout:
-            match words := line.split():
-                case ["ready"]:
-                    self.is_ready = True
-                case ["run", job, _]:
-                    self.running.add(job)
-                case ["done", job]:
-                    self.running.discard(job)
-            self.observe(words)
+            if line == "ready\n":
+                self.is_ready = True
+            else:
+                self.observe(line.split())
 
     def wait_until_ready(self) -> None:
         wait_until(lambda: self.is_ready, f"the worker {self.log.stem}", self.log.read_text)
@@ -52,7 +51,14 @@ class Worker:
     def send(self, *commands: str) -> None:
         print(*commands, sep="\n", file=self.process.stdin, flush=True)
 
+    def hang(self) -> None:
+        self.process.send_signal(signal.SIGSTOP)
+
     def kill(self) -> None:
         self.process.kill()
         self.process.wait()
         self.reader.join()
+
+    def close(self) -> None:
+        with self.process:
+            self.kill()

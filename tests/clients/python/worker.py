@@ -15,15 +15,15 @@ def report(line: str) -> None:
 
 
 def handle(message: Message) -> None:
-    report(f"run {message.data.decode()} {message.delivery_attempt}")
-    time.sleep(int(seconds))
+    report(f"run {message.attributes['job']} {message.delivery_attempt}")
+    time.sleep(int(message.attributes["seconds"]))
+    report(f"done {message.attributes['job']}")
     message.ack()
-    report(f"done {message.data.decode()}")
 
 
-subscription, limit, seconds = sys.argv[1:]
+subscription, limit, _, deadline = sys.argv[1:]
 client = pubsub_v1.SubscriberClient()
-flow = pubsub_v1.types.FlowControl(max_duration_per_lease_extension=10)
+flow = pubsub_v1.types.FlowControl(max_duration_per_lease_extension=int(deadline))
 flow = flow._replace(max_messages=int(limit) or flow.max_messages)
 
 report("ready")

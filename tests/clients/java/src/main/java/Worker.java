@@ -13,7 +13,7 @@ import java.util.concurrent.TimeUnit;
 
 /** A worker of the subscriber matrix. See matrix/worker.py for its commands and output. */
 public final class Worker {
-  /** The arguments are the subscription, the limit and a job's seconds. */
+  /** The arguments are the subscription, the limit, the streams and the ack deadline. */
   public static void main(String[] arguments) {
     String address = System.getenv("PUBSUB_EMULATOR_HOST");
     ManagedChannel channel = ManagedChannelBuilder.forTarget(address).usePlaintext().build();
@@ -33,29 +33,39 @@ public final class Worker {
   private static Subscriber build(ManagedChannel channel, String[] arguments) {
     String name = "projects/shop/subscriptions/" + arguments[0];
     Subscriber.Builder builder =
-        Subscriber.newBuilder(name, receiver(Long.parseLong(arguments[2])))
+        Subscriber.newBuilder(name, receiver())
             .setChannelProvider(
                 FixedTransportChannelProvider.create(GrpcTransportChannel.create(channel)))
-            .setCredentialsProvider(NoCredentialsProvider.create())
-            .setMaxDurationPerAckExtensionDuration(Duration.ofSeconds(10));
+            .setCredentialsProvider(NoCredentialsProvider.create());
 
     long limit = Long.parseLong(arguments[1]);
     if (limit > 0) {
       builder.setFlowControlSettings(
           FlowControlSettings.newBuilder().setMaxOutstandingElementCount(limit).build());
     }
+
+    int streams = Integer.parseInt(arguments[2]);
+    if (streams > 0) {
+      builder.setParallelPullCount(streams);
+    }
+
+    long deadline = Long.parseLong(arguments[3]);
+    if (deadline > 0) {
+      builder.setMaxDurationPerAckExtensionDuration(Duration.ofSeconds(deadline));
+    }
     return builder.build();
   }
 
-  private static MessageReceiver receiver(long seconds) {
+  private static MessageReceiver receiver() {
     return (message, consumer) -> {
-      String job = message.getData().toStringUtf8();
+      String job = message.getAttributesOrThrow("job");
+      long seconds = Long.parseLong(message.getAttributesOrThrow("seconds"));
       System.out.println("run " + job + " " + Subscriber.getDeliveryAttempt(message));
 
       Runnable finish =
           () -> {
-            consumer.ack();
             System.out.println("done " + job);
+            consumer.ack();
           };
       CompletableFuture.delayedExecutor(seconds, TimeUnit.SECONDS, Runnable::run).execute(finish);
     };
