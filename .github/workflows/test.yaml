@@ -37,6 +37,24 @@ jobs:
       - run: rustup toolchain install "$RUST_VERSION" --profile default && rustup default "$RUST_VERSION"
       - run: ${{ matrix.command }}
 
+  # Each week has its own seeds, which run with the pinned libraries and with the newest. No release waits for them.
+  random-subscribers:
+    if: github.event_name == 'schedule'
+    strategy:
+      fail-fast: false
+      matrix:
+        libraries: ["", --newest]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v7
+        with: {persist-credentials: false}
+      - run: echo "$CONDA/condabin" >>"$GITHUB_PATH"
+      - run: rustup toolchain install "$RUST_VERSION" --profile minimal && rustup default "$RUST_VERSION"
+      - run: |
+          first=$(($(date +%G%V) * 1000))
+          tests/run subscribers -- ${{ matrix.libraries }} --fixed --seeds "$first..$((first + 300))"
+
   # `tests/run scheduled` skips this step on a hosted runner, because the built-in cluster needs cgroup v1.
   kubernetes:
     if: github.event_name == 'schedule' || github.ref_type == 'tag'
