@@ -6,6 +6,7 @@
 Each archive holds a store and `expected.json`, the responses that the binary gave while it wrote that store.
 tests/integration/formats.rs opens the archives with the clock set to the time of the recording.
 The store `backup` is archive-1.backup, restored and backed up again by the binary; tests/integration/backup.rs opens it.
+The stores `init-*` are directories that `landline init` wrote; tests/deploy/test_recorded_init.py uses them.
 Never record over an existing archive: add a directory for the new format.
 """
 
@@ -35,7 +36,12 @@ DELAYED = ["embedded-delayed", "redis-delayed", "postgres-delayed"]
 RESCHEDULED = ["embedded-rescheduled", "redis-rescheduled"]
 UNDO = ["embedded-undo", "redis-undo"]
 OTHERS = ["embedded-tenants", "embedded-restored"]
-STORES = [*EMBEDDED, *DELAYED, *RESCHEDULED, *UNDO, *OTHERS, "redis", "redis-cluster", "postgres", "backup", "keys"]
+INIT = {
+    "init-host": "host --name pubsub.shop.example",
+    "init-kubernetes": "kubernetes --namespace queues --image registry.example/landline --service-ip 10.96.0.11"
+    " --postgres db1:5432,db2:5433",
+}
+STORES = [*EMBEDDED, *DELAYED, *RESCHEDULED, *UNDO, *OTHERS, *INIT, "redis", "redis-cluster", "postgres", "backup", "keys"]
 # The ranges that `redis-cli --cluster create` gives to three primaries.
 SLOTS = [(0, 5460), (5461, 10922), (10923, 16383)]
 REDIS_OPTIONS = ["--appendonly", "no", "--rdbcompression", "no"]
@@ -422,6 +428,8 @@ def main() -> None:
             if store == "keys":
                 options = [f"--set=AUTH_KEYS_FILE={work}/public.json", f"--out={work}/client.json", "--email=app@example.com"]
                 subprocess.run([binary, "keys", "create", *options], check=True)
+            elif store in INIT:
+                subprocess.run([binary, "init", *INIT[store].split(), "--app=shop/app", "--team=billing", work], check=True)
             elif store == "backup":
                 record_backup(binary, Path(work))
             elif store == "redis-cluster":
