@@ -1,4 +1,7 @@
-"""The configurations for Envoy, Envoy Gateway and Istio. These tests only read them; no test runs those programs."""
+"""The load balancers' files. These tests only read them.
+
+tests/clients/python runs those of HAProxy, nginx and Traefik. No test runs Envoy, Envoy Gateway or Istio.
+"""
 
 import re
 import unittest
@@ -15,6 +18,13 @@ from test_chart import one, render
 FILES = ROOT / "deploy/balancers"
 # Five streams, as Node.js opens, on each connection that two nodes accept by default.
 STREAMS = 5 * 2 * 16384
+LIVENESS = "src/connector/delivery/session/liveness.rs"
+CONNECTION = "src/server/connection.rs"
+
+
+def rust_seconds(file: str, constant: str) -> int:
+    [seconds] = re.findall(rf"const {constant}: Duration = Duration::from_secs\((\d+)\)", (ROOT / file).read_text())
+    return int(seconds)
 
 
 class Envoy(unittest.TestCase):
@@ -84,3 +94,36 @@ class Istio(unittest.TestCase):
 
     def test_only_requests_that_reached_no_node_are_retried(self) -> None:
         self.assertEqual(self.route["retries"], {"attempts": 2, "retryOn": "connect-failure,refused-stream"})
+
+
+class NginxTcp(unittest.TestCase):
+    def setUp(self) -> None:
+        self.text = re.sub(r"#.*", "", (FILES / "nginx-tcp.conf").read_text())
+
+    def test_connections_are_passed_through_without_a_header(self) -> None:
+        self.assertEqual(re.findall(r"(?m)^(\w+) \{", self.text), ["events", "stream"])
+        self.assertNotIn("proxy_protocol", self.text)
+
+    def test_the_timeout_outlasts_a_ping_of_the_node_and_the_wait_for_its_response(self) -> None:
+        [minutes] = re.findall(r"proxy_timeout (\d+)m;", self.text)
+        self.assertGreater(60 * int(minutes), rust_seconds(LIVENESS, "PING_INTERVAL") + rust_seconds(CONNECTION, "PING_TIMEOUT"))
+
+
+class TraefikTcp(unittest.TestCase):
+    def setUp(self) -> None:
+        self.config = yaml.safe_load((FILES / "traefik-tcp.yaml").read_text())
+
+    def test_connections_are_passed_through_without_a_header(self) -> None:
+        self.assertNotIn("http", self.config)
+        self.assertNotRegex(yaml.safe_dump(self.config["tcp"]), "tls|proxyProtocol")
+
+    def test_readiness_is_checked_on_the_same_port_as_by_haproxy(self) -> None:
+        check = self.config["tcp"]["services"]["nodes"]["loadBalancer"]["healthCheck"]
+        self.assertIn(f"check port {check['port']} ", (FILES / "haproxy.cfg").read_text())
+        self.assertEqual(check["send"].split()[:2], ["GET", "/readyz"])
+
+    def test_it_starts_and_reloads_like_the_http_file(self) -> None:
+        http = yaml.safe_load((FILES / "traefik.yaml").read_text())
+        self.assertEqual(self.config["entryPoints"], {"clients": http["entryPoints"]["clients"]})
+        self.assertEqual(self.config["providers"], http["providers"])
+        self.assertEqual(self.config["global"], http["global"])

@@ -13,6 +13,17 @@ from support import RedisProcess, free_port, http_status, wait_until
 RECIPES = pathlib.Path(__file__).parents[3] / "deploy" / "balancers"
 
 
+def configure(name: str, folder: pathlib.Path, nodes: list["Node"], changes: dict[str, str]) -> pathlib.Path:
+    """Copies a shipped file, with the addresses of two nodes and these other replacements."""
+    text = (RECIPES / name).read_text(encoding="utf-8")
+    for old, new in {**changes, "node-a:8085": nodes[0].address, "node-b:8085": nodes[1].address}.items():
+        assert old in text, old
+        text = text.replace(old, new)
+
+    (folder / name).write_text(text, encoding="utf-8")
+    return folder / name
+
+
 class Process:
     """A program that ends with the test."""
 
@@ -115,26 +126,47 @@ class Nginx(Process):
         self.process.wait(timeout=30)
 
 
-class Traefik(Process):
-    """Traefik with the shipped file, in front of two nodes."""
+class NginxTcp(Nginx):
+    """nginx with the shipped file that passes TCP through, in front of two nodes."""
 
     def __init__(self, folder: pathlib.Path, nodes: list[Node]):
         self.address = self.rest = f"127.0.0.1:{free_port()}"
-        config = folder / "traefik.yaml"
-        text = (RECIPES / "traefik.yaml").read_text(encoding="utf-8")
-        changes = {
-            '":8085"': self.address,
-            "127.0.0.1:8084": f"127.0.0.1:{free_port()}",
-            "/etc/traefik/traefik.yaml": str(config),
-            "node-a:8085": nodes[0].address,
-            "node-b:8085": nodes[1].address,
-        }
-        for old, new in changes.items():
-            assert old in text
-            text = text.replace(old, new)
-        config.write_text(text, encoding="utf-8")
-        super().__init__(["traefik", "--configFile", str(config)], folder / "traefik.log")
+        config = configure("nginx-tcp.conf", folder, nodes, {"listen 8085": f"listen {self.address}"})
+
+        command = ["nginx", "-c", str(config), "-p", str(folder), "-g", "daemon off; pid nginx.pid; error_log stderr;"]
+        Process.__init__(self, command, folder / "nginx.log")
         self.wait_until_ready()
+
+
+class Traefik(Process):
+    """Traefik with the shipped file, in front of two nodes."""
+
+    FILE = "traefik.yaml"
+
+    def __init__(self, folder: pathlib.Path, nodes: list[Node]):
+        self.address = self.rest = f"127.0.0.1:{free_port()}"
+        self.config = folder / self.FILE
+        changes = {'":8085"': self.address, "/etc/traefik/traefik.yaml": str(self.config), **self.ports(nodes)}
+        configure(self.FILE, folder, nodes, changes)
+
+        super().__init__(["traefik", "--configFile", str(self.config)], folder / "traefik.log")
+        self.wait_until_ready()
+
+    def ports(self, nodes: list[Node]) -> dict[str, str]:
+        """Replacements for the file's other ports."""
+        return {"127.0.0.1:8084": f"127.0.0.1:{free_port()}"}
+
+
+class TraefikTcp(Traefik):
+    """Traefik with the shipped file that passes TCP through."""
+
+    FILE = "traefik-tcp.yaml"
+
+    def ports(self, nodes: list[Node]) -> dict[str, str]:
+        return {"port: 9090": f"port: {nodes[0].admin.rsplit(':', 1)[1]}"}
+
+
+BALANCERS = {"haproxy": HAProxy, "nginx": Nginx, "nginx-tcp": NginxTcp, "traefik": Traefik, "traefik-tcp": TraefikTcp}
 
 
 class Cluster:

@@ -16,17 +16,19 @@ import grpc
 import pytest
 from google.pubsub_v1 import AcknowledgeRequest, PublishRequest, PullRequest, PullResponse, ReceivedMessage, StreamingPullRequest
 
-from cluster import Cluster, HAProxy, Nginx, Traefik
+from cluster import BALANCERS, Cluster, Traefik, TraefikTcp
 from conftest import Clients
-from support import http_status, wait_until
+from support import fetch, http_status, wait_until
 
 SUBSCRIPTIONS = 12
+# Traefik cannot hash the address of a TCP client.
+sticky = pytest.mark.parametrize("cluster", [name for name in BALANCERS if name != "traefik-tcp"], indirect=True)
 
 
-@pytest.fixture(params=[HAProxy, Nginx, Traefik], ids=["haproxy", "nginx", "traefik"])
+@pytest.fixture(params=BALANCERS)
 def cluster(request, tmp_path):
     with Cluster(tmp_path, 2, {"CONNECTORS_GCP_EXACTLY_ONCE_SCOPE": "node"}) as made:
-        made.behind(request.param)
+        made.behind(BALANCERS[request.param])
         yield made
 
 
@@ -84,6 +86,7 @@ def spellings(name: str):
     ]
 
 
+@sticky
 def test_every_spelling_of_the_header_leads_to_the_same_node(cluster):
     clients = Clients(cluster.balancer.address)
     raw = Raw(cluster.balancer.address)
@@ -108,6 +111,7 @@ def test_every_spelling_of_the_header_leads_to_the_same_node(cluster):
     [("", None), ("grpc-java-netty/1.83.0", "subscription={}"), ("grpc-node-js/1.14.0", "subscription={}")],
     ids=["never-sent", "java", "node"],
 )
+@sticky
 def test_a_client_that_omits_the_header_stays_on_its_node(cluster, user_agent, pull_header):
     clients = Clients(cluster.balancer.address)
     raw = Raw(cluster.balancer.address, user_agent)
@@ -140,6 +144,7 @@ def test_another_node_would_refuse(cluster):
     clients.subscriber.close()
 
 
+@sticky
 def test_rest_and_grpc_meet_on_one_node(cluster):
     clients = Clients(cluster.balancer.address)
     raw = Raw(cluster.balancer.address)
@@ -155,6 +160,7 @@ def test_rest_and_grpc_meet_on_one_node(cluster):
     clients.subscriber.close()
 
 
+@sticky
 def test_the_official_client_gets_every_ack_confirmed(cluster, inbox):
     clients = Clients(cluster.balancer.address)
     results = []
@@ -172,6 +178,7 @@ def test_the_official_client_gets_every_ack_confirmed(cluster, inbox):
     assert_one_node_served(cluster)
 
 
+@sticky
 def test_clients_at_different_addresses_use_both_nodes(cluster):
     clients = Clients(cluster.balancer.address)
     [(topic, name)] = pairs(clients, 1)
@@ -185,6 +192,47 @@ def test_clients_at_different_addresses_use_both_nodes(cluster):
 
     assert all(node.sent_messages() > 0 for node in cluster.nodes)
     clients.subscriber.close()
+
+
+def serving_node(cluster: Cluster, name: str):
+    """The node that a new connection reaches. The subscription must have a message."""
+    before = [node.sent_messages() for node in cluster.nodes]
+    url = f"http://{cluster.balancer.rest}/v1/{name}:pull"
+    assert json.loads(fetch(url, "POST", {"maxMessages": 1}))["receivedMessages"]
+
+    [node] = [node for node, sent in zip(cluster.nodes, before, strict=True) if node.sent_messages() > sent]
+    return node
+
+
+def backlog(cluster: Cluster) -> str:
+    """The name of a new subscription with 100 messages."""
+    node = cluster.nodes[0]
+    node.call("PUT", "topics/orders", {})
+    subscription = node.call("PUT", "subscriptions/billing", {"topic": "projects/shop/topics/orders"})
+    node.call("POST", "topics/orders:publish", {"messages": [{"data": "bQ=="}] * 100})
+    return subscription["name"]
+
+
+@pytest.mark.parametrize(("cluster", "count"), [("haproxy", 1), ("nginx-tcp", 1), ("traefik-tcp", 2)], indirect=["cluster"])
+def test_how_many_nodes_the_connections_of_one_client_reach(cluster, count):
+    name = backlog(cluster)
+    assert len({serving_node(cluster, name) for _ in range(10)}) == count
+
+
+@pytest.mark.parametrize(("cluster", "stays"), [("haproxy", True), ("nginx-tcp", False)], indirect=["cluster"])
+def test_whether_a_connected_client_stays_on_its_new_node_when_the_old_one_returns(cluster, stays):
+    name = backlog(cluster)
+    old = serving_node(cluster, name)
+    old.kill()
+
+    with closing(Raw(cluster.balancer.address)) as connected:
+        assert connected.pull(name, None)
+        old.start()
+        wait_until(old.is_ready, "the old node")
+        # Longer than the load balancers take to use a node again.
+        time.sleep(7)
+
+        assert (serving_node(cluster, name) is not old) == stays
 
 
 def test_a_starting_balancer_returns_only_unavailable(cluster):
@@ -207,11 +255,16 @@ def test_a_starting_balancer_returns_only_unavailable(cluster):
     assert errors <= {"UNAVAILABLE"}
 
 
-def test_traefik_loads_its_file_only_on_sighup(tmp_path):
+@pytest.mark.parametrize(
+    ("kind", "rule", "other_rule", "status"),
+    [(Traefik, "PathPrefix(`/`)", "PathPrefix(`/v1`)", 404), (TraefikTcp, "HostSNI(`*`)", "ClientIP(`127.0.0.2`)", 0)],
+    ids=["traefik", "traefik-tcp"],
+)
+def test_traefik_loads_its_file_only_on_sighup(kind, rule, other_rule, status, tmp_path):
     with Cluster(tmp_path, 2, {}) as cluster:
-        balancer = cluster.behind(Traefik)
+        balancer = cluster.behind(kind)
         url = f"http://{balancer.rest}/"
-        file = tmp_path / "traefik.yaml"
+        file = balancer.config
         text = file.read_text()
 
         # An editor has truncated the file. Traefik applies a watched file within two seconds.
@@ -219,9 +272,9 @@ def test_traefik_loads_its_file_only_on_sighup(tmp_path):
         time.sleep(3)
         assert http_status(url) == 200
 
-        file.write_text(text.replace("PathPrefix(`/`)", "PathPrefix(`/v1`)"))
+        file.write_text(text.replace(rule, other_rule))
         balancer.process.send_signal(signal.SIGHUP)
-        wait_until(lambda: http_status(url) == 404, "the changed route")
+        wait_until(lambda: http_status(url) == status, "the changed route")
 
 
 @pytest.mark.parametrize(("subscription", "deadline", "status"), [("absent", 60, "NOT_FOUND"), ("sub-0", 1, "INVALID_ARGUMENT")])
@@ -260,12 +313,15 @@ def test_a_stream_can_send_more_in_total_than_the_largest_request(cluster):
     clients.subscriber.close()
 
 
-@pytest.mark.parametrize("balancer", [HAProxy, Nginx, Traefik], ids=["haproxy", "nginx", "traefik"])
+@pytest.mark.parametrize("balancer", BALANCERS)
 def test_no_request_or_stream_fails_when_connections_reach_their_maximum_age(balancer, tmp_path):
     """Without the library's retries, which would hide a failure."""
-    settings = {"CONNECTORS_GCP_MAX_CONNECTION_AGE_SECONDS": "1", "CONNECTORS_GCP_EXACTLY_ONCE_SCOPE": "node"}
+    settings = {"CONNECTORS_GCP_MAX_CONNECTION_AGE_SECONDS": "1"}
+    if balancer != "traefik-tcp":
+        settings["CONNECTORS_GCP_EXACTLY_ONCE_SCOPE"] = "node"
+
     with Cluster(tmp_path, 2, settings) as cluster, ThreadPoolExecutor(8) as threads:
-        clients = Clients(cluster.behind(balancer).address)
+        clients = Clients(cluster.behind(BALANCERS[balancer]).address)
         closed_streams = []
 
         def receive(name: str) -> Iterator[ReceivedMessage]:
@@ -304,4 +360,4 @@ def test_no_request_or_stream_fails_when_connections_reach_their_maximum_age(bal
         clients.subscriber.close()
 
     # An HTTP proxy keeps its connections, and so its streams stay open.
-    assert bool(closed_streams) == (balancer is HAProxy)
+    assert bool(closed_streams) == (balancer not in ("nginx", "traefik"))
