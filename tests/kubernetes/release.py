@@ -26,6 +26,8 @@ RELEASES = {
     "0.7.0": "04cef1aa",
     "0.8.0": "d0b27af6",
 }
+# The tag of the image localhost/released.
+LAST_RELEASE = list(RELEASES)[-1]
 TIMEOUT_SECONDS = 300
 # Small requests, so that two cores hold every pod.
 BASE_VALUES = {"image": {"repository": "localhost/landline", "pullPolicy": "Never"}, "resources": {"requests": {"cpu": "50m"}}}

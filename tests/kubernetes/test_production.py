@@ -12,7 +12,7 @@ from deployment import SeaweedFS
 from external_brokers import own_address
 from guide import GUIDE, Guide, inline
 from orders import Orders
-from release import RELEASES, manual, run, wait_for
+from release import LAST_RELEASE, RELEASES, manual, run, wait_for
 from support import BINARY, ROOT, Node
 from traffic import Clients, Traffic, connect
 
@@ -305,11 +305,11 @@ class Production(Guide):
 
 
 class ReleasedGuide(Guide):
-    def test_an_installation_from_the_last_guide_upgrades_and_renews_its_certificate(self) -> None:
+    def test_an_installation_from_the_guide_without_init_upgrades_and_renews_its_certificate(self) -> None:
         define_custom_resources()
         text = run("git", "show", f"{RELEASES['0.7.0']}:docs/{GUIDE}", cwd=ROOT).partition("\n## 4. ")[0]
         port = f"--set=postgres.port={self.database[0].port}"
-        released = f"{port} --set=image.repository=localhost/released"
+        released = f"{port} --set=image.repository=localhost/released --set=image.tag={LAST_RELEASE}"
         self.follow(
             *re.findall(r"```sh\n(.*?)```", text, re.DOTALL), helm_flags=released, CHART=str(self.released_chart("0.7.0"))
         )

@@ -1,10 +1,10 @@
 """Upgrades from the released charts, and rollbacks."""
 
 from external_brokers import PostgreSQL, Redis
-from release import RELEASES, Release, manual, wait_for
+from release import LAST_RELEASE, RELEASES, Release, manual, wait_for
 from traffic import Traffic
 
-RELEASED_IMAGE = {"image": {"repository": "localhost/released", "tag": "0.7.0"}}
+RELEASED_IMAGE = {"image": {"repository": "localhost/released", "tag": LAST_RELEASE}}
 WRONG_TAG = {"image": {"tag": "typo"}}
 WRONG_SETTING = {"settings": {"ADVERTISED_ENDPOINT": "not an address"}}
 
@@ -16,7 +16,7 @@ class Upgrades(Release):
         self.roll_back()
 
     def upgrade_and_roll_back(self, values: dict) -> None:
-        self.deploy(values | RELEASED_IMAGE, chart=self.released_chart("0.7.0"))
+        self.deploy(values | RELEASED_IMAGE, chart=self.released_chart(LAST_RELEASE))
         with Traffic(self.address()) as traffic:
             # A release that pins its image gets the new chart first.
             for image in (RELEASED_IMAGE, {}):
