@@ -127,13 +127,12 @@ class Counting(unittest.TestCase):
         record = record_of(4, "0 0 run 0 1", "0 0 run 1 1", "0 1 run 2 1", "1 0 done 0", "1 0 run 3 1")
         self.assertEqual(record.outcome().at_once, 2)
 
-    def test_a_dead_letter_is_settled_but_unfinished(self):
+    def test_a_dead_letter_is_counted_once(self):
         record = record_of(2, "0 0 run 0 1", "1 0 done 0")
-        self.assertFalse(record.is_settled())
+        self.assertEqual((record.outcome().unfinished, record.outcome().seconds), (1, math.inf))
 
         record.dead_letters.append(1)
-        self.assertTrue(record.is_settled())
-        self.assertEqual((record.outcome().unfinished, record.outcome().seconds), (1, math.inf))
+        self.assertEqual((record.outcome().unfinished, record.outcome().dead_letters), (0, 1))
 
     def test_a_purged_job_need_not_run(self):
         record = record_of(2, "9 0 run 1 1", "10 0 done 1")
@@ -156,15 +155,21 @@ class Judging(unittest.TestCase):
             found = problems(CELL, replace(CLEAN, seconds=twin_seconds), seconds=seconds)
             self.assertEqual(found, ["slower"] if is_slower else [], seconds)
 
-    def test_a_twin_with_a_repeat_sets_no_time(self):
+    def test_a_twin_with_a_repeat_or_a_dead_letter_sets_no_time(self):
         self.assertEqual(problems(CELL, replace(CLEAN, repeats=1), seconds=900), [])
+        self.assertEqual(problems(CELL, replace(CLEAN, dead_letters=1), seconds=900), [])
 
     def test_an_equally_bad_twin_excuses_nothing_unless_something_failed(self):
-        cases = {"repeats": "repeats", "at_once": "over the limit", "unfinished": "unfinished"}
+        cases = {"repeats": "repeats", "dead_letters": "dead letters", "at_once": "over the limit", "unfinished": "unfinished"}
         for figure, problem in cases.items():
             twin = replace(CLEAN, **{figure: 6})
             for event in ["none", "close", "rolling-restart", "resubscribe"]:
                 self.assertEqual(problems(replace(CELL, event=event), twin, **{figure: 6}), [f"{problem} without a fault"])
+
+    def test_a_fixed_cell_can_forbid_lost_attempts(self):
+        twin = replace(CLEAN, lost_attempts=15)
+        self.assertEqual(problems(CELL, twin, lost_attempts=9), [])
+        self.assertEqual(problems(replace(CELL, keeps_attempts=True), twin, lost_attempts=9), ["lost attempts"])
 
     def test_a_cost_is_named_and_has_a_bound(self):
         cell = replace(CELL, client="node5", streams=3)

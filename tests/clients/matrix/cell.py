@@ -16,6 +16,8 @@ FAULTS = ["killed-node", "killed-worker", "hung-worker"]
 # The events that need nodes which no cell with another timetable uses.
 NODE_EVENTS = ["rolling-restart", "killed-node"]
 EVENTS = ["none", "close", *NODE_EVENTS, "killed-worker", "hung-worker", "resubscribe", "purge"]
+# The default of MAX_CONNECTION_AGE_SECONDS, less its jitter and the time before a cell's first job.
+CONNECTION_AGE_SECONDS = 260
 
 
 @dataclass(frozen=True)
@@ -62,6 +64,8 @@ class Cell:
     is_sticky: bool = True
     event: str = "none"
     event_at: int = 0
+    # Whether any lost attempt fails the cell, although its twin may lose more.
+    keeps_attempts: bool = False
 
     def source(self) -> str:
         """The cell as it would be written in fixed.py."""
@@ -96,6 +100,12 @@ class Cell:
         if self.client == "ruby":
             return min(math.ceil(limit / self.stream_count), RUBY_THREADS) * self.stream_count
         return limit
+
+    @property
+    def has_reconnects(self) -> bool:
+        """Whether streams end while jobs run, through the event, Traefik's limit on their age, or that of a connection."""
+        can_age = self.broker != "embedded" and self.slow_seconds > CONNECTION_AGE_SECONDS
+        return self.event in ("close", *NODE_EVENTS) or self.balancer == "traefik" or can_age
 
     @property
     def mib(self) -> int:

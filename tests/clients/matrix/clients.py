@@ -32,5 +32,6 @@ CLIENTS = {
 }
 NODE_JS = ["node5", "node"]
 PARTIAL = ["partial", "partial-named"]
+GENERATED = ["plain", *PARTIAL]
 # Each stream of the Ruby library runs this many jobs at once.
 RUBY_THREADS = 8

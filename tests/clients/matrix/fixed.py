@@ -54,8 +54,9 @@ CELLS = [
     Cell(
         "a-paused-ruby-stream-runs-jobs-once",
         "ruby",
-        (Batch(5, (280, 280, 280, 280, 3)), Batch(12, (2,), at=6)),
+        (Batch(5, (280, 280, 280, 280, 3)), Batch(40, (2,), at=6)),
         limit=10,
+        workers=2,
         has_backlog=True,
     ),
     Cell(
@@ -64,6 +65,7 @@ CELLS = [
         (Batch(3, (195,), gap=0.1), Batch(9, (1,), at=1, gap=0.1)),
         limit=3,
         streams=3,
+        keeps_attempts=True,
     ),
     Cell("jobs-after-a-purge-run-once", "python", (Batch(3, (150,)), Batch(3, (1,), at=7)), limit=3, event="purge", event_at=5),
 ]

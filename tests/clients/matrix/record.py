@@ -18,7 +18,7 @@ class Outcome:
     # Delivery attempts that did not start a job, counted when a later attempt does.
     lost_attempts: int = 0
     dead_letters: int = 0
-    # Jobs that were neither done nor purged.
+    # Jobs that were neither done, dead-lettered nor purged.
     unfinished: int = 0
     # The most jobs that one worker ran at the same time.
     at_once: int = 0
@@ -77,11 +77,11 @@ class Record:
     def is_busy(self) -> bool:
         return any(self.running.values())
 
-    def is_settled(self) -> bool:
-        return not self.wanted.difference(self.first_done, self.dead_letters)
+    def unfinished(self) -> set[int]:
+        return self.wanted.difference(self.first_done, self.dead_letters)
 
     def outcome(self) -> Outcome:
-        unfinished = len(self.wanted.difference(self.first_done))
+        unfinished = len(self.unfinished())
         done_at = [at for job, at in self.first_done.items() if job in self.wanted]
 
         return Outcome(

@@ -4,10 +4,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from cell import FAULTS, HTTP_PROXIES, Cell
-from clients import NODE_JS
+from clients import GENERATED, NODE_JS
 from record import Outcome
 
 TWIN_LABELS = {"landline-unread": "expire"}
+TOO_MANY_AT_ONCE = ("more at once", "over the limit without a fault")
 
 
 @dataclass(frozen=True)
@@ -43,6 +44,31 @@ COSTS = [
             cell.client == "node" and cell.stream_count > 1 and cell.balancer in HTTP_PROXIES and cell.event == "rolling-restart"
         ),
         excuses=("repeats without a fault",),
+    ),
+    Cost(
+        "limit-after-purge",
+        "using/flow-control.md#seeks-and-purges",
+        lambda cell: cell.client in NODE_JS + GENERATED and cell.event == "purge",
+        limit_factor=lambda _: 2,
+    ),
+    Cost(
+        "unextended-jobs-after-reconnect",
+        "using/flow-control.md#reconnects-and-restarts",
+        lambda cell: cell.client in GENERATED and cell.has_reconnects,
+        excuses=TOO_MANY_AT_ONCE,
+    ),
+    Cost(
+        "node-js-unrecognized-on-another-node",
+        "using/flow-control.md#reconnects-and-restarts",
+        lambda cell: cell.client in NODE_JS and cell.balancer in HTTP_PROXIES and not cell.is_sticky and cell.has_reconnects,
+        excuses=TOO_MANY_AT_ONCE,
+    ),
+    # Chance decides how often a job is sent to the hung worker, in the twin too.
+    Cost(
+        "proxy-keeps-a-lost-worker",
+        "reference/known-limits.md#a-proxy-keeps-the-stream-of-a-lost-worker",
+        lambda cell: cell.balancer in HTTP_PROXIES and cell.event == "hung-worker",
+        excuses=("more lost attempts", "more dead letters"),
     ),
 ]
 
@@ -84,8 +110,10 @@ def broken_rules(cell: Cell, outcome: Outcome, twin: Outcome, limit: int) -> lis
         "more lost attempts": outcome.lost_attempts > twin.lost_attempts,
         "more unfinished": outcome.unfinished > twin.unfinished,
         "more at once": outcome.at_once > max(twin.at_once, limit),
-        "slower": twin.repeats == 0 and is_much_later,
+        "slower": twin.repeats == twin.dead_letters == 0 and is_much_later,
         "repeats without a fault": not has_fault and outcome.repeats > 0,
+        "lost attempts": cell.keeps_attempts and outcome.lost_attempts > 0,
+        "dead letters without a fault": not has_fault and outcome.dead_letters > 0,
         "over the limit without a fault": not has_fault and outcome.at_once > limit,
         "unfinished without a fault": not has_fault and outcome.unfinished > 0,
     }

@@ -154,7 +154,7 @@ class Trial:
 
         self.collect_dead_letters()
         with self.lock:
-            return self.record.is_settled() or self.now() > self.cell.timeout_seconds
+            return not self.record.unfinished() or self.now() > self.cell.timeout_seconds
 
     def collect_dead_letters(self) -> None:
         pull = {"maxMessages": 1000, "returnImmediately": True}
