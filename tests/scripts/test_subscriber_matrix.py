@@ -155,9 +155,10 @@ class Judging(unittest.TestCase):
             found = problems(CELL, replace(CLEAN, seconds=twin_seconds), seconds=seconds)
             self.assertEqual(found, ["slower"] if is_slower else [], seconds)
 
-    def test_a_twin_with_a_repeat_or_a_dead_letter_sets_no_time(self):
+    def test_a_twin_with_a_repeat_a_dead_letter_or_too_many_jobs_sets_no_time(self):
         self.assertEqual(problems(CELL, replace(CLEAN, repeats=1), seconds=900), [])
         self.assertEqual(problems(CELL, replace(CLEAN, dead_letters=1), seconds=900), [])
+        self.assertEqual(problems(CELL, replace(CLEAN, at_once=6), seconds=900), [])
 
     def test_an_equally_bad_twin_excuses_nothing_unless_something_failed(self):
         cases = {"repeats": "repeats", "dead_letters": "dead letters", "at_once": "over the limit", "unfinished": "unfinished"}

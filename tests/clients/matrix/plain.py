@@ -10,7 +10,7 @@ import sys
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -27,6 +27,15 @@ def report(line: str) -> None:
     os.write(sys.stdout.fileno(), f"{line}\n".encode())
 
 
+def fails(received: ReceivedMessage) -> bool:
+    return "fails" in received.message.attributes and received.delivery_attempt == 1
+
+
+def needs_extensions(received: ReceivedMessage) -> bool:
+    is_long = int(received.message.attributes["seconds"]) > int(deadline) / 2
+    return kind != "plain" and is_long and not fails(received)
+
+
 class Receiver:
     """Opens one stream after another until it is stopped."""
 
@@ -41,8 +50,7 @@ class Receiver:
         while not self.is_stopped:
             with suppress(GoogleAPICallError):
                 for response in client.streaming_pull(self.open()):
-                    for received in response.received_messages:
-                        self.handlers.submit(self.handle, received)
+                    self.accept(response.received_messages)
             self.requests.put(None)
             time.sleep(0.5)
 
@@ -53,21 +61,25 @@ class Receiver:
         self.requests.put(first)
         return iter(self.requests.get, None)
 
+    def accept(self, messages: Sequence[ReceivedMessage]) -> None:
+        """Extends first: on a busy machine, starting a thousand threads can take longer than an ack deadline."""
+        for received in filter(needs_extensions, messages):
+            extensions.put(received.ack_id)
+        for received in messages:
+            self.handlers.submit(self.handle, received)
+
     def handle(self, received: ReceivedMessage) -> None:
         attributes = received.message.attributes
         report(f"run {attributes['job']} {received.delivery_attempt}")
-        if "fails" in attributes and received.delivery_attempt == 1:
+        if fails(received):
             report(f"failed {attributes['job']}")
             return
 
-        seconds = int(attributes["seconds"])
-        end = time.monotonic() + seconds
-        interval = int(deadline) / 2
-        is_extended = kind != "plain" and seconds > interval
-        while (left := end - time.monotonic()) > 0:
-            if is_extended:
-                extensions.put(received.ack_id)
-            time.sleep(min(left, interval))
+        end = time.monotonic() + int(attributes["seconds"])
+        while needs_extensions(received) and end - time.monotonic() > int(deadline) / 2:
+            time.sleep(int(deadline) / 2)
+            extensions.put(received.ack_id)
+        time.sleep(max(0, end - time.monotonic()))
 
         report(f"done {attributes['job']}")
         acks.put(received.ack_id)

@@ -63,12 +63,18 @@ COSTS = [
         lambda cell: cell.client in NODE_JS and cell.balancer in HTTP_PROXIES and not cell.is_sticky and cell.has_reconnects,
         excuses=TOO_MANY_AT_ONCE,
     ),
-    # Chance decides how often a job is sent to the hung worker, in the twin too.
+    # In these two, chance decides how often a job is sent to the hung worker, in the twin too.
+    Cost(
+        "attempts-at-a-hung-worker",
+        "using/flow-control.md#reconnects-and-restarts",
+        lambda cell: cell.event == "hung-worker",
+        excuses=("more lost attempts",),
+    ),
     Cost(
         "proxy-keeps-a-lost-worker",
         "reference/known-limits.md#a-proxy-keeps-the-stream-of-a-lost-worker",
         lambda cell: cell.balancer in HTTP_PROXIES and cell.event == "hung-worker",
-        excuses=("more lost attempts", "more dead letters"),
+        excuses=("more dead letters",),
     ),
 ]
 
@@ -100,8 +106,11 @@ def judge(cell: Cell, outcome: Outcome, twin: Outcome) -> Verdict:
 
 
 def broken_rules(cell: Cell, outcome: Outcome, twin: Outcome, limit: int) -> list[str]:
-    """Within its limit, a worker that runs more jobs at once than its twin does no harm."""
+    """Within its limit, a worker that runs more jobs at once than its twin does no harm. A twin sets no time if it
+    saved some by dead-lettering jobs or by exceeding that limit.
+    """
     has_fault = cell.event in FAULTS
+    is_fair = twin.repeats == twin.dead_letters == 0 and twin.at_once <= max(cell.worker_limit, outcome.at_once)
     is_much_later = twin.seconds < min(outcome.seconds - cell.ack_deadline, 0.9 * outcome.seconds)
 
     found = {
@@ -110,7 +119,7 @@ def broken_rules(cell: Cell, outcome: Outcome, twin: Outcome, limit: int) -> lis
         "more lost attempts": outcome.lost_attempts > twin.lost_attempts,
         "more unfinished": outcome.unfinished > twin.unfinished,
         "more at once": outcome.at_once > max(twin.at_once, limit),
-        "slower": twin.repeats == twin.dead_letters == 0 and is_much_later,
+        "slower": is_fair and is_much_later,
         "repeats without a fault": not has_fault and outcome.repeats > 0,
         "lost attempts": cell.keeps_attempts and outcome.lost_attempts > 0,
         "dead letters without a fault": not has_fault and outcome.dead_letters > 0,
