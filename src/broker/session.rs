@@ -106,7 +106,7 @@ pub fn next_session_id() -> u64 {
 
 /// A hash of what identifies a subscriber, usually the `client_id` of its streams. It is the high half of the IDs of its sessions, whose highest
 /// bit no other session has. Stored leases contain it, so the hash must not change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct ClientTag(pub u32);
 
 impl ClientTag {

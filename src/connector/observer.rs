@@ -184,6 +184,7 @@ impl Observer {
                 }
             }
             report.excluded_sample = None;
+            report.waits.clear();
             (incarnation, counts, report)
         };
         NodeReport {

@@ -1,4 +1,4 @@
-//! The subscription labels that delay, limit or pause delivery.
+//! The subscription labels that control delivery.
 
 mod bounds;
 mod holds;
@@ -21,7 +21,8 @@ pub const DELIVER_AT_LABEL: &str = "landline-deliver-at";
 pub const MAX_OUTSTANDING_LABEL: &str = "landline-max-outstanding";
 pub const PUSH_RATE_LABEL: &str = "landline-push-rate";
 pub const PAUSED_LABEL: &str = "landline-paused";
-pub const LABELS: [&str; 4] = [DELIVER_AT_LABEL, MAX_OUTSTANDING_LABEL, PUSH_RATE_LABEL, PAUSED_LABEL];
+pub const UNREAD_LABEL: &str = "landline-unread";
+pub const LABELS: [&str; 5] = [DELIVER_AT_LABEL, MAX_OUTSTANDING_LABEL, PUSH_RATE_LABEL, PAUSED_LABEL, UNREAD_LABEL];
 
 /// What a subscription's labels ask for.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -30,6 +31,8 @@ pub struct Controls {
     pub max_outstanding: Option<u64>,
     pub push_rate: Option<Rate>,
     pub is_paused: bool,
+    /// Streams leave unread messages to their ack deadlines, whatever their library.
+    pub expires_unread: bool,
 }
 
 /// Delivery at the time in an attribute.
@@ -80,6 +83,8 @@ impl Controls {
                 self.push_rate = Some(Rate::parse(value).ok_or_else(|| invalid(expected))?);
             }
             PAUSED_LABEL => self.is_paused = value.parse().map_err(|_| invalid("true or false"))?,
+            UNREAD_LABEL if value != "expire" => return Err(invalid("expire")),
+            UNREAD_LABEL => self.expires_unread = true,
             _ => {}
         }
         Ok(())
@@ -137,7 +142,13 @@ mod tests {
 
     #[test]
     fn an_invalid_label_is_reported_and_has_no_effect() {
-        let invalid = [(DELIVER_AT_LABEL, ""), (MAX_OUTSTANDING_LABEL, "0"), (PUSH_RATE_LABEL, "fast"), (PAUSED_LABEL, "yes")];
+        let invalid = [
+            (DELIVER_AT_LABEL, ""),
+            (MAX_OUTSTANDING_LABEL, "0"),
+            (PUSH_RATE_LABEL, "fast"),
+            (PAUSED_LABEL, "yes"),
+            (UNREAD_LABEL, "keep"),
+        ];
         for (label, value) in invalid {
             assert!(check(label, value).unwrap_err().starts_with(label));
         }

@@ -67,6 +67,7 @@ async fn invalid_values_are_rejected(backend: Backend) {
         for invalid in [
             ("landline-deliver-at", ""),
             ("landline-paused", "yes"),
+            ("landline-unread", "keep"),
             ("landline-max-outstanding", "0"),
             ("landline-max-outstanding", "many"),
             ("landline-push-rate", "-1"),

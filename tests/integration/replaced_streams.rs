@@ -21,6 +21,7 @@ for_every_backend!(
     messages_without_a_receipt_do_not_follow_their_client,
     each_of_a_clients_streams_has_its_own_allowance,
     node_js_is_recognized_only_by_a_connection_of_its_own,
+    node_js_is_recognized_by_a_forwarded_address_after_the_node_closes_its_stream,
 );
 for_one_backend!(
     a_stream_that_the_node_closes_passes_on_its_bytes,
@@ -241,6 +242,30 @@ async fn node_js_is_recognized_only_by_a_connection_of_its_own(backend: Backend)
     for job in ["4", "5"] {
         proxy.take(&api, &subscription, job).await;
     }
+}
+
+async fn node_js_is_recognized_by_a_forwarded_address_after_the_node_closes_its_stream(backend: Backend) {
+    let fixture = Fixture::start(backend).await;
+    let api = fixture.api().await;
+    let (subscription, _other, _) = start_job(&api).await;
+    let behind_proxy = |client, close_seconds| {
+        NodeJs::connect(
+            fixture.nodes[0].address,
+            &[("x-forwarded-for", client), ("x-landline-stream-close-seconds", close_seconds)],
+        )
+    };
+
+    let mut closed = behind_proxy("192.0.2.1", "5").open(&subscription).await;
+    let job = read(&api, &subscription, &mut closed).await;
+    assert_eq!(closed.end_code().await, Code::Unavailable);
+
+    let mut stranger = behind_proxy("192.0.2.2", "600").open(&subscription).await;
+    let mut reopened = behind_proxy("192.0.2.1", "600").open(&subscription).await;
+    assert_eq!(stranger.message().await.text(), "3");
+    assert_full(&mut reopened).await;
+
+    api.ack(&subscription, [&job]).await;
+    assert_eq!(reopened.message().await.text(), "4");
 }
 
 async fn inherited_messages_stop_counting_at_their_deadline(backend: Backend) {

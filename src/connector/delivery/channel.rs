@@ -13,7 +13,7 @@ use super::{
     decided::Unwritten,
     profile::{ConsumerRole, Profile},
     schedule::LineLimit,
-    session::Returns,
+    session::{Returns, Vacancies},
     settle::{
         in_order::InOrder,
         lane::{Acks, Changes, Lane},
@@ -58,6 +58,7 @@ pub(crate) struct Channel {
     pub(super) censuses: Censuses,
     pub(super) line_limit: LineLimit,
     pub(super) returns: Returns,
+    pub(super) vacancies: Vacancies,
     pub meter: Arc<SubscriptionMeter>,
     pub activity: Arc<Activity>,
 }
@@ -97,6 +98,7 @@ impl Delivery {
             censuses: Censuses::default(),
             line_limit: LineLimit::default(),
             returns: Returns::default(),
+            vacancies: Vacancies::default(),
             traffic: self.observer.traffic.clone(),
             memory: self.resources.pools.deliveries.account(&name),
             name,

@@ -5,6 +5,7 @@
 //! the next response, so a client that does not read holds no more than one response. The keeper looks after the
 //! messages that were sent but not read.
 
+mod holds;
 mod incoming;
 mod keeper;
 mod liveness;
@@ -16,6 +17,7 @@ mod returns;
 mod shared;
 mod sharing;
 mod unread;
+mod vacancies;
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,7 +31,7 @@ pub(crate) use self::{
     reader::Reader,
     retirement::Retirement,
 };
-pub(super) use self::{replacement::Replacements, returns::Returns};
+pub(super) use self::{replacement::Replacements, returns::Returns, vacancies::Vacancies};
 use super::{Delivery, pull::Delivered};
 use crate::{
     connector::{
@@ -68,7 +70,6 @@ pub(crate) struct Timing {
     /// The deadline that the client has set for the call.
     pub client_timeout: Option<Duration>,
     pub empty_response: EmptyResponse,
-    pub reader: Reader,
     pub retirement: Arc<Retirement>,
     pub liveness: Liveness,
 }
@@ -199,7 +200,7 @@ impl Delivery {
 
         let consumer = outgoing::consumer(&channel, &client);
         let stream = OpenStream::new(client, consumer.session().clone(), limits);
-        let shared = Arc::new(Shared::new(entry, deadline_ms, life, timing.retirement, stream, timing.reader));
+        let shared = Arc::new(Shared::new(entry, deadline_ms, life, timing.retirement, stream));
 
         let failure = shared.clone();
         let requests = requests.inspect_err(move |_| failure.note_failure());

@@ -8,6 +8,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
+    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -19,7 +20,7 @@ use super::{
 };
 use crate::{
     broker::{ClientTag, QueueRef, Session},
-    connector::meters::PushAnswer,
+    connector::{meters::PushAnswer, session::Reader},
     model::{meter::add, text::clipped},
     rules::flow_control::Limits,
 };
@@ -67,6 +68,8 @@ pub(crate) struct Consumer {
     pub client_id: String,
     pub address: String,
     pub user_agent: String,
+    /// The library that the node takes the client for. Empty if the node's release does not report it.
+    pub library: String,
     pub connected_seconds: u64,
     pub outstanding_messages: u64,
     pub outstanding_bytes: u64,
@@ -78,14 +81,38 @@ pub(crate) struct Consumer {
     pub at_limit: bool,
 }
 
+impl Consumer {
+    /// Whether it would take a message now.
+    pub fn is_idle(&self) -> bool {
+        self.kind != ConsumerKind::Push && !self.at_limit && self.unread_messages == 0
+    }
+}
+
+/// The unread messages of one stream, which may have closed.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(in crate::connector) struct Wait {
+    pub address: String,
+    pub library: String,
+    /// The library's setting that prevents the wait.
+    pub remedy: String,
+    pub messages: u64,
+    pub longest_ms: u64,
+}
+
 /// Identifies the client of a stream.
 #[derive(Debug, Default)]
 pub(crate) struct Client {
     /// Shortened for display.
     pub id: String,
     pub tag: Option<ClientTag>,
+    /// The tag comes from a forwarded address, which other processes can have too.
+    pub is_tag_shared: bool,
+    /// The connection is that of an HTTP proxy.
+    pub is_proxied: bool,
     pub address: String,
     pub user_agent: String,
+    pub reader: Reader,
 }
 
 /// A StreamingPull stream.
@@ -124,6 +151,7 @@ impl Connection {
             client_id: client.id.clone(),
             address: client.address.clone(),
             user_agent: client.user_agent.clone(),
+            library: client.reader.name().to_owned(),
             outstanding_messages,
             outstanding_bytes,
             unread_messages: unread_messages.load(Relaxed),
@@ -209,6 +237,8 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 pub(in crate::connector) struct Report {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub consumers: Vec<Consumer>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub waits: Vec<Wait>,
     #[serde(skip_serializing_if = "is_default")]
     pub acked_ms: u64,
     #[serde(skip_serializing_if = "is_default")]
@@ -246,6 +276,8 @@ pub(in crate::connector) struct Report {
 #[derive(Debug, Default)]
 struct Details {
     connections: BTreeMap<u64, Connection>,
+    /// By session.
+    waits: BTreeMap<u64, Wait>,
     dead_letters: DeadLetters,
     excluded_sample: Option<Protected<Attributes, FromTopic>>,
     transform: Failure,
@@ -292,6 +324,24 @@ impl Activity {
         let id = connections.last_key_value().map_or(0, |(id, _)| id + 1);
         connections.insert(id, Connection { since_ms: now_ms, stream });
         Registration { activity: self.clone(), id }
+    }
+
+    /// Records how many messages wait until a stream's client reads them, and for how long the oldest has waited.
+    pub fn set_wait(&self, stream: &OpenStream, messages: u64, longest: Duration) {
+        let waits = &mut self.details.lock().waits;
+        if messages == 0 {
+            waits.remove(&stream.session.id);
+            return;
+        }
+
+        let Client { address, reader, .. } = &stream.client;
+        let wait = waits.entry(stream.session.id).or_insert_with(|| Wait {
+            address: address.clone(),
+            library: reader.name().to_owned(),
+            remedy: reader.remedy().to_owned(),
+            ..Wait::default()
+        });
+        (wait.messages, wait.longest_ms) = (messages, longest.as_millis() as u64);
     }
 
     pub fn pulled(&self, now_ms: u64) {
@@ -410,6 +460,7 @@ impl Activity {
         }
         Report {
             consumers,
+            waits: details.waits.values().cloned().collect(),
             acked_ms: self.acked_ms.load(Relaxed),
             nacked_ms: self.nacked_ms.load(Relaxed),
             nacks: self.nacks.load(Relaxed),

@@ -92,18 +92,25 @@ pub(super) fn reader(metadata: &MetadataMap, first: &StreamingPullRequest) -> Re
     let tokens = header(metadata, "x-goog-api-client");
     let has = |name: &str| tokens.split(' ').any(|token| token.split('/').next() == Some(name));
 
-    // The subscribers of Python and Node.js share their headers with other programs, so their remaining marks are required too.
-    let is_uuid = || first.client_id.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
-    let has_node_options = || metadata.contains_key("grpc-timeout") || first.protocol_version > 0;
-    if lacks_lasting_id(metadata) && is_uuid() && has_node_options() {
-        Reader::NodeJs
-    } else if has("gl-go") && has("gccl") {
-        Reader::Go
-    } else if has("gl-python") && is_uuid() {
-        Reader::Python
-    } else {
-        Reader::Other
-    }
+    // Some subscribers share these tokens with other programs, so their remaining marks are required too.
+    let is_uuid = first.client_id.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
+    let is_routed = metadata.contains_key("x-goog-request-params");
+    let is_node = lacks_lasting_id(metadata) && (metadata.contains_key("grpc-timeout") || first.protocol_version > 0);
+    // On a channel that the program has made, as for an emulator, Java sends no tokens.
+    let is_java = has("gl-java") || header(metadata, "user-agent").contains("grpc-java");
+
+    let marks = [
+        (Reader::NodeJs, is_node && is_uuid),
+        (Reader::NodeJs5, is_node && first.client_id.is_empty()),
+        (Reader::Go, has("gl-go") && has("gccl")),
+        (Reader::Ruby, has("gl-ruby") && has("gccl")),
+        (Reader::Rust, has("gl-rust") && has("gccl")),
+        (Reader::Java, is_java && is_uuid && is_routed),
+        (Reader::Python, has("gl-python") && is_uuid && is_routed),
+        (Reader::PythonOrGenerated, has("gl-python") && is_uuid),
+        (Reader::CSharp, has("gl-dotnet")),
+    ];
+    marks.into_iter().find_map(|(reader, is_marked)| is_marked.then_some(reader)).unwrap_or_default()
 }
 
 /// The subscriber of Node.js has a new `client_id` on each stream, and none in version 5. Its generated client leaves the ID to the
@@ -133,18 +140,30 @@ mod tests {
     #[test]
     fn a_subscriber_is_told_from_its_generated_client() {
         let uuid = "0e5ac2d4-7a53-4c0b-9d3e-1f6f0b1c2d3e";
-        for (agent, tokens, client_id, expected) in [
-            ("grpc-node-js/1.14", "", uuid, Reader::NodeJs),
-            ("grpc-node-js/1.14", "", "worker", Reader::Other),
-            ("grpc-node-js/1.14", "gl-node/20 gapic/6.3", uuid, Reader::Other),
-            ("grpc-go/1.71", "gl-go/1.24 gccl/2.9 gapic/2.9", uuid, Reader::Go),
-            ("grpc-go/1.71", "gl-go/1.24 gapic/2.9", uuid, Reader::Other),
-            ("grpc-python/1.76", "gl-python/3.11 gapic/2.44", uuid, Reader::Python),
-            ("grpc-python/1.76", "gl-python/3.11 gapic/2.44", "worker", Reader::Other),
+        for (agent, tokens, client_id, is_routed, expected) in [
+            ("grpc-node-js/1.14", "", uuid, false, Reader::NodeJs),
+            ("grpc-node-js/1.14", "", "", false, Reader::NodeJs5),
+            ("grpc-node-js/1.14", "", "worker", false, Reader::Other),
+            ("grpc-node-js/1.14", "gl-node/20 gapic/6.3", uuid, false, Reader::Other),
+            ("grpc-go/1.71", "gl-go/1.24 gccl/2.9 gapic/2.9", uuid, true, Reader::Go),
+            ("grpc-go/1.71", "gl-go/1.24 gapic/2.9", uuid, true, Reader::Other),
+            ("grpc-python/1.76", "gl-python/3.11 gapic/2.44", uuid, true, Reader::Python),
+            ("grpc-python/1.76", "gl-python/3.11 gapic/2.44", uuid, false, Reader::PythonOrGenerated),
+            ("grpc-python/1.76", "gl-python/3.11 gapic/2.44", "worker", true, Reader::Other),
+            ("grpc-java-netty/1.76", "", uuid, true, Reader::Java),
+            ("grpc-java-netty/1.76", "gl-java/17 gapic/1.160", uuid, false, Reader::Other),
+            ("grpc-ruby/1.51", "gl-ruby/3.1 gccl/3.4", uuid, true, Reader::Ruby),
+            ("grpc-ruby/1.51", "gl-ruby/3.1 gapic/1.14", uuid, false, Reader::Other),
+            ("tonic/0.14", "gl-rust/1.90 gccl/1.7", uuid, true, Reader::Rust),
+            ("grpc-dotnet/2.71", "gl-dotnet/8.0 gapic/3.36", "", false, Reader::CSharp),
         ] {
             let mut metadata = MetadataMap::new();
             metadata.insert("user-agent", agent.parse().unwrap());
             metadata.insert("x-goog-api-client", tokens.parse().unwrap());
+            if is_routed {
+                metadata.insert("x-goog-request-params", "subscription=jobs".parse().unwrap());
+            }
+
             let first = StreamingPullRequest { client_id: client_id.into(), ..Default::default() };
             assert_ne!(reader(&metadata, &first), Reader::NodeJs, "without a deadline");
 

@@ -64,7 +64,7 @@ async fn open(
     request: Request<Streaming<StreamingPullRequest>>,
 ) -> Result<Responses, Status> {
     let caller = gate::caller(&request);
-    let mut timing = timing(&request).map_err(status_of)?;
+    let timing = timing(&request).map_err(status_of)?;
     let address = request.extensions().get::<SocketAddr>().map(SocketAddr::to_string).unwrap_or_default();
     let user_agent = request.metadata().get("user-agent").and_then(|value| value.to_str().ok());
     let user_agent = clipped(user_agent.unwrap_or_default()).into_owned();
@@ -86,15 +86,17 @@ async fn open(
     };
     gate.admit_settling_by(&caller, &first).await?;
     let subscription = StreamingPullRequest { subscription: first.subscription.clone(), ..Default::default() };
-    timing.reader = reader(&metadata, &first);
-    let tag = match (lacks_lasting_id(&metadata), is_proxied) {
-        (false, _) => tag_of(&caller, &first.client_id),
-        // Only the connection identifies such a client, and a proxy shares connections among its clients.
-        (true, false) => tag_of(&caller, &address),
-        (true, true) => None,
+    let is_tag_shared = lacks_lasting_id(&metadata) && is_proxied;
+    let identity = match lacks_lasting_id(&metadata) {
+        // A proxy shares its connections among its clients.
+        _ if is_tag_shared => metadata.get("x-forwarded-for").and_then(|value| value.to_str().ok()).unwrap_or_default(),
+        true => &address,
+        false => &first.client_id,
     };
+    let tag = tag_of(&caller, identity);
     let refused = gate.until_refused(caller, subscription);
-    let client = Client { id: clipped(&first.client_id).into_owned(), tag, address, user_agent };
+    let id = clipped(&first.client_id).into_owned();
+    let client = Client { id, tag, is_tag_shared, is_proxied, address, user_agent, reader: reader(&metadata, &first) };
     let opening = opening(first).map_err(status_of)?;
     let requests = requests.map(|request| request.map_err(broken).and_then(later));
     let span = tracing::info_span!("stream", subscription = %opening.subscription);
@@ -134,7 +136,7 @@ fn timing<T>(request: &Request<T>) -> Result<Timing, ConnectorError> {
     let liveness = request.extensions().get().cloned().unwrap_or_default();
     let client_timeout = metadata.get("grpc-timeout").and_then(|value| super::grpc_timeout(value.to_str().ok()?));
     let empty_response = Library::of_stream(metadata).empty_response;
-    Ok(Timing { closes_by, client_timeout, empty_response, retirement, liveness, ..Timing::default() })
+    Ok(Timing { closes_by, client_timeout, empty_response, retirement, liveness })
 }
 
 /// The responses up to a refusal, which is the last.

@@ -33,6 +33,9 @@ const MAX_LAST_REQUESTS: usize = 10_000;
 /// Longest time the client gets to close its side after the end of a stream: several round trips, and short beside a drain.
 const LINGER: Duration = Duration::from_secs(2);
 
+/// A proxy's timeout starts before the request reaches a busy node, so it can reset a stream shortly before the node would close it.
+const MAX_PROXY_LEAD: Duration = Duration::from_secs(3);
+
 /// A subscription that changes without pause is looked up this often.
 const CHANGING_PAUSE: Duration = Duration::from_millis(50);
 
@@ -78,6 +81,11 @@ impl Incoming {
 
         let is_by_client = matches!(requests.as_mut().peek().now_or_never(), Some(None)) || self.shared.has_failed();
         let is_failure = self.shared.has_failed() || !matches!(end, Ok(()) | Err(ConnectorError::Closing));
+        let is_closed_by_node = !is_by_client && !is_failure;
+        if is_closed_by_node || Instant::now() + MAX_PROXY_LEAD >= self.closes_at {
+            self.channel.vacancies.add(&self.shared);
+        }
+
         self.shared.end(end);
         let closing = OptionFuture::from(self.keeper.close(Ending { is_by_client, is_failure }));
 
@@ -205,6 +213,7 @@ impl Incoming {
             tokio::time::sleep(CHANGING_PAUSE).await;
         }
         self.shared.set_entry(entry.clone());
+        self.keeper.publish_waiting();
         Ok(entry)
     }
 
@@ -221,6 +230,7 @@ impl Incoming {
 
     /// Carries out one request: first the acknowledgements, so that an id in both lists is acknowledged.
     async fn settle(&self, request: StreamRequest, first: bool) -> Result<(), ConnectorError> {
+        self.shared.note_request();
         if request.stream_ack_deadline_seconds != 0 {
             self.shared.set_deadline_ms(self.delivery.options.stream_deadline_ms(request.stream_ack_deadline_seconds)?);
         }

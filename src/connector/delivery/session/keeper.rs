@@ -1,12 +1,15 @@
 //! Keeps a stream's unread messages from expiring while its client is busy, and releases them when the stream is gone.
 //!
 //! A library at its flow control limit stops reading, and extends only what it has read. Messages in its buffers would expire, use
-//! up their delivery attempts and later run once for each delivery. So the node renews them for as long as the client is *busy*:
-//! it holds another message that it has extended. A client that sends no receipts is never busy, and sees plain expiry.
+//! up their delivery attempts and later run once for each delivery. So the node renews them while it has [evidence] that the client is
+//! alive and has a reason not to read. Without that, they expire.
 //!
-//! Messages that have waited too long beside an idle consumer are *recalled*: the node closes their stream and releases them.
+//! Messages that have waited too long beside an idle consumer are *recalled*, if their client can be made to drop them: the node closes
+//! their stream, and releases them once that has happened.
 
 mod closing;
+mod evidence;
+mod stage;
 
 use std::{
     collections::HashMap,
@@ -19,13 +22,18 @@ use std::{
 
 use tokio::time::{Instant, timeout};
 
-pub(super) use self::closing::Ending;
-use super::{reader::Reader, shared::Shared};
+pub(super) use self::{closing::Ending, evidence::may_hide_status};
+use super::{
+    liveness::MAX_SILENCE,
+    reader::{Habits, OnClose, Reader},
+    shared::Shared,
+    unread::Receipts,
+};
 use crate::{
     broker::{EngineError, LeaseState, LeaseToken, Renewal, UnreadAction},
     connector::{
         delivery::{Delivery, channel::Channel},
-        observer::activity::{Consumer, ConsumerKind, Report},
+        observer::activity::{Consumer, Report},
         peers::Query,
     },
     retry::Throttle,
@@ -65,6 +73,10 @@ impl Keeper {
         })
     }
 
+    fn habits(&self) -> &'static Habits {
+        self.shared.stream.client.reader.habits()
+    }
+
     /// Whether the stream must close, so that its unread messages can go to another consumer.
     pub fn is_recalled(&self) -> bool {
         self.is_recalled.load(Relaxed)
@@ -88,31 +100,47 @@ impl Keeper {
     async fn check(&self) -> Result<(), EngineError> {
         let holds_read = self.inspect().await?;
 
-        let is_expiring = self.shared.unread(|unread| !unread.expiring(Instant::now()).is_empty());
-        if is_expiring && (holds_read || self.is_busy().await?) && self.renew().await? {
-            self.recall_if_overdue().await;
+        if self.shared.unread(|unread| unread.expiring(Instant::now()).is_empty()) {
+            return Ok(());
+        }
+
+        if self.is_alive() {
+            if self.is_busy(holds_read).await? && self.renew().await? {
+                self.recall_if_overdue().await;
+            }
+        } else if self.habits().receipts == Receipts::Sent {
+            // A proxy keeps the connection alive, so the messages would return to this client until their attempts are used up.
+            self.channel.returns.hung.add(&self.shared.stream.client, MAX_SILENCE);
         }
         Ok(())
     }
 
-    /// Publishes the number of waiting messages. After a failure, the next check tries again.
+    /// After a failure, the next check tries again.
     fn finish_check<T>(&self, result: Result<T, EngineError>) {
         if let Err(error) = result {
             tracing::debug!(channel = %self.channel.queue.channel, %error, "cannot renew or release unread messages");
         }
+        self.publish_waiting();
+    }
 
+    /// Updates the number of waiting messages, on which the stream's pause and the diagnosis depend.
+    pub fn publish_waiting(&self) {
         let stream = &self.shared.stream;
-        let waiting = self.shared.unread(|unread| unread.waiting());
-        let has_resumed = self.set_waiting(waiting) > 0 && waiting == 0;
+        let (waiting, waited) = self.shared.unread(|unread| (unread.waiting(), unread.longest_wait(Instant::now())));
+
+        let has_resumed = self.set_waiting(waiting, waited) > 0 && waiting == 0;
         if has_resumed || stream.is_paused.load(Relaxed) {
             stream.session.wake();
         }
     }
 
     /// Returns the previous number.
-    fn set_waiting(&self, messages: u64) -> u64 {
+    fn set_waiting(&self, messages: u64, waited: Duration) -> u64 {
         let before = self.shared.stream.unread_messages.swap(messages, Relaxed);
-        self.channel.meter.unread.fetch_add(messages as i64 - before as i64, Relaxed);
+        if messages > 0 || before > 0 {
+            self.channel.meter.unread.fetch_add(messages as i64 - before as i64, Relaxed);
+            self.channel.activity.set_wait(&self.shared.stream, messages, waited);
+        }
         before
     }
 
@@ -135,55 +163,38 @@ impl Keeper {
         Ok(holds_read)
     }
 
-    /// Whether the client holds a read message, from this stream or another. The other streams of Node.js cannot always be found,
-    /// but that library leaves a message without a receipt only while it is busy.
-    async fn is_busy(&self) -> Result<bool, EngineError> {
-        Ok(self.shared.reader == Reader::NodeJs || !self.holders().await?.is_empty())
-    }
-
-    /// The client's sessions that hold read messages. This searches all leases of the subscription.
-    async fn holders(&self) -> Result<Vec<u64>, EngineError> {
-        if !self.extends() && !self.searches.is_due() {
-            return Ok(Vec::new());
-        }
-
-        let Shared { stream, life, .. } = &*self.shared;
-        let holders = self.delivery.replacements.holders(&self.channel.queue, &stream.session, *life).await?;
-        if !holders.is_empty() {
-            self.shared.unread(|unread| unread.extends = true);
-        }
-        Ok(holders)
-    }
-
-    fn extends(&self) -> bool {
-        self.shared.unread(|unread| unread.extends)
-    }
-
     /// Renews the messages that are due for it by the stream's ack deadline. Returns whether there were any.
     async fn renew(&self) -> Result<bool, EngineError> {
         let now = Instant::now();
         let length = Duration::from_millis(self.shared.deadline_ms());
         let tokens = self.shared.unread(|unread| unread.expiring(now));
 
-        let states = self.change(&tokens, self.renewal(length)).await?;
+        let renewal = Renewal { deadline_ms: length.as_millis() as u64, max_life_ms: self.delivery.max_lease_life_ms() };
+        let states = self.change(&tokens, UnreadAction::Renew(renewal)).await?;
         self.shared.unread(|unread| unread.renewed(length, now));
         Ok(states.contains(&LeaseState::Unread))
     }
 
-    fn renewal(&self, length: Duration) -> UnreadAction {
-        UnreadAction::Renew(Renewal { deadline_ms: length.as_millis() as u64, max_life_ms: self.delivery.max_lease_life_ms() })
+    /// Whether the client would discard a released message if it read it later.
+    fn discards_released(&self) -> bool {
+        self.habits().discards_rejected && self.shared.entry().subscription.enable_exactly_once_delivery && self.extends()
     }
 
     async fn recall_if_overdue(&self) {
+        let max_wait = match self.habits().on_close {
+            // Expiry would repeat no job here, so a longer wait would be worse than it.
+            _ if self.discards_released() => Duration::from_millis(self.shared.deadline_ms()),
+            OnClose::Drops | OnClose::DropsOnReopen => MAX_WAIT,
+            OnClose::Reads => return,
+        };
         let waited = self.shared.unread(|unread| unread.longest_wait(Instant::now()));
 
-        // The wait counts toward a lease's longest life, so Node.js, which drops recalled messages, gets new leases in time.
+        // The wait counts toward a lease's longest life, so a client that drops recalled messages at once gets new leases in time.
         let max_life = Duration::from_millis(self.delivery.max_lease_life_ms());
-        let is_running_out = self.shared.reader == Reader::NodeJs && !max_life.is_zero() && waited >= max_life / 2;
+        let is_running_out = self.habits().on_close == OnClose::Drops && !max_life.is_zero() && waited >= max_life / 2;
 
-        if is_running_out || (waited >= MAX_WAIT && self.queries.is_due_every(QUERY_INTERVAL) && self.is_another_idle().await) {
+        if is_running_out || (waited >= max_wait && self.queries.is_due_every(QUERY_INTERVAL) && self.is_another_idle().await) {
             tracing::debug!(channel = %self.channel.queue.channel, ?waited, "recalling unread messages");
-            self.channel.returns.hold_back(&self.shared.stream.client.address);
             self.is_recalled.store(true, Relaxed);
         }
     }
@@ -194,16 +205,13 @@ impl Keeper {
         let Ok(Ok(replies)) = timeout(QUERY_TIMEOUT, self.delivery.peers.query::<Report>(&query)).await else { return false };
 
         let mut consumers = replies.received.iter().flat_map(|(_, report)| &report.consumers);
-        consumers.any(|consumer| {
-            let has_room = consumer.kind != ConsumerKind::Push && !consumer.at_limit && consumer.unread_messages == 0;
-            has_room && !self.is_of_this_client(consumer)
-        })
+        consumers.any(|consumer| consumer.is_idle() && !self.is_of_this_client(consumer))
     }
 
     fn is_of_this_client(&self, consumer: &Consumer) -> bool {
         let client = &self.shared.stream.client;
-        if self.shared.reader == Reader::NodeJs {
-            client.tag.is_some() && consumer.address == client.address
+        if client.reader == Reader::NodeJs {
+            !client.is_proxied && consumer.address == client.address
         } else {
             !client.id.is_empty() && consumer.client_id == client.id
         }
@@ -212,7 +220,7 @@ impl Keeper {
 
 impl Drop for Keeper {
     fn drop(&mut self) {
-        self.set_waiting(0);
+        self.set_waiting(0, Duration::ZERO);
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::{sync::watch, time::Instant};
 /// That matters behind a proxy, where a ping would wait behind the messages that a busy client has not read.
 pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(35);
 /// Less than four of the shortest ack deadlines, so that the last of a message's five attempts goes to a live client.
-const MAX_SILENCE: Duration = PING_INTERVAL.saturating_add(Duration::from_secs(3));
+pub(super) const MAX_SILENCE: Duration = PING_INTERVAL.saturating_add(Duration::from_secs(3));
 
 /// The time at which a connection last received any bytes.
 #[derive(Debug, Clone)]

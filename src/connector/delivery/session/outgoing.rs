@@ -62,6 +62,8 @@ pub(super) struct Outgoing {
     /// The stream has not yet looked for one to replace.
     is_new: bool,
     is_python_paused: bool,
+    /// The stream has been at its limit since its last messages.
+    was_limited: bool,
     ended: bool,
     /// What the client said this stream is a part of.
     parent: Option<SpanContext>,
@@ -106,6 +108,7 @@ impl Outgoing {
             gone: 0,
             is_new: true,
             is_python_paused: false,
+            was_limited: false,
             ended: false,
             parent,
             _alive: alive,
@@ -190,21 +193,19 @@ impl Outgoing {
     }
 
     /// Whether the client is known not to read what it would be sent.
-    fn is_paused(&mut self, is_ordered: bool) -> bool {
+    fn is_paused(&mut self, reader: Reader, is_ordered: bool) -> bool {
+        let is_held = self.is_held(reader);
         let stream = &self.shared.stream;
-        let is_paused = match self.shared.reader {
-            _ if self.liveness.is_silent() => true,
-            Reader::NodeJs => {
-                self.lease_at = self.channel.returns.held_back_until(&stream.client.address);
-                self.lease_at.is_some() || stream.unread_messages.load(Relaxed) > 0 || self.is_sibling_unread()
-            }
+        let is_paused = match reader {
+            _ if is_held || self.liveness.is_silent() => true,
+            Reader::NodeJs => stream.unread_messages.load(Relaxed) > 0 || self.is_sibling_unread(),
             // With ordering, the library does not count the messages that wait for their keys.
             Reader::Python if !is_ordered => {
                 let (messages, bytes) = (stream.session.outstanding_messages(), stream.session.outstanding_bytes());
                 self.is_python_paused = is_python_paused(self.is_python_paused, &stream.limits, messages, bytes);
                 self.is_python_paused && self.shared.unread(|unread| unread.receipts != Receipts::Missing)
             }
-            Reader::Python | Reader::Go | Reader::Other => false,
+            _ => false,
         };
 
         stream.is_paused.store(is_paused, Relaxed);
@@ -214,12 +215,24 @@ impl Outgoing {
         is_paused
     }
 
+    /// Whether the client must wait until `lease_at`, so that other consumers get the messages that it has left unread.
+    fn is_held(&mut self, reader: Reader) -> bool {
+        if reader == Reader::Other {
+            return false;
+        }
+
+        let (returns, client) = (&self.channel.returns, &self.shared.stream.client);
+        let hung_until = returns.hung.until(client).filter(|_| self.shared.is_silent());
+        self.lease_at = returns.recalled.until(client).max(hung_until);
+        self.lease_at.is_some()
+    }
+
     /// Node.js pauses all streams of its connection together. An empty stream is exempt: nothing would wake it, and behind a proxy
     /// that does not identify itself it may be another worker's.
     fn is_sibling_unread(&self) -> bool {
         let stream = &self.shared.stream;
         self.channel.meter.unread.load(Relaxed) > 0
-            && stream.client.tag.is_some()
+            && !stream.client.is_proxied
             && stream.session.outstanding_messages() > 0
             && self.channel.activity.has_unread(&stream.client.address)
     }
@@ -241,8 +254,9 @@ impl Outgoing {
 
         let entry = self.shared.entry();
         let is_ordered = entry.subscription.enable_message_ordering;
-        let budget = if self.is_paused(is_ordered) { None } else { self.budget(is_ordered) };
+        let budget = if self.is_paused(self.shared.reader(&entry), is_ordered) { None } else { self.budget(is_ordered) };
         let Some(Budget { messages, bytes }) = budget else {
+            self.was_limited = true;
             self.gauge.set(StreamState::Limited);
             return Ok(None);
         };
@@ -269,7 +283,9 @@ impl Outgoing {
 
     async fn take_over(&mut self) -> Result<(), ConnectorError> {
         let session = self.consumer.session();
-        match self.delivery.replacements.take_over(&self.channel.queue, session, self.shared.life).await {
+        self.channel.returns.forgive(&self.shared.stream.client);
+
+        match self.delivery.replacements.take_over(&self.channel, &self.shared).await {
             Ok(true) => self.shared.unread(|unread| unread.extends = true),
             // The lease call finds out what has become of the subscription.
             Ok(false) | Err(EngineError::Gone) => {}
@@ -290,7 +306,8 @@ impl Outgoing {
         self.progress.record_sent(leased.len());
         self.outage.record_delivery();
 
-        self.shared.hand(batch, carried, Duration::from_millis(left_ms));
+        let bytes = leased.iter().map(|leased| leased.message.len() as u64).sum();
+        self.shared.hand(batch, carried, Duration::from_millis(left_ms), bytes, std::mem::take(&mut self.was_limited));
         let messages: Vec<_> = leased.into_iter().map(|l| self.channel.deliver(l)).collect();
         if self.delivery.options.tracer.is_some() {
             self.delivery.trace_receiving(&self.shared.entry().subscription.name, self.parent.clone(), None, &messages);

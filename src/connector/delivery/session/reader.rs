@@ -1,23 +1,140 @@
 //! How Google's libraries differ in the way they read a stream.
 
+use super::unread::Receipts;
 use crate::rules::flow_control::Limits;
 
 /// The library behind a stream, as far as its request tells.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Reader {
+    /// Its messages simply expire.
     #[default]
     Other,
+    /// The generated client has the same headers.
+    CSharp,
     Go,
+    Java,
     /// Version 6. It announces its whole limit on each of five streams, and stops reading all of them at that limit. Each stream has a new
-    /// `client_id`. When a stream ends, the library drops what it has not read, and closes its side.
+    /// `client_id`.
     NodeJs,
-    /// Sends each receipt before it starts the handler. The generated client has the same headers, and may send none.
+    /// It stops reading only while a handler blocks the event loop.
+    NodeJs5,
+    /// It sends each receipt before it starts the handler.
     Python,
+    /// A version that sends no routing header, or a program that uses the generated client and a UUID.
+    PythonOrGenerated,
+    Ruby,
+    Rust,
 }
 
+/// What shows that a live client has a reason not to read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Evidence {
+    None,
+    /// Its read messages are near the stream's limit. A program that extends only its long jobs rarely has that many.
+    ReadMessagesNearLimit,
+    /// It holds a read message. Its streams can share one limit, so a single message can be enough to stop this stream.
+    ReadMessage,
+    /// The same, or it has read nothing since the stream was at its limit. A seek ends the leases of jobs that keep running.
+    ReadMessageOrLimit,
+    /// The missing receipt. The client's other streams cannot always be found.
+    MissingReceipt,
+}
+
+/// What becomes of the unread responses of a stream that the node closes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum OnClose {
+    /// The client reads them, and only then notices the close.
+    Reads,
+    /// It can read them until its next heartbeat reopens the stream.
+    DropsOnReopen,
+    /// It drops them when the stream's status arrives. That can wait behind them, if they exceed the HTTP/2 window.
+    Drops,
+}
+
+pub(super) struct Habits {
+    pub name: &'static str,
+    /// How to keep the library from being sent more than it reads.
+    pub remedy: &'static str,
+    pub evidence: Evidence,
+    /// What is known of a new stream.
+    pub receipts: Receipts,
+    /// A job cannot be running for seconds without a receipt, even while the subscriber stops.
+    pub has_prompt_receipts: bool,
+    /// Every version writes to each stream at least every 30 seconds, even at its limit.
+    pub has_heartbeat: bool,
+    pub on_close: OnClose,
+    /// With exactly-once delivery, it does not run a message whose receipt is rejected.
+    pub discards_rejected: bool,
+}
+
+const OTHER: Habits = Habits {
+    name: "other",
+    remedy: "",
+    evidence: Evidence::None,
+    receipts: Receipts::Missing,
+    has_prompt_receipts: false,
+    has_heartbeat: true,
+    on_close: OnClose::Reads,
+    discards_rejected: false,
+};
+/// A library that no other program can be mistaken for.
+const CERTAIN: Habits = Habits { evidence: Evidence::ReadMessageOrLimit, receipts: Receipts::Sent, ..OTHER };
+const PROMPT: Habits = Habits { has_prompt_receipts: true, discards_rejected: true, ..CERTAIN };
+
 impl Reader {
-    pub(super) fn always_sends_receipts(self) -> bool {
-        matches!(self, Self::Go | Self::NodeJs)
+    pub(super) const fn habits(self) -> &'static Habits {
+        match self {
+            Self::Other => &OTHER,
+            Self::CSharp => &Habits { name: "C#", remedy: "set ClientCount to 1", evidence: Evidence::ReadMessage, ..OTHER },
+            Self::Go => &Habits { name: "Go", remedy: "set NumGoroutines to 1", on_close: OnClose::DropsOnReopen, ..PROMPT },
+            Self::Java => &Habits {
+                name: "Java",
+                remedy: "set the parallel pull count to 1",
+                has_heartbeat: false,
+                discards_rejected: true,
+                ..CERTAIN
+            },
+            Self::NodeJs => &Habits {
+                name: "Node.js",
+                remedy: "set streamingOptions.maxStreams to 1",
+                evidence: Evidence::MissingReceipt,
+                on_close: OnClose::Drops,
+                ..PROMPT
+            },
+            Self::NodeJs5 => &Habits {
+                name: "Node.js 5",
+                remedy: "move blocking work to a worker thread",
+                evidence: Evidence::ReadMessage,
+                ..CERTAIN
+            },
+            // A program can copy the library's request, so its first receipt is awaited.
+            Self::Python => &Habits {
+                name: "Python",
+                remedy: "set max_messages to the number of threads, and do not use use_legacy_flow_control",
+                receipts: Receipts::Unknown,
+                ..PROMPT
+            },
+            Self::PythonOrGenerated => &Habits {
+                name: "Python (old or generated)",
+                remedy: "upgrade the library",
+                evidence: Evidence::ReadMessagesNearLimit,
+                ..OTHER
+            },
+            Self::Ruby => &Habits { name: "Ruby", remedy: "set inventory to the number of callback threads", ..CERTAIN },
+            Self::Rust => &Habits {
+                name: "Rust",
+                remedy: "call set_max_outstanding_messages with the number of jobs that it runs at once",
+                ..CERTAIN
+            },
+        }
+    }
+
+    pub(crate) fn name(self) -> &'static str {
+        self.habits().name
+    }
+
+    pub(crate) fn remedy(self) -> &'static str {
+        self.habits().remedy
     }
 }
 

@@ -6,12 +6,16 @@
 
 use std::{sync::Arc, time::Duration};
 
+use super::shared::Shared;
 use crate::{
     broker::{
         ClientTag, Engine, EngineError, QueueRef, Session,
         batcher::{Batcher, Turn},
     },
-    connector::peers::{Peers, Query, Streams},
+    connector::{
+        delivery::channel::Channel,
+        peers::{Peers, Query, Streams},
+    },
 };
 
 /// A client opens its next stream as soon as it has cancelled one, so the node of that stream needs a moment to notice. This also
@@ -35,14 +39,24 @@ impl Replacements {
 
     /// Charges a new session with the read messages of one closed stream of its client, if there is one. Returns whether the client
     /// holds read messages on any stream.
-    pub(super) async fn take_over(&self, queue: &QueueRef, session: &Arc<Session>, life: Duration) -> Result<bool, EngineError> {
+    pub(super) async fn take_over(&self, channel: &Channel, shared: &Shared) -> Result<bool, EngineError> {
+        let (queue, session) = (&channel.queue, &shared.stream.session);
         if ClientTag::of_session(session.id).is_none() {
             return Ok(false);
         }
 
-        let holders = self.holders(queue, session, life).await?;
+        // Before any wait, so that streams claim in the order of their arrival.
+        let vacancy = channel.vacancies.claim(shared);
+        let holders = self.holders(queue, session, shared.life).await?;
         if holders.is_empty() {
             return Ok(false);
+        }
+
+        if shared.stream.client.is_tag_shared {
+            return match vacancy.filter(|closed| holders.contains(closed)) {
+                Some(closed) => self.broker.transfer_leases(queue, closed, session).await,
+                None => Ok(false),
+            };
         }
 
         let open = self.open_streams(queue, holders.clone()).await?;

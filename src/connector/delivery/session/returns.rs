@@ -1,23 +1,34 @@
 //! What a node remembers about the unread messages that it has returned to a subscription.
 
-use std::{collections::HashMap, time::Duration};
+use std::collections::HashMap;
 
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
-use crate::broker::{LeaseToken, SeqSet};
+use super::{Reader, holds::Holds};
+use crate::{
+    broker::{ClientTag, LeaseToken, SeqSet},
+    connector::observer::activity::Client,
+};
 
-/// Long enough for recalled messages to be released, and for idle consumers to lease them.
-const HOLD_BACK: Duration = Duration::from_secs(10);
 /// More messages than this are forgotten, which spares each of them one more attempt.
 const MAX_SPARED: u64 = 100_000;
+/// The messages of more clients than this are not forgiven.
+const MAX_DEPARTED: usize = 1000;
 
 #[derive(Default)]
 pub(in crate::connector::delivery) struct Returns {
-    /// The sequences of the messages that were unread when their client left.
-    spared: Mutex<SeqSet>,
-    /// By the address of a connection.
-    held_back_until: Mutex<HashMap<String, Instant>>,
+    spared: Mutex<Spared>,
+    /// Clients that must not take back the messages that were just recalled from them.
+    pub(super) recalled: Holds,
+    /// Clients that have left messages unread in silence. This applies only to their silent streams.
+    pub(super) hung: Holds,
+}
+
+/// The sequences of the messages that were unread when their client left.
+#[derive(Default)]
+struct Spared {
+    all: SeqSet,
+    by_client: HashMap<ClientTag, SeqSet>,
 }
 
 impl Returns {
@@ -25,25 +36,35 @@ impl Returns {
     ///
     /// A job that crashes its worker before the receipt is sent also looks unread. It must reach the dead-letter topic, so a node
     /// spares a message only once.
-    pub(super) fn spare_once(&self, tokens: &mut Vec<LeaseToken>) {
-        let mut spared = self.spared.lock();
-        tokens.retain(|token| !spared.contains(token.sequence));
+    pub(super) fn spare_once(&self, client: &Client, tokens: &mut Vec<LeaseToken>) {
+        let spared = &mut *self.spared.lock();
+        tokens.retain(|token| !spared.all.contains(token.sequence));
 
-        if spared.len() > MAX_SPARED {
-            *spared = SeqSet::default();
+        if spared.all.len() > MAX_SPARED {
+            *spared = Spared::default();
         }
-        tokens.iter().for_each(|token| spared.insert(token.sequence));
+        if spared.by_client.len() > MAX_DEPARTED {
+            spared.by_client.clear();
+        }
+
+        tokens.iter().for_each(|token| spared.all.insert(token.sequence));
+        if let Some(tag) = process_of(client) {
+            let of_client = spared.by_client.entry(tag).or_default();
+            tokens.iter().for_each(|token| of_client.insert(token.sequence));
+        }
     }
 
-    /// Keeps the other streams of a connection from taking the messages that are recalled from one of them.
-    pub(super) fn hold_back(&self, address: &str) {
-        let now = Instant::now();
-        let mut held_back = self.held_back_until.lock();
-        held_back.retain(|_, until| *until > now);
-        held_back.insert(address.to_owned(), now + HOLD_BACK);
+    /// A client that opens another stream has not crashed, so what it left unread can be spared again. Go cancels and reopens
+    /// each stream that it does not read.
+    pub(super) fn forgive(&self, client: &Client) {
+        let spared = &mut *self.spared.lock();
+        if let Some(sequences) = process_of(client).and_then(|tag| spared.by_client.remove(&tag)) {
+            spared.all.remove_all(&sequences);
+        }
     }
+}
 
-    pub(super) fn held_back_until(&self, address: &str) -> Option<Instant> {
-        self.held_back_until.lock().get(address).copied().filter(|until| *until > Instant::now())
-    }
+/// Go generates its `client_id`, so no later process has that tag.
+fn process_of(client: &Client) -> Option<ClientTag> {
+    client.tag.filter(|_| client.reader == Reader::Go)
 }

@@ -11,7 +11,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
-use super::{Confirmation, Reader, Retirement, StreamResponse, unread::Unread};
+use super::{Confirmation, Reader, Retirement, StreamResponse, liveness::MAX_SILENCE, unread::Unread};
 use crate::{
     broker::LeaseToken,
     connector::{ConnectorError, SubscriptionEntry, delivery::batch::LeaseBatch, observer::activity::OpenStream},
@@ -35,7 +35,6 @@ pub(super) struct Shared {
     pub life: Duration,
     pub retirement: Arc<Retirement>,
     pub stream: Arc<OpenStream>,
-    pub reader: Reader,
 }
 
 struct State {
@@ -49,6 +48,8 @@ struct State {
     end: Option<Result<(), ConnectorError>>,
     unsent: Unsent,
     unread: Unread,
+    /// When the client's latest request arrived.
+    written_at: Instant,
 }
 
 /// Leased messages that the client does not have, as far as the node knows. Dropping this releases them.
@@ -101,7 +102,6 @@ impl Shared {
         life: Duration,
         retirement: Arc<Retirement>,
         stream: Arc<OpenStream>,
-        reader: Reader,
     ) -> Self {
         Self {
             state: Mutex::new(State {
@@ -113,7 +113,8 @@ impl Shared {
                 closed: retirement.token.is_cancelled(),
                 end: None,
                 unsent: Unsent::default(),
-                unread: Unread::new(reader),
+                unread: Unread::new(stream.client.reader),
+                written_at: Instant::now(),
             }),
             changed: Notify::new(),
             taken: Notify::new(),
@@ -122,8 +123,12 @@ impl Shared {
             life,
             retirement,
             stream,
-            reader,
         }
+    }
+
+    /// The library whose habits apply. With the label `landline-unread=expire`, none do.
+    pub fn reader(&self, entry: &SubscriptionEntry) -> Reader {
+        if entry.controls.expires_unread { Reader::Other } else { self.stream.client.reader }
     }
 
     /// Gives access to the responses that the client may not have read.
@@ -142,7 +147,20 @@ impl Shared {
         self.has_failed.load(Ordering::Acquire)
     }
 
+    /// Whether the client has missed a heartbeat on this stream.
+    pub fn is_silent(&self) -> bool {
+        self.state.lock().written_at.elapsed() >= MAX_SILENCE
+    }
+
     // ---- for the incoming half
+
+    pub fn note_request(&self) {
+        let now = Instant::now();
+        let silence = now - std::mem::replace(&mut self.state.lock().written_at, now);
+        if silence >= MAX_SILENCE {
+            self.changed.notify_one();
+        }
+    }
 
     pub fn entry(&self) -> Arc<SubscriptionEntry> {
         self.state.lock().entry.clone()
@@ -150,7 +168,12 @@ impl Shared {
 
     /// Another version of the subscription is in force.
     pub fn set_entry(&self, entry: Arc<SubscriptionEntry>) {
-        self.state.lock().entry = entry;
+        let mut state = self.state.lock();
+        if entry.controls.expires_unread {
+            state.unread.forget_all();
+        }
+
+        state.entry = entry;
         self.changed.notify_one();
     }
 
@@ -256,15 +279,18 @@ impl Shared {
         self.state.lock().unsent.carried.take()
     }
 
-    /// Remembers what is about to be handed to the transport.
-    pub fn hand(&self, handed: LeaseBatch, carried: Option<LeaseBatch>, time_left: Duration) {
+    /// Remembers what is about to be handed to the transport. `follows_limit` tells whether the stream has been at its limit since
+    /// the last call.
+    pub fn hand(&self, handed: LeaseBatch, carried: Option<LeaseBatch>, time_left: Duration, bytes: u64, follows_limit: bool) {
         let now = Instant::now();
         let expires_at = now + time_left;
-        let tokens = handed.messages.iter().map(|leased| leased.token).collect();
         {
             let mut state = self.state.lock();
-            state.unread.record(tokens, expires_at, now);
-            state.unread.forget_finished(self.stream.session.outstanding_messages());
+            if self.reader(&state.entry) != Reader::Other {
+                let tokens = handed.messages.iter().map(|leased| leased.token).collect();
+                state.unread.record(tokens, bytes, follows_limit, expires_at, now);
+                state.unread.forget_finished(self.stream.session.outstanding_messages());
+            }
             state.unsent = Unsent { handed: Some(handed), carried, expires: Some(expires_at), was_seen: false };
         }
 

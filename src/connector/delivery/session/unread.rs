@@ -11,7 +11,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use super::reader::Reader;
+use super::reader::{Habits, Reader};
 use crate::broker::{LeaseState, LeaseToken};
 
 /// A message that is outstanding for this long shows whether its client sends receipts.
@@ -19,7 +19,7 @@ const PROBE_AGE: Duration = Duration::from_secs(1);
 /// Even with a long ack deadline, an unread message is noticed within this time.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Whether the client extends each message as soon as it has read it. The first message that is checked decides this.
+/// Whether the client extends each message as soon as it has read it. While this is unknown, the first check decides it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Receipts {
     Unknown,
@@ -29,6 +29,10 @@ pub(super) enum Receipts {
 
 struct Response {
     tokens: Vec<LeaseToken>,
+    /// Of the messages that it was sent with.
+    bytes: u64,
+    /// The stream was at its limit between the previous response and this one.
+    follows_limit: bool,
     sent_at: Instant,
     /// The deadline with which it was sent.
     first_expiry: Instant,
@@ -52,7 +56,7 @@ impl Response {
 }
 
 pub(super) struct Unread {
-    reader: Reader,
+    habits: &'static Habits,
     pub receipts: Receipts,
     /// The client has extended some message. It may do so only for its long jobs.
     pub extends: bool,
@@ -63,9 +67,14 @@ pub(super) struct Unread {
 
 impl Unread {
     pub fn new(reader: Reader) -> Self {
-        let extends = reader.always_sends_receipts();
-        let receipts = if extends { Receipts::Sent } else { Receipts::Unknown };
-        Self { reader, receipts, extends, responses: VecDeque::new(), messages: 0 }
+        let habits = reader.habits();
+        Self {
+            habits,
+            receipts: habits.receipts,
+            extends: habits.receipts == Receipts::Sent,
+            responses: VecDeque::new(),
+            messages: 0,
+        }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -76,12 +85,23 @@ impl Unread {
         self.messages
     }
 
+    pub fn bytes(&self) -> u64 {
+        self.responses.iter().map(|response| response.bytes).sum()
+    }
+
+    /// Whether the client has read nothing since the stream was at its limit.
+    pub fn follows_limit(&self) -> bool {
+        self.responses.front().is_some_and(|response| response.follows_limit)
+    }
+
     /// Adds a response whose first lease ends at `expires_at`.
-    pub fn record(&mut self, tokens: Vec<LeaseToken>, expires_at: Instant, now: Instant) {
+    pub fn record(&mut self, tokens: Vec<LeaseToken>, bytes: u64, follows_limit: bool, expires_at: Instant, now: Instant) {
         self.messages += tokens.len();
 
         let mut response = Response {
             tokens,
+            bytes,
+            follows_limit,
             sent_at: now,
             first_expiry: expires_at,
             expires_at,
@@ -130,6 +150,11 @@ impl Unread {
         self.count();
     }
 
+    pub fn forget_all(&mut self) {
+        self.responses.clear();
+        self.count();
+    }
+
     pub fn forget_expired(&mut self, now: Instant) {
         self.responses.retain(|response| response.expires_at > now);
         self.count();
@@ -170,7 +195,7 @@ impl Unread {
             self.receipts = self.probe(states, now);
         }
 
-        let is_end_proof = !is_ordered && !self.reader.always_sends_receipts();
+        let is_end_proof = !is_ordered && self.habits.receipts != Receipts::Sent;
         let is_proof = |token: &LeaseToken| match states.get(token) {
             Some(LeaseState::Read) => true,
             Some(LeaseState::Ended) => is_end_proof,
@@ -180,8 +205,14 @@ impl Unread {
             self.responses.drain(..=last_read);
         }
 
-        for response in &mut self.responses {
+        let mut has_later_ended = false;
+        for response in self.responses.iter_mut().rev() {
+            // That is no proof of reading, but enough to doubt a client that holds nothing.
+            response.follows_limit &= !has_later_ended;
+
+            let before = response.tokens.len();
             response.tokens.retain(|token| states.get(token) != Some(&LeaseState::Ended));
+            has_later_ended |= response.tokens.len() < before;
             response.check_at = if now < response.renew_at { response.renew_at } else { response.halfway(now) };
         }
         self.responses.retain(|response| !response.tokens.is_empty());

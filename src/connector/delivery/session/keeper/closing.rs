@@ -1,10 +1,4 @@
-//! What becomes of a stream's unread messages after the stream has ended.
-//!
-//! Python, Go, Java and Rust can still read the responses that came before the node closed a stream. Those messages are kept until
-//! the client has moved on. They are released a few seconds later, so that a receipt that is on its way can still claim them.
-//!
-//! A program that extends only its long jobs may be running a message that looks unread. So unless the client is known to send
-//! receipts, a message is not released before the deadline with which it was sent.
+//! Looks after a stream's unread messages once the stream has ended, by finding the evidence for their [stage](super::stage).
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -16,19 +10,20 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{Keeper, MAX_WAIT, QUERY_TIMEOUT, Reader};
+use super::{
+    Keeper, OnClose, QUERY_TIMEOUT, Reader, may_hide_status,
+    stage::{Action, Stage, Stages},
+};
 use crate::{
     broker::{EngineError, UnreadAction},
     connector::delivery::session::unread::Receipts,
     retry::Backoff,
 };
 
-/// The Rust library sends its receipts every three seconds, and the others at once.
-const RECEIPT_DELAY: Duration = Duration::from_secs(4);
 /// A drain waits for these checks, and the receipts for a quick client's last messages arrive within a moment.
 const CHECKS: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
-/// A Node.js client that has not closed its side after this long is taken to hang.
-const MAX_NODE_JS_DELAY: Duration = Duration::from_secs(600);
+/// Long enough for idle consumers to lease recalled messages.
+const HOLD_BACK: Duration = Duration::from_secs(10);
 
 /// How a stream has ended.
 #[derive(Debug, Clone, Copy)]
@@ -41,11 +36,9 @@ pub(in crate::connector::delivery::session) struct Ending {
 struct Closing {
     keeper: Arc<Keeper>,
     ending: Ending,
-    closed_at: Instant,
-    release_at: Instant,
-    may_still_read: bool,
-    /// The number of unread messages when the client last seemed to have moved on.
-    unread_at_last_sign: Option<usize>,
+    stages: Stages,
+    /// The number of unread messages at the previous check.
+    unread_before: usize,
     /// The client's other streams that a query has found open. They may have closed since.
     successors: Vec<u64>,
 }
@@ -54,23 +47,17 @@ impl Keeper {
     /// Looks after the unread messages of the ended stream, if it may have any.
     pub fn close(self: &Arc<Self>, ending: Ending) -> Option<JoinHandle<()>> {
         // The messages that were just sent may be running, or may have crashed the client. Python starts none without a receipt.
-        if ending.is_failure && !(ending.is_by_client && self.shared.reader == Reader::Python) {
+        if ending.is_failure && !(ending.is_by_client && self.shared.stream.client.reader == Reader::Python) {
             self.shared.unread(|unread| unread.forget_unconfirmed());
         }
-        if self.shared.unread(|unread| unread.is_empty()) {
+
+        let unread_before = self.shared.unread(|unread| unread.messages());
+        if unread_before == 0 {
             return None;
         }
 
-        let now = Instant::now();
-        let closing = Closing {
-            keeper: self.clone(),
-            ending,
-            closed_at: now,
-            release_at: now + RECEIPT_DELAY,
-            may_still_read: !ending.is_by_client,
-            unread_at_last_sign: None,
-            successors: Vec::new(),
-        };
+        let stages = Stages::new(Instant::now());
+        let closing = Closing { keeper: self.clone(), ending, stages, unread_before, successors: Vec::new() };
         Some(self.delivery.tasks.spawn(crate::task::boxed(closing.run())))
     }
 
@@ -90,10 +77,12 @@ impl Closing {
                 Err(EngineError::Gone) => true,
                 Err(_) => self.handle_failure(),
             };
+            if is_done {
+                keeper.shared.unread(|unread| unread.forget_all());
+            }
             keeper.finish_check(result);
 
             if is_done {
-                keeper.set_waiting(0);
                 return;
             }
             checks.wait().await;
@@ -103,7 +92,7 @@ impl Closing {
     /// The client's receipts may have failed too. Returns whether to give up, which leaves the messages to expire.
     fn handle_failure(&mut self) -> bool {
         let now = Instant::now();
-        self.release_at = now + RECEIPT_DELAY;
+        self.stages = Stages::new(now);
 
         let is_empty = self.keeper.shared.unread(|unread| {
             unread.forget_unconfirmed();
@@ -120,92 +109,112 @@ impl Closing {
     /// Returns whether nothing is left to do.
     async fn check(&mut self) -> Result<bool, EngineError> {
         let keeper = self.keeper.clone();
+        self.follow_label().await;
         keeper.inspect().await?;
+        if !keeper.may_have_enough() {
+            keeper.shared.unread(|unread| unread.forget_unconfirmed());
+        }
+
         let Some(first_expiry) = keeper.shared.unread(|unread| unread.last_first_expiry()) else { return Ok(true) };
-        if !keeper.extends() && !keeper.is_busy().await? {
+        if !keeper.extends() && keeper.holders().await?.is_empty() {
             return Ok(true);
         }
 
-        self.may_still_read = !self.ending.is_by_client && !keeper.is_recalled() && !self.has_moved_on().await?;
-        if self.may_still_read && !self.is_draining() {
-            self.release_at = Instant::now() + RECEIPT_DELAY;
+        let stage = self.stage().await?;
+        match self.stages.enter(stage, first_expiry, self.is_draining(), Instant::now()) {
+            Action::Keep => return keeper.renew().await.map(|_| false),
+            Action::ReleaseAll => {}
+            Action::ReleaseOverdue => keeper.shared.unread(|unread| unread.forget_unexpired(Instant::now())),
+            Action::LeaveAll => return Ok(true),
         }
-
-        let waits_for_expiry = !self.trusts_receipts() && !self.is_draining() && Instant::now() < first_expiry;
-        if Instant::now() >= self.release_at && !waits_for_expiry {
-            return self.finish().await.map(|()| true);
-        }
-
-        if keeper.renew().await? && self.may_still_read {
-            keeper.recall_if_overdue().await;
-        }
-        Ok(false)
+        self.release().await.map(|()| true)
     }
 
-    async fn has_moved_on(&mut self) -> Result<bool, EngineError> {
-        // Node.js sees the end at once, unless it is behind more data than the connection's window lets through.
-        if self.keeper.shared.reader == Reader::NodeJs {
-            return Ok(!self.may_be_blocked() || self.closed_at.elapsed() >= MAX_NODE_JS_DELAY);
+    /// An operator can set `landline-unread` to end the wait. If the look-up fails, the next check repeats it.
+    async fn follow_label(&self) {
+        let Keeper { delivery, shared, .. } = &*self.keeper;
+        let known = shared.entry();
+        if known.is_retired()
+            && let Ok(entry) = delivery.resources.subscription(&known.subscription.name).await
+            && entry.queue == known.queue
+        {
+            shared.set_entry(entry);
+        }
+    }
+
+    async fn stage(&mut self) -> Result<Stage, EngineError> {
+        let keeper = self.keeper.clone();
+        let unread = keeper.shared.unread(|unread| unread.messages());
+        let has_read_more = unread < std::mem::replace(&mut self.unread_before, unread);
+
+        if keeper.is_recalled() && keeper.discards_released() {
+            return Ok(Stage::Dropped);
+        }
+        if self.ending.is_by_client || self.has_seen_status() {
+            // Otherwise, a message without a receipt may be running.
+            let is_certain =
+                keeper.habits().has_prompt_receipts && keeper.shared.unread(|unread| unread.receipts == Receipts::Sent);
+            return Ok(if is_certain { Stage::Dropped } else { Stage::InDoubt });
         }
 
-        if !self.seems_to_have_moved_on().await? {
-            return Ok(false);
+        if keeper.habits().on_close == OnClose::Drops {
+            // It drops them with its connection, but a handler that blocks the event loop also holds up its receipt.
+            if self.is_draining() {
+                return Ok(Stage::InDoubt);
+            }
+            if !keeper.has_client_left.load(Relaxed) && keeper.is_alive() {
+                return Ok(Stage::Readable);
+            }
         }
 
-        // A client also holds nothing between two jobs. So it takes two signs, with no message read between them.
-        let unread = self.keeper.shared.unread(|unread| unread.messages());
-        Ok(self.unread_at_last_sign.replace(unread) == Some(unread))
+        // A client holds nothing between two jobs.
+        if has_read_more { Ok(Stage::Readable) } else { self.stage_by_holders().await }
+    }
+
+    /// Whether a client that drops its buffers on a close has seen this one. A proxy closes its side without waiting for the client.
+    fn has_seen_status(&self) -> bool {
+        let keeper = &self.keeper;
+        let may_be_behind = keeper.shared.stream.client.is_proxied && may_hide_status(&keeper.shared);
+        keeper.habits().on_close == OnClose::Drops && keeper.has_client_left.load(Relaxed) && !may_be_behind
     }
 
     /// A library opens its next stream only when it is done with this one, and that stream takes over the read messages.
-    async fn seems_to_have_moved_on(&mut self) -> Result<bool, EngineError> {
+    async fn stage_by_holders(&mut self) -> Result<Stage, EngineError> {
         let keeper = &self.keeper;
         let holders = keeper.holders().await?;
         if holders.is_empty() {
-            return Ok(true);
+            return Ok(Stage::InDoubt);
         }
         if holders.contains(&keeper.shared.stream.session.id) {
-            return Ok(false);
-        }
-        if holders.iter().any(|holder| self.successors.contains(holder)) {
-            return Ok(true);
+            return Ok(Stage::Readable);
         }
 
-        // If this stream opened before the receipts of its predecessor arrived, that closed stream still holds the read messages.
-        // Without a timely reply, the messages are renewed and the next check asks again.
-        let query = keeper.delivery.replacements.open_streams(&keeper.channel.queue, holders);
-        let Ok(Ok(open)) = timeout(QUERY_TIMEOUT, query).await else { return Ok(false) };
+        if !holders.iter().any(|holder| self.successors.contains(holder)) {
+            // If this stream opened before the receipts of its predecessor arrived, that closed stream still holds the read messages.
+            // Without a timely reply, the next check asks again.
+            let query = keeper.delivery.replacements.open_streams(&keeper.channel.queue, holders);
+            self.successors = timeout(QUERY_TIMEOUT, query).await.ok().and_then(Result::ok).unwrap_or_default();
+        }
 
-        self.successors = open;
-        Ok(!self.successors.is_empty())
+        Ok(match keeper.habits().on_close {
+            _ if self.successors.is_empty() => Stage::Readable,
+            OnClose::DropsOnReopen => Stage::Dropped,
+            // The open stream may be a sibling of this one.
+            OnClose::Reads | OnClose::Drops => Stage::InDoubt,
+        })
     }
 
-    /// A Node.js handler that blocks the event loop also holds up its receipt, and the end of the stream.
-    fn may_be_blocked(&self) -> bool {
-        self.keeper.shared.reader == Reader::NodeJs && !self.keeper.has_client_left.load(Relaxed)
-    }
-
-    /// Whether a message without a receipt is certain not to be running.
-    fn trusts_receipts(&self) -> bool {
-        let shared = &self.keeper.shared;
-        shared.reader != Reader::Other && !self.may_be_blocked() && shared.unread(|unread| unread.receipts == Receipts::Sent)
-    }
-
-    async fn finish(&self) -> Result<(), EngineError> {
+    async fn release(&self) -> Result<(), EngineError> {
         let keeper = &self.keeper;
-        let tokens = || keeper.shared.unread(|unread| unread.tokens());
+        let mut tokens = keeper.shared.unread(|unread| unread.tokens());
 
-        // The node is stopping, and no other will renew them. Node.js drops them when the connection closes.
-        if self.may_still_read && keeper.shared.reader != Reader::NodeJs {
-            return keeper.change(&tokens(), keeper.renewal(MAX_WAIT)).await.map(drop);
+        let may_hang = keeper.habits().on_close == OnClose::Drops && !keeper.has_client_left.load(Relaxed);
+        if self.ending.is_by_client || may_hang {
+            keeper.channel.returns.spare_once(&keeper.shared.stream.client, &mut tokens);
         }
 
-        if !self.trusts_receipts() {
-            keeper.shared.unread(|unread| unread.forget_unexpired(Instant::now()));
-        }
-        let mut tokens = tokens();
-        if self.ending.is_by_client || self.may_be_blocked() {
-            keeper.channel.returns.spare_once(&mut tokens);
+        if keeper.is_recalled() {
+            keeper.channel.returns.recalled.add(&keeper.shared.stream.client, HOLD_BACK);
         }
 
         // Each goes to the front of the queue.

@@ -1,5 +1,6 @@
 //! Real streams on a broker in memory, with model clients and simulated time.
 
+mod doubt;
 mod worker;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -18,7 +19,7 @@ use crate::{
 
 const STEP: Duration = Duration::from_millis(250);
 const HOUR: Duration = Duration::from_secs(3600);
-const SEEDS: u64 = 24;
+const SEEDS: u64 = 36;
 
 struct World {
     rig: Rig,
@@ -44,6 +45,9 @@ impl World {
     async fn step(&self) {
         tokio::time::sleep(STEP).await;
         self.rig.pass(STEP);
+
+        // The broker's own timer runs in real time, so only a call makes it notice an expiry.
+        self.rig.backlog(&self.subscription).await;
     }
 
     /// Lets workers run jobs of this duration.
@@ -89,9 +93,10 @@ async fn busy_worker(world: &World, library: Library, unread: usize) -> Worker {
 }
 
 fn random_library(random: &mut StdRng) -> Library {
-    let reader = *[Reader::NodeJs, Reader::Python, Reader::Go, Reader::Other].choose(random).unwrap();
+    let reader =
+        *[Reader::NodeJs, Reader::Python, Reader::Go, Reader::Rust, Reader::Ruby, Reader::CSharp].choose(random).unwrap();
     let mut library = Library::new(reader, *[1, 3, 5, 10].choose(random).unwrap());
-    if reader == Reader::Other {
+    if reader == Reader::Rust {
         library.receipt_delay = Some(Duration::from_millis(random.random_range(0..3000)));
     }
     if random.random_bool(0.3) {
@@ -144,7 +149,7 @@ async fn clients_that_pause_run_each_job_once_at_its_first_attempt() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_without_receipts_sees_plain_expiry() {
-    for reader in [Reader::Other, Reader::Python] {
+    for reader in [Reader::Other, Reader::Python, Reader::PythonOrGenerated, Reader::CSharp] {
         let world = World::new(0, |_| {}).await;
         let library = Library { receipt_delay: None, announced_limit: 2, ..Library::new(reader, 100) };
         let mut worker = world.worker("plain", library).await;
@@ -186,7 +191,7 @@ async fn node_js_gets_nothing_on_its_busy_streams_once_one_has_unread_messages()
 #[tokio::test(start_paused = true)]
 async fn unread_messages_go_to_an_idle_worker_within_five_minutes() {
     let five_streams = Library { streams: 5, ..overfilled(Reader::NodeJs) };
-    for library in [five_streams, overfilled(Reader::Python)] {
+    for library in [five_streams, overfilled(Reader::Go)] {
         let world = World::new(0, |_| {}).await;
         let mut busy = busy_worker(&world, library, 20).await;
         let mut idle = world.worker("idle", Library::new(Reader::Go, 10)).await;
@@ -225,12 +230,16 @@ async fn node_js_gets_new_leases_before_their_longest_life_is_over() {
 #[tokio::test(start_paused = true)]
 async fn a_message_that_is_unread_when_its_client_leaves_is_spared_one_attempt() {
     let world = World::new(0, |_| {}).await;
-    let mut worker = busy_worker(&world, overfilled(Reader::Go), 1).await;
-    worker.resubscribe();
-    world.run(6, [&mut worker], HOUR).await;
+    let mut first = busy_worker(&world, overfilled(Reader::Go), 1).await;
+    world.run(20, [&mut first], HOUR).await;
+    drop(first);
+    world.run(5, [], HOUR).await;
 
-    // It has reached the next stream.
-    worker.crash();
+    // The next worker crashes on it, behind a proxy.
+    let mut second = world.worker("next", Library { receipt_delay: Some(HOUR), ..Library::new(Reader::Go, 1) }).await;
+    world.run(1, [&mut second], HOUR).await;
+    assert_eq!(second.runs, [("waiting".to_owned(), 1)]);
+    drop(second);
     world.run(20, [], HOUR).await;
     assert_eq!(world.available().await, [2, 2]);
 
@@ -265,7 +274,7 @@ async fn a_job_that_crashes_its_worker_before_the_receipt_uses_its_attempts() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_extends_only_long_jobs_keeps_a_short_one_until_its_deadline() {
-    for reader in [Reader::Other, Reader::Python] {
+    for reader in [Reader::Other, Reader::Python, Reader::PythonOrGenerated, Reader::CSharp] {
         let world = World::new(1, |_| {}).await;
         let library = Library { receipt_delay: Some(Duration::from_secs(9)), ..Library::new(reader, 10) };
         let mut worker = world.worker("lazy", library).await;
@@ -349,8 +358,8 @@ async fn a_drain_leaves_node_js_the_job_that_blocks_its_event_loop() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_drain_releases_what_node_js_drops_and_keeps_what_python_reads_later() {
-    for (reader, available) in [(Reader::NodeJs, vec![1; 3]), (Reader::Python, Vec::new())] {
+async fn a_drain_releases_what_node_js_drops_and_leaves_the_rest_to_expire() {
+    for (reader, available) in [(Reader::NodeJs, vec![1; 3]), (Reader::Python, vec![2; 3]), (Reader::Go, vec![2; 3])] {
         let world = World::new(0, |_| {}).await;
         let mut worker = busy_worker(&world, overfilled(reader), 3).await;
         let other = world.rig.node("n2", |_| {}).await;
@@ -391,11 +400,11 @@ async fn a_drain_releases_what_a_client_dropped_when_it_opened_its_next_stream()
 
 #[test]
 fn a_client_that_keeps_up_causes_no_check() {
-    let mut unread = Unread::new(Reader::Other);
+    let mut unread = Unread::new(Reader::Python);
     let mut now = Instant::now();
     for lease in 0..1000 {
         let token = |sequence| LeaseToken { transaction: 0, sequence, lease, attempt: 1 };
-        unread.record((0..10).map(token).collect(), now + Duration::from_secs(10), now);
+        unread.record((0..10).map(token).collect(), 0, false, now + Duration::from_secs(10), now);
         now += Duration::from_millis(100);
 
         unread.forget_finished(45);

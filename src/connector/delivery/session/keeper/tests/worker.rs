@@ -18,6 +18,7 @@ use crate::{
 };
 
 const DEADLINE_SECONDS: i32 = 10;
+const HEARTBEAT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy)]
 pub struct Library {
@@ -30,13 +31,24 @@ pub struct Library {
     pub resumes_below: usize,
     /// `None` if it never extends.
     pub receipt_delay: Option<Duration>,
+    /// Behind an HTTP proxy, the node knows Node.js by an address that all workers share.
+    pub is_proxied: bool,
 }
 
 impl Library {
     pub fn new(reader: Reader, limit: usize) -> Self {
         let streams = if reader == Reader::NodeJs { limit.min(5) } else { 1 };
-        let resumes_below = if reader == Reader::Python { (limit * 4).div_ceil(5) } else { limit };
-        Self { reader, streams, limit, announced_limit: limit as i64, resumes_below, receipt_delay: Some(Duration::ZERO) }
+        let has_hysteresis = matches!(reader, Reader::Python | Reader::PythonOrGenerated | Reader::Ruby);
+        let resumes_below = if has_hysteresis { (limit * 4).div_ceil(5) } else { limit };
+        Self {
+            reader,
+            streams,
+            limit,
+            announced_limit: limit as i64,
+            resumes_below,
+            receipt_delay: Some(Duration::ZERO),
+            is_proxied: false,
+        }
     }
 }
 
@@ -60,6 +72,7 @@ pub struct Worker {
     streams: Vec<Stream>,
     running: Vec<Job>,
     is_paused: bool,
+    heartbeat_at: Instant,
     /// The text and the delivery attempt of each job that it has started.
     pub runs: Vec<(String, u32)>,
     pub opened_streams: usize,
@@ -75,6 +88,7 @@ impl Worker {
             streams: Vec::new(),
             running: Vec::new(),
             is_paused: false,
+            heartbeat_at: Instant::now() + HEARTBEAT,
             runs: Vec::new(),
             opened_streams: 0,
         };
@@ -85,7 +99,10 @@ impl Worker {
     async fn open_streams(&mut self) {
         while self.streams.len() < self.library.streams && !self.delivery.draining.is_cancelled() {
             let name = self.name.clone();
-            let client = Client { tag: ClientTag::new(&name), address: name.clone(), id: name, ..Client::default() };
+            let Library { reader, is_proxied, .. } = self.library;
+            let is_tag_shared = is_proxied && reader == Reader::NodeJs;
+            let tag = ClientTag::new(if is_tag_shared { "forwarded" } else { &name });
+            let client = Client { tag, is_tag_shared, is_proxied, address: name.clone(), id: name, reader, ..Client::default() };
             let opening = Opening {
                 subscription: self.subscription.clone(),
                 stream_ack_deadline_seconds: DEADLINE_SECONDS,
@@ -94,10 +111,9 @@ impl Worker {
                 protocol_version: 0,
                 request: StreamRequest::default(),
             };
-            let timing = Timing { reader: self.library.reader, ..Timing::default() };
 
             let (requests, received) = mpsc::unbounded();
-            let mut responses = Box::pin(self.delivery.stream(client, timing, opening, received).await.unwrap());
+            let mut responses = Box::pin(self.delivery.stream(client, Timing::default(), opening, received).await.unwrap());
             let (buffered, buffer) = mpsc::unbounded();
             let transport = tokio::spawn(async move {
                 while let Some(Ok((response, _))) = responses.next().await {
@@ -147,7 +163,27 @@ impl Worker {
         }
 
         self.extend(now).await;
+        self.send_heartbeat(now);
         self.open_streams().await;
+    }
+
+    fn send_heartbeat(&mut self, now: Instant) {
+        if now < self.heartbeat_at {
+            return;
+        }
+
+        self.heartbeat_at = now + HEARTBEAT;
+        if self.library.reader == Reader::Go {
+            self.streams.retain(|stream| !stream.transport.is_finished());
+        }
+        for stream in &self.streams {
+            let _ = stream.requests.unbounded_send(Ok(StreamRequest::default()));
+        }
+    }
+
+    /// Closes its side of the streams that have ended, as a proxy does while the client has yet to read them.
+    pub fn close_ended_requests(&self) {
+        self.streams.iter().filter(|stream| stream.transport.is_finished()).for_each(|stream| stream.requests.close_channel());
     }
 
     fn read(&mut self) -> Option<Vec<Delivered>> {
@@ -169,7 +205,7 @@ impl Worker {
         read
     }
 
-    async fn extend(&mut self, now: Instant) {
+    pub async fn extend(&mut self, now: Instant) {
         let mut due = Vec::new();
         for job in self.running.iter_mut().filter(|job| job.extend_at.is_some_and(|at| at <= now)) {
             job.extend_at = Some(now + Duration::from_secs(DEADLINE_SECONDS as u64 / 2));
