@@ -63,6 +63,7 @@ impl Page {
 struct ConsumerRow {
     address: String,
     client: String,
+    library: String,
     kind: String,
     node: String,
     connected: String,
@@ -111,6 +112,7 @@ fn consumers(diagnosis: &Diagnosis) -> Vec<ConsumerRow> {
     let rows = diagnosis.consumers.iter().take(PAGE).map(|consumer| ConsumerRow {
         address: consumer.address.clone(),
         client: format::visible(&format!("{} {}", consumer.client_id, consumer.user_agent)),
+        library: consumer.library.clone(),
         kind: consumer.kind.to_string().replace('_', " "),
         node: consumer.node.clone(),
         connected: format::duration(consumer.connected_seconds as f64),

@@ -134,8 +134,12 @@ fn consumer(consumer: &Value) -> String {
         Some(unread @ 1..) => format!(", {unread} unread"),
         _ => String::new(),
     };
+    let library = match consumer["library"].as_str() {
+        None | Some("") => String::new(),
+        Some(_) => format!(", library {}", text(&consumer["library"])),
+    };
     format!(
-        "{line} from {}, client {}, {outstanding} of {limit} outstanding{unread}",
+        "{line} from {}, client {}{library}, {outstanding} of {limit} outstanding{unread}",
         text(&consumer["address"]),
         consumer["client_id"]
     )

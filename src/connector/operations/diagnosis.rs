@@ -75,6 +75,7 @@ const CHECKS: &[fn(&Facts) -> Option<Finding>] = &[
     controls::push_rate,
     consumption::in_flight_limit,
     consumption::hot_key,
+    consumption::unread,
     consumption::hoarding,
     consumption::flow_control,
     configuration::retention,

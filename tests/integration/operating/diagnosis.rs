@@ -251,7 +251,7 @@ async fn consumer_problems_are_diagnosed(backend: Backend) {
 async fn unread_messages_are_shown(backend: Backend) {
     let site = Site::start(backend).await;
     let (topic, subscription) = site.api.pair().await;
-    let mut stream = site.api.stream(&subscription).await;
+    let mut stream = crate::unread_messages::open(&site.api, &subscription, 0).await;
     site.api.publish_texts(&topic, &["running"]).await;
     crate::replaced_streams::read(&site.api, &subscription, &mut stream).await;
     site.api.publish_texts(&topic, &["waiting"]).await;
@@ -260,10 +260,17 @@ async fn unread_messages_are_shown(backend: Backend) {
     let id = subscription.rsplit('/').next().unwrap();
     eventually("the metric counts it", PATIENCE, async || site.metric("num_unread_messages", id).await == 1.0).await;
     let diagnosis = site.run(&["diagnose", &subscription]).await.stdout;
-    assert_mentions(&diagnosis, &["Unread:       1 in flight", "2 of 1000 outstanding, 1 unread"]);
+    assert_mentions(&diagnosis, &["Unread:       1 in flight", "library Go, 2 of 1000 outstanding, 1 unread"]);
+    site.expect(&subscription, &[], &[]).await;
+
+    let _idle = site.fixture.api_of_node(0, &site.api).await.stream(&subscription).await;
+    let diagnosis =
+        site.expect(&subscription, &["messages_unread"], &["The Go client at 127.0.0.1:", "set NumGoroutines to 1"]).await;
+    assert_mentions(&diagnosis["consumers"].to_string(), &[r#""library":"Go""#, r#""library":"other""#]);
 
     site.api.extend(&subscription, [&waiting], 600).await;
     eventually("it is read", PATIENCE, async || site.metric("num_unread_messages", id).await == 0.0).await;
+    site.expect(&subscription, &[], &[]).await;
 }
 
 async fn settings_are_diagnosed(backend: Backend) {

@@ -104,6 +104,14 @@ causes! {
             remedy: "Check that the client acks or nacks every message, and restart it if it hangs. Higher limits do not help.",
             metric: "`max_stream_outstanding_messages`",
         }
+        MESSAGES_UNREAD {
+            name: "messages_unread",
+            when: "Messages wait [unread](../using/flow-control.md#unread-messages) for a busy client while another stream is \
+                   idle, or for five minutes.",
+            remedy: "Change the client's setting that the evidence names, so that it is sent only the jobs that it can start. \
+                     To let such messages expire instead, which can repeat jobs, set the label `landline-unread=expire`.",
+            metric: "`num_unread_messages`",
+        }
         IN_FLIGHT_LIMIT {
             name: "in_flight_limit",
             mark: "*",

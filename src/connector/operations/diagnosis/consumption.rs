@@ -1,12 +1,12 @@
 //! Causes that keep consumers from receiving available messages.
 
-use std::collections::BTreeMap;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use super::{ERROR, Facts, Finding, WARNING, causes, count, dead_letters, duration};
 use crate::{
     broker::{Standing, fair_share::FairShare},
     connector::{
-        observer::activity::{Consumer, ConsumerKind},
+        observer::activity::{Consumer, ConsumerKind, Wait},
         resources::redis_stream::is_labelled,
     },
     model::Subscription,
@@ -168,6 +168,28 @@ pub(super) fn flow_control(facts: &Facts) -> Option<Finding> {
             .map(describe)
             .chain([facts.describe_last_ack(), facts.describe_backlog()])
             .collect(),
+    })
+}
+
+pub(super) fn unread(facts: &Facts) -> Option<Finding> {
+    let mut waits: Vec<_> = facts.reports.iter().flat_map(|report| &report.waits).collect();
+    waits.sort_by_key(|wait| Reverse(wait.longest_ms));
+    let is_another_idle = facts.connected.consumers.iter().any(Consumer::is_idle);
+    if waits.first()?.longest_ms < OLD_BACKLOG_MS && !is_another_idle {
+        return None;
+    }
+
+    let describe = |wait: &&Wait| {
+        let Wait { address, library, remedy, .. } = wait;
+        let (messages, longest) = (count(wait.messages, "message"), duration(wait.longest_ms));
+        format!("The {library} client at {address} has left {messages} unread for up to {longest}. To prevent that, {remedy}.")
+    };
+    let messages = count(waits.iter().map(|wait| wait.messages).sum(), "message");
+    Some(Finding {
+        cause: causes::MESSAGES_UNREAD,
+        severity: WARNING,
+        summary: format!("Busy clients have {messages} in their buffers, which no other consumer can get."),
+        evidence: waits.iter().take(MAX_LISTED_STREAMS).map(describe).chain([facts.describe_backlog()]).collect(),
     })
 }
 
