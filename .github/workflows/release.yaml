@@ -120,8 +120,9 @@ jobs:
         with: {persist-credentials: false}
       - uses: actions/download-artifact@v8
         with: {pattern: dist-*, merge-multiple: true, path: target/dist}
-      - name: Package the chart, and compute the checksums of all files
+      - name: Package the manual and the chart, and compute the checksums of all files
         run: |
+          PATH=$PATH:$CONDA/condabin deploy/site/build archive
           deploy/release/build chart --tag "$GITHUB_REF_NAME" --image "ghcr.io/${GITHUB_REPOSITORY,,}"
           cd target/dist && sha256sum landline* >SHA256SUMS
       - name: Push the multi-architecture images and the chart

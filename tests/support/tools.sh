@@ -113,6 +113,12 @@ need_actionlint() {
         GOBIN="$TOOLS/bin" go install github.com/rhysd/actionlint/cmd/actionlint@v$version || die "install actionlint $version or newer"
 }
 
+need_mdbook() {
+    local version=0.5.2
+    has_version $version mdbook --version || conda_commands mdbook=$version mdbook ||
+        cargo install --locked --root "$TOOLS" mdbook --version $version || die "install mdBook $version or newer"
+}
+
 # Debian keeps the server's programs off the PATH.
 need_postgresql() {
     compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || need initdb:postgresql
