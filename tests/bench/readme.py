@@ -10,6 +10,8 @@ ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs/reference/performance.md"
 README = ROOT / "README.md"
 SYSTEMS = ["Embedded, fsync", "Redis, fsync", "PostgreSQL, fsync", "NATS, fsync", "NATS, no sync"]
+BROKERS = ["Embedded", "Redis", "PostgreSQL"]
+CPU_TIME, LATENCY = "CPU time per delivery in µs", "Latency in ms, p50 / p99"
 # Cells by row, and then by column.
 Table = dict[str, dict[str, str]]
 
@@ -26,18 +28,29 @@ def published(name: str) -> Table:
     return first_table(sections[name])
 
 
-def max_rate(results: Table) -> str:
-    """Leaves out the replicated systems, whose three copies share one disk."""
-    columns = [column for column in results[SYSTEMS[0]] if column.startswith(("Publishes", "p50", "p99"))]
-    titles = [column.replace("Publishes per second", "Most publishes per second with p99 under 100 ms") for column in columns]
+def value(cell: str) -> float:
+    return float(cell.replace(",", "") or 0)
 
-    rows = ([system, *(results[system][column] for column in columns)] for system in SYSTEMS if system in results)
-    return table(["System", *titles], rows)
+
+def one_digit(number: float) -> str:
+    """Later digits differ between runs."""
+    return f"{float(f'{number:.1g}'):,g}"
+
+
+def rates(results: Table) -> str:
+    """Uses the rows from which the sizing page is computed, so that the two pages agree."""
+    rows = []
+    for broker in BROKERS:
+        result = results[f"{broker}, secured"]
+        figures = [1e6 / value(result[CPU_TIME]), *map(value, result[LATENCY].split(" / "))]
+        rows.append([broker, *map(one_digit, figures)])
+
+    return table(["Broker", "Deliveries per second for each core of the nodes and the broker", "p50 in ms", "p99 in ms"], rows)
 
 
 def updated() -> str:
     """The README with the figures of the performance page."""
-    return fill(README.read_text("utf-8"), {"max-rate": max_rate(published("max-rate"))})
+    return fill(README.read_text("utf-8"), {"rates": rates(published("many-topics"))})
 
 
 def update_pages(sections: dict[str, str]) -> None:

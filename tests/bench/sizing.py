@@ -5,6 +5,7 @@ import re
 
 import readme
 from comparison.markdown import fill, table
+from readme import value
 
 PAGE = readme.ROOT / "docs/operating/sizing.md"
 # For each installation, its section and its row on the performance page.
@@ -15,11 +16,7 @@ INSTALLATIONS = {
     "Embedded": ("many-topics", "Embedded, secured"),
 }
 SHARDS = (3, 6)
-TOTAL, BROKER = "CPU time per delivery in µs", "Of that, broker"
-
-
-def value(cell: str) -> float:
-    return float(cell.replace(",", "") or 0)
+TOTAL, BROKER = readme.CPU_TIME, "Of that, broker"
 
 
 def per_core(microseconds: float) -> str:
@@ -31,8 +28,8 @@ def installations(results: dict[str, readme.Table]) -> str:
     rows = []
     for title, (section, name) in INSTALLATIONS.items():
         total, broker = (value(results[section][name][column]) for column in (TOTAL, BROKER))
-        rows.append([title, per_core(total - broker), per_core(broker)])
-    return table(["Deliveries per second", "Per core of the nodes", "Per core of the broker"], rows)
+        rows.append([title, per_core(total - broker), per_core(broker), per_core(total)])
+    return table(["Deliveries per second", "Per core of the nodes", "Per core of the broker", "Per core of both together"], rows)
 
 
 def clusters(results: readme.Table) -> str:

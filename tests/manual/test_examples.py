@@ -89,6 +89,19 @@ class Examples(unittest.TestCase):
                 output = self.shell(serve, paste, requests, "landline wait demo/billing")
                 self.assertRegex(output, r"DATA +MESSAGE_ID\nhello +\d+\n")
 
+    def test_the_readmes_client(self):
+        [program] = code_blocks("README.md", "python")
+        (self.directory / "client.py").write_text(program, encoding="utf-8")
+        run = "PUBSUB_EMULATOR_HOST=localhost:8085 python3 -u client.py >printed &"
+        wait = "until test -s printed; do kill -0 $!; sleep 0.2; done; landline wait demo/billing"
+
+        self.shell(in_another_terminal("landline serve --set PRELOAD=demo,orders:billing"), run, wait)
+        self.assertEqual((self.directory / "printed").read_text(encoding="utf-8"), "b'hello'\n")
+
+    def test_the_readmes_init(self):
+        self.shell(*code_blocks("README.md", "sh", "Go to production"))
+        self.assertTrue((self.directory / "shop-app.json").is_file())
+
     def test_tutorial(self) -> None:
         page = "docs/using/tutorial.md"
         # With a finding, diagnose exits with 2.

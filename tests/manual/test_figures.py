@@ -21,5 +21,11 @@ class Figures(unittest.TestCase):
         self.assertEqual(page.count("<!-- Generated: "), 2)
         self.assertEqual(sizing.updated(), page, "run tests/bench/sizing.py")
 
+    def test_the_readme_rounds_to_one_digit(self) -> None:
+        row = {readme.CPU_TIME: "1,420", readme.LATENCY: "0.44 / 1,290"}
+        results = {f"{broker}, secured": row for broker in readme.BROKERS}
+
+        self.assertIn("| Redis | 700 | 0.4 | 1,000 |", readme.rates(results))
+
     def test_the_readme_has_one_generated_table(self) -> None:
         self.assertEqual(README.count("<!-- Generated: "), 1)

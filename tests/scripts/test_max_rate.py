@@ -74,12 +74,8 @@ class Summary(unittest.TestCase):
         self.assertEqual(self.row("NATS, fsync"), ["under 300", "", "", "", "", ""])
         self.assertEqual(self.row("Redis, fsync")[:3], ["over 600", "", ""])
 
-    def test_the_readme_quotes_the_rates_of_the_current_binary(self):
-        self.assertIn("Embedded, fsync, before", self.table)
-
-        quoted = readme.max_rate(self.table)
-        self.assertIn("| Embedded, fsync | 1,200 | 2.0 | 50.0 |\n", quoted)
-        self.assertNotIn("before", quoted)
+    def test_an_older_binary_has_its_own_row(self):
+        self.assertEqual(self.row("Embedded, fsync, before")[0], "under 600")
 
 
 class Turns(unittest.TestCase):
