@@ -48,6 +48,11 @@ class Recipes(unittest.TestCase):
         self.assertEqual(trigger["metadata"].pop("activationValue"), "0")
         self.assertEqual(scaled["spec"]["triggers"], [trigger])
 
+    def test_the_replacement_of_a_gcp_pubsub_trigger_is_the_tested_trigger(self) -> None:
+        page = "docs/operating/autoscaling.md"
+        _before, after = code_blocks(page, "yaml", "Replacing a gcp-pubsub trigger")
+        self.assertEqual(yaml.safe_load(after)["triggers"], yaml.safe_load(code_blocks(page, "yaml")[0])["spec"]["triggers"])
+
     def test_the_alerts_fire_only_after_the_trouble_begins(self) -> None:
         (self.directory / "alerts.yaml").write_text(recipe("Alert policies", "yaml")[0])
         billing, orders = {"project_id": "shop", "subscription_id": "billing"}, {"project_id": "shop", "topic_id": "orders"}
