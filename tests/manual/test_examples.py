@@ -187,6 +187,26 @@ class Examples(unittest.TestCase):
         for shown in code_blocks(undo, "text") + code_blocks(recovery, "text"):
             self.assertIn(without_varying_fields(shown), without_varying_fields(output))
 
+    def test_backup(self):
+        page = "docs/operating/backup.md"
+        (self.directory / "password").write_text("correct horse battery staple", encoding="utf-8")
+        serve = "landline serve --set ADMIN_PASSWORD_FILE=password --set PRELOAD=shop,orders:billing"
+        publish = "for n in 1 2 3; do landline topics publish shop/orders --message $n --endpoint localhost:8085; done"
+
+        output = self.shell(
+            in_another_terminal(serve),
+            publish,
+            code_blocks(page, "sh", "Backup")[0],
+            "landline subscriptions delete shop/billing --endpoint localhost:8085",
+            *code_blocks(page, "sh", "Restoring a part"),
+            "export CONNECTORS_GCP_BROKER_URL=embedded:restored",
+            *code_blocks(page, "sh", "Restore"),
+        )
+
+        output = re.sub(r"from localhost:\d+", "from localhost:9090", output)
+        for shown in code_blocks(page, "text"):
+            self.assertIn(without_varying_fields(shown), without_varying_fields(output))
+
     def test_python_client(self):
         program = "".join(code_blocks("docs/using/clients.md", "python", "Python"))
         run = f"PUBSUB_EMULATOR_HOST=localhost:8085 python3 - <<'EOF'\n{program}EOF"
