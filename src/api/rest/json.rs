@@ -234,7 +234,11 @@ impl Reader {
             ("Timestamp", Json::String(text)) if !is_rfc3339(text) => {
                 Err("RFC 3339 was expected, as in 2026-01-31T12:00:00Z".into())
             }
-            ("Timestamp" | "Duration", Json::String(_)) | ("Struct" | "Value" | "ListValue", _) => {
+            ("Duration", Json::String(text)) => {
+                DynamicMessage::deserialize(descriptor.clone(), Json::from(without_plus_sign(text)))
+                    .map_err(|error| clipped(&error.to_string()).into_owned())
+            }
+            ("Timestamp", Json::String(_)) | ("Struct" | "Value" | "ListValue", _) => {
                 DynamicMessage::deserialize(descriptor.clone(), json).map_err(|error| clipped(&error.to_string()).into_owned())
             }
             ("Duration", _) => Err("a string was expected, as in \"600s\"".to_owned()),
@@ -295,6 +299,11 @@ fn snake_case(name: &str) -> String {
         snake.push(letter.to_ascii_lowercase());
     }
     snake
+}
+
+/// A duration may have a plus sign, which the library does not accept. Unescaped in a query, that sign becomes a space.
+fn without_plus_sign(duration: &str) -> &str {
+    duration.strip_prefix(['+', ' ']).filter(|rest| !rest.starts_with('-')).unwrap_or(duration)
 }
 
 /// A date alone, or a time without an offset, is read by the library but is not RFC 3339.
