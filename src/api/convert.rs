@@ -30,7 +30,7 @@ pub(crate) use topic::described_topic;
 pub use topic::{encoding, topic, topic_draft};
 
 /// Shown in place of a topic that was deleted.
-const DELETED_TOPIC: &str = "_deleted-topic_";
+pub(crate) const DELETED_TOPIC: &str = "_deleted-topic_";
 
 /// Parses a full resource name.
 pub fn name<K: Collection>(text: &str) -> Result<Name<K>, Status> {

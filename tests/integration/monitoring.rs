@@ -1,15 +1,19 @@
 //! Cloud Monitoring's MetricService, for Pub/Sub's metrics.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
-use landline::api::proto::pubsub::DeadLetterPolicy;
+use landline::api::proto::pubsub::{DeadLetterPolicy, PushConfig};
 use serde_json::{Value, json};
 use tonic::Code;
 
 use crate::{
     emulator::Emulator,
     fixture::{
-        Api, Backend, Fixture, OWN_ADDRESS,
+        Api, Backend, Fixture, OWN_ADDRESS, Transport,
         api::channel,
         codec::Raw,
         eventually,
@@ -21,17 +25,23 @@ use crate::{
 
 for_every_backend!(every_node_reports_the_backlog_and_the_counts);
 for_redis!(an_unreachable_broker_is_an_error_and_not_an_empty_backlog);
-for_two_nodes!(the_last_traffic_of_a_stopped_node_is_counted, the_backlogs_are_read_again_after_a_node_has_failed);
+for_two_nodes!(
+    back_to_back_intervals_count_each_message_once,
+    the_last_traffic_of_a_stopped_node_is_counted,
+    the_backlogs_are_read_again_after_a_node_has_failed
+);
 for_one_backend!(
     the_first_query_and_a_new_subscription_get_a_current_point,
     time_before_the_first_sample_is_neither_empty_nor_part_of_a_rate,
     descriptors_describe_the_metrics,
+    query_languages_get_an_error_that_names_kedas_remedy,
     unsupported_requests_get_an_error_that_names_the_cause,
 );
 
 /// Several samples, on a busy machine.
 const SAMPLED: Duration = Duration::from_secs(60);
 const PUBLISHED: &str = "topic/send_message_operation_count";
+const ACKS: &str = "subscription/ack_message_count";
 
 fn time(text: &Value) -> SystemTime {
     humantime::parse_rfc3339(text.as_str().unwrap()).unwrap()
@@ -45,6 +55,12 @@ fn with(mut request: Value, fields: Value) -> Value {
 fn aggregated(metric: &str, aligner: &str, reducer: &str) -> Value {
     let aggregation = json!({"alignmentPeriod": "300s", "perSeriesAligner": aligner, "crossSeriesReducer": reducer});
     with(request(metric, ""), json!({"aggregation": aggregation}))
+}
+
+/// The count of one resource up to the newest sample.
+async fn total(client: &Monitoring, metric: &str, condition: &str) -> f64 {
+    let aggregation = json!({"alignmentPeriod": "300s", "perSeriesAligner": "ALIGN_DELTA"});
+    client.values(with(request(metric, condition), json!({"aggregation": aggregation}))).await[0][0]
 }
 
 fn subscription_ids(response: &Value) -> Vec<&str> {
@@ -109,8 +125,7 @@ async fn every_node_reports_the_backlog_and_the_counts(backend: Backend) {
             ("subscription/ack_message_count", billing, 3.0),
             ("subscription/dead_letter_message_count", billing, 1.0),
         ] {
-            let total = async || client.values(request(metric, condition)).await[0].iter().sum::<f64>();
-            eventually(metric, SAMPLED, async || total().await == expected).await;
+            eventually(metric, SAMPLED, async || total(&client, metric, condition).await == expected).await;
         }
 
         let age = client.values(request("subscription/oldest_unacked_message_age", billing)).await[0][0];
@@ -132,10 +147,49 @@ async fn observe_idle_subscriptions(fixture: &Fixture, count: usize) -> (Monitor
     let probe = api.create_topic("probe").await;
     eventually("a report", SAMPLED, async || {
         other.publish_texts(&probe, &["a"]).await;
-        client.values(request(PUBLISHED, "resource.labels.topic_id=probe")).await[0][0] > 0.0
+        total(&client, PUBLISHED, "resource.labels.topic_id=probe").await > 0.0
     })
     .await;
     (client, other)
+}
+
+async fn back_to_back_intervals_count_each_message_once(backend: Backend) {
+    let fixture = Fixture::start_with(backend, &[("ADMIN_ADDRESS", OWN_ADDRESS)]).await;
+    let (first, other) = observe_idle_subscriptions(&fixture, 0).await;
+    let second = Monitoring { transport: Transport::Rest, ..Monitoring::like(&other, fixture.nodes[1].address) };
+    let started = SystemTime::now();
+    other.publish_texts(&other.topic("orders"), &["a"; 7]).await;
+
+    let points = async |client: &Monitoring, end, seconds| {
+        let query = with(request(PUBLISHED, "resource.labels.topic_id=orders"), json!({"interval": interval(end, seconds)}));
+        Vec::from_iter(elements(&client.list(query).await.unwrap()["timeSeries"][0]["points"]).cloned())
+    };
+    let count = |point: &Value| point["value"]["int64Value"].as_str().unwrap().parse::<u64>().unwrap();
+
+    // No point changes while the nodes wait for the end of the minute.
+    let mut seen = BTreeMap::new();
+    for client in [&first, &second] {
+        eventually("the minute of the publish", 3 * SAMPLED, async || {
+            let points = points(client, SystemTime::now(), 600).await;
+            for point in &points {
+                let end = time(&point["interval"]["endTime"]);
+                assert_eq!(end.duration_since(UNIX_EPOCH).unwrap().as_millis() % 60_000, 0, "{point}");
+                assert_eq!(*seen.entry((client.address, end)).or_insert(count(point)), count(point));
+            }
+            points.iter().map(count).sum::<u64>() == 7
+        })
+        .await;
+    }
+
+    for client in [&first, &second] {
+        // A node that samples late can count the publish in a minute that has just ended.
+        let mut collected: u64 = points(client, started, 600).await.iter().map(count).sum();
+        for step in 1..=started.elapsed().unwrap().as_secs() / 7 + 1 {
+            collected += points(client, started + Duration::from_secs(7 * step), 7).await.iter().map(count).sum::<u64>();
+        }
+        assert_eq!(collected, 7);
+        assert_eq!(points(client, SystemTime::now(), 0).await.len(), 1);
+    }
 }
 
 async fn the_last_traffic_of_a_stopped_node_is_counted(backend: Backend) {
@@ -146,8 +200,7 @@ async fn the_last_traffic_of_a_stopped_node_is_counted(backend: Backend) {
     fixture.nodes[1].terminate();
     fixture.nodes[1].wait(SAMPLED).unwrap();
 
-    let published = async || client.values(request(PUBLISHED, "resource.labels.topic_id=orders")).await[0].iter().sum::<f64>();
-    eventually("the count", SAMPLED, async || published().await == 3.0).await;
+    eventually("the count", SAMPLED, async || total(&client, PUBLISHED, "resource.labels.topic_id=orders").await == 3.0).await;
     assert_eq!(client.values(request(BACKLOG, "")).await[0][0], 3.0);
 }
 
@@ -271,6 +324,7 @@ async fn unsupported_requests_get_an_error_that_names_the_cause(backend: Backend
     let fixture = Fixture::start(backend).await;
     let backlog = |fields| with(request(BACKLOG, ""), fields);
     let period = |period| backlog(json!({"aggregation": {"alignmentPeriod": period, "perSeriesAligner": "ALIGN_MAX"}}));
+    let twice = |second| with(aggregated(BACKLOG, "ALIGN_MAX", "REDUCE_SUM"), json!({"secondaryAggregation": second}));
     let mut grouped = aggregated(BACKLOG, "ALIGN_MAX", "REDUCE_SUM");
     grouped["aggregation"]["groupByFields"] = json!(["resource.labels.zone"]);
     let hours = Duration::from_secs(7200);
@@ -303,10 +357,18 @@ async fn unsupported_requests_get_an_error_that_names_the_cause(backend: Backend
         (aggregated(BACKLOG, "ALIGN_MAX", "REDUCE_PERCENTILE_99"), "REDUCE_PERCENTILE_99 is not supported"),
         (aggregated(BACKLOG, "ALIGN_NONE", "REDUCE_SUM"), "requires an aligner"),
         (grouped, "resource.labels.zone is not supported"),
-        (period("0s"), "whole number of minutes"),
-        (period("90s"), "whole number of minutes"),
-        (period("86400s"), "whole number of minutes"),
-        (backlog(json!({"secondaryAggregation": {"perSeriesAligner": "ALIGN_MAX"}})), "secondary_aggregation"),
+        (period("0s"), "from 60 seconds to one hour"),
+        (period("-60s"), "from 60 seconds to one hour"),
+        (period("86400s"), "from 60 seconds to one hour"),
+        (backlog(json!({"secondaryAggregation": {"perSeriesAligner": "ALIGN_MAX"}})), "secondary_aggregation.alignment_period"),
+        (twice(json!({"perSeriesAligner": "ALIGN_MAX", "alignmentPeriod": "400s"})), "must be a multiple"),
+        (
+            twice(json!({"crossSeriesReducer": "REDUCE_MAX", "groupByFields": ["resource.subscription_id"]})),
+            "subscription_id is not",
+        ),
+        (aggregated(PUBLISHED, "ALIGN_INTERPOLATE", "REDUCE_NONE"), "ALIGN_INTERPOLATE is not supported for a DELTA"),
+        (request(PUBLISHED, "metadata.system_labels.topic_id = a"), "topic_id is not supported"),
+        (request(ACKS, "metric.labels.delivery_type = mail"), "one of pull, push"),
         (backlog(json!({"orderBy": "value"})), "order_by"),
         (backlog(json!({"pageSize": -1})), "page_size"),
         (backlog(json!({"pageToken": "?"})), "page_token"),
@@ -332,16 +394,95 @@ async fn unsupported_requests_get_an_error_that_names_the_cause(backend: Backend
     }
 
     let address = fixture.nodes[0].address;
-    for (method, code) in [
-        (format!("/{SERVICE}/CreateTimeSeries"), Code::PermissionDenied),
-        ("/google.monitoring.v3.QueryService/QueryTimeSeries".into(), Code::Unimplemented),
-    ] {
-        let mut grpc = tonic::client::Grpc::new(channel(address));
-        grpc.ready().await.unwrap();
-        let status = grpc.unary(tonic::Request::new(bytes::Bytes::new()), method.parse().unwrap(), Raw).await.unwrap_err();
-        assert_eq!(status.code(), code, "{method}");
-    }
+    assert_eq!(reject(address, &format!("/{SERVICE}/CreateTimeSeries")).await.code(), Code::PermissionDenied);
     assert_eq!(rest::json(address, "POST", "/v3/projects/shop/timeSeries", json!({})).await.status, 404);
+}
+
+/// The error of a gRPC method that has no descriptor.
+async fn reject(address: SocketAddr, method: &str) -> tonic::Status {
+    let mut grpc = tonic::client::Grpc::new(channel(address));
+    grpc.ready().await.unwrap();
+    grpc.unary(tonic::Request::new(bytes::Bytes::new()), method.parse().unwrap(), Raw).await.unwrap_err()
+}
+
+async fn query_languages_get_an_error_that_names_kedas_remedy(backend: Backend) {
+    let fixture = Fixture::start(backend).await;
+    let address = fixture.nodes[0].address;
+    let has_remedy = |message: &str| message.contains("gcp-pubsub") && message.contains("type external");
+
+    let status = reject(address, "/google.monitoring.v3.QueryService/QueryTimeSeries").await;
+    assert!(status.code() == Code::Unimplemented && has_remedy(status.message()), "{status}");
+
+    for path in ["/v3/projects/shop/timeSeries:query", "/v1/projects/shop/location/global/prometheus/api/v1/query"] {
+        let failure = rest::failure(&rest::json(address, "POST", path, json!({})).await);
+        assert!(failure.code == Code::NotFound && has_remedy(&failure.message), "{failure:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_period_may_have_a_plus_sign() {
+    let emulator = Emulator::start();
+    let [api, _] = emulator.apis().await;
+    create_backlogs(&api).await;
+
+    let mut query = Vec::new();
+    rest::flatten("", &request(BACKLOG, ""), &mut query);
+    let path = format!("/v3/{}/timeSeries?{}&aggregation.perSeriesAligner=ALIGN_MEAN", api.parent(), query.join("&"));
+
+    for (period, status) in [("%2B60s", 200), ("+60s", 200), ("%2B60.500s", 200), ("%2B%2B60s", 400), ("%2B-60s", 400)] {
+        let answer = rest::get(api.address(), &format!("{path}&aggregation.alignmentPeriod={period}")).await;
+        assert_eq!(answer.status, status, "{period}");
+        assert!(status != 200 || values(&answer.json())[0][0] == 6.0, "{}", answer.json());
+    }
+}
+
+#[tokio::test]
+async fn series_are_selected_and_grouped_by_topic_and_delivery_type() {
+    const TOPIC: &str = "metadata.system_labels.topic_id";
+    let emulator = Emulator::start();
+
+    for api in emulator.apis().await {
+        create_backlogs(&api).await;
+        let refunds = api.create_topic("refunds").await;
+        let ledger = api.create_subscription("ledger", &refunds).await;
+        api.publish_texts(&refunds, &["a", "b", "c"]).await;
+        api.ack(&ledger, &api.pull(&ledger, 1).await).await;
+        let push = PushConfig { push_endpoint: format!("http://{}/", api.address()), ..Default::default() };
+        api.create_subscription_with("hook", &refunds, |subscription| subscription.push_config = Some(push)).await;
+
+        let client = Monitoring::like(&api, api.address());
+        let selected =
+            async |metric, condition: &str| subscription_ids(&client.list(request(metric, condition)).await.unwrap()).join(" ");
+        assert_eq!(selected(BACKLOG, &format!("{TOPIC} = refunds")).await, "hook ledger");
+        assert_eq!(selected(ACKS, "metric.label.delivery_type = push").await, "hook");
+
+        let mut by_type = aggregated(ACKS, "ALIGN_DELTA", "REDUCE_SUM");
+        by_type["aggregation"]["groupByFields"] = json!(["metric.label.delivery_type"]);
+        let response = client.list(by_type).await.unwrap();
+        assert_eq!(values(&response), [[1.0], [0.0]]);
+        assert_eq!(response["timeSeries"][1]["metric"]["labels"], json!({"delivery_type": "push"}));
+
+        let mut by_topic = aggregated(BACKLOG, "ALIGN_NEXT_OLDER", "REDUCE_SUM");
+        by_topic["aggregation"]["groupByFields"] = json!([TOPIC]);
+        let page = client.list(with(by_topic.clone(), json!({"pageSize": 1}))).await.unwrap();
+        let next = client.list(with(by_topic.clone(), json!({"pageToken": page["nextPageToken"]}))).await.unwrap();
+        assert_eq!([values(&page), values(&next)], [[[9.0]], [[2.0]]]);
+        assert_eq!(next["timeSeries"][0]["metadata"], json!({"systemLabels": {"topic_id": "refunds"}}));
+
+        let mean =
+            client.list(with(by_topic, json!({"secondaryAggregation": {"crossSeriesReducer": "REDUCE_MEAN"}}))).await.unwrap();
+        assert_eq!(values(&mean), [[5.5]]);
+        assert_eq!(mean["timeSeries"][0]["metadata"], Value::Null);
+
+        // GetSubscription does not show the name of a deleted topic either.
+        api.delete_topic(&refunds).await;
+        assert_eq!(selected(BACKLOG, &format!("{TOPIC} = refunds")).await, "");
+        assert_eq!(selected(BACKLOG, &format!("{TOPIC} = _deleted-topic_")).await, "hook ledger");
+
+        let mut interpolated = aggregated(BACKLOG, "ALIGN_INTERPOLATE", "REDUCE_MAX");
+        interpolated["aggregation"]["alignmentPeriod"] = json!("90s");
+        assert_eq!(client.values(interpolated).await[0][0], 6.0);
+    }
 }
 
 #[tokio::test]
@@ -457,7 +598,16 @@ async fn aligners_combine_minutes_and_pages_return_every_point() {
 
         let mut halves = aggregated(PUBLISHED, "ALIGN_DELTA", "REDUCE_SUM");
         halves["aggregation"]["alignmentPeriod"] = json!("120s");
+        assert_eq!(client.values(halves.clone()).await, [[6.0, 12.0]]);
+        halves["aggregation"]["alignmentPeriod"] = json!("90s");
         assert_eq!(client.values(halves).await, [[6.0, 12.0]]);
+
+        let rate = json!({"alignmentPeriod": "60s", "perSeriesAligner": "ALIGN_RATE"});
+        let peak = json!({"alignmentPeriod": "120s", "perSeriesAligner": "ALIGN_MAX", "crossSeriesReducer": "REDUCE_SUM"});
+        let both = with(request(PUBLISHED, ""), json!({"aggregation": rate, "secondaryAggregation": peak}));
+        let response = client.list(both).await.unwrap();
+        assert_eq!((values(&response), &response["unit"]), (vec![vec![0.1, 0.2]], &json!("1/s")));
+        assert_eq!(client.values(with(request(PUBLISHED, ""), json!({"secondaryAggregation": peak}))).await, [[6.0, 12.0]]);
 
         for (fields, expected) in [
             (json!({"pageSize": 2}), json!([[[3.0, 0.0]], [[6.0]], [[3.0, 0.0]], [[6.0]]])),

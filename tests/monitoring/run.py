@@ -54,7 +54,9 @@ def check_exporter(program: str) -> None:
     with subprocess.Popen([program, f"--web.listen-address=127.0.0.1:{port}", *options], env=reader_environment("go")) as process:
         try:
             wait_until(lambda: accepts(port), "the exporter")
-            lines = fetch(f"http://127.0.0.1:{port}/metrics").decode().splitlines()
+            url = f"http://127.0.0.1:{port}/metrics"
+            wait_until(lambda: b"_ack_message_count{" in fetch(url), "the first minute of the counts", interval=5)
+            lines = fetch(url).decode().splitlines()
         finally:
             process.kill()
 

@@ -45,6 +45,21 @@ pub(crate) fn not_served() -> Status {
     with_details(Code::PermissionDenied, text.into())
 }
 
+/// The response to a request in MQL or PromQL. It has the code of any other unknown method or path.
+pub(crate) fn reject_query_language(path: &str, is_grpc: bool) -> Option<Status> {
+    const TEXT: &str = "Landline serves neither MQL nor PromQL; use ListTimeSeries. KEDA's gcp-pubsub trigger sends only these \
+                        languages since KEDA 2.13, so change it to a trigger of the type external, with Landline as its scalerAddress. \
+                        See Replacing a gcp-pubsub trigger in the manual.";
+    if is_grpc {
+        return path.starts_with("/google.monitoring.v3.QueryService/").then(|| with_details(Code::Unimplemented, TEXT.into()));
+    }
+
+    let in_project = |prefix: &str| Some(path.strip_prefix(prefix)?.split_once('/')?.1);
+    let is_mql = in_project("/v3/projects/") == Some("timeSeries:query");
+    let is_promql = in_project("/v1/projects/").is_some_and(|rest| rest.starts_with("location/global/prometheus/"));
+    (is_mql || is_promql).then(|| with_details(Code::NotFound, TEXT.into()))
+}
+
 fn invalid(field: &str, why: impl std::fmt::Display) -> Status {
     status_of(ConnectorError::argument(field, why))
 }
@@ -90,7 +105,12 @@ impl MetricService for MonitoringService {
         self.authorize(&gate::caller(&request), &query).await?;
 
         let monitor = self.connector.monitor.clone();
-        let timeline = monitor.timeline(query.end_ms).await.map_err(status_of)?;
+        let timeline = if query.is_for_unaligned_counts() {
+            monitor.final_timeline(query.end_ms).await
+        } else {
+            monitor.timeline(query.end_ms).await
+        };
+        let timeline = timeline.map_err(status_of)?;
         let sources = if *query.metric.resource() == ResourceType::TOPIC {
             monitor.topics(&query.project).await
         } else {

@@ -132,7 +132,8 @@ impl<V: Value> Series<V> {
         self.0.shrink_to(self.0.len() * 2);
     }
 
-    /// Shortens the longest series until all fit in `budget`. The latest point of each stays exact.
+    /// Shortens the longest series until all fit in `budget`. The latest point of each stays exact. Points within a minute are
+    /// merged first, which leaves the count of every minute unchanged.
     fn downsample(&mut self, budget: usize) {
         let mut limit = self.0.values().map(Vec::len).max().unwrap_or_default();
         while limit > 2 && self.0.values().map(|points| points.len().min(limit)).sum::<usize>() > budget {
@@ -140,7 +141,10 @@ impl<V: Value> Series<V> {
         }
         for (_, points) in self.0.iter_mut().filter(|(key, _)| **key != TOTAL) {
             while points.len() > limit {
-                let closest = (1..points.len() - 1).min_by_key(|&index| points[index].last - points[index - 1].first);
+                let closest = (1..points.len() - 1).min_by_key(|&index| {
+                    let (first, last) = (points[index - 1].first, points[index].last);
+                    (first.div_ceil(MINUTE_INTERVALS) != last.div_ceil(MINUTE_INTERVALS), last - first)
+                });
                 let Some(index) = closest else { break };
                 let later = points.remove(index);
                 let earlier = &mut points[index - 1];
@@ -188,6 +192,9 @@ pub struct History {
     /// The counts up to this interval are another node's, which include every report.
     #[serde(skip)]
     copied: u64,
+    /// The counts up to this interval have been returned as final.
+    #[serde(skip)]
+    sealed: u64,
 }
 
 impl History {
@@ -202,14 +209,28 @@ impl History {
         Some(Self { sizes, ..history })
     }
 
+    /// A count that arrives after its interval was [sealed](Self::seal) goes to the first open interval.
     pub fn add_counts(&mut self, first: u64, last: u64, counts: &[(u64, Counts)]) {
         if last <= self.copied {
             return;
         }
+
+        let [first, last] = [first, last].map(|interval| interval.max(self.sealed + 1));
         for &(key, value) in counts.iter().filter(|(_, value)| *value != Counts::default()) {
             self.counts.add(key, Point { first, last, value });
             self.counts.add(TOTAL, Point { first, last, value });
         }
+    }
+
+    /// Makes the counts final up to the end of the newest whole minute that has settled and does not end after the interval `last`.
+    /// Returns the last interval of that minute.
+    pub fn seal(&mut self, last: u64) -> u64 {
+        let sampled = self.range.and_then(|(start, newest)| (start..=newest).rev().find(|interval| self.is_sampled(*interval)));
+        let settled = last.min(sampled.unwrap_or_default().saturating_sub(SETTLE_INTERVALS));
+
+        let end = settled - settled % MINUTE_INTERVALS;
+        self.sealed = self.sealed.max(end);
+        end
     }
 
     /// Ends an interval. `backlogs` has an entry for every resource that exists.
@@ -285,20 +306,21 @@ impl History {
         })
     }
 
-    /// The counts of the minutes that end with the interval `last`, newest first. A point that spans several minutes is divided
-    /// among them without changing the total.
-    pub fn counts_by_minute(&self, key: u64, flow: Flow, last: u64, minutes: usize) -> Vec<u64> {
-        let mut counts = vec![0; minutes];
-        let minute_of = |interval: u64| (last.saturating_sub(interval) / MINUTE_INTERVALS) as usize;
+    /// The counts of consecutive periods that end with the interval `last`, newest first. A point that spans several periods is
+    /// divided among them without changing the total.
+    pub fn counts_by_period(&self, key: u64, flow: Flow, last: u64, period_ms: u64, periods: usize) -> Vec<u64> {
+        let mut counts = vec![0; periods];
+        let end_ms = last * INTERVAL_MS;
+        let period_of = |at_ms: u64| (end_ms.saturating_sub(at_ms) / period_ms) as usize;
 
-        for point in self.counts.get(key).iter().rev().take_while(|point| minute_of(point.last) < minutes) {
-            let length = point.last + 1 - point.first;
-            let through =
-                |interval: u64| point.value[flow as usize] * (interval + 1).saturating_sub(point.first).min(length) / length;
+        for point in self.counts.get(key).iter().rev().take_while(|point| period_of(point.last * INTERVAL_MS) < periods) {
+            let (from_ms, to_ms) = (point.first.saturating_sub(1) * INTERVAL_MS, point.last * INTERVAL_MS);
+            let length_ms = (point.last + 1 - point.first) * INTERVAL_MS;
+            let through = |at_ms: u64| point.value[flow as usize] * at_ms.saturating_sub(from_ms).min(length_ms) / length_ms;
 
-            for (minute, count) in counts.iter_mut().enumerate().take(minute_of(point.first) + 1).skip(minute_of(point.last)) {
-                let end = last - minute as u64 * MINUTE_INTERVALS;
-                *count += through(end) - through(end.saturating_sub(MINUTE_INTERVALS));
+            for (period, count) in counts.iter_mut().enumerate().take(period_of(from_ms + 1) + 1).skip(period_of(to_ms)) {
+                let period_end_ms = end_ms - period as u64 * period_ms;
+                *count += through(period_end_ms) - through(period_end_ms.saturating_sub(period_ms));
             }
         }
         counts
@@ -477,8 +499,26 @@ mod tests {
         history.add_counts(100, 100, &[(7, [1000, 0, 0, 0])]);
         history.add_counts(101, 101, &[(7, [5000, 0, 0, 0])]);
 
-        assert_eq!(history.counts_by_minute(7, Flow::Published, 100, 4), [1007, 12, 6, 0]);
-        assert_eq!(history.counts_by_minute(7, Flow::Published, 100, 2), [1007, 12]);
+        assert_eq!(history.counts_by_period(7, Flow::Published, 100, 60_000, 4), [1007, 12, 6, 0]);
+        assert_eq!(history.counts_by_period(7, Flow::Published, 100, 60_000, 2), [1007, 12]);
+        assert_eq!(history.counts_by_period(7, Flow::Published, 100, 92_000, 2), [1013, 12]);
+    }
+
+    #[test]
+    fn the_count_of_a_sealed_minute_does_not_change() {
+        let mut history = History::default();
+        for interval in 1..=37 {
+            history.add_counts(interval, interval, &[(7, [interval * interval, 0, 0, 0])]);
+            history.finish_interval(interval, &backlog(0), true);
+        }
+        assert_eq!([history.seal(23), history.seal(37)], [12, 24]);
+        let minutes = |history: &History| history.counts_by_period(7, Flow::Published, 36, 60_000, 3);
+        let before = minutes(&history);
+
+        history.add_counts(24, 24, &[(7, [5, 0, 0, 0])]);
+        history.counts.downsample(8);
+        assert_eq!(history.counts.get(7).len(), 4);
+        assert_eq!(minutes(&history), [before[0] + 5, before[1], before[2]]);
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Reads the history with one value per minute, as Cloud Monitoring presents it.
 //!
 //! Programs take Google's newest point of a count for a number per minute, so they cannot be given the five-second samples. The
-//! minutes are counted back from the newest sample, which keeps the newest value recent.
+//! minutes are counted back from the newest sample, which keeps the newest value recent. Collectors add up the unaligned points of a
+//! count, so those are the minutes of the clock, and are read only once they are final.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,8 +11,12 @@ use tokio::time::{Instant, sleep};
 use super::{
     Monitor,
     history::{Backlog, History, INTERVAL_MS, INTERVALS, MINUTE_INTERVALS, Sample},
+    inventory::SubscriptionSummary,
 };
-use crate::connector::{ConnectorError, traffic::Flow};
+use crate::{
+    connector::{ConnectorError, traffic::Flow},
+    model::TopicName,
+};
 
 pub(crate) const MINUTE_MS: u64 = MINUTE_INTERVALS * INTERVAL_MS;
 pub(crate) const RETENTION_MS: u64 = INTERVALS * INTERVAL_MS;
@@ -35,6 +40,10 @@ pub(crate) struct Source {
     incarnation: u64,
     /// The last known backlog and its bytes.
     latest: Option<(Backlog, u64)>,
+    /// A subscription's topic, unless that was deleted.
+    pub topic: Option<TopicName>,
+    /// A subscription's delivery type.
+    pub delivery: &'static str,
 }
 
 impl Source {
@@ -53,16 +62,19 @@ pub(crate) struct Timeline {
     now_ms: Option<u64>,
     /// The time up to `end_ms` that the history covers. It can end with a part of a minute.
     pub covered_ms: u64,
+    /// Whether the minutes are those of the clock, with final counts.
+    pub is_final: bool,
 }
 
 impl Timeline {
-    fn minutes(&self) -> usize {
-        self.covered_ms.div_ceil(MINUTE_MS) as usize
+    /// The number of steps that begin within the newest `span_ms`, and within the history.
+    fn steps(&self, step_ms: u64, span_ms: u64) -> usize {
+        span_ms.min(self.covered_ms).div_ceil(step_ms) as usize
     }
 
-    /// The last interval of each of at most `count` minutes.
-    fn intervals(&self, count: usize) -> impl Iterator<Item = u64> {
-        (0..count.min(self.minutes()) as u64).map(|minute| self.interval - minute * MINUTE_INTERVALS)
+    /// The last interval of each of those steps.
+    fn intervals(&self, step_ms: u64, span_ms: u64) -> impl Iterator<Item = u64> {
+        (0..self.steps(step_ms, span_ms) as u64).map(move |step| self.interval - step * step_ms / INTERVAL_MS)
     }
 }
 
@@ -84,26 +96,50 @@ impl Monitor {
             self.current_sample(end_ms).await?
         };
 
-        let first = self.history.lock().first_interval().unwrap_or(now_ms / INTERVAL_MS);
-        let first = first.max((now_ms / INTERVAL_MS).saturating_sub(INTERVALS - 2));
+        let first = self.history.lock().first_interval().unwrap_or(now_ms / INTERVAL_MS).max(oldest_interval(now_ms));
         let mut covered_ms = (interval + 1).saturating_sub(first) * INTERVAL_MS;
         if self.resources.options.emulator {
             // It has had no traffic before its history begins.
             covered_ms = covered_ms.next_multiple_of(MINUTE_MS);
         }
 
-        Ok(Timeline { end_ms: end_ms.min(interval * INTERVAL_MS), interval, now_ms: is_present.then_some(now_ms), covered_ms })
+        let end_ms = end_ms.min(interval * INTERVAL_MS);
+        Ok(Timeline { end_ms, interval, now_ms: is_present.then_some(now_ms), covered_ms, is_final: false })
     }
 
-    /// Whether the node knows nothing of the first `count` minutes, although there may have been messages.
-    pub fn has_missed(&self, timeline: &Timeline, quantity: Quantity, count: usize) -> bool {
+    /// The minutes of the clock that end by `end_ms` and whose counts are final. The emulator's counts are exact at once instead.
+    pub async fn final_timeline(&self, end_ms: u64) -> Result<Timeline, ConnectorError> {
+        let moving = self.timeline(end_ms).await?;
+        if self.resources.options.emulator || moving.covered_ms == 0 {
+            return Ok(moving);
+        }
+
+        let now_ms = self.broker.now_ms();
+        let wanted = end_ms.min(now_ms) / INTERVAL_MS;
+        let mut history = self.history.lock();
+        let interval = history.seal(wanted);
+        // A collector would take an overdue minute for one without messages, and not ask for it again.
+        if interval + MINUTE_INTERVALS <= wanted && history.newest_sample(now_ms, CURRENT_MS).is_none() {
+            return Err(no_current_sample());
+        }
+
+        // A minute is left out as soon as a part of it expires.
+        let oldest = oldest_interval(now_ms).next_multiple_of(MINUTE_INTERVALS) + 1;
+        let first = history.first_interval().unwrap_or(u64::MAX).max(oldest);
+        let covered_ms = (interval + 1).saturating_sub(first) * INTERVAL_MS;
+        Ok(Timeline { end_ms: interval * INTERVAL_MS, interval, now_ms: None, covered_ms, is_final: true })
+    }
+
+    /// Whether the node knows nothing of the newest `span_ms`, although there may have been messages.
+    pub fn has_missed(&self, timeline: &Timeline, quantity: Quantity, step_ms: u64, span_ms: u64) -> bool {
         if timeline.covered_ms == 0 {
-            return !self.resources.options.emulator;
+            // A final timeline is empty until the first minute of the history has ended.
+            return !self.resources.options.emulator && !timeline.is_final;
         }
 
         let history = self.history.lock();
         let needs_samples = timeline.now_ms.is_none() && !matches!(quantity, Quantity::Count(_));
-        needs_samples && !timeline.intervals(count).any(|interval| history.has_samples(interval))
+        needs_samples && !timeline.intervals(step_ms, span_ms).any(|interval| history.has_samples(interval))
     }
 
     /// Whether the backlog of a subscription could not be read at the end of a timeline.
@@ -125,7 +161,7 @@ impl Monitor {
         let now_ms = self.broker.now_ms();
         let history = self.history.lock();
         let newest = history.newest_sample(end_ms, CURRENT_MS).or_else(|| history.newest_sample(now_ms, CURRENT_MS));
-        newest.ok_or_else(|| ConnectorError::Unavailable("the node has no current sample of the backlogs".into()))
+        newest.ok_or_else(no_current_sample)
     }
 
     /// Records the emulator's counts without waiting for the next sample. Returns the interval in progress.
@@ -145,7 +181,14 @@ impl Monitor {
 
         let resources = self.inventory.resources();
         let topics = resources.topics.values().filter(|topic| topic.name.project() == project);
-        Ok(topics.map(|topic| Source { name: topic.name.shared(), incarnation: topic.incarnation, latest: None }).collect())
+        let sources = topics.map(|topic| Source {
+            name: topic.name.shared(),
+            incarnation: topic.incarnation,
+            latest: None,
+            topic: None,
+            delivery: "",
+        });
+        Ok(sources.collect())
     }
 
     /// A project's subscriptions, by name. Except in the emulator, this reads only what the next sample would have to read:
@@ -164,17 +207,29 @@ impl Monitor {
         }
 
         let resources = self.inventory.resources();
+        let has_topic = |summary: &SubscriptionSummary| {
+            let topic = resources.topics.get(summary.topic.as_str());
+            topic.is_some_and(|topic| topic.incarnation == summary.topic_incarnation)
+        };
         let sources = resources.subscriptions_of(project).map(|item| Source {
             name: item.summary.name.shared(),
             incarnation: item.summary.queue.incarnation,
             latest: (!item.is_unreadable).then(|| (item.backlog(), item.backlog_bytes())),
+            topic: has_topic(&item.summary).then(|| item.summary.topic.clone()),
+            delivery: if item.summary.is_detached { "pull" } else { item.summary.delivery },
         });
         Ok(sources.collect())
     }
 
-    /// The values of at most `count` minutes, newest first. `None` stands for a minute without a sample.
-    pub fn minutes(&self, timeline: &Timeline, source: &Source, quantity: Quantity, count: usize) -> Vec<Option<u64>> {
-        let count = count.min(timeline.minutes());
+    /// A value for each step of the newest `span_ms`, newest first. `None` stands for a step without a sample.
+    pub fn values(
+        &self,
+        timeline: &Timeline,
+        source: &Source,
+        quantity: Quantity,
+        step_ms: u64,
+        span_ms: u64,
+    ) -> Vec<Option<u64>> {
         let history = self.history.lock();
 
         let value: fn(Sample) -> u64 = match quantity {
@@ -185,7 +240,8 @@ impl Monitor {
                 |sample| sample.at_ms.saturating_sub(sample.backlog.oldest_ms.unwrap_or(u64::MAX)) / 1000
             }
             Quantity::Count(flow) => {
-                let counts = history.counts_by_minute(source.incarnation, flow, timeline.interval, count);
+                let steps = timeline.steps(step_ms, span_ms);
+                let counts = history.counts_by_period(source.incarnation, flow, timeline.interval, step_ms, steps);
                 return counts.into_iter().map(Some).collect();
             }
         };
@@ -193,8 +249,17 @@ impl Monitor {
         // The history has no sample yet of a new subscription, or of the emulator's interval in progress.
         let current = timeline.now_ms.zip(source.latest).map(|(at_ms, (backlog, bytes))| Sample { backlog, bytes, at_ms });
         let samples = timeline
-            .intervals(count)
+            .intervals(step_ms, span_ms)
             .map(|interval| history.sample(source.incarnation, interval).or(current.filter(|_| interval == timeline.interval)));
         samples.map(|sample| sample.map(value)).collect()
     }
+}
+
+/// The first interval that the history is sure to have kept.
+fn oldest_interval(now_ms: u64) -> u64 {
+    (now_ms / INTERVAL_MS).saturating_sub(INTERVALS - 2)
+}
+
+fn no_current_sample() -> ConnectorError {
+    ConnectorError::Unavailable("the node has no current sample of the backlogs".into())
 }

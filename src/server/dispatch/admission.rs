@@ -18,10 +18,14 @@ const MONITORING_PATHS: [&str; 2] = ["/google.monitoring.v3.", "/v3/"];
 impl Dispatch {
     /// Forwards a request once its caller is known.
     pub(super) fn admit(&self, grpc: bool, mut request: Request<Body>) -> Answer {
-        // This precedes authentication, because a program that writes metrics may have credentials only for Google.
+        // This precedes authentication, because a program that writes or queries metrics may have credentials only for Google.
         let path = request.uri().path();
         if grpc && service_name(path) == METRIC_SERVICE && !Method::at(path).is_known() {
             return Box::pin(ready(Ok(monitoring::not_served().into_http())));
+        }
+        if let Some(status) = monitoring::reject_query_language(path, grpc) {
+            let response = if grpc { status.into_http() } else { self.rest.refuse(&status, request.uri(), request.headers()) };
+            return Box::pin(ready(Ok(response)));
         }
 
         if self.authenticator.mode() == Mode::Off || self.is_for_everyone(grpc, &request) {

@@ -45,6 +45,9 @@ async fn a_caller_reads_only_the_metrics_that_it_may_see(backend: Backend) {
         ("guest", "p1", "ID != own", denied),
         ("guest", "p1", "ID = one_of(own, other)", denied),
         ("guest", "p1", "ID = own OR project = p1", denied),
+        ("guest", "p1", "metadata.system_labels.topic_id = orders", denied),
+        ("guest", "p1", "ID = own OR metadata.system_labels.topic_id = orders", denied),
+        ("guest", "p1", "ID = own AND metadata.system_labels.topic_id = orders", Ok(1)),
         ("guest", "p11", "ID = own", denied),
     ] {
         for transport in [Transport::Grpc, Transport::Rest] {

@@ -1,10 +1,13 @@
 //! Aligners, which combine the minutes of one series by period, and reducers, which combine several series.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, ops::RangeInclusive, time::Duration};
 
 use tonic::Status;
 
-use super::{filter::canonical_field, invalid};
+use super::{
+    filter::{PROJECT, canonical_field},
+    invalid,
+};
 use crate::{
     api::proto::{
         google_api::metric_descriptor::{MetricKind, ValueType},
@@ -16,12 +19,13 @@ use crate::{
     connector::monitor::minutes::{MINUTE_MS, RETENTION_MS},
 };
 
-const MINUTE_SECONDS: i64 = MINUTE_MS as i64 / 1000;
-const MAX_PERIOD_SECONDS: i64 = RETENTION_MS as i64 / 1000;
+const PERIODS: RangeInclusive<Duration> = Duration::from_millis(MINUTE_MS)..=Duration::from_millis(RETENTION_MS);
 
 #[derive(Clone, Copy, PartialEq)]
 enum Statistic {
     Newest,
+    /// The value at the end of the period.
+    Interpolated,
     Min,
     Max,
     Sum,
@@ -61,7 +65,7 @@ impl Summary {
 
     fn get(&self, statistic: Statistic) -> Option<f64> {
         (self.count > 0.0).then(|| match statistic {
-            Statistic::Newest => self.first,
+            Statistic::Newest | Statistic::Interpolated => self.first,
             Statistic::Min => self.min,
             Statistic::Max => self.max,
             Statistic::Sum | Statistic::Rate => self.sum,
@@ -72,10 +76,14 @@ impl Summary {
     }
 }
 
-/// Without an aligner, each minute is a period of its own.
+/// One of a request's two aggregations. Without an aligner, each input value is a period of its own.
 pub struct Aggregation {
-    pub period_minutes: usize,
-    aligner: Statistic,
+    /// The request's field.
+    pub parameter: &'static str,
+    /// The time between two input values.
+    pub step_ms: u64,
+    pub period_ms: u64,
+    aligner: Option<Statistic>,
     reducer: Option<Statistic>,
     /// The fields that the reducer preserves, or `None` without a reducer.
     pub group_by: Option<BTreeSet<String>>,
@@ -83,67 +91,104 @@ pub struct Aggregation {
 }
 
 impl Aggregation {
-    pub fn parse(request: &pb::Aggregation, kind: MetricKind) -> Result<Self, Status> {
-        let aligner = parse_aligner(request.per_series_aligner, kind)?;
-        let reducer = parse_reducer(request.cross_series_reducer)?;
-        if reducer.is_some() && aligner.is_none() {
-            return Err(invalid("aggregation.cross_series_reducer", "a reducer requires an aligner"));
+    /// An aggregation of a metric's own points.
+    pub fn first(parameter: &'static str, request: &pb::Aggregation, kind: MetricKind) -> Result<Self, Status> {
+        let mut first = Self::parse(parameter, request, kind, MINUTE_MS)?;
+        if first.reducer.is_some() && first.aligner.is_none() {
+            return Err(invalid(&format!("{parameter}.cross_series_reducer"), "a reducer requires an aligner"));
         }
 
-        let mut period_minutes = 1;
+        // The history is finer than a minute, so these are exact for a period that ends within one.
+        if let (Some(Statistic::Interpolated), _) | (Some(Statistic::Sum | Statistic::Rate), MetricKind::Delta) =
+            (first.aligner, kind)
+        {
+            first.step_ms = first.period_ms;
+        }
+        Ok(first)
+    }
+
+    /// An aggregation of this one's result.
+    pub fn then(&self, parameter: &'static str, request: &pb::Aggregation) -> Result<Self, Status> {
+        let second = Self::parse(parameter, request, self.kind, self.period_ms)?;
+        if !second.period_ms.is_multiple_of(self.period_ms) {
+            let why = format!("it must be a multiple of {}.alignment_period", self.parameter);
+            return Err(invalid(&format!("{parameter}.alignment_period"), why));
+        }
+        Ok(second)
+    }
+
+    fn parse(parameter: &'static str, request: &pb::Aggregation, kind: MetricKind, step_ms: u64) -> Result<Self, Status> {
+        let aligner = parse_aligner(parameter, request.per_series_aligner, kind)?;
+        let reducer = parse_reducer(parameter, request.cross_series_reducer)?;
+
+        let mut period_ms = step_ms;
         if aligner.is_some() {
-            let prost_types::Duration { seconds, nanos } = request.alignment_period.unwrap_or_default();
-            if !(MINUTE_SECONDS..=MAX_PERIOD_SECONDS).contains(&seconds) || seconds % MINUTE_SECONDS != 0 || nanos != 0 {
-                return Err(invalid("aggregation.alignment_period", "it must be a whole number of minutes, from 1 to 60"));
-            }
-            period_minutes = (seconds / MINUTE_SECONDS) as usize;
+            let period = request.alignment_period.and_then(|period| Duration::try_from(period).ok());
+            let Some(period) = period.filter(|period| PERIODS.contains(period)) else {
+                return Err(invalid(&format!("{parameter}.alignment_period"), "it must be from 60 seconds to one hour"));
+            };
+            period_ms = period.as_millis() as u64;
         }
 
         Ok(Self {
-            period_minutes,
-            aligner: aligner.unwrap_or(Statistic::Newest),
+            parameter,
+            step_ms,
+            period_ms,
+            aligner,
             reducer,
             group_by: reducer.map(|_| request.group_by_fields.iter().map(|field| canonical_field(field)).collect()),
             kind: if aligner == Some(Statistic::Rate) { MetricKind::Gauge } else { kind },
         })
     }
 
-    pub fn value_type(&self) -> ValueType {
-        let is_fraction = |statistic| matches!(statistic, Statistic::Mean | Statistic::StandardDeviation | Statistic::Rate);
-
-        match self.reducer {
-            Some(Statistic::Count) => ValueType::Int64,
-            reducer if is_fraction(self.aligner) || reducer.is_some_and(is_fraction) => ValueType::Double,
-            _ => ValueType::Int64,
-        }
+    pub fn has_aligner(&self) -> bool {
+        self.aligner.is_some()
     }
 
-    /// The unit of the result, given that of the metric.
-    pub fn unit(&self, unit: &str) -> String {
+    /// Whether the result has this field. As at Google, a reducer always preserves the project.
+    pub fn preserves(&self, field: &str) -> bool {
+        field == PROJECT || self.group_by.as_ref().is_none_or(|fields| fields.contains(field))
+    }
+
+    /// The type of the result, given that of the input.
+    pub fn value_type(&self, input: ValueType) -> ValueType {
+        [self.aligner, self.reducer].into_iter().flatten().fold(input, |input, statistic| match statistic {
+            Statistic::Count => ValueType::Int64,
+            Statistic::Mean | Statistic::StandardDeviation | Statistic::Rate => ValueType::Double,
+            _ => input,
+        })
+    }
+
+    /// The unit of the result, given that of the input.
+    pub fn unit(&self, input: &str) -> String {
         match (self.aligner, self.reducer) {
-            (Statistic::Count, _) | (_, Some(Statistic::Count)) => "1".into(),
-            (Statistic::Rate, _) => format!("{unit}/s"),
-            _ => unit.into(),
+            (Some(Statistic::Count), _) | (_, Some(Statistic::Count)) => "1".into(),
+            (Some(Statistic::Rate), _) => format!("{input}/s"),
+            _ => input.into(),
         }
     }
 
-    /// Combines the minutes of a group of series into one value for each period. Both are in the order newest first. The
-    /// minutes cover `covered_ms`, so the oldest can be incomplete.
-    pub fn apply(&self, group: impl Iterator<Item = Vec<Option<u64>>>, covered_ms: u64) -> Vec<Option<f64>> {
-        let period_ms = self.period_minutes as u64 * MINUTE_MS;
+    /// Combines a group of series into one value for each period. Both are in the order newest first. An input value belongs to the
+    /// period in which its step ends. The input covers `covered_ms`, so the oldest step can be incomplete.
+    pub fn apply(&self, group: impl Iterator<Item = Vec<Option<f64>>>, covered_ms: u64) -> Vec<Option<f64>> {
+        let period_of = |step: usize| (step as u64 * self.step_ms / self.period_ms) as usize;
         let divisor = |period: u64| match self.aligner {
-            Statistic::Rate => period_ms.min(covered_ms - period * period_ms) as f64 / 1000.0,
+            Some(Statistic::Rate) => self.period_ms.min(covered_ms - period * self.period_ms) as f64 / 1000.0,
             _ => 1.0,
         };
 
         let mut periods: Vec<Summary> = Vec::new();
-        for minutes in group {
-            periods.resize(periods.len().max(minutes.len().div_ceil(self.period_minutes)), Summary::default());
+        for series in group {
+            let mut own = vec![Summary::default(); series.len().checked_sub(1).map_or(0, |last| period_of(last) + 1)];
+            for (step, value) in series.into_iter().enumerate() {
+                if let Some(value) = value {
+                    own[period_of(step)].add(value);
+                }
+            }
 
-            for ((number, period), minutes) in (0..).zip(&mut periods).zip(minutes.chunks(self.period_minutes)) {
-                let mut own = Summary::default();
-                minutes.iter().flatten().for_each(|value| own.add(*value as f64));
-                if let Some(aligned) = own.get(self.aligner) {
+            periods.resize(periods.len().max(own.len()), Summary::default());
+            for ((number, period), own) in (0..).zip(&mut periods).zip(own) {
+                if let Some(aligned) = own.get(self.aligner.unwrap_or(Statistic::Newest)) {
                     period.add(aligned / divisor(number));
                 }
             }
@@ -153,12 +198,13 @@ impl Aggregation {
     }
 }
 
-fn parse_aligner(number: i32, kind: MetricKind) -> Result<Option<Statistic>, Status> {
+fn parse_aligner(parameter: &str, number: i32, kind: MetricKind) -> Result<Option<Statistic>, Status> {
     let aligner = Aligner::try_from(number);
 
     Ok(Some(match (aligner, kind) {
         (Ok(Aligner::AlignNone), _) => return Ok(None),
         (Ok(Aligner::AlignNextOlder), MetricKind::Gauge) => Statistic::Newest,
+        (Ok(Aligner::AlignInterpolate), MetricKind::Gauge) => Statistic::Interpolated,
         (Ok(Aligner::AlignRate), MetricKind::Delta) => Statistic::Rate,
         (Ok(Aligner::AlignDelta), MetricKind::Delta) | (Ok(Aligner::AlignSum), _) => Statistic::Sum,
         (Ok(Aligner::AlignMin), _) => Statistic::Min,
@@ -168,13 +214,13 @@ fn parse_aligner(number: i32, kind: MetricKind) -> Result<Option<Statistic>, Sta
         (Ok(Aligner::AlignStddev), _) => Statistic::StandardDeviation,
         _ => {
             let name = aligner.map_or(number.to_string(), |aligner| aligner.as_str_name().into());
-            let why = format!("{name} is not supported for a {} metric with INT64 values", kind.as_str_name());
-            return Err(invalid("aggregation.per_series_aligner", why));
+            let why = format!("{name} is not supported for a {} metric with numeric values", kind.as_str_name());
+            return Err(invalid(&format!("{parameter}.per_series_aligner"), why));
         }
     }))
 }
 
-fn parse_reducer(number: i32) -> Result<Option<Statistic>, Status> {
+fn parse_reducer(parameter: &str, number: i32) -> Result<Option<Statistic>, Status> {
     Ok(Some(match Reducer::try_from(number) {
         Ok(Reducer::ReduceNone) => return Ok(None),
         Ok(Reducer::ReduceMin) => Statistic::Min,
@@ -185,7 +231,7 @@ fn parse_reducer(number: i32) -> Result<Option<Statistic>, Status> {
         Ok(Reducer::ReduceStddev) => Statistic::StandardDeviation,
         other => {
             let name = other.map_or(number.to_string(), |reducer| reducer.as_str_name().into());
-            return Err(invalid("aggregation.cross_series_reducer", format!("{name} is not supported")));
+            return Err(invalid(&format!("{parameter}.cross_series_reducer"), format!("{name} is not supported")));
         }
     }))
 }

@@ -16,6 +16,7 @@ pub const METRIC_TYPE: &str = "metric.type";
 pub const METRIC_LABELS: &str = "metric.labels.";
 pub const RESOURCE_TYPE: &str = "resource.type";
 pub const RESOURCE_LABELS: &str = "resource.labels.";
+pub const SYSTEM_LABELS: &str = "metadata.system_labels.";
 pub const PROJECT: &str = "resource.labels.project_id";
 
 const MAX_BYTES: usize = 2048;

@@ -8,19 +8,26 @@ use super::{
 };
 use crate::{
     api::{
+        convert::DELETED_TOPIC,
         proto::google_api::{
             LabelDescriptor, MetricDescriptor,
             metric_descriptor::{MetricKind, ValueType},
         },
         status::with_details,
     },
-    connector::{monitor::minutes::Quantity, traffic::Flow},
+    connector::{
+        monitor::minutes::{Quantity, Source},
+        traffic::Flow,
+    },
     model::{access::Permission, text::clipped},
 };
 
 /// Every type of a Pub/Sub metric begins with this.
 pub const SERVICE: &str = "pubsub.googleapis.com";
 pub const REGION: &str = "metric.labels.region";
+pub const DELIVERY_TYPE: &str = "metric.labels.delivery_type";
+pub const DELIVERY_TYPES: [&str; 4] = ["pull", "push", "bigquery", "cloud_storage"];
+const TOPIC_OF_SUBSCRIPTION: &str = "metadata.system_labels.topic_id";
 
 const BY_REGION: &[(&str, &str)] = &[(REGION, "global")];
 /// Failures are not counted.
@@ -30,7 +37,7 @@ const RESPONSE_CLASS: (&str, &str) = ("metric.labels.response_class", "success")
 #[derive(PartialEq)]
 pub struct ResourceType {
     name: &'static str,
-    /// The only field that differs between the series of a metric in a project.
+    /// The field that identifies a series of a metric in a project.
     pub id_field: &'static str,
     pub collection: &'static str,
     pub get: Permission,
@@ -53,6 +60,9 @@ impl ResourceType {
         list: Permission::SubscriptionsList,
     };
 }
+
+/// A field whose value depends on the resource, and how to read it.
+pub type OwnField = (&'static str, fn(&Source) -> &str);
 
 pub struct Metric {
     pub name: &'static str,
@@ -134,8 +144,22 @@ impl Metric {
         fields
     }
 
+    /// The fields that differ between its series, beginning with the ID. They show nothing that a get of the resource does not.
+    pub fn own_fields(&self) -> Vec<OwnField> {
+        let mut fields: Vec<OwnField> = vec![(self.resource().id_field, Source::id)];
+
+        if matches!(self.quantity, Quantity::Count(Flow::Acknowledged | Flow::Delivered)) {
+            fields.push((DELIVERY_TYPE, |source| source.delivery));
+        }
+        if *self.resource() == ResourceType::SUBSCRIPTION {
+            fields.push((TOPIC_OF_SUBSCRIPTION, |source| source.topic.as_ref().map_or(DELETED_TOPIC, |topic| topic.id())));
+        }
+        fields
+    }
+
     pub fn descriptor(&self, project: &str) -> MetricDescriptor {
-        let labels = self.labels.iter().map(|(field, _)| LabelDescriptor { key: field[METRIC_LABELS.len()..].into() });
+        let fields = self.labels.iter().map(|(field, _)| *field).chain(self.own_fields().into_iter().map(|(field, _)| field));
+        let labels = fields.filter_map(|field| Some(LabelDescriptor { key: field.strip_prefix(METRIC_LABELS)?.into() }));
 
         MetricDescriptor {
             name: format!("projects/{project}/metricDescriptors/{}", self.name),
