@@ -40,8 +40,8 @@ async fn resources(api: &Api) -> [String; 4] {
     [topic, subscription, snapshot, api.ok(request).await.name]
 }
 
-/// GetIamPolicy returns what was set, without bindings that have no members. On a missing resource, get and set return NOT_FOUND
-/// and TestIamPermissions returns no permissions.
+/// GetIamPolicy returns what was set, without bindings that have no members. On a missing resource, all three methods
+/// return NOT_FOUND.
 async fn a_policy_is_kept_as_set(backend: Backend) {
     let fixture = Fixture::start(backend).await;
     for api in fixture.apis().await {
@@ -75,7 +75,7 @@ async fn a_policy_is_kept_as_set(backend: Backend) {
             assert_eq!(api.fails(get(&missing)).await, Code::NotFound, "{missing}");
             assert_eq!(api.fails(set(&missing, Policy::default())).await, Code::NotFound, "{missing}");
             let request = TestIamPermissionsRequest { resource: missing, permissions: vec!["pubsub.topics.get".into()] };
-            assert!(api.ok(request).await.permissions.is_empty());
+            assert_eq!(api.fails(request).await, Code::NotFound);
         }
     }
 }

@@ -325,6 +325,12 @@ async fn a_policy_of_a_resource_allows_what_the_project_does_not(backend: Backen
     assert_eq!(publish(&topic).await, Code::PermissionDenied);
     assert_eq!(held().await, json!({}));
 
+    // Only a caller with a permission on the project learns that a resource is missing.
+    let test = "google.iam.v1.IAMPolicy.TestIamPermissions";
+    let missing = json!({"resource": "projects/p1/subscriptions/missing", "permissions": ["pubsub.subscriptions.consume"]});
+    assert_eq!(nobody.call(test, missing.clone()).await.unwrap(), json!({}));
+    assert_eq!(Caller::new(&fixture, Some(security.token("subscriber"))).code(test, missing).await, Code::NotFound);
+
     let binding = json!({"role": "roles/pubsub.publisher", "members": ["serviceAccount:nobody@p1.example"]});
     let set = json!({"resource": topic, "policy": {"bindings": [binding]}});
     admin.call("google.iam.v1.IAMPolicy.SetIamPolicy", set).await.unwrap();

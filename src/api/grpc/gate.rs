@@ -18,7 +18,11 @@ use crate::{
     },
     audit::{method, serving},
     auth::{ACT_AS, AccessError, Caller, CallerRef, Cost, Creating, Guard, Mode, QuotaError},
-    model::{PushConfig, TopicName, access::Permission as P, quota::Quota},
+    model::{
+        PushConfig, TopicName,
+        access::{Permission as P, PermissionSet},
+        quota::Quota,
+    },
 };
 
 /// How often a stream's caller is looked at again: it may have lost the permission, or its key.
@@ -221,6 +225,16 @@ impl Gate {
         }
         let held = self.guard.permissions(&caller(request), resource).await.map_err(status_of)?;
         Ok(asked.into_iter().filter(|name| P::parse(name).is_some_and(|permission| held.contains(permission))).collect())
+    }
+
+    /// Whether the caller has no permission on the resource's project, and so must not learn which resources exist.
+    pub(super) async fn is_outsider<T>(&self, request: &Request<T>, resource: &str) -> Result<bool, Status> {
+        if self.guard.mode() == Mode::Off {
+            return Ok(false);
+        }
+
+        let held = self.guard.permissions(&caller(request), project(resource)).await.map_err(status_of)?;
+        Ok(held == PermissionSet::default())
     }
 
     /// A resource's policy has been changed.

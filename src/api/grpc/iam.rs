@@ -113,8 +113,13 @@ impl IamPolicy for IamPolicyService {
         request: Request<TestIamPermissionsRequest>,
     ) -> Result<Response<TestIamPermissionsResponse>, Status> {
         let TestIamPermissionsRequest { resource, permissions } = request.get_ref().clone();
-        let permissions = self.connector.resources.test_permissions(&resource, permissions).await.map_err(status_of)?;
-        let permissions = self.gate.held(&request, &resource, permissions).await?;
+
+        // Google's reference promises an empty list for a missing resource, but its service returns NOT_FOUND. Controllers rely on that.
+        let permissions = match self.connector.resources.check_permission_test(&resource, &permissions).await {
+            Ok(()) => self.gate.held(&request, &resource, permissions).await?,
+            Err(ConnectorError::NotFound(_)) if self.gate.is_outsider(&request, &resource).await? => Vec::new(),
+            Err(error) => return Err(status_of(error)),
+        };
         Ok(Response::new(TestIamPermissionsResponse { permissions }))
     }
 }

@@ -250,6 +250,14 @@ impl Resources {
     /// Which of these permissions the caller has: without authentication all of them on a resource that exists, and none on
     /// one that does not.
     pub async fn test_permissions(&self, resource: &str, permissions: Vec<String>) -> Result<Vec<String>, ConnectorError> {
+        match self.check_permission_test(resource, &permissions).await {
+            Err(ConnectorError::NotFound(_)) => Ok(Vec::new()),
+            checked => checked.map(|()| permissions),
+        }
+    }
+
+    /// Fails unless these are permissions of Pub/Sub and the resource exists.
+    pub(crate) async fn check_permission_test(&self, resource: &str, permissions: &[String]) -> Result<(), ConnectorError> {
         let resource = Resource::parse(resource)?;
         if let Some(unknown) = permissions.iter().find(|p| !PERMISSIONS.contains(&p.as_str())) {
             return Err(ConnectorError::argument(
@@ -257,7 +265,7 @@ impl Resources {
                 format!("'{}' is not a permission of Pub/Sub", clipped(unknown)),
             ));
         }
-        Ok(if self.incarnation(&resource).await?.is_some() { permissions } else { Vec::new() })
+        self.incarnation(&resource).await?.map(drop).ok_or(ConnectorError::NotFound(resource.id))
     }
 }
 
