@@ -33,6 +33,7 @@ use crate::{
 for_every_backend!(a_subscription_switches_between_delivery_types);
 for_one_backend!(
     invalid_exports_are_rejected,
+    an_update_raises_the_ack_deadline_unless_it_sets_one,
     the_mapping_is_reloaded,
     a_backup_keeps_exports,
     the_console_shows_and_edits_exports
@@ -270,6 +271,23 @@ async fn invalid_exports_are_rejected(backend: Backend) {
     assert_eq!(fs::read_dir(site.bucket()).unwrap().count(), 0);
 }
 
+async fn an_update_raises_the_ack_deadline_unless_it_sets_one(backend: Backend) {
+    let site = Site::start(backend, None).await;
+    site.api.pair().await;
+    let export =
+        |duration| json!({"cloudStorageConfig": {"bucket": "archive", "maxDuration": duration}, "ackDeadlineSeconds": 10});
+
+    let explicit = site.update("billing", "cloudStorageConfig,ackDeadlineSeconds", export("300s")).await;
+    assert_eq!(explicit.error_status(), "INVALID_ARGUMENT");
+
+    for (duration, deadline) in [("300s", 300), ("400s", 400), ("60s", 400)] {
+        assert_eq!(
+            site.update("billing", "cloudStorageConfig", export(duration)).await.success()["ackDeadlineSeconds"],
+            deadline
+        );
+    }
+}
+
 async fn the_mapping_is_reloaded(backend: Backend) {
     let site = Site::start(backend, None).await;
     let (topic, file) = (site.api.create_topic("orders").await, site.directory.path().join("exports.yaml"));
@@ -344,7 +362,7 @@ async fn the_console_shows_and_edits_exports(backend: Backend) {
     assert_eq!(submit(&edit, &[("filename_prefix", "a/"), ("file_format", "Avro")]).await.0, 200);
     let edited = config().await.unwrap();
     assert_eq!((edited.filename_prefix.as_str(), edited.max_bytes, edited.output_format.is_some()), ("a/", 2000, true));
-    for (field, value, cause) in [("table", "p.d.t", "has no dataset p.d"), ("max_duration", "10m", "max_duration")] {
+    for (field, value, cause) in [("table", "p.d.t", "has no dataset p.d"), ("max_duration", "11m", "max_duration")] {
         let (status, text) = submit(&edit, &[(field, value)]).await;
         assert!(status == 400 && text.contains(cause), "{field}: {status} {text}");
     }

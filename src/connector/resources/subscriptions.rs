@@ -262,6 +262,11 @@ impl Resources {
                 fields::set_exact(&mut next.exact_durations, field, &merged);
             }
             export::update(&mut next, &export, mask)?;
+            // As on creation, the deadline follows the export unless the request chooses one.
+            if draft.ack_deadline_seconds == 0 || !paths.iter().any(|p| p.path == "ack_deadline_seconds") {
+                let deadline = &mut next.subscription.ack_deadline_seconds;
+                *deadline = export::min_ack_deadline_seconds(&next.export).max(*deadline);
+            }
             self.check_combination(&next)?;
             let push = changed(&before.subscription.push_config, &next.subscription.push_config);
             if let Err(denied) = authorize(&push, &changed(&before.export, &next.export)) {
