@@ -58,6 +58,7 @@ pub(crate) fn code_of(error: &ConnectorError) -> Code {
         | ConnectorError::AckId(_)
         | ConnectorError::ForeignAckId(_)
         | ConnectorError::AckDeadline { .. }
+        | ConnectorError::ShortExtension { .. }
         | ConnectorError::Transform(_)
         | ConnectorError::Text(_)
         | ConnectorError::SchemaEncoding

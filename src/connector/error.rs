@@ -99,6 +99,12 @@ pub(crate) enum ConnectorError {
     ForeignAckId(String),
     #[error("Invalid ack deadline given (ack_deadline={passed}). The ack deadline must be between {low} and 600 seconds.")]
     AckDeadline { passed: i32, low: u32 },
+    /// An extension that only a setting forbids.
+    #[error(
+        "{} To allow shorter extensions, lower the server's setting MIN_ACK_EXTENSION_SECONDS.",
+        Self::AckDeadline { passed: *.passed, low: *.low }
+    )]
+    ShortExtension { passed: i32, low: u32 },
     /// Some ids of an exactly-once subscription failed; the others of the same request were carried out.
     #[error(
         "Some acknowledgement ids in the request were invalid. This could be because the acknowledgement ids have expired or the acknowledgement ids were malformed."

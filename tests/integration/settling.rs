@@ -50,6 +50,9 @@ async fn deadlines_have_a_range(backend: Backend) {
         {
             let outcome = api.call(modify(&subscription, &received, seconds)).await;
             assert_eq!(code(&outcome), if legal { Code::Ok } else { Code::InvalidArgument }, "{seconds}");
+
+            let names_setting = outcome.is_err_and(|failure| failure.message.contains("MIN_ACK_EXTENSION_SECONDS"));
+            assert_eq!(names_setting, (1..10).contains(&seconds), "{seconds}");
         }
         // The lease of 600 s stands: nothing comes before the nack.
         assert!(api.pull_now(&subscription, 1).await.is_empty());

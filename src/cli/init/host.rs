@@ -96,6 +96,7 @@ auth_policy_file: /etc/landline/policy.yaml
 audit_topic: projects/{AUDIT_PROJECT}/topics/audit
 limit_stored_bytes: 30GiB  # for each project
 undo_window: 1d  # for purges and deletions
+min_ack_extension_seconds: 1  # some frameworks extend ack deadlines by a few seconds
 
 admin_address: 127.0.0.1:9090  # its metrics need no credentials
 console_address: 0.0.0.0:9091

@@ -87,6 +87,7 @@ settings:
   AUDIT_TOPIC: projects/{AUDIT_PROJECT}/topics/audit
   LIMIT_STORED_BYTES: 30GiB  # for each project
   UNDO_WINDOW: 1d  # for purges and deletions
+  MIN_ACK_EXTENSION_SECONDS: 1  # some frameworks extend ack deadlines by a few seconds
   ADVERTISED_ENDPOINT: {endpoint}
 extraVolumes:
 {sources}extraVolumeMounts:

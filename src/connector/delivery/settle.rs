@@ -52,7 +52,10 @@ impl Delivery {
 
     /// Checks one deadline of a ModifyAckDeadline; answers milliseconds.
     pub(in crate::connector) fn extension_ms(&self, seconds: i32) -> Result<u64, ConnectorError> {
-        Ok(lease::extension_ms(seconds, self.options.min_ack_extension_seconds)?)
+        lease::extension_ms(seconds, self.options.min_ack_extension_seconds).map_err(|error| match error.low {
+            0 => error.into(),
+            low => ConnectorError::ShortExtension { passed: error.passed, low },
+        })
     }
 
     /// One outcome an id. On a subscription without exactly-once delivery, an id that was never one is an error and nothing
