@@ -25,6 +25,8 @@ use crate::{
 /// A system record with a random value. It disappears only with the rest of the broker's data.
 const MARKER: &str = "preload";
 const MARKER_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// A topic can have thousands of subscriptions.
+const MAX_LOGGED_SURVIVORS: usize = 10;
 
 /// Creates what is missing; what exists is left as it is or changed, as the settings say.
 ///
@@ -67,11 +69,18 @@ async fn withhold_deleted_topics(plan: &mut Plan, connector: &Connector) -> Resu
 
     let deleted = connector.resources.deleted_topics_with_survivors(|topic| new_topics.contains(topic.as_str())).await;
     let deleted = deleted.map_err(|error| EngineError::Unavailable(error.to_string()))?;
-    for topic in &deleted {
-        tracing::error!("a preloaded topic is not created: {}", describe_replaced(topic.as_str()));
+    for (topic, survivors) in &deleted {
+        let names: Vec<_> = survivors.iter().take(MAX_LOGGED_SURVIVORS).map(|name| name.as_str()).collect();
+        tracing::error!(
+            subscriptions = survivors.len(),
+            "a preloaded topic is not created: {}. For a new topic, delete its subscriptions, such as {}, and restart the node, or run \
+             `landline apply` with --replace-deleted-topics",
+            describe_replaced(topic.as_str()),
+            names.join(", ")
+        );
     }
 
-    plan.withhold_topics(&deleted.iter().map(ToString::to_string).collect());
+    plan.withhold_topics(&deleted.keys().map(ToString::to_string).collect());
     Ok(())
 }
 

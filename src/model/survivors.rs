@@ -3,4 +3,6 @@
 
 /// With this page token, ListTopics returns the names of a project's deleted topics that have subscriptions, in one page. Other
 /// servers, and releases up to 0.7.0, reject it as invalid.
+///
+/// ListTopicSubscriptions returns the subscriptions of such a topic. Releases up to 0.8.0 reject the token there.
 pub const DELETED_TOPICS_TOKEN: &str = "landline-deleted-topics";

@@ -47,8 +47,8 @@ impl Plan {
         creations.map(|step| step.name.clone()).collect()
     }
 
-    /// The new topics that would replace deleted ones with subscriptions. If the server does not tell, only the subscriptions in the
-    /// file count.
+    /// The new topics that would replace deleted ones with subscriptions that the plan keeps. If the server does not tell, only the
+    /// subscriptions in the file count.
     pub(crate) async fn replaced_topics<S>(&self, caller: &Caller<S>) -> Result<BTreeSet<String>, Failure>
     where
         S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone,
@@ -67,7 +67,36 @@ impl Plan {
                 Err(failure) => return Err(failure),
             }
         }
-        Ok(&new_topics & &deleted)
+
+        let mut replaced = BTreeSet::new();
+        for topic in &new_topics & &deleted {
+            if !self.deletes_all_survivors(&topic, caller).await? {
+                replaced.insert(topic);
+            }
+        }
+        Ok(replaced)
+    }
+
+    /// Whether the plan deletes every subscription of a deleted topic. False if the server does not list them.
+    async fn deletes_all_survivors<S>(&self, topic: &str, caller: &Caller<S>) -> Result<bool, Failure>
+    where
+        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone,
+    {
+        let deletions = self.steps.iter().filter(|step| step.kind == Kind::Subscription && step.action == Action::Delete);
+        let pruned: BTreeSet<_> = deletions.map(|step| step.name.as_str()).collect();
+        if pruned.is_empty() {
+            return Ok(false);
+        }
+
+        match caller.call(&Method::GET, &format!("{topic}/subscriptions?pageToken={DELETED_TOPICS_TOKEN}"), None).await {
+            Ok(list) => {
+                let survivors = list["subscriptions"].as_array();
+                Ok(survivors
+                    .is_some_and(|names| names.iter().all(|name| name.as_str().is_some_and(|name| pruned.contains(name)))))
+            }
+            Err(failure) if failure.has_code(Code::InvalidArgument) || failure.has_code(Code::PermissionDenied) => Ok(false),
+            Err(failure) => Err(failure),
+        }
     }
 
     /// Removes the creation of these topics, and every step that needs them. A subscription of another topic is still created,

@@ -34,6 +34,7 @@ for_one_backend!(
     an_operators_changes_survive_a_start_and_do_not_stop_it,
     releasing_scheduled_messages_is_announced,
     a_deleted_topic_with_subscriptions_is_replaced_only_on_demand,
+    prune_replaces_a_deleted_topic_only_if_it_deletes_all_its_subscriptions,
 );
 
 const FILE: &str = r#"
@@ -420,6 +421,30 @@ async fn a_deleted_topic_with_subscriptions_is_replaced_only_on_demand(backend: 
     api.publish_texts(&topic, &["a"]).await;
 }
 
+async fn prune_replaces_a_deleted_topic_only_if_it_deletes_all_its_subscriptions(backend: Backend) {
+    let server = Fixture::start(backend).await;
+    let (api, other) = (server.api().await, server.api().await);
+    let (topic, leftover) = api.pair().await;
+    let foreign = other.create_subscription("reader", &topic).await;
+    api.delete_topic(&topic).await;
+
+    let file = format!("topics: [{{name: {topic}}}]");
+    let prune = ["--prune", api.project.as_str()];
+    let (code, _, error) = apply(&server, &api, &file, &prune);
+    assert!(code == Some(1) && error.contains("landline undo"), "{error}");
+
+    other.delete_subscription(&foreign).await;
+    let keeping = format!("{file}\nsubscriptions: [{{name: {leftover}, topic: {topic}}}]");
+    api.create_subscription("unrelated", &api.create_topic("other").await).await;
+    let (code, _, error) = apply(&server, &api, &keeping, &prune);
+    assert!(code == Some(1) && error.contains("landline undo"), "{error}");
+    api.get_subscription(&leftover).await.unwrap();
+
+    assert_eq!(apply(&server, &api, &file, &prune).0, Some(0));
+    api.publish_texts(&topic, &["a"]).await;
+    assert_eq!(api.get_subscription(&leftover).await.unwrap_err().code, Code::NotFound);
+}
+
 async fn a_start_does_not_replace_a_deleted_topic_with_subscriptions(backend: Backend) {
     const FILE: &str = "
 topics: [{name: projects/shop/topics/orders}, {name: projects/shop/topics/unread}]
@@ -449,7 +474,12 @@ policies:
     let api = server.api().await;
     eventually("the other topic is preloaded", SOON, async || api.get_topic(&unread).await.is_ok()).await;
     assert_eq!(api.fails(publish_request(&orders, [message("a")])).await, Code::NotFound);
-    assert!(server.nodes[0].log_tail().contains("landline undo projects/shop/topics/orders"));
+    let log = server.nodes[0].log_tail();
+    for part in
+        ["landline undo projects/shop/topics/orders", "such as projects/shop/subscriptions/billing", "--replace-deleted-topics"]
+    {
+        assert!(log.contains(part), "{log}");
+    }
 
     let forwarding = "projects/shop/subscriptions/forwarding";
     eventually("its subscription is preloaded", SOON, async || api.get_subscription(forwarding).await.is_ok()).await;

@@ -251,7 +251,7 @@ impl Resources {
         let prefix = format!("{project}/topics/");
         let page = if page.token == DELETED_TOPICS_TOKEN {
             let deleted = self.deleted_topics_with_survivors(|topic| topic.as_str().starts_with(&prefix)).await?;
-            Page { items: deleted.into_iter().map(blank).collect(), next_token: String::new() }
+            Page { items: deleted.into_keys().map(blank).collect(), next_token: String::new() }
         } else {
             let listing = Listing { list: "topics", parent: project };
             self.list(&listing, page, Kind::Topic, &prefix, |found| record::deserialize(found).map(Some)).await?
@@ -367,6 +367,11 @@ impl Resources {
 
     /// Lists the names of the subscriptions attached to a topic, wherever they are.
     pub async fn list_topic_subscriptions(&self, name: &TopicName, page: &PageRequest) -> Result<Page<String>, ConnectorError> {
+        if page.token == DELETED_TOPICS_TOKEN {
+            let survivors = self.deleted_topics_with_survivors(|topic| topic == name).await?.into_values().flatten();
+            return Ok(Page { items: survivors.map(|name| name.to_string()).collect(), next_token: String::new() });
+        }
+
         let listing = Listing { list: "topic subscriptions", parent: name.as_str() };
         let Window { size, after } = listing.open(self.keyring.current(), page)?;
         let (topic, _) = self.read_topic(name).await?;

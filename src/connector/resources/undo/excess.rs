@@ -33,7 +33,7 @@ impl Resources {
 
         let mut subscribed = HashSet::new();
         if changes.iter().any(|change| is_kept_topic(change)) {
-            subscribed.extend(self.subscribed_topics(|_| true).await?.into_iter().map(|(_, incarnation)| incarnation));
+            subscribed.extend(self.subscribed_topics(|_| true).await?.into_keys().map(|(_, incarnation)| incarnation));
         }
 
         let mut outcome = Ok(());
