@@ -9,6 +9,7 @@ mod certificate;
 mod database;
 mod directory;
 mod error;
+mod gitignore;
 mod host;
 mod kubernetes;
 mod setup;
@@ -29,28 +30,6 @@ const AUDIT_PROJECT: &str = "landline-audit";
 const PASSWORD: &str = "password";
 
 const NOTHING_TO_ADD: &str = "The key files exist, so nothing was changed. To renew the certificate, leave out --app and --team.";
-
-/// Names only what must stay out of version control, because the directory can have other files.
-const GITIGNORE: &str = "\
-# Secrets. Keep a copy of them in a safe place.
-*.key
-*.json
-!init.json
-!keys.json
-password
-broker-url
-database.sql
-/id
-/secret
-
-# Archives, and the data of a node or a restore that ran here. They contain messages and signing keys.
-*.backup
-*.backup.age
-/data/
-/rehearsal/
-
-keys.lock
-";
 
 pub(super) fn run(command: &Init, sources: &Sources) -> Result<(), CommandError> {
     if sources.has_overrides() {
@@ -74,6 +53,10 @@ fn initialize(command: &Init) -> Result<Vec<String>, InitError> {
     let setup = Setup::read(&directory)?;
     setup.check_unchanged(&given)?;
 
+    if accounts.is_empty() && common.expires_in.is_some() {
+        return Err(InitError::LifetimeWithoutKey);
+    }
+
     let (mut report, changed) = if accounts.is_empty() {
         (vec![certificate::renew(&directory, &setup)?], certificate::CHAIN)
     } else {
@@ -83,6 +66,8 @@ fn initialize(command: &Init) -> Result<Vec<String>, InitError> {
         }
         (added, accounts::CHANGED_FILES)
     };
+
+    report.extend(gitignore::update(&directory));
 
     let apply = match setup.platform {
         Platform::Kubernetes(_) => kubernetes::APPLY.to_owned(),
@@ -107,7 +92,7 @@ fn create(common: &Common, setup: &Setup, accounts: &[Account]) -> Result<Vec<St
         Platform::Host => (host::files(setup), host::commands(setup)),
     };
     files.extend(platform_files);
-    files.push(NewFile::public(".gitignore", "excludes the secrets", GITIGNORE.to_owned()));
+    files.push(gitignore::file());
     // The record comes last: it marks the directory as complete.
     files.push(setup.record()?);
 

@@ -121,6 +121,12 @@ class ProductionGuide(unittest.TestCase):
         self.assertIn("issuer.key", secrets)
         self.assertCountEqual(ignored.split(), secrets)
 
+    def test_git_ignores_renamed_secrets_but_not_the_resources(self) -> None:
+        secrets = [path.name for path in self.directory.iterdir() if path.stat().st_mode & 0o777 == 0o600] + ["id", "secret"]
+        names = [form.format(name) for name in secrets for form in ("{}.old", "{}.1", "{}-2027", "old-{}", "old.{}")]
+        ignored = shell(self.directory, f"git init --quiet; git check-ignore resources.json resources.yaml {' '.join(names)}")
+        self.assertEqual(ignored.split(), names)
+
     def test_git_ignores_the_secrets_that_the_backup_guides_create(self) -> None:
         names = ["id", "secret", "backup.key", "shop.backup", "shop.backup.age", "rehearsal/data"]
         ignored = shell(self.directory, f"git init --quiet; git check-ignore {' '.join(names)}")

@@ -69,6 +69,28 @@ fn only_the_owner_can_read_a_file_with_a_secret() {
 }
 
 #[test]
+fn a_new_installation_accepts_short_extensions() {
+    for (platform, file) in [(HOST, "landline.yaml"), ("kubernetes --namespace queues", "values.yaml")] {
+        let directory = tempfile::tempdir().unwrap();
+        succeeds(directory.path(), platform);
+        assert!(contents(directory.path())[file].to_lowercase().contains("min_ack_extension_seconds: 1 "));
+    }
+}
+
+#[test]
+fn a_later_run_widens_the_ignored_names_of_an_older_directory() {
+    let directory = tempfile::tempdir().unwrap();
+    succeeds(directory.path(), HOST);
+    let older = "*.key\n*.json\n!init.json\n!keys.json\npassword\nbroker-url\ndatabase.sql\n/id\n/secret\nmine\n";
+    fs::write(directory.path().join(".gitignore"), older).unwrap();
+
+    assert!(succeeds(directory.path(), "host --team billing").contains("Updated .gitignore"));
+    let updated = &contents(directory.path())[".gitignore"];
+    assert!(updated.contains("\n*.json*\n") && updated.ends_with("\nmine\n"), "{updated}");
+    assert!(!succeeds(directory.path(), "host").contains(".gitignore"));
+}
+
+#[test]
 fn an_existing_file_prevents_the_first_run() {
     for name in ["ca.crt", "landline.yaml", ".gitignore"] {
         let directory = tempfile::tempdir().unwrap();
@@ -114,6 +136,7 @@ fn a_second_run_renews_the_certificate_and_changes_nothing_else() {
         assert_eq!(contents(directory.path())[copy], before["tls.crt"]);
     }
 
+    fails_without_a_change(directory.path(), "host --expires-in 90d", 2, "only to the keys of --app and --team");
     fails_without_a_change(directory.path(), "host --name other.example", 2, "another value of --name");
     fails_without_a_change(directory.path(), "kubernetes", 2, "created by `landline init host`");
 

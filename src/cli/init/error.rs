@@ -19,6 +19,8 @@ pub(crate) enum InitError {
     OtherPlatform(&'static str),
     #[error("--set has no effect on this command; edit the settings that it writes")]
     Setting,
+    #[error("--expires-in applies only to the keys of --app and --team; to renew the certificate, leave it out")]
+    LifetimeWithoutKey,
 
     #[error("{path}: {source}", path = .0.display(), source = .1)]
     File(PathBuf, #[source] io::Error),
@@ -60,6 +62,9 @@ impl InitError {
     }
 
     pub fn is_usage(&self) -> bool {
-        matches!(self, Self::MissingFlag(_) | Self::ChangedFlag(_) | Self::OtherPlatform(_) | Self::Setting)
+        matches!(
+            self,
+            Self::MissingFlag(_) | Self::ChangedFlag(_) | Self::OtherPlatform(_) | Self::Setting | Self::LifetimeWithoutKey
+        )
     }
 }

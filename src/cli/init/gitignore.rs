@@ -1,0 +1,58 @@
+//! The `.gitignore` of the directory. It names only what must stay out of version control, because the directory can have other files.
+
+use super::{
+    InitError,
+    directory::{Directory, NewFile},
+};
+use crate::text_file;
+
+const NAME: &str = ".gitignore";
+
+/// A key that is replaced stays valid, so the patterns also match a file that was renamed or copied.
+const SECRETS: &str = "\
+*.key*
+*.json*
+!init.json
+!keys.json
+!resources.json
+*password*
+*broker-url*
+*database.sql*
+/id
+/id[-._~ ]*
+/*[-._]id
+/secret
+/secret[-._~ ]*
+/*[-._]secret
+";
+
+/// What release 0.8.0 wrote in that place.
+const EXACT_SECRETS: &str = "*.key\n*.json\n!init.json\n!keys.json\npassword\nbroker-url\ndatabase.sql\n/id\n/secret\n";
+
+pub(super) fn file() -> NewFile {
+    let content = format!(
+        "# Secrets. Keep a copy of them in a safe place.
+{SECRETS}
+# Archives, and the data of a node or a restore that ran here. They contain messages and signing keys.
+*.backup*
+/data/
+/rehearsal/
+
+keys.lock
+"
+    );
+    NewFile::public(NAME, "excludes the secrets", content)
+}
+
+/// Widens the patterns of release 0.8.0, unless they were edited. Returns a line for the report if they were found.
+pub(super) fn update(directory: &Directory) -> Option<String> {
+    let text = text_file::read(&directory.join(NAME)).ok().filter(|text| text.contains(EXACT_SECRETS))?;
+    let write =
+        || -> Result<(), InitError> { directory.commit(NAME, directory.stage(NAME, &text.replace(EXACT_SECRETS, SECRETS))?) };
+
+    // The run has made its change by now, so it must not fail.
+    Some(match write() {
+        Ok(()) => format!("Updated {NAME}, so that it also excludes renamed secrets."),
+        Err(error) => format!("Warning: {NAME} does not exclude renamed secrets, and could not be updated: {error}"),
+    })
+}
