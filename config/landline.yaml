@@ -222,7 +222,7 @@ max_inflight_per_subscription: 20000
 # Values: 1..4294967295
 stream_close_seconds: 1800
 
-# Maximum size of a message's data.
+# Maximum size of a message's data. A value above the default has no effect, because a publish request is limited to 10 MB.
 # Values: 1..2147483647
 max_message_bytes: 10485760
 
@@ -298,7 +298,7 @@ push_issuer: ""
 # Values: the path of a YAML or JSON file, or empty
 exports_file: ""
 
-# Memory that the node's pools and caches are sized from. Without a container limit, 0 means 1GiB.
+# Memory that the node's pools and caches are sized from. Without a container limit, 0 means 1GiB. Give a node at least 256MiB, or 512MiB with transforms.
 # Values: 0 (the container's limit), or a size from 128MiB to 1TiB
 memory_limit_bytes: 0
 

@@ -102,6 +102,6 @@ fn announce(config: &Config, started: &Started<'_>) -> Result<(), Error> {
         node = core.map_or("", |core| core.connector.config().node_id.as_str()),
         "landline started"
     );
-    welcome::print(config, started.addresses[0], started.admin);
+    welcome::print(config, started.addresses[0], started.admin, started.console);
     Ok(())
 }

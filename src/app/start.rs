@@ -80,6 +80,9 @@ pub async fn open(config: &Config, context: &Context) -> Result<Core, Error> {
     if config.connector.stream_close_seconds < 50 {
         tracing::warn!("short streams can stop idle C# subscribers: set STREAM_CLOSE_SECONDS to 60 or more");
     }
+    if config.connector.max_message_bytes > crate::model::limits::MAX_REQUEST_BYTES {
+        tracing::warn!("MAX_MESSAGE_BYTES has no effect above its default, because a publish request is limited to 10 MB");
+    }
     Ok(Core { broker, connector, push, exports, preload_marker })
 }
 

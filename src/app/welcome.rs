@@ -14,10 +14,10 @@ const UNOPTIMIZED: &str = "This build is not optimized. For real use, run: cargo
 
 /// Writes the addresses to standard error, in the form in which they are used. Standard output is left to scripts, and a log
 /// that is JSON or shows only warnings gets no such text.
-pub(super) fn print(config: &Config, api: SocketAddr, admin: Option<SocketAddr>) {
+pub(super) fn print(config: &Config, api: SocketAddr, admin: Option<SocketAddr>, console: Option<SocketAddr>) {
     let is_unoptimized = env!("LANDLINE_OPT_LEVEL") == "0";
     if config.log.format == LogFormat::Text && tracing::enabled!(tracing::Level::INFO) {
-        let mut text = addresses(config, api, admin);
+        let mut text = addresses(config, api, console.or(admin));
         if is_unoptimized {
             text += &format!("\n  {UNOPTIMIZED}\n");
         }
@@ -27,7 +27,7 @@ pub(super) fn print(config: &Config, api: SocketAddr, admin: Option<SocketAddr>)
     }
 }
 
-fn addresses(config: &Config, api: SocketAddr, admin: Option<SocketAddr>) -> String {
+fn addresses(config: &Config, api: SocketAddr, console: Option<SocketAddr>) -> String {
     let endpoint = match config.api.advertised_endpoint.as_str() {
         "" => connectable(api),
         advertised => advertised.to_owned(),
@@ -42,9 +42,9 @@ fn addresses(config: &Config, api: SocketAddr, admin: Option<SocketAddr>) -> Str
         format!("set this variable:\n\n  export PUBSUB_EMULATOR_HOST={endpoint}")
     };
     let mut text = format!("  Endpoint  {endpoint} (gRPC and REST)\n");
-    if let Some(admin) = admin {
+    if let Some(console) = console {
         let scheme = if config.admin.tls.is_set() { "https" } else { "http" };
-        text += &format!("  Console   {scheme}://{}/\n", connectable(admin));
+        text += &format!("  Console   {scheme}://{}/\n", connectable(console));
     }
     text + &format!("  Clients   {clients}\n")
 }

@@ -448,7 +448,7 @@ pub static KEYS: &[Key] = &[
     Key {
         name: "MAX_MESSAGE_BYTES",
         range: "1..2147483647",
-        about: "Maximum size of a message's data.",
+        about: "Maximum size of a message's data. A value above the default has no effect, because a publish request is limited to 10 MB.",
         set: |s, v| store(&mut s.connector.max_message_bytes, integer(v, 1..=MOST_MESSAGE_BYTES)),
         get: |s| s.connector.max_message_bytes.to_string(),
     },
@@ -589,7 +589,8 @@ pub static KEYS: &[Key] = &[
     Key {
         name: "MEMORY_LIMIT_BYTES",
         range: "0 (the container's limit), or a size from 128MiB to 1TiB",
-        about: "Memory that the node's pools and caches are sized from. Without a container limit, 0 means 1GiB.",
+        about: "Memory that the node's pools and caches are sized from. Without a container limit, 0 means 1GiB. Give a node at \
+                least 256MiB, or 512MiB with transforms.",
         set: |s, v| store(&mut s.memory_limit, integer(v, 0..=0).or_else(|| integer(v, 128 << 20..=MOST_BYTES))),
         get: |s| s.memory_limit.to_string(),
     },

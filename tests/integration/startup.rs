@@ -202,6 +202,10 @@ async fn a_node_says_how_to_reach_it_unless_its_log_is_for_programs(backend: Bac
 
     let (log, _) = start(&[("ADVERTISED_ENDPOINT", "pubsub.example:443")]).await;
     assert!(log.contains("export PUBSUB_EMULATOR_HOST=pubsub.example:443\n") && !log.contains("Console"), "{log}");
+    assert!(!log.contains("MAX_MESSAGE_BYTES"), "{log}");
+    let (log, _) = start(&[("MAX_MESSAGE_BYTES", "20000000")]).await;
+    assert!(log.contains("MAX_MESSAGE_BYTES has no effect"), "{log}");
+
     let (log, _) = start(&[("LOG_FORMAT", "json")]).await;
     assert!(log.contains("landline started") && log.lines().all(|line| line.starts_with('{')), "{log}");
     assert_eq!(start(&[("LOG", "warn")]).await.0, "");

@@ -339,6 +339,9 @@ async fn the_console_address_requires_credentials_and_has_no_metrics(backend: Ba
         assert_eq!(site.get(caller, "/api/v1/subscriptions/p1/billing/messages").await.0, 403);
     }
 
+    let banner = format!("Console   http://{}/", address.replace("127.0.0.1", "localhost"));
+    eventually("the banner", SOON, async || site.fixture.nodes[0].log_tail().contains(&banner)).await;
+
     site.admin = format!("http://{address}");
     for path in ["/topics", "/api/v1/nodes", "/metrics", "/drained?subscription=projects/p1/subscriptions/billing"] {
         for caller in ["anonymous", "invalid token", "password"] {
