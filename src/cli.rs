@@ -30,6 +30,7 @@ pub mod serve;
 mod share_payloads;
 mod terminal;
 mod time;
+mod variables;
 pub mod wait;
 
 use std::process::ExitCode;

@@ -94,10 +94,10 @@ impl Target {
         }
     }
 
-    /// Advice for a transport error that is typical of TLS on only one side of the connection.
+    /// Advice for a transport error that is typical of TLS on only one side of the connection, or of a private CA.
     pub(crate) fn scheme_hint(&self, error: &str) -> Option<&'static str> {
         if self.url().starts_with("https://") {
-            return error.contains("corrupt message").then_some("if it does not use TLS, write http://");
+            return issuer_hint(error).or(error.contains("corrupt message").then_some("if it does not use TLS, write http://"));
         }
         ["h2 protocol error", "transport error", "connection error", "operation was canceled", "invalid HTTP version"]
             .iter()
@@ -166,6 +166,11 @@ impl Target {
         let identity = self.client_cert_file.as_deref().zip(self.client_key_file.as_deref());
         Ok(tls::Client::new(&trust, identity)?)
     }
+}
+
+/// Advice for an error about a certificate from an unknown issuer.
+pub(crate) fn issuer_hint(error: &str) -> Option<&'static str> {
+    error.contains("UnknownIssuer").then_some("name the server's CA certificate with --ca-file")
 }
 
 /// Opens connections to one endpoint that share their credentials.

@@ -2,18 +2,19 @@
 
 use std::{
     io,
+    ops::Deref,
     path::{Path, PathBuf},
     time::Duration,
 };
 
-use clap::Args;
+use clap::{ArgMatches, Args, Command, FromArgMatches};
 use http::{Method, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{RequestBuilder, Response};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::destination;
+use super::{destination, variables::Variables};
 use crate::{
     client::{Dialer, Target, TargetError},
     model::{
@@ -42,7 +43,7 @@ pub(crate) struct AdminEndpoint {
 }
 
 #[derive(Debug, Clone, Default, Args)]
-pub(crate) struct AdminOptions {
+pub(crate) struct AdminFlags {
     #[command(flatten)]
     pub endpoint: AdminEndpoint,
 
@@ -67,6 +68,47 @@ pub(crate) struct AdminOptions {
     client_key_file: Option<PathBuf>,
 }
 
+/// The flags, completed from the environment's [`Variables`].
+#[derive(Debug, Clone, Default)]
+pub(crate) struct AdminOptions(AdminFlags);
+
+impl Deref for AdminOptions {
+    type Target = AdminFlags;
+
+    fn deref(&self) -> &AdminFlags {
+        &self.0
+    }
+}
+
+impl FromArgMatches for AdminOptions {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let flags = AdminFlags::from_arg_matches(matches)?;
+        let Variables { admin, ca_file, key_file, password_file, .. } = Variables::read(matches, "admin")?;
+
+        Ok(Self(AdminFlags {
+            endpoint: AdminEndpoint { admin: flags.endpoint.admin.or(admin), ca_file: flags.endpoint.ca_file.or(ca_file) },
+            // With both variables, the key is meant for the API port.
+            key_file: flags.key_file.or(key_file.filter(|_| password_file.is_none())),
+            password_file: flags.password_file.or(password_file),
+            ..flags
+        }))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(matches).map(|parsed| *self = parsed)
+    }
+}
+
+impl Args for AdminOptions {
+    fn augment_args(command: Command) -> Command {
+        AdminFlags::augment_args(command)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        AdminFlags::augment_args_for_update(command)
+    }
+}
+
 impl AdminOptions {
     fn has_token(&self) -> bool {
         self.key_file.is_some() || self.google_auth
@@ -78,7 +120,7 @@ impl AdminOptions {
 }
 
 impl AdminEndpoint {
-    /// The value of `--admin`.
+    /// The value of `--admin` or its variable.
     pub fn explicit(&self) -> Option<&str> {
         self.admin.as_deref()
     }
@@ -163,7 +205,7 @@ impl AdminClient {
 
     /// A client for the routes that need no password.
     pub fn anonymous(endpoint: &AdminEndpoint, config: &Config) -> Result<Self, AdminSetupError> {
-        Self::build(&AdminOptions { endpoint: endpoint.clone(), ..AdminOptions::default() }, config, None)
+        Self::build(&AdminOptions(AdminFlags { endpoint: endpoint.clone(), ..AdminFlags::default() }), config, None)
     }
 
     fn build(options: &AdminOptions, config: &Config, password: Option<String>) -> Result<Self, AdminSetupError> {

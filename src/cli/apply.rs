@@ -103,7 +103,7 @@ pub(crate) fn run(apply: &Apply) -> Result<Conclusion, CommandError> {
         let plan = Plan::make(&document, &caller, &apply.prune).await;
         let mut plan = plan.map_err(|(place, failure)| ApplyError::Plan {
             place,
-            failure,
+            failure: failure.with_issuer_hint(),
             endpoint: apply.destination.target.endpoint.clone(),
         })?;
         let mut out = std::io::stdout().lock();

@@ -5,10 +5,13 @@ use std::path::PathBuf;
 use clap::{ArgMatches, Args, Command, FromArgMatches, parser::ValueSource};
 use http::Uri;
 
-use super::arguments::environment;
+use super::{
+    arguments::environment,
+    variables::{self, Variables},
+};
 use crate::{
     client::Target,
-    settings::{self, Wrong},
+    settings::{self, Config, Wrong},
 };
 
 /// The variable from which Google's client libraries take the server's address.
@@ -29,6 +32,8 @@ pub(crate) struct AmbiguousEndpoint {
 pub(super) struct Destination {
     pub target: Target,
     is_default: bool,
+    /// The endpoint is that of `LANDLINE_ENDPOINT`.
+    is_from_variable: bool,
     config: Option<PathBuf>,
     overrides: Vec<String>,
 }
@@ -42,9 +47,10 @@ impl Destination {
         }
     }
 
-    /// The target. Without `--endpoint`, it is the server of gcloud, of the client libraries, or of the settings, in this order.
+    /// The target. Without `--endpoint`, it is the server of gcloud, of the client libraries, of `LANDLINE_ENDPOINT` or of the
+    /// settings, in this order.
     pub fn resolve(self) -> Result<Target, Vec<Wrong>> {
-        if !self.is_default {
+        if !self.is_default || self.is_from_variable {
             return Ok(self.target);
         }
         let endpoint = match from_environment() {
@@ -63,11 +69,18 @@ impl Destination {
         }
         let port = local_port(&self.target.endpoint);
         if let Some((_, host)) = variables.iter().find(|(name, value)| name == EMULATOR_HOST && !value.trim().is_empty())
-            && local_port(host) != port
+            && !is_same_server(host, &self.target.endpoint)
         {
             return Some(format!("{EMULATOR_HOST} is {host:?}"));
         }
+        if let Some(ignored) = variables::value(variables::ENDPOINT).filter(|named| !is_same_server(named, &self.target.endpoint))
+        {
+            return Some(format!("{} is {ignored:?}", variables::ENDPOINT));
+        }
+
         match settings::load_for_tool(self.config.as_deref(), variables, &self.overrides) {
+            // The default port names no server.
+            Ok(loaded) if self.is_from_variable && loaded.config.api.port == Config::default().api.port => None,
             Ok(loaded) => {
                 (Some(loaded.config.api.port) != port).then(|| format!("the PORT setting is {}", loaded.config.api.port))
             }
@@ -78,8 +91,15 @@ impl Destination {
 
 /// The variable that names the server for gcloud or the client libraries, and its value.
 pub(super) fn from_environment() -> Option<(&'static str, String)> {
-    let variable = |name| Some((name, std::env::var(name).ok()?.trim().to_owned())).filter(|(_, value)| !value.is_empty());
+    let variable = |name| Some((name, variables::value(name)?));
     variable(GCLOUD_ENDPOINT).or_else(|| variable(EMULATOR_HOST))
+}
+
+/// Whether two endpoints agree in their scheme, host and port.
+pub(super) fn is_same_server(one: &str, other: &str) -> bool {
+    let [one, other] = [one, other].map(|endpoint| Target::plain(endpoint.trim()).url());
+    let local = |url: &str| local_port(url).map(|port| (url.starts_with("https://"), port));
+    one == other || local(&one).is_some_and(|own| Some(own) == local(&other))
 }
 
 /// The port of an address on this host.
@@ -90,9 +110,20 @@ pub(super) fn local_port(address: &str) -> Option<u16> {
 
 impl FromArgMatches for Destination {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let flags = Target::from_arg_matches(matches)?;
+        let variables = Variables::read(matches, "endpoint")?;
+        let is_default = matches.value_source("endpoint") == Some(ValueSource::DefaultValue);
+        let endpoint = variables.endpoint.filter(|_| is_default);
+
         Ok(Self {
-            target: Target::from_arg_matches(matches)?,
-            is_default: matches.value_source("endpoint") == Some(ValueSource::DefaultValue),
+            is_default,
+            is_from_variable: endpoint.is_some(),
+            target: Target {
+                endpoint: endpoint.unwrap_or(flags.endpoint),
+                ca_file: flags.ca_file.or(variables.ca_file),
+                key_file: flags.key_file.or(variables.key_file),
+                ..flags
+            },
             config: matches.try_get_one("config").ok().flatten().cloned(),
             overrides: matches.try_get_many("set").ok().flatten().into_iter().flatten().cloned().collect(),
         })

@@ -6,6 +6,7 @@
 mod accounts;
 pub(crate) mod arguments;
 mod certificate;
+mod connection;
 mod database;
 mod directory;
 mod error;
@@ -92,6 +93,7 @@ fn create(common: &Common, setup: &Setup, accounts: &[Account]) -> Result<Vec<St
         Platform::Host => (host::files(setup), host::commands(setup)),
     };
     files.extend(platform_files);
+    files.push(connection::file(setup));
     files.push(gitignore::file());
     // The record comes last: it marks the directory as complete.
     files.push(setup.record()?);

@@ -47,7 +47,9 @@ pub(crate) enum ResetError {
 /// # Errors
 /// What the API says against it.
 pub(crate) fn run(reset: &Reset) -> Result<Conclusion, CommandError> {
-    let wrong = |failure: Failure| CommandError::Reset(ResetError::Request { project: reset.project.clone(), failure });
+    let wrong = |failure: Failure| {
+        CommandError::Reset(ResetError::Request { project: reset.project.clone(), failure: failure.with_issuer_hint() })
+    };
     if reset.project.is_empty() || reset.project.contains(['/', '?', '#', ' ']) {
         return Err(ResetError::InvalidProject(reset.project.clone()).into());
     }

@@ -56,6 +56,14 @@ impl Failure {
         format!("{subject}: {}: {}", self.status, self.message)
     }
 
+    /// Adds the remedy for an unknown issuer, for a command that has `--ca-file`.
+    pub(crate) fn with_issuer_hint(mut self) -> Self {
+        if let Some(hint) = crate::client::issuer_hint(&self.message) {
+            self.message = format!("{}; {hint}", self.message);
+        }
+        self
+    }
+
     /// True where there is no such resource.
     pub fn is_not_found(&self) -> bool {
         self.status == "NOT_FOUND"

@@ -14,6 +14,7 @@ mod sign_on;
 mod site;
 mod teams;
 mod undo;
+mod variables;
 
 use std::{collections::BTreeSet, fs, path::PathBuf, process::Command, sync::LazyLock};
 

@@ -43,13 +43,16 @@ Persistent=true
 WantedBy=timers.target
 ";
 
-pub(super) fn files(setup: &Setup) -> Vec<NewFile> {
+/// Where commands on the host reach the admin API.
+pub(super) fn admin_address(setup: &Setup) -> String {
     // A certificate from another CA rarely has the name localhost. The console's port serves backups on every address.
-    let admin = if setup.has_own_ca() { "localhost:9090".to_owned() } else { format!("{}:9091", setup.api_host()) };
+    if setup.has_own_ca() { "localhost:9090".to_owned() } else { format!("{}:9091", setup.api_host()) }
+}
 
+pub(super) fn files(setup: &Setup) -> Vec<NewFile> {
     vec![
         NewFile::public("landline.yaml", "the node's settings", settings(setup)),
-        NewFile::public("landline-backup.service", "takes a backup", BACKUP_SERVICE.replace("ADMIN", &admin)),
+        NewFile::public("landline-backup.service", "takes a backup", BACKUP_SERVICE.replace("ADMIN", &admin_address(setup))),
         NewFile::public("landline-backup.timer", "starts it every night", BACKUP_TIMER.to_owned()),
         NewFile::public("prometheus.yaml", "a scrape configuration", scrape_configuration(setup)),
         NewFile::public("rules.yaml", "the alerts", RULES.to_owned()),
