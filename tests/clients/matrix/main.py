@@ -37,7 +37,7 @@ RUNS_TO_CONFIRM = 3
 SHARED_MIB = 1000
 # The cells with twins in CI. They end before the grid's cells do, and need no further tool.
 SHORT_FIXED_CELLS = 2
-SHORT_SEEDS = [10, 46, 100, 117]
+SHORT_SEEDS = [10, 46, 113, 117]
 COLUMNS = ["jobs", "runs", "repeats", "lost", "dead", "undone", "at once", "seconds"]
 
 

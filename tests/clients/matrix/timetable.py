@@ -110,6 +110,9 @@ def follow_timetable(trials: list[Trial], deployments: Iterable[Deployment]) -> 
             elif cell.event == "rolling-restart":
                 for_each(Deployment.restart_each_node, deployments)
 
+            for trial in trials:
+                trial.note("the event is over")
+
 
 def for_each(action: Callable[[T], None], items: Iterable[T]) -> None:
     with ThreadPoolExecutor(3) as pool:
