@@ -46,7 +46,7 @@ keys.lock
 
 /// Widens the patterns of release 0.8.0, unless they were edited. Returns a line for the report if they were found.
 pub(super) fn update(directory: &Directory) -> Option<String> {
-    let text = text_file::read(&directory.join(NAME)).ok().filter(|text| text.contains(EXACT_SECRETS))?;
+    let text = text_file::read(directory.join(NAME)).ok().filter(|text| text.contains(EXACT_SECRETS))?;
     let write =
         || -> Result<(), InitError> { directory.commit(NAME, directory.stage(NAME, &text.replace(EXACT_SECRETS, SECRETS))?) };
 
