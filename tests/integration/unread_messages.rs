@@ -79,7 +79,7 @@ async fn a_message_waits_for_a_client_that_is_busy_with_a_purged_one(backend: Ba
     let fixture = Fixture::start(backend).await;
     let [api, rest] = fixture.apis().await;
     let (topic, subscription) = counting_pair(&api).await;
-    let mut stream = open(&fixture.api_of_node(0, &api).await, &subscription, 1).await;
+    let mut stream = open_as(&fixture.api_of_node(0, &api).await, &subscription, 1, "gl-ruby/3.1 gccl/3.4.0", UUID).await;
     api.publish_texts(&topic, &["purged"]).await;
     read(&api, &subscription, &mut stream).await;
 

@@ -184,6 +184,7 @@ impl Keeper {
         let max_wait = match self.habits().on_close {
             // Expiry would repeat no job here, so a longer wait would be worse than it.
             _ if self.discards_released() => Duration::from_millis(self.shared.deadline_ms()),
+            OnClose::Drops if self.may_proxy_hide_status() => return,
             OnClose::Drops | OnClose::DropsOnReopen => MAX_WAIT,
             OnClose::Reads => return,
         };

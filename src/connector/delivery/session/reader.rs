@@ -34,7 +34,8 @@ pub(super) enum Evidence {
     ReadMessagesNearLimit,
     /// It holds a read message. Its streams can share one limit, so a single message can be enough to stop this stream.
     ReadMessage,
-    /// The same, or it has read nothing since the stream was at its limit. A seek ends the leases of jobs that keep running.
+    /// The same, or it has read nothing since the stream was at its limit, because a seek ends the leases of jobs that keep running.
+    /// This suits only a library that reads on when it stops extending a job.
     ReadMessageOrLimit,
     /// The missing receipt. The client's other streams cannot always be found.
     MissingReceipt,
@@ -78,7 +79,7 @@ const OTHER: Habits = Habits {
     discards_rejected: false,
 };
 /// A library that no other program can be mistaken for.
-const CERTAIN: Habits = Habits { evidence: Evidence::ReadMessageOrLimit, receipts: Receipts::Sent, ..OTHER };
+const CERTAIN: Habits = Habits { evidence: Evidence::ReadMessage, receipts: Receipts::Sent, ..OTHER };
 const PROMPT: Habits = Habits { has_prompt_receipts: true, discards_rejected: true, ..CERTAIN };
 
 impl Reader {
@@ -101,16 +102,12 @@ impl Reader {
                 on_close: OnClose::Drops,
                 ..PROMPT
             },
-            Self::NodeJs5 => &Habits {
-                name: "Node.js 5",
-                remedy: "move blocking work to a worker thread",
-                evidence: Evidence::ReadMessage,
-                ..CERTAIN
-            },
+            Self::NodeJs5 => &Habits { name: "Node.js 5", remedy: "move blocking work to a worker thread", ..CERTAIN },
             // A program can copy the library's request, so its first receipt is awaited.
             Self::Python => &Habits {
                 name: "Python",
                 remedy: "set max_messages to the number of threads, and do not use use_legacy_flow_control",
+                evidence: Evidence::ReadMessageOrLimit,
                 receipts: Receipts::Unknown,
                 ..PROMPT
             },
@@ -120,7 +117,12 @@ impl Reader {
                 evidence: Evidence::ReadMessagesNearLimit,
                 ..OTHER
             },
-            Self::Ruby => &Habits { name: "Ruby", remedy: "set inventory to the number of callback threads", ..CERTAIN },
+            Self::Ruby => &Habits {
+                name: "Ruby",
+                remedy: "set inventory to the number of callback threads",
+                evidence: Evidence::ReadMessageOrLimit,
+                ..CERTAIN
+            },
             Self::Rust => &Habits {
                 name: "Rust",
                 remedy: "call set_max_outstanding_messages with the number of jobs that it runs at once",

@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use super::{
-    Keeper, OnClose, QUERY_TIMEOUT, Reader, may_hide_status,
+    Keeper, OnClose, QUERY_TIMEOUT, Reader,
     stage::{Action, Stage, Stages},
 };
 use crate::{
@@ -171,11 +171,10 @@ impl Closing {
         if has_read_more { Ok(Stage::Readable) } else { self.stage_by_holders().await }
     }
 
-    /// Whether a client that drops its buffers on a close has seen this one. A proxy closes its side without waiting for the client.
+    /// Whether a client that drops its buffers on a close has seen this one.
     fn has_seen_status(&self) -> bool {
         let keeper = &self.keeper;
-        let may_be_behind = keeper.shared.stream.client.is_proxied && may_hide_status(&keeper.shared);
-        keeper.habits().on_close == OnClose::Drops && keeper.has_client_left.load(Relaxed) && !may_be_behind
+        keeper.habits().on_close == OnClose::Drops && keeper.has_client_left.load(Relaxed) && !keeper.may_proxy_hide_status()
     }
 
     /// A library opens its next stream only when it is done with this one, and that stream takes over the read messages.
@@ -187,6 +186,11 @@ impl Closing {
         }
         if holders.contains(&keeper.shared.stream.session.id) {
             return Ok(Stage::Readable);
+        }
+
+        // Its next stream may have reached another node, and then takes nothing over.
+        if keeper.habits().on_close == OnClose::Drops {
+            return Ok(Stage::InDoubt);
         }
 
         if !holders.iter().any(|holder| self.successors.contains(holder)) {

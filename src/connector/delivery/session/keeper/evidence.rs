@@ -25,6 +25,11 @@ impl Keeper {
         !(self.habits().has_heartbeat && self.shared.is_silent())
     }
 
+    /// A proxy closes its side of a stream without waiting for the client to see the status.
+    pub(super) fn may_proxy_hide_status(&self) -> bool {
+        self.shared.stream.client.is_proxied && may_hide_status(&self.shared)
+    }
+
     /// Whether the client of an open stream has a reason not to read. `holds_read` saves a search if it is true.
     pub(super) async fn is_busy(&self, holds_read: bool) -> Result<bool, EngineError> {
         let is_evident = match self.habits().evidence {

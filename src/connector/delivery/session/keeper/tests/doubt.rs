@@ -36,7 +36,7 @@ async fn the_messages_of_a_hung_node_js_go_to_a_live_worker_after_a_missed_heart
 
 #[tokio::test(start_paused = true)]
 async fn jobs_that_follow_a_purge_run_once() {
-    for reader in [Reader::Python, Reader::NodeJs, Reader::Go, Reader::Ruby] {
+    for reader in [Reader::Python, Reader::NodeJs, Reader::Ruby] {
         let world = World::new(3, |_| {}).await;
         let mut worker = world.worker("busy", Library { streams: 1, ..Library::new(reader, 3) }).await;
         world.run(3, [&mut worker], 150 * SECOND).await;
@@ -49,6 +49,20 @@ async fn jobs_that_follow_a_purge_run_once() {
 
         world.run(170, [&mut worker], SECOND).await;
         assert_eq!(attempts(&worker), [1; 6], "{reader:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn jobs_expire_after_go_has_stopped_extending_them() {
+    let world = World::new(2, |_| {}).await;
+    let mut worker = world.worker("go", Library::new(Reader::Go, 2)).await;
+    world.run(3, [&mut worker], HOUR).await;
+
+    // Its handlers hang, and its heartbeats go on.
+    for _ in 0..240 {
+        world.step().await;
+        worker.send_heartbeat(Instant::now());
+        assert_eq!(world.unread().await, 0);
     }
 }
 
@@ -121,6 +135,41 @@ async fn behind_a_proxy_node_js_keeps_the_messages_that_can_hide_a_close() {
         }
         assert_eq!(world.available().await, available, "{size} bytes");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn behind_a_proxy_a_large_message_returns_from_a_closed_stream_without_a_job() {
+    let world = World::new(0, |options| options.stream_close_seconds = 20).await;
+    let library = Library { is_proxied: true, ..Library::new(Reader::NodeJs, 1) };
+    let mut worker = world.worker("node", library).await;
+    world.rig.publish(&["long"]).await;
+    world.run(1, [&mut worker], HOUR).await;
+
+    // Its next stream reaches another node, which takes nothing over. Neither stream reopens here.
+    world.rig.publish(&[&"x".repeat(40_000)]).await;
+    let other = world.rig.node("n2", |options| options.stream_close_seconds = 20).await;
+    let next = Worker::start_on(&other, &world.subscription, "node", library).await;
+    for _ in 0..240 {
+        world.step().await;
+        worker.close_ended_requests();
+        next.close_ended_requests();
+        worker.extend(Instant::now()).await;
+    }
+    assert_eq!(world.available().await, [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn behind_a_proxy_a_message_that_can_hide_a_close_is_not_recalled() {
+    let world = World::new(0, |_| {}).await;
+    let mut busy = world.worker("busy", Library { is_proxied: true, ..overfilled(Reader::NodeJs) }).await;
+    for job in ["long", &"x".repeat(100_000)] {
+        world.rig.publish(&[job]).await;
+        world.run(1, [&mut busy], HOUR).await;
+    }
+
+    let mut idle = world.worker("idle", Library::new(Reader::Go, 10)).await;
+    world.run(330, [&mut busy, &mut idle], Duration::ZERO).await;
+    assert_eq!((world.unread().await, busy.opened_streams), (1, 1));
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,7 +9,7 @@ use super::*;
 use crate::{
     broker::ClientTag,
     connector::{
-        ConnectorError,
+        Connector, ConnectorError,
         delivery::{Delivery, pull::Delivered},
         observer::activity::Client,
         rig::{ids, texts},
@@ -80,8 +80,12 @@ pub struct Worker {
 
 impl Worker {
     pub async fn start(rig: &Rig, subscription: &SubscriptionName, name: &str, library: Library) -> Self {
+        Self::start_on(&rig.connector, subscription, name, library).await
+    }
+
+    pub async fn start_on(node: &Connector, subscription: &SubscriptionName, name: &str, library: Library) -> Self {
         let mut worker = Self {
-            delivery: rig.connector.delivery.clone(),
+            delivery: node.delivery.clone(),
             subscription: subscription.clone(),
             name: name.to_owned(),
             library,
@@ -167,7 +171,7 @@ impl Worker {
         self.open_streams().await;
     }
 
-    fn send_heartbeat(&mut self, now: Instant) {
+    pub fn send_heartbeat(&mut self, now: Instant) {
         if now < self.heartbeat_at {
             return;
         }
