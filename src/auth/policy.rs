@@ -7,7 +7,7 @@ use std::{
 };
 
 use config::{File, FileFormat};
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 
 use super::{
     Caller,
@@ -94,12 +94,13 @@ pub struct ProjectPolicies {
 #[serde(deny_unknown_fields, expecting = "a map with projects")]
 struct Written {
     // Required, so that an empty, half-written file does not revoke every role on reload.
+    #[serde(deserialize_with = "section")]
     projects: HashMap<String, Vec<WrittenBinding>>,
-    #[serde(default, rename = "serviceAccounts", alias = "service_accounts")]
+    #[serde(default, deserialize_with = "section", rename = "serviceAccounts", alias = "service_accounts")]
     service_accounts: HashMap<String, Vec<WrittenBinding>>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "section")]
     roles: HashMap<String, Vec<String>>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "section")]
     quotas: HashMap<String, HashMap<String, serde_json::Value>>,
 }
 
@@ -107,7 +108,19 @@ struct Written {
 #[serde(deny_unknown_fields, expecting = "a map with role and members")]
 struct WrittenBinding {
     role: String,
+    #[serde(deserialize_with = "null_as_empty")]
     members: Vec<String>,
+}
+
+/// YAML reads a list or a map whose last item was removed as null.
+fn null_as_empty<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(deserializer: D) -> Result<T, D::Error> {
+    Option::deserialize(deserializer).map(Option::unwrap_or_default)
+}
+
+/// The same for a map and for each of its values.
+fn section<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(deserializer: D) -> Result<HashMap<String, T>, D::Error> {
+    let entries: HashMap<String, Option<T>> = null_as_empty(deserializer)?;
+    Ok(entries.into_iter().map(|(name, value)| (name, value.unwrap_or_default())).collect())
 }
 
 impl Written {
@@ -256,9 +269,12 @@ fn read(path: &Path) -> Result<(Written, Compiled), PolicyError> {
 fn parse_yaml(text: &str) -> Result<(Written, Compiled), String> {
     let placed = |(place, why): yaml::Error| format!("line {}: {why}", place.line);
     let root = Node::read(text).map_err(placed)?;
-    if root.entries().is_none() {
-        return Err("the file is not a map with `projects`".into());
+    let sections = root.entries().ok_or("the file is not a map with `projects`")?;
+    if sections.iter().all(|(.., section)| section.is_null()) {
+        let why = "the file has no entries, so it may be cut off; write `projects: {}` to grant no roles";
+        return Err(placed((root.place, why.into())));
     }
+
     let written: Written = root.deserialize().map_err(placed)?;
     let compiled = check(&written).map_err(|mut mistake| {
         if mistake.path[0] == "serviceAccounts" && root.get("service_accounts").is_some() {
@@ -454,6 +470,33 @@ shop = [
             let caller = Caller::service_account(email, "k", 0);
             assert_eq!(policies.of("shop", &caller), PermissionSet::of(&[permission]));
             assert_eq!(policies.may_act_as(&caller, "push@shop.iam.gserviceaccount.com"), acts);
+        }
+    }
+
+    #[test]
+    fn an_emptied_list_or_map_counts_as_empty() {
+        for text in [
+            "projects:\n  shop:\n",
+            "projects:\n  shop:\n    - role: roles/pubsub.viewer\n      members:\n",
+            "projects: {}\nserviceAccounts:\nroles:\nquotas:\n",
+            "projects:\nserviceAccounts:\n  a@b.c:\nroles:\n  projects/shop/roles/one:\nquotas:\n  shop:\n",
+        ] {
+            let policies = load("p.yaml", text, &[]).unwrap();
+            assert!(policies.bindings().all(|(_, binding)| binding.members.is_empty()), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_file_that_may_be_cut_off_stays_invalid() {
+        for (text, expected) in [
+            ("", "`projects: {}`"),
+            ("projects:\n", "`projects: {}`"),
+            ("projects:\nquotas:\n", "`projects: {}`"),
+            ("projects:\n  shop:\n    - role: roles/pubsub.viewer\n", "missing field `members`"),
+            ("projects: {}\nquotas:\n  shop:\n    topics:\n", "whole number"),
+        ] {
+            let error = load("p.yaml", text, &[]).unwrap_err().1;
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 

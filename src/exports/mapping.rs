@@ -144,6 +144,10 @@ fn section<T>(
 }
 
 fn projects(entry: Entry<'_>) -> Result<BTreeSet<String>, Error> {
+    if entry.is_empty("projects") {
+        return Ok(BTreeSet::new());
+    }
+
     let items =
         entry.get("projects").and_then(Node::items).ok_or_else(|| entry.error("projects", "must be a list, such as [shop]"))?;
     let project = |item: &Node| match scalar(item) {
@@ -198,6 +202,15 @@ mod tests {
             let (place, why) = Mapping::parse(&text.replace("KEY", key.path().to_str().unwrap())).err().unwrap();
             assert!(place.line == line && why.contains(expected) && !why.contains("hunter2"), "{text}: {place}: {why}");
         }
+    }
+
+    #[test]
+    fn a_destination_whose_last_project_was_removed_admits_none() {
+        let mapping = Mapping::parse("buckets:\n  a:\n    url: file:///x\n    projects:\ndatasets:\n").unwrap();
+        assert!(mapping.buckets["a"].projects.is_empty());
+
+        let (_, why) = Mapping::parse("buckets:\ndatasets:\n").err().unwrap();
+        assert!(why.contains("`buckets: {}`"), "{why}");
     }
 
     #[test]

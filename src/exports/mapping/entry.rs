@@ -25,6 +25,11 @@ impl<'a> Entry<'a> {
         self.0.get(key).filter(|node| !node.is_null())
     }
 
+    /// Whether the key is present without a value, as it is after the last item of its list was removed.
+    pub fn is_empty(self, key: &str) -> bool {
+        self.0.get(key).is_some_and(Node::is_null)
+    }
+
     /// An error at the key's value, or at the map if it has no such key.
     pub fn error(self, key: &str, why: impl std::fmt::Display) -> Error {
         (self.get(key).unwrap_or(self.0).place, format!("{key}: {why}"))
