@@ -110,7 +110,8 @@ impl Batches {
             let held = self.batch.held_by(Holder::Unacked(entry.subscription.incarnation));
 
             // A seek can add messages to a backlog that the subscription would not deliver.
-            for index in held.iter().filter(|index| entry.accepts(&self.batch.messages[*index])) {
+            for index in held.iter().filter(|index| entry.accepts(&self.batch.messages[*index], self.batch.published_ms[*index]))
+            {
                 if *to_skip > 0 {
                     *to_skip -= 1;
                 } else {

@@ -85,16 +85,17 @@ impl<'a> Selector<'a> {
     fn selects(&mut self, batch: &Batch, index: usize) -> bool {
         let id = self.record.change.id();
         let message = &batch.messages[index];
+        let published_ms = batch.published_ms[index];
         let is_left =
             [Holder::Snapshot(id), Holder::SnapshotTail(id)].iter().any(|holder| batch.held_by(*holder).contains(index))
-                && self.record.has_removed(batch.ids[index], batch.published_ms[index])
-                && self.source.accepts(message)
-                && !self.earlier_targets.iter().any(|earlier| earlier.accepts(message));
+                && self.record.has_removed(batch.ids[index], published_ms)
+                && self.source.accepts(message, published_ms)
+                && !self.earlier_targets.iter().any(|earlier| earlier.accepts(message, published_ms));
         if !is_left {
             return false;
         }
 
-        if !self.target.accepts(message) {
+        if !self.target.accepts(message, published_ms) {
             self.count.rejected += 1;
             return false;
         }

@@ -10,9 +10,10 @@ use crate::{
     connector::{
         ConnectorError, SubscriptionEntry, addressed,
         draft::Span,
-        resources::{subscriptions::intents::IntentStep, undo::Action, validate},
+        export::Stored,
+        resources::{snapshots::StoredSnapshot, subscriptions::intents::IntentStep, undo::Action, validate},
     },
-    model::{Snapshot, SnapshotName, Subscription, SubscriptionName},
+    model::{Snapshot, SnapshotName, Subscription, SubscriptionName, recipients::Sources},
     retry::Backoff,
     rules::controls::{Intent, Operation},
 };
@@ -58,26 +59,35 @@ impl Delivery {
         let target = target.ok_or(ConnectorError::NoSeekTarget)?;
         let arrived_ms = self.broker.now_ms();
         let (stored, version) = self.resources.read_stored(name).await?;
-        let entry = Arc::new(SubscriptionEntry::new(stored, version)?);
+        let entry = Arc::new(SubscriptionEntry::new(stored.clone(), version)?);
         let subscription = &entry.subscription;
         if subscription.detached {
             return Err(ConnectorError::Detached(name.id().to_owned()));
         }
+
+        let mut sources = None;
         let target = match target {
             // Publish times are whole milliseconds. Rounding up keeps "before" exact: a message published at this very
             // time counts as not acknowledged, one published a nanosecond earlier as acknowledged.
             SeekTo::Time(time) => SeekTarget::Time(validate::timestamp("time", time)?.ms_rounded_up()),
             SeekTo::Snapshot(name) => {
-                let snapshot = self.resources.read_snapshot(&SnapshotName::parse(&name)?).await?.0;
+                let StoredSnapshot { snapshot, sources: of_snapshot } =
+                    self.resources.read_stored_snapshot(&SnapshotName::parse(&name)?).await?.0;
                 check_topic(subscription, &snapshot)?;
+                sources = Some(of_snapshot);
                 SeekTarget::Snapshot(snapshot.incarnation)
             }
         };
-        let filter = self.seek_filter(entry.clone()).await?;
         if subscription.dead_letter_policy.is_some() {
             self.flush_dead_letters(name).await?;
         }
         self.resources.restart_restores_of(subscription.incarnation).await?;
+
+        let has_addressed = addressed::is_marked(self.broker.as_ref(), &subscription.topic).await?;
+        if let Some(sources) = sources.filter(|_| has_addressed) {
+            return self.seek_with_sources(stored, &entry, target, sources).await.map(|()| 0);
+        }
+        let filter = (has_addressed || entry.filter.is_some()).then(|| seek_filter(entry.clone()));
 
         // Without delayed delivery, every seek to a time acknowledges the messages that were published before it.
         let operation = operation_of(target, if entry.timetable.is_some() { by } else { SeekBy::PublishTime }, arrived_ms);
@@ -93,6 +103,33 @@ impl Delivery {
 
         let after = if before > 0 { count_scheduled().await } else { 0 };
         Ok(before.saturating_sub(after))
+    }
+
+    /// Seeks to a snapshot that may hold messages which were published to its sources alone.
+    async fn seek_with_sources(
+        self: &Arc<Self>,
+        stored: Stored,
+        entry: &Arc<SubscriptionEntry>,
+        target: SeekTarget,
+        sources: Sources,
+    ) -> Result<(), ConnectorError> {
+        let name = &entry.subscription.name;
+        if sources.is_empty() {
+            tracing::warn!(
+                subscription = %name,
+                "an older release created the snapshot, so the seek leaves out messages that were restored for another subscription"
+            );
+            return self.carry_out_seek(entry, target, Some(seek_filter(entry.clone())), Operation::Other).await;
+        }
+
+        let moved = self.resources.begin_move(name, sources).await?;
+        let afterwards = SubscriptionEntry::new(Stored { sources: moved.sources.clone(), ..stored }, 0)?;
+        self.carry_out_seek(entry, target, Some(seek_filter(Arc::new(afterwards))), Operation::Other).await?;
+
+        if let Err(error) = self.resources.finish_move(name, moved).await {
+            tracing::debug!(subscription = %name, %error, "cannot remove the sources of an earlier snapshot");
+        }
+        Ok(())
     }
 
     async fn carry_out_seek(
@@ -223,14 +260,12 @@ impl Delivery {
             recorded => recorded.map(drop),
         }
     }
+}
 
-    /// Which of the messages that a seek reaches are for the subscription; `None` if all are.
-    async fn seek_filter(&self, entry: Arc<SubscriptionEntry>) -> Result<Option<Filter>, ConnectorError> {
-        if entry.filter.is_none() && !addressed::is_marked(self.broker.as_ref(), &entry.subscription.topic).await? {
-            return Ok(None);
-        }
-        Ok(Some(Arc::new(move |message| entry.accepts(message))))
-    }
+/// Selects the messages that a seek reaches and that are for the subscription. An engine passes no publish time, so delivery drops
+/// what was restored for a source too late.
+fn seek_filter(entry: Arc<SubscriptionEntry>) -> Filter {
+    Arc::new(move |message| entry.accepts(message, 0))
 }
 
 /// What a seek does on a subscription with delayed delivery.

@@ -156,6 +156,7 @@ impl Resources {
                 // These describe the IDs and publish times of the former backlog.
                 stored.delay_history = Default::default();
                 stored.replay_history = Default::default();
+                stored.sources = Default::default();
 
                 (record::serialize(stored)?, Effect::OpenQueue(subscriptions::config(stored)), placement_of(&topic))
             }

@@ -36,7 +36,7 @@ use crate::{
         EncodedMessage, Schema, Snapshot, Subscription, SubscriptionName, Topic, TopicName,
         export::Export,
         migration::{BACKLOG_LABEL, digest},
-        recipients,
+        recipients::{self, Sources},
     },
     rules::controls::{Controls, Intent, Timetable},
     rules::filter::Filter,
@@ -84,6 +84,7 @@ pub struct SubscriptionEntry {
     pub(crate) export: Export,
     pub(crate) controls: Controls,
     pub(crate) timetable: Option<Timetable>,
+    sources: Sources,
     pub(super) intent: Option<Intent>,
     pub(super) retention_aligned: tokio::sync::OnceCell<()>,
     retired: CancellationToken,
@@ -117,7 +118,7 @@ impl TopicEntry {
 impl SubscriptionEntry {
     pub(crate) fn new(stored: Stored, version: u64) -> Result<Self, ConnectorError> {
         let timetable = stored.timetable();
-        let Stored { subscription, export, replay_history, .. } = stored;
+        let Stored { subscription, export, replay_history, sources, .. } = stored;
         let queue = queue_ref(&subscription);
         let filter = compile_filter(&subscription)?;
         let transforms = pipeline(&subscription.message_transforms);
@@ -130,6 +131,7 @@ impl SubscriptionEntry {
             transforms,
             export,
             timetable,
+            sources,
             intent: replay_history.intent,
             retention_aligned: Default::default(),
             retired: CancellationToken::new(),
@@ -139,17 +141,22 @@ impl SubscriptionEntry {
 
     /// False for a stored message that was published to other subscriptions only. A seek can bring one into this backlog.
     pub(crate) fn is_recipient(&self, stored: &[u8]) -> bool {
+        self.is_recipient_at(stored, || EncodedMessage::sealed(stored).map_or(0, |(_, published_ms)| published_ms))
+    }
+
+    fn is_recipient_at(&self, stored: &[u8], published_ms: impl FnOnce() -> u64) -> bool {
         let Subscription { name, labels, .. } = &self.subscription;
         EncodedMessage::recipient_of(stored).is_none_or(|address| {
             address == name.as_str()
                 || recipients::includes(address, &digest(name.as_str()))
                 || labels.get(BACKLOG_LABEL).is_some_and(|source| recipients::includes(address, source))
+                || self.sources.cover(address, published_ms())
         })
     }
 
     /// Whether a stored message of the topic is for this subscription and passes its filter.
-    pub(crate) fn accepts(&self, message: &EncodedMessage) -> bool {
-        self.is_recipient(message.wire()) && self.filter.as_ref().is_none_or(|filter| filter.matches(message))
+    pub(crate) fn accepts(&self, message: &EncodedMessage, published_ms: u64) -> bool {
+        self.is_recipient_at(message.wire(), || published_ms) && self.filter.as_ref().is_none_or(|filter| filter.matches(message))
     }
 
     /// The same for a message as the broker returns it. One that is corrupt passes the filter.

@@ -1,5 +1,7 @@
 //! Snapshots: create, get, list, update, delete. One whose time has come is hidden at once and removed by the janitor.
 
+use serde::{Deserialize, Serialize};
+
 use super::{
     Resources,
     catalog::{queue_ref, topic_ref},
@@ -23,6 +25,7 @@ use crate::{
         Snapshot, SnapshotName, SubscriptionName,
         limits::{MAX_SNAPSHOT_SECONDS, MIN_SNAPSHOT_SECONDS},
         migration::HELPER_LABEL,
+        recipients::Sources,
         resource::Labels,
     },
 };
@@ -42,6 +45,16 @@ const PATHS: Paths<SnapshotDraft, Field> = Paths {
     ],
     immutable: &["name", "topic"],
 };
+
+/// A snapshot's record. The public [`Snapshot`] cannot gain a field, so an update preserves `sources` as an unknown one.
+#[derive(Serialize, Deserialize)]
+pub(in crate::connector) struct StoredSnapshot {
+    #[serde(flatten)]
+    pub snapshot: Snapshot,
+    /// Empty if release 0.8.0 or an earlier one created the snapshot.
+    #[serde(default)]
+    pub sources: Sources,
+}
 
 /// A snapshot as it is shown.
 #[derive(Debug, Clone, PartialEq)]
@@ -96,11 +109,12 @@ impl Resources {
             expire_time_ms: expire_time_ms(now_ms, oldest_unacked_ms)?,
             labels,
         };
+        let created = StoredSnapshot { snapshot: snapshot.clone(), sources: stored.sources_of_snapshot(now_ms) };
         let change = Change {
             kind: Kind::Snapshot,
             name: name.to_string(),
             expect: Expect::Absent,
-            body: Some(record::serialize(&snapshot)?),
+            body: Some(record::serialize(&created)?),
             effect: Effect::TakeSnapshot { snapshot: snapshot.incarnation, queue: queue_ref(subscription) },
         };
         let mut retries = RetryBudget::default();
@@ -165,9 +179,16 @@ impl Resources {
     }
 
     pub(in crate::connector) async fn read_snapshot(&self, name: &SnapshotName) -> Result<(Snapshot, u64), ConnectorError> {
-        let found = self.catalog.read::<Snapshot>(Kind::Snapshot, name.as_str()).await?;
+        self.read_stored_snapshot(name).await.map(|(stored, version)| (stored.snapshot, version))
+    }
+
+    pub(in crate::connector) async fn read_stored_snapshot(
+        &self,
+        name: &SnapshotName,
+    ) -> Result<(StoredSnapshot, u64), ConnectorError> {
+        let found = self.catalog.read::<StoredSnapshot>(Kind::Snapshot, name.as_str()).await?;
         let now_ms = self.broker.now_ms();
-        found.filter(|(snapshot, _)| snapshot.expire_time_ms > now_ms).ok_or_else(|| ConnectorError::not_found(name))
+        found.filter(|(stored, _)| stored.snapshot.expire_time_ms > now_ms).ok_or_else(|| ConnectorError::not_found(name))
     }
 
     /// Reads a snapshot.

@@ -27,6 +27,7 @@ mod fields;
 pub(in crate::connector) mod intents;
 mod labels;
 mod retention_guard;
+mod sources;
 
 use export::{Described, Rejection, Stored};
 use fields::{FIELDS, PATHS};

@@ -248,7 +248,7 @@ impl Site {
         println!("the node fails");
 
         let operation = operation_of(target, SeekBy::DeliveryTime, self.now_ms());
-        let filter: crate::broker::Filter = Arc::new(move |message| entry.accepts(message));
+        let filter: crate::broker::Filter = Arc::new(move |message| entry.accepts(message, 0));
         match node.delivery.begin_seek(&self.name(), operation).await.unwrap().cutoff {
             Some(cutoff) => node.engine().replay(&queue, cutoff, Some(filter)).await.unwrap(),
             None => node.engine().seek_filtered(&queue, target, Some(filter)).await.unwrap(),

@@ -18,7 +18,7 @@ const CLOCK_TOLERANCE_MS: u64 = 60_000;
 
 /// A message that is not for the subscription counts by its publish time, so it holds back no ordering key.
 fn due_ms(entry: &SubscriptionEntry, message: &EncodedMessage, published_ms: u64, is_unacked: bool) -> u64 {
-    let timetable = entry.timetable.as_ref().filter(|_| entry.accepts(message));
+    let timetable = entry.timetable.as_ref().filter(|_| entry.accepts(message, published_ms));
     timetable.map_or(published_ms, |timetable| timetable.retention_start_ms(message, published_ms, is_unacked))
 }
 

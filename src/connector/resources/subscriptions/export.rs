@@ -15,6 +15,7 @@ use crate::{
         PushConfig, Subscription,
         export::{Export, Fault, FaultKind},
         migration::HELPER_LABEL,
+        recipients::Sources,
     },
     rules::controls::{Controls, DelayHistory, ReplayHistory, Timetable},
 };
@@ -37,6 +38,9 @@ pub(crate) struct Stored {
     pub delay_history: DelayHistory,
     #[serde(default, skip_serializing_if = "ReplayHistory::is_empty")]
     pub replay_history: ReplayHistory,
+    /// Those of the snapshot that it last sought to.
+    #[serde(default, skip_serializing_if = "Sources::is_empty")]
+    pub sources: Sources,
     /// Decoding applies and removes it.
     #[serde(default, skip_serializing)]
     pub retention_guard: Option<RetentionGuard>,
@@ -50,6 +54,7 @@ impl Stored {
             exact_durations: ExactDurations::default(),
             delay_history: DelayHistory::default(),
             replay_history: ReplayHistory::default(),
+            sources: Sources::default(),
             retention_guard: None,
         }
     }

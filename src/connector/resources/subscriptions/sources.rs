@@ -1,0 +1,84 @@
+//! Lets messages that were restored or redriven for one subscription move to another through a snapshot.
+//!
+//! Delivery drops a message that is addressed to others. A seek therefore adds the snapshot's sources to the subscription's record
+//! before it takes effect, and removes the former sources afterwards. An interrupted seek leaves both, which loses nothing.
+
+use super::{Stored, delay::ENGINE_RETENTION_MS};
+use crate::{
+    connector::{ConnectorError, cluster::releases::Release, resources::Resources, retry_budget::RetryBudget},
+    model::{
+        SubscriptionName,
+        limits::MAX_RETENTION_SECONDS,
+        migration::{BACKLOG_LABEL, digest},
+        recipients::Sources,
+    },
+};
+
+/// How far publish times may be ahead of this node's reading of the broker's clock, as on another shard.
+const CLOCK_SKEW_MS: u64 = 1000;
+/// The first release whose nodes read the sources.
+const INTRODUCED: Release = Release(0, 9);
+
+/// The sources of a subscription that is about to seek.
+pub(in crate::connector) struct Move {
+    /// What its record has meanwhile.
+    interim: Sources,
+    /// What it has once the seek has succeeded.
+    pub sources: Sources,
+}
+
+impl Stored {
+    /// The sources of a snapshot that is taken of this subscription now.
+    pub(in crate::connector) fn sources_of_snapshot(&self, now_ms: u64) -> Sources {
+        let longest_ms = if self.is_delayed() { ENGINE_RETENTION_MS } else { MAX_RETENTION_SECONDS as u64 * 1000 };
+        let mut sources = self.sources.clone();
+        sources.forget_before(now_ms.saturating_sub(longest_ms));
+
+        sources.add(digest(self.subscription.name.as_str()));
+        if let Some(migrated) = self.subscription.labels.get(BACKLOG_LABEL) {
+            sources.add(migrated.clone());
+        }
+        sources
+    }
+}
+
+impl Resources {
+    /// Call before a seek to a snapshot with these sources.
+    pub(in crate::connector) async fn begin_move(
+        &self,
+        name: &SubscriptionName,
+        of_snapshot: Sources,
+    ) -> Result<Move, ConnectorError> {
+        // This reads the broker's clock again.
+        self.broker.cleanup_ms().await?;
+        let sources = of_snapshot.inherited_by(name, self.broker.now_ms() + CLOCK_SKEW_MS);
+        if !sources.is_empty() && !Release::oldest(self.broker.as_ref()).await?.has(INTRODUCED) {
+            tracing::warn!(subscription = %name, "older nodes drop the messages that were restored for the snapshot's subscription");
+        }
+
+        let mut retries = RetryBudget::default();
+        loop {
+            let (mut next, version) = self.read_stored(name).await?;
+            let interim = next.sources.clone().union(&sources);
+            let is_changed = std::mem::replace(&mut next.sources, interim.clone()) != interim;
+            if !is_changed || self.write(&next, version).await? {
+                return Ok(Move { interim, sources });
+            }
+            retries.spend().await?;
+        }
+    }
+
+    /// Call after that seek has succeeded. If another change intervenes, the former sources stay until the next seek.
+    pub(in crate::connector) async fn finish_move(&self, name: &SubscriptionName, moved: Move) -> Result<(), ConnectorError> {
+        if moved.interim == moved.sources {
+            return Ok(());
+        }
+
+        let (mut next, version) = self.read_stored(name).await?;
+        if next.sources == moved.interim {
+            next.sources = moved.sources;
+            self.write(&next, version).await?;
+        }
+        Ok(())
+    }
+}
