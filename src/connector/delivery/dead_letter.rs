@@ -139,7 +139,7 @@ impl Role for Forwarder {
         let mut permit = None;
         while !stop.is_cancelled() {
             let began = Instant::now();
-            match delivery.forward_some(&name, permit.take()).await {
+            match delivery.forward_unless_paused(&name, permit.take()).await {
                 Ok(Forwarded::Done) => tokio::task::consume_budget().await,
                 Ok(Forwarded::Returned(why)) => warn(&why).await,
                 Ok(Forwarded::OverQuota) => {
@@ -167,7 +167,7 @@ impl Role for Forwarder {
 }
 
 impl Delivery {
-    /// Forwards the pending dead letters before a seek, which would treat them as backlog.
+    /// Forwards the pending dead letters before a seek, which would treat them as backlog. A pause does not hold them back.
     pub(in crate::connector) async fn flush_dead_letters(&self, name: &SubscriptionName) -> Result<(), ConnectorError> {
         let deadline = Instant::now() + FLUSH_TIMEOUT;
         let mut backoff = FLUSH_BACKOFF;
@@ -181,9 +181,8 @@ impl Delivery {
             }
             match self.forward_some(name, None).await {
                 Ok(Forwarded::Done | Forwarded::Returned(_)) => pending -= 1,
-                Ok(Forwarded::Paused) => break,
                 // Another task or node is forwarding them, or they wait for memory.
-                Ok(Forwarded::Nothing | Forwarded::NoMemory(..)) => backoff.wait().await,
+                Ok(Forwarded::Nothing | Forwarded::NoMemory(..) | Forwarded::Paused) => backoff.wait().await,
                 // A seek is how operators free space, so it must not fail for lack of it.
                 Ok(Forwarded::OverQuota) | Err(ConnectorError::Full(_)) => {
                     tracing::warn!(subscription = %name, pending, "there is no space: the seek treats pending dead letters as backlog");
@@ -208,13 +207,18 @@ impl Delivery {
         dead_letter_topic(entry).is_some_and(|topic| self.observer.storage.full_project(topic.as_str(), is_other).is_some())
     }
 
-    /// `permit` is memory that the caller has already waited for.
-    async fn forward_some(&self, name: &SubscriptionName, permit: Option<Permit>) -> Result<Forwarded, ConnectorError> {
+    async fn forward_unless_paused(&self, name: &SubscriptionName, permit: Option<Permit>) -> Result<Forwarded, ConnectorError> {
         let entry = self.resources.subscription(name).await?;
         // The cache may be behind the change that started this worker.
         if entry.controls.is_paused && Controls::of(&self.resources.read_subscription(name).await?.0.labels).is_paused {
             return Ok(Forwarded::Paused);
         }
+        self.forward_some(name, permit).await
+    }
+
+    /// `permit` is memory that the caller has already waited for.
+    async fn forward_some(&self, name: &SubscriptionName, permit: Option<Permit>) -> Result<Forwarded, ConnectorError> {
+        let entry = self.resources.subscription(name).await?;
         if self.is_over_quota(&entry) {
             return Ok(Forwarded::OverQuota);
         }
