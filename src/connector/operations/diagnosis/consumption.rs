@@ -29,6 +29,20 @@ impl Facts {
         self.oldest_age_ms() >= LAG_MS
     }
 
+    /// For how long an outstanding message may have been with its consumer. A lease does not tell when it began, but a message
+    /// that has failed before can have been redelivered after the last nack and its backoff.
+    fn longest_held_ms(&self) -> Option<u64> {
+        let backoff_ms = self.subscription.retry_policy.map_or(0, |policy| policy.maximum_backoff_ms);
+        let redelivered_ms = self.latest(|report| report.nacked_ms) + backoff_ms;
+
+        let outstanding = self.sample.iter().filter(|message| matches!(message.standing, Standing::Leased { .. }));
+        let delivered_ms = outstanding.map(|message| match message.failures {
+            0 => message.publish_time_ms,
+            _ => message.publish_time_ms.max(redelivered_ms),
+        });
+        delivered_ms.min().map(|at_ms| self.since(at_ms))
+    }
+
     pub(super) fn describe_last_ack(&self) -> String {
         match self.latest(|report| report.acked_ms) {
             0 => "No recent ack is known.".into(),
@@ -129,8 +143,7 @@ pub(super) fn hoarding(facts: &Facts) -> Option<Finding> {
         consumers.iter().filter(|stream| stream.outstanding_messages > 0).max_by_key(|stream| stream.outstanding_messages)?;
     let is_idle = |consumer: &&Consumer| consumer.kind == ConsumerKind::StreamingPull && consumer.outstanding_messages == 0;
     let idle = consumers.iter().filter(is_idle).count() as u64;
-    let held_ms = facts.sample.iter().find(|peeked| matches!(peeked.standing, Standing::Leased { .. }) && peeked.failures == 0);
-    let held_ms = facts.since(held_ms?.publish_time_ms).min(largest.connected_seconds * 1000);
+    let held_ms = facts.longest_held_ms()?.min(largest.connected_seconds * 1000);
     let stall_ms = STALL_MS.max(u64::from(facts.subscription.ack_deadline_seconds) * 1000);
     let (cause, summary) = if idle > 0
         && largest.outstanding_messages >= MIN_IMBALANCE
