@@ -3,6 +3,8 @@
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 use clap::Args;
+use tokio::net::TcpStream;
+use tokio_rustls::client::TlsStream;
 use tonic::{
     Status,
     transport::{self, Channel, Endpoint},
@@ -103,12 +105,19 @@ async fn connect(address: &str, client: Option<Client>) -> Result<Channel, Healt
         Some(client) => {
             let connector = tower::service_fn(move |address| {
                 let client = client.clone();
-                async move { client.connect(address).await }
+                async move { client.connect(address).await.inspect(|stream| warn_of_expiry(stream.inner())) }
             });
             endpoint.connect_with_connector(connector).await
         }
     };
     connected.map_err(HealthError::Connection)
+}
+
+/// This is no failure, because readiness probes run the command, and clients that are connected already still work.
+fn warn_of_expiry(stream: &TlsStream<TcpStream>) {
+    if let Some(expiration) = Client::expiration(stream) {
+        eprintln!("landline: warning: clients cannot connect, because {expiration}");
+    }
 }
 
 async fn ask(address: &str, client: Option<Client>) -> Result<ServingStatus, HealthError> {

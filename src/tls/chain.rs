@@ -89,6 +89,11 @@ impl Chain {
         self.path.iter().map(|(certificate, _)| certificate.expiry()).min()
     }
 
+    /// The defect of a chain that has expired.
+    pub fn expiration(&self) -> Option<Defect> {
+        self.expiry().filter(|expiry| *expiry < now()).map(|expiry| Defect::Expired(UnixTime::since_unix_epoch(expiry)))
+    }
+
     pub fn verify(&self) -> Result<(), Defect> {
         let leaf = EndEntityCert::try_from(&self.leaf)?;
         let issuers = self.issuers();

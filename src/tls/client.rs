@@ -103,6 +103,12 @@ impl Client {
         self.handshake(&address, Self::dial(&address, 443).await?).await
     }
 
+    /// Says when the chain that the server presented has expired, if it has.
+    pub(crate) fn expiration(stream: &TlsStream<TcpStream>) -> Option<String> {
+        let (leaf, others) = stream.get_ref().1.peer_certificates()?.split_first()?;
+        Chain::new(leaf, others).expiration().map(|defect| defect.to_string())
+    }
+
     /// Starts TLS on a connection that leads to `address`.
     pub(crate) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
