@@ -68,6 +68,25 @@ pub fn describe(error: &tokio_postgres::Error) -> String {
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
+/// Whether a server has responded to an attempt to connect, and another attempt with the same settings would fail again.
+fn is_failed_login(error: &tokio_postgres::Error) -> bool {
+    /// Connection exceptions, insufficient resources, and a server that starts or stops.
+    const TEMPORARY_CLASSES: [&str; 3] = ["08", "53", "57"];
+    /// PgBouncer reports all of its own errors as protocol violations. These are about its capacity or its server.
+    const TEMPORARY_AT_POOLER: [&str; 6] =
+        ["no more connections", "cannot connect", "connect failed", "server conn", "timeout", "shutting down"];
+
+    match error.as_db_error() {
+        Some(error) if *error.code() == SqlState::PROTOCOL_VIOLATION => {
+            !TEMPORARY_AT_POOLER.iter().any(|words| error.message().contains(words))
+        }
+        Some(error) => !TEMPORARY_CLASSES.iter().any(|class| error.code().code().starts_with(class)),
+        None if error.source().is_some_and(|cause| cause.is::<std::io::Error>()) => tls::is_tls_error(error),
+        // The driver itself has given up, as it does without a password, or without TLS that the URL requires.
+        None => !error.is_closed(),
+    }
+}
+
 impl From<tokio_postgres::Error> for EngineError {
     fn from(error: tokio_postgres::Error) -> Self {
         let text = format!("PostgreSQL: {}", describe(&error));
@@ -127,8 +146,7 @@ impl Server {
         if let Some(code) = error.code() {
             *self.rejection.lock() = Some((Instant::now(), code.clone()));
         }
-        let is_denied = |code: &SqlState| code.code().starts_with("28") || *code == SqlState::INVALID_CATALOG_NAME;
-        if error.code().is_some_and(is_denied) || tls::is_tls_error(error) {
+        if is_failed_login(error) {
             self.has_failed_login.store(true, Relaxed);
         }
 

@@ -164,6 +164,7 @@ impl Connection {
         for row in client.query_typed(&check, &[]).await.map_err(|error| describe(&error))? {
             let oldest = server.url.oldest_server_version;
             if let Some(version) = row.try_get::<_, i32>(0).ok().filter(|version| *version < oldest) {
+                server.has_failed_login.store(true, Relaxed);
                 return Err(format!("version {version} is too old; {oldest} or later is required"));
             }
             if let Ok(true) = row.try_get(if server.only_reads.load(Relaxed) { "pg_is_in_recovery" } else { "read_only" }) {
