@@ -103,8 +103,17 @@ fn read(
 
 impl Effective {
     /// Whether an environment variable of this name was probably meant for a setting that has kept its default.
-    pub(crate) fn lacks_prefix(&self, name: &str) -> bool {
+    fn lacks_prefix(&self, name: &str) -> bool {
         !GENERIC_NAMES.contains(&name) && self.origin(name) == Some(Origin::Default)
+    }
+
+    /// The setting that an ignored environment variable was probably meant for.
+    pub(crate) fn intended_by<'n>(&self, name: &'n str, value: &str) -> Option<&'n str> {
+        match name.strip_prefix(source::PRODUCT_PREFIX) {
+            Some(key) if source::CHART_KEYS.contains(&key) || source::is_service_link(key, value) => None,
+            Some(key) => self.origin(key).map(|_| key),
+            None => self.lacks_prefix(name).then_some(name),
+        }
     }
 
     fn origin(&self, name: &str) -> Option<Origin> {

@@ -95,8 +95,10 @@ fn check_file_flags(command: &clap::Command, matches: &ArgMatches) -> Result<(),
 /// Applies the process-wide settings, and warns of variables that lack the prefix. Their values can be secrets.
 fn adopt(effective: &Effective) {
     effective.config.apply_to_process();
-    for (name, _) in environment().filter(|(name, _)| effective.lacks_prefix(name)) {
-        eprintln!("landline: warning: the environment variable {name} is ignored; use {ENVIRONMENT_PREFIX}{name} or --set");
+    for (name, value) in environment() {
+        if let Some(key) = effective.intended_by(&name, &value) {
+            eprintln!("landline: warning: the environment variable {name} is ignored; use {ENVIRONMENT_PREFIX}{key} or --set");
+        }
     }
 }
 

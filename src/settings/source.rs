@@ -33,9 +33,16 @@ pub struct Given {
 /// name the topics of an emulator this way.
 pub(super) const PRELOAD_ALIAS: &str = "PUBSUB_PROJECT";
 
+pub(super) const PRODUCT_PREFIX: &str = "LANDLINE_";
+
 /// These settings can also have the prefix `LANDLINE_`. The Helm chart uses it, because its image may be of an earlier release,
 /// which rejects an unknown variable with the usual prefix.
-const CHART_KEYS: [&str; 2] = ["BROKER_URL_FILE", "OTLP_HEADERS_FILE"];
+pub(super) const CHART_KEYS: [&str; 2] = ["BROKER_URL_FILE", "OTLP_HEADERS_FILE"];
+
+/// Whether Kubernetes has set the variable for a Service, as in `LANDLINE_PORT=tcp://10.0.0.1:8085`.
+pub(super) fn is_service_link(name: &str, value: &str) -> bool {
+    name.ends_with("PORT") && value.contains("://")
+}
 
 /// Values of the environment's variables with the prefix.
 pub(super) fn environment(variables: impl IntoIterator<Item = (String, String)>, given: &mut Vec<Given>) {
@@ -43,7 +50,7 @@ pub(super) fn environment(variables: impl IntoIterator<Item = (String, String)>,
     let mut variables: Vec<_> = variables.into_iter().collect();
     variables.sort();
     for (name, value) in variables {
-        let chart_key = name.strip_prefix("LANDLINE_").filter(|key| CHART_KEYS.contains(key));
+        let chart_key = name.strip_prefix(PRODUCT_PREFIX).filter(|key| CHART_KEYS.contains(key));
         if let Some(key) = name.strip_prefix(ENVIRONMENT_PREFIX).or(chart_key) {
             given.push(Given { key: canonical(key), value, typed: None, origin: Origin::Environment, place: name.clone() });
         } else if let Some(number) = name.strip_prefix(PRELOAD_ALIAS).and_then(|number| number.parse().ok()) {
