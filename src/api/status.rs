@@ -128,7 +128,9 @@ pub(crate) fn access_status(error: AccessError) -> Status {
         AccessError::Unauthenticated => rejected(TokenError::Missing),
         AccessError::Denied(permission, resource) => permission_denied(permission.name(), &resource),
         AccessError::Name(error) => status_of(error.into()),
-        AccessError::Exceeded(exceeded) => quota_exceeded(exceeded.message(), exceeded.limit, exceeded.value, &exceeded.project),
+        AccessError::Exceeded(exceeded) => {
+            quota_exceeded(exceeded.message(), exceeded.setting(), exceeded.value, &exceeded.project)
+        }
         AccessError::Failed(error) => status_of(error),
     }
 }

@@ -1,7 +1,7 @@
 //! Limits of each project: what it may ask for in a second, and how much it may keep.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -28,7 +28,7 @@ const MAX_PROJECTS: usize = 10_000;
 /// A limit that is reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Exceeded {
-    /// The setting's name.
+    /// The setting's name, or the quota's name if the policy file sets the limit.
     pub limit: &'static str,
     pub value: u64,
     pub project: String,
@@ -36,7 +36,17 @@ pub struct Exceeded {
 
 impl Exceeded {
     pub(crate) fn message(&self) -> String {
-        format!("Quota exceeded: project {} has reached {}, which is {}.", self.project, self.limit, self.value)
+        let limit = self.overridden().map_or_else(|| self.limit.to_owned(), Quota::place_in_policy);
+        format!("Quota exceeded: project {} has reached {limit}, which is {}.", self.project, self.value)
+    }
+
+    /// The setting that identifies the quota, wherever its limit is set.
+    pub(crate) fn setting(&self) -> &'static str {
+        self.overridden().map_or(self.limit, Quota::setting)
+    }
+
+    fn overridden(&self) -> Option<Quota> {
+        Quota::ALL.into_iter().find(|quota| quota.name() == self.limit)
     }
 }
 
@@ -57,6 +67,8 @@ pub struct Meter {
     defaults: ProjectLimits,
     /// The projects with limits of their own.
     overridden: RwLock<HashMap<String, ProjectLimits>>,
+    /// The limits that the policy file sets.
+    in_policy: RwLock<HashSet<(String, Quota)>>,
     is_on: AtomicBool,
     connector: Arc<Connector>,
     used: Mutex<HashMap<String, Used>>,
@@ -103,6 +115,7 @@ impl Meter {
         let meter = Self {
             defaults,
             overridden: RwLock::default(),
+            in_policy: RwLock::default(),
             is_on: AtomicBool::new(false),
             used: Mutex::default(),
             backlog: BacklogQuota::new(&connector.monitor, &connector.supervisor),
@@ -127,6 +140,8 @@ impl Meter {
         let is_on = overridden.values().chain([&self.defaults]).any(|limits| *limits != ProjectLimits::default());
         self.is_on.store(is_on, Relaxed);
         *self.overridden.write() = overridden;
+        *self.in_policy.write() =
+            overrides.iter().flat_map(|(project, own)| own.keys().map(|quota| (project.clone(), *quota))).collect();
     }
 
     /// The effective limits of a project.
@@ -168,7 +183,8 @@ impl Meter {
 
     fn exceeded(&self, quota: Quota, value: u64, project: &str) -> QuotaError {
         self.connector.observer.quotas.count_refusal(project, quota, value);
-        QuotaError::Exceeded(Exceeded { limit: quota.setting(), value, project: project.to_owned() })
+        let limit = if self.in_policy.read().contains(&(project.to_owned(), quota)) { quota.name() } else { quota.setting() };
+        QuotaError::Exceeded(Exceeded { limit, value, project: project.to_owned() })
     }
 
     fn charge_rate(&self, project: &str, quota: Quota, rate: u64, amount: u64) -> Result<(), QuotaError> {

@@ -47,6 +47,17 @@ impl Quota {
         }
     }
 
+    /// How an error names a limit that the policy file sets.
+    pub fn place_in_policy(self) -> String {
+        format!("its {} quota in AUTH_POLICY_FILE", self.name())
+    }
+
+    /// Whether an error reports a quota on the number of resources. Unlike the others, it does not clear with time.
+    pub fn is_count_error(message: &str) -> bool {
+        let is_named = |quota: Self| message.contains(quota.setting()) || message.contains(&quota.place_in_policy());
+        is_named(Self::Topics) || is_named(Self::Subscriptions)
+    }
+
     pub fn is_bytes(self) -> bool {
         matches!(self, Self::PublishBytesPerSecond | Self::BacklogBytes | Self::StoredBytes)
     }

@@ -22,6 +22,7 @@ use crate::{
         rest::{self, Rest, SetupError},
     },
     client::Connection,
+    model::quota::Quota,
     retry::Backoff,
     stderr::note,
 };
@@ -73,6 +74,10 @@ impl Failure {
         self.status == code.as_str_name()
     }
 
+    fn is_temporary_shortage(&self) -> bool {
+        self.has_code(Code::ResourceExhausted) && !Quota::is_count_error(&self.message)
+    }
+
     fn is_transient(&self, path: &str) -> bool {
         let is_repeatable = !NOT_REPEATABLE.iter().any(|method| path.ends_with(method));
         self.status == "UNAVAILABLE" || is_repeatable && TRANSIENT.contains(&self.status.as_str())
@@ -121,7 +126,7 @@ impl Retries {
             match answer {
                 Err(failure) if failure.is_transient(path) && tries > 1 => tries -= 1,
                 Err(failure) if failure.is_transient(path) && self.has_responded.load(Relaxed) && self.waits(&failure) => {}
-                Err(failure) if failure.status == "RESOURCE_EXHAUSTED" && self.waits(&failure) => {}
+                Err(failure) if failure.is_temporary_shortage() && self.waits(&failure) => {}
                 Err(failure) if !failure.is_not_found() => return Err(failure),
                 answer => {
                     *self.failing_since.lock() = None;
