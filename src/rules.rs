@@ -6,6 +6,7 @@ pub(crate) mod file_name;
 pub mod filter;
 pub mod flow_control;
 pub mod lease;
+pub(crate) mod misspelled_labels;
 #[cfg(feature = "schemas")]
 pub mod schema;
 #[cfg(feature = "transforms")]

@@ -77,12 +77,21 @@ impl Plan {
         self.steps.iter().filter(|step| step.action == action).count()
     }
 
-    /// Describes the updates whose effect on messages cannot be undone.
+    /// Describes the updates whose effect on messages cannot be undone, and the labels that have no effect.
     pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
         let updates = self.steps.iter().filter(|step| step.kind == Kind::Subscription && step.action == Action::Update);
-        updates.filter(|step| step.changes.iter().any(Change::ends_delay)).map(|step| {
+        let releases = updates.filter(|step| step.changes.iter().any(Change::ends_delay)).map(|step| {
             format!("{}: removing or changing the label {DELIVER_AT_LABEL} releases its scheduled messages", step.name)
-        })
+        });
+
+        let misspellings = self.steps.iter().flat_map(|step| {
+            // The body of an update has the resource in a field.
+            let bodies = step.calls.iter().filter_map(|(.., body)| body.as_ref());
+            let resources = bodies.flat_map(|body| [body, &body["topic"], &body["subscription"]]);
+            let keys = resources.filter_map(|resource| resource["labels"].as_object()).flat_map(|labels| labels.keys());
+            crate::rules::misspelled_labels::warnings(keys).into_iter().map(|warning| format!("{}: {warning}", step.name))
+        });
+        releases.chain(misspellings)
     }
 
     /// Carries the plan out, leaving out what can't be done.

@@ -21,6 +21,7 @@ use crate::{
     client::{Connection, Target},
     model::{migration::PURGED_SCHEDULED_HEADER, names::is_project_id},
     resources::{Caller, Failure, Remote},
+    rules::misspelled_labels,
 };
 
 /// The ID of the positional argument that names the resource.
@@ -163,7 +164,15 @@ impl Session {
     }
 
     pub fn call(&self, method: &Method, path: &str, body: Option<&Value>) -> Result<Value, PubsubError> {
-        self.runtime.block_on(self.caller.call(method, path, body)).map_err(|failure| self.explain(path, failure))
+        let response =
+            self.runtime.block_on(self.caller.call(method, path, body)).map_err(|failure| self.explain(path, failure))?;
+
+        if let Some(labels) = response["labels"].as_object().filter(|_| method != Method::GET) {
+            for warning in misspelled_labels::warnings(labels.keys()) {
+                self.status(&format!("landline: warning: {warning}"));
+            }
+        }
+        Ok(response)
     }
 
     /// Calls a custom method such as `pull`.

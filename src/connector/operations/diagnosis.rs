@@ -242,6 +242,7 @@ impl Facts {
         findings.extend(controls::times_beyond_retention(&self));
         findings.extend(configuration::deduplication_limit(&self));
         findings.extend(labels::ignored(&self));
+        findings.extend(labels::misspelled(&self));
         findings.sort_by_key(|finding| finding.severity != ERROR);
         let backlog = Backlog {
             messages: self.stats.undelivered_messages,

@@ -23,7 +23,11 @@ impl ConnectorConfig {
     }
 
     pub(super) fn labels(&self, given: &Labels) -> Result<Labels, ConnectorError> {
-        self.tolerate(validate::labels(given), || given.clone())
+        let labels = self.tolerate(validate::labels(given), || given.clone())?;
+        for warning in crate::rules::misspelled_labels::warnings(labels.keys()) {
+            tracing::warn!("{warning}");
+        }
+        Ok(labels)
     }
 
     pub(super) fn expiration(&self, given: Option<Option<Span>>) -> Result<ExpirationPolicy, ConnectorError> {

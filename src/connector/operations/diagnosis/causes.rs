@@ -388,6 +388,12 @@ causes! {
             remedy: "Check that the key is a stream or does not exist, and that its Redis server is reachable.",
             metric: "`redis_stream_errors_total`",
         }
+        LABEL_MISSPELLED {
+            name: "label_misspelled",
+            when: "A label differs from a `landline-` label only in its separators, or in one or two letters.",
+            remedy: "Replace the label with the one that the finding names, or remove it.",
+            metric: "None",
+        }
     }
 
     "Nodes, quotas and the broker" {

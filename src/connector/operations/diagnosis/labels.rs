@@ -1,10 +1,10 @@
-//! Labels that some nodes do not act on.
+//! Labels that some or all nodes do not act on.
 
-use super::{ERROR, Facts, Finding, causes};
+use super::{ERROR, Facts, Finding, WARNING, causes};
 use crate::{
     connector::cluster::releases::Release,
     model::{Subscription, migration::DEDUPLICATE_LABEL},
-    rules::controls,
+    rules::{controls, misspelled_labels},
 };
 
 /// The labels that turn something on for a subscription or its topic, and that the `oldest` node ignores.
@@ -20,5 +20,15 @@ pub(super) fn ignored(facts: &Facts) -> Option<Finding> {
         severity: ERROR,
         summary: "A node of an older release can ignore labels of the subscription or its topic.".into(),
         evidence: vec![format!("These labels need a later release on every node: {}.", facts.ignored_labels.join(", "))],
+    })
+}
+
+pub(super) fn misspelled(facts: &Facts) -> Option<Finding> {
+    let warnings = misspelled_labels::warnings(facts.subscription.labels.keys());
+    (!warnings.is_empty()).then(|| Finding {
+        cause: causes::LABEL_MISSPELLED,
+        severity: WARNING,
+        summary: "A label of the subscription seems to be misspelled.".into(),
+        evidence: warnings.iter().map(|warning| format!("On this subscription, {warning}")).collect(),
     })
 }
