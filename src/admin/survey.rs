@@ -19,7 +19,7 @@ use crate::connector::{
     monitor::inventory::{Inventory, Item},
     observer::quotas::QuotaReport,
     operations::diagnosis::{
-        DeadLetterTopic, Reveal,
+        DeadLetterTopic, Reveal, TopicState,
         status::{Node, State, Status, Subject},
     },
 };
@@ -230,7 +230,7 @@ async fn check(inventory: &Inventory, connector: &Connector, items: &[Item]) -> 
                     let subject = Subject {
                         subscription: summary.settings.clone(),
                         version: item.record_version,
-                        topic_exists: topic.is_some_and(|topic| topic.incarnation == summary.topic_incarnation),
+                        topic: TopicState::of(&summary.settings, topic.map(|topic| topic.incarnation)),
                         is_topic_incomplete: topic.is_some_and(|topic| topic.is_incomplete),
                         topic_deduplicates: topic.is_some_and(|topic| topic.deduplicates),
                         dead_letter_topic: dead_letter_topic.map(|topic| DeadLetterTopic {

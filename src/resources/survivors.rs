@@ -123,7 +123,7 @@ impl Plan {
 /// Explains why a topic is not created, and how to get it back.
 pub(crate) fn describe_replaced(topic: &str) -> String {
     format!(
-        "{topic} was deleted, and its subscriptions would receive nothing from a new topic. To attach them again, run `landline undo \
-         {topic}` or restore it from a backup"
+        "{topic} was deleted, and its subscriptions would receive nothing from a new topic. To attach them again, restore it from a \
+         backup or, if UNDO_WINDOW is set, run `landline undo {topic}`"
     )
 }

@@ -160,10 +160,31 @@ pub(crate) struct DeadLetterTopic {
     pub subscriptions: usize,
 }
 
+/// What has become of a subscription's topic.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TopicState {
+    Exists,
+    Deleted,
+    /// Another topic has its name.
+    Recreated,
+}
+
+impl TopicState {
+    /// `current` is the incarnation of the topic that has the name now.
+    pub fn of(subscription: &Subscription, current: Option<u64>) -> Self {
+        match current {
+            None => Self::Deleted,
+            Some(incarnation) if incarnation == subscription.topic_incarnation => Self::Exists,
+            Some(_) => Self::Recreated,
+        }
+    }
+}
+
 struct Facts {
     subscription: Arc<Subscription>,
     version: u64,
-    topic_exists: bool,
+    topic: TopicState,
+    has_undo: bool,
     is_topic_incomplete: bool,
     retains_audit_records: bool,
     controls: Controls,
@@ -196,6 +217,11 @@ impl Facts {
 
     fn is_recent(&self, at_ms: u64) -> bool {
         self.since(at_ms) < RECENT_MS
+    }
+
+    /// The case of a cause whose remedy works on this installation.
+    fn by_undo(&self, with: &'static Cause, without: &'static Cause) -> &'static Cause {
+        if self.has_undo { with } else { without }
     }
 
     fn oldest_age_ms(&self) -> u64 {
@@ -288,7 +314,8 @@ impl Operations {
             controls: Controls::of(&subscription.labels),
             ignored_labels: labels::ignored_by(Release::oldest(self.broker.as_ref()).await?, &subscription, topic_deduplicates),
             is_topic_incomplete: topic.as_ref().is_some_and(|(topic, _)| topic.labels.contains_key(INCOMPLETE_LABEL)),
-            topic_exists: topic.is_some_and(|(topic, _)| topic.incarnation == subscription.topic_incarnation),
+            topic: TopicState::of(&subscription, topic.map(|(topic, _)| topic.incarnation)),
+            has_undo: !self.options.undo_window.is_zero(),
             dead_letter_topic: self.dead_letter_topic_of(&subscription).await?,
             is_on_dead_letter_topic: false,
             retains_audit_records: self.retains_audit_records(name),

@@ -213,8 +213,18 @@ causes! {
         }
         DEAD_LETTER_TOPIC_MISSING {
             name: "dead_letter_topic_missing",
-            when: "The dead-letter topic was deleted.",
-            remedy: "Create the topic and a subscription on it, or change the dead-letter policy.",
+            when: "The dead-letter topic was deleted, and `UNDO_WINDOW` is set.",
+            remedy: "Bring the topic back with `landline undo TOPIC`, or from a backup with `landline restore ARCHIVE --only \
+                     TOPIC`; both attach its subscriptions again. If neither has the topic, create it and a new subscription \
+                     on it, or change the dead-letter policy.",
+            metric: "`returned_dead_letters_total`",
+        }
+        DEAD_LETTER_TOPIC_MISSING_WITHOUT_UNDO {
+            name: "dead_letter_topic_missing",
+            when: "The same without `UNDO_WINDOW`.",
+            remedy: "Bring the topic back from a backup with `landline restore ARCHIVE --only TOPIC`, which attaches its \
+                     subscriptions again. Without a backup, create the topic and a new subscription on it, or change the \
+                     dead-letter policy.",
             metric: "`returned_dead_letters_total`",
         }
         DEAD_LETTER_TOPIC_UNSUBSCRIBED {
@@ -264,7 +274,7 @@ causes! {
     "Topic and subscription settings" {
         TOPIC_DELETED {
             name: "topic_deleted",
-            when: "The subscription's topic was deleted.",
+            when: "The subscription's topic was deleted, and `UNDO_WINDOW` is set.",
             remedy: "If the deletion was a mistake, do not delete the subscription or create the topic. Bring the topic back \
                      with `landline undo TOPIC`, or from a backup with `landline restore ARCHIVE --only TOPIC`; both attach the \
                      subscription again. If the topic is no longer needed, consume the remaining backlog before you delete the \
@@ -272,12 +282,46 @@ causes! {
             see: "[A deleted topic](recovery.md#a-deleted-topic)",
             metric: "`topic_deleted`",
         }
+        TOPIC_DELETED_WITHOUT_UNDO {
+            name: "topic_deleted",
+            when: "The same without `UNDO_WINDOW`.",
+            remedy: "If the deletion was a mistake, do not delete the subscription or create the topic. Bring the topic back \
+                     from a backup with `landline restore ARCHIVE --only TOPIC`, which attaches the subscription again. Without \
+                     a backup, consume the remaining backlog, and then delete the subscription and create both again.",
+            see: "[A deleted topic](recovery.md#a-deleted-topic)",
+            metric: "`topic_deleted`",
+        }
+        TOPIC_RECREATED {
+            name: "topic_deleted",
+            when: "The subscription's topic was deleted and created again, and `UNDO_WINDOW` is set.",
+            remedy: "To use the new topic, consume the remaining backlog, and then delete the subscription and create it again. \
+                     To get the old topic back, drain and delete the new topic's subscriptions, delete the new topic, and run \
+                     `landline undo TOPIC` or `landline restore ARCHIVE --only TOPIC`.",
+            see: "[A deleted topic](recovery.md#a-deleted-topic)",
+            metric: "`topic_deleted`",
+        }
+        TOPIC_RECREATED_WITHOUT_UNDO {
+            name: "topic_deleted",
+            when: "The same without `UNDO_WINDOW`.",
+            remedy: "To use the new topic, consume the remaining backlog, and then delete the subscription and create it again. \
+                     To get the old topic back, drain and delete the new topic's subscriptions, delete the new topic, and run \
+                     `landline restore ARCHIVE --only TOPIC`.",
+            see: "[A deleted topic](recovery.md#a-deleted-topic)",
+            metric: "`topic_deleted`",
+        }
         DETACHED {
             name: "detached",
-            when: "The subscription was detached from its topic.",
-            remedy: "If the detach was a mistake, do not delete the subscription: with `UNDO_WINDOW` set, `landline undo` \
-                     attaches it again with its backlog. Otherwise, delete the subscription and create it again.",
+            when: "The subscription was detached from its topic, and `UNDO_WINDOW` is set.",
+            remedy: "If the detach was a mistake, do not delete the subscription: `landline undo SUBSCRIPTION` attaches it again \
+                     with its backlog. Otherwise, delete the subscription and create it again.",
             see: "[Undo](undo.md)",
+            metric: "None",
+        }
+        DETACHED_WITHOUT_UNDO {
+            name: "detached",
+            when: "The same without `UNDO_WINDOW`.",
+            remedy: "Delete the subscription. Then create it again, or restore it with its backlog from a backup with \
+                     `landline restore ARCHIVE --only SUBSCRIPTION`.",
             metric: "None",
         }
         TOPIC_INCOMPLETE {
@@ -327,6 +371,12 @@ causes! {
             name: "label_ignored",
             when: "A node of an [earlier release](upgrading-older-releases.md) ignores a `landline-` label.",
             remedy: "Upgrade or stop the older nodes.",
+            metric: "None",
+        }
+        LABEL_MISSPELLED {
+            name: "label_misspelled",
+            when: "A label differs from a `landline-` label only in its separators, or in one or two letters.",
+            remedy: "Replace the label with the one that the finding names, or remove it.",
             metric: "None",
         }
     }
@@ -387,12 +437,6 @@ causes! {
             when: "The subscription's Redis stream cannot be read.",
             remedy: "Check that the key is a stream or does not exist, and that its Redis server is reachable.",
             metric: "`redis_stream_errors_total`",
-        }
-        LABEL_MISSPELLED {
-            name: "label_misspelled",
-            when: "A label differs from a `landline-` label only in its separators, or in one or two letters.",
-            remedy: "Replace the label with the one that the finding names, or remove it.",
-            metric: "None",
         }
     }
 

@@ -1,6 +1,6 @@
 //! Causes in a subscription's settings.
 
-use super::{DeadLetterTopic, ERROR, Facts, Finding, WARNING, causes, count, duration};
+use super::{DeadLetterTopic, ERROR, Facts, Finding, TopicState, WARNING, causes, count, duration};
 use crate::{connector::publish::deduplication::MAX_KEYS, model::incomplete::INCOMPLETE_LABEL, rules::filter::Filter};
 
 /// A filter that has matched before is reported only after this long and this many messages without a match.
@@ -12,23 +12,30 @@ const RETENTION_PERCENT: u64 = 80;
 
 pub(super) fn attachment(facts: &Facts) -> Option<Finding> {
     let topic = &facts.subscription.topic;
-    let (cause, evidence) = match (facts.subscription.detached, facts.topic_exists) {
-        (true, _) => (causes::DETACHED, format!("It was detached from {topic}.")),
-        (false, false) => {
-            (causes::TOPIC_DELETED, format!("{topic} was deleted. A new topic with the same name is a different topic."))
-        }
-        (false, true) => return None,
+    let without_topic = "The subscription has no topic and receives no new messages.";
+    let (cause, summary, evidence) = match facts.topic {
+        _ if facts.subscription.detached => (
+            facts.by_undo(causes::DETACHED, causes::DETACHED_WITHOUT_UNDO),
+            without_topic,
+            format!("It was detached from {topic}."),
+        ),
+        TopicState::Exists => return None,
+        TopicState::Deleted => (
+            facts.by_undo(causes::TOPIC_DELETED, causes::TOPIC_DELETED_WITHOUT_UNDO),
+            without_topic,
+            format!("{topic} was deleted. A new topic with the same name is a different topic."),
+        ),
+        TopicState::Recreated => (
+            facts.by_undo(causes::TOPIC_RECREATED, causes::TOPIC_RECREATED_WITHOUT_UNDO),
+            "The subscription's topic was deleted and created again, so it receives no new messages.",
+            format!("{topic} is a different topic than the one that the subscription was created on."),
+        ),
     };
-    Some(Finding {
-        cause,
-        severity: ERROR,
-        summary: "The subscription has no topic and receives no new messages.".into(),
-        evidence: vec![evidence],
-    })
+    Some(Finding { cause, severity: ERROR, summary: summary.into(), evidence: vec![evidence] })
 }
 
 pub(super) fn incomplete_topic(facts: &Facts) -> Option<Finding> {
-    let is_attached = facts.topic_exists && !facts.subscription.detached;
+    let is_attached = facts.topic == TopicState::Exists && !facts.subscription.detached;
     (is_attached && facts.is_topic_incomplete).then(|| Finding {
         cause: causes::TOPIC_INCOMPLETE,
         severity: ERROR,
@@ -48,7 +55,7 @@ pub(super) fn filter(facts: &Facts) -> Option<Finding> {
         vec![format!("The filter is: {text}"), format!("It has excluded {} in a row.", count(excluded, "message"))];
     let sample = facts.reports.iter().find_map(|report| report.excluded_sample.as_ref());
     // A role on a new topic of the same name says nothing about the messages of the deleted one.
-    let sample = sample.filter(|_| facts.topic_exists).and_then(|sample| sample.reveal(&facts.reveal));
+    let sample = sample.filter(|_| facts.topic == TopicState::Exists).and_then(|sample| sample.reveal(&facts.reveal));
     if let (Some(sample), Ok(filter)) = (sample, Filter::parse(text)) {
         evidence.push(format!("A recent message had the attributes {sample:?}."));
         let is_typo = |a: &str, b: &str| {
@@ -77,7 +84,7 @@ pub(super) fn dead_letter_topic(facts: &Facts) -> Option<Finding> {
     let (name, attempts) = (policy.dead_letter_topic.as_ref()?, policy.max_delivery_attempts);
     match &facts.dead_letter_topic {
         None => Some(Finding {
-            cause: causes::DEAD_LETTER_TOPIC_MISSING,
+            cause: facts.by_undo(causes::DEAD_LETTER_TOPIC_MISSING, causes::DEAD_LETTER_TOPIC_MISSING_WITHOUT_UNDO),
             severity: ERROR,
             summary: "The dead-letter topic does not exist.".into(),
             evidence: vec![format!(

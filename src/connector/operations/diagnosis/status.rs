@@ -8,7 +8,8 @@ use std::{collections::HashMap, sync::Arc};
 use serde::Serialize;
 
 use super::{
-    Cause, Consumers, DeadLetterTopic, Diagnosis, ERROR, Facts, Finding, Reveal, causes, labels, redis_stream::RedisStream,
+    Cause, Consumers, DeadLetterTopic, Diagnosis, ERROR, Facts, Finding, Reveal, TopicState, causes, labels,
+    redis_stream::RedisStream,
 };
 use crate::{
     broker::QueueStats,
@@ -107,7 +108,7 @@ impl Status {
 pub(crate) struct Subject {
     pub subscription: Arc<Subscription>,
     pub version: u64,
-    pub topic_exists: bool,
+    pub topic: TopicState,
     pub is_topic_incomplete: bool,
     pub topic_deduplicates: bool,
     pub dead_letter_topic: Option<DeadLetterTopic>,
@@ -184,7 +185,7 @@ impl Operations {
         let Subject {
             subscription,
             version,
-            topic_exists,
+            topic,
             is_topic_incomplete,
             topic_deduplicates,
             dead_letter_topic,
@@ -200,12 +201,13 @@ impl Operations {
             redis_stream: RedisStream::unread(self, &subscription),
             redis_streams_enabled: self.options.redis_streams,
             export: None,
+            has_undo: !self.options.undo_window.is_zero(),
             retains_audit_records: self.retains_audit_records(&subscription.name),
             controls: Controls::of(&subscription.labels),
             max_in_flight: self.options.max_inflight_per_subscription,
             subscription,
             version,
-            topic_exists,
+            topic,
             is_topic_incomplete,
             ignored_labels,
             dead_letter_topic,
