@@ -487,18 +487,22 @@ pub async fn follow_keys(authenticator: Arc<Authenticator>, path: PathBuf, chang
     let mut changed = changed;
     loop {
         changed().await;
-        match load(&path) {
-            Ok(registry) => {
-                tracing::info!(keys = registry.keys.len(), "reloaded the keys file");
-                let changed = authenticator.registry.read().changed_ids(&registry);
-                authenticator.replace_keys(registry);
-                authenticator
-                    .audit_log
-                    .record(&Record::new(Actor::system("reload"), method::RELOAD_KEYS, "").with_fields(&changed));
-            }
-            Err(error) => tracing::warn!(%error, "the new keys file can't be used; keeping the previous keys"),
+        if let Err(error) = reload_keys(&authenticator, &path) {
+            tracing::warn!(%error, "{KEYS_NOT_RELOADED}");
         }
     }
+}
+
+pub(crate) const KEYS_NOT_RELOADED: &str = "the new keys file can't be used; keeping the previous keys";
+
+pub(crate) fn reload_keys(authenticator: &Authenticator, path: &std::path::Path) -> Result<(), KeysError> {
+    let registry = load(path)?;
+    tracing::info!(keys = registry.keys.len(), "reloaded the keys file");
+
+    let changed = authenticator.registry.read().changed_ids(&registry);
+    authenticator.replace_keys(registry);
+    authenticator.audit_log.record(&Record::new(Actor::system("reload"), method::RELOAD_KEYS, "").with_fields(&changed));
+    Ok(())
 }
 
 /// A connection caches a caller until its expiry plus the allowed clock skew. That must not outlast the key.

@@ -37,6 +37,7 @@ use crate::{
         budget::Pools,
         export::{Export, Fault, FaultKind},
     },
+    text_file::reload_status::FileKind,
     tls::Watched,
 };
 
@@ -76,21 +77,22 @@ impl Exports {
 
     #[tracing::instrument(name = "exports_reload", skip_all)]
     async fn follow(self: Arc<Self>) {
-        let mut watched = Watched::new([self.path.clone()]);
-        loop {
-            // The first pass covers a change since the file was loaded.
-            match Mapping::read(&self.path) {
-                Ok(mapping) => {
-                    let places = mapping.places();
-                    *self.mapping.write() = mapping;
-                    // Resolving links blocks if a file system hangs.
-                    std::thread::spawn(move || mapping::overlaps(places).iter().for_each(|warning| tracing::warn!("{warning}")));
-                    tracing::info!("loaded the exports file");
-                }
-                Err(error) => tracing::warn!(error, "the exports file changed but can't be used; keeping the previous one"),
-            }
-            watched.changed().await;
-        }
+        let reload = || {
+            let mapping = Mapping::read(&self.path)?;
+            let places = mapping.places();
+            *self.mapping.write() = mapping;
+
+            // Resolving links blocks if a file system hangs.
+            std::thread::spawn(move || mapping::overlaps(places).iter().for_each(|warning| tracing::warn!("{warning}")));
+            tracing::info!("loaded the exports file");
+            Ok(())
+        };
+
+        // The first pass covers a change since the file was loaded. If it fails, the watch repeats it and reports the error,
+        // except for a pipe, which can be read only once.
+        let watched = Watched::new([self.path.clone()]);
+        let watched = if reload().is_ok() || !self.path.is_file() { watched } else { watched.unseen() };
+        watched.follow(FileKind::Exports, "the exports file changed but can't be used; keeping the previous one", reload).await;
     }
 }
 

@@ -4,6 +4,7 @@
 
 pub(crate) mod json;
 pub(crate) mod path;
+pub(crate) mod reload_status;
 pub(crate) mod reloaded;
 pub(crate) mod scalar;
 pub(crate) mod yaml;

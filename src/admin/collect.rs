@@ -17,6 +17,7 @@ use crate::{
     connector::{Connector, ConnectorError},
     model::meter::HistogramView,
     telemetry::Signal,
+    text_file::reload_status::{self, FileKind},
 };
 
 /// Where samples say which resource they are of.
@@ -83,6 +84,7 @@ impl Admin {
         self.exports(text);
         self.certificates(text);
         self.keys(text);
+        reloads(text);
         self.backups(text);
         self.audit(text);
         if let Some(connector) = self.connector() {
@@ -208,6 +210,16 @@ fn head(text: &mut dyn Sink, family: &Fixed) {
 fn one(text: &mut dyn Sink, family: &Fixed, labels: Labels, value: f64) {
     head(text, family);
     text.sample(family.name, labels, value);
+}
+
+fn reloads(text: &mut dyn Sink) {
+    let failures = reload_status::failures();
+
+    head(text, &families::RELOAD_FAILED);
+    for kind in FileKind::ALL {
+        let has_failed = failures.iter().any(|(failed, _)| *failed == kind);
+        text.sample(families::RELOAD_FAILED.name, &[("file", kind.label())], f64::from(u8::from(has_failed)));
+    }
 }
 
 fn quotas(text: &mut dyn Sink, statuses: &[QuotaStatus]) {

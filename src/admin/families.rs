@@ -438,6 +438,12 @@ pub static QUOTA_REFUSALS: Fixed =
     fixed("landline_project_quota_refusals_total", Kind::Counter, "project_id, quota", "Requests that the quota rejected");
 pub static KEY_EXPIRY: Fixed =
     fixed("landline_key_expiry_timestamp_seconds", Kind::Gauge, "key_id", "When a service account key expires, if it does");
+pub(super) static RELOAD_FAILED: Fixed = fixed(
+    "landline_file_reload_failed",
+    Kind::Gauge,
+    "file",
+    "1 while the node cannot reload a file of this kind, and uses its last valid version",
+);
 pub static RESOURCES: Fixed = fixed("landline_resources", Kind::Gauge, "kind", "Topics and subscriptions of the whole broker");
 pub static UNLISTED: Fixed = fixed(
     "landline_metered_out",
@@ -491,6 +497,7 @@ pub fn markdown() -> String {
         &QUOTA_REFUSALS,
         &UNDO_BYTES,
         &KEY_EXPIRY,
+        &RELOAD_FAILED,
         &RESOURCES,
         &UNLISTED,
     ];

@@ -13,6 +13,7 @@ use crate::{
     },
     connector::Connector,
     settings::Config,
+    text_file::reload_status::FileKind,
     tls::Watched,
 };
 
@@ -38,9 +39,8 @@ impl Security {
             tracing::warn!("tokens are sent in plaintext: set TLS_CERT_FILE or terminate TLS at a proxy");
         }
         if options.mode() != Mode::Off && !options.keys_file.as_os_str().is_empty() {
-            let mut watched = Watched::new([options.keys_file.clone()]);
-            let changed = async move || watched.changed().await;
-            crate::task::spawn(auth::follow_keys(authenticator.clone(), options.keys_file.clone(), changed));
+            let watched = Watched::new([options.keys_file.clone()]);
+            crate::task::spawn(follow_keys(watched, options.keys_file.clone(), authenticator.clone()));
         }
         Ok(Self { authenticator, options })
     }
@@ -100,17 +100,18 @@ pub fn console(config: &Config, sign_on: Option<SignOn>) -> Result<Arc<Console>,
     Ok(console)
 }
 
+#[tracing::instrument(name = "keys_reload", skip_all)]
+async fn follow_keys(watched: Watched, file: PathBuf, authenticator: Arc<Authenticator>) {
+    let reload = || auth::reload_keys(&authenticator, &file).map_err(|error| error.to_string());
+    watched.follow(FileKind::Keys, auth::KEYS_NOT_RELOADED, reload).await;
+}
+
 /// Reads the console's password again whenever its file changes, for ever.
 #[tracing::instrument(name = "password_reload", skip_all)]
 async fn follow_password(file: PathBuf, console: Arc<Console>) {
-    let mut watched = Watched::new([file]);
-    loop {
-        watched.changed().await;
-        match console.reread() {
-            Ok(()) => tracing::info!("the console's password changed"),
-            Err(error) => tracing::warn!(error, "the console's password can't be used; keeping the previous one"),
-        }
-    }
+    let reload = || console.reread().inspect(|()| tracing::info!("the console's password changed"));
+    let warning = "the console's password can't be used; keeping the previous one";
+    Watched::new([file]).follow(FileKind::Password, warning, reload).await;
 }
 
 pub(super) fn projects(options: &AuthConfig) -> Result<ProjectPolicies, Error> {
@@ -121,20 +122,18 @@ pub(super) fn projects(options: &AuthConfig) -> Result<ProjectPolicies, Error> {
 /// Reads the policies of projects again whenever their file changes, for ever.
 #[tracing::instrument(name = "policy_reload", skip_all)]
 async fn follow_policies(options: AuthConfig, guard: Arc<Guard>) {
-    let mut watched = Watched::new([PathBuf::from(&options.policy_file)]);
-    loop {
-        watched.changed().await;
-        match projects(&options) {
-            Ok(policies) => {
-                let record = Record::new(Actor::system("reload"), method::RELOAD_POLICY, "");
-                let record = record.with_grants(guard.policies().bindings(), policies.bindings());
-                let record = record.with_fields(&guard.policies().changed_quotas(&policies));
+    let reload = || {
+        let policies = projects(&options).map_err(|error| error.to_string())?;
+        let record = Record::new(Actor::system("reload"), method::RELOAD_POLICY, "");
+        let record = record.with_grants(guard.policies().bindings(), policies.bindings());
+        let record = record.with_fields(&guard.policies().changed_quotas(&policies));
 
-                guard.replace_projects(policies);
-                guard.connector.resources.audit_log().record(&record);
-                tracing::info!("reloaded the policy file");
-            }
-            Err(error) => tracing::warn!(%error, "the policy file changed but can't be used; keeping the previous one"),
-        }
-    }
+        guard.replace_projects(policies);
+        guard.connector.resources.audit_log().record(&record);
+        tracing::info!("reloaded the policy file");
+        Ok(())
+    };
+
+    let warning = "the policy file changed but can't be used; keeping the previous one";
+    Watched::new([options.policy_file.clone()]).follow(FileKind::Policy, warning, reload).await;
 }

@@ -23,7 +23,7 @@ use super::{Counts, Protocol, Signal, environment::Target};
 use crate::{
     model::{meter::add, text::with_causes},
     retry::Throttle,
-    text_file::reloaded::Reloaded,
+    text_file::{reload_status::FileKind, reloaded::Reloaded},
     tls,
 };
 
@@ -101,7 +101,7 @@ impl Collector {
         read: impl Fn() -> Result<Vec<(String, String)>, String> + Send + Sync + 'static,
     ) -> Result<Self, String> {
         let load = move || header_map(&read()?);
-        Ok(Self { reloaded_headers: Some(Reloaded::new(load()?, load)), ..self })
+        Ok(Self { reloaded_headers: Some(Reloaded::new(FileKind::OtlpHeaders, load()?, load)), ..self })
     }
 
     /// `None` if the protocol is HTTP.

@@ -18,10 +18,11 @@ use super::{
     handshakes::Handshakes,
     private_key, provider, read, roots,
 };
+use crate::text_file::reload_status::FileKind;
 
 /// Protocols a client may choose by ALPN, ours first.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
-/// How often the files are loaded again while a certificate is outside its validity period.
+/// How often a defect of the certificate in use is logged.
 const RECHECK: Duration = Duration::from_secs(60);
 
 /// Whether clients are asked for certificates.
@@ -170,21 +171,28 @@ impl Acceptor {
     /// A chain that clients would reject never replaces a working one.
     #[tracing::instrument(name = "tls_reload", skip_all, fields(file = %self.files.certificate.display()))]
     pub async fn follow(self) {
-        let mut watched = Watched::new(self.files.paths());
-        // A rejected certificate may become valid with time, without any change to its file.
-        let mut rejected = false;
-        loop {
+        let warn_of_defect = || {
             if let Some(defect) = self.defect() {
                 tracing::warn!("clients may reject the certificate in use: {defect}");
             }
-            if tokio::time::timeout(RECHECK, watched.changed()).await.is_ok() || rejected {
-                let reloaded = self.reload();
-                rejected = reloaded.is_err();
-                match reloaded {
-                    Ok(()) => tracing::info!("reloaded the TLS files"),
-                    Err(error) => tracing::warn!(%error, "the new TLS files can't be used; keeping the previous ones"),
-                }
+        };
+        let reload = || {
+            self.reload().map_err(|error| error.to_string())?;
+            tracing::info!("reloaded the TLS files");
+            warn_of_defect();
+            Ok(())
+        };
+        let recheck = async {
+            loop {
+                warn_of_defect();
+                tokio::time::sleep(RECHECK).await;
             }
+        };
+
+        let warning = "the new TLS files can't be used; keeping the previous ones";
+        tokio::select! {
+            () = Watched::new(self.files.paths()).follow(FileKind::Tls, warning, reload) => {}
+            () = recheck => {}
         }
     }
 

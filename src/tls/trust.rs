@@ -14,7 +14,7 @@ use super::{
     authorities::{Authorities, Presented, Verifier},
     certificates, provider, read, roots,
 };
-use crate::text_file::reloaded::Reloaded;
+use crate::text_file::{reload_status::FileKind, reloaded::Reloaded};
 
 /// The certificates of a CA file at which a chain may end.
 #[derive(Clone, Copy, PartialEq)]
@@ -62,12 +62,12 @@ impl CaFile {
         let initial = Arc::new(Self::parse(path, read(path)?, anchors)?);
         // A pipe can be read only once.
         if !path.is_file() {
-            return Ok(Reloaded::new(initial.clone(), move || Ok(initial.clone())));
+            return Ok(Reloaded::new(FileKind::Ca, initial.clone(), move || Ok(initial.clone())));
         }
 
         let path = path.to_owned();
         let parsed = Mutex::new(initial.clone());
-        Ok(Reloaded::new(initial, move || {
+        Ok(Reloaded::new(FileKind::Ca, initial, move || {
             let pem = read(&path).map_err(|error| error.to_string())?;
             let mut parsed = parsed.lock();
             // A bundle can have hundreds of certificates.

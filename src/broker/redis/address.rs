@@ -14,7 +14,7 @@ use rustls::{ClientConfig, pki_types::ServerName};
 
 use crate::{
     broker::url_file,
-    text_file::reloaded::Reloaded,
+    text_file::{reload_status::FileKind, reloaded::Reloaded},
     tls::{self, Trust},
 };
 
@@ -257,7 +257,7 @@ impl Credentials {
             let is_same_broker = address.endpoints.iter().any(|endpoint| endpoints.contains(endpoint));
             if is_same_broker { Ok(credentials) } else { Err(url_file::OTHER_SERVER.to_owned()) }
         };
-        Reloaded::new(self, move || url_file::parse_current(&url, &parse))
+        Reloaded::new(FileKind::BrokerUrl, self, move || url_file::parse_current(&url, &parse))
     }
 }
 

@@ -3,7 +3,10 @@
 use parking_lot::Mutex;
 
 use super::{DEFAULT_SCHEMA, Url, defaults, hosts, parameters};
-use crate::{broker::url_file, text_file::reloaded::Reloaded};
+use crate::{
+    broker::url_file,
+    text_file::{reload_status::FileKind, reloaded::Reloaded},
+};
 
 #[derive(Clone, Default)]
 pub struct Login {
@@ -42,6 +45,6 @@ impl Login {
             }
             Ok(Self { user: given.remove("user"), password: given.remove("password") })
         };
-        Reloaded::new(Self::default(), move || url_file::parse_current(&url, &parse))
+        Reloaded::new(FileKind::BrokerUrl, Self::default(), move || url_file::parse_current(&url, &parse))
     }
 }
