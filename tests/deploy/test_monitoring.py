@@ -91,7 +91,7 @@ class Monitoring(unittest.TestCase):
         found = []
         for panel in dashboard()["panels"]:
             for target in panel.get("targets", []):
-                text = target["expr"].replace("$__rate_interval", "5m").replace("$project", ".*").replace("$subscription", ".*")
+                text = re.sub(r"\$(namespace|job|project|subscription)", ".*", target["expr"].replace("$__rate_interval", "5m"))
                 self.assertNotIn("$", text)
                 found.append({"record": f"q{len(found)}", "expr": text})
         with tempfile.NamedTemporaryFile("w", suffix=".yaml") as file:
@@ -99,6 +99,42 @@ class Monitoring(unittest.TestCase):
             file.flush()
             checked = promtool("check", "rules", file.name)
         self.assertEqual(checked.returncode, 0, checked.stdout + checked.stderr)
+
+    def test_every_aggregation_and_match_keeps_the_installation(self):
+        targets = [target["expr"] for panel in dashboard()["panels"] for target in panel.get("targets", [])]
+        for expression in [rule["expr"] for rule in rules()] + targets:
+            with self.subTest(expression=expression):
+                self.assertNotRegex(expression, r"\b(sum|min|max|avg|count|group|topk) ?\(")
+                expected = {"namespace", "cronjob" if "kube_cronjob_" in expression else "job"}
+                for labels in re.findall(r"\b(?:by|on) \(([^)]*)\)", expression):
+                    self.assertLessEqual(expected, set(labels.split(", ")))
+
+        for expression in targets:
+            self.assertNotRegex(expression, r'\b(landline|process)_\w+\b(?!\{namespace=~"\$namespace",job=~"\$job")')
+
+    def test_a_pause_in_one_installation_does_not_silence_another(self):
+        for production, staging in [
+            ('namespace="production",job="landline"', 'namespace="staging",job="landline"'),
+            ('namespace="shared",job="production"', 'namespace="shared",job="staging"'),
+            ('job="production"', 'job="staging"'),
+        ]:
+            inputs = {
+                f'landline_subscription_oldest_unacked_message_age_seconds{{{production},subscription_id="s"}}': 3600,
+                f'landline_subscription_oldest_unacked_message_age_seconds{{{staging},subscription_id="s"}}': 3600,
+                f'landline_subscription_paused{{{staging},subscription_id="s"}}': 1,
+            }
+            query = {
+                "expr": 'count by (namespace, job) (ALERTS{alertname="LandlineBacklogOld",alertstate="firing"})',
+                "eval_time": "10m",
+                "exp_samples": [{"labels": f"{{{production}}}", "value": 1}],
+            }
+            samples = [{"series": key, "values": f"{value}x10"} for key, value in inputs.items()]
+            test = {"interval": "1m", "input_series": samples, "promql_expr_test": [query]}
+
+            with tempfile.NamedTemporaryFile("w") as file:
+                yaml.safe_dump({"rule_files": [os.path.abspath(RULES)], "tests": [test]}, file)
+                tested = promtool("test", "rules", file.name)
+            self.assertEqual(tested.returncode, 0, tested.stdout + tested.stderr)
 
     def test_panels_have_ids_and_places_of_their_own(self):
         panels = dashboard()["panels"]
@@ -264,7 +300,8 @@ class Monitoring(unittest.TestCase):
                                     "exp_labels": {"severity": "critical", "instance": "a"},
                                     "exp_annotations": {
                                         "summary": "a is not ready",
-                                        "description": "The broker is unreachable or the node is draining. Check the node's log.",
+                                        "description": "The broker is unavailable or the node is draining. "
+                                        "Run landline diagnose.",
                                         "runbook_url": "docs/operating/runbooks.md#landlinenotready",
                                     },
                                 }

@@ -1,6 +1,9 @@
 # Recording rules that give Google's names to Landline's metrics, and alerts. For Prometheus itself and, by the chart, for its
 # operator. Counters keep the labels of their node: take rates first and sums after, as always.
 #
+# The labels namespace and job identify an installation. Every aggregation and every match keeps both, so that installations can
+# share a Prometheus.
+#
 # Each runbook_url is a path in Landline's source tree. For links that a browser can open, replace the part before the # with the
 # URL of your copy of that page. The chart does so with metrics.prometheusRule.runbookUrl.
 groups:
@@ -16,22 +19,22 @@ groups:
         expr: landline_topic_send_requests_total
         labels: {monitored_resource: pubsub_topic}
       - record: pubsub_googleapis_com:subscription_num_undelivered_messages
-        expr: max by (project_id, subscription_id) (landline_subscription_num_undelivered_messages)
+        expr: max by (namespace, job, project_id, subscription_id) (landline_subscription_num_undelivered_messages)
         labels: {monitored_resource: pubsub_subscription}
       - record: pubsub_googleapis_com:subscription_oldest_unacked_message_age
-        expr: max by (project_id, subscription_id) (landline_subscription_oldest_unacked_message_age_seconds)
+        expr: max by (namespace, job, project_id, subscription_id) (landline_subscription_oldest_unacked_message_age_seconds)
         labels: {monitored_resource: pubsub_subscription}
       - record: pubsub_googleapis_com:subscription_num_outstanding_messages
-        expr: max by (project_id, subscription_id) (landline_subscription_num_outstanding_messages)
+        expr: max by (namespace, job, project_id, subscription_id) (landline_subscription_num_outstanding_messages)
         labels: {monitored_resource: pubsub_subscription}
       - record: pubsub_googleapis_com:subscription_backlog_bytes
-        expr: max by (project_id, subscription_id) (landline_subscription_backlog_bytes)
+        expr: max by (namespace, job, project_id, subscription_id) (landline_subscription_backlog_bytes)
         labels: {monitored_resource: pubsub_subscription}
       - record: pubsub_googleapis_com:subscription_num_retained_acked_messages
-        expr: max by (project_id, subscription_id) (landline_subscription_num_retained_acked_messages)
+        expr: max by (namespace, job, project_id, subscription_id) (landline_subscription_num_retained_acked_messages)
         labels: {monitored_resource: pubsub_subscription}
       - record: pubsub_googleapis_com:subscription_open_streaming_pulls
-        expr: sum by (project_id, subscription_id) (landline_subscription_open_streaming_pulls)
+        expr: sum by (namespace, job, project_id, subscription_id) (landline_subscription_open_streaming_pulls)
         labels: {monitored_resource: pubsub_subscription}
       - record: pubsub_googleapis_com:subscription_sent_message_count
         expr: landline_subscription_sent_messages_total
@@ -64,7 +67,7 @@ groups:
     rules:
       # A node that has never started has no metrics, so its target is recognized by the name of its job or container.
       - alert: LandlineDown
-        expr: (up{job=~".*landline.*"} or up{container="landline"} or (up and on (job, instance) last_over_time(landline_build_info[1d]))) == 0
+        expr: (up{job=~".*landline.*"} or up{container="landline"} or (up and on (namespace, job, instance) last_over_time(landline_build_info[1d]))) == 0
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -80,22 +83,22 @@ groups:
           description: "All nodes have stopped, or their pods cannot be created or scheduled."
           runbook_url: "docs/operating/runbooks.md#landlinenonodes"
       - alert: LandlineRestarting
-        expr: changes(process_start_time_seconds[30m]) > 2 and on (job, instance) last_over_time(landline_build_info[30m])
+        expr: changes(process_start_time_seconds[30m]) > 2 and on (namespace, job, instance) last_over_time(landline_build_info[30m])
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has restarted {{ $value }} times in 30 minutes"
           description: "Check the log of the previous process, and whether it ran out of memory."
           runbook_url: "docs/operating/runbooks.md#landlinerestarting"
       - alert: LandlineNotReady
-        expr: min by (instance) (landline_ready) == 0
+        expr: min by (namespace, job, instance) (landline_ready) == 0
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} is not ready"
-          description: "The broker is unreachable or the node is draining. Check the node's log."
+          description: "The broker is unavailable or the node is draining. Run landline diagnose."
           runbook_url: "docs/operating/runbooks.md#landlinenotready"
       - alert: LandlineBacklogOld
-        expr: max by (project_id, subscription_id) (landline_subscription_oldest_unacked_message_age_seconds) > 600 unless on (project_id, subscription_id) (landline_subscription_paused == 1 or landline_audit_subscription_info)
+        expr: max by (namespace, job, project_id, subscription_id) (landline_subscription_oldest_unacked_message_age_seconds) > 600 unless on (namespace, job, project_id, subscription_id) (landline_subscription_paused == 1 or landline_audit_subscription_info)
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -103,7 +106,7 @@ groups:
           description: "Subscribers are missing or cannot keep up: see open_streaming_pulls and sent_messages."
           runbook_url: "docs/operating/runbooks.md#landlinebacklogold"
       - alert: LandlinePausedBacklogExpires
-        expr: max by (project_id, subscription_id) (landline_subscription_retention_used_ratio) > 0.8 and on (project_id, subscription_id) landline_subscription_paused == 1
+        expr: max by (namespace, job, project_id, subscription_id) (landline_subscription_retention_used_ratio) > 0.8 and on (namespace, job, project_id, subscription_id) landline_subscription_paused == 1
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -111,15 +114,15 @@ groups:
           description: "Resume it, or increase its message retention."
           runbook_url: "docs/operating/runbooks.md#landlinepausedbacklogexpires"
       - alert: LandlineTopicDeleted
-        expr: max by (project_id, subscription_id) (landline_subscription_topic_deleted) == 1
+        expr: max by (namespace, job, project_id, subscription_id) (landline_subscription_topic_deleted) == 1
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: "The topic of {{ $labels.subscription_id }} was deleted, so it receives no messages"
-          description: "If that was a mistake, do not delete the subscription or create the topic. Run landline undo TOPIC, or landline restore ARCHIVE --only TOPIC. landline diagnose names the topic."
+          description: "If that was a mistake, do not delete the subscription or create the topic. landline diagnose names the topic, and the command that brings it back."
           runbook_url: "docs/operating/runbooks.md#landlinetopicdeleted"
       - alert: LandlineTopicIncomplete
-        expr: max by (project_id, topic_id) (landline_topic_incomplete) == 1
+        expr: max by (namespace, job, project_id, topic_id) (landline_topic_incomplete) == 1
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -127,7 +130,7 @@ groups:
           description: "If the command was interrupted, run it again. The topic's label landline-incomplete names it."
           runbook_url: "docs/operating/runbooks.md#landlinetopicincomplete"
       - alert: LandlineWaitingKeysLimit
-        expr: max by (project_id, subscription_id) (landline_subscription_waiting_keys_limit_reached) == 1
+        expr: max by (namespace, job, project_id, subscription_id) (landline_subscription_waiting_keys_limit_reached) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -135,7 +138,7 @@ groups:
           description: "Raise the memory limit of the nodes, or publish scheduled messages without ordering keys."
           runbook_url: "docs/operating/runbooks.md#landlinewaitingkeyslimit"
       - alert: LandlineLeasesExpire
-        expr: sum by (project_id, subscription_id) (rate(landline_subscription_expired_ack_deadlines_total[10m])) > 0.1 * sum by (project_id, subscription_id) (rate(landline_subscription_sent_messages_total[10m])) > 0
+        expr: sum by (namespace, job, project_id, subscription_id) (rate(landline_subscription_expired_ack_deadlines_total[10m])) > 0.1 * sum by (namespace, job, project_id, subscription_id) (rate(landline_subscription_sent_messages_total[10m])) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -144,7 +147,7 @@ groups:
           runbook_url: "docs/operating/runbooks.md#landlineleasesexpire"
       # Without its topic, a dead letter does not wait but returns to the subscription. The range exceeds the longest ack deadline.
       - alert: LandlineDeadLettersStuck
-        expr: max by (project_id, subscription_id) (landline_subscription_num_dead_letters > 0 or increase(landline_subscription_returned_dead_letters_total[12m]) > 0) unless on (project_id, subscription_id) landline_subscription_paused == 1
+        expr: max by (namespace, job, project_id, subscription_id) (landline_subscription_num_dead_letters > 0 or increase(landline_subscription_returned_dead_letters_total[12m]) > 0) unless on (namespace, job, project_id, subscription_id) landline_subscription_paused == 1
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -152,7 +155,7 @@ groups:
           description: "Its dead-letter topic is most likely missing."
           runbook_url: "docs/operating/runbooks.md#landlinedeadlettersstuck"
       - alert: LandlinePushFails
-        expr: sum by (project_id, subscription_id) (rate(landline_subscription_push_requests_total{response_class!="ack"}[10m])) > 0.5 * sum by (project_id, subscription_id) (rate(landline_subscription_push_requests_total[10m]))
+        expr: sum by (namespace, job, project_id, subscription_id) (rate(landline_subscription_push_requests_total{response_class!="ack"}[10m])) > 0.5 * sum by (namespace, job, project_id, subscription_id) (rate(landline_subscription_push_requests_total[10m]))
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -160,7 +163,7 @@ groups:
           description: "response_class shows how the endpoint responds."
           runbook_url: "docs/operating/runbooks.md#landlinepushfails"
       - alert: LandlineErrors
-        expr: sum by (instance) (rate(landline_requests_total{code=~"INTERNAL|UNAVAILABLE|UNKNOWN|DATA_LOSS"}[5m])) > 0.01 * sum by (instance) (rate(landline_requests_total[5m]))
+        expr: sum by (namespace, job, instance) (rate(landline_requests_total{code=~"INTERNAL|UNAVAILABLE|UNKNOWN|DATA_LOSS"}[5m])) > 0.01 * sum by (namespace, job, instance) (rate(landline_requests_total[5m]))
         for: 10m
         labels: {severity: critical}
         annotations:
@@ -168,7 +171,7 @@ groups:
           description: "Check the node's log."
           runbook_url: "docs/operating/runbooks.md#landlineerrors"
       - alert: LandlineShortOfSpace
-        expr: max by (instance) (landline_broker_short_of_space) == 1
+        expr: max by (namespace, job, instance) (landline_broker_short_of_space) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -199,7 +202,7 @@ groups:
           description: "The node's log, the console and landline check-config name the cause and the setting to change."
           runbook_url: "docs/operating/runbooks.md#landlinedurabilityatrisk"
       - alert: LandlineCorruptData
-        expr: max by (instance) (landline_broker_corrupt_records_total) > 0
+        expr: max by (namespace, job, instance) (landline_broker_corrupt_records_total) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -207,7 +210,7 @@ groups:
           description: "The node's log names the files and what was lost. Check the disk, stop the node and run landline verify."
           runbook_url: "docs/operating/runbooks.md#landlinecorruptdata"
       - alert: LandlineSlowSyncs
-        expr: histogram_quantile(0.99, sum by (instance, le) (rate(landline_broker_sync_duration_seconds_bucket[10m]))) > 0.5
+        expr: histogram_quantile(0.99, sum by (namespace, job, instance, le) (rate(landline_broker_sync_duration_seconds_bucket[10m]))) > 0.5
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -215,7 +218,7 @@ groups:
           description: "Publishes wait for them: the disk is too slow or shared."
           runbook_url: "docs/operating/runbooks.md#landlineslowsyncs"
       - alert: LandlineFilesRunOut
-        expr: max by (instance) (process_open_fds / process_max_fds and on (instance) landline_build_info) > 0.8
+        expr: max by (namespace, job, instance) (process_open_fds / process_max_fds and on (namespace, job, instance) landline_build_info) > 0.8
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -223,7 +226,7 @@ groups:
           description: "Each connection uses one. Raise the limit or lower MAX_CONNECTIONS."
           runbook_url: "docs/operating/runbooks.md#landlinefilesrunout"
       - alert: LandlineCertificateExpiresSoon
-        expr: min by (instance, listener) (landline_tls_certificate_expiry_timestamp_seconds) - time() < 7 * 86400
+        expr: min by (namespace, job, instance, listener) (landline_tls_certificate_expiry_timestamp_seconds) - time() < 7 * 86400
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -240,21 +243,21 @@ groups:
           description: "The nodes' logs name a client and its error. After a renewal, check that clients trust the certificate's CA."
           runbook_url: "docs/operating/runbooks.md#landlinehandshakesfail"
       - alert: LandlineBackupFailed
-        expr: sum by (instance) (increase(landline_backups_total{outcome="failed"}[1h])) > 0
+        expr: sum by (namespace, job, instance) (increase(landline_backups_total{outcome="failed"}[1h])) > 0
         labels: {severity: warning}
         annotations:
           summary: "A backup from {{ $labels.instance }} failed in the last hour"
           description: "Check the output of landline backup and the node's log."
           runbook_url: "docs/operating/runbooks.md#landlinebackupfailed"
       - alert: LandlineAuditRecordsUnpublished
-        expr: sum by (instance) (increase(landline_audit_unpublished_records_total[1h])) > 0
+        expr: sum by (namespace, job, instance) (increase(landline_audit_unpublished_records_total[1h])) > 0
         labels: {severity: warning}
         annotations:
           summary: "Audit records of {{ $labels.instance }} did not reach AUDIT_TOPIC in the last hour"
           description: "The node's log has the records and the cause."
           runbook_url: "docs/operating/runbooks.md#landlineauditrecordsunpublished"
       - alert: LandlineQuotaNearLimit
-        expr: max by (project_id, quota) (landline_project_quota_usage / landline_project_quota_limit) >= 0.8
+        expr: max by (namespace, job, project_id, quota) (landline_project_quota_usage / landline_project_quota_limit) >= 0.8
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -262,14 +265,14 @@ groups:
           description: "Reduce the usage, or raise the limit under quotas in AUTH_POLICY_FILE."
           runbook_url: "docs/operating/runbooks.md#landlinequotanearlimit"
       - alert: LandlineQuotaExceeded
-        expr: sum by (project_id, quota) (increase(landline_project_quota_refusals_total[5m])) > 0
+        expr: sum by (namespace, job, project_id, quota) (increase(landline_project_quota_refusals_total[5m])) > 0
         labels: {severity: warning}
         annotations:
           summary: "The quota {{ $labels.quota }} is rejecting requests of project {{ $labels.project_id }}"
           description: "Reduce the usage, or raise the limit under quotas in AUTH_POLICY_FILE."
           runbook_url: "docs/operating/runbooks.md#landlinequotaexceeded"
       - alert: LandlineKeyExpiresSoon
-        expr: min by (job, key_id) (landline_key_expiry_timestamp_seconds) - time() < 7 * 86400
+        expr: min by (namespace, job, key_id) (landline_key_expiry_timestamp_seconds) - time() < 7 * 86400
         labels: {severity: warning}
         annotations:
           summary: "The service account key {{ $labels.key_id }} expires within a week, or has expired"
