@@ -12,6 +12,7 @@ mod diagnosis;
 mod drained;
 pub(crate) mod exposition;
 mod families;
+mod installation;
 mod limits;
 mod otlp;
 mod peer;
@@ -75,7 +76,11 @@ pub(crate) struct Observed {
     pub exports: Option<Arc<Counts>>,
     pub pools: Option<Arc<Pools>>,
     pub tls: ListenerTls,
+    pub start_error: StartError,
 }
+
+/// Why the latest attempt to open the broker has failed.
+pub(crate) type StartError = Arc<Mutex<Option<String>>>;
 
 /// The parts of a node that need its broker.
 struct Backend {
@@ -96,6 +101,7 @@ pub struct Admin {
     /// Empty until the broker has been reached. The admin port serves in the meantime.
     backend: OnceLock<Backend>,
     backups: Arc<backups::BackupCounts>,
+    trends: Mutex<installation::Trends>,
     undos: undo::RunningUndos,
     /// Scrapes go one by one: the second would only do the same work at the same time.
     turn: tokio::sync::Mutex<()>,
@@ -112,6 +118,7 @@ impl Admin {
             observed: RwLock::new(observed),
             backend: OnceLock::new(),
             backups: Arc::default(),
+            trends: Mutex::default(),
             undos: Default::default(),
             turn: tokio::sync::Mutex::new(()),
         })
@@ -126,6 +133,13 @@ impl Admin {
         if *self.is_serving.lock() {
             connector.monitor.enable();
         }
+    }
+
+    /// Starts to sample the counters that findings need, and to report the findings to other nodes.
+    pub(crate) fn start_checks(self: &Arc<Self>, connector: &Connector) {
+        let admin = Arc::downgrade(self);
+        connector.operations.report_from(admin.clone());
+        crate::task::spawn(installation::sample(admin));
     }
 
     fn connector(&self) -> Option<&Arc<Connector>> {

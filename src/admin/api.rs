@@ -53,6 +53,7 @@ fn declared() -> Routes {
         .route("/undo", Filtered, get(undo::list).post(undo::submit))
         .route("/nodes", Admins, get(survey::nodes))
         .route("/diagnosis", Filtered, get(survey::diagnosis))
+        .route("/installation", Filtered, get(survey::installation))
         .route("/activity", Filtered, get(activity::list))
         .route("/history", Filtered, get(history::total))
         .route("/topics/{project}/{id}/history", On(&[P::TopicsGet]), get(history::topic))

@@ -1,14 +1,21 @@
 //! Counts the backups that a node has served.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering::Relaxed},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Instant,
 };
+
+use parking_lot::Mutex;
 
 #[derive(Default)]
 pub(super) struct BackupCounts {
     pub completed: AtomicU64,
     pub failed: AtomicU64,
+    /// When the latest backup ended, if it failed.
+    pub failed_at: Mutex<Option<Instant>>,
 }
 
 /// Counts one backup when it is dropped, so that a client that disconnects is counted too.
@@ -29,6 +36,7 @@ impl RunningBackup {
 
 impl Drop for RunningBackup {
     fn drop(&mut self) {
+        *self.counts.failed_at.lock() = (!self.is_complete).then(Instant::now);
         if self.is_complete {
             self.counts.completed.fetch_add(1, Relaxed);
         } else {

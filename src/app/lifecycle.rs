@@ -22,7 +22,7 @@ use super::{
     start::{self, Context, Core},
 };
 use crate::{
-    admin::{Admin, Observed, Requests},
+    admin::{Admin, Observed, Requests, StartError},
     model::budget::Pools,
     server::{
         dispatch::{Dispatch, Services},
@@ -129,12 +129,14 @@ impl Front {
         let dispatch = dispatch.map_err(|error| Error::Descriptors(error.to_string()))?.with_addresses(port, admin_address);
 
         let connections = Arc::<AtomicUsize>::default();
+        let start_error = StartError::default();
         let observed = Observed {
             connections: Some(connections.clone()),
             authenticator: Some(security.authenticator.clone()),
             exports: exporting.counts(),
             pools: Some(pools.clone()),
             tls: tls.clone(),
+            start_error: start_error.clone(),
         };
         let admin = Admin::observing(readiness.probe(), requests, console, observed);
         if let Some(listener) = admin_listener {
@@ -144,7 +146,7 @@ impl Front {
             crate::task::spawn(admin.clone().serve_console(listener));
         }
 
-        let context = Context { port, pools, audit_log: auditing.log.clone(), tls };
+        let context = Context { port, pools, audit_log: auditing.log.clone(), tls, start_error };
         Ok(Self {
             config,
             control,
@@ -171,6 +173,7 @@ impl Front {
         match self.control.stop.run_until_cancelled(start::open(&self.config, &self.context)).await {
             None => return Ok(()),
             Some(Err(error)) if start::may_pass(&error, &self.config) => {
+                *self.context.start_error.lock() = Some(error.to_string());
                 tracing::warn!(
                     target: LOG_TARGET,
                     %error,
@@ -225,6 +228,7 @@ impl Front {
 
         self.readiness.open(core.broker.clone());
         self.admin.attach(&core.connector, Some(gate.guard().clone()));
+        self.admin.start_checks(&core.connector);
         self.exporting.begin(&core.connector.config().node_id, &self.admin);
         Ok(())
     }

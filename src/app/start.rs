@@ -33,6 +33,7 @@ pub struct Context {
     pub pools: Arc<Pools>,
     pub audit_log: AuditLog,
     pub tls: ListenerTls,
+    pub start_error: crate::admin::StartError,
 }
 
 /// The parts behind the API.
@@ -132,6 +133,7 @@ pub async fn open_patiently(config: &Config, context: &Context) -> Result<Core, 
         backoff.wait().await;
         match open(config, context).await {
             Err(error) if may_pass(&error, config) => {
+                *context.start_error.lock() = Some(error.to_string());
                 if std::mem::replace(&mut said, error.to_string()) != said {
                     tracing::warn!(%error, "still not ready");
                 }

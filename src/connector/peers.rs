@@ -69,6 +69,8 @@ pub(in crate::connector) enum Query {
     /// Those samples, from the node with this ID.
     History(String),
     ReachesAllShards,
+    /// What is wrong with the node itself.
+    Findings,
 }
 
 /// The streams of a queue that have one of these sessions.
@@ -186,6 +188,8 @@ pub(crate) struct Peers {
     /// Marks the queries of this node, so that it does not reply to them.
     caller: u64,
     pub(in crate::connector) samples: OnceLock<Arc<dyn Samples>>,
+    /// Returns the reply to [`Query::Findings`].
+    pub(in crate::connector) checks: OnceLock<Box<dyn Fn() -> serde_json::Value + Send + Sync>>,
 }
 
 impl Peers {
@@ -195,7 +199,7 @@ impl Peers {
         observer: Arc<Observer>,
         membership: Arc<Membership>,
     ) -> Self {
-        Self { broker, options, observer, membership, caller: rand::random(), samples: OnceLock::new() }
+        Self { broker, options, observer, membership, caller: rand::random(), samples: OnceLock::new(), checks: OnceLock::new() }
     }
 
     /// Makes this node answer other nodes' queries until it drains.
@@ -303,6 +307,7 @@ impl Peers {
                 None => encode(&true),
             },
             Query::Survey => encode(&self.observer.node_report()),
+            Query::Findings => encode(&self.checks.get().map(|checks| checks())),
             Query::TopicCounters(channel) => encode(&self.observer.topic_counters(channel)),
             Query::SubscriptionCounters(queue) => encode(&self.observer.subscription_counters(queue).await),
             Query::HistoryLength => encode(&self.samples.get().map(|samples| samples.count())),

@@ -1,12 +1,18 @@
-//! The state of all subscriptions, and the list of nodes.
+//! The state of all subscriptions and of the installation, and the list of nodes.
 
 use std::sync::Arc;
 
-use axum::{Json, extract::State};
+use axum::{Extension, Json, extract::State};
 use serde_json::{Value, json};
 
 use super::{ApiError, Viewer};
-use crate::admin::Admin;
+use crate::{
+    admin::{Admin, access::Visible, auth::operators::Operator, installation::FULL_WAIT},
+    connector::{
+        Connector,
+        operations::diagnosis::{Finding, causes},
+    },
+};
 
 pub(super) async fn diagnosis(State(admin): State<Arc<Admin>>, viewer: Viewer) -> Result<Json<Value>, ApiError> {
     let visible = viewer.access.visible("subscriptions");
@@ -27,9 +33,30 @@ pub(super) async fn diagnosis(State(admin): State<Arc<Admin>>, viewer: Viewer) -
         "checked": checked,
         "incomplete": survey.pending.len(),
         "subscriptions": subscriptions,
+        "topics": incomplete_topics(&viewer.connector, &viewer.access.visible("topics")),
         "quotas": admin.quotas(&survey.quotas, &visible),
         "nodes": nodes,
     })))
+}
+
+/// Such a topic may have no subscription yet whose diagnosis would report it.
+fn incomplete_topics(connector: &Connector, visible: &Visible) -> Vec<Value> {
+    let finding = Finding {
+        cause: causes::TOPIC_INCOMPLETE,
+        severity: "error",
+        summary: "The topic rejects publishes until an undo, a restore or an apply has finished.".into(),
+        evidence: Vec::new(),
+    };
+
+    let resources = connector.monitor.inventory.resources();
+    let topics = resources.topics.values().filter(|topic| topic.is_incomplete && visible.contains(topic.name.project()));
+    topics.map(|topic| json!({"topic": topic.name.as_str(), "findings": [finding]})).collect()
+}
+
+/// Unlike the other routes, it responds before the broker has been opened.
+pub(super) async fn installation(State(admin): State<Arc<Admin>>, operator: Option<Extension<Operator>>) -> Json<Value> {
+    let access = Operator::access_of(operator.as_deref());
+    Json(json!({"findings": admin.diagnose_installation(&access, FULL_WAIT).await}))
 }
 
 pub(super) async fn nodes(viewer: Viewer) -> Result<Json<Value>, ApiError> {

@@ -40,12 +40,9 @@ const LABELS: &[(&str, &str, Unit)] = &[
     ("postgres_max_size_bytes", "Size limit", Unit::ByteLimit),
 ];
 
-/// Metrics that should be 0, with a severity and what another value means.
-const ALERTS: &[(&str, &str, &str)] = &[
-    ("short_of_space", "error", "The broker is out of space for new messages. Consume or purge backlogs, or add capacity."),
-    ("corrupt_records_total", "error", "The broker has found corrupt data. Check the node's log and the disk."),
-    ("throttled_subscriptions", "warning", "Some subscriptions get no new messages until earlier ones are acknowledged."),
-];
+/// Metrics that should be 0 and that the diagnosis does not cover, with a severity and what another value means.
+const ALERTS: &[(&str, &str, &str)] =
+    &[("throttled_subscriptions", "warning", "Some subscriptions get no new messages until earlier ones are acknowledged.")];
 
 fn value(measure: &Measure) -> Option<f64> {
     match measure.value {
@@ -101,6 +98,9 @@ mod tests {
             shown,
             ["Capacity: exhausted", "Total written: 2.0 KiB", "Corrupt records: 0", "Size limit: none", "Help: 5 B"]
         );
-        assert_eq!(alerts(&measures).collect::<Vec<_>>(), [("error", ALERTS[0].2.to_owned())]);
+        assert_eq!(alerts(&measures).count(), 0);
+
+        let throttled = [Measure { name: "throttled_subscriptions", about: "Help", value: MeasureValue::Gauge(1.0) }];
+        assert_eq!(alerts(&throttled).collect::<Vec<_>>(), [("warning", ALERTS[0].2.to_owned())]);
     }
 }

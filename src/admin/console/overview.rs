@@ -2,7 +2,7 @@
 
 use std::{
     collections::HashMap,
-    time::{SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use askama::Template;
@@ -24,7 +24,11 @@ use crate::{
             history::{Backlog, TOTAL},
             inventory::Item,
         },
-        operations::diagnosis::status::{Node, State},
+        operations::diagnosis::{
+            causes,
+            installation::NodeFinding,
+            status::{Node, State},
+        },
         traffic::Flow,
     },
 };
@@ -36,6 +40,8 @@ const MOST_URGENT: usize = 10;
 const NAMED: usize = 3;
 /// Quotas that are shown.
 const FULLEST_QUOTAS: usize = 20;
+/// How long the page waits for the findings of the broker and of the other nodes.
+const FINDINGS_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Template)]
 #[template(path = "overview.html")]
@@ -50,7 +56,8 @@ struct Overview {
     broker: &'static str,
     guarantee: Option<Guarantee>,
     measures: Vec<(&'static str, String)>,
-    /// The severity and text of each problem of the broker or a node.
+    findings: Vec<NodeFinding>,
+    /// The severity and text of each further problem of the broker or a node.
     alerts: Vec<(&'static str, String)>,
     totals: Option<Totals>,
 }
@@ -187,7 +194,13 @@ pub async fn page(visit: Visit) -> Result<Answer, Failure> {
     let (admin, connector) = (&visit.admin, &visit.connector);
     let ready = (admin.ready)().await;
     // The rest of the page is still useful while the broker is unreachable.
-    let totals = tokio::time::timeout(BROKER_TIMEOUT, totals(&visit)).await.ok().and_then(Result::ok);
+    let (totals, mut findings) = tokio::join!(
+        tokio::time::timeout(BROKER_TIMEOUT, totals(&visit)),
+        admin.diagnose_installation(&visit.access, FINDINGS_WAIT)
+    );
+    let totals = totals.ok().and_then(Result::ok);
+    // The page shows the risks with the broker's durability.
+    findings.retain(|finding| finding.cause != causes::DURABILITY_AT_RISK.name);
     let process = process::read();
     let since = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |now| now.as_secs_f64());
     let measures = connector.engine().measures();
@@ -205,6 +218,7 @@ pub async fn page(visit: Visit) -> Result<Answer, Failure> {
         broker: connector.engine().capabilities().name,
         guarantee: connector.engine().guarantee(),
         measures: broker::rows(&measures),
+        findings,
         alerts,
         totals,
     };

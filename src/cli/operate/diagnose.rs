@@ -1,18 +1,24 @@
 //! `landline diagnose`.
 
+use std::{pin::pin, time::Duration};
+
 use clap::Args;
-use http::Method;
-use serde_json::Value;
+use futures::future::maybe_done;
+use http::{Method, StatusCode};
+use serde_json::{Value, json};
 
 use super::{
     AdminClient, AdminOptions, Conclusion, DefaultProject, Operation, OperationError, items, print, resource_path, text,
 };
+use crate::connector::operations::diagnosis::{causes, installation::NodeFinding, status::State};
 
 const MAX_LISTED_CONSUMERS: usize = 20;
+/// How much longer the subscriptions are waited for, once the broker is known to be unavailable.
+const WAIT_WITHOUT_BROKER: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Diagnose {
-    /// ID, PROJECT/ID or the full resource name; without it, all subscriptions are checked
+    /// ID, PROJECT/ID or the full resource name; without it, the whole installation is checked
     #[arg(value_name = "SUBSCRIPTION")]
     name: Option<String>,
 
@@ -37,16 +43,90 @@ impl Operation for Diagnose {
             .name
             .as_ref()
             .map_or_else(|| Ok("/api/v1".into()), |name| resource_path(&self.project.qualify(name), "subscriptions"))?;
-        let result: Value = client.json(client.request(Method::GET, &format!("{base}/diagnosis"))).await?;
-        let (lines, problems) = match self.name {
-            Some(_) => (render(&result), &result["findings"]),
-            None => (render_all(&result), &result["subscriptions"]),
-        };
-        print(&if self.json { vec![result.to_string()] } else { lines })?;
+        let mut examine = pin!(maybe_done(client.json::<Value>(client.request(Method::GET, &format!("{base}/diagnosis")))));
 
-        let is_healthy = items(problems).is_empty() && !has_exceeded_quota(&result);
+        let mut check = pin!(self.installation(client));
+        let installation = tokio::select! {
+            findings = &mut check => findings,
+            () = &mut examine => check.await,
+        };
+
+        let has_failed = installation.iter().any(|finding| finding["severity"] == "error");
+        if installation.iter().any(|finding| finding["cause"] == causes::BROKER_UNAVAILABLE.name) {
+            let _ = tokio::time::timeout(WAIT_WITHOUT_BROKER, &mut examine).await;
+        } else {
+            examine.as_mut().await;
+        }
+
+        let mut result = match examine.take_output() {
+            Some(Ok(result)) => result,
+            Some(Err(error)) if !has_failed || error.status.is_some_and(|status| status.is_client_error()) => {
+                return Err(error.into());
+            }
+            Some(Err(error)) => json!({"unexamined": error.message}),
+            None => json!({"unexamined": "The broker did not respond."}),
+        };
+        result["installation"] = installation.into();
+
+        let has_findings = ["findings", "subscriptions", "topics"].iter().any(|field| !items(&result[field]).is_empty());
+        let is_healthy = !has_failed && !has_findings && !has_exceeded_quota(&result);
+        print(&if self.json { vec![result.to_string()] } else { self.render(&result, is_healthy) })?;
         Ok(if is_healthy { Conclusion::Success } else { Conclusion::ProblemFound })
     }
+}
+
+impl Diagnose {
+    /// The findings about the broker and the nodes. For one subscription, only those that can affect it.
+    async fn installation(&self, client: &AdminClient) -> Vec<Value> {
+        match client.json::<Value>(client.request(Method::GET, "/api/v1/installation")).await {
+            Ok(response) => {
+                let applies = |finding: &&Value| self.name.is_none() || finding["affects_clients"] == true;
+                items(&response["findings"]).iter().filter(applies).cloned().collect()
+            }
+            Err(error) => {
+                let is_older = error.status == Some(StatusCode::NOT_FOUND);
+                let reason = if is_older { "The node runs an earlier release.".into() } else { error.message };
+                let summary = "The broker and the nodes could not be examined.";
+                vec![json!(NodeFinding::new(causes::NODE_NOT_EXAMINED, State::Unknown, summary, vec![reason]))]
+            }
+        }
+    }
+
+    fn render(&self, result: &Value, is_healthy: bool) -> Vec<String> {
+        let mut lines = Vec::new();
+        for finding in items(&result["installation"]) {
+            lines.extend(explain(finding));
+            lines.push(String::new());
+        }
+
+        if let Some(reason) = result["unexamined"].as_str() {
+            let subject = if self.name.is_some() { "the subscription" } else { "the subscriptions" };
+            lines.push(format!("The state of {subject} is unknown: {reason}"));
+            return lines;
+        }
+
+        if self.name.is_some() {
+            lines.extend(render(result));
+            lines.extend(is_healthy.then(String::new));
+        } else {
+            lines.extend(render_all(result));
+        }
+
+        let has_quota_advice = items(&result["quotas"]).iter().any(|quota| quota["state"] != "ok");
+        if is_healthy && !has_quota_advice {
+            let unknown = "No problem was found, but the state of what could not be examined is unknown.";
+            lines.push(if is_complete(result) { "No problems found." } else { unknown }.into());
+        }
+        lines
+    }
+}
+
+/// Whether every node and every subscription was examined.
+fn is_complete(result: &Value) -> bool {
+    items(&result["installation"]).iter().all(|finding| finding["severity"] != "unknown")
+        && items(&result["nodes"]).iter().all(|node| node.is_string() || !node["consumer_count"].is_null())
+        && items(&result["unreachable_nodes"]).is_empty()
+        && result["incomplete"].as_u64().unwrap_or_default() == 0
 }
 
 fn has_exceeded_quota(result: &Value) -> bool {
@@ -55,6 +135,11 @@ fn has_exceeded_quota(result: &Value) -> bool {
 
 fn render_all(result: &Value) -> Vec<String> {
     let (subscriptions, mut lines) = (items(&result["subscriptions"]), Vec::new());
+    for entry in items(&result["topics"]) {
+        lines.push(text(&entry["topic"]).into());
+        lines.extend(items(&entry["findings"]).iter().flat_map(explain).map(|line| format!("  {line}")));
+        lines.push(String::new());
+    }
     for entry in subscriptions {
         let backlog = entry["backlog_messages"].as_u64().map_or_else(|| "unknown".into(), |messages| messages.to_string());
         lines.push(format!("{} (backlog: {backlog}, consumers: {})", text(&entry["subscription"]), entry["consumer_count"]));
@@ -74,13 +159,19 @@ fn render_all(result: &Value) -> Vec<String> {
     let errors = subscriptions.iter().filter(|entry| entry["state"] == "error").count();
     let warnings = subscriptions.len() - errors;
     lines.push(format!("Subscriptions checked: {}. In error: {errors}. With warnings: {warnings}.", result["checked"]));
-    lines.push(if subscriptions.is_empty() && items(&result["quotas"]).iter().any(|quota| quota["state"] != "ok") {
-        "Reduce the usage, or raise the limit under `quotas` in AUTH_POLICY_FILE.".into()
-    } else if subscriptions.is_empty() {
-        "No problems found.".into()
-    } else {
-        "Run `landline diagnose SUBSCRIPTION` for the evidence and the remedy.".into()
-    });
+    if !subscriptions.is_empty() {
+        lines.push("Run `landline diagnose SUBSCRIPTION` for the evidence and the remedy.".into());
+    } else if items(&result["quotas"]).iter().any(|quota| quota["state"] != "ok") {
+        lines.push("Reduce the usage, or raise the limit under `quotas` in AUTH_POLICY_FILE.".into());
+    }
+    lines
+}
+
+/// A finding with its evidence and its remedy.
+fn explain(finding: &Value) -> Vec<String> {
+    let mut lines = vec![headline(finding)];
+    lines.extend(items(&finding["evidence"]).iter().map(|evidence| format!("  - {}", text(evidence))));
+    lines.push(format!("  Remedy: {}", text(&finding["remedy"])));
     lines
 }
 
@@ -113,13 +204,9 @@ fn render(diagnosis: &Value) -> Vec<String> {
     if consumers.len() > MAX_LISTED_CONSUMERS {
         lines.push("  Use --json to list them all.".into());
     }
-    if findings.is_empty() {
-        lines.extend([String::new(), "No problems found.".into()]);
-    }
     for finding in findings {
-        lines.extend([String::new(), headline(finding)]);
-        lines.extend(items(&finding["evidence"]).iter().map(|evidence| format!("  - {}", text(evidence))));
-        lines.push(format!("  Remedy: {}", text(&finding["remedy"])));
+        lines.push(String::new());
+        lines.extend(explain(finding));
     }
     lines
 }

@@ -10,6 +10,7 @@ mod controls;
 mod dead_letters;
 mod export;
 mod failures;
+pub(crate) mod installation;
 mod labels;
 mod redis_stream;
 mod sample;

@@ -491,4 +491,160 @@ causes! {
             metric: "None",
         }
     }
+
+    "The installation" {
+        BROKER_FULL {
+            name: "broker_full",
+            when: "The broker is out of space. On Redis and PostgreSQL, the finding lasts for 90 seconds after the last \
+                   rejected publish.",
+            remedy: "Consume or purge the largest backlog, shorten retention, or delete snapshots. To add capacity, enlarge \
+                     the volume, Redis's `maxmemory` or PostgreSQL's `max_size`.",
+            see: "the [runbook](runbooks.md#landlineshortofspace)",
+            metric: "`landline_broker_short_of_space`",
+        }
+        BROKER_UNAVAILABLE {
+            name: "broker_unavailable",
+            when: "The broker is down, does not respond, or rejects the node.",
+            remedy: "Start the broker, restore the network path to it, or correct what the error names. The nodes reconnect \
+                     by themselves. With the embedded broker, fix the disk and restart the node.",
+            see: "the [runbook](runbooks.md#landlinenotready)",
+            metric: "`landline_ready`",
+        }
+        BROKER_READ_ONLY {
+            name: "broker_read_only",
+            when: "The node reaches only a replica, or a server that accepts no writes.",
+            remedy: "Complete the failover, or make the server writable again. Check that `BROKER_URL` includes the current \
+                     primary.",
+            see: "the [runbook](runbooks.md#landlinenotready)",
+            metric: "`landline_ready`",
+        }
+        BROKER_LACKS_REPLICAS {
+            name: "broker_lacks_replicas",
+            when: "Writes cannot be confirmed, because Redis replicas or PostgreSQL standbys are missing.",
+            remedy: "Start the missing replicas or standbys, or reconnect them. If they are lost, add new ones. Requiring \
+                     fewer, in `DURABILITY` and the broker's own settings, puts confirmed messages at risk.",
+            see: "the [runbook](runbooks.md#landlinenotready)",
+            metric: "`landline_ready`",
+        }
+        NODE_NOT_READY {
+            name: "node_not_ready",
+            when: "The broker works, but the node is not ready.",
+            remedy: "If the node is shutting down, ask another node. Otherwise, read its log: a later release may have \
+                     written data that it cannot read.",
+            see: "the [runbook](runbooks.md#landlinenotready)",
+            metric: "`landline_ready`",
+        }
+        NODE_UNRESPONSIVE {
+            name: "node_unresponsive",
+            when: "Another node has a heartbeat, but does not reply within five seconds.",
+            remedy: "If the node has just stopped, run the command again in a minute. Otherwise, check its CPU, its log and \
+                     its connection to the broker.",
+            see: "the [runbook](runbooks.md#landlinedown)",
+            metric: "`landline_ready`",
+        }
+        NODE_NOT_EXAMINED {
+            name: "node_not_examined",
+            when: "Another node cannot be asked, because the broker has failed or that node runs an earlier release. The \
+                   severity is `unknown`.",
+            remedy: "Fix the broker or finish the upgrade. Until then, read that node's log and metrics.",
+            metric: "None",
+        }
+        FILE_NOT_RELOADED {
+            name: "file_not_reloaded",
+            when: "A file that a node reloads is invalid or missing, so the node uses its last valid version.",
+            remedy: "Correct the file. Until then, no change in it takes effect, not even a revocation, and a node that \
+                     restarts may fail to start.",
+            see: "the [runbook](runbooks.md#landlinefilenotreloaded)",
+            metric: "`landline_file_reload_failed`",
+        }
+        CERTIFICATE_EXPIRED {
+            name: "certificate_expired",
+            when: "A certificate of a node's chain has expired.",
+            remedy: "Renew the certificate. The nodes reload it without a restart.",
+            see: "the [runbook](runbooks.md#landlinecertificateexpiressoon)",
+            metric: "`landline_tls_certificate_expiry_timestamp_seconds`",
+        }
+        CERTIFICATE_EXPIRING {
+            name: "certificate_expiring",
+            when: "A certificate of a node's chain expires within a week. This is a warning.",
+            remedy: "Renew the certificate. The nodes reload it without a restart.",
+            see: "the [runbook](runbooks.md#landlinecertificateexpiressoon)",
+            metric: "`landline_tls_certificate_expiry_timestamp_seconds`",
+        }
+        HANDSHAKES_FAILING {
+            name: "handshakes_failing",
+            when: "TLS handshakes have kept failing for the same cause for over six minutes.",
+            remedy: "Find the client in the node's log. Check that it uses TLS, trusts the certificate's CA, and has a valid \
+                     certificate if it needs one.",
+            see: "the [runbook](runbooks.md#landlinehandshakesfail)",
+            metric: "`landline_tls_handshake_failures_total`",
+        }
+        KEY_EXPIRING {
+            name: "key_expiring",
+            when: "A service account key expires within a week, or has expired and is not deleted. This is a warning.",
+            remedy: "Find its account with `landline keys list --long`. Replace the key, and then delete it.",
+            see: "the [runbook](runbooks.md#landlinekeyexpiressoon)",
+            metric: "`landline_key_expiry_timestamp_seconds`",
+        }
+        REQUESTS_FAILING {
+            name: "requests_failing",
+            when: "For over six minutes, more than 1% of a node's requests have failed with a server error.",
+            remedy: "Fix the other findings first. If there are none, read the cause in the node's log.",
+            see: "the [runbook](runbooks.md#landlineerrors)",
+            metric: "`landline_requests_total`",
+        }
+        CORRUPT_DATA {
+            name: "corrupt_data",
+            when: "The embedded broker has found corrupt data since the node started.",
+            remedy: "Save the node's log and your latest backup, and check the disk. Then stop the node, and run `landline \
+                     verify`.",
+            see: "the [runbook](runbooks.md#landlinecorruptdata)",
+            metric: "`landline_broker_corrupt_records_total`",
+        }
+        SLOW_SYNCS {
+            name: "slow_syncs",
+            when: "For over six minutes, more than 1% of the embedded broker's syncs have taken over half a second.",
+            remedy: "Raise the volume's limit on IOPS, stop other programs that use the disk, or move the data to a faster \
+                     disk.",
+            see: "the [runbook](runbooks.md#landlineslowsyncs)",
+            metric: "`landline_broker_sync_duration_seconds`",
+        }
+        DURABILITY_AT_RISK {
+            name: "durability_at_risk",
+            when: "A crash or failover of the broker can lose confirmed messages. This is a warning.",
+            remedy: "Change the setting that the evidence names, unless you accept the risk.",
+            see: "the [runbook](runbooks.md#landlinedurabilityatrisk)",
+            metric: "`landline_durability_risks`",
+        }
+        STALE_SENTINELS {
+            name: "stale_sentinels",
+            when: "The Sentinels remember others that are unreachable. This is a warning.",
+            remedy: "If they were replaced, run `SENTINEL RESET` on each Sentinel, 30 seconds apart. Otherwise, start them \
+                     and list them in `BROKER_URL`.",
+            see: "the [runbook](runbooks.md#landlinestalesentinels)",
+            metric: "`landline_broker_stale_sentinels`",
+        }
+        FILES_RUNNING_OUT {
+            name: "files_running_out",
+            when: "A node uses over 80% of its file descriptors. This is a warning.",
+            remedy: "Look for clients that leak connections. Otherwise, raise the limit and restart the node, or lower \
+                     `MAX_CONNECTIONS`.",
+            see: "the [runbook](runbooks.md#landlinefilesrunout)",
+            metric: "`process_open_fds`",
+        }
+        BACKUP_FAILED {
+            name: "backup_failed",
+            when: "The latest backup through a node was interrupted in the last hour.",
+            remedy: "Read the output of `landline backup` and the node's log, fix the cause, and take a backup.",
+            see: "the [runbook](runbooks.md#landlinebackupfailed)",
+            metric: "`landline_backups_total`",
+        }
+        AUDIT_RECORDS_UNPUBLISHED {
+            name: "audit_records_unpublished",
+            when: "Records did not reach `AUDIT_TOPIC` in the last hour.",
+            remedy: "Save the node's log, which has the records, and fix the cause that it names.",
+            see: "the [runbook](runbooks.md#landlineauditrecordsunpublished)",
+            metric: "`landline_audit_unpublished_records_total`",
+        }
+    }
 }

@@ -5,7 +5,7 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::{
     Cause, Consumers, DeadLetterTopic, Diagnosis, ERROR, Facts, Finding, Reveal, TopicState, causes, labels,
@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// In order of urgency.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum State {
     Error,
