@@ -1,4 +1,6 @@
-"""Checks that each shipped alert fires on each broker that it applies to, and that none fires for a healthy node.
+"""Checks that each shipped alert fires on each broker that it applies to, and that `landline diagnose` names its cause.
+
+Neither may report a problem of a healthy node.
 
     tests/run alerts [-- BROKER...]
 
@@ -14,7 +16,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from incidents import INCIDENTS
+from incidents import DIAGNOSES, INCIDENTS, UNKNOWN_TO_A_NODE
 from installation import Installation
 from support import ROOT, fetch, free_port, wait_until
 
@@ -50,8 +52,18 @@ class Prometheus:
         """The installation and the name of each alert."""
         for labels in self.series("ALERTS"):
             if labels["alertstate"] == "firing":
-                site = labels.get("job") or labels.get("instance") or labels["project_id"]
-                yield site, labels["alertname"].removeprefix("Landline")
+                yield labels["job"], labels["alertname"].removeprefix("Landline")
+
+
+def check_diagnosis(site: Installation, alert: str) -> str:
+    """Returns the table's cell for the diagnosis."""
+    if alert in UNKNOWN_TO_A_NODE:
+        return "unknown to a node"
+
+    words, expected_code = DIAGNOSES[alert]
+    code, output = site.diagnose()
+    assert words in output and expected_code in (code, None), f"{site.name}, Landline{alert}: exit code {code}:\n{output}"
+    return f"{words} (exit code {code})"
 
 
 def run(brokers: list[str], cleanup: contextlib.ExitStack) -> None:
@@ -68,6 +80,7 @@ def run(brokers: list[str], cleanup: contextlib.ExitStack) -> None:
     prometheus = Prometheus(list(incidents), directory, cleanup)
     print(f"waiting for {len(missing)} alerts at http://{prometheus.address}", flush=True)
 
+    sites = {site.name: site for site in incidents}
     started = time.monotonic()
     while missing:
         elapsed = time.monotonic() - started
@@ -77,11 +90,16 @@ def run(brokers: list[str], cleanup: contextlib.ExitStack) -> None:
             next(steps, None)
         time.sleep(INTERVAL_SECONDS)
 
+        for broker in brokers:
+            code, output = sites[f"{broker}-healthy"].diagnose()
+            assert code == 0 and "No problems found." in output, f"{broker}-healthy: exit code {code}:\n{output}"
+
         for name, alert in prometheus.firing():
             assert not name.endswith("-healthy"), f"Landline{alert} fired for {name}"
             if (name, alert) in missing:
                 missing.remove((name, alert))
-                print(f"{elapsed:4.0f} s  {name:<20} Landline{alert}", flush=True)
+                diagnosis = check_diagnosis(sites[name], alert)
+                print(f"{elapsed:4.0f} s  {name:<24} Landline{alert:<24} {diagnosis}", flush=True)
 
 
 def main() -> None:

@@ -67,6 +67,7 @@ def outage(site: Installation) -> Iterator[None]:
 def consumers(site: Installation) -> Iterator[None]:
     site.start()
     site.subscribe("unacked")
+    site.subscribe("abandoned")
     site.subscribe("paused", labels={"landline-paused": "true"}, messageRetentionDuration="900s")
     site.subscribe("pushed", pushConfig={"pushEndpoint": f"http://127.0.0.1:{site.port}/missing"})
 
@@ -193,6 +194,16 @@ def old_key(site: Installation) -> Iterator[None]:
     yield
 
 
+def invalid_policy(site: Installation) -> Iterator[None]:
+    policy = site.directory / "policy.yaml"
+    policy.write_text("projects: {}", encoding="utf-8")
+    site.settings["AUTH_POLICY_FILE"] = str(policy)
+    site.start()
+    yield
+
+    policy.write_text("projects: {shop: [{role: roles/pubsub.veiwer, members: []}]}", encoding="utf-8")
+
+
 def unsynced(site: Installation) -> Iterator[None]:
     site.settings["DURABILITY"] = "none"
     site.start()
@@ -224,6 +235,7 @@ ON_EVERY_BROKER: dict[Incident, set[str]] = {
     unaudited: {"AuditRecordsUnpublished"},
     over_quota: {"QuotaNearLimit", "QuotaExceeded"},
     old_key: {"KeyExpiresSoon"},
+    invalid_policy: {"FileNotReloaded"},
     unsynced: {"DurabilityAtRisk"},
     full: {"ShortOfSpace", "LargestBacklog", "BackupFailed"},
     neglected: {"CertificateExpiresSoon", "FilesRunOut", "HandshakesFail"},
@@ -233,3 +245,37 @@ INCIDENTS: dict[str, dict[Incident, set[str]]] = {
     "redis": {**ON_EVERY_BROKER, replaced_sentinel: {"StaleSentinels"}},
     "postgres": {**ON_EVERY_BROKER, reminders: {"WaitingKeysLimit"}},
 }
+
+# The words by which `landline diagnose` names the cause of each alert, and its exit code. A warning has no code here if its
+# incident also causes an error.
+DIAGNOSES: dict[str, tuple[str, int | None]] = {
+    "Down": ("Connection refused", 1),
+    "NoNodes": ("Connection refused", 1),
+    "NotReady": ("ERROR broker_unavailable", 2),
+    "Errors": ("ERROR requests_failing", 2),
+    "BacklogOld": ("ERROR no_consumer", 2),
+    "PausedBacklogExpires": ("ERROR backlog_near_retention", 2),
+    "LeasesExpire": ("WARNING ack_deadlines_expiring", 2),
+    "DeadLettersStuck": ("ERROR dead_letter_topic_missing", 2),
+    "PushFails": ("ERROR push_rejected", 2),
+    "TopicDeleted": ("ERROR topic_deleted", 2),
+    "TopicIncomplete": ("ERROR topic_incomplete", 2),
+    "WaitingKeysLimit": ("ERROR waiting_keys_limit", 2),
+    "AuditRecordsUnpublished": ("ERROR audit_records_unpublished", 2),
+    "QuotaNearLimit": ("of its backlog_bytes quota", None),
+    "QuotaExceeded": ("ERROR quota", 2),
+    "KeyExpiresSoon": ("WARNING key_expiring", 0),
+    "FileNotReloaded": ("ERROR file_not_reloaded", 2),
+    "DurabilityAtRisk": ("WARNING durability_at_risk", 0),
+    "ShortOfSpace": ("ERROR broker_full", 2),
+    "LargestBacklog": ("The largest backlog is in", 2),
+    "BackupFailed": ("ERROR backup_failed", 2),
+    "CertificateExpiresSoon": ("WARNING certificate_expiring", None),
+    "FilesRunOut": ("WARNING files_running_out", None),
+    "HandshakesFail": ("ERROR handshakes_failing", 2),
+    "CorruptData": ("ERROR corrupt_data", 2),
+    "SlowSyncs": ("ERROR slow_syncs", 2),
+    "StaleSentinels": ("WARNING stale_sentinels", 0),
+}
+# A node keeps no record of its earlier processes.
+UNKNOWN_TO_A_NODE = {"Restarting"}

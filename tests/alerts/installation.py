@@ -88,3 +88,9 @@ class Installation:
     def back_up(self, wrapper: Sequence[str] = ()) -> bool:
         command = self.command("backup", f"--admin=http://{self.admin}", f"--out-dir={self.directory}")
         return subprocess.run([*wrapper, *command], capture_output=True, check=False).returncode == 0
+
+    def diagnose(self) -> tuple[int, str]:
+        """The exit code and the output."""
+        command = self.command("diagnose", f"--admin=http://{self.admin}")
+        done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
+        return done.returncode, done.stdout

@@ -1,10 +1,10 @@
-"""Every shipped alert has an incident. CI runs this test, but not the incidents."""
+"""Every shipped alert has an incident and a diagnosis. CI runs this test, but not the incidents."""
 
 import re
 import unittest
 
 from fire import RULES
-from incidents import INCIDENTS
+from incidents import DIAGNOSES, INCIDENTS, UNKNOWN_TO_A_NODE
 
 # Their series do not come from a node. tests/deploy/test_monitoring.py covers them.
 WITHOUT_A_NODE = {"BackupJobFailed", "BackupTooOld"}
@@ -16,3 +16,4 @@ class Incidents(unittest.TestCase):
         tested = WITHOUT_A_NODE.union(*(alerts for incidents in INCIDENTS.values() for alerts in incidents.values()))
 
         self.assertEqual(shipped, tested)
+        self.assertEqual(shipped, WITHOUT_A_NODE.union(DIAGNOSES, UNKNOWN_TO_A_NODE))

@@ -225,6 +225,14 @@ groups:
           summary: "{{ $labels.instance }} uses over 80% of its file descriptors"
           description: "Each connection uses one. Raise the limit or lower MAX_CONNECTIONS."
           runbook_url: "docs/operating/runbooks.md#landlinefilesrunout"
+      - alert: LandlineFileNotReloaded
+        expr: max by (namespace, job, instance, file) (landline_file_reload_failed) == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot reload its {{ $labels.file }} file, and uses the last valid version"
+          description: "No change in the file takes effect, not even a revocation. landline diagnose names the file and the error."
+          runbook_url: "docs/operating/runbooks.md#landlinefilenotreloaded"
       - alert: LandlineCertificateExpiresSoon
         expr: min by (namespace, job, instance, listener) (landline_tls_certificate_expiry_timestamp_seconds) - time() < 7 * 86400
         for: 10m
