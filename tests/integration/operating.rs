@@ -4,6 +4,7 @@ mod api;
 mod controls;
 mod deduplication;
 mod diagnosis;
+mod installation;
 mod messages;
 mod redrive;
 

@@ -6,6 +6,7 @@ mod identity;
 mod migration;
 mod monitoring;
 mod quotas;
+mod reloading;
 mod rest;
 mod review;
 mod roles;

@@ -2,6 +2,7 @@
 
 mod accidents;
 mod interruptions;
+mod moves;
 mod shards;
 
 use std::{collections::BTreeSet, fs, process::Command, time::Duration};

@@ -88,6 +88,39 @@ fn check_config_fails_for_a_login_that_the_broker_rejects() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL and PgBouncer; run tests/run"]
+fn check_config_fails_whenever_postgres_responds_and_the_login_fails() {
+    let mut postgres = Postgres::start("");
+    let pooler = postgres.pgbouncer();
+    postgres.sql("CREATE ROLE app LOGIN PASSWORD 'right'");
+    postgres.write("pg_hba.conf", "host all app samenet scram-sha-256\nhost all all samenet trust\n");
+    postgres.kill();
+    postgres.restart();
+
+    let check = |url: String| {
+        let mut command = Command::new(binary());
+        let output = command.arg("check-config").env("CONNECTORS_GCP_BROKER_URL", url).output().unwrap();
+        (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())
+    };
+    let direct = postgres.address();
+    let pooled = format!("127.0.0.1:{}", pooler.port);
+
+    assert_eq!(check(format!("postgres://landline@{pooled}/postgres")).0, 0);
+    for (url, cause) in [
+        (format!("postgres://app@{direct}/postgres"), "password missing"),
+        (format!("postgres://app:right@{direct}/postgres?sslmode=require"), "does not support TLS"),
+        (format!("postgres://landline@{pooled}/absent"), "no such database"),
+        (format!("postgres://nobody@{pooled}/postgres"), "authentication failed"),
+    ] {
+        let (code, error) = check(url);
+        assert!(code == 1 && error.contains(cause), "{cause}: {code}, {error}");
+    }
+
+    postgres.kill();
+    assert_eq!(check(format!("postgres://app@{direct}/postgres")).0, 0);
+}
+
+#[test]
 #[ignore = "needs Redis; run tests/run"]
 fn check_config_fails_for_a_missing_password_or_database() {
     let directory = tempfile::tempdir().unwrap();

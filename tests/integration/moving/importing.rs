@@ -70,14 +70,13 @@ async fn apply_converges_on_keys_tags_and_nested_defaults(backend: Backend) {
 }
 
 async fn apply_waits_for_quota(backend: Backend) {
-    let server = Fixture::start_with(backend, &[("LIMIT_TOPICS", "1")]).await;
+    let server = Fixture::start_with(backend, &[("LIMIT_REQUESTS_PER_SECOND", "1")]).await;
     let migration = Migration::between(server.nodes[0].address, server.nodes[0].address).await;
-    let other = migration.new.create_topic("other").await;
-    fs::write(migration.directory.path().join("file"), json!({"topics": [{"name": ORDERS}]}).to_string()).unwrap();
+    let topics = [ORDERS.to_owned(), format!("{ORDERS}-b"), format!("{ORDERS}-c")].map(|name| json!({"name": name}));
+    fs::write(migration.directory.path().join("file"), json!({"topics": topics}).to_string()).unwrap();
     let apply = migration.run(&format!("apply -f file --endpoint {}", migration.new.address()));
     apply.prints("retrying: RESOURCE_EXHAUSTED").await;
-    migration.new.delete_topic(&other).await;
-    apply.exits(0, "applied: 1 created").await;
+    apply.exits(0, "applied: 3 created").await;
 }
 
 async fn a_compiled_schema_keeps_validating_its_topic(backend: Backend) {

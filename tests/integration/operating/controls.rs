@@ -1,15 +1,23 @@
 //! What operators see of delayed delivery, pause and limits.
 
-use landline::api::proto::pubsub::PushConfig;
+use landline::api::proto::pubsub::{DeadLetterPolicy, PushConfig, SeekRequest, seek_request::Target};
 
 use super::*;
 use crate::{
     controls::{DELAYED, HOUR_MS, PAUSED, due_in, label, set_labels},
-    fixture::{message, message::Build, sink::Sink},
+    fixture::{eventually, message, message::Build, sink::Sink, timestamp},
 };
 
-for_each_broker!(scheduled_messages_are_no_backlog, a_pause_or_a_limit_is_named_as_the_cause);
-crate::for_one_backend!(the_cli_and_the_console_pause_and_resume, a_purge_says_how_many_scheduled_messages_it_removes);
+for_each_broker!(
+    scheduled_messages_are_no_backlog,
+    a_pause_or_a_limit_is_named_as_the_cause,
+    a_purge_forwards_the_dead_letters_of_a_paused_subscription
+);
+crate::for_one_backend!(
+    the_cli_and_the_console_pause_and_resume,
+    a_purge_says_how_many_scheduled_messages_it_removes,
+    a_misspelled_label_is_reported
+);
 
 async fn scheduled_messages_are_no_backlog(backend: Backend) {
     let site = Site::start(backend).await;
@@ -121,4 +129,49 @@ async fn a_purge_says_how_many_scheduled_messages_it_removes(backend: Backend) {
     let output =
         seek.args(["subscriptions", "seek", &subscription, "--time", "+PT1M", "--endpoint", &endpoint]).output().unwrap();
     assert_mentions(&String::from_utf8_lossy(&output.stderr), &["Removed scheduled messages: 2."]);
+}
+
+async fn a_purge_forwards_the_dead_letters_of_a_paused_subscription(backend: Backend) {
+    let site = Site::start(backend).await;
+    let api = &site.api;
+    let dead_letter_topic = api.create_topic("dead").await;
+    let letters = api.create_subscription("letters", &dead_letter_topic).await;
+    let policy = DeadLetterPolicy { dead_letter_topic, max_delivery_attempts: 5 };
+    let (topic, subscription) = api.pair_with(|s| (s.dead_letter_policy, s.ack_deadline_seconds) = (Some(policy), 600)).await;
+
+    api.publish_texts(&topic, &["poison"]).await;
+    for _ in 0..4 {
+        api.nack(&subscription, &api.pull(&subscription, 1).await).await;
+    }
+    let last = api.pull(&subscription, 1).await;
+    set_labels(api, &subscription, &[PAUSED]).await;
+    api.nack(&subscription, &last).await;
+    let waits = async || site.get(&subscription, "diagnosis").await["backlog"]["dead_letters"] == 1;
+    eventually("the dead letter waits", PATIENCE, waits).await;
+
+    api.ok(SeekRequest { subscription, target: Some(Target::Time(timestamp(5))) }).await;
+    assert_eq!(site.backlog(&letters).await, ["poison"]);
+}
+
+async fn a_misspelled_label_is_reported(backend: Backend) {
+    let site = Site::start(backend).await;
+    let (topic, subscription) = site.api.pair().await;
+    let endpoint = site.api.address().to_string();
+    let warning = "the label landline-deliver_at has no effect; did you mean landline-deliver-at?";
+
+    let label = "--update-labels=landline-deliver_at=private";
+    let updated = site.run(&["subscriptions", "update", &subscription, label, "--endpoint", &endpoint]).await;
+    site.expect(&subscription, &["label_misspelled"], &[warning]).await;
+
+    let file = site.fixture.folder.path().join("resources.json");
+    let labels = serde_json::json!({"landline-deliver_at": "private"});
+    let resources =
+        serde_json::json!({"subscriptions": [{"name": site.api.subscription("new"), "topic": topic, "labels": labels}]});
+    fs::write(&file, resources.to_string()).unwrap();
+    let planned = site.run(&["apply", "-f", file.to_str().unwrap(), "--dry-run", "--endpoint", &endpoint]).await;
+
+    for text in [updated.stderr, planned.stderr, site.fixture.nodes[0].log_tail()] {
+        let line = text.lines().find(|line| line.contains(warning)).unwrap_or_else(|| panic!("no warning in: {text}"));
+        assert!(!line.contains("private"), "{line}");
+    }
 }

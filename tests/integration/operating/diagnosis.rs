@@ -24,7 +24,7 @@ for_each_broker!(
     all_subscriptions_are_checked_at_once
 );
 for_two_nodes!(a_node_that_does_not_reply_is_reported_and_rejoins);
-for_one_backend!(a_denied_push_endpoint_is_diagnosed, contents_need_the_password);
+for_one_backend!(a_denied_push_endpoint_is_diagnosed, contents_need_the_password, advice_fits_the_installation);
 for_one_backend!(
     #[ignore = "needs libfaketime; run tests/run"]
     a_source_of_dead_letters_recovers,
@@ -401,6 +401,33 @@ async fn a_denied_push_endpoint_is_diagnosed(backend: Backend) {
     site.expect(&denied, &["push_not_sent"], &["127.0.0.1"]).await;
 }
 
+async fn advice_fits_the_installation(backend: Backend) {
+    for (window, has_undo) in [("1h", true), ("0", false)] {
+        let site = Site::launch(backend, &[("UNDO_WINDOW", window)], false).await;
+        let expect = async |subscription: &str, cause: &str, evidence: &str| {
+            let diagnosis = site.expect(subscription, &[cause], &[evidence]).await.to_string();
+            assert_eq!(diagnosis.contains("landline undo"), has_undo, "{diagnosis}");
+        };
+
+        let dead = site.api.create_topic("dead").await;
+        let letters = site.api.create_subscription("letters", &dead).await;
+        let policy = DeadLetterPolicy { dead_letter_topic: dead.clone(), max_delivery_attempts: 5 };
+        let source = site.stage("source", 1, |s| s.dead_letter_policy = Some(policy)).await;
+        site.api.take(&source).await;
+
+        site.api.delete_topic(&dead).await;
+        expect(&source, "dead_letter_topic_missing", "landline restore").await;
+        expect(&letters, "topic_deleted", "has no topic").await;
+
+        site.api.create_topic("dead").await;
+        expect(&letters, "topic_deleted", "was deleted and created again").await;
+
+        let (_, detached) = site.api.pair().await;
+        site.api.ok(DetachSubscriptionRequest { subscription: detached.clone() }).await;
+        expect(&detached, "detached", "It was detached").await;
+    }
+}
+
 async fn contents_need_the_password(backend: Backend) {
     let site = Site::launch(backend, &[("ADMIN_PASSWORD_FILE", ""), ("ADMIN_HOSTS", "console.example")], false).await;
     let transformed = site.stage("transform", 1, throwing).await;
@@ -426,7 +453,11 @@ async fn stalled_and_slow_consumers_are_diagnosed(backend: Backend) {
     let slow = site.stage("slow", 2, |_| {}).await;
     let at_limits = site.stage("at-limits", 8, |s| s.ack_deadline_seconds = 10).await;
     let _full = site.hold(&at_limits, 4, 4).await;
+    let redelivered = site.stage("redelivered", 2, |s| s.ack_deadline_seconds = 10).await;
+    site.api.nack(&redelivered, &site.api.pull(&redelivered, 2).await).await;
+    let _successor = site.hold(&redelivered, 10, 2).await;
     site.set_clock(400);
+    site.expect(&redelivered, &["consumer_hoarding"], &["without acknowledging"]).await;
     site.expect(&stalled, &["consumer_hoarding"], &["without acknowledging"]).await;
     // The flow control and in-flight limits are reached too, but raising them would not help.
     site.expect(&at_limits, &["consumer_hoarding"], &["4 of 4 messages"]).await;

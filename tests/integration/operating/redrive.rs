@@ -1,6 +1,8 @@
 //! `redrive`.
 
-use landline::api::proto::pubsub::{DeadLetterPolicy, PubsubMessage, SeekRequest, Subscription, Topic, seek_request::Target};
+use landline::api::proto::pubsub::{
+    CreateSnapshotRequest, DeadLetterPolicy, PubsubMessage, SeekRequest, Subscription, Topic, seek_request::Target,
+};
 
 use super::*;
 use crate::{
@@ -11,6 +13,7 @@ use crate::{
 for_each_broker!(
     only_the_source_subscription_receives_dead_letters,
     a_seek_adds_no_message_that_was_redriven_to_another_subscription,
+    a_redriven_message_moves_through_a_snapshot,
     selected_messages_move_and_the_others_stay
 );
 for_one_backend!(messages_that_cannot_be_moved_stay);
@@ -75,6 +78,25 @@ async fn a_seek_adds_no_message_that_was_redriven_to_another_subscription(backen
         api.ok(SeekRequest { subscription: subscription.clone(), target: Some(Target::Time(Default::default())) }).await;
         assert_eq!(site.get(&subscription, "diagnosis").await["backlog"]["messages"], count, "{subscription}");
     }
+}
+
+async fn a_redriven_message_moves_through_a_snapshot(backend: Backend) {
+    let site = Site::start(backend).await;
+    let api = &site.api;
+    let topic = api.create_topic("orders").await;
+    let source = api.create_subscription("billing", &topic).await;
+    let dead = api.create_topic("dead").await;
+    let letters = api.create_subscription("letters", &dead).await;
+    api.publish(&dead, [letter(api, "billing", "redriven")]).await;
+    assert_eq!(site.redrive(0, &letters, &["--all"]).await, [1, 0, 0]);
+
+    let snapshot = api.snapshot("billing");
+    api.ok(CreateSnapshotRequest { name: snapshot.clone(), subscription: source, ..Default::default() }).await;
+    let renamed = api.create_subscription("renamed", &topic).await;
+    api.ok(SeekRequest { subscription: renamed.clone(), target: Some(Target::Snapshot(snapshot)) }).await;
+
+    assert_eq!(site.backlog(&renamed).await, ["redriven"]);
+    assert_eq!(api.take(&renamed).await.text(), "redriven");
 }
 
 async fn selected_messages_move_and_the_others_stay(backend: Backend) {

@@ -13,7 +13,11 @@ for_every_backend!(
     a_topic_owner_is_warned_of_a_full_subscriber_and_can_detach_it,
     a_subscriber_stops_no_topic_by_a_replay_or_a_new_subscription
 );
-for_one_backend!(the_settings_are_the_defaults, a_restore_completes_within_the_quotas_or_changes_nothing);
+for_one_backend!(
+    the_settings_are_the_defaults,
+    a_count_quota_fails_at_once_and_names_its_source,
+    a_restore_completes_within_the_quotas_or_changes_nothing
+);
 
 fn set_quotas(site: &Site, quotas: Value) {
     let mut policy = policy();
@@ -66,6 +70,19 @@ async fn the_settings_are_the_defaults(backend: Backend) {
 
     site.as_root("POST p1/topics/more:publish", messages(200)).await;
     assert_eq!(site.rest("root", "POST p1/topics/more:publish", messages(1)).await, 429);
+}
+
+async fn a_count_quota_fails_at_once_and_names_its_source(backend: Backend) {
+    let site = Site::start(backend, &[("LIMIT_TOPICS", "1")]).await;
+    set_quotas(&site, json!({"p1": {"topics": 2}}));
+    eventually("the reload", SOON, async || site.fixture.nodes[0].log_tail().contains("reloaded the policy file")).await;
+
+    let endpoint = site.fixture.nodes[0].address;
+    for (project, source) in [("p1", "its topics quota in AUTH_POLICY_FILE, which is 2"), ("hidden", "LIMIT_TOPICS, which is 1")]
+    {
+        let (code, output) = site.run(&format!("topics create {project}/more --endpoint {endpoint} --key-file root.json"));
+        assert!(code == 1 && output.contains(source) && !output.contains("retrying"), "{output}");
+    }
 }
 
 async fn a_topic_owner_is_warned_of_a_full_subscriber_and_can_detach_it(backend: Backend) {

@@ -78,6 +78,7 @@ pub const ROUTES: &[(&str, &str, &str)] = &[
     ("POST", "/api/v1/restore", ""),
     ("GET", "/api/v1/nodes", ""),
     ("GET", "/api/v1/diagnosis", "AEVPSNR"),
+    ("GET", "/api/v1/installation", "AEVPSNR"),
     ("GET", "/api/v1/history", "AEVPSNR"),
     ("GET", "/api/v1/topics/*/history", "AEV"),
     ("GET", "/api/v1/topics/*/tail", "AES"),
