@@ -70,6 +70,7 @@ pub(crate) fn code_of(error: &ConnectorError) -> Code {
         | ConnectorError::NotPullable
         | ConnectorError::BacklogTooOld
         | ConnectorError::SnapshotOfOtherTopic { .. }
+        | ConnectorError::SnapshotNeedsNewSubscription(_)
         | ConnectorError::SchemaDeleted
         | ConnectorError::LastRevision
         | ConnectorError::OlderNode { .. }

@@ -25,7 +25,10 @@ use super::{
     session::Session,
     unread::{LeaseState, UnreadAction},
 };
-use crate::model::budget::Pools;
+use crate::model::{EncodedMessage, budget::Pools};
+
+/// Selects stored messages, each with its publish time.
+pub(crate) type Wanted<'a> = dyn Fn(&EncodedMessage, u64) -> bool + Send + Sync + 'a;
 
 /// A store of resources and queues. Every method may return [`EngineError::Unavailable`].
 ///
@@ -177,6 +180,12 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// # Errors
     /// [`EngineError::Gone`] for an unknown snapshot.
     async fn seek_filtered(&self, queue: &QueueRef, target: SeekTarget, filter: Option<Filter>) -> Result<(), EngineError>;
+
+    /// Whether a seek to the snapshot would leave out a message that `is_wanted` accepts, given its publish time, because the
+    /// queue was excluded from that message when it was published.
+    async fn seek_would_omit(&self, _queue: &QueueRef, _snapshot: u64, _is_wanted: &Wanted<'_>) -> Result<bool, EngineError> {
+        Ok(false)
+    }
 
     /// A seek to the time of a cutoff, which treats the earlier messages that it spares like later ones. Its reach is
     /// [`Replay`](super::Reach::Replay).

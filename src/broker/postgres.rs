@@ -332,6 +332,15 @@ impl Engine for Postgres {
         self.node.call(queue, |reply| Call::Seek(target, SeqSet::default(), filter, reply)).await
     }
 
+    async fn seek_would_omit(
+        &self,
+        queue: &QueueRef,
+        snapshot: u64,
+        is_wanted: &super::engine::Wanted<'_>,
+    ) -> Result<bool, EngineError> {
+        reader::has_rejected_wanted(&self.node, queue.incarnation, snapshot, is_wanted).await
+    }
+
     async fn replay(&self, queue: &QueueRef, cutoff: Cutoff, filter: Option<Filter>) -> Result<(), EngineError> {
         let skipped = self.node.cut_off(queue, cutoff).await?;
         self.node.call(queue, |reply| Call::Seek(SeekTarget::Time(0), skipped, filter, reply)).await

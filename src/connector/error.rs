@@ -87,6 +87,10 @@ pub(crate) enum ConnectorError {
         "The subscription's topic {subscription} is different from that of the snapshot {snapshot}; they must match in order for Seek to work. Note that a topic that was deleted and created again under the same name is a different topic."
     )]
     SnapshotOfOtherTopic { subscription: String, snapshot: String },
+    #[error(
+        "The snapshot holds messages that were restored or redriven for another subscription after {0} was created, and this broker cannot add them to its backlog. Seek a new subscription to the snapshot instead."
+    )]
+    SnapshotNeedsNewSubscription(String),
     #[error("No target was specified in the SeekRequest. Must specify either a time or a snapshot")]
     NoSeekTarget,
     #[error("You have not specified an ack ID in the request.")]

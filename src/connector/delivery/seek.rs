@@ -13,7 +13,7 @@ use crate::{
         export::Stored,
         resources::{snapshots::StoredSnapshot, subscriptions::intents::IntentStep, undo::Action, validate},
     },
-    model::{Snapshot, SnapshotName, Subscription, SubscriptionName, recipients::Sources},
+    model::{EncodedMessage, Snapshot, SnapshotName, Subscription, SubscriptionName, recipients::Sources},
     retry::Backoff,
     rules::controls::{Intent, Operation},
 };
@@ -84,8 +84,8 @@ impl Delivery {
         self.resources.restart_restores_of(subscription.incarnation).await?;
 
         let has_addressed = addressed::is_marked(self.broker.as_ref(), &subscription.topic).await?;
-        if let Some(sources) = sources.filter(|_| has_addressed) {
-            return self.seek_with_sources(stored, &entry, target, sources).await.map(|()| 0);
+        if let (SeekTarget::Snapshot(snapshot), Some(sources), true) = (target, sources, has_addressed) {
+            return self.seek_with_sources(stored, &entry, snapshot, sources).await.map(|()| 0);
         }
         let filter = (has_addressed || entry.filter.is_some()).then(|| seek_filter(entry.clone()));
 
@@ -110,10 +110,11 @@ impl Delivery {
         self: &Arc<Self>,
         stored: Stored,
         entry: &Arc<SubscriptionEntry>,
-        target: SeekTarget,
+        snapshot: u64,
         sources: Sources,
     ) -> Result<(), ConnectorError> {
         let name = &entry.subscription.name;
+        let target = SeekTarget::Snapshot(snapshot);
         if sources.is_empty() {
             tracing::warn!(
                 subscription = %name,
@@ -122,8 +123,14 @@ impl Delivery {
             return self.carry_out_seek(entry, target, Some(seek_filter(entry.clone())), Operation::Other).await;
         }
 
+        let sources = self.resources.inherit(name, sources).await?;
+        let afterwards = SubscriptionEntry::new(Stored { sources: sources.clone(), ..stored }, 0)?;
+        let is_wanted = |message: &EncodedMessage, published_ms: u64| afterwards.accepts(message, published_ms);
+        if !sources.is_empty() && self.broker.seek_would_omit(&entry.queue, snapshot, &is_wanted).await? {
+            return Err(ConnectorError::SnapshotNeedsNewSubscription(name.to_string()));
+        }
+
         let moved = self.resources.begin_move(name, sources).await?;
-        let afterwards = SubscriptionEntry::new(Stored { sources: moved.sources.clone(), ..stored }, 0)?;
         self.carry_out_seek(entry, target, Some(seek_filter(Arc::new(afterwards))), Operation::Other).await?;
 
         if let Err(error) = self.resources.finish_move(name, moved).await {

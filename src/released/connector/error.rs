@@ -110,7 +110,7 @@ macro_rules! conversions {
                     #[cfg(feature = "transforms")]
                     ConnectorError::UnusableFunction { .. } => Self::Text(error.to_string()),
                     ConnectorError::ShortExtension { passed, low } => Self::AckDeadline { passed, low },
-                    ConnectorError::OlderNode { .. } => Self::Text(error.to_string()),
+                    ConnectorError::OlderNode { .. } | ConnectorError::SnapshotNeedsNewSubscription(_) => Self::Text(error.to_string()),
                 }
             }
         }

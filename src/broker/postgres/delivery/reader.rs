@@ -3,21 +3,34 @@
 //! The statements name tables and call none of the schema's functions. They therefore need only `SELECT`, and work on the schema
 //! of every release.
 
-use crate::broker::{
-    EngineError, QueueRef,
-    bulk::BATCH_BYTES,
-    postgres::{
-        database::{Purpose, closed, connection::Connection},
-        log::{cache::Chunk, verdicts::Rejected},
-        node::Node,
-        queue::{
-            calls::{Call, Reply},
-            replica::Replica,
-            step::Step,
+use bytes::Bytes;
+
+use crate::{
+    broker::{
+        EngineError, QueueRef,
+        bulk::BATCH_BYTES,
+        engine::Wanted,
+        postgres::{
+            database::{Purpose, closed, connection::Connection},
+            encoding::decode,
+            log::{
+                cache::Chunk,
+                verdicts::{Rejected, read_rejected},
+            },
+            node::Node,
+            queue::{
+                calls::{Call, Reply},
+                replica::Replica,
+                step::Step,
+            },
+            sql,
         },
-        sql,
+        queue::SeqSet,
     },
+    model::EncodedMessage,
 };
+
+const POSITIONS_PER_QUERY: usize = 1000;
 
 /// Starts a transaction that sees one snapshot, and reads by index whatever the table statistics say.
 pub const SNAPSHOT: &str = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY; SET LOCAL enable_seqscan = off; \
@@ -78,6 +91,51 @@ pub async fn rejected_backlog(node: &Node, queue: u64) -> Result<Option<Rejected
 
     connection.commit().await?;
     Ok(rejected)
+}
+
+/// Whether a snapshot holds a wanted message for which the queue has a rejection. No seek can undo that, because the queue's
+/// running totals leave the message out.
+pub async fn has_rejected_wanted(node: &Node, queue: u64, snapshot: u64, is_wanted: &Wanted<'_>) -> Result<bool, EngineError> {
+    let connection = node.database.get_for(Purpose::Delivery).await?;
+    connection.begin(SNAPSHOT).await?;
+    let rejected = rejected_in_snapshot(&connection, queue, snapshot).await?;
+    connection.commit().await?;
+
+    let Some((topic, rejected)) = rejected else { return Ok(false) };
+    let mut from = 0;
+    while rejected.next(from).is_some() {
+        let positions = rejected.iter_from(from).take(POSITIONS_PER_QUERY).map(u64::cast_signed).collect();
+        let chunks = chunks(&connection, topic, positions).await?;
+        let Some(last) = chunks.last() else { break };
+        from = last.positions.end;
+
+        let has_wanted = |chunk: &Chunk| {
+            let wires = chunk.positions.clone().filter(|at| rejected.contains(*at)).filter_map(|at| chunk.message(at));
+            let mut messages = wires.filter_map(|wire| EncodedMessage::scan_stored(Bytes::copy_from_slice(wire)).ok());
+            messages.any(|message| is_wanted(&message, chunk.published_ms))
+        };
+        if chunks.iter().any(has_wanted) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// The topic, and the snapshot's positions that the queue rejected; `None` if the queue or the snapshot does not exist.
+async fn rejected_in_snapshot(connection: &Connection, queue: u64, id: u64) -> Result<Option<(i64, SeqSet)>, EngineError> {
+    let Some(Replica { state, .. }) = replica(connection, queue).await? else { return Ok(None) };
+    let Some(unacked) = connection.call(sql::ExportSnapshot { id }).optional().await? else { return Ok(None) };
+    let held: SeqSet = decode(&unacked)?;
+
+    let topic = state.config.topic.incarnation.cast_signed();
+    let head = head(connection, topic).await?;
+    let start = held.next(state.filtered_from).unwrap_or(head);
+    let mut rejected = read_rejected(connection, topic, queue.cast_signed(), start..head).await?;
+
+    let mut not_held = rejected.clone();
+    not_held.remove_all(&held);
+    rejected.remove_all(&not_held);
+    Ok(Some((topic, rejected)))
 }
 
 /// Decides a call on a private copy of the queue's state, and discards what a worker would write to the journal. Unlike the

@@ -24,7 +24,7 @@ pub(in crate::connector) struct Move {
     /// What its record has meanwhile.
     interim: Sources,
     /// What it has once the seek has succeeded.
-    pub sources: Sources,
+    sources: Sources,
 }
 
 impl Stored {
@@ -43,19 +43,27 @@ impl Stored {
 }
 
 impl Resources {
-    /// Call before a seek to a snapshot with these sources.
-    pub(in crate::connector) async fn begin_move(
+    /// The sources that a subscription gets if it now seeks to a snapshot with these.
+    pub(in crate::connector) async fn inherit(
         &self,
         name: &SubscriptionName,
         of_snapshot: Sources,
-    ) -> Result<Move, ConnectorError> {
+    ) -> Result<Sources, ConnectorError> {
         // This reads the broker's clock again.
         self.broker.cleanup_ms().await?;
         let sources = of_snapshot.inherited_by(name, self.broker.now_ms() + CLOCK_SKEW_MS);
         if !sources.is_empty() && !Release::oldest(self.broker.as_ref()).await?.has(INTRODUCED) {
             tracing::warn!(subscription = %name, "older nodes drop the messages that were restored for the snapshot's subscription");
         }
+        Ok(sources)
+    }
 
+    /// Call before that seek.
+    pub(in crate::connector) async fn begin_move(
+        &self,
+        name: &SubscriptionName,
+        sources: Sources,
+    ) -> Result<Move, ConnectorError> {
         let mut retries = RetryBudget::default();
         loop {
             let (mut next, version) = self.read_stored(name).await?;

@@ -48,6 +48,15 @@ async fn a_restored_backlog_moves_through_snapshots(backend: Backend) {
         assert_eq!(texts(&drain(&api, &second, 1).await), ["urgent"]);
     }
 
+    // PostgreSQL has recorded that the restored messages are not for this subscription.
+    if fixture.postgres.is_some() {
+        let path = format!("/v1/{}:seek", api.subscription("existing"));
+        let rejected = rest::json(api.address(), "POST", &path, json!({"snapshot": api.snapshot("undone")})).await;
+        assert_eq!(rejected.error_status(), "FAILED_PRECONDITION");
+
+        api.delete_subscription(&api.subscription("existing")).await;
+        subscribe(&api, "existing", "orders", json!({})).await;
+    }
     let mut stream = api.stream(&api.subscription("existing")).await;
     seek_to_snapshot(&api, "existing", "undone").await;
     stream.messages(2).await;
@@ -62,7 +71,7 @@ async fn a_restored_backlog_moves_through_snapshots(backend: Backend) {
 async fn a_move_takes_nothing_that_was_restored_for_others_or_later(backend: Backend) {
     let (fixture, api, _password) = with_window(backend, "1h").await;
     call(&api, "PUT", "topics/orders", json!({"messageRetentionDuration": "3600s"})).await;
-    for id in ["source", "other", "target"] {
+    for id in ["source", "other"] {
         subscribe(&api, id, "orders", json!({})).await;
     }
     snapshot_of(&api, "other").await;
@@ -71,6 +80,7 @@ async fn a_move_takes_nothing_that_was_restored_for_others_or_later(backend: Bac
     purge_and_undo(&fixture, &api, "source").await;
     snapshot_of(&api, "source").await;
     purge_and_undo(&fixture, &api, "other").await;
+    subscribe(&api, "target", "orders", json!({})).await;
     seek_to_snapshot(&api, "target", "source").await;
     drain(&api, "target", 1).await;
 
