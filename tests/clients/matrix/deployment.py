@@ -19,8 +19,8 @@ TRAEFIK_DRAIN_DELAY_SECONDS = 3
 @dataclass(frozen=True)
 class Layout:
     broker: str
-    # The binary of each node. The embedded broker has only the first.
-    binaries: tuple[str, str]
+    # The binary of each node. The embedded broker has only the first, and workers connect only to the first two.
+    binaries: tuple[str, ...]
     closes_streams: bool = False
     drain_delay: int = 0
 
@@ -97,14 +97,14 @@ class Deployment:
         wait_until(node.is_ready, "a node", node.output)
         return node
 
-    def addresses(self, balancer: str, is_sticky: bool, only_first_node: bool) -> list[str]:
+    def addresses(self, balancer: str, is_sticky: bool) -> list[str]:
         """Where workers connect. A balancer starts when it is first needed."""
-        nodes = [node.address for node in (self.nodes[:1] if only_first_node else self.nodes)]
+        nodes = [node.address for node in self.nodes[:2]]
         if balancer == "none":
             return nodes
 
         is_sticky = is_sticky or len(nodes) == 1
-        name = f"{balancer}-{len(nodes)}-{'sticky' if is_sticky else 'in-turn'}"
+        name = f"{balancer}-{'sticky' if is_sticky else 'in-turn'}"
         with self.lock:
             if name not in self.balancers:
                 self.balancers[name] = self.start_balancer(balancer, is_sticky, nodes, self.folder / name)

@@ -50,7 +50,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--seeds", type=seeds, default=[], metavar="FIRST..END", help="runs random cells instead of the grid; also 7 or 7,12")
     add("--list", action="store_true", help="prints the selected cells instead of running them")
     add("--twin", type=binary, metavar="BINARY", help="runs the twins on this binary")
-    add("--beside", type=binary, metavar="BINARY", help="runs the second node from this binary")
+    add("--beside", type=binary, metavar="BINARY", help="runs the last node from this binary")
     add("--previous", type=binary, metavar="BINARY", help="also runs the grid on this binary, and fails if that does better")
     add("--broker", choices=BROKERS, default=BROKERS[0], help="of the grid")
     add("--balancer", choices=BALANCERS, default=BALANCERS[0], help="of the grid")
@@ -96,12 +96,12 @@ class Run:
         self.costs: Counter[str] = Counter()
         self.problems: dict[str, list[list[str]]] = defaultdict(list)
 
-    def side(self, name: str, first_binary: str) -> Side:
-        return Side(name, (first_binary, self.options.beside or first_binary))
-
     def grid_tasks(self, cells: list[Cell]) -> list[Task]:
         previous = self.options.previous
-        sides = [self.side("cell", BINARY), *([Side("previous", (previous, previous))] if previous else [])]
+        sides = [Side("cell", (BINARY, self.options.beside or BINARY))]
+        if previous:
+            sides.append(Side("previous", (previous, previous)))
+
         size = max(1, min(GRID_CELLS_TOGETHER, self.options.at_once) // len(sides))
 
         by_event = [[cell for cell in cells if cell.event == event] for event in grid.EVENTS]
@@ -109,8 +109,10 @@ class Run:
         return [self.task(group, sides, self.report_grid_cell, lambda *_: True) for group in groups]
 
     def twin_task(self, cell: Cell) -> Task:
-        twin = replace(self.side("twin", self.options.twin or BINARY), labels=rules.TWIN_LABELS)
-        sides = [replace(side, only_first_node=bool(self.options.beside)) for side in [self.side("cell", BINARY), twin]]
+        """A node of another release is a third one, without streams: it would treat them by its own rules."""
+        beside = [self.options.beside] if self.options.beside else []
+        twin = self.options.twin or BINARY
+        sides = [Side("cell", (BINARY, BINARY, *beside)), Side("twin", (twin, twin, *beside), rules.TWIN_LABELS)]
         return self.task([cell], sides, self.report_twins, rules.needs_twin)
 
     def task(self, cells: list[Cell], sides: list[Side], report: Callable[..., list[Task]], needs_other_sides: Callable) -> Task:

@@ -35,10 +35,8 @@ class Side:
     """What a cell runs on: the tested binary, its twin's, or the previous release."""
 
     name: str
-    binaries: tuple[str, str]
+    binaries: tuple[str, ...]
     labels: dict[str, str] = field(default_factory=dict)
-    # Keeps the workers from a second node of another release, which would treat their streams by its own rules.
-    only_first_node: bool = False
 
 
 def mib(cells: list[Cell], sides: list[Side]) -> int:
@@ -64,7 +62,7 @@ def run_together(
         def start(cell: Cell, side: Side) -> Trial:
             with starting:
                 sleep_until(0)
-                addresses = nodes[side.binaries].addresses(cell.balancer, cell.is_sticky, side.only_first_node)
+                addresses = nodes[side.binaries].addresses(cell.balancer, cell.is_sticky)
                 return Trial(cell, side.labels, nodes[side.binaries], addresses, folder / f"{cell.name}.{side.name}.log", stack)
 
         rows = [[start(cell, side) for side in sides] for cell in cells]
@@ -80,7 +78,7 @@ def run_together(
         return [[trial.outcome() for trial in row] for row in rows]
 
 
-def deploy(cell: Cell, binaries: tuple[str, str], deployments: Deployments, stack: ExitStack, folder: Path) -> Deployment:
+def deploy(cell: Cell, binaries: tuple[str, ...], deployments: Deployments, stack: ExitStack, folder: Path) -> Deployment:
     if cell.event not in NODE_EVENTS:
         return deployments.shared(Layout(cell.broker, binaries, closes_streams=cell.event == "close"))
 
