@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use super::{
-    Keeper, OnClose, QUERY_TIMEOUT, Reader,
+    Keeper, MAX_WAIT, OnClose, QUERY_TIMEOUT, Reader,
     stage::{Action, Stage, Stages},
 };
 use crate::{
@@ -188,8 +188,9 @@ impl Closing {
             return Ok(Stage::Readable);
         }
 
-        // Its next stream may have reached another node, and then takes nothing over.
-        if keeper.habits().on_close == OnClose::Drops {
+        // A next stream that has reached another node takes nothing over, so the client's closed streams would look busy forever.
+        let is_overdue = keeper.shared.unread(|unread| unread.longest_wait(Instant::now())) >= MAX_WAIT;
+        if keeper.habits().on_close == OnClose::Drops && is_overdue {
             return Ok(Stage::InDoubt);
         }
 

@@ -138,7 +138,7 @@ async fn behind_a_proxy_node_js_keeps_the_messages_that_can_hide_a_close() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn behind_a_proxy_a_large_message_returns_from_a_closed_stream_without_a_job() {
+async fn behind_a_proxy_a_closed_stream_without_a_job_keeps_a_large_message_for_four_minutes() {
     let world = World::new(0, |options| options.stream_close_seconds = 20).await;
     let library = Library { is_proxied: true, ..Library::new(Reader::NodeJs, 1) };
     let mut worker = world.worker("node", library).await;
@@ -149,13 +149,15 @@ async fn behind_a_proxy_a_large_message_returns_from_a_closed_stream_without_a_j
     world.rig.publish(&[&"x".repeat(40_000)]).await;
     let other = world.rig.node("n2", |options| options.stream_close_seconds = 20).await;
     let next = Worker::start_on(&other, &world.subscription, "node", library).await;
-    for _ in 0..240 {
-        world.step().await;
-        worker.close_ended_requests();
-        next.close_ended_requests();
-        worker.extend(Instant::now()).await;
+    for (seconds, available) in [(230, Vec::new()), (20, vec![1])] {
+        for _ in 0..4 * seconds {
+            world.step().await;
+            worker.close_ended_requests();
+            next.close_ended_requests();
+            worker.extend(Instant::now()).await;
+        }
+        assert_eq!(world.available().await, available);
     }
-    assert_eq!(world.available().await, [1]);
 }
 
 #[tokio::test(start_paused = true)]
