@@ -148,7 +148,7 @@ async fn behind_a_proxy_a_closed_stream_without_a_job_keeps_a_large_message_for_
     // Its next stream reaches another node, which takes nothing over. Neither stream reopens here.
     world.rig.publish(&[&"x".repeat(40_000)]).await;
     let other = world.rig.node("n2", |options| options.stream_close_seconds = 20).await;
-    let next = Worker::start_on(&other, &world.subscription, "node", library).await;
+    let next = Worker::start_on(&other.delivery, &world.subscription, "node", library).await;
     for (seconds, available) in [(230, Vec::new()), (20, vec![1])] {
         for _ in 0..4 * seconds {
             world.step().await;

@@ -9,7 +9,7 @@ use super::*;
 use crate::{
     broker::ClientTag,
     connector::{
-        Connector, ConnectorError,
+        ConnectorError,
         delivery::{Delivery, pull::Delivered},
         observer::activity::Client,
         rig::{ids, texts},
@@ -80,12 +80,12 @@ pub struct Worker {
 
 impl Worker {
     pub async fn start(rig: &Rig, subscription: &SubscriptionName, name: &str, library: Library) -> Self {
-        Self::start_on(&rig.connector, subscription, name, library).await
+        Self::start_on(&rig.connector.delivery, subscription, name, library).await
     }
 
-    pub async fn start_on(node: &Connector, subscription: &SubscriptionName, name: &str, library: Library) -> Self {
+    pub async fn start_on(delivery: &Arc<Delivery>, subscription: &SubscriptionName, name: &str, library: Library) -> Self {
         let mut worker = Self {
-            delivery: node.delivery.clone(),
+            delivery: delivery.clone(),
             subscription: subscription.clone(),
             name: name.to_owned(),
             library,
