@@ -7,6 +7,7 @@ pub mod filter;
 pub mod flow_control;
 pub mod lease;
 pub(crate) mod misspelled_labels;
+pub(crate) mod reader;
 #[cfg(feature = "schemas")]
 pub mod schema;
 #[cfg(feature = "transforms")]

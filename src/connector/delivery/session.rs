@@ -10,7 +10,6 @@ mod incoming;
 mod keeper;
 mod liveness;
 mod outgoing;
-mod reader;
 mod replacement;
 mod retirement;
 mod returns;
@@ -28,7 +27,6 @@ use tokio::{sync::oneshot, time::Instant};
 use self::{incoming::Incoming, keeper::Keeper, outgoing::Outgoing, shared::Shared};
 pub(crate) use self::{
     liveness::{LastRead, Liveness, PING_INTERVAL},
-    reader::Reader,
     retirement::Retirement,
 };
 pub(super) use self::{replacement::Replacements, returns::Returns, vacancies::Vacancies};

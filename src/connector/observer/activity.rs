@@ -20,9 +20,9 @@ use super::{
 };
 use crate::{
     broker::{ClientTag, QueueRef, Session},
-    connector::{meters::PushAnswer, session::Reader},
+    connector::meters::PushAnswer,
     model::{meter::add, text::clipped},
-    rules::flow_control::Limits,
+    rules::{flow_control::Limits, reader::Reader},
 };
 
 /// How long an observation counts as evidence: longer than the maximum retry backoff.
@@ -151,7 +151,7 @@ impl Connection {
             client_id: client.id.clone(),
             address: client.address.clone(),
             user_agent: client.user_agent.clone(),
-            library: client.reader.name().to_owned(),
+            library: client.reader.habits().name.to_owned(),
             outstanding_messages,
             outstanding_bytes,
             unread_messages: unread_messages.load(Relaxed),
@@ -337,8 +337,8 @@ impl Activity {
         let Client { address, reader, .. } = &stream.client;
         let wait = waits.entry(stream.session.id).or_insert_with(|| Wait {
             address: address.clone(),
-            library: reader.name().to_owned(),
-            remedy: reader.remedy().to_owned(),
+            library: reader.habits().name.to_owned(),
+            remedy: reader.habits().remedy.to_owned(),
             ..Wait::default()
         });
         (wait.messages, wait.longest_ms) = (messages, longest.as_millis() as u64);

@@ -23,12 +23,7 @@ use std::{
 use tokio::time::{Instant, timeout};
 
 pub(super) use self::{closing::Ending, evidence::may_hide_status};
-use super::{
-    liveness::MAX_SILENCE,
-    reader::{Habits, OnClose, Reader},
-    shared::Shared,
-    unread::Receipts,
-};
+use super::{liveness::MAX_SILENCE, shared::Shared};
 use crate::{
     broker::{EngineError, LeaseState, LeaseToken, Renewal, UnreadAction},
     connector::{
@@ -37,6 +32,7 @@ use crate::{
         peers::Query,
     },
     retry::Throttle,
+    rules::reader::{Habits, OnClose, Reader, Receipts},
 };
 
 /// With the intervals between checks, a message waits less than five minutes beside an idle consumer.

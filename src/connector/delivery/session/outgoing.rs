@@ -11,11 +11,9 @@ use tokio::{sync::oneshot, time::Instant};
 
 use super::{
     Handover, LatestResponse, Liveness, Response, StreamResponse,
-    reader::{Reader, is_python_paused},
     retirement::Progress,
     shared::{Next, Shared},
     sharing::Sharing,
-    unread::Receipts,
 };
 use crate::{
     broker::{ClientTag, EngineError, LeaseMode, fair_share::FairShare, next_session_id, room::Cost},
@@ -36,6 +34,7 @@ use crate::{
     rules::{
         flow_control::{self, Budget, MAX_RESPONSE_BYTES},
         lease,
+        reader::{Reader, Receipts, is_python_paused},
     },
 };
 

@@ -4,10 +4,11 @@ use std::collections::HashMap;
 
 use parking_lot::Mutex;
 
-use super::{Reader, holds::Holds};
+use super::holds::Holds;
 use crate::{
     broker::{ClientTag, LeaseToken, SeqSet},
     connector::observer::activity::Client,
+    rules::reader::Reader,
 };
 
 /// More messages than this are forgotten, which spares each of them one more attempt.

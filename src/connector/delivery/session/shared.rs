@@ -11,10 +11,11 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
-use super::{Confirmation, Reader, Retirement, StreamResponse, liveness::MAX_SILENCE, unread::Unread};
+use super::{Confirmation, Retirement, StreamResponse, liveness::MAX_SILENCE, unread::Unread};
 use crate::{
     broker::LeaseToken,
     connector::{ConnectorError, SubscriptionEntry, delivery::batch::LeaseBatch, observer::activity::OpenStream},
+    rules::reader::Reader,
 };
 
 /// Confirmed ids that may wait for the client to read them before no more of its requests are read: about 700 KB.

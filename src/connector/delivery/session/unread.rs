@@ -11,21 +11,15 @@ use std::{
 
 use tokio::time::Instant;
 
-use super::reader::{Habits, Reader};
-use crate::broker::{LeaseState, LeaseToken};
+use crate::{
+    broker::{LeaseState, LeaseToken},
+    rules::reader::{Habits, Reader, Receipts},
+};
 
 /// A message that is outstanding for this long shows whether its client sends receipts.
 const PROBE_AGE: Duration = Duration::from_secs(1);
 /// Even with a long ack deadline, an unread message is noticed within this time.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-
-/// Whether the client extends each message as soon as it has read it. While this is unknown, the first check decides it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Receipts {
-    Unknown,
-    Missing,
-    Sent,
-}
 
 struct Response {
     tokens: Vec<LeaseToken>,

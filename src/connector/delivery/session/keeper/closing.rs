@@ -11,13 +11,13 @@ use tokio::{
 };
 
 use super::{
-    Keeper, MAX_WAIT, OnClose, QUERY_TIMEOUT, Reader,
+    Keeper, MAX_WAIT, QUERY_TIMEOUT,
     stage::{Action, Stage, Stages},
 };
 use crate::{
     broker::{EngineError, UnreadAction},
-    connector::delivery::session::unread::Receipts,
     retry::Backoff,
+    rules::reader::{OnClose, Reader, Receipts},
 };
 
 /// A drain waits for these checks, and the receipts for a quick client's last messages arrive within a moment.

@@ -3,10 +3,8 @@
 use super::Keeper;
 use crate::{
     broker::EngineError,
-    connector::delivery::session::{
-        reader::{Evidence, is_python_paused},
-        shared::Shared,
-    },
+    connector::delivery::session::shared::Shared,
+    rules::reader::{Evidence, is_python_paused},
 };
 
 /// A client returns its HTTP/2 window of 64 KiB once it has used half, so this much always fits.

@@ -1,7 +1,6 @@
 //! How Google's libraries differ in the way they read a stream.
 
-use super::unread::Receipts;
-use crate::rules::flow_control::Limits;
+use super::flow_control::Limits;
 
 /// The library behind a stream, as far as its request tells.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -26,9 +25,17 @@ pub(crate) enum Reader {
     Rust,
 }
 
+/// Whether the client extends each message as soon as it has read it. While this is unknown, the first check decides it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Receipts {
+    Unknown,
+    Missing,
+    Sent,
+}
+
 /// What shows that a live client has a reason not to read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Evidence {
+pub(crate) enum Evidence {
     None,
     /// Its read messages are near the stream's limit. A program that extends only its long jobs rarely has that many.
     ReadMessagesNearLimit,
@@ -43,7 +50,7 @@ pub(super) enum Evidence {
 
 /// What becomes of the unread responses of a stream that the node closes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum OnClose {
+pub(crate) enum OnClose {
     /// The client reads them, and only then notices the close.
     Reads,
     /// It can read them until its next heartbeat reopens the stream.
@@ -52,7 +59,7 @@ pub(super) enum OnClose {
     Drops,
 }
 
-pub(super) struct Habits {
+pub(crate) struct Habits {
     pub name: &'static str,
     /// How to keep the library from being sent more than it reads.
     pub remedy: &'static str,
@@ -83,7 +90,7 @@ const CERTAIN: Habits = Habits { evidence: Evidence::ReadMessage, receipts: Rece
 const PROMPT: Habits = Habits { has_prompt_receipts: true, discards_rejected: true, ..CERTAIN };
 
 impl Reader {
-    pub(super) const fn habits(self) -> &'static Habits {
+    pub(crate) const fn habits(self) -> &'static Habits {
         match self {
             Self::Other => &OTHER,
             Self::CSharp => &Habits { name: "C#", remedy: "set ClientCount to 1", evidence: Evidence::ReadMessage, ..OTHER },
@@ -130,18 +137,10 @@ impl Reader {
             },
         }
     }
-
-    pub(crate) fn name(self) -> &'static str {
-        self.habits().name
-    }
-
-    pub(crate) fn remedy(self) -> &'static str {
-        self.habits().remedy
-    }
 }
 
 /// Python stops reading at its limit, and resumes only below 80% of it. Returns whether it has stopped.
-pub(super) fn is_python_paused(was_paused: bool, limits: &Limits, messages: u64, bytes: u64) -> bool {
+pub(crate) fn is_python_paused(was_paused: bool, limits: &Limits, messages: u64, bytes: u64) -> bool {
     let reaches = |percent: u128| {
         let reaches = |used: u64, limit: u64| u128::from(used) * 100 >= u128::from(limit) * percent;
         reaches(messages, limits.max_messages()) || limits.max_bytes().is_some_and(|limit| reaches(bytes, limit))
