@@ -80,7 +80,8 @@ class RecordedInit(unittest.TestCase):
                 shell(directory, f"landline init {platform} --app shop/app --app shop/worker")
                 after = contents(directory)
 
-                self.assertEqual(changed(before, after), {"keys.json", "policy.yaml"})
+                self.assertEqual(changed(before, after), {"keys.json", "policy.yaml", ".gitignore"})
+                self.assertIn(b"*.json*", after[".gitignore"].splitlines())
                 self.assertTrue(after["policy.yaml"].startswith(before["policy.yaml"]))
                 self.assertIn(b"serviceAccount:worker@shop.landline.local", after["policy.yaml"])
 
@@ -102,7 +103,7 @@ class RecordedInit(unittest.TestCase):
                 before = contents(directory)
                 shell(directory, f"landline init {platform}")
 
-                self.assertEqual(changed(before, contents(directory)), {"tls.crt"})
+                self.assertEqual(changed(before, contents(directory)), {"tls.crt", ".gitignore"})
                 self.assertTrue(is_valid(directory, "pubsub.googleapis.com"))
 
     def test_check_config_accepts_the_settings(self) -> None:
