@@ -14,7 +14,7 @@ use crate::{
         monitor::holders::{Holder, HolderKind, Holdings},
         operations::diagnosis::status::State,
     },
-    model::{access::Permission, quota::WARNING_PERCENT},
+    model::{access::Permission, quota::WARNING_PERCENT, text::format_time},
 };
 
 #[derive(Serialize)]
@@ -42,10 +42,9 @@ pub(super) struct ListedHolder {
     pub warning: Option<&'static str>,
 }
 
-/// RFC 3339, in whole seconds.
+/// `None` for 0, which stands for an unknown time.
 pub(super) fn timestamp(ms: u64) -> Option<String> {
-    let time = chrono::DateTime::from_timestamp(i64::try_from(ms / 1000).ok()?, 0)?;
-    (ms > 0).then(|| time.to_rfc3339_opts(chrono::SecondsFormat::Secs, true))
+    (ms > 0).then(|| format_time(ms))
 }
 
 impl From<Holder> for ListedHolder {

@@ -1,6 +1,9 @@
 //! Texts of callers inside our own.
 
-use std::borrow::Cow;
+use std::{
+    borrow::Cow,
+    time::{Duration, UNIX_EPOCH},
+};
 
 /// Bytes of a caller's text that an error repeats: any legal name of common length, and any ack id. An error travels twice in
 /// the trailers of its call, percent-encoded and in base64, and clients read 8 KiB of them unless they are told otherwise.
@@ -20,6 +23,13 @@ pub(crate) fn count(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
+/// RFC 3339, in whole seconds. That format ends with the year 9999, which stands for any later time.
+pub(crate) fn format_time(ms: u64) -> String {
+    const LAST_SECOND: u64 = 253_402_300_799;
+
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs((ms / 1000).min(LAST_SECOND))).to_string()
+}
+
 /// An error's message followed by those of its sources.
 pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
     let sources = std::iter::successors(error.source(), |error| error.source());
@@ -29,6 +39,12 @@ pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn any_time_can_be_formatted() {
+        assert_eq!(format_time(1_614_366_835_749), "2021-02-26T19:13:55Z");
+        assert_eq!(format_time(u64::MAX), "9999-12-31T23:59:59Z");
+    }
 
     #[test]
     fn a_text_is_cut_between_characters_and_says_so() {

@@ -1,18 +1,15 @@
 //! The requests and responses of `/api/v1/undo`.
 
-use std::time::{Duration, UNIX_EPOCH};
-
 use serde::{Deserialize, Serialize};
 
 use super::wording::{FrontEnd, Wording};
-use crate::{connector::resources::undo::RecordedChange, model::text::count};
+use crate::{
+    connector::resources::undo::RecordedChange,
+    model::text::{count, format_time},
+};
 
 pub(crate) fn format_id(id: u64) -> String {
     format!("{id:016x}")
-}
-
-fn format_time(ms: u64) -> String {
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms)).to_string()
 }
 
 /// A change that can be undone.
