@@ -188,7 +188,7 @@ impl Measurer {
         }
 
         let (snapshots, mut changes) = read_snapshots(monitor.broker.as_ref()).await?;
-        changes.sort_by_key(|change| (!change.is_leftover(), change.at_ms));
+        changes.sort_by_key(RecordedChange::eviction_order);
         self.kept_changes = changes;
         self.snapshots = Some(snapshots);
         Ok(())

@@ -198,7 +198,7 @@ impl Cleanup {
         for (shard, mut holders) in by_shard {
             let is_full = full.contains(&shard);
             holders.retain(|change| is_full || (is_leader && !change.is_restoring()));
-            holders.sort_by_key(|change| (change.is_restoring(), !change.is_leftover(), change.at_ms));
+            holders.sort_by_key(|change| (change.is_restoring(), change.eviction_order()));
             let Some(&oldest) = holders.first() else { continue };
 
             let headroom = distinct_bytes(&holders) / HEADROOM_DIVISOR;

@@ -111,6 +111,11 @@ impl RecordedChange {
         self.actor == LEFTOVER_ACTOR
     }
 
+    /// Sorts leftovers first, and then the oldest.
+    pub fn eviction_order(&self) -> (bool, u64) {
+        (!self.is_leftover(), self.at_ms)
+    }
+
     pub fn has_ended(&self) -> bool {
         match self.stage {
             Stage::Undone { .. } => self.remainder.is_none(),
