@@ -42,7 +42,7 @@ use crate::{
 
 /// Three of these and a deletion fit into the minute that may follow a period.
 const ROUND: Duration = Duration::from_secs(10);
-/// A longer time without a complete round is a disturbance: the node was frozen or not the leader, or the clock has jumped.
+/// A longer time without a complete round is a disturbance: a node or the broker has not replied, or the clock has jumped.
 const MAX_GAP_MS: u64 = 60_000;
 /// Each can take a connection to the broker from deliveries.
 const CONCURRENT_CHECKS: usize = 4;
@@ -59,8 +59,8 @@ struct Watched {
     /// Holding it keeps this node from forgetting what the others have reported.
     memory: Arc<Use>,
     stage: Stage,
-    /// The last use as of the previous round.
-    used_ms: u64,
+    /// As of the previous round.
+    unused_since_ms: u64,
 }
 
 /// A subscription about which the broker must be asked.
@@ -95,7 +95,7 @@ pub(in crate::connector::resources) async fn run(resources: Weak<Resources>) {
         ticks.tick().await;
         let Some(resources) = resources.upgrade() else { return };
 
-        // The node was frozen, which on the embedded broker is an outage that nothing else notices.
+        // The node was frozen, which on the embedded broker is an outage. `MAX_GAP_MS` allows for slow rounds, so it misses a short one.
         if slept_at.elapsed() > 2 * ROUND {
             resources.membership.note_disturbance();
         }
@@ -136,7 +136,7 @@ impl Resources {
         let mut outcome = Ok(());
         for (incarnation, result) in results {
             match (result, rounds.watched.get_mut(&incarnation)) {
-                (Ok(Some((stage, used_ms))), Some(watched)) => watched.enter(stage, used_ms),
+                (Ok(Some((stage, unused_since_ms))), Some(watched)) => watched.enter(stage, unused_since_ms),
                 (Ok(_), _) => {}
                 (Err(error), _) => outcome = Err(error),
             }
@@ -159,7 +159,7 @@ impl Resources {
         Ok(())
     }
 
-    /// Deletes the subscription if it has expired. Otherwise, returns its stage and its last use if the broker has changed them.
+    /// Deletes the subscription if it has expired. Otherwise, returns its stage and the start of its period if they have changed.
     async fn check_leftover(&self, check: &Check, nodes: &BTreeSet<Instance>) -> Result<Option<(Stage, u64)>, ConnectorError> {
         let Check { topic, entry, stage } = check;
         let subscription = &entry.subscription;
@@ -203,17 +203,17 @@ impl Resources {
 }
 
 impl Watched {
-    fn enter(&mut self, stage: Stage, used_ms: u64) {
-        self.memory.learn(LastUse { doubt_ms: used_ms, ..LastUse::default() });
+    fn enter(&mut self, stage: Stage, unused_since_ms: u64) {
+        self.memory.learn(LastUse { doubt_ms: unused_since_ms, ..LastUse::default() });
         self.stage = stage;
-        self.used_ms = used_ms.max(self.used_ms);
+        self.unused_since_ms = unused_since_ms.max(self.unused_since_ms);
     }
 
     /// Returns whether there has been a use since the previous round.
     fn observe(&mut self, last: LastUse) -> bool {
         self.memory.learn(last);
 
-        let was_used = last.is_open || last.unused_since_ms() > self.used_ms;
+        let was_used = last.is_open || last.unused_since_ms() > self.unused_since_ms;
         if was_used {
             self.enter(Stage::Active, last.unused_since_ms());
         }
@@ -301,17 +301,17 @@ impl Rounds {
             // Its earlier use is unknown, or it has just stopped being exempt.
             let mut watched = earlier.remove(&incarnation).unwrap_or_else(|| {
                 last.doubt_ms = now_ms;
-                Watched { memory: resources.observer.uses.of(incarnation, now_ms), stage: Stage::Active, used_ms: 0 }
+                Watched { memory: resources.observer.uses.of(incarnation, now_ms), stage: Stage::Active, unused_since_ms: 0 }
             });
 
             let is_due = topic.expiry.deadline_ms(last, disturbed_ms).is_some_and(|deadline_ms| deadline_ms <= now_ms);
             if !watched.observe(last) && (watched.stage == Stage::Active || is_due) {
-                checks.push((watched.used_ms, Check { topic, entry, stage: watched.stage }));
+                checks.push((watched.unused_since_ms, Check { topic, entry, stage: watched.stage }));
             }
             self.watched.insert(incarnation, watched);
         }
 
-        checks.sort_by_key(|(used_ms, _)| *used_ms);
+        checks.sort_by_key(|(unused_since_ms, _)| *unused_since_ms);
         Ok(checks.into_iter().map(|(_, check)| check).collect())
     }
 }
