@@ -47,6 +47,24 @@ pub struct Healthcheck {
     pub timeout_seconds: u64,
 }
 
+/// The command's flags. [`Healthcheck`] is public, so it cannot gain a field.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct Probe {
+    /// Port of the node on this machine. Overrides PORT (8085)
+    #[arg(long, value_name = "PORT", conflicts_with = "address")]
+    pub port: Option<u16>,
+
+    #[command(flatten)]
+    pub check: Healthcheck,
+}
+
+impl Probe {
+    pub fn run(&self, mut config: Config) -> Result<(), CommandError> {
+        config.api.port = self.port.unwrap_or(config.api.port);
+        run(&self.check, &config)
+    }
+}
+
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HealthError {
     #[error("not an address: {0}")]

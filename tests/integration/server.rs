@@ -268,6 +268,12 @@ async fn the_healthcheck_command_tells_by_its_exit_code(backend: Backend) {
     assert_eq!((code, text.trim()), (Some(0), format!("{address}: SERVING").as_str()));
     let port = format!("PORT={}", fixture.nodes[0].address.port());
     assert_eq!(command(&["healthcheck", "--set", &port]).0, Some(0), "the address of the settings");
+
+    let port = fixture.nodes[0].address.port().to_string();
+    assert_eq!(command(&["healthcheck", "--set", "PORT=1", "--port", &port]).0, Some(0), "the flag overrides the setting");
+    let (code, text) = command(&["healthcheck", "--address", &address, "--port", &port]);
+    assert!(code != Some(0) && text.contains("cannot be used with"), "{text}");
+
     fixture.nodes[0].kill();
     let (code, text) = command(&["healthcheck", "--address", &address]);
     assert_eq!(code, Some(1), "{text}");

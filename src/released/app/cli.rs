@@ -50,7 +50,7 @@ impl Command {
         Some(match command {
             command::Command::Serve(_) => Self::Serve,
             command::Command::CheckConfig(flags) if flags.directory.is_none() => Self::CheckConfig,
-            command::Command::Healthcheck(flags) => Self::Healthcheck(flags),
+            command::Command::Healthcheck(flags) if flags.port.is_none() => Self::Healthcheck(flags.check),
             command::Command::Keys(verb) => Self::Keys(KeysCommand::of(verb)?),
             command::Command::Inspect(flags) => Self::Inspect(flags),
             command::Command::Apply(flags) => Self::Apply(flags),
