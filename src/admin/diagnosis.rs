@@ -92,8 +92,11 @@ async fn exceeded_quotas(
 
         // Only those who may list the topic's subscriptions learn of another project's.
         let is_shown = full.project == name.project() || access.held(topic.as_str()).await.contains(Permission::TopicsGet);
-        let cause =
-            if is_shown { full.describe(topic.project()) } else { "Another project has reached LIMIT_STORED_BYTES.".into() };
+        let is_in_policy = admin.guard().is_some_and(|guard| guard.meter().is_in_policy(&full.project, Quota::StoredBytes));
+        let cause = match is_shown {
+            true => full.describe(topic.project(), is_in_policy),
+            false => "Another project has reached its quota for stored bytes.".into(),
+        };
         evidence.push(format!("{effect}, because {topic} feeds a project that is full. {cause}"));
     }
 

@@ -186,9 +186,13 @@ impl Meter {
         }))
     }
 
+    pub(crate) fn is_in_policy(&self, project: &str, quota: Quota) -> bool {
+        self.in_policy.read().contains(&(project.to_owned(), quota))
+    }
+
     fn exceeded(&self, quota: Quota, value: u64, project: &str) -> QuotaError {
         self.connector.observer.quotas.count_refusal(project, quota, value);
-        let limit = if self.in_policy.read().contains(&(project.to_owned(), quota)) { quota.name() } else { quota.setting() };
+        let limit = if self.is_in_policy(project, quota) { quota.name() } else { quota.setting() };
         QuotaError::Exceeded(Exceeded { limit, value, project: project.to_owned() })
     }
 

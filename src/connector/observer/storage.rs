@@ -31,10 +31,12 @@ impl Pressure {
         self.usage >= self.limit && !self.is_covered
     }
 
-    /// Explains why a publish to a topic of `project` is rejected.
-    pub fn describe(&self, project: &str) -> String {
+    /// Explains why a publish to a topic of `project` is rejected. `is_in_policy` is whether the policy file sets the limit.
+    pub fn describe(&self, project: &str, is_in_policy: bool) -> String {
         let Self { holder, limit, .. } = self;
-        let reached = format!("project {} has reached {}, which is {limit}", self.project, Quota::StoredBytes.setting());
+        let source = if is_in_policy { Quota::StoredBytes.place_in_policy() } else { Quota::StoredBytes.setting().into() };
+        let reached = format!("project {} has reached {source}, which is {limit}", self.project);
+
         match holder.split('/').nth(2) {
             _ if self.project == project => format!("Quota exceeded: {reached}."),
             Some("subscriptions") => format!("Quota exceeded: {reached}. To publish again, detach its subscription {holder}."),

@@ -115,6 +115,7 @@ async fn a_topic_owner_is_warned_of_a_full_subscriber_and_can_detach_it(backend:
     // The backlogs are read one after the other, so any of them can be the largest.
     let (_, error) = publish(3).await;
     assert!(error.contains("detach its subscription projects/hidden/subscriptions/") && error.contains("copy."), "{error}");
+    assert!(error.contains("has reached its stored_bytes quota in AUTH_POLICY_FILE"), "{error}");
     assert_eq!(site.rest("publisher", "POST p1/topics/dead:publish", messages(1)).await, 200);
     eventually("the finding", 2 * SOON, async || site.run_as("viewer", "diagnose p1/billing").1.contains("quota_exceeded")).await;
 
