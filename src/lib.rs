@@ -13,6 +13,7 @@
 //! | Keep its data in memory or in a directory | [`broker::embedded::Embedded`] |
 //! | Keep its data in Redis | [`broker::redis::Redis`] |
 //! | Build and read names and messages | [`model::TopicName`], [`model::SubscriptionName`], [`model::EncodedMessage`] |
+//! | Name a type of another crate, such as tonic's `Status` | [`dependencies`] |
 //! | Provide the whole `landline` command | [`run`] |
 //! | Run message transforms in child processes, which can be stopped if they hang | [`use_worker_processes`], first in `main` |
 //!
@@ -100,6 +101,7 @@ mod cli;
 #[cfg_attr(not(all_docs), doc(hidden))]
 pub mod client;
 pub mod connector;
+pub mod dependencies;
 #[cfg(feature = "exports")]
 mod exports;
 #[cfg_attr(not(all_docs), doc(hidden))]

@@ -80,6 +80,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("telemetry", &["tls", "model"]),
     // The edge of the process: certificates, and nothing of Pub/Sub.
     ("tls", &[]),
+    ("dependencies", &[]),
     ("platform", &[]),
     ("retry", &[]),
     ("stderr", &[]),
