@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
 
 use super::{
     Monitor,
@@ -40,17 +41,22 @@ impl Monitor {
     pub(super) async fn catch_up_periodically(self: Arc<Self>) {
         self.enabled.cancelled().await;
         let mut backoff = BETWEEN_COPIES;
+        let mut next_copy = Instant::now();
         loop {
-            if !self.history.lock().is_incomplete() {
-                tokio::time::sleep(Duration::from_millis(INTERVAL_MS)).await;
-                continue;
-            }
+            // Queries for counts wait for the copy after a long gap, so that one is not put off.
+            let is_due = {
+                let history = self.history.lock();
+                history.is_incomplete() && (history.last_complete().is_some() || next_copy <= Instant::now())
+            };
 
-            match self.longest_history().await {
-                Ok(other) => self.history.lock().complete_from(other),
-                Err(error) => tracing::debug!(%error, "cannot copy another node's history"),
+            if is_due {
+                match self.longest_history().await {
+                    Ok(other) => self.history.lock().complete_from(other),
+                    Err(error) => tracing::debug!(%error, "cannot copy another node's history"),
+                }
+                next_copy = Instant::now() + backoff.next_delay();
             }
-            backoff.wait().await;
+            sleep(Duration::from_millis(INTERVAL_MS)).await;
         }
     }
 

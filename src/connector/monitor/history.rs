@@ -23,6 +23,10 @@ const GRACE_INTERVALS: u64 = 12;
 const RATE_INTERVALS: u64 = 3;
 /// After this many intervals, the other nodes have received the counts of an interval.
 const SETTLE_INTERVALS: u64 = 2;
+/// A node's report repeats this many intervals, so that a reader that is late misses nothing.
+pub const REPEATED_INTERVALS: u64 = 4;
+/// How long after a [`Gap`] a node waits for a copy. An overloaded node may never get one, and must still return its counts.
+const COPY_INTERVALS: u64 = 6;
 
 /// The backlog of one or more subscriptions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -174,6 +178,15 @@ pub struct Chart {
     dead_lettered_per_second: Vec<f64>,
 }
 
+/// A time without samples that was so long that this node may have missed reports.
+#[derive(Clone, Copy)]
+struct Gap {
+    /// The last interval for which this node has every report.
+    complete: u64,
+    /// The first sample after it.
+    recovered: u64,
+}
+
 /// Nodes exchange this in postcard's encoding, so a change of its layout needs a new query.
 #[derive(Default, Serialize, Deserialize)]
 pub struct History {
@@ -189,9 +202,9 @@ pub struct History {
     /// The latest interval that this node has missed and has not asked the others for.
     #[serde(skip)]
     missed: Option<u64>,
-    /// While `missed` is set, the last interval for which this node has every report.
+    /// The earliest gap since this node last asked the others.
     #[serde(skip)]
-    before_gap: u64,
+    gap: Option<Gap>,
     /// The counts up to this interval are another node's, which include every report.
     #[serde(skip)]
     copied: u64,
@@ -228,8 +241,7 @@ impl History {
     /// Makes the counts final up to the end of the newest whole minute that has settled and does not end after the interval `last`.
     /// Returns the last interval of that minute.
     pub fn seal(&mut self, last: u64) -> u64 {
-        let sampled = self.range.and_then(|(start, newest)| (start..=newest).rev().find(|interval| self.is_sampled(*interval)));
-        let settled = last.min(sampled.unwrap_or_default().saturating_sub(SETTLE_INTERVALS));
+        let settled = last.min(self.last_sampled().unwrap_or_default().saturating_sub(SETTLE_INTERVALS));
 
         let end = settled - settled % MINUTE_INTERVALS;
         self.sealed = self.sealed.max(end);
@@ -242,6 +254,10 @@ impl History {
             // The clock was set back.
             *self = Self::default();
         }
+        if is_current {
+            self.gap = self.gap.or_else(|| self.gap_before(interval));
+        }
+
         let earliest = || self.counts.get(TOTAL).first().map_or(interval, |point| point.first.min(interval));
         let (start, previous) = self.range.unwrap_or_else(|| (earliest(), 0));
         let start = start.max(interval.saturating_sub(INTERVALS - 1));
@@ -249,9 +265,6 @@ impl History {
         self.failed.extend(start.max(previous + 1)..interval + u64::from(!is_current));
         self.failed = self.failed.split_off(&start);
         if !is_current || interval > previous + 1 {
-            if self.missed.is_none() {
-                self.before_gap = if previous == 0 { interval } else { previous.saturating_sub(SETTLE_INTERVALS) };
-            }
             self.missed = Some(interval - u64::from(is_current));
         }
         for (&key, &value) in backlogs {
@@ -262,6 +275,16 @@ impl History {
         self.counts.prune(interval, backlogs, |points| points.partition_point(|point| point.last < start));
         self.backlogs.downsample(MAX_POINTS);
         self.counts.downsample(MAX_POINTS);
+    }
+
+    /// The gap that ends with a new sample. The time before the first sample is one.
+    fn gap_before(&self, recovered: u64) -> Option<Gap> {
+        let complete = match self.last_sampled() {
+            Some(sampled) if recovered < sampled + REPEATED_INTERVALS => return None,
+            Some(sampled) => sampled.saturating_sub(SETTLE_INTERVALS),
+            None => self.range.map_or(recovered, |(start, _)| start),
+        };
+        Some(Gap { complete, recovered })
     }
 
     /// Adds the sizes of the subscriptions to the interval that has just been finished.
@@ -282,6 +305,11 @@ impl History {
 
     fn is_sampled(&self, interval: u64) -> bool {
         self.range.is_some_and(|(start, last)| (start..=last).contains(&interval)) && !self.failed.contains(&interval)
+    }
+
+    fn last_sampled(&self) -> Option<u64> {
+        let (start, last) = self.range?;
+        (start..=last).rev().find(|interval| self.is_sampled(*interval))
     }
 
     /// Whether [`sample`](Self::sample) knows the subscriptions of an interval.
@@ -342,14 +370,17 @@ impl History {
         self.range.is_none_or(|(_, last)| self.missed.is_some_and(|missed| missed + SETTLE_INTERVALS <= last))
     }
 
-    /// The last interval whose counts can be final now. After a gap, other nodes have counts that this one has yet to copy.
-    pub fn last_complete(&self) -> u64 {
-        if self.missed.is_some() { self.before_gap.max(self.sealed) } else { u64::MAX }
+    /// While this node waits for a copy of counts that it may have missed, the last interval whose counts can be final.
+    pub fn last_complete(&self) -> Option<u64> {
+        let ((_, last), gap) = self.range.zip(self.gap)?;
+        (last < gap.recovered + COPY_INTERVALS).then_some(gap.complete.max(self.sealed))
     }
 
     /// Replaces the past with that of another node, unless that has fewer samples.
     pub fn complete_from(&mut self, other: Option<Self>) {
         let missed = self.missed.take();
+        self.gap = None;
+
         let Some(other) = other.filter(|other| other.samples() >= self.samples()) else { return };
         let Some((start, other_last)) = other.range else { return };
 
@@ -519,14 +550,41 @@ mod tests {
     fn the_counts_of_a_gap_are_incomplete_until_the_others_were_asked() {
         let mut history = History::default();
         history.finish_interval(100, &HashMap::new(), true);
-        assert_eq!(history.last_complete(), 100);
+        assert_eq!(history.last_complete(), Some(100));
 
         history.complete_from(None);
         history.finish_interval(130, &HashMap::new(), true);
-        assert_eq!(history.last_complete(), 100 - SETTLE_INTERVALS);
+        assert_eq!(history.last_complete(), Some(100 - SETTLE_INTERVALS));
 
         history.complete_from(None);
-        assert_eq!(history.last_complete(), u64::MAX);
+        assert_eq!(history.last_complete(), None);
+    }
+
+    #[test]
+    fn a_gap_that_the_reports_cover_delays_no_count() {
+        let mut history = History::default();
+        history.finish_interval(100, &HashMap::new(), true);
+        history.complete_from(None);
+
+        for (interval, is_current) in [(102, true), (103, false), (105, true), (108, true)] {
+            history.finish_interval(interval, &HashMap::new(), is_current);
+            assert_eq!(history.last_complete(), None, "at {interval}");
+        }
+
+        (109..=112).for_each(|interval| history.finish_interval(interval, &HashMap::new(), interval == 112));
+        assert_eq!(history.last_complete(), Some(108 - SETTLE_INTERVALS));
+    }
+
+    #[test]
+    fn a_node_that_keeps_missing_samples_stops_waiting_for_a_copy() {
+        let mut history = History::default();
+        let waits = [100, 105, 110, 115, 120].map(|interval| {
+            history.finish_interval(interval, &HashMap::new(), true);
+            history.last_complete().is_some()
+        });
+
+        assert!(!history.is_incomplete());
+        assert_eq!(waits, [true, true, false, false, false]);
     }
 
     #[test]

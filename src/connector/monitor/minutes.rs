@@ -117,7 +117,7 @@ impl Monitor {
         let now_ms = self.broker.now_ms();
         let wanted = end_ms.min(now_ms) / INTERVAL_MS;
         let mut history = self.history.lock();
-        let complete = if self.broker.capabilities().multiple_nodes { history.last_complete() } else { u64::MAX };
+        let complete = history.last_complete().filter(|_| self.broker.capabilities().multiple_nodes).unwrap_or(u64::MAX);
         let interval = history.seal(wanted.min(complete));
 
         // A collector would take an overdue minute for one without messages, and not ask for it again.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 
-use super::history::INTERVAL_MS;
+use super::history::{INTERVAL_MS, REPEATED_INTERVALS};
 use crate::{
     broker::{Engine, EngineError, Event, Kind},
     connector::{
@@ -20,8 +20,6 @@ use crate::{
 const PREFIX: &str = "traffic/1/";
 /// Exists once any node keeps a history.
 const REQUEST: &str = "traffic/requested";
-/// A record repeats this many intervals, so that a reader that is late misses nothing.
-const REPEATED_INTERVALS: u64 = 4;
 /// Any reader deletes a record that is this many intervals old.
 const EXPIRY_INTERVALS: u64 = 60;
 
