@@ -104,7 +104,12 @@ async fn scheduled_messages_and_a_pause_start_no_consumers(backend: Backend) {
     use crate::controls::{DELAYED, HOUR_MS, PAUSED, due_in, label, set_labels};
     let fixture = Fixture::start(backend).await;
     let api = fixture.api().await;
-    let (topic, subscription) = api.pair_with(|s| label(s, &[DELAYED])).await;
+    let (topic, subscription) = api
+        .pair_with(|s| {
+            label(s, &[DELAYED]);
+            s.ack_deadline_seconds = 600;
+        })
+        .await;
     let triggers = ["SubscriptionSize", "OldestUnackedMessageAge", "BacklogBytes"]
         .map(|mode| trigger(&[("subscriptionName", &subscription), ("mode", mode)]));
     let all_report = async |active: bool| {
@@ -120,6 +125,19 @@ async fn scheduled_messages_and_a_pause_start_no_consumers(backend: Backend) {
     all_report(true).await;
     assert_eq!(metric(&scalers(&fixture)[0], &triggers[0]).await.unwrap(), 1.0);
     set_labels(&api, &subscription, &[DELAYED, PAUSED]).await;
+    all_report(false).await;
+
+    // A job that is running keeps its worker during a pause.
+    set_labels(&api, &subscription, &[DELAYED]).await;
+    let running = api.pull(&subscription, 1).await;
+    set_labels(&api, &subscription, &[DELAYED, PAUSED]).await;
+    api.publish(&topic, [message("waiting")]).await;
+    for scaler in &scalers(&fixture) {
+        eventually("the pause", SOON, async || metric(scaler, &triggers[0]).await.unwrap() == 1.0).await;
+    }
+    all_report(true).await;
+
+    api.ack(&subscription, &running).await;
     all_report(false).await;
 }
 

@@ -78,7 +78,7 @@ fn workload(Backlog { mut stats, scheduled, .. }: Backlog, is_paused: bool) -> Q
     let all = stats.undelivered_messages + scheduled;
     if is_paused {
         stats.undelivered_messages = stats.outstanding_messages;
-        stats.oldest_unacked_ms = None;
+        stats.oldest_unacked_ms = stats.oldest_unacked_ms.filter(|_| stats.outstanding_messages > 0);
     }
     if stats.undelivered_messages < all {
         stats.backlog_bytes = stats.backlog_bytes / all * stats.undelivered_messages;
