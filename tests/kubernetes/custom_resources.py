@@ -2,7 +2,7 @@
 
 import json
 
-from release import TIMEOUT_SECONDS, run
+from release import has_condition, run, wait_for
 
 GATEWAY_API = "gateway.networking.k8s.io"
 TRAEFIK = "traefik.io"
@@ -60,6 +60,16 @@ def definition(group: str, kind: str) -> dict:
     }
 
 
+def wait_for_definitions() -> None:
+    """`kubectl wait` fails for a definition that is too new to have any condition."""
+
+    def are_established() -> bool:
+        items = json.loads(run("kubectl", "get", "customresourcedefinitions", "--output=json"))["items"]
+        return all(has_condition(item, "Established") for item in items)
+
+    wait_for("the definitions", are_established)
+
+
 def define_custom_resources() -> None:
     """Creates the definitions that the cluster lacks, and leaves the others unchanged."""
     installed = run("kubectl", "get", "customresourcedefinitions", "--output=jsonpath={.items[*].metadata.name}").split()
@@ -69,4 +79,4 @@ def define_custom_resources() -> None:
             if item["metadata"]["name"] not in installed:
                 run("kubectl", "create", "--filename=-", stdin=json.dumps(item))
 
-    run("kubectl", "wait", "--for=condition=Established", "customresourcedefinitions", "--all", f"--timeout={TIMEOUT_SECONDS}s")
+    wait_for_definitions()

@@ -58,8 +58,12 @@ def manual(page: str, heading: str, language: str = "sh") -> list[str]:
     return re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)
 
 
+def has_condition(resource: dict, name: str) -> bool:
+    return any(item["type"] == name and item["status"] == "True" for item in resource["status"].get("conditions") or [])
+
+
 def is_ready(pod: dict) -> bool:
-    return any(item["type"] == "Ready" and item["status"] == "True" for item in pod["status"].get("conditions", []))
+    return has_condition(pod, "Ready")
 
 
 class Release(unittest.TestCase):
