@@ -15,7 +15,7 @@ from pathlib import Path
 
 import yaml
 from external_brokers import own_address
-from release import Release, run, wait_for
+from release import Release, manual, run, wait_for
 from support import ROOT, Postgres, accepts, free_port
 
 GUIDE = "operating/production.md"
@@ -26,6 +26,10 @@ CONNECT = ". ./connection.sh"
 def inline(page: str, beginning: str) -> str:
     """A command, or options, in the prose of a page of the manual."""
     return re.findall(rf"`({re.escape(beginning)}[^`]*)`", (ROOT / "docs" / page).read_text(encoding="utf-8"))[0]
+
+
+def report(text: str) -> None:
+    print(f"\n  {text}", end=" ", flush=True)
 
 
 class Guide(Release):
@@ -103,6 +107,14 @@ class Guide(Release):
         except AssertionError as error:
             error.add_note(self.shell("for pod in $(kubectl get pods -o name); do kubectl logs $pod 2>&1 || true; done"))
             raise
+
+    def generate_files(self, flags: str = "") -> str:
+        """Writes the installation's files. Returns the output of `landline init`."""
+        init, resources = manual(GUIDE, "Generate the files")[:2]
+        return self.follow(f"{init.strip()} {flags}", resources)
+
+    def install_chart(self) -> None:
+        self.follow(manual(GUIDE, "1. Create the database")[0], manual(GUIDE, "2. Install the chart")[0])
 
     def add_values(self, text: str) -> None:
         file = self.directory / "values.yaml"

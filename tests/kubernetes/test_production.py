@@ -10,7 +10,7 @@ import requests
 from custom_resources import define_custom_resources
 from deployment import SeaweedFS
 from external_brokers import own_address
-from guide import CONNECT, GIT, GUIDE, Guide, inline
+from guide import CONNECT, GIT, GUIDE, Guide, inline, report
 from orders import Orders
 from release import LAST_RELEASE, RELEASES, manual, run, wait_for
 from support import BINARY, ROOT, Node
@@ -22,10 +22,6 @@ ONBOARDING = "operating/onboarding.md"
 RECIPES = "using/recipes.md"
 RECOVERY = "operating/recovery.md"
 TLS = "operating/tls.md"
-
-
-def report(text: str) -> None:
-    print(f"\n  {text}", end=" ", flush=True)
 
 
 class RejectingProxy(BaseHTTPRequestHandler):

@@ -63,13 +63,15 @@ configure() {
     openssl req -x509 "${key[@]}" -subj /O=system:masters/CN=admin -keyout node.key -out node.crt -CA ca.crt -CAkey ca.key \
         -addext basicConstraints=CA:FALSE \
         -addext "subjectAltName=IP:$NODE_IP,IP:$SERVICE_NET.1,DNS:kubernetes.default.svc,DNS:kubernetes.default.svc.cluster.local"
+    # The API server shows this one to extension servers, such as KEDA's.
+    openssl req -x509 "${key[@]}" -subj /CN=front-proxy -keyout proxy.key -out proxy.crt
     openssl genrsa -out accounts.key 2048
     printf 'nameserver %s\nsearch svc.cluster.local cluster.local\n' "$NODE_IP" >resolv.conf
     cat >kubeconfig <<END
 apiVersion: v1
 kind: Config
-clusters: [{name: local, cluster: {server: "https://$NODE_IP:6443", certificate-authority: ca.crt}}]
-users: [{name: admin, user: {client-certificate: node.crt, client-key: node.key}}]
+clusters: [{name: local, cluster: {server: "https://$NODE_IP:6443", certificate-authority: "$CLUSTER_DIR/ca.crt"}}]
+users: [{name: admin, user: {client-certificate: "$CLUSTER_DIR/node.crt", client-key: "$CLUSTER_DIR/node.key"}}]
 contexts: [{name: local, context: {cluster: local, user: admin}}]
 current-context: local
 END
@@ -167,7 +169,9 @@ node() {
         --service-cluster-ip-range="$SERVICE_NET.0/24" --client-ca-file=ca.crt --tls-cert-file=node.crt --tls-private-key-file=node.key \
         --kubelet-client-certificate=node.crt --kubelet-client-key=node.key --kubelet-preferred-address-types=InternalIP \
         --service-account-issuer=https://kubernetes.default.svc.cluster.local --service-account-key-file=accounts.key \
-        --service-account-signing-key-file=accounts.key
+        --service-account-signing-key-file=accounts.key --proxy-client-cert-file=proxy.crt --proxy-client-key-file=proxy.key \
+        --requestheader-client-ca-file=proxy.crt --requestheader-username-headers=X-Remote-User \
+        --requestheader-group-headers=X-Remote-Group --requestheader-extra-headers-prefix=X-Remote-Extra-
     wait_for ctr version
     python3 "$HERE/image.py" localhost/pause:1 "$(command -v catatonit)" "/pause -P" | ctr --namespace=k8s.io images import -
     wait_for api /readyz
