@@ -1,6 +1,6 @@
 // Runs cert-manager's controllers for Certificates and CA issuers, on the cluster whose kubeconfig file is the argument.
 //
-// It stands in for cert-manager's own controller program, which is a separate module that the Go module proxy refused.
+// It stands in for cert-manager's own controller program, which is a separate module.
 package main
 
 import (
