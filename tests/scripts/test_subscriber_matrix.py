@@ -147,6 +147,12 @@ class Judging(unittest.TestCase):
             self.assertEqual(problems(KILLED, twin, **{figure: 6}), [], figure)
             self.assertEqual(problems(KILLED, twin, **{figure: 7}), [f"more {figure.replace('_', ' ')}"])
 
+    def test_a_twins_dead_letter_counts_as_the_attempts_that_it_lost(self):
+        twin = replace(CLEAN, dead_letters=1)
+        self.assertEqual(problems(KILLED, twin, lost_attempts=4), [])
+        self.assertEqual(problems(KILLED, twin, lost_attempts=5), ["more lost attempts"])
+        self.assertEqual(problems(KILLED, twin, lost_attempts=1, dead_letters=1), ["more lost attempts"])
+
     def test_a_worker_may_use_more_of_its_limit_than_its_twin(self):
         self.assertEqual(problems(CELL, replace(CLEAN, at_once=2)), [])
 

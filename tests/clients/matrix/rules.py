@@ -8,6 +8,8 @@ from clients import GENERATED, NODE_JS
 from record import Outcome
 
 TWIN_LABELS = {"landline-unread": "expire"}
+# The default of a dead-letter policy.
+MAX_ATTEMPTS = 5
 TOO_MANY_AT_ONCE = ("more at once", "over the limit without a fault")
 
 
@@ -133,11 +135,13 @@ def broken_rules(cell: Cell, outcome: Outcome, twin: Outcome, limit: int) -> lis
     has_fault = cell.event in FAULTS
     is_fair = twin.repeats == twin.dead_letters == 0 and twin.at_once <= max(cell.worker_limit, outcome.at_once)
     is_much_later = twin.seconds < min(outcome.seconds - cell.ack_deadline, 0.9 * outcome.seconds)
+    # A lost attempt is counted when its job runs, so a job that was dead-lettered instead shows none.
+    hidden_attempts = max(0, twin.dead_letters - outcome.dead_letters) * (MAX_ATTEMPTS - 1)
 
     found = {
         "more repeats": outcome.repeats > twin.repeats,
         "more dead letters": outcome.dead_letters > twin.dead_letters,
-        "more lost attempts": outcome.lost_attempts > twin.lost_attempts,
+        "more lost attempts": outcome.lost_attempts > twin.lost_attempts + hidden_attempts,
         "more unfinished": outcome.unfinished > twin.unfinished,
         "more at once": outcome.at_once > max(twin.at_once, limit),
         "slower": is_fair and is_much_later,
