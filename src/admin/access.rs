@@ -164,7 +164,7 @@ impl Access {
         let Self::Principal(guard, _) = self else { return Ok(()) };
         let checked = guard.meter().check_storage(topic.as_str(), exempt);
         checked.map_err(|full| {
-            let text = full.describe(topic.project(), guard.meter().is_in_policy(&full.project, Quota::StoredBytes));
+            let text = guard.meter().describe_full(&full, topic.project());
             let text = if full.project == topic.project() { format!("{text} {SEE_HOLDERS}") } else { text };
             Failure::new(StatusCode::TOO_MANY_REQUESTS, text)
         })

@@ -92,10 +92,10 @@ async fn exceeded_quotas(
 
         // Only those who may list the topic's subscriptions learn of another project's.
         let is_shown = full.project == name.project() || access.held(topic.as_str()).await.contains(Permission::TopicsGet);
-        let is_in_policy = admin.guard().is_some_and(|guard| guard.meter().is_in_policy(&full.project, Quota::StoredBytes));
-        let cause = match is_shown {
-            true => full.describe(topic.project(), is_in_policy),
-            false => "Another project has reached its quota for stored bytes.".into(),
+        let cause = match admin.guard() {
+            _ if !is_shown => "Another project has reached its quota for stored bytes.".into(),
+            Some(guard) => guard.meter().describe_full(&full, topic.project()),
+            None => format!("Project {} has reached its quota for stored bytes.", full.project),
         };
         evidence.push(format!("{effect}, because {topic} feeds a project that is full. {cause}"));
     }

@@ -186,14 +186,16 @@ impl Meter {
         }))
     }
 
-    pub(crate) fn is_in_policy(&self, project: &str, quota: Quota) -> bool {
-        self.in_policy.read().contains(&(project.to_owned(), quota))
+    /// Names the limit by the place that sets it: the policy file or the setting.
+    fn reached(&self, quota: Quota, value: u64, project: &str) -> Exceeded {
+        let is_in_policy = self.in_policy.read().contains(&(project.to_owned(), quota));
+        let limit = if is_in_policy { quota.name() } else { quota.setting() };
+        Exceeded { limit, value, project: project.to_owned() }
     }
 
     fn exceeded(&self, quota: Quota, value: u64, project: &str) -> QuotaError {
         self.connector.observer.quotas.count_refusal(project, quota, value);
-        let limit = if self.is_in_policy(project, quota) { quota.name() } else { quota.setting() };
-        QuotaError::Exceeded(Exceeded { limit, value, project: project.to_owned() })
+        QuotaError::Exceeded(self.reached(quota, value, project))
     }
 
     fn charge_rate(&self, project: &str, quota: Quota, rate: u64, amount: u64) -> Result<(), QuotaError> {
@@ -252,6 +254,18 @@ impl Meter {
 
         observer.quotas.count_refusal(&full.project, Quota::StoredBytes, full.limit);
         Err(full)
+    }
+
+    /// Explains why a publish to a topic of `project` is rejected.
+    pub(crate) fn describe_full(&self, full: &Pressure, project: &str) -> String {
+        let reached = self.reached(Quota::StoredBytes, full.limit, &full.project).message();
+        let holder = &full.holder;
+
+        match holder.split('/').nth(2) {
+            _ if full.project == project => reached,
+            Some("subscriptions") => format!("{reached} To publish again, detach its subscription {holder}."),
+            _ => format!("{reached} To publish again, delete its snapshot {holder}."),
+        }
     }
 
     /// A sentence about the topic's largest subscription in its own project, if that is a large part of a quota's usage. It comes

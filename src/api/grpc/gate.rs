@@ -135,7 +135,7 @@ impl Gate {
             Ok(creating) => match self.guard.meter().check_storage(&resource, None) {
                 Ok(()) => return Ok(creating),
                 Err(full) => {
-                    let mut text = full.describe(project, self.guard.meter().is_in_policy(&full.project, Quota::StoredBytes));
+                    let mut text = self.guard.meter().describe_full(&full, project);
                     if full.project == project {
                         text = Box::pin(self.guard.explain_full(caller, text, Quota::StoredBytes, &resource)).await;
                     }

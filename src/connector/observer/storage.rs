@@ -10,8 +10,6 @@ use std::{
 
 use parking_lot::RwLock;
 
-use crate::model::quota::Quota;
-
 /// A project that stores the messages of a topic, and is near its limit or at it.
 #[derive(Debug, Clone)]
 pub(crate) struct Pressure {
@@ -29,19 +27,6 @@ pub(crate) struct Pressure {
 impl Pressure {
     pub fn is_full(&self) -> bool {
         self.usage >= self.limit && !self.is_covered
-    }
-
-    /// Explains why a publish to a topic of `project` is rejected. `is_in_policy` is whether the policy file sets the limit.
-    pub fn describe(&self, project: &str, is_in_policy: bool) -> String {
-        let Self { holder, limit, .. } = self;
-        let source = if is_in_policy { Quota::StoredBytes.place_in_policy() } else { Quota::StoredBytes.setting().into() };
-        let reached = format!("project {} has reached {source}, which is {limit}", self.project);
-
-        match holder.split('/').nth(2) {
-            _ if self.project == project => format!("Quota exceeded: {reached}."),
-            Some("subscriptions") => format!("Quota exceeded: {reached}. To publish again, detach its subscription {holder}."),
-            _ => format!("Quota exceeded: {reached}. To publish again, delete its snapshot {holder}."),
-        }
     }
 }
 
