@@ -135,10 +135,15 @@ async fn the_clock_makes_scheduled_messages_due() {
         .await;
     assert!(api.update_subscription(&subscription, &["labels"], |s| label(s, &[("landline-paused", "yes")])).await.is_err());
     api.publish(&topic, [due_in(2 * HOUR_MS, "due"), due_in(400 * 24 * HOUR_MS, "too late")]).await;
+    // The warning lasts 15 minutes from when the node reads the message, which it can do at any time after the publish.
+    let warns = async || {
+        let diagnosis = rest::get(admin, "/api/v1/subscriptions/shop/billing/diagnosis").await.json();
+        diagnosis["findings"][0]["cause"] == "delivery_time_beyond_retention"
+    };
+    eventually("the warning for the scheduled message", SOON, warns).await;
+
     emulator.advance("1h").await;
     assert!(api.pull_now(&subscription, 10).await.is_empty());
-    let warning = rest::get(admin, "/api/v1/subscriptions/shop/billing/diagnosis").await.json();
-    assert_eq!(warning["findings"][0]["cause"], "delivery_time_beyond_retention", "{warning}");
     emulator.advance("1h").await;
     assert_eq!(api.take(&subscription).await.text(), "due");
     emulator.advance("365d").await;
