@@ -25,7 +25,7 @@ use crate::{
     },
     connector::{
         ConnectorError, SubscriptionEntry,
-        catalog::queue_ref,
+        catalog::{queue_ref, topic_ref},
         publish::{Destination, PublishRequest},
         record,
         supervisor::{Placement, Role},
@@ -169,6 +169,21 @@ impl Role for Forwarder {
 }
 
 impl Delivery {
+    /// Whether the subscription's pause is all that preserves its dead letters, because the dead-letter topic would keep none.
+    pub(super) async fn pause_preserves_dead_letters(&self, entry: &SubscriptionEntry) -> Result<bool, ConnectorError> {
+        let Some(name) = dead_letter_topic(entry).filter(|_| entry.controls.is_paused) else { return Ok(false) };
+        let topic = match self.resources.read_topic(name).await {
+            Err(ConnectorError::NotFound(_)) => return Ok(true),
+            read => read?.0,
+        };
+
+        let attached = match self.broker.list_attached(&topic_ref(name, topic.incarnation), "", 1).await {
+            Err(EngineError::Gone) => return Ok(true),
+            attached => attached?,
+        };
+        Ok(attached.is_empty() && topic.message_retention_ms.is_none())
+    }
+
     /// Forwards the pending dead letters before a seek, which would treat them as backlog. A pause does not hold them back.
     pub(in crate::connector) async fn flush_dead_letters(&self, name: &SubscriptionName) -> Result<(), ConnectorError> {
         let deadline = Instant::now() + FLUSH_TIMEOUT;

@@ -1,17 +1,18 @@
 //! What operators see of delayed delivery, pause and limits.
 
-use landline::api::proto::pubsub::{DeadLetterPolicy, PushConfig, SeekRequest, seek_request::Target};
+use landline::api::proto::pubsub::{DeadLetterPolicy, PushConfig, SeekRequest, Topic, seek_request::Target};
 
 use super::*;
 use crate::{
     controls::{DELAYED, HOUR_MS, PAUSED, due_in, label, set_labels},
-    fixture::{eventually, message, message::Build, sink::Sink, timestamp},
+    fixture::{eventually, message, message::Build, seconds, sink::Sink, timestamp},
 };
 
 for_each_broker!(
     scheduled_messages_are_no_backlog,
     a_pause_or_a_limit_is_named_as_the_cause,
-    a_purge_forwards_the_dead_letters_of_a_paused_subscription
+    a_purge_forwards_the_dead_letters_of_a_paused_subscription,
+    a_seek_does_not_forward_paused_dead_letters_to_a_topic_that_keeps_nothing
 );
 crate::for_one_backend!(
     the_cli_and_the_console_pause_and_resume,
@@ -131,13 +132,13 @@ async fn a_purge_says_how_many_scheduled_messages_it_removes(backend: Backend) {
     assert_mentions(&String::from_utf8_lossy(&output.stderr), &["Removed scheduled messages: 2."]);
 }
 
-async fn a_purge_forwards_the_dead_letters_of_a_paused_subscription(backend: Backend) {
-    let site = Site::start(backend).await;
+/// Returns a new subscription that is paused, and in which the message "poison" waits for the dead-letter topic.
+async fn paused_with_dead_letter(site: &Site, id: &str, dead_letter_topic: &str) -> String {
     let api = &site.api;
-    let dead_letter_topic = api.create_topic("dead").await;
-    let letters = api.create_subscription("letters", &dead_letter_topic).await;
-    let policy = DeadLetterPolicy { dead_letter_topic, max_delivery_attempts: 5 };
-    let (topic, subscription) = api.pair_with(|s| (s.dead_letter_policy, s.ack_deadline_seconds) = (Some(policy), 600)).await;
+    let topic = api.create_topic(id).await;
+    let policy = DeadLetterPolicy { dead_letter_topic: dead_letter_topic.into(), max_delivery_attempts: 5 };
+    let subscription =
+        api.create_subscription_with(id, &topic, |s| (s.dead_letter_policy, s.ack_deadline_seconds) = (Some(policy), 600)).await;
 
     api.publish_texts(&topic, &["poison"]).await;
     for _ in 0..4 {
@@ -148,9 +149,37 @@ async fn a_purge_forwards_the_dead_letters_of_a_paused_subscription(backend: Bac
     api.nack(&subscription, &last).await;
     let waits = async || site.get(&subscription, "diagnosis").await["backlog"]["dead_letters"] == 1;
     eventually("the dead letter waits", PATIENCE, waits).await;
+    subscription
+}
 
-    api.ok(SeekRequest { subscription, target: Some(Target::Time(timestamp(5))) }).await;
+async fn seek_by(site: &Site, subscription: &str, seconds: i64) {
+    site.api.ok(SeekRequest { subscription: subscription.into(), target: Some(Target::Time(timestamp(seconds))) }).await;
+}
+
+async fn a_purge_forwards_the_dead_letters_of_a_paused_subscription(backend: Backend) {
+    let site = Site::start(backend).await;
+    let api = &site.api;
+    let subscribed = api.create_topic("dead").await;
+    let letters = api.create_subscription("letters", &subscribed).await;
+    seek_by(&site, &paused_with_dead_letter(&site, "jobs", &subscribed).await, 5).await;
     assert_eq!(site.backlog(&letters).await, ["poison"]);
+
+    let retaining = Topic { name: api.topic("kept"), message_retention_duration: Some(seconds(3600)), ..Default::default() };
+    let retaining = api.ok(retaining).await.name;
+    seek_by(&site, &paused_with_dead_letter(&site, "tasks", &retaining).await, 5).await;
+    let later = api.create_subscription("later", &retaining).await;
+    seek_by(&site, &later, -600).await;
+    assert_eq!(api.take(&later).await.text(), "poison");
+}
+
+async fn a_seek_does_not_forward_paused_dead_letters_to_a_topic_that_keeps_nothing(backend: Backend) {
+    let site = Site::start(backend).await;
+    let unsubscribed = site.api.create_topic("dead").await;
+    let subscription = paused_with_dead_letter(&site, "jobs", &unsubscribed).await;
+
+    seek_by(&site, &subscription, -600).await;
+    set_labels(&site.api, &subscription, &[]).await;
+    assert_eq!(site.api.take(&subscription).await.text(), "poison");
 }
 
 async fn a_misspelled_label_is_reported(backend: Backend) {
