@@ -70,7 +70,8 @@ pub(super) fn expiry(expiry: &Value) -> Vec<String> {
     for subscription in subscriptions.iter().take(MAX_LISTED_SUBSCRIPTIONS) {
         let deadline = subscription["expire_time"].as_str().map(|time| format!("expires at {time}"));
         let state: Vec<_> = last_use(subscription).into_iter().chain(deadline).collect();
-        lines.push(format!("  {}: {}", text(&subscription["subscription"]), state.join(", ")));
+        let state = if state.is_empty() { "last use unknown".into() } else { state.join(", ") };
+        lines.push(format!("  {}: {state}", text(&subscription["subscription"])));
     }
 
     match number(&expiry["omitted"]) + subscriptions.len().saturating_sub(MAX_LISTED_SUBSCRIPTIONS) as u64 {
@@ -79,4 +80,16 @@ pub(super) fn expiry(expiry: &Value) -> Vec<String> {
         omitted => lines.push(format!("  Subscriptions that are not listed: {omitted}.")),
     }
     lines
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    #[test]
+    fn a_subscription_without_a_known_use_or_deadline_has_a_state() {
+        let subscription = json!({"subscription": "pod-1", "in_use": false, "last_use_time": null, "expire_time": null});
+        let lines = super::expiry(&json!({"after_seconds": 60, "prefix": "pod-", "subscriptions": [subscription]}));
+        assert_eq!(lines[1], "  pod-1: last use unknown");
+    }
 }
