@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, future::ready, stream};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     broker::{
-        self, EngineError, Kind, Leased, Record,
+        self, Attached, EngineError, Kind, Leased, Record,
         room::{Cost, Fetched, Room},
     },
     connector::{
@@ -46,7 +46,7 @@ const BATCH: usize = 16;
 const FLUSH_BATCH: usize = 500;
 /// A dead letter is in memory as it was read, with its added attributes, and as the broker writes it.
 static FORWARDING: Profile = Profile::forwarding(Cost { copies: 3, per_message: 512 });
-/// Subscriptions whose statistics a scan reads at a time.
+/// Subscriptions whose statistics or records are read at a time.
 const CONCURRENCY: usize = 16;
 /// How long the broker gives a dead letter to nobody else. Much longer than a publish takes, because a letter that is given
 /// to two nodes is forwarded twice; what a node held that died waits this long.
@@ -169,27 +169,17 @@ impl Role for Forwarder {
 }
 
 impl Delivery {
-    /// Whether the subscription's pause is all that preserves its dead letters, because the dead-letter topic would keep none.
-    pub(super) async fn pause_preserves_dead_letters(&self, entry: &SubscriptionEntry) -> Result<bool, ConnectorError> {
-        let Some(name) = dead_letter_topic(entry).filter(|_| entry.controls.is_paused) else { return Ok(false) };
-        let topic = match self.resources.read_topic(name).await {
-            Err(ConnectorError::NotFound(_)) => return Ok(true),
-            read => read?.0,
-        };
-
-        let attached = match self.broker.list_attached(&topic_ref(name, topic.incarnation), "", 1).await {
-            Err(EngineError::Gone) => return Ok(true),
-            attached => attached?,
-        };
-        Ok(attached.is_empty() && topic.message_retention_ms.is_none())
-    }
-
-    /// Forwards the pending dead letters before a seek, which would treat them as backlog. A pause does not hold them back.
+    /// Forwards the pending dead letters before a seek, which would treat them as backlog. A pause holds them back only if
+    /// their topic could drop them.
     pub(in crate::connector) async fn flush_dead_letters(&self, name: &SubscriptionName) -> Result<(), ConnectorError> {
         let deadline = Instant::now() + FLUSH_TIMEOUT;
         let mut backoff = FLUSH_BACKOFF;
         // Each batch counts for at least one, so that consumers that keep failing cannot delay the seek indefinitely.
         let mut pending = self.resources.backlog(name).await?.dead_letters;
+        if pending > 0 && self.pause_preserves_dead_letters(name).await? {
+            return Ok(());
+        }
+
         while pending > 0 {
             if Instant::now() >= deadline {
                 return Err(ConnectorError::Unavailable(format!(
@@ -210,6 +200,38 @@ impl Delivery {
             pending = pending.min(self.resources.backlog(name).await?.dead_letters);
         }
         Ok(())
+    }
+
+    async fn pause_preserves_dead_letters(&self, name: &SubscriptionName) -> Result<bool, ConnectorError> {
+        let (stored, version) = self.resources.read_stored(name).await?;
+        let entry = SubscriptionEntry::new(stored, version)?;
+        match dead_letter_topic(&entry) {
+            Some(topic) if entry.controls.is_paused => Ok(!self.keeps_every_message(topic).await?),
+            _ => Ok(false),
+        }
+    }
+
+    /// Whether a topic exists, and has retention or a subscription without a filter.
+    async fn keeps_every_message(&self, name: &TopicName) -> Result<bool, ConnectorError> {
+        let topic = match self.resources.read_topic(name).await {
+            Err(ConnectorError::NotFound(_)) => return Ok(false),
+            read => read?.0,
+        };
+        if topic.message_retention_ms.is_some() {
+            return Ok(true);
+        }
+
+        let attached = match self.broker.route(&topic_ref(name, topic.incarnation)).await {
+            Err(EngineError::Gone) => return Ok(false),
+            route => route?.subscriptions,
+        };
+        let is_unfiltered = |attached: Attached| async move {
+            match self.resources.subscription(&SubscriptionName::parse(&attached.name)?).await {
+                Err(ConnectorError::NotFound(_)) => Ok(false),
+                entry => entry.map(|entry| entry.filter.is_none()),
+            }
+        };
+        stream::iter(attached).map(is_unfiltered).buffer_unordered(CONCURRENCY).try_any(ready).await
     }
 
     /// Whether forwarding waits for the transforms of the subscription or of its dead-letter topic.

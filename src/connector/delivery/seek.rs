@@ -84,7 +84,7 @@ impl Delivery {
                 SeekTarget::Snapshot(snapshot.incarnation)
             }
         };
-        if subscription.dead_letter_policy.is_some() && !self.pause_preserves_dead_letters(&entry).await? {
+        if subscription.dead_letter_policy.is_some() {
             self.flush_dead_letters(name).await?;
         }
         self.resources.restart_restores_of(subscription.incarnation).await?;

@@ -160,6 +160,7 @@ async fn a_purge_forwards_the_dead_letters_of_a_paused_subscription(backend: Bac
     let site = Site::start(backend).await;
     let api = &site.api;
     let subscribed = api.create_topic("dead").await;
+    api.create_subscription_with("filtered", &subscribed, |s| s.filter = "attributes:other".into()).await;
     let letters = api.create_subscription("letters", &subscribed).await;
     seek_by(&site, &paused_with_dead_letter(&site, "jobs", &subscribed).await, 5).await;
     assert_eq!(site.backlog(&letters).await, ["poison"]);
@@ -174,12 +175,17 @@ async fn a_purge_forwards_the_dead_letters_of_a_paused_subscription(backend: Bac
 
 async fn a_seek_does_not_forward_paused_dead_letters_to_a_topic_that_keeps_nothing(backend: Backend) {
     let site = Site::start(backend).await;
-    let unsubscribed = site.api.create_topic("dead").await;
-    let subscription = paused_with_dead_letter(&site, "jobs", &unsubscribed).await;
+    let api = &site.api;
+    let unsubscribed = api.create_topic("unsubscribed").await;
+    let filtered = api.create_topic("filtered").await;
+    api.create_subscription_with("others", &filtered, |s| s.filter = "attributes:other".into()).await;
 
-    seek_by(&site, &subscription, -600).await;
-    set_labels(&site.api, &subscription, &[]).await;
-    assert_eq!(site.api.take(&subscription).await.text(), "poison");
+    for (id, dead_letter_topic) in [("jobs", unsubscribed), ("tasks", filtered)] {
+        let subscription = paused_with_dead_letter(&site, id, &dead_letter_topic).await;
+        seek_by(&site, &subscription, -600).await;
+        set_labels(api, &subscription, &[]).await;
+        assert_eq!(api.take(&subscription).await.text(), "poison");
+    }
 }
 
 async fn a_misspelled_label_is_reported(backend: Backend) {
