@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use futures::{StreamExt, TryStreamExt, future::ready, stream};
+use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -20,12 +20,12 @@ use super::{
 };
 use crate::{
     broker::{
-        self, Attached, EngineError, Kind, Leased, Record,
+        self, EngineError, Kind, Leased, Record,
         room::{Cost, Fetched, Room},
     },
     connector::{
         ConnectorError, SubscriptionEntry,
-        catalog::{queue_ref, topic_ref},
+        catalog::queue_ref,
         publish::{Destination, PublishRequest},
         record,
         supervisor::{Placement, Role},
@@ -46,7 +46,7 @@ const BATCH: usize = 16;
 const FLUSH_BATCH: usize = 500;
 /// A dead letter is in memory as it was read, with its added attributes, and as the broker writes it.
 static FORWARDING: Profile = Profile::forwarding(Cost { copies: 3, per_message: 512 });
-/// Subscriptions whose statistics or records are read at a time.
+/// Subscriptions whose statistics a scan reads at a time.
 const CONCURRENCY: usize = 16;
 /// How long the broker gives a dead letter to nobody else. Much longer than a publish takes, because a letter that is given
 /// to two nodes is forwarded twice; what a node held that died waits this long.
@@ -169,24 +169,30 @@ impl Role for Forwarder {
 }
 
 impl Delivery {
-    /// Forwards the pending dead letters before a seek, which would treat them as backlog. A pause holds them back only if
-    /// their topic could drop them.
-    pub(in crate::connector) async fn flush_dead_letters(&self, name: &SubscriptionName) -> Result<(), ConnectorError> {
+    /// Forwards the pending dead letters before a seek, which would treat them as backlog. A pause does not hold them back.
+    ///
+    /// With `before_ms`, only those that were published before that time are forwarded. The others may return to the backlog.
+    pub(in crate::connector) async fn flush_dead_letters(
+        &self,
+        name: &SubscriptionName,
+        before_ms: Option<u64>,
+    ) -> Result<(), ConnectorError> {
         let deadline = Instant::now() + FLUSH_TIMEOUT;
-        let mut backoff = FLUSH_BACKOFF;
-        // Each batch counts for at least one, so that consumers that keep failing cannot delay the seek indefinitely.
-        let mut pending = self.resources.backlog(name).await?.dead_letters;
-        if pending > 0 && self.pause_preserves_dead_letters(name).await? {
+        let backlog = self.resources.backlog(name).await?;
+        if backlog.oldest_unacked_ms.zip(before_ms).is_some_and(|(oldest_ms, before_ms)| oldest_ms >= before_ms) {
             return Ok(());
         }
 
+        let mut backoff = FLUSH_BACKOFF;
+        // Each batch counts for at least one, so that consumers that keep failing cannot delay the seek indefinitely.
+        let mut pending = backlog.dead_letters;
         while pending > 0 {
             if Instant::now() >= deadline {
                 return Err(ConnectorError::Unavailable(format!(
                     "{pending} dead letters of {name} must be forwarded before a seek"
                 )));
             }
-            match self.forward_some(name, FLUSH_BATCH, None).await {
+            match self.forward_some(name, FLUSH_BATCH, before_ms, None).await {
                 Ok(Forwarded::Done | Forwarded::Returned(_)) => pending -= 1,
                 // Another task or node is forwarding them, or they wait for memory.
                 Ok(Forwarded::Nothing | Forwarded::NoMemory(..) | Forwarded::Paused) => backoff.wait().await,
@@ -200,38 +206,6 @@ impl Delivery {
             pending = pending.min(self.resources.backlog(name).await?.dead_letters);
         }
         Ok(())
-    }
-
-    async fn pause_preserves_dead_letters(&self, name: &SubscriptionName) -> Result<bool, ConnectorError> {
-        let (stored, version) = self.resources.read_stored(name).await?;
-        let entry = SubscriptionEntry::new(stored, version)?;
-        match dead_letter_topic(&entry) {
-            Some(topic) if entry.controls.is_paused => Ok(!self.keeps_every_message(topic).await?),
-            _ => Ok(false),
-        }
-    }
-
-    /// Whether a topic exists, and has retention or a subscription without a filter.
-    async fn keeps_every_message(&self, name: &TopicName) -> Result<bool, ConnectorError> {
-        let topic = match self.resources.read_topic(name).await {
-            Err(ConnectorError::NotFound(_)) => return Ok(false),
-            read => read?.0,
-        };
-        if topic.message_retention_ms.is_some() {
-            return Ok(true);
-        }
-
-        let attached = match self.broker.route(&topic_ref(name, topic.incarnation)).await {
-            Err(EngineError::Gone) => return Ok(false),
-            route => route?.subscriptions,
-        };
-        let is_unfiltered = |attached: Attached| async move {
-            match self.resources.subscription(&SubscriptionName::parse(&attached.name)?).await {
-                Err(ConnectorError::NotFound(_)) => Ok(false),
-                entry => entry.map(|entry| entry.filter.is_none()),
-            }
-        };
-        stream::iter(attached).map(is_unfiltered).buffer_unordered(CONCURRENCY).try_any(ready).await
     }
 
     /// Whether forwarding waits for the transforms of the subscription or of its dead-letter topic.
@@ -252,14 +226,16 @@ impl Delivery {
         if entry.controls.is_paused && Controls::of(&self.resources.read_subscription(name).await?.0.labels).is_paused {
             return Ok(Forwarded::Paused);
         }
-        self.forward_some(name, BATCH, permit).await
+        self.forward_some(name, BATCH, None, permit).await
     }
 
-    /// `permit` is memory that the caller has already waited for.
+    /// Letters that were published at `before_ms` or later return to the backlog instead. `permit` is memory that the caller has
+    /// already waited for.
     async fn forward_some(
         &self,
         name: &SubscriptionName,
         max: usize,
+        before_ms: Option<u64>,
         permit: Option<Permit>,
     ) -> Result<Forwarded, ConnectorError> {
         let entry = self.resources.subscription(name).await?;
@@ -280,6 +256,13 @@ impl Delivery {
         };
         let held_until_ms = self.broker.now_ms() + HOLD.as_millis() as u64;
         let mut batch = LeaseBatch::of_dead_letters(&channel, &FORWARDING, letters, held_until_ms, permit);
+        if let Some(before_ms) = before_ms {
+            return_later_letters(&mut batch, before_ms).await?;
+            if batch.is_empty() {
+                return Ok(Forwarded::Done);
+            }
+        }
+
         let entry = self.resources.current(entry).await?;
         let rejection = match dead_letter_topic(&entry) {
             None => Some("the subscription has no dead-letter topic any more".to_owned()),
@@ -359,6 +342,17 @@ impl Delivery {
         }
         Ok(None)
     }
+}
+
+/// Leaves in the batch the dead letters that were published before the time, and returns the others to the backlog.
+async fn return_later_letters(batch: &mut LeaseBatch, before_ms: u64) -> Result<(), ConnectorError> {
+    let verdict = |letter: &Leased| match EncodedMessage::sealed(&letter.message) {
+        Some((_, published_ms)) if published_ms >= before_ms => Verdict::Nack(broker::Backoff::None),
+        _ => Verdict::Keep,
+    };
+    let verdicts: Vec<_> = batch.messages.iter().map(verdict).collect();
+    batch.decide(verdicts).try_write().await?;
+    Ok(())
 }
 
 fn dead_letter_topic(entry: &SubscriptionEntry) -> Option<&TopicName> {

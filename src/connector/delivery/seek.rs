@@ -84,8 +84,9 @@ impl Delivery {
                 SeekTarget::Snapshot(snapshot.incarnation)
             }
         };
-        if subscription.dead_letter_policy.is_some() {
-            self.flush_dead_letters(name).await?;
+        let has_dead_letter_policy = subscription.dead_letter_policy.is_some();
+        if has_dead_letter_policy && !entry.controls.is_paused {
+            self.flush_dead_letters(name, None).await?;
         }
         self.resources.restart_restores_of(subscription.incarnation).await?;
 
@@ -104,7 +105,14 @@ impl Delivery {
         let count_scheduled = || async { self.backlog(&entry, None).await.map_or(0, |backlog| backlog.scheduled) };
         let before = if entry.timetable.is_some() { count_scheduled().await } else { 0 };
 
-        let purge = async { self.carry_out_seek(&entry, target, filter, operation).await.map(|()| true) };
+        let purge = async {
+            // The dead-letter topic may drop what a pause has held back. So only the letters that the purge would remove are
+            // forwarded, and only after they have been kept for an undo.
+            if has_dead_letter_policy && entry.controls.is_paused {
+                self.flush_dead_letters(name, Some(time_ms)).await?;
+            }
+            self.carry_out_seek(&entry, target, filter, operation).await.map(|()| true)
+        };
         self.resources.undoably(Action::Purge { time_ms }, name.as_str(), purge).await?;
 
         let after = if before > 0 { count_scheduled().await } else { 0 };

@@ -1,18 +1,25 @@
 //! What operators see of delayed delivery, pause and limits.
 
-use landline::api::proto::pubsub::{DeadLetterPolicy, PushConfig, SeekRequest, Topic, seek_request::Target};
+use landline::api::proto::pubsub::{DeadLetterPolicy, PushConfig, SeekRequest, seek_request::Target};
+use prost_types::Timestamp;
 
 use super::*;
 use crate::{
     controls::{DELAYED, HOUR_MS, PAUSED, due_in, label, set_labels},
-    fixture::{eventually, message, message::Build, seconds, sink::Sink, timestamp},
+    fixture::{
+        eventually, message,
+        message::{Build, texts},
+        sink::Sink,
+        timestamp,
+    },
 };
 
 for_each_broker!(
     scheduled_messages_are_no_backlog,
     a_pause_or_a_limit_is_named_as_the_cause,
     a_purge_forwards_the_dead_letters_of_a_paused_subscription,
-    a_seek_does_not_forward_paused_dead_letters_to_a_topic_that_keeps_nothing
+    a_seek_delivers_the_later_dead_letters_of_a_paused_subscription_again,
+    an_undo_restores_the_dead_letters_of_a_paused_subscription
 );
 crate::for_one_backend!(
     the_cli_and_the_console_pause_and_resume,
@@ -132,60 +139,83 @@ async fn a_purge_says_how_many_scheduled_messages_it_removes(backend: Backend) {
     assert_mentions(&String::from_utf8_lossy(&output.stderr), &["Removed scheduled messages: 2."]);
 }
 
-/// Returns a new subscription that is paused, and in which the message "poison" waits for the dead-letter topic.
-async fn paused_with_dead_letter(site: &Site, id: &str, dead_letter_topic: &str) -> String {
+/// Returns a new subscription that is paused. "first" and "second" wait in it for the dead-letter topic, and "third" is backlog.
+/// The time is the publish time of "second", which is later than that of "first".
+async fn paused_with_dead_letters(site: &Site, id: &str, dead_letter_topic: &str) -> (String, Timestamp) {
     let api = &site.api;
     let topic = api.create_topic(id).await;
     let policy = DeadLetterPolicy { dead_letter_topic: dead_letter_topic.into(), max_delivery_attempts: 5 };
     let subscription =
         api.create_subscription_with(id, &topic, |s| (s.dead_letter_policy, s.ack_deadline_seconds) = (Some(policy), 600)).await;
 
-    api.publish_texts(&topic, &["poison"]).await;
+    api.publish_texts(&topic, &["first"]).await;
+    tokio::time::sleep(Duration::from_millis(5)).await;
+    api.publish_texts(&topic, &["second"]).await;
     for _ in 0..4 {
-        api.nack(&subscription, &api.pull(&subscription, 1).await).await;
+        api.nack(&subscription, &api.pull(&subscription, 2).await).await;
     }
-    let last = api.pull(&subscription, 1).await;
+    let last = api.pull(&subscription, 2).await;
+
     set_labels(api, &subscription, &[PAUSED]).await;
     api.nack(&subscription, &last).await;
-    let waits = async || site.get(&subscription, "diagnosis").await["backlog"]["dead_letters"] == 1;
-    eventually("the dead letter waits", PATIENCE, waits).await;
-    subscription
+    api.publish_texts(&topic, &["third"]).await;
+    let wait = async || site.get(&subscription, "diagnosis").await["backlog"]["dead_letters"] == 2;
+    eventually("the dead letters wait", PATIENCE, wait).await;
+
+    let second = last.iter().find(|received| received.text() == "second").unwrap();
+    (subscription, second.message.publish_time.unwrap())
 }
 
-async fn seek_by(site: &Site, subscription: &str, seconds: i64) {
-    site.api.ok(SeekRequest { subscription: subscription.into(), target: Some(Target::Time(timestamp(seconds))) }).await;
+async fn seek_to(site: &Site, subscription: &str, time: Timestamp) {
+    site.api.ok(SeekRequest { subscription: subscription.into(), target: Some(Target::Time(time)) }).await;
+}
+
+async fn assert_delivers(site: &Site, subscription: &str, expected: &[&str]) {
+    set_labels(&site.api, subscription, &[]).await;
+    let received = site.api.pull(subscription, expected.len()).await;
+    let mut delivered = texts(&received);
+    delivered.sort_unstable();
+    assert_eq!(delivered, expected);
+
+    site.api.ack(subscription, &received).await;
+    assert_eq!(site.backlog(subscription).await, [""; 0]);
 }
 
 async fn a_purge_forwards_the_dead_letters_of_a_paused_subscription(backend: Backend) {
     let site = Site::start(backend).await;
-    let api = &site.api;
-    let subscribed = api.create_topic("dead").await;
-    api.create_subscription_with("filtered", &subscribed, |s| s.filter = "attributes:other".into()).await;
-    let letters = api.create_subscription("letters", &subscribed).await;
-    seek_by(&site, &paused_with_dead_letter(&site, "jobs", &subscribed).await, 5).await;
-    assert_eq!(site.backlog(&letters).await, ["poison"]);
+    let dead = site.api.create_topic("dead").await;
+    let only_letters = "attributes:CloudPubSubDeadLetterSourceSubscription";
+    let letters = site.api.create_subscription_with("letters", &dead, |s| s.filter = only_letters.into()).await;
 
-    let retaining = Topic { name: api.topic("kept"), message_retention_duration: Some(seconds(3600)), ..Default::default() };
-    let retaining = api.ok(retaining).await.name;
-    seek_by(&site, &paused_with_dead_letter(&site, "tasks", &retaining).await, 5).await;
-    let later = api.create_subscription("later", &retaining).await;
-    seek_by(&site, &later, -600).await;
-    assert_eq!(api.take(&later).await.text(), "poison");
+    let (jobs, _) = paused_with_dead_letters(&site, "jobs", &dead).await;
+    seek_to(&site, &jobs, timestamp(5)).await;
+    assert_delivers(&site, &letters, &["first", "second"]).await;
+    assert_eq!(site.backlog(&jobs).await, [""; 0]);
 }
 
-async fn a_seek_does_not_forward_paused_dead_letters_to_a_topic_that_keeps_nothing(backend: Backend) {
+async fn a_seek_delivers_the_later_dead_letters_of_a_paused_subscription_again(backend: Backend) {
     let site = Site::start(backend).await;
-    let api = &site.api;
-    let unsubscribed = api.create_topic("unsubscribed").await;
-    let filtered = api.create_topic("filtered").await;
-    api.create_subscription_with("others", &filtered, |s| s.filter = "attributes:other".into()).await;
+    let dead = site.api.create_topic("dead").await;
+    let letters = site.api.create_subscription("letters", &dead).await;
 
-    for (id, dead_letter_topic) in [("jobs", unsubscribed), ("tasks", filtered)] {
-        let subscription = paused_with_dead_letter(&site, id, &dead_letter_topic).await;
-        seek_by(&site, &subscription, -600).await;
-        set_labels(api, &subscription, &[]).await;
-        assert_eq!(api.take(&subscription).await.text(), "poison");
-    }
+    let (jobs, _) = paused_with_dead_letters(&site, "jobs", &dead).await;
+    seek_to(&site, &jobs, timestamp(-600)).await;
+    assert_delivers(&site, &jobs, &["first", "second", "third"]).await;
+
+    let (tasks, second_published) = paused_with_dead_letters(&site, "tasks", &dead).await;
+    seek_to(&site, &tasks, second_published).await;
+    assert_delivers(&site, &tasks, &["second", "third"]).await;
+    assert_delivers(&site, &letters, &["first"]).await;
+}
+
+async fn an_undo_restores_the_dead_letters_of_a_paused_subscription(backend: Backend) {
+    let site = Site::launch(backend, &[("UNDO_WINDOW", "1h")], false).await;
+    let unsubscribed = site.api.create_topic("dead").await;
+    let (jobs, _) = paused_with_dead_letters(&site, "jobs", &unsubscribed).await;
+
+    seek_to(&site, &jobs, timestamp(5)).await;
+    assert_eq!(site.json(0, &["undo", &short(&jobs)]).await[0]["messages"], 3);
+    assert_delivers(&site, &jobs, &["first", "second", "third"]).await;
 }
 
 async fn a_misspelled_label_is_reported(backend: Backend) {
