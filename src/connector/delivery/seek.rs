@@ -84,9 +84,16 @@ impl Delivery {
                 SeekTarget::Snapshot(snapshot.incarnation)
             }
         };
-        let has_dead_letter_policy = subscription.dead_letter_policy.is_some();
-        if has_dead_letter_policy && !entry.controls.is_paused {
-            self.flush_dead_letters(name, None).await?;
+
+        // Without delayed delivery, every seek to a time acknowledges the messages that were published before it.
+        let operation = operation_of(target, if entry.timetable.is_some() { by } else { SeekBy::PublishTime }, arrived_ms);
+        if subscription.dead_letter_policy.is_some() {
+            match operation {
+                _ if !entry.controls.is_paused => self.flush_dead_letters(name, None).await?,
+                // The dead-letter topic may drop what a pause has held back, so it gets only what the seek would remove.
+                Operation::Purge { time_ms, .. } => self.flush_dead_letters(name, Some(time_ms)).await?,
+                _ => {}
+            }
         }
         self.resources.restart_restores_of(subscription.incarnation).await?;
 
@@ -96,8 +103,6 @@ impl Delivery {
         }
         let filter = (has_addressed || entry.filter.is_some()).then(|| seek_filter(entry.clone()));
 
-        // Without delayed delivery, every seek to a time acknowledges the messages that were published before it.
-        let operation = operation_of(target, if entry.timetable.is_some() { by } else { SeekBy::PublishTime }, arrived_ms);
         let Operation::Purge { time_ms, .. } = operation else {
             return self.carry_out_seek(&entry, target, filter, operation).await.map(|()| 0);
         };
@@ -105,14 +110,7 @@ impl Delivery {
         let count_scheduled = || async { self.backlog(&entry, None).await.map_or(0, |backlog| backlog.scheduled) };
         let before = if entry.timetable.is_some() { count_scheduled().await } else { 0 };
 
-        let purge = async {
-            // The dead-letter topic may drop what a pause has held back. So only the letters that the purge would remove are
-            // forwarded, and only after they have been kept for an undo.
-            if has_dead_letter_policy && entry.controls.is_paused {
-                self.flush_dead_letters(name, Some(time_ms)).await?;
-            }
-            self.carry_out_seek(&entry, target, filter, operation).await.map(|()| true)
-        };
+        let purge = async { self.carry_out_seek(&entry, target, filter, operation).await.map(|()| true) };
         self.resources.undoably(Action::Purge { time_ms }, name.as_str(), purge).await?;
 
         let after = if before > 0 { count_scheduled().await } else { 0 };

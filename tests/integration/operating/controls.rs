@@ -19,7 +19,7 @@ for_each_broker!(
     a_pause_or_a_limit_is_named_as_the_cause,
     a_purge_forwards_the_dead_letters_of_a_paused_subscription,
     a_seek_delivers_the_later_dead_letters_of_a_paused_subscription_again,
-    an_undo_restores_the_dead_letters_of_a_paused_subscription
+    an_undo_keeps_no_second_copy_of_forwarded_dead_letters
 );
 crate::for_one_backend!(
     the_cli_and_the_console_pause_and_resume,
@@ -208,14 +208,16 @@ async fn a_seek_delivers_the_later_dead_letters_of_a_paused_subscription_again(b
     assert_delivers(&site, &letters, &["first"]).await;
 }
 
-async fn an_undo_restores_the_dead_letters_of_a_paused_subscription(backend: Backend) {
+async fn an_undo_keeps_no_second_copy_of_forwarded_dead_letters(backend: Backend) {
     let site = Site::launch(backend, &[("UNDO_WINDOW", "1h")], false).await;
-    let unsubscribed = site.api.create_topic("dead").await;
-    let (jobs, _) = paused_with_dead_letters(&site, "jobs", &unsubscribed).await;
+    let dead = site.api.create_topic("dead").await;
+    let letters = site.api.create_subscription("letters", &dead).await;
+    let (jobs, _) = paused_with_dead_letters(&site, "jobs", &dead).await;
 
     seek_to(&site, &jobs, timestamp(5)).await;
-    assert_eq!(site.json(0, &["undo", &short(&jobs)]).await[0]["messages"], 3);
-    assert_delivers(&site, &jobs, &["first", "second", "third"]).await;
+    assert_eq!(site.json(0, &["undo", &short(&jobs)]).await[0]["messages"], 1);
+    assert_delivers(&site, &jobs, &["third"]).await;
+    assert_delivers(&site, &letters, &["first", "second"]).await;
 }
 
 async fn a_misspelled_label_is_reported(backend: Backend) {
