@@ -42,8 +42,6 @@ use crate::{
 
 /// Dead letters per publish. The broker also limits their bytes.
 const BATCH: usize = 16;
-/// The same while a seek waits. A pause can have left any number of them.
-const FLUSH_BATCH: usize = 500;
 /// A dead letter is in memory as it was read, with its added attributes, and as the broker writes it.
 static FORWARDING: Profile = Profile::forwarding(Cost { copies: 3, per_message: 512 });
 /// Subscriptions whose statistics a scan reads at a time.
@@ -141,7 +139,7 @@ impl Role for Forwarder {
         let mut permit = None;
         while !stop.is_cancelled() {
             let began = Instant::now();
-            match delivery.forward_unless_paused(&name, permit.take()).await {
+            match delivery.forward_some(&name, permit.take()).await {
                 Ok(Forwarded::Done) => tokio::task::consume_budget().await,
                 Ok(Forwarded::Returned(why)) => warn(&why).await,
                 Ok(Forwarded::OverQuota) => {
@@ -169,33 +167,27 @@ impl Role for Forwarder {
 }
 
 impl Delivery {
-    /// Forwards the pending dead letters before a seek, which would treat them as backlog. A pause does not hold them back.
-    ///
-    /// With `before_ms`, only those that were published before that time are forwarded. The others may return to the backlog.
-    pub(in crate::connector) async fn flush_dead_letters(
-        &self,
-        name: &SubscriptionName,
-        before_ms: Option<u64>,
-    ) -> Result<(), ConnectorError> {
+    /// Forwards the pending dead letters before a seek, which would treat them as backlog.
+    pub(in crate::connector) async fn flush_dead_letters(&self, name: &SubscriptionName) -> Result<(), ConnectorError> {
         let deadline = Instant::now() + FLUSH_TIMEOUT;
-        let backlog = self.resources.backlog(name).await?;
-        if backlog.oldest_unacked_ms.zip(before_ms).is_some_and(|(oldest_ms, before_ms)| oldest_ms >= before_ms) {
-            return Ok(());
-        }
-
         let mut backoff = FLUSH_BACKOFF;
         // Each batch counts for at least one, so that consumers that keep failing cannot delay the seek indefinitely.
-        let mut pending = backlog.dead_letters;
+        let mut pending = self.resources.backlog(name).await?.dead_letters;
         while pending > 0 {
             if Instant::now() >= deadline {
                 return Err(ConnectorError::Unavailable(format!(
                     "{pending} dead letters of {name} must be forwarded before a seek"
                 )));
             }
-            match self.forward_some(name, FLUSH_BATCH, before_ms, None).await {
+            match self.forward_some(name, None).await {
                 Ok(Forwarded::Done | Forwarded::Returned(_)) => pending -= 1,
+                // Forwarding all that a pause has held back could fill the broker, and an undo could not restore it.
+                Ok(Forwarded::Paused) => {
+                    tracing::warn!(subscription = %name, pending, "the subscription is paused: the seek treats pending dead letters as backlog");
+                    break;
+                }
                 // Another task or node is forwarding them, or they wait for memory.
-                Ok(Forwarded::Nothing | Forwarded::NoMemory(..) | Forwarded::Paused) => backoff.wait().await,
+                Ok(Forwarded::Nothing | Forwarded::NoMemory(..)) => backoff.wait().await,
                 // A seek is how operators free space, so it must not fail for lack of it.
                 Ok(Forwarded::OverQuota) | Err(ConnectorError::Full(_)) => {
                     tracing::warn!(subscription = %name, pending, "there is no space: the seek treats pending dead letters as backlog");
@@ -220,32 +212,20 @@ impl Delivery {
         dead_letter_topic(entry).is_some_and(|topic| self.observer.storage.full_project(topic.as_str(), is_other).is_some())
     }
 
-    async fn forward_unless_paused(&self, name: &SubscriptionName, permit: Option<Permit>) -> Result<Forwarded, ConnectorError> {
+    /// `permit` is memory that the caller has already waited for.
+    async fn forward_some(&self, name: &SubscriptionName, permit: Option<Permit>) -> Result<Forwarded, ConnectorError> {
         let entry = self.resources.subscription(name).await?;
         // The cache may be behind the change that started this worker.
         if entry.controls.is_paused && Controls::of(&self.resources.read_subscription(name).await?.0.labels).is_paused {
             return Ok(Forwarded::Paused);
         }
-        self.forward_some(name, BATCH, None, permit).await
-    }
-
-    /// Letters that were published at `before_ms` or later return to the backlog instead. `permit` is memory that the caller has
-    /// already waited for.
-    async fn forward_some(
-        &self,
-        name: &SubscriptionName,
-        max: usize,
-        before_ms: Option<u64>,
-        permit: Option<Permit>,
-    ) -> Result<Forwarded, ConnectorError> {
-        let entry = self.resources.subscription(name).await?;
         if self.is_over_quota(&entry) {
             return Ok(Forwarded::OverQuota);
         }
         let channel = self.channel(&entry.queue);
         let account = channel.memory.in_tier(if self.runs_transforms(&entry).await { Tier::Long } else { Tier::Short });
         let room = Room::new(permit.unwrap_or_else(|| account.permit()), FORWARDING.cost, MEMORY_WAIT);
-        let Fetched { value: letters, memory } = match self.broker.take_dead_letters(&entry.queue, max, HOLD, room).await {
+        let Fetched { value: letters, memory } = match self.broker.take_dead_letters(&entry.queue, BATCH, HOLD, room).await {
             Err(EngineError::Gone) => return Ok(Forwarded::Nothing),
             fetched => fetched?,
         };
@@ -256,13 +236,6 @@ impl Delivery {
         };
         let held_until_ms = self.broker.now_ms() + HOLD.as_millis() as u64;
         let mut batch = LeaseBatch::of_dead_letters(&channel, &FORWARDING, letters, held_until_ms, permit);
-        if let Some(before_ms) = before_ms {
-            return_later_letters(&mut batch, before_ms).await?;
-            if batch.is_empty() {
-                return Ok(Forwarded::Done);
-            }
-        }
-
         let entry = self.resources.current(entry).await?;
         let rejection = match dead_letter_topic(&entry) {
             None => Some("the subscription has no dead-letter topic any more".to_owned()),
@@ -342,17 +315,6 @@ impl Delivery {
         }
         Ok(None)
     }
-}
-
-/// Leaves in the batch the dead letters that were published before the time, and returns the others to the backlog.
-async fn return_later_letters(batch: &mut LeaseBatch, before_ms: u64) -> Result<(), ConnectorError> {
-    let verdict = |letter: &Leased| match EncodedMessage::sealed(&letter.message) {
-        Some((_, published_ms)) if published_ms >= before_ms => Verdict::Nack(broker::Backoff::None),
-        _ => Verdict::Keep,
-    };
-    let verdicts: Vec<_> = batch.messages.iter().map(verdict).collect();
-    batch.decide(verdicts).try_write().await?;
-    Ok(())
 }
 
 fn dead_letter_topic(entry: &SubscriptionEntry) -> Option<&TopicName> {

@@ -85,15 +85,8 @@ impl Delivery {
             }
         };
 
-        // Without delayed delivery, every seek to a time acknowledges the messages that were published before it.
-        let operation = operation_of(target, if entry.timetable.is_some() { by } else { SeekBy::PublishTime }, arrived_ms);
         if subscription.dead_letter_policy.is_some() {
-            match operation {
-                _ if !entry.controls.is_paused => self.flush_dead_letters(name, None).await?,
-                // The dead-letter topic may drop what a pause has held back, so it gets only what the seek would remove.
-                Operation::Purge { time_ms, .. } => self.flush_dead_letters(name, Some(time_ms)).await?,
-                _ => {}
-            }
+            self.flush_dead_letters(name).await?;
         }
         self.resources.restart_restores_of(subscription.incarnation).await?;
 
@@ -103,6 +96,8 @@ impl Delivery {
         }
         let filter = (has_addressed || entry.filter.is_some()).then(|| seek_filter(entry.clone()));
 
+        // Without delayed delivery, every seek to a time acknowledges the messages that were published before it.
+        let operation = operation_of(target, if entry.timetable.is_some() { by } else { SeekBy::PublishTime }, arrived_ms);
         let Operation::Purge { time_ms, .. } = operation else {
             return self.carry_out_seek(&entry, target, filter, operation).await.map(|()| 0);
         };

@@ -17,9 +17,8 @@ use crate::{
 for_each_broker!(
     scheduled_messages_are_no_backlog,
     a_pause_or_a_limit_is_named_as_the_cause,
-    a_purge_forwards_the_dead_letters_of_a_paused_subscription,
     a_seek_delivers_the_later_dead_letters_of_a_paused_subscription_again,
-    an_undo_keeps_no_second_copy_of_forwarded_dead_letters
+    an_undo_restores_the_dead_letters_of_a_paused_subscription
 );
 crate::for_one_backend!(
     the_cli_and_the_console_pause_and_resume,
@@ -181,18 +180,6 @@ async fn assert_delivers(site: &Site, subscription: &str, expected: &[&str]) {
     assert_eq!(site.backlog(subscription).await, [""; 0]);
 }
 
-async fn a_purge_forwards_the_dead_letters_of_a_paused_subscription(backend: Backend) {
-    let site = Site::start(backend).await;
-    let dead = site.api.create_topic("dead").await;
-    let only_letters = "attributes:CloudPubSubDeadLetterSourceSubscription";
-    let letters = site.api.create_subscription_with("letters", &dead, |s| s.filter = only_letters.into()).await;
-
-    let (jobs, _) = paused_with_dead_letters(&site, "jobs", &dead).await;
-    seek_to(&site, &jobs, timestamp(5)).await;
-    assert_delivers(&site, &letters, &["first", "second"]).await;
-    assert_eq!(site.backlog(&jobs).await, [""; 0]);
-}
-
 async fn a_seek_delivers_the_later_dead_letters_of_a_paused_subscription_again(backend: Backend) {
     let site = Site::start(backend).await;
     let dead = site.api.create_topic("dead").await;
@@ -205,19 +192,17 @@ async fn a_seek_delivers_the_later_dead_letters_of_a_paused_subscription_again(b
     let (tasks, second_published) = paused_with_dead_letters(&site, "tasks", &dead).await;
     seek_to(&site, &tasks, second_published).await;
     assert_delivers(&site, &tasks, &["second", "third"]).await;
-    assert_delivers(&site, &letters, &["first"]).await;
+    assert_eq!(site.backlog(&letters).await, [""; 0]);
 }
 
-async fn an_undo_keeps_no_second_copy_of_forwarded_dead_letters(backend: Backend) {
+async fn an_undo_restores_the_dead_letters_of_a_paused_subscription(backend: Backend) {
     let site = Site::launch(backend, &[("UNDO_WINDOW", "1h")], false).await;
-    let dead = site.api.create_topic("dead").await;
-    let letters = site.api.create_subscription("letters", &dead).await;
-    let (jobs, _) = paused_with_dead_letters(&site, "jobs", &dead).await;
+    let unsubscribed = site.api.create_topic("dead").await;
+    let (jobs, _) = paused_with_dead_letters(&site, "jobs", &unsubscribed).await;
 
     seek_to(&site, &jobs, timestamp(5)).await;
-    assert_eq!(site.json(0, &["undo", &short(&jobs)]).await[0]["messages"], 1);
-    assert_delivers(&site, &jobs, &["third"]).await;
-    assert_delivers(&site, &letters, &["first", "second"]).await;
+    assert_eq!(site.json(0, &["undo", &short(&jobs)]).await[0]["messages"], 3);
+    assert_delivers(&site, &jobs, &["first", "second", "third"]).await;
 }
 
 async fn a_misspelled_label_is_reported(backend: Backend) {
