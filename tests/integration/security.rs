@@ -59,6 +59,7 @@ for_one_backend!(
     the_token_of_a_provider_says_who_calls,
     limits_are_refused_by_their_name,
     the_program_issues_lists_and_takes_back_keys,
+    the_seek_command_needs_only_the_subscriber_role,
 );
 
 const AUDIENCE: &str = "https://pubsub.googleapis.com/";
@@ -666,4 +667,14 @@ async fn the_program_issues_lists_and_takes_back_keys(_: Backend) {
     assert!(run(&["delete", id]).0);
     assert!(!run(&["delete", id]).0);
     assert_eq!(run(&["list"]), (true, String::new()));
+}
+
+async fn the_seek_command_needs_only_the_subscriber_role(backend: Backend) {
+    let site = site::Site::start(backend, &[]).await;
+    let address = site.fixture.nodes[0].address;
+    let run = |line: &str| site.run(&format!("subscriptions {line} --endpoint {address} --key-file subscriber.json"));
+    assert_eq!(run("describe p1/billing").0, 1);
+
+    let (code, output) = run("seek p1/billing --time +PT1M");
+    assert_eq!(code, 0, "{output}");
 }

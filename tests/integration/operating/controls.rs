@@ -17,6 +17,7 @@ use crate::{
 for_each_broker!(
     scheduled_messages_are_no_backlog,
     a_pause_or_a_limit_is_named_as_the_cause,
+    a_purge_warns_of_the_dead_letters_of_a_paused_subscription,
     a_seek_delivers_the_later_dead_letters_of_a_paused_subscription_again,
     an_undo_restores_the_dead_letters_of_a_paused_subscription
 );
@@ -178,6 +179,24 @@ async fn assert_delivers(site: &Site, subscription: &str, expected: &[&str]) {
 
     site.api.ack(subscription, &received).await;
     assert_eq!(site.backlog(subscription).await, [""; 0]);
+}
+
+async fn a_purge_warns_of_the_dead_letters_of_a_paused_subscription(backend: Backend) {
+    let site = Site::start(backend).await;
+    let dead = site.api.create_topic("dead").await;
+    let (jobs, _) = paused_with_dead_letters(&site, "jobs", &dead).await;
+    let endpoint = site.api.address().to_string();
+    let purge = ["subscriptions", "seek", &jobs, "--time", "+PT1M", "--endpoint", &endpoint];
+
+    site.expect_page(&format!("/subscriptions/{}", short(&jobs)), &["removes waiting dead letters without forwarding"]).await;
+    let paused = site.run(&purge).await;
+    assert_eq!(paused.code, 0, "{}", paused.stderr);
+    assert_mentions(&paused.stderr, &["is paused", "does not forward them"]);
+    assert_eq!(site.backlog(&jobs).await, [""; 0]);
+
+    set_labels(&site.api, &jobs, &[]).await;
+    let resumed = site.run(&purge).await;
+    assert_eq!((resumed.code, resumed.stderr.as_str()), (0, ""));
 }
 
 async fn a_seek_delivers_the_later_dead_letters_of_a_paused_subscription_again(backend: Backend) {
