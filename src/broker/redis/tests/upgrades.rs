@@ -2,6 +2,8 @@
 
 use std::collections::{HashMap, HashSet};
 
+use tokio_util::sync::CancellationToken;
+
 use super::{server::Server, *};
 use crate::broker::{older_nodes, verification::Mode};
 
@@ -59,16 +61,18 @@ async fn a_node_does_not_start_while_one_of_release_0_4_renews_its_heartbeat() {
 
     let url = server.url(0);
     let keys = HashSet::<String>::from_iter(server.keys("*"));
+    // A renewal is never cancelled: its write could still arrive, and conflict with the next one.
+    let stop = CancellationToken::new();
     let running = async {
-        loop {
-            tokio::time::sleep(Duration::from_millis(50)).await;
+        while stop.run_until_cancelled(tokio::time::sleep(Duration::from_millis(50))).await.is_some() {
             beat(600_000).await;
         }
     };
-    tokio::select! {
-        () = assert_rejected_for_an_older_node(&url) => {}
-        () = running => unreachable!(),
-    }
+    let starting = async {
+        assert_rejected_for_an_older_node(&url).await;
+        stop.cancel();
+    };
+    tokio::join!(running, starting);
     assert_eq!(HashSet::from_iter(server.keys("*")), keys);
 
     // The node is killed, and its heartbeat remains.
