@@ -4,7 +4,6 @@
 //! as Google's own clients do. Landline and Google take them alike.
 
 mod error;
-#[cfg(feature = "google-auth")]
 mod google;
 mod layered;
 mod proxy;
@@ -123,10 +122,7 @@ impl Target {
         if dialer.tls.is_none() && !proxy::is_loopback(dialer.endpoint.uri()) {
             return Err(self.invalid_endpoint(&"Application Default Credentials require https://"));
         }
-        #[cfg(feature = "google-auth")]
         let headers = google::headers().await;
-        #[cfg(not(feature = "google-auth"))]
-        let headers = Err("Application Default Credentials require a build with the google-auth feature".to_owned());
         headers.map(|headers| Dialer { google: Some(headers), ..dialer }).map_err(TargetError::DefaultCredentials)
     }
 

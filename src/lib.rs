@@ -102,13 +102,11 @@ mod cli;
 pub mod client;
 pub mod connector;
 pub mod dependencies;
-#[cfg(feature = "exports")]
 mod exports;
 #[cfg_attr(not(all_docs), doc(hidden))]
 pub mod mirror;
 pub mod model;
 mod platform;
-#[cfg(feature = "push")]
 #[cfg_attr(not(all_docs), doc(hidden))]
 pub mod push;
 mod released;

@@ -89,7 +89,6 @@ fn fsync_if_unsupported(file: &File, result: io::Result<()>) -> io::Result<()> {
 }
 
 /// Measures the memory that this process does not share with others that run the same executable.
-#[cfg_attr(not(feature = "transforms"), allow(dead_code))]
 pub(crate) enum PrivateMemory {
     /// `/proc/self/statm`.
     Statistics(File),
@@ -97,7 +96,6 @@ pub(crate) enum PrivateMemory {
     PeakGrowth { initial_bytes: usize },
 }
 
-#[cfg_attr(not(feature = "transforms"), allow(dead_code))]
 impl PrivateMemory {
     pub fn new() -> Self {
         File::open("/proc/self/statm").map_or_else(|_| Self::without_proc(), Self::Statistics)

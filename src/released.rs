@@ -8,7 +8,6 @@ pub(crate) mod app;
 pub(crate) mod auth;
 pub(crate) mod broker;
 pub(crate) mod connector;
-#[cfg(feature = "push")]
 mod push;
 pub(crate) mod settings;
 pub(crate) mod telemetry;

@@ -9,8 +9,6 @@ pub mod flow_control;
 pub mod lease;
 pub(crate) mod misspelled_labels;
 pub(crate) mod reader;
-#[cfg(feature = "schemas")]
 pub mod schema;
-#[cfg(feature = "transforms")]
 pub mod transform;
 pub(crate) mod wire;

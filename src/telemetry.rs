@@ -17,7 +17,6 @@ use std::{
 
 use opentelemetry::InstrumentationScope;
 
-#[cfg(feature = "push")]
 pub(crate) use self::context::inject;
 pub(crate) use self::{
     collector::Collector,

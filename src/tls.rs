@@ -69,7 +69,6 @@ pub(crate) fn http_client(ca_file: &Path) -> Result<reqwest::ClientBuilder, TlsE
 }
 
 /// The same for an object store: HTTP/1.1 only, and `ca_file` follows the rules of [`authorities`] alone.
-#[cfg(feature = "exports")]
 pub(crate) fn store_client(ca_file: &Path) -> Result<reqwest::ClientBuilder, TlsError> {
     client::system_config(ca_file, trust::Anchors::Roots).map(http_client_with)
 }

@@ -56,7 +56,6 @@ use super::{
         Routes,
     },
 };
-#[cfg(feature = "schemas")]
 use crate::connector::schemas::SchemaView;
 use crate::{
     connector::export::Stored,
@@ -66,7 +65,6 @@ use crate::{
 fn declared() -> Routes {
     let routes = Routes::default();
 
-    #[cfg(feature = "schemas")]
     let routes = routes
         .route("/schemas/new", InSomeProject(P::SchemasCreate), editor::create_route::<SchemaView>())
         .route("/schemas/{project}/{id}/edit", On(&[P::SchemasGet, P::SchemasCommit]), editor::edit_route::<SchemaView>())

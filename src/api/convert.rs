@@ -15,14 +15,12 @@ use crate::{
 };
 
 mod export;
-#[cfg(feature = "schemas")]
 mod schema;
 mod snapshot;
 mod subscription;
 mod topic;
 
 pub(crate) use export::{described, export_draft, rejection};
-#[cfg(feature = "schemas")]
 pub use schema::{definition_draft, detail, schema};
 pub use snapshot::{seek_target, snapshot, snapshot_draft};
 pub use subscription::{push_config, subscription, subscription_draft};

@@ -4,9 +4,7 @@ use std::sync::Arc;
 
 use tonic::codec::CompressionEncoding;
 
-#[cfg(feature = "transforms")]
 use super::proto::landline::message_transforms_server::MessageTransformsServer;
-#[cfg(feature = "schemas")]
 use super::proto::pubsub::schema_service_server::SchemaServiceServer;
 use super::proto::{
     externalscaler::external_scaler_server::ExternalScalerServer,
@@ -26,10 +24,8 @@ pub(crate) mod monitoring;
 mod publish_order;
 pub mod publisher;
 pub mod scaler;
-#[cfg(feature = "schemas")]
 pub mod schema;
 pub mod subscriber;
-#[cfg(feature = "transforms")]
 pub mod transforms;
 
 pub use front::Front;
@@ -37,10 +33,8 @@ pub use gate::Gate;
 pub use iam::IamPolicyService;
 pub use publisher::PublisherService;
 pub use scaler::ExternalScalerService;
-#[cfg(feature = "schemas")]
 pub use schema::SchemaService;
 pub use subscriber::SubscriberService;
-#[cfg(feature = "transforms")]
 pub use transforms::MessageTransformsService;
 
 // Requests may be compressed, answers are not: clients announce gzip whether they want it or not, and compressing every
@@ -68,7 +62,6 @@ pub fn iam(connector: Arc<Connector>, gate: Gate) -> Front<IamPolicyServer<IamPo
 }
 
 /// The SchemaService, ready to be routed to.
-#[cfg(feature = "schemas")]
 pub fn schemas(connector: Arc<Connector>, gate: Gate) -> Front<SchemaServiceServer<SchemaService>> {
     Front::new(
         SchemaServiceServer::new(SchemaService::new(connector, gate))
@@ -79,7 +72,6 @@ pub fn schemas(connector: Arc<Connector>, gate: Gate) -> Front<SchemaServiceServ
 }
 
 /// The methods on message transforms, ready to be routed to.
-#[cfg(feature = "transforms")]
 pub fn transforms(connector: Arc<Connector>, gate: Gate) -> Front<MessageTransformsServer<MessageTransformsService>> {
     Front::new(
         MessageTransformsServer::new(MessageTransformsService::new(connector, gate)).max_decoding_message_size(MAX_REQUEST_BYTES),

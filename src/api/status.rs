@@ -75,9 +75,7 @@ pub(crate) fn code_of(error: &ConnectorError) -> Code {
         | ConnectorError::LastRevision
         | ConnectorError::OlderNode { .. }
         | ConnectorError::AckIds(_) => Code::FailedPrecondition,
-        #[cfg(feature = "schemas")]
         ConnectorError::IncompatibleRevision { .. } => Code::FailedPrecondition,
-        #[cfg(feature = "transforms")]
         ConnectorError::UnusableFunction { .. } => Code::FailedPrecondition,
         ConnectorError::Contended | ConnectorError::PolicyChanged => Code::Aborted,
         ConnectorError::Closing | ConnectorError::Unavailable(_) => Code::Unavailable,

@@ -9,13 +9,12 @@ use crate::{
 };
 
 /// Empty if `EXPORTS_FILE` is not set.
-pub struct Exports(#[cfg(feature = "exports")] Option<Arc<crate::exports::Exports>>);
+pub struct Exports(Option<Arc<crate::exports::Exports>>);
 
 fn unusable(why: &str) -> Error {
     Error::File(format!("{ENVIRONMENT_PREFIX}EXPORTS_FILE: {why}"))
 }
 
-#[cfg(feature = "exports")]
 impl Exports {
     pub fn load(config: &Config) -> Result<Self, Error> {
         let file = Some(config.exports_file.as_path()).filter(|file| !file.as_os_str().is_empty());
@@ -38,25 +37,4 @@ impl Exports {
             exports.start(connector);
         }
     }
-}
-
-#[cfg(not(feature = "exports"))]
-impl Exports {
-    pub fn load(config: &Config) -> Result<Self, Error> {
-        if config.exports_file.as_os_str().is_empty() {
-            Ok(Self())
-        } else {
-            Err(unusable("this binary was built without the exports feature"))
-        }
-    }
-
-    pub fn check_dataset_files(&self) -> Result<(), Error> {
-        Ok(())
-    }
-
-    pub fn destinations(&self) -> Option<Arc<dyn Destinations>> {
-        None
-    }
-
-    pub fn start(&self, _: &Arc<Connector>) {}
 }

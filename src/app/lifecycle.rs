@@ -214,7 +214,6 @@ impl Front {
         } else {
             start::services(&core.connector, &gate, None)
         };
-        #[cfg(feature = "push")]
         self.dispatch.publish(core.push.issuer.clone());
         self.dispatch.follow_outages(core.connector.delivery.outages.clone());
         self.dispatch.open(services);

@@ -101,9 +101,7 @@ pub fn services(connector: &Arc<Connector>, gate: &Gate, faults: Option<&Arc<Fau
     add!(grpc::iam);
     add!(grpc::scaler);
     add!(grpc::metrics);
-    #[cfg(feature = "schemas")]
     add!(grpc::schemas);
-    #[cfg(feature = "transforms")]
     add!(grpc::transforms);
     services
 }

@@ -261,7 +261,6 @@ impl SigningKey {
         jsonwebtoken::encode(&header, claims, &self.key)
     }
 
-    #[cfg(feature = "push")]
     pub(crate) fn public_jwk(&self) -> Option<Jwk> {
         let mut jwk = Jwk::from_encoding_key(&self.key, Algorithm::RS256).ok()?;
         jwk.common.key_id.clone_from(&self.id);

@@ -3,7 +3,6 @@
 use std::{path::Path, sync::Arc};
 
 pub(crate) use super::embedded::log::create_data_directory;
-#[cfg(feature = "exports")]
 pub(crate) use super::postgres::external as external_postgres;
 use super::{
     Engine, EngineError, Guarantee, durability,

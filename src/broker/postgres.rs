@@ -15,7 +15,6 @@ mod catalog;
 mod database;
 mod delivery;
 mod encoding;
-#[cfg(feature = "exports")]
 pub(crate) mod external;
 mod log;
 mod migrations;

@@ -14,7 +14,6 @@ impl Connector {
     }
 
     /// The broker's time without the emulator's offset, for tokens that other programs check against their own clocks.
-    #[cfg(feature = "push")]
     pub(crate) fn real_time_ms(&self) -> u64 {
         self.broker.now_ms().saturating_sub(self.clock_offset().as_millis() as u64)
     }
@@ -60,7 +59,6 @@ impl Connector {
             Kind::Snapshot => self.resources.delete_snapshot(&Name::parse(name)?).await,
             Kind::Subscription => self.resources.delete_subscription(&Name::parse(name)?).await,
             Kind::Topic => self.resources.delete_topic(&Name::parse(name)?).await,
-            #[cfg(feature = "schemas")]
             Kind::Schema => self.resources.delete_schema(&Name::parse(name)?).await,
             _ => Ok(()),
         }

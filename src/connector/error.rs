@@ -142,10 +142,8 @@ pub(crate) enum ConnectorError {
     TooManyRevisions,
     #[error("Cannot delete last revision. Please use DeleteSchema.")]
     LastRevision,
-    #[cfg(feature = "schemas")]
     #[error("The schema revision is incompatible with revision {revision_id}: {difference}.")]
     IncompatibleRevision { revision_id: String, difference: String },
-    #[cfg(feature = "transforms")]
     #[error("The JavaScript function cannot be compiled ({field}: {reason}).")]
     UnusableFunction { field: String, reason: String },
     /// A label needs the support of every node.

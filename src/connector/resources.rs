@@ -18,13 +18,11 @@ pub(crate) mod policies;
 pub(super) mod redis_stream;
 pub(super) mod resolved;
 pub(super) mod route;
-#[cfg_attr(not(feature = "schemas"), path = "resources/schemas/off.rs")]
 pub mod schemas;
 pub(super) mod snapshots;
 pub(super) mod subscriptions;
 mod survivors;
 pub(crate) mod topics;
-#[cfg(feature = "transforms")]
 mod transforms;
 pub(crate) mod undo;
 pub(crate) mod validate;

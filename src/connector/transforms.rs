@@ -5,39 +5,23 @@
 //! a changed function holds for the whole backlog, and nothing that a function did is stored. Source: the pages on message
 //! transforms of the public documentation.
 
-#[cfg(feature = "transforms")]
 mod check;
-#[cfg(feature = "transforms")]
 mod job;
-#[cfg(not(feature = "transforms"))]
-mod off;
-#[cfg(feature = "transforms")]
 mod output;
-#[cfg(feature = "transforms")]
 mod pool;
-#[cfg(feature = "transforms")]
 mod process;
-#[cfg(feature = "transforms")]
 mod published;
-#[cfg(feature = "transforms")]
 mod runaway;
-#[cfg(feature = "transforms")]
 mod runner;
-#[cfg(feature = "transforms")]
 mod stored;
 #[cfg(test)]
-#[cfg(feature = "transforms")]
 mod tests;
-#[cfg(feature = "transforms")]
 mod trial;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-#[cfg(not(feature = "transforms"))]
-pub use self::off::use_worker_processes;
-#[cfg(feature = "transforms")]
 pub use self::{
     process::use_worker_processes,
     trial::{TrialOf, Tried},
@@ -59,7 +43,6 @@ pub(super) fn pipeline(transforms: &[MessageTransform]) -> Pipeline {
 }
 
 /// What a subscription's transforms made of a stored message.
-#[cfg_attr(not(feature = "transforms"), allow(dead_code))]
 pub(super) enum Transformed {
     /// The new message, with the ID and publish time of the stored one.
     Passed(Bytes),
@@ -71,22 +54,14 @@ pub(super) enum Transformed {
 }
 
 /// Runs functions on a pool of workers. The `owner` of a call is the resource or project whose share of the pool it uses.
-#[cfg_attr(not(feature = "transforms"), allow(dead_code))]
 pub(super) struct Transforms {
     broker: Arc<dyn Engine>,
     options: Arc<ConnectorConfig>,
-    #[cfg(feature = "transforms")]
     pool: pool::Interpreters,
 }
 
 impl Transforms {
-    #[cfg_attr(not(feature = "transforms"), allow(unused_variables))]
     pub fn new(broker: Arc<dyn Engine>, options: Arc<ConnectorConfig>, pools: Arc<Pools>) -> Self {
-        Self {
-            broker,
-            options,
-            #[cfg(feature = "transforms")]
-            pool: pool::Interpreters::new(pools),
-        }
+        Self { broker, options, pool: pool::Interpreters::new(pools) }
     }
 }

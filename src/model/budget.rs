@@ -16,7 +16,6 @@ mod workers;
 
 #[cfg(test)]
 pub(crate) use self::memory::Fault;
-#[cfg(feature = "transforms")]
 pub(crate) use self::workers::{Slot, WorkerAccount};
 pub(crate) use self::{
     idle::{Idle, Revoked},

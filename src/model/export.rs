@@ -86,7 +86,6 @@ pub(crate) struct Fault {
 }
 
 impl Fault {
-    #[cfg(feature = "exports")]
     pub fn quoting(self, detail: &str) -> Self {
         Self { detail: super::text::clipped(detail).into_owned(), ..self }
     }

@@ -3,9 +3,7 @@
 pub(crate) mod error;
 mod messages;
 mod resources;
-#[cfg(feature = "schemas")]
 pub(crate) mod schemas;
-#[cfg(feature = "transforms")]
 mod transforms;
 pub mod validate;
 

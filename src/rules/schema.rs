@@ -10,7 +10,6 @@ mod proto;
 
 pub(crate) use self::decode::Decoder;
 use self::limits::Origin;
-#[cfg(feature = "exports")]
 pub(crate) use self::{
     decimal::decimal_text,
     decode::export::{Field, FieldType, put_bytes, put_long},

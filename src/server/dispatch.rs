@@ -3,7 +3,6 @@
 mod admission;
 mod browsers;
 mod cors;
-#[cfg(feature = "push")]
 mod issuer;
 mod services;
 
@@ -82,16 +81,7 @@ impl Dispatch {
         cors_origins: &[String],
         traced: bool,
     ) -> Result<Self, SetupError> {
-        let grpc = Grpc {
-            shared: Arc::new(Shared {
-                early,
-                requests,
-                traced,
-                late: OnceLock::new(),
-                #[cfg(feature = "push")]
-                issuer: OnceLock::new(),
-            }),
-        };
+        let grpc = Grpc { shared: Arc::new(Shared { early, requests, traced, late: OnceLock::new(), issuer: OnceLock::new() }) };
         let rest = rest::service(grpc.clone())?;
         let cors = cors(cors_origins);
         Ok(Self {
@@ -129,7 +119,6 @@ impl Dispatch {
     }
 
     /// From now on the documents of this issuer are served.
-    #[cfg(feature = "push")]
     pub fn publish(&self, issuer: Arc<crate::push::Issuer>) {
         let _ = self.grpc.shared.issuer.set(issuer);
     }
@@ -168,7 +157,6 @@ impl Dispatch {
         if request.version() != Version::HTTP_2 && header_bytes(request.headers()) > HEADER_LIST_BYTES as usize {
             return plain(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "The headers of the request are too large.\n");
         }
-        #[cfg(feature = "push")]
         if crate::push::has_page(request.uri().path()) && [http::Method::GET, http::Method::HEAD].contains(request.method()) {
             return issuer::issuer_page(self.grpc.shared.issuer.get().cloned(), request.uri().path().to_owned());
         }

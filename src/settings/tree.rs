@@ -61,7 +61,6 @@ impl Config {
     }
 
     /// A service on localhost often trusts every caller, so a role in one project must not be enough to reach it.
-    #[cfg_attr(not(feature = "push"), allow(dead_code))]
     pub fn allows_loopback_push(&self) -> bool {
         self.push.internal_networks.unwrap_or(self.auth.mode() != Mode::Enforce)
     }

@@ -47,7 +47,6 @@ impl Watched {
     }
 
     /// Makes the next look find a change.
-    #[cfg(feature = "exports")]
     pub(crate) fn unseen(mut self) -> Self {
         self.seen.fill(Some(vec![0]));
         self

@@ -20,7 +20,6 @@ use crate::text_file::{reload_status::FileKind, reloaded::Reloaded};
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Anchors {
     /// Valid, self-signed ones, as in libpq.
-    #[cfg(feature = "exports")]
     Roots,
     /// Any, as in webpki, including an intermediate CA without its root and the server's own.
     All,
@@ -152,7 +151,6 @@ mod tests {
         let verifiers = [
             file(&path).unwrap(),
             system_and_file(&path, Anchors::All).unwrap(),
-            #[cfg(feature = "exports")]
             system_and_file(&path, Anchors::Roots).unwrap(),
         ];
 

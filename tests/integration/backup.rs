@@ -5,7 +5,6 @@ mod moves;
 mod partial;
 mod pruning;
 mod reading;
-#[cfg(feature = "exports")]
 mod s3;
 mod sample;
 mod undo;

@@ -2,7 +2,6 @@
 
 mod export;
 mod form;
-#[cfg(feature = "schemas")]
 mod schema;
 mod subscription;
 mod topic;

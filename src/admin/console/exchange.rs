@@ -94,7 +94,6 @@ impl Frame {
     /// Whether the user has a permission, such as `delete`, on the resource of this page.
     pub fn may(&self, verb: &str) -> bool {
         self.operator.as_ref().is_some_and(|operator| allows(operator.held, self.section, verb))
-            && (cfg!(feature = "schemas") || self.section != "schemas" || verb.starts_with("get"))
     }
 
     pub fn may_read_messages(&self) -> bool {
@@ -104,7 +103,6 @@ impl Frame {
     /// Whether the user may create such resources in some project.
     pub fn may_create(&self, collection: &str) -> bool {
         self.operator.as_ref().is_some_and(|operator| allows(operator.access.held_anywhere(), collection, "create"))
-            && (cfg!(feature = "schemas") || collection != "schemas")
     }
 
     /// Whether the resource of this page has a form that the user may submit.

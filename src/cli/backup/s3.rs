@@ -1,8 +1,5 @@
 //! `s3://` locations, which use the client of exports.
 
-#[cfg(not(feature = "exports"))]
-mod off;
-
 use std::{
     io,
     path::{Path, PathBuf},
@@ -11,9 +8,6 @@ use std::{
 use clap::Args;
 use tokio_util::sync::CancellationToken;
 
-#[cfg(not(feature = "exports"))]
-pub(super) use self::off::{Location, Object, Upload};
-#[cfg(feature = "exports")]
 pub(super) use crate::exports::archives::{Location, Object, Upload};
 
 #[derive(Debug, Clone, Args)]

@@ -24,7 +24,7 @@ const VERSION_MARK: &str = "+v";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Function {
     Pushing,
-    /// The node was built without push.
+    /// A node of 0.9.0 that was built without push.
     NotPushing,
     /// The node has `EXPORTS_FILE`.
     Exporting,

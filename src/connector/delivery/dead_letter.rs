@@ -282,7 +282,6 @@ impl Delivery {
 
     /// Publishes messages that failed their last attempt, each with its reason, which the broker does not store. They are still
     /// leased: the caller removes them if this returns true, and otherwise nacks them, which leaves them to the forwarder.
-    #[cfg(feature = "exports")]
     pub(crate) async fn forward_failed(
         &self,
         entry: &SubscriptionEntry,

@@ -19,7 +19,6 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-#[cfg_attr(not(feature = "push"), allow(unused_imports))]
 pub(crate) use self::{
     concurrent::Sink,
     serial::{SerialSink, Supply},

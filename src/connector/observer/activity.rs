@@ -407,7 +407,6 @@ impl Activity {
         }
     }
 
-    #[cfg_attr(not(feature = "push"), allow(dead_code))]
     pub fn push_failed(&self, version: u64, class: PushAnswer, status: Option<u16>, error: &str, now_ms: u64) {
         let error = clipped(error).into_owned();
         // A later transport error can quote the endpoint, as with the debug data of a GOAWAY frame.

@@ -71,8 +71,7 @@ impl Resources {
     /// unusable destination in its state.
     pub(crate) async fn check_archived(&self, resource: &Archived) -> Result<(), ConnectorError> {
         match resource {
-            Archived::Schema(_) if cfg!(feature = "schemas") => Ok(()),
-            Archived::Schema(_) => Err(ConnectorError::Unsupported("schema_settings")),
+            Archived::Schema(_) => Ok(()),
             Archived::Topic(stored) => {
                 if Deduplication::of(&stored.topic).is_some() {
                     self.check_deduplication(&Labels::new(), &stored.topic.labels).await?;
@@ -135,7 +134,6 @@ impl Resources {
             self.align_after_change(stored).await;
         }
 
-        #[cfg(feature = "schemas")]
         if let Archived::Schema(schema) = &resource {
             self.renew_topics_of(&schema.name).await?;
         }

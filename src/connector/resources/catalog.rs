@@ -20,7 +20,6 @@ use tokio::sync::broadcast::{
 };
 use tokio_util::sync::CancellationToken;
 
-#[cfg(feature = "schemas")]
 use super::schemas::SchemaEntry;
 use super::{
     deduplication::Deduplication, exact_durations::ExactDurations, route::RouteCache, subscriptions::export::Stored,
@@ -49,7 +48,6 @@ use crate::{
 /// and read again, which costs one broker read an entry.
 const MAX_ENTRIES: usize = 100_000;
 /// Schemas remembered. Each may have megabytes of definitions.
-#[cfg(feature = "schemas")]
 const MAX_SCHEMAS: usize = 1000;
 /// Reads of one record before giving up on a view that no change interrupts.
 const LOAD_TRIES: usize = 16;
@@ -318,7 +316,6 @@ pub(in crate::connector) struct Catalog {
     broker: Arc<dyn Engine>,
     topics: Cache<TopicEntry>,
     subscriptions: Cache<SubscriptionEntry>,
-    #[cfg(feature = "schemas")]
     schemas: Cache<SchemaEntry>,
     /// Record versions that are known to be durable, so that reading them does not wait for replicas.
     confirmed: RwLock<HashMap<(Kind, String), u64>>,
@@ -330,7 +327,6 @@ impl Catalog {
             broker,
             topics: Cache::new(MAX_ENTRIES),
             subscriptions: Cache::new(MAX_ENTRIES),
-            #[cfg(feature = "schemas")]
             schemas: Cache::new(MAX_SCHEMAS),
             confirmed: RwLock::default(),
         }
@@ -357,7 +353,6 @@ impl Catalog {
         }
     }
 
-    #[cfg(feature = "schemas")]
     pub async fn schema(&self, name: &crate::model::SchemaName) -> Result<Option<Arc<SchemaEntry>>, ConnectorError> {
         match self.schemas.get(name.as_str()) {
             Some(entry) => Ok(Some(entry)),
@@ -476,7 +471,6 @@ impl Catalog {
         self.subscriptions.forget(name);
     }
 
-    #[cfg(feature = "schemas")]
     pub fn forget_schema(&self, name: &str) {
         self.schemas.forget(name);
     }
@@ -484,7 +478,6 @@ impl Catalog {
     fn forget_all(&self) {
         self.topics.forget_all();
         self.subscriptions.forget_all();
-        #[cfg(feature = "schemas")]
         self.schemas.forget_all();
     }
 
@@ -497,7 +490,6 @@ impl Catalog {
         match event {
             Event::RecordChanged { kind: Kind::Topic, name } => self.forget_topic(name),
             Event::RecordChanged { kind: Kind::Subscription, name } => self.forget_subscription(name),
-            #[cfg(feature = "schemas")]
             Event::RecordChanged { kind: Kind::Schema, name } => self.schemas.forget(name),
             Event::RecordChanged { .. } | Event::DeadLetters(_) => {}
             Event::Reset => self.forget_all(),

@@ -11,7 +11,6 @@ pub(in crate::connector) struct ResolvedTopic {
     /// The schema that now has the name in the topic's settings. It may have replaced the one that the settings mean.
     pub(super) schema: Option<Arc<SchemaEntry>>,
     /// For compiling the schema on its first use.
-    #[cfg_attr(not(feature = "schemas"), allow(dead_code))]
     pub(super) pools: Arc<Pools>,
 }
 

@@ -24,7 +24,6 @@ mod check;
 mod copies;
 mod decode;
 mod entry;
-#[cfg(feature = "exports")]
 pub(crate) mod export;
 mod topic;
 

@@ -325,7 +325,6 @@ impl Resources {
 
     /// Writes a topic's record again as it is, so that other nodes read it, and what it names, before they take its next
     /// message. One that is gone needs nothing, nor does one that another client has written meanwhile.
-    #[cfg(feature = "schemas")]
     pub(in crate::connector) async fn renew_topic(&self, name: &TopicName) -> Result<(), ConnectorError> {
         let (topic, version) = match self.read_stored_topic(name).await {
             Err(ConnectorError::NotFound(_)) => return Ok(()),

@@ -8,7 +8,6 @@ mod excess;
 mod keeping;
 mod record;
 mod revocation;
-#[cfg(feature = "schemas")]
 mod schemas;
 mod stage;
 mod tombstones;

@@ -26,10 +26,8 @@ const SCAN_RETRY_DELAY: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Placement {
     /// The nodes that push divide the resources among themselves.
-    #[cfg_attr(not(feature = "push"), allow(dead_code))]
     OneNode,
     /// The same among the nodes that export.
-    #[cfg_attr(not(feature = "exports"), allow(dead_code))]
     OneExportingNode,
     EveryNode,
     /// A worker starts on any node that hears of a subscription's dead letters or of a change, and ends by itself. The only

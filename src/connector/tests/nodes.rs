@@ -53,7 +53,6 @@ fn avro(field: &str) -> DefinitionDraft {
     DefinitionDraft { kind: Some(crate::model::SchemaType::Avro), text, compiled: None }
 }
 
-#[cfg(feature = "schemas")]
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
 async fn a_changed_schema_of_a_topic_is_in_force_on_a_node_that_was_not_told() {
@@ -99,7 +98,6 @@ async fn a_changed_schema_of_a_topic_is_in_force_on_a_node_that_was_not_told() {
     assert_eq!(nodes.publish("late").await, Err(Error::NotFound("t11".into())));
 }
 
-#[cfg(feature = "transforms")]
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
 async fn changed_transforms_are_in_force_on_a_node_that_was_not_told() {

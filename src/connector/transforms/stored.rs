@@ -21,9 +21,6 @@ const LEASED_TIME: Duration = Duration::from_secs(5);
 
 impl Transforms {
     /// Transforms the first messages: as many as fit one response and are done within [`LEASED_TIME`] and half of the lease.
-    ///
-    /// # Errors
-    /// None here; a build without transforms rejects the call.
     pub async fn run_on_leased(
         &self,
         owner: &str,

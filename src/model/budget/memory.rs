@@ -271,7 +271,6 @@ impl Permit {
     }
 
     /// Exchanges the permit for one of the response tier. If that takes too long, the holder must drop it.
-    #[cfg_attr(not(feature = "push"), allow(dead_code))]
     pub async fn prolong(&mut self) -> bool {
         if self.account.tier != Tier::Response {
             let account = Account { has_peer: false, ..self.account.in_tier(Tier::Response) };
@@ -283,7 +282,6 @@ impl Permit {
 
     /// Call when the endpoint has responded to the push that holds this permit. That earns its owner more requests beside hung
     /// endpoints, for as long as the next response can take.
-    #[cfg_attr(not(feature = "push"), allow(dead_code))]
     pub fn note_response(&self, ack_deadline: Duration) {
         self.account.owner.note_response(self.size, ack_deadline);
     }

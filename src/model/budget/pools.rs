@@ -28,7 +28,6 @@ pub(crate) struct Pools {
     /// Transform workers whose functions need a lot of memory.
     pub large_transforms: Arc<WorkerPool>,
     /// The right to ask for a transform worker, for resources whose functions exceed their limits.
-    #[cfg(feature = "transforms")]
     pub runaway_turns: Arc<WorkerPool>,
     /// Threads that convert large REST bodies.
     pub conversions: Arc<WorkerPool>,
@@ -53,7 +52,6 @@ impl Default for Pools {
             deliveries: MemoryPool::new("deliveries", percent(DELIVERIES_PERCENT)),
             transforms: WorkerPool::untimed("transforms", transform_workers),
             large_transforms: WorkerPool::timed("large_transforms", large_transform_workers),
-            #[cfg(feature = "transforms")]
             runaway_turns: WorkerPool::untimed("runaway_transforms", 1),
             conversions: WorkerPool::timed("rest_conversions", 4),
             compilations: WorkerPool::timed("schema_compilations", 2),

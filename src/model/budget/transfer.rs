@@ -123,7 +123,6 @@ impl<G: Send + 'static> Transfer<G> {
     }
 
     /// Resolves if the transfer loses its memory. A transport that waits for its peer would not notice that.
-    #[cfg_attr(not(feature = "push"), allow(dead_code))]
     pub fn revoked(&mut self) -> impl Future<Output = Revoked> + use<G> {
         let revocation = OptionFuture::from(self.revocation.take());
         async {

@@ -211,7 +211,6 @@ impl WorkerAccount {
     }
 
     /// The second report within [`SLOW_PERIOD`] marks the owner as slow. A single one may be an accident.
-    #[cfg_attr(not(feature = "transforms"), allow(dead_code))]
     pub fn report_slow(&self) {
         let reported = &self.owner.own.history.reported;
         if reported.is_running() {
@@ -220,12 +219,10 @@ impl WorkerAccount {
         reported.extend(SLOW_PERIOD);
     }
 
-    #[cfg_attr(not(feature = "transforms"), allow(dead_code))]
     pub fn is_runaway(&self) -> bool {
         self.owner.own.history.is_runaway.load(Relaxed)
     }
 
-    #[cfg_attr(not(feature = "transforms"), allow(dead_code))]
     pub fn set_runaway(&self, is_runaway: bool) {
         self.owner.own.history.is_runaway.store(is_runaway, Relaxed);
     }
@@ -236,7 +233,6 @@ impl WorkerAccount {
 }
 
 impl Slot {
-    #[cfg_attr(not(feature = "transforms"), allow(dead_code))]
     pub fn account(&self) -> &WorkerAccount {
         &self.account
     }

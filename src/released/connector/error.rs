@@ -105,9 +105,7 @@ macro_rules! conversions {
                     $(ConnectorError::$variant $(($value))? $({ $($field),+ })? => {
                         Self::$variant $(($value))? $({ $($field),+ })?
                     })+
-                    #[cfg(feature = "schemas")]
                     ConnectorError::IncompatibleRevision { .. } => Self::Schema(error.to_string()),
-                    #[cfg(feature = "transforms")]
                     ConnectorError::UnusableFunction { .. } => Self::Text(error.to_string()),
                     ConnectorError::DeadLettersNeedSpace { .. } => Self::Full(error.to_string()),
                     ConnectorError::ShortExtension { passed, low } => Self::AckDeadline { passed, low },

@@ -5,7 +5,6 @@
 mod binary;
 mod compatibility;
 mod default;
-#[cfg(feature = "exports")]
 pub(super) mod export;
 mod json;
 mod parser;

@@ -1,6 +1,5 @@
 //! Converts binary messages to JSON for display.
 
-#[cfg(feature = "exports")]
 pub(super) mod export;
 
 use std::io;

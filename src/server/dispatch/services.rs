@@ -86,7 +86,6 @@ pub(super) struct Shared {
     /// Services that need the broker, once it is there.
     pub(super) late: OnceLock<Services>,
     /// The issuer of push tokens, whose documents everybody may read.
-    #[cfg(feature = "push")]
     pub(super) issuer: OnceLock<Arc<crate::push::Issuer>>,
 }
 
@@ -134,14 +133,8 @@ impl Grpc {
 pub fn within(
     services: Services,
 ) -> Result<impl Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future = Answer> + Clone, SetupError> {
-    let shared = Shared {
-        early: services,
-        late: OnceLock::new(),
-        requests: Arc::default(),
-        traced: false,
-        #[cfg(feature = "push")]
-        issuer: OnceLock::new(),
-    };
+    let shared =
+        Shared { early: services, late: OnceLock::new(), requests: Arc::default(), traced: false, issuer: OnceLock::new() };
     rest::service(Grpc { shared: Arc::new(shared) })
 }
 

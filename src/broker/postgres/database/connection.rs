@@ -210,7 +210,6 @@ impl Connection {
     }
 
     /// For statements that have their own timeouts and error handling.
-    #[cfg(feature = "exports")]
     pub fn client(&self) -> &Client {
         &self.client
     }

@@ -51,7 +51,6 @@ pub struct Url {
     pub tls: TlsOptions,
     pub schema: String,
     pub pool_size: usize,
-    #[cfg(feature = "exports")]
     pub has_pool_size: bool,
     pub max_size: Option<u64>,
     pub poll_interval: Option<Duration>,
@@ -106,7 +105,6 @@ impl Url {
             has_managed_failover: take(given, "failover", "managed", |text| (text == "managed").then_some(()))?.is_some(),
             schema: take(given, "schema", "up to 63 lowercase letters, digits and underscores", identifier)?
                 .unwrap_or_else(|| DEFAULT_SCHEMA.into()),
-            #[cfg(feature = "exports")]
             has_pool_size: given.contains_key("pool_size"),
             pool_size: take(given, "pool_size", "a positive number", positive)?.map_or(DEFAULT_POOL_SIZE, usize::from),
             max_size: take(given, "max_size", "a size such as 500MB or 80GB", size)?,

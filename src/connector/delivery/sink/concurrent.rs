@@ -85,10 +85,8 @@ impl Default for Starts {
 }
 
 /// Dropping this cancels the deliveries.
-#[cfg_attr(not(feature = "push"), allow(dead_code))]
 pub(crate) struct InFlight(JoinSet<Option<Consumer>>);
 
-#[cfg(feature = "push")]
 impl InFlight {
     pub async fn finish(mut self) {
         while self.0.join_next().await.is_some() {}
@@ -127,7 +125,6 @@ impl Delivery {
     /// Delivers a subscription to the sink that `open` makes, until it is deleted or no longer served or `stop` is cancelled.
     ///
     /// Returns the deliveries that are still in flight, so that a slow one delays no successor.
-    #[cfg_attr(not(feature = "push"), allow(dead_code))]
     pub(crate) async fn drive<S: Sink>(
         self: &Arc<Self>,
         name: &str,
