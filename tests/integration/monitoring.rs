@@ -294,6 +294,7 @@ async fn descriptors_describe_the_metrics(backend: Backend) {
             "valueType": "INT64",
             "unit": "By",
             "description": descriptor["description"],
+            "metadata": {"samplePeriod": "60s", "ingestDelay": "30s"},
             "monitoredResourceTypes": ["pubsub_subscription"],
         });
         assert_eq!(descriptor, expected);

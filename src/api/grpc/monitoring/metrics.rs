@@ -1,5 +1,7 @@
 //! The metrics that are served, with Google's names, kinds, units and resource types.
 
+use std::time::Duration;
+
 use tonic::{Code, Status};
 
 use super::{
@@ -11,12 +13,12 @@ use crate::{
         convert::DELETED_TOPIC,
         proto::google_api::{
             LabelDescriptor, MetricDescriptor,
-            metric_descriptor::{MetricKind, ValueType},
+            metric_descriptor::{MetricDescriptorMetadata, MetricKind, ValueType},
         },
         status::with_details,
     },
     connector::{
-        monitor::minutes::{Quantity, Source},
+        monitor::minutes::{CURRENT_MS, MINUTE_MS, Quantity, Source},
         traffic::Flow,
     },
     model::{access::Permission, text::clipped},
@@ -28,6 +30,9 @@ pub const REGION: &str = "metric.labels.region";
 pub const DELIVERY_TYPE: &str = "metric.labels.delivery_type";
 pub const DELIVERY_TYPES: [&str; 4] = ["pull", "push", "bigquery", "cloud_storage"];
 const TOPIC_OF_SUBSCRIPTION: &str = "metadata.system_labels.topic_id";
+
+/// A query for a minute that is overdue by `CURRENT_MS` fails instead of omitting it. The rest allows for the collector's clock.
+const INGEST_DELAY: Duration = Duration::from_millis(2 * CURRENT_MS);
 
 const BY_REGION: &[(&str, &str)] = &[(REGION, "global")];
 /// Failures are not counted.
@@ -169,6 +174,10 @@ impl Metric {
             value_type: ValueType::Int64.into(),
             unit: self.unit().into(),
             description: self.description().into(),
+            metadata: Some(MetricDescriptorMetadata {
+                sample_period: Duration::from_millis(MINUTE_MS).try_into().ok(),
+                ingest_delay: INGEST_DELAY.try_into().ok(),
+            }),
             monitored_resource_types: vec![self.resource().name.into()],
         }
     }
