@@ -315,9 +315,11 @@ async fn descriptors_describe_the_metrics(backend: Backend) {
             [("pubsub.googleapis.com/topic/byte_cost", Code::NotFound), ("custom.googleapis.com/a", Code::PermissionDenied)]
         {
             let got = client.call("GetMetricDescriptor", &format!("/metricDescriptors/{metric}"), json!({})).await;
+            assert_eq!(got.unwrap_err().code, code, "{metric}");
             let listed = list(json!({"filter": format!("metric.type = starts_with(\"{metric}\")")})).await;
-            assert_eq!([got.unwrap_err().code, listed.unwrap_err().code], [code; 2], "{metric}");
+            assert_eq!(listed.unwrap(), json!({}), "{metric}");
         }
+        assert_eq!(list(json!({"filter": "resource.type = pubsub_snapshot"})).await.unwrap(), json!({}));
     }
 }
 

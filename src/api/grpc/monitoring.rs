@@ -143,9 +143,6 @@ impl MetricService for MonitoringService {
         filter.check_fields(&[filter::METRIC_TYPE, filter::RESOURCE_TYPE, filter::PROJECT])?;
 
         let mut selected: Vec<_> = METRICS.iter().filter(|metric| filter.matches(&metric.fields(project))).collect();
-        if selected.is_empty() {
-            return Err(metrics::unknown(&request.filter));
-        }
 
         // A token is the type of the page's first metric.
         if !request.page_token.is_empty() {
