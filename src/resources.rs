@@ -6,6 +6,7 @@
 mod caller;
 mod coerce;
 mod compare;
+mod created;
 mod dead_letters;
 mod document;
 pub(crate) mod import;
@@ -18,7 +19,7 @@ mod text;
 mod unlisted;
 
 pub(crate) use self::{
-    caller::Retries, compare::KEEPS_UNLISTED_POLICIES, incomplete::IncompleteTopics, merge::History,
+    caller::Retries, compare::KEEPS_UNLISTED_POLICIES, created::Created, incomplete::IncompleteTopics, merge::History,
     survivors::describe_replaced, unlisted::UnlistedPolicies,
 };
 pub use self::{

@@ -14,45 +14,59 @@ use tonic::{
 };
 
 use crate::{
-    api::proto::pubsub as pb,
+    api::proto::{
+        pubsub::{self as pb, seek_request::Target},
+        rpc::Code,
+    },
     client::Connection,
     model::migration::BY_PUBLISH_TIME_HEADER,
-    resources::{Failure, Retries},
+    resources::{Created, Failure, Retries},
 };
 
 /// The request of a unary method.
 pub(super) trait Rpc: Message {
     const PATH: &'static str;
     type Response: Message + Default;
+
+    /// The resources that it refers to, beginning with the one that it creates, reads or changes.
+    fn names(&self) -> Vec<&str>;
 }
 
 macro_rules! rpcs {
-    ($($request:ident: $method:literal -> $response:ty;)*) => {$(
+    ($($request:ident: $method:literal -> $response:ty, $names:expr;)*) => {$(
         impl Rpc for pb::$request {
             const PATH: &'static str = concat!("/google.pubsub.v1.", $method);
             type Response = $response;
+
+            fn names(&self) -> Vec<&str> {
+                let names: fn(&Self) -> Vec<&str> = $names;
+                names(self)
+            }
         }
     )*};
 }
 
 rpcs! {
-    Topic: "Publisher/CreateTopic" -> pb::Topic;
-    GetTopicRequest: "Publisher/GetTopic" -> pb::Topic;
-    UpdateTopicRequest: "Publisher/UpdateTopic" -> pb::Topic;
-    DeleteTopicRequest: "Publisher/DeleteTopic" -> ();
-    ListTopicsRequest: "Publisher/ListTopics" -> pb::ListTopicsResponse;
-    ListTopicSubscriptionsRequest: "Publisher/ListTopicSubscriptions" -> pb::ListTopicSubscriptionsResponse;
-    Subscription: "Subscriber/CreateSubscription" -> pb::Subscription;
-    GetSubscriptionRequest: "Subscriber/GetSubscription" -> pb::Subscription;
-    UpdateSubscriptionRequest: "Subscriber/UpdateSubscription" -> pb::Subscription;
-    DeleteSubscriptionRequest: "Subscriber/DeleteSubscription" -> ();
-    ListSubscriptionsRequest: "Subscriber/ListSubscriptions" -> pb::ListSubscriptionsResponse;
-    ModifyPushConfigRequest: "Subscriber/ModifyPushConfig" -> ();
-    SeekRequest: "Subscriber/Seek" -> pb::SeekResponse;
-    CreateSnapshotRequest: "Subscriber/CreateSnapshot" -> pb::Snapshot;
-    DeleteSnapshotRequest: "Subscriber/DeleteSnapshot" -> ();
-    ListSnapshotsRequest: "Subscriber/ListSnapshots" -> pb::ListSnapshotsResponse;
-    ListSchemaRevisionsRequest: "SchemaService/ListSchemaRevisions" -> pb::ListSchemaRevisionsResponse;
+    Topic: "Publisher/CreateTopic" -> pb::Topic, |r| vec![&r.name];
+    GetTopicRequest: "Publisher/GetTopic" -> pb::Topic, |r| vec![&r.topic];
+    UpdateTopicRequest: "Publisher/UpdateTopic" -> pb::Topic, |r| r.topic.iter().flat_map(Rpc::names).collect();
+    DeleteTopicRequest: "Publisher/DeleteTopic" -> (), |r| vec![&r.topic];
+    ListTopicsRequest: "Publisher/ListTopics" -> pb::ListTopicsResponse, |r| vec![&r.project];
+    ListTopicSubscriptionsRequest: "Publisher/ListTopicSubscriptions" -> pb::ListTopicSubscriptionsResponse, |r| vec![&r.topic];
+    Subscription: "Subscriber/CreateSubscription" -> pb::Subscription, |r| vec![&r.name, &r.topic];
+    GetSubscriptionRequest: "Subscriber/GetSubscription" -> pb::Subscription, |r| vec![&r.subscription];
+    UpdateSubscriptionRequest: "Subscriber/UpdateSubscription" -> pb::Subscription, |r| r.subscription.iter().flat_map(Rpc::names).collect();
+    DeleteSubscriptionRequest: "Subscriber/DeleteSubscription" -> (), |r| vec![&r.subscription];
+    ListSubscriptionsRequest: "Subscriber/ListSubscriptions" -> pb::ListSubscriptionsResponse, |r| vec![&r.project];
+    ModifyPushConfigRequest: "Subscriber/ModifyPushConfig" -> (), |r| vec![&r.subscription];
+    SeekRequest: "Subscriber/Seek" -> pb::SeekResponse, |r| match &r.target {
+        Some(Target::Snapshot(snapshot)) => vec![&r.subscription, snapshot],
+        _ => vec![&r.subscription],
+    };
+    CreateSnapshotRequest: "Subscriber/CreateSnapshot" -> pb::Snapshot, |r| vec![&r.name, &r.subscription];
+    DeleteSnapshotRequest: "Subscriber/DeleteSnapshot" -> (), |r| vec![&r.snapshot];
+    ListSnapshotsRequest: "Subscriber/ListSnapshots" -> pb::ListSnapshotsResponse, |r| vec![&r.project];
+    ListSchemaRevisionsRequest: "SchemaService/ListSchemaRevisions" -> pb::ListSchemaRevisionsResponse, |r| vec![&r.name];
 }
 
 /// The request of a method that returns pages.
@@ -87,12 +101,13 @@ lists! {
 #[derive(Clone)]
 pub(super) struct Api {
     pub connection: Connection,
+    pub created: Created,
     retries: Retries,
 }
 
 impl Api {
     pub fn new(connection: Connection) -> Self {
-        Self { connection, retries: Retries::remote() }
+        Self { connection, created: Created::default(), retries: Retries::remote() }
     }
 
     pub async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, Failure> {
@@ -105,7 +120,20 @@ impl Api {
         encoded.extend_from_slice(more_fields);
 
         let encoded = Bytes::from(encoded);
-        self.retries.run(R::PATH, || Box::pin(send(self.connection.clone(), R::PATH, encoded.clone()))).await
+        self.exchange(R::PATH, encoded, &request.names()).await
+    }
+
+    async fn exchange(&self, path: &'static str, request: Bytes, names: &[&str]) -> Result<Bytes, Failure> {
+        let attempt = || self.retries.run(path, || Box::pin(send(self.connection.clone(), path, request.clone())));
+        let result = self.created.wait_for(names, attempt).await;
+
+        // After a lost response, the retry of a creation finds the resource.
+        if path.contains("/Create") && result.as_ref().err().is_none_or(|failure| failure.has_code(Code::AlreadyExists)) {
+            self.created.add(names[0]);
+        } else if path.contains("/Delete") && result.is_ok() {
+            self.created.remove(names[0]);
+        }
+        result
     }
 
     pub async fn list<R: List + Clone>(&self, mut request: R) -> Result<Vec<R::Item>, Failure> {

@@ -18,6 +18,7 @@ use crate::{
         message_transform::Transform, publisher_client::PublisherClient, subscriber_client::SubscriberClient,
     },
     model::migration::{Audit, MARKER},
+    resources::Failure,
 };
 
 /// How a route has to treat its messages.
@@ -128,8 +129,15 @@ async fn read_topic(links: &Links, topic: &str) -> Result<Option<Topic>> {
 }
 
 async fn read_subscription(links: &Links, subscription: &str) -> Result<Option<Subscription>> {
-    let request = routed(GetSubscriptionRequest { subscription: subscription.to_owned() }, "subscription", subscription);
-    unless_denied(subscription, SubscriberClient::new(links.source.take()).get_subscription(request).await)
+    let attempt = || async {
+        let request = routed(GetSubscriptionRequest { subscription: subscription.to_owned() }, "subscription", subscription);
+        match SubscriberClient::new(links.source.take()).get_subscription(request).await {
+            Err(status) if status.code() == Code::NotFound => Err(Failure::of(&status)),
+            result => Ok(result),
+        }
+    };
+    let result = links.source_catalog.api.created.wait_for(&[subscription], attempt).await;
+    unless_denied(subscription, result.unwrap_or_else(|failure| Err(Status::not_found(failure.message))))
 }
 
 /// A caller that may publish or pull is not always allowed to read the resource.

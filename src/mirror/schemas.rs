@@ -20,7 +20,7 @@ use crate::{
 /// The schemas of one side.
 #[derive(Clone)]
 pub(super) struct Catalog {
-    api: Api,
+    pub api: Api,
     pub role: Role,
 }
 

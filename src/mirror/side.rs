@@ -134,7 +134,15 @@ impl Side {
 
     pub async fn subscriptions(&self, project: &str) -> Result<Vec<Subscription>> {
         let request = pb::ListSubscriptionsRequest { project: format!("projects/{project}"), ..Default::default() };
-        self.list(&format!("projects/{project}/subscriptions"), request).await
+        let collection = format!("projects/{project}/subscriptions");
+        let mut listed = self.list(&collection, request).await?;
+
+        for name in self.api.created.recent_in(&collection) {
+            if !listed.iter().any(|subscription| subscription.name == name) {
+                listed.extend(self.find_subscription(&name).await?);
+            }
+        }
+        Ok(listed)
     }
 
     /// Creates a helper subscription unless it exists.

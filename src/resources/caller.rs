@@ -16,6 +16,7 @@ use serde_json::Value;
 use tonic::body::Body;
 use tower::Service;
 
+use super::Created;
 use crate::{
     api::{
         proto::rpc::Code,
@@ -29,7 +30,7 @@ use crate::{
 
 /// Attempts of a call over the network, and the delays between them.
 const TRIES: u32 = 5;
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(400), Duration::from_secs(4));
+pub(super) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(400), Duration::from_secs(4));
 /// How long an exhausted quota or an outage is retried while no call succeeds. Google's quotas are per minute.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(75);
 /// Codes that Google's clients retry in addition to `UNAVAILABLE`.
@@ -152,6 +153,8 @@ impl Retries {
 pub struct Caller<S> {
     rest: S,
     retries: Retries,
+    /// `None` within the process, where a new resource exists at once.
+    created: Option<Created>,
 }
 
 impl Caller<Rest<Connection>> {
@@ -160,7 +163,7 @@ impl Caller<Rest<Connection>> {
     /// # Errors
     /// When the API's descriptors are faulty.
     pub fn remote(connection: Connection) -> Result<Self, SetupError> {
-        Ok(Self { rest: rest::service(connection)?, retries: Retries::remote() })
+        Ok(Self { rest: rest::service(connection)?, retries: Retries::remote(), created: Some(Created::default()) })
     }
 }
 
@@ -170,7 +173,7 @@ where
 {
     /// Calls a service within the process, once.
     pub fn within(rest: S) -> Self {
-        Self { rest, retries: Retries::new(1) }
+        Self { rest, retries: Retries::new(1), created: None }
     }
 
     /// Reads something that may not be there.
@@ -207,7 +210,20 @@ where
     /// # Errors
     /// What the API says against it.
     pub async fn call(&self, method: &Method, path: &str, body: Option<&Value>) -> Result<Value, Failure> {
-        self.retrying(path, || self.once(method, path, body)).await
+        let attempt = || self.retrying(path, || self.once(method, path, body));
+        let Some(created) = &self.created else { return attempt().await };
+
+        let subject = subject_of(path);
+        let mut names = vec![subject];
+        body.into_iter().for_each(|body| collect_names(body, &mut names));
+        let response = created.wait_for(&names, attempt).await?;
+
+        if method == Method::DELETE {
+            created.remove(subject);
+        } else if method == Method::PUT || method == Method::POST && subject.ends_with("/schemas") {
+            response["name"].as_str().into_iter().for_each(|name| created.add(name));
+        }
+        Ok(response)
     }
 
     /// Gives `attempt` the time limit and the retries of a call to `path`.
@@ -234,6 +250,21 @@ where
         }
         let text = |field: &str| value["error"][field].as_str().unwrap_or(code.as_str()).to_owned();
         Err(Failure { status: text("status"), message: text("message") })
+    }
+}
+
+/// A path without its query and its custom verb. A project's ID can have a colon too.
+fn subject_of(path: &str) -> &str {
+    let path = path.split_once('?').map_or(path, |(path, _)| path);
+    path.rsplit_once(':').filter(|(_, verb)| !verb.contains('/')).map_or(path, |(name, _)| name)
+}
+
+/// Adds the names of the resources that a request refers to.
+fn collect_names<'a>(value: &'a Value, names: &mut Vec<&'a str>) {
+    match value {
+        Value::String(text) if text.starts_with("projects/") => names.push(text),
+        Value::Object(fields) => fields.values().for_each(|field| collect_names(field, names)),
+        _ => {}
     }
 }
 

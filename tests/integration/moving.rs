@@ -4,6 +4,7 @@
 mod cutover;
 mod exact;
 mod finishing;
+mod google;
 pub mod harness;
 mod importing;
 mod losses;
