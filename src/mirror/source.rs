@@ -24,8 +24,8 @@ use crate::{
     model::{EncodedMessage, migration::MARKER},
 };
 
-/// Ack ids a request: Google bounds requests at 512 KiB, and an id has some 200 bytes.
-const ACK_IDS: usize = 2000;
+/// The encoded ack IDs of one request. Google rejects a request over 512 KiB, and does not promise a length for its IDs.
+const ACK_ID_BYTES: usize = 256 << 10;
 /// Sent over an idle stream, as official clients do, so that nothing on the way takes it for dead.
 const HEARTBEAT: Duration = Duration::from_secs(30);
 /// Bounds on how long a stream must last, without a response, before it counts as open.
@@ -84,6 +84,19 @@ fn was_open(stage: Stage, lifetime: Duration, ended: &Status) -> bool {
 fn is_unexplained(message: &Bytes, echoes: &Echoes) -> bool {
     EncodedMessage::attribute_of(message, MARKER).is_some()
         && EncodedMessage::sealed(message).is_some_and(|(id, _)| !echoes.contains(id))
+}
+
+/// Splits ack IDs into the lists of as few requests as their size allows.
+fn requests_of(mut ids: &[String]) -> impl Iterator<Item = &[String]> {
+    std::iter::from_fn(move || {
+        let mut bytes = 0;
+        let fitting = ids.iter().take_while(|id| {
+            bytes += prost::encoding::string::encoded_len(1, id);
+            bytes <= ACK_ID_BYTES
+        });
+        let count = fitting.count().max(1);
+        ids.split_off(..count)
+    })
 }
 
 /// What is sent back.
@@ -198,7 +211,7 @@ impl Source {
     /// Sends back what comes, until nothing more will.
     pub async fn settle(mut self, mut work: mpsc::UnboundedReceiver<Settle>, progress: Arc<Progress>) {
         let mut some = Vec::new();
-        while work.recv_many(&mut some, ACK_IDS).await > 0 {
+        while work.recv_many(&mut some, usize::MAX).await > 0 {
             let (mut acks, mut nacks, mut extensions) = (Vec::new(), Vec::new(), Vec::new());
             for item in some.drain(..) {
                 match item {
@@ -207,11 +220,11 @@ impl Source {
                     Settle::Extend(ids) => extensions.extend(ids),
                 }
             }
-            for ack_ids in acks.chunks(ACK_IDS) {
+            for ack_ids in requests_of(&acks) {
                 self.acknowledge(ack_ids, &progress).await;
             }
             for (ids, seconds) in [(extensions, self.ack_deadline_seconds), (nacks, 0)] {
-                for ack_ids in ids.chunks(ACK_IDS) {
+                for ack_ids in requests_of(&ids) {
                     self.modify(ack_ids, seconds, &progress).await;
                 }
             }
@@ -247,6 +260,28 @@ impl Source {
             let Err(status) = with_timeout(answer).await else { return };
             progress.error(&format!("ModifyAckDeadline: {}", text(&status)));
             pause.wait().await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::*;
+
+    #[test]
+    fn a_request_stays_within_googles_limit_whatever_the_length_of_the_ids() {
+        assert_eq!(requests_of(&[]).count(), 0);
+        for (length, requests) in [(4, 1), (300, 12), (2000, 77)] {
+            let ids: Vec<_> = (0..10_000).map(|number| format!("{number:0length$}")).collect();
+            let lists: Vec<_> = requests_of(&ids).collect();
+            assert_eq!((lists.len(), lists.concat()), (requests, ids.clone()));
+
+            for list in lists {
+                let request = AcknowledgeRequest { subscription: "s".repeat(400), ack_ids: list.to_vec() };
+                assert!(request.encoded_len() <= 512 << 10);
+            }
         }
     }
 }
