@@ -14,6 +14,7 @@ mod recipients;
 mod replication;
 mod round_trips;
 mod schema;
+mod setup;
 mod spilling;
 mod stalls;
 mod storage;
