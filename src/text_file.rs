@@ -72,11 +72,6 @@ pub(crate) fn unquoted(value: &str) -> &str {
     ['"', '\''].iter().find_map(|&quote| value.strip_prefix(quote)?.strip_suffix(quote)).unwrap_or(value)
 }
 
-/// Whether a text that begins with these bytes is UTF-16 or UTF-32.
-pub(crate) fn is_wide(start: &[u8]) -> bool {
-    matches!(start, [0xFF, 0xFE, ..] | [0xFE, 0xFF, ..] | [1..=0x7F, 0, ..] | [0, 1..=0x7F, ..] | [0, 0, 0xFE, 0xFF, ..])
-}
-
 /// Adds the likely cause to a syntax error if the text has a no-break space outside quotes and comments.
 pub(crate) fn explain(text: &str, error: &str) -> String {
     let has_one = |line: &str| {
@@ -88,30 +83,15 @@ pub(crate) fn explain(text: &str, error: &str) -> String {
     }
 }
 
-/// Decodes UTF-8 or UTF-16, removes byte order marks and normalizes line endings.
+/// Decodes UTF-8, or UTF-16 with a byte order mark. Removes such marks and normalizes line endings.
 pub(crate) fn decode(bytes: &[u8]) -> io::Result<String> {
-    let text = match bytes {
-        [0xFF, 0xFE, 0, 0, ..] | [0, 0, 0xFE, 0xFF, ..] => return Err(invalid("the file is UTF-32; save it as UTF-8".into())),
-        // Without a byte order mark, the zero byte of the first ASCII character gives the byte order.
-        [0xFF, 0xFE, ..] | [1..=0x7F, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
-        [0xFE, 0xFF, ..] | [0, 1..=0x7F, ..] => utf16(bytes, u16::from_be_bytes)?,
-        _ => utf8(bytes)?,
-    };
+    let (text, encoding, is_malformed) = encoding_rs::UTF_8.decode(bytes);
+    if is_malformed || text.contains('\0') {
+        return Err(invalid(format!("the file is not valid {} text; save it as UTF-8", encoding.name())));
+    }
+
     // Concatenated files, such as a certificate chain, have a byte order mark at the start of each part.
     Ok(text.trim_start_matches('\u{FEFF}').replace("\r\n", "\n").replace('\r', "\n").replace("\n\u{FEFF}", "\n"))
-}
-
-fn utf8(bytes: &[u8]) -> io::Result<String> {
-    str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
-        let line = bytes[..error.valid_up_to()].split(|&byte| byte == b'\n').count();
-        invalid(format!("line {line} is not valid UTF-8; save the file as UTF-8"))
-    })
-}
-
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
-    let (units, rest) = bytes.as_chunks();
-    let text: Result<String, _> = char::decode_utf16(units.iter().copied().map(unit)).collect();
-    text.ok().filter(|_| rest.is_empty()).ok_or_else(|| invalid("the file is not valid UTF-16; save it as UTF-8".into()))
 }
 
 fn invalid(message: String) -> io::Error {
@@ -125,14 +105,13 @@ mod tests {
     #[test]
     fn every_encoding_and_line_ending_gives_the_same_text() {
         let clean = "name: café 🦀\nport: 1\n";
-        for mark in ["", "\u{FEFF}"] {
-            for ending in ["\n", "\r\n", "\r"] {
-                let text = format!("{mark}{}", clean.replace('\n', ending));
-                let little = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-                let big = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
-                for bytes in [text.into_bytes(), little, big] {
-                    assert_eq!(decode(&bytes).unwrap(), clean, "{bytes:?}");
-                }
+        for ending in ["\n", "\r\n", "\r"] {
+            let plain = clean.replace('\n', ending);
+            let marked = format!("\u{FEFF}{plain}");
+            let little = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            let big = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();
+            for bytes in [plain.into_bytes(), marked.into_bytes(), little, big] {
+                assert_eq!(decode(&bytes).unwrap(), clean, "{bytes:?}");
             }
         }
         assert_eq!(decode("\u{FEFF}a\r\n\u{FEFF}b\r\n".as_bytes()).unwrap(), "a\nb\n");
@@ -140,10 +119,10 @@ mod tests {
 
     #[test]
     fn other_encodings_are_rejected_with_the_cause() {
-        let error = |bytes: &[u8]| decode(bytes).unwrap_err().to_string();
-        assert_eq!(error(b"a\ncaf\xE9\n"), "line 2 is not valid UTF-8; save the file as UTF-8");
-        assert_eq!(error(b"\xFF\xFEa\0b"), "the file is not valid UTF-16; save it as UTF-8");
-        assert_eq!(error(b"\xFF\xFE\0\0a\0\0\0"), "the file is UTF-32; save it as UTF-8");
+        // Windows-1252, UTF-16 without a mark, UTF-16 appended to UTF-8, a cut-off UTF-16 file, and UTF-32.
+        for bytes in [&b"a\ncaf\xE9\n"[..], b"a\0\n\0", b"a\nb\0\n\0", b"\xFF\xFEa\0b", b"\xFF\xFE\0\0a\0\0\0"] {
+            assert!(decode(bytes).unwrap_err().to_string().ends_with(" text; save it as UTF-8"), "{bytes:?}");
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use clap::value_parser;
+use encoding_rs::{Encoding, UTF_8};
 use http::Method;
 use prost::Message;
 use serde_json::json;
@@ -212,7 +213,7 @@ struct Lines {
 impl Lines {
     fn new(input: Box<dyn Read>) -> io::Result<Self> {
         let mut input = BufReader::with_capacity(BATCH_BYTES, input);
-        if text_file::is_wide(input.fill_buf()?) {
+        if Encoding::for_bom(input.fill_buf()?).is_some_and(|(encoding, _)| encoding != UTF_8) {
             let text = text_file::read_from(input)?;
             input = BufReader::with_capacity(BATCH_BYTES, Box::new(Cursor::new(text)));
         }
