@@ -2,7 +2,6 @@
 //!
 //! Editors and shells on Windows write byte order marks, UTF-16 and CRLF line endings. Parsers get UTF-8 with `\n` only.
 
-pub(crate) mod json;
 pub(crate) mod path;
 pub(crate) mod reload_status;
 pub(crate) mod reloaded;
@@ -35,6 +34,16 @@ pub(crate) fn read(path: impl AsRef<Path>) -> io::Result<String> {
         Some(index) => Err(io::Error::new(io::ErrorKind::InvalidData, Conflict(index + 1))),
         None => Ok(text),
     }
+}
+
+/// Reads a file of structured data. In a `.json` file, comments and trailing commas become spaces, so that lines keep their numbers.
+pub(crate) fn read_data(path: &Path) -> io::Result<String> {
+    let mut text = read(path)?;
+    if path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("json")) {
+        json_strip_comments::strip(&mut text)
+            .map_err(|_| invalid("the file is not JSON: a / is outside quotes and comments".into()))?;
+    }
+    Ok(text)
 }
 
 /// A marker that version control has left on this line.
@@ -123,6 +132,20 @@ mod tests {
         for bytes in [&b"a\ncaf\xE9\n"[..], b"a\0\n\0", b"a\nb\0\n\0", b"\xFF\xFEa\0b", b"\xFF\xFE\0\0a\0\0\0"] {
             assert!(decode(bytes).unwrap_err().to_string().ends_with(" text; save it as UTF-8"), "{bytes:?}");
         }
+    }
+
+    #[test]
+    fn json_can_have_comments_and_yaml_keeps_its_slashes() {
+        let directory = tempfile::tempdir().unwrap();
+        let read = |name: &str, text: &str| {
+            std::fs::write(directory.path().join(name), text).unwrap();
+            yaml::Node::read(&read_data(&directory.path().join(name)).unwrap()).unwrap()
+        };
+
+        let node = read("a.JSON", "// é\n{\"a\": \"http://x/*\\\"\", /* \"b\": 1,\n*/ \"c\": [1, // it's one\n]}");
+        assert_eq!(node.value(), serde_json::json!({"a": "http://x/*\"", "c": [1]}));
+        assert_eq!(node.find("c"), yaml::Place { line: 3, column: 9 });
+        assert_eq!(read("a.yaml", "{a: http://x, b: 1 // 2}").value(), serde_json::json!({"a": "http://x", "b": "1 // 2"}));
     }
 
     #[test]

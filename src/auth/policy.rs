@@ -256,7 +256,7 @@ impl Mistake {
 
 fn read(path: &Path) -> Result<(Written, Compiled), PolicyError> {
     let wrong = |text: String| PolicyError(path.to_owned(), text);
-    let text = text_file::read(path).map_err(|e| wrong(e.to_string()))?;
+    let text = text_file::read_data(path).map_err(|e| wrong(e.to_string()))?;
     let extension = path.extension().and_then(|e| e.to_str()).unwrap_or_default().to_ascii_lowercase();
     match extension.as_str() {
         // Standard input has no extension, and JSON is valid YAML.

@@ -48,7 +48,7 @@ pub(super) struct Place {
 impl Mapping {
     /// Contacts no destination. Errors begin with the file and the line.
     pub fn read(path: &Path) -> Result<Self, String> {
-        let text = text_file::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
+        let text = text_file::read_data(path).map_err(|error| format!("{}: {error}", path.display()))?;
         Self::parse(&text).map_err(|(place, why)| format!("{}:{place}: {why}", path.display()))
     }
 
@@ -95,7 +95,7 @@ impl Mapping {
 /// Opens an `s3://` URL with a file that has only the S3 keys of one bucket.
 pub(super) fn read_store(path: &Path, url: &str) -> Result<Bucket, String> {
     let url = bucket::parse_url(url).filter(|url| url.has_host()).ok_or("the location must have the form s3://BUCKET/PATH")?;
-    let text = text_file::read(path).map_err(|error| format!("{}: {error}", text_file::path::shown(path)))?;
+    let text = text_file::read_data(path).map_err(|error| format!("{}: {error}", text_file::path::shown(path)))?;
 
     let opened = Node::read(&text).and_then(|root| bucket::open_s3(&url, Entry::new(&root, &bucket::KEYS[2..])?));
     opened.map_err(|(place, why)| format!("{}:{place}: {why}", path.display()))

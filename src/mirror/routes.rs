@@ -55,7 +55,7 @@ fn check_name(name: &str, collection: &'static str) -> Result<()> {
 
 fn read(path: &Path) -> Result<Vec<Route>> {
     let invalid = |cause: String| Error::RoutesFile { path: path.to_owned(), cause };
-    let text = text_file::read(path).map_err(|error| invalid(error.to_string()))?;
+    let text = text_file::read_data(path).map_err(|error| invalid(error.to_string()))?;
     Ok(text_file::yaml::deserialize::<Routes>(&text).map_err(invalid)?.routes)
 }
 

@@ -122,7 +122,7 @@ impl Resource {
     /// The error has a line for each mistake.
     pub(crate) fn read_part(path: &Path, kind: Kind, name: &str, field: Option<&str>) -> Result<Value, String> {
         let source = path.display().to_string();
-        let text = text_file::read(path).map_err(|error| format!("{source}: {error}"))?;
+        let text = text_file::read_data(path).map_err(|error| format!("{source}: {error}"))?;
         if Node::documents(&text).is_ok_and(|documents| documents.is_empty()) {
             return Err(format!("{source}: the file is empty"));
         }
@@ -158,7 +158,7 @@ impl Document {
     /// Everything that is wrong with it, each with its place, resource, field and value.
     pub fn read(path: &Path) -> Result<Self, Vec<String>> {
         let source = path.display().to_string();
-        let text = text_file::read(path).map_err(|e| vec![format!("{source}: {e}")])?;
+        let text = text_file::read_data(path).map_err(|e| vec![format!("{source}: {e}")])?;
         Self::parse(&source, &text)
     }
 

@@ -97,7 +97,7 @@ pub fn read_all(kind: Kind, paths: &[PathBuf]) -> Result<Vec<Map<String, Value>>
 
 /// Reads gcloud's JSON list or YAML documents, a single resource, or the response of a REST list call.
 fn read(kind: Kind, path: &Path) -> Result<Vec<Map<String, Value>>, String> {
-    let text = text_file::read(path).map_err(|e| e.to_string())?;
+    let text = text_file::read_data(path).map_err(|e| e.to_string())?;
     if text.trim().is_empty() {
         return Err("the file is empty, as after a failed export; an empty list is written as []".into());
     }
@@ -124,7 +124,7 @@ fn read(kind: Kind, path: &Path) -> Result<Vec<Map<String, Value>>, String> {
 }
 
 pub fn read_policy(path: &Path) -> Result<Map<String, Value>, String> {
-    let text = text_file::read(path).map_err(|e| e.to_string())?;
+    let text = text_file::read_data(path).map_err(|e| e.to_string())?;
     match Node::read(&text).map_err(|(place, why)| format!("{place}: {why}"))?.value() {
         Value::Object(policy)
             if !text.trim().is_empty()

@@ -60,7 +60,7 @@ pub enum Content {
 impl Node {
     /// Reads the documents of a text, except empty ones.
     pub fn documents(text: &str) -> Result<Vec<Self>, Error> {
-        let mut text = with_whole_characters(&super::json::without_comments(text));
+        let mut text = with_whole_characters(text);
         for _ in 0..MAX_REPARSED_BYTES / text.len().max(1) {
             match builder::build(&text) {
                 Err((place, why)) if why == TAB_ERROR => text.insert(place.offset_in(&text), ' '),
@@ -261,14 +261,6 @@ mod tests {
         assert_eq!(value("---\na: [1]\nb:\n---\n---\na: [2]\nb: [3]\n---\n"), json!({"a": [1, 2], "b": [3]}));
         assert_eq!(value("é:\t1\nb: 'x:\ty'\nc:\t\tword"), json!({"é": 1, "b": "x:\ty", "c": "word"}));
         assert_eq!(deserialize::<Vec<String>>("[1.10, 007, true]").unwrap(), ["1.10", "007", "true"]);
-    }
-
-    #[test]
-    fn json_can_have_comments_and_yaml_keeps_its_slashes() {
-        let node = Node::read("// é\n{\"a\": \"http://x/*\\\"\", /* \"b\": 1,\n*/ \"c\": [1, // it's one\n]}").unwrap();
-        assert_eq!(node.value(), json!({"a": "http://x/*\"", "c": [1]}));
-        assert_eq!(node.find("c"), Place { line: 3, column: 9 });
-        assert_eq!(Node::read("{a: http://x, b: 1 // 2}").unwrap().value(), json!({"a": "http://x", "b": "1 // 2"}));
     }
 
     #[test]

@@ -23,7 +23,7 @@ const NOT_RSA: &str = "not an RSA key of 2,048 to 8,192 bits";
 
 /// Returns the keys in a file as keys of `email`. `id` selects one key of a set, or names a key that has no ID.
 pub(crate) fn read(path: &Path, email: &str, id: Option<&str>, warn: impl Fn(String)) -> Result<Vec<IssuedKey>, KeysError> {
-    let text = text_file::read(path).map_err(|error| KeysError::File(path.to_owned(), error))?;
+    let text = text_file::read_data(path).map_err(|error| KeysError::File(path.to_owned(), error))?;
     parse(&text, email, id, warn).map_err(|problem| KeysError::Content(path.to_owned(), problem))
 }
 
@@ -73,8 +73,8 @@ fn entries(text: &str) -> Result<Vec<(Option<String>, Value)>, String> {
         return Ok(vec![(None, text.into())]);
     }
 
-    let object: Map<String, Value> = serde_json::from_str(&text_file::json::without_comments(text))
-        .map_err(|error| format!("{EXPECTED} ({})", text_file::explain(text, &error.to_string())))?;
+    let object: Map<String, Value> =
+        serde_json::from_str(text).map_err(|error| format!("{EXPECTED} ({})", text_file::explain(text, &error.to_string())))?;
     let with_id = |jwk: Value| (jwk["kid"].as_str().map(str::to_owned), jwk);
     match object.get("keys") {
         Some(Value::Array(jwks)) => Ok(jwks.iter().cloned().map(with_id).collect()),
