@@ -104,11 +104,8 @@ fn asked(query: &str) -> Result<(Vec<SubscriptionName>, Duration), String> {
     Ok((names, timeout))
 }
 
-/// `30s`, `1.5s` or `30`.
 fn duration(text: &str) -> Option<Duration> {
-    let seconds: f64 = text.trim_end_matches('s').parse().ok()?;
-    let duration = Duration::try_from_secs_f64(seconds).ok()?;
-    (duration <= TIMEOUT.1).then_some(duration)
+    crate::text_file::scalar::duration(text).filter(|duration| *duration <= TIMEOUT.1)
 }
 
 #[cfg(test)]

@@ -175,7 +175,7 @@ async fn draw(now_ms: u64) -> Result<Stored, ConnectorError> {
         _ => return Err(ConnectorError::Internal("cannot generate a signing key".into())),
     };
     let id: [u8; 20] = rand::random();
-    Ok(Stored { id: id.iter().map(|byte| format!("{byte:02x}")).collect(), pkcs8, created_ms: now_ms })
+    Ok(Stored { id: hex::encode(id), pkcs8, created_ms: now_ms })
 }
 
 impl KeySet {

@@ -2,7 +2,8 @@
 
 use std::net::IpAddr;
 
-use reqwest::Url;
+use ipnet::IpNet;
+use url::Url;
 
 use super::value;
 
@@ -23,9 +24,6 @@ pub(super) fn exceptions(given: &str) -> Option<String> {
 }
 
 fn is_exception(item: &str) -> bool {
-    match item.split_once('/').map(|(address, bits)| (address.parse::<IpAddr>(), bits.parse::<u8>())) {
-        Some((Ok(address), Ok(bits))) => bits <= if address.is_ipv4() { 32 } else { 128 },
-        Some(_) => false,
-        None => item.parse::<IpAddr>().is_ok() || item.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)),
-    }
+    let is_name = item.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+    is_name || item.parse::<IpAddr>().is_ok() || item.parse::<IpNet>().is_ok()
 }

@@ -10,6 +10,7 @@ use std::{
 
 use http::{HeaderName, HeaderValue};
 use tracing_subscriber::filter::Targets;
+use url::Url;
 
 pub use crate::broker::factory::Durability;
 use crate::broker::factory::Location;
@@ -119,12 +120,17 @@ pub(super) fn allowed(text: &str) -> Option<bool> {
 
 /// An http or https URL that paths can be put behind; empty for none.
 pub(super) fn issuer(text: &str) -> Option<String> {
-    let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
-    let legal = |rest: &str| {
-        let graphic = rest.bytes().all(|b| b.is_ascii_graphic() && !b"?#\"\\".contains(&b));
-        graphic && !rest.is_empty() && !rest.starts_with('/') && !rest.ends_with('/')
+    // Tokens carry the text as it is written, so the parser must have had nothing to correct in it.
+    let is_legal = |url: Url| {
+        let after_scheme = text.strip_prefix(url.scheme()).and_then(|rest| rest.strip_prefix("://"));
+        after_scheme.is_some_and(|rest| !rest.starts_with('/') && !rest.ends_with('/'))
+            && text.bytes().all(|b| b.is_ascii_graphic() && !b"?#\"\\".contains(&b))
     };
-    (text.is_empty() || rest.is_some_and(legal)).then(|| text.to_owned())
+    (text.is_empty() || http_url(text).is_some_and(is_legal)).then(|| text.to_owned())
+}
+
+fn http_url(text: &str) -> Option<Url> {
+    Url::parse(text).ok().filter(|url| ["http", "https"].contains(&url.scheme()))
 }
 
 /// Parses an HTTP or HTTPS URL that has only a host and a port.
@@ -133,20 +139,16 @@ pub(super) fn console_url(text: &str) -> Option<String> {
         return Some(String::new());
     }
 
-    let url = reqwest::Url::parse(text).ok().filter(|url| ["http", "https"].contains(&url.scheme()))?;
+    let url = http_url(text)?;
     Some(url.origin().ascii_serialization()).filter(|origin| url.as_str() == format!("{origin}/"))
 }
 
 /// Origins of pages that browsers may let call: `*`, or `scheme://host[:port]` as browsers write them, separated by commas.
 pub(super) fn origins(given: &str) -> Option<Vec<String>> {
-    let origin = |item: &str| {
-        if item == "localhost" {
-            return Some(item.to_owned());
-        }
-        let host = item.strip_prefix("https://").or_else(|| item.strip_prefix("http://"))?;
-        let legal = !host.is_empty() && host.bytes().all(|b| b.is_ascii_graphic() && !b"/?#@\"\\*".contains(&b));
-        // Browsers write schemes and hosts in lower case, and origins are compared byte by byte.
-        legal.then(|| item.to_ascii_lowercase())
+    // Origins are compared byte by byte with what browsers send. The parser would take `*` for a letter of the host.
+    let origin = |item: &str| match item {
+        "localhost" => Some(item.to_owned()),
+        _ => console_url(item).filter(|origin| !origin.contains('*')),
     };
     let items = texts(given)?;
     if items == ["*"] {

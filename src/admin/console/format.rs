@@ -34,11 +34,7 @@ pub fn rate(per_second: f64) -> String {
 
 /// A number of bytes.
 pub fn size(bytes: u64) -> String {
-    let units = [(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
-    match units.into_iter().find(|(unit, _)| bytes >= *unit) {
-        Some((unit, name)) => format!("{:.1} {name}", bytes as f64 / unit as f64),
-        None => format!("{bytes} B"),
-    }
+    bytesize::ByteSize(bytes).to_string()
 }
 
 /// A point in time, milliseconds since the epoch, as RFC 3339 writes it.

@@ -114,18 +114,8 @@ impl fmt::Debug for Address {
 }
 
 fn decode(text: &str) -> Result<String, String> {
-    let mut out = Vec::with_capacity(text.len());
-    let mut bytes = text.bytes();
-    while let Some(byte) = bytes.next() {
-        if byte != b'%' {
-            out.push(byte);
-            continue;
-        }
-        let digits = [bytes.next(), bytes.next()].map(|d| d.and_then(|d| char::from(d).to_digit(16)));
-        let [Some(high), Some(low)] = digits else { return Err("an incomplete percent encoding in user or password".to_owned()) };
-        out.push((high * 16 + low) as u8);
-    }
-    String::from_utf8(out).map_err(|_| "user or password is not UTF-8".to_owned())
+    let decoded = percent_encoding::percent_decode_str(text).decode_utf8();
+    decoded.map(String::from).map_err(|_| "user or password is not UTF-8".to_owned())
 }
 
 fn endpoint(text: &str, default_port: u16) -> Result<Endpoint, String> {

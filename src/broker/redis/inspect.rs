@@ -124,7 +124,7 @@ fn read_leases(stored: &[u8], chunk: u64, into: &mut Vec<Lease>) -> Result<(), E
     from.bytes(keys)?;
     while !from.is_empty() {
         let number = from.u64()?;
-        let node = from.bytes(8)?[..4].iter().map(|byte| format!("{byte:02x}")).collect();
+        let node = hex::encode(&from.bytes(8)?[..4]);
         from.u64()?;
         let deadline_ms = from.u64()?;
         from.u8()?;

@@ -90,7 +90,7 @@ pub static HASH: LazyLock<String> = LazyLock::new(|| sha1(&text(""))[..HASH_DIGI
 
 /// Redis identifies scripts by SHA-1.
 pub fn sha1(text: &str) -> String {
-    digest(&SHA1_FOR_LEGACY_USE_ONLY, text.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, text.as_bytes()))
 }
 
 /// The name of this build's library.

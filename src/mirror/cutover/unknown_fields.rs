@@ -73,8 +73,7 @@ impl UnknownFields {
     pub fn to_labels(&self) -> Labels {
         let mut labels = Labels::new();
         for (index, chunk) in self.0.chunks(BYTES_PER_LABEL).enumerate() {
-            let digits: Vec<_> = chunk.iter().map(|byte| format!("{byte:02x}")).collect();
-            labels.insert(format!("{LABEL_PREFIX}{index:02}"), digits.concat());
+            labels.insert(format!("{LABEL_PREFIX}{index:02}"), hex::encode(chunk));
         }
         labels
     }
@@ -83,9 +82,7 @@ impl UnknownFields {
     pub fn from_labels(labels: &Labels) -> Option<Self> {
         let mut encoded = Vec::new();
         for (_, digits) in labels.iter().filter(|(key, _)| key.starts_with(LABEL_PREFIX)) {
-            for start in (0..digits.len()).step_by(2) {
-                encoded.push(u8::from_str_radix(digits.get(start..start + 2)?, 16).ok()?);
-            }
+            encoded.extend(hex::decode(digits).ok()?);
         }
         Some(Self(encoded))
     }
