@@ -96,7 +96,6 @@ fn declared() -> Routes {
         .route("/subscriptions/{project}/{id}/messages", Messages, get(messages::page))
         .route("/subscriptions/{project}/{id}/tail", Messages, get(tail::of_subscription))
         .route("/subscriptions/{project}/{id}/redrive", Messages, post(redrive::submit))
-        .route("/subscriptions/{project}/{id}/replay", Messages, post(changes::replay))
         .route("/subscriptions/{project}/{id}/seek", On(&[P::SubscriptionsConsume]), post(changes::seek))
         .route("/subscriptions/{project}/{id}/purge", On(&[P::SubscriptionsConsume]), post(changes::purge))
         .route("/subscriptions/{project}/{id}/snapshot", On(&[P::SubscriptionsConsume]), post(changes::snapshot))

@@ -58,7 +58,7 @@ fn method_of(path: &str) -> Option<&'static str> {
     Some(match (path.split('/').nth(1)?, path.rsplit('/').next()?) {
         (_, "policy") => method::GET_IAM_POLICY,
         (_, "messages" | "tail") => method::VIEW_MESSAGES,
-        (_, "redrive" | "replay") => method::REDRIVE,
+        (_, "redrive") => method::REDRIVE,
         (_, "seek" | "purge") => method::SEEK,
         (_, "snapshot") => method::CREATE_SNAPSHOT,
         ("undo", _) => method::UNDO,

@@ -16,6 +16,7 @@ use std::{
 use futures::{StreamExt, stream};
 use landline::api::proto::pubsub::{DeadLetterPolicy, PubsubMessage, RetryPolicy, Subscription};
 use reqwest::{Response, StatusCode, redirect::Policy};
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::{
@@ -31,7 +32,7 @@ for_every_backend!(
     a_dead_letter_without_a_way_back_stays,
     forms_change_what_they_say,
 );
-for_durable_backends!(a_replay_that_is_killed_loses_nothing);
+for_durable_backends!(a_redrive_that_is_killed_loses_nothing);
 for_two_nodes!(a_console_goes_on_when_another_node_is_gone);
 for_one_backend!(
     the_page_shows_what_there_is,
@@ -113,6 +114,13 @@ impl Console {
         let answer =
             request.header("content-type", "application/x-www-form-urlencoded").body(encoded(form)).send().await.unwrap();
         (answer.status(), answer.text().await.unwrap())
+    }
+
+    /// Calls the admin API's redrive.
+    async fn redrive(&self, subscription: &str, body: Value) -> (StatusCode, Value) {
+        let request = self.http.post(format!("{}/api/v1{}/redrive", self.next(), path(subscription))).bearer_auth(PASSWORD);
+        let answer = request.header("content-type", "application/json").body(body.to_string()).send().await.unwrap();
+        (answer.status(), serde_json::from_str(&answer.text().await.unwrap()).unwrap())
     }
 
     /// Signs in; answers the cookie and the token of its forms.
@@ -225,7 +233,7 @@ async fn without_a_password_nothing_is_changed_and_no_message_shown(backend: Bac
     assert_eq!(console.get(&format!("{}/messages", path(&subscription))).await.status(), StatusCode::FORBIDDEN);
     let page = console.page(&path(&subscription)).await;
     assert!(page.contains("127.0.0.1:9/push?") && !page.contains("secret"), "{page}");
-    for change in ["purge", "seek", "replay", "snapshot"] {
+    for change in ["purge", "seek", "snapshot"] {
         let (status, text) = console.post(&format!("{}/{change}", path(&subscription)), &[("sure", "yes")]).await;
         assert_eq!(status, StatusCode::FORBIDDEN, "{change}: {text}");
     }
@@ -517,10 +525,10 @@ async fn dead_letters_go_back_to_where_they_came_from(backend: Backend) {
     let dead_topic = api.create_topic("dead").await;
     let morgue = api.create_subscription("morgue", &dead_topic).await;
     api.publish(&dead_topic, (0..120).map(|n| dead(&format!("m{n:03}"), &source))).await;
-    let (status, text) = console.post(&format!("{}/replay", path(&morgue)), &[("max", "110")]).await;
-    assert_eq!((status, text.as_str()), (StatusCode::OK, "Moved 110 messages. 10 are left in the subscription.\n"));
-    let (_, text) = console.post(&format!("{}/replay", path(&morgue)), &[]).await;
-    assert_eq!(text, "Moved 10 messages. 0 are left in the subscription.\n");
+    let (_, done) = console.redrive(&morgue, json!({"to": "source_topic", "limit": 110})).await;
+    assert_eq!([&done["moved"], &done["remaining"]], [110, 10], "{done}");
+    let (_, done) = console.redrive(&morgue, json!({"to": "source_topic"})).await;
+    assert_eq!([&done["moved"], &done["remaining"]], [10, 0], "{done}");
     let received = api.pull(&source, 120).await;
     let texts: BTreeSet<_> = received.iter().map(|r| r.text().to_owned()).collect();
     assert_eq!(texts, (0..120).map(|n| format!("m{n:03}")).collect());
@@ -528,10 +536,8 @@ async fn dead_letters_go_back_to_where_they_came_from(backend: Backend) {
         let keys: Vec<_> = received.message.attributes.keys().map(String::as_str).collect();
         assert_eq!(keys, ["kept"]);
     }
-    for (max, field) in [("0", "max"), ("1001", "max"), ("many", "many")] {
-        let (status, text) = console.post(&format!("{}/replay", path(&morgue)), &[("max", max)]).await;
-        assert!(status == StatusCode::BAD_REQUEST && text.contains(field), "{status} {text}");
-    }
+    let (status, error) = console.redrive(&morgue, json!({"limit": 0})).await;
+    assert!(status == StatusCode::BAD_REQUEST && error.to_string().contains("limit"), "{status} {error}");
 }
 
 async fn a_dead_letter_without_a_way_back_stays(backend: Backend) {
@@ -543,18 +549,19 @@ async fn a_dead_letter_without_a_way_back_stays(backend: Backend) {
     let morgue = api.create_subscription("morgue", &dead_topic).await;
     api.publish(&dead_topic, [message("no attributes"), dead("gone", &source), dead("kept", &kept)]).await;
     api.delete_subscription(&source).await;
-    let replay = async |form: &[(&str, &str)]| console.post(&format!("{}/replay", path(&morgue)), form).await;
-    let (status, text) = replay(&[]).await;
-    assert!(status == StatusCode::OK && text.starts_with("Moved 1 message. 2 messages stayed: "), "{status} {text}");
+    let redrive = async |to: &str| console.redrive(&morgue, json!({"to": to})).await;
+    let (_, done) = redrive("source_topic").await;
+    assert_eq!([&done["moved"], &done["failed"]], [1, 2], "{done}");
+    let text = done["reasons"].to_string();
     assert!(
         text.contains("no attribute names the subscription") && text.contains(&format!("{source}: Resource not found")),
         "{text}"
     );
     assert_eq!(api.take(&kept).await.text(), "kept");
     // A topic that is not there, and the one that would bring the messages back here.
-    let (status, text) = replay(&[("topic", "none-such")]).await;
-    assert!(status == StatusCode::NOT_FOUND && text.contains("none-such"), "{status} {text}");
-    assert_eq!(replay(&[("topic", &dead_topic)]).await.0, StatusCode::BAD_REQUEST);
+    let (status, error) = redrive(&api.topic("none-such")).await;
+    assert!(status == StatusCode::NOT_FOUND && error.to_string().contains("none-such"), "{status} {error}");
+    assert_eq!(redrive(&dead_topic).await.0, StatusCode::BAD_REQUEST);
     let mut left = console.peeked(&morgue).await;
     left.sort();
     assert_eq!(left, ["gone", "no attributes"]);
@@ -564,12 +571,12 @@ async fn a_dead_letter_without_a_way_back_stays(backend: Backend) {
             == 2
     })
     .await;
-    let (_, text) = replay(&[("topic", "orders")]).await;
-    assert_eq!(text, "Moved 2 messages. 0 are left in the subscription.\n");
+    let (_, done) = redrive(&topic).await;
+    assert_eq!([&done["moved"], &done["remaining"]], [2, 0], "{done}");
     assert_eq!(api.pull(&kept, 2).await.len(), 2);
 }
 
-async fn a_replay_that_is_killed_loses_nothing(backend: Backend) {
+async fn a_redrive_that_is_killed_loses_nothing(backend: Backend) {
     let mut console = Console::start(backend).await;
     let api = console.fixture.api().await;
     let (_, source) = api.pair().await;
@@ -579,12 +586,13 @@ async fn a_replay_that_is_killed_loses_nothing(backend: Backend) {
     for from in (0..COUNT).step_by(500) {
         api.publish(&dead_topic, (from..from + 500).map(|n| dead(&format!("m{n:04}"), &source))).await;
     }
-    let (http, url) = (console.http.clone(), format!("{}{}/replay", console.url, path(&morgue)));
-    let replays = tokio::spawn(async move {
+    let request = console.http.post(format!("{}/api/v1{}/redrive", console.url, path(&morgue))).bearer_auth(PASSWORD);
+    let request = request.header("content-type", "application/json").body(r#"{"to": "source_topic", "limit": 1000}"#);
+    let redrives = tokio::spawn(async move {
         // Until the server is gone.
-        while let Ok(answer) = http.post(&url).bearer_auth(PASSWORD).send().await {
+        while let Ok(answer) = request.try_clone().unwrap().send().await {
             let text = answer.text().await.unwrap_or_default();
-            if text.starts_with("Moved 0 messages") {
+            if text.contains(r#""moved":0"#) {
                 break;
             }
         }
@@ -594,7 +602,7 @@ async fn a_replay_that_is_killed_loses_nothing(backend: Backend) {
     })
     .await;
     console.fixture.crash_and_restart();
-    replays.await.unwrap();
+    redrives.await.unwrap();
     eventually("the server to be back", SOON, async || console.http.get(format!("{}/readyz", console.url)).send().await.is_ok())
         .await;
     let (moved, left) = (console.peeked(&source).await, console.peeked(&morgue).await);

@@ -16,9 +16,8 @@ use crate::{
     connector::{
         ConnectorError, SeekBy, SeekTo,
         draft::{SnapshotDraft, Span},
-        replay::{Destination, MAX_REPLAY, Replayed},
     },
-    model::{SnapshotName, SubscriptionName, TopicName, access::Permission},
+    model::{SnapshotName, SubscriptionName},
 };
 
 /// What a change did.
@@ -37,9 +36,8 @@ impl From<String> for Done {
 }
 
 impl Done {
-    pub fn moved(done: &Replayed, to: &Destination, left: Option<u64>) -> Self {
-        let logged = format!("{} moved, {} failed, to {}", done.moved, done.stayed, to.name());
-        Self { logged: Some(logged), ..Self::from(told(done, left)) }
+    pub fn with_log(text: String, logged: String) -> Self {
+        Self { logged: Some(logged), ..Self::from(text) }
     }
 }
 
@@ -103,50 +101,6 @@ pub fn check_sure(visit: &Visit) -> Result<(), Failure> {
 /// A full name, or an id in the project.
 pub fn full(text: &str, project: &str, collection: &str) -> String {
     if text.contains('/') { text.to_owned() } else { format!("projects/{project}/{collection}/{text}") }
-}
-
-/// Moves dead letters back.
-pub async fn replay(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
-    let name = SubscriptionName::new(&project, &id)?;
-    let back = names::path_of("subscriptions", name.as_str());
-    let record = visit.record((method::REDRIVE, "replay"), name.as_str());
-    let redriver = visit.access.redriver(&visit.connector, &record);
-    change(&visit, record, back, async {
-        let to = match visit.ask.field("topic").trim() {
-            "" => None,
-            topic => Some(TopicName::parse(&full(topic, &project, "topics"))?),
-        };
-        if let Some(topic) = &to {
-            visit.access.require(Permission::TopicsPublish, topic.as_str()).await?;
-        }
-
-        let max = match visit.ask.field("max") {
-            "" => MAX_REPLAY,
-            text => {
-                text.trim().parse().map_err(|_| Failure::bad(format!("{text:?} must be a number from 1 to {MAX_REPLAY}.")))?
-            }
-        };
-        let done = visit.connector.operations.replay(&name, to.clone(), max, Some(redriver)).await?;
-        let left = match visit.connector.resources.subscription(&name).await {
-            Ok(entry) => visit.connector.engine().stats(&entry.queue).await.map(|stats| stats.undelivered_messages).ok(),
-            Err(_) => None,
-        };
-        Ok(Done::moved(&done, &to.map_or(Destination::SourceTopic, Destination::Topic), left))
-    })
-    .await
-}
-
-fn told(done: &Replayed, left: Option<u64>) -> String {
-    let mut text = format!("Moved {}.", counted(done.moved));
-    if done.stayed > 0 {
-        let reasons: Vec<_> = done.reasons.iter().map(|(why, count)| format!("{why} ({count})")).collect();
-        text += &format!(" {} stayed: {}.", counted(done.stayed), reasons.join("; "));
-    }
-    text + &left.map(|left| format!(" {left} are left in the subscription.")).unwrap_or_default()
-}
-
-fn counted(messages: usize) -> String {
-    if messages == 1 { "1 message".into() } else { format!("{messages} messages") }
 }
 
 /// Moves the subscription to a time or a snapshot.
@@ -249,14 +203,6 @@ pub async fn delete_snapshot(Path((project, id)): ResourcePath, visit: Visit) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_replay_is_told_with_its_reasons() {
-        let reasons = [("no topic".to_owned(), 2)].into();
-        let done = Replayed { moved: 1, stayed: 2, reasons };
-        assert_eq!(told(&done, Some(2)), "Moved 1 message. 2 messages stayed: no topic (2). 2 are left in the subscription.");
-        assert_eq!(told(&Replayed::default(), None), "Moved 0 messages.");
-    }
 
     #[test]
     fn an_id_is_one_of_the_project() {

@@ -17,7 +17,7 @@ use crate::{
     audit::method,
     connector::{
         ConnectorError,
-        replay::{CLOCK_MARGIN_MS, Destination, Replayed},
+        replay::{CLOCK_MARGIN_MS, Destination, Redriven},
         selector::{Criteria, Selector},
     },
     model::{SubscriptionName, TopicName, access::Permission},
@@ -122,18 +122,28 @@ async fn run(visit: &Visit, name: &SubscriptionName, form: &Form) -> Result<Answ
     };
     let is_rejected = result.as_ref().is_ok_and(|(result, _)| result.moved == 0 && result.failed > 0);
     let outcome = result.map(|(result, to)| {
-        let replayed = Replayed { moved: result.moved, stayed: result.failed, reasons: result.reasons };
-        let mut done = Done::moved(&replayed, &to, Some(result.remaining));
-        if result.more {
-            done.text += " The redrive reached its limit before it had examined every message.";
-        }
-        done
+        let logged = format!("{} moved, {} failed, to {}", result.moved, result.failed, to.name());
+        Done::with_log(describe(&result), logged)
     });
     let done = audited(pending, outcome)?;
     if is_rejected && visit.is_browser() {
         return Err(Failure::bad(done.text));
     }
     Ok(respond(visit, done.text, &format!("{}/messages?{}", resource.path, query.encoded())))
+}
+
+fn describe(result: &Redriven) -> String {
+    let mut text = format!("Moved {}.", format::count(result.moved as u64, "message"));
+    if result.failed > 0 {
+        let reasons: Vec<_> = result.reasons.iter().map(|(why, count)| format!("{why} ({count})")).collect();
+        text += &format!(" {} stayed: {}.", format::count(result.failed as u64, "message"), reasons.join("; "));
+    }
+
+    text += &format!(" {} are left in the subscription.", result.remaining);
+    if result.more {
+        text += " The redrive reached its limit before it had examined every message.";
+    }
+    text
 }
 
 fn number(ask: &Ask, name: &str) -> Result<Option<u64>, Failure> {

@@ -57,7 +57,6 @@ pub const ROUTES: &[(&str, &str, &str)] = &[
     ("GET", "/subscriptions/*/messages", "AES"),
     ("GET", "/subscriptions/*/tail", "AES"),
     ("POST", "/subscriptions/*/redrive", "AES"),
-    ("POST", "/subscriptions/*/replay", "AES"),
     ("POST", "/subscriptions/*/seek", "AES"),
     ("POST", "/subscriptions/*/purge", "AES"),
     ("POST", "/subscriptions/*/snapshot", "AE"),
@@ -206,7 +205,6 @@ async fn a_redrive_needs_publish_on_each_destination(backend: Backend) {
     for (caller, path, body, denials) in [
         ("subscriber", "/api/v1/subscriptions/p1/letters/redrive", "{}", 3),
         ("subscriber", "/subscriptions/p1/letters/redrive", "scope=all", 3),
-        ("subscriber", "/subscriptions/p1/letters/replay", "", 3),
         ("editor", "/api/v1/subscriptions/p1/letters/redrive", "{}", 2),
     ] {
         let (_, text) = site.post(caller, path, body).await;
@@ -236,7 +234,6 @@ async fn a_form_needs_the_permissions_of_its_rpc(backend: Backend) {
         ("/subscriptions/p1/billing/edit", push.into(), "actAs"),
         ("/subscriptions/p1/billing/seek", "sure=yes&snapshot=projects/hidden/snapshots/any".into(), "snapshots.seek"),
         ("/subscriptions/p1/billing/snapshot", "snapshot=projects/hidden/snapshots/any".into(), "snapshots.create"),
-        ("/subscriptions/p1/billing/replay", format!("topic={topic}"), "topics.publish"),
         ("/subscriptions/p1/billing/redrive", format!("scope=all&to=topic&topic={topic}"), "topics.publish"),
         ("/api/v1/subscriptions/p1/billing/redrive", json!({"to": topic}).to_string(), "topics.publish"),
     ] {
