@@ -46,6 +46,7 @@ pub(crate) mod resources;
 mod retry_budget;
 #[cfg(test)]
 pub(crate) mod rig;
+mod search_text;
 pub(crate) mod secret;
 pub(crate) mod selector;
 pub(crate) mod supervisor;

@@ -85,7 +85,8 @@ impl ActivityQuery {
         let id = resource.rsplit('/').next().unwrap_or_default();
         let has_passed_since = AtomicBool::new(false);
         let select = |data: &[u8]| {
-            let text = str::from_utf8(data).ok().filter(|text| text.contains(id) && text.contains(&self.project))?;
+            let text =
+                str::from_utf8(data).ok().filter(|text| (id.is_empty() || contains(text, id)) && text.contains(&self.project))?;
             let entry: Value = serde_json::from_str(text).ok()?;
 
             let at = time_of(&entry);
@@ -141,8 +142,10 @@ fn permission(resource: &str) -> Result<Option<Permission>, Failure> {
 fn has_short_name(name: &str, short: &str) -> bool {
     match (&name.split('/').collect::<Vec<_>>()[..], short.split_once('/')) {
         _ if short.is_empty() => true,
-        ([_, _, _, id], None) => *id == short,
-        ([_, project, collection, id], Some((parent, wanted))) => *id == wanted && (*project == parent || *collection == parent),
+        ([_, _, _, id], None) => id.eq_ignore_ascii_case(short),
+        ([_, project, collection, id], Some((parent, wanted))) => {
+            id.eq_ignore_ascii_case(wanted) && (project.eq_ignore_ascii_case(parent) || collection.eq_ignore_ascii_case(parent))
+        }
         _ => false,
     }
 }

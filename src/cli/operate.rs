@@ -80,7 +80,7 @@ fn resource_path(name: &str, collection: &str) -> Result<String, OperationError>
 // Empty values are rejected, because an unset shell variable would otherwise select every message.
 #[derive(Debug, Clone, Args)]
 struct Selection {
-    /// Only messages with this text in their data, attributes or ordering key
+    /// Only messages with this text, in any case, in their data, attributes or ordering key
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     contains: Option<String>,
 

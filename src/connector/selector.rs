@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::ConnectorError;
+use super::{
+    ConnectorError,
+    search_text::{SearchText, trim},
+};
 use crate::{model::EncodedMessage, rules::filter::Filter};
 
 const MAX_MESSAGE_IDS: usize = 1000;
@@ -14,7 +17,7 @@ const MAX_TEXT_BYTES: usize = 1024;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Criteria {
-    /// Case-sensitive text in the data, the decoded data, an attribute or the ordering key.
+    /// A [`SearchText`] in the data, the decoded data, an attribute or the ordering key.
     pub contains: String,
     /// An expression in the syntax of subscription filters.
     pub filter: String,
@@ -25,7 +28,7 @@ pub(crate) struct Criteria {
 /// Validated [`Criteria`]. The default selects every message.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Selector {
-    pub(super) contains: String,
+    pub(super) contains: SearchText,
     filter: Option<Filter>,
     ordering_key: String,
     pub(super) message_ids: BTreeSet<String>,
@@ -41,9 +44,13 @@ impl Selector {
                 "The search text and the ordering key are limited to {MAX_TEXT_BYTES} bytes."
             )));
         }
+        if !contains.is_empty() && trim(&contains).is_empty() {
+            return Err(ConnectorError::Text("The search text has only spaces. Enter a text, or omit it.".into()));
+        }
         let filter = (!filter.is_empty()).then(|| Filter::parse(&filter)).transpose();
         let filter = filter.map_err(|error| ConnectorError::Text(format!("Invalid filter: {error}")))?;
-        Ok(Self { contains, filter, ordering_key, message_ids: message_ids.into_iter().collect() })
+        let message_ids = message_ids.iter().map(|id| trim(id).to_owned()).collect();
+        Ok(Self { contains: SearchText::new(&contains), filter, ordering_key, message_ids })
     }
 
     pub(super) fn selects_all(&self) -> bool {
@@ -52,15 +59,20 @@ impl Selector {
 
     /// Applies the criteria that need neither the message ID nor a schema.
     pub(super) fn may_match(&self, message: &EncodedMessage) -> bool {
-        (self.ordering_key.is_empty() || self.ordering_key == message.ordering_key())
+        (self.ordering_key.is_empty() || self.has_ordering_key(message.ordering_key()))
             && self.filter.as_ref().is_none_or(|filter| filter.matches(message))
             && (self.has_text(message) || message.attributes().any(|pair| pair == ("googclient_schemaencoding", "BINARY")))
     }
 
+    /// A key can have spaces around it, but those of a search were more likely pasted with it.
+    fn has_ordering_key(&self, key: &str) -> bool {
+        !key.is_empty() && (key == self.ordering_key || key == trim(&self.ordering_key))
+    }
+
     pub(super) fn has_text(&self, message: &EncodedMessage) -> bool {
-        let text = self.contains.as_str();
-        message.ordering_key().contains(text)
-            || message.attributes().any(|(key, value)| key.contains(text) || value.contains(text))
-            || message.data().utf8_chunks().any(|chunk| chunk.valid().contains(text))
+        let text = &self.contains;
+        text.occurs_in(message.ordering_key())
+            || message.attributes().any(|(key, value)| text.occurs_in(key) || text.occurs_in(value))
+            || text.occurs_in(&String::from_utf8_lossy(message.data()))
     }
 }

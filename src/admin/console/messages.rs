@@ -76,7 +76,7 @@ impl MessageQuery {
     pub fn new(fields: &HashMap<String, String>) -> Self {
         let get = |name: &str| fields.get(name).map_or("", String::as_str);
         Self {
-            contains: get("q").into(),
+            contains: get("q").trim().into(),
             filter: get("filter").trim().into(),
             ordering_key: get("ordering_key").into(),
             message_id: get("message_id").trim().into(),

@@ -15,6 +15,7 @@ for_each_broker!(
     a_seek_adds_no_message_that_was_redriven_to_another_subscription,
     a_redriven_message_moves_through_a_snapshot,
     selected_messages_move_and_the_others_stay,
+    a_redrive_moves_what_the_same_search_shows,
     messages_that_their_topic_would_discard_stay
 );
 for_one_backend!(messages_that_cannot_be_moved_stay);
@@ -166,4 +167,45 @@ async fn messages_that_their_topic_would_discard_stay(backend: Backend) {
 
     let retaining = Topic { name: api.topic("retaining"), message_retention_duration: Some(seconds(600)), ..Topic::default() };
     assert_eq!(site.redrive(0, &letters, &["--all", "--to", &api.ok(retaining).await.name]).await, [1, 0, 0]);
+}
+
+async fn a_redrive_moves_what_the_same_search_shows(backend: Backend) {
+    let site = Site::start(backend).await;
+    let api = &site.api;
+    let (dead, letters) = api.pair().await;
+    let retry = api.create_topic("retry").await;
+    let retried = api.create_subscription("retried", &retry).await;
+
+    let cases = [
+        ("ORD-7f3A", " ord-7F3a\u{a0}\u{200b}"),
+        (r#"{"name":"M\u00fcller"}"#, "MÜLLER"),
+        ("Köln", r"K\u00F6ln"),
+        (r#"{"mood":"\ud83d\ude00"}"#, "😀"),
+        (r#"{"body":"{\"city\":\"Z\\u00fcrich\"}"}"#, r#""city": "Zürich""#),
+        (r#"{"url":"a\/b"}"#, "a/b"),
+        (r#"{"id":7,"tags":["x"]}"#, "\"id\": 7,\n  \"tags\": [\n    \"x\"\n  ]"),
+        (r#"{ "id" : 8 }"#, r#"{"id":8}"#),
+        (r"C:\new\ü\u12", r"new\Ü"),
+        (r#"{"path":"D:\\temp"}"#, r"d:\temp"),
+        ("Hauptstraße 1", "STRASSE  1"),
+        (r"line\n", r"e\n"),
+    ];
+    let others = ["ord-7f3", "Muller", r#"{"id":78}"#, "strasse1", "the end"];
+    api.publish(&dead, others.into_iter().chain(cases.map(|(data, _)| data)).map(message)).await;
+
+    for (data, search) in cases {
+        let found = site.json(0, &["peek", &letters, "--contains", search]).await;
+        assert_eq!(column(&found, "text"), [data], "{search}");
+        assert_eq!(site.redrive(0, &letters, &["--contains", search, "--to", &retry]).await[0], 1, "{search}");
+    }
+    assert_eq!(site.backlog(&retried).await, cases.map(|(data, _)| data));
+
+    let ids = api.publish(&dead, [message("by ID"), message("by key").key("k1")]).await;
+    for option in [["--message-id", &format!(" {} ", ids[0])], ["--ordering-key", "k1 "]] {
+        assert_eq!(site.redrive(0, &letters, &[option[0], option[1], "--to", &retry]).await[0], 1, "{option:?}");
+    }
+
+    let blank = site.run(&["redrive", &letters, "--contains", " ", "--to", &retry]).await;
+    assert_mentions(&blank.stderr, &["only spaces"]);
+    assert_eq!(site.backlog(&letters).await, others);
 }

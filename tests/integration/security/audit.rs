@@ -197,6 +197,7 @@ async fn activity_is_filtered_and_uses_plain_words(backend: Backend) {
         ("resource=subscriptions/billing&caller=EDITOR@", "Purge Resume"),
         ("method=purge", "Purge Purge"),
         ("method=google.pubsub.v1.Subscriber.Seek&caller=root", "Purge Seek"),
+        ("resource=+P1/Billing+", all),
         ("resource=bill", ""),
         ("resource=hidden-queue", ""),
         ("since=2100-01-01T00:00:00Z", ""),
