@@ -17,6 +17,7 @@ const FILES: &[(&str, &str, &str)] = &[
     ("/htmx.js", SCRIPT, include_str!("assets/htmx.min.js")),
     ("/icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
     ("/messages.js", SCRIPT, include_str!("assets/messages.js")),
+    ("/redrive.js", SCRIPT, include_str!("assets/redrive.js")),
     ("/style.css", STYLE, include_str!("assets/style.css")),
     ("/tail.js", SCRIPT, include_str!("assets/tail.js")),
     ("/theme.js", SCRIPT, include_str!("assets/theme.js")),

@@ -13,7 +13,7 @@ use tonic::Code;
 use super::{
     exchange::{Answer, Failure, Frame, render},
     format, json,
-    names::Resource,
+    names::{Resource, segment},
     redrive_form,
     visit::{ResourcePath, Visit},
 };
@@ -132,9 +132,18 @@ struct Messages {
     form: redrive_form::Form,
     formats: Vec<FormatLink>,
     offers_redrive: bool,
+    /// The chosen one of `formats`.
+    format_id: &'static str,
     from: u64,
     is_alone: bool,
     next: Option<String>,
+}
+
+impl Messages {
+    /// The selected messages that have no checkbox on this page.
+    fn selected_elsewhere(&self) -> Vec<&String> {
+        self.form.selected.iter().filter(|id| self.messages.iter().all(|message| message.id != **id)).collect()
+    }
 }
 
 /// The page. Only operators may see the contents of messages.
@@ -183,6 +192,7 @@ pub async fn show_page(
         form,
         formats: formats.map(format_link).into(),
         offers_redrive: parameters.contains_key("redrive"),
+        format_id: chosen,
         from,
         is_alone,
         next: None,
@@ -195,7 +205,7 @@ pub async fn show_page(
     let record = visit.record((method::VIEW_MESSAGES, "look at messages"), name.as_str());
     let outcome = format!("viewed {}", format::count(found.messages.len() as u64, "message"));
     visit.admin.audit_log().record(&record.with_outcome(Code::Ok, &outcome));
-    let link = format!("{search}&as={chosen}");
+    let link = format!("{}/messages?as={chosen}", page.resource.path);
     let schedule = connector.operations.schedule(name).await?;
     for peeked in &found.messages {
         let decoded =
@@ -207,26 +217,59 @@ pub async fn show_page(
         }
         page.messages.push(shown);
     }
-    let next = found.next.map(|next| format!("{link}&from={next}{alone}"));
+    let next = found.next.filter(|_| !is_alone).map(|next| format!("{search}&as={chosen}&from={next}"));
     if !page.query.is_empty() && !is_alone {
-        let start = if from == 0 { found } else { Found { next: Some(0), ..Found::default() } };
-        page.matches = count_matches(visit, name, &selector, start).await;
+        let start = if from == 0 { Matches::default().and(found) } else { Matches::default() };
+        page.matches = start.count(visit, name, &selector, COUNT_TIME).await.map(|all| all.describe()).unwrap_or_default();
     }
     Ok(render(status, &Messages { next, ..page }))
 }
 
-/// Says how many messages match, continuing a search that began at the oldest message.
-async fn count_matches(visit: &Visit, name: &SubscriptionName, selector: &Selector, start: Found) -> String {
-    let (mut matched, mut scanned, mut next, began) = (start.messages.len(), start.scanned, start.next, Instant::now());
-    drop(start);
-    while let Some(from) = next.filter(|_| began.elapsed() < COUNT_TIME) {
-        let Ok(found) = visit.connector.operations.search(name, selector, from, MAX_FOUND).await else { break };
-        (matched, scanned, next) = (matched + found.messages.len(), scanned + found.scanned, found.next);
+/// The messages that a search has found, from the oldest message on.
+#[derive(Default)]
+pub struct Matches {
+    pub found: u64,
+    scanned: u64,
+    /// The latest publish time of a match.
+    pub newest_ms: u64,
+    is_complete: bool,
+    next: u64,
+}
+
+impl Matches {
+    fn and(self, page: Found) -> Self {
+        Self {
+            found: self.found + page.messages.len() as u64,
+            scanned: self.scanned + page.scanned as u64,
+            newest_ms: page.messages.iter().map(|peeked| peeked.publish_time_ms).fold(self.newest_ms, u64::max),
+            is_complete: page.next.is_none(),
+            next: page.next.unwrap_or_default(),
+        }
     }
-    let (verb, messages) = (if matched == 1 { "matches" } else { "match" }, format::count(scanned as u64, "message"));
-    match next {
-        None => format!("{matched} of {messages} {verb}."),
-        Some(_) => format!("{matched} of the oldest {messages} {verb}; the rest were not counted."),
+
+    /// Continues the search to the end of the backlog, but starts no read after `time`.
+    pub async fn count(
+        mut self,
+        visit: &Visit,
+        name: &SubscriptionName,
+        selector: &Selector,
+        time: Duration,
+    ) -> Result<Self, Failure> {
+        let began = Instant::now();
+        while !self.is_complete && began.elapsed() < time {
+            let page = visit.connector.operations.search(name, selector, self.next, MAX_FOUND).await?;
+            self = self.and(page);
+        }
+        Ok(self)
+    }
+
+    pub fn describe(&self) -> String {
+        let (verb, messages) = (if self.found == 1 { "matches" } else { "match" }, format::count(self.scanned, "message"));
+        if self.is_complete {
+            format!("{} of {messages} {verb}.", self.found)
+        } else {
+            format!("{} of the oldest {messages} {verb}; the rest were not counted.", self.found)
+        }
     }
 }
 
@@ -252,7 +295,7 @@ fn show(peeked: &PeekedMessage, decoded: Option<Decoded>, wanted: Option<Form>, 
         data: format::visible(&data),
         is_cut,
         remark: format::visible(&remark),
-        alone: format!("{link}&from={}&alone", peeked.place),
+        alone: format!("{link}&message_id={}&from={}&alone", segment(&peeked.message_id), peeked.place),
     }
 }
 

@@ -1,5 +1,7 @@
 //! The redrive form of the messages page.
 
+use std::time::Duration;
+
 use askama::Template;
 use axum::extract::Path;
 use http::StatusCode;
@@ -8,8 +10,8 @@ use super::{
     changes::{Done, audited, full, respond},
     exchange::{Answer, Ask, Failure, Frame, render},
     format,
-    messages::{self, MessageQuery},
-    names::Resource,
+    messages::{self, Matches, MessageQuery},
+    names::{self, Resource},
     redrive_form::Form,
     visit::{ResourcePath, Visit},
 };
@@ -22,6 +24,9 @@ use crate::{
     },
     model::{SubscriptionName, TopicName, access::Permission},
 };
+
+/// How long a confirmation counts the matches of a search. The redrive itself has little more.
+const COUNT_TIME: Duration = Duration::from_secs(15);
 
 impl Form {
     /// Empty criteria select everything, so an empty selection or search must not get that far.
@@ -66,10 +71,23 @@ struct Confirmation<'a> {
     frame: Frame,
     resource: Resource,
     form: &'a Form,
+    query: &'a MessageQuery,
+    /// With `query`, the page of messages that has the form.
+    view: [(&'static str, &'a str); 2],
     count: u64,
     cutoff_ms: u64,
+    /// How many of the subscription's messages match the search.
+    matches: String,
     messages: String,
     destination: String,
+}
+
+impl Confirmation<'_> {
+    fn back(&self) -> String {
+        let mut query = form_urlencoded::Serializer::new(String::new());
+        let query = query.extend_pairs(self.query.pairs()).extend_pairs(self.view).finish();
+        format!("{}/messages?redrive&{query}", self.resource.path)
+    }
 }
 
 pub async fn submit(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
@@ -85,18 +103,16 @@ pub async fn submit(Path((project, id)): ResourcePath, visit: Visit) -> Result<A
 
 async fn run(visit: &Visit, name: &SubscriptionName, form: &Form) -> Result<Answer, Failure> {
     let query = MessageQuery::new(&visit.ask.form);
-    let resource = Resource::new("subscriptions", name.project(), name.id(), "/messages");
     let request = async {
         let (to, selector) = (form.destination(visit, name.project()).await?, Selector::new(form.criteria(&query)?)?);
         // The confirmation sets both, so that messages that arrive after it are not moved.
         Ok((to, selector, number(&visit.ask, "confirmed")?, number(&visit.ask, "cutoff_ms")?))
     };
     let request = request.await;
-    if let Ok((to, _, None, _)) = &request
-        && form.scope == "all"
+    if let Ok((to, selector, None, _)) = &request
         && visit.is_browser()
     {
-        return confirm(visit, name, resource, form, to).await;
+        return confirm(visit, name, form, &query, selector, to).await;
     }
 
     let pending = visit.admin.audit_log().begin(visit.record((method::REDRIVE, "redrive"), name.as_str()));
@@ -115,7 +131,8 @@ async fn run(visit: &Visit, name: &SubscriptionName, form: &Form) -> Result<Answ
                     Some(visit.access.redriver(&visit.connector, &pending.record)),
                 )
                 .await
-                .map(|result| (result, to))
+                // Having moved all that were confirmed is not stopping early.
+                .map(|result| (Redriven { more: result.more && result.moved < limit, ..result }, to))
                 .map_err(Failure::from)
         }
         Err(failure) => Err(failure),
@@ -129,7 +146,8 @@ async fn run(visit: &Visit, name: &SubscriptionName, form: &Form) -> Result<Answ
     if is_rejected && visit.is_browser() {
         return Err(Failure::bad(done.text));
     }
-    Ok(respond(visit, done.text, &format!("{}/messages?{}", resource.path, query.encoded())))
+    let path = names::path_of("subscriptions", name.as_str());
+    Ok(respond(visit, done.text, &format!("{path}/messages?{}", query.encoded())))
 }
 
 fn describe(result: &Redriven) -> String {
@@ -150,23 +168,44 @@ fn number(ask: &Ask, name: &str) -> Result<Option<u64>, Failure> {
     ask.form.get(name).map(|text| text.parse()).transpose().map_err(|_| Failure::bad(format!("{name} must be a number.")))
 }
 
+/// Asks whether to redrive the number of messages that the form selects now.
 async fn confirm(
     visit: &Visit,
     name: &SubscriptionName,
-    resource: Resource,
     form: &Form,
+    query: &MessageQuery,
+    selector: &Selector,
     to: &Destination,
 ) -> Result<Answer, Failure> {
-    let count = visit.connector.resources.backlog(name).await?.undelivered_messages;
+    let present_ms = visit.connector.engine().now_ms() + CLOCK_MARGIN_MS;
+    let (count, cutoff_ms, matches) = match form.scope.as_str() {
+        "all" => (visit.connector.resources.backlog(name).await?.undelivered_messages, present_ms, String::new()),
+        "selected" => (form.selected.len() as u64, present_ms, String::new()),
+        _ => {
+            let matches = Matches::default().count(visit, name, selector, COUNT_TIME).await?;
+            (matches.found, matches.newest_ms, matches.describe())
+        }
+    };
     if count == 0 {
-        return Err(Failure::bad("The subscription has no messages to redrive."));
+        return Err(Failure::bad(format!("There are no messages to redrive. {matches}").trim_end().to_owned()));
     }
+
     let destination = match to {
         Destination::SourceSubscription => "the subscription that dead-lettered it".into(),
         Destination::SourceTopic => "all subscriptions of its source topic, including those that already processed it".into(),
         Destination::Topic(topic) => format!("all subscriptions of {topic}"),
     };
-    let cutoff_ms = visit.connector.engine().now_ms() + CLOCK_MARGIN_MS;
-    let (frame, messages) = (visit.frame("subscriptions", "Confirm the redrive"), format::count(count, "message"));
-    Ok(render(StatusCode::OK, &Confirmation { frame, resource, form, count, cutoff_ms, messages, destination }))
+    let page = Confirmation {
+        frame: visit.frame("subscriptions", "Confirm the redrive"),
+        resource: Resource::new("subscriptions", name.project(), name.id(), "/messages"),
+        form,
+        query,
+        view: ["as", "from"].map(|field| (field, visit.ask.field(field))),
+        count,
+        cutoff_ms,
+        matches,
+        messages: format::count(count, "message"),
+        destination,
+    };
+    Ok(render(StatusCode::OK, &page))
 }

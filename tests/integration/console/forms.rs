@@ -6,7 +6,7 @@ use reqwest::StatusCode;
 use super::{Console, dead, encoded, path, texts};
 use crate::{fixture::Backend, for_every_backend, for_one_backend};
 
-for_every_backend!(a_browser_confirms_a_whole_redrive_and_keeps_a_rejected_form);
+for_every_backend!(a_browser_confirms_a_redrive_and_keeps_a_rejected_form);
 for_one_backend!(a_rejected_publish_keeps_the_form_and_gives_the_reason, a_search_counts_its_matches, policies_are_shown);
 
 impl Console {
@@ -27,7 +27,7 @@ fn assert_shows((status, html): (StatusCode, String), expected: StatusCode, part
     }
 }
 
-async fn a_browser_confirms_a_whole_redrive_and_keeps_a_rejected_form(backend: Backend) {
+async fn a_browser_confirms_a_redrive_and_keeps_a_rejected_form(backend: Backend) {
     let console = Console::start(backend).await;
     let api = console.fixture.api().await;
     let (_, source) = api.pair().await;
@@ -42,7 +42,16 @@ async fn a_browser_confirms_a_whole_redrive_and_keeps_a_rejected_form(backend: B
         ["topics/ordres does not exist", "value=\"ordres\"", "value=\"topic\" checked", "value=\"selected\" checked", &ticked];
     assert_shows(console.post_as_browser(&redrive, &form).await, StatusCode::NOT_FOUND, &kept);
     let kept = ["subscriptions/deleted: Resource not found", &ticked];
-    assert_shows(console.post_as_browser(&redrive, &form[..2]).await, StatusCode::BAD_REQUEST, &kept);
+    assert_shows(
+        console.post_as_browser(&redrive, &[form[0], form[1], ("confirmed", "1")]).await,
+        StatusCode::BAD_REQUEST,
+        &kept,
+    );
+    assert_shows(console.post_as_browser(&redrive, &form[..2]).await, StatusCode::OK, &["Redrive 1 message<", &second]);
+
+    let search = [("scope", "filtered"), ("q", "FIRST")];
+    let question = ["1 of 2 messages matches.", "name=\"q\" value=\"FIRST\"", "name=\"confirmed\" value=\"1\""];
+    assert_shows(console.post_as_browser(&redrive, &search).await, StatusCode::OK, &question);
 
     let form = [("scope", "all"), ("to", "topic"), ("topic", "orders"), ("confirmed", "2")];
     let question = ["Redrive 2 messages", "topics/orders", "name=\"cutoff_ms\"", "name=\"confirmed\" value=\"2\""];

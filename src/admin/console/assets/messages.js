@@ -1,4 +1,4 @@
-// Syntax highlighting of messages, and the redrive form.
+// Syntax highlighting of messages.
 
 export const JSON_TOKEN = /"(?:[^"\\]|\\.)*"?|[{}[\],:]|\s+|[^\s"{}[\],:]+/g;
 const MAX_HIGHLIGHTED = 32 * 1024;
@@ -32,13 +32,3 @@ export function highlight(block) {
 }
 
 document.querySelectorAll("pre.json").forEach(highlight);
-
-const redrive = document.getElementById("redrive");
-if (redrive) {
-  redrive.elements.topic.addEventListener("input", () => (redrive.elements.to.value = "topic"));
-  document.getElementById("list").addEventListener("change", () => {
-    redrive.elements.scope.value = "selected";
-    redrive.closest("details").open = true;
-    document.getElementById("selected").textContent = `(${document.querySelectorAll("#list :checked").length})`;
-  });
-}
