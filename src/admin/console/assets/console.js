@@ -1,5 +1,8 @@
 // Behavior that all pages share: automatic refresh, number formatting and keyboard shortcuts.
 
+/** A refresh takes up to five seconds if the broker or another node is slow. */
+const LATE_MS = 8000;
+
 const stale = document.getElementById("stale");
 /** @type {() => void} */
 let restorePosition = () => {};
@@ -23,16 +26,52 @@ function savePosition() {
   };
 }
 
+/** @param {string} reason @returns {void} */
+function showStale(reason) {
+  const text = `This page is out of date: ${reason}.`;
+  // Screen readers would repeat an unchanged text.
+  if (stale.textContent !== text) stale.textContent = text;
+  stale.hidden = false;
+}
+
+/** @param {Element} source The element that has sent a request. @returns {boolean} False for a search. */
+function isRefresh(source) {
+  return !source.matches("form");
+}
+
+/** @param {Element} source @returns {boolean} Whether its refresh would discard selected text. */
+function replacesSelection(source) {
+  const selection = getSelection();
+  const others = source.getAttribute("hx-select-oob");
+  const regions = [source, ...(others ? document.querySelectorAll(others) : [])];
+  return !selection.isCollapsed && regions.some((region) => selection.containsNode(region, true));
+}
+
 document.addEventListener("htmx:confirm", (event) => {
-  // A refresh would discard selected text.
-  const isRefresh = !event.target.matches("form");
-  if (isRefresh && (document.hidden || !getSelection().isCollapsed)) event.preventDefault();
+  if (isRefresh(event.target) && document.hidden) event.preventDefault();
 });
 
-document.addEventListener("htmx:beforeSwap", (event) => {
-  // Replacing a link while it is pressed would lose the click.
-  if (document.querySelector("a:active")) event.detail.shouldSwap = false;
+document.addEventListener("htmx:beforeSend", (event) => {
+  const timer = setTimeout(showStale, LATE_MS, "the node is not responding");
+  event.detail.xhr.addEventListener("loadend", () => clearTimeout(timer));
+});
+
+document.addEventListener("htmx:beforeSwap", ({ detail }) => {
+  const source = detail.requestConfig.elt;
+  if (document.querySelector(isRefresh(source) ? "main:active" : "a:active")) {
+    // Replacing an element while it is pressed would lose the click.
+    detail.shouldSwap = false;
+  } else if (detail.shouldSwap && isRefresh(source) && replacesSelection(source)) {
+    detail.shouldSwap = false;
+    showStale("updates are paused while text is selected");
+  }
   restorePosition = savePosition();
+});
+
+document.addEventListener("htmx:oobBeforeSwap", ({ detail }) => {
+  // An unchanged part stays, and with it what the user has expanded and scrolled.
+  const [shown, current] = [detail.target, detail.fragment].map((part) => part.textContent);
+  if (detail.target.matches("#settings, #delivery") && shown === current) detail.shouldSwap = false;
 });
 
 document.addEventListener("htmx:afterSwap", () => {
@@ -51,8 +90,7 @@ for (const name of ["htmx:responseError", "htmx:sendError", "htmx:timeout"]) {
       404: "the resource was deleted",
       503: "the broker is unavailable",
     };
-    stale.textContent = `This page is out of date: ${reasons[status] ?? `the node returned HTTP ${status}`}.`;
-    stale.hidden = false;
+    showStale(reasons[status] ?? `the node returned HTTP ${status}`);
   });
 }
 

@@ -1,6 +1,7 @@
 // The live tail: shows the admin API's stream of messages, newest first.
 
 import { JSON_TOKEN, element, highlight } from "./messages.js";
+import { MAX_STREAMS, hasTurn, leaveTurns, onTurnChange, takeTurn } from "./tail_turns.js";
 
 /**
  * @typedef {object} Message
@@ -17,6 +18,13 @@ import { JSON_TOKEN, element, highlight } from "./messages.js";
 const MAX_MESSAGES = 100;
 const MAX_CHARACTERS = 4096;
 const DRAW_MS = 250;
+/** The node sends a heartbeat after five seconds of silence. */
+const LATE_MS = 8000;
+/** Until then, the tail keeps its connection, because a node that is only slow still has the messages. */
+const LOST_MS = 20000;
+const RETRY_MS = 2000;
+/** No retry helps if the search is invalid, a permission is missing, or the resource was deleted. */
+const FINAL_STATUSES = [400, 403, 404];
 
 const [list, state, count, problem, toggle, clear] = ["", "-state", "-count", "-error", "-toggle", "-clear"].map((suffix) =>
   document.getElementById(`tail${suffix}`),
@@ -26,6 +34,8 @@ let connection = null;
 /** @type {Message[]} */
 let pending = [];
 let [received, skipped] = [0, 0];
+/** When the stream last showed that it works. Null unless a stream has started since the user last paused. @type {Date | null} */
+let heard = null;
 
 /**
  * Changes only whitespace. JSON.stringify would round numbers and drop duplicate keys.
@@ -89,20 +99,31 @@ function draw() {
   count.textContent = parts.join(", ");
 }
 
-/** @param {string} text @param {string} [tone] @returns {void} */
-function showState(text, tone = "") {
-  Object.assign(state, { textContent: text, className: `badge ${tone}` });
+/** @param {string} text @param {string} [tone] @param {string} [reason] @returns {void} */
+function showState(text, tone = "", reason = "") {
+  // Screen readers would repeat an unchanged text.
+  if (state.textContent !== text) Object.assign(state, { textContent: text, className: `badge ${tone}` });
+  if (problem.textContent !== reason) problem.textContent = reason;
+  problem.hidden = !reason;
   toggle.textContent = connection ? "Pause" : "Resume";
+}
+
+/** @param {string} text A warning to show at this place among the messages. @returns {void} */
+function markGap(text) {
+  draw();
+  list.prepend(element("p", "notice warning", text));
 }
 
 /** @param {{type: string, message?: Message, count?: number, node?: string, error?: string}} event @returns {void} */
 function handle(event) {
   if (event.type === "error") throw new Error(event.error);
-  if (event.type === "ready") showState("live", "good");
-  if (event.type === "unreachable") {
-    problem.textContent = `Node ${event.node} did not respond. Messages published through it may be missing.`;
-    problem.hidden = false;
+  if (event.type === "ready" && heard) {
+    const [from, to] = [heard, new Date()].map((time) => time.toISOString().replace(/\.\d+/, ""));
+    markGap(`The tail was interrupted. Messages published from ${from} to ${to} may be missing.`);
   }
+  heard = new Date();
+
+  if (event.type === "unreachable") markGap(`Node ${event.node} did not respond. Messages published through it may be missing.`);
   if (event.type === "skipped") skipped += event.count;
   if (event.type === "message") {
     received += 1;
@@ -110,43 +131,99 @@ function handle(event) {
   }
 }
 
-/** @param {AbortSignal} signal @returns {Promise<never>} */
+/** @param {Response} response @returns {Promise<Error & {status: number}>} */
+async function rejection(response) {
+  const { status } = response;
+  // A proxy's error is not JSON.
+  const { error } = await response.json().catch(() => ({ error: `The node returned HTTP ${status}.` }));
+  return Object.assign(new Error(status === 401 ? "Your session has ended. Reload the page to sign in." : error), { status });
+}
+
+/** Shows one connection's events until it fails. @param {AbortSignal} signal @returns {Promise<never>} */
 async function read(signal) {
-  const response = await fetch(list.dataset.source, { signal });
-  if (!response.ok) throw new Error((await response.json()).error);
-  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-  for (let partial = ""; ; ) {
-    const { value, done } = await reader.read();
-    if (done) throw new Error("The node closed the stream.");
-    const lines = value.split("\n");
-    lines[0] = partial + lines[0];
-    partial = lines.pop();
-    lines.filter(Boolean).forEach((line) => handle(JSON.parse(line)));
+  const silence = new AbortController();
+  const silent = "The node is not responding.";
+  let timers = [];
+  const expectData = () => {
+    timers.forEach(clearTimeout);
+    timers = [
+      setTimeout(() => showState("no response", "warning", silent), LATE_MS),
+      setTimeout(() => silence.abort(new Error(silent)), LOST_MS),
+    ];
+  };
+
+  try {
+    expectData();
+    // Without `no-store`, a browser can hold a request back while another tab reads the same URL.
+    const response = await fetch(list.dataset.source, { cache: "no-store", signal: AbortSignal.any([signal, silence.signal]) });
+    if (!response.ok) throw await rejection(response);
+
+    const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+    for (let partial = ""; ; ) {
+      const { value, done } = await reader.read();
+      signal.throwIfAborted();
+      if (done) throw new Error("The node closed the stream.");
+
+      const lines = value.split("\n");
+      lines[0] = partial + lines[0];
+      partial = lines.pop();
+      lines.filter(Boolean).forEach((line) => handle(JSON.parse(line)));
+      showState("live", "good");
+      expectData();
+    }
+  } finally {
+    timers.forEach(clearTimeout);
+    silence.abort();
+  }
+}
+
+/** @returns {void} */
+function disconnect() {
+  connection?.abort();
+  connection = null;
+}
+
+/** Streams, and reconnects after a failure. @returns {Promise<void>} */
+async function connect() {
+  disconnect();
+  if (!hasTurn()) {
+    showState("waiting", "warning", `A browser can stream ${MAX_STREAMS} tails at a time. Close another tail, or select Resume.`);
+    return;
+  }
+
+  connection = new AbortController();
+  const { signal } = connection;
+  showState("connecting");
+  while (!signal.aborted) {
+    const error = await read(signal).catch((error) => error);
+    if (signal.aborted) return;
+
+    if (FINAL_STATUSES.includes(error.status)) {
+      pause();
+      showState("stopped", "error", error.message);
+      return;
+    }
+    showState("reconnecting", "warning", error instanceof TypeError ? "The connection to the node was lost." : error.message);
+    await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
   }
 }
 
 /** @returns {void} */
 function pause() {
-  connection?.abort();
-  connection = null;
+  disconnect();
+  leaveTurns();
+  heard = null;
   showState("paused");
 }
 
 /** @returns {void} */
 function resume() {
-  connection = new AbortController();
-  const { signal } = connection;
-  problem.hidden = true;
-  showState("connecting");
-  read(signal).catch((error) => {
-    if (signal.aborted) return;
-    pause();
-    showState("stopped", "error");
-    problem.textContent = error instanceof TypeError ? "The connection to the node was lost." : error.message;
-    problem.hidden = false;
-  });
+  takeTurn();
+  connect();
 }
 
+onTurnChange(connect);
+document.addEventListener("visibilitychange", () => document.hidden || hasTurn() || resume());
 toggle.addEventListener("click", () => (connection ? pause() : resume()));
 clear.addEventListener("click", () => {
   [pending, received, skipped] = [[], 0, 0];
