@@ -98,6 +98,8 @@ pub struct Context<'a> {
     pub node: [u8; 4],
     /// The highest operation number of the queue that the node has seen.
     pub seen: u64,
+    /// The highest that it knows the replicas to have.
+    pub confirmed: u64,
 }
 
 impl Context<'_> {
@@ -110,7 +112,7 @@ impl Context<'_> {
             None => library::function_over(name, &[self.key, &keys::absent(self.key)]),
         };
 
-        let header = [&self.clock_ms.to_le_bytes()[..], &self.node, &self.seen.to_le_bytes()];
+        let header = [&self.clock_ms.to_le_bytes()[..], &self.node, &self.seen.to_le_bytes(), &self.confirmed.to_le_bytes()];
         command.arg(header.concat());
         command
     }

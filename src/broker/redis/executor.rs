@@ -26,7 +26,7 @@ use crate::broker::EngineError;
 pub use self::{
     clock::Clock,
     identity::Identity,
-    writer::{PendingWait, Writer},
+    writer::{Confirmed, PendingWait, Writer},
 };
 
 /// How long a call is retried after a lost response. This covers the restart of a local server, and callers still fail soon.
@@ -38,9 +38,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 pub struct Destination<'a> {
     pub key: &'a str,
     pub slot: u16,
-    /// See [`Context`] for this and `seen`.
+    /// See [`Context`] for this, `seen` and `confirmed`.
     pub keys: Option<&'a [&'a str]>,
     pub seen: u64,
+    pub confirmed: u64,
     pub batching: Option<Batching<'a>>,
 }
 
@@ -55,7 +56,7 @@ pub struct Batching<'a> {
 impl<'a, K: AsRef<str> + ?Sized> From<&'a K> for Destination<'a> {
     fn from(key: &'a K) -> Self {
         let key = key.as_ref();
-        Self { key, slot: slot_of(key), keys: None, seen: 0, batching: None }
+        Self { key, slot: slot_of(key), keys: None, seen: 0, confirmed: 0, batching: None }
     }
 }
 
@@ -104,7 +105,14 @@ impl Executor {
     }
 
     fn context<'a>(&self, to: Destination<'a>) -> Context<'a> {
-        Context { key: to.key, keys: to.keys, clock_ms: self.clock.test_ms().unwrap_or(0), node: self.identity.id, seen: to.seen }
+        Context {
+            key: to.key,
+            keys: to.keys,
+            clock_ms: self.clock.test_ms().unwrap_or(0),
+            node: self.identity.id,
+            seen: to.seen,
+            confirmed: to.confirmed,
+        }
     }
 
     /// Returns the values of the function's response.

@@ -28,7 +28,7 @@ use self::{
     waking::{Next, Waking},
 };
 use super::{
-    calls::{Call, ContinueScans, NotAwaited, QueueStatus, Updated},
+    calls::{Call, ContinueScans, NotAwaited, QueueStatus, Response, Updated},
     executor::{Executor, Writer},
 };
 use crate::broker::{EngineError, Event, Urgency};
@@ -102,10 +102,28 @@ impl Queues {
         call: C,
     ) -> Result<T, EngineError>
     where
+        T: Response,
         C: Call<Response = Updated<T>> + Copy,
     {
         let response = self.reopening(&queue.key, || writer.run(queue.destination(urgency), call)).await?;
+        if response.value.needs_replicas() {
+            writer.confirm_later(&queue.confirmed, response.update.status.operation);
+        }
         Ok(self.apply(queue, response))
+    }
+
+    /// Runs calls in order, as one durable operation.
+    pub async fn write_all<C>(self: &Arc<Self>, queue: &QueueView, calls: Vec<C>) -> Result<(), EngineError>
+    where
+        C: Call<Response = Updated<()>> + Copy,
+    {
+        let write = self.executor.durably(async |writer| {
+            for call in calls {
+                self.write(writer, queue, Urgency::Now, call).await?;
+            }
+            Ok(())
+        });
+        write.await
     }
 
     /// Completes the work that an update, a detach or a seek has left for later calls.

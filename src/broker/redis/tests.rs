@@ -8,6 +8,7 @@ mod cost;
 pub mod declarations;
 mod duplicates;
 mod exporting;
+mod failovers;
 mod foreign;
 mod full;
 mod golden;

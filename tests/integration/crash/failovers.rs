@@ -106,7 +106,7 @@ impl Replicated for SynchronousPair {
     }
 }
 
-/// No confirmed publish is lost, no confirmed exactly-once ack is undone, keys stay in order, and service resumes each time.
+/// No confirmed publish or lease is lost, no confirmed exactly-once ack is undone, keys stay in order, and service resumes each time.
 async fn audit_failovers(url: &str, store: &mut impl Replicated, more_kinds: &[Failover], directory: &Path) {
     let kinds = [&KINDS, more_kinds].concat();
     let count = std::env::var("LANDLINE_FAILOVERS").map_or(kinds.len(), |count| count.parse().expect("a number of failovers"));
@@ -114,8 +114,6 @@ async fn audit_failovers(url: &str, store: &mut impl Replicated, more_kinds: &[F
     let nodes = [start_node(url, &folders[0]).await, start_node(url, &folders[1]).await];
     let api = Arc::new(Api::connect(&nodes.each_ref().map(|node| node.address), "failovers".into(), Transport::Grpc).await);
     let (audit, target) = (Arc::new(Audit::new(&SUBSCRIPTIONS)), Arc::new(Target::create(&api).await));
-    // A failover may end leases early.
-    audit.forgetting(true);
     let retries = Retries::start(&api, PACE).await;
     let mut stragglers = Stragglers::create(&api).await;
     for (number, kind) in (1..=count).zip(kinds.into_iter().cycle()) {

@@ -23,9 +23,10 @@ call! {
         pub other_waiting: usize,
         /// One of those has no call of its own that would register the node as waiting.
         pub has_idle_other: bool,
-        /// This and `claimed_chunk` withdraw a standing request, as in [`Withdraw`].
+        /// This and the next two withdraw a standing request, as in [`Withdraw`].
         pub latest_standing: Option<u64>,
         pub claimed_chunk: u64,
+        pub claimed_lease: u64,
         /// If the call empties the queue, the rest of the demand becomes a standing request with this ID.
         pub next_standing: Option<u64>,
         pub demands: &'a [SessionDemand],
@@ -177,7 +178,7 @@ call! {
     function: "landline_recover",
     response: Updated<()>,
     on_lost_response: Retry,
-    replicas: NotAwaited,
+    replicas: Awaited,
 }
 
 call! {
@@ -185,6 +186,8 @@ call! {
     pub struct Withdraw {
         pub standing: u64,
         pub claimed_chunk: u64,
+        /// Of the latest claim under any request. A failover can bring back an earlier request, whose claims must stand.
+        pub claimed_lease: u64,
     }
     function: "landline_withdraw",
     response: Updated<()>,

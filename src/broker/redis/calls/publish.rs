@@ -36,8 +36,9 @@ call! {
 
 record! {
     pub struct Recipient {
-        /// As in `Context`.
+        /// This and `confirmed` are as in `Context`.
         pub seen: u64,
+        pub confirmed: u64,
         /// The queue's own copy, if its filter accepts only some of the messages.
         pub chunk: Option<Vec<u8>>,
     }

@@ -60,17 +60,6 @@ call! {
 }
 
 call! {
-    /// The same for messages that no consumer has received, often because the replicas are behind.
-    pub struct ReleaseUnreceived<'a> {
-        pub groups: &'a [Group],
-    }
-    function: "landline_release",
-    response: Updated<()>,
-    on_lost_response: Retry,
-    replicas: NotAwaited,
-}
-
-call! {
     /// Like [`Release`], but keeps each message until its time.
     pub struct Defer<'a> {
         /// If the queue has a later version of the subscription's record, the messages are released. 0 accepts any.

@@ -1,6 +1,9 @@
 //! Writes that must reach the replicas. A [`Writer`] exists only inside [`Executor::durably`], which waits before it returns.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
 
 use parking_lot::Mutex;
 
@@ -36,19 +39,37 @@ impl PendingWait {
     }
 }
 
+/// The highest operation number of a queue that the replicas are known to have. A server with a lower one has lost a confirmed write.
+#[derive(Clone, Default)]
+pub struct Confirmed(Arc<AtomicU64>);
+
+impl Confirmed {
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::Acquire)
+    }
+
+    pub fn raise(&self, operation: u64) {
+        self.0.fetch_max(operation, Ordering::AcqRel);
+    }
+}
+
 /// Runs the calls of one operation, which share one wait for each hash slot.
 pub struct Writer<'e> {
     executor: &'e Executor,
     waits: Mutex<Vec<PendingWait>>,
+    unconfirmed: Mutex<Vec<(Confirmed, u64)>>,
 }
 
 impl Executor {
     /// Runs an operation. If it succeeds, this returns once the replicas have everything that it wrote or read.
     pub async fn durably<T>(&self, operation: impl AsyncFnOnce(&Writer) -> Result<T, EngineError>) -> Result<T, EngineError> {
-        let writer = Writer { executor: self, waits: Mutex::default() };
+        let writer = Writer { executor: self, waits: Mutex::default(), unconfirmed: Mutex::default() };
         let result = operation(&writer).await?;
 
         writer.wait_now().await?;
+        for (confirmed, operation) in writer.unconfirmed.lock().drain(..) {
+            confirmed.raise(operation);
+        }
         Ok(result)
     }
 
@@ -80,6 +101,11 @@ impl Writer<'_> {
             self.waits.lock().extend(wait);
         }
         response.map_err(|failed| failed.error)
+    }
+
+    /// Raises `confirmed` once the replicas have the writes. `operation` must come from a call that this writer waits for.
+    pub fn confirm_later(&self, confirmed: &Confirmed, operation: u64) {
+        self.unconfirmed.lock().push((confirmed.clone(), operation));
     }
 
     /// Includes a hash slot in the wait from now on, for an operation that relies on what it reads or stages there.

@@ -43,6 +43,6 @@ impl Leasing {
 
         let queue = self.queues.view(queue).await?;
         let calls = tokens.chunks(GROUPS_PER_CALL).map(|tokens| calls::SettleDeadLetters { forwarded, tokens });
-        self.write_all(&queue, calls.collect()).await
+        self.queues.write_all(&queue, calls.collect()).await
     }
 }

@@ -78,7 +78,8 @@ impl Leasing {
         queue.waking.lock().claimed(session.id);
         let admitted = room.admit(shares.iter().map(Share::messages).sum(), shares.iter().map(|share| share.bytes).sum()).await;
 
-        let mut delivery = UnconfirmedLeases::new(&self.queues, queue, wait);
+        // The publisher's node confirms the operations that made these leases.
+        let mut delivery = UnconfirmedLeases::new(&self.queues, queue, wait, 0);
         for share in &shares {
             if admitted {
                 delivery.add(session, share, self.payloads.read_shares(queue, &[share]).await?);

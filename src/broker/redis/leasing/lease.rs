@@ -93,17 +93,22 @@ impl Leasing {
                 continue;
             }
 
+            let last_lease = queue.last_lease();
             match self.call(&queue, &batch).await {
-                Ok(shares) if shares.iter().all(Share::is_all_inline) => self.clone().deliver(queue.clone(), batch, shares).await,
+                Ok((shares, operation)) if shares.iter().all(Share::is_all_inline) => {
+                    self.clone().deliver(queue.clone(), batch, shares, operation).await;
+                }
                 // The next call need not wait for these payloads.
-                Ok(shares) => drop(crate::task::spawn(self.clone().deliver(queue.clone(), batch, shares))),
-                Err(failed) => self.fail(&queue, batch, failed).await,
+                Ok((shares, operation)) => {
+                    drop(crate::task::spawn(self.clone().deliver(queue.clone(), batch, shares, operation)))
+                }
+                Err(failed) => self.fail(&queue, batch, failed, last_lease).await,
             }
         }
     }
 
-    /// Makes one lease call, and returns a share for each request.
-    async fn call(self: &Arc<Self>, queue: &QueueView, batch: &Batch) -> Result<Vec<Share>, CallError> {
+    /// Makes one lease call, and returns a share for each request, and the call's operation number.
+    async fn call(self: &Arc<Self>, queue: &QueueView, batch: &Batch) -> Result<(Vec<Share>, u64), CallError> {
         let first = &batch[0].item;
         let sessions = batch.iter().map(|entry| entry.item.demand.session.id).collect();
         let waiters = queue.waking.lock().lease_sent(sessions);
@@ -121,6 +126,7 @@ impl Leasing {
             has_idle_other: waiters.has_idle_other,
             latest_standing: withdrawal.map(|withdrawal| withdrawal.standing),
             claimed_chunk: withdrawal.map_or(0, |withdrawal| withdrawal.claimed_chunk),
+            claimed_lease: withdrawal.map_or(0, |withdrawal| withdrawal.claimed_lease),
             next_standing,
             demands: &demands,
         };
@@ -140,7 +146,8 @@ impl Leasing {
         queue.waking.lock().lease_returned(asks_again, drained.is_some());
 
         // The leases that the response ends are older than those that it gives.
-        Ok(self.queues.apply(queue, response))
+        let operation = response.update.status.operation;
+        Ok((self.queues.apply(queue, response), operation))
     }
 
     fn describe(&self, queue: &QueueView, demand: &Demand, waits: bool) -> SessionDemand {
@@ -161,7 +168,7 @@ impl Leasing {
     }
 
     /// Reads the payloads that the requests have memory for, and responds to each.
-    async fn deliver(self: Arc<Self>, queue: Arc<QueueView>, mut batch: Batch, shares: Vec<Share>) {
+    async fn deliver(self: Arc<Self>, queue: Arc<QueueView>, mut batch: Batch, shares: Vec<Share>, operation: u64) {
         let mut admitted = Vec::with_capacity(batch.len());
         for (entry, share) in batch.iter_mut().zip(&shares) {
             admitted.push(entry.item.room.admit(share.messages(), share.bytes).await);
@@ -173,13 +180,13 @@ impl Leasing {
 
         for ((Entry { item: request, reply }, share), admitted) in batch.into_iter().zip(&shares).zip(admitted) {
             let session = &request.demand.session;
-            let mut delivery = UnconfirmedLeases::new(&self.queues, &queue, request.wait);
+            let mut delivery = UnconfirmedLeases::new(&self.queues, &queue, request.wait, operation);
             match &mut payloads {
                 _ if !admitted => delivery.add(session, share, share.chunks.iter().map(|chunk| unread(&chunk.set))),
                 Ok(payloads) => delivery.add(session, share, payloads.take(share.chunks.len())),
                 Err(_) if share.chunks.is_empty() => {}
                 Err(error) => {
-                    queue.suspect(session.id);
+                    queue.suspect(session.id, share.lease - 1);
                     reply.send(Err(error.clone()));
                     continue;
                 }
@@ -190,12 +197,12 @@ impl Leasing {
         }
     }
 
-    async fn fail(&self, queue: &Arc<QueueView>, batch: Batch, failed: CallError) {
+    async fn fail(&self, queue: &Arc<QueueView>, batch: Batch, failed: CallError, last_lease: u64) {
         self.withdraw(queue);
         self.queues.report(queue, Waking::lease_failed);
         if failed.may_have_run {
             for entry in &batch {
-                queue.suspect(entry.item.demand.session.id);
+                queue.suspect(entry.item.demand.session.id, last_lease);
             }
         }
 
@@ -231,15 +238,10 @@ impl Leasing {
     /// and after a reconnection.
     pub(super) async fn recover(&self, queue: &QueueView, session: u64) -> Result<(), EngineError> {
         let _exclusive = queue.recovery.lock().await;
-        if !queue.is_suspect(session) {
-            return Ok(());
-        }
+        let Some(last_lease) = queue.suspected_after(session) else { return Ok(()) };
 
-        let call = calls::RecoverSession {
-            session: self.executor.identity.session_name(session),
-            last_lease: queue.last_lease(session),
-        };
-        match self.queues.run(queue, Urgency::Now, call).await {
+        let call = calls::RecoverSession { session: self.executor.identity.session_name(session), last_lease };
+        match self.queues.write_all(queue, vec![call]).await {
             Ok(()) | Err(EngineError::Gone) => queue.cleared(session),
             Err(error) => return Err(error),
         }

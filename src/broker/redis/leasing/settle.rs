@@ -129,7 +129,7 @@ impl Leasing {
 
         let (groups, _) = group(tokens.iter().copied());
         let calls = groups.chunks(GROUPS_PER_CALL).map(|groups| calls::Release { groups });
-        self.write_all(&queue, calls.collect()).await
+        self.queues.write_all(&queue, calls.collect()).await
     }
 
     pub async fn defer(&self, queue: &QueueRef, deferrals: &[Deferral], record_version: u64) -> Result<(), EngineError> {
@@ -144,7 +144,7 @@ impl Leasing {
         }
 
         let calls = groups.chunks(GROUPS_PER_CALL).map(|groups| calls::Defer { record_version, groups });
-        self.write_all(&queue, calls.collect()).await
+        self.queues.write_all(&queue, calls.collect()).await
     }
 
     /// Runs calls in order, and returns the outcomes of all their groups.
@@ -166,20 +166,6 @@ impl Leasing {
             results.extend(self.queues.write(writer, queue, urgency, call).await?);
         }
         Ok(results)
-    }
-
-    /// Runs calls in order, as one durable operation.
-    pub(super) async fn write_all<C>(&self, queue: &QueueView, calls: Vec<C>) -> Result<(), EngineError>
-    where
-        C: Call<Response = Updated<()>> + Copy,
-    {
-        let write = self.executor.durably(async |writer| {
-            for call in calls {
-                self.queues.write(writer, queue, Urgency::Now, call).await?;
-            }
-            Ok(())
-        });
-        write.await
     }
 }
 

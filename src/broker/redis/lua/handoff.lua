@@ -16,6 +16,7 @@ local advance = require('time').advance
 
 local concat = table.concat
 local floor = math.floor
+local max = math.max
 local min = math.min
 local sub = string.sub
 
@@ -63,11 +64,12 @@ local function register(q, pick, id, version)
 end
 
 -- Ends the caller's standing request, unless it is newer than `id`, and releases what was handed off after the chunk `claimed`.
-local function withdraw(q, id, claimed)
+-- An older request has returned in a failover, or was never replaced. `claimed` may not apply to it, but `claimed_lease` does.
+local function withdraw(q, id, claimed, claimed_lease)
     local s = read_standing(q, q.node)
     if not s or s.id > id then return end
     redis.call('HDEL', q.key, 'h:' .. hex(q.node))
-    if s.last > claimed then revoke(q, s.session, s.base, claimed) end
+    if s.last > claimed then revoke(q, s.session, s.id < id and max(s.base, claimed_lease) or s.base, claimed) end
 end
 
 local function has_listener(q, node)
@@ -128,9 +130,9 @@ local function finish_publish(q, e, source)
     return status
 end
 
-functions.landline_withdraw = on_queue({ 'standing:number', 'claimed_chunk:number' }, function(q, request)
+functions.landline_withdraw = on_queue({ 'standing:number', 'claimed_chunk:number', 'claimed_lease:number' }, function(q, request)
     advance(q)
-    withdraw(q, request.standing, request.claimed_chunk)
+    withdraw(q, request.standing, request.claimed_chunk, request.claimed_lease)
     return respond(q, false)
 end)
 

@@ -70,6 +70,7 @@ functions.landline_lease = on_queue({
     'has_idle_other:boolean',
     'latest_standing:number',
     'claimed_chunk:number',
+    'claimed_lease:number',
     'next_standing:number',
     { 'demands',
         'session',
@@ -89,7 +90,7 @@ functions.landline_lease = on_queue({
 
     q.used = q.now
     advance(q)
-    if request.latest_standing then handoff.withdraw(q, request.latest_standing, request.claimed_chunk) end
+    if request.latest_standing then handoff.withdraw(q, request.latest_standing, request.claimed_chunk, request.claimed_lease) end
 
     local count = #request.demands
     local takers = request.other_waiting + q.waiting + count

@@ -139,7 +139,7 @@ local function add_to_queue(t, request, recipient, whole, may_move)
     if not q and sub(failure.err, 1, 6) ~= 'LLGONE' then error(failure) end
     if not q then return false end
 
-    q.seen = recipient.seen
+    q.seen, q.confirmed = recipient.seen, recipient.confirmed
     if q.seen > q.op then advance(q) end
 
     local e
@@ -176,7 +176,7 @@ functions.landline_publish = on_key({
     'chunk',
     'left_out',
     'are_copies_staged:boolean',
-    { 'recipients', 'seen:number', 'chunk:optional' },
+    { 'recipients', 'seen:number', 'confirmed:number', 'chunk:optional' },
 }, function(topic, request, keys)
     local whole = read_part(request.chunk)
     local recipients = request.recipients

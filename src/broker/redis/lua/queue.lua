@@ -57,7 +57,8 @@ end
 -- The queue that a call works on, one at a time. Its table is used again and again: making one of this size would cost more than
 -- the rest of opening a queue.
 local current = {
-    key = '', topic = '', node = '', seen = 0, now = 0, ahead = 0, wakes = 0, expired = 0, dead = false, available = false,
+    key = '', topic = '', node = '', seen = 0, confirmed = 0,
+    now = 0, ahead = 0, wakes = 0, expired = 0, dead = false, available = false,
     ordered = false, once = false, retry_min = 0, retry_max = 0, max_attempts = 0, retention = 0, retain = false,
     detached = false, version = 0,
     next_seq = 1, cur = 1, skip = 0, lease = 0, barrier = 0, floor = 0, unacked = 0, bytes = 0, stored = 0, out = 0,
@@ -76,9 +77,9 @@ local function count_deferred(q, field, change)
 end
 
 -- Makes room for a queue whose configuration and state are read next.
-local function begin_queue(key, node, seen)
+local function begin_queue(key, node, seen, confirmed)
     local q = current
-    q.key, q.node, q.seen, q.ahead = key, node, seen, 0
+    q.key, q.node, q.seen, q.confirmed, q.ahead = key, node, seen, confirmed, 0
     q.wakes, q.expired, q.dead, q.available = 0, 0, false, false
     for at = 1, #MAPS do
         if next(q[MAPS[at]]) then q[MAPS[at]] = {} end
@@ -91,7 +92,7 @@ end
 
 -- A queue that is new.
 local function fresh_queue(key, topic, node)
-    local q = begin_queue(key, node, 0)
+    local q = begin_queue(key, node, 0, 0)
     q.topic = topic
     q.detached, q.retain, q.version = false, false, 0
     q.next_seq, q.cur, q.skip, q.barrier, q.floor, q.unacked, q.bytes, q.stored, q.out = 1, 1, 0, 0, 0, 0, 0, 0, 0
@@ -118,11 +119,11 @@ local TIMED_LEASES = 2
 -- Reads the queue named by `key`. Answers nil and an error when there is none or its form is not ours. `now` is the time
 -- where the caller knows it.
 local function open_at(key, header, now)
-    local set_ms, node, seen = struct.unpack('<i8c4I8', header)
+    local set_ms, node, seen, confirmed = struct.unpack('<i8c4I8I8', header)
     local stored = redis.call('HMGET', key, 'v', 'c', 's', 't')
     if stored[1] and not WITH_SHARING[stored[1]] then return nil, unsupported(key, stored[1]) end
     if not stored[3] then return nil, redis.error_reply('LLGONE no such queue') end
-    local q = begin_queue(key, node, seen)
+    local q = begin_queue(key, node, seen, confirmed)
     q.topic = stored[4]
     q.is_colocated = WITH_SHARING[stored[1]] == WITH_SHARING[COLOCATED_FORMAT]
     read_config(q, stored[2])

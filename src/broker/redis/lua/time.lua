@@ -386,13 +386,14 @@ end
 -- Carries out what is due, within bounds; when there is more, the next due time is now.
 local function advance(q)
     if q.seen > q.op then
-        -- A node saw a later state than this: the store lost data. Leases may be lost or settled ones back, so all end.
+        -- A node saw a later state than this, so the store lost writes. If it lost a confirmed one, leases may be lost or settled
+        -- ones back, so all end. No client relies on any other.
+        local all = q.confirmed > q.op and redis.call('ZRANGE', key_for.deadlines(q.key), '0', '-1') or {}
         q.op = q.seen
         q.lease = q.lease + LEASE_GAP
         -- Tokens of messages that are lost must not name others.
         q.next_seq = q.next_seq + LEASE_GAP
         q.holes = q.next_seq
-        local all = redis.call('ZRANGE', key_for.deadlines(q.key), '0', '-1')
         for _, text in ipairs(all) do
             local c = tonumber(text)
             local chunk = get_chunk(q, c) or { leases = {} }

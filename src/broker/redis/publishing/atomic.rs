@@ -59,6 +59,7 @@ impl Publishing {
             copies.keep();
             for ((_, queue), status) in targets.iter().zip(statuses) {
                 if let Some(status) = status {
+                    writer.confirm_later(&queue.confirmed, status.operation);
                     self.queues.apply_status(queue, status);
                 }
             }

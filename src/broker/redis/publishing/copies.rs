@@ -60,7 +60,7 @@ impl<'a> Copies<'a> {
         let mut unsent = Vec::new();
         let mut unsent_bytes = 0;
         for (target, queue) in targets {
-            let mut recipient = Recipient { seen: queue.seen(), chunk: None };
+            let mut recipient = Recipient { seen: queue.seen(), confirmed: queue.confirmed.get(), chunk: None };
             if !target.filtered.is_empty() {
                 let part = encode_chunk(self.executor.identity.payload_id(), messages, &target.filtered);
                 let part = part.ok_or_else(|| EngineError::Damaged("a recipient of a publish has no messages".into()))?;

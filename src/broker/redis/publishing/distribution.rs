@@ -249,12 +249,13 @@ impl<'a, 'e> Distribution<'a, 'e> {
                 Either::Right(queue_writer.run(to, WithPayloads::one(&queue.key, &part, call)))
             }
         };
-        let snapshots = match queues.reopening(&queue.key, put).await {
+        let response = match queues.reopening(&queue.key, put).await {
             // The queue has been deleted.
             Err(EngineError::Gone) => return Ok(true),
-            response => queues.apply(queue, response?),
+            response => response?,
         };
-        let Some(snapshots) = snapshots else { return Ok(false) };
+        queue_writer.confirm_later(&queue.confirmed, response.update.status.operation);
+        let Some(snapshots) = queues.apply(queue, response) else { return Ok(false) };
 
         for snapshot in &snapshots {
             part.rename(executor.identity.payload_id());

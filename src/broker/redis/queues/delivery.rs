@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{Queues, spawn_if_running, view::QueueView};
 use crate::{
     broker::{
-        Demand, EngineError, LeaseToken, Leased, Session, Urgency,
+        Demand, EngineError, LeaseToken, Leased, Session,
         redis::{
             calls,
             calls::{GROUPS_PER_CALL, Share},
@@ -40,13 +40,14 @@ pub struct UnconfirmedLeases {
     queues: Arc<Queues>,
     queue: Arc<QueueView>,
     wait: PendingWait,
+    operation: u64,
     leased: Vec<Leased>,
 }
 
 impl UnconfirmedLeases {
-    /// `wait` must have been prepared before the messages were leased.
-    pub fn new(queues: &Arc<Queues>, queue: &Arc<QueueView>, wait: PendingWait) -> Self {
-        Self { queues: queues.clone(), queue: queue.clone(), wait, leased: Vec::new() }
+    /// `wait` must have been prepared before the messages were leased, by the queue's `operation`.
+    pub fn new(queues: &Arc<Queues>, queue: &Arc<QueueView>, wait: PendingWait, operation: u64) -> Self {
+        Self { queues: queues.clone(), queue: queue.clone(), wait, operation, leased: Vec::new() }
     }
 
     /// Adds the messages of a share, and counts them against the session's flow control. `payloads` has those of each chunk.
@@ -82,6 +83,7 @@ impl UnconfirmedLeases {
     pub async fn confirm(mut self) -> Result<Vec<Leased>, EngineError> {
         if !self.is_empty() {
             self.queues.executor.wait(&self.wait).await?;
+            self.queue.confirmed.raise(self.operation);
         }
         Ok(std::mem::take(&mut self.leased))
     }
@@ -96,18 +98,19 @@ impl Drop for UnconfirmedLeases {
     }
 }
 
-/// Retries until Redis is reachable.
+/// Retries until the replicas have the release. Otherwise a failover could keep the leases, which nobody would end.
 async fn release(queues: Arc<Queues>, queue: Arc<QueueView>, tokens: Vec<LeaseToken>) {
     queue.note_returned(tokens.iter().copied(), false);
     let (groups, _) = group(tokens.into_iter());
 
     let mut backoff = RELEASE_BACKOFF;
-    for groups in groups.chunks(GROUPS_PER_CALL) {
-        while let Err(error) = queues.run(&queue, Urgency::Now, calls::ReleaseUnreceived { groups }).await {
-            tracing::debug!(queue = %queue.key, %error, "cannot release messages");
-            if !matches!(error, EngineError::Unavailable(_)) || !backoff.wait_unless(queues.executor.shards.stopped()).await {
-                return;
-            }
+    loop {
+        let calls = groups.chunks(GROUPS_PER_CALL).map(|groups| calls::Release { groups }).collect();
+        let Err(error) = queues.write_all(&queue, calls).await else { return };
+
+        tracing::debug!(queue = %queue.key, %error, "cannot release messages");
+        if !matches!(error, EngineError::Unavailable(_)) || !backoff.wait_unless(queues.executor.shards.stopped()).await {
+            return;
         }
     }
 }

@@ -39,6 +39,8 @@ pub struct Handoff {
     /// Of the latest request; 0 if there has been none.
     id: u64,
     claimed: u64,
+    /// Unlike `claimed`, this outlasts its request.
+    claimed_lease: u64,
     standing: Option<Standing>,
 }
 
@@ -71,7 +73,7 @@ impl Handoff {
             broken: false,
             confirmed: false,
         });
-        (self.id > 0).then_some(Withdraw { standing: self.id, claimed_chunk: self.claimed })
+        (self.id > 0).then_some(Withdraw { standing: self.id, claimed_chunk: self.claimed, claimed_lease: self.claimed_lease })
     }
 
     /// Redis has stored the latest request. Earlier claims no longer count, because a failover can reuse their chunk numbers.
@@ -114,6 +116,7 @@ impl Handoff {
             return Claim::Withdraw;
         }
         self.claimed = standing.unclaimed[count - 1].last_chunk();
+        self.claimed_lease = standing.unclaimed[count - 1].lease;
         Claim::Messages(standing.unclaimed.drain(..count).collect(), standing.wait.clone())
     }
 
@@ -163,7 +166,7 @@ mod tests {
     fn a_claim_counts_until_redis_has_the_next_request() {
         let demand = lease_request(&QueueRef { channel: "p/s".into(), incarnation: 1 }, &Session::new(1), 10);
         for (is_confirmed, claimed) in [(false, 105), (true, 0)] {
-            let mut handoff = Handoff { id: 1, claimed: 105, standing: None };
+            let mut handoff = Handoff { id: 1, claimed: 105, ..Handoff::default() };
             handoff.replace(Some((2, &demand, PendingWait::none())));
             if is_confirmed {
                 handoff.confirm();

@@ -4,7 +4,7 @@ mod leases;
 mod recent;
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::HashMap,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -25,7 +25,7 @@ use crate::broker::{
     batcher::Batcher,
     redis::{
         chunk::PayloadKeys,
-        executor::{Batching, Destination, Executor},
+        executor::{Batching, Confirmed, Destination, Executor},
         keys::colocated_tag,
         slots::slot_of,
     },
@@ -44,8 +44,10 @@ struct Held {
 #[derive(Default)]
 struct View {
     held: HashMap<(u64, u64), Held>,
-    /// Sessions whose last lease call got no answer.
-    suspects: HashSet<u64>,
+    /// The highest lease number that has been in `held`.
+    last_lease: u64,
+    /// Sessions whose last lease call got no answer, each with a number below that of the lease that it may have got.
+    suspects: HashMap<u64, u64>,
     /// As of the last lease call that drained the queue.
     exactly_once: bool,
     /// By session, the attempt and sequence of the next delivery of messages that it nacked or released.
@@ -69,11 +71,12 @@ pub struct QueueView {
     pub woken: Notify,
     /// In a Cluster, the latest publish from this node could not be stored here.
     pub put_failed: AtomicBool,
+    pub confirmed: Confirmed,
     /// The key of its topic, once that has been read.
     topic: OnceLock<Arc<str>>,
     /// When a session of this node last came or went.
     used_ms: AtomicU64,
-    /// Largest operation number seen; a server that answers with a smaller one has lost data.
+    /// Largest operation number seen; a server that answers with a smaller one has lost writes, which may not have been confirmed.
     seen: AtomicU64,
     /// Leases that calls of this node found to have run out.
     expired: AtomicU64,
@@ -93,6 +96,7 @@ impl QueueView {
             handoff: Mutex::default(),
             woken: Notify::new(),
             put_failed: AtomicBool::new(false),
+            confirmed: Confirmed::default(),
             topic: OnceLock::new(),
             used_ms: AtomicU64::new(0),
             seen: AtomicU64::new(0),
@@ -104,7 +108,7 @@ impl QueueView {
     pub fn destination(&self, urgency: Urgency) -> Destination<'_> {
         let batching =
             (urgency == Urgency::CanWait).then_some(Batching { incarnation: self.queue.incarnation, urgent: &self.woken });
-        Destination { key: &self.key, slot: self.slot, keys: None, seen: self.seen(), batching }
+        Destination { key: &self.key, slot: self.slot, keys: None, seen: self.seen(), confirmed: self.confirmed.get(), batching }
     }
 
     /// The names are those of missing keys if Redis does not have the queue.

@@ -20,7 +20,10 @@ impl QueueView {
         }
         session.charge(sizes.len(), sizes.iter().map(|s| u64::from(*s)).sum());
         let held = Held { session: session.clone(), lo: set.lo, sizes: all, left: sizes.len(), deadline_at_ms };
-        self.view.lock().held.insert((chunk, lease), held);
+
+        let mut view = self.view.lock();
+        view.held.insert((chunk, lease), held);
+        view.last_lease = view.last_lease.max(lease);
     }
 
     pub fn is_held_by(&self, session: &Session, chunk: u64, lease: u64) -> bool {
@@ -95,26 +98,31 @@ impl QueueView {
         self.view.lock().held.values().map(|h| h.deadline_at_ms).min()
     }
 
-    pub fn suspect(&self, session: u64) {
-        self.view.lock().suspects.insert(session);
+    /// The session may have leases after `last_lease` that it has not received.
+    pub fn suspect(&self, session: u64, last_lease: u64) {
+        self.view.lock().suspects.entry(session).or_insert(last_lease);
+    }
+
+    pub fn suspected_after(&self, session: u64) -> Option<u64> {
+        self.view.lock().suspects.get(&session).copied()
     }
 
     pub fn suspects(&self) -> Vec<u64> {
-        self.view.lock().suspects.iter().copied().collect()
+        self.view.lock().suspects.keys().copied().collect()
     }
 
     pub fn is_suspect(&self, session: u64) -> bool {
-        self.view.lock().suspects.contains(&session)
+        self.view.lock().suspects.contains_key(&session)
     }
 
     pub fn cleared(&self, session: u64) {
         self.view.lock().suspects.remove(&session);
     }
 
-    /// The largest lease number this node knows a session to have.
-    pub fn last_lease(&self, session: u64) -> u64 {
-        let view = self.view.lock();
-        view.held.iter().filter(|(_, held)| held.session.id == session).map(|((_, lease), _)| *lease).max().unwrap_or(0)
+    /// The largest lease number that a session of this node has got. Leases that have ended count too, because a failover brings one
+    /// back if its ack was not confirmed.
+    pub fn last_lease(&self) -> u64 {
+        self.view.lock().last_lease
     }
 }
 
@@ -135,5 +143,6 @@ mod tests {
         view.correct(&view.overdue(1001)[0], None);
         assert_eq!((session.outstanding_messages(), session.outstanding_bytes()), (0, 0));
         assert!(view.first_deadline().is_none());
+        assert_eq!(view.last_lease(), 5);
     }
 }
