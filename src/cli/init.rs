@@ -23,6 +23,7 @@ mod manifests;
 pub(super) mod review;
 pub(super) mod secrets;
 mod setup;
+mod values;
 
 use std::path::Path;
 

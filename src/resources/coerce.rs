@@ -25,7 +25,7 @@ const EXPIRATION_POLICY: &str = "google.pubsub.v1.ExpirationPolicy";
 static API: LazyLock<DescriptorPool> = LazyLock::new(|| DescriptorPool::decode(FILE_DESCRIPTOR_SET).unwrap_or_default());
 
 /// Rewrites the field names and scalars of a resource, or of a list of resources, to the API's JSON form.
-pub(super) fn coerce(kind: Kind, node: &mut Node) {
+pub(crate) fn coerce(kind: Kind, node: &mut Node) {
     if let Some(message) = API.get_message_by_name(kind.message_name()) {
         coerce_to(&FieldKind::Message(message), node);
     }

@@ -7,12 +7,8 @@ use std::{
 
 use serde_json::Value;
 
-use super::{InitError, arguments::Cluster, kubernetes};
-use crate::{
-    settings::keys::ENVIRONMENT_PREFIX,
-    stderr::note,
-    text_file::{self, yaml::Node},
-};
+use super::{InitError, arguments::Cluster, kubernetes, values};
+use crate::{settings::keys::ENVIRONMENT_PREFIX, stderr::note, text_file::yaml::Node};
 
 /// Stand-ins for the URL in a Secret. Nothing connects to them.
 const POSTGRES_URL: &str = "postgres://landline@localhost/landline";
@@ -34,38 +30,41 @@ pub(super) struct Source<'a> {
     pub key: String,
 }
 
+pub(super) fn helm_template(values: &Path, namespace: &str, release: &str, chart: &Path) -> Result<String, InitError> {
+    let output = Command::new("helm")
+        .args(["template", "--namespace", namespace, "--values"])
+        .arg(values)
+        .args(["--", release])
+        .arg(chart)
+        .stdin(Stdio::null())
+        .output()
+        .map_err(|error| InitError::Program("helm", error))?;
+
+    if !output.status.success() {
+        return Err(InitError::Invalid(values.to_owned(), format!("helm: {}", String::from_utf8_lossy(&output.stderr).trim())));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
 impl Manifests {
     /// Runs `helm template`, which does not contact a cluster. Prints the chart's warnings.
     pub fn render(directory: &Path, cluster: &Cluster, chart: &str) -> Result<Self, InitError> {
-        let values = directory.join(kubernetes::VALUES);
-
-        // Helm keeps only the last of two equal keys, which a merge can leave.
-        let text = text_file::read(&values).map_err(InitError::file(&values))?;
-        let root =
-            Node::read(&text).map_err(|(place, why)| InitError::Invalid(values.clone(), format!("{place}: {why}")))?.value();
+        let path = directory.join(kubernetes::VALUES);
+        let written = values::read(&path)?;
+        let root = written.value();
 
         // A release can have got a certificate for another name since the first run.
         let issued_for = root["tls"]["issuedFor"].as_str().and_then(|name| name.split_once('.'));
         let release = issued_for.map_or(kubernetes::release(cluster), |(name, _)| name);
 
-        let output = Command::new("helm")
-            .args(["template", "--namespace", kubernetes::namespace(cluster), "--values"])
-            .arg(&values)
-            .args(["--", release, chart])
-            .stdin(Stdio::null())
-            .output()
-            .map_err(|error| InitError::Program("helm", error))?;
+        let text = helm_template(&path, kubernetes::namespace(cluster), release, Path::new(chart))?;
+        values::check_reading(&path, written)?;
 
-        if !output.status.success() {
-            return Err(InitError::Invalid(values, format!("helm: {}", String::from_utf8_lossy(&output.stderr).trim())));
-        }
-
-        let text = String::from_utf8_lossy(&output.stdout);
         for warning in text.lines().filter_map(|line| line.strip_prefix("# WARNING: ")) {
             note(&format!("landline: warning: {warning}"));
         }
 
-        let objects = Node::documents(&text).map_err(|(_, why)| InitError::Invalid(values, format!("helm's output: {why}")))?;
+        let objects = Node::documents(&text).map_err(|(_, why)| InitError::Invalid(path, format!("helm's output: {why}")))?;
         Ok(Self(objects.iter().map(Node::value).collect()))
     }
 
