@@ -9,6 +9,7 @@
 mod accounts;
 mod applied;
 pub(crate) mod arguments;
+mod capacity;
 mod certificate;
 mod connection;
 mod convert;

@@ -1,10 +1,11 @@
-//! Checks that `kubectl apply -k .` gives the nodes the directory's keys and policy.
+//! Checks that applying the kustomization gives the nodes the directory's keys and policy.
 //!
 //! It does not run or imitate kustomize. The types below have the fields that can neither rename, drop nor change an object's
 //! data, and any other field is an error.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fs,
     path::{Component, Path, PathBuf},
 };
 
@@ -14,7 +15,7 @@ use super::{
     InitError,
     accounts::{KEYS, POLICY},
     arguments::Cluster,
-    convert,
+    capacity, convert,
     kubernetes::{self, VALUES},
     kustomization::{self, Kustomization},
     manifests::Manifests,
@@ -91,6 +92,13 @@ impl Generator {
             let (key, file) = entry.split_once('=').unwrap_or((name, entry));
             (key, without_dots(file))
         })
+    }
+
+    /// The size of the object's data. `paths` are its files, of which a clone can lack the secret ones.
+    fn bytes(&self, paths: &[PathBuf]) -> usize {
+        let files = paths.iter().filter_map(|path| fs::read(path).ok()).map(|content| content.len());
+        let literals = self.literals.iter().filter_map(|literal| literal.split_once('=')).map(|(_, value)| value.len());
+        files.chain(literals).sum()
     }
 
     fn repeated_key(&self) -> Option<&str> {
@@ -184,7 +192,9 @@ impl Fields {
 
         let mut objects = Vec::new();
         for (kind, generator) in self.generators() {
-            generator.files().try_for_each(|(_, name)| find(&name).map(drop))?;
+            let paths = generator.files().map(|(_, name)| find(&name)).collect::<Result<Vec<_>, _>>()?;
+            capacity::check(kind, &generator.name, generator.bytes(&paths))
+                .map_err(|why| format!("{why}; remove what is unused from {}", generator.files.join(", ")))?;
             if let Some(key) = generator.repeated_key() {
                 return Err(format!("{} has the key {key} twice", generator.name));
             }
@@ -195,6 +205,7 @@ impl Fields {
             let text = text_file::read(&find(&without_dots(name))?).map_err(|error| format!("{name}: {error}"))?;
             for document in Node::documents(&text).map_err(|(place, why)| format!("{name}:{place}: {why}"))? {
                 let object = document.value();
+                capacity::check_object(&object).map_err(|why| format!("{name}: {why}; make it smaller"))?;
                 match (object["kind"].as_str(), object["metadata"]["name"].as_str()) {
                     (Some(kind), Some(name)) => objects.push(format!("{kind} {name}")),
                     _ => {

@@ -12,7 +12,7 @@ use super::{
     directory::Directory,
     gitignore, kubernetes,
     kubernetes::VALUES,
-    kustomization::{self, APPLY, Kustomization},
+    kustomization::{self, Kustomization},
     setup::{Platform, Setup},
 };
 use crate::text_file::yaml::Node;
@@ -140,7 +140,9 @@ fn without_secrets(directory: &Directory, cluster: &Cluster, effects: &mut Vec<S
     }
 
     effects.push(String::new());
-    effects.push(format!("`{APPLY}` no longer applies these Secrets. After you change the files of one, run its command:"));
+    effects.push(
+        "`kubectl apply -k .` no longer applies these Secrets. After you change the files of one, run its command:".to_owned(),
+    );
     effects.extend(secrets.iter().map(|secret| format!("  {:<18} {}", secret.object(cluster), secret.replace_command())));
     effects.push("If a tool applies this directory with pruning, exclude them first, or it deletes them.".to_owned());
 

@@ -74,7 +74,7 @@ pub(super) fn commands(setup: &Setup, cluster: &Cluster) -> Vec<String> {
     let mut commands = vec![
         // Unlike `apply`, these two cannot replace the objects of an existing installation.
         "landline secrets print | kubectl create -f -".to_owned(),
-        "kubectl create -k . --save-config".to_owned(),
+        "kubectl create -k .".to_owned(),
         format!(r#"helm install {} "$CHART" --namespace {namespace} -f {VALUES}"#, release(cluster)),
         format!(
             "kubectl rollout status {}/{} --namespace {namespace} --timeout 5m",

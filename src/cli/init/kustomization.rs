@@ -17,12 +17,14 @@ use super::{
 use crate::text_file::{self, yaml::Node};
 
 pub(super) const NAME: &str = "kustomization.yaml";
-pub(super) const APPLY: &str = "kubectl apply -k .";
+/// A client-side apply copies each object into an annotation, which holds only a quarter of what the object can. The conflicts are
+/// with the `kubectl create` of the installation.
+pub(super) const APPLY: &str = "kubectl apply -k . --server-side --force-conflicts";
 pub(super) const SECRETS: &str = "secretGenerator";
 const CONFIG_MAPS: &str = "configMapGenerator";
 
 pub(super) const HEADING: &str =
-    "# `kubectl apply -k .` applies these files, none of which is secret. For the secrets, see `landline secrets`.";
+    "# kubectl or a controller applies these files, none of which is secret. For the secrets, see `landline secrets`.";
 
 pub(super) fn file(setup: &Setup, cluster: &Cluster) -> NewFile {
     let name = kubernetes::full_name(cluster);

@@ -7,7 +7,7 @@ use std::{
 
 use serde_json::Value;
 
-use super::{InitError, arguments::Cluster, kubernetes, values};
+use super::{InitError, arguments::Cluster, capacity, kubernetes, values};
 use crate::{settings::keys::ENVIRONMENT_PREFIX, stderr::note, text_file::yaml::Node};
 
 /// Stand-ins for the URL in a Secret. Nothing connects to them.
@@ -64,8 +64,13 @@ impl Manifests {
             note(&format!("landline: warning: {warning}"));
         }
 
-        let objects = Node::documents(&text).map_err(|(_, why)| InitError::Invalid(path, format!("helm's output: {why}")))?;
-        Ok(Self(objects.iter().map(Node::value).collect()))
+        let invalid = |why: String| InitError::Invalid(path.clone(), why);
+        let documents = Node::documents(&text).map_err(|(_, why)| invalid(format!("helm's output: {why}")))?;
+        let objects: Vec<_> = documents.iter().map(Node::value).collect();
+
+        let advice = "make it smaller, for example by moving resources from preload to resources.yaml";
+        objects.iter().try_for_each(capacity::check_object).map_err(|why| invalid(format!("{why}; {advice}")))?;
+        Ok(Self(objects))
     }
 
     /// The content of a file in one of the chart's ConfigMaps.
