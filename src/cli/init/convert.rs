@@ -34,7 +34,9 @@ pub(super) fn run(directory: &Directory, setup: &Setup) -> Result<Vec<String>, I
     } else {
         added.push(gitignore::file());
     }
-    if !directory.has(connection::NAME) {
+    if directory.has(connection::NAME) {
+        edits.push((connection::NAME, connection::completed(directory.read(connection::NAME)?, setup)));
+    } else {
         added.push(connection::file(setup));
     }
     if let Platform::Kubernetes(cluster) = &setup.platform {
