@@ -282,12 +282,26 @@ class Objects(unittest.TestCase):
             self.assertEqual(found, expected)
         self.assertRaisesRegex(helm.HelmError, "does not restrict", render, {"service": service | {"type": "NodePort"}})
 
-    def test_without_a_cluster_the_restore_is_an_earlier_wave_and_not_a_hook(self) -> None:
-        objects = render({"restore": {"archive": "monday.backup"}})
-        hooks = [item["kind"] for item in objects if "helm.sh/hook" in item["metadata"].get("annotations", {})]
-        self.assertEqual(hooks, [])
-        [job] = [item for item in objects if item["kind"] == "Job"]
-        self.assertEqual(job["metadata"]["annotations"], {"argocd.argoproj.io/sync-wave": "-1"})
+    def test_without_a_cluster_the_restore_is_not_a_hook_and_precedes_only_the_charts_own_objects(self) -> None:
+        wave = "argocd.argoproj.io/sync-wave"
+        mounted = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "mounted"}}
+        for name, values in cases().items():
+            for common, expected in (({}, (None, "1")), ({wave: "-3"}, ("-3", "-2"))):
+                with self.subTest(name, common=common):
+                    values = values | {"commonAnnotations": common, "extraResources": [mounted]}
+                    objects = render(values | {"restore": {"archive": "monday.backup"}})
+                    self.assertNotIn("helm.sh/hook", str(objects))
+
+                    job = one(objects, "Job")
+                    objects.remove(job)
+                    objects.remove(mounted)
+                    [later] = {item["metadata"]["annotations"][wave] for item in objects}
+                    self.assertEqual((job["metadata"].get("annotations", {}).get(wave), later), expected)
+
+    def test_the_end_of_a_restore_restarts_no_node(self) -> None:
+        for values, kind in (({}, "StatefulSet"), (postgres(), "Deployment")):
+            restoring = render(values | {"restore": {"archive": "monday.backup"}})
+            self.assertEqual(one(restoring, kind)["spec"], one(render(values), kind)["spec"])
 
     def test_a_secret_does_not_replace_the_credentials_of_an_overriding_url(self) -> None:
         override = {"extraEnv": [{"name": "CONNECTORS_GCP_BROKER_URL", "value": "postgres://other@database/app"}]}

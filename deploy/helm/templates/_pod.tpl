@@ -1,10 +1,11 @@
 {{- define "landline.pod" -}}
 {{- $reloaded := include "landline.reloadedSecrets" . | fromJson -}}
 metadata:
-  {{- /* Changed settings roll the pods. */}}
-  {{- $annotations := dict "checksum/settings" (include (print $.Template.BasePath "/configmap.yaml") . | sha256sum) }}
+  {{- /* Changed settings roll the pods, but the end of a restore must not. */}}
+  {{- $root := set (omit .) "WithoutWave" true }}
+  {{- $annotations := dict "checksum/settings" (include (print $.Template.BasePath "/configmap.yaml") $root | sha256sum) }}
   {{- $annotations = mergeOverwrite $annotations (.Values.podAnnotations | default dict) }}
-  {{- include "landline.metadata" (dict "root" . "labels" .Values.podLabels "annotations" $annotations) | nindent 2 }}
+  {{- include "landline.metadata" (dict "root" $root "labels" .Values.podLabels "annotations" $annotations) | nindent 2 }}
 spec:
   serviceAccountName: {{ include "landline.serviceAccount" . }}
   automountServiceAccountToken: {{ .Values.serviceAccount.automountToken | default false }}

@@ -14,6 +14,19 @@ succeeded, and a change to it restarts no pod. The target is not recorded, becau
 {{- end -}}
 {{- end -}}
 
+{{- /*
+The annotation, as JSON, with which Argo CD applies an object only after the restore. The Job itself stays in the wave of the objects
+that it can mount: extraResources, and those of the Application's other sources. There is no annotation if the root has WithoutWave.
+*/ -}}
+{{- define "landline.restoreWave" -}}
+{{- $annotations := dict -}}
+{{- if and .Values.restore.archive (not .WithoutWave) (not (include "landline.connected" .)) -}}
+  {{- $key := "argocd.argoproj.io/sync-wave" -}}
+  {{- $_ := set $annotations $key (get (.Values.commonAnnotations | default dict) $key | int | add1 | toString) -}}
+{{- end -}}
+{{- toJson $annotations -}}
+{{- end -}}
+
 {{- define "landline.restoreWarnings" -}}
 {{- if include "landline.restorePending" . -}}
   {{- $claim := include "landline.claim" . -}}

@@ -24,11 +24,11 @@ metadata:
   name: {{ include "landline.fullname" . }}-restore
   {{- $policies := dict "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" "helm.sh/hook-output-log-policy" "hook-succeeded,hook-failed" }}
   {{- $ordering := merge $policies $hook }}
-  {{- /* Without `lookup`, a hook would run at every sync. An ordinary Job runs once, and Argo CD waits for an earlier wave. */}}
+  {{- /* Without `lookup`, a hook would run at every sync. An ordinary Job runs once, and the next wave waits for it. */}}
   {{- if not (include "landline.connected" .) }}
-  {{- $ordering = dict "argocd.argoproj.io/sync-wave" "-1" }}
+  {{- $ordering = dict }}
   {{- end }}
-  {{- include "landline.metadata" (dict "root" . "annotations" $ordering) | nindent 2 }}
+  {{- include "landline.metadata" (dict "root" (set (omit .) "WithoutWave" true) "annotations" $ordering) | nindent 2 }}
 spec:
   backoffLimit: 0
   {{- /* A pod would wait indefinitely for a claim that is missing, or attached to another machine. */}}
