@@ -298,6 +298,18 @@ class Objects(unittest.TestCase):
                     [later] = {item["metadata"]["annotations"][wave] for item in objects}
                     self.assertEqual((job["metadata"].get("annotations", {}).get(wave), later), expected)
 
+    def test_argo_cd_applies_large_objects_on_the_server_side(self) -> None:
+        text = "x" * (300 << 10)
+        job = {"schedule": "0 3 * * *", "topic": "projects/shop/topics/reports"}
+        values = {
+            "preload": {"schemas": [{"name": "projects/shop/schemas/order", "definition": text}]},
+            "auth": {"policy": {"projects": {"shop": [{"role": "roles/pubsub.viewer", "members": [f"user:{text}"]}]}}},
+            "scheduler": {"jobs": {"bytes": job | {"dataBase64": text}}},
+            "commonAnnotations": {"argocd.argoproj.io/sync-options": "Validate=false"},
+        }
+        large = [item["metadata"]["annotations"] for item in render(values) if len(str(item)) > 256 << 10]
+        self.assertEqual(large, [{"argocd.argoproj.io/sync-options": "ServerSideApply=true,Validate=false"}] * 3)
+
     def test_the_end_of_a_restore_restarts_no_node(self) -> None:
         for values, kind in (({}, "StatefulSet"), (postgres(), "Deployment")):
             restoring = render(values | {"restore": {"archive": "monday.backup"}})

@@ -27,3 +27,13 @@ mode. Argo CD cannot run that check, so it must ask before it prunes.
 {{- end -}}
 {{- toJson $annotations -}}
 {{- end -}}
+
+{{- /*
+The annotations, as JSON, of a ConfigMap that grows with the values. Argo CD's default apply copies an object into an annotation,
+which holds only a quarter of what a ConfigMap can.
+*/ -}}
+{{- define "landline.largeObject" -}}
+{{- $annotations := merge dict (.Values.commonAnnotations | default dict) -}}
+{{- include "landline.addArgoOptions" (list $annotations "sync-options" "ServerSideApply=true") -}}
+{{- toJson $annotations -}}
+{{- end -}}

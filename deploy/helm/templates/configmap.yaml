@@ -78,7 +78,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "landline.fullname" . }}-preload
-  {{- include "landline.metadata" (dict "root" .) | nindent 2 }}
+  {{- include "landline.metadata" (dict "root" . "annotations" (include "landline.largeObject" . | fromJson)) | nindent 2 }}
 data:
   preload.json: {{ .Values.preload | toJson | quote }}
 {{- end }}

@@ -6,7 +6,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "landline.fullname" . }}-exports
-  {{- include "landline.metadata" (dict "root" .) | nindent 2 }}
+  {{- include "landline.metadata" (dict "root" . "annotations" (include "landline.largeObject" . | fromJson)) | nindent 2 }}
 data:
   exports.json: {{ pick .Values.exports "buckets" "datasets" | toJson | quote }}
 {{- end }}

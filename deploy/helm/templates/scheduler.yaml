@@ -100,7 +100,7 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ $name }}
-  {{- include "landline.metadata" (dict "root" $) | nindent 2 }}
+  {{- include "landline.metadata" (dict "root" $ "annotations" (include "landline.largeObject" $ | fromJson)) | nindent 2 }}
 data: {{ toJson . }}
 {{- end }}
 {{- with $job.dataBase64 }}
@@ -109,7 +109,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $name }}
-  {{- include "landline.metadata" (dict "root" $) | nindent 2 }}
+  {{- include "landline.metadata" (dict "root" $ "annotations" (include "landline.largeObject" $ | fromJson)) | nindent 2 }}
 binaryData:
   data: {{ . | quote }}
 {{- end }}
