@@ -17,6 +17,7 @@ KEPT = {
     "argocd.argoproj.io/compare-options": "IgnoreExtraneous",
     "kustomize.toolkit.fluxcd.io/prune": "disabled",
 }
+MAY_BE_PENDING = {"argocd.argoproj.io/ignore-healthcheck": "true"}
 
 
 def resources(group_version, *kinds):
@@ -55,13 +56,13 @@ def claim(name, annotations):
 
 class Volumes(unittest.TestCase):
     def test_the_backups_are_kept(self):
-        self.assertEqual(annotations(BACKUP), KEPT)
+        self.assertEqual(annotations(BACKUP), KEPT | MAY_BE_PENDING)
 
     def test_common_annotations_are_added_and_cannot_end_that(self):
         common = {SYNC_OPTIONS: "ServerSideApply=true", "kustomize.toolkit.fluxcd.io/prune": "enabled", "owner": "shop"}
         values = BACKUP | {"commonAnnotations": common}
 
-        expected = KEPT | {SYNC_OPTIONS: "Prune=false,Delete=false,ServerSideApply=true", "owner": "shop"}
+        expected = KEPT | MAY_BE_PENDING | {SYNC_OPTIONS: "Prune=false,Delete=false,ServerSideApply=true", "owner": "shop"}
         self.assertEqual(annotations(values), expected)
         for kind in ("CronJob", "StatefulSet"):
             self.assertEqual(annotations(values, kind), common)

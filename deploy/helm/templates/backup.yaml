@@ -104,6 +104,8 @@ kind: PersistentVolumeClaim
 metadata:
   name: {{ $claim }}
   {{- $annotations := include "landline.keptVolume" .Values.commonAnnotations | fromJson }}
+  {{- /* With many storage classes, the claim is pending until the first backup. */}}
+  {{- $_ := set $annotations "argocd.argoproj.io/ignore-healthcheck" "true" }}
   {{- include "landline.metadata" (dict "root" . "annotations" $annotations) | nindent 2 }}
 spec:
   accessModes: [ReadWriteOnce]
