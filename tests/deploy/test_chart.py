@@ -308,10 +308,13 @@ class Chart(unittest.TestCase):
         other = [item for item in objects if item["kind"] == "Service" and item is not service]
         self.assertEqual([item["name"] for item in other[0]["spec"]["ports"]], ["pubsub"])
 
-    def test_rules_and_dashboard_are_shipped_as_they_are(self):
+    def test_rules_and_dashboard_are_shipped_as_they_are_except_for_selectors(self):
+        def without_selectors(rules):
+            return re.sub(r"(?<=\w)\{.*?\}", "", json.dumps(rules, sort_keys=True))
+
         objects = render(cases()["redis-full"])
         with open(os.path.join(CHART, "files", "rules.yaml"), encoding="utf-8") as file:
-            self.assertEqual(one(objects, "PrometheusRule")["spec"], yaml.safe_load(file))
+            self.assertEqual(without_selectors(one(objects, "PrometheusRule")["spec"]), without_selectors(yaml.safe_load(file)))
         with open(os.path.join(CHART, "files", "dashboard.json"), encoding="utf-8") as file:
             shipped = one(objects, "ConfigMap", "-dashboard")["data"]["landline.json"]
             self.assertEqual(json.loads(shipped), json.load(file))

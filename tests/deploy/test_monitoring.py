@@ -43,6 +43,20 @@ def rules():
         return [rule for group in yaml.safe_load(file)["groups"] for rule in group["rules"]]
 
 
+def release_groups(name, namespace, values):
+    """The rule groups of a release. Its rules get the label `owner`."""
+    values = values | {"metrics": {"prometheusRule": {"enabled": True}, **values.get("metrics", {})}}
+    flags = ["--namespace", namespace, "--show-only=templates/monitoring.yaml"]
+    objects = yaml.safe_load_all(helm.run("template", name, os.path.dirname(FILES), *flags, values=values))
+    [item] = [item for item in objects if item["kind"] == "PrometheusRule"]
+
+    for group in item["spec"]["groups"]:
+        group["name"] += f"-{namespace}-{name}"
+        for rule in group["rules"]:
+            rule["labels"]["owner"] = f"{namespace}/{name}"
+    return item["spec"]["groups"]
+
+
 def dashboard():
     with open(os.path.join(FILES, "dashboard.json"), encoding="utf-8") as file:
         return json.load(file)
@@ -154,9 +168,9 @@ class Monitoring(unittest.TestCase):
     def test_alerts_report_pods_and_jobs_that_never_reach_a_node(self):
         """The other alerts are tested with running nodes, in tests/alerts."""
         for name in ("landline", "queue"):
-            values = {"fullnameOverride": name, "metrics": {"prometheusRule": {"enabled": True}}, "settings": {"AUTH": "off"}}
-            values["backup"] = {"maxAgeHours": 2}
-            rendered = helm.run("template", os.path.dirname(FILES), "--show-only=templates/monitoring.yaml", values=values)
+            values = {"fullnameOverride": name, "backup": {"maxAgeHours": 2}}
+            namespaces = ["crashing", "unrelated", "good", "running", "failed", "first", "stale", "never"]
+            groups = [group for namespace in namespaces for group in release_groups("landline", namespace, values)]
 
             inputs = {'up{namespace="crashing",container="landline"}': 0, 'up{namespace="unrelated",container="web"}': 0}
             for namespace, succeeded_at, active in [("good", 110, 0), ("running", 10, 1), ("failed", 10, 0), ("first", None, 0)]:
@@ -177,14 +191,42 @@ class Monitoring(unittest.TestCase):
                 "eval_time": "10m",
                 "exp_samples": [{"labels": f'{{namespace="{n}",alertname="{a}"}}', "value": 1} for n, a in expected.items()],
             }
-            samples = [{"series": key, "values": f"{value}x10"} for key, value in inputs.items()]
-            test = {"interval": "1m", "input_series": samples, "promql_expr_test": [query]}
+            self.evaluate(groups, inputs, query)
 
-            with tempfile.NamedTemporaryFile("w") as rule_file, tempfile.NamedTemporaryFile("w") as test_file:
-                yaml.safe_dump(yaml.safe_load(rendered)["spec"], rule_file)
-                yaml.safe_dump({"rule_files": [rule_file.name], "tests": [test]}, test_file)
-                tested = promtool("test", "rules", test_file.name)
-            self.assertEqual(tested.returncode, 0, tested.stdout + tested.stderr)
+    def evaluate(self, groups, inputs, query):
+        samples = [{"series": key, "values": f"{value}x10"} for key, value in inputs.items()]
+        test = {"interval": "1m", "input_series": samples, "promql_expr_test": [query]}
+
+        with tempfile.NamedTemporaryFile("w") as rule_file, tempfile.NamedTemporaryFile("w") as test_file:
+            yaml.safe_dump({"groups": groups}, rule_file)
+            yaml.safe_dump({"rule_files": [rule_file.name], "tests": [test]}, test_file)
+            tested = promtool("test", "rules", test_file.name)
+        self.assertEqual(tested.returncode, 0, tested.stdout + tested.stderr)
+
+    def test_the_rules_of_a_release_see_only_that_release(self):
+        releases = [("landline", "production", 36), ("landline", "staging", 192), ("landline-2", "production", 192)]
+        groups, inputs = [], {}
+        for name, namespace, hours in releases:
+            values = {"backup": {"maxAgeHours": hours}, "metrics": {"serviceMonitor": {"enabled": True}}}
+            groups += release_groups(name, namespace, values)
+            inputs[f'kube_cronjob_status_last_successful_time{{namespace="{namespace}",cronjob="{name}-backup"}}'] = -72 * 3600
+            inputs[f'landline_ready{{namespace="{namespace}",job="{name}-pods"}}'] = int(namespace != "staging")
+
+        expected = {"production/landline": "LandlineBackupTooOld", "staging/landline": "LandlineNotReady"}
+        samples = [{"labels": f'{{owner="{owner}",alertname="{alert}"}}', "value": 1} for owner, alert in expected.items()]
+        query = {"expr": 'count by (owner, alertname) (ALERTS{alertstate="firing"})', "eval_time": "10m", "exp_samples": samples}
+        self.evaluate(groups, inputs, query)
+
+        for rule in (rule for group in groups for rule in group["rules"]):
+            # What remains has no name of a series, each of which is `up` or has an underscore.
+            rest = re.sub(r'\w+\{namespace="\w+",(job|cronjob)=".*?\}|\b(by|on) \(.*?\)|\w+\(', "", rule["expr"])
+            self.assertNotRegex(rest, r"_|\bup\b")
+
+    def test_with_another_scrape_configuration_a_release_sees_its_namespace_and_series_without_one(self):
+        scraped = ['job="pods",namespace="production"', 'job="static"', 'job="pods",namespace="staging"']
+        samples = [{"labels": f"{{{labels}}}", "value": 1} for labels in scraped[:2]]
+        query = {"expr": 'count by (namespace, job) (ALERTS{alertstate="firing"})', "eval_time": "10m", "exp_samples": samples}
+        self.evaluate(release_groups("landline", "production", {}), {f"landline_ready{{{item}}}": 0 for item in scraped}, query)
 
     def test_alerts_tell_an_incident_from_its_harmless_neighbour(self):
         day = 86400

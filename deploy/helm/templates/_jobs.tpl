@@ -47,6 +47,11 @@ env:
 {{ include "landline.fullname" . }}-pods.{{ .Release.Namespace }}.svc
 {{- end -}}
 
+{{- /* A CronJob's name is limited to 52 characters. */ -}}
+{{- define "landline.backupName" -}}
+{{ include "landline.fullname" . | trunc 45 | trimSuffix "-" }}-backup
+{{- end -}}
+
 {{- define "landline.backupClaim" -}}
 {{- .Values.backup.persistence.existingClaim | default (print (include "landline.fullname" .) "-backup") -}}
 {{- end -}}

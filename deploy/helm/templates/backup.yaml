@@ -16,8 +16,7 @@
 apiVersion: batch/v1
 kind: CronJob
 metadata:
-  {{- /* A CronJob's name is limited to 52 characters. */}}
-  name: {{ include "landline.fullname" . | trunc 45 | trimSuffix "-" }}-backup
+  name: {{ include "landline.backupName" . }}
   {{- include "landline.metadata" (dict "root" .) | nindent 2 }}
 spec:
   schedule: {{ $backup.schedule | quote }}

@@ -28,14 +28,24 @@ metadata:
   {{- include "landline.metadata" (dict "root" . "labels" .Values.metrics.prometheusRule.labels) | nindent 2 }}
 spec:
   {{- $rules := .Files.Get "files/rules.yaml" | replace "> 36 * 3600" (printf "> %d * 3600" (int .Values.backup.maxAgeHours)) }}
-  {{- $backupPrefix := include "landline.fullname" . | trunc 45 | trimSuffix "-" }}
-  {{- if not (contains "landline" $backupPrefix) }}
-  {{- $rules = replace ".*landline.*-backup" (print $backupPrefix "-backup") $rules }}
-  {{- end }}
   {{- with .Values.metrics.prometheusRule.runbookUrl }}
   {{- $rules = replace "docs/operating/runbooks.md#" (print . "#") $rules }}
   {{- end }}
-  {{- $rules | fromYaml | toYaml | nindent 2 }}
+  {{- $rules = fromYaml $rules }}
+  {{- /* Each rule selects only this release's series. Another scrape configuration has its own job, and may set no namespace. */}}
+  {{- $nodes := printf "namespace=~\"%s|\"" .Release.Namespace }}
+  {{- if .Values.metrics.serviceMonitor.enabled }}
+  {{- $nodes = printf "namespace=%q,job=\"%s-pods\"" .Release.Namespace (include "landline.fullname" .) }}
+  {{- end }}
+  {{- $backups := printf "namespace=%q,cronjob=%q" .Release.Namespace (include "landline.backupName" .) }}
+  {{- range $rules.groups }}
+  {{- range .rules }}
+  {{- $expr := regexReplaceAll `\b(up|landline_\w+|process_\w+)\b(?:\{(.*?)\})?` .expr (printf "${1}{%s,${2}}" $nodes) }}
+  {{- $expr = regexReplaceAll `\b(kube_cronjob_\w+)(?:\{.*?\})?` $expr (printf "${1}{%s}" $backups) }}
+  {{- $_ := set . "expr" (replace ",}" "}" $expr) }}
+  {{- end }}
+  {{- end }}
+  {{- toYaml $rules | nindent 2 }}
 {{- end }}
 {{- if .Values.metrics.dashboard.enabled }}
 ---
