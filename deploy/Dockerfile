@@ -31,6 +31,10 @@ COPY --from=build /landline /usr/local/bin/landline
 COPY --from=build /licenses /usr/share/doc/landline
 COPY --from=empty --chown=65532:65532 /data /data
 COPY --chmod=755 deploy/emulator/entrypoint deploy/emulator/gcloud /usr/local/bin/
+# Where Google's images have that program.
+RUN for directory in /usr/bin /google-cloud-sdk/bin /usr/lib/google-cloud-sdk/bin; do \
+        mkdir -p "$directory" && ln -s /usr/local/bin/gcloud "$directory/" || exit; \
+    done
 ENV CONNECTORS_GCP_BIND=0.0.0.0 \
     CONNECTORS_GCP_ADMIN_ADDRESS=0.0.0.0:9090 \
     CONNECTORS_GCP_AUTH=off

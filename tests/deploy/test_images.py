@@ -2,6 +2,8 @@
 
 import os
 import re
+import subprocess
+import tempfile
 import unittest
 
 import yaml
@@ -43,6 +45,13 @@ class Images(unittest.TestCase):
         self.assertRegex(last, r"(?m)^ENTRYPOINT \[")
         chart = yaml.safe_load(text("deploy", "helm", "values.yaml"))
         self.assertEqual(chart["podSecurityContext"]["runAsUser"], 65532)
+
+    def test_the_emulator_has_gcloud_where_googles_images_have_it(self) -> None:
+        [command] = re.findall(r"^RUN (for directory .*?done)$", self.dockerfile, re.MULTILINE | re.DOTALL)
+        with tempfile.TemporaryDirectory() as root:
+            subprocess.run(["sh", "-c", command.replace(" /", f" {root}/")], check=True)
+            for directory in ("usr/bin", "google-cloud-sdk/bin", "usr/lib/google-cloud-sdk/bin"):
+                self.assertEqual(os.readlink(f"{root}/{directory}/gcloud"), f"{root}/usr/local/bin/gcloud")
 
     def test_versions_agree(self):
         chart = yaml.safe_load(text("deploy", "helm", "Chart.yaml"))

@@ -85,6 +85,9 @@ class Images(unittest.TestCase):
             "Java": f"/bin/sh -c '{start} --host-port 0.0.0.0:8085'",
             "Node.js and Go": f"/bin/sh -c '{start} --host-port 0.0.0.0:8085 --project=test-project'",
             "Python": f"{start} --project=test-project --host-port=0.0.0.0:8085",
+            "Compose, with Debian's path": f"/usr/bin/{start} --host-port=0.0.0.0:8085",
+            "Compose, with the package's path": f"/usr/lib/google-cloud-sdk/bin/{start} --host-port=0.0.0.0:8085",
+            "Compose, with the archive's path": f"/google-cloud-sdk/bin/{start} --host-port=0.0.0.0:8085",
             "docker run": "",
         }.items():
             with self.subTest(user), podman.container(*RESTRICTED, "localhost/landline-emulator", *shlex.split(line)) as emulator:
