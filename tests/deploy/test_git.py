@@ -18,6 +18,7 @@ from test_recorded_init import changed, contents
 PAGE = (ROOT / "docs/operating/git.md").read_text(encoding="utf-8")
 INIT = "landline init kubernetes --namespace queues --postgres db1,db2 --app shop/app"
 CHECK = blocks(PAGE.split("## Check a change\n")[1])[0]
+APPLY = blocks(PAGE.split("## Make a change\n")[1])[0].split("&&")[1].strip()
 CONVERT = "landline init kubernetes --convert"
 COMMIT = "git add .; git commit --quiet --message Change"
 ENVIRONMENT = {
@@ -86,7 +87,7 @@ class Case(unittest.TestCase):
 class Clones(Case):
     def test_a_clone_has_every_file_that_it_applies(self) -> None:
         clone = self.clone(self.repository())
-        self.assertTrue(shell(clone, "landline init kubernetes --team billing").endswith(":\n  kubectl apply -k .\n"))
+        self.assertTrue(shell(clone, "landline init kubernetes --team billing").endswith(f":\n  {APPLY}\n"))
         self.assertEqual(applied_files(clone), {"keys.json", "policy.yaml"})
         self.assertEqual(shell(clone, "git add .; git diff --cached --name-only").split(), ["keys.json", "policy.yaml"])
 
@@ -115,6 +116,22 @@ class Clones(Case):
         original = self.repository()
         script = '. ./connection.sh; echo "${LANDLINE_PASSWORD_FILE:-none}"'
         self.assertEqual([shell(path, script) for path in (original, self.clone(original))], [f"{original}/password\n", "none\n"])
+
+    def test_the_connection_works_in_a_clone_with_windows_line_endings(self) -> None:
+        directories = [self.repository(), self.repository("landline init host --name a.example")]
+        for platform in ("kubernetes", "host"):
+            directories.append(self.recorded(platform, "1b7158c3"))
+            self.assertIn("Commit connection.sh,", shell(directories[-1], f"landline init {platform} --convert; {COMMIT}"))
+
+        script = ". ./connection.sh; env | grep ^LANDLINE_ | sort | cat -v"
+        for original in directories:
+            clone = self.clone(original)
+            expected = shell(clone, script)
+            shell(clone, "git config core.autocrlf true; git ls-files -z | xargs -0 rm; git checkout .")
+
+            self.assertIn(b"\r\n", (clone / "connection.sh").read_bytes())
+            self.assertIn("LANDLINE_ENDPOINT=https://", expected)
+            self.assertEqual([shell(clone, f"{program} -c '{script}'") for program in ("bash", "sh")], [expected] * 2)
 
     def test_a_merge_that_keeps_both_sides_has_every_key_and_grant(self) -> None:
         converted = self.recorded()
@@ -300,6 +317,56 @@ class Checks(Case):
         self.assert_fails(original, CHECK, "resources.json")
         self.assert_fails(original, "landline check-config --directory .", "--chart is required", 2)
 
+    def test_values_pass_only_if_helm_reads_them_as_written(self) -> None:
+        original = self.repository()
+        topic = "preload: {{topics: [{{name: projects/shop/topics/orders, {}}}]}}".format
+        subscription = (
+            "preload: {{subscriptions: [{{name: projects/shop/subscriptions/billing, topic: projects/shop/topics/a12, {}}}]}}"
+        ).format
+        for added, reason in (
+            (topic("labels: {country: no}"), "preload.topics.labels.country: Helm reads no as false"),
+            (topic("labels: {center: 010}"), "Helm reads 010 as 8"),
+            (topic("labels: {commit: 72044e0}"), "Helm reads 72044e0 as 72044"),
+            (topic("labels: {account: 123456789012345678}"), "Helm reads 123456789012345678 as"),
+            (topic("labels: {on: call}"), "Helm changes the key on"),
+            (subscription("ackDeadlineSeconds: 030"), "Helm reads 030 as 24"),
+            (subscription("pushConfig: {pushEndpoint: 'https://a.example', attributes: {v: 1.10}}"), "Helm reads 1.10 as 1.1"),
+            ("otlp: {resourceAttributes: {service.version: 1.10}}", "Helm reads 1.10 as 1.1"),
+            ("podLabels: {n: first}", "Helm changes the key n"),
+            (f"---\n{topic('')}", "a second YAML document"),
+            ("...\n---\npodLabels: {a: b}", "a second YAML document"),
+            (topic("labels: {country: 'no', 'on': '010', ticket: 356136738, live: true, day: 2027-01-05}"), None),
+            (subscription("enableMessageOrdering: yes, retainAckedMessages: False, retryPolicy: null"), None),
+            ("initContainers: [{name: a, image: b, tty: yes}]\nresources: {requests: {cpu: 0.50}, limits: null}\n---", None),
+        ):
+            with self.subTest(added):
+                clone = self.clone(original)
+                edit(clone / "values.yaml", "# Values for", "---\n# Values for")
+                shell(clone, f"cat >>values.yaml <<'EOF'\n{added}\nEOF")
+                if reason:
+                    self.assert_fails(clone, CHECK, reason)
+                else:
+                    shell(clone, CHECK)
+
+        edit(original / "values.yaml", "UNDO_WINDOW: 1d", "AUTH_AUDIENCES: 123456789012345678")
+        self.assert_fails(original, CHECK, "settings.AUTH_AUDIENCES: Helm reads 123456789012345678 as")
+
+    def test_an_object_passes_up_to_the_limit_of_kubernetes(self) -> None:
+        original = self.repository()
+        for file, name in (("keys.json", "Secret landline-keys"), ("policy.yaml", "ConfigMap landline-roles")):
+            clone = self.clone(original)
+            (clone / file).write_bytes((clone / file).read_bytes().ljust(1 << 20, b"\n"))
+            shell(clone, f"{CHECK}echo >>{file}")
+            self.assert_fails(clone, CHECK, f"the {name} would have 1048577 bytes")
+
+        labels = {f"label-{number:057}": "x" * 63 for number in range(64)}
+        topics = [{"name": f"projects/shop/topics/orders-{number}", "labels": labels} for number in range(125)]
+        fitting, excessive = self.clone(original), self.clone(original)
+        for clone, count in ((fitting, 120), (excessive, 125)):
+            edit(clone / "values.yaml", "\nreplicas:", f"\npreload: {json.dumps({'topics': topics[:count]})}\nreplicas:")
+        shell(fitting, CHECK)
+        self.assert_fails(excessive, CHECK, "the ConfigMap landline-preload would have")
+
     def test_a_kustomization_passes_only_if_the_nodes_get_its_files(self) -> None:
         original = self.repository()
         (original / "extra.yaml").write_text("{apiVersion: v1, kind: Secret, metadata: {name: landline-keys}}", encoding="utf-8")
@@ -388,8 +455,8 @@ class Conversion(Case):
     def test_a_clone_is_told_to_convert_before_it_applies(self) -> None:
         original = self.recorded()
         add = "landline init kubernetes --team sales"
-        self.assertTrue(shell(self.clone(original), add).endswith(f":\n  {CONVERT}\n  kubectl apply -k .\n"))
-        self.assertRegex(shell(original, add), r"(?s)Warning: .*--convert.*:\n  kubectl apply -k \.\n$")
+        self.assertTrue(shell(self.clone(original), add).endswith(f":\n  {CONVERT}\n  {APPLY}\n"))
+        self.assertRegex(shell(original, add), rf"(?s)Warning: .*--convert.*:\n  {APPLY}\n$")
 
     def test_it_keeps_edits_in_another_style(self) -> None:
         directory = self.recorded()
@@ -421,6 +488,11 @@ class Conversion(Case):
 
         (directory / "init.json").unlink()
         self.assert_fails(directory, CONVERT, "has no init.json")
+
+    def test_it_keeps_a_connection_that_was_edited(self) -> None:
+        directory = self.recorded(commit="1b7158c3")
+        edit(directory / "connection.sh", "localhost:9090", "localhost:9191")
+        self.assertIn("nothing was changed", shell(directory, CONVERT))
 
     def test_a_host_gets_the_ignored_names_and_the_connection(self) -> None:
         directory = self.recorded("host")
