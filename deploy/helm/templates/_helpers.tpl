@@ -37,7 +37,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- define "landline.metadata" -}}
 labels:
   {{- mergeOverwrite (include "landline.labels" .root | fromYaml) (.labels | default dict) | toYaml | nindent 2 }}
-{{- with mergeOverwrite dict (.root.Values.commonAnnotations | default dict) (include "landline.restoreWave" .root | fromJson) (.annotations | default dict) }}
+{{- with mergeOverwrite dict (.root.Values.commonAnnotations | default dict) (.annotations | default dict) (include "landline.restoreWave" .root | fromJson) }}
 annotations:
   {{- toYaml . | nindent 2 }}
 {{- end }}
