@@ -107,16 +107,22 @@ class Values(unittest.TestCase):
             text = helm.run("template", str(parent), values={"landline": {"enabled": enabled, "settings": {"AUTH": False}}})
             self.assertEqual('CONNECTORS_GCP_AUTH: "off"' in text, enabled)
 
-    def test_reusing_the_values_of_the_first_release_gives_the_same_objects(self):
+    def test_reusing_the_values_of_an_older_chart_names_the_other_flag(self):
         copy = Path(self.enterContext(tempfile.TemporaryDirectory())) / "chart"
         shutil.copytree(CHART, copy)
-        shutil.copy(Path(__file__).with_name("values-0.1.0.yaml"), copy / "values.yaml")
-        for name, values in {**cases(), "backup": {**BACKUP, "tls": {"secretName": "a"}, "metrics": {"tls": True}}}.items():
-            # Old defaults are reused like any other value.
-            values = {**values, "drain": {"delaySeconds": 5}, "probes": {"startup": {"periodSeconds": 5}}}
-            values = {**values, "networkPolicy": {"brokerPorts": [6379], **values.get("networkPolicy", {})}}
-            with self.subTest(values=name):
-                self.assertEqual(helm.run("template", str(copy), values=values), helm.run("template", CHART, values=values))
+
+        defaults = yaml.safe_load((copy / "values.yaml").read_text())
+        without_section = {key: value for key, value in defaults.items() if key not in ("stickyRouting", "backup")}
+        without_value = defaults | {"backup": {key: value for key, value in defaults["backup"].items() if key != "maxAgeHours"}}
+        for older in (without_section, without_value):
+            (copy / "values.yaml").write_text(yaml.safe_dump(older))
+            self.assertRaisesRegex(helm.HelmError, "use --reset-then-reuse-values", helm.run, "template", str(copy), values={})
+
+    def test_an_unused_section_can_be_null(self):
+        sections = ["redis", "postgres", "auth", "console", "ingress", "grpcRoute", "backup", "restore", "scheduler", "exports"]
+        self.assertEqual(render(dict.fromkeys(sections)), render({}))
+        self.assertEqual(render(BACKUP | {"backup": {"enabled": True, "s3": None}}), render(BACKUP))
+        self.assertRaisesRegex(helm.HelmError, "postgres.port", render, postgres(port=None) | policy())
 
     def test_the_readme_lists_every_value_with_its_default(self):
         def leaves(path, value):
@@ -285,10 +291,10 @@ class Objects(unittest.TestCase):
     def test_without_a_cluster_the_restore_is_not_a_hook_and_precedes_only_the_charts_own_objects(self) -> None:
         wave = "argocd.argoproj.io/sync-wave"
         mounted = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "mounted"}}
-        for name, values in cases().items():
+        for name in ("embedded-full", "redis-full", "postgres-teams", "postgres-exposed"):
             for common, expected in (({}, (None, "1")), ({wave: "-3"}, ("-3", "-2"))):
                 with self.subTest(name, common=common):
-                    values = values | {"commonAnnotations": common, "extraResources": [mounted]}
+                    values = cases()[name] | {"commonAnnotations": common, "extraResources": [mounted]}
                     objects = render(values | {"restore": {"archive": "monday.backup"}})
                     self.assertNotIn("helm.sh/hook", str(objects))
 

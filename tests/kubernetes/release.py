@@ -122,7 +122,7 @@ class Release(unittest.TestCase):
 
     def submit(self, values: dict, *flags: str | Path, chart: Path = CHART, succeeds: bool = True) -> str:
         """Installs or upgrades the release without waiting for its pods. Returns the notes or the error, on one line."""
-        auth = [] if "--reuse-values" in flags else [f"--values={self.open}"]
+        auth = [] if {"--reuse-values", "--reset-then-reuse-values"} & set(flags) else [f"--values={self.open}"]
         command = ["upgrade", "--install", "landline", str(chart), f"--values={self.base}", *auth, "--values=-"]
         return " ".join(self.helm(*command, *flags, stdin=yaml.safe_dump(values), succeeds=succeeds).split())
 

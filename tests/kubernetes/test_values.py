@@ -31,7 +31,7 @@ class Values(Release):
                 with self.subTest(version=version, example=example):
                     self.helm("uninstall", "landline", "--ignore-not-found")
                     self.submit({}, "-f", example, chart=chart)
-                    for flags in (["--reuse-values"], ["-f", example]):
+                    for flags in (["--reset-then-reuse-values"], ["-f", example]):
                         self.assertNotIn("no longer served", self.submit({}, *flags))
                         self.helm("rollback", "landline", "1")
 
@@ -51,14 +51,25 @@ class Values(Release):
         notes = self.submit({}, f"--namespace={self.namespace}-new", "--create-namespace", "--dry-run=server")
         self.assertIn("podManagementPolicy: Parallel", notes)
 
-    def test_new_values_can_be_added_to_reused_ones(self) -> None:
+    def test_the_reused_values_of_an_older_chart_are_complete_or_rejected(self) -> None:
+        for version in RELEASES:
+            with self.subTest(version):
+                self.helm("uninstall", "landline", "--ignore-not-found")
+                self.submit({}, chart=self.released_chart(version))
+                if version in list(RELEASES)[:5]:
+                    self.assertIn("use --reset-then-reuse-values", self.submit(BACKUP, "--reuse-values", succeeds=False))
+                else:
+                    self.submit(BACKUP, "--reuse-values")
+                    self.assertEqual(self.get("cronjobs/landline-backup")["spec"]["schedule"], "0 3 * * *")
+
+    def test_new_values_can_be_added_to_earlier_ones(self) -> None:
         self.submit({"redis": REDIS["redis"], "replicas": 3}, chart=self.released_chart("0.1.0"))
-        self.assertIn("WARNING: mode is embedded", self.submit(BACKUP, "--reuse-values"))
+        self.assertIn("WARNING: mode is embedded", self.submit(BACKUP, "--reset-then-reuse-values"))
         self.assertEqual(self.get("cronjobs/landline-backup")["spec"]["schedule"], "0 3 * * *")
 
     def test_every_change_of_mode_warns(self) -> None:
         self.submit(REDIS, chart=self.released_chart("0.1.0"))
-        self.assertIn("WARNING: mode changes from redis to postgres", self.submit(POSTGRES, "--reuse-values"))
+        self.assertIn("WARNING: mode changes from redis to postgres", self.submit(POSTGRES, "--reset-then-reuse-values"))
         self.assertNotIn("WARNING", self.submit(POSTGRES))
         self.assertIn("WARNING: mode changes from postgres to embedded", self.submit({"mode": "embedded"}))
         self.assertIn("remain in the volume claim data-landline-0", self.submit(REDIS, "--dry-run=server"))

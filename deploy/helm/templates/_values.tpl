@@ -1,46 +1,34 @@
 {{- /*
-Defaults of the values added since 0.1.0. `helm upgrade --reuse-values` replaces values.yaml with that of the installed chart,
-so a new section, or a new value whose default is not empty, must be listed here too.
-
 A reference to a Secret is a name or a map. Its default is only here, because Helm warns if a value has another type than in
-values.yaml.
+values.yaml. The empty values replace those that Helm has removed because their value is null, as in a bare `restore:`.
 */ -}}
 {{- define "landline.defaults" -}}
 settings: {}
 redis: {urlSecret: {name: "", key: url}}
 console:
   passwordSecret: {name: "", key: password}
-  service: {enabled: false, port: 9091}
+  oidc: {credentialsSecret: {name: "", key: client-secret}}
   url: ""
-  oidc: {issuer: "", clientId: "", credentialsSecret: {name: "", key: client-secret}, scopes: []}
-  httpRoute: {enabled: false}
-  ingress: {enabled: false, annotations: {}}
+  service: {}
+  httpRoute: {}
+  ingress: {annotations: {}}
 otlp: {headersSecret: {name: "", key: headers}, caSecret: {name: "", key: ca.crt}}
-postgres: {urlSecret: {name: "", key: uri}, parameters: {}, port: 5432, maxConnections: 100}
-auth: {admins: [], policy: {}, keysSecret: {name: "", key: keys.json}}
-ingress: {enabled: false, className: "", hosts: [], tlsSecretName: "", annotations: {}}
-grpcRoute: {enabled: false, parentRefs: [], hostnames: [], controller: "", annotations: {}}
-stickyRouting: auto
-backup:
-  enabled: false
-  schedule: "0 3 * * *"
-  keep: 7
-  maxAgeHours: 36
-  s3: {}
-  activeDeadlineSeconds: 21600
-  persistence: {existingClaim: "", size: 20Gi, storageClass: ""}
-  caSecret: {name: "", key: ca.crt}
-  podAnnotations: {}
-restore: {archive: "", existingClaim: "", activeDeadlineSeconds: 3600, identitySecret: {name: "", key: identity}}
-scheduler:
-  jobs: {}
-  keySecret: {name: "", key: key.json}
-  caSecret: {name: "", key: ca.crt}
-  activeDeadlineSeconds: 600
-  resources: {requests: {cpu: 10m, memory: 32Mi}, limits: {memory: 128Mi}}
-  podAnnotations: {}
-exports: {buckets: {}, datasets: {}, secrets: [], existingClaim: ""}
-test: {enabled: true, clientCertSecretName: ""}
+postgres: {urlSecret: {name: "", key: uri}, parameters: {}}
+auth: {keysSecret: {name: "", key: keys.json}, policy: {}}
+ingress: {annotations: {}}
+grpcRoute: {annotations: {}}
+backup: {caSecret: {name: "", key: ca.crt}, s3: {}, persistence: {}, podAnnotations: {}}
+restore: {identitySecret: {name: "", key: identity}}
+scheduler: {keySecret: {name: "", key: key.json}, caSecret: {name: "", key: ca.crt}, jobs: {}, podAnnotations: {}}
+exports: {buckets: {}, datasets: {}}
+test: {}
+{{- end -}}
+
+{{- /* `helm upgrade --reuse-values` replaces values.yaml with that of the installed chart. Test for the newest default that is not empty. */ -}}
+{{- define "landline.checkDefaults" -}}
+{{- if or (not .Values.stickyRouting) (and (.Values.backup).schedule (not .Values.backup.maxAgeHours)) -}}
+  {{- fail "the values lack this chart's defaults, such as stickyRouting or backup.maxAgeHours. To upgrade from an older chart, use --reset-then-reuse-values instead of --reuse-values." -}}
+{{- end -}}
 {{- end -}}
 
 {{- /* Takes (list VALUES DEFAULTS). Unlike `merge`, it keeps a value that is false, zero or empty. A string in place of a map is a Secret's name. */ -}}
@@ -63,6 +51,7 @@ test: {enabled: true, clientCertSecretName: ""}
 
 {{- /* Completes .Values in place and converts settings to strings. YAML 1.1 reads an unquoted `off` as false. */ -}}
 {{- define "landline.normalize" -}}
+{{- include "landline.checkDefaults" . -}}
 {{- include "landline.fill" (list .Values (include "landline.defaults" . | fromYaml)) -}}
 {{- include "landline.fill" (list .Values.drain (dict "delaySeconds" (ternary 0 5 (eq .Values.mode "embedded")))) -}}
 {{- /* A release that sets one of the two factors relies on the other's original default for its time limit. */ -}}

@@ -78,7 +78,7 @@ spec:
         - {port: 53, protocol: TCP}
     {{- if eq .Values.mode "postgres" }}
     - ports:
-        - {port: {{ .Values.postgres.port }}, protocol: TCP}
+        - {port: {{ required "postgres.port must be a port" .Values.postgres.port }}, protocol: TCP}
     {{- else if eq .Values.mode "redis" }}
     - ports:
         {{- range include "landline.brokerPorts" . | splitList " " | compact }}
