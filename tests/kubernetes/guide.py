@@ -14,13 +14,19 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import yaml
+from deployment import SeaweedFS
 from external_brokers import own_address
+from google.api_core import exceptions
 from release import Release, manual, run, wait_for
 from support import ROOT, Postgres, accepts, free_port
+from traffic import connect
 
 GUIDE = "operating/production.md"
 GIT = "operating/git.md"
+OPERATIONS = "operating/helm-releases.md"
 CONNECT = ". ./connection.sh"
+PUSH = "git add .; git commit --message Change; git push"
+REFRESH_PODS = manual("operating/secrets.md", "The database's password")[1]
 
 
 def inline(page: str, beginning: str) -> str:
@@ -85,7 +91,7 @@ class Guide(Release):
         # The new servers have another CA and other ports.
         shutil.copy(self.directory / "db-ca.crt", self.directory / "postgres-ca.crt")
         ports = {str(old.port): str(new.port) for old, new in zip(previous, self.database, strict=True)}
-        for file in (self.directory / "broker-url", self.directory / "values.yaml"):
+        for file in filter(Path.exists, (self.directory / "broker-url", self.directory / "values.yaml")):
             file.write_text(re.sub(rf"\b({'|'.join(ports)})\b", lambda found: ports[found[0]], file.read_text()))
 
     def follow(self, *blocks: str, helm_flags: str = "", **variables: str) -> str:
@@ -127,6 +133,8 @@ class Guide(Release):
     def port_forward(self, page: str = GUIDE) -> Iterator[None]:
         """The ports are the guide's, because `admin.json` names one of them."""
         command = inline(page, "kubectl port-forward deployment").split()
+        if self.get("statefulsets")["items"]:
+            command[2] = "statefulset/landline"
         ports = [int(port) for port in command[3:]]
         self.assertFalse(any(map(accepts, ports)), f"the ports {ports} must be free")
 
@@ -145,6 +153,38 @@ class Guide(Release):
         chain = (self.directory / "tls.crt").read_text()
         self.assertNotIn(previous, chain)
         wait_for("the new certificate", lambda: all(ssl.get_server_certificate(address) in chain for address in addresses))
+
+    def wait_until_accepted(self, key: Path, expected: bool) -> None:
+        """Waits until every node accepts the key, or until none does."""
+
+        def is_accepted(pod: dict) -> bool:
+            publisher, subscriber = connect(f"{pod['status']['podIP']}:8085", key)
+            with publisher, subscriber:
+                try:
+                    publisher.list_topics(project="projects/billing")
+                except exceptions.PermissionDenied:
+                    # Only the team has a role there.
+                    return key.name != "billing-team.json"
+                except exceptions.Unauthenticated:
+                    return False
+            return True
+
+        def has_settled() -> bool:
+            self.follow(REFRESH_PODS)
+            return {is_accepted(pod) for pod in self.pods()} == {expected}
+
+        wait_for(f"{key.name} to be {'accepted' if expected else 'rejected'}", has_settled)
+
+    def send_backups_to_s3(self) -> None:
+        self.store = SeaweedFS(self.directory / "s3", own_address())
+        self.addCleanup(self.store.kill)
+        self.store.create_bucket()
+        self.store.write_backup_file(self.directory / "s3.yaml")
+
+        self.follow("echo backups | tee id >secret", manual(OPERATIONS, "Backups in S3")[0])
+        values = manual(OPERATIONS, "Backups in S3", "yaml")[0]
+        values = values.replace("PUBLIC_KEY", self.follow("age-keygen -y backup.key").strip())
+        self.add_values(values.replace("https://s3.example.com", self.store.url).replace("s3://backups", "s3://lake"))
 
     def administer(self, arguments: str) -> str:
         return self.shell(f"{CONNECT}; landline {arguments}")

@@ -12,11 +12,10 @@ from pathlib import Path
 import yaml
 from custom_resources import define_custom_resources
 from external_brokers import own_address
-from google.api_core import exceptions
-from guide import GIT, GUIDE, Guide
+from guide import GIT, GUIDE, PUSH, REFRESH_PODS, Guide
 from release import CHART, LAST_RELEASE, RELEASES, Release, manual, run, wait_for
 from support import BINARY, ROOT
-from traffic import Traffic, connect
+from traffic import Traffic
 
 ONBOARDING = "operating/onboarding.md"
 SECRETS = "operating/secrets.md"
@@ -25,8 +24,7 @@ SECRET_OBJECTS = {"landline-console": "password", "landline-tls": "tls.key", "la
 
 APPLY, UPGRADE = manual(GIT, "Make a change")[:2]
 RENEW = manual("operating/tls.md", "Renewing the certificate")[0]
-ROTATE_DATABASE, REFRESH_PODS = manual(SECRETS, "The database's password")[:2]
-PUSH = "git add .; git commit --message Change; git push"
+ROTATE_DATABASE = manual(SECRETS, "The database's password")[0]
 
 
 def installation(guide: str) -> list[str]:
@@ -204,27 +202,6 @@ class TwoClones(Guide):
         [credentials] = re.findall("//(.+)@", (clone / "broker-url").read_text())
         url = f"postgres://{credentials}@{own_address()}:{self.database[0].port}/landline"
         return subprocess.run(["psql", url, "--no-password", "--command=SELECT 1"], capture_output=True).returncode == 0
-
-    def wait_until_accepted(self, key: Path, expected: bool) -> None:
-        """Waits until every node accepts the key, or until none does."""
-
-        def is_accepted(pod: dict) -> bool:
-            publisher, subscriber = connect(f"{pod['status']['podIP']}:8085", key)
-            with publisher, subscriber:
-                try:
-                    publisher.list_topics(project="projects/billing")
-                except exceptions.PermissionDenied:
-                    # Only the team has a role there.
-                    return key.name != "billing-team.json"
-                except exceptions.Unauthenticated:
-                    return False
-            return True
-
-        def has_settled() -> bool:
-            self.follow(REFRESH_PODS)
-            return {is_accepted(pod) for pod in self.pods()} == {expected}
-
-        wait_for(f"{key.name} to be {'accepted' if expected else 'rejected'}", has_settled)
 
 
 class OtherRelease(Release):

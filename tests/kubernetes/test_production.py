@@ -8,16 +8,14 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import requests
 from custom_resources import define_custom_resources
-from deployment import SeaweedFS
 from external_brokers import own_address
-from guide import CONNECT, GIT, GUIDE, Guide, inline, report
+from guide import CONNECT, GIT, GUIDE, OPERATIONS, Guide, inline, report
 from orders import Orders
 from release import LAST_RELEASE, RELEASES, manual, run, wait_for
 from support import BINARY, ROOT, Node
 from traffic import Clients, Traffic, connect
 
 MIGRATION = "using/migration.md"
-OPERATIONS = "operating/helm-releases.md"
 ONBOARDING = "operating/onboarding.md"
 RECIPES = "using/recipes.md"
 RECOVERY = "operating/recovery.md"
@@ -216,17 +214,6 @@ class Production(Guide):
         self.follow(remove_old)
         self.run_scheduler_job()
         report("CA: changed")
-
-    def send_backups_to_s3(self) -> None:
-        self.store = SeaweedFS(self.directory / "s3", own_address())
-        self.addCleanup(self.store.kill)
-        self.store.create_bucket()
-        self.store.write_backup_file(self.directory / "s3.yaml")
-
-        self.follow("echo backups | tee id >secret", manual(OPERATIONS, "Backups in S3")[0])
-        values = manual(OPERATIONS, "Backups in S3", "yaml")[0]
-        values = values.replace("PUBLIC_KEY", self.follow("age-keygen -y backup.key").strip())
-        self.add_values(values.replace("https://s3.example.com", self.store.url).replace("s3://backups", "s3://lake"))
 
     def back_up(self, orders: Orders) -> tuple[str, list[bytes], list[bytes]]:
         """Publishes throughout a backup. Returns the archive, and the messages from before and after the backup."""
