@@ -53,6 +53,10 @@ class Images(unittest.TestCase):
             for directory in ("usr/bin", "google-cloud-sdk/bin", "usr/lib/google-cloud-sdk/bin"):
                 self.assertEqual(os.readlink(f"{root}/{directory}/gcloud"), f"{root}/usr/local/bin/gcloud")
 
+    def test_a_checkout_on_windows_keeps_the_line_endings_of_the_scripts(self) -> None:
+        command = ["git", "-c", "core.autocrlf=true", "cat-file", "--filters", ":deploy/emulator/gcloud"]
+        self.assertNotIn(b"\r", subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout)
+
     def test_versions_agree(self):
         chart = yaml.safe_load(text("deploy", "helm", "Chart.yaml"))
         self.assertEqual(chart["appVersion"], self.version)
