@@ -133,6 +133,9 @@ class Clones(Case):
             self.assertIn("LANDLINE_ENDPOINT=https://", expected)
             self.assertEqual([shell(clone, f"{program} -c '{script}'") for program in ("bash", "sh")], [expected] * 2)
 
+            self.assertEqual(shell(clone, "touch admin.json; git status --short"), "")
+            shell(clone, CHECK if (clone / "values.yaml").exists() else "landline check-config --directory .")
+
     def test_a_merge_that_keeps_both_sides_has_every_key_and_grant(self) -> None:
         converted = self.recorded()
         shell(converted, f"{CONVERT}; {COMMIT}")

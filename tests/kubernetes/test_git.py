@@ -7,6 +7,7 @@ import re
 import shutil
 import ssl
 import subprocess
+import tempfile
 from pathlib import Path
 
 import yaml
@@ -184,12 +185,14 @@ class TwoClones(Guide):
         self.assertEqual([text for text in secret_texts(self.first) if text in manifests + public_keys], [])
 
         self.secret("obsolete", {"key": "value"})
-        running, containers = self.secret_versions(), self.containers()
+        # A client-side apply adds its annotation to the keys.
+        ignored = {"landline-keys": ""}
+        running, containers = self.secret_versions() | ignored, self.containers()
         output = self.kubectl("apply", "--filename=-", "--prune", "--all", "--prune-allowlist=core/v1/Secret", stdin=manifests)
 
         self.assertEqual(re.findall(r"(\S+) pruned", output), ["secret/obsolete"])
         self.wait_for_rollout()
-        self.assertEqual((self.secret_versions(), self.containers()), (running, containers))
+        self.assertEqual((self.secret_versions() | ignored, self.containers()), (running, containers))
 
     def secret_versions(self) -> dict[str, str]:
         secrets = self.get("secrets", "landline-keys", *SECRET_OBJECTS)["items"]
@@ -202,6 +205,31 @@ class TwoClones(Guide):
         [credentials] = re.findall("//(.+)@", (clone / "broker-url").read_text())
         url = f"postgres://{credentials}@{own_address()}:{self.database[0].port}/landline"
         return subprocess.run(["psql", url, "--no-password", "--command=SELECT 1"], capture_output=True).returncode == 0
+
+
+class LargeFiles(Release):
+    def test_the_printed_commands_apply_files_up_to_the_limit_of_kubernetes(self) -> None:
+        for binary in (os.environ["LANDLINE_RELEASED_BINARY"], str(BINARY)):
+            with self.subTest(binary):
+                site = f"cd {self.enterContext(tempfile.TemporaryDirectory())}; "
+                output = self.shell(f"{site}landline init kubernetes --namespace {self.namespace}", LANDLINE_BINARY=binary)
+                [create] = re.findall("kubectl create -k.*", output)
+                self.shell(site + create)
+
+                apply = self.shell(f"{site}landline init kubernetes --team billing").splitlines()[-1]
+                pad = "for file in keys.json policy.yaml; do yes '' | head -c $((1048576 - $(wc -c <$file))) >>$file; done; "
+                self.shell(site + pad + apply)
+                self.check_and_delete_files()
+
+        # The restore of a lost site creates the objects at their full size.
+        self.shell(site + create)
+        self.check_and_delete_files()
+
+    def check_and_delete_files(self) -> None:
+        keys = base64.b64decode(self.get("secret/landline-keys")["data"]["keys.json"]).decode()
+        for text in (keys, self.get("configmap/landline-roles")["data"]["policy.yaml"]):
+            self.assertEqual((len(text), "team@billing" in text), (1 << 20, True))
+        self.kubectl("delete", "secret/landline-keys", "configmap/landline-roles")
 
 
 class OtherRelease(Release):
