@@ -16,6 +16,7 @@ mod overload;
 mod pings;
 mod plaintext;
 pub(crate) mod reflection;
+mod stall;
 mod stranded;
 mod turns;
 pub(crate) mod workers;

@@ -22,7 +22,7 @@ pub(super) struct Serving {
     pub addresses: Vec<SocketAddr>,
     workers: Arc<Workers>,
     accepting: JoinSet<()>,
-    /// Stops accepting connections.
+    /// Stops accepting connections, which is the start of the drain.
     stop: CancellationToken,
     /// Tells connections to close after their requests in flight.
     drain: CancellationToken,
@@ -38,11 +38,10 @@ impl Serving {
         connections: Arc<AtomicUsize>,
     ) -> io::Result<Self> {
         let addresses = listeners.iter().map(TcpListener::local_addr).collect::<io::Result<_>>()?;
-        let drain = CancellationToken::new();
-        let server = Server::new(config, tls, dispatch, drain.clone());
+        let (stop, drain) = (CancellationToken::new(), CancellationToken::new());
+        let server = Server::new(config, tls, dispatch, stop.clone(), drain.clone());
         let workers = Arc::new(Workers::start(config.api.workers, &server, connections)?);
 
-        let stop = CancellationToken::new();
         let mut accepting = JoinSet::new();
         for listener in listeners {
             let accept = listen::accept(listener, workers.clone(), config.api.max_connections, stop.clone());

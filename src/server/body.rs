@@ -33,7 +33,7 @@ const ACK_METHODS: [&str; 5] = ["/Acknowledge", "/ModifyAckDeadline", "/Streamin
 /// A gRPC message begins with a compression flag and its length.
 const PREFIX_BYTES: usize = 5;
 /// Fewer bytes than this do not extend the idle deadline, so that a trickle cannot hold memory for days.
-const PROGRESS_BYTES: usize = CHUNK_BYTES / 4;
+pub(super) const PROGRESS_BYTES: usize = CHUNK_BYTES / 4;
 /// How long, and for how many bytes, the rest of a request is discarded after it has been answered.
 pub(super) const LINGER: Duration = Duration::from_secs(30);
 const LINGER_BYTES: usize = 4 * MAX_REQUEST_BYTES;
@@ -47,7 +47,7 @@ pub struct Client {
     pub drain: CancellationToken,
 }
 
-fn kind_of(path: &str) -> RequestKind {
+pub(super) fn kind_of(path: &str) -> RequestKind {
     if path.ends_with("/Publish") || path.ends_with(":publish") {
         RequestKind::Publish
     } else if ACK_METHODS.iter().any(|method| path.ends_with(method)) {

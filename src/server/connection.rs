@@ -32,12 +32,13 @@ use super::{
     dispatch::{Answer, Dispatch},
     linger::linger,
     plaintext,
+    stall::Activity,
     stranded::Stranded,
 };
 use crate::{
     api::proxy::Proxy,
     auth::Peer,
-    connector::session::PING_INTERVAL,
+    connector::session::{HangUp, PING_INTERVAL},
     model::budget::limit,
     platform,
     settings::Config,
@@ -88,6 +89,7 @@ struct Shared {
     http2: http2::Builder<TokioExecutor>,
     tls: Option<Acceptor>,
     dispatch: Dispatch,
+    stop: CancellationToken,
     drain: CancellationToken,
     max_age: Option<Duration>,
     retired: Retired,
@@ -101,8 +103,15 @@ struct Socket {
 }
 
 impl Server {
-    /// `drain` tells every connection to end after the calls under way. With `tls` every connection must begin with it.
-    pub fn new(config: &Config, tls: Option<Acceptor>, dispatch: Dispatch, drain: CancellationToken) -> Self {
+    /// `stop` is the start of the drain, and `drain` tells every connection to end after the calls under way. With `tls` every
+    /// connection must begin with it.
+    pub fn new(
+        config: &Config,
+        tls: Option<Acceptor>,
+        dispatch: Dispatch,
+        stop: CancellationToken,
+        drain: CancellationToken,
+    ) -> Self {
         let mut http1 = http1::Builder::new();
         http1.timer(TokioTimer::new()).header_read_timeout(HTTP1_HEAD_TIMEOUT).max_buf_size(HEADER_LIST_BYTES as usize);
         let mut http2 = http2::Builder::new(TokioExecutor::new());
@@ -121,7 +130,9 @@ impl Server {
             .keep_alive_timeout(PING_TIMEOUT);
         let dispatch = dispatch.with_browser_guard(config);
         let retired = Retired::new(config.api.max_connections);
-        Self { shared: Arc::new(Shared { http1, http2, tls, dispatch, drain, max_age: config.max_connection_age(), retired }) }
+        Self {
+            shared: Arc::new(Shared { http1, http2, tls, dispatch, stop, drain, max_age: config.max_connection_age(), retired }),
+        }
     }
 
     pub(super) fn retired(&self) -> Retired {
@@ -174,7 +185,7 @@ impl Server {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let Shared { http1, http2, dispatch, drain, .. } = &*self.shared;
+        let Shared { http1, http2, dispatch, stop, drain, .. } = &*self.shared;
         let Socket { descriptor, address } = socket;
         let last_read = age.last_read.clone();
         let stream = InspectReader::new(stream, move |_| last_read.record());
@@ -188,14 +199,32 @@ impl Server {
             dispatch.for_peer(peer.at(address.map(|address| address.ip()))).with_client(Client { address, drain: drain.clone() });
 
         let closing = drain.child_token();
-        let service = service_fn(|request| respond(&dispatch, request, descriptor, age, &closing));
-        match protocol {
-            Protocol::Http1 => drive(http1.serve_connection(io, service), &flusher, &closing).await?,
-            Protocol::Http2 => drive(http2.serve_connection(io, service), &flusher, &closing).await?,
-        }
+        let activity = Activity::default();
+        let service = service_fn(|request| {
+            activity.follow(request, |request| respond(&dispatch, request, descriptor, age, &activity.hang_up, &closing))
+        });
+        let serving = async {
+            match protocol {
+                Protocol::Http1 => drive(http1.serve_connection(io, service), &flusher, &closing).await?,
+                Protocol::Http2 => drive(http2.serve_connection(io, service), &flusher, &closing).await?,
+            }
 
-        linger(&flusher, descriptor, protocol, drain).await;
-        Ok(())
+            linger(&flusher, descriptor, protocol, drain).await;
+            Ok(())
+        };
+        let stalled = async {
+            // Each poll locks the token, so the connections do not share one.
+            stop.child_token().cancelled().await;
+            Box::pin(activity.stalled(descriptor, &closing)).await;
+            activity.hang_up.record();
+        };
+
+        // A response that has just been completed is written first.
+        tokio::select! {
+            biased;
+            served = serving => served,
+            () = stalled => Err(Ended::Stalled),
+        }
     }
 }
 
@@ -205,10 +234,11 @@ fn respond(
     mut request: Request<Incoming>,
     socket: RawFd,
     age: &Arc<Age>,
+    hang_up: &HangUp,
     closing: &CancellationToken,
 ) -> Answer {
     if request.uri().path() == STREAMING_PULL {
-        prepare_stream(&mut request, socket, age);
+        prepare_stream(&mut request, socket, age, hang_up);
     }
 
     if let Some(stranded) = dispatch.outages().and_then(|outages| Stranded::of(&request, outages, age, closing)) {
@@ -236,7 +266,8 @@ fn respond(
 }
 
 /// Gives a StreamingPull what it needs to know about its connection.
-fn prepare_stream(request: &mut Request<Incoming>, socket: RawFd, age: &Age) {
+fn prepare_stream(request: &mut Request<Incoming>, socket: RawFd, age: &Age, hang_up: &HangUp) {
+    request.extensions_mut().insert(hang_up.clone());
     request.extensions_mut().insert(age.retirement.clone());
     // HTTP/1 has no pings.
     if request.version() == Version::HTTP_2 {
@@ -258,6 +289,8 @@ enum Ended {
     Io(#[from] io::Error),
     #[error(transparent)]
     Http(#[from] hyper::Error),
+    #[error("the node is stopping, and the client does not read")]
+    Stalled,
 }
 
 /// Runs the protocol, writes out at the end of each turn what it left to write, and passes the wish to drain on.

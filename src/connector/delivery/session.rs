@@ -5,6 +5,7 @@
 //! the next response, so a client that does not read holds no more than one response. The keeper looks after the
 //! messages that were sent but not read.
 
+mod hang_up;
 mod holds;
 mod incoming;
 mod keeper;
@@ -24,11 +25,12 @@ use futures::{Stream, TryStreamExt};
 use rand::Rng;
 use tokio::{sync::oneshot, time::Instant};
 
-use self::{incoming::Incoming, keeper::Keeper, outgoing::Outgoing, shared::Shared};
 pub(crate) use self::{
+    hang_up::HangUp,
     liveness::{LastRead, Liveness, PING_INTERVAL},
     retirement::Retirement,
 };
+use self::{incoming::Incoming, keeper::Keeper, outgoing::Outgoing, shared::Shared};
 pub(super) use self::{replacement::Replacements, returns::Returns, vacancies::Vacancies};
 use super::{Delivery, pull::Delivered};
 use crate::{
@@ -70,6 +72,8 @@ pub(crate) struct Timing {
     pub empty_response: EmptyResponse,
     pub retirement: Arc<Retirement>,
     pub liveness: Liveness,
+    /// `None` for a stream without a connection.
+    pub hang_up: Option<HangUp>,
 }
 
 /// The first request of a stream.
@@ -207,7 +211,7 @@ impl Delivery {
             delivery: self.clone(),
             channel: channel.clone(),
             shared: shared.clone(),
-            keeper: Keeper::new(self.clone(), channel.clone(), shared.clone()),
+            keeper: Keeper::new(self.clone(), channel.clone(), shared.clone(), timing.hang_up),
             answers_pings: opening.protocol_version > 0,
             closes_at: Instant::now() + life,
             empty_response: timing.empty_response,

@@ -133,9 +133,10 @@ fn timing<T>(request: &Request<T>) -> Result<Timing, ConnectorError> {
     let closes_by = close_seconds.and_then(|seconds| Instant::now().checked_add(Duration::from_secs(seconds.get())));
     let retirement = request.extensions().get().cloned().unwrap_or_default();
     let liveness = request.extensions().get().cloned().unwrap_or_default();
+    let hang_up = request.extensions().get().cloned();
     let client_timeout = metadata.get("grpc-timeout").and_then(|value| super::grpc_timeout(value.to_str().ok()?));
     let empty_response = Library::of_stream(metadata).empty_response;
-    Ok(Timing { closes_by, client_timeout, empty_response, retirement, liveness })
+    Ok(Timing { closes_by, client_timeout, empty_response, retirement, liveness, hang_up })
 }
 
 /// The responses up to a refusal, which is the last.

@@ -23,7 +23,7 @@ use std::{
 use tokio::time::{Instant, timeout};
 
 pub(super) use self::{closing::Ending, evidence::may_hide_status};
-use super::{liveness::MAX_SILENCE, shared::Shared};
+use super::{HangUp, liveness::MAX_SILENCE, shared::Shared};
 use crate::{
     broker::{EngineError, LeaseState, LeaseToken, Renewal, UnreadAction},
     connector::{
@@ -46,6 +46,7 @@ pub(super) struct Keeper {
     delivery: Arc<Delivery>,
     channel: Arc<Channel>,
     shared: Arc<Shared>,
+    hang_up: Option<HangUp>,
     is_checking: AtomicBool,
     is_recalled: AtomicBool,
     /// The client has closed its side of the stream, or lost its connection.
@@ -56,11 +57,12 @@ pub(super) struct Keeper {
 }
 
 impl Keeper {
-    pub fn new(delivery: Arc<Delivery>, channel: Arc<Channel>, shared: Arc<Shared>) -> Arc<Self> {
+    pub fn new(delivery: Arc<Delivery>, channel: Arc<Channel>, shared: Arc<Shared>, hang_up: Option<HangUp>) -> Arc<Self> {
         Arc::new(Self {
             delivery,
             channel,
             shared,
+            hang_up,
             is_checking: AtomicBool::new(false),
             is_recalled: AtomicBool::new(false),
             has_client_left: AtomicBool::new(false),

@@ -5,9 +5,10 @@ use std::{
     time::Duration,
 };
 
+use futures::future::OptionFuture;
 use tokio::{
     task::JoinHandle,
-    time::{Instant, timeout},
+    time::{Instant, sleep, sleep_until, timeout},
 };
 
 use super::{
@@ -16,12 +17,15 @@ use super::{
 };
 use crate::{
     broker::{EngineError, UnreadAction},
+    connector::delivery::session::HangUp,
     retry::Backoff,
     rules::reader::{OnClose, Reader, Receipts},
 };
 
 /// A drain waits for these checks, and the receipts for a quick client's last messages arrive within a moment.
 const CHECKS: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
+/// After a hang-up, Node.js needs this long to send its last receipts to another node.
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// Long enough for idle consumers to lease recalled messages.
 const HOLD_BACK: Duration = Duration::from_secs(10);
 
@@ -41,6 +45,8 @@ struct Closing {
     unread_before: usize,
     /// The client's other streams that a query has found open. They may have closed since.
     successors: Vec<u64>,
+    /// `None` once the node has closed the connection, and the receipts have had time to arrive.
+    hang_up: Option<HangUp>,
 }
 
 impl Keeper {
@@ -57,12 +63,22 @@ impl Keeper {
         }
 
         let stages = Stages::new(Instant::now());
-        let closing = Closing { keeper: self.clone(), ending, stages, unread_before, successors: Vec::new() };
+        let closing = Closing {
+            keeper: self.clone(),
+            ending,
+            stages,
+            unread_before,
+            successors: Vec::new(),
+            hang_up: self.hang_up.clone(),
+        };
         Some(self.delivery.tasks.spawn(crate::task::boxed(closing.run())))
     }
 
     pub fn client_left(&self) {
-        self.has_client_left.store(true, Relaxed);
+        // A hang-up ends the requests too, even of a client whose handler blocks its receipt.
+        if !self.hang_up.as_ref().is_some_and(HangUp::has_happened) {
+            self.has_client_left.store(true, Relaxed);
+        }
     }
 }
 
@@ -85,7 +101,22 @@ impl Closing {
             if is_done {
                 return;
             }
-            checks.wait().await;
+            self.wait(&mut checks).await;
+        }
+    }
+
+    /// Waits for the next check. During a drain, each moment counts toward the node's downtime.
+    async fn wait(&mut self, checks: &mut Backoff) {
+        let hang_up = self.hang_up.clone().filter(|_| self.stages.current() == Some(Stage::Connected));
+        let decide_at = self.stages.decide_at();
+
+        tokio::select! {
+            Some(()) = OptionFuture::from(hang_up.as_ref().map(HangUp::wait)) => {
+                sleep(RECONNECT_DELAY).await;
+                self.hang_up = None;
+            }
+            () = sleep_until(decide_at), if self.is_draining() && Instant::now() < decide_at => {}
+            () = checks.wait() => {}
         }
     }
 
@@ -179,8 +210,10 @@ impl Closing {
 
         if has_left && !keeper.may_proxy_hide_status() {
             Some(self.stage_after_drop())
+        } else if self.is_draining() && !has_left && self.hang_up.is_some() {
+            Some(Stage::Connected)
         } else if self.is_draining() {
-            // It drops them with its connection, but a handler that blocks the event loop also holds up its receipt.
+            // It has dropped them with its connection, but a handler that blocks the event loop also holds up its receipt.
             Some(Stage::InDoubt)
         } else {
             (!has_left && keeper.is_alive()).then_some(Stage::Readable)

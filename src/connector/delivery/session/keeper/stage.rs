@@ -14,7 +14,8 @@
 //! Each check takes the stage from the evidence that it finds. The four seconds allow for a receipt that is on its way.
 //!
 //! A stopping node has only those seconds. It then releases what is `Dropped`, and what is `InDoubt` and past its first deadline.
-//! Everything else expires.
+//! Everything else expires. A client that drops its buffers with its connection is `Connected` until the node has closed that, and
+//! `InDoubt` afterwards.
 
 use std::time::Duration;
 
@@ -27,6 +28,8 @@ const RECEIPT_DELAY: Duration = Duration::from_secs(4);
 pub(super) enum Stage {
     /// The client is busy, and may read them later.
     Readable,
+    /// The client can read them until the stopping node closes its connection.
+    Connected,
     /// The client may have dropped them, or be running them. So they return no sooner than they would have expired.
     InDoubt,
     /// The client will not run them.
@@ -46,11 +49,20 @@ pub(super) enum Action {
 pub(super) struct Stages {
     /// Until then, a receipt may be on its way.
     decide_at: Instant,
+    current: Option<Stage>,
 }
 
 impl Stages {
     pub fn new(now: Instant) -> Self {
-        Self { decide_at: now + RECEIPT_DELAY }
+        Self { decide_at: now + RECEIPT_DELAY, current: None }
+    }
+
+    pub fn decide_at(&self) -> Instant {
+        self.decide_at
+    }
+
+    pub fn current(&self) -> Option<Stage> {
+        self.current
     }
 
     /// `first_expiry` is the latest of the deadlines that the messages were sent with.
@@ -58,10 +70,12 @@ impl Stages {
         if stage == Stage::Readable && !is_draining {
             *self = Self::new(now);
         }
+        self.current = Some(stage);
 
         match stage {
             _ if now < self.decide_at => Action::Keep,
             Stage::Readable => Action::LeaveAll,
+            Stage::Connected => Action::Keep,
             Stage::InDoubt if now < first_expiry && !is_draining => Action::Keep,
             Stage::InDoubt => Action::ReleaseOverdue,
             Stage::Dropped => Action::ReleaseAll,
@@ -101,5 +115,10 @@ mod tests {
         for (stage, action) in [(Readable, LeaveAll), (InDoubt, ReleaseOverdue), (Dropped, ReleaseAll)] {
             assert_eq!(outcome(true, |_| stage), Some((action, 4)));
         }
+    }
+
+    #[test]
+    fn a_stopping_node_releases_nothing_before_it_has_closed_the_connection() {
+        assert_eq!(outcome(true, |second| if second < 20 { Connected } else { InDoubt }), Some((ReleaseOverdue, 20)));
     }
 }
