@@ -15,7 +15,7 @@ import drawing  # noqa: E402
 import fixed  # noqa: E402
 import grid  # noqa: E402
 import rules  # noqa: E402
-from cell import BALANCERS, BROKERS, EVENTS, Batch, Cell  # noqa: E402
+from cell import BALANCERS, BROKERS, EVENTS, HTTP_PROXIES, Batch, Cell  # noqa: E402
 from clients import CLIENTS, PARTIAL  # noqa: E402
 from pool import Task, run_all  # noqa: E402
 from record import Outcome, Record  # noqa: E402
@@ -185,15 +185,14 @@ class Judging(unittest.TestCase):
         self.assertEqual(problems(cell, at_once=16), ["more at once", "over the limit without a fault"])
         self.assertEqual(problems(replace(cell, streams=1), at_once=6), ["more at once", "over the limit without a fault"])
 
-    def test_the_restart_of_the_only_node_excuses_one_repeat_of_each_running_job(self):
-        cell = replace(CELL, broker="embedded", event="rolling-restart")
-        for later_lines, costs in [([], ["only-node-restarts"]), (["30 0 run 0 3"], []), (["30 0 run 1 1", "40 0 run 1 2"], [])]:
-            record = record_of(2, "0 0 run 0 1")
-            record.begin_outage()
-            report(record, "20 0 run 0 2", *later_lines)
+    def test_an_outage_excuses_no_repeat(self):
+        outages = [cell for cell in DRAWN if cell.has_outage]
+        self.assertEqual({cell.broker for cell in outages}, set(BROKERS))
 
-            verdict = rules.judge(cell, replace(record.outcome(), unfinished=0), CLEAN)
-            self.assertEqual((verdict.costs, bool(verdict.problems)), (costs, not costs))
+        twin = replace(CLEAN, repeats=1)
+        for cell in outages:
+            if cell.balancer not in HTTP_PROXIES:
+                self.assertIn("repeats without a fault", problems(cell, twin, repeats=1), cell.name)
 
     def test_each_cost_is_in_the_manual(self):
         for cost in rules.COSTS:

@@ -18,6 +18,10 @@ NODE_EVENTS = ["rolling-restart", "killed-node"]
 EVENTS = ["none", "close", *NODE_EVENTS, "killed-worker", "hung-worker", "resubscribe", "purge"]
 # The default of MAX_CONNECTION_AGE_SECONDS, less its jitter and the time before a cell's first job.
 CONNECTION_AGE_SECONDS = 260
+# Longer than the shortest ack deadline.
+OUTAGE_SECONDS = 12
+# How long a lease can last after an outage without an extension.
+GRACE_SECONDS = 60
 
 
 @dataclass(frozen=True)
@@ -103,7 +107,7 @@ class Cell:
 
     @property
     def has_outage(self) -> bool:
-        """Whether the only node that a worker can reach restarts."""
+        """Whether a worker can reach only one node, so that a restart is an outage. All nodes then restart together."""
         return self.event == "rolling-restart" and (self.broker == "embedded" or self.balancer == "none")
 
     @property
@@ -137,4 +141,5 @@ class Cell:
         """A job that is not done by then counts as unfinished. An event can cost the longest job and an ack deadline."""
         longest = max(job.seconds for job in self.jobs)
         lost = 0 if self.event in ("none", "close", "purge") else longest + self.ack_deadline
+        lost += self.has_outage * (OUTAGE_SECONDS + GRACE_SECONDS)
         return 1.25 * self.slow_seconds + lost + self.ack_deadline + 60

@@ -5,10 +5,12 @@ import re
 import subprocess
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
+from cell import OUTAGE_SECONDS
 from support import ROOT, Node, Postgres, RedisProcess, fetch, free_port, http_status, wait_until
 
 CLOSE_SECONDS = 20
@@ -154,6 +156,17 @@ class Deployment:
             wait_until(node.is_ready, "a restarted node", node.output)
             # Longer than the load balancers take to use a node again.
             time.sleep(6)
+
+    def restart_all_nodes(self) -> None:
+        with ThreadPoolExecutor() as threads:
+            for node, status in zip(self.nodes, threads.map(Node.stop, self.nodes), strict=True):
+                assert status == 0, node.output()
+
+            time.sleep(OUTAGE_SECONDS)
+            list(threads.map(Node.start, self.nodes))
+
+        for node in self.nodes:
+            wait_until(node.is_ready, "a restarted node", node.output)
 
     def kill_a_node(self) -> None:
         """Kills the node with the most streams: a sticky balancer can leave the other without any."""

@@ -101,4 +101,14 @@ CELLS = [
         event="purge",
         event_at=18,
     ),
+    Cell(
+        "node-js-reads-nothing-that-a-stopping-node-has-released",
+        "node",
+        (Batch(5, (44,), (30_000,), gap=0.2), Batch(20, (4,), (30_000,), at=1, gap=0.2)),
+        limit=5,
+        broker="redis",
+        balancer="haproxy",
+        event="rolling-restart",
+        event_at=25,
+    ),
 ]

@@ -14,8 +14,6 @@ class Outcome:
     runs_of_busiest_worker: int = 0
     # Further runs of a job, except after one that failed on purpose or that a fault interrupted.
     repeats: int = 0
-    # Those of the repeats whose jobs were running when their only node restarted.
-    repeats_across_outage: int = 0
     max_attempt: int = 0
     # Delivery attempts that did not start a job, counted when a later attempt does.
     lost_attempts: int = 0
@@ -40,7 +38,6 @@ class Record:
         self.first_done: dict[int, float] = {}
         self.ends: list[tuple[int, int, float]] = []
         self.excused: Counter[int] = Counter()
-        self.across_outage: set[int] = set()
         self.dead_letters: list[int] = []
         self.last_report = 0.0
 
@@ -74,9 +71,6 @@ class Record:
         self.interrupt(worker, now)
         self.running[worker].clear()
 
-    def begin_outage(self) -> None:
-        self.across_outage = {job for jobs in self.running.values() for job in jobs}
-
     def purge(self, jobs: set[int]) -> None:
         self.wanted -= jobs
 
@@ -95,7 +89,6 @@ class Record:
             runs=self.runs_by_worker.total(),
             runs_of_busiest_worker=max(self.runs_by_worker.values(), default=0),
             repeats=sum(repeats.values()),
-            repeats_across_outage=sum(min(1, repeats[job]) for job in self.across_outage),
             max_attempt=max(map(max, self.attempts.values()), default=0),
             lost_attempts=sum(max(0, max(attempts) - len(attempts)) for attempts in self.attempts.values()),
             dead_letters=len(self.dead_letters),

@@ -24,7 +24,6 @@ class Cost:
     # Multiplies the jobs that a worker may run at once.
     limit_factor: Callable[[Cell], int] = lambda _: 1
     excuses: tuple[str, ...] = ()
-    explains: Callable[[Outcome], bool] = lambda _: True
 
 
 COSTS = [
@@ -72,20 +71,6 @@ COSTS = [
         lambda cell: cell.client in NODE_JS and cell.balancer in HTTP_PROXIES and not cell.is_sticky and cell.has_reconnects,
         excuses=TOO_MANY_AT_ONCE,
     ),
-    # Chance decides whether an extension falls into the outage, in the twin too.
-    Cost(
-        "only-node-restarts",
-        "using/flow-control.md#when-the-only-node-restarts",
-        lambda cell: cell.has_outage,
-        excuses=("more repeats", "repeats without a fault", "slower"),
-        explains=lambda outcome: 0 < outcome.repeats == outcome.repeats_across_outage,
-    ),
-    Cost(
-        "unread-jobs-at-only-node",
-        "using/flow-control.md#when-an-unread-job-runs-twice",
-        lambda cell: cell.has_outage and cell.stream_count > 1,
-        excuses=("repeats without a fault",),
-    ),
     # In these two, chance decides how often a job is sent to the hung worker, in the twin too.
     Cost(
         "attempts-at-a-hung-worker",
@@ -118,7 +103,7 @@ def judge(cell: Cell, outcome: Outcome, twin: Outcome) -> Verdict:
         excused = [problem for cost in costs for problem in cost.excuses]
         return [problem for problem in broken_rules(cell, outcome, twin, limit) if problem not in excused]
 
-    costs = [cost for cost in COSTS if cost.applies_to(cell) and cost.explains(outcome)]
+    costs = [cost for cost in COSTS if cost.applies_to(cell)]
     paid = [cost.name for cost in costs if problems_despite([cost]) != problems_despite([])]
     problems = problems_despite(costs)
 

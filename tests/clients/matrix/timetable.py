@@ -105,6 +105,8 @@ def follow_timetable(trials: list[Trial], deployments: Iterable[Deployment]) -> 
             for_each(Trial.disturb, trials)
             if cell.event == "killed-node":
                 for_each(Deployment.kill_a_node, deployments)
+            elif cell.has_outage:
+                for_each(Deployment.restart_all_nodes, deployments)
             elif cell.event == "rolling-restart":
                 for_each(Deployment.restart_each_node, deployments)
 

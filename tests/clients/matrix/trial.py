@@ -116,9 +116,6 @@ class Trial:
         self.note("event", self.cell.event, f"(worker-{victim} has the oldest job)")
 
         match self.cell.event:
-            case "rolling-restart" if self.cell.has_outage:
-                with self.lock:
-                    self.record.begin_outage()
             case "killed-node":
                 with self.lock:
                     for number in range(self.cell.workers):
