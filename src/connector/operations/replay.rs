@@ -4,18 +4,18 @@
 //! held until the end, or the next lease would return them again, and are then released without counting as a delivery.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashSet},
     sync::Arc,
     time::Duration,
 };
 
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
-use super::Operations;
+use super::{Operations, peek::MAX_FOUND};
 use crate::{
-    broker::{LeaseToken, Leased, Urgency, room::Cost},
+    broker::{LeaseToken, Leased, Standing, Urgency, room::Cost},
     connector::{
         ConnectorError, SubscriptionEntry,
         delivery::{
@@ -40,6 +40,8 @@ const BATCH_BYTES: u64 = 4 * 1024 * 1024;
 const LEASE_MS: u64 = 60_000;
 /// No batch begins later than this after the first, so that messages that stay are held for less than a lease.
 const LIMIT: Duration = Duration::from_secs(20);
+/// The time for counting the selected messages that could not be leased.
+const COUNT_LIMIT: Duration = Duration::from_secs(5);
 /// Different reasons that are told.
 const MAX_REASONS: usize = 10;
 /// The most messages that one call passes over.
@@ -215,6 +217,11 @@ struct Redrive {
 impl Redrive {
     async fn run(mut self) -> Result<Redriven, ConnectorError> {
         let scanned = self.scan().await;
+        if scanned.is_ok() && !self.result.more {
+            // An error here must not hide what was moved.
+            self.result.more = !matches!(timeout(COUNT_LIMIT, self.count_unavailable()).await, Ok(Ok(())));
+        }
+
         let broker = &self.operations.broker;
         // Released messages go to the front of the queue, so the last ones are released first.
         self.held.sort_unstable_by_key(|token| std::cmp::Reverse(token.sequence));
@@ -223,8 +230,7 @@ impl Redrive {
         }
         scanned?;
         if !self.result.more && !self.unseen.is_empty() {
-            self.result
-                .fail("the message ID is not in the backlog, or the message is in flight or in backoff", self.unseen.len());
+            self.result.fail("the message ID is not in the backlog", self.unseen.len());
         }
         self.result.remaining = broker.stats(&self.entry.queue).await?.undelivered_messages;
         Ok(self.result)
@@ -257,6 +263,38 @@ impl Redrive {
                     operations.delivery.draining.run_until_cancelled(timeout_at(until, consumer.ready())).await;
                 }
                 _ => break,
+            }
+        }
+        Ok(())
+    }
+
+    /// Counts the selected messages that the scan could not lease as failed. Call while the others are still held.
+    async fn count_unavailable(&mut self) -> Result<(), ConnectorError> {
+        let (operations, entry) = (self.operations.clone(), self.entry.clone());
+        let has_seen_ids = !self.selector.message_ids.is_empty() && self.unseen.is_empty();
+        if has_seen_ids || operations.broker.stats(&entry.queue).await?.undelivered_messages <= self.held.len() as u64 {
+            return Ok(());
+        }
+
+        let held: HashSet<u64> = self.held.iter().map(|token| token.sequence).collect();
+        let schedule = operations.schedule(&entry.subscription.name).await?;
+        let mut next = Some(0);
+        while let Some(from) = next {
+            let found = operations.search(&entry.subscription.name, &self.selector, from, MAX_FOUND).await?;
+            next = found.next;
+
+            for peeked in found.messages.iter().filter(|peeked| !held.contains(&peeked.place)) {
+                self.unseen.remove(&peeked.message_id);
+                let reason = match peeked.standing {
+                    _ if peeked.publish_time_ms > self.result.cutoff_ms => continue,
+                    _ if schedule.due_ms_of(peeked).is_some() => "the message is scheduled; try again after its delivery time",
+                    Standing::Leased { .. } => "the message is in flight; try again after its ack deadline, or stop its consumer",
+                    Standing::Delayed { .. } => "the message is in backoff; try again when that has ended",
+                    Standing::InLine => "the message waits for an earlier one with its ordering key",
+                    Standing::Dead => "the message is being forwarded to this subscription's dead-letter topic",
+                    Standing::Waiting => "the message was not available during the redrive; try again",
+                };
+                self.result.fail(reason, 1);
             }
         }
         Ok(())
@@ -327,8 +365,13 @@ impl Redrive {
             return Ok(None);
         }
         self.unseen.remove(id);
-        if publish_time_ms > self.result.cutoff_ms || !self.operations.selects(&self.selector, id, &stored).await {
+        if !self.operations.selects(&self.selector, id, &stored).await {
             return Ok(None);
+        }
+        if publish_time_ms > self.result.cutoff_ms {
+            let is_ahead = publish_time_ms > self.operations.broker.now_ms() + CLOCK_MARGIN_MS;
+            let reason = "the message's publish time is ahead of the clock; try again when the clock has caught up";
+            return if is_ahead { Err(reason.into()) } else { Ok(None) };
         }
         let (message, source) = dead_letter::original(leased.message.clone()).map_err(unreadable)?;
         let target = self.target(source, &message).await?;

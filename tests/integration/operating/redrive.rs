@@ -1,7 +1,7 @@
 //! `redrive`.
 
 use landline::api::proto::pubsub::{
-    CreateSnapshotRequest, DeadLetterPolicy, PubsubMessage, SeekRequest, Subscription, Topic, seek_request::Target,
+    CreateSnapshotRequest, DeadLetterPolicy, PubsubMessage, RetryPolicy, SeekRequest, Subscription, Topic, seek_request::Target,
 };
 
 use super::*;
@@ -16,7 +16,8 @@ for_each_broker!(
     a_redriven_message_moves_through_a_snapshot,
     selected_messages_move_and_the_others_stay,
     a_redrive_moves_what_the_same_search_shows,
-    messages_that_their_topic_would_discard_stay
+    messages_that_their_topic_would_discard_stay,
+    selected_messages_that_are_not_available_are_reported
 );
 for_one_backend!(messages_that_cannot_be_moved_stay);
 
@@ -167,6 +168,40 @@ async fn messages_that_their_topic_would_discard_stay(backend: Backend) {
 
     let retaining = Topic { name: api.topic("retaining"), message_retention_duration: Some(seconds(600)), ..Topic::default() };
     assert_eq!(site.redrive(0, &letters, &["--all", "--to", &api.ok(retaining).await.name]).await, [1, 0, 0]);
+
+    // The source's filter rejects the message, and its topic has no other subscription.
+    api.publish(&dead, [letter(api, "urgent", "plain")]).await;
+    assert_eq!(site.redrive(2, &letters, &["--all", "--to", "source-topic"]).await, [0, 1, 1]);
+}
+
+async fn selected_messages_that_are_not_available_are_reported(backend: Backend) {
+    let site = Site::start(backend).await;
+    let api = &site.api;
+    let ((_, source), dead) = (api.pair().await, api.create_topic("dead").await);
+    let retry = RetryPolicy { minimum_backoff: Some(seconds(600)), maximum_backoff: Some(seconds(600)) };
+    let set =
+        |s: &mut Subscription| (s.retry_policy, s.ack_deadline_seconds, s.enable_message_ordering) = (Some(retry), 600, true);
+    let letters = api.create_subscription_with("letters", &dead, set).await;
+
+    let ids = api.publish(&dead, [letter(api, "billing", "pulled").key("k")]).await;
+    api.pull(&letters, 1).await;
+    api.publish(&dead, [letter(api, "billing", "nacked")]).await;
+    api.nack(&letters, &api.pull(&letters, 1).await).await;
+    api.publish(&dead, [letter(api, "billing", "behind").key("k")]).await;
+    api.publish(&dead, [letter(api, "billing", "free")]).await;
+    api.publish(&dead, [letter(api, "missing", "stray")]).await;
+
+    assert_eq!(site.redrive(2, &letters, &["--contains", "pulled"]).await, [0, 1, 5]);
+    assert_eq!(site.redrive(2, &letters, &["--message-id", &ids[0]]).await, [0, 1, 5]);
+    assert_eq!(site.redrive(0, &letters, &["--contains", "free"]).await, [1, 0, 4]);
+
+    let outcome = site.run(&["redrive", &letters, "--all"]).await;
+    assert_eq!(outcome.code, 2);
+    assert_mentions(
+        &outcome.stdout,
+        &["Moved: 0. Failed: 4.", "1 failed: the message is in flight", "in backoff", "ordering key"],
+    );
+    assert_eq!(site.backlog(&source).await, ["free"]);
 }
 
 async fn a_redrive_moves_what_the_same_search_shows(backend: Backend) {
