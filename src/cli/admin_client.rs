@@ -40,6 +40,10 @@ pub(crate) struct AdminEndpoint {
     /// CA certificates (PEM) for an admin endpoint that uses TLS
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
+
+    /// The address is that of `LANDLINE_ADMIN`.
+    #[arg(skip)]
+    is_from_variable: bool,
 }
 
 #[derive(Debug, Clone, Default, Args)]
@@ -86,7 +90,11 @@ impl FromArgMatches for AdminOptions {
         let Variables { admin, ca_file, key_file, password_file, .. } = Variables::read(matches, "admin")?;
 
         Ok(Self(AdminFlags {
-            endpoint: AdminEndpoint { admin: flags.endpoint.admin.or(admin), ca_file: flags.endpoint.ca_file.or(ca_file) },
+            endpoint: AdminEndpoint {
+                is_from_variable: flags.endpoint.admin.is_none() && admin.is_some(),
+                admin: flags.endpoint.admin.or(admin),
+                ca_file: flags.endpoint.ca_file.or(ca_file),
+            },
             // With both variables, the key is meant for the API port.
             key_file: flags.key_file.or(key_file.filter(|_| password_file.is_none())),
             password_file: flags.password_file.or(password_file),
@@ -123,6 +131,11 @@ impl AdminEndpoint {
     /// The value of `--admin` or its variable.
     pub fn explicit(&self) -> Option<&str> {
         self.admin.as_deref()
+    }
+
+    /// The value of `LANDLINE_ADMIN`, if the command uses it.
+    pub fn variable(&self) -> Option<&str> {
+        self.explicit().filter(|_| self.is_from_variable)
     }
 
     /// Unless `--admin` or `ADMIN_ADDRESS` is given, changes the admin address in `config` to that of the node that client

@@ -55,6 +55,10 @@ impl Sources {
         !self.set.is_empty()
     }
 
+    pub fn has_file(&self) -> bool {
+        self.config.is_some()
+    }
+
     /// The settings of a node. `flags` are the command's own, in the form of `--set`.
     pub fn for_node(&self, flags: &[String]) -> Result<Effective, Vec<Wrong>> {
         settings::load_for_node(self.config.as_deref(), environment(), &[&self.set[..], flags].concat()).inspect(adopt)
@@ -67,8 +71,11 @@ impl Sources {
 
     /// The settings of a command that opens no port.
     pub fn for_tool(&self) -> Result<Config, CommandError> {
-        let loaded = settings::load_for_tool(self.config.as_deref(), environment(), &self.set);
-        Ok(loaded.inspect(adopt).map_err(CommandError::Settings)?.config)
+        Ok(self.for_tool_with_origins()?.config)
+    }
+
+    pub fn for_tool_with_origins(&self) -> Result<Effective, CommandError> {
+        settings::load_for_tool(self.config.as_deref(), environment(), &self.set).inspect(adopt).map_err(CommandError::Settings)
     }
 }
 

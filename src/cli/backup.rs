@@ -34,12 +34,14 @@ use self::{destination::Destination, input::Input, s3::S3Options};
 use super::{
     CommandError,
     admin_client::{AdminClient, AdminOptions, AdminSetupError},
+    arguments::Sources,
+    variables,
 };
 use crate::{
     backup::{self, Error, Restored, Summary, archive::Reader},
     broker::{Engine, EngineError},
     platform,
-    settings::{Config, masked},
+    settings::{Config, Effective, keys::ENVIRONMENT_PREFIX, masked},
 };
 
 /// An online backup fails if the node sends nothing for this long.
@@ -116,14 +118,22 @@ pub(crate) struct Restore {
     admin: AdminOptions,
 }
 
-pub(super) fn backup(options: &Backup, settings: &Config) -> Result<(), CommandError> {
-    write(options, settings).map_err(CommandError::Backup)
+pub(super) fn backup(options: &Backup, sources: &Sources) -> Result<(), CommandError> {
+    let effective = sources.for_tool_with_origins()?;
+    check_one_deployment(&options.admin, &effective).map_err(CommandError::Backup)?;
+    write(options, &effective.config).map_err(CommandError::Backup)
 }
 
-pub(super) fn restore(options: &Restore, settings: &Config) -> Result<(), CommandError> {
+pub(super) fn restore(options: &Restore, sources: &Sources) -> Result<(), CommandError> {
+    let effective = sources.for_tool_with_origins()?;
+    let settings = &effective.config;
     let failed = |source| CommandError::Restore { archive: options.file.clone(), source };
     if let Some(only) = &options.only {
+        check_one_deployment(&options.admin, &effective).map_err(failed)?;
         return partial::restore(only, options, settings).map_err(failed);
+    }
+    if !options.dry_run && !sources.has_file() && effective.has_default_broker() {
+        return Err(failed(unnamed_broker(settings)));
     }
 
     let Restored { summary, expired, paused } = read(options, settings).map_err(failed)?;
@@ -141,6 +151,29 @@ pub(super) fn restore(options: &Restore, settings: &Config) -> Result<(), Comman
         );
     }
     Ok(())
+}
+
+/// `LANDLINE_ADMIN` stays in a shell, so beside a broker it may name another deployment than the user means.
+fn check_one_deployment(admin: &AdminOptions, effective: &Effective) -> Result<(), Error> {
+    let Some((address, setting)) = admin.endpoint.variable().zip(effective.broker_setting()) else { return Ok(()) };
+    Err(Error::Rejected(format!(
+        "{variable} names the node {}, and {ENVIRONMENT_PREFIX}{setting} the broker {}, which may belong to different deployments; \
+         unset one of them, or name the node with --admin",
+        masked(address),
+        effective.config.broker,
+        variable = variables::ADMIN,
+    )))
+}
+
+/// A restore into the default directory would succeed, and leave the deployment's broker empty.
+fn unnamed_broker(settings: &Config) -> Error {
+    Error::Rejected(settings.broker.check_choice().err().unwrap_or_else(|| {
+        format!(
+            "no setting names the broker to restore into; pass the node's settings file with --config, or set \
+             {ENVIRONMENT_PREFIX}BROKER_URL; for the default directory, add --set BROKER_URL={}",
+            settings.broker
+        )
+    }))
 }
 
 impl From<AdminSetupError> for Error {

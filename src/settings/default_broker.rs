@@ -6,6 +6,17 @@ use super::{BrokerAddress, Effective, Origin, keys::ENVIRONMENT_PREFIX, tree::Br
 const IMAGE_VOLUME: &str = "LANDLINE_IMAGE_VOLUME";
 
 impl Effective {
+    /// The setting with which the user has chosen the broker, if any.
+    pub(crate) fn broker_setting(&self) -> Option<&'static str> {
+        let has_file = !self.config.broker.url_file.as_os_str().is_empty();
+        has_file.then_some("BROKER_URL_FILE").or((self.origin("BROKER_URL") != Some(Origin::Default)).then_some("BROKER_URL"))
+    }
+
+    /// Whether the broker is the directory `./data`, and no setting says so.
+    pub(crate) fn has_default_broker(&self) -> bool {
+        self.broker_setting().is_none() && self.config.broker.address == BrokerConfig::default().address
+    }
+
     /// Moves the default directory to the image's volume, and notes a variable that was probably meant to choose another broker.
     pub(super) fn resolve_default_broker(&mut self, environment: &[(String, String)]) {
         let origin = self.origin("BROKER_URL");

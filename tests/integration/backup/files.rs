@@ -302,3 +302,53 @@ async fn other_users_have_no_access_to_the_files_of_a_new_or_an_existing_store()
     assert!(landline(served.folder.path(), &["backup", "--out=-"]).stdout(output).status().unwrap().success());
     assert_eq!(mode(&redirected), 0o640);
 }
+
+#[test]
+fn a_restore_needs_a_setting_that_names_its_broker() {
+    let restore = |directory: &Path| {
+        let mut command = landline(directory, &["restore"]);
+        command.arg(format_1()).env_remove("CONNECTORS_GCP_BROKER_URL");
+        command
+    };
+
+    let directory = tempfile::tempdir().unwrap();
+    fails(&mut restore(directory.path()), "no setting names the broker");
+    fails(restore(directory.path()).env("CONNECTORS_GCP_BROKER_URL", ""), "no setting names the broker");
+    succeeds(restore(directory.path()).arg("--dry-run"));
+    assert_eq!(directory.path().read_dir().unwrap().count(), 0);
+
+    for choice in
+        [("LANDLINE_CONFIG", "node.yaml"), ("LANDLINE_IMAGE_VOLUME", "data"), ("CONNECTORS_GCP_BROKER_URL", "embedded:./data")]
+    {
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join("node.yaml"), "port: 8085").unwrap();
+        succeeds(restore(directory.path()).envs([choice]));
+        assert!(directory.path().join("data").exists(), "{choice:?}");
+    }
+}
+
+#[tokio::test]
+async fn the_variable_for_a_node_does_not_override_a_named_broker() {
+    let (node, password) = super::with_admin(super::Backend::Embedded).await;
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("url"), "redis://:s3cret@127.0.0.1:9").unwrap();
+    let run = |variable: (&str, &str), arguments: &[&str]| {
+        let mut command = landline(directory.path(), arguments);
+        command.env_remove("CONNECTORS_GCP_BROKER_URL").envs([variable]);
+        command.env("LANDLINE_ADMIN", &node.admins[0]).env("LANDLINE_PASSWORD_FILE", password.path());
+        command
+    };
+
+    let staging = ("CONNECTORS_GCP_BROKER_URL", "embedded:staging");
+    for variable in [staging, ("CONNECTORS_GCP_BROKER_URL_FILE", "url")] {
+        for arguments in [&["backup", "--out", "archive"][..], &["restore", "archive", "--only", "shop"]] {
+            let both = format!("LANDLINE_ADMIN names the node {}, and {} the broker", node.admins[0], variable.0);
+            fails(&mut run(variable, arguments), &both);
+            assert!(!String::from_utf8(run(variable, arguments).output().unwrap().stderr).unwrap().contains("s3cret"));
+        }
+    }
+
+    succeeds(&mut run(staging, &["backup", "--out", "archive", "--admin", &node.admins[0]]));
+    succeeds(&mut run(("LANDLINE_IMAGE_VOLUME", "volume"), &["backup", "--out", "archive"]));
+    succeeds(&mut run(staging, &["undo"]));
+}
