@@ -21,7 +21,7 @@ const FIXED_SUBSCRIPTION: [&str; 3] = ["topic", "filter", "enableMessageOrdering
 const OWN_LABELS: &str = "landline-";
 /// Among a resource's named fields, this keeps the labels with that prefix which the file omits.
 pub(super) const KEEPS_OWN_LABELS: &str = "labels.landline-*";
-/// The same for a pause, even if the file sets its label to false.
+/// Among a resource's named fields, this keeps a pause even if the file sets its label to false.
 pub(super) const KEEPS_PAUSE: &str = "labels.landline-paused";
 /// With this top-level key, `--prune` accepts policies that the file omits. It is then among each resource's named fields.
 pub(crate) const KEEPS_UNLISTED_POLICIES: &str = "x-keep-unlisted-policies";
@@ -104,7 +104,8 @@ fn keep_labels(resource: &Resource, have: &Value, want: &mut Value) {
         }
     }
 
-    if have[PAUSED_LABEL] == "true" && resource.named.iter().any(|field| field == KEEPS_PAUSE) {
+    let keeps_pause = want.get(PAUSED_LABEL).is_none() || resource.named.iter().any(|field| field == KEEPS_PAUSE);
+    if have[PAUSED_LABEL] == "true" && keeps_pause {
         want[PAUSED_LABEL] = "true".into();
     }
 }

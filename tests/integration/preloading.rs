@@ -23,6 +23,7 @@ for_durable_backends!(
     keep_changes_no_existing_policy,
     an_interrupted_creation_gets_its_policy,
     a_merge_applies_the_changes_of_the_file_and_keeps_the_others,
+    a_pause_stays_when_the_file_drops_its_label,
     a_restored_backup_gets_the_later_changes_of_the_file,
 );
 for_one_backend!(
@@ -202,6 +203,16 @@ async fn an_interrupted_creation_gets_its_policy(backend: Backend) {
 
         site.deploy(0, &larger).await;
         assert_eq!(site.members("subscriptions/audit").await, "a", "{mode}");
+    }
+}
+
+async fn a_pause_stays_when_the_file_drops_its_label(backend: Backend) {
+    for mode in ["keep", "merge", "update"] {
+        let mut site = Site::start(backend, mode, &file("labels: {landline-paused: false}", "a")).await;
+        site.update(json!({"labels": {"landline-paused": "true"}})).await;
+
+        site.deploy(0, &file("labels: {team: shop}", "a")).await;
+        assert_eq!(site.get(BILLING).await["labels"]["landline-paused"], "true", "{mode}");
     }
 }
 
