@@ -13,6 +13,7 @@ pub(crate) mod import;
 mod incomplete;
 mod merge;
 mod plan;
+mod references;
 mod rehearsal;
 mod survivors;
 mod text;

@@ -72,6 +72,14 @@ pub(crate) enum ApplyError {
         .0.iter().map(|topic| describe_replaced(topic) + NEXT_LINE).collect::<String>()
     )]
     DeletedTopics(BTreeSet<String>),
+    #[error("{}", .0.about("cannot look for references to what --prune would delete"))]
+    ReferencesUnknown(Failure),
+    #[error(
+        "{}nothing was changed; add what is needed to the file, or remove the references; `deadLetterPolicy: null` and \
+         `schemaSettings: null` clear those fields",
+        .0.iter().map(|reference| format!("{reference}, which --prune would delete{NEXT_LINE}")).collect::<String>()
+    )]
+    BrokenReferences(Vec<String>),
     #[error("{}", .0.about("cannot look for policies that the file omits"))]
     PoliciesUnknown(Failure),
     #[error(
@@ -116,6 +124,7 @@ pub(crate) fn run(apply: &Apply) -> Result<Conclusion, CommandError> {
             failure: failure.with_issuer_hint(),
             endpoint: apply.destination.target.endpoint.clone(),
         })?;
+        check_references(&document, &plan, &caller).await?;
         check_policies(&document, &plan, &apply.prune, &caller).await?;
         let mut out = std::io::stdout().lock();
         write!(out, "{plan}").and_then(|()| out.flush()).map_err(OutputError)?;
@@ -146,6 +155,11 @@ pub(crate) fn run(apply: &Apply) -> Result<Conclusion, CommandError> {
 async fn check_deleted_topics(plan: &Plan, caller: &Remote) -> Result<(), ApplyError> {
     let replaced = plan.replaced_topics(caller).await.map_err(ApplyError::DeletedTopicsUnknown)?;
     if replaced.is_empty() { Ok(()) } else { Err(ApplyError::DeletedTopics(replaced)) }
+}
+
+async fn check_references(document: &Document, plan: &Plan, caller: &Remote) -> Result<(), ApplyError> {
+    let broken = plan.broken_references(document, caller).await.map_err(ApplyError::ReferencesUnknown)?;
+    if broken.is_empty() { Ok(()) } else { Err(ApplyError::BrokenReferences(broken)) }
 }
 
 async fn check_policies(document: &Document, plan: &Plan, projects: &[String], caller: &Remote) -> Result<(), ApplyError> {

@@ -26,6 +26,8 @@ for_one_backend!(
     prune_rejects_a_file_without_resources_of_the_project,
     an_empty_file_gets_a_warning,
     prune_stops_at_a_policy_that_the_file_omits,
+    prune_stops_at_a_resource_that_the_file_needs,
+    a_pause_stays_unless_the_file_names_its_label,
     a_file_is_read_from_standard_input,
     what_the_file_does_not_have_is_deleted_only_on_demand,
     mistakes_in_the_file_are_named_with_their_place,
@@ -525,4 +527,54 @@ async fn prune_stops_at_a_policy_that_the_file_omits(backend: Backend) {
     // A resource that is pruned takes its policy with it.
     assert_eq!(apply(&server, &api, FILE, &[]).0, Some(0));
     assert_eq!(apply(&server, &api, "topics: [{name: projects/P/topics/other}]", &prune).0, Some(0));
+}
+
+async fn prune_stops_at_a_resource_that_the_file_needs(backend: Backend) {
+    let server = Fixture::start(backend).await;
+    let api = server.api().await;
+    assert_eq!(apply(&server, &api, FILE, &[]).0, Some(0));
+    let prune = |topics: &str, billing: &str, rest: &str| {
+        let subscription = format!("{{name: projects/P/subscriptions/billing, topic: projects/P/topics/orders, {billing}}}");
+        let file = format!("x-keep-unlisted-policies: true\ntopics: [{topics}]\nsubscriptions: [{subscription}]\n{rest}");
+        apply(&server, &api, &file, &["--prune", &api.project])
+    };
+
+    let (plain, cleared) = ("{name: projects/P/topics/orders, schemaSettings: null}", "deadLetterPolicy: null");
+    let dead_letters = "needs its dead-letter topic projects/P/topics/a%b~c+d";
+    let policy = "policies: [{resource: projects/P/subscriptions/push, bindings: []}]";
+    for (topics, billing, rest, reference) in [
+        ("", cleared, "", "subscriptions/billing needs its topic projects/P/topics/orders"),
+        (plain, "deadLetterPolicy: {deadLetterTopic: projects/P/topics/a%b~c+d}", "", dead_letters),
+        (plain, "deadLetterPolicy: {maxDeliveryAttempts: 9}", "", dead_letters),
+        (plain, "", "", dead_letters),
+        ("{name: projects/P/topics/orders}", cleared, "", "topics/orders needs its schema projects/P/schemas/order"),
+        (plain, cleared, policy, "needs its resource projects/P/subscriptions/push"),
+    ] {
+        let (code, _, told) = prune(topics, billing, rest);
+        assert!(code == Some(1) && told.contains(reference) && told.contains("nothing was changed"), "{reference}: {told}");
+    }
+    assert_eq!(apply(&server, &api, FILE, &["--dry-run"]).0, Some(0));
+
+    let (code, shown, told) = prune(plain, cleared, "");
+    assert!(code == Some(0) && shown.ends_with("2 updated, 3 deleted\n"), "{shown}{told}");
+}
+
+async fn a_pause_stays_unless_the_file_names_its_label(backend: Backend) {
+    let server = Fixture::start(backend).await;
+    let api = server.api().await;
+    let file = |labels: &str| subscriptions(&[("billing", &format!("labels: {{{labels}}}"))]);
+    let billing = api.subscription("billing");
+    assert_eq!(apply(&server, &api, &file("team: shop"), &[]).0, Some(0));
+    set_labels(&api, &billing, &[("team", "shop"), PAUSED]).await;
+    assert_eq!(apply(&server, &api, &file("team: shop"), &["--dry-run"]).0, Some(0));
+
+    for (labels, expected) in [
+        ("team: sales", json!({"team": "sales", "landline-paused": "true"})),
+        ("", json!({"landline-paused": "true"})),
+        ("landline-paused: false", json!({"landline-paused": "false"})),
+        ("", json!({})),
+    ] {
+        assert_eq!(apply(&server, &api, &file(labels), &[]).0, Some(0));
+        assert_eq!(json!(api.get_subscription(&billing).await.unwrap().labels), expected, "{labels}");
+    }
 }
