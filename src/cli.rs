@@ -14,6 +14,7 @@ mod display;
 mod emulator;
 pub mod error;
 pub mod exit;
+mod finality;
 mod global_flags;
 pub mod healthcheck;
 mod help;

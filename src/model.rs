@@ -4,6 +4,7 @@ pub mod access;
 pub(crate) mod addresses;
 pub(crate) mod budget;
 pub(crate) mod export;
+pub(crate) mod finality;
 pub(crate) mod incomplete;
 pub mod limits;
 pub mod message;

@@ -30,7 +30,10 @@ use crate::{
         Connector, ConnectorError,
         resources::undo::{Action, RecordedChange, Restored, Stage, UndoRecord},
     },
-    model::{access::Permission as P, text::clipped},
+    model::{
+        access::Permission as P,
+        text::{clipped, count},
+    },
 };
 
 /// A request returns after this long, before a proxy or the console gives up on it.
@@ -138,6 +141,17 @@ fn already_undone(change: &RecordedChange, outcome: Outcome) -> Outcome {
     Outcome { state: State::AlreadyUndone, messages, lacks_messages, rejected, problems, ..outcome }
 }
 
+/// Names the change that the caller may have meant instead.
+fn describe_empty_purge(purge: &RecordedChange, others: &[&UndoRecord], options: &Options) -> String {
+    let Listed { name, time, .. } = Listed::from(purge);
+    let text = format!("The purge of {name} at {time} removed no message.");
+    let Some(earlier) = undoable(others).find(|other| other.resource_name == name) else { return text };
+
+    let Listed { id, action, time, messages, .. } = Listed::from(earlier);
+    let backlog = messages.map(|messages| format!(", with a backlog of {}", count(messages, "message"))).unwrap_or_default();
+    format!("{text} To select the earlier {action} at {time}{backlog}, {}.", (options.wording().select)(&id))
+}
+
 fn conflict(text: &str) -> Failure {
     Failure::new(StatusCode::CONFLICT, format!("Nothing was changed. {text}"))
 }
@@ -157,6 +171,10 @@ impl Undoer<'_> {
         };
         let chosen = others.remove(self.choose(&others, options).await?);
         let change = &chosen.change;
+
+        if change.removed_nothing {
+            return Err(conflict(&describe_empty_purge(change, &others, options)));
+        }
 
         let mut outcome = initial_outcome(change, &others);
         if change.has_ended() {

@@ -248,7 +248,7 @@ impl Plan {
         self.restores_topic() && step.restores_order() && (step.creates() || step.continues())
     }
 
-    /// Names the ordered subscriptions that do not get their backlog before new messages.
+    /// Names the subscriptions that get duplicates, and the ordered ones that do not get their backlog before new messages.
     pub fn warnings(&self) -> Vec<String> {
         let overtaken = self.steps.iter().filter(|step| step.restores_order() && !self.fills_first(step));
         let warn = |step: &Step| {
@@ -263,7 +263,16 @@ impl Plan {
                 step.target.name()
             )
         };
-        overtaken.map(warn).collect()
+
+        let duplicated = self.steps.iter().filter(|step| step.may_duplicate).map(|step| {
+            let RecordedChange { resource_name, action, .. } = &step.record.change;
+            format!(
+                "A seek or a restore has put messages from before the {} back into {resource_name}. The undo duplicates those that it \
+                 restores too, so they are delivered twice.",
+                action.verb()
+            )
+        });
+        duplicated.chain(overtaken.map(warn)).collect()
     }
 
     /// What the undo adds at most, from the sizes in the records. It counts a message for each of its subscriptions.

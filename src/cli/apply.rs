@@ -8,6 +8,7 @@ use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 use super::{
     CommandError, Conclusion,
     destination::{AmbiguousEndpoint, Destination},
+    finality::{self, Declined},
     terminal::OutputError,
 };
 use crate::{
@@ -92,6 +93,8 @@ pub(crate) enum ApplyError {
     Rehearsal(Vec<(Step, Failure)>),
     #[error("nothing was changed: the file changes immutable fields (the lines with !)")]
     ImmutableFields,
+    #[error(transparent)]
+    Declined(Declined),
 
     // While the plan is carried out.
     #[error("{}", describe(.0))]
@@ -142,8 +145,12 @@ pub(crate) fn run(apply: &Apply) -> Result<Conclusion, CommandError> {
         if plan.count(Action::Impossible) > 0 {
             return Err(ApplyError::ImmutableFields.into());
         }
+        let is_final = finality::warn(&connection, &plan.deleted_subscriptions(), u64::MAX).await;
         if apply.dry_run {
             return Ok(if plan.steps.is_empty() { Conclusion::Success } else { Conclusion::Differences });
+        }
+        if is_final {
+            finality::confirm().map_err(ApplyError::Declined)?;
         }
         carry_out(&mut plan, &caller, connection).await?;
         let [created, updated, deleted] = [Action::Create, Action::Update, Action::Delete].map(|action| plan.count(action));

@@ -8,6 +8,7 @@ use http::Method;
 use super::{
     CommandError, Conclusion,
     destination::{AmbiguousEndpoint, Destination},
+    finality,
     terminal::OutputError,
 };
 use crate::{
@@ -58,7 +59,7 @@ pub(crate) fn run(reset: &Reset) -> Result<Conclusion, CommandError> {
     let runtime = crate::cli::runtime()?;
     runtime.block_on(async {
         let connection = reset.destination.target.dialer(false).await.map_err(ResetError::Target)?.open();
-        let caller = Caller::remote(connection)?;
+        let caller = Caller::remote(connection.clone())?;
         let snapshots = caller.list(&format!("projects/{}/snapshots", reset.project), "snapshots").await.map_err(wrong)?;
         let snapshots: Vec<_> = snapshots.iter().filter_map(|item| item["name"].as_str()).collect();
         let plan = Plan::make(&Document::default(), &caller, std::slice::from_ref(&reset.project)).await;
@@ -67,6 +68,10 @@ pub(crate) fn run(reset: &Reset) -> Result<Conclusion, CommandError> {
         let text: String = names.map(|name| format!("- {name}\n")).collect();
         let mut out = std::io::stdout().lock();
         out.write_all(text.as_bytes()).and_then(|()| out.flush()).map_err(OutputError)?;
+        finality::warn(&connection, &plan.deleted_subscriptions(), u64::MAX).await;
+        if text.is_empty() {
+            eprintln!("landline: reset: the project has nothing to delete");
+        }
         if !reset.yes && !text.is_empty() {
             eprintln!("landline: reset: nothing was deleted; --yes deletes all of this");
             return Ok(Conclusion::Unconfirmed);

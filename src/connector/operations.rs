@@ -4,6 +4,7 @@ pub(crate) mod backlog;
 pub(crate) mod counters;
 pub(crate) mod decode;
 pub(crate) mod diagnosis;
+pub(crate) mod finality;
 mod newest;
 pub mod peek;
 pub(crate) mod relocate;

@@ -5,6 +5,10 @@ pub(crate) const WARNING_PERCENT: u64 = 80;
 /// Ends the error of a quota for storage.
 pub(crate) const SEE_HOLDERS: &str = "Run `landline diagnose` to see what holds the space.";
 
+pub(crate) fn is_near(usage: u64, limit: u64) -> bool {
+    usage * 100 >= limit * WARNING_PERCENT
+}
+
 /// Whether an error should name a subscription with this backlog.
 pub(crate) fn is_large_part(backlog_bytes: u64, usage: u64) -> bool {
     backlog_bytes > 0 && backlog_bytes >= usage / 4

@@ -79,6 +79,11 @@ impl Plan {
         self.steps.iter().filter(|step| step.action == action).count()
     }
 
+    pub(crate) fn deleted_subscriptions(&self) -> Vec<String> {
+        let deletions = self.steps.iter().filter(|step| step.kind == Kind::Subscription && step.action == Action::Delete);
+        deletions.map(|step| step.name.clone()).collect()
+    }
+
     /// Describes the updates whose effect on messages cannot be undone, and the labels that have no effect.
     pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
         let updates = self.steps.iter().filter(|step| step.kind == Kind::Subscription && step.action == Action::Update);

@@ -51,6 +51,11 @@ pub(super) async fn step(State(admin): State<Arc<Admin>>, caller: Authorized, bo
 
 async fn run(admin: &Admin, caller: &Authorized, step: Step, messages: &[EncodedMessage]) -> Result<Value, ApiError> {
     let resources = &caller.connector.resources;
+    if let Step::Finish(claim) = &step {
+        let restored = &claim.checkpoint.progress.restored;
+        resources.note_return(|change| restored.get(&change.resource_incarnation).is_some_and(|count| *count > 0)).await;
+    }
+
     Ok(match step {
         Step::Inspect(resource) => json!(inspect(admin, caller, &resource).await?),
         Step::Checkpoint { run } => json!(resources.checkpoint(run).await?.map(|(checkpoint, _)| checkpoint)),

@@ -101,7 +101,10 @@ pub async fn find_link(visit: &Visit, name: &str, since_ms: u64) -> Option<Strin
     }
 
     let list = undo::list(&visit.connector, &visit.access).await.ok()?;
-    list.changes.iter().find(|change| change.name == name && change.at_ms >= since_ms).map(link_to)
+    let change = list.changes.iter().find(|change| change.name == name && change.at_ms >= since_ms)?;
+
+    let is_evicted = visit.connector.observer.storage.figures().evicts(name.split('/').nth(1)?, change.bytes.unwrap_or(0));
+    (!is_evicted).then(|| link_to(change))
 }
 
 fn read_options(field: impl Fn(&str) -> String) -> Options {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tonic::{Request, Response, Status, Streaming, async_trait};
+use tonic::{Request, Response, Status, Streaming, async_trait, metadata::AsciiMetadataValue};
 
 use super::{
     delivery,
@@ -15,8 +15,11 @@ use crate::{
         status::{admission_status, status_of},
     },
     auth::Requirements,
-    connector::{Connector, SeekBy, draft::SnapshotDraft},
-    model::migration::{BY_PUBLISH_TIME_HEADER, PURGED_SCHEDULED_HEADER},
+    connector::{Connector, SeekBy, draft::SnapshotDraft, operations::finality::Finality},
+    model::{
+        finality::FINALITY_HEADER,
+        migration::{BY_PUBLISH_TIME_HEADER, PURGED_SCHEDULED_HEADER},
+    },
 };
 
 /// The service.
@@ -50,7 +53,16 @@ impl Subscriber for SubscriberService {
         let request = self.gate.admit(request).await?.0;
         let name = convert::name(&request.get_ref().subscription)?;
         let described = self.connector.resources.describe_subscription(&name).await.map_err(status_of)?;
-        Ok(Response::new(convert::described(described)))
+        let mut response = Response::new(convert::described(described));
+
+        if let Some(time_ms) = request.metadata().get(FINALITY_HEADER).and_then(|time| time.to_str().ok()?.parse::<u64>().ok())
+            && let Some(finality) = Box::pin(self.connector.operations.finality(&name, time_ms)).await.map_err(status_of)?
+            && finality != Finality::NoUndoWindow
+            && let Ok(reason) = finality.to_string().parse::<AsciiMetadataValue>()
+        {
+            response.metadata_mut().insert(FINALITY_HEADER, reason);
+        }
+        Ok(response)
     }
 
     async fn update_subscription(

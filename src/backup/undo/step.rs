@@ -45,6 +45,8 @@ pub(crate) struct Step {
     pub(super) stranded: Vec<u64>,
     /// The change removed messages that were not kept, or that the broker has lost.
     pub lacks_messages: bool,
+    /// A seek or a restore may have brought back the messages that the change removed.
+    pub(super) may_duplicate: bool,
     /// How many messages an interrupted undo has restored into the target.
     pub(super) restored_earlier: u64,
     /// `None` unless the messages have been read.
@@ -72,6 +74,7 @@ impl Step {
             survivors: Vec::new(),
             stranded: Vec::new(),
             lacks_messages: false,
+            may_duplicate: record.change.may_be_back,
             restored_earlier: 0,
             count: None,
             problems: Vec::new(),
@@ -159,6 +162,15 @@ impl Step {
     async fn inspect_messages(&mut self, connector: &Connector) -> Result<(), ConnectorError> {
         let change = &self.record.change;
         self.lacks_messages = !super::messages::are_kept(connector, change).await?;
+
+        // A seek cannot mark the record on a full broker, or before the change is confirmed.
+        if let (Found::Subscription(_), Some(target)) = (&self.found, self.subscription())
+            && !self.is_renamed()
+            && change.takes_space()
+        {
+            let backlog = connector.resources.backlog(&target.name).await?;
+            self.may_duplicate |= change.overlaps(&backlog);
+        }
 
         if let Found::Subscription(existing) = &self.found
             && let Some((checkpoint, _)) = connector.resources.checkpoint(change.id()).await?

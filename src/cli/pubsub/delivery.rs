@@ -199,7 +199,10 @@ fn seek(session: &Session) -> Result<(), PubsubError> {
             ("snapshotId", snapshot.clone(), Target::Snapshot(snapshot))
         }
         None => {
-            let time = format!("{:.6}", session.get::<Timestamp>("time").ok_or(PubsubError::NoSeekTarget)?);
+            let time = session.get::<Timestamp>("time").ok_or(PubsubError::NoSeekTarget)?;
+            session.confirm_if_final(std::slice::from_ref(&name), u64::try_from(time.as_millisecond()).unwrap_or(0))?;
+
+            let time = format!("{time:.6}");
             let target = Target::Time(time.parse().map_err(PubsubError::SeekTime)?);
             ("time", time, target)
         }

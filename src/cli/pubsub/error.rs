@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::{
     api::rest::SetupError,
-    cli::{display::SyntaxError, error::lines, terminal::OutputError},
+    cli::{display::SyntaxError, error::lines, finality::Declined, terminal::OutputError},
     client::TargetError,
     resources::Failure,
     settings::Wrong,
@@ -58,6 +58,8 @@ pub(crate) enum PubsubError {
     // Requests.
     #[error("{} (endpoint {endpoint}{})", failure.about(resource), hint.map(|hint| format!("; {hint}")).unwrap_or_default())]
     Request { resource: String, failure: Failure, endpoint: String, hint: Option<&'static str> },
+    #[error(transparent)]
+    Declined(#[from] Declined),
     #[error("Google's service cannot pause a subscription")]
     PauseOnGoogle,
     /// Scripts look for gcloud's sentence.

@@ -46,7 +46,12 @@ pub(super) const DELETE: Verb = Verb {
     name: "delete",
     about: "Delete resources",
     arguments: |collection| vec![resource(collection).num_args(1..)],
-    run: |session| for_each(session, session.collection, "Deleted", |name| session.call(&Method::DELETE, name, None)),
+    run: |session| {
+        if session.collection == Collection::Subscriptions {
+            session.confirm_if_final(&session.names(session.collection)?, u64::MAX)?;
+        }
+        for_each(session, session.collection, "Deleted", |name| session.call(&Method::DELETE, name, None))
+    },
 };
 
 pub(super) const UPDATE: Verb = Verb {
@@ -74,7 +79,10 @@ pub(super) const DETACH: Verb = Verb {
     name: "detach-subscription",
     about: "Detach subscriptions from their topic, which drops their messages",
     arguments: |_| vec![resource(Collection::Subscriptions).num_args(1..)],
-    run: |session| for_each(session, Collection::Subscriptions, "Detached", |name| session.post(name, "detach", &json!({}))),
+    run: |session| {
+        session.confirm_if_final(&session.names(Collection::Subscriptions)?, u64::MAX)?;
+        for_each(session, Collection::Subscriptions, "Detached", |name| session.post(name, "detach", &json!({})))
+    },
 };
 
 pub(super) const MODIFY_PUSH_CONFIG: Verb = Verb {

@@ -15,7 +15,7 @@ use crate::{
         CommandError,
         destination::Destination,
         display::{Display, DisplayError, Flags, Format},
-        global_flags,
+        finality, global_flags,
         terminal::{self, printable},
     },
     client::{Connection, Target},
@@ -207,6 +207,16 @@ impl Session {
 
         let count = response.metadata().get(PURGED_SCHEDULED_HEADER);
         Ok(count.and_then(|count| count.to_str().ok()?.parse().ok()).unwrap_or(0))
+    }
+
+    /// Call before the messages that were published before `time_ms` are removed from these subscriptions.
+    pub fn confirm_if_final(&self, subscriptions: &[String], time_ms: u64) -> Result<(), PubsubError> {
+        let is_final =
+            !self.target.is_google() && self.runtime.block_on(finality::warn(&self.connection, subscriptions, time_ms));
+        if is_final && !self.is_set("quiet") {
+            finality::confirm()?;
+        }
+        Ok(())
     }
 
     /// Reads all pages of a list, in the size of `--page-size`.

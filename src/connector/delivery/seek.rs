@@ -61,7 +61,12 @@ impl Delivery {
         target: Option<SeekTo>,
         by: SeekBy,
     ) -> Result<u64, ConnectorError> {
-        let target = target.ok_or(ConnectorError::NoSeekTarget)?;
+        let purged = self.seek_to(name, target.ok_or(ConnectorError::NoSeekTarget)?, by).await?;
+        Box::pin(self.resources.note_seek(name)).await;
+        Ok(purged)
+    }
+
+    async fn seek_to(self: &Arc<Self>, name: &SubscriptionName, target: SeekTo, by: SeekBy) -> Result<u64, ConnectorError> {
         let arrived_ms = self.broker.now_ms();
         let (stored, version) = self.resources.read_stored(name).await?;
         let entry = Arc::new(SubscriptionEntry::new(stored.clone(), version)?);

@@ -27,7 +27,7 @@ use crate::{
     },
     model::{
         Snapshot, TopicName,
-        quota::{Quota, WARNING_PERCENT},
+        quota::{Quota, is_near},
     },
 };
 
@@ -231,6 +231,7 @@ impl Measurer {
         for (id, share) in shares {
             *figures.usage.entry(id.0.clone()).or_default() += self.bytes_of(id, share);
         }
+        figures.limits = figures.usage.keys().map(|project| (project.clone(), limits.of(project))).collect();
 
         for ((project, _), share) in shares {
             let usage = figures.usage[project];
@@ -262,10 +263,6 @@ pub(super) async fn read_snapshots(broker: &dyn Engine) -> Result<(Vec<Snapshot>
         }
     }
     Ok((snapshots, changes))
-}
-
-fn is_near(usage: u64, limit: u64) -> bool {
-    usage * 100 >= limit * WARNING_PERCENT
 }
 
 /// The projects that have a subscription for whose project and topic `selects` is true.

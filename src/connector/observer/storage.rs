@@ -10,6 +10,8 @@ use std::{
 
 use parking_lot::RwLock;
 
+use crate::model::quota::is_near;
+
 /// A project that stores the messages of a topic, and is near its limit or at it.
 #[derive(Debug, Clone)]
 pub(crate) struct Pressure {
@@ -34,8 +36,18 @@ impl Pressure {
 pub(crate) struct Figures {
     /// The stored bytes of each project that has a limit.
     pub usage: HashMap<String, u64>,
+    /// The limits of those projects.
+    pub limits: HashMap<String, u64>,
     /// By the full name of the topic.
     pub pressures: HashMap<Arc<str>, Vec<Pressure>>,
+}
+
+impl Figures {
+    /// Whether the quota discards a backlog of this size that a project keeps for an undo. The backlog can be newer than the figures.
+    pub fn evicts(&self, project: &str, backlog_bytes: u64) -> bool {
+        let figures = self.usage.get(project).zip(self.limits.get(project));
+        backlog_bytes > 0 && figures.is_some_and(|(usage, limit)| is_near(backlog_bytes.max(*usage), *limit))
+    }
 }
 
 #[derive(Default)]

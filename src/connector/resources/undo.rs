@@ -6,6 +6,7 @@
 mod cleanup;
 mod excess;
 mod keeping;
+mod later;
 mod record;
 mod revocation;
 mod schemas;

@@ -2,6 +2,7 @@
 
 mod accidents;
 mod interruptions;
+mod later;
 mod leftovers;
 mod moves;
 mod shards;
@@ -169,9 +170,10 @@ async fn a_purge_and_a_detach_are_undone(backend: Backend) {
     api.publish(&orders, [message("scheduled").attribute("due", &timestamp(3600).to_string()), message("old")]).await;
     drain(&api, "reminders", 1).await;
 
-    // The first seek removes nothing, and neither does the last.
-    for (id, offset_seconds) in [("plain", -3600), ("plain", 5), ("reminders", 5), ("reminders", 5)] {
-        seek(&api, id, offset_seconds).await;
+    // The first seek removes nothing, and neither does the last, which is a retry.
+    let (past, now) = (timestamp(-3600).to_string(), timestamp(5).to_string());
+    for (id, time) in [("plain", &past), ("plain", &now), ("reminders", &now), ("reminders", &now)] {
+        call(&api, "POST", &format!("subscriptions/{id}:seek"), json!({"time": time})).await;
     }
     call(&api, "POST", "subscriptions/detached:detach", json!({})).await;
     assert_eq!(listed(&fixture), ["detach detached", "purge reminders", "purge plain"]);

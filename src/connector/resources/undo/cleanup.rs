@@ -28,7 +28,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// A change that has not taken effect this long after its record was last written has failed.
 pub(super) const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 /// The broker is near its limit if it has less free space than this fraction of the kept bytes. One eviction frees that much.
-const HEADROOM_DIVISOR: u64 = 4;
+pub(super) const HEADROOM_DIVISOR: u64 = 4;
 /// Engines free space in the background, so the effect of one eviction is not visible sooner.
 const EVICTION_INTERVAL: Duration = Duration::from_secs(4);
 /// How long a publish waits for evictions, and how long after the last one it can expect free space.

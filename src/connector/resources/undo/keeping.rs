@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     Action, PREFIX, RecordedChange, Stage, UndoRecord,
-    cleanup::ABANDONED_AFTER,
+    cleanup::{ABANDONED_AFTER, HEADROOM_DIVISOR},
     has_message_before,
     tombstones::{MissingTombstones, Removal},
 };
@@ -79,12 +79,14 @@ impl Resources {
             self.record_loss(&record.change, "it was discarded before the change had ended");
         }
 
+        // A purge that removed nothing is not worth the earlier changes.
+        let supersedes_earlier = !record.change.removed_nothing;
         let mut missing = MissingTombstones::default();
         self.write_tombstone(record, &mut missing).await?;
-        self.remove_earlier_changes(missing, Removal::All).await
+        if supersedes_earlier { self.remove_earlier_changes(missing, Removal::All).await } else { Ok(()) }
     }
 
-    /// Returns `None` if the change removes nothing, or the broker is full. A record that is not pending has not been written.
+    /// Returns `None` if the change needs no record, or the broker is full. A record that is not pending has not been written.
     async fn keep(&self, action: Action, name: &str, actor: String) -> Result<Option<UndoRecord>, ConnectorError> {
         let Some(described) = self.describe_change(action, name, actor).await? else { return Ok(None) };
 
@@ -95,7 +97,7 @@ impl Resources {
                 Some(version) => (Expect::Version(version), Effect::None),
                 None => match self.plan_snapshot(&mut record).await? {
                     Some(effect) => (Expect::Absent, effect),
-                    None => return Ok(None),
+                    None => return self.describe_empty_purge(record).await,
                 },
             };
 
@@ -150,6 +152,8 @@ impl Resources {
             stage: Stage::Pending,
             backlog: None,
             remainder: None,
+            removed_nothing: false,
+            may_be_back: false,
             record_name: String::new(),
             version: 0,
         };
@@ -223,6 +227,23 @@ impl Resources {
             sleep(SHARD_POLL_INTERVAL).await;
         }
         false
+    }
+
+    /// Whether the broker can keep a backlog of this size, with the free space below which the cleanup would evict it.
+    pub(in crate::connector) async fn has_space_to_keep(
+        &self,
+        subscription: &Subscription,
+        bytes: u64,
+    ) -> Result<bool, EngineError> {
+        let Some(bulk) = self.broker.bulk() else { return Ok(false) };
+        let headroom = bytes / HEADROOM_DIVISOR;
+        let load = Load { bytes: headroom, delivered_bytes: headroom, ..Load::default() };
+
+        match bulk.check_space(&[(topic_ref(&subscription.topic, subscription.topic_incarnation), load)]).await {
+            Ok(()) => self.snapshot_fits(subscription, bytes).await,
+            Err(EngineError::Full(_)) => Ok(false),
+            Err(error) => Err(error),
+        }
     }
 
     /// On Redis, a snapshot copies the messages that its subscription does not share. That must not fill the broker.

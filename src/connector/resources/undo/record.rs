@@ -62,6 +62,12 @@ pub(crate) struct RecordedChange {
     pub backlog: Option<(u64, u64)>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remainder: Option<Remainder>,
+    /// It is a purge that found no message to remove.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub removed_nothing: bool,
+    /// A seek or a restore may have brought its messages back.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_be_back: bool,
     #[serde(skip)]
     pub record_name: String,
     /// The version of the record when it was read.
@@ -210,7 +216,7 @@ mod tests {
     #[test]
     fn records_match_their_fixture() {
         let fixture: Vec<Value> = serde_json::from_slice(&std::fs::read("tests/formats/undo-records.json").unwrap()).unwrap();
-        assert_eq!(fixture.len(), 4);
+        assert_eq!(fixture.len(), 6);
 
         for stored in fixture {
             let record =

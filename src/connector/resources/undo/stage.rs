@@ -56,7 +56,7 @@ pub(crate) enum Stage {
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         problems: Vec<String>,
     },
-    /// Its messages were evicted, discarded or never kept. The record stays for the same reason.
+    /// Its messages were evicted, discarded or never kept, or it removed none. The record stays for the same reason.
     Discarded,
 }
 
@@ -193,7 +193,7 @@ impl Resources {
     }
 
     /// The same write drops the snapshot of a record that has ended.
-    async fn write_stage(&self, mut record: UndoRecord, stage: Stage) -> Result<Option<UndoRecord>, ConnectorError> {
+    pub(super) async fn write_stage(&self, mut record: UndoRecord, stage: Stage) -> Result<Option<UndoRecord>, ConnectorError> {
         record.change.stage = stage;
 
         let mut effect = Effect::None;
