@@ -20,8 +20,14 @@ mod text;
 mod unlisted;
 
 pub(crate) use self::{
-    caller::Retries, coerce::coerce, compare::KEEPS_UNLISTED_POLICIES, created::Created, incomplete::IncompleteTopics,
-    merge::History, survivors::describe_replaced, unlisted::UnlistedPolicies,
+    caller::Retries,
+    coerce::coerce,
+    compare::{KEEPS_UNLISTED_POLICIES, is_hold},
+    created::Created,
+    incomplete::IncompleteTopics,
+    merge::History,
+    survivors::describe_replaced,
+    unlisted::UnlistedPolicies,
 };
 pub use self::{
     caller::{Caller, Failure},

@@ -93,6 +93,11 @@ pub fn fields(resource: &Resource, have: &Map<String, Value>) -> (Vec<Change>, M
     (changes, body, mask)
 }
 
+/// Whether a label holds messages back for an operator or an unfinished command, so that only a change that names it may remove it.
+pub(crate) fn is_hold(key: &str, value: &Value) -> bool {
+    key == PAUSE_LABEL || key == INCOMPLETE_LABEL || key == PAUSED_LABEL && *value == "true"
+}
+
 /// Adds the existing labels that a file does not remove by omitting them.
 fn keep_labels(resource: &Resource, have: &Value, want: &mut Value) {
     let keeps_own = resource.named.iter().any(|field| field == KEEPS_OWN_LABELS);

@@ -568,6 +568,11 @@ async fn a_pause_stays_unless_the_file_names_its_label(backend: Backend) {
     set_labels(&api, &billing, &[("team", "shop"), PAUSED]).await;
     assert_eq!(apply(&server, &api, &file("team: shop"), &["--dry-run"]).0, Some(0));
 
+    let endpoint = server.nodes[0].address.to_string();
+    let clear = ["subscriptions", "update", &billing, "--clear-labels", "--endpoint", &endpoint];
+    assert!(Command::new(binary()).args(clear).output().unwrap().status.success());
+    assert_eq!(json!(api.get_subscription(&billing).await.unwrap().labels), json!({"landline-paused": "true"}));
+
     for (labels, expected) in [
         ("team: sales", json!({"team": "sales", "landline-paused": "true"})),
         ("", json!({"landline-paused": "true"})),

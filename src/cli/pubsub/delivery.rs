@@ -86,7 +86,7 @@ pub(super) const VERBS: [Verb; 4] = [
                 .allow_hyphen_values(true)
                 .required_unless_present("snapshot")
                 .conflicts_with("snapshot"),
-                option("snapshot", "NAME", "A snapshot of the same topic"),
+                option("snapshot", "NAME", "A snapshot of the same topic. Messages that it lacks are removed for good"),
                 option("snapshot-project", "PROJECT", "Project of --snapshot").requires("snapshot"),
             ]
         },

@@ -10,6 +10,7 @@ use super::{
 };
 use crate::{
     cli::{display::Format, terminal},
+    resources::is_hold,
     rules::controls::PAUSED_LABEL,
 };
 
@@ -61,7 +62,7 @@ pub(super) const UPDATE: Verb = Verb {
         let labels = vec![
             fields::pairs("update-labels", "Add or change labels"),
             fields::list("remove-labels", "KEY,...", "Remove these labels"),
-            switch("clear-labels", "Remove all labels except those in --update-labels"),
+            switch("clear-labels", "Remove all labels except those in --update-labels; a pause stays"),
         ];
         [vec![resource(collection)], fields::arguments(&flags::update(collection)), labels].concat()
     },
@@ -222,13 +223,13 @@ fn update(session: &Session) -> Result<(), PubsubError> {
 /// `None` if no flag changes the labels.
 fn updated_labels(session: &Session, name: &str) -> Result<Option<Value>, PubsubError> {
     let (added, removed) = (session.items::<(String, String)>("update-labels"), session.items::<String>("remove-labels"));
-    let mut labels = if session.is_set("clear-labels") {
-        serde_json::Map::new()
-    } else if added.is_empty() && removed.is_empty() {
+    let clears = session.is_set("clear-labels");
+    if !clears && added.is_empty() && removed.is_empty() {
         return Ok(None);
-    } else {
-        session.call(&Method::GET, name, None)?["labels"].as_object().cloned().unwrap_or_default()
-    };
+    }
+
+    let mut labels = session.call(&Method::GET, name, None)?["labels"].as_object().cloned().unwrap_or_default();
+    labels.retain(|key, value| !clears || is_hold(key, value));
     labels.extend(added.into_iter().map(|(key, value)| (key, value.into())));
     labels.retain(|key, _| !removed.contains(key));
     Ok(Some(labels.into()))
