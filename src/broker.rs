@@ -27,6 +27,7 @@ mod leasing;
 pub(crate) mod matches;
 mod merging;
 pub(crate) mod older_nodes;
+pub(crate) mod outages;
 pub(crate) mod outbox;
 pub(crate) mod pages;
 pub(crate) mod postgres;
@@ -65,7 +66,7 @@ pub(crate) use self::{
     publishing::{AppendOptions, MAX_ROUTE_HOLD},
     records::{ChangeOptions, Identity, Placement},
     seq_set::SeqSet,
-    session::ClientTag,
+    session::{ClientTag, next_node_session_id},
     unread::{LeaseState, Renewal, UnreadAction},
 };
 #[cfg_attr(not(all_docs), doc(hidden))]

@@ -15,8 +15,8 @@ use crate::{
     admin::ListenerTls,
     api::grpc::{self, Gate},
     audit::AuditLog,
-    broker::{Engine, EngineError},
-    connector::{self, Connector, ConnectorConfig, CustomRoles, NodeParts},
+    broker::{Engine, EngineError, factory},
+    connector::{self, Connector, ConnectorConfig, CustomRoles, NodeParts, cluster::pulse::Pulse},
     model::budget::Pools,
     retry::Backoff,
     server::dispatch::Services,
@@ -56,7 +56,12 @@ pub async fn open(config: &Config, context: &Context) -> Result<Core, Error> {
     engine.check_url().map_err(Error::BrokerUrl)?;
     config.broker.check_choice().map_err(Error::BrokerUrl)?;
     let exports = Exports::load(config)?;
-    let broker = engine.open(&config.engine_options()).await?;
+
+    // The emulator's clock jumps on request, and the leases that this ends must expire.
+    let expects_service = !config.connector.emulator;
+    let broker = engine.open(&factory::Options { expects_service, ..config.engine_options() }).await?;
+    let max_life_ms = u64::from(config.connector.max_ack_extension_seconds) * 1000;
+    let pulse = if expects_service { Some(Pulse::read(broker.clone(), max_life_ms).await.map_err(broker_error)?) } else { None };
     rejected_chains::check(broker.as_ref(), &context.tls).await?;
 
     let node_id = node::id(&config.connector.node_id, engine.data_directory()).map_err(Error::NodeId)?;
@@ -73,6 +78,9 @@ pub async fn open(config: &Config, context: &Context) -> Result<Core, Error> {
 
     let push = Pushing::start(config, &connector, context.port)?;
     connector.peers.join(&connector.supervisor).await;
+    if let Some(pulse) = pulse {
+        pulse.start(&connector.supervisor).await;
+    }
     // With its jitter, a stream can then end within the 45 seconds that C# 3.27 counts as a failure.
     if config.connector.stream_close_seconds < 50 {
         tracing::warn!("short streams can stop idle C# subscribers: set STREAM_CLOSE_SECONDS to 60 or more");

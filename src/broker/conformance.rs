@@ -7,6 +7,7 @@ pub mod deferral;
 pub mod fairness;
 pub mod history;
 pub mod ledger;
+pub mod outages;
 pub mod panics;
 #[path = "../../tests/integration/fixture/ports.rs"]
 pub mod ports;

@@ -26,6 +26,7 @@ pub mod log;
 mod maintenance;
 mod op;
 mod open;
+mod outages;
 mod page;
 mod publishing;
 mod reading;
@@ -62,6 +63,7 @@ use super::{
     Placement, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction, Urgency,
     controls::{Controls, DuplicateFilter},
     deduplication::Deduplicated,
+    outages::{Knowledge, Outages},
     queue::{
         self, Effects, Need, Removed, Seen,
         bits::{self, BLOCK},
@@ -90,6 +92,7 @@ struct Shared {
     clock: controls::OffsetClock,
     duplicates: OnceLock<DuplicateFilter>,
     events: broadcast::Sender<Event>,
+    outages: Outages,
     timer: Timer,
     maintenance: futures::lock::Mutex<maintenance::Maintenance>,
     next_message_id: AtomicU64,
@@ -134,6 +137,11 @@ impl Shared {
 
     /// The time by the clock. What waits for a time does not wait longer because the clock was set back: it is set back too.
     fn tick(&self, state: &mut State) -> u64 {
+        let knowledge = self.outages.knowledge();
+        if matches!(knowledge, Knowledge::Pending) {
+            return state.now_ms;
+        }
+
         // In this order: a thread that is held up in between has a clock that is ahead, which is nothing special.
         let now = Instant::now();
         let clock_ms = self.clock.now_ms();
@@ -153,7 +161,14 @@ impl Shared {
                 Err(error) => tracing::debug!(%error, "the clock was set back, and the change could not be logged"),
             }
         }
-        state.tick(clock_ms)
+        let now_ms = state.tick(clock_ms);
+
+        if let Knowledge::Known(service) = knowledge
+            && let Err(error) = self.spare_leases(state, &service)
+        {
+            tracing::debug!(%error, "cannot record what became of the leases that are due");
+        }
+        now_ms
     }
 
     /// Takes those of a queue's messages out that its filter does not let pass.
@@ -274,6 +289,10 @@ impl Engine for Embedded {
 
     fn share_memory_with(&self, pools: &Arc<Pools>) {
         self.shared.state.lock().limits.pools = Some(pools.clone());
+    }
+
+    fn outages(&self) -> Option<&Outages> {
+        Some(&self.shared.outages)
     }
 
     async fn ready(&self) -> Result<(), EngineError> {

@@ -16,6 +16,7 @@ use super::{
     holders::Holders,
     inspection::{Listing, Measure, Peek, PeekRequest, QueueStats, ScheduleStats},
     leasing::{DeadLetter, DeadlineChange, Deferral, Demand, Filter, LeaseToken, Leased, Outcome, SeekTarget, Urgency},
+    outages::Outages,
     outbox,
     publishing::{Append, AppendOptions, Route},
     records::{Change, ChangeOptions, Event, Kind, QueueRef, Record, TopicRef},
@@ -76,6 +77,11 @@ pub(crate) trait Engine: Send + Sync + 'static {
 
     /// Tells the engine whether its node does the periodic work that one node can do for all. It does until it is told otherwise.
     fn set_leader(&self, _is_leader: bool) {}
+
+    /// Where the node tells the engine of [outages](super::outages). `None` if the engine only passes calls on to others.
+    fn outages(&self) -> Option<&Outages> {
+        None
+    }
 
     /// Returns once the store has shown that it works.
     async fn ready(&self) -> Result<(), EngineError>;

@@ -35,6 +35,8 @@ pub enum Durability {
 pub(crate) struct Options {
     /// `None` leaves the choice to the engine.
     pub durability: Option<Durability>,
+    /// The caller will tell the engine of [outages](super::outages), and no lease expires until then.
+    pub expects_service: bool,
 }
 
 /// An engine and the location of its data. It has no `Debug`, because a URL may contain a password.
@@ -163,7 +165,8 @@ async fn open_embedded(path: &Path, options: &Options) -> Result<Arc<dyn Engine>
         _ => embedded::Durability::Fsync,
     };
     let path = path.to_owned();
-    let opened = tokio::task::spawn_blocking(move || Embedded::in_directory(&path, durability)).await;
+    let open = if options.expects_service { Embedded::expecting_service } else { Embedded::in_directory };
+    let opened = tokio::task::spawn_blocking(move || open(&path, durability)).await;
     Ok(opened.map_err(|error| EngineError::Damaged(error.to_string()))??)
 }
 
@@ -177,9 +180,17 @@ fn server_durability(options: &Options) -> durability::Durability {
 }
 
 fn postgres_options(options: &Options) -> postgres::Options {
-    postgres::Options { durability: server_durability(options), ..postgres::Options::default() }
+    postgres::Options {
+        durability: server_durability(options),
+        expects_service: options.expects_service,
+        ..postgres::Options::default()
+    }
 }
 
 fn redis_options(options: &Options) -> redis::Options {
-    redis::Options { durability: server_durability(options), ..redis::Options::default() }
+    redis::Options {
+        durability: server_durability(options),
+        expects_service: options.expects_service,
+        ..redis::Options::default()
+    }
 }

@@ -57,6 +57,7 @@ use super::{
     PeekRequest, Peeked, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction,
     Urgency,
     deduplication::Deduplicated,
+    outages::Outages,
     outbox::Outbox,
     room::{Fetched, Room},
 };
@@ -70,6 +71,8 @@ pub struct Options {
     pub durability: Durability,
     /// Replaces the database's clock, for tests.
     pub manual_clock: Option<Arc<AtomicU64>>,
+    /// No lease expires until the caller has told the engine of outages.
+    pub expects_service: bool,
 }
 
 /// Validates a URL and reads the files that it names.
@@ -130,6 +133,9 @@ impl Postgres {
         let runtime = runtime.map_err(|error| EngineError::Unavailable(format!("cannot start threads: {error}")))?;
         let database = Database::new(url, options.durability, runtime.handle().clone())?;
         let node = Node::new(database, Clock::new(options.manual_clock), runtime.handle());
+        if options.expects_service {
+            node.outages.expect_service();
+        }
         Ok(Self { node, runtime: Some(runtime), is_read_only, record_counts: RecordCounts::default() })
     }
 
@@ -223,6 +229,10 @@ impl Engine for Postgres {
 
     async fn cleanup_ms(&self) -> Result<u64, EngineError> {
         self.node.clock.cleanup_ms(&*self.node.database.get().await?).await
+    }
+
+    fn outages(&self) -> Option<&Outages> {
+        Some(&self.node.outages)
     }
 
     fn set_leader(&self, is_leader: bool) {

@@ -21,6 +21,7 @@ pub mod leases;
 mod leasing;
 mod location;
 mod ordering;
+mod outages;
 mod packed;
 mod peek;
 mod prepare;

@@ -57,6 +57,7 @@ use super::{
     Urgency,
     deduplication::Deduplicated,
     durability::Probed,
+    outages::Outages,
     redis_extras::RedisExtras,
     room::{Fetched, Room},
     streams::{Direction, NativeStream},
@@ -96,6 +97,8 @@ pub struct Options {
     pub durability: Durability,
     /// Milliseconds since the epoch that stand in for the servers' clock, so that tests can let days pass at once.
     pub set_clock: Option<Arc<AtomicU64>>,
+    /// No lease expires until the caller has told the engine of outages.
+    pub expects_service: bool,
 }
 
 /// The engine.
@@ -179,6 +182,10 @@ impl Engine for Redis {
 
     async fn cleanup_ms(&self) -> Result<u64, EngineError> {
         self.node.executor.cleanup_ms().await
+    }
+
+    fn outages(&self) -> Option<&Outages> {
+        Some(&self.node.executor.outages)
     }
 
     async fn ready(&self) -> Result<(), EngineError> {

@@ -101,7 +101,27 @@ impl Session {
 /// numbers start at a random place, so that none of those is taken for one of this process.
 pub fn next_session_id() -> u64 {
     static NEXT: LazyLock<AtomicU64> = LazyLock::new(|| AtomicU64::new(rand::random_range(1..1 << 62)));
-    NEXT.fetch_add(1, Ordering::Relaxed)
+    loop {
+        let id = NEXT.fetch_add(1, Ordering::Relaxed);
+        if !is_node_session(id) {
+            return id;
+        }
+    }
+}
+
+/// The bits of a session ID that can hold [`NODE_SESSION`]. They are in the low half, because Redis stores only that.
+const NODE_SESSION_MASK: u64 = 0xfff0_0000;
+const NODE_SESSION: u64 = 0xa5c0_0000;
+
+/// The same for a consumer that is part of the node, such as a push worker. Nobody continues its deliveries after an
+/// [outage](super::outages), so its leases get no grace. The numbers repeat after a million sessions.
+pub(crate) fn next_node_session_id() -> u64 {
+    static NEXT: LazyLock<AtomicU64> = LazyLock::new(|| AtomicU64::new(rand::random_range(1..1 << 62)));
+    (NEXT.fetch_add(1, Ordering::Relaxed) & !NODE_SESSION_MASK) | NODE_SESSION
+}
+
+pub(super) fn is_node_session(id: u64) -> bool {
+    id & NODE_SESSION_MASK == NODE_SESSION
 }
 
 /// A hash of what identifies a subscriber, usually the `client_id` of its streams. It is the high half of the IDs of its sessions, whose highest

@@ -2,6 +2,7 @@
 
 pub(crate) mod liveness;
 pub(crate) mod membership;
+pub(crate) mod pulse;
 pub(crate) mod records;
 pub(crate) mod releases;
 pub(crate) mod stranding;

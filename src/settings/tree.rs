@@ -75,7 +75,7 @@ impl Config {
     }
 
     pub fn engine_options(&self) -> factory::Options {
-        factory::Options { durability: self.broker.durability }
+        factory::Options { durability: self.broker.durability, expects_service: false }
     }
 
     /// The file of the service accounts' public keys. By default it is in the embedded broker's directory.

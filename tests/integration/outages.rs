@@ -3,6 +3,7 @@
 mod full_redis;
 mod implied_state;
 mod key_order;
+mod leases;
 mod replaced_sentinels;
 mod shared_secrets;
 mod stranded_clients;

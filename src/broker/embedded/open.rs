@@ -21,7 +21,7 @@ use super::{
     state::State,
     timer::{self, Timer},
 };
-use crate::broker::{EngineError, Guarantee};
+use crate::broker::{EngineError, Guarantee, outages::Outages};
 
 /// Below this volume size the reserve of default segments would be too large a share.
 const SMALL_VOLUME_BYTES: u64 = 2 << 30;
@@ -35,11 +35,19 @@ pub(super) fn segment_bytes(directory: &Path) -> u32 {
     if small { SMALL_SEGMENT_BYTES } else { log::DEFAULT_SEGMENT_BYTES }
 }
 
+fn log_options(directory: &Path, durability: Durability) -> LogOptions {
+    LogOptions { segment_bytes: segment_bytes(directory), ..LogOptions::on_disk(directory, durability) }
+}
+
 impl Embedded {
     /// Opens or creates the broker in a directory.
     pub(crate) fn in_directory(directory: &Path, durability: Durability) -> Result<Arc<Self>, EngineError> {
-        let options = LogOptions { segment_bytes: segment_bytes(directory), ..LogOptions::on_disk(directory, durability) };
-        Self::start_on(&Volume::os(), options, Clock::System)
+        Self::start_on(&Volume::os(), log_options(directory, durability), Clock::System)
+    }
+
+    /// The same for a node that looks for outages. Time stands still until it has told the broker of them.
+    pub(crate) fn expecting_service(directory: &Path, durability: Durability) -> Result<Arc<Self>, EngineError> {
+        Self::recover(&Volume::os(), log_options(directory, durability), Clock::System, true)
     }
 
     /// A broker that keeps everything in memory and forgets it at the end.
@@ -57,6 +65,10 @@ impl Embedded {
 
     /// Recovers what the volume holds and starts the background threads.
     pub(crate) fn start_on(volume: &Volume, options: LogOptions, clock: Clock) -> Result<Arc<Self>, EngineError> {
+        Self::recover(volume, options, clock, false)
+    }
+
+    fn recover(volume: &Volume, options: LogOptions, clock: Clock, expects_service: bool) -> Result<Arc<Self>, EngineError> {
         let directory = options.directory.clone();
         let guarantee = Guarantee::local(directory.is_some().then_some(options.durability == Durability::Fsync));
         let (mut state, loaded) = match &directory {
@@ -96,6 +108,10 @@ impl Embedded {
         // Ids go on from the clock, so that none is repeated, be it of an earlier store or of a message that nobody wanted and
         // no record tells of. 16 digits, as Google's are.
         let next_message_id = state.next_message_id.max(now_ms * 1000);
+        let outages = Outages::recovered_at(state.now_ms);
+        if expects_service {
+            outages.expect_service();
+        }
         let (events, _) = broadcast::channel(EVENT_BUFFER);
         let shared = Arc::new(Shared {
             state: Mutex::new(state),
@@ -103,6 +119,7 @@ impl Embedded {
             clock: OffsetClock::new(clock),
             duplicates: Default::default(),
             events,
+            outages,
             timer: Timer::default(),
             maintenance: Maintenance::new(volume, directory, from.unwrap_or(0)).into(),
             next_message_id: AtomicU64::new(next_message_id),

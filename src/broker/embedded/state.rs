@@ -24,6 +24,7 @@ use super::{
 };
 use crate::broker::{
     Change, Effect, EngineError, Expect, Kind, QueueConfig, QueueRef, Record, SeekTarget, Session, TopicRef,
+    outages::Outage,
     queue::{Effects, Need, Queue, SeqSet, SnapshotState, topic_log::TopicLog},
     sessions::Sessions,
 };
@@ -89,6 +90,10 @@ pub struct State {
     /// When the clock was last looked at, by a clock that nobody sets.
     pub looked_at: Option<Instant>,
     pub lacks_upgrade_time: bool,
+    /// The last time at which a record was written because leases expired.
+    pub expiry_logged_ms: u64,
+    /// The latest outage for which leases have been spared.
+    pub last_outage: Option<Outage>,
 }
 
 impl State {
@@ -546,6 +551,11 @@ impl State {
     /// When something is due next.
     pub fn next_due_ms(&self) -> Option<u64> {
         self.due.first().map(|(at, _)| *at)
+    }
+
+    /// The queues that [`advance`](Self::advance) would look at by a time.
+    pub fn due_queues(&self, by_ms: u64) -> Vec<u64> {
+        self.due.iter().take_while(|(at, _)| *at <= by_ms).map(|(_, queue)| *queue).collect()
     }
 
     /// Carries out what is due everywhere. Answers the queues with dead letters.

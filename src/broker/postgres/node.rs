@@ -35,6 +35,7 @@ use crate::{
         batcher::Batcher,
         deduplication::{Deduplicated, Keys},
         matches::Matches,
+        outages::Outages,
     },
     model::meter::{Histogram, add},
 };
@@ -77,6 +78,7 @@ impl Counters {
 pub struct Node {
     pub database: Database,
     pub clock: Clock,
+    pub outages: Outages,
     pub is_leader: AtomicBool,
     /// Tests lower it.
     pub spill_threshold: AtomicU64,
@@ -111,6 +113,7 @@ impl Node {
             usage: Usage::new(database.server.url.max_size),
             database,
             clock,
+            outages: Outages::default(),
             is_leader: AtomicBool::new(true),
             spill_threshold: AtomicU64::new(spill::THRESHOLD),
             takeover_ms: AtomicU64::new(TAKEOVER_MS),

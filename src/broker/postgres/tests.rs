@@ -51,7 +51,7 @@ use crate::{
 /// The second login role of a password rotation.
 const CREATE_GREEN: &str = "CREATE ROLE green LOGIN IN ROLE landline; ALTER ROLE green SET role = landline";
 
-conformance::suites! { #[ignore = "needs PostgreSQL; run tests/run"] deduplication, deferral, fairness, promises }
+conformance::suites! { #[ignore = "needs PostgreSQL; run tests/run"] deduplication, deferral, fairness, outages, promises }
 
 type Rig = conformance::Rig<Postgres>;
 
@@ -75,7 +75,8 @@ impl Rig {
 
     async fn with_durability(url: &str, durability: Durability) -> Self {
         let clock = Arc::new(AtomicU64::new(START_MS));
-        let broker = Postgres::open(url, Options { durability, manual_clock: Some(clock.clone()) }).await.unwrap();
+        let broker =
+            Postgres::open(url, Options { durability, manual_clock: Some(clock.clone()), ..Options::default() }).await.unwrap();
         Self::with_topic(broker, clock, None).await
     }
 

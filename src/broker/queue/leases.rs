@@ -156,6 +156,11 @@ impl Leases {
         Some(due)
     }
 
+    /// All leases that are certainly over at `now_ms`.
+    pub fn due_by(&self, now_ms: u64) -> impl Iterator<Item = &Lease> {
+        self.iter().take_while(move |lease| span_of(lease.deadline_at_ms) * SPAN_MS <= now_ms)
+    }
+
     pub fn iter(&self) -> impl Iterator<Item = &Lease> {
         self.spans.values().flat_map(move |head| {
             let mut at = *head;

@@ -14,6 +14,7 @@ mod delay;
 mod errors;
 mod lease;
 mod notification;
+mod outages;
 mod publish;
 mod queue;
 mod seek;
@@ -26,6 +27,7 @@ mod verify;
 use redis::{Cmd, cmd};
 
 use super::{codec::Part, connection::Request, keys, library};
+use crate::broker::outages::Knowledge;
 
 pub use self::{
     arguments::Argument,
@@ -93,6 +95,7 @@ pub struct Context<'a> {
     pub key: &'a str,
     /// Replaces the default keys, which are `key` and the one that never exists.
     pub keys: Option<&'a [&'a str]>,
+    pub outages: Knowledge,
     /// A test's time, or 0 for the server's.
     pub clock_ms: u64,
     pub node: [u8; 4],
@@ -113,7 +116,9 @@ impl Context<'_> {
         };
 
         let header = [&self.clock_ms.to_le_bytes()[..], &self.node, &self.seen.to_le_bytes(), &self.confirmed.to_le_bytes()];
-        command.arg(header.concat());
+        let mut header = header.concat();
+        outages::append(&mut header, &self.outages);
+        command.arg(header);
         command
     }
 }

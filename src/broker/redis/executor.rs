@@ -21,7 +21,7 @@ use super::{
     keys,
     slots::slot_of,
 };
-use crate::broker::EngineError;
+use crate::broker::{EngineError, outages::Outages};
 
 pub use self::{
     clock::Clock,
@@ -71,11 +71,12 @@ pub struct Executor {
     pub shards: Arc<Shards>,
     pub clock: Clock,
     pub identity: Identity,
+    pub outages: Outages,
 }
 
 impl Executor {
     pub fn new(shards: Arc<Shards>, test_clock: Option<Arc<AtomicU64>>) -> Arc<Self> {
-        Arc::new(Self { shards, clock: Clock::new(test_clock), identity: Identity::random() })
+        Arc::new(Self { shards, clock: Clock::new(test_clock), identity: Identity::random(), outages: Outages::default() })
     }
 
     /// Runs a call without waiting for the replicas. Writes that need them go through [`durably`](Self::durably).
@@ -108,6 +109,7 @@ impl Executor {
         Context {
             key: to.key,
             keys: to.keys,
+            outages: self.outages.knowledge(),
             clock_ms: self.clock.test_ms().unwrap_or(0),
             node: self.identity.id,
             seen: to.seen,

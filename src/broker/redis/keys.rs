@@ -8,6 +8,7 @@
 //! |---|---|---|
 //! | `gcp.sub.{p/id}:inc` = Q | hash | format version `v`, settings `c`, counters and cursor `s`, standing requests `h:node` |
 //! | | | cursors of the scans in `lua/scans.lua`: `dy`, `dt`, `xa`, `xl`, `xr`, `xs` |
+//! | | | when `lua/outages.lua` first and last kept leases in doubt: `od` |
 //! | `Q:cx` | stream | the index: one entry a chunk (one append), its id the chunk's first sequence |
 //! | `Q:p:id` | string | a chunk's messages back to back after a table of offsets; rewritten only by compaction |
 //! | `Q:ch` | hash | chunks the cursor has passed and that are not done: counts and leases, each a set of messages |

@@ -38,6 +38,7 @@ pub const MODULES: &[(&str, &str)] = modules![
     "new_index",
     "notify",
     "ordering",
+    "outages",
     "payloads",
     "peek",
     "permits",

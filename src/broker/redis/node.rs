@@ -41,6 +41,9 @@ impl Node {
     ) -> Result<Arc<Self>, EngineError> {
         let address = Address::parse(url).map_err(EngineError::Unavailable)?;
         let node = Self::new(Shards::open(address, options.durability, happened).await?, options.set_clock);
+        if options.expects_service {
+            node.executor.outages.expect_service();
+        }
 
         node.executor.learn_time().await?;
         node.catalog.check_format().await?;
@@ -48,7 +51,7 @@ impl Node {
     }
 
     pub async fn connect_to_read(url: &str) -> Result<Arc<Self>, EngineError> {
-        Self::connect(url, Options { durability: Durability::None, set_clock: None }, mpsc::unbounded_channel().0).await
+        Self::connect(url, Options { durability: Durability::None, ..Options::default() }, mpsc::unbounded_channel().0).await
     }
 
     pub fn new(shards: Arc<Shards>, test_clock: Option<Arc<AtomicU64>>) -> Arc<Self> {

@@ -48,7 +48,7 @@ use crate::{
 };
 
 conformance::suites! {
-    #[ignore = "needs Redis; run tests/run"] deduplication, deferral, fairness, promises;
+    #[ignore = "needs Redis; run tests/run"] deduplication, deferral, fairness, outages, promises;
     then verifying::assert_databases_intact
 }
 
@@ -86,7 +86,7 @@ impl Rig {
 
     pub async fn with(url: &str, retention_ms: Option<u64>, durability: Durability) -> Self {
         let clock = Arc::new(AtomicU64::new(START_MS));
-        let options = Options { set_clock: Some(clock.clone()), durability };
+        let options = Options { set_clock: Some(clock.clone()), durability, ..Options::default() };
         let broker = Redis::start(url, options).await.unwrap();
         Self::with_topic(broker, clock, retention_ms).await
     }

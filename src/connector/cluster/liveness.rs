@@ -19,6 +19,8 @@ const RENEWAL_POLL: Duration = Duration::from_millis(100);
 /// Releases 0.5.0 and 0.6.0 reject some labels while a heartbeat lacks one of these.
 const FEATURE_MARKS: &str = "+deduplication+controls+rate-units";
 const VERSION_MARK: &str = "+v";
+/// The node renews the [pulse](super::pulse), which releases up to 0.9.0 do not.
+const PULSE_MARK: &str = "+pulse";
 
 /// A role that a node announces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,7 +51,7 @@ pub struct Instance(pub String);
 
 impl Instance {
     pub(super) fn random() -> Self {
-        Self(format!("{:016x}{FEATURE_MARKS}{VERSION_MARK}{}", rand::random::<u64>(), env!("CARGO_PKG_VERSION")))
+        Self(format!("{:016x}{FEATURE_MARKS}{VERSION_MARK}{}{PULSE_MARK}", rand::random::<u64>(), env!("CARGO_PKG_VERSION")))
     }
 
     /// `None` for releases up to 0.5.0, which also use another instance in each of their records.
@@ -138,6 +140,13 @@ pub async fn read_live_and_vanished(broker: &dyn Engine) -> Result<(BTreeSet<Ins
     let heartbeats = read(broker, &Function::OF_EVERY_NODE).await?;
     let expired = heartbeats.iter().filter(|heartbeat| heartbeat.state == State::Expired);
     Ok((Nodes::of(&heartbeats).into_instances(), expired.map(|heartbeat| heartbeat.until_ms).max().unwrap_or(0)))
+}
+
+/// When a node that does not renew the pulse last renewed its heartbeat, or 0.
+pub(super) async fn last_renewal_without_pulse(broker: &dyn Engine) -> Result<u64, EngineError> {
+    let mut heartbeats = read(broker, &Function::OF_EVERY_NODE).await?;
+    heartbeats.retain(|heartbeat| heartbeat.state != State::Ahead && !heartbeat.record.name.contains(PULSE_MARK));
+    Ok(heartbeats.iter().map(|heartbeat| heartbeat.until_ms.saturating_sub(LIFE_MS)).max().unwrap_or(0))
 }
 
 pub async fn is_any_exporting(broker: &dyn Engine) -> Result<bool, EngineError> {

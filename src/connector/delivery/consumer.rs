@@ -22,7 +22,7 @@ use crate::{
     broker::{
         Demand, EngineError, LeaseMode, Session,
         grace::{self, Grace},
-        next_session_id,
+        next_node_session_id, next_session_id,
         room::{Fetched, Room},
     },
     connector::{ConnectorError, SubscriptionEntry, transforms::MAX_LEASED},
@@ -105,6 +105,11 @@ pub(crate) struct Consumer {
 impl Consumer {
     pub fn new(channel: &Arc<Channel>, profile: &'static Profile) -> Self {
         Self::with_session_id(channel, profile, next_session_id())
+    }
+
+    /// A consumer whose messages the node itself processes, so that they get no grace after an outage.
+    pub fn of_node(channel: &Arc<Channel>, profile: &'static Profile) -> Self {
+        Self::with_session_id(channel, profile, next_node_session_id())
     }
 
     pub(super) fn with_session_id(channel: &Arc<Channel>, profile: &'static Profile, id: u64) -> Self {

@@ -238,7 +238,7 @@ impl Redrive {
 
     async fn scan(&mut self) -> Result<(), ConnectorError> {
         let operations = self.operations.clone();
-        let mut consumer = Consumer::new(&operations.delivery.channel(&self.entry.queue), &REDRIVE);
+        let mut consumer = Consumer::of_node(&operations.delivery.channel(&self.entry.queue), &REDRIVE);
         let until = Instant::now() + LIMIT;
         while self.result.moved < self.backlog && (self.selector.message_ids.is_empty() || !self.unseen.is_empty()) {
             let wanted = self.limit.min(self.backlog) - self.result.moved;

@@ -152,3 +152,21 @@ async fn a_postponed_removal_and_a_transfer_survive_a_restart() {
         assert_eq!(rig.texts(&queue, 10).await, ["k2"]);
     }
 }
+
+#[tokio::test]
+async fn recovery_repeats_a_grace() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut rig = Rig::on_disk(folder.path()).await;
+    let queue = rig.queue(1, |_| {}).await;
+    rig.publish(&["m"]).await;
+    rig.pull(&queue, 1).await;
+    conformance::outages::History::default().outage(&rig, 20_000);
+    assert!(rig.pull(&queue, 1).await.is_empty());
+
+    // This broker knows of no outage, like one of release 0.9.0.
+    let rig = rig.restart(folder.path());
+    rig.pass(59_000);
+    assert!(rig.pull(&queue, 1).await.is_empty());
+    rig.pass(1100);
+    assert_eq!(rig.texts(&queue, 1).await, ["m"]);
+}

@@ -13,6 +13,7 @@ use super::{
 use crate::broker::{
     EngineError, QueueConfig,
     bulk::Attempts,
+    outages::Knowledge,
     postgres::{
         encoding::{decode, encode, encode_format_2, encode_format_3, is_format_2, is_format_3},
         log::{END, Tally},
@@ -23,6 +24,8 @@ use crate::broker::{
 /// A checkpoint is written once the entries since the last one outweigh both this and that checkpoint.
 const MIN_JOURNAL_BYTES: u64 = 64 << 10;
 const ROW_BYTES: u64 = 160;
+/// The leases that are due this soon are spared together, which limits the checkpoints after an outage to one a second.
+const SPARE_AHEAD_MS: u64 = 1000;
 
 /// The part of the state that is stored as it is.
 #[derive(Clone, Serialize, Deserialize)]
@@ -162,6 +165,28 @@ impl Replica {
                 backlog.clear_empty_spill();
             }
         }
+    }
+
+    /// Moves the deadlines that [an outage spares](crate::broker::outages), and returns whether there were any. The journal must
+    /// then be restarted, because a node that replays an entry first expires what is due by its time.
+    pub fn spare_leases(&mut self, now_ms: u64, knowledge: Knowledge) -> Result<bool, EngineError> {
+        let queue = &mut self.window.queue;
+        let service = match knowledge {
+            Knowledge::Known(service) => service,
+            Knowledge::Pending if queue.first_due_deadline_ms(now_ms).is_some() => {
+                return Err(EngineError::Unavailable("the node is starting".into()));
+            }
+            _ => return Ok(false),
+        };
+
+        let due_by_ms = service.due_by_ms(now_ms);
+        if queue.spared(&service, now_ms, due_by_ms).is_empty() {
+            return Ok(false);
+        }
+        for spared in queue.spared(&service, now_ms, due_by_ms.max(now_ms + SPARE_AHEAD_MS)) {
+            queue.set_deadline(spared.token, spared.deadline_at_ms);
+        }
+        Ok(true)
     }
 
     pub fn request_checkpoint(&mut self) {

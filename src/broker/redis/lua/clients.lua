@@ -7,6 +7,7 @@ local on_queue = require('arguments').on_queue
 local text_of = require('common').text_of
 local key_for = require('keys')
 local respond = require('notify').respond
+local may_be_spared = require('outages').may_be_spared
 local payloads = require('payloads')
 local get_chunk = require('queue').get_chunk
 local get_numbered = require('queue').get_numbered
@@ -84,7 +85,7 @@ end
 
 local function holds_read(q, chunk, name)
     for _, lease in ipairs(chunk.leases) do
-        if lease.session == name and lease.deadline > q.now and is_read(lease) then return true end
+        if lease.session == name and is_read(lease) and (lease.deadline > q.now or may_be_spared(q, lease)) then return true end
     end
     return false
 end

@@ -9,6 +9,7 @@ local ZERO = require('common').ZERO
 local bulk = require('common').bulk
 local text_of = require('common').text_of
 local key_for = require('keys')
+local may_be_spared = require('outages').may_be_spared
 local ACKED_LATE = require('queue').ACKED_LATE
 local PLACE = require('queue').PLACE
 local by = require('queue').by
@@ -346,7 +347,7 @@ local function take_back(q, key, k, c, index, at)
         local kept = {}
         for _, lease in ipairs(other and other.leases or {}) do
             local marks, any = {}, false
-            if lease.deadline > at then
+            if lease.deadline > at or may_be_spared(q, lease) then
                 each(lease.set, function(i)
                     if later + i > seq and key_of(q, other, i) == k then
                         marks[i] = true

@@ -57,7 +57,7 @@ end
 -- The queue that a call works on, one at a time. Its table is used again and again: making one of this size would cost more than
 -- the rest of opening a queue.
 local current = {
-    key = '', topic = '', node = '', seen = 0, confirmed = 0,
+    key = '', topic = '', node = '', seen = 0, confirmed = 0, header = '',
     now = 0, ahead = 0, wakes = 0, expired = 0, dead = false, available = false,
     ordered = false, once = false, retry_min = 0, retry_max = 0, max_attempts = 0, retention = 0, retain = false,
     detached = false, version = 0,
@@ -93,7 +93,8 @@ end
 -- A queue that is new.
 local function fresh_queue(key, topic, node)
     local q = begin_queue(key, node, 0, 0)
-    q.topic = topic
+    -- Its header tells of no outages.
+    q.topic, q.header = topic, ZERO
     q.detached, q.retain, q.version = false, false, 0
     q.next_seq, q.cur, q.skip, q.barrier, q.floor, q.unacked, q.bytes, q.stored, q.out = 1, 1, 0, 0, 0, 0, 0, 0, 0
     q.total, q.op, q.due, q.told, q.waiting, q.redelivered = 0, 0, INFINITE, INFINITE, 0, 0
@@ -124,7 +125,7 @@ local function open_at(key, header, now)
     if stored[1] and not WITH_SHARING[stored[1]] then return nil, unsupported(key, stored[1]) end
     if not stored[3] then return nil, redis.error_reply('LLGONE no such queue') end
     local q = begin_queue(key, node, seen, confirmed)
-    q.topic = stored[4]
+    q.topic, q.header = stored[4], header
     q.is_colocated = WITH_SHARING[stored[1]] == WITH_SHARING[COLOCATED_FORMAT]
     read_config(q, stored[2])
     if q.version == INFINITE then return nil, redis.error_reply('LLGONE the queue is closed') end

@@ -14,6 +14,7 @@ local get_key = require('ordering').get_key
 local key_changed = require('ordering').key_changed
 local key_settled = require('ordering').key_settled
 local leave_line = require('ordering').leave_line
+local outages = require('outages')
 local ACKED_LATE = require('queue').ACKED_LATE
 local DROPPING_LINES = require('queue').DROPPING_LINES
 local PLACE = require('queue').PLACE
@@ -216,10 +217,11 @@ local function note_due(q, c, chunk)
     end
 end
 
-local function expire_leases(q, left)
+-- Expires or spares the leases whose deadline is not after `limit`.
+local function expire_leases(q, left, limit)
     for _ = 1, left do
         if left <= 0 then break end
-        local due = redis.call('ZRANGEBYSCORE', key_for.deadlines(q.key), '-inf', text_of(q.now), 'LIMIT', '0', '16')
+        local due = redis.call('ZRANGEBYSCORE', key_for.deadlines(q.key), '-inf', text_of(limit), 'LIMIT', '0', '16')
         if #due == 0 then return left end
         for at, text in ipairs(due) do
             due[at] = tonumber(text) or error('invalid chunk number')
@@ -231,7 +233,12 @@ local function expire_leases(q, left)
             local chunk = get_chunk(q, c)
             local over, kept = {}, {}
             for _, lease in ipairs(chunk and chunk.leases or {}) do
-                local list = lease.deadline <= q.now and over or kept
+                local grace = lease.deadline <= limit and outages.grace_of(q, lease)
+                if grace then
+                    lease.deadline, lease.text, chunk.dirty = grace, nil, true
+                    left = left - 1
+                end
+                local list = lease.deadline <= limit and over or kept
                 list[#list + 1] = lease
             end
             if chunk and #over > 0 then
@@ -412,7 +419,8 @@ local function advance(q)
     q.due = INFINITE
     if q.out == DROPPING_LINES then continue_dropping_lines(q) end
     local key = q.key
-    expire_leases(q, DUE_PER_CALL)
+    local limit = outages.expiry_limit(q)
+    expire_leases(q, DUE_PER_CALL, limit)
     remove_acked_late(q)
     continue_waking(q)
     end_backoffs(q)
@@ -432,7 +440,8 @@ local function advance(q)
         by(q, first_score(key_for.settled_times(key), '-inf') + SETTLED_MS)
     end
     if q.pinned > 0 then end_holds(q) end
-    by(q, first_score(key_for.deadlines(key), '-inf'))
+    local deadline = first_score(key_for.deadlines(key), '-inf')
+    by(q, deadline > limit and deadline <= q.now and q.now + outages.RECHECK_MS or deadline)
     by(q, first_score(key_for.delayed(key), '-inf'))
     by(q, first_score(key_for.blocked_keys(key), '-inf'))
     by(q, first_score(key_for.dead_letters(key), '(0'))

@@ -250,7 +250,7 @@ impl<S: Sink> Driver<S> {
         let delivery = &*self.source.delivery;
         let entry = &*self.source.entry;
         let calls = (0..count).map(|_| {
-            let mut consumer = self.idle.pop().unwrap_or_else(|| Consumer::new(&self.shared.channel, S::PROFILE));
+            let mut consumer = self.idle.pop().unwrap_or_else(|| Consumer::of_node(&self.shared.channel, S::PROFILE));
             // Not `Prefetching`: another node takes over from a frozen one within seconds, and must find the messages.
             consumer.mode = LeaseMode::Streaming;
             consumer.recipient = Recipient::Endpoint;

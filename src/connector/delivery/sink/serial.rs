@@ -211,7 +211,7 @@ impl<S: SerialSink> Driver<S> {
 
     async fn lease(&mut self, wanted: Wanted) -> Result<Intake, ConnectorError> {
         let Source { delivery, entry, channel, .. } = &self.source;
-        let consumer = self.consumer.get_or_insert_with(|| Consumer::new(channel, S::PROFILE));
+        let consumer = self.consumer.get_or_insert_with(|| Consumer::of_node(channel, S::PROFILE));
         consumer.recipient = Recipient::Destination;
 
         match consumer.lease(delivery, entry, wanted).await {

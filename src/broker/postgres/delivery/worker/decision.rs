@@ -16,6 +16,8 @@ pub struct Decision<'s> {
     pub head: u64,
     pub headers: Vec<Header>,
     pub now_ms: u64,
+    /// See [`Replica::spare_leases`].
+    pub has_spared: bool,
     pub used_ms: u64,
     pub waiting_sessions: usize,
     pub expired_before: u64,
@@ -32,6 +34,9 @@ pub struct Decided {
 impl Decision<'_> {
     pub async fn run(self, connection: &dyn Source) -> Result<Decided, EngineError> {
         let mut step = Step::new(self.replica, connection, self.head, self.headers, self.now_ms, self.limits);
+        if self.has_spared {
+            step.restart_journal();
+        }
         step.release(self.undelivered);
         step.decide(self.calls, self.waiting_sessions, self.used_ms, self.expired_before).await?;
 

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use crate::broker::{
     Event, QueueRef,
+    outages::Knowledge,
     postgres::{
         node::Node,
         queue::{calls::Presence, journal::Revision, spill::Limits},
@@ -29,6 +30,8 @@ pub trait Host {
     /// How long to sleep before checking whether it is `at_ms`.
     fn until(&self, at_ms: u64) -> Duration;
 
+    fn outages(&self) -> Knowledge;
+
     fn has_notifications(&self) -> bool;
 
     fn has_peers(&self) -> bool;
@@ -51,6 +54,10 @@ impl Host for Arc<Node> {
 
     fn until(&self, at_ms: u64) -> Duration {
         self.clock.until(at_ms)
+    }
+
+    fn outages(&self) -> Knowledge {
+        self.outages.knowledge()
     }
 
     fn has_notifications(&self) -> bool {

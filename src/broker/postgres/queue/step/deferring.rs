@@ -24,7 +24,7 @@ impl Step<'_> {
         self.restart_journal();
     }
 
-    fn restart_journal(&mut self) {
+    pub fn restart_journal(&mut self) {
         self.replica.request_checkpoint();
         self.restarts_journal = true;
         self.must_write = true;

@@ -155,6 +155,10 @@ impl<H: Host> State<H> {
         if step::sets_back(replica, now_ms) && !batch.in_transaction {
             return Err(EngineError::Stale);
         }
+        let has_spared = replica.spare_leases(now_ms, self.host.outages())?;
+        if has_spared && !batch.in_transaction {
+            return Err(EngineError::Stale);
+        }
         if batch.calls.iter().any(Call::is_use) || !self.sessions.is_empty() {
             self.activity.used_ms = now_ms;
         }
@@ -166,6 +170,7 @@ impl<H: Host> State<H> {
             head: self.log_end.read,
             headers,
             now_ms,
+            has_spared,
             used_ms: self.activity.used_ms,
             waiting_sessions: self.sessions.waiting(),
             expired_before: self.activity.expired_leases,

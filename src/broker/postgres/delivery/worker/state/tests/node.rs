@@ -1,6 +1,7 @@
 //! A worker on the model, which advances by one request or one response at a time.
 
 use super::*;
+use crate::broker::outages::Knowledge;
 
 pub struct Environment {
     started: Instant,
@@ -15,6 +16,10 @@ impl Host for Environment {
 
     fn until(&self, at_ms: u64) -> Duration {
         Duration::from_millis(at_ms.saturating_sub(self.now_ms()))
+    }
+
+    fn outages(&self) -> Knowledge {
+        Knowledge::Unwatched
     }
 
     fn has_notifications(&self) -> bool {
