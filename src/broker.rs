@@ -62,7 +62,7 @@ pub(crate) use self::{
     engine::Engine,
     error::EngineError,
     inspection::{Listing, ScheduleStats},
-    leasing::{Deferral, Demand, LeaseMode, Urgency},
+    leasing::{AckOrder, Deferral, Demand, LeaseMode, Urgency},
     publishing::{AppendOptions, MAX_ROUTE_HOLD},
     records::{ChangeOptions, Identity, Placement},
     seq_set::SeqSet,

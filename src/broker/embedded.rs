@@ -6,6 +6,7 @@
 //! in the log; memory holds a summary per block of messages, and the state of deliveries. Stores like fjall or LMDB were measured
 //! at a third to a seventh of the throughput of the plain segmented log used here.
 
+mod acks;
 mod background;
 mod bulk;
 mod checkpoint;
@@ -58,9 +59,10 @@ use self::{
     timer::Timer,
 };
 use super::{
-    Append, AppendOptions, Attached, Capabilities, Change, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand, Engine,
-    EngineError, Event, Filter, Kind, LeaseState, LeaseToken, Leased, Listing, Measure, Outcome, Peek, PeekRequest, Peeked,
-    Placement, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction, Urgency,
+    AckOrder, Append, AppendOptions, Attached, Capabilities, Change, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand,
+    Engine, EngineError, Event, Filter, Kind, LeaseState, LeaseToken, Leased, Listing, Measure, Outcome, Peek, PeekRequest,
+    Peeked, Placement, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction,
+    Urgency,
     controls::{Controls, DuplicateFilter},
     deduplication::Deduplicated,
     outages::{Knowledge, Outages},
@@ -354,31 +356,16 @@ impl Engine for Embedded {
     }
 
     async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken], urgency: Urgency) -> Result<Vec<Outcome>, EngineError> {
-        let remaining = match self.shared.duplicates.get() {
-            Some(filter) => self.lose_acks(filter, queue, tokens).await?,
-            None => None,
-        };
-        let (count, tokens) = (tokens.len(), remaining.as_deref().unwrap_or(tokens));
-        let may_defer = urgency == Urgency::CanWait;
-        let (outcomes, position) = self.shared.on_queue(queue, Need::Acknowledge(tokens), |q, log, now_ms, fx| {
-            let mut removed = Removed::default();
-            let acknowledge = |token: &LeaseToken| {
-                if q.names_another_message(log, *token, self.shared.upgraded_ms) {
-                    return q.stale();
-                }
-                q.acknowledge(log, *token, now_ms, &mut removed, fx)
-            };
-            let outcomes: Vec<_> = tokens.iter().map(acknowledge).collect();
-            let (sequences, settled) = (Ranges::new(removed.sequences), removed.settled);
-            let op = Op::Acknowledge { now_ms, queue: queue.incarnation, sequences, settled };
-            (outcomes, vec![(op, !may_defer)])
-        })?;
-        if may_defer {
-            self.shared.log.durable_soon(position).await?;
-        } else {
-            self.shared.log.durable(position).await?;
-        }
-        Ok(if remaining.is_some() { vec![Outcome::Done; count] } else { outcomes })
+        self.acknowledge_with(queue, tokens, AckOrder::Any, urgency).await
+    }
+
+    async fn acknowledge_in_order(
+        &self,
+        queue: &QueueRef,
+        tokens: &[LeaseToken],
+        urgency: Urgency,
+    ) -> Result<Vec<Outcome>, EngineError> {
+        self.acknowledge_with(queue, tokens, AckOrder::ByKey, urgency).await
     }
 
     async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {

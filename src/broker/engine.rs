@@ -149,6 +149,18 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// the later lease ends.
     async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken], urgency: Urgency) -> Result<Vec<Outcome>, EngineError>;
 
+    /// Like [`acknowledge`](Self::acknowledge), but removes no message before the earlier ones of its ordering key, unless the
+    /// queue is exactly-once. The outcome is [`Outcome::Retry`] for a valid lease that must wait for such a message. A late token
+    /// is ignored if its message must still follow one, unless that could make its message a dead letter.
+    async fn acknowledge_in_order(
+        &self,
+        queue: &QueueRef,
+        tokens: &[LeaseToken],
+        urgency: Urgency,
+    ) -> Result<Vec<Outcome>, EngineError> {
+        self.acknowledge(queue, tokens, urgency).await
+    }
+
     /// Tells whether acknowledging these tokens together would overtake an unacknowledged message of the same ordering key.
     /// Changes nothing. Each outcome is [`Outcome::Done`] if not, [`Outcome::Retry`] if so, and [`Outcome::Invalid`] if the
     /// token's lease is over.

@@ -89,6 +89,31 @@ pub(crate) enum Urgency {
     CanWait,
 }
 
+/// Whether an ack may overtake an unacknowledged message of its ordering key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AckOrder {
+    Any,
+    ByKey,
+}
+
+impl AckOrder {
+    /// Calls `acknowledge` for each token, the earliest message first if that matters. Returns the outcomes in the tokens' order.
+    pub(super) fn settle(self, tokens: &[LeaseToken], mut acknowledge: impl FnMut(LeaseToken) -> Outcome) -> Vec<Outcome> {
+        if self == Self::Any || tokens.is_sorted_by_key(|token| token.sequence) {
+            return tokens.iter().copied().map(acknowledge).collect();
+        }
+
+        let mut indexes: Vec<usize> = (0..tokens.len()).collect();
+        indexes.sort_by_key(|index| tokens[*index].sequence);
+
+        let mut outcomes = vec![Outcome::Done; tokens.len()];
+        for index in indexes {
+            outcomes[index] = acknowledge(tokens[index]);
+        }
+        outcomes
+    }
+}
+
 /// What became of one token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {

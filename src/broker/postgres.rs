@@ -52,7 +52,7 @@ use self::{
     queue::calls::{Call, ChangeOptions, Message, Reply, Settlement},
 };
 use super::{
-    Append, AppendOptions, Capabilities, Change, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand, Effect, Engine,
+    AckOrder, Append, AppendOptions, Capabilities, Change, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand, Effect, Engine,
     EngineError, Event, Expect, Filter, Guarantee, Kind, LeaseState, LeaseToken, Leased, Listing, Measure, Outcome, Peek,
     PeekRequest, Peeked, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction,
     Urgency,
@@ -313,7 +313,16 @@ impl Engine for Postgres {
     }
 
     async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken], urgency: Urgency) -> Result<Vec<Outcome>, EngineError> {
-        self.settle(queue, Settlement::Acknowledge(tokens.to_vec()), urgency).await
+        self.settle(queue, Settlement::Acknowledge(tokens.to_vec(), AckOrder::Any), urgency).await
+    }
+
+    async fn acknowledge_in_order(
+        &self,
+        queue: &QueueRef,
+        tokens: &[LeaseToken],
+        urgency: Urgency,
+    ) -> Result<Vec<Outcome>, EngineError> {
+        self.settle(queue, Settlement::Acknowledge(tokens.to_vec(), AckOrder::ByKey), urgency).await
     }
 
     async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {

@@ -51,8 +51,8 @@ use tokio_util::sync::CancellationToken;
 
 use self::{address::Address, connection::Shards, node::Node};
 use super::{
-    Append, AppendOptions, Capabilities, Change, ChangeOptions, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand, Effect,
-    Engine, EngineError, Event, Expect, Filter, Kind, LeaseState, LeaseToken, Leased, Listing, Measure, Outcome, Peek,
+    AckOrder, Append, AppendOptions, Capabilities, Change, ChangeOptions, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand,
+    Effect, Engine, EngineError, Event, Expect, Filter, Kind, LeaseState, LeaseToken, Leased, Listing, Measure, Outcome, Peek,
     PeekRequest, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction,
     Urgency,
     deduplication::Deduplicated,
@@ -238,7 +238,16 @@ impl Engine for Redis {
     }
 
     async fn acknowledge(&self, queue: &QueueRef, tokens: &[LeaseToken], urgency: Urgency) -> Result<Vec<Outcome>, EngineError> {
-        self.node.leasing.acknowledge(queue, tokens, urgency).await
+        self.node.leasing.acknowledge(queue, tokens, AckOrder::Any, urgency).await
+    }
+
+    async fn acknowledge_in_order(
+        &self,
+        queue: &QueueRef,
+        tokens: &[LeaseToken],
+        urgency: Urgency,
+    ) -> Result<Vec<Outcome>, EngineError> {
+        self.node.leasing.acknowledge(queue, tokens, AckOrder::ByKey, urgency).await
     }
 
     async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {

@@ -71,6 +71,10 @@ macro_rules! tests {
             use_of_a_queue_is_noted_and_looking_at_it_is_not_use,
             what_was_acknowledged_does_not_come_back_once_it_is_retained_no_longer,
             ack_order_tells_which_acks_would_overtake_their_key,
+            an_ack_in_order_waits_for_the_earlier_messages_of_its_key,
+            late_acks_in_order_are_accepted,
+            a_late_ack_in_order_is_ignored_if_its_message_must_follow_another,
+            a_message_that_is_always_acknowledged_late_is_no_dead_letter,
         );
     };
 }
@@ -1273,4 +1277,88 @@ pub async fn ack_order_tells_which_acks_would_overtake_their_key(rigs: Rigs) {
     assert_eq!(order(&[3, 1, 0]).await, [Done; 3]);
     rig.modify(&queue, &leased[1..2], 0).await;
     assert_eq!(order(&[0, 1, 3]).await, [Done, Invalid, Invalid]);
+}
+
+async fn ack_in_order(rig: &Rig, queue: &QueueRef, leased: &[Leased], indexes: &[usize]) -> Vec<Outcome> {
+    let tokens: Vec<_> = indexes.iter().map(|&at| leased[at].token).collect();
+    rig.broker.acknowledge_in_order(queue, &tokens, Urgency::Now).await.unwrap()
+}
+
+/// Ends the leases at one moment, so that each fails by itself.
+async fn expire_together(rig: &Rig, queue: &QueueRef, leased: &[Leased]) {
+    rig.modify(queue, leased, 1000).await;
+    rig.pass(2000);
+}
+
+pub async fn an_ack_in_order_waits_for_the_earlier_messages_of_its_key(rigs: Rigs) {
+    use Outcome::{Done, Retry};
+    let mut rig = rigs.start().await;
+    let queue = rig.queue(1, |c| c.ordered = true).await;
+    rig.publish_keyed(&[("a1", "a"), ("a2", "a"), ("b1", "b")]).await;
+    rig.publish_keyed(&[("a3", "a"), ("plain", ""), ("a4", "a"), ("a5", "a")]).await;
+    let leased = rig.pull(&queue, 7).await;
+
+    assert_eq!(ack_in_order(&rig, &queue, &leased, &[1, 2, 3, 4]).await, [Retry, Done, Retry, Done]);
+    assert_eq!(ack_in_order(&rig, &queue, &leased, &[3, 0]).await, [Retry, Done]);
+    assert_eq!(ack_in_order(&rig, &queue, &leased, &[6, 3, 1, 0]).await, [Retry, Done, Done, Done]);
+
+    rig.modify(&queue, &leased[5..6], 0).await;
+    assert_eq!(ack_in_order(&rig, &queue, &leased, &[6]).await, [Done]);
+    assert_eq!(rig.texts(&queue, 7).await, ["a4", "a5"]);
+}
+
+pub async fn late_acks_in_order_are_accepted(rigs: Rigs) {
+    let mut rig = rigs.start().await;
+    let queue = rig.queue(1, |c| c.ordered = true).await;
+    rig.publish_keyed(&[("a1", "a"), ("a2", "a"), ("a3", "a"), ("a4", "a"), ("a5", "a"), ("a6", "a")]).await;
+    let first = rig.pull(&queue, 5).await;
+    expire_together(&rig, &queue, &first).await;
+    ack_in_order(&rig, &queue, &first, &[0]).await;
+    ack_in_order(&rig, &queue, &first, &[2, 1]).await;
+
+    // These two are outstanding again when their acks arrive.
+    let second = rig.pull(&queue, 2).await;
+    assert_eq!(tokens(&second)[0].sequence, first[3].token.sequence);
+    ack_in_order(&rig, &queue, &first, &[3]).await;
+    ack_in_order(&rig, &queue, &first, &[4]).await;
+    expire_together(&rig, &queue, &second).await;
+    assert_eq!(rig.texts(&queue, 6).await, ["a6"]);
+}
+
+pub async fn a_late_ack_in_order_is_ignored_if_its_message_must_follow_another(rigs: Rigs) {
+    let mut rig = rigs.start().await;
+    let queue = rig.queue(1, |c| c.ordered = true).await;
+    rig.publish_keyed(&[("a1", "a"), ("a2", "a"), ("a3", "a")]).await;
+    let first = rig.pull(&queue, 3).await;
+    expire_together(&rig, &queue, &first).await;
+
+    // The earlier message is unacknowledged, and then it has been delivered last.
+    ack_in_order(&rig, &queue, &first, &[1, 2]).await;
+    let second = rig.pull(&queue, 1).await;
+    ack_in_order(&rig, &queue, &second, &[0]).await;
+    ack_in_order(&rig, &queue, &first, &[0, 1, 2]).await;
+    let third = rig.pull(&queue, 3).await;
+    assert_eq!(third.len(), 2);
+
+    // A delivery that a nack has revoked does not stand for the next one.
+    rig.modify(&queue, &third[..1], 0).await;
+    let fourth = rig.pull(&queue, 3).await;
+    ack_in_order(&rig, &queue, &fourth, &[0]).await;
+    ack_in_order(&rig, &queue, &third, &[1]).await;
+    rig.modify(&queue, &fourth[1..], 0).await;
+    assert_eq!(rig.texts(&queue, 3).await, ["a3"]);
+}
+
+pub async fn a_message_that_is_always_acknowledged_late_is_no_dead_letter(rigs: Rigs) {
+    let mut rig = rigs.start().await;
+    let queue = rig.queue(1, |c| (c.ordered, c.max_delivery_attempts) = (true, Some(5))).await;
+    rig.publish_keyed(&[("bad", "a"), ("good", "a")]).await;
+
+    for attempt in 1..=4 {
+        let leased = rig.pull(&queue, 2).await;
+        assert_eq!(leased.len(), 2, "attempt {attempt}");
+        expire_together(&rig, &queue, &leased).await;
+        ack_in_order(&rig, &queue, &leased, &[1]).await;
+    }
+    assert_eq!(rig.texts(&queue, 2).await, ["bad"]);
 }

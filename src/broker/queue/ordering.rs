@@ -9,6 +9,7 @@
 //! ones waits for them.
 
 mod deferred;
+mod in_order;
 mod overflow;
 mod sleeping;
 mod stored;
@@ -53,6 +54,9 @@ struct Key {
     gap: Gap,
     #[serde(skip)]
     overflow: Option<Box<Overflow>>,
+    /// The sequence that was leased last; 0 if a checkpoint was loaded since.
+    #[serde(skip)]
+    last_leased: u64,
 }
 
 impl Key {
@@ -195,6 +199,7 @@ impl Keys {
                 }
             }
             state.owner = session;
+            state.last_leased = sequence;
             insert_sorted(&mut state.out, sequence);
         }
     }

@@ -30,6 +30,7 @@ pub const MODULES: &[(&str, &str)] = modules![
     "handoff",
     "holds",
     "ids",
+    "in_order",
     "keys",
     "lease",
     "lines",

@@ -111,7 +111,7 @@ impl Delivery {
             activity: self.observer.activity(queue),
             usage: self.observer.uses.of(queue.incarnation, self.broker.now_ms()),
             acks: Lane::new(self.broker.clone(), queue.clone(), self.tasks.clone(), idle.clone()),
-            in_order: InOrder::new(self.broker.clone(), queue.clone(), self.tasks.clone(), self.draining.clone()),
+            in_order: InOrder::new(self.broker.clone(), queue.clone(), self.tasks.clone(), self.draining.clone(), idle.clone()),
             changes: Lane::new(self.broker.clone(), queue.clone(), self.tasks.clone(), idle.clone()),
             idle,
         });

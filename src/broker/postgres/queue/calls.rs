@@ -9,8 +9,8 @@ use tokio::{
 
 use super::journal::Revision;
 use crate::broker::{
-    Change, DeadlineChange, Deferral, Demand, EngineError, Filter, LeaseState, LeaseToken, Listing, Outcome, PeekRequest,
-    QueueStats, ScheduleStats, SeekTarget, Session, Standing, UnreadAction, Urgency,
+    AckOrder, Change, DeadlineChange, Deferral, Demand, EngineError, Filter, LeaseState, LeaseToken, Listing, Outcome,
+    PeekRequest, QueueStats, ScheduleStats, SeekTarget, Session, Standing, UnreadAction, Urgency,
     cutoff::{Extent, Reach},
     postgres::log::{Selection, hints::Hint, verdicts::Rejected},
     queue::SeqSet,
@@ -79,7 +79,7 @@ impl Message {
 }
 
 pub enum Settlement {
-    Acknowledge(Vec<LeaseToken>),
+    Acknowledge(Vec<LeaseToken>, AckOrder),
     Modify(Vec<DeadlineChange>),
     Release(Vec<LeaseToken>),
     Defer { deferrals: Vec<Deferral>, record_version: u64 },

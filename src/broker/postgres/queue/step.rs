@@ -162,8 +162,8 @@ impl<'a> Step<'a> {
                 }
                 // Written even if it changed nothing: "already acknowledged" may rest on a commit that no standby has yet.
                 Call::Settle(settlement, _, reply) => {
-                    if let Settlement::Acknowledge(tokens) = settlement {
-                        self.recall(tokens).await?;
+                    if let Settlement::Acknowledge(tokens, order) = settlement {
+                        self.recall(tokens, *order).await?;
                     }
                     let (outcomes, decision) = self.replica.window.settle(settlement);
                     self.ops.push(Op::Delivery(decision));

@@ -134,6 +134,15 @@ impl Engine for Pair {
         self.synced(queue, self.next().acknowledge(queue, tokens, urgency).await).await
     }
 
+    async fn acknowledge_in_order(
+        &self,
+        queue: &QueueRef,
+        tokens: &[LeaseToken],
+        urgency: Urgency,
+    ) -> Result<Vec<Outcome>, EngineError> {
+        self.synced(queue, self.next().acknowledge_in_order(queue, tokens, urgency).await).await
+    }
+
     async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
         self.next().ack_order(queue, tokens).await
     }

@@ -22,6 +22,17 @@ call! {
 }
 
 call! {
+    /// Leaves the messages whose ack would overtake an earlier message of their ordering key.
+    pub struct AcknowledgeInOrder<'a> {
+        pub groups: &'a [Group],
+    }
+    function: "landline_acknowledge_in_order",
+    response: Updated<Vec<GroupOutcome>>,
+    on_lost_response: Retry,
+    replicas: Awaited,
+}
+
+call! {
     /// Sets the ack deadline, counted from now.
     pub struct Extend<'a> {
         pub deadline_ms: u64,
@@ -127,6 +138,8 @@ pub enum GroupOutcome {
     ChunkFinished,
     /// With exactly-once delivery, the leases of these messages were over.
     Late(Set),
+    /// These messages keep their leases, because their acks must wait for earlier messages.
+    Waiting(Set),
 }
 
 impl Response for GroupOutcome {
@@ -136,6 +149,7 @@ impl Response for GroupOutcome {
             b"F" => Ok(Self::ChunkFinished),
             b"I" => Ok(Self::Late(Set::everything())),
             [b'P', set @ ..] => Set::read(&mut Reader(set)).map(Self::Late),
+            [b'W', set @ ..] => Set::read(&mut Reader(set)).map(Self::Waiting),
             _ => Err(super::values::unexpected("the outcome of a group")),
         }
     }

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 
 use super::Leasing;
 use crate::broker::{
-    Backoff, DeadlineChange, Deferral, EngineError, LeaseToken, Outcome, QueueRef, Urgency,
+    AckOrder, Backoff, DeadlineChange, Deferral, EngineError, LeaseToken, Outcome, QueueRef, Urgency,
     redis::{
         calls,
         calls::{Call, DeferredGroup, GROUPS_PER_CALL, GroupOutcome, Updated},
@@ -48,19 +48,29 @@ impl Leasing {
         &self,
         queue: &QueueRef,
         tokens: &[LeaseToken],
+        order: AckOrder,
         urgency: Urgency,
     ) -> Result<Vec<Outcome>, EngineError> {
         let queue = self.queues.view(queue).await?;
         let (groups, places) = group(tokens.iter().copied());
 
-        let calls = groups.chunks(GROUPS_PER_CALL).map(|groups| calls::Acknowledge { groups }).collect();
-        let results = self.executor.durably(async |writer| self.write_groups(writer, &queue, urgency, calls).await).await?;
+        let results = match order {
+            AckOrder::Any => {
+                let calls = groups.chunks(GROUPS_PER_CALL).map(|groups| calls::Acknowledge { groups }).collect();
+                self.executor.durably(async |writer| self.write_groups(writer, &queue, urgency, calls).await).await?
+            }
+            AckOrder::ByKey => {
+                let calls = groups.chunks(GROUPS_PER_CALL).map(|groups| calls::AcknowledgeInOrder { groups }).collect();
+                self.executor.durably(async |writer| self.write_groups(writer, &queue, urgency, calls).await).await?
+            }
+        };
 
         let unfinished = groups.iter().zip(&results).filter(|(_, result)| **result != GroupOutcome::ChunkFinished);
         self.acknowledged.note(&queue.queue, unfinished.map(|(group, _)| group.chunk));
-        queue.note_acknowledged(tokens);
 
-        Ok(places.into_iter().map(|place| outcome_at(place, &results)).collect())
+        let outcomes: Vec<_> = places.into_iter().map(|place| outcome_at(place, &results)).collect();
+        queue.note_acknowledged(if outcomes.contains(&Outcome::Retry) { &[] } else { tokens });
+        Ok(outcomes)
     }
 
     pub async fn ack_order(&self, queue: &QueueRef, tokens: &[LeaseToken]) -> Result<Vec<Outcome>, EngineError> {
@@ -173,6 +183,7 @@ fn outcome_at(place: Place, results: &[GroupOutcome]) -> Outcome {
     let Some((at, index)) = place else { return Outcome::Invalid };
     match &results[at] {
         GroupOutcome::Late(late) if late.contains(index) => Outcome::Invalid,
+        GroupOutcome::Waiting(waiting) if waiting.contains(index) => Outcome::Retry,
         _ => Outcome::Done,
     }
 }

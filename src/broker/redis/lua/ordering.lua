@@ -49,8 +49,11 @@ local function read_key(text)
     end
     local key = { owner = owner, blocked = blocked, offered = offered, line = line, gap = gap, out = out, count = count,
         stored = true, dirty = false }
-    -- A last byte of 1 says that the key is blocked by a deferred message. `counted` is its part of the counters in defer.lua.
+    -- A further byte of 1 says that the key is blocked by a deferred message. `counted` is its part of the counters in defer.lua.
     if blocked > 0 and byte(text, at) == 1 then key.deferred, key.counted = true, line end
+    -- After that byte comes the sequence that was leased last, if it came from the line and others were left there.
+    local last = line > 0 and #text >= at + 8 and struct.unpack('<I8', text, at + 1)
+    if last and last > 0 then key.last_leased = last end
     return key
 end
 
@@ -116,6 +119,18 @@ local function count_keys(chunk, set)
     return counts, list
 end
 
+-- Lists the keys of a set of a chunk's messages. Their states are then in `q.keys`, and may be shared.
+local function keys_in(q, chunk, set)
+    local list, missing = { chunk.keys }, {}
+    if #chunk.keys > 8 then list = select(2, count_keys(chunk, set)) end
+
+    for at = 1, #list do
+        if not q.keys[list[at]] then missing[#missing + 1] = list[at] end
+    end
+    read_keys(q, missing, #missing)
+    return list
+end
+
 -- Reads the keys of a chunk's messages `lo` to `hi` in one go.
 local function load_keys(q, chunk, lo, hi)
     local keys, names, missing, count = q.keys, chunk.keys, {}, 0
@@ -140,7 +155,11 @@ local function pack_key(key)
         local last = min(at + 999, #out)
         text = text .. struct.pack('<' .. string.rep('I8I4', (last - at + 1) / 2), unpack(out, at, last))
     end
-    if key.deferred then text = text .. '\1' end
+    if key.last_leased and key.line > 0 then
+        text = text .. struct.pack('<I1I8', key.deferred and 1 or 0, key.last_leased)
+    elseif key.deferred then
+        text = text .. '\1'
+    end
     return #text < KEY_BYTES and text .. string.rep('\0', KEY_BYTES - #text) or text
 end
 
@@ -410,6 +429,7 @@ return {
     key_settled = key_settled,
     key_start = key_start,
     key_starts = key_starts,
+    keys_in = keys_in,
     keys_settled = keys_settled,
     leave_line = leave_line,
     load_keys = load_keys,

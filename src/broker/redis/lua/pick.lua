@@ -197,6 +197,7 @@ local function lease_line(q, pick, k, most)
     if count > 0 then key_start(key, pick.session, last, count) end
     if taken > 0 then redis.call('ZREMRANGEBYRANK', name, '0', text_of(taken - 1)) end
     key.line = key.line - taken
+    if taken > 0 then key.last_leased = key.line > 0 and seqs[taken] or nil end
 end
 
 -- Leases from the lines that are offered to `owner`, in turn, until the call has `total` messages.

@@ -186,8 +186,7 @@ local function was_settled(q, c, chunk, index, number, attempt)
     return attempt == 1
 end
 
-local function acknowledge_group(q, text)
-    local c, number, attempt, set = read_group(text)
+local function acknowledge(q, c, number, attempt, set)
     if q.detached or number < q.barrier then return stale_outcome(q) end
     local chunk = get_chunk(q, c)
     local rest = set
@@ -226,6 +225,10 @@ local function acknowledge_group(q, text)
         if not was_settled(q, c, chunk, index, number, attempt) then invalid[index] = true end
     end)
     return next(invalid) and 'P' .. pack_set(from_marks(invalid, rest.lo, rest.hi)) or 'D'
+end
+
+local function acknowledge_group(q, text)
+    return acknowledge(q, read_group(text))
 end
 
 local function chunks_of(groups)
@@ -464,7 +467,11 @@ functions.landline_renew_unread = on_queue({ 'deadline_ms:number', 'max_life_ms:
 functions.landline_release_unread = on_queue({ 'groups:list' }, for_unread(release))
 
 return {
+    acknowledge = acknowledge,
+    chunks_of = chunks_of,
+    could_have_leased = could_have_leased,
     functions = functions,
+    read_group = read_group,
     remember = remember,
     revoke = revoke,
 }

@@ -54,6 +54,26 @@ impl Operation for Acks {
     }
 }
 
+/// Acknowledgements that must not overtake an earlier message of their ordering key.
+pub(crate) struct OrderedAcks;
+
+impl Operation for OrderedAcks {
+    type Item = LeaseToken;
+
+    fn purpose(_: &[LeaseToken]) -> Purpose {
+        Purpose::Ack
+    }
+
+    fn run<'a>(
+        broker: &'a dyn Engine,
+        queue: &'a QueueRef,
+        items: &'a [LeaseToken],
+        urgency: Urgency,
+    ) -> Pin<Box<dyn Future<Output = Answer> + Send + 'a>> {
+        broker.acknowledge_in_order(queue, items, urgency)
+    }
+}
+
 /// Changes of deadlines, nacks included.
 pub(crate) struct Changes;
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{MAX_DEMAND, MAX_RELOADS, Step};
 use crate::broker::{
-    EngineError, LeaseToken,
+    AckOrder, EngineError, LeaseToken,
     postgres::{
         log::{Address, END, Header, Member, Tally},
         queue::{
@@ -51,12 +51,13 @@ impl Step<'_> {
     }
 
     /// Brings back the spilled messages that late acks are about to remove.
-    pub(super) async fn recall(&mut self, tokens: &[LeaseToken]) -> Result<(), EngineError> {
+    pub(super) async fn recall(&mut self, tokens: &[LeaseToken], order: AckOrder) -> Result<(), EngineError> {
         if self.replica.state.backlog.spill.is_empty() || self.replica.state.config.exactly_once {
             return Ok(());
         }
         let former = |token: &LeaseToken| Some((self.replica.window.former_position(*token)?, token.transaction));
-        let acked: BTreeSet<(u64, u64)> = tokens.iter().filter_map(former).collect();
+        let removing = tokens.iter().filter(|token| self.replica.window.removes_spilled(**token, order));
+        let acked: BTreeSet<(u64, u64)> = removing.filter_map(former).collect();
         for _ in 0..2 {
             let (backlog, mut spilled) = (&self.replica.state.backlog, SeqSet::default());
             acked.iter().filter(|(at, _)| backlog.next_spilled(*at) == Some(*at)).for_each(|(at, _)| spilled.insert(*at));

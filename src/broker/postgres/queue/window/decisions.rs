@@ -1,8 +1,10 @@
 //! Deciding calls in the window, and replaying the decisions of other nodes.
 
+use std::collections::HashSet;
+
 use super::Window;
 use crate::broker::{
-    DeadlineChange, LeaseState, LeaseToken, Outcome, UnreadAction,
+    AckOrder, DeadlineChange, LeaseState, LeaseToken, Outcome, UnreadAction,
     postgres::{
         log::Address,
         queue::{
@@ -85,7 +87,7 @@ impl Window {
     pub fn settle(&mut self, settlement: &Settlement) -> (Vec<Outcome>, Delivery) {
         self.prepare(Need::Nothing);
         match settlement {
-            Settlement::Acknowledge(tokens) => self.acknowledge(tokens),
+            Settlement::Acknowledge(tokens, order) => self.acknowledge(tokens, *order),
             Settlement::Modify(changes) => self.modify(changes),
             Settlement::Release(tokens) => (Vec::new(), self.release(tokens.iter().copied())),
             // The step defers messages itself, unless their times are outdated.
@@ -94,19 +96,30 @@ impl Window {
         }
     }
 
-    fn acknowledge(&mut self, tokens: &[LeaseToken]) -> (Vec<Outcome>, Delivery) {
+    /// Whether a late ack removes a message that was spilled. The window cannot tell which messages are ahead of that one, so an ack
+    /// that must keep the order does only if the message could otherwise become a dead letter.
+    pub fn removes_spilled(&self, token: LeaseToken, order: AckOrder) -> bool {
+        order == AckOrder::Any || self.queue.is_before_last_attempt(token.attempt)
+    }
+
+    fn acknowledge(&mut self, tokens: &[LeaseToken], order: AckOrder) -> (Vec<Outcome>, Delivery) {
         // With exactly-once delivery, the lease of a message that was spilled is over.
         let redirect = |token: &LeaseToken| if self.queue.config.exactly_once { *token } else { self.redirect(*token) };
+        let is_recalled = |token: &&LeaseToken| self.former_position(**token).is_some() && self.removes_spilled(**token, order);
+        let recalled: HashSet<LeaseToken> = tokens.iter().filter(is_recalled).map(redirect).collect();
         let tokens: Vec<LeaseToken> = tokens.iter().map(redirect).collect();
         self.prepare(Need::Settle(&tokens.iter().map(|token| token.sequence).collect::<Vec<_>>()));
         let mut removed = Removed::default();
-        let acknowledge = |token: &LeaseToken| {
-            if !self.is_genuine(*token) {
+        let acknowledge = |token: LeaseToken| {
+            if !self.is_genuine(token) {
                 return self.queue.stale();
             }
-            self.queue.acknowledge(&self.index, *token, self.now_ms, &mut removed, &mut self.effects)
+            if order == AckOrder::Any || recalled.contains(&token) {
+                return self.queue.acknowledge(&self.index, token, self.now_ms, &mut removed, &mut self.effects);
+            }
+            self.queue.acknowledge_in_order(&self.index, token, self.now_ms, &mut removed, &mut self.effects)
         };
-        let outcomes = tokens.iter().map(acknowledge).collect();
+        let outcomes = order.settle(&tokens, acknowledge);
         (outcomes, Delivery::Remove { sequences: Runs::from_iter(removed.sequences), settled: removed.settled })
     }
 

@@ -1,6 +1,7 @@
 //! Consumers that make the calls of the engine's `lease`, and the leases that they have received.
 
 use super::*;
+use crate::broker::AckOrder;
 
 pub struct Lease {
     pub position: u64,
@@ -25,7 +26,7 @@ impl Lease {
     pub fn settle(&mut self, node: &Node, acknowledges: bool) {
         if acknowledges {
             self.is_acknowledged = true;
-            node.call(Call::Settle(Settlement::Acknowledge(vec![self.token]), Urgency::CanWait, Reply::new().0));
+            node.call(Call::Settle(Settlement::Acknowledge(vec![self.token], AckOrder::Any), Urgency::CanWait, Reply::new().0));
         } else {
             self.end(node, Settlement::Release(vec![self.token]));
         }

@@ -1,0 +1,56 @@
+//! Acks.
+
+use std::collections::HashMap;
+
+use super::{
+    Embedded,
+    op::{Op, Ranges},
+};
+use crate::broker::{
+    AckOrder, EngineError, LeaseToken, Outcome, QueueRef, Urgency,
+    queue::{Need, Removed},
+};
+
+impl Embedded {
+    pub(super) async fn acknowledge_with(
+        &self,
+        queue: &QueueRef,
+        given: &[LeaseToken],
+        order: AckOrder,
+        urgency: Urgency,
+    ) -> Result<Vec<Outcome>, EngineError> {
+        let remaining = match self.shared.duplicates.get() {
+            Some(filter) => self.lose_acks(filter, queue, given).await?,
+            None => None,
+        };
+        let tokens = remaining.as_deref().unwrap_or(given);
+        let may_defer = urgency == Urgency::CanWait;
+        let (outcomes, position) = self.shared.on_queue(queue, Need::Acknowledge(tokens), |q, log, now_ms, fx| {
+            let mut removed = Removed::default();
+            let acknowledge = |token| {
+                if q.names_another_message(log, token, self.shared.upgraded_ms) {
+                    return q.stale();
+                }
+                match order {
+                    AckOrder::Any => q.acknowledge(log, token, now_ms, &mut removed, fx),
+                    AckOrder::ByKey => q.acknowledge_in_order(log, token, now_ms, &mut removed, fx),
+                }
+            };
+            let outcomes = order.settle(tokens, acknowledge);
+            let (sequences, settled) = (Ranges::new(removed.sequences), removed.settled);
+            let op = Op::Acknowledge { now_ms, queue: queue.incarnation, sequences, settled };
+            (outcomes, vec![(op, !may_defer)])
+        })?;
+        if may_defer {
+            self.shared.log.durable_soon(position).await?;
+        } else {
+            self.shared.log.durable(position).await?;
+        }
+        if remaining.is_none() {
+            return Ok(outcomes);
+        }
+
+        let outcomes: HashMap<_, _> = tokens.iter().zip(outcomes).collect();
+        Ok(given.iter().map(|token| outcomes.get(token).copied().unwrap_or(Outcome::Done)).collect())
+    }
+}

@@ -1,0 +1,67 @@
+//! Acks that keep the order of their key. `redis/lua/in_order.lua` has the same rules.
+//!
+//! A message is removed only after the earlier ones of its key, so it is still there to follow one that is redelivered. An ack
+//! whose lease has ended must also be for a delivery that no earlier message has followed.
+
+use super::{Effects, Queue};
+use crate::broker::{
+    LeaseToken, Outcome,
+    queue::{Removed, topic_log::TopicLog},
+};
+
+impl Queue {
+    /// Like [`acknowledge`](Self::acknowledge), for tokens that come in the order of their sequences. Returns [`Outcome::Retry`]
+    /// for a valid lease that must wait, and ignores a late token whose message must be redelivered.
+    pub fn acknowledge_in_order(
+        &mut self,
+        topic: &TopicLog,
+        token: LeaseToken,
+        now_ms: u64,
+        removed: &mut Removed,
+        fx: &mut Effects,
+    ) -> Outcome {
+        if self.config.ordered && !self.config.exactly_once {
+            match self.current(token) {
+                Some(slot) if self.follows_unacked(self.leases.get(slot).key, token.sequence) => return Outcome::Retry,
+                None if self.ignores_late_ack(topic, token) => return Outcome::Done,
+                _ => {}
+            }
+        }
+        self.acknowledge(topic, token, now_ms, removed, fx)
+    }
+
+    /// Whether one more failure after this many would make a message a dead letter.
+    pub fn is_before_last_attempt(&self, failures: u32) -> bool {
+        self.config.max_delivery_attempts.is_some_and(|max| failures.saturating_add(1) >= max)
+    }
+
+    /// Whether an earlier message of the key is unacknowledged.
+    fn follows_unacked(&self, key: u64, sequence: u64) -> bool {
+        let Some(state) = self.keys.keys.get(&key) else { return false };
+        let is_unacked = |earlier: &u64| self.is_unacked(*earlier) && !self.late_acks.contains(*earlier);
+
+        [&state.out, &state.line].into_iter().any(|list| list.iter().take_while(|other| **other < sequence).any(is_unacked))
+            || state.overflow.as_ref().is_some_and(|overflow| overflow.start() < sequence)
+    }
+
+    fn ignores_late_ack(&self, topic: &TopicLog, token: LeaseToken) -> bool {
+        let sequence = token.sequence;
+        let Some(retry) = self.retries.get(&sequence).filter(|_| token.lease >= self.barrier) else { return false };
+        let is_revoked = token.lease <= retry.taken_back;
+
+        // The subscriber has processed the message, so the failures of an earlier one must not make it a dead letter.
+        if !is_revoked && self.is_before_last_attempt(retry.counted) {
+            return false;
+        }
+
+        match self.slot(sequence) {
+            // The new delivery of a revoked message may yet be nacked.
+            Some(slot) => is_revoked || self.follows_unacked(self.leases.get(slot).key, sequence),
+            None => {
+                let key = topic.key(sequence);
+                let is_overtaken = self.keys.keys.get(&key).is_some_and(|state| (1..sequence).contains(&state.last_leased));
+                is_overtaken || self.follows_unacked(key, sequence)
+            }
+        }
+    }
+}
