@@ -256,7 +256,7 @@ exactly_once_scope: "cluster"
 
 # Which later messages of an ordering key are redelivered with a failed one. `all` includes acknowledged ones, as at Google.
 # Values: unacked or all
-ordered_redelivery: "unacked"
+ordered_redelivery: "all"
 
 # Identifies this node in ack IDs.
 # Values: up to 64 of A-Z a-z 0-9 . _ - (empty: random, stored in the embedded broker's directory)

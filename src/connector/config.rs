@@ -118,7 +118,7 @@ impl Default for ConnectorConfig {
             min_ack_extension_seconds: 10,
             nack_bypasses_backoff: false,
             exactly_once_scope: Scope::Cluster,
-            redeliver_acked_successors: false,
+            redeliver_acked_successors: true,
             redis_streams: false,
             redis_streams_max_length: 10_000,
             emulator: false,

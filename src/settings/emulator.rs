@@ -10,7 +10,7 @@ use super::{
 use crate::{auth::Mode, model::names::is_project_id};
 
 /// The environment and the command line override these.
-const DEFAULTS: [(&str, &str); 3] = [("ORDERED_REDELIVERY", "all"), ("MIN_ACK_EXTENSION_SECONDS", "1"), ("DRAIN_SECONDS", "2")];
+const DEFAULTS: [(&str, &str); 2] = [("MIN_ACK_EXTENSION_SECONDS", "1"), ("DRAIN_SECONDS", "2")];
 /// These override the environment and the file, so that the settings of a real node never expose its data to `POST /reset`.
 const ISOLATION: [&str; 3] = ["BROKER_URL=memory:", "AUTH=off", "REDIS_STREAMS=false"];
 

@@ -16,8 +16,6 @@ use crate::{
 for_every_backend!(
     a_purge_spares_later_messages,
     a_nacked_message_returns_to_its_stream_after_a_grace_period_and_loses_no_attempt,
-    ordered_redelivery_all_redelivers_acknowledged_successors,
-    ordered_redelivery_all_does_not_undo_exactly_once_acks,
 );
 
 tests_on! { [postgres_two_nodes PostgresTwoNodes] a_nack_on_a_stream_costs_two_journal_commits }
@@ -71,39 +69,6 @@ async fn a_nacked_message_returns_to_its_stream_after_a_grace_period_and_loses_n
         assert!(nacked_at.elapsed() >= Duration::from_millis(100), "redelivered after {:?}", nacked_at.elapsed());
         assert_eq!(held.delivery_attempt, attempt);
     }
-}
-
-async fn ordered_redelivery_all_redelivers_acknowledged_successors(backend: Backend) {
-    let server = Fixture::start_with(backend, &[("ORDERED_REDELIVERY", "all")]).await;
-    for api in server.apis().await {
-        let (topic, subscription) = api.pair_with(|s| (s.enable_message_ordering, s.ack_deadline_seconds) = (true, 600)).await;
-        api.publish(&topic, ["1", "2", "3", "4"].map(|text| message(text).key("k"))).await;
-        let first = api.pull(&subscription, 4).await;
-        api.ack(&subscription, [&first[0], &first[2]]).await;
-        api.nack(&subscription, [&first[1]]).await;
-        api.ack(&subscription, [&first[3]]).await;
-        let second = api.pull(&subscription, 3).await;
-        assert_eq!(texts(&second), ["2", "3", "4"]);
-
-        for received in second.iter().rev() {
-            api.ack(&subscription, [received]).await;
-        }
-        api.publish(&topic, [message("5").key("k")]).await;
-        assert_eq!(api.take(&subscription).await.text(), "5", "acks out of order take effect with the first");
-    }
-}
-
-async fn ordered_redelivery_all_does_not_undo_exactly_once_acks(backend: Backend) {
-    let server = Fixture::start_with(backend, &[("ORDERED_REDELIVERY", "all")]).await;
-    let api = server.api().await;
-    let (topic, subscription) =
-        api.pair_with(|s| (s.enable_message_ordering, s.enable_exactly_once_delivery) = (true, true)).await;
-    api.publish(&topic, ["1", "2"].map(|text| message(text).key("k"))).await;
-    let first = api.pull(&subscription, 2).await;
-    api.ack(&subscription, [&first[1]]).await;
-    api.nack(&subscription, [&first[0]]).await;
-    api.publish(&topic, [message("3").key("k")]).await;
-    assert_eq!(texts(&api.pull_once(&subscription, 10).await), ["1", "3"]);
 }
 
 /// Release 0.1.0 stored the time of a seek to the future in bytes 37 to 44 of the queue's state.

@@ -22,6 +22,11 @@ for_every_backend!(
     later_messages_wait_while_an_earlier_one_is_out,
     a_nacked_message_comes_before_its_successors,
     an_expired_message_comes_before_its_successors,
+    a_redelivery_includes_acknowledged_successors,
+    a_redelivery_undoes_no_exactly_once_ack,
+    a_redelivery_of_unacked_messages_omits_acknowledged_successors,
+    a_worker_that_is_always_late_finishes_its_key,
+    a_waiting_ack_outlasts_its_deadline_without_a_failure,
     a_dead_letter_frees_its_key,
     a_backoff_holds_only_its_key,
     a_busy_key_leaves_room_on_its_stream,
@@ -79,8 +84,7 @@ async fn later_messages_wait_while_an_earlier_one_is_out(backend: Backend) {
     }
 }
 
-/// A nack redelivers the message and then the later unacknowledged ones of its key, in order; a later one that was already acked
-/// may or may not be redelivered.
+/// A nack redelivers the message and then the later ones of its key, in order.
 async fn a_nacked_message_comes_before_its_successors(backend: Backend) {
     let fixture = Fixture::start(backend).await;
     let api = fixture.api().await;
@@ -97,7 +101,7 @@ async fn a_nacked_message_comes_before_its_successors(backend: Backend) {
         seen.push(received.text().to_owned());
         stream.ack(&received);
     }
-    assert!(seen == ["m1", "m3", "m4"] || seen == ["m1", "m2", "m3", "m4"], "{seen:?}");
+    assert_eq!(seen, ["m1", "m2", "m3", "m4"]);
     // The key goes on.
     api.publish(&topic, [message("m5").key("k")]).await;
     assert_eq!(stream.message().await.text(), "m5");
@@ -117,6 +121,91 @@ async fn an_expired_message_comes_before_its_successors(backend: Backend) {
         assert_eq!(received.text(), expected);
         stream.ack(&received);
     }
+}
+
+async fn a_redelivery_includes_acknowledged_successors(backend: Backend) {
+    let fixture = Fixture::start(backend).await;
+    for api in fixture.apis().await {
+        let (topic, subscription) = api.pair_with(|s| (s.enable_message_ordering, s.ack_deadline_seconds) = (true, 600)).await;
+        api.publish(&topic, ["1", "2", "3", "4"].map(|text| message(text).key("k"))).await;
+        let first = api.pull(&subscription, 4).await;
+        api.ack(&subscription, [&first[0], &first[2]]).await;
+        api.nack(&subscription, [&first[1]]).await;
+        api.ack(&subscription, [&first[3]]).await;
+        let second = api.pull(&subscription, 3).await;
+        assert_eq!(texts(&second), ["2", "3", "4"]);
+
+        for received in second.iter().rev() {
+            api.ack(&subscription, [received]).await;
+        }
+        api.publish(&topic, [message("5").key("k")]).await;
+        assert_eq!(api.take(&subscription).await.text(), "5", "acks out of order take effect with the first");
+    }
+}
+
+async fn a_redelivery_undoes_no_exactly_once_ack(backend: Backend) {
+    let fixture = Fixture::start(backend).await;
+    let api = fixture.api().await;
+    let (topic, subscription) =
+        api.pair_with(|s| (s.enable_message_ordering, s.enable_exactly_once_delivery) = (true, true)).await;
+    api.publish(&topic, ["1", "2"].map(|text| message(text).key("k"))).await;
+    let first = api.pull(&subscription, 2).await;
+    api.ack(&subscription, [&first[1]]).await;
+    api.nack(&subscription, [&first[0]]).await;
+    api.publish(&topic, [message("3").key("k")]).await;
+    assert_eq!(texts(&api.pull_once(&subscription, 10).await), ["1", "3"]);
+}
+
+async fn a_redelivery_of_unacked_messages_omits_acknowledged_successors(backend: Backend) {
+    let fixture = Fixture::start_with(backend, &[("ORDERED_REDELIVERY", "unacked")]).await;
+    let api = fixture.api().await;
+    let (topic, subscription) = api.pair_with(|s| (s.enable_message_ordering, s.ack_deadline_seconds) = (true, 600)).await;
+    api.publish(&topic, ["1", "2", "3"].map(|text| message(text).key("k"))).await;
+
+    let first = api.pull(&subscription, 3).await;
+    api.ack(&subscription, [&first[1]]).await;
+    api.nack(&subscription, [&first[0]]).await;
+    assert_eq!(texts(&api.pull(&subscription, 2).await), ["1", "3"]);
+}
+
+/// Each ack arrives when its message has expired and is outstanding again.
+async fn a_worker_that_is_always_late_finishes_its_key(backend: Backend) {
+    let fixture = Fixture::start_with(backend, &[("MIN_ACK_EXTENSION_SECONDS", "0")]).await;
+    for api in fixture.apis().await {
+        let (topic, subscription) = api.pair_with(|s| (s.enable_message_ordering, s.ack_deadline_seconds) = (true, 600)).await;
+        api.publish(&topic, ["1", "2", "3"].map(|text| message(text).key("k"))).await;
+
+        let first = api.pull(&subscription, 2).await;
+        api.extend(&subscription, &first, 1).await;
+        let second = api.pull(&subscription, 2).await;
+        assert_eq!(texts(&second), ["1", "2"]);
+
+        api.ack(&subscription, &first).await;
+        api.extend(&subscription, &second, 1).await;
+        assert_eq!(api.take(&subscription).await.text(), "3");
+    }
+}
+
+async fn a_waiting_ack_outlasts_its_deadline_without_a_failure(backend: Backend) {
+    let fixture = Fixture::start_with(backend, &[("MIN_ACK_EXTENSION_SECONDS", "0")]).await;
+    let api = fixture.api().await;
+    let dead = api.create_topic("dead").await;
+    let (topic, subscription) = api
+        .pair_with(|s| {
+            ordered(s);
+            s.ack_deadline_seconds = 600;
+            s.dead_letter_policy = Some(DeadLetterPolicy { dead_letter_topic: dead.clone(), max_delivery_attempts: 5 });
+        })
+        .await;
+    api.publish(&topic, ["slow", "quick"].map(|text| message(text).key("k"))).await;
+
+    let first = api.pull(&subscription, 2).await;
+    api.extend(&subscription, &first, 4).await;
+    api.ack(&subscription, &first[1..]).await;
+
+    let second = api.pull(&subscription, 2).await;
+    let attempts: Vec<_> = second.iter().map(|r| (r.text(), r.delivery_attempt)).collect();
+    assert_eq!(attempts, [("slow", 2), ("quick", 1)]);
 }
 
 /// After five nacks a message is dead-lettered with its ordering key, and the next message of that key is delivered.

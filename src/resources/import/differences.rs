@@ -22,7 +22,6 @@ const BY_FIELD: [(&str, &str, &str); 9] = [
     ),
     ("subscriptions", "/pushConfig/oidcToken", "Landline signs the push tokens, so the endpoint must trust its issuer and keys"),
 ];
-const ORDERING: &str = "a redelivery omits later messages that were acknowledged, unless ORDERED_REDELIVERY=all";
 const EXACTLY_ONCE: &str = "copies have new message IDs, so exactly-once delivery does not prevent duplicates during the move";
 
 fn items<'a>(object: &'a Value, list: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
@@ -46,8 +45,6 @@ pub fn differences(document: &Value) -> Vec<String> {
     for subscription in items(document, "subscriptions") {
         if is_set(subscription, "/enableExactlyOnceDelivery") {
             lines.push(line(subscription, EXACTLY_ONCE));
-        } else if is_set(subscription, "/enableMessageOrdering") {
-            lines.push(line(subscription, ORDERING));
         }
         if let Some(name) = subscription.pointer("/deadLetterPolicy/deadLetterTopic")
             && let Some(topic) = items(document, "topics").find(|topic| topic["name"] == *name)
