@@ -9,7 +9,8 @@ use tonic::Code;
 
 use crate::{
     fixture::{
-        Backend, Fixture, Stream,
+        Backend, Fixture, Received, Stream,
+        api::modify,
         stream::{acks, deadlines, first},
         wait::SOON,
     },
@@ -31,6 +32,7 @@ for_every_backend!(
     an_ack_before_a_modify_is_final,
     a_message_is_delivered_until_it_is_acked,
     acks_sent_before_a_half_close_count,
+    the_valid_acks_of_an_invalid_request_take_effect,
 );
 
 const EMPTY: StreamingPullRequest = StreamingPullRequest {
@@ -201,6 +203,50 @@ async fn bad_deadline_lists_end_the_stream(backend: Backend) {
     stream.send(deadlines(&[(id, 20), (id, 0)]));
     api.publish_texts(&topic, &["m2"]).await;
     assert_eq!(stream.message().await.text(), "m2");
+}
+
+async fn the_valid_acks_of_an_invalid_request_take_effect(backend: Backend) {
+    let fixture = Fixture::start(backend).await;
+
+    for exactly_once in [false, true] {
+        let api = fixture.api().await;
+        let (topic, subscription) = api.pair_with(|s| s.enable_exactly_once_delivery = exactly_once).await;
+        let with_ack = async |mut request: StreamingPullRequest| {
+            api.publish_texts(&topic, &["acked"]).await;
+            let received = api.pull(&subscription, 1).await.remove(0);
+            request.ack_ids.push(received.ack_id.clone());
+            (request, received)
+        };
+        // A message that was not acknowledged returns when it is nacked.
+        let assert_acked = async |received: &Received, request: &StreamingPullRequest| {
+            let _ = api.call(modify(&subscription, [received], 0)).await;
+            assert!(api.pull_now(&subscription, 1).await.is_empty(), "{request:?}");
+        };
+
+        let mut invalid = vec![
+            deadlines(&[("other", 601)]),
+            deadlines(&[("other", 1)]),
+            StreamingPullRequest { modify_deadline_seconds: vec![20], ..EMPTY },
+            StreamingPullRequest { stream_ack_deadline_seconds: 601, ..EMPTY },
+            StreamingPullRequest { subscription: subscription.clone(), ..EMPTY },
+            StreamingPullRequest { max_outstanding_messages: 5, ..EMPTY },
+        ];
+        if !exactly_once {
+            invalid.extend([acks(&["nonsense"]), deadlines(&[("nonsense", 20)])]);
+        }
+        for request in invalid {
+            let (request, received) = with_ack(request).await;
+            let mut stream = api.stream(&subscription).await;
+            stream.send(request.clone());
+            assert_eq!(stream.end_code().await, Code::InvalidArgument, "{request:?}");
+            assert_acked(&received, &request).await;
+        }
+
+        let (request, received) =
+            with_ack(StreamingPullRequest { stream_ack_deadline_seconds: 601, ..first(&subscription) }).await;
+        assert_eq!(api.refused_stream(request.clone()).await, Code::InvalidArgument);
+        assert_acked(&received, &request).await;
+    }
 }
 
 /// Modifying the ack deadline after an ack, or in the same request, does not cause redelivery, on a stream or in unary

@@ -35,7 +35,7 @@ pub(super) use self::{replacement::Replacements, returns::Returns, vacancies::Va
 use super::{Delivery, pull::Delivered};
 use crate::{
     connector::{
-        ConnectorError,
+        ConnectorError, SubscriptionEntry,
         observer::activity::{Client, OpenStream},
     },
     model::{SubscriptionName, budget::Permit, limits::MAX_STREAM_MESSAGES},
@@ -189,11 +189,15 @@ impl Delivery {
         opening: Opening,
         requests: impl Stream<Item = Result<StreamRequest, ConnectorError>> + Send + 'static,
     ) -> Result<impl Stream<Item = Result<Response, ConnectorError>> + Send + 'static, ConnectorError> {
-        let deadline_ms = self.options.stream_deadline_ms(opening.stream_ack_deadline_seconds)?;
-        let entry = self.pullable(&opening.subscription).await?;
-        if self.draining.is_cancelled() {
-            return Err(ConnectorError::Closing);
-        }
+        let (deadline_ms, entry) = match self.accept(&opening).await {
+            Ok(accepted) => accepted,
+            // The client would wait for the broker a second time.
+            Err(error @ ConnectorError::Unavailable(_)) => return Err(error),
+            Err(error) => {
+                Box::pin(self.acknowledge_valid(&opening.subscription, opening.request.ack_ids)).await;
+                return Err(error);
+            }
+        };
         let channel = self.channel(&entry.queue);
         let limits =
             Limits::new(opening.max_outstanding_messages, opening.max_outstanding_bytes, self.options.max_outstanding_messages)
@@ -221,6 +225,16 @@ impl Delivery {
         let incoming = incoming.run(opening.request, Box::pin(requests), gone);
         self.tasks.spawn(crate::task::boxed(telemetry::with_caller(parent.clone(), incoming)));
         Ok(Outgoing::new(self.clone(), channel, shared, consumer, timing.liveness, alive, parent).into_stream())
+    }
+
+    /// Returns the length of the stream's leases in milliseconds, and its subscription.
+    async fn accept(&self, opening: &Opening) -> Result<(u64, Arc<SubscriptionEntry>), ConnectorError> {
+        let deadline_ms = self.options.stream_deadline_ms(opening.stream_ack_deadline_seconds)?;
+        let entry = self.pullable(&opening.subscription).await?;
+        if self.draining.is_cancelled() {
+            return Err(ConnectorError::Closing);
+        }
+        Ok((deadline_ms, entry))
     }
 
     fn stream_life(&self, closes_by: Option<Instant>, client_timeout: Option<Duration>) -> Duration {

@@ -93,7 +93,21 @@ impl Delivery {
         Ok(outcomes)
     }
 
-    /// The same for deadlines: `deadline_ms` of the id at an index.
+    /// Acknowledges the valid IDs of a stream's request that is about to be rejected. A failure only causes a redelivery.
+    pub(in crate::connector) async fn acknowledge_valid(&self, name: &SubscriptionName, mut ack_ids: Vec<String>) {
+        if ack_ids.is_empty() {
+            return;
+        }
+        let Ok(entry) = self.resources.subscription(name).await else { return };
+        let channel = self.channel(&entry.queue);
+
+        ack_ids.retain(|id| channel.signer.read(id).is_ok());
+        if let Err(error) = self.acknowledge_on(&entry, &channel, &ack_ids).await {
+            tracing::debug!(%error, "cannot apply the acks of a rejected request");
+        }
+    }
+
+    /// Like [`acknowledge_on`](Self::acknowledge_on), for deadlines: `deadline_ms` of the id at an index.
     pub(in crate::connector) async fn modify_on(
         &self,
         entry: &SubscriptionEntry,

@@ -97,7 +97,7 @@ async fn open(
     let id = clipped(&first.client_id).into_owned();
     let client = Client { id, tag, is_tag_shared, is_proxied, address, user_agent, reader: reader(&metadata, &first) };
     let opening = opening(first).map_err(status_of)?;
-    let requests = requests.map(|request| request.map_err(broken).and_then(later));
+    let requests = requests.flat_map(|request| futures::stream::iter(later(request).into_iter().flatten()));
     let span = tracing::info_span!("stream", subscription = %opening.subscription);
     let responses =
         connector.delivery.stream(client, timing, opening, requests).instrument(span.clone()).await.map_err(status_of)?;
@@ -162,18 +162,24 @@ fn opening(request: StreamingPullRequest) -> Result<Opening, ConnectorError> {
     })
 }
 
-/// A request after the first. What belongs to the first only, ends the stream; a client id is tolerated.
-fn later(request: StreamingPullRequest) -> Result<StreamRequest, ConnectorError> {
+/// A request after the first. What belongs to the first only, ends the stream after the request's acks; a client id is tolerated.
+fn later(request: Result<StreamingPullRequest, Status>) -> [Option<Result<StreamRequest, ConnectorError>>; 2] {
+    let request = match request {
+        Ok(request) => request,
+        Err(status) => return [Some(Err(broken(status))), None],
+    };
+
     let first_only = [
         ("subscription", !request.subscription.is_empty()),
         ("max_outstanding_messages", request.max_outstanding_messages != 0),
         ("max_outstanding_bytes", request.max_outstanding_bytes != 0),
         ("protocol_version", request.protocol_version != 0),
     ];
-    match first_only.into_iter().find(|(_, set)| *set) {
-        Some((field, _)) => Err(ConnectorError::argument(field, "only the first request of a stream may set it")),
-        None => Ok(asked(request)),
-    }
+    let Some((field, _)) = first_only.into_iter().find(|(_, set)| *set) else { return [Some(Ok(asked(request))), None] };
+
+    let acks = StreamRequest { ack_ids: request.ack_ids, ..StreamRequest::default() };
+    let error = ConnectorError::argument(field, "only the first request of a stream may set it");
+    [(!acks.ack_ids.is_empty()).then_some(Ok(acks)), Some(Err(error))]
 }
 
 fn asked(request: StreamingPullRequest) -> StreamRequest {

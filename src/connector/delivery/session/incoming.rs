@@ -102,8 +102,12 @@ impl Incoming {
     where
         S: Stream<Item = Result<StreamRequest, ConnectorError>>,
     {
-        while let Some(Ok(request)) = requests.next().await {
-            if self.settle(request, false).await.is_err() {
+        while let Some(request) = requests.next().await {
+            let settled = match request {
+                Ok(request) => self.settle(request, false).await,
+                Err(error) => Err(error),
+            };
+            if settled.is_err_and(|error| !is_invalid_request(&error)) {
                 return;
             }
         }
@@ -161,17 +165,15 @@ impl Incoming {
         }
     }
 
-    /// Adds the acks that have already arrived, so that they share a commit. A request with a malformed ID stays separate,
-    /// because it fails as a whole.
+    /// Adds the acks that have already arrived, so that they share a commit.
     fn merge_acks<S>(&self, mut request: StreamRequest, requests: &mut Requests<S>) -> StreamRequest
     where
         S: Stream<Item = Result<StreamRequest, ConnectorError>>,
     {
-        let is_valid =
-            |next: &StreamRequest| next.only_acks() && next.ack_ids.iter().all(|id| self.channel.signer.read(id).is_ok());
         while request.only_acks()
             && request.ack_ids.len() < MERGED_ACKS
-            && let Some(Some(Ok(next))) = requests.as_mut().next_if(|next| next.as_ref().is_ok_and(is_valid)).now_or_never()
+            && let Some(Some(Ok(next))) =
+                requests.as_mut().next_if(|next| next.as_ref().is_ok_and(StreamRequest::only_acks)).now_or_never()
         {
             request.ack_ids.extend(next.ack_ids);
         }
@@ -228,24 +230,27 @@ impl Incoming {
         (Duration::from_millis(self.shared.deadline_ms()) / LOOKS_PER_LEASE).min(MAX_LOOK_PERIOD)
     }
 
-    /// Carries out one request: first the acknowledgements, so that an id in both lists is acknowledged.
+    /// Carries out one request: first the acknowledgements, so that an id in both lists is acknowledged, and so that they take
+    /// effect even if the rest is invalid.
     async fn settle(&self, request: StreamRequest, first: bool) -> Result<(), ConnectorError> {
         self.shared.note_request();
-        if request.stream_ack_deadline_seconds != 0 {
-            self.shared.set_deadline_ms(self.delivery.options.stream_deadline_ms(request.stream_ack_deadline_seconds)?);
-        }
         let is_ping = request.is_ping() && !first;
         let StreamRequest { ack_ids, modify_deadline_ack_ids: ids, modify_deadline_seconds: seconds, .. } = request;
+
+        // The messages that these acks make room for get the new deadline.
+        let stream_deadline = match request.stream_ack_deadline_seconds {
+            0 => Ok(()),
+            seconds => self.delivery.options.stream_deadline_ms(seconds).map(|ms| self.shared.set_deadline_ms(ms)),
+        };
+        let entry = self.shared.entry();
+        self.acknowledge(&entry, ack_ids).await?;
+
+        stream_deadline?;
         if ids.len() != seconds.len() {
             let why = format!("{} deadlines for {} ids of modify_deadline_ack_ids", seconds.len(), ids.len());
             return Err(ConnectorError::argument("modify_deadline_seconds", why));
         }
         let deadlines = seconds.iter().map(|seconds| self.delivery.extension_ms(*seconds)).collect::<Result<Vec<_>, _>>()?;
-        let entry = self.shared.entry();
-        if !ack_ids.is_empty() {
-            let outcomes = self.delivery.acknowledge_on(&entry, &self.channel, &ack_ids).await;
-            self.confirm(&entry, ack_ids, outcomes, |acknowledged, _| acknowledged)?;
-        }
         if !ids.is_empty() {
             let deadline_ms = |index: usize| deadlines.get(index).copied().unwrap_or_default();
             let outcomes = self.delivery.modify_on(&entry, &self.channel, &ids, deadline_ms).await;
@@ -255,6 +260,20 @@ impl Incoming {
             self.shared.ping();
         }
         Ok(())
+    }
+
+    async fn acknowledge(&self, entry: &SubscriptionEntry, ack_ids: Vec<String>) -> Result<(), ConnectorError> {
+        if ack_ids.is_empty() {
+            return Ok(());
+        }
+
+        match self.delivery.acknowledge_on(entry, &self.channel, &ack_ids).await {
+            Err(error) if is_invalid_request(&error) => {
+                Box::pin(self.delivery.acknowledge_valid(&entry.subscription.name, ack_ids)).await;
+                Err(error)
+            }
+            outcomes => self.confirm(entry, ack_ids, outcomes, |acknowledged, _| acknowledged),
+        }
     }
 
     /// With exactly-once delivery, the client hears what became of every id. Without, only a fault of the broker matters:
@@ -287,6 +306,11 @@ impl Incoming {
         }
         Ok(())
     }
+}
+
+fn is_invalid_request(error: &ConnectorError) -> bool {
+    use ConnectorError::{AckDeadline, AckId, Argument, ForeignAckId, ShortExtension};
+    matches!(error, Argument(_) | AckDeadline { .. } | ShortExtension { .. } | AckId(_) | ForeignAckId(_))
 }
 
 /// Resolves at a time, or never.

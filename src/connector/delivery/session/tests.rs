@@ -43,7 +43,7 @@ async fn acknowledgements_on_the_stream_settle() {
 }
 
 #[tokio::test]
-async fn acks_sent_just_before_a_malformed_one_take_effect() {
+async fn acks_sent_before_and_with_a_malformed_one_take_effect() {
     let rig = Rig::new().await;
     let sub = rig.subscription("sub", |_| {}).await;
     rig.publish(&["a", "b", "c"]).await;
@@ -53,7 +53,7 @@ async fn acks_sent_just_before_a_malformed_one_take_effect() {
     client.ack(&messages[1..2]).await;
     client.send(StreamRequest { ack_ids: vec![messages[2].ack_id.clone(), "bad".into()], ..Default::default() }).await;
     assert_eq!(client.end().await, Some(Error::AckId("bad".into())));
-    assert_eq!(rig.backlog(&sub).await, 1);
+    assert_eq!(rig.backlog(&sub).await, 0);
 }
 
 #[tokio::test]
