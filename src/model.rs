@@ -6,6 +6,7 @@ pub(crate) mod budget;
 pub(crate) mod export;
 pub(crate) mod finality;
 pub(crate) mod incomplete;
+pub(crate) mod labels;
 pub mod limits;
 pub mod message;
 #[cfg_attr(not(all_docs), doc(hidden))]
@@ -21,7 +22,6 @@ pub(crate) mod status;
 pub(crate) mod survivors;
 #[cfg_attr(not(all_docs), doc(hidden))]
 pub mod text;
-pub(crate) mod topic_labels;
 pub(crate) mod trigger;
 
 pub use message::{EncodedMessage, MessageError, Seal};

@@ -20,6 +20,7 @@ pub(super) mod resolved;
 pub(super) mod route;
 pub mod schemas;
 pub(super) mod snapshots;
+mod spelling;
 pub(super) mod subscriptions;
 mod survivors;
 pub(crate) mod topics;

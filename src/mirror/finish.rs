@@ -16,10 +16,8 @@ use super::{
     resource::{Purpose, is_helper},
     runner::{Directions, copy_routes},
 };
+pub(super) use crate::model::labels::FINISHING_LABEL;
 use crate::model::resource::Labels;
-
-/// Set on the topic of the cutover records before the first deletion.
-pub(super) const FINISHING_LABEL: &str = "landline-finishing";
 
 /// How far earlier runs of the command have come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

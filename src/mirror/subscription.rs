@@ -7,19 +7,16 @@ use super::{
     resource::{NEVER_EXPIRES, Purpose, duration, label, millis, retention, sibling},
     side::{Role, Side},
 };
+pub(super) use crate::model::labels::DESTINATION_LABEL;
 use crate::{
     api::proto::{pubsub::Subscription, rpc::Code},
-    model::{migration::digest, resource::Labels},
+    model::{
+        labels::{GENERATION_LABEL, SIDE_LABEL, SINCE_LABEL},
+        migration::digest,
+        resource::Labels,
+    },
 };
 
-/// Identifies where a mirror subscription is copied to. Two mirrors that shared one would each get a part of the messages.
-pub(super) const DESTINATION_LABEL: &str = "landline-destination";
-/// The role of the side that a mirror subscription is on. The two sides of a two-way mirror otherwise look alike.
-const SIDE_LABEL: &str = "landline-side";
-/// A random value that reveals when a subscription was deleted and created again. Release 0.2.0 did not set it.
-const GENERATION_LABEL: &str = "landline-generation";
-/// At the destination, a server time in milliseconds at which the subscription existed.
-const SINCE_LABEL: &str = "landline-since";
 const MAX_ID_BYTES: usize = 255;
 const ACK_DEADLINE_SECONDS: i32 = 60;
 /// The maximum, so that a message never expires here before it does in the subscriptions that the mirror feeds.

@@ -1,6 +1,6 @@
 //! The label of a topic that accepts no message yet, because its subscriptions are still being created.
 
-pub const INCOMPLETE_LABEL: &str = "landline-incomplete";
+pub use super::labels::INCOMPLETE_LABEL;
 
 /// The values say which command removes the label. `apply` also stands for a preload.
 pub const BY_APPLY: &str = "apply";

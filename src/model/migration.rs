@@ -6,6 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
+pub use super::labels::{BACKLOG_LABEL, HELPER_LABEL, PAUSE_LABEL};
 use super::{EncodedMessage, SchemaName};
 
 /// The attribute of a mirrored message. Its value is the topic that the message was copied into.
@@ -23,12 +24,6 @@ pub const AUDIT_HEADER: &str = "x-landline-audit";
 pub const BY_PUBLISH_TIME_HEADER: &str = "x-landline-by-publish-time";
 /// In the response to a seek, how many scheduled messages it removed, if any.
 pub const PURGED_SCHEDULED_HEADER: &str = "x-landline-purged-scheduled";
-/// The label of the resources that `mirror` and `cutover` create for themselves. Its value is their purpose.
-pub const HELPER_LABEL: &str = "landline-migration";
-/// A topic with this label defers mirrored publishes. Its value is the [`digest`] of the subscription being cut over.
-pub const PAUSE_LABEL: &str = "landline-mirror-paused";
-/// The label of a subscription that reads the backlog of another. Its value is the [`digest`] of that one's name.
-pub const BACKLOG_LABEL: &str = "landline-backlog-of";
 /// The prefix of the attributes that a topic with a schema adds.
 pub const SCHEMA_PREFIX: &str = "googclient_schema";
 pub const SCHEMA_NAME: &str = "googclient_schemaname";

@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 use super::document::{Kind, Resource};
 use crate::{
-    model::{incomplete::INCOMPLETE_LABEL, migration::PAUSE_LABEL},
+    model::{incomplete::INCOMPLETE_LABEL, labels, migration::PAUSE_LABEL},
     rules::controls::{DELIVER_AT_LABEL, PAUSED_LABEL},
 };
 
@@ -17,9 +17,7 @@ pub(super) const NOT_COMPARED: [&str; 5] = ["name", "tags", KEEPS_OWN_LABELS, KE
 /// Fields of a subscription that can't be changed.
 const FIXED_SUBSCRIPTION: [&str; 3] = ["topic", "filter", "enableMessageOrdering"];
 
-/// The prefix of the labels that configure Landline.
-const OWN_LABELS: &str = "landline-";
-/// Among a resource's named fields, this keeps the labels with that prefix which the file omits.
+/// Among a resource's named fields, this keeps the `landline-` labels that the file omits.
 pub(super) const KEEPS_OWN_LABELS: &str = "labels.landline-*";
 /// Among a resource's named fields, this keeps a pause even if the file sets its label to false.
 pub(super) const KEEPS_PAUSE: &str = "labels.landline-paused";
@@ -104,7 +102,7 @@ fn keep_labels(resource: &Resource, have: &Value, want: &mut Value) {
     for (key, value) in have.as_object().into_iter().flatten() {
         // Without the pause, mirrored messages would overtake the backlog that a cutover is copying.
         let is_temporary = key == PAUSE_LABEL || key == INCOMPLETE_LABEL;
-        if (is_temporary || keeps_own && key.starts_with(OWN_LABELS)) && want.get(key).is_none() {
+        if (is_temporary || keeps_own && key.starts_with(labels::PREFIX)) && want.get(key).is_none() {
             want[key] = value.clone();
         }
     }

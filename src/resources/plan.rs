@@ -14,7 +14,10 @@ use super::{
     document::{Document, Kind, Resource},
     incomplete,
 };
-use crate::rules::controls::DELIVER_AT_LABEL;
+use crate::{
+    model::labels::{DELIVER_AT_LABEL, Holder},
+    rules::misspelled_labels,
+};
 
 /// Resources that are read, or changed, at a time.
 pub(super) const CONCURRENCY: usize = 16;
@@ -96,7 +99,7 @@ impl Plan {
             let bodies = step.calls.iter().filter_map(|(.., body)| body.as_ref());
             let resources = bodies.flat_map(|body| [body, &body["topic"], &body["subscription"]]);
             let keys = resources.filter_map(|resource| resource["labels"].as_object()).flat_map(|labels| labels.keys());
-            crate::rules::misspelled_labels::warnings(keys).into_iter().map(|warning| format!("{}: {warning}", step.name))
+            misspelled_labels::warnings(Holder::Any, keys).into_iter().map(|warning| format!("{}: {warning}", step.name))
         });
         releases.chain(misspellings)
     }

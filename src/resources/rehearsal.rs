@@ -16,7 +16,10 @@ use super::{
     dead_letters::DEAD_LETTER_TOPIC,
     plan::{CONCURRENCY, revisions},
 };
-use crate::rules::controls;
+use crate::{
+    model::labels::Holder,
+    rules::{controls, misspelled_labels},
+};
 
 /// Copies are attached to these, so that they need nothing else from the target.
 const PLACEHOLDER_TOPIC: &str = "projects/landline-rehearsal/topics/placeholder";
@@ -126,11 +129,17 @@ fn remove(object: &mut Value, field: &str) {
     }
 }
 
-/// The labels for delayed delivery, pause and limits whose values a server would reject.
-fn invalid_labels(resource: &Value) -> Vec<&'static str> {
-    let is_invalid =
-        |label: &&str| resource["labels"][*label].as_str().is_some_and(|value| controls::check(label, value).is_err());
-    controls::LABELS.into_iter().filter(is_invalid).collect()
+fn holder_of(name: &str) -> Holder {
+    if Kind::Topic.is_name(name) { Holder::Topic } else { Holder::Subscription }
+}
+
+/// The labels that a server would not add to the resource of this name.
+fn invalid_labels(name: &str, resource: &Value) -> Vec<String> {
+    let is_invalid = |(key, value): &(&String, &Value)| {
+        misspelled_labels::warning(holder_of(name), key).is_some()
+            || value.as_str().is_some_and(|value| controls::check(key, value).is_err())
+    };
+    resource["labels"].as_object().into_iter().flatten().filter(is_invalid).map(|(key, _)| key.clone()).collect()
 }
 
 /// The target accepts an invalid label that a subscription has already, but its copy in the sandbox cannot have one.
@@ -138,11 +147,14 @@ async fn remove_existing_invalid_labels<T>(resource: &mut Value, name: &str, tar
 where
     T: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone,
 {
-    for label in invalid_labels(resource) {
+    for label in invalid_labels(name, resource) {
+        // A label without an effect can have any value.
+        let accepts_any_value = misspelled_labels::warning(holder_of(name), &label).is_some();
         if let Ok(Some(existing)) = target.read(name).await
-            && existing["labels"][label] == resource["labels"][label]
+            && let Some(stored) = existing["labels"].get(&label)
+            && (accepts_any_value || *stored == resource["labels"][&label])
         {
-            remove(&mut resource["labels"], label);
+            remove(&mut resource["labels"], &label);
         }
     }
 }
@@ -215,7 +227,7 @@ where
     };
     let mut first = versions.first().unwrap_or(&minimal).clone();
     ["schemaSettings", "deadLetterPolicy"].iter().for_each(|field| remove(&mut first, field));
-    invalid_labels(&first).into_iter().for_each(|label| remove(&mut first["labels"], label));
+    invalid_labels(name, &first).iter().for_each(|label| remove(&mut first["labels"], label));
     if let Some(topic) = first.get_mut("topic") {
         *topic = PLACEHOLDER_TOPIC.into();
     }

@@ -15,14 +15,8 @@ pub use self::{
     replay::{Intent, Operation, ReplayHistory},
     timetable::{DelayHistory, Deviation, MAX_DELAY_MS, Timetable},
 };
+pub use crate::model::labels::{DELIVER_AT_LABEL, MAX_OUTSTANDING_LABEL, PAUSED_LABEL, PUSH_RATE_LABEL, UNREAD_LABEL};
 use crate::model::{EncodedMessage, resource::Labels, text::clipped};
-
-pub const DELIVER_AT_LABEL: &str = "landline-deliver-at";
-pub const MAX_OUTSTANDING_LABEL: &str = "landline-max-outstanding";
-pub const PUSH_RATE_LABEL: &str = "landline-push-rate";
-pub const PAUSED_LABEL: &str = "landline-paused";
-pub const UNREAD_LABEL: &str = "landline-unread";
-pub const LABELS: [&str; 5] = [DELIVER_AT_LABEL, MAX_OUTSTANDING_LABEL, PUSH_RATE_LABEL, PAUSED_LABEL, UNREAD_LABEL];
 
 /// What a subscription's labels ask for.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -5,9 +5,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
+    labels::{EXPIRE_AFTER_LABEL, EXPIRE_PREFIX_LABEL},
     resource::Labels,
     text::clipped,
-    topic_labels::{EXPIRE_AFTER_LABEL, EXPIRE_PREFIX_LABEL},
 };
 
 const MIN_PERIOD: Duration = Duration::from_secs(60);

@@ -6,6 +6,7 @@ mod dead_letter_transforms;
 mod deduplication;
 mod diagnosis;
 mod installation;
+mod labels;
 mod messages;
 mod redrive;
 

@@ -19,7 +19,7 @@ use crate::{
         terminal::{self, printable},
     },
     client::{Connection, Target},
-    model::{migration::PURGED_SCHEDULED_HEADER, names::is_project_id},
+    model::{labels::Holder, migration::PURGED_SCHEDULED_HEADER, names::is_project_id},
     resources::{Caller, Failure, Remote},
     rules::misspelled_labels,
 };
@@ -168,7 +168,7 @@ impl Session {
             self.runtime.block_on(self.caller.call(method, path, body)).map_err(|failure| self.explain(path, failure))?;
 
         if let Some(labels) = response["labels"].as_object().filter(|_| method != Method::GET) {
-            for warning in misspelled_labels::warnings(labels.keys()) {
+            for warning in misspelled_labels::warnings(Holder::Any, labels.keys()) {
                 self.status(&format!("landline: warning: {warning}"));
             }
         }

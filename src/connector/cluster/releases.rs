@@ -3,7 +3,7 @@
 use super::liveness::{self, Function, Instance, State};
 use crate::{
     broker::{Engine, EngineError, older_nodes::MARK_OF_0_5},
-    model::topic_labels::DEDUPLICATE_LABEL,
+    model::labels::DEDUPLICATE_LABEL,
     rules::controls::{DELIVER_AT_LABEL, MAX_OUTSTANDING_LABEL, PAUSED_LABEL, PUSH_RATE_LABEL},
 };
 

@@ -15,9 +15,9 @@ use crate::{
     },
     model::{
         EncodedMessage, Topic,
+        labels::{DEDUPLICATE_FOR_LABEL as FOR_LABEL, DEDUPLICATE_LABEL as BY_LABEL},
         resource::Labels,
         text::clipped,
-        topic_labels::{DEDUPLICATE_FOR_LABEL as FOR_LABEL, DEDUPLICATE_LABEL as BY_LABEL},
     },
 };
 

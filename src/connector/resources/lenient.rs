@@ -23,11 +23,7 @@ impl ConnectorConfig {
     }
 
     pub(super) fn labels(&self, given: &Labels) -> Result<Labels, ConnectorError> {
-        let labels = self.tolerate(validate::labels(given), || given.clone())?;
-        for warning in crate::rules::misspelled_labels::warnings(labels.keys()) {
-            tracing::warn!("{warning}");
-        }
-        Ok(labels)
+        self.tolerate(validate::labels(given), || given.clone())
     }
 
     pub(super) fn expiration(&self, given: Option<Option<Span>>) -> Result<ExpirationPolicy, ConnectorError> {

@@ -3,7 +3,7 @@
 use crate::{
     broker::Placement,
     connector::ConnectorError,
-    model::{Topic, resource::Labels, text::clipped, topic_labels::PLACEMENT_LABEL as LABEL},
+    model::{Topic, labels::PLACEMENT_LABEL as LABEL, resource::Labels, text::clipped},
 };
 
 fn parse(labels: &Labels) -> Result<Placement, ConnectorError> {

@@ -10,6 +10,7 @@ use super::{
     listing::{Listing, Page, PageRequest, check_project},
     mask::merge,
     placement::placement_of,
+    spelling,
     topics::new_incarnation,
     undo::Action,
     validate,
@@ -17,7 +18,9 @@ use super::{
 use crate::{
     broker::{Change, Effect, EngineError, Expect, Kind, QueueConfig, QueueStats},
     connector::{ConnectorError, draft::SubscriptionDraft, record, retry_budget::RetryBudget},
-    model::{ExpirationPolicy, PushConfig, Subscription, SubscriptionName, TopicName, export::Export, resource::Labels},
+    model::{
+        ExpirationPolicy, PushConfig, Subscription, SubscriptionName, TopicName, export::Export, labels::Holder, resource::Labels,
+    },
 };
 
 mod cutoffs;
@@ -77,6 +80,9 @@ impl Resources {
         let mut export = self.accept_export(&mut draft, export);
         let topic = TopicName::parse(&draft.topic)?;
         let name = if draft.name.is_empty() { new_name(&topic)? } else { SubscriptionName::parse(&draft.name)? };
+        let existing = async { self.read_subscription(&name).await.map(|(subscription, _)| subscription.labels) };
+        spelling::check_creation(Holder::Subscription, &draft.labels, existing).await?;
+
         let mut subscription = self.blank(name.clone(), topic.clone(), &draft)?;
         let mut exact_durations = ExactDurations::default();
         for field in FIELDS {
@@ -285,6 +291,7 @@ impl Resources {
             if let Err(denied) = authorize(&push, &changed(&before.export, &next.export)) {
                 return Ok(Err(Rejection::Denied(denied)));
             }
+            spelling::check_update(Holder::Subscription, &before.subscription.labels, &next.subscription.labels)?;
             self.check_controls(&before.subscription.labels, &next.subscription.labels).await?;
             if names_dead_letter_topic {
                 self.check_dead_letter_topic(Some(&before.subscription), &next.subscription).await?;

@@ -9,6 +9,7 @@ use super::{
     listing::{Listing, Page, PageRequest, Window, check_project},
     mask::{Path, Paths, copy_part, merge, path},
     placement::check_placement,
+    spelling,
     undo::Action,
     validate,
 };
@@ -21,7 +22,7 @@ use crate::{
         retry_budget::RetryBudget,
     },
     model::{
-        Snapshot, StoragePolicy, Topic, TopicName, incomplete::INCOMPLETE_LABEL, resource::Labels,
+        Snapshot, StoragePolicy, Topic, TopicName, incomplete::INCOMPLETE_LABEL, labels::Holder, resource::Labels,
         survivors::DELETED_TOPICS_TOKEN,
     },
     rules::expiry::Expiry,
@@ -200,6 +201,9 @@ impl Resources {
     /// Creates a topic. If it has a label for expiry, the caller must be allowed to delete the project's subscriptions.
     pub async fn create_topic(&self, draft: TopicDraft) -> Result<DescribedTopic, ConnectorError> {
         let name = TopicName::parse(&draft.name)?;
+        let existing = async { self.read_topic(&name).await.map(|(topic, _)| topic.labels) };
+        spelling::check_creation(Holder::Topic, &draft.labels, existing).await?;
+
         let mut topic = blank(name.clone());
         for field in FIELDS {
             self.set_topic_field(&mut topic, field, &draft).await?;
@@ -302,6 +306,9 @@ impl Resources {
 
             let before = next.topic.clone();
             for field in merge(&paths, &mut merged, draft) {
+                if field == Field::Labels {
+                    spelling::check_update(Holder::Topic, &before.labels, &merged.labels)?;
+                }
                 self.set_topic_field(&mut next, field, &merged).await?;
                 if field == Field::Labels && !next.check_expiry(&before.labels, may_delete, self.broker.now_ms())? {
                     return Ok(None);

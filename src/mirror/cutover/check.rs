@@ -23,8 +23,11 @@ use crate::{
         resource::{Purpose, is_name, project_of, short_lived},
         schemas::Catalog,
     },
-    model::migration::{Audit, Revision},
-    rules::controls::LABELS,
+    model::{
+        labels::{self, Holder},
+        migration::{Audit, Revision},
+    },
+    rules::misspelled_labels,
     stderr::note,
 };
 
@@ -195,9 +198,9 @@ impl End {
         let name = self.side.temporary_name(&self.name, "subscriptions", "probe");
         let kind = delivery.kind();
 
-        // A new subscription is not always allowed to have the labels for delay, pause and limits.
+        // A new subscription is not always allowed to have Landline's labels, or a misspelling of one.
         let mut labels = self.subscription.labels.clone();
-        labels.retain(|label, _| !LABELS.contains(&label.as_str()));
+        labels.retain(|label, _| !label.starts_with(labels::PREFIX) && misspelled_labels::warning(Holder::Any, label).is_none());
         labels.extend(Purpose::Probe.labels());
 
         let mut probe = Subscription {

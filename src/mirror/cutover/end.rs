@@ -15,9 +15,12 @@ use crate::{
         side::Side,
         subscription::{MirrorSubscription, check_direction, mirror_subscription},
     },
-    model::migration::Audit,
+    model::{
+        labels::{Holder, features_of},
+        migration::Audit,
+    },
     resources::Failure,
-    rules::controls::{Controls, LABELS},
+    rules::controls::Controls,
 };
 
 pub(super) struct End {
@@ -51,7 +54,7 @@ impl End {
         }
 
         // Another service stores the labels and does nothing.
-        let has_labels = LABELS.into_iter().any(|label| subscription.labels.contains_key(label));
+        let has_labels = features_of(Holder::Subscription).any(|label| subscription.labels.contains_key(label));
         let is_effective = has_labels && side.schedule_of(&topic, &name).await?.is_some();
         let controls = if is_effective { Controls::of(&subscription.labels) } else { Controls::default() };
 

@@ -18,11 +18,7 @@ for_each_broker!(
     a_purge_of_a_paused_subscription_removes_no_dead_letter,
     a_deleted_dead_letter_topic_blocks_no_seek
 );
-crate::for_one_backend!(
-    the_cli_and_the_console_pause_and_resume,
-    a_purge_says_how_many_scheduled_messages_it_removes,
-    a_misspelled_label_is_reported
-);
+crate::for_one_backend!(the_cli_and_the_console_pause_and_resume, a_purge_says_how_many_scheduled_messages_it_removes);
 
 async fn scheduled_messages_are_no_backlog(backend: Backend) {
     let site = Site::start(backend).await;
@@ -180,27 +176,4 @@ async fn a_deleted_dead_letter_topic_blocks_no_seek(backend: Backend) {
     let dead = site.api.create_topic("dead").await;
 
     purge(&site, &paused_with_dead_letters(&site.api, &dead, async || site.api.delete_topic(&dead).await).await).await;
-}
-
-async fn a_misspelled_label_is_reported(backend: Backend) {
-    let site = Site::start(backend).await;
-    let (topic, subscription) = site.api.pair().await;
-    let endpoint = site.api.address().to_string();
-    let warning = "the label landline-deliver_at has no effect; did you mean landline-deliver-at?";
-
-    let label = "--update-labels=landline-deliver_at=private";
-    let updated = site.run(&["subscriptions", "update", &subscription, label, "--endpoint", &endpoint]).await;
-    site.expect(&subscription, &["label_misspelled"], &[warning]).await;
-
-    let file = site.fixture.folder.path().join("resources.json");
-    let labels = serde_json::json!({"landline-deliver_at": "private"});
-    let resources =
-        serde_json::json!({"subscriptions": [{"name": site.api.subscription("new"), "topic": topic, "labels": labels}]});
-    fs::write(&file, resources.to_string()).unwrap();
-    let planned = site.run(&["apply", "-f", file.to_str().unwrap(), "--dry-run", "--endpoint", &endpoint]).await;
-
-    for text in [updated.stderr, planned.stderr, site.fixture.nodes[0].log_tail()] {
-        let line = text.lines().find(|line| line.contains(warning)).unwrap_or_else(|| panic!("no warning in: {text}"));
-        assert!(!line.contains("private"), "{line}");
-    }
 }

@@ -398,7 +398,7 @@ causes! {
         LABEL_MISSPELLED {
             name: "label_misspelled",
             when: "A label of a subscription or a topic differs from a `landline-` label only in its separators, or in one or two \
-                   letters. Or a subscription has a label that applies only to topics.",
+                   letters. Or the label is on the wrong kind of resource.",
             remedy: "Replace the label with the one that the finding names, or remove it.",
             metric: "None",
         }

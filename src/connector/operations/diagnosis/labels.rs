@@ -5,7 +5,7 @@ use crate::{
     connector::cluster::releases::Release,
     model::{
         Subscription,
-        topic_labels::{self, DEDUPLICATE_LABEL},
+        labels::{DEDUPLICATE_LABEL, Holder, features_of},
     },
     rules::{controls, misspelled_labels},
 };
@@ -13,7 +13,7 @@ use crate::{
 /// The labels that turn something on for a subscription or its topic, and that the `oldest` node ignores.
 pub(super) fn ignored_by(oldest: Release, subscription: &Subscription, topic_deduplicates: bool) -> Vec<&'static str> {
     let is_on = |label: &&str| subscription.labels.get(*label).is_some_and(|value| controls::check(label, value) == Ok(true));
-    let used = controls::LABELS.into_iter().filter(is_on).chain(topic_deduplicates.then_some(DEDUPLICATE_LABEL));
+    let used = features_of(Holder::Subscription).filter(is_on).chain(topic_deduplicates.then_some(DEDUPLICATE_LABEL));
     used.filter(|label| oldest.ignores(label)).collect()
 }
 
@@ -27,12 +27,7 @@ pub(super) fn ignored(facts: &Facts) -> Option<Finding> {
 }
 
 pub(super) fn misspelled(facts: &Facts) -> Option<Finding> {
-    let labels = &facts.subscription.labels;
-    let misplaced = topic_labels::LABELS.into_iter().filter(|label| labels.contains_key(*label));
-
-    let mut warnings = misspelled_labels::warnings(labels.keys());
-    warnings.extend(misplaced.map(|label| format!("the label {label} has no effect; set it on the topic")));
-
+    let warnings = misspelled_labels::warnings(Holder::Subscription, facts.subscription.labels.keys());
     (!warnings.is_empty()).then(|| Finding {
         cause: causes::LABEL_MISSPELLED,
         severity: WARNING,

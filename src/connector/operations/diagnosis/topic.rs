@@ -3,7 +3,7 @@
 use super::{ERROR, Finding, WARNING, causes};
 use crate::{
     connector::resources::topics::StoredTopic,
-    model::incomplete::INCOMPLETE_LABEL,
+    model::{incomplete::INCOMPLETE_LABEL, labels::Holder},
     rules::{expiry::Expiry, misspelled_labels},
 };
 
@@ -24,11 +24,11 @@ pub(crate) fn findings(stored: &StoredTopic) -> Vec<Finding> {
         evidence: Expiry::parse(labels, 0).err().map(|why| format!("They are invalid: {why}.")).into_iter().collect(),
     });
 
-    let warnings = misspelled_labels::warnings(labels.keys());
+    let warnings = misspelled_labels::warnings(Holder::Topic, labels.keys());
     let misspelled = (!warnings.is_empty()).then(|| Finding {
         cause: causes::LABEL_MISSPELLED,
         severity: WARNING,
-        summary: "A label of the topic seems to be misspelled.".into(),
+        summary: "A label of the topic seems to be misspelled or misplaced.".into(),
         evidence: warnings.iter().map(|warning| format!("On this topic, {warning}")).collect(),
     });
 

@@ -2,14 +2,18 @@
 
 use crate::{
     connector::{ConnectorError, resources::Resources, retry_budget::RetryBudget},
-    model::{SubscriptionName, resource::Labels},
-    rules::controls::{self, LABELS, PAUSED_LABEL},
+    model::{
+        SubscriptionName,
+        labels::{Holder, PAUSED_LABEL, features_of},
+        resource::Labels,
+    },
+    rules::controls,
 };
 
 impl Resources {
     /// Checks the labels that a request changes. Those that the subscription has already are accepted as they are.
     pub(in crate::connector) async fn check_controls(&self, before: &Labels, after: &Labels) -> Result<(), ConnectorError> {
-        for label in LABELS {
+        for label in features_of(Holder::Subscription) {
             let previous = before.get(label);
             let Some(value) = after.get(label).filter(|value| Some(*value) != previous) else { continue };
             let is_on = controls::check(label, value).map_err(|why| ConnectorError::argument("Invalid labels", why))?;

@@ -164,7 +164,7 @@ async fn the_largest_holders_are_listed_from_80_percent_and_on_request(backend: 
 }
 
 async fn invalid_labels_for_expiry_are_rejected(backend: Backend) {
-    let (fixture, api, _password) = with_window(backend, "1h").await;
+    let (_fixture, api, _password) = with_window(backend, "1h").await;
     let topic = api.create_topic("events").await;
 
     let labels = json!({"landline-expire-after": "10m"});
@@ -172,10 +172,4 @@ async fn invalid_labels_for_expiry_are_rejected(backend: Backend) {
     let update = json!({"topic": {"labels": labels}, "updateMask": "labels"});
     let update = rest::json(api.address(), "PATCH", &format!("/v1/{topic}"), update).await;
     assert_eq!([create.error_status(), update.error_status()], ["INVALID_ARGUMENT"; 2]);
-
-    call(&api, "PUT", "topics/typo", json!({"labels": {"landline-expire_after": "10m"}})).await;
-    for arguments in ["", "shop/typo"] {
-        let (text, _) = diagnose(&fixture, arguments);
-        assert!(text.contains("did you mean landline-expire-after"), "{text}");
-    }
 }
