@@ -55,8 +55,8 @@ for_one_backend!(a_project_moves_without_a_stop);
 
 /// Ordering keys, each with a publisher that waits for each confirmation.
 const KEYS: usize = 8;
-/// For what comes after a lease has ended, on a busy machine.
-const LONG: Duration = Duration::from_secs(90);
+/// For what comes after a lease and its grace have ended, on a busy machine.
+const LONG: Duration = Duration::from_secs(150);
 
 /// A server, its admin address, and a client in the project.
 struct Place {

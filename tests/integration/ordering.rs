@@ -445,7 +445,8 @@ async fn order_survives_a_crash(backend: Backend) {
 /// Sessions of a new process are not those of the one before, whatever their numbers: a key goes on when the lease of the
 /// session that had it is over, and with the message that was leased.
 async fn a_key_waits_for_what_a_dead_session_holds(backend: Backend) {
-    let mut fixture = Fixture::start(backend).await;
+    // This leaves no time for a grace after the crash.
+    let mut fixture = Fixture::start_with(backend, &[("MAX_ACK_EXTENSION_SECONDS", "10")]).await;
     let api = fixture.api().await;
     let (topic, subscription) = api.pair_with(ordered).await;
     let mut first = api.stream_with(&subscription, |r| r.max_outstanding_messages = 1).await;

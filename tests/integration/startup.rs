@@ -20,7 +20,7 @@ use crate::{
         message::{Build, texts},
         node::{Node, NodeSpec, binary},
         ports, rest, seconds,
-        wait::{SOON, assert_not_before},
+        wait::SOON,
     },
     for_durable_backends, for_every_backend, for_one_backend,
 };
@@ -28,7 +28,6 @@ use crate::{
 for_durable_backends!(
     a_crash_keeps_everything,
     ids_are_unique_across_restarts,
-    leases_end_on_time_across_a_restart,
     what_old_consumers_hold_is_not_the_new_ones_after_a_restart,
 );
 for_one_backend!(
@@ -131,22 +130,6 @@ async fn ids_are_unique_across_restarts(backend: Backend) {
         api.ack(&subscription, &received).await;
     }
     assert_eq!(got, ids);
-}
-
-/// A message that was outstanding at a crash is redelivered, but not before its original 10 s ack deadline.
-async fn leases_end_on_time_across_a_restart(backend: Backend) {
-    let mut fixture = Fixture::start(backend).await;
-    let api = fixture.api().await;
-    let (topic, subscription) = api.pair().await;
-    api.publish_texts(&topic, &["m1"]).await;
-    let since = Instant::now();
-    let first = api.pull(&subscription, 1).await;
-    fixture.crash_and_restart();
-    let api = fixture.api_of_node(0, &api).await;
-    let mut stream = api.stream(&subscription).await;
-    let again = stream.message().await;
-    assert_eq!(again.id(), first[0].id());
-    assert_not_before(since, 9.9, "the lease of 10 s");
 }
 
 /// After a restart, an ordering key stays blocked until its outstanding message is acked, and acking messages delivered before

@@ -239,6 +239,26 @@ impl Fault {
         layout.store.fails_over_by_itself() || !(ends_cleanly || spares_streams)
     }
 
+    /// Whether it can keep all nodes from taking extensions. A message whose delivery is lost then returns only after the grace.
+    pub fn can_be_outage(self, layout: Layout) -> bool {
+        let has_healthy_node = matches!(self.part, Part::Node(_) | Part::Undo)
+            && matches!(self.failure, Failure::Killed | Failure::Restarted | Failure::Reconfigured)
+            && layout.store.nodes() > 1;
+        let is_local = matches!(self.reach(layout), Reach::Nothing | Reach::Topic(_));
+        !(has_healthy_node || is_local || self.part == Part::Balancer)
+    }
+
+    /// Whether the nodes or the broker are simply down, and lose nothing.
+    fn is_plain_outage(self, layout: Layout) -> bool {
+        let is_only = match self.part {
+            Part::AllNodes => true,
+            Part::Node(_) => layout.store.nodes() == 1,
+            Part::Primary => !layout.store.has_replicas(),
+            _ => false,
+        };
+        is_only && matches!(self.failure, Failure::Killed | Failure::Frozen | Failure::Restarted)
+    }
+
     /// Faults with a lower rank begin first, because they need the installation to work when they do.
     fn rank(self) -> u8 {
         match (self.part, self.failure) {
@@ -310,6 +330,13 @@ impl Round {
         };
         let seconds = seconds.parse().unwrap_or_else(|_| panic!("{text}: {seconds:?} is not a number of seconds"));
         Self::new(names.split('+').map(find).collect(), Duration::from_secs_f64(seconds))
+    }
+
+    /// Whether the round has an outage, and nothing else that could end the lease of a worker that keeps extending it.
+    pub fn must_keep_leases(&self, layout: Layout) -> bool {
+        let (outages, others): (Vec<Fault>, Vec<Fault>) = self.faults.iter().partition(|fault| fault.is_plain_outage(layout));
+        let is_harmless = |fault: &Fault| matches!(fault.reach(layout), Reach::Nothing | Reach::Topic(_));
+        !layout.node_scope && !outages.is_empty() && others.iter().all(is_harmless)
     }
 
     /// A round for each fault, in random order. A third of them have a second fault, and a third outlast an ack deadline.

@@ -28,8 +28,8 @@ use crate::placement::spread;
 const PAUSE: Duration = Duration::from_millis(5);
 /// Time a lease of 10 s leaves to settle what was received; later settlements are not booked.
 const FRESH: Duration = Duration::from_secs(7);
-/// The last leases of dead calls end after 10 s; on a busy machine a little more passes between two messages.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The last leases of dead calls end a minute after an outage; on a busy machine a little more passes between two messages.
+const PATIENCE: Duration = Duration::from_secs(120);
 /// Publishers give up on a request after this long, and send the next.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(4);
 /// Ordering keys of each publisher.

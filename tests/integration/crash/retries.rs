@@ -35,8 +35,8 @@ const PUBLISHERS: usize = 2;
 /// Several, because a Redis Cluster stores each on its own primary.
 const SUBSCRIPTIONS: usize = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// Covers a recovery and the leases of pulls whose responses were lost.
-const DEADLINE: Duration = Duration::from_secs(90);
+/// Covers a recovery and the leases of pulls whose responses were lost, with their grace.
+const DEADLINE: Duration = Duration::from_secs(150);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Ack {

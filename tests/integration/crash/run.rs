@@ -17,7 +17,7 @@ use super::{
     storage,
     workload::{LIBRARY_LEASE, Size, Workload, quiet::Listeners},
 };
-use crate::fixture::within;
+use crate::fixture::{wait::GRACE, within};
 
 /// Between the requests of the bystander.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -55,6 +55,10 @@ pub struct Run {
     pub site: Installation,
     pub bounds: Bounds,
     pace: Pace,
+    /// How much later a lost delivery can be repeated, because of an outage in the current round.
+    grace: Duration,
+    /// The same for all rounds so far.
+    longest_grace: Duration,
     /// Those that have begun.
     pub rounds: usize,
     /// Those of the current round.
@@ -71,7 +75,16 @@ impl Run {
         assert!(unserved.is_empty(), "not served without any fault: {unserved:?}");
         join_all(loads.into_iter().map(Load::stop)).await;
         eprintln!("{layout:?}");
-        Self { workload, site, bounds, pace: size.pace, rounds: 0, breaches: Vec::new() }
+        Self {
+            workload,
+            site,
+            bounds,
+            pace: size.pace,
+            grace: Duration::ZERO,
+            longest_grace: Duration::ZERO,
+            rounds: 0,
+            breaches: Vec::new(),
+        }
     }
 
     pub async fn round(&mut self, round: &Round) -> Vec<Breach> {
@@ -89,6 +102,13 @@ impl Run {
         let spares_attempts = !round.faults.iter().any(|fault| fault.can_use_attempts(self.site.layout));
         let job =
             if spares_attempts { Some(within(HANG, "the first job", self.workload.worker.start_job()).await) } else { None };
+        let spanning = if round.must_keep_leases(self.site.layout) {
+            Some(within(HANG, "the job that spans the outage", self.workload.spanning.start_job()).await)
+        } else {
+            None
+        };
+        self.grace = if round.faults.iter().any(|fault| fault.can_be_outage(self.site.layout)) { GRACE } else { Duration::ZERO };
+        self.longest_grace = self.longest_grace.max(self.grace);
         // The faults meet anything from the first requests on new streams to a steady load.
         sleep(round.duration.min(Duration::from_secs(4)) / 4).await;
 
@@ -120,15 +140,18 @@ impl Run {
             self.breaches.push(Rule::Recovery.breach(format!("not served {recovery:.0?} after the repair: {unserved:?}")));
         }
         join_all(self.site.machines.iter().map(|machine| wait_until_served(machine.link.address))).await;
-        let stalled = join_all(scripts.into_iter().map(|script| script.finish(self.bounds.recovery))).await;
+        let stalled = join_all(scripts.into_iter().map(|script| script.finish(self.bounds.recovery + self.grace))).await;
         self.breaches.extend(stalled.into_iter().flatten());
         if let Some(job) = job {
+            self.breaches.extend(job.finish(self.bounds.recovery + self.grace).await);
+        }
+        if let Some(job) = spanning {
             self.breaches.extend(job.finish(self.bounds.recovery).await);
         }
         within(HANG, "the last requests of the round", join_all(loads.into_iter().map(Load::stop))).await;
         let expectations = within(HANG, "the last change of a subscription", changes.stop()).await;
         self.breaches.extend(self.workload.catalog.verify(expectations, self.bounds.stall).await);
-        self.breaches.extend(self.workload.resident.verify(self.bounds.recovery).await);
+        self.breaches.extend(self.workload.resident.verify(self.bounds.recovery + self.grace).await);
         within(HANG, "the removal of the faults' resources", empty_project(&self.workload.scratch)).await;
         self.breaches.extend(storage::check(&self.site.store, self.bounds.recovery).await);
 
@@ -150,7 +173,8 @@ impl Run {
     /// Returns the subscriptions, busy or quiet, that are not served in time.
     async fn wait_until_served(&self, except: &[String], quiet: &Listeners) -> Vec<String> {
         let bound = self.bounds.recovery;
-        let (busy, quiet) = tokio::join!(self.workload.wait_until_served(except, bound), quiet.wait_until_served(bound));
+        let (busy, quiet) =
+            tokio::join!(self.workload.wait_until_served(except, bound), quiet.wait_until_served(bound + self.grace));
         busy.into_iter().map(str::to_owned).chain(quiet).collect()
     }
 
@@ -213,7 +237,9 @@ impl Run {
     /// Waits for the remaining messages, and reports those that do not arrive.
     pub async fn drain(&mut self) -> Vec<Breach> {
         let library_delay = self.site.layout.misrouted_for() + LIBRARY_LEASE;
-        let patience = self.bounds.recovery + if self.workload.libraries.is_empty() { Duration::ZERO } else { library_delay };
+        let patience = self.bounds.recovery
+            + self.longest_grace
+            + if self.workload.libraries.is_empty() { Duration::ZERO } else { library_delay };
         self.workload.paused.audit.set_paused(false);
         within(HANG, "the end of the pause", self.workload.resume()).await;
         let lanes: Vec<_> = self.workload.all_lanes().collect();

@@ -11,7 +11,7 @@ use crate::fixture::{
 
 const BATCH: usize = 20;
 const MESSAGE_BYTES: usize = 16_000;
-const DEADLINE: Duration = Duration::from_secs(90);
+const DEADLINE: Duration = Duration::from_secs(150);
 
 pub struct Stragglers {
     topic: String,

@@ -9,6 +9,7 @@ pub mod quiet;
 pub mod replay;
 mod resident;
 pub mod script;
+mod spanning;
 mod staged;
 pub mod worker;
 
@@ -24,7 +25,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::{
     bystander::Bystander, catalog::Catalog, endpoint::Endpoint, library::Library, quiet::Quiet, replay::Replay,
-    resident::Resident, staged::Staged, worker::Worker,
+    resident::Resident, spanning::Spanning, staged::Staged, worker::Worker,
 };
 use super::{
     audit::Audit,
@@ -110,6 +111,7 @@ pub struct Workload {
     pub quiet: Quiet,
     pub replays: Vec<Replay>,
     pub worker: Worker,
+    pub spanning: Spanning,
     pub resident: Resident,
     /// Only on Redis.
     pub staged: Option<Staged>,
@@ -193,6 +195,7 @@ impl Workload {
         Self {
             quiet,
             replays,
+            spanning: Spanning::create(site.client("spanning", machines).await).await,
             worker: Worker::create(site.client("worker", machines).await).await,
             resident: Resident::start(site.client("resident", 1).await).await,
             staged,

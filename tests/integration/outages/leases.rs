@@ -13,7 +13,7 @@ use crate::{
         eventually,
         node::Node,
         timestamp,
-        wait::{SOON, assert_not_before},
+        wait::{GRACE, SOON, assert_not_before},
         within,
     },
     for_durable_backends, for_one_backend, for_two_nodes, tests_on,
@@ -40,6 +40,7 @@ for_one_backend!(the_grace_ends_at_the_longest_extension);
 /// Longer than the ack deadline of [`Jobs`].
 const OUTAGE: Duration = Duration::from_secs(12);
 const LONG: Duration = Duration::from_secs(200);
+const SHORT_EXTENSIONS: &[(&str, &str)] = &[("MIN_ACK_EXTENSION_SECONDS", "1")];
 
 /// Outstanding messages of a subscription with exactly-once delivery, which rejects the ack IDs of leases that have ended.
 struct Jobs {
@@ -85,7 +86,7 @@ async fn assert_without_grace(fixture: &Fixture, event: impl Future) {
 }
 
 async fn assert_leases_survive(backend: Backend, outage: impl AsyncFnOnce(&mut Fixture)) {
-    let mut fixture = Fixture::start(backend).await;
+    let mut fixture = Fixture::start_with(backend, SHORT_EXTENSIONS).await;
     let expired = Jobs::start(fixture.api().await, 1, 10).await;
     expired.extend(0, 1).await;
     sleep(Duration::from_secs(5)).await;
@@ -199,7 +200,7 @@ async fn a_push_gets_no_grace(backend: Backend) {
 }
 
 async fn a_crash_loop_gives_a_second_grace_only_to_an_extended_lease(backend: Backend) {
-    let mut fixture = Fixture::start(backend).await;
+    let mut fixture = Fixture::start_with(backend, SHORT_EXTENSIONS).await;
     let started = Instant::now();
     let dead = Jobs::start(fixture.api().await, 1, 10).await;
     let alive = Jobs::start(fixture.api().await, 1, 10).await;
@@ -215,7 +216,7 @@ async fn a_crash_loop_gives_a_second_grace_only_to_an_extended_lease(backend: Ba
             break;
         }
     }
-    assert_not_before(started, 60.0, "the message of the dead worker returned");
+    assert_not_before(started, GRACE.as_secs_f64(), "the message of the dead worker returned");
     alive.extend(0, 600).await;
 }
 
