@@ -23,7 +23,7 @@ async function askNode() {
 
 const header = document.querySelector(SESSION);
 if (header) {
-  tabs.postMessage(header.outerHTML);
+  tabs.postMessage(header.closest(".session").outerHTML);
   tabs.addEventListener("message", (event) => adoptSession(event.data));
   document.addEventListener("htmx:beforeSwap", (event) => adoptSession(event.detail.serverResponse));
   // If the node is unreachable, a form reports that when it is sent.
