@@ -36,6 +36,8 @@ let pending = [];
 let [received, skipped] = [0, 0];
 /** When the stream last showed that it works. Null unless a stream has started since the user last paused. @type {Date | null} */
 let heard = null;
+/** What the current stream lacks although it is live. */
+let caveat = "";
 
 /**
  * Changes only whitespace. JSON.stringify would round numbers and drop duplicate keys.
@@ -108,22 +110,23 @@ function showState(text, tone = "", reason = "") {
   toggle.textContent = connection ? "Pause" : "Resume";
 }
 
-/** @param {string} text A warning to show at this place among the messages. @returns {void} */
-function markGap(text) {
+/** Says at this place among the messages that some may be missing. @param {Date} since @returns {void} */
+function markGap(since) {
+  const [from, to] = [since, new Date()].map((time) => time.toISOString().replace(/\.\d+/, ""));
   draw();
-  list.prepend(element("p", "notice warning", text));
+  list.prepend(element("p", "notice warning", `The tail was interrupted. Messages published from ${from} to ${to} may be missing.`));
 }
 
 /** @param {{type: string, message?: Message, count?: number, node?: string, error?: string}} event @returns {void} */
 function handle(event) {
   if (event.type === "error") throw new Error(event.error);
-  if (event.type === "ready" && heard) {
-    const [from, to] = [heard, new Date()].map((time) => time.toISOString().replace(/\.\d+/, ""));
-    markGap(`The tail was interrupted. Messages published from ${from} to ${to} may be missing.`);
+  if (event.type === "ready") {
+    caveat = "";
+    if (heard) markGap(heard);
   }
   heard = new Date();
 
-  if (event.type === "unreachable") markGap(`Node ${event.node} did not respond. Messages published through it may be missing.`);
+  if (event.type === "unreachable") caveat = `Node ${event.node} did not respond. Messages published through it may be missing.`;
   if (event.type === "skipped") skipped += event.count;
   if (event.type === "message") {
     received += 1;
@@ -168,7 +171,7 @@ async function read(signal) {
       lines[0] = partial + lines[0];
       partial = lines.pop();
       lines.filter(Boolean).forEach((line) => handle(JSON.parse(line)));
-      showState("live", "good");
+      showState("live", "good", caveat);
       expectData();
     }
   } finally {
