@@ -125,9 +125,26 @@ class OnRedis(unittest.TestCase):
         self.grant({"shop": "editor"})
         wait_until(lambda: "denied" in self.show(bank, "/subscriptions/bank/ledger", "bank-denied"), "the denial", seconds=30)
 
+        self.check_new_sign_in(shop)
         self.check_sign_out(shop)
         self.check_failed_attempts()
         self.assertNotIn(SECRET, self.nodes[0].output())
+
+    def check_new_sign_in(self, page: Page) -> None:
+        """A tab on the other node has the earlier session's token in its forms."""
+        page.goto(f"{self.urls[1]}/subscriptions/shop/shipping")
+        token = page.locator("#delivery [name=csrf]")
+        earlier = token.input_value()
+
+        # The provider still knows the user.
+        other = page.context.new_page()
+        other.goto(f"{self.urls[0]}/login/start")
+        expect(other.locator(".session")).to_contain_text("shop@shop.example")
+        other.close()
+
+        expect(token).not_to_have_value(earlier)
+        page.get_by_role("button", name="Pause delivery").click()
+        expect(page.get_by_role("status")).to_contain_text("was paused")
 
     def check_sign_out(self, page: Page) -> None:
         """It ends the session on every node, also for an open tail and for a copy of the cookie."""
