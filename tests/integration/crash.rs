@@ -3,6 +3,7 @@
 mod audit;
 mod failovers;
 mod faults;
+mod final_acks;
 pub mod installation;
 mod load;
 mod long_run;

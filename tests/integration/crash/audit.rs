@@ -7,6 +7,7 @@ use std::{
 };
 
 use super::{
+    final_acks::FinalAcks,
     load::{DUE, Rules, unix_ms},
     rule::{Breach, Rule, assert_none},
 };
@@ -91,6 +92,8 @@ struct Page {
     newest_pushed: HashMap<String, (u64, Instant)>,
     /// Messages that the endpoint processed after one of their key with a higher number, and that number.
     pushed_late: Vec<(u64, u64)>,
+    /// By ordering key, where a failed delivery brings the later ones back.
+    final_acks: HashMap<String, FinalAcks>,
     settled: usize,
     /// The highest number with a confirmed ack.
     newest_acked: u64,
@@ -105,9 +108,16 @@ impl Page {
             last_compared: HashMap::new(),
             newest_pushed: HashMap::new(),
             pushed_late: Vec::new(),
+            final_acks: HashMap::new(),
             settled: 0,
             newest_acked: 0,
         }
+    }
+
+    /// `None` if every confirmed ack of the message is final.
+    fn final_acks(&mut self, received: &Received) -> Option<&mut FinalAcks> {
+        let key = &received.message.ordering_key;
+        (self.rules.takes_back() && !key.is_empty()).then(|| self.final_acks.entry(key.clone()).or_default())
     }
 }
 
@@ -236,13 +246,14 @@ impl Audit {
         }
         let page = &mut books.pages[subscription];
         let rules = page.rules;
+        let is_ack_final = page.final_acks(received).is_none_or(|acks| acks.delivered(payload, &received.ack_id));
         let fate = page.fates.entry(payload).or_insert_with(Fate::new);
         let sure = fate.deliveries > 0 && !books.forgetting && books.forgot.is_none_or(|at| fate.last > at);
         let since = now - fate.last;
         // Without exactly-once, the ack of a delivery that is over counts as well, and may overtake the next on its way.
         let over = rules.takes_back() || !sure || since >= EARLY;
         let fresh = !rules.exactly_once && now - fate.acked_at < LEASE;
-        if fate.acked && !(fresh && over) {
+        if fate.acked && is_ack_final && !(fresh && over) {
             let excuse = if fresh { Excuse::LostLease } else { fate.overtaken(&rules) };
             wrong.push((Rule::Acks, "came after its confirmed ack".to_owned(), excuse));
         }
@@ -370,7 +381,11 @@ impl Audit {
 
     /// An ack was confirmed.
     pub fn acked(&self, subscription: usize, received: &Received) {
-        self.acked_number(subscription, number(received.text()));
+        let payload = number(received.text());
+        if let Some(acks) = self.books().pages[subscription].final_acks(received) {
+            acks.acked(payload, &received.ack_id);
+        }
+        self.acked_number(subscription, payload);
     }
 
     /// The ack of the message with this number was confirmed.
@@ -384,6 +399,9 @@ impl Audit {
 
     /// A nack is about to be sent.
     pub fn nack_sent(&self, subscription: usize, received: &Received) {
+        if let Some(acks) = self.books().pages[subscription].final_acks(received) {
+            acks.failed(number(received.text()));
+        }
         self.with(subscription, received, |fate| {
             fate.returned = true;
             fate.note("nack sent");
