@@ -67,7 +67,7 @@ use super::{
     deduplication::Deduplicated,
     outages::{Knowledge, Outages},
     queue::{
-        self, Effects, Need, Removed, Seen,
+        self, Effects, Need, Seen,
         bits::{self, BLOCK},
         topic_log,
     },
