@@ -4,6 +4,7 @@
 //! permissions of its IAM roles.
 
 mod account;
+mod actions;
 mod activity;
 mod assets;
 mod broker;
@@ -17,12 +18,15 @@ mod json;
 mod login;
 mod messages;
 mod names;
+mod once;
 mod overview;
 mod policy;
+mod problem;
 mod publish;
 mod redrive;
 mod redrive_form;
 mod schemas;
+mod seek;
 mod sessions;
 mod sign_on;
 mod snapshots;
@@ -33,6 +37,7 @@ mod subscriptions;
 mod table;
 mod tail;
 mod topics;
+mod typed;
 mod undo;
 mod visit;
 
@@ -58,8 +63,8 @@ use super::{
 };
 use crate::connector::schemas::SchemaView;
 use crate::{
-    connector::export::Stored,
-    model::{Topic, access::Permission as P},
+    connector::{export::Stored, resources::topics::TopicView},
+    model::access::Permission as P,
 };
 
 fn declared() -> Routes {
@@ -80,10 +85,10 @@ fn declared() -> Routes {
         .route("/sessions/{id}/end", Admins, post(sessions::end))
         .route("/logout", Filtered, post(login::leave))
         .route("/topics", Filtered, get(topics::list))
-        .route("/topics/new", InSomeProject(P::TopicsCreate), editor::create_route::<Topic>())
+        .route("/topics/new", InSomeProject(P::TopicsCreate), editor::create_route::<TopicView>())
         .route("/topics/{project}/{id}", On(&[P::TopicsGet]), get(topics::page))
-        .route("/topics/{project}/{id}/edit", On(&[P::TopicsUpdate]), editor::edit_route::<Topic>())
-        .route("/topics/{project}/{id}/delete", On(&[P::TopicsDelete]), post(editor::delete::<Topic>))
+        .route("/topics/{project}/{id}/edit", On(&[P::TopicsUpdate]), editor::edit_route::<TopicView>())
+        .route("/topics/{project}/{id}/delete", On(&[P::TopicsDelete]), post(editor::delete::<TopicView>))
         .route("/topics/{project}/{id}/policy", On(&[P::TopicsGetIamPolicy]), policy::route("topics"))
         .route("/topics/{project}/{id}/publish", On(&[P::TopicsPublish]), post(publish::submit))
         .route("/topics/{project}/{id}/tail", On(&[P::TopicsAttachSubscription]), get(tail::of_topic))
@@ -96,13 +101,13 @@ fn declared() -> Routes {
         .route("/subscriptions/{project}/{id}/messages", Messages, get(messages::page))
         .route("/subscriptions/{project}/{id}/tail", Messages, get(tail::of_subscription))
         .route("/subscriptions/{project}/{id}/redrive", Messages, post(redrive::submit))
-        .route("/subscriptions/{project}/{id}/seek", On(&[P::SubscriptionsConsume]), post(changes::seek))
-        .route("/subscriptions/{project}/{id}/purge", On(&[P::SubscriptionsConsume]), post(changes::purge))
-        .route("/subscriptions/{project}/{id}/snapshot", On(&[P::SubscriptionsConsume]), post(changes::snapshot))
+        .route("/subscriptions/{project}/{id}/seek", On(&[P::SubscriptionsConsume]), post(seek::seek))
+        .route("/subscriptions/{project}/{id}/purge", On(&[P::SubscriptionsConsume]), post(seek::purge))
+        .route("/subscriptions/{project}/{id}/snapshot", On(&[P::SubscriptionsConsume]), post(seek::snapshot))
         .route("/subscriptions/{project}/{id}/pause", On(&[P::SubscriptionsUpdate]), post(changes::pause))
         .route("/subscriptions/{project}/{id}/resume", On(&[P::SubscriptionsUpdate]), post(changes::resume))
         .route("/snapshots", Filtered, get(snapshots::list))
-        .route("/snapshots/{project}/{id}/delete", On(&[P::SnapshotsDelete]), post(changes::delete_snapshot))
+        .route("/snapshots/{project}/{id}/delete", On(&[P::SnapshotsDelete]), post(snapshots::delete))
         .route("/snapshots/{project}/{id}/policy", On(&[P::SnapshotsGetIamPolicy]), policy::route("snapshots"))
         .route("/schemas", Filtered, get(schemas::list))
         .route("/schemas/{project}/{id}", On(&[P::SchemasGet, P::SchemasListRevisions]), get(schemas::page))
@@ -115,6 +120,7 @@ pub(super) fn routes(admin: &Arc<Admin>) -> Router<Arc<Admin>> {
         .into_router()
         .method_not_allowed_fallback(not_found)
         .fallback(not_found)
+        .layer(from_fn_with_state(admin.clone(), once::guard))
         .layer(from_fn_with_state(admin.clone(), gate::authenticate))
         .route("/login", get(login::answer).post(login::answer))
         .route("/login/start", get(sign_on::start))

@@ -82,18 +82,19 @@ impl Requester<'_> {
         resources: &Resources,
         draft: TopicDraft,
         mask: &[String],
+        expected_version: Option<u64>,
     ) -> Result<DescribedTopic, AdmissionError> {
         let required = Requirements::set_expiry(&draft.name);
         let may_delete = self
             .under_policies()
             .is_none_or(|(guard, caller)| missing(guard, caller, &required).is_ok_and(|missing| missing.is_empty()));
-        if let Some(topic) = resources.update_topic_as(&draft, mask, may_delete).await? {
+        if let Some(topic) = resources.update_topic_as(&draft, mask, expected_version, may_delete).await? {
             return Ok(topic);
         }
 
         // Audit mode only logs the denial.
         self.authorize(&required).await?;
-        Ok(resources.update_topic(draft, mask).await?)
+        Ok(resources.update_topic_at(&draft, mask, expected_version).await?)
     }
 
     async fn authorize(self, required: &Requirements) -> Result<(), AdmissionError> {

@@ -19,7 +19,7 @@ pub(super) mod redis_stream;
 pub(super) mod resolved;
 pub(super) mod route;
 pub mod schemas;
-pub(super) mod snapshots;
+pub(crate) mod snapshots;
 mod spelling;
 pub(super) mod subscriptions;
 mod survivors;
@@ -51,6 +51,11 @@ use crate::{
     broker::{Engine, Kind},
     model::{SubscriptionName, TopicName, budget::Pools},
 };
+
+/// Fails if the caller has based a change on another version of its record.
+fn check_version(expected: Option<u64>, found: u64) -> Result<(), ConnectorError> {
+    if expected.is_none_or(|expected| expected == found) { Ok(()) } else { Err(ConnectorError::Contended) }
+}
 
 /// Creates, reads, changes and deletes resources, and caches them for publishing and delivery.
 pub(crate) struct Resources {

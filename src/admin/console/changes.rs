@@ -5,19 +5,17 @@ use http::StatusCode;
 
 use super::{
     exchange::{Answer, Failure, TEXT, answer, see_other},
-    gate, names, undo,
+    gate, names,
+    once::Completed,
+    problem::Problem,
+    undo,
     visit::{ResourcePath, Visit},
 };
 use crate::{
     admin::audit::finish,
     audit::{Pending, Record, acting, method},
-    auth::Requirements,
     broker::Kind,
-    connector::{
-        ConnectorError, SeekBy, SeekTo,
-        draft::{SnapshotDraft, Span},
-    },
-    model::{SnapshotName, SubscriptionName},
+    model::SubscriptionName,
 };
 
 /// What a change did.
@@ -39,6 +37,10 @@ impl Done {
     pub fn with_log(text: String, logged: String) -> Self {
         Self { logged: Some(logged), ..Self::from(text) }
     }
+
+    pub fn creating(self, name: &str) -> Self {
+        Self { created: Some(name.to_owned()), ..self }
+    }
 }
 
 /// Carries a change out, notes it, and shows the page it was made on.
@@ -54,16 +56,29 @@ pub async fn change<T: Into<Done>>(
     Ok(respond(visit, done.text, &back))
 }
 
+/// The same for a form that marks the field of a problem.
+pub async fn try_change<T: Into<Done>>(
+    visit: &Visit,
+    record: Record,
+    back: String,
+    work: impl Future<Output = Result<T, Problem>> + Send,
+) -> Result<Answer, Problem> {
+    let mut rejected = None;
+    let outcome =
+        change(visit, record, back, async { work.await.map_err(|problem| rejected.insert(problem).failure.clone()) }).await;
+    outcome.map_err(|failure| rejected.unwrap_or_else(|| failure.into()))
+}
+
 /// The same for a purge or a deletion of the resource `name`. The notice offers to undo it.
 pub async fn undoable_change(
     visit: &Visit,
     record: Record,
     name: &str,
     back: String,
-    work: impl Future<Output = Result<String, Failure>> + Send,
-) -> Result<Answer, Failure> {
+    work: impl Future<Output = Result<String, Problem>> + Send,
+) -> Result<Answer, Problem> {
     let started_ms = visit.connector.engine().now_ms();
-    let mut response = change(visit, record, back, work).await?;
+    let mut response = try_change(visit, record, back, work).await?;
 
     if let Some(gate::Notice(text)) = response.extensions_mut().get_mut()
         && let Some(link) = undo::find_link(visit, name, started_ms).await
@@ -84,12 +99,16 @@ pub fn audited(mut pending: Pending, outcome: Result<Done, Failure>) -> Result<D
 
 /// Returns `text` to a script, or shows it to a browser on the page `back`.
 pub fn respond(visit: &Visit, text: String, back: &str) -> Answer {
-    if !visit.is_browser() {
-        return answer(StatusCode::OK, TEXT, text + "\n");
-    }
+    let completed = Completed { text: text.clone(), page: back.to_owned() };
+    let mut response = if visit.is_browser() {
+        let mut response = see_other(back);
+        response.extensions_mut().insert(gate::Notice(text));
+        response
+    } else {
+        answer(StatusCode::OK, TEXT, text + "\n")
+    };
 
-    let mut response = see_other(back);
-    response.extensions_mut().insert(gate::Notice(text));
+    response.extensions_mut().insert(completed);
     response
 }
 
@@ -98,56 +117,14 @@ pub fn check_sure(visit: &Visit) -> Result<(), Failure> {
     if visit.ask.field("sure") == "yes" { Ok(()) } else { Err(Failure::bad("Select the checkbox to confirm.")) }
 }
 
+/// The same, and marks the checkbox.
+pub fn confirmed(visit: &Visit) -> Result<(), Problem> {
+    check_sure(visit).map_err(|failure| Problem { field: "sure".into(), ..failure.into() })
+}
+
 /// A full name, or an id in the project.
 pub fn full(text: &str, project: &str, collection: &str) -> String {
     if text.contains('/') { text.to_owned() } else { format!("projects/{project}/{collection}/{text}") }
-}
-
-/// Moves the subscription to a time or a snapshot.
-pub async fn seek(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
-    let name = SubscriptionName::new(&project, &id)?;
-    let back = names::path_of("subscriptions", name.as_str());
-    let (time, snapshot) = (visit.ask.field("time").trim(), visit.ask.field("snapshot").trim());
-    let field = point(time).ok().map(|_| format!("time={time}"));
-    let record = visit.record((method::SEEK, "seek"), name.as_str()).with_fields(field.as_slice());
-    undoable_change(&visit, record, name.as_str(), back, async {
-        check_sure(&visit)?;
-        let target = match (time, snapshot) {
-            ("", "") => None,
-            ("", snapshot) => Some(SeekTo::Snapshot(full(snapshot, &project, "snapshots"))),
-            (time, "") => Some(SeekTo::Time(point(time)?)),
-            _ => return Err(Failure::bad("Specify a time or a snapshot, not both.")),
-        };
-        visit.requester()?.check(&Requirements::seek(name.as_str(), target.as_ref())).await?;
-
-        let purged = visit.connector.delivery.seek(&name, target, SeekBy::DeliveryTime).await?;
-        let to = if time.is_empty() { format!("the snapshot {snapshot}") } else { time.to_owned() };
-        Ok(format!("The subscription was moved to {to}.{}", describe_purged(purged)))
-    })
-    .await
-}
-
-fn describe_purged(scheduled: u64) -> String {
-    if scheduled == 0 { String::new() } else { format!(" Removed scheduled messages: {scheduled}.") }
-}
-
-fn point(text: &str) -> Result<Span, Failure> {
-    let wrong = || Failure::bad(format!("{text:?} must be a time such as 2026-01-31T12:00:00Z."));
-    let time: prost_types::Timestamp = text.parse().map_err(|_| wrong())?;
-    Ok(Span { seconds: time.seconds, nanos: time.nanos })
-}
-
-/// Acknowledges everything published until now.
-pub async fn purge(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
-    let name = SubscriptionName::new(&project, &id)?;
-    let back = names::path_of("subscriptions", name.as_str());
-    undoable_change(&visit, visit.record((method::SEEK, "purge"), name.as_str()), name.as_str(), back, async {
-        check_sure(&visit)?;
-        let now = Span::from_ms(visit.connector.engine().now_ms());
-        let purged = visit.connector.delivery.seek(&name, Some(SeekTo::Time(now)), SeekBy::PublishTime).await?;
-        Ok(format!("Everything published before now counts as acknowledged.{}", describe_purged(purged)))
-    })
-    .await
 }
 
 pub async fn pause(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
@@ -165,37 +142,6 @@ async fn set_paused(visit: &Visit, name: &SubscriptionName, is_paused: bool) -> 
         visit.connector.resources.set_paused(name, is_paused).await?;
         visit.connector.monitor.inventory.invalidate(Kind::Subscription, name.as_str()).await;
         Ok(format!("The subscription was {action}d."))
-    })
-    .await
-}
-
-/// Takes a snapshot of the subscription.
-pub async fn snapshot(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
-    let name = SubscriptionName::new(&project, &id)?;
-    let back = names::path_of("subscriptions", name.as_str());
-    change(&visit, visit.record((method::CREATE_SNAPSHOT, "create snapshot"), name.as_str()), back, async {
-        let given = visit.ask.field("snapshot").trim();
-        let full = if given.is_empty() { String::new() } else { full(given, &project, "snapshots") };
-        let _creating = visit.requester()?.admit(&Requirements::create_snapshot(&full, name.as_str())).await?;
-
-        let view =
-            visit.connector.resources.create_snapshot(SnapshotDraft { name: full, ..SnapshotDraft::default() }, &name).await?;
-        let done = Done::from(format!("The snapshot {} was created.", view.snapshot.name));
-        Ok(Done { created: Some(view.snapshot.name.to_string()), ..done })
-    })
-    .await
-}
-
-/// Deletes a snapshot.
-pub async fn delete_snapshot(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
-    let name = SnapshotName::new(&project, &id)?;
-    change(&visit, visit.record((method::DELETE_SNAPSHOT, "delete snapshot"), name.as_str()), "/snapshots".into(), async {
-        check_sure(&visit)?;
-        visit.connector.resources.delete_snapshot(&name).await.map_err(|error| match error {
-            ConnectorError::NotFound(_) => Failure::new(StatusCode::NOT_FOUND, format!("There is no snapshot {name}.")),
-            error => error.into(),
-        })?;
-        Ok(format!("The snapshot {name} was deleted."))
     })
     .await
 }

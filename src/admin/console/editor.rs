@@ -2,9 +2,11 @@
 
 mod export;
 mod form;
+mod merge;
 mod schema;
 mod subscription;
 mod topic;
+mod wording;
 
 use std::sync::Arc;
 
@@ -15,20 +17,27 @@ use axum::{
 };
 use http::{Method, StatusCode};
 
-use self::form::{Field, Form};
+use self::form::{Field, Form, Role};
 use super::{
-    changes::{change, undoable_change},
+    actions::{self, Target, identify},
+    changes::{try_change, undoable_change},
     exchange::{Answer, Failure, Frame, render},
     names,
+    problem::Problem,
+    typed::ID_RULE,
     visit::{ResourcePath, Visit},
 };
 use crate::{
-    admin::{Admin, audit::Action},
+    admin::{Admin, access::allows, audit::Action},
     audit::Record,
     auth::Requirements,
     broker::Kind,
-    connector::Connector,
+    connector::{Connector, ConnectorError},
+    model::{TopicName, names::is_project_id},
 };
+
+/// How often a form is merged again because its resource changed during the save.
+const MAX_MERGES: usize = 16;
 
 /// A kind of resource that has a form. Names are full resource names.
 pub(super) trait Editable: Sized + Send + Sync + 'static {
@@ -45,9 +54,19 @@ pub(super) trait Editable: Sized + Send + Sync + 'static {
     fn creation(visit: &Visit, name: &str, _form: &Form) -> Record {
         visit.record(Self::CREATE, name)
     }
+    /// Adjusts the merged form of an existing resource.
+    fn prepare(&self, _visit: &Visit, _form: &mut Form) -> impl Future<Output = ()> + Send {
+        async {}
+    }
     fn read(connector: &Connector, name: &str) -> impl Future<Output = Result<Self, Failure>> + Send;
-    /// Updates `current`, or creates the resource, if the caller meets the [`Requirements`] of that change.
-    fn save(visit: &Visit, name: &str, form: &Form, current: Option<&Self>) -> impl Future<Output = Result<(), Failure>> + Send;
+    /// Updates `current`, or creates the resource, if the caller meets the [`Requirements`] of that change. Fails as
+    /// [contended](ConnectorError::Contended) if `current` is out of date.
+    fn save(
+        visit: &Visit,
+        name: &str,
+        form: &Form,
+        current: Option<&Current<Self>>,
+    ) -> impl Future<Output = Result<(), Problem>> + Send;
     fn delete(connector: &Connector, name: &str) -> impl Future<Output = Result<(), Failure>> + Send;
 }
 
@@ -59,88 +78,223 @@ pub(super) fn edit_route<R: Editable>() -> MethodRouter<Arc<Admin>> {
     get(edit::<R>).post(edit::<R>)
 }
 
+/// A resource as it was read for its form.
+pub(super) struct Current<R> {
+    resource: R,
+    version: u64,
+    generation: String,
+}
+
 #[derive(Template)]
 #[template(path = "editor.html")]
 struct Page {
     frame: Frame,
     form: Form,
     is_new: bool,
+    generation: String,
     back: String,
-    problem: Option<String>,
+    problem: Option<Problem>,
+}
+
+impl Page {
+    fn problem_at(&self, field: &Field) -> Option<&str> {
+        self.problem.as_ref().filter(|problem| problem.field == field.name).map(|problem| problem.failure.text.as_str())
+    }
+
+    /// The attributes of a field's element.
+    fn marks(&self, field: &Field) -> &'static str {
+        if self.problem_at(field).is_some() || field.conflict.is_some() {
+            r#" aria-invalid="true" autofocus"#
+        } else if self.problem.is_none() && field.is_required && field.control == "text" && field.value.is_empty() {
+            " autofocus"
+        } else {
+            ""
+        }
+    }
 }
 
 async fn create<R: Editable>(visit: Visit) -> Result<Answer, Failure> {
     visit.require_operator()?;
-    visit.inventory().await?;
-    let first_project = visit.topics().first().map(|topic| topic.name.project().to_owned());
+    let is_posted = visit.ask.method == Method::POST;
+    let project = if is_posted { None } else { first_project::<R>(&visit).await? };
     let mut fields = vec![
-        Field::text("project", "Project", first_project).required().section("Name"),
+        Field::text("project", "Project", project).required().section("Name"),
         Field::text("id", "ID", None).required().hint("3 to 255 characters, starting with a letter."),
     ];
     fields.extend(R::fields(None));
-    let form = Form::new(fields, if visit.ask.method == Method::POST { &visit.ask.form } else { &visit.ask.query });
-    let name = full_name::<R>(form.text("project"), form.text("id"));
-    respond::<R>(&visit, &name, form, None).await
+    let form = Form::new(fields, if is_posted { &visit.ask.form } else { &visit.ask.query });
+    if !is_posted {
+        return show::<R>(&visit, form, None, None);
+    }
+
+    match save_new::<R>(&visit, &form).await {
+        Ok(answer) => Ok(answer),
+        Err(problem) => show::<R>(&visit, form, None, Some(problem)),
+    }
+}
+
+/// The project to offer: one in which the user may create the resource, preferably with topics. The audit log's topic does not
+/// count, and a grant on its project alone does not either.
+async fn first_project<R: Editable>(visit: &Visit) -> Result<Option<String>, Failure> {
+    let (projects, log) = (visit.projects("").await?, visit.admin.audit_log());
+    let topics = visit.topics();
+
+    let in_use = topics.iter().filter(|topic| Some(&topic.name) != log.topic()).map(|topic| topic.name.project());
+    let others =
+        projects.iter().map(String::as_str).filter(|project| log.topic().is_none_or(|audit| audit.project() != *project));
+    let first = in_use.chain(others).find(|project| allows(visit.access.held_under(project, None), R::COLLECTION, "create"));
+    Ok(first.map(str::to_owned))
+}
+
+async fn save_new<R: Editable>(visit: &Visit, form: &Form) -> Result<Answer, Problem> {
+    let (project, id) = (form.text("project"), form.text("id"));
+    if !is_project_id(project) {
+        return Err(form.invalid("project", "must have 1 to 255 letters, digits or -_.:~+%"));
+    }
+    // All kinds of resources have the same IDs.
+    TopicName::new(project, id).map_err(|_| form.invalid("id", ID_RULE))?;
+
+    // An outsider must not add the record of a failed change to the project's activity.
+    let name = full_name::<R>(project, id);
+    let permitted = visit.requester()?.check(&Requirements::create(R::KIND, &name)).await;
+    permitted.map_err(|error| Problem::from(error).marking("project", "Project"))?;
+
+    try_change(visit, R::creation(visit, &name, form), names::path_of(R::COLLECTION, &name), async {
+        R::save(visit, &name, form, None).await?;
+        visit.connector.monitor.inventory.invalidate(R::KIND, &name).await;
+        Ok(format!("The {} {name} was created.", R::NOUN))
+    })
+    .await
+}
+
+/// A resource, and the request's form merged with it.
+struct Editing<R> {
+    current: Current<R>,
+    form: Form,
+}
+
+impl<R: Editable> Editing<R> {
+    async fn open(visit: &Visit, name: &str) -> Result<Self, Failure> {
+        // The version is read first, so it is never newer than the values.
+        let (version, generation) = identify(visit, name).await?;
+        let resource = R::read(&visit.connector, name).await?;
+
+        let mut form = Form::new(R::fields(Some(&resource)), &visit.ask.form);
+        resource.prepare(visit, &mut form).await;
+        Ok(Self { current: Current { resource, version, generation }, form })
+    }
+
+    fn check_conflicts(&self, visit: &Visit) -> Result<(), Problem> {
+        let shown = visit.ask.field("generation");
+        let mut labels: Vec<_> =
+            self.form.fields.iter().filter(|field| field.conflict.is_some()).map(|field| field.label).collect();
+        labels.dedup();
+
+        let change = if !shown.is_empty() && shown != self.current.generation {
+            format!("deleted this {} and created it again", R::NOUN)
+        } else if !labels.is_empty() {
+            format!("changed {}", labels.join(", "))
+        } else {
+            return Ok(());
+        };
+        Err(Problem::conflict(format!(
+            "Nothing was saved, because of a conflict: someone else {change} after you opened the form. It now shows your changes \
+             on top of theirs. Review it, and save again."
+        )))
+    }
+
+    async fn submit(&mut self, visit: &Visit, name: &str) -> Result<Answer, Problem> {
+        self.check_conflicts(visit)?;
+        let record = visit.record(R::UPDATE, name).with_fields(&self.form.update_mask());
+        try_change(visit, record, names::path_of(R::COLLECTION, name), self.save(visit, name)).await
+    }
+
+    async fn save(&mut self, visit: &Visit, name: &str) -> Result<String, Problem> {
+        for _ in 0..MAX_MERGES {
+            if self.form.update_mask().is_empty() {
+                return Ok("Nothing was changed.".to_owned());
+            }
+
+            let saved = R::save(visit, name, &self.form, Some(&self.current)).await;
+            match saved {
+                Ok(()) => {
+                    visit.connector.monitor.inventory.invalidate(R::KIND, name).await;
+                    return Ok(format!("The {} {name} was updated.", R::NOUN));
+                }
+                Err(problem) if problem.cause.as_deref() == Some(&ConnectorError::Contended) => {
+                    *self = Self::open(visit, name).await?;
+                    self.check_conflicts(visit)?;
+                }
+                Err(problem) => return Err(problem),
+            }
+        }
+        Err(ConnectorError::Contended.into())
+    }
 }
 
 async fn edit<R: Editable>(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
     visit.require_operator()?;
-    let name = full_name::<R>(&project, &id);
-    let current = R::read(&visit.connector, &name).await?;
-    let form = Form::new(R::fields(Some(&current)), &visit.ask.form);
-    respond(&visit, &name, form, Some(&current)).await
-}
+    let (name, is_posted) = (full_name::<R>(&project, &id), visit.ask.method == Method::POST);
+    let mut editing = match Editing::<R>::open(&visit, &name).await {
+        Ok(editing) => editing,
+        Err(failure) if is_posted => {
+            let form = Form::unmerged(R::fields(None), &visit.ask.form);
+            return show::<R>(&visit, form, Some((&name, visit.ask.field("generation"))), Some(failure.into()));
+        }
+        Err(failure) => return Err(failure),
+    };
 
-/// Saves a posted form. Otherwise, or if it is rejected, shows it with the values that were entered.
-async fn respond<R: Editable>(visit: &Visit, name: &str, form: Form, current: Option<&R>) -> Result<Answer, Failure> {
-    let (is_new, path) = (current.is_none(), names::path_of(R::COLLECTION, name));
-    let (mut status, mut problem) = (StatusCode::OK, None);
-    if visit.ask.method == Method::POST {
-        let verb = if is_new { "create" } else { "update" };
-        let save = async {
-            if !is_new && form.update_mask().is_empty() {
-                return Ok("Nothing was changed.".to_owned());
-            }
-            R::save(visit, name, &form, current).await?;
-            visit.connector.monitor.inventory.invalidate(R::KIND, name).await;
-            Ok(format!("The {} {name} was {verb}d.", R::NOUN))
-        };
-
-        let authorized = async {
-            // An outsider must not add the record of a failed change to the project's activity.
-            if is_new {
-                visit.requester()?.check(&Requirements::create(R::KIND, name)).await?;
-            }
-            let record = if is_new {
-                R::creation(visit, name, &form)
-            } else {
-                visit.record(R::UPDATE, name).with_fields(&form.update_mask())
-            };
-            change(visit, record, path.clone(), save).await
-        };
-        match authorized.await {
-            Err(failure) if visit.is_browser() => (status, problem) = (failure.status, Some(failure.text)),
-            outcome => return outcome,
+    let mut problem = None;
+    if is_posted {
+        match editing.submit(&visit, &name).await {
+            Ok(answer) => return Ok(answer),
+            Err(rejected) => problem = Some(rejected),
         }
     }
-    let (title, back) = match name.rsplit_once('/').filter(|_| !is_new) {
-        Some((_, id)) => (format!("Edit {id}"), path),
+    show::<R>(&visit, editing.form, Some((&name, &editing.current.generation)), problem)
+}
+
+/// Shows a form. `existing` has the name and the generation of the resource that it edits. A script gets only the problem.
+fn show<R: Editable>(
+    visit: &Visit,
+    form: Form,
+    existing: Option<(&str, &str)>,
+    problem: Option<Problem>,
+) -> Result<Answer, Failure> {
+    let problem = match problem.map(|problem| form.explain(problem)) {
+        Some(problem) if !visit.is_browser() => return Err(problem.failure),
+        problem => problem,
+    };
+
+    let (title, back) = match existing {
+        Some((name, _)) => (format!("Edit {}", name.rsplit('/').next().unwrap_or(name)), names::path_of(R::COLLECTION, name)),
         None => (format!("Create {}", R::NOUN), format!("/{}", R::COLLECTION)),
     };
-    Ok(render(status, &Page { frame: visit.frame(R::COLLECTION, title), form, is_new, back, problem }))
+    let generation = existing.map_or("", |(_, generation)| generation).to_owned();
+    let page = Page { frame: visit.frame(R::COLLECTION, title), form, is_new: existing.is_none(), generation, back, problem };
+
+    let answer = render(StatusCode::OK, &page);
+    Ok(match &page.problem {
+        Some(problem) => problem.on_page(answer),
+        None => answer,
+    })
 }
 
 pub(super) async fn delete<R: Editable>(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
-    let name = full_name::<R>(&project, &id);
-    undoable_change(&visit, visit.record(R::DELETE, &name), &name, format!("/{}", R::COLLECTION), async {
+    let target = Target { collection: R::COLLECTION, project: &project, id: &id, form: "delete" };
+    let name = target.name();
+
+    let delete = async {
         if visit.ask.field("confirm").trim() != id {
-            return Err(Failure::bad(format!("Nothing was deleted. Enter {id} to confirm.")));
+            let failure = Failure::bad(format!("Nothing was deleted. Enter {id} to confirm."));
+            return Err(Problem { field: "confirm".into(), ..failure.into() });
         }
         R::delete(&visit.connector, &name).await?;
         visit.connector.monitor.inventory.invalidate(R::KIND, &name).await;
         Ok(format!("The {} {name} was deleted.", R::NOUN))
-    })
-    .await
+    };
+    let change = undoable_change(&visit, visit.record(R::DELETE, &name), &name, format!("/{}", R::COLLECTION), delete);
+    actions::submit(&visit, &target, change).await
 }
 
 fn full_name<R: Editable>(project: &str, id: &str) -> String {

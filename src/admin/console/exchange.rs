@@ -32,7 +32,8 @@ pub const HTML: &str = "text/html; charset=utf-8";
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
      connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
 
-/// A request, taken apart.
+/// A request, taken apart. Middleware that has read the body passes this on as an extension.
+#[derive(Clone)]
 pub struct Ask {
     pub method: Method,
     pub query: HashMap<String, String>,
@@ -47,7 +48,11 @@ pub struct Ask {
 impl<S: Send + Sync> FromRequest<S> for Ask {
     type Rejection = Failure;
 
-    async fn from_request(request: Request, state: &S) -> Result<Self, Failure> {
+    async fn from_request(mut request: Request, state: &S) -> Result<Self, Failure> {
+        if let Some(ask) = request.extensions_mut().remove::<Self>() {
+            return Ok(ask);
+        }
+
         let pairs = |bytes: &[u8]| form_urlencoded::parse(bytes).into_owned().collect();
         let peer = request.extensions().get::<Peer>().cloned();
         let peer = peer.ok_or_else(|| Failure::new(StatusCode::INTERNAL_SERVER_ERROR, "The client address is unknown."))?;

@@ -21,7 +21,7 @@ use crate::admin::{
 };
 
 /// The field of forms that must hold the session's token.
-const CSRF_FIELD: &str = "csrf";
+pub const CSRF_FIELD: &str = "csrf";
 
 /// Middleware that rejects unknown methods and host names.
 pub async fn check_request(State(console): State<Arc<Console>>, request: Request, next: Next) -> Answer {
@@ -108,7 +108,7 @@ fn ask_to_sign_in(request: &Request) -> Answer {
 }
 
 /// The page that has the form with this action.
-fn page_of_form(action: &str) -> String {
+pub fn page_of_form(action: &str) -> String {
     match action.split('/').skip(1).collect::<Vec<_>>()[..] {
         [_, "new"] | [_, _, _, "edit"] => action.into(),
         [list @ ("sessions" | "snapshots"), ..] => format!("/{list}"),

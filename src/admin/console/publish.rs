@@ -1,97 +1,83 @@
 //! The form that publishes a test message.
 
-use askama::Template;
 use axum::extract::Path;
 
 use super::{
-    changes::change,
-    exchange::{Answer, Failure, Frame, render},
-    names::Resource,
+    actions::{self, Target},
+    changes::try_change,
+    exchange::{Answer, Failure},
+    problem::Problem,
+    typed::parse_pairs,
     visit::{ResourcePath, Visit},
 };
 use crate::{
     audit::method,
     auth::Cost,
     connector::{ConnectorError, publish::PublishRequest},
-    model::{EncodedMessage, TopicName},
+    model::{
+        EncodedMessage, MessageError, TopicName,
+        limits::{MAX_ATTRIBUTE_KEY_BYTES, MAX_ATTRIBUTE_VALUE_BYTES, MAX_ATTRIBUTES, MAX_ORDERING_KEY_BYTES},
+    },
 };
 
-/// The fields of the form.
-#[derive(Default)]
-pub struct Draft {
-    pub data: String,
-    pub attributes: String,
-    pub ordering_key: String,
-}
-
-/// A rejected form. It is a page of its own, so that it can be shown while the broker is unreachable.
-#[derive(Template)]
-#[template(path = "publish.html")]
-struct Page {
-    frame: Frame,
-    resource: Resource,
-    draft: Draft,
-    problem: String,
-}
+/// The names and labels of the fields.
+const DATA: (&str, &str) = ("data", "Data");
+const ATTRIBUTES: (&str, &str) = ("attributes", "Attributes");
+const ORDERING_KEY: (&str, &str) = ("ordering_key", "Ordering key");
 
 pub async fn submit(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
     let name = TopicName::new(&project, &id)?;
-    let (resource, ask) = (Resource::new("topics", &project, &id, ""), &visit.ask);
-    let draft = Draft {
-        // Browsers send every line break as CRLF.
-        data: if visit.is_browser() { ask.field("data").replace("\r\n", "\n") } else { ask.field("data").to_owned() },
-        attributes: ask.field("attributes").to_owned(),
-        ordering_key: ask.field("ordering_key").to_owned(),
-    };
-    // The full reason can quote the message, so it is kept out of the audit log.
-    let mut reason = None;
+    let target = Target { collection: "topics", project: &project, id: &id, form: "publish" };
+    let (record, ask) = (visit.record((method::PUBLISH, "publish"), name.as_str()), &visit.ask);
+
     let publish = async {
-        let attributes = attributes(&draft.attributes)?;
+        // Browsers send every line break as CRLF.
+        let data = if visit.is_browser() { ask.field(DATA.0).replace("\r\n", "\n") } else { ask.field(DATA.0).to_owned() };
+        let attributes = parse_pairs(ask.field(ATTRIBUTES.0)).map_err(|why| Problem::at(ATTRIBUTES.0, ATTRIBUTES.1, &why))?;
         let pairs = attributes.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-        let message = EncodedMessage::encode(draft.data.as_bytes(), pairs, &draft.ordering_key);
+        let message = EncodedMessage::encode(data.as_bytes(), pairs, ask.field(ORDERING_KEY.0).trim());
         visit.access.charge(name.project(), Cost::Publish(message.wire().len())).await?;
         visit.access.check_storage(&name, None)?;
 
         let published = visit.connector.publisher.publish(PublishRequest::new(&name, &[message.wire().clone()])).await;
-        let ids = published.inspect_err(|error| reason = Some(explain(&visit, error)))?;
+        let ids = published.map_err(|error| explain(&visit, error))?;
         Ok(format!("Published message {}.", ids.first().copied().unwrap_or_default()))
     };
-    let failure =
-        match change(&visit, visit.record((method::PUBLISH, "publish"), name.as_str()), resource.path.clone(), publish).await {
-            Ok(answer) => return Ok(answer),
-            Err(failure) => Failure::new(failure.status, reason.unwrap_or(failure.text)),
-        };
-    if !visit.is_browser() {
-        return Err(failure);
-    }
-    Ok(render(failure.status, &Page { frame: visit.frame("topics", name.id()), resource, draft, problem: failure.text }))
+    actions::submit(&visit, &target, try_change(&visit, record, target.path(), publish)).await
 }
 
-/// An administrator also sees the cause that API clients do not.
-fn explain(visit: &Visit, error: &ConnectorError) -> String {
-    error
-        .internal()
-        .filter(|_| visit.access.sees_installation())
-        .map_or_else(|| error.with_details(), |cause| format!("{error} Cause: {cause}"))
-}
-
-/// One `key=value` a line.
-fn attributes(text: &str) -> Result<Vec<(String, String)>, Failure> {
-    let lines = text.lines().filter(|line| !line.trim().is_empty());
-    let pair = |line: &str| match line.split_once('=') {
-        Some((key, value)) => Ok((key.trim().to_owned(), value.to_owned())),
-        None => Err(Failure::bad(format!("The attribute {line:?} must be key=value."))),
+fn explain(visit: &Visit, error: ConnectorError) -> Problem {
+    let ((field, label), why) = match &error {
+        ConnectorError::Message(error) => explain_message(error),
+        ConnectorError::SchemaViolation(violation) => (DATA, format!("failed schema validation. {}", violation.revision_info)),
+        ConnectorError::Transform(why) => (DATA, why.clone()),
+        ConnectorError::Argument(why) | ConnectorError::Text(why) if why.contains("attribute") => (ATTRIBUTES, why.clone()),
+        ConnectorError::SchemaDeleted => {
+            return Failure::bad("The topic's schema was deleted. Edit the topic to attach a schema, or to remove it.").into();
+        }
+        _ => {
+            // An administrator also sees the cause that API clients do not.
+            let cause = error.internal().filter(|_| visit.access.sees_installation()).map(|cause| format!(" Cause: {cause}"));
+            let mut problem = Problem::from(error);
+            problem.failure.text.extend(cause);
+            return problem;
+        }
     };
-    lines.map(pair).collect()
+    Problem::from(error).reworded(field, label, &why)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn attributes_are_read_a_line_each() {
-        assert_eq!(attributes("a=1\r\n\n b = x=y\n").unwrap(), [("a".into(), "1".into()), ("b".into(), " x=y".into())]);
-        assert!(attributes("nothing").unwrap_err().text.contains("\"nothing\""));
+fn explain_message(error: &MessageError) -> ((&'static str, &'static str), String) {
+    match error {
+        MessageError::Empty => (DATA, "enter data or at least one attribute".into()),
+        MessageError::Malformed(_) => (DATA, error.to_string()),
+        MessageError::OrderingKeyTooLong(_) => (ORDERING_KEY, format!("must have at most {MAX_ORDERING_KEY_BYTES} bytes")),
+        MessageError::TooManyAttributes(_) => (ATTRIBUTES, format!("there must be at most {MAX_ATTRIBUTES}")),
+        MessageError::AttributeKeyTooLong { key, .. } => {
+            (ATTRIBUTES, format!("the key {key} must have at most {MAX_ATTRIBUTE_KEY_BYTES} bytes"))
+        }
+        MessageError::AttributeValueTooLong { key, .. } => {
+            (ATTRIBUTES, format!("the value of {key} must have at most {MAX_ATTRIBUTE_VALUE_BYTES} bytes"))
+        }
+        MessageError::EmptyAttributeKey | MessageError::ReservedAttributeKey(_) => (ATTRIBUTES, error.to_string()),
     }
 }

@@ -5,6 +5,7 @@ use axum::extract::Path;
 use http::StatusCode;
 
 use super::{
+    actions::Actions,
     exchange::{Answer, Failure, Frame, render},
     format,
     names::{self, Found, Resource, Search},
@@ -77,6 +78,7 @@ struct Revision {
 struct Page {
     frame: Frame,
     resource: Resource,
+    actions: Actions,
     language: &'static str,
     revisions: Vec<Revision>,
     definition: String,
@@ -107,7 +109,9 @@ pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Ans
         }
     };
     let definition: String = text.chars().take(MAX_DEFINITION).collect();
+    let actions = Actions::of(&visit, name.as_str(), schema.incarnation.to_string()).await;
     let page = Page {
+        actions,
         frame: visit.frame("schemas", name.id()),
         resource: Resource::new("schemas", &project, &id, ""),
         language: language(&shown.definition),

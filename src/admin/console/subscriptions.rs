@@ -7,6 +7,7 @@ use axum::extract::Path;
 use http::StatusCode;
 
 use super::{
+    actions::Actions,
     exchange::{Answer, Failure, Frame, render},
     flow::Diagram,
     format,
@@ -41,6 +42,7 @@ const COUNTERS: [(&str, &str); 8] = [
 struct Page {
     frame: Frame,
     resource: Resource,
+    actions: Actions,
     row: Row,
     idle: String,
     diagnosis: Option<Diagnosis>,
@@ -95,7 +97,10 @@ pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Ans
     let extended = (stored.extended_retention_ms > 0)
         .then(|| ("Message retention by its topic", format::exact_duration(stored.retention_ms())));
     let from_topic = by_labels.into_iter().chain(extended).collect();
+    let mut actions = Actions::of(&visit, name.as_str(), subscription.incarnation.to_string()).await;
+    actions.scheduled = row.item.scheduled;
     let page = Page {
+        actions,
         frame: visit.frame("subscriptions", name.id()),
         resource: Resource::new("subscriptions", &project, &id, ""),
         idle: format::age(row.item.stats.as_ref().map(|stats| stats.last_active_ms), connector.engine().now_ms()),

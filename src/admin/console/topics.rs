@@ -7,11 +7,11 @@ use axum::extract::Path;
 use http::StatusCode;
 
 use super::{
+    actions::Actions,
     exchange::{Answer, Failure, Frame, render},
     flow::Diagram,
     format,
     names::{self, Resource, Search},
-    publish::Draft,
     states::StateFilter,
     subscription_table,
     table::{Column, Key, Table},
@@ -122,7 +122,7 @@ struct Page {
     diagram: Diagram,
     table: Table<subscription_table::Row>,
     subscribe_path: String,
-    draft: Draft,
+    actions: Actions,
     settings: Vec<(&'static str, String)>,
     labels: Vec<(String, String)>,
     transforms: Vec<(String, String)>,
@@ -148,6 +148,7 @@ pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Ans
         let text = if view.schema_deleted { "deleted".to_owned() } else { settings.schema.to_string() };
         (text, names::path_of("schemas", settings.schema.as_str()))
     });
+    let actions = Actions::of(&visit, name.as_str(), topic.incarnation.to_string()).await;
     let page = Page {
         frame: visit.frame("topics", name.id()),
         resource,
@@ -164,7 +165,7 @@ pub async fn page(Path((project, id)): ResourcePath, visit: Visit) -> Result<Ans
             names::segment(&project),
             names::segment(name.as_str())
         ),
-        draft: Draft::default(),
+        actions,
         settings: settings(&stored),
         labels: topic.labels.clone().into_iter().collect(),
         transforms: topic.message_transforms.iter().map(|t| (t.function_name.clone(), t.code.clone())).collect(),

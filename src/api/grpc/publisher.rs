@@ -72,7 +72,7 @@ impl Publisher for PublisherService {
 
         let required = Requirements::update_topic(&draft, &mask);
         let work = async {
-            let updated = self.gate.requester(&caller).update_topic(&self.connector.resources, draft, &mask).await;
+            let updated = self.gate.requester(&caller).update_topic(&self.connector.resources, draft, &mask, None).await;
             Ok(Response::new(convert::described_topic(updated.map_err(admission_status)?)))
         };
         self.gate.change_requiring(required, &caller, record, work).await

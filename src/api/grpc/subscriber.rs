@@ -76,7 +76,7 @@ impl Subscriber for SubscriberService {
 
         let required = Requirements::update_subscription(&draft, &mask);
         let work = async {
-            let update = self.connector.resources.update_subscription_if(draft, export, &mask, |push, export| {
+            let update = self.connector.resources.update_subscription_if(draft, export, &mask, None, |push, export| {
                 self.gate.requester(&caller).check_delivery(push, export).map_err(admission_status)
             });
             Ok(Response::new(convert::described(update.await.map_err(status_of)?.map_err(convert::rejection)?)))

@@ -244,11 +244,22 @@ impl Resources {
 
     /// Adds a revision that must be compatible with all others.
     pub async fn commit_schema(&self, name: &SchemaName, draft: DefinitionDraft) -> Result<SchemaView, ConnectorError> {
+        self.commit_schema_at(name, draft, None).await
+    }
+
+    /// The same, but fails as contended unless the record has the `expected` version.
+    pub(crate) async fn commit_schema_at(
+        &self,
+        name: &SchemaName,
+        draft: DefinitionDraft,
+        expected: Option<u64>,
+    ) -> Result<SchemaView, ConnectorError> {
         let definition = Arc::new(definition(draft)?);
         check_definition(&self.pools, name.as_str(), &definition).await?;
         let mut retries = RetryBudget::default();
         loop {
             let (mut schema, version) = self.read_schema(name).await?;
+            super::check_version(expected, version)?;
             check_follows(&self.pools, &schema, &definition).await?;
             append(&mut schema, definition.as_ref().clone(), self.broker.now_ms())?;
             if let Some(view) = self.replace_schema(schema, version).await? {

@@ -48,12 +48,19 @@ const PATHS: Paths<SnapshotDraft, Field> = Paths {
 
 /// A snapshot's record. The public [`Snapshot`] cannot gain a field, so an update preserves `sources` as an unknown one.
 #[derive(Serialize, Deserialize)]
-pub(in crate::connector) struct StoredSnapshot {
+pub(crate) struct StoredSnapshot {
     #[serde(flatten)]
     pub snapshot: Snapshot,
     /// Empty if release 0.8.0 or an earlier one created the snapshot.
     #[serde(default)]
     pub sources: Sources,
+}
+
+impl StoredSnapshot {
+    /// Whether it was taken of this subscription. The sources that the subscription had inherited have a limit on the time.
+    pub(crate) fn is_of(&self, subscription: &SubscriptionName) -> bool {
+        self.sources.cover(subscription.as_str(), u64::MAX)
+    }
 }
 
 /// A snapshot as it is shown.
@@ -188,10 +195,7 @@ impl Resources {
         self.read_stored_snapshot(name).await.map(|(stored, version)| (stored.snapshot, version))
     }
 
-    pub(in crate::connector) async fn read_stored_snapshot(
-        &self,
-        name: &SnapshotName,
-    ) -> Result<(StoredSnapshot, u64), ConnectorError> {
+    pub(crate) async fn read_stored_snapshot(&self, name: &SnapshotName) -> Result<(StoredSnapshot, u64), ConnectorError> {
         let found = self.catalog.read::<StoredSnapshot>(Kind::Snapshot, name.as_str()).await?;
         let now_ms = self.broker.now_ms();
         found.filter(|(stored, _)| stored.snapshot.expire_time_ms > now_ms).ok_or_else(|| ConnectorError::not_found(name))

@@ -251,17 +251,18 @@ impl Resources {
         draft: SubscriptionDraft,
         mask: &[String],
     ) -> Result<SubscriptionView, ConnectorError> {
-        without_export(self.update_subscription_if(draft, None, mask, |_, _| Ok(())).await?)
+        without_export(self.update_subscription_if(draft, None, mask, None, |_, _| Ok(())).await?)
     }
 
     /// Updates a subscription, unless `authorize` rejects the merged push or export configuration. It gets the default in place
     /// of one that is unchanged. The request alone is not enough to decide: a mask can change the destination and keep the stored
-    /// service account.
+    /// service account. Fails as contended unless the record has the `expected` version.
     pub(crate) async fn update_subscription_if<E>(
         &self,
         mut draft: SubscriptionDraft,
         export: Option<Export>,
         mask: &[String],
+        expected: Option<u64>,
         authorize: impl Fn(&PushConfig, &Export) -> Result<(), E>,
     ) -> Result<Result<Described, Rejection<E>>, ConnectorError> {
         let export = self.accept_export(&mut draft, export);
@@ -271,6 +272,7 @@ impl Resources {
         let mut retries = RetryBudget::default();
         loop {
             let (before, version) = self.read_stored(&name).await?;
+            super::check_version(expected, version)?;
             let (mut next, mut merged) = (before.clone(), fields::to_draft(&before.subscription, before.exact_durations));
             for field in merge(&paths, &mut merged, &draft) {
                 self.set_field(&mut next.subscription, field, &merged).await?;

@@ -280,7 +280,17 @@ impl Resources {
 
     /// Changes the fields that `mask` names, all or none.
     pub async fn update_topic(&self, draft: TopicDraft, mask: &[String]) -> Result<DescribedTopic, ConnectorError> {
-        let updated = self.update_topic_as(&draft, mask, true).await?;
+        self.update_topic_at(&draft, mask, None).await
+    }
+
+    /// The same, but fails as contended unless the record has the `expected` version.
+    pub(crate) async fn update_topic_at(
+        &self,
+        draft: &TopicDraft,
+        mask: &[String],
+        expected: Option<u64>,
+    ) -> Result<DescribedTopic, ConnectorError> {
+        let updated = self.update_topic_as(draft, mask, expected, true).await?;
         updated.ok_or_else(|| ConnectorError::Internal("a permitted update of a topic was denied".into()))
     }
 
@@ -289,6 +299,7 @@ impl Resources {
         &self,
         draft: &TopicDraft,
         mask: &[String],
+        expected: Option<u64>,
         may_delete: bool,
     ) -> Result<Option<DescribedTopic>, ConnectorError> {
         let name = TopicName::parse(&draft.name)?;
@@ -296,6 +307,7 @@ impl Resources {
         let mut retries = RetryBudget::default();
         loop {
             let (current, version) = self.read_stored_topic(&name).await?;
+            super::check_version(expected, version)?;
             let (mut merged, mut next) = (to_draft(&current.topic), current);
             if let Some(settings) = &mut merged.schema_settings
                 && self.schema_deleted(&next.topic).await?

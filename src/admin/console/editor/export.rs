@@ -1,6 +1,6 @@
 //! The BigQuery and Cloud Storage parts of a subscription's form.
 
-use super::{Failure, Field, Form};
+use super::{Failure, Field, Form, Problem, Role};
 use crate::{
     connector::Rejection,
     model::export::{Avro, BigQuery, CloudStorage, Export, FaultKind},
@@ -22,6 +22,7 @@ fn table_fields(config: BigQuery) -> [Field; 4] {
     [
         Field::text("table", "BigQuery table", Some(config.table))
             .hint("PROJECT.DATASET.TABLE. The dataset must be in EXPORTS_FILE.")
+            .role(Role::Destination)
             .section("Export to BigQuery"),
         Field::select("columns", "Columns", COLUMNS, columns),
         Field::checkbox("table_metadata", "Write metadata columns", config.write_metadata),
@@ -35,6 +36,7 @@ fn bucket_fields(config: CloudStorage) -> [Field; 9] {
     [
         Field::text("bucket", "Cloud Storage bucket", Some(config.bucket))
             .hint("The bucket must be in EXPORTS_FILE.")
+            .role(Role::Destination)
             .section("Export to Cloud Storage"),
         Field::text("filename_prefix", "File name prefix", Some(config.filename_prefix)),
         Field::text("filename_suffix", "File name suffix", Some(config.filename_suffix)),
@@ -54,7 +56,7 @@ fn bucket_fields(config: CloudStorage) -> [Field; 9] {
 }
 
 /// What the form has no field for is taken from `current`.
-pub fn parse(form: &Form, current: Option<&Export>) -> Result<Export, Failure> {
+pub fn parse(form: &Form, current: Option<&Export>) -> Result<Export, Problem> {
     form.check_requires(&["columns", "table_metadata", "drop_unknown_fields"], "table")?;
     let file_options = [
         "filename_prefix",
@@ -77,7 +79,7 @@ pub fn parse(form: &Form, current: Option<&Export>) -> Result<Export, Failure> {
     })
 }
 
-fn table(form: &Form, stored: BigQuery) -> Result<BigQuery, Failure> {
+fn table(form: &Form, stored: BigQuery) -> Result<BigQuery, Problem> {
     let columns = form.choice("columns")?;
     Ok(BigQuery {
         table: form.text("table").into(),
@@ -89,10 +91,10 @@ fn table(form: &Form, stored: BigQuery) -> Result<BigQuery, Failure> {
     })
 }
 
-fn bucket(form: &Form, stored: CloudStorage) -> Result<CloudStorage, Failure> {
+fn bucket(form: &Form, stored: CloudStorage) -> Result<CloudStorage, Problem> {
     let (format, write_metadata) = (form.choice("file_format")?, form.flag("file_metadata")?);
     if format == 0 && write_metadata {
-        return Err(Failure::bad("File format: text files cannot have metadata."));
+        return Err(form.invalid("file_format", "text files cannot have metadata"));
     }
     let max_duration = form.duration("max_duration")?.map_or(0, |span| span.whole_ms());
     Ok(CloudStorage {
@@ -110,13 +112,14 @@ fn bucket(form: &Form, stored: CloudStorage) -> Result<CloudStorage, Failure> {
 }
 
 /// Only administrators may see where a destination is, or whether it is mapped for another project.
-pub fn rejected(rejection: Rejection<Failure>, is_admin: bool) -> Failure {
+pub fn rejected(form: &Form, rejection: Rejection<Failure>, is_admin: bool) -> Problem {
     let (export, fault) = match rejection {
-        Rejection::Denied(failure) => return failure,
+        Rejection::Denied(failure) => return failure.into(),
         Rejection::Destination(export, fault) => (export, fault),
     };
 
     let is_shown = is_admin || fault.kind == FaultKind::SchemaMismatch;
     let reason = if is_shown { &fault.reason } else { "it is unavailable, or not mapped for this project" };
-    Failure::bad(format!("Cannot export to {}: {reason}.", export.destination().unwrap_or_default().1))
+    let field = if export.bigquery_config.is_some() { "table" } else { "bucket" };
+    form.invalid(field, &format!("Cannot export to {}: {reason}", export.destination().unwrap_or_default().1))
 }

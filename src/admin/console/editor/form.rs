@@ -1,17 +1,34 @@
 //! The fields of a resource's form, and the parsing of their values.
-//!
-//! A page posts each field's original value as `was.NAME`. Only fields that differ from it are updated, so saving a form does not
-//! undo what somebody else changed in the meantime.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 
 use crate::{
-    admin::console::{changes::full, exchange::Failure, format::exact_duration},
+    admin::console::{
+        format::exact_duration,
+        problem::Problem,
+        typed::{parse_name, parse_pairs},
+    },
     connector::draft::{Span, TransformDraft, TransformKind},
-    model::resource::{Labels, MessageTransform},
+    model::{
+        names::{Collection, Name},
+        resource::{Labels, MessageTransform},
+    },
 };
 
+pub const LABELS: &str = "labels";
+pub const TRANSFORMS: &str = "message_transforms";
 const CHECKED: &str = "yes";
+
+/// What a field means for the others with its path.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub enum Role {
+    #[default]
+    Plain,
+    /// They have no effect while it is empty.
+    Switch,
+    /// A switch for a kind of delivery, which replaces the other kinds.
+    Destination,
+}
 
 #[derive(Default)]
 pub struct Field {
@@ -21,19 +38,30 @@ pub struct Field {
     pub control: &'static str,
     pub options: &'static [&'static str],
     pub value: String,
+    /// The stored value.
     pub original: String,
+    /// What the page posts as `was.NAME`.
+    pub base: String,
+    /// Describes the stored value, if someone else's change conflicts with the user's.
+    pub conflict: Option<String>,
+    pub warning: &'static str,
     pub hint: &'static str,
     /// The heading of the group that starts with this field.
     pub heading: &'static str,
     pub is_required: bool,
+    pub is_duration: bool,
+    /// Whether saving sets the field again although its text is unchanged.
+    pub is_renewed: bool,
+    pub role: Role,
     /// The path in an update mask.
-    path: String,
+    pub path: String,
 }
 
 impl Field {
     pub fn text(name: &str, label: &'static str, value: Option<String>) -> Self {
         let value = value.unwrap_or_default();
-        Self { name: name.into(), path: name.into(), label, control: "text", original: value.clone(), value, ..Self::default() }
+        let (original, base) = (value.clone(), value.clone());
+        Self { name: name.into(), path: name.into(), label, control: "text", original, base, value, ..Self::default() }
     }
 
     pub fn lines(name: &str, label: &'static str, value: Option<String>) -> Self {
@@ -49,26 +77,32 @@ impl Field {
     }
 
     pub fn duration(name: &str, label: &'static str, ms: Option<u64>) -> Self {
-        Self::text(name, label, ms.map(|ms| exact_duration(ms).replace(' ', "")))
+        Self { is_duration: true, ..Self::text(name, label, ms.map(|ms| exact_duration(ms).replace(' ', ""))) }
     }
 
     pub fn labels(labels: Option<&Labels>) -> Self {
-        let lines: Vec<_> = labels.into_iter().flatten().map(|(key, value)| format!("{key}={value}")).collect();
-        Self::lines("labels", "Labels", Some(lines.join("\n"))).hint("One key=value per line.").section("Metadata")
+        Self::lines(LABELS, "Labels", labels.map(format_labels)).hint("One key=value per line.").section("Metadata")
     }
 
-    /// A group of fields for each transform, and an empty one for adding another.
+    /// A group of fields for each transform, and an empty one for adding another. They must be the last fields of a form.
     pub fn transforms(transforms: &[MessageTransform]) -> Vec<Self> {
-        let groups = transforms.iter().map(Some).chain([None]).enumerate().flat_map(|(index, transform)| {
-            [
-                Self::text(&format!("function_{index}"), "Function name", transform.map(|t| t.function_name.clone()))
-                    .section(if transform.is_some() { "Transform" } else { "Add a transform" }),
-                Self::checkbox(&format!("disabled_{index}"), "Disabled", transform.is_some_and(|t| t.disabled)),
-                Self::lines(&format!("code_{index}"), "JavaScript code", transform.map(|t| t.code.clone()))
-                    .hint(if transform.is_some() { "Clear the name and the code to remove the transform." } else { "" }),
-            ]
-        });
-        groups.map(|field| field.updates("message_transforms")).collect()
+        let groups = transforms.iter().map(Some).chain([None]).enumerate();
+        groups.flat_map(|(index, transform)| Self::transform(index, transform)).collect()
+    }
+
+    pub fn transform(index: usize, transform: Option<&MessageTransform>) -> [Self; 3] {
+        [
+            Self::text(&format!("function_{index}"), "Function name", transform.map(|t| t.function_name.clone()))
+                .section(if transform.is_some() { "Transform" } else { "Add a transform" }),
+            Self::checkbox(&format!("disabled_{index}"), "Disabled", transform.is_some_and(|t| t.disabled)),
+            Self::lines(&format!("code_{index}"), "JavaScript code", transform.map(|t| t.code.clone()))
+                .hint(if transform.is_some() { "Clear the name and the code to remove the transform." } else { "" }),
+        ]
+        .map(|field| field.updates(TRANSFORMS))
+    }
+
+    pub fn role(self, role: Role) -> Self {
+        Self { role, ..self }
     }
 
     pub fn hint(self, hint: &'static str) -> Self {
@@ -91,6 +125,14 @@ impl Field {
     pub fn is_selected(&self, option: &str) -> bool {
         self.value == option
     }
+
+    pub fn is_changed(&self) -> bool {
+        self.value != self.original || self.is_renewed
+    }
+}
+
+pub fn format_labels(labels: &Labels) -> String {
+    labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join("\n")
 }
 
 pub struct Form {
@@ -98,23 +140,8 @@ pub struct Form {
 }
 
 impl Form {
-    /// Applies the changes in `submitted` to the fields.
-    pub fn new(mut fields: Vec<Field>, submitted: &HashMap<String, String>) -> Self {
-        // Browsers send every line break as CRLF.
-        let get = |name: &str| submitted.get(name).map(|value| value.replace("\r\n", "\n"));
-        for field in &mut fields {
-            let (value, shown) = (get(&field.name), get(&format!("was.{}", field.name)));
-            // Browsers omit a checkbox that is not checked.
-            let value = value.or_else(|| shown.as_ref().map(|_| String::new()));
-            if value != shown {
-                field.value = value.unwrap_or_default();
-            }
-        }
-        Self { fields }
-    }
-
     pub fn update_mask(&self) -> Vec<String> {
-        let changed = self.fields.iter().filter(|field| field.value != field.original);
+        let changed = self.fields.iter().filter(|field| field.is_changed());
         changed.map(|field| field.path.clone()).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
@@ -126,75 +153,88 @@ impl Form {
         self.verbatim(name).trim()
     }
 
-    pub fn flag(&self, name: &str) -> Result<bool, Failure> {
+    pub fn flag(&self, name: &str) -> Result<bool, Problem> {
         Ok(self.parse(name, "yes or empty", |text| (text == CHECKED).then_some(()))?.is_some())
     }
 
     /// The index of the selected option.
-    pub fn choice(&self, name: &str) -> Result<usize, Failure> {
+    pub fn choice(&self, name: &str) -> Result<usize, Problem> {
         let options = self.field(name).map(|field| field.options).unwrap_or_default();
         let index = self.parse(name, &options.join(" or "), |text| options.iter().position(|option| *option == text))?;
         Ok(index.unwrap_or_default())
     }
 
     /// Returns 0, which selects the default, if the field is empty.
-    pub fn number(&self, name: &str) -> Result<i32, Failure> {
+    pub fn number(&self, name: &str) -> Result<i32, Problem> {
         Ok(self.parse(name, "a whole number", |text| text.parse().ok())?.unwrap_or_default())
     }
 
     /// Returns 0, which means no limit, if the field is empty.
-    pub fn limit(&self, name: &str) -> Result<i64, Failure> {
+    pub fn limit(&self, name: &str) -> Result<i64, Problem> {
         Ok(self.parse(name, "a whole number", |text| text.parse().ok())?.unwrap_or_default())
     }
 
-    pub fn duration(&self, name: &str) -> Result<Option<Span>, Failure> {
+    pub fn duration(&self, name: &str) -> Result<Option<Span>, Problem> {
         self.parse(name, "a duration such as 30s, 10m or 7d", |text| {
             let duration = humantime::parse_duration(text).ok()?;
             Some(Span { seconds: duration.as_secs().try_into().ok()?, nanos: duration.subsec_nanos().cast_signed() })
         })
     }
 
-    /// The full name of a resource that is given by its full name, or by its ID in `project`.
-    pub fn resource(&self, name: &str, project: &str, collection: &str) -> Option<String> {
-        Some(self.text(name)).filter(|text| !text.is_empty()).map(|text| full(text, project, collection))
+    /// The resource that is given by its full name, or by its ID in `project`.
+    pub fn resource<K: Collection>(&self, name: &str, project: &str) -> Result<Option<Name<K>>, Problem> {
+        let field = self.field(name).filter(|field| !field.value.trim().is_empty());
+        field.map(|field| parse_name(name, field.label, field.value.trim(), project)).transpose()
     }
 
-    pub fn labels(&self) -> Result<Labels, Failure> {
-        let pair = |line: &str| line.split_once('=').map(|(key, value)| (key.trim().to_owned(), value.trim().to_owned()));
-        let parse = |text: &str| text.lines().filter(|line| !line.trim().is_empty()).map(pair).collect::<Option<Labels>>();
-        Ok(self.parse("labels", "one key=value per line", parse)?.unwrap_or_default())
+    pub fn labels(&self) -> Result<Labels, Problem> {
+        parse_pairs(self.text(LABELS)).map_err(|why| self.invalid(LABELS, &why))
     }
 
-    pub fn transforms(&self) -> Result<Vec<TransformDraft>, Failure> {
+    /// The indexes of the groups of fields that hold a transform.
+    pub fn filled_transforms(&self) -> Vec<usize> {
+        let indexes = (0..self.fields.len()).take_while(|index| self.field(&format!("code_{index}")).is_some());
+        indexes
+            .filter(|index| ["function", "code"].iter().any(|part| !self.text(&format!("{part}_{index}")).is_empty()))
+            .collect()
+    }
+
+    pub fn transforms(&self) -> Result<Vec<TransformDraft>, Problem> {
         let mut transforms = Vec::new();
-        for (index, code) in (0_usize..).map_while(|index| self.field(&format!("code_{index}"))).enumerate() {
+        for index in self.filled_transforms() {
             let function_name = self.text(&format!("function_{index}")).to_owned();
-            if !function_name.is_empty() || !code.value.trim().is_empty() {
-                let kind = TransformKind::JavaScript { function_name, code: code.value.clone() };
-                transforms.push(TransformDraft { kind, disabled: self.flag(&format!("disabled_{index}"))?, enabled: false });
-            }
+            let kind = TransformKind::JavaScript { function_name, code: self.verbatim(&format!("code_{index}")).to_owned() };
+            transforms.push(TransformDraft { kind, disabled: self.flag(&format!("disabled_{index}"))?, enabled: false });
         }
         Ok(transforms)
     }
 
+    pub fn label(&self, name: &str) -> &'static str {
+        self.field(name).map_or("", |field| field.label)
+    }
+
+    pub fn invalid(&self, name: &str, why: &str) -> Problem {
+        Problem::at(name, self.label(name), why)
+    }
+
     /// Rejects values in `dependents` that would be ignored because the field `name` is empty.
-    pub fn check_requires(&self, dependents: &[&str], name: &str) -> Result<(), Failure> {
+    pub fn check_requires(&self, dependents: &[&str], name: &str) -> Result<(), Problem> {
         let is_entered = |field: &&Field| field.value != field.original && !field.value.trim().is_empty();
         match (dependents.iter().filter_map(|name| self.field(name)).find(is_entered), self.field(name)) {
             (Some(dependent), Some(field)) if self.text(name).is_empty() => {
-                Err(Failure::bad(format!("{}: also set {}.", dependent.label, field.label)))
+                Err(self.invalid(&dependent.name, &format!("also set {}", field.label)))
             }
             _ => Ok(()),
         }
     }
 
-    fn field(&self, name: &str) -> Option<&Field> {
+    pub fn field(&self, name: &str) -> Option<&Field> {
         self.fields.iter().find(|field| field.name == name)
     }
 
     /// Returns `None` if the field is empty.
-    fn parse<T>(&self, name: &str, expected: &str, parse: impl Fn(&str) -> Option<T>) -> Result<Option<T>, Failure> {
+    fn parse<T>(&self, name: &str, expected: &str, parse: impl Fn(&str) -> Option<T>) -> Result<Option<T>, Problem> {
         let Some(field) = self.field(name).filter(|field| !field.value.trim().is_empty()) else { return Ok(None) };
-        parse(field.value.trim()).map(Some).ok_or_else(|| Failure::bad(format!("{}: must be {expected}.", field.label)))
+        parse(field.value.trim()).map(Some).ok_or_else(|| self.invalid(name, &format!("must be {expected}")))
     }
 }

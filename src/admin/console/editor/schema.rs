@@ -1,6 +1,6 @@
 //! The form of a schema. Editing commits a new revision.
 
-use super::{Action, Editable, Failure, Field, Form, Visit};
+use super::{Action, Current, Editable, Failure, Field, Form, Problem, Visit};
 use crate::{
     audit::method,
     auth::Requirements,
@@ -37,14 +37,14 @@ impl Editable for SchemaView {
         Ok(connector.resources.get_schema(name, Detail::Full).await?)
     }
 
-    async fn save(visit: &Visit, name: &str, form: &Form, current: Option<&Self>) -> Result<(), Failure> {
+    async fn save(visit: &Visit, name: &str, form: &Form, current: Option<&Current<Self>>) -> Result<(), Problem> {
         let connector = &visit.connector;
         let name = SchemaName::parse(name)?;
         let chosen = if form.choice("type")? == 0 { SchemaType::Avro } else { SchemaType::ProtocolBuffer };
-        let kind = Some(current.map_or(chosen, |schema| schema.kind));
+        let kind = Some(current.map_or(chosen, |current| current.resource.kind));
         let draft = DefinitionDraft { kind, text: form.verbatim("definition").into(), compiled: None };
         match current {
-            Some(_) => connector.resources.commit_schema(&name, draft).await?,
+            Some(current) => connector.resources.commit_schema_at(&name, draft, Some(current.version)).await?,
             None => {
                 let _creating = visit.requester()?.admit(&Requirements::create(Kind::Schema, name.as_str())).await?;
                 connector.resources.create_schema(&format!("projects/{}", name.project()), name.id(), draft).await?

@@ -1,16 +1,16 @@
 //! The form of a subscription.
 
-use super::{Action, Editable, Failure, Field, Form, Visit, export};
+use super::{Action, Current, Editable, Failure, Field, Form, Problem, Role, Visit, export};
 use crate::{
     audit::{Record, method},
     auth::Requirements,
     broker::Kind,
     connector::{
-        Connector,
+        Connector, ConnectorError,
         draft::{DeadLetterDraft, RetryDraft, Span, SubscriptionDraft},
         export::Stored,
     },
-    model::{ExpirationPolicy, OidcToken, PushConfig, PushWrapper, Subscription, SubscriptionName},
+    model::{ExpirationPolicy, OidcToken, PushConfig, PushWrapper, Subscription, SubscriptionName, TopicName},
 };
 
 const NEVER: &str = "never";
@@ -56,24 +56,25 @@ impl Editable for Stored {
     }
 
     fn creation(visit: &Visit, name: &str, form: &Form) -> Record {
-        let topic = form.resource("topic", form.text("project"), "topics").unwrap_or_default();
-        visit.record(Self::CREATE, name).with_topic(&topic)
+        let topic: Option<TopicName> = form.resource("topic", form.text("project")).unwrap_or_default();
+        visit.record(Self::CREATE, name).with_topic(topic.as_ref().map_or("", TopicName::as_str))
     }
 
     async fn read(connector: &Connector, name: &str) -> Result<Self, Failure> {
         Ok(connector.resources.read_stored(&SubscriptionName::parse(name)?).await?.0)
     }
 
-    async fn save(visit: &Visit, name: &str, form: &Form, current: Option<&Self>) -> Result<(), Failure> {
-        let draft = draft(&SubscriptionName::parse(name)?, form, current.map(|stored| &stored.subscription))?;
-        let export = export::parse(form, current.map(|stored| &stored.export))?;
+    async fn save(visit: &Visit, name: &str, form: &Form, current: Option<&Current<Self>>) -> Result<(), Problem> {
+        let (name, stored) = (SubscriptionName::parse(name)?, current.map(|current| &current.resource));
+        let draft = draft(&name, form, stored.map(|stored| &stored.subscription))?;
+        let export = export::parse(form, stored.map(|stored| &stored.export))?;
 
         let (resources, requester) = (&visit.connector.resources, visit.requester()?);
-        let saved = if current.is_some() {
+        let saved = if let Some(current) = current {
             let mask = form.update_mask();
             requester.check(&Requirements::update_subscription(&draft, &mask)).await?;
             resources
-                .update_subscription_if(draft, Some(export), &mask, |push, export| {
+                .update_subscription_if(draft, Some(export), &mask, Some(current.version), |push, export| {
                     requester.check_delivery(push, export).map_err(Failure::from)
                 })
                 .await
@@ -81,12 +82,30 @@ impl Editable for Stored {
             let _creating = requester.admit(&Requirements::create_subscription(&draft, &export)).await?;
             resources.create_subscription_with(draft, Some(export)).await
         };
-        saved?.map(drop).map_err(|rejection| export::rejected(rejection, visit.access.sees_installation()))
+
+        match saved {
+            Ok(saved) => saved.map(drop).map_err(|rejection| export::rejected(form, rejection, visit.access.sees_installation())),
+            Err(error) => Err(explain_missing(visit, form, name.project(), error).await),
+        }
     }
 
     async fn delete(connector: &Connector, name: &str) -> Result<(), Failure> {
         Ok(connector.resources.delete_subscription(&SubscriptionName::parse(name)?).await?)
     }
+}
+
+/// The error names only an ID, which both topics of the form can have.
+async fn explain_missing(visit: &Visit, form: &Form, project: &str, error: ConnectorError) -> Problem {
+    for field in ["topic", "dead_letter_topic"] {
+        let topic: Option<TopicName> = form.resource(field, project).unwrap_or_default();
+        if let Some(topic) = topic
+            && error == ConnectorError::not_found(&topic)
+            && visit.connector.resources.read_stored_topic(&topic).await.is_err()
+        {
+            return Problem::from(error).reworded(field, form.label(field), &format!("{topic} does not exist"));
+        }
+    }
+    error.into()
 }
 
 fn push_fields(push: Option<&PushConfig>) -> [Field; 4] {
@@ -98,6 +117,7 @@ fn push_fields(push: Option<&PushConfig>) -> [Field; 4] {
     [
         Field::text("push_endpoint", "Push endpoint", push.map(|push| push.endpoint.clone()))
             .hint("An HTTP or HTTPS URL. Without an endpoint, a table or a bucket, this is a pull subscription.")
+            .role(Role::Destination)
             .section("Push"),
         Field::select("wrapper", "Payload", &["Wrapped", "Unwrapped", "Unwrapped with metadata"], wrapper),
         Field::text("service_account", "Service account", token.map(|token| token.service_account_email.clone()))
@@ -121,6 +141,7 @@ fn retry_fields(current: Option<&Subscription>) -> [Field; 4] {
             .updates("retry_policy"),
         Field::text("dead_letter_topic", "Dead-letter topic", topic.map(ToString::to_string))
             .hint("An ID or a full name. Empty retries until the message expires.")
+            .role(Role::Switch)
             .updates("dead_letter_policy"),
         Field::text(
             "max_delivery_attempts",
@@ -138,7 +159,7 @@ fn retention_fields(current: Option<&Subscription>) -> [Field; 3] {
         Some(ExpirationPolicy::After { seconds, nanos }) => {
             Field::duration(name, label, Some(Span { seconds, nanos }.whole_ms()))
         }
-        policy => Field::text(name, label, policy.map(|_| NEVER.into())),
+        policy => Field { is_duration: true, ..Field::text(name, label, policy.map(|_| NEVER.into())) },
     };
     [
         Field::duration("message_retention_duration", "Message retention", current.map(|s| s.message_retention_ms))
@@ -153,24 +174,32 @@ fn retention_fields(current: Option<&Subscription>) -> [Field; 3] {
     ]
 }
 
-fn draft(name: &SubscriptionName, form: &Form, current: Option<&Subscription>) -> Result<SubscriptionDraft, Failure> {
+fn draft(name: &SubscriptionName, form: &Form, current: Option<&Subscription>) -> Result<SubscriptionDraft, Problem> {
     form.check_requires(&["max_delivery_attempts"], "dead_letter_topic")?;
     let max_delivery_attempts = form.number("max_delivery_attempts")?;
     let retry =
         RetryDraft { minimum_backoff: form.duration("minimum_backoff")?, maximum_backoff: form.duration("maximum_backoff")? };
     let never_expires = form.text("expiration_policy").eq_ignore_ascii_case(NEVER);
+    let topic: Option<TopicName> = form.resource("topic", name.project())?;
+    if topic.is_none() && current.is_none() {
+        return Err(form.invalid("topic", "must not be empty"));
+    }
+    let dead_letter_topic: Option<TopicName> = form.resource("dead_letter_topic", name.project())?;
+
     Ok(SubscriptionDraft {
         name: name.to_string(),
-        topic: form.resource("topic", name.project(), "topics").unwrap_or_default(),
+        topic: topic.map(|topic| topic.to_string()).unwrap_or_default(),
         filter: form.text("filter").into(),
         enable_message_ordering: form.flag("enable_message_ordering")?,
         ack_deadline_seconds: form.number("ack_deadline_seconds")?,
         enable_exactly_once_delivery: form.flag("enable_exactly_once_delivery")?,
         push_config: push_config(form, current)?,
         retry_policy: (retry != RetryDraft::default()).then_some(retry),
-        dead_letter_policy: form
-            .resource("dead_letter_topic", name.project(), "topics")
-            .map(|dead_letter_topic| DeadLetterDraft { dead_letter_topic, max_delivery_attempts, topic_cleared: false }),
+        dead_letter_policy: dead_letter_topic.map(|topic| DeadLetterDraft {
+            dead_letter_topic: topic.to_string(),
+            max_delivery_attempts,
+            topic_cleared: false,
+        }),
         message_retention: form.duration("message_retention_duration")?,
         expiration_policy: if never_expires { Some(None) } else { form.duration("expiration_policy")?.map(Some) },
         retain_acked_messages: form.flag("retain_acked_messages")?,
@@ -180,7 +209,7 @@ fn draft(name: &SubscriptionName, form: &Form, current: Option<&Subscription>) -
     })
 }
 
-fn push_config(form: &Form, current: Option<&Subscription>) -> Result<PushConfig, Failure> {
+fn push_config(form: &Form, current: Option<&Subscription>) -> Result<PushConfig, Problem> {
     form.check_requires(&["service_account"], "push_endpoint")?;
     form.check_requires(&["audience"], "service_account")?;
     let (endpoint, account) = (form.text("push_endpoint"), form.text("service_account"));

@@ -65,7 +65,7 @@ impl Node {
     /// Returns whether the caller was allowed to.
     async fn set_labels(&self, labels: Labels, may_delete: bool) -> Result<bool, ConnectorError> {
         let draft = TopicDraft { name: topic().to_string(), labels, ..TopicDraft::default() };
-        Ok(self.resources().update_topic_as(&draft, &["labels".into()], may_delete).await?.is_some())
+        Ok(self.resources().update_topic_as(&draft, &["labels".into()], None, may_delete).await?.is_some())
     }
 
     async fn stored_topic(&self) -> StoredTopic {

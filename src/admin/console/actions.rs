@@ -1,0 +1,200 @@
+//! What the forms on a resource's page share: their warnings, the check that the page is not out of date, and the page that shows
+//! a rejected form again. That page can be shown while the broker is unreachable.
+
+use std::collections::BTreeMap;
+
+use askama::Template;
+use http::StatusCode;
+use serde::Deserialize;
+
+use super::{
+    exchange::{Answer, Failure, Frame, render},
+    names::{self, Resource},
+    once,
+    problem::Problem,
+    visit::Visit,
+};
+use crate::{
+    audit,
+    broker::Kind,
+    connector::{ConnectorError, record},
+    model::{NameError, TopicName},
+};
+
+const COLLECTIONS: [(&str, Kind); 4] =
+    [("topics", Kind::Topic), ("subscriptions", Kind::Subscription), ("snapshots", Kind::Snapshot), ("schemas", Kind::Schema)];
+
+/// The last segment of each form's path, and its heading.
+const FORMS: [(&str, &str); 5] =
+    [("publish", "Publish a test message"), ("snapshot", "Snapshot"), ("seek", "Seek"), ("purge", "Purge"), ("delete", "Delete")];
+
+/// A form, and the resource that it changes.
+pub struct Target<'a> {
+    pub collection: &'static str,
+    pub project: &'a str,
+    pub id: &'a str,
+    pub form: &'static str,
+}
+
+impl<'a> Target<'a> {
+    /// `None` unless the path is that of one of these forms.
+    pub fn of_path(path: &str, project: &'a str, id: &'a str) -> Option<Self> {
+        let (collection, _) = COLLECTIONS.into_iter().find(|(known, _)| path.split('/').nth(1) == Some(*known))?;
+        let (form, _) = FORMS.into_iter().find(|(known, _)| path.split('/').nth(4) == Some(*known))?;
+        Some(Self { collection, project, id, form })
+    }
+
+    pub fn name(&self) -> String {
+        format!("projects/{}/{}/{}", self.project, self.collection, self.id)
+    }
+
+    pub fn path(&self) -> String {
+        names::path(self.collection, self.project, self.id)
+    }
+}
+
+/// The state of the forms of one resource.
+#[derive(Default)]
+pub struct Actions {
+    /// Tells the resource from a later one with the same name.
+    pub generation: String,
+    /// Whether the resource is the subscription that holds the audit log.
+    pub is_audit_log: bool,
+    /// Whether a purge or a deletion can be undone.
+    pub is_undoable: bool,
+    /// Why it cannot, although the installation keeps changes for an undo.
+    pub final_reason: Option<String>,
+    /// The number of scheduled messages, where it is known.
+    pub scheduled: u64,
+    entered: BTreeMap<String, String>,
+    marked_field: String,
+}
+
+impl Actions {
+    /// Empty forms for the resource `name`.
+    pub async fn of(visit: &Visit, name: &str, generation: String) -> Self {
+        let collection = name.split('/').nth(2).unwrap_or_default();
+        let is_kept = matches!(collection, "topics" | "subscriptions") && visit.connector.resources.undo_window_ms() > 0;
+        let final_reason = if is_kept && visit.operator.is_some() { final_reason(visit, name).await } else { None };
+
+        Self {
+            generation,
+            is_audit_log: collection == "subscriptions" && name.rsplit('/').next() == Some(audit::SUBSCRIPTION_ID),
+            is_undoable: is_kept && final_reason.is_none(),
+            final_reason,
+            ..Self::default()
+        }
+    }
+
+    /// What the user has entered in a field.
+    pub fn value(&self, field: &str) -> &str {
+        self.entered.get(field).map_or("", String::as_str)
+    }
+
+    /// The attributes of a field's element.
+    pub fn marks(&self, field: &str) -> &'static str {
+        if self.marked_field == field { r#" aria-invalid="true" aria-describedby="problem" autofocus"# } else { "" }
+    }
+}
+
+async fn final_reason(_visit: &Visit, _name: &str) -> Option<String> {
+    None
+}
+
+/// The version of a resource's record, and its generation ID.
+pub async fn identify(visit: &Visit, name: &str) -> Result<(u64, String), Failure> {
+    #[derive(Deserialize)]
+    struct Identity {
+        incarnation: u64,
+    }
+
+    let ["projects", project, collection, id] = name.split('/').collect::<Vec<_>>()[..] else { return Err(Failure::nothing()) };
+    let (_, kind) = COLLECTIONS.into_iter().find(|(known, _)| *known == collection).ok_or_else(Failure::nothing)?;
+    // All kinds of resources have the same IDs.
+    TopicName::new(project, id).map_err(|_| NameError::new(name))?;
+
+    let found = visit.connector.engine().get(kind, name).await.map_err(ConnectorError::from)?.ok_or_else(|| {
+        let text = format!("The {} {name} does not exist. Someone may have deleted it.", collection.trim_end_matches('s'));
+        Failure::new(StatusCode::NOT_FOUND, text)
+    })?;
+    Ok((found.version, record::deserialize::<Identity>(&found)?.incarnation.to_string()))
+}
+
+/// Runs `change`, unless the page of its form is out of date. If the form is rejected, shows it again to a browser.
+pub async fn submit(
+    visit: &Visit,
+    target: &Target<'_>,
+    change: impl Future<Output = Result<Answer, Problem>>,
+) -> Result<Answer, Failure> {
+    let outcome = match check_current(visit, target).await {
+        Ok(()) => change.await,
+        Err(problem) => Err(problem),
+    };
+
+    match outcome {
+        Err(problem) if visit.is_browser() => Ok(show_again(visit, target, &problem).await),
+        outcome => outcome.map_err(|problem| problem.failure),
+    }
+}
+
+async fn check_current(visit: &Visit, target: &Target<'_>) -> Result<(), Problem> {
+    let (name, shown) = (target.name(), visit.ask.field("generation"));
+    if !shown.is_empty() && identify(visit, &name).await?.1 != shown {
+        let id = target.id;
+        return Err(Problem::conflict(format!(
+            "Nothing was changed, because {id} was deleted and created again after you opened its page. Open the page again."
+        )));
+    }
+
+    if !visit.ask.field("undoable").is_empty() && !Actions::of(visit, &name, shown.to_owned()).await.is_undoable {
+        return Err(Problem::conflict(
+            "Nothing was changed, because this can no longer be undone. To go ahead, submit it again.",
+        ));
+    }
+    Ok(())
+}
+
+#[derive(Template)]
+#[template(path = "action.html")]
+struct Page<'a> {
+    frame: Frame,
+    resource: Resource,
+    actions: Actions,
+    form: &'a str,
+    heading: &'a str,
+    problem: &'a str,
+}
+
+pub async fn show_again(visit: &Visit, target: &Target<'_>, problem: &Problem) -> Answer {
+    let actions = Actions::of(visit, &target.name(), visit.ask.field("generation").to_owned()).await;
+    let page = Page {
+        frame: visit.frame(target.collection, target.id),
+        resource: Resource::new(target.collection, target.project, target.id, "/action"),
+        actions: Actions { entered: once::entered(&visit.ask), marked_field: problem.field.clone(), ..actions },
+        form: target.form,
+        heading: FORMS.into_iter().find(|(form, _)| *form == target.form).map_or("", |(_, heading)| heading),
+        problem: &problem.failure.text,
+    };
+    problem.on_page(render(StatusCode::OK, &page))
+}
+
+/// A page that posts the current request's form again if the user agrees.
+#[derive(Template)]
+#[template(path = "question.html")]
+pub struct Question {
+    frame: Frame,
+    paragraphs: Vec<String>,
+    pub fields: BTreeMap<String, String>,
+    button: &'static str,
+    back: String,
+}
+
+impl Question {
+    pub fn new(visit: &Visit, title: &str, paragraphs: Vec<String>, button: &'static str, back: String) -> Self {
+        Self { frame: visit.frame("", title), paragraphs, fields: once::entered(&visit.ask), button, back }
+    }
+
+    pub fn page(&self) -> Answer {
+        render(StatusCode::OK, self)
+    }
+}

@@ -1,0 +1,177 @@
+//! The forms that move a subscription to a time or a snapshot, purge it, and take a snapshot of it.
+
+use axum::extract::Path;
+
+use super::{
+    actions::{self, Question, Target},
+    changes::{Done, confirmed, try_change, undoable_change},
+    exchange::{Answer, Failure},
+    format, once,
+    problem::Problem,
+    snapshots,
+    typed::parse_name,
+    visit::{ResourcePath, Visit},
+};
+use crate::{
+    audit::method,
+    auth::Requirements,
+    connector::{
+        ConnectorError, SeekBy, SeekTo,
+        draft::{SnapshotDraft, Span},
+    },
+    model::{SnapshotName, SubscriptionName},
+};
+
+/// The field in which a confirmation names the generation of its snapshot.
+const CONFIRMED: &str = "confirmed";
+
+fn target<'a>(name: &'a SubscriptionName, form: &'static str) -> Target<'a> {
+    Target { collection: "subscriptions", project: name.project(), id: name.id(), form }
+}
+
+/// Moves the subscription to a time or a snapshot.
+pub async fn seek(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
+    let name = SubscriptionName::new(&project, &id)?;
+    let target = target(&name, "seek");
+    let (time, snapshot) = (visit.ask.field("time").trim(), visit.ask.field("snapshot").trim());
+    let field = point(time).ok().map(|_| format!("time={time}"));
+    let record = visit.record((method::SEEK, "seek"), name.as_str()).with_fields(field.as_slice());
+
+    let seek = async {
+        let to = destination(&visit, &name).await?;
+        let purged = visit.connector.delivery.seek(&name, Some(to), SeekBy::DeliveryTime).await;
+        let purged = purged.map_err(|error| explain_seek(error, &name, snapshot))?;
+
+        let to = if time.is_empty() { format!("the snapshot {snapshot}") } else { time.to_owned() };
+        Ok(format!("The subscription was moved to {to}.{}", describe_purged(purged)))
+    };
+    actions::submit(&visit, &target, async {
+        match question(&visit, &name).await? {
+            Some(question) => Ok(question),
+            None => undoable_change(&visit, record, name.as_str(), target.path(), seek).await,
+        }
+    })
+    .await
+}
+
+/// Where the form says to seek, if the user may.
+async fn destination(visit: &Visit, name: &SubscriptionName) -> Result<SeekTo, Problem> {
+    confirmed(visit)?;
+    let to = match (visit.ask.field("time").trim(), visit.ask.field("snapshot").trim()) {
+        ("", "") => return Err(Problem::at("time", "Time", "enter a time or a snapshot")),
+        ("", snapshot) => {
+            let snapshot: SnapshotName = parse_name("snapshot", "Snapshot", snapshot, name.project())?;
+            SeekTo::Snapshot(snapshot.to_string())
+        }
+        (time, "") => SeekTo::Time(point(time)?),
+        _ => return Err(Problem::at("snapshot", "Snapshot", "enter a time or a snapshot, not both")),
+    };
+
+    match visit.requester()?.check(&Requirements::seek(name.as_str(), Some(&to))).await {
+        Ok(()) => Ok(to),
+        Err(error) if matches!(to, SeekTo::Snapshot(_)) => Err(Problem::from(error).marking("snapshot", "Snapshot")),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Asks before a seek to the snapshot of another subscription, which no undo reverses.
+async fn question(visit: &Visit, name: &SubscriptionName) -> Result<Option<Answer>, Problem> {
+    let is_script = !visit.is_browser() && !once::has_token(&visit.ask);
+    if is_script || visit.ask.field("snapshot").trim().is_empty() {
+        return Ok(None);
+    }
+    let SeekTo::Snapshot(snapshot) = destination(visit, name).await? else { return Ok(None) };
+
+    let (resources, snapshot) = (&visit.connector.resources, SnapshotName::parse(&snapshot)?);
+    let (stored, _) =
+        resources.read_stored_snapshot(&snapshot).await.map_err(|error| explain_seek(error, name, snapshot.id()))?;
+    let topic_incarnation = resources.read_stored(name).await?.0.subscription.topic_incarnation;
+    let generation = stored.snapshot.incarnation.to_string();
+    if stored.is_of(name) || stored.snapshot.topic_incarnation != topic_incarnation || visit.ask.field(CONFIRMED) == generation {
+        return Ok(None);
+    }
+
+    visit.inventory().await?;
+    let source = snapshots::source_of(visit, &stored).map_or_else(|| "another subscription".into(), |source| source.to_string());
+    let (id, backlog) = (name.id(), format::count(resources.backlog(name).await?.undelivered_messages, "unacknowledged message"));
+    let paragraphs = vec![
+        format!("The snapshot {} was taken of {source}, not of {id}.", snapshot.id()),
+        format!(
+            "The seek replaces the backlog of {id}, which has {backlog}. It permanently removes every message that the other \
+             subscription had acknowledged or not received when the snapshot was taken."
+        ),
+        format!("This cannot be undone. To keep a way back, first create a snapshot of {id}."),
+    ];
+
+    let title = "Seek to another subscription's snapshot?";
+    let mut question = Question::new(visit, title, paragraphs, "Seek and remove messages", target(name, "seek").path());
+    question.fields.insert(CONFIRMED.into(), generation);
+    Ok(Some(question.page()))
+}
+
+/// `snapshot` is what the user has entered.
+fn explain_seek(error: ConnectorError, name: &SubscriptionName, snapshot: &str) -> Problem {
+    let (field, label, why) = match &error {
+        ConnectorError::NotFound(id) if snapshot.rsplit('/').next() == Some(id.as_str()) => {
+            ("snapshot", "Snapshot", format!("{snapshot} does not exist or has expired"))
+        }
+        ConnectorError::SnapshotOfOtherTopic { .. } => {
+            let why = format!("{snapshot} belongs to another topic than {}, or to an earlier one of the same name", name.id());
+            ("snapshot", "Snapshot", why)
+        }
+        ConnectorError::SnapshotNeedsNewSubscription(_) => ("snapshot", "Snapshot", error.to_string()),
+        ConnectorError::Argument(_) if snapshot.is_empty() => ("time", "Time", "must be in the years 1 to 9999".into()),
+        _ => return error.into(),
+    };
+    Problem::from(error).reworded(field, label, &why)
+}
+
+fn describe_purged(scheduled: u64) -> String {
+    if scheduled == 0 { String::new() } else { format!(" Removed scheduled messages: {scheduled}.") }
+}
+
+fn point(text: &str) -> Result<Span, Problem> {
+    let wrong = || Problem::at("time", "Time", &format!("{text:?} must be a time such as 2026-01-31T12:00:00Z"));
+    let time: prost_types::Timestamp = text.parse().map_err(|_| wrong())?;
+    Ok(Span { seconds: time.seconds, nanos: time.nanos })
+}
+
+/// Acknowledges everything published until now.
+pub async fn purge(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
+    let name = SubscriptionName::new(&project, &id)?;
+    let (target, record) = (target(&name, "purge"), visit.record((method::SEEK, "purge"), name.as_str()));
+
+    let purge = async {
+        confirmed(&visit)?;
+        let now = Span::from_ms(visit.connector.engine().now_ms());
+        let purged = visit.connector.delivery.seek(&name, Some(SeekTo::Time(now)), SeekBy::PublishTime).await?;
+        Ok(format!("Everything published before now counts as acknowledged.{}", describe_purged(purged)))
+    };
+    actions::submit(&visit, &target, undoable_change(&visit, record, name.as_str(), target.path(), purge)).await
+}
+
+/// Takes a snapshot of the subscription.
+pub async fn snapshot(Path((project, id)): ResourcePath, visit: Visit) -> Result<Answer, Failure> {
+    let name = SubscriptionName::new(&project, &id)?;
+    let (target, record) = (target(&name, "snapshot"), visit.record((method::CREATE_SNAPSHOT, "create snapshot"), name.as_str()));
+
+    let create = async {
+        let given: Option<SnapshotName> = match visit.ask.field("snapshot").trim() {
+            "" => None,
+            text => Some(parse_name("snapshot", "Name", text, &project)?),
+        };
+        let full = given.map(|given| given.to_string()).unwrap_or_default();
+        let _creating = visit.requester()?.admit(&Requirements::create_snapshot(&full, name.as_str())).await?;
+
+        let draft = SnapshotDraft { name: full, ..SnapshotDraft::default() };
+        let view = visit.connector.resources.create_snapshot(draft, &name).await.map_err(|error| match &error {
+            ConnectorError::Exists(id) => {
+                let why = format!("the snapshot {id} already exists");
+                Problem::from(error).reworded("snapshot", "Name", &why)
+            }
+            _ => Problem::from(error),
+        })?;
+        Ok(Done::from(format!("The snapshot {} was created.", view.snapshot.name)).creating(view.snapshot.name.as_str()))
+    };
+    actions::submit(&visit, &target, try_change(&visit, record, target.path(), create)).await
+}
