@@ -126,6 +126,7 @@ class OnRedis(unittest.TestCase):
         wait_until(lambda: "denied" in self.show(bank, "/subscriptions/bank/ledger", "bank-denied"), "the denial", seconds=30)
 
         self.check_new_sign_in(shop)
+        self.check_forms(shop)
         self.check_sign_out(shop)
         self.check_failed_attempts()
         self.assertNotIn(SECRET, self.nodes[0].output())
@@ -145,6 +146,29 @@ class OnRedis(unittest.TestCase):
         expect(token).not_to_have_value(earlier)
         page.get_by_role("button", name="Pause delivery").click()
         expect(page.get_by_role("status")).to_contain_text("was paused")
+
+    def check_forms(self, page: Page) -> None:
+        """One session sends a form to both nodes, and saves two tabs that were opened together."""
+        tab = page.context.new_page()
+        for url, own in zip(self.urls, [page, tab], strict=True):
+            own.goto(f"{url}/topics/shop/orders/edit")
+        for own, label in (page, "first=1"), (tab, "second=2"):
+            own.get_by_label("Labels").fill(label)
+            own.get_by_role("button", name="Save").click()
+            expect(own.get_by_role("status")).to_contain_text("was updated")
+
+        page.get_by_text("Publish a test message").click()
+        page.get_by_label("Data").fill("once")
+        button = page.get_by_role("button", name="Publish")
+        body = button.evaluate("button => new URLSearchParams(new FormData(button.form)).toString()")
+        button.click()
+        published = page.get_by_role("status").inner_text()
+        again = tab.evaluate("body => fetch('orders/publish', {method: 'POST', body}).then(r => r.text())", body)
+        self.assertIn(f"already submitted. {published}", again)
+
+        tab.goto(f"{self.urls[1]}/topics/shop/orders/edit")
+        expect(tab.get_by_label("Labels")).to_have_value("first=1\nsecond=2")
+        tab.close()
 
     def check_sign_out(self, page: Page) -> None:
         """It ends the session on every node, also for an open tail and for a copy of the cookie."""

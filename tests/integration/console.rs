@@ -5,6 +5,7 @@ mod editing;
 mod forms;
 mod history;
 mod pages;
+mod together;
 
 use std::{
     collections::BTreeSet,
