@@ -40,6 +40,7 @@ class Forms(unittest.TestCase):
             "ADMIN_PASSWORD_FILE": directory / "password",
             "AUDIT_TOPIC": "projects/audit/topics/log",
             "UNDO_WINDOW": "1h",
+            "LIMIT_STORED_BYTES": "1MB",
         }
         cls.nodes = [
             cls.enterClassContext(Node({**settings, "ADMIN_ADDRESS": f"127.0.0.1:{free_port()}"}, directory / "nodes.log"))
@@ -267,6 +268,22 @@ class Forms(unittest.TestCase):
         self.open_action(self.anna, path, "Seek")
         self.submit(self.anna, "Seek", snapshot="of-behind", sure=True)
         self.assertEqual(len(self.pull("behind")), 8)
+
+    def test_a_deletion_at_the_storage_quota_is_announced_as_final(self):
+        project, path = "/v1/projects/full", "/subscriptions/full/holder"
+        self.call("PUT", f"{project}/topics/large")
+        self.call("PUT", f"{project}/subscriptions/holder", topic="projects/full/topics/large")
+        self.open_action(self.anna, path, "Delete")
+        expect(self.anna.locator("details[open]")).to_contain_text("You can undo")
+
+        self.call("POST", f"{project}/topics/large:publish", messages=[{"data": base64.b64encode(os.urandom(900_000)).decode()}])
+        wait_until(lambda: "This is final" in self.anna.request.get(path).text(), "the measurement")
+        self.submit(self.anna, "Delete", confirm="holder")
+        expect(self.anna.get_by_role("alert")).to_contain_text("Nothing was changed")
+        expect(self.anna.locator(".card")).to_contain_text("This is final")
+        self.picture(self.anna, "final")
+        self.submit(self.anna, "Delete")
+        expect(self.anna.get_by_role("status")).to_have_text(f"The subscription {project[4:]}/subscriptions/holder was deleted.")
 
     def test_the_audit_log_is_not_offered_and_has_a_warning(self):
         path = "/subscriptions/audit/landline-activity"

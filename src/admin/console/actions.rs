@@ -12,13 +12,13 @@ use super::{
     names::{self, Resource},
     once,
     problem::Problem,
-    visit::Visit,
+    visit::{BROKER_TIMEOUT, Visit},
 };
 use crate::{
     audit,
     broker::Kind,
     connector::{ConnectorError, record},
-    model::{NameError, TopicName},
+    model::{NameError, SubscriptionName, TopicName},
 };
 
 const COLLECTIONS: [(&str, Kind); 4] =
@@ -97,8 +97,13 @@ impl Actions {
     }
 }
 
-async fn final_reason(_visit: &Visit, _name: &str) -> Option<String> {
-    None
+/// Only a subscription's messages need space. A refresh leaves the forms as they are.
+async fn final_reason(visit: &Visit, name: &str) -> Option<String> {
+    let name = SubscriptionName::parse(name).ok().filter(|_| !visit.ask.headers.contains_key("hx-request"))?;
+    match tokio::time::timeout(BROKER_TIMEOUT, visit.connector.operations.finality(&name, u64::MAX)).await {
+        Ok(Ok(finality)) => finality.map(|finality| finality.to_string()),
+        _ => None,
+    }
 }
 
 /// The version of a resource's record, and its generation ID.
