@@ -1,81 +1,55 @@
-//! The embedded engine without a transport: a batch of messages through append, lease and acknowledge, in memory.
+//! A node without a transport: a batch of messages through publish, pull and acknowledge, on the embedded broker in memory.
 //!
 //! `cargo bench --bench engine`
 
-use std::{hint::black_box, sync::Arc};
+use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use landline::{
-    broker::{
-        Append, Broker, Change, Effect, Expect, Kind, LeaseRequest, QueueConfig, QueueRef, Session, TopicConfig, TopicRef,
-        embedded::Embedded, next_session_id,
+    broker::embedded::Embedded,
+    connector::{
+        Connector, Options,
+        draft::{SubscriptionDraft, TopicDraft},
     },
-    model::EncodedMessage,
+    model::{EncodedMessage, SubscriptionName, TopicName},
 };
 use tokio::runtime::{Builder, Runtime};
 
 const PAYLOAD: &[u8] = &[b'x'; 100];
 
 struct Bench {
-    broker: Arc<Embedded>,
-    topic: TopicRef,
-    queue: QueueRef,
-    session: Arc<Session>,
-    route_version: u64,
+    node: Arc<Connector>,
+    topic: TopicName,
+    subscription: SubscriptionName,
 }
 
 impl Bench {
     async fn new(ordered: bool) -> Self {
-        let broker = Embedded::memory();
-        let topic = TopicRef { channel: "p/topic".into(), incarnation: 1 };
-        let queue = QueueRef { channel: "p/queue".into(), incarnation: 2 };
-        let open = Effect::OpenTopic(TopicConfig { topic: topic.clone(), retention_ms: None });
-        change(&broker, Kind::Topic, open).await;
-        let config = QueueConfig {
-            queue: queue.clone(),
-            topic: topic.clone(),
-            ordered,
-            exactly_once: false,
-            retry: None,
-            max_delivery_attempts: None,
-            retention_ms: 600_000,
-            retain_acked: false,
+        let node = Connector::open(Embedded::memory(), Options::default()).await.expect("memory is available");
+        let topic = TopicName::new("bench", "topic").expect("a valid name");
+        let subscription = SubscriptionName::new("bench", "subscription").expect("a valid name");
+        node.create_topic(TopicDraft { name: topic.to_string(), ..Default::default() }).await.expect("a new topic");
+
+        let draft = SubscriptionDraft {
+            name: subscription.to_string(),
+            topic: topic.to_string(),
+            enable_message_ordering: ordered,
+            ..Default::default()
         };
-        change(&broker, Kind::Subscription, Effect::OpenQueue(config)).await;
-        let session = Session::new(next_session_id());
-        broker.attach(&queue, &session);
-        let route_version = broker.route(&topic).await.expect("the topic is open").version;
-        Self { broker, topic, queue, session, route_version }
+        node.create_subscription(draft).await.expect("a new subscription");
+        Self { node, topic, subscription }
     }
 
-    async fn cycle(&self, messages: &[EncodedMessage]) {
-        let append = Append {
-            topic: self.topic.clone(),
-            messages: messages.to_vec(),
-            targets: Vec::new(),
-            route_version: self.route_version,
-        };
-        self.broker.append(append).await.expect("memory takes it");
-        let request = LeaseRequest {
-            queue: self.queue.clone(),
-            session: self.session.clone(),
-            max_messages: messages.len(),
-            max_bytes: u64::MAX,
-            deadline_ms: 10_000,
-            max_inflight: u64::MAX,
-            record_version: 0,
-        };
-        let leased = self.broker.lease(request).await.expect("the queue is open");
-        assert_eq!(leased.len(), messages.len());
-        let tokens: Vec<_> = leased.iter().map(|l| l.token).collect();
-        black_box(self.broker.acknowledge(&self.queue, &tokens).await.expect("the queue is open"));
+    async fn cycle(&self, messages: Vec<Bytes>) {
+        let mut left = self.node.publish(&self.topic, messages).await.expect("memory takes it").len();
+        while left > 0 {
+            let pulled = self.node.pull(&self.subscription, 1000, Duration::from_secs(5)).await.expect("the subscription exists");
+            let ack_ids: Vec<_> = pulled.messages.into_iter().map(|delivered| delivered.ack_id).collect();
+            self.node.acknowledge(&self.subscription, &ack_ids).await.expect("messages were delivered");
+            left -= ack_ids.len();
+        }
     }
-}
-
-async fn change(broker: &Embedded, kind: Kind, effect: Effect) {
-    let body = Some(bytes::Bytes::from_static(b"{}"));
-    let change = Change { kind, name: format!("{kind:?}"), expect: Expect::Absent, body, effect };
-    broker.change(change).await.expect("a new record");
 }
 
 fn cycles(c: &mut Criterion) {
@@ -93,10 +67,10 @@ fn cycles(c: &mut Criterion) {
                         .map(|_| {
                             next += 1;
                             let key = if ordered { (next % keys).to_string() } else { String::new() };
-                            EncodedMessage::encode(PAYLOAD, [], &key)
+                            EncodedMessage::encode(PAYLOAD, [], &key).wire().clone()
                         })
                         .collect();
-                    runtime.block_on(bench.cycle(&messages));
+                    runtime.block_on(bench.cycle(messages));
                 });
             });
         }

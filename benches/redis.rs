@@ -20,16 +20,15 @@ use std::{
 };
 
 use landline::{
-    broker::{
-        Append, Broker, Change, Effect, Expect, Kind, LeaseRequest, QueueConfig, QueueRef, Session, Target, TopicConfig,
-        TopicRef, next_session_id,
-        redis::{Options, Redis},
+    broker::redis::Redis,
+    connector::{
+        Connector, Options,
+        draft::{SubscriptionDraft, TopicDraft},
     },
-    connector::{Acks, Lane},
-    model::EncodedMessage,
+    model::{EncodedMessage, SubscriptionName, TopicName},
 };
 use rustix::time::{ClockId, clock_gettime};
-use tokio_util::task::TaskTracker;
+use tokio::task::JoinSet;
 
 type Failure = Box<dyn std::error::Error>;
 
@@ -84,8 +83,9 @@ impl Server {
     }
 
     /// The server keeps its data only in memory, so that its disk is not measured.
-    async fn open(&self) -> Result<Arc<dyn Broker>, Failure> {
-        Ok(Redis::open(&format!("{}?persistence=managed", self.url()), Options::default()).await?)
+    async fn open(&self) -> Result<Arc<Connector>, Failure> {
+        let broker = Redis::open(&format!("{}?persistence=managed", self.url()), Default::default()).await?;
+        Ok(Connector::open(broker, Options { max_inflight_per_subscription: 1_000_000, ..Default::default() }).await?)
     }
 
     fn commands(&self) -> Result<f64, Failure> {
@@ -94,63 +94,29 @@ impl Server {
 }
 
 struct Rig {
-    broker: Arc<dyn Broker>,
-    /// What the consumers of a node acknowledge goes through this.
-    acks: Arc<Lane<Acks>>,
-    topic: TopicRef,
-    queue: QueueRef,
-    route_version: u64,
-    ordered: bool,
+    node: Arc<Connector>,
+    topic: TopicName,
+    subscription: SubscriptionName,
 }
 
 impl Rig {
     async fn new(server: &Server, number: u64, ordered: bool) -> Result<Self, Failure> {
-        let broker = server.open().await?;
-        let topic = TopicRef { channel: format!("bench/topic{number}").into(), incarnation: number };
-        let change = |kind, name: String, effect| Change { kind, name, expect: Expect::Absent, body: Some("{}".into()), effect };
-        let config = TopicConfig { topic: topic.clone(), retention_ms: None };
-        broker.change(change(Kind::Topic, format!("topic{number}"), Effect::OpenTopic(config))).await?;
-        let queue = QueueRef { channel: format!("bench/sub{number}").into(), incarnation: number };
-        let acks = Lane::new(broker.clone(), queue.clone(), TaskTracker::new());
-        let mut rig = Self { broker, acks, topic, queue, route_version: 0, ordered };
-        rig.queue = rig.subscribe(number).await?;
-        rig.route_version = rig.broker.route(&rig.topic).await?.version;
-        Ok(rig)
-    }
-
-    async fn subscribe(&self, number: u64) -> Result<QueueRef, Failure> {
-        let queue = QueueRef { channel: format!("bench/sub{number}").into(), incarnation: number };
-        let config = QueueConfig {
-            queue: queue.clone(),
-            topic: self.topic.clone(),
-            ordered: self.ordered,
-            exactly_once: false,
-            retry: None,
-            max_delivery_attempts: None,
-            retention_ms: 7 * 86_400_000,
-            retain_acked: false,
-        };
-        let (kind, effect) = (Kind::Subscription, Effect::OpenQueue(config));
-        let name = format!("sub{number}");
-        self.broker.change(Change { kind, name, expect: Expect::Absent, body: Some("{}".into()), effect }).await?;
-        Ok(queue)
+        let (node, topic) = (server.open().await?, TopicName::new("bench", &format!("topic{number}"))?);
+        node.create_topic(TopicDraft { name: topic.to_string(), ..Default::default() }).await?;
+        let subscription = subscribe(&node, &topic, number, ordered).await?;
+        Ok(Self { node, topic, subscription })
     }
 
     async fn append(&self, batch: usize, keys: usize) -> Result<(), Failure> {
         let data = [b'x'; DATA_BYTES];
         let key = |n: usize| if keys == 0 { String::new() } else { format!("key{}", n % keys) };
-        let append = Append {
-            topic: self.topic.clone(),
-            messages: (0..batch).map(|n| EncodedMessage::encode(&data, [], &key(n))).collect(),
-            targets: vec![Target { queue: self.queue.clone(), filtered: Vec::new() }],
-            route_version: self.route_version,
-        };
-        self.broker.append(append).await?;
+        let messages = (0..batch).map(|n| EncodedMessage::encode(&data, [], &key(n)).wire().clone());
+        self.node.publish(&self.topic, messages.collect()).await?;
         Ok(())
     }
 
     /// Publishes, leases and acknowledges. Several publishes are under way at a time, as under load.
-    async fn cycle(&self, sessions: &[Arc<Session>], case: &Case) -> Result<(), Failure> {
+    async fn cycle(&self, case: &Case) -> Result<(), Failure> {
         let at_once = if case.alone { 1 } else { (1000 / case.batch).min(100) };
         for _ in 0..MESSAGES / case.batch / at_once / case.consumers {
             // Several consumers work on a backlog: the last messages of one are shared out in small parts.
@@ -158,32 +124,34 @@ impl Rig {
                 futures::future::try_join_all((0..at_once).map(|_| self.append(case.batch, case.keys))).await?;
             }
             let left = Cell::new(case.batch * at_once * case.consumers);
-            futures::future::try_join_all(sessions.iter().map(|session| self.consume(session, case.leased, &left))).await?;
+            futures::future::try_join_all((0..case.consumers).map(|_| self.consume(case.leased, &left))).await?;
         }
         Ok(())
     }
 
     /// Leases and acknowledges until nothing is left.
-    async fn consume(&self, session: &Arc<Session>, most: usize, left: &Cell<usize>) -> Result<(), Failure> {
+    async fn consume(&self, most: usize, left: &Cell<usize>) -> Result<(), Failure> {
         while left.get() > 0 {
-            let request = LeaseRequest {
-                queue: self.queue.clone(),
-                session: session.clone(),
-                max_messages: most,
-                max_bytes: u64::MAX,
-                deadline_ms: 60_000,
-                max_inflight: 1_000_000,
-                record_version: 0,
-            };
-            let leased = self.broker.lease(request).await?;
-            left.set(left.get() - leased.len());
-            let tokens: Vec<_> = leased.iter().map(|l| l.token).collect();
-            if !tokens.is_empty() {
-                self.acks.run(tokens).await?;
+            let pulled = self.node.pull(&self.subscription, most as i32, Duration::ZERO).await?;
+            left.set(left.get() - pulled.messages.len());
+            let ack_ids: Vec<_> = pulled.messages.into_iter().map(|delivered| delivered.ack_id).collect();
+            if !ack_ids.is_empty() {
+                self.node.acknowledge(&self.subscription, &ack_ids).await?;
             }
         }
         Ok(())
     }
+}
+
+async fn subscribe(node: &Connector, topic: &TopicName, number: u64, ordered: bool) -> Result<SubscriptionName, Failure> {
+    let draft = SubscriptionDraft {
+        name: format!("projects/bench/subscriptions/sub{number}"),
+        topic: topic.to_string(),
+        ack_deadline_seconds: 60,
+        enable_message_ordering: ordered,
+        ..Default::default()
+    };
+    Ok(node.create_subscription(draft).await?.subscription.name)
 }
 
 /// One way to pass messages on.
@@ -280,20 +248,15 @@ async fn measure(server: &Server, cases: &[&Case]) -> Result<Vec<(f64, f64)>, Fa
     let _: redis::Value = create.query_async(&mut connection).await?;
     let mut rigs = Vec::new();
     for (number, case) in (1..).zip(cases) {
-        let rig = Rig::new(server, number, case.keys > 0).await?;
-        let sessions: Vec<_> = (0..case.consumers).map(|_| Session::new(next_session_id())).collect();
-        if case.consumers > 1 {
-            sessions.iter().for_each(|session| rig.broker.attach(&rig.queue, session));
-        }
-        rigs.push((rig, sessions));
+        rigs.push(Rig::new(server, number, case.keys > 0).await?);
     }
     let mut taken = vec![(Vec::new(), Vec::new()); cases.len()];
     for _ in 0..ROUNDS {
-        for ((case, (rig, sessions)), taken) in cases.iter().zip(&rigs).zip(&mut taken) {
+        for ((case, rig), taken) in cases.iter().zip(&rigs).zip(&mut taken) {
             let (redis, own) = (server.cpu()?, own_cpu());
             match case.stream {
                 true => stream_cycle(&connection, case).await?,
-                false => rig.cycle(sessions, case).await?,
+                false => rig.cycle(case).await?,
             }
             taken.0.push((server.cpu()? - redis) / MESSAGES as f64);
             taken.1.push((own_cpu() - own) / MESSAGES as f64);
@@ -322,27 +285,16 @@ async fn weigh(server: &Server) -> Result<(f64, f64), Failure> {
 /// functions included, and percent of a core.
 async fn idle(server: &Server, number: u64, nodes: usize) -> Result<(f64, f64), Failure> {
     let rig = Rig::new(server, number, false).await?;
-    let mut brokers = vec![rig.broker.clone()];
-    while brokers.len() < nodes {
-        brokers.push(server.open().await?);
+    let mut connectors = vec![rig.node.clone()];
+    while connectors.len() < nodes {
+        connectors.push(server.open().await?);
     }
-    let mut sessions = Vec::new();
+    let mut consumers = JoinSet::new();
     for number in number + 1..=number + IDLE_SUBSCRIPTIONS {
-        let queue = rig.subscribe(number).await?;
-        for broker in &brokers {
-            let session = Session::new(next_session_id());
-            broker.attach(&queue, &session);
-            let request = LeaseRequest {
-                queue: queue.clone(),
-                session: session.clone(),
-                max_messages: 100,
-                max_bytes: u64::MAX,
-                deadline_ms: 60_000,
-                max_inflight: 1_000_000,
-                record_version: 0,
-            };
-            broker.lease(request).await?;
-            sessions.push(session);
+        let subscription = subscribe(&rig.node, &rig.topic, number, false).await?;
+        for connector in &connectors {
+            let (connector, subscription) = (connector.clone(), subscription.clone());
+            consumers.spawn(async move { connector.pull(&subscription, 100, 10 * IDLE).await.map(drop) });
         }
     }
     // Nodes that came after the first one has looked at all queues.
@@ -351,9 +303,6 @@ async fn idle(server: &Server, number: u64, nodes: usize) -> Result<(f64, f64), 
     tokio::time::sleep(IDLE).await;
     let seconds = since.elapsed().as_secs_f64();
     let idle = ((server.commands()? - commands) / seconds, (server.cpu()? - cpu) / 1e4 / seconds);
-    for broker in brokers {
-        broker.close().await;
-    }
     Ok(idle)
 }
 

@@ -123,6 +123,8 @@ mod supervision;
 mod task;
 #[cfg_attr(not(all_docs), doc(hidden))]
 pub mod telemetry;
+#[cfg(test)]
+mod tests;
 mod text_file;
 #[cfg_attr(not(all_docs), doc(hidden))]
 pub mod tls;

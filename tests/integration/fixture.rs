@@ -6,6 +6,7 @@ pub mod certificates;
 pub mod codec;
 pub mod collector;
 pub mod failure;
+pub mod keys;
 pub mod message;
 pub mod monitoring;
 pub mod node;
@@ -18,6 +19,7 @@ pub mod replicated;
 pub mod rest;
 pub mod sink;
 pub mod stream;
+pub mod tls;
 pub mod wait;
 
 use std::{

@@ -8,8 +8,6 @@ use std::{
     process::{Command, Output},
 };
 
-use landline::auth::{ProjectPolicies, Registry};
-
 use crate::fixture::{certificates::Authority, node::binary};
 
 const HOST: &str = "host --name pubsub.shop.example";
@@ -166,14 +164,17 @@ fn a_team_is_appended_to_an_edited_policy_once() {
     let added = ["007-team.json", "billing-team.json", "keys.json", "keys.lock", "policy.yaml"];
     assert_eq!(changed(&before, directory.path()), added);
     assert!(contents(directory.path())["policy.yaml"].starts_with(edited));
-    ProjectPolicies::load(Some(&path("policy.yaml")), &[]).unwrap();
+    let check = ["check-config", "--set=AUTH=enforce", "--set=AUTH_KEYS_FILE=keys.json", "--set=AUTH_POLICY_FILE=policy.yaml"];
+    let checked = Command::new(binary()).args(check).current_dir(&directory).output().unwrap();
+    assert!(checked.status.success(), "{checked:?}");
 
     // A second key for the same account.
     fs::rename(path("billing-team.json"), path("handed-over.json")).unwrap();
     let before = contents(directory.path());
     succeeds(directory.path(), "host --team billing");
     assert_eq!(changed(&before, directory.path()), ["billing-team.json", "keys.json"]);
-    assert_eq!(Registry::load(&path("keys.json")).unwrap().keys.len(), 4);
+    let registry: serde_json::Value = serde_json::from_str(&contents(directory.path())["keys.json"]).unwrap();
+    assert_eq!(registry["keys"].as_array().unwrap().len(), 4);
 
     fs::copy(path("admin.json"), path("sales-team.json")).unwrap();
     fails_without_a_change(directory.path(), "host --team sales", 1, "choose another name");

@@ -331,7 +331,7 @@ fn collect(folder: &Path, files: &mut Vec<String>) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
-        if path == root.join("released") {
+        if path == root.join("released") || path == root.join("tests") {
             continue;
         }
         if path.is_dir() {

@@ -27,7 +27,6 @@ mod exactly_once;
 mod exports;
 mod filters;
 mod formats;
-mod fuzzing;
 mod handover;
 mod hostile;
 mod initializing;

@@ -180,7 +180,7 @@ async fn every_metric_is_in_the_table(backend: Backend) {
     };
     let mut told: Vec<_> = scrape.text.lines().filter_map(|line| head(line, "# TYPE ")).collect();
     told.retain(|(name, _)| !name.starts_with("landline_broker_"));
-    let table = landline::admin::markdown();
+    let table = crate::manual::metrics_table();
     let mut listed: Vec<_> = table
         .lines()
         .skip(2)
@@ -225,7 +225,7 @@ async fn every_sample_has_the_labels_of_the_table(backend: Backend) {
     let mut keyed = message("m");
     keyed.attributes.insert("id".into(), "1".into());
     api.publish(&unique.name, [keyed]).await;
-    let table = landline::admin::markdown();
+    let table = crate::manual::metrics_table();
     let labels: BTreeMap<String, Vec<String>> = table
         .lines()
         .skip(2)

@@ -169,7 +169,7 @@ async fn a_redis_behind_tls_needs_the_right_certificates(backend: Backend) {
 
 /// The certificate is self-signed and names neither the URL's host nor the addresses that the Cluster announces.
 async fn a_redis_reached_by_ip_is_verified_by_server_name_or_pin(_: Backend) {
-    use landline::broker::redis;
+    use landline::{broker::redis, connector::Connector};
     let directory = tempfile::tempdir().unwrap();
     let write = |name: &str, pem: String| {
         let path = directory.path().join(name);
@@ -197,7 +197,7 @@ async fn a_redis_reached_by_ip_is_verified_by_server_name_or_pin(_: Backend) {
     ] {
         let url = format!("valkeys+cluster://{}?{parameters}", cluster.addresses[0]);
         match (redis::Redis::open(&url, redis::Options::default()).await, expected) {
-            (Ok(broker), None) => broker.ready().await.unwrap(),
+            (Ok(broker), None) => drop(Connector::open(broker, Default::default()).await.unwrap()),
             (Err(error), Some(expected)) if error.to_string().contains(expected) => {}
             (opened, _) => panic!("{parameters}: {:?}", opened.err()),
         }

@@ -2,18 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use landline::{
-    api::proto::{
-        FILE_DESCRIPTOR_SET,
-        externalscaler::{GetMetricsRequest, ScaledObjectRef, external_scaler_client::ExternalScalerClient},
-    },
-    tls::{Client, Trust},
+use landline::api::proto::{
+    FILE_DESCRIPTOR_SET,
+    externalscaler::{GetMetricsRequest, ScaledObjectRef, external_scaler_client::ExternalScalerClient},
 };
 use prost_reflect::DescriptorPool;
-use tonic::{
-    Code,
-    transport::{Channel, Endpoint},
-};
+use tonic::{Code, transport::Channel};
 
 use crate::{
     fixture::{Backend, Fixture, api::channel, certificates::Authority, eventually, message, wait::SOON, within},
@@ -252,14 +246,8 @@ async fn a_client_certificate_is_all_that_keda_needs_where_callers_must_say_who_
     for (identity, expected) in
         [(Some(&keda), None), (Some(&other), Some(Code::PermissionDenied)), (None, Some(Code::Unauthenticated))]
     {
-        let identity = identity.map(|files| (files.certificate.as_path(), files.key.as_path()));
-        let client = Client::new(&Trust::Roots(ca.clone()), identity).unwrap();
-        let connector = tower::service_fn(move |address: http::Uri| {
-            let client = client.clone();
-            async move { client.connect(address).await }
-        });
-        let endpoint = Endpoint::from_shared(format!("http://{}", fixture.nodes[0].address)).unwrap();
-        let scaler = ExternalScalerClient::new(endpoint.connect_with_connector(connector).await.unwrap());
+        let client = crate::fixture::tls::Client::new(&ca, identity);
+        let scaler = ExternalScalerClient::new(client.channel(fixture.nodes[0].address).await.unwrap());
         assert_eq!(metric(&scaler, &trigger).await.err().map(|status| status.code()), expected);
         let watched = scaler.clone().stream_is_active(trigger.clone()).await.err().map(|status| status.code());
         assert_eq!(watched, expected);

@@ -21,14 +21,11 @@ mod teams;
 mod undo;
 mod variables;
 
-use std::{collections::BTreeSet, fs, path::PathBuf, process::Command, sync::LazyLock};
+use std::{collections::BTreeSet, fs, path::PathBuf, process::Command};
 
 use bytes::Bytes;
 use futures::StreamExt;
-use landline::{
-    api::proto::FILE_DESCRIPTOR_SET,
-    auth::{KeyFile, Registry, keys::IssuedKey},
-};
+use landline::api::proto::FILE_DESCRIPTOR_SET;
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor};
 use serde_json::{Value, json};
@@ -40,6 +37,7 @@ use crate::{
         Backend, Fixture,
         api::channel,
         codec::Raw,
+        keys::{GRANT, KeyFile},
         node::binary,
         sink::Sink,
         wait::{SOON, eventually, within},
@@ -90,25 +88,9 @@ impl Security {
     }
 
     fn with_key(mut self, name: &str) -> Self {
-        // Generating an RSA key for each caller would take most of a test's time.
-        static PAIR: LazyLock<(KeyFile, IssuedKey)> =
-            LazyLock::new(|| KeyFile::create("", "p1", "https://localhost/token").unwrap());
-
-        let id = format!("{:032x}", rand::random::<u128>());
-        let mut key = PAIR.1.clone();
-        key.id.clone_from(&id);
-        key.email = format!("{name}@p1.example");
-
-        let mut file = json!(PAIR.0);
-        file["private_key_id"] = json!(id);
-        file["client_email"] = json!(key.email);
-        let file = serde_json::from_value(file).unwrap();
-
-        Registry::change(&self.path("keys.json"), |registry| {
-            registry.keys.push(key);
-            Ok(())
-        })
-        .unwrap();
+        let file = KeyFile::new(&format!("{name}@p1.example"), "p1");
+        file.register(&self.path("keys.json"));
+        let id = file.id().to_owned();
         self.keys.push((name.to_owned(), file, id));
         self
     }
@@ -138,7 +120,7 @@ impl Security {
     }
 
     fn token(&self, name: &str) -> String {
-        self.key(name).1.sign(AUDIENCE).unwrap()
+        self.key(name).1.sign(AUDIENCE)
     }
 }
 
@@ -297,7 +279,7 @@ async fn every_call_is_allowed_to_the_roles_that_hold_its_permission(backend: Ba
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    let forged = KeyFile::create("admin@p1.example", "p1", "").unwrap().0.sign(AUDIENCE).unwrap();
+    let forged = KeyFile::new("admin@p1.example", "p1").sign(AUDIENCE);
     for token in [None, Some(forged), Some("x".into())] {
         let caller = Caller::new(&fixture, token);
         for (method, request, _) in &matrix {
@@ -449,12 +431,7 @@ async fn a_key_and_a_policy_are_taken_back_without_a_restart(backend: Backend) {
     let list = format!("{PUBLISHER}.ListTopics");
     let list = async |caller: &Caller| caller.code(&list, json!({"project": "projects/p1"})).await;
     assert_eq!((list(&viewer).await, list(&editor).await), (Code::Ok, Code::Ok));
-    let id = &security.key("viewer").2;
-    Registry::change(&security.path("keys.json"), |registry| {
-        registry.keys.retain(|key| key.id != *id);
-        Ok(())
-    })
-    .unwrap();
+    security.key("viewer").1.revoke(&security.path("keys.json"));
     eventually("the key is refused", SOON, async || list(&viewer).await == Code::Unauthenticated).await;
     assert_eq!(list(&editor).await, Code::Ok);
     // A policy that can't be used changes nothing, and says so; a good one is in force.
@@ -531,7 +508,7 @@ async fn an_assertion_is_exchanged_for_a_token(backend: Backend) {
         (answer.status().as_u16(), body(answer).await)
     };
     let grant = "urn:ietf:params:oauth:grant-type:jwt-bearer";
-    let assertion = |audience: &str| security.key("viewer").1.sign(audience).unwrap();
+    let assertion = |audience: &str| security.key("viewer").1.sign(audience);
     let (status, body) = exchange(grant, assertion("https://oauth2.googleapis.com/token")).await;
     assert_eq!((status, &body["token_type"], &body["expires_in"]), (200, &json!("Bearer"), &json!(3600)));
     let caller = Caller::new(&fixture, Some(body["access_token"].as_str().unwrap().to_owned()));
@@ -557,8 +534,8 @@ async fn google_s_token_paths_are_served(backend: Backend) {
         ("accounts.google.com", "/o/oauth2/token"),
         ("localhost", "/v1/token"),
     ] {
-        let assertion = security.key("viewer").1.sign(&format!("https://{host}{path}")).unwrap();
-        let form = format!("grant_type={}&assertion={assertion}", landline::auth::GRANT);
+        let assertion = security.key("viewer").1.sign(&format!("https://{host}{path}"));
+        let form = format!("grant_type={GRANT}&assertion={assertion}");
         let response = reqwest::Client::new().post(format!("http://{}{path}", fixture.nodes[0].address)).body(form).send();
         let token = body(response.await.unwrap()).await["access_token"].as_str().map(str::to_owned);
 

@@ -250,7 +250,7 @@ async fn a_file_that_can_not_be_used_is_told_by_its_setting(_: Backend) {
     let (cert, key) = (("TLS_CERT_FILE", certificate.as_str()), ("TLS_KEY_FILE", key.as_str()));
     let admins = [("AUTH", "enforce"), ("AUTH_ADMINS", "user:a@example.com")];
     let issuer = [("AUTH_OIDC_ISSUERS", "https://127.0.0.1:1"), ("AUTH_AUDIENCES", "a")];
-    for setting in landline::settings::keys::KEYS.iter().map(|key| key.name).filter(|name| name.ends_with("_FILE")) {
+    for setting in crate::manual::file_settings().iter().map(String::as_str) {
         let with: Vec<_> = match setting {
             "TLS_CERT_FILE" => vec![key],
             "TLS_KEY_FILE" => vec![cert],

@@ -558,25 +558,8 @@ async fn spans_beyond_the_queue_are_counted_as_dropped(backend: Backend) {
     .await;
 }
 
-#[tokio::test]
-#[allow(deprecated)]
-async fn the_released_tracer_and_outlet_still_export() {
-    use landline::telemetry::{Facts, Operation, Options, Outlet, Tracer, resource, wire};
-    let collector = Collector::start(Protocol::Grpc).await;
-    collector.refuse(1);
-    let outlet = Outlet::new(&Options { endpoint: collector.url(), ..Options::default() }, Default::default()).unwrap();
-    let (tracer, mut queue) = Tracer::new(1.0, Default::default());
-    tracer.begin(Operation::SEND, "shop", "orders", [None]).unwrap().end(|_| Facts::default(), None);
-    outlet.send_spans(&resource("n1", &[]), queue.next(&Default::default()).await.unwrap()).await;
-    spans(&collector, &["send orders"]).await;
-    let data =
-        Some(wire::Data::Gauge(wire::Gauge { points: vec![wire::NumberPoint { value: Some(2.0), ..Default::default() }] }));
-    outlet.send_metrics(&resource("n1", &[]), vec![wire::Metric { name: "up".into(), data, ..Default::default() }]).await;
-    assert_eq!(points(&collector.metrics().unwrap())["up"][""], 2.0);
-}
-
 async fn log_lines_name_their_stream_or_push_worker(backend: Backend) {
-    let fixture = Fixture::start_with(backend, &[("LOG", "warn,landline::connector::session=debug")]).await;
+    let fixture = Fixture::start_with(backend, &[("LOG", "warn,landline::connector::delivery::session=debug")]).await;
     let (api, sink) = (fixture.api().await, Sink::start().await);
     sink.answer_all(503);
     let (topic, pulled) = api.pair().await;

@@ -1,18 +1,12 @@
 //! TLS on the shared port.
 
 use std::{
-    net::SocketAddr,
     path::Path,
     process::{Command, Output},
 };
 
-use http::Uri;
-use landline::{
-    api::proto::pubsub::{
-        PullRequest, Subscription, Topic, publisher_client::PublisherClient, subscriber_client::SubscriberClient,
-    },
-    auth::KeyFile,
-    tls::{Client, Trust},
+use landline::api::proto::pubsub::{
+    PullRequest, Subscription, Topic, publisher_client::PublisherClient, subscriber_client::SubscriberClient,
 };
 use tempfile::TempDir;
 use tonic::{
@@ -26,8 +20,10 @@ use crate::{
         Backend, Fixture, OWN_ADDRESS, Received,
         api::publish_request,
         certificates::{Authority, Files},
+        keys::KeyFile,
         message,
         node::{Node, binary},
+        tls::Client,
         wait::{SOON, eventually},
     },
     for_one_backend, for_two_nodes,
@@ -75,18 +71,8 @@ impl Setup {
     }
 
     fn client(&self, identity: Option<&Files>) -> Client {
-        let identity = identity.map(|files| (files.certificate.as_path(), files.key.as_path()));
-        Client::new(&Trust::Roots(self.path().join("ca.pem")), identity).unwrap()
+        Client::new(&self.path().join("ca.pem"), identity)
     }
-}
-
-async fn channel(client: &Client, address: SocketAddr) -> Result<Channel, tonic::transport::Error> {
-    let client = client.clone();
-    let connector = tower::service_fn(move |address: Uri| {
-        let client = client.clone();
-        async move { client.connect(address).await }
-    });
-    Endpoint::from_shared(format!("http://{address}")).unwrap().connect_with_connector(connector).await
 }
 
 async fn create(channel: Channel, topic: &str) -> Result<(), tonic::Status> {
@@ -103,7 +89,7 @@ async fn grpc_and_rest_share_the_port_over_tls(backend: Backend) {
     let setup = Setup::new();
     let fixture = setup.start(backend, &[]).await;
     let address = fixture.nodes[0].address;
-    create(channel(&setup.client(None), address).await.unwrap(), "orders").await.unwrap();
+    create(setup.client(None).channel(address).await.unwrap(), "orders").await.unwrap();
 
     let url = format!("https://{address}/v1/projects/tls/topics");
     for builder in [rest(&setup), rest(&setup).http1_only()] {
@@ -113,7 +99,7 @@ async fn grpc_and_rest_share_the_port_over_tls(backend: Backend) {
     // Neither a client that does not trust the server nor one without TLS gets an answer.
     let foreign = Authority::new();
     let path = foreign.write(setup.path(), "foreign");
-    assert!(channel(&Client::new(&Trust::Roots(path), None).unwrap(), address).await.is_err());
+    assert!(Client::new(&path, None).channel(address).await.is_err());
     assert!(reqwest::get(format!("http://{address}/")).await.is_err());
     let plain = Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy();
     assert_eq!(create(plain, "plain").await.unwrap_err().message(), "This port requires TLS. Connect with https://.");
@@ -124,7 +110,7 @@ async fn a_changed_certificate_is_used_without_a_restart(backend: Backend) {
     let setup = Setup::new();
     let fixture = setup.start(backend, &[]).await;
     let address = fixture.nodes[0].address;
-    let before = channel(&setup.client(None), address).await.unwrap();
+    let before = setup.client(None).channel(address).await.unwrap();
     // The key alone does not fit the certificate; the server goes on with what it has.
     let (old, old_key) = (std::fs::read(&setup.server.certificate).unwrap(), std::fs::read(&setup.server.key).unwrap());
     setup.authority.issue(setup.path(), "server");
@@ -132,11 +118,13 @@ async fn a_changed_certificate_is_used_without_a_restart(backend: Backend) {
     assert!(old != new && old_key != new_key);
     std::fs::write(&setup.server.certificate, "not a certificate").unwrap();
     eventually("the server complains", SOON, async || fixture.nodes[0].log_tail().contains("can't be used")).await;
-    create(channel(&setup.client(None), address).await.unwrap(), "between").await.unwrap();
+    create(setup.client(None).channel(address).await.unwrap(), "between").await.unwrap();
 
     std::fs::write(&setup.server.certificate, &new).unwrap();
-    let exactly = || Client::new(&Trust::Exactly(setup.server.certificate.clone()), None).unwrap();
-    eventually("the new certificate is shown", SOON, async || channel(&exactly(), address).await.is_ok()).await;
+    eventually("the new certificate is shown", SOON, async || {
+        setup.client(None).is_shown(address, &setup.server.certificate).await
+    })
+    .await;
     // A connection outlives the certificate it began with.
     create(before, "after").await.unwrap();
 }
@@ -150,7 +138,7 @@ async fn a_client_without_a_certificate_is_let_in_only_where_it_is_optional(back
         let fixture = setup.start(backend, &[("TLS_CLIENT_CA_FILE", ca.to_str().unwrap()), ("TLS_CLIENT_AUTH", auth)]).await;
         let address = fixture.nodes[0].address;
         // TLS 1.3 tells the client of its refusal after the handshake, on the first call.
-        let reaches = async |identity: Option<&Files>| match channel(&setup.client(identity), address).await {
+        let reaches = async |identity: Option<&Files>| match setup.client(identity).channel(address).await {
             Ok(channel) => create(channel, &format!("t-{}", identity.is_some())).await.is_ok(),
             Err(_) => false,
         };
@@ -175,7 +163,7 @@ async fn a_client_certificate_says_who_calls(backend: Backend) {
     for (identity, expected) in
         [(Some(&orders), None), (Some(&other), Some(Code::PermissionDenied)), (None, Some(Code::Unauthenticated))]
     {
-        let created = create(channel(&setup.client(identity), address).await.unwrap(), "orders").await;
+        let created = create(setup.client(identity).channel(address).await.unwrap(), "orders").await;
         assert_eq!(created.err().map(|status| status.code()), expected);
     }
 }
@@ -236,13 +224,13 @@ impl Guarded {
             ("AUTH_ADMINS", "serviceAccount:admin@tls.example"),
         ];
         let fixture = setup.start(backend, &settings).await;
-        let channel = channel(&setup.client(None), fixture.nodes[0].address).await.unwrap();
-        Self { fixture, channel, admin: KeyFile::read(Path::new(&admin)).unwrap() }
+        let channel = setup.client(None).channel(fixture.nodes[0].address).await.unwrap();
+        Self { fixture, channel, admin: KeyFile::read(Path::new(&admin)) }
     }
 
     /// Calls of the administrator.
     fn service(&self) -> InterceptedService<Channel, impl FnMut(Request<()>) -> Result<Request<()>, Status> + use<>> {
-        let token = format!("Bearer {}", self.admin.sign("https://pubsub.googleapis.com/").unwrap()).parse().unwrap();
+        let token = format!("Bearer {}", self.admin.sign("https://pubsub.googleapis.com/")).parse().unwrap();
         InterceptedService::new(self.channel.clone(), move |mut request: Request<()>| {
             request.metadata_mut().insert("authorization", tonic::metadata::MetadataValue::clone(&token));
             Ok(request)
@@ -328,7 +316,7 @@ async fn a_certificate_outside_its_validity_never_replaces_a_valid_one(backend: 
     for (years, warning) in [(2000..2002, "expired at 2002-01-01"), (2200..2300, "not valid before 2200-01-01")] {
         setup.authority.issue_for_years(setup.path(), "server", years);
         logged(warning).await;
-        channel(&setup.client(None), fixture.nodes[0].address).await.unwrap();
+        setup.client(None).channel(fixture.nodes[0].address).await.unwrap();
         assert!(expires_in_2100().await);
         let mut probe = Command::new(binary());
         probe.arg("healthcheck").env("CONNECTORS_GCP_PORT", fixture.nodes[0].address.port().to_string());
@@ -350,7 +338,7 @@ async fn a_node_that_rejects_a_renewed_chain_stays_ready(backend: Backend) {
     std::fs::copy(renewed.key, &setup.server.key).unwrap();
     eventually("the warning", SOON, async || node.log_tail().contains("lacks the certificate's issuer")).await;
 
-    channel(&setup.client(None), node.address).await.unwrap();
+    setup.client(None).channel(node.address).await.unwrap();
     let port = node.address.port().to_string();
     let settings = [
         ("TLS_CERT_FILE", setup.server.certificate.to_str().unwrap()),
@@ -376,12 +364,12 @@ async fn a_rolling_restart_stops_at_a_chain_that_a_running_node_has_rejected(bac
     let log = Node::start(restarted.spec.clone()).err().expect("the node does not start");
     assert!(log.contains("TLS_CERT_FILE: not starting with a chain that the running node"), "{log}");
     assert!(log.contains("has rejected: a certificate of the chain expired at 2001-01-01"), "{log}");
-    create(channel(&setup.client(None), running.address).await.unwrap(), "orders").await.unwrap();
+    create(setup.client(None).channel(running.address).await.unwrap(), "orders").await.unwrap();
 
     // A corrected file lets the rollout continue.
     setup.authority.issue(setup.path(), "server");
     restarted.restart();
-    create(channel(&setup.client(None), restarted.address).await.unwrap(), "invoices").await.unwrap();
+    create(setup.client(None).channel(restarted.address).await.unwrap(), "invoices").await.unwrap();
     logged(running, "no longer rejects", 1).await;
 
     // With no node left to serve a better chain, the file is used as it is.
@@ -406,9 +394,9 @@ async fn failed_handshakes_are_counted_by_cause_and_logged_once(backend: Backend
         std::io::Write::write_all(&mut std::net::TcpStream::connect(address).unwrap(), sent).unwrap();
     }
     rest(&setup).build().unwrap().get(format!("https://{address}/")).send().await.unwrap_err();
-    let distrustful = Client::new(&Trust::Roots(Authority::new().write(setup.path(), "foreign")), None).unwrap();
+    let distrustful = Client::new(&Authority::new().write(setup.path(), "foreign"), None);
     for _ in 0..3 {
-        channel(&distrustful, address).await.unwrap_err();
+        distrustful.channel(address).await.unwrap_err();
     }
 
     let expected = [("closed", 1), ("plaintext", 1), ("client_certificate", 1), ("server_certificate", 3), ("protocol", 0)];

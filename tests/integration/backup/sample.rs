@@ -1,14 +1,7 @@
 //! A project with messages in every state, and the check that a restored copy behaves like it.
 
-use std::{collections::BTreeMap, fs, ops::Range};
+use std::{collections::BTreeMap, fs, ops::Range, process::Command};
 
-use landline::{
-    broker::{
-        Backoff, Broker, Change, DeadlineChange, Effect, Expect, Kind, LeaseRequest, Session,
-        embedded::{Durability, Embedded},
-    },
-    connector::{catalog::queue_ref, record},
-};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -234,40 +227,17 @@ pub async fn at_last_attempt(api: &Api) -> Vec<Received> {
     api.pull(&failing, 2).await
 }
 
-/// Makes dead letters that nobody forwards, and extends every retention period by a century.
-async fn freeze(broker: &dyn Broker, failing: &str) {
-    let queue = queue_ref(&record::decode(&broker.get(Kind::Subscription, failing).await.unwrap().unwrap()).unwrap());
-    let (session, max_bytes, deadline_ms) = (Session::new(1), 1000, 60_000);
-    let request = LeaseRequest { queue, session, max_messages: 2, max_bytes, deadline_ms, max_inflight: 2, record_version: 0 };
-    for _ in 0..5 {
-        for leased in broker.lease(request.clone()).await.unwrap() {
-            let nack = DeadlineChange { token: leased.token, deadline_ms: 0, backoff: Backoff::None, max_life_ms: 0 };
-            broker.modify_deadlines(&request.queue, &[nack]).await.unwrap();
-        }
-    }
-    assert_eq!(broker.stats(&request.queue).await.unwrap().dead_letters, 2);
-    for (kind, field) in
-        [(Kind::Topic, "message_retention_ms"), (Kind::Subscription, "message_retention_ms"), (Kind::Snapshot, "expire_time_ms")]
-    {
-        for found in broker.list(kind, "", "", 100).await.unwrap() {
-            let mut resource: Value = record::decode(&found).unwrap();
-            resource[field] = resource[field].as_u64().map(|ms| ms + 36_500 * 86_400_000).into();
-            let (expect, body) = (Expect::Version(found.version), record::encode(&resource).ok());
-            broker.change(Change { kind, name: found.name, expect, body, effect: Effect::None }).await.unwrap();
-        }
-    }
-    broker.close().await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "records the fixture of a new archive format at the path in RECORD_ARCHIVE"]
 async fn record_fixture() {
     let path = std::path::PathBuf::from(std::env::var("RECORD_ARCHIVE").unwrap());
     let mut source = Fixture::start(Backend::Embedded).await;
     let api = super::client(&source).await;
-    let (mut expected, failing) = (create(&api).await, create_failing(&api).await);
+    let mut expected = create(&api).await;
+    create_failing(&api).await;
     super::stop(&mut source);
-    freeze(&*Embedded::open(&source.data(), Durability::Fsync).unwrap(), &failing).await;
+    let freeze = ["test", "--lib", "record_fixture_freezes_its_store", "--", "--ignored"];
+    assert!(Command::new(env!("CARGO")).args(freeze).env("FREEZE_DIRECTORY", source.data()).status().unwrap().success());
     fs::write(&path, fs::read(super::back_up(&source)).unwrap()).unwrap();
     expected.resources = resources(&super::start(&mut source).await).await;
     fs::write(path.with_extension("json"), serde_json::to_string_pretty(&expected).unwrap() + "\n").unwrap();

@@ -13,33 +13,6 @@ crate::for_one_backend!(
     mirrored_messages_are_checked_and_other_copies_are_not
 );
 
-crate::for_redis!(an_older_node_that_ignores_the_label_is_diagnosed);
-
-async fn an_older_node_that_ignores_the_label_is_diagnosed(backend: Backend) {
-    use landline::broker::{Change, Effect, Expect, Kind, redis::Redis};
-    let site = Site::start(backend).await;
-    let api = &site.api;
-    let checked = api.create_subscription("checked", &api.ok(deduplicating(api, "orders")).await.name).await;
-    let plain = api.create_subscription("plain", &api.create_topic("plain").await).await;
-    let is_reported = async |subscription: &str| {
-        site.call("GET", subscription, "diagnosis", "").await.json().to_string().contains("label_ignored")
-    };
-    assert!(!is_reported(&checked).await);
-
-    let broker = Redis::open(&site.fixture.redis.as_ref().unwrap().url(), Default::default()).await.unwrap();
-    // The heartbeat of releases 0.1.0 and 0.2.0.
-    let (name, body) = ("push-nodes/0123456789abcdef".into(), Some((broker.now_ms() + 3_600_000).to_string().into()));
-    let heartbeat = Change { kind: Kind::System, name, expect: Expect::Absent, body, effect: Effect::None };
-    broker.change(heartbeat.clone()).await.unwrap();
-    assert_eq!([is_reported(&checked).await, is_reported(&plain).await], [true, false]);
-    crate::fixture::eventually("the list of all problems has it", std::time::Duration::from_secs(90), async || {
-        // The nodes delete a heartbeat that is not renewed.
-        let _ = broker.change(heartbeat.clone()).await;
-        site.run(&["diagnose", "--json"]).await.stdout.contains("label_ignored")
-    })
-    .await;
-}
-
 async fn duplicates_are_counted_apart_from_published_messages(backend: Backend) {
     let site = Site::start(backend).await;
     let api = &site.api;

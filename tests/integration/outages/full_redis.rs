@@ -1,9 +1,6 @@
 //! What clients see when Redis has reached `maxmemory`.
 
-use landline::{
-    api::proto::pubsub::{DeadLetterPolicy, SeekRequest, Topic, seek_request::Target},
-    auth::{KeyFile, Registry},
-};
+use landline::api::proto::pubsub::{DeadLetterPolicy, SeekRequest, Topic, seek_request::Target};
 use serde_json::{Value, json};
 use tonic::Code;
 
@@ -85,13 +82,9 @@ async fn the_largest_backlog_is_named_only_to_callers_who_may_see_it(backend: Ba
         |project: &str| json!([{"role": "roles/pubsub.editor", "members": [format!("serviceAccount:{project}@example.com")]}]);
     std::fs::write(&policy, json!({"projects": {"shop": editor("shop"), "bank": editor("bank")}}).to_string()).unwrap();
     let [shop, bank] = ["shop", "bank"].map(|project| {
-        let (file, key) = KeyFile::create(&format!("{project}@example.com"), project, "https://localhost/token").unwrap();
-        let add = |registry: &mut Registry| {
-            registry.keys.push(key);
-            Ok(())
-        };
-        Registry::change(&keys, add).unwrap();
-        (project, format!("Bearer {}", file.sign("https://pubsub.googleapis.com/").unwrap()))
+        let file = crate::fixture::keys::KeyFile::new(&format!("{project}@example.com"), project);
+        file.register(&keys);
+        (project, format!("Bearer {}", file.sign("https://pubsub.googleapis.com/")))
     });
     let settings =
         [("AUTH", "enforce"), ("AUTH_KEYS_FILE", keys.to_str().unwrap()), ("AUTH_POLICY_FILE", policy.to_str().unwrap())];

@@ -1,11 +1,17 @@
 //! Nodes agree on the cluster secret and the push signing keys after their broker has lost its data.
 
-use landline::auth::{GRANT, KeyFile, Registry};
 use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::{
-    fixture::{Backend, Fixture, api::acknowledge, eventually, node::Node, wait::SOON},
+    fixture::{
+        Backend, Fixture,
+        api::acknowledge,
+        eventually,
+        keys::{GRANT, KeyFile},
+        node::Node,
+        wait::SOON,
+    },
     for_two_nodes, tests_on,
 };
 
@@ -42,7 +48,7 @@ async fn push_keys(node: &Node) -> Vec<Value> {
 }
 
 async fn access_token(node: &Node, key: &KeyFile) -> String {
-    let form = format!("grant_type={GRANT}&assertion={}", key.sign("https://oauth2.googleapis.com/token").unwrap());
+    let form = format!("grant_type={GRANT}&assertion={}", key.sign("https://oauth2.googleapis.com/token"));
     let response = json(reqwest::Client::new().post(format!("http://{}/token", node.address)).body(form)).await;
     response["access_token"].as_str().unwrap().to_owned()
 }
@@ -79,12 +85,8 @@ async fn ack_ids_work_on_both_nodes_after_a_new_secret(backend: Backend) {
 async fn tokens_and_push_keys_outlast_a_new_secret(backend: Backend) {
     let directory = tempfile::tempdir().unwrap();
     let registry = directory.path().join("keys.json");
-    let (key, public) = KeyFile::create("app@shop.example", "shop", "https://localhost/token").unwrap();
-    Registry::change(&registry, |registry| {
-        registry.keys.push(public);
-        Ok(())
-    })
-    .unwrap();
+    let key = KeyFile::new("app@shop.example", "shop");
+    key.register(&registry);
 
     let settings =
         [("AUTH", "enforce"), ("AUTH_KEYS_FILE", registry.to_str().unwrap()), ("AUTH_ADMINS", "serviceAccount:app@shop.example")];

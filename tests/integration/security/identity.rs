@@ -9,10 +9,9 @@ use aws_lc_rs::{
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
-use landline::auth::jwt;
 
 use super::*;
-use crate::{for_every_backend, for_two_nodes};
+use crate::{fixture::keys, for_every_backend, for_two_nodes};
 
 for_every_backend!(a_push_identity_requires_act_as);
 for_two_nodes!(an_exchanged_token_works_on_every_node);
@@ -85,8 +84,8 @@ async fn a_push_identity_requires_act_as(backend: Backend) {
     eventually("the revocation", SOON, async || granted.code(&modify, request.clone()).await == Code::PermissionDenied).await;
     admin.call(&format!("{PUBLISHER}.Publish"), json!({"topic": topic, "messages": [{"data": "eA=="}]})).await.unwrap();
     let pushed = sink.next().await;
-    let token = jwt::Unverified::parse(pushed.header("authorization").unwrap().strip_prefix("Bearer ").unwrap()).unwrap();
-    assert_eq!((pushed.target.as_str(), token.claims.email.as_str()), ("/", "push@p1.example"));
+    let claims = keys::claims(pushed.header("authorization").unwrap());
+    assert_eq!((pushed.target.as_str(), claims["email"].as_str().unwrap()), ("/", "push@p1.example"));
 }
 
 /// An OpenID Connect provider.
@@ -123,8 +122,8 @@ impl Provider {
 
     fn token(&self, audience: &str, lifetime: i64) -> String {
         let claims =
-            json!({"iss": self.url, "sub": "pod", "groups": "pods", "aud": [audience], "exp": jwt::now() as i64 + lifetime});
-        jwt::sign(&self.key, "", &claims).unwrap()
+            json!({"iss": self.url, "sub": "pod", "groups": "pods", "aud": [audience], "exp": keys::now() as i64 + lifetime});
+        keys::sign(&self.key, &claims)
     }
 }
 
@@ -239,16 +238,16 @@ async fn prefixes_separate_the_principals_of_two_issuers(backend: Backend) {
         (&partner, "realm_access", json!({"roles": ["ops"]}), true),
         (&partner, "upn", json!("Ann@Shop.example"), true),
     ] {
-        let claims = json!({"iss": provider.url, "sub": "1", "aud": "landline", "exp": jwt::now() + 600, claim: value});
+        let claims = json!({"iss": provider.url, "sub": "1", "aud": "landline", "exp": keys::now() + 600, claim: value});
         let expected = if is_allowed { (Code::Ok, 200) } else { (Code::PermissionDenied, 403) };
-        assert_eq!(list(&separate, &jwt::sign(&provider.key, "", &claims).unwrap()).await, expected, "{claims}");
+        assert_eq!(list(&separate, &keys::sign(&provider.key, &claims)).await, expected, "{claims}");
     }
 }
 
 async fn security_files_may_be_saved_on_windows(backend: Backend) {
     let (security, authority) = (Security::new(), crate::fixture::certificates::Authority::new());
     authority.issue(security.folder.path(), "admin");
-    security.key("viewer").1.write(&security.path("key.json")).unwrap();
+    security.key("viewer").1.write(&security.path("key.json"));
     fs::write(security.path("password"), "a long password \n \n").unwrap();
     let [certificate, key, password, ..] =
         ["admin.crt", "admin.key", "password", "key.json", "keys.json", "policy.json"].map(|name| {
@@ -263,7 +262,7 @@ async fn security_files_may_be_saved_on_windows(backend: Backend) {
         ("ADMIN_PASSWORD_FILE", &password),
     ];
     let fixture = security.start(backend, &settings).await;
-    let token = KeyFile::read(&security.path("key.json")).unwrap().sign(AUDIENCE).unwrap();
+    let token = KeyFile::read(&security.path("key.json")).sign(AUDIENCE);
     assert_eq!(list(&fixture, &token).await, (Code::Ok, 200));
     let client = reqwest::Client::builder().tls_certs_only([reqwest::Certificate::from_pem(authority.pem().as_bytes()).unwrap()]);
     let page = client.build().unwrap().get(format!("https://{}/topics", fixture.admins[0])).bearer_auth("a long password");

@@ -67,7 +67,7 @@ async fn a_caller_reads_only_the_metrics_that_it_may_see(backend: Backend) {
 async fn a_token_for_monitoring_is_not_valid_for_pubsub(backend: Backend) {
     let security = Security::new();
     let fixture = security.start(backend, &[]).await;
-    let sign = |audience| Some(security.key("admin").1.sign(audience).unwrap());
+    let sign = |audience| Some(security.key("admin").1.sign(audience));
 
     for (audience, expected) in
         [(MONITORING_AUDIENCE, Code::Ok), (AUDIENCE, Code::Ok), ("https://monitoring.other.example/", Code::Unauthenticated)]

@@ -3,13 +3,12 @@
 
 use std::{collections::BTreeMap, fs, process::Command};
 
-use landline::auth::KeyFile;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::{AUDIENCE, site::send};
 use crate::{
-    fixture::{Backend, Fixture, OWN_ADDRESS, eventually, node::binary, wait::SOON},
+    fixture::{Backend, Fixture, OWN_ADDRESS, eventually, keys::KeyFile, node::binary, wait::SOON},
     for_durable_backends,
 };
 
@@ -113,7 +112,7 @@ impl Installation {
     }
 
     fn key(&self, name: &str) -> KeyFile {
-        KeyFile::read(&self.directory.path().join(name)).unwrap()
+        KeyFile::read(&self.directory.path().join(name))
     }
 
     fn keys(&self) -> Vec<(&'static str, KeyFile)> {
@@ -121,7 +120,7 @@ impl Installation {
     }
 
     async fn call(&self, key: &KeyFile, method: &str, url: String, body: Value) -> u16 {
-        let request = reqwest::Client::new().request(method.parse().unwrap(), url).bearer_auth(key.sign(AUDIENCE).unwrap());
+        let request = reqwest::Client::new().request(method.parse().unwrap(), url).bearer_auth(key.sign(AUDIENCE));
         let body = if body.is_null() { String::new() } else { body.to_string() };
         send(request.header("content-type", "application/json").body(body)).await.0
     }
@@ -177,7 +176,7 @@ impl Installation {
     }
 
     async fn revoke_everything(&mut self) {
-        let key = json!(self.key("shop-key.json"))["private_key_id"].as_str().unwrap().to_owned();
+        let key = self.key("shop-key.json").id().to_owned();
         run(&self.directory, &format!("keys delete {key} --set AUTH_KEYS_FILE=keys.json")).unwrap();
 
         let mut roles = bindings(&[KEPT, "key"]);

@@ -32,7 +32,7 @@ impl Site {
         let security = Security::new().with_key("root").with_key("rival");
         security.write_policy(&policy());
         for (name, key, _) in &security.keys {
-            key.write(&security.path(&format!("{name}.json"))).unwrap();
+            key.write(&security.path(&format!("{name}.json")));
         }
 
         let password = security.path("password");
@@ -56,7 +56,7 @@ impl Site {
             "anonymous" => request,
             "password" => request.bearer_auth(PASSWORD),
             "old password" => request.bearer_auth("last year's password"),
-            "invalid token" => request.bearer_auth(self.security.key("root").1.sign("https://elsewhere.example").unwrap()),
+            "invalid token" => request.bearer_auth(self.security.key("root").1.sign("https://elsewhere.example")),
             name => request.bearer_auth(self.security.token(name)),
         }
     }

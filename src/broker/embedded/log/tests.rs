@@ -8,6 +8,7 @@ mod memory;
 mod ordinary;
 mod random;
 mod salvage;
+mod speed;
 pub(super) mod threads;
 
 use std::{

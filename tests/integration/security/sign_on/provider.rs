@@ -10,7 +10,6 @@ use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use http_body_util::BodyExt;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
-use landline::auth::jwt;
 use serde_json::{Value, json};
 use tokio::sync::RwLock;
 
@@ -128,10 +127,10 @@ impl State {
         }
 
         if self.renews_id_tokens || form.contains_key("code") {
-            let mut claims = json!({"iss": issuer, "sub": "ann", "aud": "console", "exp": jwt::now() + self.id_token_seconds});
+            let mut claims = json!({"iss": issuer, "sub": "ann", "aud": "console", "exp": crate::fixture::keys::now() + self.id_token_seconds});
             claims["nonce"] = json!(form.get("code"));
             claims.as_object_mut().unwrap().extend(self.claims.as_object().unwrap().clone());
-            response["id_token"] = jwt::sign(&self.key, "", &claims).unwrap().into();
+            response["id_token"] = crate::fixture::keys::sign(&self.key, &claims).into();
         }
         (200, response)
     }

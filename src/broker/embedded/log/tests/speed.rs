@@ -1,6 +1,6 @@
 //! The log on disk against the bare minimum for the same bytes: a loop that overwrites a file of zeros and syncs it.
 //!
-//! `cargo bench --bench log`. Both sides of a pair run one after the other on the same disk; only their ratio means much.
+//! Both sides of a pair run one after the other on the same disk; only their ratio means much.
 
 use std::{
     fs::File,
@@ -9,10 +9,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use criterion::{Bencher, Criterion, Throughput, criterion_group, criterion_main};
-use landline::broker::embedded::log::{AppendKind, Body, Durability, Log, LogError, LogOptions};
+use criterion::{Bencher, Criterion, Throughput};
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
+
+use crate::broker::embedded::log::{AppendKind, Body, Durability, Log, LogError, LogOptions};
 
 /// A message of 100 bytes with two attributes, as it is stored.
 const BODY: [u8; 170] = [b'x'; 170];
@@ -23,7 +24,7 @@ const FILE_BYTES: u64 = 64 << 20;
 const TRIM_EVERY: u64 = 256;
 
 fn directory() -> TempDir {
-    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("the target directory takes files")
+    tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).expect("the target directory takes files")
 }
 
 /// The bare minimum.
@@ -134,7 +135,11 @@ fn pair(c: &mut Criterion, publishers: u64, batch: usize, durability: Durability
     group.finish();
 }
 
-fn compare(c: &mut Criterion) {
+#[test]
+#[ignore = "a benchmark; run cargo test --release --lib benchmark_the_log -- --ignored --nocapture"]
+fn benchmark_the_log() {
+    let c =
+        &mut Criterion::default().measurement_time(Duration::from_secs(3)).warm_up_time(Duration::from_secs(1)).sample_size(20);
     for (publishers, batch) in [(1, 1), (1, 100), (1, 1000), (256, 1), (16, 100)] {
         pair(c, publishers, batch, Durability::Fsync);
     }
@@ -142,10 +147,3 @@ fn compare(c: &mut Criterion) {
         pair(c, publishers, batch, Durability::None);
     }
 }
-
-criterion_group! {
-    name = benches;
-    config = Criterion::default().measurement_time(Duration::from_secs(3)).warm_up_time(Duration::from_secs(1)).sample_size(20);
-    targets = compare
-}
-criterion_main!(benches);

@@ -1,24 +1,25 @@
 //! Whatever bytes come in, nothing panics and what is accepted means what it says. `LANDLINE_FUZZ_CASES` sets how many
-//! inputs each target gets; `tests/fuzz` runs the targets with many.
+//! inputs each target gets; `tests/steps/fuzz` runs the targets with many.
 
 use std::{convert::Infallible, sync::LazyLock, time::Instant};
 
 use bytes::Bytes;
 use http::{Method, Request, Response};
 use http_body_util::{BodyExt, Full};
-use landline::{
-    api::{proto::pubsub::PubsubMessage, rest},
-    auth::jwt::Unverified,
-    broker::{LeaseToken, QueueRef},
-    connector::ack_id::AckIds,
-    model::{EncodedMessage, SubscriptionName, TopicName},
-    rules::filter::Filter,
-    tls::PeerName,
-};
 use proptest::{prelude::*, test_runner::TestRunner};
 use prost::Message;
 use tonic::{Status, body::Body};
 use tower::{Service, ServiceExt};
+
+use crate::{
+    api::{proto::pubsub::PubsubMessage, rest},
+    auth::jwt::Unverified,
+    broker::{LeaseToken, QueueRef},
+    connector::delivery::ack_id::AckIds,
+    model::{EncodedMessage, SubscriptionName, TopicName},
+    rules::filter::Filter,
+    tls::PeerName,
+};
 
 const DEFAULT_CASES: u32 = 2000;
 
@@ -239,8 +240,8 @@ fn a_token_or_a_certificate_is_refused_without_a_panic() {
         (header, encoded, part).prop_map(|(a, b, c)| format!("{a}.{b}.{c}")).boxed(),
     ];
     run(&token, |token| {
-        if let Ok(unverified) = Unverified::parse(&token) {
-            let _ = unverified.claims.check_times(1_800_000_000);
+        if let Ok(unverified) = Unverified::decode(&token) {
+            let _ = unverified.claims.valid_until(1_800_000_000);
         }
         Ok(())
     });
