@@ -39,7 +39,6 @@ const OPAQUE: [(&str, &str, &str); 2] = [
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed={ROOT}");
     // Makes rustdoc show the server's own parts; see src/lib.rs.
-    println!("cargo:rustc-check-cfg=cfg(all_docs)");
     // The node tells its user if it was built without optimization.
     println!("cargo:rustc-env=LANDLINE_OPT_LEVEL={}", env::var("OPT_LEVEL")?);
     let out = PathBuf::from(env::var("OUT_DIR")?);

@@ -1,7 +1,4 @@
 //! Builds a node from its configuration, and runs it as the process's server.
-//!
-//! The hidden modules `apply`, `cli`, `healthcheck`, `import`, `keys`, `mirror`, `reset` and `wait` belong to the command line. They
-//! are re-exported here only for programs written against 0.1.0 and 0.2.0; new programs call [`run`](crate::run).
 
 mod auditing;
 pub(crate) mod check;
@@ -12,11 +9,9 @@ pub(crate) mod error;
 mod exporting;
 mod exports;
 mod files;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod floor;
+pub(crate) mod floor;
 mod lifecycle;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod logs;
+pub(crate) mod logs;
 mod node;
 mod preload;
 mod pushing;
@@ -37,8 +32,7 @@ use self::{
     lifecycle::{Control, Started},
     signals::Signals,
 };
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub use crate::released::app::{apply, cli, healthcheck, import, keys, mirror, reset, serve, wait};
+pub use crate::{auth::KeysError, settings::Wrong, tls::TlsError};
 use crate::{platform, settings::Config};
 
 /// Exit code when a second signal cuts the drain short.

@@ -55,7 +55,6 @@ use self::{
     token::{LIFE_SECONDS, Statement, Tokens},
 };
 use crate::audit::{Actor, AuditLog, Record, method};
-pub use crate::released::auth::{Invalid, Limits, Options, Refusal, Refused};
 
 /// The `AUTH` setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

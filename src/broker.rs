@@ -12,12 +12,15 @@ pub(crate) mod clock;
 #[cfg(test)]
 pub(crate) mod conformance;
 pub(crate) mod controls;
+#[cfg(test)]
+pub(crate) mod counting;
 mod cutoff;
 pub(crate) mod deduplication;
 mod durability;
 pub mod embedded;
 mod engine;
 mod error;
+mod facade;
 pub(crate) mod factory;
 pub(crate) mod fair_share;
 pub(crate) mod grace;
@@ -45,33 +48,32 @@ mod unread;
 pub(crate) mod url_file;
 pub(crate) mod verification;
 
-pub(crate) use self::holders::{Holders, QueueHolder};
-pub use self::inspection::{QueueStats, Standing};
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub use self::{
-    capabilities::{Capabilities, Guarantee},
-    inspection::{Measure, MeasureValue, Peek, PeekRequest, Peeked},
-    leasing::{Backoff, DeadLetter, DeadlineChange, Filter, LeaseToken, Leased, Outcome, SeekTarget},
-    publishing::{Append, Appended, Attached, Route, Target},
-    records::{Change, Effect, Event, Expect, Kind, QueueConfig, QueueRef, Record, TopicConfig, TopicRef},
-    session::{Session, next_session_id},
-};
 pub(crate) use self::{
+    capabilities::{Capabilities, Guarantee},
     cutoff::{Custody, Cutoff, Reach},
     durability::Findings,
     engine::Engine,
     error::EngineError,
-    inspection::{Listing, ScheduleStats},
-    leasing::{AckOrder, Deferral, Demand, LeaseMode, Urgency},
-    publishing::{AppendOptions, MAX_ROUTE_HOLD},
-    records::{ChangeOptions, Identity, Placement},
+    holders::{Holders, QueueHolder},
+    inspection::{Listing, Measure, MeasureValue, Peek, PeekRequest, Peeked, ScheduleStats},
+    leasing::{
+        AckOrder, Backoff, DeadLetter, DeadlineChange, Deferral, Demand, Filter, LeaseMode, LeaseToken, Leased, Outcome,
+        SeekTarget, Urgency,
+    },
+    publishing::{Append, AppendOptions, Appended, Attached, MAX_ROUTE_HOLD, Route, Target},
+    records::{
+        Change, ChangeOptions, Effect, Event, Expect, Identity, Kind, Placement, QueueConfig, QueueRef, Record, TopicConfig,
+        TopicRef,
+    },
     seq_set::SeqSet,
-    session::{ClientTag, next_node_session_id},
+    session::{ClientTag, Session, next_node_session_id, next_session_id},
     unread::{LeaseState, Renewal, UnreadAction},
 };
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub use crate::released::broker::LeaseRequest;
-pub use crate::released::broker::{Broker, BrokerError};
+pub use self::{
+    error::EngineError as BrokerError,
+    facade::Broker,
+    inspection::{QueueStats, Standing},
+};
 
 /// An outage that lasts longer is not an ordinary failover.
 pub(crate) const FAILOVER_TIME: std::time::Duration = std::time::Duration::from_secs(30);

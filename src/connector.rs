@@ -30,18 +30,16 @@ pub(crate) mod data_id;
 pub(crate) mod delivery;
 pub mod draft;
 mod emulation;
-pub mod error;
+pub(crate) mod error;
+mod facade;
 mod memory;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod meters;
+pub(crate) mod meters;
 pub(crate) mod monitor;
 pub(crate) mod observer;
 pub(crate) mod operations;
 mod peers;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod publish;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod record;
+pub(crate) mod publish;
+pub(crate) mod record;
 pub(crate) mod resources;
 mod retry_budget;
 #[cfg(test)]
@@ -50,31 +48,23 @@ mod search_text;
 pub(crate) mod secret;
 pub(crate) mod selector;
 pub(crate) mod supervisor;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod traces;
+pub(crate) mod traces;
 pub(crate) mod traffic;
 pub mod transforms;
 
 pub(crate) use self::config::ConnectorConfig;
-pub use self::config::Scope;
-pub use crate::released::connector::Options;
-#[doc(no_inline)]
-pub use crate::released::connector::error::Error;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub use crate::released::connector::{Acks, Lane, note_settled, validate};
+pub use self::config::{ConnectorConfig as Options, Scope};
 pub(crate) use delivery::outage::OutageDetector;
 pub(crate) use delivery::seek::SeekBy;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub use delivery::{ack_id, dead_letter};
+pub(crate) use delivery::{ack_id, dead_letter};
 pub use delivery::{pull, seek::SeekTo, session};
 pub(crate) use error::ConnectorError;
-pub use error::{AckFailure, SchemaViolation};
+pub use error::{AckFailure, ConnectorError as Error, SchemaViolation};
 pub use operations::{peek, replay};
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub use resources::catalog;
+pub(crate) use resources::catalog::{self, SubscriptionEntry};
 pub(crate) use resources::subscriptions::export::{self, Described, Rejection};
 pub use resources::{
-    catalog::{SubscriptionEntry, TopicEntry},
+    catalog::TopicEntry,
     listing::{Page, PageRequest},
     schemas,
     snapshots::SnapshotView,
@@ -82,8 +72,7 @@ pub use resources::{
     topics::TopicView,
 };
 pub(crate) use resources::{placement::placement_of, policies::CustomRoles, subscriptions::config as queue_config};
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub use secret::Secret;
+pub(crate) use secret::Secret;
 
 /// What a connector shares with the rest of its node.
 #[derive(Default)]
@@ -92,13 +81,13 @@ pub(crate) struct NodeParts {
     pub audit_log: AuditLog,
     /// Without them, new export subscriptions are rejected.
     pub destinations: Option<Arc<dyn export::Destinations>>,
+    /// Records spans; none where nothing is traced.
+    pub tracer: Option<Arc<Tracer>>,
 }
 
 /// The Pub/Sub operations of one node, on one broker. The transports share it.
 pub struct Connector {
     broker: Arc<dyn Engine>,
-    /// What [`Connector::broker`] and [`Connector::options`] return references to.
-    pub(crate) views: crate::released::connector::Views,
     options: Arc<ConnectorConfig>,
     pub(crate) supervisor: Supervisor,
     pub(crate) observer: Arc<Observer>,
@@ -143,19 +132,7 @@ impl Connector {
         resources.start(&supervisor);
         publisher.start(&supervisor);
         delivery.start(&supervisor, peers.clone());
-        Ok(Arc::new(Self {
-            broker,
-            views: Default::default(),
-            options,
-            supervisor,
-            observer,
-            peers,
-            resources,
-            publisher,
-            delivery,
-            operations,
-            monitor,
-        }))
+        Ok(Arc::new(Self { broker, options, supervisor, observer, peers, resources, publisher, delivery, operations, monitor }))
     }
 
     /// Prepares for the end: streams end with UNAVAILABLE, long polls answer, and whatever clients have sent is settled when
@@ -177,27 +154,17 @@ impl Connector {
     }
 
     /// What this node counts.
-    pub fn meters(&self) -> &meters::Meters {
+    pub(crate) fn meters(&self) -> &meters::Meters {
         &self.observer.meters
-    }
-
-    /// Counts of dead letters since the start of this node.
-    pub fn dead_letters(&self) -> &dead_letter::DeadLetterCounts {
-        &self.delivery.dead_letters
     }
 
     pub(crate) fn config(&self) -> &ConnectorConfig {
         &self.options
     }
 
-    /// The cluster's secret.
-    pub fn secret(&self) -> &Secret {
-        self.resources.keyring.current()
-    }
-
     /// The tracer, where spans are recorded.
-    pub fn tracer(&self) -> Option<&Tracer> {
-        self.options.tracer.as_deref()
+    pub(crate) fn tracer(&self) -> Option<&Tracer> {
+        self.resources.tracer.as_deref()
     }
 }
 

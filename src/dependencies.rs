@@ -15,21 +15,9 @@
 //! assert_eq!(PubsubMessage::decode(&*message.encode_to_vec()), Ok(message));
 //! ```
 
-pub use aws_lc_rs;
 pub use bytes;
-pub use clap;
 pub use futures;
-pub use http;
-pub use http_body;
-pub use hyper_util;
 pub use prost;
-pub use prost_reflect;
 pub use prost_types;
-pub use rustls;
 pub use serde;
-pub use serde_json;
-pub use tokio;
-pub use tokio_rustls;
-pub use tokio_util;
 pub use tonic;
-pub use tower;

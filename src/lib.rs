@@ -17,9 +17,6 @@
 //! | Provide the whole `landline` command | [`run`] |
 //! | Run message transforms in child processes, which can be stopped if they hang | [`use_worker_processes`], first in `main` |
 //!
-//! The server's own parts are public too, and stay compatible, but this documentation hides them because few programs need them.
-//! To see them, run `RUSTDOCFLAGS="--cfg all_docs" cargo doc --no-deps --lib` in Landline's repository.
-//!
 //! # A server in your program
 //!
 //! This node serves gRPC and REST, and accepts the same settings as `landline serve`.
@@ -85,49 +82,38 @@
 
 // The futures of exports and deliveries nest deeper than the default of 128.
 #![recursion_limit = "256"]
+#![warn(unnameable_types)]
 
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod admin;
+mod admin;
 pub mod api;
 pub mod app;
 mod audit;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod auth;
+mod auth;
 mod backup;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod bench;
+mod bench;
 pub mod broker;
 mod cli;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod client;
+mod client;
 pub mod connector;
 pub mod dependencies;
 mod exports;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod mirror;
+mod mirror;
 pub mod model;
 mod platform;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod push;
-mod released;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod resources;
+mod push;
+mod resources;
 mod retry;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod rules;
+mod rules;
 mod server;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod settings;
+mod settings;
 mod stderr;
 mod supervision;
 mod task;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod telemetry;
+mod telemetry;
 #[cfg(test)]
 mod tests;
 mod text_file;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod tls;
+mod tls;
 
 pub use app::{embedding::Node, error::StartError};
 pub use cli::run;

@@ -29,7 +29,6 @@ pub(crate) use self::{
     tree::Config,
     value::{BrokerAddress, PreloadMode},
 };
-pub use crate::released::settings::{BrokerUrl, Loaded, Preload, PreloadExisting, Settings, load};
 use crate::{telemetry, text_file};
 
 /// Settings whose names other programs commonly use for their own environment variables.

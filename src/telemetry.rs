@@ -29,8 +29,6 @@ pub use self::{
     context::CREATED_BY,
     tracer::{Batch, Facts, Operation, Tracer},
 };
-#[allow(deprecated)]
-pub use crate::released::telemetry::{Context, Environment, Options, Outlet, Spans, parent, resource, under, wire};
 
 /// Where telemetry goes, and what of it.
 #[derive(Clone)]

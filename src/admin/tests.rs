@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::{collect, exposition::Text};
 use crate::{
-    broker::{Engine, SeekTarget},
+    broker::{Engine, SeekTarget, counting::Counting},
     connector::{
         Connector, Options,
         monitor::{backlogs::BacklogQuota, quota::ByteLimits},
@@ -18,7 +18,6 @@ use crate::{
         traffic::Flow,
     },
     model::{EncodedMessage, SubscriptionName, TopicName},
-    released::broker::tests::Counting,
 };
 
 /// The subscriptions `sub0000` and so on, on the topic `topic`, and `warehouse` on `orders`.
@@ -38,7 +37,7 @@ impl Installation {
         }
 
         let calls = Counting::new(rig.broker.clone());
-        let node = Connector::open(calls.clone(), Options::default()).await.unwrap();
+        let node = Connector::start(calls.clone(), Options::default()).await.unwrap();
         // The cleanup at startup reads every subscription.
         sleep(Duration::from_secs(3)).await;
         Self { rig, calls, node }
@@ -51,7 +50,7 @@ impl Installation {
 
     async fn publish(&self, topic: &str, messages: usize) {
         self.rig.publish_to(topic, vec![EncodedMessage::encode(&[0; 1000], [], ""); messages]).await;
-        let topic = self.rig.connector.topic(&TopicName::new("p1", topic).unwrap()).await.unwrap();
+        let topic = self.rig.connector.resources.topic(&TopicName::new("p1", topic).unwrap()).await.unwrap();
         self.node.observer.traffic.add(topic.topic.incarnation, Flow::Published, messages);
     }
 
@@ -127,7 +126,7 @@ async fn the_backlog_quota_holds_from_the_start_and_notices_unreported_changes()
     let quota = site.quota(1000);
     assert!(!quota.admit("p1", 1).await);
 
-    let queue = site.node.subscription(&warehouse()).await.unwrap().queue.clone();
+    let queue = site.node.resources.subscription(&warehouse()).await.unwrap().queue.clone();
     site.rig.broker.seek_filtered(&queue, SeekTarget::Time(site.rig.broker.now_ms() + 1000), None).await.unwrap();
     sleep(Duration::from_secs(2)).await;
     assert!(quota.admit("p1", 1).await);

@@ -52,8 +52,6 @@ use crate::{
 pub(super) use self::body::offload;
 pub use self::{routes::SetupError, shape::Shape, template::TemplateError};
 
-/// Content types of gRPC begin with this.
-const GRPC_CONTENT_TYPE: &[u8] = b"application/grpc";
 /// What the root path answers; tools look for it to see whether the server is up.
 const ROOT_ANSWER: &str = "Ok";
 /// Lets a POST stand for another verb where only POST can be sent, or where a query is too long for a GET.
@@ -73,53 +71,11 @@ pub fn service<S>(grpc: S) -> Result<Rest<S>, SetupError> {
     Ok(Rest { routes: Arc::new(Routes::from_descriptors(FILE_DESCRIPTOR_SET)?), grpc })
 }
 
-/// Builds the service of a port that speaks both: requests whose content type is `application/grpc*` go to `grpc` as they
-/// are, all others to [`service`].
-#[deprecated(since = "0.3.0", note = "use `rest::service`, and dispatch on the content type")]
-#[allow(deprecated)]
-pub fn one_port<S: Clone>(grpc: S) -> Result<OnePort<S>, SetupError> {
-    Ok(OnePort { rest: service(grpc.clone())?, grpc })
-}
-
 /// See [`service`].
 #[derive(Debug, Clone)]
 pub struct Rest<S> {
     routes: Arc<Routes>,
     grpc: S,
-}
-
-/// See [`one_port`].
-#[derive(Debug, Clone)]
-#[deprecated(since = "0.3.0", note = "use `rest::service`, and dispatch on the content type")]
-pub struct OnePort<S> {
-    grpc: S,
-    rest: Rest<S>,
-}
-
-#[allow(deprecated)]
-impl<S, B> Service<Request<B>> for OnePort<S>
-where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + Send + 'static,
-    S::Future: Send,
-    B: http_body::Body<Data = Bytes> + Send + 'static,
-    B::Error: Into<BoxError>,
-{
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = Answer;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.grpc.poll_ready(context)
-    }
-
-    fn call(&mut self, request: Request<B>) -> Answer {
-        let content_type = request.headers().get(header::CONTENT_TYPE);
-        if content_type.is_some_and(|value| value.as_bytes().starts_with(GRPC_CONTENT_TYPE)) {
-            Box::pin(self.grpc.call(request.map(Body::new)))
-        } else {
-            self.rest.call(request)
-        }
-    }
 }
 
 impl<S, B> Service<Request<B>> for Rest<S>

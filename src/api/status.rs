@@ -17,7 +17,6 @@ use tonic::{
 };
 
 use super::proto::rpc;
-pub use crate::released::api::{code, refused, to_status, unauthenticated};
 use crate::{
     auth::{ACT_AS, AccessError, AdmissionError, TokenError},
     broker::EngineError,

@@ -1,4 +1,4 @@
-//! Why a node failed. The released functions that run a command also return these errors.
+//! Why a node failed.
 
 use std::{io, net::SocketAddr};
 
@@ -10,8 +10,9 @@ use crate::{
     tls::TlsError,
 };
 
-/// Why the program failed.
+/// Why a node failed.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     #[error("can't listen on {0}: {1}")]
     Listen(SocketAddr, #[source] io::Error),
@@ -39,22 +40,6 @@ pub enum Error {
     System(#[source] io::Error),
     #[error("can't write to standard output: {0}")]
     Output(#[source] io::Error),
-    #[error("{0}: {1}")]
-    Unhealthy(String, String),
-    #[error("inspect {0}")]
-    Inspect(String),
-    #[error("apply: {0}")]
-    Apply(String),
-    #[error("mirror: {0}")]
-    Mirror(String),
-    #[error("reset: {0}")]
-    Reset(String),
-    #[error("wait: {0}")]
-    Wait(String),
-    #[error("import: {0}")]
-    Import(String),
-    #[error("bench: {0}")]
-    Bench(String),
     #[error("push: {0}")]
     Push(String),
     #[error("{0}")]
@@ -64,13 +49,7 @@ pub enum Error {
 impl Error {
     /// The cause, if the broker failed.
     pub(super) fn of_broker(&self) -> Option<EngineError> {
-        if let Self::Broker(error) = self { Some(error.clone().into()) } else { None }
-    }
-}
-
-impl From<EngineError> for Error {
-    fn from(error: EngineError) -> Self {
-        Self::Broker(error.into())
+        if let Self::Broker(error) = self { Some(error.clone()) } else { None }
     }
 }
 

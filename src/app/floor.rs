@@ -8,7 +8,6 @@ use super::{
     serving::{Serving, methods},
     signals::Signals,
 };
-pub use crate::released::app::floor::serve;
 use crate::{
     admin::Requests,
     bench::baseline,

@@ -102,10 +102,9 @@ struct Front {
 
 impl Front {
     /// Reads the files, and serves the admin port. `port` is that of the API.
-    async fn start(mut config: Config, control: Control, port: u16) -> Result<Self, Error> {
+    async fn start(config: Config, control: Control, port: u16) -> Result<Self, Error> {
         let auditing = Auditing::start(config.audit_topic.clone(), config.connector.emulator);
         let files::Parts { tls, security, console, exporting } = files::open(&config, &auditing.log)?;
-        config.connector.tracer = exporting.tracer().cloned();
         for (_, acceptor) in tls.iter() {
             crate::task::spawn(acceptor.clone().follow());
         }
@@ -146,7 +145,8 @@ impl Front {
             crate::task::spawn(admin.clone().serve_console(listener));
         }
 
-        let context = Context { port, pools, audit_log: auditing.log.clone(), tls, start_error };
+        let context =
+            Context { port, pools, audit_log: auditing.log.clone(), tracer: exporting.tracer().cloned(), tls, start_error };
         Ok(Self {
             config,
             control,

@@ -12,7 +12,6 @@ use tracing_subscriber::{
 };
 
 use self::output::Output;
-pub use crate::released::app::logs::start;
 use crate::{
     audit,
     settings::{Config, LogFormat},

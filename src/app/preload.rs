@@ -241,15 +241,16 @@ subscriptions:
         let folder = tempfile::tempdir().unwrap();
         for _ in 0..2 {
             let core = open(folder.path(), FILE, "p2,short:sub1:sub2,lone").await.unwrap();
-            let find = async |name: &str| core.connector.subscription(&SubscriptionName::parse(name).unwrap()).await.unwrap();
+            let find =
+                async |name: &str| core.connector.resources.subscription(&SubscriptionName::parse(name).unwrap()).await.unwrap();
             let push = find("projects/p1/subscriptions/push").await;
             assert_eq!((push.subscription.ack_deadline_seconds, push.subscription.enable_message_ordering), (30, true));
             assert_eq!(push.subscription.dead_letter_policy.as_ref().unwrap().max_delivery_attempts, 7);
             assert!(find("projects/p1/subscriptions/once").await.subscription.enable_exactly_once_delivery);
             assert_eq!(find("projects/p2/subscriptions/sub2").await.subscription.topic.as_str(), "projects/p2/topics/short");
-            let topic = core.connector.topic(&TopicName::parse("projects/p1/topics/a%b~c").unwrap()).await.unwrap();
+            let topic = core.connector.resources.topic(&TopicName::parse("projects/p1/topics/a%b~c").unwrap()).await.unwrap();
             assert_eq!(topic.topic.labels.get("team_name").map(String::as_str), Some("x"), "keys are no field names");
-            core.connector.topic(&TopicName::parse("projects/p2/topics/lone").unwrap()).await.unwrap();
+            core.connector.resources.topic(&TopicName::parse("projects/p2/topics/lone").unwrap()).await.unwrap();
             core.broker.close().await;
         }
     }

@@ -33,6 +33,7 @@ pub struct Context {
     pub port: u16,
     pub pools: Arc<Pools>,
     pub audit_log: AuditLog,
+    pub tracer: Option<Arc<crate::telemetry::Tracer>>,
     pub tls: ListenerTls,
     pub start_error: crate::admin::StartError,
 }
@@ -66,8 +67,12 @@ pub async fn open(config: &Config, context: &Context) -> Result<Core, Error> {
 
     let node_id = node::id(&config.connector.node_id, engine.data_directory()).map_err(Error::NodeId)?;
     let options = ConnectorConfig { node_id, ..config.connector.clone() };
-    let parts =
-        NodeParts { pools: context.pools.clone(), audit_log: context.audit_log.clone(), destinations: exports.destinations() };
+    let parts = NodeParts {
+        pools: context.pools.clone(),
+        audit_log: context.audit_log.clone(),
+        destinations: exports.destinations(),
+        tracer: context.tracer.clone(),
+    };
     let connector = Connector::start_with(broker.clone(), options, parts).await.map_err(broker_error)?;
 
     connector::data_id::maintain(broker.clone(), &connector.supervisor).await;

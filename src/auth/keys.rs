@@ -306,7 +306,7 @@ mod tests {
         let (file, key) = KeyFile::create("a@example.com", "shop", "https://h/token").unwrap();
         let (_, other) = KeyFile::create("a@example.com", "shop", "https://h/token").unwrap();
         let token = file.sign("https://pubsub.googleapis.com/").unwrap();
-        let unverified = Unverified::parse(&token).unwrap();
+        let unverified = Unverified::decode(&token).unwrap();
         assert_eq!(unverified.header.kid.as_deref(), Some(key.id.as_str()));
         assert_eq!(unverified.claims.iss, "a@example.com");
         assert!(unverified.is_signed_by(&key.public_key().unwrap()));

@@ -21,7 +21,7 @@ struct Rig {
 fn rig() -> Rig {
     let (file, key) = KeyFile::create(EMAIL, "shop", "https://h/token").unwrap();
     let authenticator =
-        Authenticator::open(&Options { mode: Some(Mode::Enforce), ..Options::default() }, "pubsub.shop:443").unwrap();
+        Authenticator::new(&AuthConfig { mode: Some(Mode::Enforce), ..AuthConfig::default() }, "pubsub.shop:443").unwrap();
     let key_id = key.id.clone();
     authenticator.replace_keys(Registry { keys: vec![key] });
     authenticator.use_secret(&[7; 32]);
@@ -29,9 +29,9 @@ fn rig() -> Rig {
 }
 
 impl Rig {
-    async fn check(&self, token: &str) -> Result<String, Invalid> {
+    async fn check(&self, token: &str) -> Result<String, TokenError> {
         let header = format!("Bearer {token}");
-        self.authenticator.authenticate(Some(header.as_bytes()), &Peer::default()).await.map(|caller| caller.to_string())
+        self.authenticator.identify(Some(header.as_bytes()), &Peer::default()).await.map(|caller| caller.to_string())
     }
 
     /// A token with claims of the test's own.
@@ -69,19 +69,19 @@ async fn a_token_that_is_old_foreign_or_for_others_is_refused_for_that() {
     let rig = rig();
     let now = jwt::now();
     for (claims, expected) in [
-        (json!({"aud": "https://storage.googleapis.com/"}), Invalid::Audience),
-        (json!({"aud": "https://storage.googleapis.com/", "scope": SCOPES[0]}), Invalid::Audience),
-        (json!({"aud": "https://evil.example/pubsub.googleapis.com/"}), Invalid::Audience),
-        (json!({"aud": "https://pubsub.shop:8443/"}), Invalid::Audience),
-        (json!({"aud": "https://pubsub.googleapis.com.evil.example/"}), Invalid::Audience),
-        (json!({"aud": null, "scope": "https://www.googleapis.com/auth/devstorage"}), Invalid::Audience),
-        (json!({"aud": null}), Invalid::Audience),
-        (json!({"iat": now - 7200, "exp": now - 3600}), Invalid::Expired),
-        (json!({"iat": now + 600}), Invalid::NotYet),
-        (json!({"exp": now + 86_400}), Invalid::NotYet),
-        (json!({"exp": null}), Invalid::Malformed),
-        (json!({"iss": "other@shop.example", "sub": "other@shop.example"}), Invalid::Issuer),
-        (json!({"sub": "other@shop.example"}), Invalid::Issuer),
+        (json!({"aud": "https://storage.googleapis.com/"}), TokenError::Audience),
+        (json!({"aud": "https://storage.googleapis.com/", "scope": SCOPES[0]}), TokenError::Audience),
+        (json!({"aud": "https://evil.example/pubsub.googleapis.com/"}), TokenError::Audience),
+        (json!({"aud": "https://pubsub.shop:8443/"}), TokenError::Audience),
+        (json!({"aud": "https://pubsub.googleapis.com.evil.example/"}), TokenError::Audience),
+        (json!({"aud": null, "scope": "https://www.googleapis.com/auth/devstorage"}), TokenError::Audience),
+        (json!({"aud": null}), TokenError::Audience),
+        (json!({"iat": now - 7200, "exp": now - 3600}), TokenError::Expired),
+        (json!({"iat": now + 600}), TokenError::NotYet),
+        (json!({"exp": now + 86_400}), TokenError::Lifetime),
+        (json!({"exp": null}), TokenError::Malformed),
+        (json!({"iss": "other@shop.example", "sub": "other@shop.example"}), TokenError::Issuer),
+        (json!({"sub": "other@shop.example"}), TokenError::Issuer),
     ] {
         assert_eq!(rig.check(&rig.sign(claims.clone())).await, Err(expected), "{claims}");
     }
@@ -90,7 +90,7 @@ async fn a_token_that_is_old_foreign_or_for_others_is_refused_for_that() {
     assert!(unnamed.check(&unnamed.sign(json!({}))).await.is_ok(), "a token need not name its key");
     let rig = unnamed;
     let (stranger, _) = KeyFile::create(EMAIL, "shop", "https://h/token").unwrap();
-    assert_eq!(rig.check(&stranger.sign("https://pubsub.googleapis.com/").unwrap()).await, Err(Invalid::UnknownKey));
+    assert_eq!(rig.check(&stranger.sign("https://pubsub.googleapis.com/").unwrap()).await, Err(TokenError::UnknownKey));
 }
 
 #[tokio::test]
@@ -103,14 +103,14 @@ async fn a_token_whose_signature_is_missing_or_of_another_kind_is_refused() {
     for alg in ["none", "HS256", "ES256", "RS1", ""] {
         for signature in ["", signature] {
             let token = format!("{}.{claims}.{signature}", header(alg));
-            assert_eq!(rig.check(&token).await, Err(Invalid::Signature), "{alg}");
+            assert_eq!(rig.check(&token).await, Err(TokenError::Signature), "{alg}");
         }
     }
     for token in ["", ".", "..", "a.b.c", signed, &format!("{good}x"), &"a".repeat(100_000), "ll1.a.b"] {
         assert!(rig.check(token).await.is_err());
     }
-    assert_eq!(rig.authenticator.authenticate(None, &Peer::default()).await, Err(Invalid::Missing));
-    assert_eq!(rig.authenticator.authenticate(Some(b"Basic eA=="), &Peer::default()).await, Err(Invalid::Malformed));
+    assert_eq!(rig.authenticator.identify(None, &Peer::default()).await, Err(TokenError::Missing));
+    assert_eq!(rig.authenticator.identify(Some(b"Basic eA=="), &Peer::default()).await, Err(TokenError::Malformed));
 }
 
 #[tokio::test]
@@ -120,38 +120,43 @@ async fn a_key_that_is_taken_back_is_refused_where_it_was_known() {
     let header = format!("Bearer {}", rig.sign(json!({})));
     let header = Some(header.as_bytes());
     assert!(rig.authenticator.known(header, &peer).is_none());
-    let caller = rig.authenticator.authenticate(header, &peer).await.unwrap();
+    let caller = rig.authenticator.identify(header, &peer).await.unwrap();
     assert_eq!(rig.authenticator.known(header, &peer), Some(caller.clone()));
     assert!(rig.authenticator.is_good(&caller));
     let assertion = rig.sign(json!({"aud": "https://oauth2.googleapis.com/token"}));
-    let (token, _) = rig.authenticator.exchange(&assertion).unwrap();
+    let (token, _) = rig.authenticator.exchange_assertion(&assertion).unwrap();
 
     rig.authenticator.replace_keys(Registry::default());
     assert!(rig.authenticator.known(header, &peer).is_none());
-    assert_eq!(rig.authenticator.authenticate(header, &peer).await, Err(Invalid::UnknownKey));
+    assert_eq!(rig.authenticator.identify(header, &peer).await, Err(TokenError::UnknownKey));
     assert!(!rig.authenticator.is_good(&caller));
-    assert_eq!(rig.check(&token).await, Err(Invalid::UnknownKey));
+    assert_eq!(rig.check(&token).await, Err(TokenError::UnknownKey));
 }
 
 #[tokio::test]
 async fn an_assertion_for_the_token_address_is_exchanged_and_no_other() {
     let rig = rig();
     for audience in ["https://oauth2.googleapis.com/token", "https://localhost:8085/token", "http://pubsub.shop:443/token"] {
-        let (token, life) = rig.authenticator.exchange(&rig.sign(json!({"aud": audience, "scope": SCOPES[1]}))).unwrap();
+        let (token, life) =
+            rig.authenticator.exchange_assertion(&rig.sign(json!({"aud": audience, "scope": SCOPES[1]}))).unwrap();
         assert_eq!(life, 3600);
         assert_eq!(rig.check(&token).await.as_deref(), Ok("serviceAccount:orders@shop.example"));
     }
     for audience in ["https://pubsub.googleapis.com/", "https://evil.example/token", "https://oauth2.googleapis.com/tokens"] {
-        assert_eq!(rig.authenticator.exchange(&rig.sign(json!({"aud": audience}))).unwrap_err(), Invalid::Audience, "{audience}");
+        assert_eq!(
+            rig.authenticator.exchange_assertion(&rig.sign(json!({"aud": audience}))).unwrap_err(),
+            TokenError::Audience,
+            "{audience}"
+        );
     }
 }
 
 #[tokio::test]
 async fn audit_lets_everyone_pass_and_counts_those_without_credentials() {
-    let options = Options { mode: Some(Mode::Audit), ..Options::default() };
-    let authenticator = Authenticator::open(&options, "").unwrap();
+    let options = AuthConfig { mode: Some(Mode::Audit), ..AuthConfig::default() };
+    let authenticator = Authenticator::new(&options, "").unwrap();
     for header in [None, Some(&b"Bearer x"[..])] {
-        assert!(authenticator.authenticate(header, &Peer::default()).await.unwrap().is_anonymous());
+        assert!(authenticator.identify(header, &Peer::default()).await.unwrap().is_anonymous());
     }
     assert_eq!(authenticator.unauthenticated(), 2);
 }
@@ -160,11 +165,11 @@ async fn audit_lets_everyone_pass_and_counts_those_without_credentials() {
 async fn a_client_certificate_names_its_holder_unless_there_is_a_token() {
     let rig = rig();
     let peer = Peer::new(Some("orders"));
-    assert_eq!(rig.authenticator.authenticate(None, &peer).await.unwrap().to_string(), "principal://tls/orders");
+    assert_eq!(rig.authenticator.identify(None, &peer).await.unwrap().to_string(), "principal://tls/orders");
     let header = format!("Bearer {}", rig.sign(json!({})));
-    let caller = rig.authenticator.authenticate(Some(header.as_bytes()), &peer).await.unwrap();
+    let caller = rig.authenticator.identify(Some(header.as_bytes()), &peer).await.unwrap();
     assert_eq!(caller.to_string(), "serviceAccount:orders@shop.example");
-    assert!(rig.authenticator.authenticate(Some(b"Bearer x"), &peer).await.is_err(), "a bad token is not passed over");
+    assert!(rig.authenticator.identify(Some(b"Bearer x"), &peer).await.is_err(), "a bad token is not passed over");
 }
 
 const ISSUER: &str = "https://idp.example/realms/shop";
@@ -205,19 +210,19 @@ impl Provider {
 
     fn authenticator(&self) -> Authenticator {
         let keys = self.folder.path().join("keys.json").display().to_string();
-        let options = Options {
+        let options = AuthConfig {
             mode: Some(Mode::Enforce),
             issuers: vec![IssuerSpec { issuer: ISSUER.into(), keys: Some(keys) }],
             audiences: vec!["landline".into()],
-            ..Options::default()
+            ..AuthConfig::default()
         };
-        Authenticator::open(&options, "").unwrap()
+        Authenticator::new(&options, "").unwrap()
     }
 }
 
-async fn members(authenticator: &Authenticator, token: &str) -> Result<Vec<String>, Invalid> {
+async fn members(authenticator: &Authenticator, token: &str) -> Result<Vec<String>, TokenError> {
     let header = format!("Bearer {token}");
-    let caller = authenticator.authenticate(Some(header.as_bytes()), &Peer::default()).await?;
+    let caller = authenticator.identify(Some(header.as_bytes()), &Peer::default()).await?;
     Ok(caller.members().to_vec())
 }
 
@@ -237,16 +242,16 @@ async fn the_subject_of_a_provider_is_known_by_its_claims() {
     let unverified = members(&authenticator, &provider.sign("k1", json!({"email_verified": false, "groups": []}))).await.unwrap();
     assert_eq!(unverified, [all[0], all[4], all[5]]);
     for (claims, expected) in [
-        (json!({"aud": "other"}), Invalid::Audience),
-        (json!({"aud": "https://pubsub.googleapis.com/"}), Invalid::Audience),
-        (json!({"exp": 1}), Invalid::Expired),
-        (json!({"sub": ""}), Invalid::Malformed),
-        (json!({"iss": "https://other"}), Invalid::UnknownKey),
+        (json!({"aud": "other"}), TokenError::Audience),
+        (json!({"aud": "https://pubsub.googleapis.com/"}), TokenError::Audience),
+        (json!({"exp": 1}), TokenError::Expired),
+        (json!({"sub": ""}), TokenError::Malformed),
+        (json!({"iss": "https://other"}), TokenError::UnknownKey),
     ] {
         assert_eq!(members(&authenticator, &provider.sign("k1", claims.clone())).await, Err(expected), "{claims}");
     }
     let stranger = Provider::new();
-    assert_eq!(members(&authenticator, &stranger.sign("k1", json!({}))).await, Err(Invalid::Signature));
+    assert_eq!(members(&authenticator, &stranger.sign("k1", json!({}))).await, Err(TokenError::Signature));
 }
 
 #[tokio::test]
@@ -257,7 +262,7 @@ async fn an_unknown_key_of_a_provider_is_looked_for_once_and_then_not_for_a_whil
     assert!(members(&authenticator, &provider.sign("k2", json!({}))).await.is_ok(), "fetched on the first call");
     provider.show("k3");
     let late = members(&authenticator, &provider.sign("k3", json!({}))).await;
-    assert_eq!(late, Err(Invalid::UnknownKey), "made-up key ids are no load on the provider");
+    assert_eq!(late, Err(TokenError::UnknownKey), "made-up key ids are no load on the provider");
 }
 
 #[tokio::test]
@@ -268,9 +273,9 @@ async fn each_project_has_its_own_limits() {
     let meter = limits::Meter::new(per_second, connector);
     for project in ["a", "b"] {
         for _ in 0..2 {
-            assert!(meter.charge(project, Cost::Call).await.is_ok());
+            assert!(meter.admit(project, Cost::Call).await.is_ok());
         }
-        let Err(Refused::Exceeded(exceeded)) = meter.charge(project, Cost::Call).await else { panic!("no limit") };
+        let Err(QuotaError::Exceeded(exceeded)) = meter.admit(project, Cost::Call).await else { panic!("no limit") };
         assert_eq!((exceeded.limit, exceeded.value, exceeded.project.as_str()), ("LIMIT_REQUESTS_PER_SECOND", 2, project));
     }
 }
@@ -313,9 +318,9 @@ async fn every_asymmetric_algorithm_verifies_and_only_under_its_own_name() {
         for named in [algorithm, "RS256", "PS512", "ES256", "ES512", "EdDSA", "HS256", "none"] {
             let signed = format!("{}.{}", encode(json!({"alg": named}).to_string().as_bytes()), encode(claims.as_bytes()));
             let error = members(&authenticator, &format!("{signed}.{}", encode(&sign(signed.as_bytes())))).await.err();
-            assert_eq!(error, (named != algorithm).then_some(Invalid::Signature), "{algorithm} as {named}");
+            assert_eq!(error, (named != algorithm).then_some(TokenError::Signature), "{algorithm} as {named}");
             let forged = format!("{signed}.{}", encode(&sign(b"other")));
-            assert_eq!(members(&authenticator, &forged).await, Err(Invalid::Signature), "{algorithm} as {named}");
+            assert_eq!(members(&authenticator, &forged).await, Err(TokenError::Signature), "{algorithm} as {named}");
         }
     };
     let pair = rsa::KeyPair::generate(rsa::KeySize::Rsa2048).unwrap();
@@ -361,11 +366,11 @@ async fn cached_keys_outlast_an_outage_and_other_keys_are_retryable() {
     std::fs::remove_file(provider.folder.path().join("keys.json")).unwrap();
     tokio::time::advance(std::time::Duration::from_secs(7200)).await;
     for _ in 0..3 {
-        assert_eq!((error("k1").await, error("k2").await), (None, Some(Invalid::Provider)));
+        assert_eq!((error("k1").await, error("k2").await), (None, Some(TokenError::Provider)));
     }
     provider.show("k2");
     tokio::time::advance(std::time::Duration::from_secs(1)).await;
-    assert_eq!((error("k2").await, error("k1").await), (None, Some(Invalid::UnknownKey)));
+    assert_eq!((error("k2").await, error("k1").await), (None, Some(TokenError::UnknownKey)));
 }
 
 #[tokio::test]
@@ -378,7 +383,7 @@ async fn a_null_claim_counts_as_absent() {
 
     let token = provider.sign("k1", json!({"email_verified": null, "iat": null, "a.b": null, "a": {"b": "ops"}}));
     assert_eq!(members(&authenticator, &token).await.unwrap()[1..3], ["group:ops", "user:ann@shop.example"]);
-    assert_eq!(members(&authenticator, &provider.sign("k1", json!({"sub": null}))).await, Err(Invalid::Malformed));
+    assert_eq!(members(&authenticator, &provider.sign("k1", json!({"sub": null}))).await, Err(TokenError::Malformed));
 
     let rig = rig();
     assert!(rig.check(&rig.sign(json!({"sub": null}))).await.is_ok());
@@ -424,7 +429,7 @@ async fn an_expired_key_ends_its_tokens_and_streams() {
     };
     let assertion = rig.sign(json!({"aud": "https://oauth2.googleapis.com/token"}));
 
-    for token in [rig.sign(json!({})), rig.authenticator.exchange(&assertion).unwrap().0] {
+    for token in [rig.sign(json!({})), rig.authenticator.exchange_assertion(&assertion).unwrap().0] {
         let end = jwt::now() + 600;
         expire_at(end);
         let caller = rig.authenticator.check(&token, Api::PubSub).await.unwrap();

@@ -22,8 +22,7 @@ mod inspection;
 mod keys;
 mod leasing;
 mod limits;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod log;
+pub(crate) mod log;
 mod maintenance;
 mod op;
 mod open;
@@ -114,6 +113,13 @@ impl From<LogError> for EngineError {
             LogError::Damaged(text) => Self::unreadable(text),
             LogError::Unavailable(text) => Self::Unavailable(text),
         }
+    }
+}
+
+#[async_trait]
+impl super::Broker for Embedded {
+    async fn close(&self) {
+        Engine::close(self).await;
     }
 }
 

@@ -1,8 +1,9 @@
 //! Why an engine call failed.
 
-/// The text is for the log; the connector chooses what callers see.
+/// Why a broker did not do what was asked. The text is for the log; the connector chooses what callers see.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum EngineError {
+#[non_exhaustive]
+pub enum EngineError {
     /// The store can't be reached or is still recovering. The call may have taken effect, so retrying an append without
     /// deduplication keys can store its messages twice.
     #[error("broker unavailable: {0}")]
@@ -30,12 +31,12 @@ pub(crate) enum EngineError {
 
 impl EngineError {
     /// Occurs in the text of [`Full`](Self::Full) if a publish is too large once it is copied to each subscription.
-    pub const FAN_OUT_CAUSE: &str = "the copies for the topic's subscriptions";
-    /// The public errors have no variant for an unsupported version, and start the text of `Damaged` with this instead.
-    pub const UNSUPPORTED_VERSION: &str = "unsupported version: ";
+    pub(crate) const FAN_OUT_CAUSE: &str = "the copies for the topic's subscriptions";
+    /// The embedded log's error has no variant for an unsupported version, and starts the text of `Damaged` with this instead.
+    pub(crate) const UNSUPPORTED_VERSION: &str = "unsupported version: ";
 
-    /// Converts the text of a public error's `Damaged`.
-    pub fn unreadable(text: String) -> Self {
+    /// Converts the text of that error's `Damaged`.
+    pub(crate) fn unreadable(text: String) -> Self {
         match text.strip_prefix(Self::UNSUPPORTED_VERSION) {
             Some(detail) => Self::UnsupportedVersion(detail.to_owned()),
             None => Self::Damaged(text),

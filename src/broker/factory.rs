@@ -165,7 +165,7 @@ async fn open_embedded(path: &Path, options: &Options) -> Result<Arc<dyn Engine>
         _ => embedded::Durability::Fsync,
     };
     let path = path.to_owned();
-    let open = if options.expects_service { Embedded::expecting_service } else { Embedded::in_directory };
+    let open = if options.expects_service { Embedded::expecting_service } else { Embedded::open };
     let opened = tokio::task::spawn_blocking(move || open(&path, durability)).await;
     Ok(opened.map_err(|error| EngineError::Damaged(error.to_string()))??)
 }

@@ -75,7 +75,7 @@ pub struct QueueStats {
     /// store, each counts those it noticed first.
     pub expired_leases: Option<u64>,
     /// When the queue was last used: a session was attached, something was leased, settled, sought or changed, or
-    /// [`touch`](super::Broker::touch) was called. Now, while a session is attached.
+    /// the subscription was otherwise used. Now, while a session is attached.
     pub last_active_ms: u64,
 }
 

@@ -19,7 +19,7 @@ pub struct Append {
     pub messages: Vec<EncodedMessage>,
     /// The queues attached to the topic as the caller knows them.
     pub targets: Vec<Target>,
-    /// Version of the [`Route`] the caller used; the engine answers [`Stale`](super::BrokerError::Stale) when it is out of date.
+    /// Version of the [`Route`] the caller used; the engine answers [`Stale`](super::EngineError::Stale) when it is out of date.
     pub route_version: u64,
 }
 
@@ -50,7 +50,7 @@ pub struct Target {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Route {
     /// Increases when a queue is attached or removed. It also increases after the topic's record is updated and before that change
-    /// returns, which is optional unless [nodes share](super::Broker::is_shared) the store.
+    /// returns, which is optional unless nodes share the store.
     pub version: u64,
     /// The subscriptions, sorted by name.
     pub subscriptions: Vec<Attached>,

@@ -67,13 +67,11 @@ pub use durability::Durability;
 pub(crate) use inspect::describe_subscription;
 pub(crate) use verify::verify;
 
-pub use crate::released::broker::inspect;
-
 /// Takes a broker URL apart without using it, and reads the files that it names.
 ///
 /// # Errors
 /// What is wrong with it, without its password.
-pub fn check_url(url: &str) -> Result<(), String> {
+pub(crate) fn check_url(url: &str) -> Result<(), String> {
     Address::parse(url)?.tls.filter(address::Tls::names_files).map_or(Ok(()), |tls| tls.config().map(drop))
 }
 
@@ -107,6 +105,15 @@ pub struct Redis {
 }
 
 impl Redis {
+    /// Connects to the servers that a URL names.
+    ///
+    /// # Errors
+    /// [`Unavailable`](super::BrokerError::Unavailable) if the URL is invalid, nothing responds, or the servers lack the requested
+    /// durability; [`UnsupportedVersion`](super::BrokerError::UnsupportedVersion) if they hold the data of a later release.
+    pub async fn open(url: &str, options: Options) -> Result<Arc<dyn super::Broker>, super::BrokerError> {
+        Ok(Self::start_if_durable(url, options).await?)
+    }
+
     /// Connects to the servers that a URL names, checks them and starts the background tasks.
     pub(crate) async fn start_if_durable(url: &str, options: Options) -> Result<Arc<Self>, EngineError> {
         let (told, happened) = mpsc::unbounded_channel();
@@ -129,6 +136,13 @@ impl Redis {
 
         node.maintenance.start(happened);
         Ok(Arc::new(Self { node }))
+    }
+}
+
+#[async_trait]
+impl super::Broker for Redis {
+    async fn close(&self) {
+        Engine::close(self).await;
     }
 }
 

@@ -1,6 +1,6 @@
 //! The connector's settings, and the limits that follow from them.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -10,7 +10,6 @@ use crate::{
     model::{EncodedMessage, limits::MIN_ACK_DEADLINE_SECONDS},
     retry::Throttle,
     rules::lease::{self, DeadlineError},
-    telemetry::Tracer,
 };
 
 /// The warning about input that a server would reject.
@@ -18,7 +17,7 @@ pub(super) const TOLERATED: &str = "accepted only by the emulator";
 
 /// The settings that the connector applies.
 #[derive(Debug, Clone)]
-pub(crate) struct ConnectorConfig {
+pub struct ConnectorConfig {
     /// Ack deadline of a subscription that names none, 10 to 600.
     pub default_ack_deadline_seconds: u32,
     /// Ceiling of a stream's outstanding messages when the client asks for no limit.
@@ -49,13 +48,11 @@ pub(crate) struct ConnectorConfig {
     pub undo_window: Duration,
     /// Names this node in ack ids.
     pub node_id: String,
-    /// Records spans; none where nothing is traced.
-    pub tracer: Option<Arc<Tracer>>,
 }
 
 impl ConnectorConfig {
     /// What a client's nack waits for.
-    pub fn nack_backoff(&self) -> Backoff {
+    pub(crate) fn nack_backoff(&self) -> Backoff {
         if self.nack_bypasses_backoff { Backoff::None } else { Backoff::Policy }
     }
 
@@ -124,7 +121,6 @@ impl Default for ConnectorConfig {
             emulator: false,
             undo_window: Duration::ZERO,
             node_id: String::new(),
-            tracer: None,
         }
     }
 }

@@ -3,7 +3,6 @@
 
 use std::fmt;
 
-pub use crate::released::connector::error::Error;
 use crate::{
     broker::EngineError,
     model::{MessageError, Name, NameError, limits::MAX_SCHEMA_REVISIONS, names::Collection},
@@ -40,7 +39,8 @@ pub struct SchemaViolation {
 
 /// Why a use case failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum ConnectorError {
+#[non_exhaustive]
+pub enum ConnectorError {
     #[error(transparent)]
     Name(#[from] NameError),
     #[error(transparent)]
@@ -170,22 +170,22 @@ pub(crate) enum ConnectorError {
 
 impl ConnectorError {
     /// The resource of this name does not exist.
-    pub fn not_found<K: Collection>(name: &Name<K>) -> Self {
+    pub(crate) fn not_found<K: Collection>(name: &Name<K>) -> Self {
         Self::NotFound(name.id().to_owned())
     }
 
     /// There is already a resource of this name.
-    pub fn exists<K: Collection>(name: &Name<K>) -> Self {
+    pub(crate) fn exists<K: Collection>(name: &Name<K>) -> Self {
         Self::Exists(name.id().to_owned())
     }
 
     /// `field` holds something illegal; `why` says what.
-    pub fn argument(field: &str, why: impl fmt::Display) -> Self {
+    pub(crate) fn argument(field: &str, why: impl fmt::Display) -> Self {
         Self::Argument(format!("{field}: {why}"))
     }
 
     /// The public text, with the details that the API returns separately. They can quote a message.
-    pub fn with_details(&self) -> String {
+    pub(crate) fn with_details(&self) -> String {
         match self {
             Self::SchemaViolation(violation) => format!("{self} {}", violation.revision_info),
             _ => self.to_string(),

@@ -33,7 +33,6 @@ use super::{
     supervisor::Supervisor,
     transforms::Transforms,
 };
-pub use crate::released::connector::check_request_size;
 use crate::{
     broker::{Append, AppendOptions, Engine, EngineError, QueueRef},
     model::{EncodedMessage, SubscriptionName, budget::Reservation, incomplete::INCOMPLETE_LABEL, meter::add},

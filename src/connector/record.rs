@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 pub(crate) use self::{newer::NewerRecords, unknown_fields::preserve_unknown_fields};
 use super::ConnectorError;
 use crate::broker::Record;
-pub use crate::released::connector::{decode, encode};
 
 /// Format written by this version. Raise it when older servers must not read a record, and migrate in [`deserialize`].
 const FORMAT: u32 = 1;

@@ -50,6 +50,7 @@ use crate::{
     audit::AuditLog,
     broker::{Engine, Kind},
     model::{SubscriptionName, TopicName, budget::Pools},
+    telemetry::Tracer,
 };
 
 /// Fails if the caller has based a change on another version of its record.
@@ -62,6 +63,7 @@ pub(crate) struct Resources {
     pub broker: Arc<dyn Engine>,
     pub(super) options: Arc<ConnectorConfig>,
     pub pools: Arc<Pools>,
+    pub tracer: Option<Arc<Tracer>>,
     pub keyring: Arc<Keyring>,
     pub(super) catalog: Arc<Catalog>,
     transforms: Arc<Transforms>,
@@ -91,6 +93,7 @@ impl Resources {
             broker,
             options,
             pools: parts.pools,
+            tracer: parts.tracer,
             keyring,
             transforms,
             observer: peers.observer.clone(),

@@ -99,7 +99,7 @@ impl Rig {
 
     pub async fn subscription_on(&self, id: &str, topic: &str, adjust: impl FnOnce(&mut Subscription)) -> SubscriptionName {
         let name = SubscriptionName::new("p1", id).unwrap();
-        let topic = self.connector.topic(&TopicName::new("p1", topic).unwrap()).await.unwrap();
+        let topic = self.connector.resources.topic(&TopicName::new("p1", topic).unwrap()).await.unwrap();
         let topic = &topic.topic;
         let mut subscription = Subscription::plain(name.clone(), rand::random(), topic.name.clone(), topic.incarnation);
         adjust(&mut subscription);
@@ -109,7 +109,7 @@ impl Rig {
 
     /// Changes a subscription.
     pub async fn update(&self, name: &SubscriptionName, adjust: impl FnOnce(&mut Subscription)) {
-        let mut subscription = self.connector.subscription(name).await.unwrap().subscription.clone();
+        let mut subscription = self.connector.resources.subscription(name).await.unwrap().subscription.clone();
         adjust(&mut subscription);
         self.write(&subscription).await;
     }
@@ -130,12 +130,12 @@ impl Rig {
     }
 
     pub async fn delete(&self, name: &SubscriptionName) {
-        let queue = self.connector.subscription(name).await.unwrap().queue.clone();
+        let queue = self.connector.resources.subscription(name).await.unwrap().queue.clone();
         self.change(Kind::Subscription, name.as_str(), None, Effect::CloseQueue(queue)).await;
     }
 
     pub async fn delete_topic(&self, name: &TopicName) {
-        let topic = self.connector.topic(name).await.unwrap().reference.clone();
+        let topic = self.connector.resources.topic(name).await.unwrap().reference.clone();
         self.change(Kind::Topic, name.as_str(), None, Effect::CloseTopic(topic)).await;
     }
 
@@ -152,7 +152,7 @@ impl Rig {
     }
 
     pub async fn publish_to(&self, topic: &str, messages: Vec<EncodedMessage>) {
-        let topic = self.connector.topic(&TopicName::new("p1", topic).unwrap()).await.unwrap().reference.clone();
+        let topic = self.connector.resources.topic(&TopicName::new("p1", topic).unwrap()).await.unwrap().reference.clone();
         let route_version = self.broker.route(&topic).await.unwrap().version;
         self.broker.appended(Append { topic, messages, targets: Vec::<Target>::new(), route_version }).await.unwrap();
     }
@@ -198,13 +198,13 @@ impl Rig {
 
     /// Messages of the subscription that are leased now.
     pub async fn outstanding(&self, name: &SubscriptionName) -> u64 {
-        let queue = self.connector.subscription(name).await.unwrap().queue.clone();
+        let queue = self.connector.resources.subscription(name).await.unwrap().queue.clone();
         self.broker.stats(&queue).await.unwrap().outstanding_messages
     }
 
     /// Messages of the subscription that are not acknowledged.
     pub async fn backlog(&self, name: &SubscriptionName) -> u64 {
-        let queue = self.connector.subscription(name).await.unwrap().queue.clone();
+        let queue = self.connector.resources.subscription(name).await.unwrap().queue.clone();
         self.broker.stats(&queue).await.unwrap().undelivered_messages
     }
 }

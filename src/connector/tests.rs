@@ -134,11 +134,11 @@ async fn nodes_that_start_together_agree_on_the_secret() {
     let broker: Arc<dyn Engine> = Embedded::memory();
     let open = || Connector::start(broker.clone(), Options::default());
     let (a, b, c) = tokio::join!(open(), open(), open());
-    let secret = a.unwrap().secret().clone();
-    assert_eq!(b.unwrap().secret(), &secret);
-    assert_eq!(c.unwrap().secret(), &secret);
+    let secret = a.unwrap().resources.keyring.current().clone();
+    assert_eq!(b.unwrap().resources.keyring.current(), &secret);
+    assert_eq!(c.unwrap().resources.keyring.current(), &secret);
     let other = Connector::start(Embedded::memory(), Options::default()).await.unwrap();
-    assert_ne!(other.secret(), &secret);
+    assert_ne!(other.resources.keyring.current(), &secret);
 }
 
 #[tokio::test]
@@ -149,16 +149,17 @@ async fn an_entry_is_retired_when_its_subscription_changes_on_any_node() {
     let other = rig.second_node().await;
     let (name, update) =
         (subscription_name("s11"), SubscriptionDraft { ack_deadline_seconds: 33, ..subscription_draft("s11", "") });
-    let (here, there) = (rig.connector.subscription(&name).await.unwrap(), other.subscription(&name).await.unwrap());
+    let (here, there) =
+        (rig.connector.resources.subscription(&name).await.unwrap(), other.resources.subscription(&name).await.unwrap());
     assert!(!here.is_retired() && !there.is_retired());
     rig.connector.update_subscription(update, &mask(&["ack_deadline_seconds"])).await.unwrap();
     assert!(here.is_retired());
     tokio::time::timeout(std::time::Duration::from_secs(10), there.retired()).await.unwrap();
-    assert_eq!(rig.connector.subscription(&name).await.unwrap().subscription.ack_deadline_seconds, 33);
-    assert_eq!(other.subscription(&name).await.unwrap().subscription.ack_deadline_seconds, 33);
+    assert_eq!(rig.connector.resources.subscription(&name).await.unwrap().subscription.ack_deadline_seconds, 33);
+    assert_eq!(other.resources.subscription(&name).await.unwrap().subscription.ack_deadline_seconds, 33);
 
-    let last = rig.connector.subscription(&name).await.unwrap();
+    let last = rig.connector.resources.subscription(&name).await.unwrap();
     rig.connector.delete_subscription(&name).await.unwrap();
     assert!(last.is_retired());
-    assert_eq!(rig.connector.subscription(&name).await.unwrap_err(), Error::NotFound("s11".into()));
+    assert_eq!(rig.connector.resources.subscription(&name).await.unwrap_err(), Error::NotFound("s11".into()));
 }

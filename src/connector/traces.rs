@@ -1,8 +1,6 @@
 //! What the use cases tell the tracer, where there is one.
 
 use super::ConnectorError;
-#[allow(deprecated)]
-pub use crate::released::telemetry::created;
 use crate::{model::EncodedMessage, telemetry::Facts};
 
 /// What spans tell of a stored message.

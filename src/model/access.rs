@@ -38,12 +38,12 @@ macro_rules! permissions {
     ($($variant:ident = $name:literal,)*) => {
         /// A permission of the API, as the public reference of roles and permissions lists them.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum Permission {
+        pub(crate) enum Permission {
             $($variant,)*
         }
 
         /// The names of all permissions, in their order.
-        pub const PERMISSIONS: &[&str] = &[$($name,)*];
+        pub(crate) const PERMISSIONS: &[&str] = &[$($name,)*];
 
         const ALL: &[Permission] = &[$(Permission::$variant,)*];
     };
@@ -105,7 +105,7 @@ impl Permission {
 
 /// Some permissions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct PermissionSet(u64);
+pub(crate) struct PermissionSet(u64);
 
 // One bit a permission.
 const _: () = assert!(ALL.len() <= 64);

@@ -76,7 +76,7 @@ mod tests {
     /// What an endpoint receives of a request whose connection is ready after `delay`. The lease lasts ten seconds.
     async fn received(text: &'static str, delay: Duration) -> String {
         let rig = Rig::new().await;
-        let entry = rig.connector.subscription(&rig.subscription("sub", |_| {}).await).await.unwrap();
+        let entry = rig.connector.resources.subscription(&rig.subscription("sub", |_| {}).await).await.unwrap();
         rig.publish(&["m"]).await;
         let delivery = &rig.connector.delivery;
         let channel = delivery.channel(&entry.queue);

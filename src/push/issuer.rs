@@ -175,27 +175,27 @@ mod tests {
     #[tokio::test]
     async fn a_token_has_the_claims_of_google_s() {
         let issuer = issuer().await;
-        let header = issuer.authorization(&subscription(wanted(""))).await.unwrap().unwrap();
+        let header = issuer.bearer_token(&subscription(wanted(""))).await.unwrap().unwrap();
         let found = claims(&header);
         assert_eq!((&found["aud"], &found["iss"]), (&"https://a/push?x".into(), &"http://localhost:8085".into()));
         assert_eq!((&found["email"], &found["email_verified"]), (&"a@b.example".into(), &true.into()));
         assert_eq!(found["sub"], found["azp"]);
         assert_eq!(found["sub"].as_str().unwrap().len(), 21);
         assert_eq!(found["exp"].as_u64().unwrap() - found["iat"].as_u64().unwrap(), 3600);
-        let named = issuer.authorization(&subscription(wanted("my service"))).await.unwrap().unwrap();
+        let named = issuer.bearer_token(&subscription(wanted("my service"))).await.unwrap().unwrap();
         assert_eq!(claims(&named)["aud"], "my service");
-        assert_eq!(issuer.authorization(&subscription(wanted(""))).await.unwrap().unwrap(), header);
-        assert_eq!(issuer.authorization(&subscription(None)).await.unwrap(), None);
+        assert_eq!(issuer.bearer_token(&subscription(wanted(""))).await.unwrap().unwrap(), header);
+        assert_eq!(issuer.bearer_token(&subscription(None)).await.unwrap(), None);
     }
 
     #[tokio::test]
     async fn the_discovery_document_leads_to_the_keys() {
         let issuer = issuer().await;
-        let discovery: Value = serde_json::from_str(&issuer.page(DISCOVERY).await.unwrap().body).unwrap();
+        let discovery: Value = serde_json::from_str(&issuer.document(DISCOVERY).await.unwrap().body).unwrap();
         assert_eq!(discovery["issuer"], "http://localhost:8085");
         let path = discovery["jwks_uri"].as_str().unwrap().strip_prefix("http://localhost:8085").unwrap();
         assert!(has_page(path) && has_page(DISCOVERY) && !has_page("/.well-known/"));
-        let jwks: Value = serde_json::from_str(&issuer.page(path).await.unwrap().body).unwrap();
+        let jwks: Value = serde_json::from_str(&issuer.document(path).await.unwrap().body).unwrap();
         assert_eq!(jwks["keys"].as_array().unwrap().len(), 1);
     }
 }

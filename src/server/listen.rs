@@ -40,7 +40,7 @@ const UNSENT_BYTES: u32 = 128 * 1024;
 /// An address that could not be bound.
 #[derive(Debug, thiserror::Error)]
 #[error("can't listen on {0}: {1}")]
-pub struct ListenError(pub SocketAddr, #[source] pub io::Error);
+pub(crate) struct ListenError(pub SocketAddr, #[source] pub io::Error);
 
 /// Opens a socket for each address, all on one port.
 ///

@@ -4,7 +4,6 @@ use super::{
     Config, Durability, PreloadList, masked, proxy,
     value::{self, flag, integer, text},
 };
-pub use crate::released::settings::files;
 use crate::{
     connector::Scope,
     model::{TopicName, quota::Quota},

@@ -71,3 +71,46 @@ pub(crate) fn inject(span: SpanContext, headers: &mut HeaderMap) {
         }
     }
 }
+
+#[allow(clippy::unwrap_used)]
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GOOD: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+
+    #[test]
+    fn a_traceparent_is_read_and_written() {
+        let span = parse(GOOD, None).unwrap();
+        assert!(span.is_sampled());
+        assert_eq!((span.trace_id().to_bytes()[0], span.span_id().to_bytes()[7]), (0x0a, 0x31));
+
+        let mut headers = HeaderMap::new();
+        inject(span, &mut headers);
+        assert_eq!(headers["traceparent"], GOOD);
+
+        assert!(!parse(&GOOD.replace("-01", "-00"), None).unwrap().is_sampled());
+        // A later version with more at its end, and flags that are not known yet.
+        assert!(parse(&format!("{}-more", GOOD.replacen("00", "01", 1).replace("-01", "-ff")), None).unwrap().is_sampled());
+    }
+
+    #[test]
+    fn what_is_no_traceparent_is_passed_over() {
+        let zeros = |count| "0".repeat(count);
+        for text in [
+            "",
+            "x",
+            &GOOD[..54],
+            &format!("{GOOD}-more"),
+            &format!("{GOOD}0"),
+            &GOOD.replacen("00", "ff", 1),
+            &GOOD.to_uppercase(),
+            &GOOD.replace('-', "_"),
+            &format!("00-{}-b7ad6b7169203331-01", zeros(32)),
+            &format!("00-0af7651916cd43dd8448eb211c80319c-{}-01", zeros(16)),
+            &format!("é{}", &GOOD[2..]),
+        ] {
+            assert_eq!(parse(text, None), None, "{text}");
+        }
+    }
+}

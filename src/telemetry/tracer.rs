@@ -325,69 +325,51 @@ impl Batch<'_> {
     }
 }
 
-#[allow(clippy::unwrap_used, deprecated)]
+#[allow(clippy::unwrap_used)]
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::Ordering::Relaxed;
-
-    use bytes::Bytes;
-    use tokio_util::sync::CancellationToken;
+    use opentelemetry::trace::TraceState;
 
     use super::*;
-    use crate::telemetry::{
-        Context, Counts, Spans,
-        pipeline::QUEUE_SPANS,
-        under,
-        wire::{self, Span, Status, number, text},
-    };
+    use crate::telemetry::environment::ratio_sampler;
 
-    fn root(sampled: bool) -> Context {
-        Context { trace_id: rand::random(), span_id: rand::random(), sampled }
+    fn root(sampled: bool) -> SpanContext {
+        let (ids, flags) = (RandomIdGenerator::default(), TraceFlags::default().with_sampled(sampled));
+        SpanContext::new(ids.new_trace_id(), ids.new_span_id(), flags, true, TraceState::NONE)
     }
 
-    async fn spans(mut spans: Spans) -> Vec<Span> {
-        let ended = CancellationToken::new();
-        ended.cancel();
-        let mut all = Vec::new();
-        while let Some(batch) = spans.next(&ended).await {
-            all.extend(batch);
-        }
-        all
+    fn tracer(ratio: f64) -> (Arc<Tracer>, Arc<Mutex<Vec<SpanData>>>) {
+        let spans = Arc::<Mutex<Vec<SpanData>>>::default();
+        let recorded = spans.clone();
+        (Tracer::with_sampler(ratio_sampler(ratio), "", move |span| recorded.lock().push(span)), spans)
     }
 
-    fn tracer(ratio: f64) -> (Arc<Tracer>, Spans, Arc<Counts>) {
-        let counts = Arc::<Counts>::default();
-        let (tracer, spans) = Tracer::new(ratio, counts.clone());
-        (tracer, spans, counts)
-    }
-
-    #[tokio::test]
-    async fn a_caller_decides_whether_its_call_is_recorded_and_chance_only_where_it_does_not() {
+    #[test]
+    fn a_caller_decides_whether_its_call_is_recorded_and_chance_only_where_it_does_not() {
         for (ratio, parent, expected) in [(0.0, None, 0), (1.0, None, 1), (0.0, Some(root(true)), 1), (1.0, Some(root(false)), 0)]
         {
-            let (tracer, queue, _) = tracer(ratio);
-            under(parent, async {
-                if let Some(batch) = tracer.begin(Operation::SEND, "shop", "orders", [None, None]) {
-                    batch.end(|_| Facts::default(), None);
-                }
-            })
-            .await;
-            let spans = spans(queue).await;
+            let (tracer, spans) = tracer(ratio);
+            if let Some(batch) = tracer.start(parent.clone(), Operation::SEND, "shop", "orders", [None, None]) {
+                batch.end(|_| Facts::default(), None);
+            }
+            let spans = spans.lock();
             assert_eq!(spans.len(), expected);
-            for span in spans {
+            for span in spans.iter() {
                 assert_eq!(span.name, "send orders");
-                assert_eq!(span.parent_span_id, parent.map_or(Bytes::new(), |p| Bytes::copy_from_slice(&p.span_id)));
-                assert!(span.attributes.contains(&number("messaging.batch.message_count", 2)));
+                assert_eq!(span.parent_span_id, parent.as_ref().map_or(SpanId::INVALID, SpanContext::span_id));
+                assert!(span.attributes.contains(&KeyValue::new("messaging.batch.message_count", 2_i64)));
             }
         }
     }
 
-    #[tokio::test]
-    async fn a_message_of_a_recorded_trace_has_a_span_in_it_from_delivery_to_settling() {
-        let (tracer, queue, _) = tracer(0.0);
+    #[test]
+    fn a_message_of_a_recorded_trace_has_a_span_in_it_from_delivery_to_settling() {
+        let (tracer, spans) = tracer(0.0);
         let created = root(true);
         let facts = |_| Facts { message_id: "7".into(), delivery_attempt: 2 };
-        let batch = tracer.begin(Operation::RECEIVE, "shop", "billing", [None, Some(created), Some(root(false))]).unwrap();
+        let origin = |span| Some(Origin { span, ordering_key: String::new() });
+        let origins = [None, origin(created.clone()), origin(root(false))];
+        let batch = tracer.start(None, Operation::RECEIVE, "shop", "billing", origins).unwrap();
         batch.remember(|index| ["a", "b", "c"][index], facts);
         batch.end(facts, None);
         for (operation, expected) in [(Operation::MODACK, true), (Operation::ACK, true), (Operation::ACK, false)] {
@@ -397,24 +379,14 @@ mod tests {
                 batch.end(|index| facts[index].clone(), Some(("Gone", "it is gone")));
             }
         }
-        let spans = spans(queue).await;
-        let names: Vec<_> = spans.iter().map(|span| span.name.as_str()).collect();
+        let spans = spans.lock();
+        let names: Vec<&str> = spans.iter().map(|span| &*span.name).collect();
         assert_eq!(names, ["receive billing", "modack billing", "ack billing"]);
-        assert!(spans.iter().all(|span| span.trace_id == created.trace_id[..]));
-        assert_eq!(spans[0].parent_span_id, created.span_id[..]);
-        assert_eq!(spans[2].parent_span_id, spans[0].span_id);
-        assert!(spans[2].attributes.contains(&text("messaging.message.id", "7")));
-        assert_eq!(spans[2].status, Some(Status { message: "it is gone".into(), code: wire::STATUS_ERROR }));
-    }
-
-    #[tokio::test]
-    async fn spans_without_room_are_counted_and_nobody_waits() {
-        let (tracer, queue, counts) = tracer(1.0);
-        for _ in 0..QUEUE_SPANS + 3 {
-            tracer.begin(Operation::ACK, "shop", "billing", [None]).unwrap().end(|_| Facts::default(), None);
-        }
-        assert_eq!(counts.dropped.load(Relaxed), 3);
-        assert_eq!(spans(queue).await.len(), QUEUE_SPANS);
+        assert!(spans.iter().all(|span| span.span_context.trace_id() == created.trace_id()));
+        assert_eq!(spans[0].parent_span_id, created.span_id());
+        assert_eq!(spans[2].parent_span_id, spans[0].span_context.span_id());
+        assert!(spans[2].attributes.contains(&KeyValue::new("messaging.message.id", "7")));
+        assert_eq!(spans[2].status, Status::error("it is gone"));
     }
 
     #[test]

@@ -147,16 +147,8 @@ const LOG_PARTS: &str = "Log Backend simulated memory scan read reserve disk ste
 /// Layers that import only each other, and that every layer may import.
 const UTILITIES: &[&str] = &["platform", "retry", "stderr", "supervision", "task", "text_file"];
 
-/// The crate's root and the released paths name everything; the others are compiled for tests only, which stand on a real engine.
-const SKIPPED: &[&str] = &["lib.rs", "released.rs", "tests.rs", "rig.rs"];
-
-/// The files that use a released item, because a public type or method that they define contains it.
-const RELEASED_USES: &[(&str, &str)] = &[
-    // The server shares the public `app::Error`, whose variant `Broker` holds one.
-    ("app/error.rs", "broker::BrokerError"),
-    // `Connector::broker` and `Connector::options` return references, so the connector must own their released forms.
-    ("connector.rs", "released::connector::Views"),
-];
+/// The crate's root names everything; the others are compiled for tests only, which stand on a real engine.
+const SKIPPED: &[&str] = &["lib.rs", "tests.rs", "rig.rs"];
 
 /// Where the tests within a file begin; they end the file.
 const TESTS: &str = "#[cfg(test)]\nmod tests {";
@@ -172,24 +164,11 @@ fn imports_run_inwards_only() {
 }
 
 #[test]
-fn only_the_released_module_uses_released_items() {
+fn the_server_calls_the_connectors_parts_and_not_its_public_methods() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let mut files = Vec::new();
-    collect(&root, &mut files);
-    files.retain(|file| !file.contains("/tests/"));
-    let sources: Vec<_> = files.iter().map(|file| (file.as_str(), fs::read_to_string(root.join(file)).unwrap())).collect();
-
-    let allowed: Vec<_> = RELEASED_USES.iter().map(|(file, path)| format!("{file}: {path}")).collect();
-    let wrong: Vec<_> = released_uses(&sources).into_iter().filter(|found| !allowed.contains(found)).collect();
-    assert!(wrong.is_empty(), "use the private types, and convert in src/released:\n{}", wrong.join("\n"));
-}
-
-#[test]
-fn the_server_calls_the_connectors_parts_and_not_its_released_methods() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let mut released = Vec::new();
-    collect(&root.join("released/connector"), &mut released);
-    let words: Vec<_> = released.iter().flat_map(|file| tokens(&fs::read_to_string(root.join(file)).unwrap())).collect();
+    let mut facade = Vec::new();
+    collect(&root.join("connector/facade"), &mut facade);
+    let words: Vec<_> = facade.iter().flat_map(|file| tokens(&fs::read_to_string(root.join(file)).unwrap())).collect();
     let methods: Vec<_> = words.windows(3).filter(|words| words[..2] == ["async", "fn"]).map(|words| &words[2]).collect();
     assert!(methods.iter().any(|method| *method == "create_topic"));
 
@@ -208,22 +187,6 @@ fn the_server_calls_the_connectors_parts_and_not_its_released_methods() {
 }
 
 #[test]
-fn a_released_item_is_found_by_any_of_its_paths() {
-    let uses = |module: &str, other: &str| {
-        let module = format!("pub use crate::released::settings::{{Settings, load}};\n{module}");
-        released_uses(&[("settings.rs", module), ("settings/keys.rs", other.to_owned())])
-    };
-
-    assert_eq!(uses("fn read() -> Config {}", "use super::Config;"), Vec::<String>::new());
-    assert_eq!(uses("fn read() -> other::Settings {}", ""), Vec::<String>::new());
-    assert_eq!(uses("fn read() -> Settings {}", ""), ["settings.rs: Settings"]);
-    assert_eq!(uses("", "use super::{Config, Settings};"), ["settings/keys.rs: settings::Settings"]);
-    assert_eq!(uses("", "crate::settings::load()"), ["settings/keys.rs: settings::load"]);
-    assert_eq!(uses("", "use crate::settings; settings::load()"), ["settings/keys.rs: settings::load"]);
-    assert_eq!(uses("", "use crate::released::settings::Settings;"), ["settings/keys.rs: released::settings::Settings"]);
-}
-
-#[test]
 fn the_connectors_parts_use_only_those_below_them() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut files = Vec::new();
@@ -231,7 +194,7 @@ fn the_connectors_parts_use_only_those_below_them() {
     let mut wrong = Vec::new();
     for file in files {
         let module: Vec<_> = file.trim_end_matches(".rs").split('/').collect();
-        if module[1] == "tests" {
+        if matches!(module[1], "tests" | "facade") {
             continue;
         }
         // A file outside every part is below them all.
@@ -331,7 +294,7 @@ fn collect(folder: &Path, files: &mut Vec<String>) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
-        if path == root.join("released") || path == root.join("tests") {
+        if path == root.join("tests") {
             continue;
         }
         if path.is_dir() {
@@ -364,48 +327,6 @@ fn violations(file: &str, text: &str) -> Vec<String> {
         }
     }
     named
-}
-
-/// Where the sources name an item of `released`, directly or by the path at which a module re-exports it.
-fn released_uses(sources: &[(&str, String)]) -> Vec<String> {
-    const RE_EXPORT: &str = "pub use crate::released::";
-    let mut released = vec![vec!["released".to_owned()]];
-    let mut named = Vec::new();
-    let mut found = Vec::new();
-
-    for (file, text) in sources {
-        let module: Vec<_> = file.trim_end_matches(".rs").split('/').collect();
-        let mut pieces = text.split(TESTS).next().unwrap_or_default().split(RE_EXPORT);
-        let mut code = pieces.next().unwrap_or_default().to_owned();
-        let mut names = Vec::new();
-        for (items, rest) in pieces.filter_map(|piece| piece.split_once(';')) {
-            names.extend(paths(&module, &format!("{RE_EXPORT}{items}")).into_iter().filter_map(|mut path| path.pop()));
-            code += rest;
-        }
-
-        // The module that re-exports a type needs no path to use it.
-        let words = tokens(&code);
-        let is_used = |name: &String| words.windows(2).any(|pair| pair[0] != "::" && pair[1] == *name);
-        for name in names {
-            if name.starts_with(char::is_uppercase) && is_used(&name) {
-                found.push(format!("{file}: {name}"));
-            }
-            released.push(module.iter().map(ToString::to_string).chain([name]).collect());
-        }
-        for path in paths(&module, &code) {
-            // An item can also be named through its imported module.
-            for used in words.windows(3).filter(|used| path.last() == Some(&used[0]) && used[1] == "::") {
-                named.push((file, [&path[..], &used[2..]].concat()));
-            }
-            named.push((file, path));
-        }
-    }
-
-    // A module can be re-exported under another parent.
-    let is_alias = |path: &[String], item: &[String]| item.len() > 3 && path.ends_with(&item[item.len() - 2..]);
-    named.retain(|(_, path)| released.iter().any(|item| path.starts_with(item) || is_alias(path, item)));
-    found.extend(named.into_iter().map(|(file, path)| format!("{file}: {}", path.join("::"))));
-    found
 }
 
 /// The layer of a module: its first part, but each engine is one of its own.

@@ -218,14 +218,14 @@ mod tests {
 
     use super::{check::GRACE_MS, *};
     use crate::{
-        auth::{Authenticator, Options, sign_on::SignOnSettings},
+        auth::{AuthConfig, Authenticator, sign_on::SignOnSettings},
         connector::rig::Rig,
     };
 
     /// No issuer is trusted, so every check fails as if the provider were down.
     fn sessions(rig: &Rig, issuer: &str) -> Sessions {
         let settings = SignOnSettings { issuer: issuer.into(), console_url: "https://console.test".into(), ..Default::default() };
-        let authenticator = Arc::new(Authenticator::open(&Options::default(), "").unwrap());
+        let authenticator = Arc::new(Authenticator::new(&AuthConfig::default(), "").unwrap());
         let sign_on = Arc::new(SignOn::new(settings, authenticator).unwrap());
         Sessions { broker: rig.broker.clone(), sign_on, checks: TaskTracker::new() }
     }

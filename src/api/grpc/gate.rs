@@ -49,7 +49,6 @@ pub trait Guarded {
     }
 
     /// The full name of its RPC, for the audit record of a denial.
-    #[doc(hidden)]
     fn rpc(&self) -> Option<&'static str> {
         None
     }

@@ -41,7 +41,11 @@ fn log_options(directory: &Path, durability: Durability) -> LogOptions {
 
 impl Embedded {
     /// Opens or creates the broker in a directory.
-    pub(crate) fn in_directory(directory: &Path, durability: Durability) -> Result<Arc<Self>, EngineError> {
+    ///
+    /// # Errors
+    /// If the stored data is corrupt or has a later release's format, or if the directory cannot be used, for example because
+    /// another process has it.
+    pub fn open(directory: &Path, durability: Durability) -> Result<Arc<Self>, crate::broker::BrokerError> {
         Self::start_on(&Volume::os(), log_options(directory, durability), Clock::System)
     }
 

@@ -71,7 +71,7 @@ impl Rig {
     fn open(directory: &Path, clock: &Arc<AtomicU64>) -> Arc<Embedded> {
         let segment_bytes = SEGMENT_BYTES;
         let options = LogOptions { segment_bytes, ..LogOptions::on_disk(directory, Durability::None) };
-        uncached(Embedded::start(options, Clock::Manual(clock.clone())).unwrap())
+        uncached(Embedded::start_on(&crate::broker::embedded::log::Volume::os(), options, Clock::Manual(clock.clone())).unwrap())
     }
 
     /// Like [`on_disk`](Self::on_disk), but background work runs only when the test steps it.

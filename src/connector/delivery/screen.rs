@@ -21,13 +21,6 @@ pub(in crate::connector) const MIN_BACKOFF_MS: u64 = 100;
 const MAX_BACKOFF_MS: u64 = 10_000;
 
 impl Delivery {
-    /// [`screen`](Self::screen) for messages that the caller has leased itself.
-    pub async fn deliverable(&self, entry: &SubscriptionEntry, leased: Vec<Leased>) -> Result<Vec<Leased>, ConnectorError> {
-        let mut batch = LeaseBatch::new(&self.channel(&entry.queue), &PULL, leased, None);
-        self.screen(entry, &mut batch).await?;
-        Ok(batch.take())
-    }
-
     /// Acknowledges messages that the filter excludes or that are for other subscriptions, and transforms the rest.
     pub(super) async fn screen(&self, entry: &SubscriptionEntry, batch: &mut LeaseBatch) -> Result<(), ConnectorError> {
         let count = batch.messages.len();

@@ -69,7 +69,7 @@ mod tests {
         let mut channels = Vec::new();
         for id in ["deleted", "kept"] {
             let name = rig.subscription(id, |_| {}).await;
-            let queue = connector.subscription(&name).await.unwrap().queue.clone();
+            let queue = connector.resources.subscription(&name).await.unwrap().queue.clone();
             channels.push((name, Arc::downgrade(&connector.delivery.channel(&queue))));
         }
         connector.delete_subscription(&channels[0].0).await.unwrap();

@@ -25,7 +25,6 @@ use super::{
     deduplication::Deduplication, exact_durations::ExactDurations, route::RouteCache, subscriptions::export::Stored,
     topics::StoredTopic,
 };
-pub use crate::released::connector::filter_of;
 use crate::{
     broker::{Change, ChangeOptions, Engine, EngineError, Event, Kind, QueueRef, Record, TopicRef},
     connector::{
@@ -60,9 +59,9 @@ pub struct TopicEntry {
     pub topic: Topic,
     pub(crate) exact_durations: ExactDurations,
     /// Version of the record.
-    pub version: u64,
+    pub(crate) version: u64,
     /// How the broker knows the topic.
-    pub reference: TopicRef,
+    pub(crate) reference: TopicRef,
     /// The enabled transforms.
     pub(in crate::connector) transforms: Pipeline,
     pub(in crate::connector) deduplication: Option<Deduplication>,

@@ -346,8 +346,8 @@ mod tests {
 
     use super::*;
     use crate::{
+        broker::counting::Counting,
         connector::{Connector, Options, cluster::liveness::Function, rig::Rig},
-        released::broker::tests::Counting,
     };
 
     #[tokio::test]
@@ -375,7 +375,7 @@ mod tests {
 
         let broker = Counting::new(rig.broker.clone());
         broker.unavailable.set(first.to_string()).unwrap();
-        let connector = Connector::open(broker, Options::default()).await.unwrap();
+        let connector = Connector::start(broker, Options::default()).await.unwrap();
         rig.pass(Duration::from_secs(2 * 86_400));
 
         let resources = &connector.resources;
@@ -431,7 +431,7 @@ mod tests {
         let mut announcements = Vec::new();
         for _ in 0..3 {
             let calls = Counting::new(rig.broker.clone());
-            let connector = Connector::open(calls.clone(), Options::default()).await.unwrap();
+            let connector = Connector::start(calls.clone(), Options::default()).await.unwrap();
             // Other tasks read records too.
             connector.supervisor.abort_all();
             calls.records.store(0, Relaxed);

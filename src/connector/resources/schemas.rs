@@ -7,7 +7,6 @@ use super::{
     listing::{Listing, Page, PageRequest, Window, check_project},
     topics::new_incarnation,
 };
-pub use crate::released::connector::schemas::parse_revision_name;
 use crate::{
     broker::{Change, Effect, EngineError, Expect, Kind},
     connector::{ConnectorError, draft::DefinitionDraft, record, retry_budget::RetryBudget},
@@ -35,6 +34,7 @@ pub(in crate::connector) use entry::SchemaEntry;
 
 /// A revision of a schema as it is shown.
 #[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
 pub struct SchemaView {
     pub name: SchemaName,
     pub kind: SchemaType,

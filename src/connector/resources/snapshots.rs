@@ -65,6 +65,7 @@ impl StoredSnapshot {
 
 /// A snapshot as it is shown.
 #[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
 pub struct SnapshotView {
     pub snapshot: Snapshot,
     /// The topic was deleted, even if another one has its name by now.

@@ -38,6 +38,7 @@ use fields::{FIELDS, PATHS};
 
 /// A subscription as it is shown: with what depends on its topic.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct SubscriptionView {
     pub subscription: Subscription,
     /// None when the topic was deleted, even if another one has its name by now.

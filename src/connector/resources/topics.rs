@@ -129,6 +129,7 @@ fn written(stored: &StoredTopic, expect: Expect) -> Result<Change, ConnectorErro
 
 /// A topic as it is shown: with what depends on its schema.
 #[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
 pub struct TopicView {
     pub topic: Topic,
     /// The schema of the topic's settings was deleted, even if another one has its name by now.

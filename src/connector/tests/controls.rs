@@ -29,7 +29,7 @@ async fn an_invalid_label_from_an_earlier_release_is_kept_and_has_no_effect() {
 
     set_labels(&rig.connector, &[invalid, ("team", "shop")]).await.unwrap();
     rig.connector.resources.set_paused(&subscription.name, true).await.unwrap();
-    let entry = rig.connector.subscription(&subscription.name).await.unwrap();
+    let entry = rig.connector.resources.subscription(&subscription.name).await.unwrap();
     assert!(entry.controls.is_paused && entry.controls.max_outstanding.is_none());
     assert!(matches!(set_labels(&rig.connector, &[(invalid.0, "some")]).await, Err(Error::Argument(_))));
 }
@@ -47,7 +47,7 @@ async fn a_pause_does_not_count_toward_expiration() {
     };
     assert!(exists_after(40).await);
     // Earlier releases decide by this time alone.
-    let queue = rig.connector.subscription(&name).await.unwrap().queue.clone();
+    let queue = rig.connector.resources.subscription(&name).await.unwrap().queue.clone();
     assert_eq!(rig.broker.stats(&queue).await.unwrap().last_active_ms, START_MS + 40 * DAY_MS);
     rig.connector.resources.set_paused(&name, false).await.unwrap();
     assert!(exists_after(6).await);
@@ -92,7 +92,7 @@ async fn reading_ahead_ends_at_a_key_with_a_due_message_before_a_scheduled_one()
     rig.connector.publish(&topic_name("t11"), vec![message(START_MS), message(START_MS + DAY_MS)]).await.unwrap();
     let alone = EncodedMessage::encode(b"m", [("due", "2030-01-01T00:00Z")], "").wire().clone();
     rig.connector.publish(&topic_name("t11"), vec![alone]).await.unwrap();
-    let entry = rig.connector.subscription(&name).await.unwrap();
+    let entry = rig.connector.resources.subscription(&name).await.unwrap();
     assert_eq!(rig.connector.delivery.count_backlog(&entry).await.unwrap().scheduled, 2);
     let leased = rig.connector.engine().leased(lease_request(&entry.queue, &Session::new(1), 1)).await.unwrap();
     assert_eq!(leased[0].token.lease, 3, "reading ahead takes two leases");

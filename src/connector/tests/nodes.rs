@@ -156,7 +156,7 @@ async fn a_changed_subscription_is_in_force_on_a_node_that_was_not_told() {
 
     nodes.update("ack_deadline_seconds", |s| s.ack_deadline_seconds = 600).await;
     nodes.pull().await.unwrap();
-    let entry = nodes.deaf.subscription(&name).await.unwrap();
+    let entry = nodes.deaf.resources.subscription(&name).await.unwrap();
     assert_eq!(entry.subscription.ack_deadline_seconds, 600);
 
     // The first lease ends by a nack; its id is of no use then, which only exactly-once delivery tells.

@@ -190,7 +190,7 @@ async fn a_damaged_subscription_record_stops_publishing_rather_than_losing_its_m
     let body = Some(Bytes::from_static(b"{\"format\":9}"));
     let change = crate::broker::Change { kind, name, expect: Expect::Version(version), body, effect: Effect::None };
     rig.broker.change(change, Default::default()).await.unwrap();
-    rig.connector.forget_subscription(&subscription.name);
+    rig.connector.resources.forget_subscription(&subscription.name);
     let Err(Error::Internal(text)) = rig.connector.publish(&topic_name("t11"), vec![message("a")]).await else {
         panic!("published")
     };

@@ -1,9 +1,9 @@
 use super::*;
 use crate::{
     broker::Kind,
+    broker::counting::Counting,
     connector::SeekTo,
     model::{SnapshotName, limits::MAX_SNAPSHOT_SECONDS},
-    released::broker::tests::Counting,
 };
 
 const WEEK_MS: u64 = MAX_SNAPSHOT_SECONDS as u64 * 1000;
@@ -203,7 +203,7 @@ async fn listing_a_topics_snapshots_passes_those_of_other_topics_in_few_calls() 
         }
     }
     let calls = Counting::new(rig.broker.clone());
-    let node = Connector::open(calls.clone(), Options::default()).await.unwrap();
+    let node = Connector::start(calls.clone(), Options::default()).await.unwrap();
 
     for (size, expected_calls) in [(0, 1), (1, 8)] {
         let page = node.list_topic_snapshots(&topic_name("one"), &PageRequest { size, token: String::new() }).await.unwrap();

@@ -6,6 +6,7 @@ use crate::{
         Error,
         delivery::screen::MIN_BACKOFF_MS,
         draft::{SubscriptionDraft, TopicDraft, TransformDraft, TransformKind},
+        publish::{Destination, PublishRequest},
         rig::{Rig, eventually, ids, texts},
     },
     model::{DeadLetterPolicy, EncodedMessage, RetryPolicy, TopicName, limits::MAX_UDF_BYTES},
@@ -234,7 +235,8 @@ async fn attributes_that_the_server_added_are_no_fault_of_a_transform() {
     let sub = rig.subscription("sub", |s| s.message_transforms = vec![transform(code)]).await;
     let own: Vec<_> = (0..104).map(|n| format!("a{n}")).collect();
     let letter = EncodedMessage::encode(b"m", own.iter().map(|key| (key.as_str(), "")), "");
-    rig.connector.publish_checked(&TopicName::new("p1", "topic").unwrap(), vec![letter]).await.unwrap();
+    let topic = TopicName::new("p1", "topic").unwrap();
+    rig.connector.publisher.publish(PublishRequest::accepted(Destination::Topic(&topic), &[letter])).await.unwrap();
     let pulled = rig.pull(&sub, 1).await;
     assert_eq!(EncodedMessage::scan_system(pulled[0].message.clone()).unwrap().data(), b"m!");
 }

@@ -223,7 +223,8 @@ async fn index_pages_that_exceed_the_memory_limit_are_written_out() {
     let directory = tempfile::tempdir().unwrap();
     let options = LogOptions { segment_bytes: 16 << 20, ..LogOptions::on_disk(directory.path(), Durability::None) };
     let clock = Arc::new(AtomicU64::new(START_MS));
-    let broker = uncached(Embedded::start(options, Clock::Manual(clock.clone())).unwrap());
+    let broker =
+        uncached(Embedded::start_on(&crate::broker::embedded::log::Volume::os(), options, Clock::Manual(clock.clone())).unwrap());
     let mut rig = Rig::with_topic(broker, clock, None).await;
     let queue = rig.queue(1, |c| c.ordered = true).await;
 

@@ -44,7 +44,7 @@ async fn an_exhausted_message_moves_to_the_dead_letter_topic() {
     assert_eq!(attributes["CloudPubSubDeadLetterSourceSubscription"], "sub");
     assert_eq!(attributes["CloudPubSubDeadLetterSourceSubscriptionProject"], "p1");
     eventually(|| async { rig.backlog(&sub).await == 0 }).await;
-    assert_eq!((rig.connector.dead_letters().forwarded(), rig.connector.dead_letters().failed()), (1, 0));
+    assert_eq!((rig.connector.delivery.dead_letters.forwarded(), rig.connector.delivery.dead_letters.failed()), (1, 0));
 }
 
 #[tokio::test]
@@ -72,7 +72,7 @@ async fn without_its_topic_a_dead_letter_goes_on_cycling_until_there_is_one_agai
     // Not lost: delivered once more.
     let again = rig.pull_soon(&sub).await;
     assert_eq!(again.delivery_attempt, 6);
-    assert_eq!(rig.connector.dead_letters().failed(), 1);
+    assert_eq!(rig.connector.delivery.dead_letters.failed(), 1);
     let other = rig.topic("other").await;
     let watch = rig.subscription_on("watch", "other", |_| {}).await;
     rig.update(&sub, |s| s.dead_letter_policy = policy(&other)).await;
@@ -89,7 +89,7 @@ async fn a_dead_letter_topic_may_be_the_subscriptions_own_topic() {
     rig.publish(&["loop"]).await;
     for round in 1..=2 {
         assert_eq!(exhaust(&rig, &sub).await, [1, 2, 3, 4, 5]);
-        eventually(|| async { rig.connector.dead_letters().forwarded() == round }).await;
+        eventually(|| async { rig.connector.delivery.dead_letters.forwarded() == round }).await;
     }
     assert_eq!(attributes(&rig.pull_soon(&sub).await).len(), 4);
 }
@@ -141,7 +141,7 @@ async fn a_seek_first_forwards_pending_dead_letters_even_those_of_a_failed_node(
         rig.publish(&[text]).await;
         exhaust(&rig, &sub).await;
     }
-    let queue = rig.connector.subscription(&sub).await.unwrap().queue.clone();
+    let queue = rig.connector.resources.subscription(&sub).await.unwrap().queue.clone();
     assert_eq!(rig.connector.broker.dead_letters(&queue, 1, HOLD).await.unwrap().len(), 1);
     let purge = rig.connector.seek(&sub, Some(SeekTo::Time(Span::seconds(4_000_000_000))));
     let hold_expires = async {
@@ -162,7 +162,7 @@ async fn a_dropped_batch_stays_held_and_an_unwritten_verdict_still_removes_it() 
     rig.publish(&["poison"]).await;
     exhaust(&rig, &sub).await;
     let delivery = &rig.connector.delivery;
-    let channel = delivery.channel(&rig.connector.subscription(&sub).await.unwrap().queue);
+    let channel = delivery.channel(&rig.connector.resources.subscription(&sub).await.unwrap().queue);
     let take = async || {
         let letters = delivery.broker.take_dead_letters(&channel.queue, BATCH, HOLD, Room::unlimited()).await.unwrap().value;
         LeaseBatch::of_dead_letters(&channel, &FORWARDING, letters, u64::MAX, None)

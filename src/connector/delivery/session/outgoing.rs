@@ -307,7 +307,7 @@ impl Outgoing {
 
         self.shared.hand(batch, carried, Duration::from_millis(left_ms), &leased, std::mem::take(&mut self.was_limited));
         let messages: Vec<_> = leased.into_iter().map(|l| self.channel.deliver(l)).collect();
-        if self.delivery.options.tracer.is_some() {
+        if self.delivery.resources.tracer.is_some() {
             self.delivery.trace_receiving(&self.shared.entry().subscription.name, self.parent.clone(), None, &messages);
         }
         (

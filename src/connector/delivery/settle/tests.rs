@@ -188,7 +188,7 @@ async fn exactly_once_deadlines_go_to_the_ids_they_were_given_for() {
     let sub = rig.subscription("sub", |s| s.enable_exactly_once_delivery = true).await;
     rig.publish(&["a", "b"]).await;
     let good = ids(&rig.pull(&sub, 10).await);
-    let entry = rig.connector.subscription(&sub).await.unwrap();
+    let entry = rig.connector.resources.subscription(&sub).await.unwrap();
     let channel = rig.connector.delivery.channel(&entry.queue);
     let mixed = ["x".into(), good[0].clone(), "y".into(), good[1].clone()];
     let deadlines = [1_000, 600_000, 2_000, 20_000];

@@ -89,7 +89,7 @@ mod tests {
     async fn a_consumer_is_idle_from_an_empty_lease_until_it_rests_or_ends() {
         let rig = Rig::new().await;
         let name = rig.subscription("sub", |_| {}).await;
-        let entry = rig.connector.subscription(&name).await.unwrap();
+        let entry = rig.connector.resources.subscription(&name).await.unwrap();
         let delivery = &rig.connector.delivery;
         let channel = delivery.channel(&entry.queue);
         let is_idle = || !channel.idle.delivery_may_depend_on(Purpose::Ack);
@@ -110,7 +110,7 @@ mod tests {
     async fn only_an_occasional_call_that_delays_no_delivery_can_wait() {
         let rig = Rig::new().await;
         let name = rig.subscription("sub", |_| {}).await;
-        let queue = rig.connector.subscription(&name).await.unwrap().queue.clone();
+        let queue = rig.connector.resources.subscription(&name).await.unwrap().queue.clone();
         let session = Session::new(1);
         rig.broker.attach(&queue, &session);
         rig.broker.lease(lease_request(&queue, &session, 1), Room::unlimited()).await.unwrap();

@@ -91,7 +91,7 @@ mod tests {
     /// The size and the delay of each group, when `ended` of `leased` deliveries end at once.
     async fn groups(leased: usize, ended: usize) -> Vec<(usize, Duration)> {
         let rig = Rig::new().await;
-        let entry = rig.connector.subscription(&rig.subscription("sub", |_| {}).await).await.unwrap();
+        let entry = rig.connector.resources.subscription(&rig.subscription("sub", |_| {}).await).await.unwrap();
         rig.publish(&vec!["m"; leased]).await;
         let delivery = &rig.connector.delivery;
         let mut consumer = Consumer::new(&delivery.channel(&entry.queue), &PULL);

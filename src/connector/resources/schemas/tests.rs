@@ -234,7 +234,7 @@ async fn published_messages_follow_the_newest_revision_that_fits_and_say_which()
     let first = rig.create("sch", avro(A)).await.revision_id;
     let second = rig.connector.commit_schema(&name("sch"), avro(A_AND_B)).await.unwrap().revision_id;
     rig.connector.create_topic(draft(name("sch").as_str(), "", "")).await.unwrap();
-    let entry = rig.connector.topic(&topic()).await.unwrap();
+    let entry = rig.connector.resources.topic(&topic()).await.unwrap();
     let messages: Vec<_> =
         [r#"{"a":1}"#, r#"{"a":1,"b":2}"#].map(|data| EncodedMessage::encode(data.as_bytes(), [("own", "1")], "k")).into();
     let resolved = rig.connector.resources.resolve(entry).await.unwrap();

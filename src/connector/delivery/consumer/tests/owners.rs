@@ -84,7 +84,7 @@ impl Drop for Owner {
 
 impl Owner {
     pub async fn new(world: &Arc<World>, name: &str, number: usize, project: usize, random: StdRng) -> Self {
-        let entry = world.node.subscription(&SubscriptionName::parse(name).unwrap()).await.unwrap();
+        let entry = world.node.resources.subscription(&SubscriptionName::parse(name).unwrap()).await.unwrap();
         Self { world: world.clone(), entry, number, project, random, wait: None, is_healthy: false }
     }
 

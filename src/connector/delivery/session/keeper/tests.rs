@@ -67,7 +67,7 @@ impl World {
     }
 
     async fn unread(&self) -> i64 {
-        let entry = self.rig.connector.subscription(&self.subscription).await.unwrap();
+        let entry = self.rig.connector.resources.subscription(&self.subscription).await.unwrap();
         self.rig.connector.delivery.channel(&entry.queue).meter.unread.load(std::sync::atomic::Ordering::Relaxed)
     }
 }

@@ -42,7 +42,7 @@ impl Operation for Counted {
 async fn leased(rig: &Rig, count: usize) -> (QueueRef, Vec<LeaseToken>) {
     let sub = rig.subscription("sub", |s| s.enable_exactly_once_delivery = true).await;
     rig.publish(&vec!["x"; count]).await;
-    let queue = rig.connector.subscription(&sub).await.unwrap().queue.clone();
+    let queue = rig.connector.resources.subscription(&sub).await.unwrap().queue.clone();
     let request = lease_request(&queue, &Session::new(1), count);
     let tokens = rig.broker.leased(request).await.unwrap().iter().map(|l| l.token).collect();
     (queue, tokens)

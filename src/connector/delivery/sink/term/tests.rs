@@ -191,7 +191,7 @@ async fn kept_messages_are_leased_again_if_an_extension_reports_a_lost_lease() {
     publish(&rig, 2).await;
     let kept = destination.wait_until_seen(2).await;
 
-    let queue = rig.connector.subscription(&name).await.unwrap().queue.clone();
+    let queue = rig.connector.resources.subscription(&name).await.unwrap().queue.clone();
     rig.broker.release(&queue, &kept[1..]).await.unwrap();
     rig.pass(LEASE / 2);
     publish(&rig, 1).await;

@@ -6,17 +6,16 @@ use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
 
 use crate::{
-    broker::Leased,
     connector::{
-        Connector, Error, SeekBy, SeekTo, SubscriptionEntry,
+        Connector, Error, SeekBy, SeekTo,
         observer::activity::Client,
         peek::PeekedMessage,
-        publish::{Destination, PublishRequest},
+        publish::PublishRequest,
         pull::Pulled,
         replay::Replayed,
         session::{Opening, StreamRequest, StreamResponse, Timing},
     },
-    model::{EncodedMessage, SubscriptionName, TopicName},
+    model::{SubscriptionName, TopicName},
 };
 
 impl Connector {
@@ -26,16 +25,7 @@ impl Connector {
     /// # Errors
     /// A message or the count out of bounds, an unknown topic, or the broker's refusal.
     pub async fn publish(&self, name: &TopicName, messages: Vec<Bytes>) -> Result<Vec<u64>, Error> {
-        Ok(self.publisher.publish(PublishRequest::new(name, &messages)).await?)
-    }
-
-    /// Publishes messages that were checked already, or that the server itself made (dead letters), past the limits on
-    /// counts and sizes and without duplicate detection.
-    ///
-    /// # Errors
-    /// As [`publish`](Self::publish).
-    pub async fn publish_checked(&self, name: &TopicName, messages: Vec<EncodedMessage>) -> Result<Vec<u64>, Error> {
-        Ok(self.publisher.publish(PublishRequest::accepted(Destination::Topic(name), &messages)).await?)
+        self.publisher.publish(PublishRequest::new(name, &messages)).await
     }
 
     /// Leases up to `max_messages` messages (at most 1000 and 10 MB), waiting for the first of them for up to `wait`. The
@@ -45,7 +35,7 @@ impl Connector {
     /// [`Error::NotFound`], [`Error::Detached`], [`Error::NotPullable`], also when the subscription becomes so meanwhile;
     /// [`Error::Argument`] for `max_messages` below 1.
     pub async fn pull(&self, name: &SubscriptionName, max_messages: i32, wait: Duration) -> Result<Pulled, Error> {
-        Ok(self.delivery.pull(name, max_messages, wait).await?)
+        self.delivery.pull(name, max_messages, wait).await
     }
 
     /// Opens a stream. `requests` are those after the first; an error among them ends the stream with it, its end ends the
@@ -58,11 +48,10 @@ impl Connector {
         opening: Opening,
         requests: impl Stream<Item = Result<StreamRequest, Error>> + Send + 'static,
     ) -> Result<impl Stream<Item = Result<StreamResponse, Error>> + Send + 'static, Error> {
-        let requests = requests.map_err(Error::into_private);
         let responses = self.delivery.stream(Client::default(), Timing::default(), opening, requests).await?;
         // The stream keeps the connector's background tasks running.
         let connector = self.clone();
-        Ok(responses.map_err(Error::from).map_ok(move |(response, _)| {
+        Ok(responses.map_ok(move |(response, _)| {
             let _ = &connector;
             response
         }))
@@ -74,7 +63,7 @@ impl Connector {
     /// [`Error::NoAckIds`]; [`Error::AckId`] or [`Error::ForeignAckId`], and nothing happens; with exactly-once delivery
     /// [`Error::AckIds`] instead, listing the ids that failed while the others were carried out.
     pub async fn acknowledge(&self, name: &SubscriptionName, ack_ids: &[String]) -> Result<(), Error> {
-        Ok(self.delivery.acknowledge(name, ack_ids).await?)
+        self.delivery.acknowledge(name, ack_ids).await
     }
 
     /// Moves the deadlines of deliveries to `seconds` from now; 0 gives the messages back as failed deliveries.
@@ -82,7 +71,7 @@ impl Connector {
     /// # Errors
     /// As [`acknowledge`](Self::acknowledge), and [`Error::AckDeadline`].
     pub async fn modify_ack_deadline(&self, name: &SubscriptionName, ack_ids: &[String], seconds: i32) -> Result<(), Error> {
-        Ok(self.delivery.modify_ack_deadline(name, ack_ids, seconds).await?)
+        self.delivery.modify_ack_deadline(name, ack_ids, seconds).await
     }
 
     /// Seeks. Every lease ends, and ids from before settle nothing any more.
@@ -91,18 +80,7 @@ impl Connector {
     /// [`Error::NoSeekTarget`], [`Error::NotFound`] of the subscription or the snapshot, [`Error::Detached`], or a snapshot
     /// of another topic.
     pub async fn seek(&self, name: &SubscriptionName, target: Option<SeekTo>) -> Result<(), Error> {
-        Ok(self.delivery.seek(name, target, SeekBy::DeliveryTime).await.map(drop)?)
-    }
-
-    /// What is left of leased messages after the subscription's filter and its transforms; everything else is settled. The
-    /// filter keeps messages out when they are published, but a seek may bring in what was published before the subscription
-    /// was there, or what a snapshot of another subscription held. Leases are given back when the future is dropped.
-    ///
-    /// # Errors
-    /// None from a server with transforms; one without refuses subscriptions that have some.
-    #[deprecated(since = "0.3.0", note = "use `Connector::pull`, which applies the filter and the transforms")]
-    pub async fn deliverable(&self, entry: &SubscriptionEntry, leased: Vec<Leased>) -> Result<Vec<Leased>, Error> {
-        Ok(self.delivery.deliverable(entry, leased).await?)
+        self.delivery.seek(name, target, SeekBy::DeliveryTime).await.map(drop)
     }
 
     /// Shows up to `max` unacknowledged messages (at most 100 and about 4 MiB) from a place on, and where to go on. Those
@@ -111,7 +89,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`], [`Error::Detached`].
     pub async fn peek(&self, name: &SubscriptionName, from: u64, max: usize) -> Result<(Vec<PeekedMessage>, Option<u64>), Error> {
-        Ok(self.operations.peek(name, from, max).await?)
+        self.operations.peek(name, from, max).await
     }
 
     /// Moves up to `max` messages (1 to 1000) to `to`, or each to the topic of the subscription that gave it up, without what
@@ -120,6 +98,6 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`], [`Error::Detached`], a count out of bounds, or a target that would bring the messages back here.
     pub async fn replay(self: &Arc<Self>, name: &SubscriptionName, to: Option<TopicName>, max: usize) -> Result<Replayed, Error> {
-        Ok(self.operations.replay(name, to, max, None).await?)
+        self.operations.replay(name, to, max, None).await
     }
 }

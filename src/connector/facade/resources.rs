@@ -1,51 +1,17 @@
 //! Topics, subscriptions, snapshots and access policies.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 
 use crate::{
     broker::QueueStats,
     connector::{
-        Connector, Error, Page, PageRequest, SnapshotView, SubscriptionEntry, SubscriptionView, TopicEntry, TopicView,
+        Connector, Error, Page, PageRequest, SnapshotView, SubscriptionView, TopicView,
         draft::{SnapshotDraft, SubscriptionDraft, TopicDraft},
     },
     model::{PushConfig, SnapshotName, SubscriptionName, TopicName, access::AccessPolicy},
 };
 
 impl Connector {
-    /// Finds a topic; remembered from earlier calls where possible.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`] when there is no such topic.
-    pub async fn topic(&self, name: &TopicName) -> Result<Arc<TopicEntry>, Error> {
-        Ok(self.resources.topic(name).await?)
-    }
-
-    /// Finds a subscription; remembered from earlier calls where possible. Hold the entry and watch
-    /// [`SubscriptionEntry::retired`] to hear when it must be looked up again.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`] when there is no such subscription.
-    pub async fn subscription(&self, name: &SubscriptionName) -> Result<Arc<SubscriptionEntry>, Error> {
-        Ok(self.resources.subscription(name).await?)
-    }
-
-    /// Forgets what is remembered of a subscription, so that the next look-up reads its record. To be called when the broker
-    /// answers that the queue is gone.
-    pub fn forget_subscription(&self, name: &SubscriptionName) {
-        self.resources.forget_subscription(name)
-    }
-
-    /// To be called when the broker answers that it knows of a later record than this entry's. It is forgotten, unless the
-    /// store lost the later record: then the entry is the latest there is, and its holder may ask again.
-    ///
-    /// # Errors
-    /// The broker's.
-    pub async fn outdated(&self, entry: &SubscriptionEntry) -> Result<(), Error> {
-        Ok(self.resources.outdated(entry).await?)
-    }
-
     /// Creates a topic.
     ///
     /// # Errors
@@ -84,7 +50,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`].
     pub async fn delete_topic(&self, name: &TopicName) -> Result<(), Error> {
-        Ok(self.resources.delete_topic(name).await?)
+        self.resources.delete_topic(name).await
     }
 
     /// Lists the names of the subscriptions attached to a topic, wherever they are.
@@ -92,7 +58,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`], a bad page size or page token.
     pub async fn list_topic_subscriptions(&self, name: &TopicName, page: &PageRequest) -> Result<Page<String>, Error> {
-        Ok(self.resources.list_topic_subscriptions(name, page).await?)
+        self.resources.list_topic_subscriptions(name, page).await
     }
 
     /// Lists the names of a topic's snapshots, wherever they are.
@@ -100,7 +66,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`], a bad page size or page token.
     pub async fn list_topic_snapshots(&self, name: &TopicName, page: &PageRequest) -> Result<Page<String>, Error> {
-        Ok(self.resources.list_topic_snapshots(name, page).await?)
+        self.resources.list_topic_snapshots(name, page).await
     }
 
     /// Creates a subscription; an empty name has the server choose one.
@@ -108,7 +74,7 @@ impl Connector {
     /// # Errors
     /// [`Error::Exists`], [`Error::NotFound`] of the topic or the dead-letter topic, or a field that is not legal.
     pub async fn create_subscription(&self, draft: SubscriptionDraft) -> Result<SubscriptionView, Error> {
-        Ok(self.resources.create_subscription(draft).await?)
+        self.resources.create_subscription(draft).await
     }
 
     /// Reads a subscription.
@@ -116,7 +82,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`].
     pub async fn get_subscription(&self, name: &SubscriptionName) -> Result<SubscriptionView, Error> {
-        Ok(self.resources.get_subscription(name).await?)
+        self.resources.get_subscription(name).await
     }
 
     /// The state of a subscription's queue at this moment, read past every cache. It does not count as use.
@@ -124,7 +90,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`].
     pub async fn backlog(&self, name: &SubscriptionName) -> Result<QueueStats, Error> {
-        Ok(self.resources.backlog(name).await?)
+        self.resources.backlog(name).await
     }
 
     /// Lists the subscriptions of a project, `projects/{id}`, by name.
@@ -132,7 +98,7 @@ impl Connector {
     /// # Errors
     /// A bad project, page size or page token.
     pub async fn list_subscriptions(&self, project: &str, page: &PageRequest) -> Result<Page<SubscriptionView>, Error> {
-        Ok(self.resources.list_subscriptions(project, page).await?)
+        self.resources.list_subscriptions(project, page).await
     }
 
     /// Changes the fields that `mask` names, all or none.
@@ -141,7 +107,7 @@ impl Connector {
     /// [`Error::NotFound`] of the subscription or a newly named dead-letter topic, a bad mask, or a named field that is not
     /// legal.
     pub async fn update_subscription(&self, draft: SubscriptionDraft, mask: &[String]) -> Result<SubscriptionView, Error> {
-        Ok(self.resources.update_subscription(draft, mask).await?)
+        self.resources.update_subscription(draft, mask).await
     }
 
     /// Replaces the push configuration; one without endpoint makes a pull subscription. The backlog stays.
@@ -149,7 +115,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`] or a configuration that is not legal.
     pub async fn modify_push_config(&self, name: &SubscriptionName, push_config: &PushConfig) -> Result<(), Error> {
-        Ok(self.resources.modify_push_config(name, push_config).await?)
+        self.resources.modify_push_config(name, push_config).await
     }
 
     /// Takes a subscription off its topic for good: its backlog is dropped, it gets nothing new and can't be pulled. Doing it
@@ -158,7 +124,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`].
     pub async fn detach_subscription(&self, name: &SubscriptionName) -> Result<(), Error> {
-        Ok(self.resources.detach_subscription(name).await?)
+        self.resources.detach_subscription(name).await
     }
 
     /// Deletes a subscription with its backlog.
@@ -166,7 +132,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`].
     pub async fn delete_subscription(&self, name: &SubscriptionName) -> Result<(), Error> {
-        Ok(self.resources.delete_subscription(name).await?)
+        self.resources.delete_subscription(name).await
     }
 
     /// Creates a snapshot of a subscription's unacknowledged messages; an empty name has the server choose one in the
@@ -176,7 +142,7 @@ impl Connector {
     /// [`Error::Exists`], [`Error::NotFound`] of the subscription, [`Error::Detached`], [`Error::BacklogTooOld`], or a field
     /// that is not legal.
     pub async fn create_snapshot(&self, draft: SnapshotDraft, source: &SubscriptionName) -> Result<SnapshotView, Error> {
-        Ok(self.resources.create_snapshot(draft, source).await?)
+        self.resources.create_snapshot(draft, source).await
     }
 
     /// Reads a snapshot.
@@ -184,7 +150,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`].
     pub async fn get_snapshot(&self, name: &SnapshotName) -> Result<SnapshotView, Error> {
-        Ok(self.resources.get_snapshot(name).await?)
+        self.resources.get_snapshot(name).await
     }
 
     /// Lists the snapshots of a project, `projects/{id}`, by name.
@@ -192,7 +158,7 @@ impl Connector {
     /// # Errors
     /// A bad project, page size or page token.
     pub async fn list_snapshots(&self, project: &str, page: &PageRequest) -> Result<Page<SnapshotView>, Error> {
-        Ok(self.resources.list_snapshots(project, page).await?)
+        self.resources.list_snapshots(project, page).await
     }
 
     /// Changes the fields that `mask` names, all or none.
@@ -200,7 +166,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`], a bad mask, or a named field that is not legal.
     pub async fn update_snapshot(&self, draft: SnapshotDraft, mask: &[String]) -> Result<SnapshotView, Error> {
-        Ok(self.resources.update_snapshot(draft, mask).await?)
+        self.resources.update_snapshot(draft, mask).await
     }
 
     /// Deletes a snapshot.
@@ -208,7 +174,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`].
     pub async fn delete_snapshot(&self, name: &SnapshotName) -> Result<(), Error> {
-        Ok(self.resources.delete_snapshot(name).await?)
+        self.resources.delete_snapshot(name).await
     }
 
     /// Reads a resource's policy and its etag.
@@ -216,7 +182,7 @@ impl Connector {
     /// # Errors
     /// [`Error::NotFound`] when there is no such resource.
     pub async fn get_policy(&self, resource: &str) -> Result<(AccessPolicy, Bytes), Error> {
-        Ok(self.resources.get_policy(resource).await?)
+        self.resources.get_policy(resource).await
     }
 
     /// Replaces a resource's policy, or leaves it as it is without one; with an etag only if it is still the policy's.
@@ -229,7 +195,7 @@ impl Connector {
         policy: Option<AccessPolicy>,
         expected: &[u8],
     ) -> Result<(AccessPolicy, Bytes), Error> {
-        Ok(self.resources.set_policy(resource, policy, expected).await?)
+        self.resources.set_policy(resource, policy, expected).await
     }
 
     /// Which of these permissions the caller has: without authentication all of them on a resource that exists, and none on
@@ -238,6 +204,6 @@ impl Connector {
     /// # Errors
     /// A permission that the API does not know.
     pub async fn test_permissions(&self, resource: &str, permissions: Vec<String>) -> Result<Vec<String>, Error> {
-        Ok(self.resources.test_permissions(resource, permissions).await?)
+        self.resources.test_permissions(resource, permissions).await
     }
 }
