@@ -174,11 +174,6 @@ async fn run_command(options: &Options, stop: &CancellationToken) -> Result<()> 
 
 async fn mirror_projects(options: &Options, projects: &Projects<'_>, stop: &CancellationToken) -> Result<()> {
     let reversed = projects.reversed();
-    projects.check_release().await?;
-    if options.both_ways {
-        reversed.check_release().await?;
-    }
-
     let mut routes = Directions { forward: projects.subscribe().await?, reverse: Vec::new() };
     if options.both_ways {
         routes.reverse = reversed.subscribe().await?;

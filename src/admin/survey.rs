@@ -233,7 +233,6 @@ async fn check(inventory: &Inventory, connector: &Connector, items: &[Item]) -> 
                         retention_ms: summary.retention_ms,
                         topic: TopicState::of(&summary.settings, topic.map(|topic| topic.incarnation)),
                         is_topic_incomplete: topic.is_some_and(|topic| topic.is_incomplete),
-                        topic_deduplicates: topic.is_some_and(|topic| topic.deduplicates),
                         dead_letter_topic: dead_letter_topic.map(|topic| DeadLetterTopic {
                             retention_ms: topic.retention_ms,
                             subscriptions: attached.get(&topic.incarnation).copied().unwrap_or_default(),

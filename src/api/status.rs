@@ -72,7 +72,6 @@ pub(crate) fn code_of(error: &ConnectorError) -> Code {
         | ConnectorError::SnapshotNeedsNewSubscription(_)
         | ConnectorError::SchemaDeleted
         | ConnectorError::LastRevision
-        | ConnectorError::OlderNode { .. }
         | ConnectorError::AckIds(_) => Code::FailedPrecondition,
         ConnectorError::IncompatibleRevision { .. } => Code::FailedPrecondition,
         ConnectorError::UnusableFunction { .. } => Code::FailedPrecondition,

@@ -60,8 +60,7 @@ use self::{
 use super::{
     AckOrder, Append, AppendOptions, Attached, Capabilities, Change, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand,
     Engine, EngineError, Event, Filter, Kind, LeaseState, LeaseToken, Leased, Listing, Measure, Outcome, Peek, PeekRequest,
-    Peeked, Placement, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction,
-    Urgency,
+    Peeked, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction, Urgency,
     controls::{Controls, DuplicateFilter},
     deduplication::Deduplicated,
     outages::{Knowledge, Outages},
@@ -277,14 +276,7 @@ impl Engine for Embedded {
     }
 
     async fn change(&self, change: Change, options: super::ChangeOptions) -> Result<u64, EngineError> {
-        let version = self.shared.change(change, options.wakes_deferred).await?;
-        if options.placement == Placement::Former {
-            // An earlier release would leave the topic closed if it replayed this change, and drop the messages after it.
-            let shared = self.shared.clone();
-            let checkpoint = tokio::task::spawn_blocking(move || shared.log.block_on(maintenance::checkpoint(&shared)));
-            checkpoint.await.map_err(|error| EngineError::Unavailable(error.to_string()))??;
-        }
-        Ok(version)
+        self.shared.change(change, options.wakes_deferred).await
     }
 
     fn events(&self) -> broadcast::Receiver<Event> {

@@ -1,4 +1,4 @@
-//! Rejects a store while a node from before release 0.5.0 is running on it.
+//! Rejects a store while a node from before release 0.9.0 is running on it.
 //!
 //! Such a node renews a heartbeat record every two seconds. The record outlives a node that was killed, so only a renewal counts.
 
@@ -8,15 +8,24 @@ use tokio::time::{Instant, sleep};
 
 use super::{EngineError, Record};
 
-/// The name of every heartbeat of release 0.5.0 or later contains this.
-pub const MARK_OF_0_5: &str = "+rate-units";
-pub const ADVICE: &str = "a node of release 0.4.0 or earlier is running on this broker, and this release can run only beside \
-    0.5.0 or later; stop all such nodes, or upgrade them to 0.5.0 first";
+/// In a heartbeat's name, this precedes the node's version.
+pub const VERSION_MARK: &str = "+v";
+/// The major and minor version of the oldest release that can run beside this one.
+const OLDEST_COMPATIBLE: (u32, u32) = (0, 9);
+pub const ADVICE: &str = "a node of release 0.8.0 or earlier is running on this broker, and this release can run only beside \
+    0.9.0 or later; stop all such nodes, or upgrade them to 0.9.0 first";
 
 const HEARTBEAT_PREFIXES: [&str; 2] = ["push-nodes/", "other-nodes/"];
 /// How long those releases make a heartbeat valid.
 const LIFE_MS: u64 = 8000;
 const POLL: Duration = Duration::from_millis(100);
+
+/// Whether the name of a heartbeat has too old a version, or none.
+pub fn is_older(name: &str) -> bool {
+    let version = name.split_once(VERSION_MARK).map_or("", |(_, version)| version);
+    let mut numbers = version.split('.').map(|number| number.parse().unwrap_or(0));
+    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) < OLDEST_COMPATIBLE
+}
 
 pub(super) fn rejection() -> EngineError {
     EngineError::UnsupportedVersion(ADVICE.into())
@@ -50,7 +59,7 @@ where
         found.extend(list(prefix).await?);
     }
 
-    found.retain(|record| !record.name.contains(MARK_OF_0_5));
+    found.retain(|record| is_older(&record.name));
     Ok(found)
 }
 
@@ -77,12 +86,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_renewed_heartbeat_of_an_older_release_is_rejected() {
-        for name in ["push-nodes/0a", "other-nodes/0a+deduplication", "push-nodes/0a+deduplication+controls"] {
+        for name in ["push-nodes/0a", "other-nodes/0a+rate-units", "push-nodes/0a+deduplication+controls+rate-units+v0.8.0"] {
             assert_eq!(check(name, NOW_MS + 7000, 1).await, (Err(rejection()), 0));
             assert_eq!(check(name, NOW_MS + 7000, 0).await, (Ok(()), 7));
             assert_eq!(check(name, NOW_MS - 1, 0).await, (Ok(()), 0));
             assert_eq!(check(name, 2 * NOW_MS, 0).await, (Ok(()), 8), "the store's clock has moved back");
         }
-        assert_eq!(check("push-nodes/0a+deduplication+controls+rate-units", NOW_MS + 7000, 1).await, (Ok(()), 0));
+        for marks in ["+deduplication+controls+rate-units+v0.9.0", "+rate-units+v0.10.1-rc.1+later", "+v1.0.0"] {
+            assert_eq!(check(&format!("push-nodes/0a{marks}"), NOW_MS + 7000, 1).await, (Ok(()), 0));
+        }
     }
 }

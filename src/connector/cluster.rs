@@ -4,5 +4,4 @@ pub(crate) mod liveness;
 pub(crate) mod membership;
 pub(crate) mod pulse;
 pub(crate) mod records;
-pub(crate) mod releases;
 pub(crate) mod stranding;

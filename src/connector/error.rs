@@ -146,11 +146,6 @@ pub enum ConnectorError {
     IncompatibleRevision { revision_id: String, difference: String },
     #[error("The JavaScript function cannot be compiled ({field}: {reason}).")]
     UnusableFunction { field: String, reason: String },
-    /// A label needs the support of every node.
-    #[error(
-        "A node of an older release is running on this broker and would ignore the label {label}. Upgrade or stop it, then try again."
-    )]
-    OlderNode { label: &'static str },
     /// Concurrent changes of the same resource kept winning.
     #[error("The resource was changed at the same time by another request. Please try again.")]
     Contended,

@@ -58,8 +58,6 @@ pub(in crate::connector) enum Query {
     Tap(Box<TapRequest>),
     /// The node's version and a short report of every subscription.
     Survey,
-    /// Release 0.5.0 asks this before it accepts a label.
-    Deduplicates,
     /// For each entry, the sessions of those streams that are open on the node.
     OpenStreams(Vec<Streams>),
     /// By `project/id`.
@@ -278,15 +276,14 @@ impl Peers {
         Ok(others)
     }
 
-    /// Takes the nodes that are not live out of `others`. A registration without a version names no heartbeat.
+    /// Takes the nodes that are not live out of `others`.
     async fn take_failed(&self, others: &mut Vec<Record>) -> Result<Vec<Record>, EngineError> {
         if others.is_empty() || !self.membership.is_settled() {
             return Ok(Vec::new());
         }
 
         let live = Nodes::read(self.broker.as_ref(), &Function::OF_EVERY_NODE).await?;
-        let has_failed = |instance: Instance| instance.version().is_some() && !live.contains(&instance);
-        Ok(others.extract_if(.., |node| has_failed(instance(node))).collect())
+        Ok(others.extract_if(.., |node| !live.contains(&instance(node))).collect())
     }
 
     async fn ask<T: DeserializeOwned>(&self, query: &Query, others: Vec<Record>, on_timeout: OnTimeout) -> Replies<T> {
@@ -319,7 +316,6 @@ impl Peers {
         match query {
             Query::Report(queue) => encode(&self.observer.report(queue).await),
             Query::Tap(request) => encode(&self.observer.taps.drain(request)),
-            Query::Deduplicates => encode(&true),
             Query::OpenStreams(entries) => {
                 let open = |streams: &Streams| self.observer.open_streams(&streams.queue, &streams.sessions);
                 encode(&entries.iter().map(open).collect::<Vec<_>>())

@@ -38,13 +38,8 @@ use self::{
     subscriptions::export::Destinations,
 };
 use super::{
-    ConnectorConfig, ConnectorError, NodeParts,
-    cluster::{membership::Membership, releases::Release},
-    observer::Observer,
-    peers::Peers,
-    secret::Keyring,
-    supervisor::Supervisor,
-    transforms::Transforms,
+    ConnectorConfig, ConnectorError, NodeParts, cluster::membership::Membership, observer::Observer, peers::Peers,
+    secret::Keyring, supervisor::Supervisor, transforms::Transforms,
 };
 use crate::{
     audit::AuditLog,
@@ -154,15 +149,6 @@ impl Resources {
             self.forget_subscription(name);
         }
         Ok(())
-    }
-
-    /// Fails if a running node would ignore a label.
-    async fn require_on_every_node(&self, label: &'static str) -> Result<(), ConnectorError> {
-        if Release::oldest(self.broker.as_ref()).await?.ignores(label) {
-            Err(ConnectorError::OlderNode { label })
-        } else {
-            Ok(())
-        }
     }
 
     /// The subscription as it is now where another node may have changed it a moment ago.

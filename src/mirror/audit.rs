@@ -85,7 +85,7 @@ impl Side {
     }
 }
 
-pub(super) fn page_in(headers: &MetadataMap) -> Result<Option<AuditPage>> {
+fn page_in(headers: &MetadataMap) -> Result<Option<AuditPage>> {
     let page = headers.get(AUDIT_HEADER).map(|page| serde_json::from_slice(page.as_bytes()));
     page.transpose().map_err(Error::InvalidAuditPage)
 }
@@ -103,11 +103,7 @@ pub(super) async fn probe(connection: &Connection, topic: &str, audit: Option<(&
     Ok(response.into_parts().0)
 }
 
-pub(super) async fn probe_with_retries(
-    connection: &Connection,
-    topic: &str,
-    audit: Option<(&str, Audit)>,
-) -> Result<MetadataMap, Status> {
+async fn probe_with_retries(connection: &Connection, topic: &str, audit: Option<(&str, Audit)>) -> Result<MetadataMap, Status> {
     let started = Instant::now();
     let mut backoff = BACKOFF;
     loop {

@@ -7,9 +7,7 @@ use std::{io, path::PathBuf};
 
 use tonic::Status;
 
-use super::{
-    grpc::text, names::Unmapped, release::UPGRADE, side::Role, subscription::DESTINATION_LABEL, watermark::Unacknowledged,
-};
+use super::{grpc::text, names::Unmapped, side::Role, subscription::DESTINATION_LABEL, watermark::Unacknowledged};
 use crate::{
     api::proto::rpc::Code, client::TargetError, model::migration::AUDIT_HEADER, resources::Failure,
     rules::controls::DELIVER_AT_LABEL,
@@ -49,7 +47,7 @@ pub(crate) enum Error {
     Grpc { subject: String, status: Status },
     #[error("{0} does not exist")]
     NotFound(String),
-    #[error("{0}: {UPGRADE}")]
+    #[error("{0}: this endpoint runs too old a release of Landline; upgrade it, and repeat this command")]
     UnsupportedRelease(String),
     #[error("{AUDIT_HEADER}: {0}")]
     InvalidAuditPage(serde_json::Error),

@@ -81,8 +81,6 @@ async fn copy_remaining(
 
     let forward = projects.select(|topic, copy| moved.contains(copy) || !returns(topic, copy));
     let reverse = projects.select(returns).reversed();
-    forward.check_release().await?;
-    reverse.check_release().await?;
     let routes = Directions { forward: forward.subscribe().await?, reverse: reverse.subscribe().await? };
 
     // Subscribers that stay at the source need what the destination has not yet mirrored back.

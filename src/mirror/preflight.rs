@@ -9,15 +9,15 @@ use super::{
     error::{Error, Result},
     grpc::{BACKOFF, is_rejection, routed},
     progress::Progress,
-    release::{headers_of, is_landline, is_unsupported},
+    release::{headers_of, is_landline},
     route::Config,
 };
 use crate::{
     api::proto::pubsub::{
-        GetSubscriptionRequest, GetTopicRequest, ListTopicSubscriptionsRequest, MessageTransform, Subscription, Topic,
-        message_transform::Transform, publisher_client::PublisherClient, subscriber_client::SubscriberClient,
+        GetSubscriptionRequest, GetTopicRequest, MessageTransform, Subscription, Topic, message_transform::Transform,
+        publisher_client::PublisherClient, subscriber_client::SubscriberClient,
     },
-    model::migration::{Audit, MARKER},
+    model::migration::MARKER,
     resources::Failure,
 };
 
@@ -84,10 +84,6 @@ async fn inspect(links: &Links, config: &Config, progress: &Progress) -> Result<
     };
 
     let destination_is_landline = is_destination_landline(links, config, topic).await?;
-    // The mirror of a project has made this check once for all of its routes.
-    if destination_is_landline && !config.is_project {
-        check_destination_release(links, topic).await?;
-    }
     let tags = destination_is_landline && !config.run_transforms;
 
     let has_schema = destination.as_ref().map(|topic| topic.schema_settings.is_some());
@@ -164,20 +160,6 @@ async fn is_destination_landline(links: &Links, config: &Config, topic: &str) ->
         Err(status) if is_rejection(&status) && !is_landline(status.metadata()) => Ok(false),
         Err(status) => Err(Error::grpc(topic, status)),
     }
-}
-
-async fn check_destination_release(links: &Links, topic: &str) -> Result<()> {
-    let connection = links.destination.take();
-    let request = ListTopicSubscriptionsRequest { topic: topic.to_owned(), page_size: 1, ..Default::default() };
-    let listed = PublisherClient::new(connection.clone()).list_topic_subscriptions(routed(request, "topic", topic)).await;
-    let subscription = unless_denied(topic, listed)?.and_then(|page| page.subscriptions.into_iter().next());
-
-    let audit = subscription.as_deref().map(|subscription| (subscription, Audit::default()));
-    let headers = headers_of(probe(&connection, topic, audit).await).map_err(|status| Error::grpc(topic, status))?;
-    if is_unsupported(&headers) {
-        return Err(Error::UnsupportedRelease(topic.to_owned()));
-    }
-    Ok(())
 }
 
 /// Fails if another service would transform the copies again. Returns the number of enabled transforms, if that is known.

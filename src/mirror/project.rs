@@ -132,19 +132,6 @@ impl<'a> Projects<'a> {
         self.topics.iter().map(route).collect()
     }
 
-    /// Fails if the side that receives the copies runs a release that cannot.
-    pub async fn check_release(&self) -> Result<()> {
-        let Some((_, first_topic)) = self.topics.first() else { return Ok(()) };
-        let topics: BTreeSet<_> = self.topics.iter().map(|(_, copy)| copy).collect();
-        let subscriptions = self.to.subscriptions().await?;
-
-        let attached = subscriptions.values().find(|subscription| topics.contains(&subscription.topic));
-        match attached {
-            Some(subscription) => self.to.side.check_release(&subscription.topic, Some(&subscription.name)).await,
-            None => self.to.side.check_release(first_topic, None).await,
-        }
-    }
-
     /// Creates the mirror subscriptions that are missing, and returns the routes.
     pub async fn subscribe(&self) -> Result<Vec<Route>> {
         let side = self.from.side;

@@ -65,10 +65,6 @@ async fn run(admin: &Admin, caller: &Authorized, step: Step, messages: &[Encoded
         Step::Create { resource, policy, former } => json!(create(admin, caller, resource, policy, former).await?),
         Step::Complete(topic) => resources.complete_topic(&topic, BY_RESTORE).await.map(|()| Value::Null)?,
         Step::Store { claim, recipients } => json!(store(caller, claim, &recipients, messages).await?),
-        Step::Append { claim, subscription, incarnation } => {
-            let recipient = Recipient { name: subscription, indexes: (0..messages.len() as u32).collect() };
-            json!(store(caller, claim, &[(recipient, incarnation)], messages).await?)
-        }
         Step::Finish(claim) => resources.finish_restore(claim).await.map(|()| Value::Null)?,
     })
 }

@@ -21,7 +21,7 @@ use crate::{
     model::text::clipped,
 };
 
-/// Holds the latest [`Attempt`] and the page to open afterwards, for nodes of release 0.6.0. Each attempt also has its own cookie.
+/// Begins the name of the cookie that holds an [`Attempt`] and the page to open afterwards.
 const ATTEMPT_COOKIE: &str = "landline_sign_on";
 const ATTEMPT_SECONDS: u32 = 900;
 /// Browsers do not send a `Strict` cookie after a redirect from the provider's site.
@@ -41,9 +41,7 @@ pub async fn start(State(admin): State<Arc<Admin>>, ask: Ask) -> Result<Answer, 
 
     let mut response = see_other(&url);
     remove_earlier_attempts(&mut response, sign_on, &ask);
-    for name in cookie_names(&attempt.state) {
-        set_attempt(&mut response, sign_on, &name, Some(&attempt), next);
-    }
+    set_attempt(&mut response, sign_on, &cookie_name(&attempt.state), Some(&attempt), next);
     Ok(response)
 }
 
@@ -67,7 +65,7 @@ async fn sign_in(admin: &Admin, sign_on: &SignOn, ask: &Ask, attempt: Option<Att
         };
     };
 
-    let [own_cookie, shared_cookie] = cookie_names(&attempt.state);
+    let own_cookie = cookie_name(&attempt.state);
     let (identity, tokens) = sign_on.complete(attempt, code).await.map_err(|error| failed(&error.to_string()))?;
 
     let caller = Caller::of_session(identity.members.clone(), ask.peer).ok_or_else(|| failed("the user has no subject"))?;
@@ -81,7 +79,6 @@ async fn sign_in(admin: &Admin, sign_on: &SignOn, ask: &Ask, attempt: Option<Att
     admin.record_sign_in(Some(&operator), ask.peer);
 
     auth::set_cookie(&mut response, auth::COOKIE, &token, SAME_SITE, is_secure(sign_on));
-    auth::set_cookie(&mut response, &shared_cookie, "", SAME_SITE, is_secure(sign_on));
     set_attempt(&mut response, sign_on, &own_cookie, None, next);
     Ok(response)
 }
@@ -99,7 +96,7 @@ fn why_incomplete(ask: &Ask) -> String {
 /// This browser's attempt and the page to open, if the provider's response belongs to them. A completed attempt is `None`.
 fn attempt(ask: &Ask) -> Option<(Option<Attempt>, String)> {
     let state = ask.query.get("state")?;
-    let cookie = cookie_names(state).iter().find_map(|name| auth::cookie(&ask.headers, name))?;
+    let cookie = auth::cookie(&ask.headers, &cookie_name(state))?;
 
     let json = URL_SAFE_NO_PAD.decode(cookie).ok()?;
     let (attempt, next): (Option<Attempt>, String) = serde_json::from_slice(&json).ok()?;
@@ -113,7 +110,7 @@ fn set_attempt(response: &mut Answer, sign_on: &SignOn, cookie: &str, attempt: O
 
 /// Keeps the newest ones, up to [`MAX_EARLIER_BYTES`].
 fn remove_earlier_attempts(response: &mut Answer, sign_on: &SignOn, ask: &Ask) {
-    let [prefix, _] = cookie_names("");
+    let prefix = cookie_name("");
     let earlier: Vec<_> = auth::cookies(&ask.headers).filter(|(name, _)| name.starts_with(&prefix)).collect();
 
     let mut bytes = 0;
@@ -125,8 +122,8 @@ fn remove_earlier_attempts(response: &mut Answer, sign_on: &SignOn, ask: &Ask) {
     }
 }
 
-fn cookie_names(state: &str) -> [String; 2] {
-    [format!("{ATTEMPT_COOKIE}_{state}"), ATTEMPT_COOKIE.into()]
+fn cookie_name(state: &str) -> String {
+    format!("{ATTEMPT_COOKIE}_{state}")
 }
 
 fn is_secure(sign_on: &SignOn) -> bool {

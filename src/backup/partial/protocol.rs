@@ -43,7 +43,6 @@ pub(crate) enum Step<R = Archived> {
     Claim {
         run: u64,
         targets: u64,
-        #[serde(default)]
         planned: Progress,
     },
     /// Returns the incarnation.
@@ -59,12 +58,6 @@ pub(crate) enum Step<R = Archived> {
     Store {
         claim: Claim,
         recipients: Vec<(Recipient, u64)>,
-    },
-    /// The same for one subscription, from the command of release 0.6.0.
-    Append {
-        claim: Claim,
-        subscription: SubscriptionName,
-        incarnation: u64,
     },
     Finish(Claim),
 }
@@ -84,8 +77,7 @@ pub(crate) struct Needs {
     pub topics: BTreeMap<String, u64>,
     pub subscriptions: BTreeMap<String, u64>,
     pub loads: Vec<(TopicName, Load)>,
-    /// By project. The command of release 0.7.0 does not send it.
-    #[serde(default)]
+    /// By project.
     pub bytes: BTreeMap<String, AddedBytes>,
 }
 

@@ -153,12 +153,8 @@ impl Node {
         let settings = options.admin.endpoint.follow_environment(settings).await?;
         let node = Self(AdminClient::new(&options.admin, &settings).await?);
 
-        match node.send::<Vec<String>>(&Step::Check(Needs::default()), &[]).await {
-            Err(AdminError { status: Some(StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST), message }) => Err(Error::Rejected(
-                format!("--only needs the admin endpoint of a node that is newer than Landline 0.6: {message}"),
-            )),
-            result => Ok(result.map(|_| node)?),
-        }
+        node.send::<Vec<String>>(&Step::Check(Needs::default()), &[]).await?;
+        Ok(node)
     }
 
     async fn call<T: DeserializeOwned>(&self, step: Step<&Archived>) -> Result<T, Error> {

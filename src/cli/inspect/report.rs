@@ -106,9 +106,7 @@ async fn from_node(config: &Config, admin: SocketAddr, name: &str) -> Result<Opt
     }
     let body: Value = serde_json::from_slice(&response.bytes().await?).unwrap_or_default();
     let count = |field: &str| body["subscriptions"][0][field].as_u64().ok_or_else(|| format!("unexpected response ({status})"));
-    let (waiting, leased) = (count("waiting")?, count("leased")?);
-    // Release 0.3.0 does not report these.
-    let scheduled = count("scheduled").unwrap_or_default();
+    let (waiting, leased, scheduled) = (count("waiting")?, count("leased")?, count("scheduled")?);
     let rows = [
         row("subscription", name),
         row("reported by", admin),

@@ -125,10 +125,8 @@ impl Diagnose {
                 items(&response["findings"]).iter().filter(applies).cloned().collect()
             }
             Err(error) => {
-                let is_older = error.status == Some(StatusCode::NOT_FOUND);
-                let reason = if is_older { "The node runs an earlier release.".into() } else { error.message };
                 let summary = "The broker and the nodes could not be examined.";
-                vec![json!(NodeFinding::new(causes::NODE_NOT_EXAMINED, State::Unknown, summary, vec![reason]))]
+                vec![json!(NodeFinding::new(causes::NODE_NOT_EXAMINED, State::Unknown, summary, vec![error.message]))]
             }
         }
     }

@@ -11,14 +11,13 @@ use std::{
 use tokio::time::Instant;
 
 use super::records;
-use crate::broker::{Engine, EngineError, Record};
+use crate::broker::{Engine, EngineError, Record, older_nodes::VERSION_MARK};
 
 /// How long a heartbeat is valid. Some renewals may be lost or late.
 pub(super) const LIFE_MS: u64 = 8000;
 const RENEWAL_POLL: Duration = Duration::from_millis(100);
-/// Releases 0.5.0 and 0.6.0 reject some labels while a heartbeat lacks one of these.
-const FEATURE_MARKS: &str = "+deduplication+controls+rate-units";
-const VERSION_MARK: &str = "+v";
+/// Release 0.9.0 does not start beside a heartbeat that lacks this.
+const FEATURE_MARK: &str = "+rate-units";
 /// The node renews the [pulse](super::pulse), which releases up to 0.9.0 do not.
 const PULSE_MARK: &str = "+pulse";
 
@@ -51,12 +50,7 @@ pub struct Instance(pub String);
 
 impl Instance {
     pub(super) fn random() -> Self {
-        Self(format!("{:016x}{FEATURE_MARKS}{VERSION_MARK}{}{PULSE_MARK}", rand::random::<u64>(), env!("CARGO_PKG_VERSION")))
-    }
-
-    /// `None` for releases up to 0.5.0, which also use another instance in each of their records.
-    pub fn version(&self) -> Option<&str> {
-        self.0.split_once(VERSION_MARK)?.1.split('+').next()
+        Self(format!("{:016x}{FEATURE_MARK}{VERSION_MARK}{}{PULSE_MARK}", rand::random::<u64>(), env!("CARGO_PKG_VERSION")))
     }
 
     pub(super) fn record_name(&self, function: Function) -> String {

@@ -28,7 +28,6 @@ use tokio::{
 use super::{
     liveness::{self, Function, Heartbeat, Instance, LIFE_MS, Nodes, State},
     records::{self, ABSENT},
-    releases::Release,
     stranding::Stranding,
 };
 use crate::{
@@ -248,13 +247,12 @@ impl Membership {
         self.set_leader(result.is_err() || self.is_first(&records));
     }
 
-    /// Nodes without a version do not count: they would omit some work, and elect their engine's leader separately.
     fn is_first(&self, records: &Records) -> bool {
         let Some(own) = records.announced().next() else { return true };
         let others = self.others.borrow();
-        Function::OF_EVERY_NODE.into_iter().all(|function| {
-            others.with(function).all(|other| other.version().is_none() || (own, &self.instance) < (function, other))
-        })
+        Function::OF_EVERY_NODE
+            .into_iter()
+            .all(|function| others.with(function).all(|other| (own, &self.instance) < (function, other)))
     }
 
     fn set_leader(&self, is_leader: bool) {
@@ -303,7 +301,7 @@ impl Membership {
         nodes.0.remove(&self.instance);
 
         // The engine has checked the nodes of the first list. Refusing to serve beside a later one would leave the store to it.
-        let is_too_old = |node: &Instance| Release::of(node) < Release::OLDEST_COMPATIBLE && !self.others.borrow().contains(node);
+        let is_too_old = |node: &Instance| older_nodes::is_older(&node.0) && !self.others.borrow().contains(node);
         if std::mem::replace(&mut records.has_listed, true) && nodes.0.keys().any(is_too_old) {
             tracing::error!("{}", older_nodes::ADVICE);
         }

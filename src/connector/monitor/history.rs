@@ -214,14 +214,13 @@ pub struct History {
 }
 
 impl History {
-    /// The sizes follow the layout of release 0.7.0, which ignores trailing bytes.
+    /// The sizes follow the other fields, where release 0.9.0 expects them.
     pub fn encode(&self) -> Option<Vec<u8>> {
         postcard::to_stdvec(&(self, &self.sizes)).ok()
     }
 
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let (history, rest) = postcard::take_from_bytes::<Self>(bytes).ok()?;
-        let sizes = if rest.is_empty() { Series::default() } else { postcard::from_bytes(rest).ok()? };
+        let (history, sizes): (Self, _) = postcard::from_bytes(bytes).ok()?;
         Some(Self { sizes, ..history })
     }
 
@@ -605,19 +604,12 @@ mod tests {
     }
 
     #[test]
-    fn histories_are_exchanged_with_nodes_that_keep_no_sizes() {
+    fn a_history_is_exchanged_with_its_sizes() {
         let mut history = History::default();
         history.finish_interval(1, &backlog(3), true);
         history.add_sizes(1, &[(7, Some(30))]);
         let encoded = history.encode().unwrap();
         assert_eq!(History::decode(&encoded).unwrap().sample(7, 1).map(|sample| sample.bytes), Some(30));
-
-        // Release 0.7.0 reads and writes the struct alone.
-        let older: History = postcard::from_bytes(&encoded).unwrap();
-        let returned = History::decode(&postcard::to_stdvec(&older).unwrap()).unwrap();
-        assert_eq!(returned.chart(&[7], &[7]).backlog_messages, [Some(3)]);
-        assert_eq!(returned.sample(7, 1), None);
-        assert!(history.has_samples(1) && !returned.has_samples(1));
     }
 
     #[test]

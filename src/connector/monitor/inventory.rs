@@ -38,7 +38,6 @@ pub struct TopicSummary {
     pub name: TopicName,
     pub incarnation: u64,
     pub retention_ms: Option<u64>,
-    pub deduplicates: bool,
     pub has_transforms: bool,
     /// It rejects publishes until a command has restored or created its subscriptions.
     pub is_incomplete: bool,
@@ -200,7 +199,6 @@ impl Resources {
             let topic = &settings.topic;
             let keywords = keywords(topic.name.short(), &topic.labels);
             let summary = TopicSummary {
-                deduplicates: crate::connector::resources::deduplication::Deduplication::of(topic).is_some(),
                 has_transforms,
                 is_incomplete: topic.labels.contains_key(INCOMPLETE_LABEL),
                 name: topic.name.clone(),

@@ -28,7 +28,6 @@ use crate::{
     broker::{Kind, QueueStats},
     connector::{
         ConnectorError,
-        cluster::releases::Release,
         observer::{
             activity::{Consumer, RECENT_MS, Report},
             protected::{Origin, Protected},
@@ -37,7 +36,6 @@ use crate::{
         resources::{
             catalog::{queue_ref, topic_ref},
             dead_letter_topics::has_transforms,
-            deduplication::Deduplication,
         },
     },
     model::{
@@ -193,7 +191,6 @@ struct Facts {
     is_topic_incomplete: bool,
     retains_audit_records: bool,
     controls: Controls,
-    ignored_labels: Vec<&'static str>,
     dead_letter_topic: Option<DeadLetterTopic>,
     /// Whether another subscription dead-letters to this one's topic. Known, and needed, only if there is no sample.
     is_on_dead_letter_topic: bool,
@@ -273,7 +270,6 @@ impl Facts {
         findings.extend(controls::times_beyond_retention(&self));
         findings.extend(configuration::skipped_transforms(&self));
         findings.extend(configuration::deduplication_limit(&self));
-        findings.extend(labels::ignored(&self));
         findings.extend(labels::misspelled(&self));
         findings.sort_by_key(|finding| finding.severity != ERROR);
         let backlog = Backlog {
@@ -316,10 +312,8 @@ impl Operations {
             Some(redis) if !is_empty => redis.lost_messages(&queue_ref(&subscription)).await?,
             _ => 0,
         };
-        let topic_deduplicates = topic.as_ref().is_some_and(|(topic, _)| Deduplication::of(topic).is_some());
         let facts = Facts {
             controls: Controls::of(&subscription.labels),
-            ignored_labels: labels::ignored_by(Release::oldest(self.broker.as_ref()).await?, &subscription, topic_deduplicates),
             is_topic_incomplete: topic.as_ref().is_some_and(|(topic, _)| topic.labels.contains_key(INCOMPLETE_LABEL)),
             topic: TopicState::of(&subscription, topic.map(|(topic, _)| topic.incarnation)),
             has_undo: !self.options.undo_window.is_zero(),

@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Resources,
-    deduplication::Deduplication,
     placement::placement_of,
     subscriptions::{self, export::Stored},
     topics::{self, StoredTopic, new_incarnation},
@@ -12,8 +11,7 @@ use super::{
 use crate::{
     broker::{Change, Effect, EngineError, Expect, Kind, Placement, Record},
     connector::{ConnectorError, catalog::compile_filter, record},
-    model::{Schema, SchemaSettings, Topic, access::AccessPolicy, resource::Labels},
-    rules::controls,
+    model::{Schema, SchemaSettings, Topic, access::AccessPolicy},
 };
 
 /// A resource as an archive has it.
@@ -72,21 +70,11 @@ impl Resources {
     pub(crate) async fn check_archived(&self, resource: &Archived) -> Result<(), ConnectorError> {
         match resource {
             Archived::Schema(_) => Ok(()),
-            Archived::Topic(stored) => {
-                if Deduplication::of(&stored.topic).is_some() {
-                    self.check_deduplication(&Labels::new(), &stored.topic.labels).await?;
-                }
-                self.rebind_schema(&stored.topic).await.map(drop)
-            }
+            Archived::Topic(stored) => self.rebind_schema(&stored.topic).await.map(drop),
             Archived::Subscription(stored) => {
                 compile_filter(&stored.subscription)?;
                 self.options.push_config(&stored.subscription.push_config)?;
-                self.check_combination(stored)?;
-
-                // Invalid labels, which an earlier release accepted, have no effect.
-                let mut labels = stored.subscription.labels.clone();
-                labels.retain(|label, value| controls::check(label, value).is_ok());
-                self.check_controls(&Labels::new(), &labels).await
+                self.check_combination(stored)
             }
         }
     }

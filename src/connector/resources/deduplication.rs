@@ -7,7 +7,6 @@ use std::{
 
 use siphasher::sip128::SipHasher24;
 
-use super::Resources;
 use crate::{
     connector::{
         ConnectorError,
@@ -76,18 +75,12 @@ impl Deduplication {
     }
 }
 
-impl Resources {
-    /// Checks the labels that a request sets. Those that a topic has already are accepted as they are.
-    pub(super) async fn check_deduplication(&self, before: &Labels, after: &Labels) -> Result<(), ConnectorError> {
-        if [BY_LABEL, FOR_LABEL].into_iter().all(|label| before.get(label) == after.get(label)) {
-            return Ok(());
-        }
-        let enables = Deduplication::parse(after)?.is_some() && !matches!(Deduplication::parse(before), Ok(Some(_)));
-        if enables {
-            self.require_on_every_node(BY_LABEL).await?;
-        }
-        Ok(())
+/// Checks the labels that a request sets. Those that a topic has already are accepted as they are.
+pub(super) fn check(before: &Labels, after: &Labels) -> Result<(), ConnectorError> {
+    if [BY_LABEL, FOR_LABEL].into_iter().all(|label| before.get(label) == after.get(label)) {
+        return Ok(());
     }
+    Deduplication::parse(after).map(drop)
 }
 
 #[cfg(test)]

@@ -96,7 +96,7 @@ impl Resources {
         }
         let mut stored = Stored { exact_durations, ..Stored::new(subscription, export) };
         self.check_combination(&stored)?;
-        self.check_controls(&Labels::new(), &stored.subscription.labels).await?;
+        self.check_controls(&Labels::new(), &stored.subscription.labels)?;
         let (parent, _) = self.read_topic(&topic).await?;
         stored.subscription.topic_incarnation = parent.incarnation;
         stored.follow_topic(parent.message_retention_ms);
@@ -295,7 +295,7 @@ impl Resources {
                 return Ok(Err(Rejection::Denied(denied)));
             }
             spelling::check_update(Holder::Subscription, &before.subscription.labels, &next.subscription.labels)?;
-            self.check_controls(&before.subscription.labels, &next.subscription.labels).await?;
+            self.check_controls(&before.subscription.labels, &next.subscription.labels)?;
             if names_dead_letter_topic {
                 self.check_dead_letter_topic(Some(&before.subscription), &next.subscription).await?;
             }

@@ -240,7 +240,7 @@ impl Resources {
         }
         if field == Field::Labels {
             check_placement(&topic.labels, &draft.labels)?;
-            self.check_deduplication(&topic.labels, &draft.labels).await?;
+            super::deduplication::check(&topic.labels, &draft.labels)?;
         }
         if field == Field::Schema {
             topic.schema_settings = self.schema_settings(draft.schema_settings.as_ref()).await?;

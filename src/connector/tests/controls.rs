@@ -1,7 +1,7 @@
 use super::*;
 use crate::{
     broker::{Change, Effect, Expect, Kind},
-    connector::{ConnectorError, cluster::records, draft::Span, record},
+    connector::{cluster::records, draft::Span, record},
 };
 
 const DAY_MS: u64 = 86_400_000;
@@ -100,33 +100,6 @@ async fn reading_ahead_ends_at_a_key_with_a_due_message_before_a_scheduled_one()
 
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
-async fn labels_can_be_turned_off_but_not_on_while_an_older_node_is_running() {
-    let broker = Redis::start(&empty_database(), StoreOptions::default()).await.unwrap();
-    let connector = Connector::start(broker.clone(), Options::default()).await.unwrap();
-    let current = crate::connector::cluster::membership::Membership::new(broker.clone());
-    current.join(crate::connector::cluster::liveness::Function::Pushing).await;
-    connector.create_topic(topic_draft("t11")).await.unwrap();
-    let name = connector.create_subscription(labelled(&[PAUSED, ("landline-push-rate", "5")])).await.unwrap().subscription.name;
-    let is_reported = async || {
-        let findings = connector.operations.diagnose(&name, Default::default()).await.unwrap().findings;
-        findings.iter().any(|finding| finding.cause.name == "label_ignored")
-    };
-    assert!(!is_reported().await);
-
-    // The heartbeat of release 0.3.0.
-    let until_ms = (broker.now_ms() + 3_600_000).to_string();
-    records::write(broker.as_ref(), "push-nodes/0123456789abcdef+deduplication", records::ABSENT, until_ms.into()).await.unwrap();
-    assert!(is_reported().await);
-    set_labels(&connector, &[(PAUSED.0, "false"), ("landline-push-rate", "6")]).await.unwrap();
-    set_labels(&connector, &[]).await.unwrap();
-    assert!(!is_reported().await);
-    assert_eq!(connector.resources.set_paused(&name, true).await, Err(ConnectorError::OlderNode { label: PAUSED.0 }));
-    let delaying = SubscriptionDraft { name: String::new(), ..labelled(&[("landline-deliver-at", "due")]) };
-    assert!(matches!(connector.create_subscription(delaying).await, Err(Error::Text(text)) if text.contains("older release")));
-}
-
-#[tokio::test]
-#[ignore = "needs Redis; run tests/run"]
 async fn a_node_without_a_heartbeat_is_reported_and_never_queried() {
     let broker: Arc<dyn crate::broker::Engine> = Redis::start(&empty_database(), StoreOptions::default()).await.unwrap();
     let connector = Connector::start(broker.clone(), Options::default()).await.unwrap();
@@ -137,7 +110,7 @@ async fn a_node_without_a_heartbeat_is_reported_and_never_queried() {
     connector.create_topic(topic_draft("t11")).await.unwrap();
     connector.create_subscription(labelled(&[PAUSED])).await.unwrap();
     for expected in [&["killed"][..], &[]] {
-        let replies = connector.peers.query::<bool>(&crate::connector::peers::Query::Deduplicates).await.unwrap();
+        let replies = connector.peers.query::<bool>(&crate::connector::peers::Query::ReachesAllShards).await.unwrap();
         assert_eq!(replies.unreachable, expected);
     }
 

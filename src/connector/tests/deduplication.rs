@@ -1,7 +1,7 @@
 use super::*;
 use crate::{
     broker::{Change, Effect, Expect, Kind},
-    connector::{cluster::records, record},
+    connector::record,
     model::resource::Labels,
 };
 
@@ -34,31 +34,6 @@ async fn a_topic_with_an_invalid_label_from_an_earlier_release_keeps_working() {
     assert!(matches!(update(labelled(&[BY_ID, (invalid[1].0, "never")]), "labels").await, Err(Error::Argument(_))));
     update(labelled(&[BY_ID]), "labels").await.unwrap();
     assert!(is_detecting(&rig.connector).await);
-}
-
-#[tokio::test]
-#[ignore = "needs Redis; run tests/run"]
-async fn detection_cannot_be_enabled_while_an_older_node_is_running() {
-    let broker = Redis::start(&empty_database(), StoreOptions::default()).await.unwrap();
-    let connector = Connector::start(broker.clone(), Options::default()).await.unwrap();
-    let current = crate::connector::cluster::membership::Membership::new(broker.clone());
-    current.join(crate::connector::cluster::liveness::Function::Pushing).await;
-    // The heartbeat of releases 0.1.0 and 0.2.0.
-    let beat = async |version, until_ms: u64| {
-        records::write(broker.as_ref(), "push-nodes/0123456789abcdef", version, until_ms.to_string().into()).await.unwrap()
-    };
-    let version = beat(records::ABSENT, broker.now_ms() + 3_600_000).await;
-    let refusal = connector.resources.create_topic(labelled(&[BY_ID])).await.unwrap_err();
-    assert_eq!(refusal, crate::connector::ConnectorError::OlderNode { label: BY_ID.0 });
-    connector.create_topic(topic_draft("t11")).await.unwrap();
-    let update = async |pairs: &[(&str, &str)]| connector.update_topic(labelled(pairs), &mask(&["labels"])).await.map(drop);
-    assert_eq!(update(&[BY_ID]).await, Err(Error::Text(refusal.to_string())));
-
-    let version = beat(version, broker.now_ms() - 1).await;
-    assert_eq!(update(&[BY_ID]).await, Ok(()));
-    beat(version, broker.now_ms() + 3_600_000).await;
-    assert_eq!(update(&[BY_ID, ("landline-deduplicate-for", "1h")]).await, Ok(()));
-    assert_eq!(update(&[]).await, Ok(()));
 }
 
 #[tokio::test]

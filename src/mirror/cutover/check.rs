@@ -35,7 +35,6 @@ impl Cutover<'_> {
     /// Checks the stages from `first` on.
     pub(super) async fn check_forward(&self, first: Stage, record: &Record) -> Result<()> {
         self.options.park_file.as_deref().map(ParkFile::check).transpose()?;
-        self.destination.check_release().await?;
 
         match first {
             Stage::Waiting if !self.options.backlog => self.check_wait(&self.source, &self.destination).await?,

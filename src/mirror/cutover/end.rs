@@ -89,11 +89,6 @@ impl End {
     pub async fn audit(&self, audit: Audit) -> Result<Option<u64>> {
         self.side.audit(&self.topic, &self.name, audit).await
     }
-
-    /// Fails if this side runs a release that cannot take over.
-    pub async fn check_release(&self) -> Result<()> {
-        self.side.check_release(&self.topic, Some(&self.name)).await
-    }
 }
 
 async fn read_with_delivery(side: &Side, name: &str) -> Result<(Subscription, Option<Delivery>), Failure> {

@@ -12,7 +12,6 @@ impl Cutover<'_> {
     pub(super) async fn reverse(&self, record: &mut Record) -> Result<()> {
         let Self { source, destination, .. } = self;
         if record.stage == Stage::Done {
-            source.check_release().await?;
             self.check_delivery(source, record).await?;
             destination.check_times_are_kept(source).await?;
         }

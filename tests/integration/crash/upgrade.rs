@@ -2,8 +2,7 @@
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use landline::api::proto::pubsub::{DeleteSubscriptionRequest, ListTopicsRequest};
-use rustix::process::Signal;
+use landline::api::proto::pubsub::ListTopicsRequest;
 
 use super::{
     audit::Audit,
@@ -12,9 +11,7 @@ use super::{
 use crate::controls::{PAUSED, label, set_labels};
 use crate::deduplication::deduplicating;
 use crate::fixture::{
-    Api, Received, Transport,
-    api::{publish_request, pull},
-    eventually, message,
+    Api, Received, Transport, eventually, message,
     message::{Build, texts},
     node::{Node, NodeSpec, binary},
     ports,
@@ -56,43 +53,14 @@ async fn redis_sharing() {
     let old = client(&old_node).await;
     let (topic, subscription) = old.pair().await;
     old.publish_texts(&topic, &["before"]).await;
+    assert!(!server.keys("*:ps:*").is_empty());
 
-    let release_shares = !server.keys("*:ps:*").is_empty();
-    if release_shares {
-        let new_node = start(&binary()).await;
-        let new = client(&new_node).await;
-        new.publish_texts(&topic, &["after"]).await;
-        for (reader, text) in [(&new, "before"), (&old, "after")] {
-            assert_eq!(reader.pull_now(&subscription, 1).await[0].text(), text);
-        }
-        return assert_output(&url, &["verify"], 0, "No problems found").await;
-    }
-
-    assert_output(&url, &["share-payloads"], 1, "nodes of an earlier release are connected").await;
-
-    old_node.signal(Signal::STOP);
-    server.command(&["CLIENT", "KILL", "USER", "default"]).unwrap();
     let new_node = start(&binary()).await;
     let new = client(&new_node).await;
-    assert_output(&url, &["share-payloads"], 0, "stores each new message once").await;
     new.publish_texts(&topic, &["after"]).await;
-    assert_eq!(server.keys("*:ps:*").len(), 1);
-
-    old_node.signal(Signal::CONT);
-    eventually("the old node reports the format", DEADLINE, async || {
-        let failures = [
-            old.call(publish_request(&topic, [message("rejected")])).await.unwrap_err(),
-            old.call(pull(&subscription, 10)).await.unwrap_err(),
-            old.call(DeleteSubscriptionRequest { subscription: subscription.clone() }).await.unwrap_err(),
-        ];
-        failures.iter().any(|failure| failure.message.contains("format 3")) || old_node.log_tail().contains("format 3")
-    })
-    .await;
-    let refusal = Node::start(spec(&released_binary(), &url, ports::reserve(), directory.path())).map(drop).unwrap_err();
-    assert!(refusal.contains("format 3"), "{refusal}");
-
-    let received = new.pull_now(&subscription, 10).await;
-    assert_eq!(Vec::from_iter(received.iter().map(Received::text)), ["before", "after"]);
+    for (reader, text) in [(&new, "before"), (&old, "after")] {
+        assert_eq!(reader.pull_now(&subscription, 1).await[0].text(), text);
+    }
     assert_output(&url, &["verify"], 0, "No problems found").await;
 }
 

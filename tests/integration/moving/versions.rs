@@ -1,10 +1,9 @@
-//! Endpoints that are older or newer than this release.
+//! Endpoints that are newer than this release.
 
 use std::{net::SocketAddr, sync::Arc};
 
 use bytes::Bytes;
 use futures::stream;
-use http::HeaderMap;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
 use landline::api::proto::pubsub::Subscription;
@@ -16,69 +15,12 @@ use tower::ServiceExt;
 
 use super::{
     exact::with_stores,
-    harness::{Migration, ORDERS, framed, inventory, proxy, subscription},
+    harness::{Migration, ORDERS, framed, proxy, subscription},
     store::Store,
 };
 use crate::{fixture::Backend, for_one_backend};
 
-for_one_backend!(
-    a_release_before_0_5_0_is_rejected_before_anything_changes,
-    a_reversal_restores_the_fields_that_this_release_does_not_know,
-);
-
-/// A proxy that edits the headers of a node's responses.
-async fn with_headers(node: SocketAddr, edit: fn(&mut HeaderMap)) -> SocketAddr {
-    proxy(node, move |request, upstream| async move {
-        let mut response = upstream.oneshot(request.map(Body::new)).await?;
-        edit(response.headers_mut());
-        Ok(response)
-    })
-    .await
-}
-
-fn as_release_0_3(headers: &mut HeaderMap) {
-    headers.remove("x-landline-originals");
-}
-
-fn as_release_0_4(headers: &mut HeaderMap) {
-    if let Some(page) = headers.get_mut("x-landline-audit") {
-        let edited = page.to_str().unwrap().replace(",\"outlasts_retention\":true", "");
-        *page = edited.parse().unwrap();
-    }
-}
-
-async fn a_release_before_0_5_0_is_rejected_before_anything_changes(backend: Backend) {
-    const UPGRADE: &str = "runs a release of Landline before 0.5.0; upgrade it";
-
-    let (migration, _servers) = Migration::start(backend, backend).await;
-    let Migration { old, new, .. } = &migration;
-    migration.import(&json!({"topics": [{"name": ORDERS}], "subscriptions": [subscription("billing", json!({}))]})).await;
-    old.publish_texts(ORDERS, &["backlog"]).await;
-    let mut to_older = Vec::new();
-    for release in [as_release_0_3, as_release_0_4] {
-        to_older.push(Migration::between(old.address(), with_headers(new.address(), release).await).await);
-    }
-    let from_older = Migration::between(with_headers(old.address(), as_release_0_4).await, new.address()).await;
-
-    let before = (inventory(old).await, inventory(new).await);
-    for older in &to_older {
-        older.across("mirror --project shop").exits(1, UPGRADE).await;
-        older.across(&format!("mirror --subscription {} --topic {ORDERS}", old.subscription("billing"))).exits(1, UPGRADE).await;
-    }
-    from_older.across("mirror --project shop --both-ways").exits(1, &format!("at the source: this endpoint {UPGRADE}")).await;
-    assert_eq!((inventory(old).await, inventory(new).await), before);
-
-    // An older source can be left, but cannot take over again.
-    let _mirror = from_older.mirror("").await;
-    let before = (inventory(old).await, inventory(new).await);
-    for older in &to_older {
-        older.across("cutover shop/billing --one-way --backlog").exits(1, UPGRADE).await;
-    }
-    assert_eq!((inventory(old).await, inventory(new).await), before);
-    from_older.cut_over("billing --one-way --backlog").await;
-    from_older.across("cutover shop/billing --one-way --reverse").exits(1, UPGRADE).await;
-    assert_eq!(new.take(&new.subscription("billing")).await.text(), "backlog");
-}
+for_one_backend!(a_reversal_restores_the_fields_that_this_release_does_not_know,);
 
 /// The fields that a later version of the API might add to a subscription.
 #[derive(Clone, PartialEq, Message)]

@@ -24,22 +24,12 @@ use crate::broker::{
 
 /// The newest revision of the stored layout that this build reads. See docs/contributing/storage-formats.md.
 const REVISION: u32 = 8;
-/// From this revision on, a build without push has a heartbeat too.
-const HEARTBEAT_REVISION: u32 = 3;
 const MAX_HEARTBEATS: usize = 1000;
 /// A library is removed when two checks this far apart find it unused, so a node that reconnects keeps its library.
 const LIBRARY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What a running node uses.
-pub struct Build {
-    pub revision: u32,
-    pub library: String,
-}
-
-impl Build {
-    fn oldest() -> Self {
-        Self { revision: 1, library: library::UNHASHED.to_owned() }
-    }
+fn oldest_library() -> String {
+    library::UNHASHED.to_owned()
 }
 
 /// The channel by which a node of this build identifies itself.
@@ -47,9 +37,10 @@ pub fn build_channel(node: &str) -> String {
     format!("{}{node}:{REVISION}:{}", BUILD_CHANNELS, library::name())
 }
 
-fn parse_build(channel: &str) -> Option<(String, Build)> {
+/// The node's ID and its library.
+fn parse_build(channel: &str) -> Option<(String, String)> {
     let mut parts = channel.strip_prefix(BUILD_CHANNELS)?.split(':');
-    Some((parts.next()?.to_owned(), Build { revision: parts.next()?.parse().ok()?, library: parts.next()?.to_owned() }))
+    Some((parts.next()?.to_owned(), parts.nth(1)?.to_owned()))
 }
 
 fn library_name(description: &Value) -> Option<String> {
@@ -65,18 +56,18 @@ impl Catalog {
         Ok(nodes.iter().map(|node| String::from_utf8_lossy(node).into_owned()).collect())
     }
 
-    /// The build of each live node. A registered node that is disconnected counts as the oldest build.
-    async fn live_builds(&self) -> Result<Vec<Build>, EngineError> {
+    /// The library of each live node. A registered node that is disconnected counts as the oldest build.
+    async fn live_libraries(&self) -> Result<Vec<String>, EngineError> {
         let registered = self.nodes().await?;
         let mut builds = self.connected_builds().await?;
         for node in registered {
-            builds.entry(node).or_insert_with(Build::oldest);
+            builds.entry(node).or_insert_with(oldest_library);
         }
         Ok(builds.into_values().collect())
     }
 
-    /// By the node's ID.
-    pub(super) async fn connected_builds(&self) -> Result<HashMap<String, Build>, EngineError> {
+    /// The library of each connected node, by its ID.
+    async fn connected_builds(&self) -> Result<HashMap<String, String>, EngineError> {
         let mut builds = HashMap::new();
         for server in self.executor.shards.masters() {
             let mut list = cmd("PUBSUB");
@@ -85,31 +76,22 @@ impl Catalog {
                 let channel = String::from_utf8_lossy(&channel);
                 builds.extend(parse_build(&channel));
                 if let Some(node) = channel.strip_prefix(&node_channel("")) {
-                    builds.entry(node.to_owned()).or_insert_with(Build::oldest);
+                    builds.entry(node.to_owned()).or_insert_with(oldest_library);
                 }
             }
         }
         Ok(builds)
     }
 
-    /// Fails while a node from before release 0.5.0 is running on this database.
+    /// Fails while a node from before release 0.9.0 is running on this database.
     pub async fn require_no_older_nodes(&self) -> Result<(), EngineError> {
         let now_ms = self.executor.server_ms().await?;
-        older_nodes::require_stopped(now_ms, |prefix| self.list(Kind::System, prefix, "", MAX_HEARTBEATS)).await?;
-
-        // The nodes without a heartbeat can use only format 1. An unreachable shard must not keep this node from starting.
-        let registered = if self.format().await?.number() == 1 { self.nodes().await? } else { Vec::new() };
-        let connected = if registered.is_empty() { HashMap::new() } else { self.connected_builds().await.unwrap_or_default() };
-        if registered.iter().filter_map(|node| connected.get(node)).any(|build| build.revision < HEARTBEAT_REVISION) {
-            return Err(older_nodes::rejection());
-        }
-        Ok(())
+        older_nodes::require_stopped(now_ms, |prefix| self.list(Kind::System, prefix, "", MAX_HEARTBEATS)).await
     }
 
     /// Returns the libraries that no live node uses, after removing those of them that are also in `unused_before`.
     pub async fn remove_unused_libraries(&self, unused_before: &HashSet<String>) -> Result<HashSet<String>, EngineError> {
-        let builds = self.live_builds().await?;
-        let used: HashSet<String> = builds.into_iter().map(|build| build.library).chain([library::name()]).collect();
+        let used: HashSet<String> = self.live_libraries().await?.into_iter().chain([library::name()]).collect();
         let mut unused = HashSet::new();
         for server in self.executor.shards.masters() {
             let mut list = cmd("FUNCTION");

@@ -14,9 +14,6 @@ use crate::broker::{
     },
 };
 
-/// The layout revision that introduced shared payloads.
-const SHARING_REVISION: u32 = 7;
-
 impl Catalog {
     /// Fails while the catalog, or the key that a function last rejected, has a format that this build cannot use.
     pub async fn check_format(&self) -> Result<(), EngineError> {
@@ -78,9 +75,6 @@ impl Catalog {
             return Ok(format);
         }
 
-        if self.older_nodes().await.is_ok_and(|count| count > 0) {
-            self.shares.store(false, Ordering::Relaxed);
-        }
         Ok(self.initial_format())
     }
 
@@ -89,23 +83,13 @@ impl Catalog {
         Format { shares, colocates: shares && self.executor.shards.is_cluster() }
     }
 
-    /// Counts the connected nodes that cannot read shared payloads. The formats stop a disconnected one.
-    async fn older_nodes(&self) -> Result<usize, EngineError> {
-        Ok(self.connected_builds().await?.values().filter(|build| build.revision < SHARING_REVISION).count())
-    }
-
     /// Makes later publishes share their payloads. Running it again completes an interrupted run.
     pub async fn enable_sharing(&self) -> Result<(), EngineError> {
         if self.format_of(CATALOG).await?.is_none() {
             return Err(EngineError::Unavailable("the database has no Landline data; check BROKER_URL".into()));
         }
 
-        let older = self.older_nodes().await?;
-        if older > 0 {
-            return Err(EngineError::Unavailable(format!(
-                "nodes of an earlier release are connected to this Redis server ({older}); upgrade or stop them first"
-            )));
-        }
+        self.require_no_older_nodes().await?;
 
         // New resources follow the catalog. Those that are being created are completed, so that they are listed.
         let format = Format { shares: true, colocates: self.executor.shards.is_cluster() };

@@ -157,18 +157,14 @@ async fn a_full_redis_rejects_the_references_of_a_replay() {
 
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
-async fn an_existing_store_shares_only_after_a_step_that_an_older_node_prevents() {
+async fn an_existing_store_shares_only_after_an_explicit_step() {
     let mut store = Store::on(Server::without_sharing()).await;
     let catalog = store.rig.broker.node.catalog.clone();
-    let older = listen(&store.server.url(0), &["gcp.build:aa:5:landline_0123456789abcdef", "gcp.node:aa"]).await;
 
-    let refusal = catalog.enable_sharing().await.unwrap_err().to_string();
-    assert!(refusal.contains("nodes of an earlier release are connected"), "{refusal}");
     store.rig.publish_keyed(&[("before", "key")]).await;
     assert_eq!(stored(&store.server), (0, 5));
 
-    drop(older);
-    eventually("the older node has left", async || catalog.enable_sharing().await.is_ok()).await;
+    catalog.enable_sharing().await.unwrap();
     let added = store.rig.queue(2, |_| {}).await;
     store.rig.publish_keyed(&[("after", "key")]).await;
     assert_eq!(stored(&store.server), (1, 5));
@@ -191,21 +187,6 @@ async fn sharing_is_not_enabled_in_a_database_without_data() {
 
     assert!(refusal.contains("no Landline data"), "{refusal}");
     assert!(!server.command::<bool>(1, &["EXISTS", CATALOG]));
-}
-
-#[tokio::test]
-#[ignore = "needs Redis; run tests/run"]
-async fn an_empty_store_does_not_shut_out_an_older_node() {
-    let server = Server::start(&[]);
-    let older = listen(&server.url(0), &["gcp.node:aa"]).await;
-    let rig = Rig::on(&server.url(0), None).await;
-    assert_eq!(server.command::<u32>(0, &["HGET", CATALOG, "v"]), 1);
-
-    // As after a restart without persistence, before the older node has reconnected.
-    drop(older);
-    server.command::<()>(0, &["FLUSHALL"]);
-    Rig::with_topic(rig.broker, rig.clock, None).await;
-    assert_eq!(server.command::<u32>(0, &["HGET", CATALOG, "v"]), 1);
 }
 
 #[tokio::test]

@@ -42,16 +42,17 @@ async fn a_library_is_removed_once_no_node_of_any_database_uses_it() {
 async fn assert_rejected_for_an_older_node(url: &str) {
     let started = Redis::start(url, Options::default()).await.map(drop);
     let repaired = verify::verify(url, Options::default(), Mode::Repair).await.map(drop);
-    assert_eq!([started, repaired], [Err(older_nodes::rejection()), Err(older_nodes::rejection())]);
+    let shared = enable_sharing(url, Options::default()).await;
+    assert_eq!([started, repaired, shared], [(); 3].map(|()| Err(older_nodes::rejection())));
 }
 
 #[tokio::test]
 #[ignore = "needs Redis; run tests/run"]
-async fn a_node_does_not_start_while_one_of_release_0_4_renews_its_heartbeat() {
+async fn a_node_does_not_start_while_one_of_release_0_8_renews_its_heartbeat() {
     let server = Server::without_sharing();
     let old = quiet_rig(&server, None).await;
     let beat = async |valid_ms: u64| {
-        let name = "push-nodes/0a+deduplication+controls";
+        let name = "push-nodes/0a+deduplication+controls+rate-units+v0.8.0";
         let stored = old.broker.get(Kind::System, name).await.unwrap();
         let expect = stored.map_or(Expect::Absent, |record| Expect::Version(record.version));
         let body = Some((old.broker.node.executor.server_ms().await.unwrap() + valid_ms).to_string().into());
@@ -78,20 +79,6 @@ async fn a_node_does_not_start_while_one_of_release_0_4_renews_its_heartbeat() {
     // The node is killed, and its heartbeat remains.
     beat(300).await;
     Redis::start(&url, Options::default()).await.unwrap();
-}
-
-#[tokio::test]
-#[ignore = "needs Redis; run tests/run"]
-async fn an_older_node_without_a_heartbeat_is_found_by_its_channel() {
-    let server = Server::without_sharing();
-    server.command::<()>(0, &["SADD", keys::NODES, "aa"]);
-    let _of_another_database = listen(&server.url(1), &["gcp.node:bb"]).await;
-
-    for channels in [&["gcp.node:aa"][..], &["gcp.build:aa:2:landline_0123456789abcdef", "gcp.node:aa"]] {
-        let _old = listen(&server.url(0), channels).await;
-        assert_rejected_for_an_older_node(&server.url(0)).await;
-    }
-    eventually("a node starts", async || Redis::start(&server.url(0), Options::default()).await.is_ok()).await;
 }
 
 #[tokio::test]

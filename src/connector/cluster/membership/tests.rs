@@ -25,7 +25,7 @@ async fn the_list_has_each_node_once_with_its_version_and_functions() {
     let exporting = node.join(Exporting).await;
     let list = async || Vec::from_iter(Nodes::read(broker.as_ref(), &[Pushing, Exporting]).await.unwrap().0);
     assert_eq!(list().await, [(node.instance.clone(), vec![Pushing, Exporting])]);
-    assert_eq!(node.instance.version(), Some(env!("CARGO_PKG_VERSION")));
+    assert!(node.instance.0.contains(concat!("+rate-units+v", env!("CARGO_PKG_VERSION"))));
 
     // As when a role stops, and its last worker does not end.
     drop(exporting);
@@ -63,7 +63,7 @@ async fn a_running_node_is_found_when_the_clock_has_just_moved_back() {
 }
 
 #[tokio::test]
-async fn a_node_follows_only_a_live_node_that_has_a_version() {
+async fn a_node_follows_only_a_live_node() {
     let (broker, clock) = broker();
     let (node, _pushing) = join(&broker, "2+v1", Pushing).await;
     let is_leader = async || {
@@ -71,7 +71,6 @@ async fn a_node_follows_only_a_live_node_that_has_a_version() {
         node.leadership.is_leader()
     };
 
-    join(&broker, "0+deduplication+controls+rate-units", Pushing).await;
     let (without_push, _running) = join(&broker, "0+v1", NotPushing).await;
     assert!(is_leader().await && !without_push.leadership.is_leader());
 

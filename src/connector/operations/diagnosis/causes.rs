@@ -375,12 +375,6 @@ causes! {
                      the embedded broker, raise the memory limit.",
             metric: "`landline_topic_forgotten_keys_total`",
         }
-        LABEL_IGNORED {
-            name: "label_ignored",
-            when: "A node of an [earlier release](upgrading-older-releases.md) ignores a `landline-` label.",
-            remedy: "Upgrade or stop the older nodes.",
-            metric: "None",
-        }
         EXPIRY_UNCHECKED {
             name: "expiry_unchecked",
             when: "Release 0.8.0 or earlier has stored a topic's [labels for expiry](../using/leftovers.md), so they have no effect.",

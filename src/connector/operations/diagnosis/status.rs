@@ -15,7 +15,6 @@ use crate::{
     broker::QueueStats,
     connector::{
         ConnectorError,
-        cluster::releases::Release,
         observer::{
             ConsumerCounts, NodeReport,
             activity::{Consumer, ConsumerKind, Report},
@@ -111,7 +110,6 @@ pub(crate) struct Subject {
     pub retention_ms: u64,
     pub topic: TopicState,
     pub is_topic_incomplete: bool,
-    pub topic_deduplicates: bool,
     pub dead_letter_topic: Option<DeadLetterTopic>,
     pub is_on_dead_letter_topic: bool,
     pub stats: QueueStats,
@@ -141,7 +139,6 @@ pub(crate) struct Observations {
     pub quotas: Vec<QuotaReport>,
     /// The IDs of the nodes whose observations are missing.
     missing: Vec<String>,
-    oldest_release: Release,
     subscriptions: HashMap<u64, (ConsumerCounts, Vec<Report>)>,
 }
 
@@ -163,7 +160,6 @@ impl Operations {
             nodes: Vec::new(),
             quotas: Vec::new(),
             missing: replies.unreachable.clone(),
-            oldest_release: Release::oldest(self.broker.as_ref()).await?,
             subscriptions: HashMap::new(),
         };
         for (id, NodeReport { version, uptime_seconds, subscriptions, quotas }) in replies.received {
@@ -189,14 +185,12 @@ impl Operations {
             retention_ms,
             topic,
             is_topic_incomplete,
-            topic_deduplicates,
             dead_letter_topic,
             is_on_dead_letter_topic,
             stats,
             scheduled,
             is_throttled,
         } = subject;
-        let ignored_labels = labels::ignored_by(observations.oldest_release, &subscription, topic_deduplicates);
         let (counts, reports) = observations.subscriptions.remove(&subscription.incarnation).unwrap_or_default();
         let consumers = counts.iter().map(|&(kind, _)| Consumer { kind, ..Consumer::default() }).collect();
         let facts = Facts {
@@ -212,7 +206,6 @@ impl Operations {
             retention_ms,
             topic,
             is_topic_incomplete,
-            ignored_labels,
             dead_letter_topic,
             is_on_dead_letter_topic,
             stats,

@@ -12,15 +12,11 @@ use crate::{
 
 impl Resources {
     /// Checks the labels that a request changes. Those that the subscription has already are accepted as they are.
-    pub(in crate::connector) async fn check_controls(&self, before: &Labels, after: &Labels) -> Result<(), ConnectorError> {
+    pub(in crate::connector) fn check_controls(&self, before: &Labels, after: &Labels) -> Result<(), ConnectorError> {
         for label in features_of(Holder::Subscription) {
             let previous = before.get(label);
             let Some(value) = after.get(label).filter(|value| Some(*value) != previous) else { continue };
-            let is_on = controls::check(label, value).map_err(|why| ConnectorError::argument("Invalid labels", why))?;
-            let was_on = previous.is_some_and(|previous| controls::check(label, previous) == Ok(true));
-            if is_on && !was_on {
-                self.require_on_every_node(label).await?;
-            }
+            controls::check(label, value).map_err(|why| ConnectorError::argument("Invalid labels", why))?;
         }
         Ok(())
     }
@@ -36,7 +32,7 @@ impl Resources {
             } else {
                 labels.remove(PAUSED_LABEL);
             }
-            self.check_controls(&next.subscription.labels, &labels).await?;
+            self.check_controls(&next.subscription.labels, &labels)?;
             next.subscription.labels = self.options.labels(&labels)?;
             if self.write(&mut next, version).await? {
                 return Ok(());

@@ -5,9 +5,7 @@
 
 use super::{Stored, delay::ENGINE_RETENTION_MS};
 use crate::{
-    connector::{
-        ConnectorError, catalog::topic_ref, cluster::releases::Release, resources::Resources, retry_budget::RetryBudget,
-    },
+    connector::{ConnectorError, catalog::topic_ref, resources::Resources, retry_budget::RetryBudget},
     model::{
         Subscription, SubscriptionName,
         limits::MAX_RETENTION_SECONDS,
@@ -18,8 +16,6 @@ use crate::{
 
 /// Covers the messages that are restored while the seek runs, whose times can be ahead of this node's reading of the broker's clock.
 const CLOCK_SKEW_MS: u64 = 1000;
-/// The first release whose nodes read the sources.
-const INTRODUCED: Release = Release(0, 9);
 
 /// The sources of a subscription that is about to seek.
 pub(in crate::connector) struct Move {
@@ -55,11 +51,7 @@ impl Resources {
         let topic = topic_ref(&subscription.topic, subscription.topic_incarnation);
         let last_published_ms = self.broker.last_published_ms(&topic).await?;
 
-        let sources = of_snapshot.inherited_by(name, last_published_ms.max(self.broker.now_ms()) + CLOCK_SKEW_MS);
-        if !sources.is_empty() && !Release::oldest(self.broker.as_ref()).await?.has(INTRODUCED) {
-            tracing::warn!(subscription = %name, "older nodes drop the messages that were restored for the snapshot's subscription");
-        }
-        Ok(sources)
+        Ok(of_snapshot.inherited_by(name, last_published_ms.max(self.broker.now_ms()) + CLOCK_SKEW_MS))
     }
 
     /// Call before that seek.
