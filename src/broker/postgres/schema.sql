@@ -175,11 +175,6 @@ CREATE TABLE landline.outbox_sequence (filenode oid NOT NULL, swept_ms bigint NO
 
 ALTER TABLE landline.outbox_sequence REPLICA IDENTITY FULL;
 
--- When such a node last polled; 0 if the schema has never had one.
-CREATE TABLE landline.old_nodes (seen_ms bigint NOT NULL);
-
-ALTER TABLE landline.old_nodes REPLICA IDENTITY FULL;
-
 -- A TOAST table with any option of its own inherits no autovacuum settings, and a throttled vacuum falls behind the publishers.
 ALTER TABLE landline.chunks SET (toast.autovacuum_vacuum_scale_factor = 0.02, toast.autovacuum_vacuum_cost_delay = 0);
 
@@ -248,21 +243,6 @@ CREATE TABLE landline.sparse_topics (
 
 -- Publishes for which the changes of a topic's route wait.
 CREATE UNLOGGED TABLE landline.route_holds (topic bigint, ticket bigint, until_ms bigint NOT NULL, PRIMARY KEY (topic, ticket));
-
--- For the backups, snapshots and compaction of releases up to 0.4.0. It calls no function, so a reader needs only SELECT.
-CREATE VIEW landline.exclusions AS
-SELECT queue, end_pos, end_messages, end_bytes, bitmap FROM landline.verdicts
-UNION ALL
-SELECT q.id, c.end_pos, x.end_messages + c.end_pos - x.end_pos, x.end_bytes + c.end_bytes - x.log_bytes,
-       CASE WHEN c.first_id < 0 THEN ''::bytea ELSE
-           set_byte(decode(repeat('ff', (c.messages + 7) / 8), 'hex'), (c.messages - 1) / 8, 255 >> (-c.messages & 7)) END
-FROM landline.queues q JOIN landline.chunks c ON c.topic = q.topic
-CROSS JOIN LATERAL (SELECT * FROM landline.verdicts WHERE queue = q.id AND end_pos <= c.end_pos ORDER BY end_pos DESC LIMIT 1) x
-WHERE x.log_bytes IS NOT NULL AND x.end_pos < c.end_pos
-  AND (SELECT log_bytes IS NOT NULL FROM landline.verdicts WHERE queue = q.id ORDER BY end_pos DESC LIMIT 1);
-
-CREATE RULE restore AS ON INSERT TO landline.exclusions
-DO INSTEAD INSERT INTO landline.verdicts VALUES (new.queue, new.end_pos, new.end_messages, new.end_bytes, new.bitmap);
 
 CREATE FUNCTION landline.now_ms() RETURNS bigint LANGUAGE sql
 RETURN floor(date_part('epoch', clock_timestamp()) * 1000)::bigint;
@@ -659,37 +639,6 @@ BEGIN
     RETURN row_id;
 END $$;
 
--- The oldest committed rows, except those of some topics.
-CREATE FUNCTION landline.read_outbox(max_rows bigint, max_bytes bigint, skipped text[])
-RETURNS TABLE (id bigint, topic text, data bytea, attributes text, ordering_key text) LANGUAGE plpgsql STABLE
-SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off AS $$
-BEGIN
-    FOR id, topic, data, attributes, ordering_key IN
-        SELECT o.id, o.topic, o.data, o.attributes::text, o.ordering_key FROM landline.outbox o
-        WHERE o.id >= (SELECT least(f.id, landline.first_late_row()) FROM landline.outbox_floor f)
-          AND o.topic <> ALL (skipped) ORDER BY o.id LIMIT max_rows
-    LOOP
-        RETURN NEXT;
-        max_bytes := max_bytes - length(data) - octet_length(attributes) - octet_length(ordering_key);
-        EXIT WHEN max_bytes <= 0;
-    END LOOP;
-END $$;
-
--- Removes rows, keeping those that have a reason in `rejected`. Returns false if another node has taken any of them,
--- and then the caller must roll back.
-CREATE FUNCTION landline.take_outbox(durability int, ids bigint[], reasons text[]) RETURNS boolean LANGUAGE plpgsql
-SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
-DECLARE taken bigint;
-BEGIN
-    PERFORM landline.begin_write(durability), pg_advisory_xact_lock(landline.lock_key('outbox', 0));
-    INSERT INTO landline.rejected
-    SELECT o.*, r.reason FROM unnest(ids, reasons) r (id, reason), LATERAL (SELECT * FROM landline.outbox WHERE id = r.id LIMIT 1) o
-    WHERE r.reason IS NOT NULL;
-    DELETE FROM landline.outbox WHERE id = ANY (ids);
-    GET DIAGNOSTICS taken = ROW_COUNT;
-    RETURN taken = cardinality(ids);
-END $$;
-
 CREATE FUNCTION landline.raise_outbox_floor() RETURNS void LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
 DECLARE f landline.outbox_floor; drawn bigint; raised bigint; seen pg_snapshot;
@@ -889,16 +838,6 @@ BEGIN
     RETURN true;
 EXCEPTION WHEN lock_not_available THEN
     RETURN false;
-END $$;
-
--- Replaces trim(), which earlier releases call. A queue's cursor may be left below the floor, as it is when messages expire;
--- the next read moves it. Topics that store less than `min_bytes` are left out.
--- A topic with locked rows is left for a later round.
--- Only releases up to 0.4.0 call it.
-CREATE FUNCTION landline.trim_logs(at_ms bigint, budget bigint, min_bytes bigint DEFAULT 0)
-RETURNS boolean LANGUAGE plpgsql AS $$
-BEGIN
-    RETURN landline.trim_topics(landline.trimmable(at_ms, min_bytes), at_ms, budget) IS TRUE;
 END $$;
 
 -- An estimate of the journal's space, including the rows that VACUUM has not removed or that an open snapshot keeps. The size of

@@ -21,11 +21,12 @@ async fn trimming_an_unchanged_topic_reads_one_queue_and_takes_no_lock() {
     rig.publish(&["m"]).await;
     rig.broker.close().await;
 
-    let trim = format!("SELECT landline.trim_logs({START_MS}, 1000000)");
+    let trim_at = |at_ms: u64| format!("SELECT landline.trim_topics(landline.trimmable({at_ms}, 0), {at_ms}, 1000000)");
+    let trim = trim_at(START_MS);
     assert_eq!(cost(&server, &trim, "pg_stat_get_xact_numscans('landline.journal_pkey'::regclass)").await, 1);
     let locks = "count(*) FROM pg_locks WHERE objid::bigint = landline.lock_key('trim', 0) & 4294967295";
     assert_eq!(cost(&server, &trim, locks).await, 0);
-    assert_eq!(cost(&server, &format!("SELECT landline.trim_logs({}, 1000000)", 2 * START_MS), locks).await, 1);
+    assert_eq!(cost(&server, &trim_at(2 * START_MS), locks).await, 1);
 }
 
 #[tokio::test]
@@ -126,7 +127,6 @@ async fn open_transactions_do_not_make_polls_reread_the_outbox_and_their_rows_ke
     for _ in 0..3 {
         let rows = rig.broker.node.rows(Topics::Except(&[])).await.unwrap().unwrap();
         assert_eq!(rows.iter().map(|row| row.key.id).collect::<Vec<_>>(), [1, 2002]);
-        assert_eq!(server.sql("SELECT array_agg(id) FROM landline.read_outbox(10, 1000, '{}')"), "{1,2002}");
         rig.trim().await;
     }
 

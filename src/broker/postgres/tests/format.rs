@@ -73,7 +73,10 @@ fn dump(server: &Server, more_tables: &[&str]) -> String {
         let insert = format!(
             "format('INSERT INTO landline.{table} SELECT (json_populate_record(NULL::landline.{table}, $$%s$$)).*;', to_json(t))"
         );
-        server.sql(&format!("SELECT {insert} FROM landline.{table} t ORDER BY t")) + "\n"
+        // Revision 9 renamed this table, and added a column.
+        let exclusions = "(SELECT queue, end_pos, end_messages, end_bytes, bitmap FROM landline.verdicts)";
+        let rows = format!("landline.{table}").replace("landline.exclusions", exclusions);
+        server.sql(&format!("SELECT {insert} FROM {rows} t ORDER BY t")) + "\n"
     };
     TABLES.iter().chain(more_tables).chain(&["journal"]).map(table).collect()
 }

@@ -61,6 +61,30 @@ async fn a_schema_is_not_migrated_while_a_node_of_release_0_2_is_running() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run tests/run"]
+async fn revision_10_drops_unused_objects_but_does_not_wait_for_a_dump() {
+    for (concurrent, is_left) in [("", "f"), ("BEGIN; LOCK landline.old_nodes IN ACCESS SHARE MODE", "t")] {
+        let server = Server::start("");
+        let release_0_9 = [
+            "CREATE SCHEMA landline",
+            migrations::CREATE_TABLE,
+            &migrations::MIGRATIONS.concat(),
+            &migrations::REVISIONS[..9].concat(),
+            migrations::ACTIVATION,
+            "INSERT INTO landline.migrations VALUES (1), (2), (3)",
+            "CREATE TABLE landline.revisions AS SELECT 9::bigint AS version",
+        ];
+        let other = server.connect("landline").await;
+        other.batch_execute(&release_0_9.join(";")).await.unwrap();
+        other.batch_execute(concurrent).await.unwrap();
+
+        Rig::on(&server.url()).await.publish(&["m"]).await;
+
+        assert_eq!(server.sql("SELECT to_regclass('landline.exclusions') IS NOT NULL"), is_left);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run tests/run"]
 async fn a_newer_schema_is_an_unsupported_version() {
     let server = Server::start("");
     assert_starts(&server.url()).await;

@@ -35,24 +35,17 @@ async fn tenants_receive_their_own_messages_through_trimming_and_compaction() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run tests/run"]
-async fn rows_follow_the_recipients_and_earlier_releases_see_every_rejection() {
+async fn rows_follow_the_recipients() {
     let server = Server::start("");
-    for (schema, form) in [("sparse", Form::Matches), ("dense", Form::Targets)] {
-        let mut rig = Rig::on(&format!("{}?schema={schema}", server.url())).await;
-        let mut tenants = Tenants::create(&mut rig, 20).await;
-        for tenant in 0..20 {
-            tenants.publish(&rig, &vec![tenant; tenant + 1], 100, form).await;
-        }
+    let mut rig = Rig::on(&format!("{}?schema=sparse", server.url())).await;
+    let mut tenants = Tenants::create(&mut rig, 20).await;
+    for tenant in 0..20 {
+        tenants.publish(&rig, &vec![tenant; tenant + 1], 100, Form::Matches).await;
     }
 
     // The first publish makes every queue sparse.
     assert_eq!(server.sql("SELECT count(*) FROM sparse.verdicts"), "39");
     assert_eq!(server.sql("SELECT count(*) FROM sparse.scan(1, 1010, 1, 1000) WHERE length(directory) > 4"), "2");
-    let rejections = |table| {
-        server
-            .sql(&format!("SELECT queue, end_pos, end_messages, end_bytes, bitmap FROM {table} WHERE bitmap <> '' ORDER BY 1, 2"))
-    };
-    assert_eq!(rejections("sparse.exclusions"), rejections("dense.verdicts"));
 }
 
 #[tokio::test]

@@ -45,6 +45,13 @@ fn statements(script: &str) -> Vec<Statement> {
     statements
 }
 
+/// Removes the statement that creates an object, and the later ones that alter it or give it a rule.
+fn remove(kept: &mut Vec<Statement>, kind: &str, name: &str) {
+    let is_about = |statement: &Statement| statement.sql.lines().next().unwrap().split([' ', '(']).any(|word| word == name);
+    let at = kept.iter().position(|known| known.sql.starts_with(&format!("CREATE {kind} ")) && is_about(known)).unwrap();
+    kept.extract_if(at.., |statement| is_about(statement)).for_each(drop);
+}
+
 /// The definitions that remain once every script has run.
 fn definitions() -> Vec<Statement> {
     let mut kept: Vec<Statement> = Vec::new();
@@ -60,14 +67,14 @@ fn definitions() -> Vec<Statement> {
             let sql = statement.sql.replacen(" OR REPLACE", "", 1);
             let view = kept.iter_mut().find(|known| known.sql.lines().next() == sql.lines().next()).unwrap();
             view.sql = sql;
-        } else if let Some(names) = text.strip_prefix("DROP FUNCTION ") {
-            for name in names.split(", ") {
-                kept.remove(find(&kept, name));
+        } else if text.starts_with("DROP ") || text.starts_with("DO ") {
+            for (kind, names) in text.lines().filter_map(|line| line.trim_start().strip_prefix("DROP ")?.split_once(' ')) {
+                names.trim_end_matches(';').split(", ").for_each(|name| remove(&mut kept, kind, name));
             }
         } else if let Some((name, new)) = text.strip_prefix("ALTER FUNCTION ").and_then(|rest| rest.split_once(" RENAME TO ")) {
             let at = find(&kept, name);
             kept[at].sql = kept[at].sql.replacen(name, &format!("landline.{new}"), 1);
-        } else if !["DO ", "REVOKE ", "INSERT "].iter().any(|start| text.starts_with(start)) {
+        } else if !["REVOKE ", "INSERT "].iter().any(|start| text.starts_with(start)) {
             kept.push(statement);
         }
     }
