@@ -283,7 +283,7 @@ impl Fixture {
     }
 }
 
-/// The size of a costly test: `usual`, or `full` in `tests/run full-size`.
+/// The size of a costly test: `usual`, or `full` in `tests/run tests:full-size`.
 pub fn sized(usual: usize, full: usize) -> usize {
     if std::env::var_os("LANDLINE_FULL_SIZE").is_some() { full } else { usual }
 }

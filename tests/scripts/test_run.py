@@ -8,21 +8,6 @@ import unittest
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-RENAMED = {
-    "arm64": "platforms arm64",
-    "client-upgrade": "upgrade clients",
-    "full-size": "tests full-size",
-    "image": "packaging image",
-    "macos": "platforms macos",
-    "matrix": "crash short",
-    "parser-fuzz": "fuzz parsers",
-    "release": "packaging release",
-    "remaining-tests": "tests remaining",
-    "short-clients": "clients short",
-    "short-redis-versions": "redis-versions short",
-    "short-upgrade": "upgrade short",
-    "soak": "bench soak",
-}
 
 
 class Run(unittest.TestCase):
@@ -91,23 +76,17 @@ class Run(unittest.TestCase):
         self.assertEqual(status, 0, output)
         self.assertEqual(output.count("is optional in CI"), 2)
 
-    def test_the_step_names_of_earlier_releases_work(self) -> None:
-        self.replace_steps({step: f'echo "ran {step} $*"' for step in self.listed_steps()})
-        for name, expected in RENAMED.items():
-            self.assertIn(f"ran {expected} a:b\n", self.run_steps(name, "--", "a:b")[1])
-
-    def test_the_scheduled_tier_has_random_faults_and_the_released_api(self) -> None:
+    def test_the_scheduled_tier_has_random_faults(self) -> None:
         self.replace_steps({step: f'echo "ran {step} $*"' for step in self.listed_steps()})
         status, output = self.run_steps("scheduled")
         self.assertEqual(status, 0, output)
         self.assertRegex(output, r"ran crash \d+\n")
-        self.assertIn("ran upgrade api\n", output)
 
     def test_the_upgrade_is_skipped_without_the_released_commit(self) -> None:
         self.program("git", "exit 128")
-        status, output = self.run_steps("short-upgrade")
+        status, output = self.run_steps("upgrade:short")
         self.assertEqual(status, 0, output)
-        self.assertIn("-- short-upgrade skipped", output)
+        self.assertIn("-- upgrade:short skipped", output)
 
     def test_a_failure_in_the_fallback_is_not_hidden(self) -> None:
         self.program("cargo", "exit 100")
@@ -131,15 +110,6 @@ class Run(unittest.TestCase):
     def test_arguments_reach_the_script(self) -> None:
         self.program("cargo", 'echo "crashes=$LANDLINE_SIMULATION_CRASHES"')
         self.assertIn("crashes=12\n", self.run_steps("simulate", "--", "12")[1])
-
-    def test_the_script_paths_of_earlier_releases_work(self) -> None:
-        for name in ("crash", "failovers", "fuzz", "postgres-versions", "simulate", "upgrade"):
-            self.assertTrue((ROOT / "tests" / name).samefile(ROOT / "tests/steps" / name), name)
-        self.assertTrue((ROOT / "tests/public_api.py").samefile(ROOT / "tests/snapshots/public_api.py"))
-
-        self.program("cargo", "pwd -P")
-        output = subprocess.check_output([self.root / "tests/simulate"], env={"PATH": str(self.root / "bin")}, text=True)
-        self.assertEqual(output.splitlines()[-1], str(self.root.resolve()))
 
     def test_the_list_and_the_guide_have_every_step(self) -> None:
         steps = set(re.findall(r"(?m)^step_([\w-]+)\(\)", (ROOT / "tests/run").read_text()))

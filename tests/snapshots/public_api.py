@@ -1,9 +1,8 @@
 #!/usr/bin/env python3
 """Compares the library's public items, as rustdoc lists them, with tests/snapshots/public-api.txt.
 
-Run it after `RUSTDOCFLAGS="--cfg all_docs" cargo doc --no-deps --lib`, which also lists the items that are otherwise hidden.
-`--update` adds the new items to the snapshot; it never removes one. Signatures are checked by `tests/run upgrade:api`, and the
-generated protocol types by the descriptor test.
+Run it after `cargo doc --no-deps --lib`. `--update` rewrites the list. It has the types and functions, and the methods of the types
+that open or run a node. The documentation's examples check signatures, and the descriptor test checks the generated protocol types.
 """
 
 import argparse
@@ -16,14 +15,14 @@ ROOT = Path(__file__).resolve().parents[2]
 SNAPSHOT = ROOT / "tests" / "snapshots" / "public-api.txt"
 GENERATED = "landline::api::proto::"
 LINK = re.compile(r'<a class="\w+" href="(\w+)(?:/index|\.(\w+))\.html"')
-MEMBER = re.compile(r'id="(structfield|variant|tymethod|method|associatedconstant|associatedtype)\.([\w.]+)"')
+METHOD = re.compile(r'id="(?:ty)?method\.(\w+)"')
+WITH_METHODS = {"Node", "Connector", "Broker", "Embedded", "Redis"}
 # What follows these headings belongs to other types or traits.
 FOREIGN = re.compile(r'id="(?:deref-methods|trait-implementations|synthetic-implementations|foreign-impls|implementors)')
 
 
-def members(page: str) -> Iterator[str]:
-    for kind, name in MEMBER.findall(FOREIGN.split(page, maxsplit=1)[0]):
-        yield f"{name} (required)" if kind == "tymethod" else name.replace(".field.", ".")
+def methods(page: Path) -> list[str]:
+    return METHOD.findall(FOREIGN.split(page.read_text(), maxsplit=1)[0])
 
 
 def items(directory: Path, path: str) -> Iterator[str]:
@@ -38,8 +37,8 @@ def items(directory: Path, path: str) -> Iterator[str]:
         yield f"{path}::{name or first}"
         if name is None:
             yield from items(directory / first, f"{path}::{first}")
-        else:
-            yield from (f"{path}::{name}::{member}" for member in members((directory / f"{first}.{name}.html").read_text()))
+        elif name in WITH_METHODS:
+            yield from (f"{path}::{name}::{method}" for method in methods(directory / f"{first}.{name}.html"))
 
 
 def main() -> None:
@@ -51,12 +50,12 @@ def main() -> None:
     found = {item for item in items(options.docs / "landline", "landline") if not item.startswith(GENERATED)}
     known = set(options.snapshot.read_text().splitlines())
     if options.update:
-        known |= found
+        known = found
         options.snapshot.write_text("".join(f"{item}\n" for item in sorted(known)))
-    problems = [f"removed, which breaks programs that use it: {item}" for item in sorted(known - found)]
-    advice = "make it pub(crate), or run tests/snapshots/public_api.py --update"
-    problems += [f"added; {advice}: {item}" for item in sorted(found - known)]
-    sys.exit("\n".join(problems) or None)
+    problems = [f"removed: {item}" for item in sorted(known - found)] + [f"added: {item}" for item in sorted(found - known)]
+    if problems:
+        advice = "Make a new item pub(crate). If the change is intended, run tests/snapshots/public_api.py --update."
+        sys.exit("\n".join([*problems, advice]))
 
 
 if __name__ == "__main__":

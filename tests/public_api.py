@@ -1,1 +1,0 @@
-snapshots/public_api.py
