@@ -63,7 +63,7 @@ class Upgrades(Release):
 
         before = self.containers()
         with Traffic(self.address()) as traffic:
-            self.assertNotIn("WARNING", self.shell(manual("operating/upgrading.md", "Older Helm releases")[0]))
+            self.assertNotIn("WARNING", self.shell(manual("reference/upgrade-notes.md", "Older Helm releases")[0]))
             traffic.wait_for_progress()
             self.assertEqual(self.containers(), before)
             self.break_and_roll_back(values | WRONG_TAG, "ErrImageNeverPull")
