@@ -107,7 +107,7 @@ CELLS = [
         (Batch(5, (44,), (30_000,), gap=0.2), Batch(20, (4,), (30_000,), at=1, gap=0.2)),
         limit=5,
         broker="redis",
-        balancer="haproxy",
+        balancer="nginx-tcp",
         event="rolling-restart",
         event_at=25,
     ),
