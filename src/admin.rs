@@ -38,9 +38,10 @@ use futures::future::BoxFuture;
 use opentelemetry_proto::tonic::metrics::v1::Metric;
 use parking_lot::{Mutex, RwLock};
 
+#[cfg(test)]
+pub use self::families::markdown;
 pub use self::{
     auth::{Console, ConsoleOptions},
-    families::markdown,
     requests::{Call, Requests},
 };
 use crate::{

@@ -37,8 +37,8 @@ pub(crate) use claims::{ClaimSettings, Profile};
 pub(crate) use guard::AccessError;
 pub use guard::{Guard, Need};
 pub use keys::{KeyFile, KeysError, Registry};
-pub use limits::{Cost, Creating, Exceeded};
-pub(crate) use limits::{Meter, QuotaError};
+pub(crate) use limits::QuotaError;
+pub use limits::{Cost, Creating};
 pub use oidc::IssuerSpec;
 pub(crate) use policy::ACT_AS;
 pub use policy::{MEMBERS, ProjectPolicies, is_member};
@@ -249,14 +249,9 @@ impl Authenticator {
         self.mode
     }
 
-    /// From now on access tokens are given and taken, under the cluster's secret.
-    pub fn use_secret(&self, secret: &[u8]) {
-        let _ = self.tokens.set(Tokens::new(secret));
-    }
-
-    /// Like [`use_secret`](Self::use_secret), but follows a change of the cluster secret.
+    /// From now on, access tokens are issued and accepted under the cluster's secret.
     pub(crate) fn use_keyring(&self, keyring: Arc<crate::connector::secret::Keyring>) {
-        let _ = self.tokens.set(Tokens::Cluster(keyring));
+        let _ = self.tokens.set(Tokens(keyring));
     }
 
     /// Replaces the registry. The tokens of removed keys are rejected immediately.
@@ -484,18 +479,6 @@ impl Authenticator {
         let caller = self.check_provider(Unverified::decode(token)?, &self.audiences).await?;
         let remaining = caller.expires.unwrap_or_default().saturating_sub(jwt::now());
         Ok((token.to_owned(), remaining.clamp(1, LIFE_SECONDS)))
-    }
-}
-
-/// Reloads the registry whenever its file changes. Never returns.
-#[tracing::instrument(name = "key_reload", skip_all)]
-pub async fn follow_keys(authenticator: Arc<Authenticator>, path: PathBuf, changed: impl AsyncFnMut()) {
-    let mut changed = changed;
-    loop {
-        changed().await;
-        if let Err(error) = reload_keys(&authenticator, &path) {
-            tracing::warn!(%error, "{KEYS_NOT_RELOADED}");
-        }
     }
 }
 

@@ -129,10 +129,6 @@ impl Options {
 ///
 /// # Errors
 /// A text that says which call failed and why.
-pub async fn run(options: &Options) -> Result<Report, String> {
-    run_with(options, Consumers::default()).await
-}
-
 pub(crate) async fn run_with(options: &Options, consumers: Consumers) -> Result<Report, String> {
     if consumers.interleave_keys && !matches!(options.scenario, Scenario::Drain | Scenario::Ordered) {
         return Err("--interleave-keys applies only to the drain and ordered scenarios".into());

@@ -104,15 +104,6 @@ impl Target {
             .then_some("if it uses TLS, write https://")
     }
 
-    /// Connections that are opened at the first call and again whenever they break. At least one.
-    ///
-    /// # Errors
-    /// A file or an endpoint that is not legal. Whether there is a server shows at the first call.
-    pub fn connections(&self, count: usize) -> Result<Vec<Connection>, String> {
-        let dialer = self.configure().map_err(|error| error.to_string())?;
-        Ok((0..count.max(1)).map(|_| dialer.open()).collect())
-    }
-
     /// With `google_auth`, calls carry Google's Application Default Credentials.
     pub(crate) async fn dialer(&self, google_auth: bool) -> Result<Dialer, TargetError> {
         let dialer = self.configure()?;

@@ -56,7 +56,6 @@ pub(crate) use self::config::ConnectorConfig;
 pub use self::config::{ConnectorConfig as Options, Scope};
 pub(crate) use delivery::outage::OutageDetector;
 pub(crate) use delivery::seek::SeekBy;
-pub(crate) use delivery::{ack_id, dead_letter};
 pub use delivery::{pull, seek::SeekTo, session};
 pub(crate) use error::ConnectorError;
 pub use error::{AckFailure, ConnectorError as Error, SchemaViolation};

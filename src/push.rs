@@ -21,7 +21,7 @@ use std::{path::PathBuf, sync::Arc};
 use hyper_util::client::proxy::matcher::Matcher;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-pub use self::issuer::{Issuer, Page, has_page};
+pub use self::issuer::{Issuer, has_page};
 use self::{
     client::Client,
     delivery::{Endpoint, Outside},
@@ -57,16 +57,6 @@ impl Pusher {
     ///
     /// # Errors
     /// What keeps the HTTP client from being set up: no trusted certificates, or a file of them that can't be read.
-    pub fn new(
-        connector: Arc<Connector>,
-        issuer: Arc<Issuer>,
-        options: &Options,
-        stop: CancellationToken,
-    ) -> Result<Self, String> {
-        Self::with_proxies(connector, issuer, options, options.private_networks, Matcher::builder().build(), stop)
-    }
-
-    /// The same, with a separate choice for loopback addresses, and the proxy for each endpoint.
     pub(crate) fn with_proxies(
         connector: Arc<Connector>,
         issuer: Arc<Issuer>,

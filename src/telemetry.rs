@@ -18,16 +18,13 @@ use std::{
 use opentelemetry::InstrumentationScope;
 
 pub(crate) use self::context::inject;
+pub use self::tracer::{Batch, Facts, Operation, Tracer};
 pub(crate) use self::{
     collector::Collector,
     context::{caller, extract, with_caller},
     environment::Variables,
     pipeline::SpanPipeline,
     tracer::Origin,
-};
-pub use self::{
-    context::CREATED_BY,
-    tracer::{Batch, Facts, Operation, Tracer},
 };
 
 /// Where telemetry goes, and what of it.

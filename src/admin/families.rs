@@ -461,6 +461,7 @@ pub static PROCESS: [Fixed; 6] = [
 ];
 
 /// The table of metrics for operators. Those of the broker are the engine's own and follow by their prefix.
+#[cfg_attr(not(test), allow(dead_code, reason = "a test writes the manual with it"))]
 pub fn markdown() -> String {
     let mut table = String::from("| metric | type | labels | in Google Cloud | meaning |\n|---|---|---|---|---|\n");
     let mut row = |name: &str, kind: Kind, labels: &str, google: &str, about: &str| {

@@ -13,7 +13,7 @@ pub use self::packages::google::{iam::v1 as iam, pubsub::v1 as pubsub, rpc, r#ty
 pub use self::packages::{externalscaler, landline::v1 as landline};
 
 /// The packages as the generated code expects them to be nested.
-#[allow(missing_docs, clippy::all, clippy::unwrap_used)]
+#[allow(missing_docs, unnameable_types, clippy::all, clippy::unwrap_used)]
 mod packages {
     pub mod google {
         pub mod api {

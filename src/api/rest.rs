@@ -50,7 +50,7 @@ use crate::{
 };
 
 pub(super) use self::body::offload;
-pub use self::{routes::SetupError, shape::Shape, template::TemplateError};
+pub use self::{routes::SetupError, shape::Shape};
 
 /// What the root path answers; tools look for it to see whether the server is up.
 const ROOT_ANSWER: &str = "Ok";

@@ -44,6 +44,7 @@ impl Caller {
     }
 
     /// The subject of an identity provider. The e-mail address must have been verified there.
+    #[cfg(test)]
     pub fn subject(issuer: &str, subject: &str, email: Option<&str>, groups: &[String], expires: u64) -> Self {
         let mut more: Vec<_> = groups.iter().map(|group| format!("group:{group}")).collect();
         if let Some(email) = email {

@@ -1,15 +1,8 @@
 //! JSON Web Tokens (RFC 7519): read, checked and, for our own clients, signed.
 
-use std::{
-    fmt,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::time::{SystemTime, UNIX_EPOCH};
 
-use aws_lc_rs::{
-    encoding::{AsDer, Pkcs8V1Der},
-    rsa::KeyPair,
-    signature::{ECDSA_P521_SHA512_FIXED, UnparsedPublicKey},
-};
+use aws_lc_rs::signature::{ECDSA_P521_SHA512_FIXED, UnparsedPublicKey};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use jsonwebtoken::{
     Algorithm, AlgorithmFamily, DecodingKey, EncodingKey,
@@ -149,12 +142,7 @@ impl<'t> Unverified<'t> {
 
     /// Checks the signature; false also when the key is of another kind than the token says. Only then do the claims count.
     pub fn is_signed_by(&self, key: &PublicKey) -> bool {
-        self.verify(&match key {
-            PublicKey::Rsa { n, e } => DecodingKey::from_rsa_raw_components(n, e),
-            PublicKey::RsaInfo(der) => DecodingKey::from_rsa_der(der),
-            PublicKey::P256(point) | PublicKey::P384(point) => DecodingKey::from_ec_der(point),
-            PublicKey::Ed25519(key) => DecodingKey::from_ed_der(key),
-        })
+        self.verify(&DecodingKey::from_rsa_der(&key.0))
     }
 
     /// Checks the signature. The key's type limits the algorithm, so a public key is never used as an HMAC secret.
@@ -194,28 +182,9 @@ pub fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs())
 }
 
-/// A key that checks signatures. Which algorithms it may be used with follows from its kind, never from the token alone.
-#[derive(Clone, PartialEq, Eq)]
-pub enum PublicKey {
-    /// Modulus and exponent.
-    Rsa {
-        n: Vec<u8>,
-        e: Vec<u8>,
-    },
-    /// A `SubjectPublicKeyInfo` with an RSA key.
-    RsaInfo(Vec<u8>),
-    /// An uncompressed point on P-256.
-    P256(Vec<u8>),
-    /// An uncompressed point on P-384.
-    P384(Vec<u8>),
-    Ed25519(Vec<u8>),
-}
-
-impl fmt::Debug for PublicKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("PublicKey")
-    }
-}
+/// A `SubjectPublicKeyInfo` with an RSA key.
+#[derive(PartialEq, Eq)]
+pub struct PublicKey(pub(super) Vec<u8>);
 
 pub(super) fn base64url(text: &str) -> Option<Vec<u8>> {
     URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).ok()
@@ -267,14 +236,4 @@ impl SigningKey {
         jwk.common.public_key_use = Some(PublicKeyUse::Signature);
         Some(jwk)
     }
-}
-
-/// Signs claims with an RSA key as RS256. The key's id may be empty.
-///
-/// # Errors
-/// When the system has no random bytes, or the claims can't be written.
-pub fn sign(key: &KeyPair, key_id: &str, claims: &serde_json::Value) -> Result<String, String> {
-    let der: Option<Pkcs8V1Der<'_>> = key.as_der().ok();
-    let key = der.and_then(|der| SigningKey::from_pkcs8(key_id, der.as_ref())).ok_or("the private key is invalid")?;
-    key.sign(claims).map_err(|error| format!("cannot sign the token: {error}"))
 }

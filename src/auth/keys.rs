@@ -77,7 +77,7 @@ impl IssuedKey {
 
     /// The key itself.
     pub fn public_key(&self) -> Option<PublicKey> {
-        unpem(&self.public_key).map(PublicKey::RsaInfo)
+        unpem(&self.public_key).map(PublicKey)
     }
 }
 

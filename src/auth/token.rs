@@ -28,11 +28,7 @@ pub struct Statement {
 }
 
 /// Makes and reads access tokens.
-pub(super) enum Tokens {
-    /// With a secret that an embedding program has supplied.
-    Fixed(Vec<u8>),
-    Cluster(Arc<Keyring>),
-}
+pub(super) struct Tokens(pub Arc<Keyring>);
 
 /// Tokens have a key of their own, so that their MACs reveal nothing about others under the same secret.
 fn derive_key(secret: &[u8]) -> hmac::Key {
@@ -41,21 +37,12 @@ fn derive_key(secret: &[u8]) -> hmac::Key {
 }
 
 impl Tokens {
-    /// `secret` is the cluster's.
-    pub fn new(secret: &[u8]) -> Self {
-        Self::Fixed(secret.to_vec())
-    }
-
     fn current_key(&self) -> hmac::Key {
-        match self {
-            Self::Fixed(secret) => derive_key(secret),
-            Self::Cluster(keyring) => derive_key(keyring.current().as_bytes()),
-        }
+        derive_key(self.0.current().as_bytes())
     }
 
     fn previous_key(&self) -> Option<hmac::Key> {
-        let Self::Cluster(keyring) = self else { return None };
-        keyring.previous().map(|secret| derive_key(secret.as_bytes()))
+        self.0.previous().map(|secret| derive_key(secret.as_bytes()))
     }
 
     /// True for what looks like an access token of Landline.
@@ -95,7 +82,7 @@ mod tests {
 
     #[test]
     fn a_token_is_read_by_the_cluster_that_made_it_and_only_unchanged() {
-        let (own, other) = (Tokens::new(&[1; 32]), Tokens::new(&[2; 32]));
+        let (own, other) = (Tokens(Keyring::fixed(1)), Tokens(Keyring::fixed(2)));
         let statement = Statement { key: "k".into(), expires: 7 };
         let token = own.write(&statement);
         assert!(Tokens::is_own(&token));

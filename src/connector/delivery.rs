@@ -28,12 +28,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use self::{
-    channel::Channels,
-    dead_letter::{DeadLetterCounts, Forwarder},
-    outage::OutageDetector,
-    session::Replacements,
-};
+use self::{channel::Channels, dead_letter::Forwarder, outage::OutageDetector, session::Replacements};
 use super::{
     ConnectorConfig, observer::Observer, peers::Peers, publish::Publisher, resources::Resources, supervisor::Supervisor,
     transforms::Transforms,
@@ -59,7 +54,6 @@ pub(crate) struct Delivery {
     pub(super) draining: CancellationToken,
     /// Everything that must finish before the broker may be closed.
     pub(super) tasks: TaskTracker,
-    pub(super) dead_letters: DeadLetterCounts,
     pub(super) clock_moved: watch::Sender<()>,
 }
 
@@ -87,7 +81,6 @@ impl Delivery {
             outages: OutageDetector::default(),
             draining: supervisor.draining.clone(),
             tasks: supervisor.tasks.clone(),
-            dead_letters: DeadLetterCounts::default(),
             clock_moved: watch::Sender::default(),
         }
     }

@@ -60,7 +60,7 @@ pub struct Name<K> {
     kind: PhantomData<fn() -> K>,
 }
 
-/// A name that does not follow the rules; carries the name as it was given, [clipped].
+/// A name that does not follow the rules; carries the name as it was given, shortened if it is long.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "Invalid resource name given (name={0}). Refer to https://cloud.google.com/pubsub/docs/pubsub-basics#resource_names for more information."

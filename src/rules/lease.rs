@@ -1,10 +1,10 @@
 //! How long leases last.
 
-use crate::model::limits::{MAX_ACK_DEADLINE_SECONDS, MIN_ACK_DEADLINE_SECONDS};
+use crate::model::limits::MAX_ACK_DEADLINE_SECONDS;
 
 /// A deadline that is not allowed, with the smallest one that would be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DeadlineError {
+pub(crate) struct DeadlineError {
     pub passed: i32,
     pub low: u32,
 }
@@ -22,15 +22,7 @@ pub fn extension_ms(seconds: i32, floor: u32) -> Result<u64, DeadlineError> {
     }
 }
 
-/// Checks the lease length a stream asks for: 10 to 600 seconds. Answers milliseconds.
-///
-/// # Errors
-/// [`DeadlineError`].
-pub fn stream_deadline_ms(seconds: i32) -> Result<u64, DeadlineError> {
-    bounded_deadline_ms(seconds, MIN_ACK_DEADLINE_SECONDS)
-}
-
-/// The same with another minimum.
+/// Checks the lease length that a stream asks for, from `low` to 600 seconds. Returns milliseconds.
 pub(crate) fn bounded_deadline_ms(seconds: i32, low: u32) -> Result<u64, DeadlineError> {
     match u32::try_from(seconds) {
         Ok(value) if (low..=MAX_ACK_DEADLINE_SECONDS).contains(&value) => Ok(u64::from(value) * 1000),
@@ -69,10 +61,10 @@ mod tests {
 
     #[test]
     fn a_stream_leases_for_ten_to_six_hundred_seconds() {
-        assert_eq!(stream_deadline_ms(10), Ok(10_000));
-        assert_eq!(stream_deadline_ms(600), Ok(600_000));
+        assert_eq!(bounded_deadline_ms(10, 10), Ok(10_000));
+        assert_eq!(bounded_deadline_ms(600, 10), Ok(600_000));
         for passed in [-1, 0, 9, 601] {
-            assert_eq!(stream_deadline_ms(passed), Err(DeadlineError { passed, low: 10 }));
+            assert_eq!(bounded_deadline_ms(passed, 10), Err(DeadlineError { passed, low: 10 }));
         }
     }
 

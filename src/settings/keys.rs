@@ -666,6 +666,7 @@ pub(crate) fn file_paths(config: &Config) -> impl Iterator<Item = (&'static Key,
 }
 
 /// The manual's table of settings.
+#[cfg_attr(not(test), allow(dead_code, reason = "a test writes the manual with it"))]
 pub fn markdown() -> String {
     let defaults = Config::default();
     let mut table = String::from("| Setting | Default | Values | Description |\n|---|---|---|---|\n");

@@ -35,17 +35,6 @@ impl Watched {
         Self { paths, seen }
     }
 
-    /// Resolves when some file holds something else than when it was last seen. A file that can't be read counts as
-    /// unchanged: it is about to be replaced.
-    pub async fn changed(&mut self) {
-        loop {
-            tokio::time::sleep(INTERVAL).await;
-            if self.look().is_changed {
-                return;
-            }
-        }
-    }
-
     /// Makes the next look find a change.
     pub(crate) fn unseen(mut self) -> Self {
         self.seen.fill(Some(vec![0]));

@@ -87,15 +87,6 @@ impl Gate {
         Ok((request, creating))
     }
 
-    /// Lets the first request of a stream in.
-    pub async fn admit_stream<T: Guarded>(&self, caller: &Caller, first: &T) -> Result<(), Status> {
-        if self.is_open() {
-            return Ok(());
-        }
-        self.authorize(caller, first).await?;
-        self.charge(caller, first).await.map(|_| ())
-    }
-
     async fn authorize(&self, caller: &Caller, request: &impl Guarded) -> Result<(), Status> {
         serving(request.rpc(), self.check(caller, |ask| request.needs(ask))).await
     }

@@ -59,9 +59,10 @@ use std::{
 
 use bytes::Bytes;
 
-pub use types::{
-    AppendKind, Appended, Body, DEFAULT_MAX_PENDING_BYTES, DEFAULT_SEGMENT_BYTES, Durability, Location, LogError, LogOptions,
-    MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES, OnDurable, Usage,
+pub use types::Durability;
+pub(crate) use types::{
+    AppendKind, Appended, Body, DEFAULT_SEGMENT_BYTES, Location, LogError, LogOptions, MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES,
+    OnDurable, Usage,
 };
 
 #[cfg(test)]
@@ -90,17 +91,8 @@ enum Backend {
 }
 
 impl Log {
-    /// Opens or creates a log and hands the header and the bodies' locations of every record that ends after `after` to
-    /// `visit`: `after` is the position that the caller's checkpoint covers, `None` repeats everything. Blocks. The
-    /// directory stays locked until the log is closed or dropped.
-    ///
-    /// A torn tail, which a crash in the middle of a write leaves, is cut with a warning. A corrupt body does not
-    /// prevent the start: [`read`](Self::read) reports it.
-    ///
-    /// # Errors
-    /// [`LogError::Damaged`] when something that was durable can't be read back, files are missing or of a newer format;
-    /// [`LogError::Unavailable`] when the directory can't be used, an option is out of range or another process has the log;
-    /// whatever `visit` answers.
+    /// [`open_on`](Self::open_on) the file system.
+    #[cfg(test)]
     pub fn open(
         options: LogOptions,
         after: Option<u64>,
@@ -109,7 +101,17 @@ impl Log {
         Self::open_on(&Volume::os(), options, after, visit)
     }
 
-    /// [`open`](Self::open) on a given volume.
+    /// Opens or creates a log and hands the header and the bodies' locations of every record that ends after `after` to
+    /// `visit`: `after` is the position that the caller's checkpoint covers, `None` repeats everything. Blocks. The
+    /// directory stays locked until the log is closed or dropped.
+    ///
+    /// A torn tail, which a crash in the middle of a write leaves, is cut with a warning. A corrupt body does not
+    /// prevent the start: [`read_each`](Self::read_each) reports it.
+    ///
+    /// # Errors
+    /// [`LogError::Damaged`] when something that was durable can't be read back, files are missing or of a newer format;
+    /// [`LogError::Unavailable`] when the directory can't be used, an option is out of range or another process has the log;
+    /// whatever `visit` answers.
     pub(crate) fn open_on(
         volume: &Volume,
         options: LogOptions,
@@ -210,6 +212,7 @@ impl Log {
     /// # Errors
     /// [`LogError::Damaged`] naming file and offset, also when the segment was trimmed; [`LogError::Unavailable`] for what
     /// could not be written.
+    #[cfg(test)]
     pub async fn read(&self, locations: &[Location]) -> Result<Vec<Bytes>, LogError> {
         match &self.backend {
             Backend::Memory(memory) => memory.read(locations),
@@ -217,7 +220,7 @@ impl Log {
         }
     }
 
-    /// Like [`read`](Self::read), but a body that is corrupt or whose segment is gone is `None` and does not affect the
+    /// Reads bodies. A body that is corrupt or whose segment is gone is `None` and does not affect the
     /// others. An I/O error may be transient, so it fails the call instead.
     pub(crate) async fn read_each(&self, locations: &[Location]) -> Result<Vec<Option<Bytes>>, LogError> {
         match &self.backend {
@@ -285,6 +288,7 @@ impl Log {
     }
 
     /// Up to where the log is durable.
+    #[cfg(test)]
     pub fn durable_position(&self) -> u64 {
         match &self.backend {
             Backend::Memory(memory) => memory.position(),

@@ -31,7 +31,7 @@ use redis::{Cmd, Value, aio::PubSub};
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
-pub use self::{
+pub(crate) use self::{
     blocking::Dedicated,
     listener::Heard,
     replication::Mark,

@@ -1,13 +1,7 @@
 //! Forwards messages that reached their last delivery attempt. Every node does it; the broker gives each dead letter to one
 //! of them for a while.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep};
@@ -60,25 +54,6 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(HOLD.as_secs() + 5);
 /// On a full broker, a seek waits this long for another forwarder, whose batch may still fit into the reserve.
 const FLUSH_STALL: Duration = Duration::from_secs(2);
 const FLUSH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(500));
-
-/// Counts of dead letters since the start of this node.
-#[derive(Debug, Default)]
-pub struct DeadLetterCounts {
-    forwarded: AtomicU64,
-    failed: AtomicU64,
-}
-
-impl DeadLetterCounts {
-    /// Messages published to a dead-letter topic.
-    pub fn forwarded(&self) -> u64 {
-        self.forwarded.load(Ordering::Relaxed)
-    }
-
-    /// Messages that could not be, and went back to their subscription.
-    pub fn failed(&self) -> u64 {
-        self.failed.load(Ordering::Relaxed)
-    }
-}
 
 /// The result of forwarding one batch.
 enum Forwarded {
@@ -270,7 +245,6 @@ impl Delivery {
             }
         };
         if rejection.is_some() {
-            add(&self.dead_letters.failed, batch.messages.len() as u64);
             add(&channel.meter.dead_letters_returned, batch.messages.len() as u64);
         }
         let verdict = if rejection.is_some() { Verdict::Nack(broker::Backoff::None) } else { Verdict::Forwarded };
@@ -325,7 +299,6 @@ impl Delivery {
         }
         let channel = self.channel(&source.queue);
         let count = messages.len();
-        add(&self.dead_letters.forwarded, count as u64);
         add(&channel.meter.dead_lettered, count as u64);
         channel.activity.dead_lettered(count, self.broker.now_ms());
         self.observer.traffic.add(source.queue.incarnation, Flow::DeadLettered, count);

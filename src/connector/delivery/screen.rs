@@ -7,7 +7,6 @@ use bytes::Bytes;
 use super::{
     Delivery,
     batch::{LeaseBatch, Verdict},
-    pull::PULL,
 };
 use crate::{
     broker::{Backoff, EngineError, Leased},

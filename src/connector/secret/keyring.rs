@@ -69,6 +69,11 @@ impl Keyring {
         Ok(keyring)
     }
 
+    #[cfg(test)]
+    pub fn fixed(byte: u8) -> Arc<Self> {
+        Arc::new(Self { generations: Generation::new(Secret([byte; super::SECRET_BYTES])), previous: Mutex::default() })
+    }
+
     /// The secret to sign with.
     pub fn current(&self) -> &Secret {
         &self.generations.last().secret

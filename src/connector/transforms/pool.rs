@@ -32,7 +32,7 @@ const MAX_ABANDONED: usize = 16;
 
 /// No worker became available in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Busy;
+pub(crate) struct Busy;
 
 /// Every job waits for a worker slot in the name of its `owner`, a resource or a project.
 pub struct Interpreters {

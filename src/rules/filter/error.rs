@@ -13,6 +13,7 @@ pub enum FilterError {
     Syntax { position: usize, expected: Expected, found: Found },
 }
 
+#[cfg(test)]
 impl FilterError {
     /// The byte at which the text leaves the grammar; of a text that is too long, the first byte beyond the limit.
     pub fn position(&self) -> usize {

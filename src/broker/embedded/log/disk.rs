@@ -139,6 +139,7 @@ impl Disk {
         self.shared.head.lock().position
     }
 
+    #[cfg(test)]
     pub fn durable_position(&self) -> u64 {
         self.shared.durable.reached()
     }

@@ -126,6 +126,7 @@ impl Memory {
         self.state.read().position
     }
 
+    #[cfg(test)]
     pub fn read(&self, locations: &[Location]) -> Result<Vec<Bytes>, LogError> {
         let state = self.state.read();
         locations.iter().map(|location| state.read(*location)).collect()

@@ -56,6 +56,7 @@ fn group(locations: &[Location]) -> Vec<Group> {
 }
 
 impl Disk {
+    #[cfg(test)]
     pub async fn read(&self, locations: &[Location]) -> Result<Vec<Bytes>, LogError> {
         self.read_with(locations, |body| body).await
     }

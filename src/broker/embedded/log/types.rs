@@ -98,7 +98,7 @@ pub struct Usage {
 
 /// Why the log did not do what was asked.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum LogError {
+pub(crate) enum LogError {
     /// Only the reserve is left, or not even that, or the record does not fit into a segment. Nothing was appended.
     #[error("{0}")]
     Full(String),

@@ -4,7 +4,7 @@ use redis::{Cmd, Pipeline, RedisError, Value, aio::MultiplexedConnection};
 
 /// Why a call failed.
 #[derive(Debug, Clone)]
-pub enum Failure {
+pub(crate) enum Failure {
     /// It never reached a server.
     Unsent(String),
     /// It was sent and the answer never came: it was carried out or not.

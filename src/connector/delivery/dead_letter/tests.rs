@@ -1,3 +1,5 @@
+use std::sync::atomic::Ordering::Relaxed;
+
 use super::*;
 use crate::{
     broker::conformance::Shorthand,
@@ -25,6 +27,12 @@ async fn exhaust(rig: &Rig, sub: &SubscriptionName) -> Vec<u32> {
     seen
 }
 
+/// The dead letters that were forwarded, and those that went back to the subscription.
+async fn counts(rig: &Rig, sub: &SubscriptionName) -> (u64, u64) {
+    let channel = rig.connector.delivery.channel(&rig.connector.resources.subscription(sub).await.unwrap().queue);
+    (channel.meter.dead_lettered.load(Relaxed), channel.meter.dead_letters_returned.load(Relaxed))
+}
+
 fn attributes(delivered: &Delivered) -> std::collections::BTreeMap<String, String> {
     EncodedMessage::scan_system(delivered.message.clone()).unwrap().attribute_map()
 }
@@ -44,7 +52,7 @@ async fn an_exhausted_message_moves_to_the_dead_letter_topic() {
     assert_eq!(attributes["CloudPubSubDeadLetterSourceSubscription"], "sub");
     assert_eq!(attributes["CloudPubSubDeadLetterSourceSubscriptionProject"], "p1");
     eventually(|| async { rig.backlog(&sub).await == 0 }).await;
-    assert_eq!((rig.connector.delivery.dead_letters.forwarded(), rig.connector.delivery.dead_letters.failed()), (1, 0));
+    assert_eq!(counts(&rig, &sub).await, (1, 0));
 }
 
 #[tokio::test]
@@ -72,7 +80,7 @@ async fn without_its_topic_a_dead_letter_goes_on_cycling_until_there_is_one_agai
     // Not lost: delivered once more.
     let again = rig.pull_soon(&sub).await;
     assert_eq!(again.delivery_attempt, 6);
-    assert_eq!(rig.connector.delivery.dead_letters.failed(), 1);
+    assert_eq!(counts(&rig, &sub).await.1, 1);
     let other = rig.topic("other").await;
     let watch = rig.subscription_on("watch", "other", |_| {}).await;
     rig.update(&sub, |s| s.dead_letter_policy = policy(&other)).await;
@@ -89,7 +97,7 @@ async fn a_dead_letter_topic_may_be_the_subscriptions_own_topic() {
     rig.publish(&["loop"]).await;
     for round in 1..=2 {
         assert_eq!(exhaust(&rig, &sub).await, [1, 2, 3, 4, 5]);
-        eventually(|| async { rig.connector.delivery.dead_letters.forwarded() == round }).await;
+        eventually(|| async { counts(&rig, &sub).await.0 == round }).await;
     }
     assert_eq!(attributes(&rig.pull_soon(&sub).await).len(), 4);
 }

@@ -20,9 +20,7 @@ async fn an_acknowledged_message_does_not_come_back() {
 #[tokio::test]
 async fn an_ack_id_of_a_later_version_is_retryable_and_does_not_fail_the_others() {
     let later = "eyJ2IjoyLCJ4IjoiIn0".to_owned(); // {"v":2,"x":""}
-    for (exactly_once, expected) in
-        [(false, Error::from(undecided())), (true, Error::AckIds(vec![(later.clone(), AckFailure::Transient)]))]
-    {
+    for (exactly_once, expected) in [(false, undecided()), (true, Error::AckIds(vec![(later.clone(), AckFailure::Transient)]))] {
         let rig = Rig::new().await;
         let sub = rig.subscription("sub", |s| s.enable_exactly_once_delivery = exactly_once).await;
         rig.publish(&["a"]).await;

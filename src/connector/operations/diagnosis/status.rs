@@ -8,8 +8,7 @@ use std::{collections::HashMap, sync::Arc};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Cause, Consumers, DeadLetterTopic, Diagnosis, ERROR, Facts, Finding, Reveal, TopicState, causes, labels,
-    redis_stream::RedisStream,
+    Cause, Consumers, DeadLetterTopic, Diagnosis, ERROR, Facts, Finding, Reveal, TopicState, causes, redis_stream::RedisStream,
 };
 use crate::{
     broker::QueueStats,
