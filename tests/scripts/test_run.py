@@ -16,8 +16,8 @@ class Run(unittest.TestCase):
         for name in ("bin", "tests/support"):
             (self.root / name).mkdir(parents=True)
         shutil.copytree(ROOT / "tests/steps", self.root / "tests/steps")
-        for name in ("run", "support/tools.sh", "simulate"):
-            shutil.copy(ROOT / "tests" / name, self.root / "tests" / name, follow_symlinks=False)
+        for name in ("run", "support/tools.sh"):
+            shutil.copy(ROOT / "tests" / name, self.root / "tests" / name)
         for name in ("bash", "dirname", "realpath", "cat", "cut", "sort", "mktemp", "rm", "sleep"):
             (self.root / "bin" / name).symlink_to(str(shutil.which(name)))
         for name in ("cc", "cargo", "cargo-nextest", "redis-server"):

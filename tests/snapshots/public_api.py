@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
 """Compares the library's public items, as rustdoc lists them, with tests/snapshots/public-api.txt.
 
-Run it after `cargo doc --no-deps --lib`. `--update` rewrites the list. It has the types and functions, and the methods of the types
-that open or run a node. The documentation's examples check signatures, and the descriptor test checks the generated protocol types.
+Run it after `cargo doc --no-deps --lib`. `--update` rewrites the list. It has the types and functions, and the methods of the
+types that open or run a node. The documentation's examples check signatures, and the descriptor test checks the generated
+protocol types.
 """
 
 import argparse
