@@ -92,6 +92,7 @@ pub fn fields(resource: &Resource, have: &Map<String, Value>) -> (Vec<Change>, M
 }
 
 /// Whether a label holds messages back for an operator or an unfinished command, so that only a change that names it may remove it.
+/// Without a cutover's pause, for example, mirrored messages would overtake the backlog that it is copying.
 pub(crate) fn is_hold(key: &str, value: &Value) -> bool {
     key == PAUSE_LABEL || key == INCOMPLETE_LABEL || key == PAUSED_LABEL && *value == "true"
 }
@@ -100,15 +101,12 @@ pub(crate) fn is_hold(key: &str, value: &Value) -> bool {
 fn keep_labels(resource: &Resource, have: &Value, want: &mut Value) {
     let keeps_own = resource.named.iter().any(|field| field == KEEPS_OWN_LABELS);
     for (key, value) in have.as_object().into_iter().flatten() {
-        // Without the pause, mirrored messages would overtake the backlog that a cutover is copying.
-        let is_temporary = key == PAUSE_LABEL || key == INCOMPLETE_LABEL;
-        if (is_temporary || keeps_own && key.starts_with(labels::PREFIX)) && want.get(key).is_none() {
+        if (is_hold(key, value) || keeps_own && key.starts_with(labels::PREFIX)) && want.get(key).is_none() {
             want[key] = value.clone();
         }
     }
 
-    let keeps_pause = want.get(PAUSED_LABEL).is_none() || resource.named.iter().any(|field| field == KEEPS_PAUSE);
-    if have[PAUSED_LABEL] == "true" && keeps_pause {
+    if have[PAUSED_LABEL] == "true" && resource.named.iter().any(|field| field == KEEPS_PAUSE) {
         want[PAUSED_LABEL] = "true".into();
     }
 }
