@@ -157,7 +157,9 @@ impl Measurer {
             let figures = self.add_up(&shares, limits, monitor.broker.now_ms());
             let is_near_limit =
                 |project: &str| figures.usage.get(project).is_some_and(|usage| is_near(*usage, limits.of(project)));
-            let Some(oldest) = self.kept_changes.iter().position(|change| is_near_limit(change.project())) else {
+            // The deletion of an empty subscription takes no space, so it stays even if it is seen before it has ended.
+            let makes_way = |change: &RecordedChange| change.bytes() > 0 && is_near_limit(change.project());
+            let Some(oldest) = self.kept_changes.iter().position(makes_way) else {
                 return Ok(figures);
             };
 
