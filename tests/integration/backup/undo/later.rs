@@ -35,7 +35,8 @@ async fn a_purge_that_removed_nothing_is_not_undone_as_an_earlier_change(backend
     tokio::time::sleep(PAUSE).await;
     seek(&api, "again", 5).await;
     seek(&api, "replayed", -3600).await;
-    for (id, time) in [("constant", &far), ("replaced", &now), ("retried", &now)] {
+    seek(&api, "replaced", 5).await;
+    for (id, time) in [("constant", &far), ("retried", &now)] {
         seek_to(&api, id, time).await;
     }
     assert_eq!(undo_json(&fixture, ""), changes);
@@ -64,7 +65,7 @@ async fn the_plan_warns_of_messages_that_are_back_already(backend: Backend) {
     call(&api, "PUT", "snapshots/before", json!({"subscription": api.subscription("snapshot")})).await;
     succeeds(&mut landline(&fixture, &["backup", "--out", "archive", "--admin", &fixture.admins[0]]));
 
-    for id in ids {
+    for id in ids.into_iter().filter(|id| *id != "replaced") {
         seek(&api, id, 5).await;
     }
     api.delete_subscription(&api.subscription("replaced")).await;
