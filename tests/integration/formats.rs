@@ -62,7 +62,13 @@ async fn on_postgres(directory: &Path) -> Store<OnPostgres> {
         assert!(restored.status.success(), "{}", String::from_utf8_lossy(&restored.stderr));
         set_clock(&database, clock.load(Ordering::Acquire));
 
-        let env = [("BROKER_URL", database.url()), ("PORT", ports::reserve().to_string()), ("ADMIN_ADDRESS", String::new())];
+        let env = [
+            ("BROKER_URL", database.url()),
+            ("PORT", ports::reserve().to_string()),
+            ("ADMIN_ADDRESS", String::new()),
+            // Each step of the clock is an outage. This leaves no time for a grace after it.
+            ("MAX_ACK_EXTENSION_SECONDS", "1".into()),
+        ];
         let env = env.map(|(key, value)| (format!("CONNECTORS_GCP_{key}"), value)).into();
         let node = Node::start(NodeSpec { wrapper: Vec::new(), env, log: directory.join("node.log") }).unwrap();
         OnPostgres { node: Mutex::new(node), database }
