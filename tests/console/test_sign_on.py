@@ -137,7 +137,8 @@ class OnRedis(unittest.TestCase):
         token = page.locator("#delivery [name=csrf]")
         earlier = token.input_value()
 
-        # The provider still knows the user.
+        # A session that replaces a current one keeps its token, so this one must be lost. The provider still knows the user.
+        page.context.clear_cookies(name="landline_console")
         other = page.context.new_page()
         other.goto(f"{self.urls[0]}/login/start")
         expect(other.locator(".session")).to_contain_text("shop@shop.example")
