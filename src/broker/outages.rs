@@ -27,6 +27,8 @@ pub(crate) const GRACE_MS: u64 = 60_000;
 const DOUBT_MS: u64 = 2000;
 /// Nodes can be in doubt for some seconds after an outage has ended.
 const AFTERMATH_MS: u64 = 10_000;
+/// An outage that ends further in the future is from before the clock was set back, and no longer counts.
+const SKEW_MS: u64 = 10_000;
 /// Engines round deadlines up by this much at most.
 const SPAN_MS: u64 = 50;
 
@@ -76,7 +78,7 @@ impl Service {
                 end_ms - end_ms.saturating_sub(leased_at_ms) % 1000
             }
         };
-        let outages = self.outages.iter().filter(|outage| leased_at_ms < outage.ended_ms);
+        let outages = self.outages.iter().filter(|outage| leased_at_ms < outage.ended_ms && outage.ended_ms <= now_ms + SKEW_MS);
 
         let has_had_grace = outages.clone().any(|outage| deadline_for(outage.grace_end_ms()) == deadline_at_ms);
         if has_had_grace || is_node_session(session) {

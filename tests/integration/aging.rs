@@ -141,7 +141,7 @@ async fn steps_of_a_nodes_clock_end_no_lease_and_delete_nothing(backend: Backend
     assert_eq!(api.pull(&idle, 200).await.len(), 200);
 }
 
-/// With a retention of 600 s, messages are delivered at 599 s but not at 601 s; a subscription with the default retention still
+/// With a retention of 600 s, messages are delivered at 590 s but not at 601 s; a subscription with the default retention still
 /// has them.
 async fn messages_past_their_retention_are_gone(backend: Backend) {
     let server = Aging::start(backend);
@@ -150,9 +150,11 @@ async fn messages_past_their_retention_are_gone(backend: Backend) {
     let long = api.create_subscription("long", &topic).await;
     api.publish_texts(&topic, &["waiting", "leased"]).await;
     let leased = api.pull(&short, 1).await;
-    server.now_is(599);
-    // The lease has expired long ago, the message has not.
-    assert_eq!(api.pull(&short, 2).await.len(), 2);
+    server.now_is(590);
+    // A step of the clock counts as an outage, so the lease lasts until it is nacked.
+    assert_eq!(api.pull_now(&short, 2).await.len(), 1);
+    api.nack(&short, &leased).await;
+    assert_eq!(api.pull(&short, 1).await.len(), 1);
     server.now_is(601);
     api.assert_drained(&topic, &short).await;
     api.extend(&short, &leased, 600).await;

@@ -14,6 +14,7 @@ macro_rules! tests {
             a_lease_gets_a_second_grace_only_after_an_extension,
             acks_extensions_nacks_and_seeks_work_during_the_grace,
             the_grace_ends_at_the_longest_life,
+            an_outage_from_before_the_clock_was_set_back_spares_nothing,
             a_spared_lease_holds_its_key,
             a_node_in_doubt_keeps_leases_until_it_knows,
         );
@@ -150,6 +151,18 @@ pub async fn the_grace_ends_at_the_longest_life(rigs: Rigs) {
     assert!(take(&rig, &queue).await.is_empty());
     rig.pass(200);
     assert_eq!(take(&rig, &queue).await, ["read", "unread"]);
+}
+
+pub async fn an_outage_from_before_the_clock_was_set_back_spares_nothing(rigs: Rigs) {
+    let mut rig = rigs.start().await;
+    let queue = rig.queue(1, |_| {}).await;
+    let outages = vec![Outage { began_ms: 0, ended_ms: rig.now_ms() + 3_600_000 }];
+    History { service: Service { outages, ..Service::default() } }.end_doubt(&rig);
+
+    rig.publish(&["m"]).await;
+    rig.pull(&queue, 1).await;
+    rig.pass(10_100);
+    assert_eq!(take(&rig, &queue).await, ["m"]);
 }
 
 pub async fn a_spared_lease_holds_its_key(rigs: Rigs) {

@@ -13,6 +13,8 @@ local min = math.min
 
 -- As in src/broker/session.rs.
 local NODE_SESSION, NODE_SESSIONS = 0xa5c, 1048576
+-- As in src/broker/outages.rs.
+local SKEW_MS = 10000
 -- While a shard of a Cluster is down, every node is in doubt. The other shards keep their leases only this long.
 local MAX_DOUBT_MS = 30000
 -- How often a queue whose leases are kept in doubt is looked at.
@@ -75,7 +77,7 @@ local function grace_of(q, lease)
 
     local spared = 0
     for _, outage in ipairs(service) do
-        if lease.at < outage.ended then
+        if lease.at < outage.ended and outage.ended <= q.now + SKEW_MS then
             local deadline = deadline_for(service, lease, outage.grace_end)
             if deadline == lease.deadline then return nil end
             if lease.deadline > outage.began then spared = deadline end
