@@ -41,5 +41,5 @@ pub(crate) type Remote = Caller<crate::api::rest::Rest<crate::client::Connection
 
 /// True for a resource that `mirror` or `cutover` created for its own use.
 pub(crate) fn is_helper(resource: &serde_json::Value) -> bool {
-    resource["labels"].get(crate::model::migration::HELPER_LABEL).is_some()
+    resource["labels"].get(crate::model::labels::HELPER_LABEL).is_some()
 }

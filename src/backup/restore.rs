@@ -20,8 +20,7 @@ use crate::{
         bulk::{Attempts, Batch, Holder},
     },
     connector::{addressed, data_id, export::Stored, record},
-    model::EncodedMessage,
-    rules::controls::PAUSED_LABEL,
+    model::{EncodedMessage, labels::PAUSED_LABEL},
 };
 
 pub(crate) struct Restored {

@@ -35,7 +35,7 @@ use super::{
 };
 use crate::{
     broker::{Append, AppendOptions, Engine, EngineError, QueueRef},
-    model::{EncodedMessage, SubscriptionName, budget::Reservation, incomplete::INCOMPLETE_LABEL, meter::add},
+    model::{EncodedMessage, SubscriptionName, budget::Reservation, labels::INCOMPLETE_LABEL, meter::add},
 };
 
 pub(crate) struct Publisher {

@@ -31,12 +31,12 @@ use self::{delivery::Delivery, end::End, plan::Situation, record::Record, stage:
 use super::{
     endpoints::Endpoints,
     error::{Error, Result},
-    finish::FINISHING_LABEL,
     resource::{is_name, renamed},
     side::Role,
     subscription::mirror_subscription,
 };
 use crate::{
+    model::labels::FINISHING_LABEL,
     resources::import::{endpoints::EndpointMap, parse_project},
     stderr::note,
 };

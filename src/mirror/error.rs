@@ -7,10 +7,15 @@ use std::{io, path::PathBuf};
 
 use tonic::Status;
 
-use super::{grpc::text, names::Unmapped, side::Role, subscription::DESTINATION_LABEL, watermark::Unacknowledged};
+use super::{grpc::text, names::Unmapped, side::Role, watermark::Unacknowledged};
 use crate::{
-    api::proto::rpc::Code, client::TargetError, model::migration::AUDIT_HEADER, resources::Failure,
-    rules::controls::DELIVER_AT_LABEL,
+    api::proto::rpc::Code,
+    client::TargetError,
+    model::{
+        labels::{DELIVER_AT_LABEL, DESTINATION_LABEL},
+        migration::AUDIT_HEADER,
+    },
+    resources::Failure,
 };
 
 const USE_CONSUME: &str = "add --consume to read the subscription itself";

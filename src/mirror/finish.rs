@@ -16,8 +16,7 @@ use super::{
     resource::{Purpose, is_helper},
     runner::{Directions, copy_routes},
 };
-pub(super) use crate::model::labels::FINISHING_LABEL;
-use crate::model::resource::Labels;
+use crate::model::{labels::FINISHING_LABEL, resource::Labels};
 
 /// How far earlier runs of the command have come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

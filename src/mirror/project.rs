@@ -12,11 +12,12 @@ use super::{
     resource::{is_helper, label, project_of, renamed},
     routes::Route,
     side::Side,
-    subscription::{
-        self, DESTINATION_LABEL, MirrorSubscription, check_direction, check_not_chained, destination_digest, mirror_subscription,
-    },
+    subscription::{self, MirrorSubscription, check_direction, check_not_chained, destination_digest, mirror_subscription},
 };
-use crate::api::proto::pubsub::{Snapshot, Subscription, Topic};
+use crate::{
+    api::proto::pubsub::{Snapshot, Subscription, Topic},
+    model::labels::DESTINATION_LABEL,
+};
 
 const CONCURRENCY: usize = 16;
 

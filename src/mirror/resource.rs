@@ -6,7 +6,7 @@ use prost_types::FieldMask;
 
 use crate::{
     api::proto::pubsub::{ExpirationPolicy, Subscription},
-    model::{migration::HELPER_LABEL, resource::Labels},
+    model::{labels::HELPER_LABEL, resource::Labels},
     resources::import::rename,
 };
 

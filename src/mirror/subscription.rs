@@ -7,11 +7,10 @@ use super::{
     resource::{NEVER_EXPIRES, Purpose, duration, label, millis, retention, sibling},
     side::{Role, Side},
 };
-pub(super) use crate::model::labels::DESTINATION_LABEL;
 use crate::{
     api::proto::{pubsub::Subscription, rpc::Code},
     model::{
-        labels::{GENERATION_LABEL, SIDE_LABEL, SINCE_LABEL},
+        labels::{DESTINATION_LABEL, GENERATION_LABEL, SIDE_LABEL, SINCE_LABEL},
         migration::digest,
         resource::Labels,
     },

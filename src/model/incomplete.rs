@@ -1,7 +1,5 @@
 //! The label of a topic that accepts no message yet, because its subscriptions are still being created.
 
-pub use super::labels::INCOMPLETE_LABEL;
-
 /// The values say which command removes the label. `apply` also stands for a preload.
 pub const BY_APPLY: &str = "apply";
 pub const BY_RESTORE: &str = "restore";

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
-pub use super::labels::{BACKLOG_LABEL, HELPER_LABEL, PAUSE_LABEL};
 use super::{EncodedMessage, SchemaName};
 
 /// The attribute of a mirrored message. Its value is the topic that the message was copied into.

@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::Kind;
 use crate::{
     api::proto::FILE_DESCRIPTOR_SET,
-    rules::controls::PAUSED_LABEL,
+    model::labels::PAUSED_LABEL,
     text_file::{
         scalar::{self, same_name},
         yaml::{Content, Node},

@@ -5,10 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value, json};
 
 use super::document::{Kind, Resource};
-use crate::{
-    model::{incomplete::INCOMPLETE_LABEL, labels, migration::PAUSE_LABEL},
-    rules::controls::{DELIVER_AT_LABEL, PAUSED_LABEL},
-};
+use crate::model::labels::{self, DELIVER_AT_LABEL, INCOMPLETE_LABEL, PAUSE_LABEL, PAUSED_LABEL};
 
 /// Fields that are replaced as a whole; of the others, only the parts that the file names are compared and changed.
 pub(super) const WHOLE: [&str; 4] = ["labels", "expirationPolicy", "pushConfig", "messageTransforms"];

@@ -16,7 +16,7 @@ use super::{Kind, coerce::coerce, document::KEEP_LABELS_KEY};
 use crate::{
     model::{
         access::{PermissionSet, is_custom_role, is_policy_member},
-        migration::PAUSE_LABEL,
+        labels::PAUSE_LABEL,
     },
     text_file::{self, yaml::Node},
 };

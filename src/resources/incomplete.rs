@@ -11,10 +11,7 @@ use tonic::body::Body;
 use tower::Service;
 
 use super::{Action, Caller, Change, Failure, Kind, Plan, Step, plan::CONCURRENCY};
-use crate::model::{
-    incomplete::{BY_APPLY, INCOMPLETE_LABEL},
-    limits::MAX_LABELS,
-};
+use crate::model::{incomplete::BY_APPLY, labels::INCOMPLETE_LABEL, limits::MAX_LABELS};
 
 /// The names of the topics that have the label once a plan is carried out.
 pub(crate) struct IncompleteTopics(pub Vec<String>);

@@ -15,8 +15,12 @@ pub use self::{
     replay::{Intent, Operation, ReplayHistory},
     timetable::{DelayHistory, Deviation, MAX_DELAY_MS, Timetable},
 };
-pub use crate::model::labels::{DELIVER_AT_LABEL, MAX_OUTSTANDING_LABEL, PAUSED_LABEL, PUSH_RATE_LABEL, UNREAD_LABEL};
-use crate::model::{EncodedMessage, resource::Labels, text::clipped};
+use crate::model::{
+    EncodedMessage,
+    labels::{DELIVER_AT_LABEL, MAX_OUTSTANDING_LABEL, PAUSED_LABEL, PUSH_RATE_LABEL, UNREAD_LABEL},
+    resource::Labels,
+    text::clipped,
+};
 
 /// What a subscription's labels ask for.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -13,7 +13,7 @@ use crate::{
     },
     audit::{Actor, Record, acting, method, serving},
     auth::{Caller, Requirements},
-    rules::controls::PAUSED_LABEL,
+    model::labels::PAUSED_LABEL,
 };
 
 /// A request that changes a resource.

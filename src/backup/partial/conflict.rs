@@ -1,7 +1,10 @@
 //! Whether a subscription that exists can take the messages of an earlier one.
 
 use super::protocol::Existing;
-use crate::{connector::export::Stored, model::text, rules::controls::DELIVER_AT_LABEL};
+use crate::{
+    connector::export::Stored,
+    model::{labels::DELIVER_AT_LABEL, text},
+};
 
 /// How the user of a command or page resolves a conflict. Each is part of a sentence.
 pub(crate) struct Remedies {

@@ -13,11 +13,7 @@ use crate::{
         record,
         resources::{archived::Archived, policies::Stored as StoredPolicy},
     },
-    model::{
-        SubscriptionName,
-        access::AccessPolicy,
-        incomplete::{BY_RESTORE, INCOMPLETE_LABEL},
-    },
+    model::{SubscriptionName, access::AccessPolicy, incomplete::BY_RESTORE, labels::INCOMPLETE_LABEL},
 };
 
 type Entries = BTreeMap<String, Entry>;

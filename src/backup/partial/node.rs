@@ -14,8 +14,7 @@ use crate::{
         record,
         resources::{archived::Archived, checkpoints::Claim},
     },
-    model::{EncodedMessage, Subscription, SubscriptionName, TopicName, limits::MAX_PUBLISH_MESSAGES},
-    rules::controls::DELIVER_AT_LABEL,
+    model::{EncodedMessage, Subscription, SubscriptionName, TopicName, labels::DELIVER_AT_LABEL, limits::MAX_PUBLISH_MESSAGES},
 };
 
 /// Fails if the resource is missing and could not be created.

@@ -6,7 +6,7 @@ use crate::{
     connector::resources::archived::Archived,
     model::{
         Name, Subscription, SubscriptionName, TopicName,
-        migration::HELPER_LABEL,
+        labels::HELPER_LABEL,
         names::{Collection, is_project_id},
     },
 };

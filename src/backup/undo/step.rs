@@ -20,10 +20,10 @@ use crate::{
     model::{
         Schema, SchemaName, Subscription, SubscriptionName,
         access::AccessPolicy,
-        incomplete::{BY_UNDO, INCOMPLETE_LABEL},
+        incomplete::BY_UNDO,
+        labels::{INCOMPLETE_LABEL, PAUSED_LABEL},
         text::count,
     },
-    rules::controls::PAUSED_LABEL,
 };
 
 pub(crate) struct Step {

@@ -10,8 +10,8 @@ use super::{
 };
 use crate::{
     cli::{display::Format, terminal},
+    model::labels::PAUSED_LABEL,
     resources::is_hold,
-    rules::controls::PAUSED_LABEL,
 };
 
 pub(super) const SNAPSHOTS_TABLE: &str =

@@ -24,7 +24,7 @@ use crate::{
         record,
         resources::{self, dead_letter_topics::has_transforms, topics::StoredTopic},
     },
-    model::{Subscription, SubscriptionName, TopicName, incomplete::INCOMPLETE_LABEL, resource::Labels},
+    model::{Subscription, SubscriptionName, TopicName, labels::INCOMPLETE_LABEL, resource::Labels},
     rules::controls::Controls,
 };
 

@@ -40,7 +40,7 @@ use crate::{
     },
     model::{
         Subscription, SubscriptionName, Topic,
-        incomplete::INCOMPLETE_LABEL,
+        labels::INCOMPLETE_LABEL,
         text::{clipped, count},
     },
     rules::controls::Controls,

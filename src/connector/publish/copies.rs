@@ -14,8 +14,9 @@ use crate::{
     model::{
         EncodedMessage, MessageError, SubscriptionName, TopicName,
         budget::Reservation,
+        labels::PAUSE_LABEL,
         limits::MAX_ATTRIBUTES,
-        migration::{DEAD_LETTER_PREFIX, MARKER, PAUSE_LABEL, Revision, SCHEMA_PREFIX},
+        migration::{DEAD_LETTER_PREFIX, MARKER, Revision, SCHEMA_PREFIX},
     },
 };
 

@@ -21,7 +21,7 @@ use crate::{
         },
         retry_budget::RetryBudget,
     },
-    model::{EncodedMessage, SubscriptionName, TopicName, incomplete::INCOMPLETE_LABEL},
+    model::{EncodedMessage, SubscriptionName, TopicName, labels::INCOMPLETE_LABEL},
     rules::filter::FilterIndex,
 };
 

@@ -36,11 +36,14 @@ use crate::{
     model::{
         EncodedMessage, Schema, Snapshot, Subscription, SubscriptionName, Topic, TopicName,
         export::Export,
-        migration::{BACKLOG_LABEL, digest},
+        labels::BACKLOG_LABEL,
+        migration::digest,
         recipients::{self, Sources},
     },
-    rules::controls::{Controls, Intent, Timetable},
-    rules::filter::Filter,
+    rules::{
+        controls::{Controls, Intent, Timetable},
+        filter::Filter,
+    },
 };
 
 /// Entries remembered of one kind. Ten projects' worth of the API's own quota of 10,000; beyond it everything is forgotten

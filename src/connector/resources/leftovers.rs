@@ -20,7 +20,7 @@ use super::{Resources, catalog::SubscriptionEntry, redis_stream, topics::StoredT
 use crate::{
     broker::{EngineError, TopicRef},
     connector::{ConnectorError, catalog::topic_ref, cluster::liveness::Instance, observer::uses::UseReport, peers::Query},
-    model::{ExpirationPolicy, Subscription, SubscriptionName, TopicName, incomplete::INCOMPLETE_LABEL},
+    model::{ExpirationPolicy, Subscription, SubscriptionName, TopicName, labels::INCOMPLETE_LABEL},
     rules::expiry::{Expiry, Interruptions, LastUse},
 };
 

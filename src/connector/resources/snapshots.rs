@@ -23,8 +23,8 @@ use crate::{
     },
     model::{
         Snapshot, SnapshotName, SubscriptionName,
+        labels::HELPER_LABEL,
         limits::{MAX_SNAPSHOT_SECONDS, MIN_SNAPSHOT_SECONDS},
-        migration::HELPER_LABEL,
         recipients::Sources,
         resource::Labels,
     },

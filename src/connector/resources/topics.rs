@@ -22,7 +22,9 @@ use crate::{
         retry_budget::RetryBudget,
     },
     model::{
-        Snapshot, StoragePolicy, Topic, TopicName, incomplete::INCOMPLETE_LABEL, labels::Holder, resource::Labels,
+        Snapshot, StoragePolicy, Topic, TopicName,
+        labels::{Holder, INCOMPLETE_LABEL},
+        resource::Labels,
         survivors::DELETED_TOPICS_TOKEN,
     },
     rules::expiry::Expiry,

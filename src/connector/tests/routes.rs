@@ -11,7 +11,7 @@ use crate::{
     },
     model::{
         budget::{RequestKind, Reservation},
-        migration::PAUSE_LABEL,
+        labels::PAUSE_LABEL,
     },
 };
 

@@ -25,7 +25,8 @@ use crate::{
         watermark::SNAPSHOT_LIFETIME,
     },
     model::{
-        migration::{Audit, BACKLOG_LABEL, PAUSE_LABEL, digest},
+        labels::{BACKLOG_LABEL, PAUSE_LABEL},
+        migration::{Audit, digest},
         resource::Labels,
     },
     stderr::note,

@@ -9,9 +9,9 @@ use crate::{
         error::{Error, Result},
         project::{Projects, concurrently},
         resource::{Purpose, is_helper, label, renamed},
-        subscription::{DESTINATION_LABEL, MirrorSubscription, destination_digest, mirror_subscription},
+        subscription::{MirrorSubscription, destination_digest, mirror_subscription},
     },
-    model::migration::Audit,
+    model::{labels::DESTINATION_LABEL, migration::Audit},
 };
 
 /// The subscriptions on one side, by name.

@@ -1,7 +1,7 @@
 //! Causes in a subscription's settings.
 
 use super::{DeadLetterTopic, ERROR, Facts, Finding, TopicState, WARNING, causes, count, duration};
-use crate::{connector::publish::deduplication::MAX_KEYS, model::incomplete::INCOMPLETE_LABEL, rules::filter::Filter};
+use crate::{connector::publish::deduplication::MAX_KEYS, model::labels::INCOMPLETE_LABEL, rules::filter::Filter};
 
 /// A filter that has matched before is reported only after this long and this many messages without a match.
 const UNMATCHED_MS: u64 = 3_600_000;

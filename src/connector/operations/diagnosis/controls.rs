@@ -3,7 +3,7 @@
 use super::{ERROR, Facts, Finding, WARNING, causes, consumption::reaches, count, duration, failures};
 use crate::{
     connector::observer::activity::{MissedTimes, Report},
-    rules::controls::{MAX_OUTSTANDING_LABEL, PAUSED_LABEL, PUSH_RATE_LABEL},
+    model::labels::{MAX_OUTSTANDING_LABEL, PAUSED_LABEL, PUSH_RATE_LABEL},
 };
 
 pub(super) fn paused(facts: &Facts) -> Option<Finding> {

@@ -3,7 +3,7 @@
 use super::{ERROR, Finding, WARNING, causes};
 use crate::{
     connector::resources::topics::StoredTopic,
-    model::{incomplete::INCOMPLETE_LABEL, labels::Holder},
+    model::labels::{Holder, INCOMPLETE_LABEL},
     rules::{expiry::Expiry, misspelled_labels},
 };
 

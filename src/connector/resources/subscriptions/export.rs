@@ -17,7 +17,7 @@ use crate::{
     model::{
         PushConfig, Subscription,
         export::{Export, Fault, FaultKind},
-        migration::HELPER_LABEL,
+        labels::HELPER_LABEL,
         recipients::Sources,
     },
     rules::controls::{Controls, DelayHistory, ReplayHistory, Timetable},

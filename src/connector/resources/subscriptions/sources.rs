@@ -7,9 +7,7 @@ use super::{Stored, delay::ENGINE_RETENTION_MS};
 use crate::{
     connector::{ConnectorError, catalog::topic_ref, resources::Resources, retry_budget::RetryBudget},
     model::{
-        Subscription, SubscriptionName,
-        limits::MAX_RETENTION_SECONDS,
-        migration::{BACKLOG_LABEL, digest},
+        Subscription, SubscriptionName, labels::BACKLOG_LABEL, limits::MAX_RETENTION_SECONDS, migration::digest,
         recipients::Sources,
     },
 };
