@@ -95,6 +95,15 @@ impl Engine for Counting {
         self.inner.acknowledge(queue, tokens, urgency).await
     }
 
+    async fn acknowledge_in_order(
+        &self,
+        queue: &QueueRef,
+        tokens: &[LeaseToken],
+        urgency: Urgency,
+    ) -> Result<Vec<Outcome>, EngineError> {
+        self.inner.acknowledge_in_order(queue, tokens, urgency).await
+    }
+
     async fn modify_deadlines(
         &self,
         queue: &QueueRef,

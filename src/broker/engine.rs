@@ -157,9 +157,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
         queue: &QueueRef,
         tokens: &[LeaseToken],
         urgency: Urgency,
-    ) -> Result<Vec<Outcome>, EngineError> {
-        self.acknowledge(queue, tokens, urgency).await
-    }
+    ) -> Result<Vec<Outcome>, EngineError>;
 
     /// Tells whether acknowledging these tokens together would overtake an unacknowledged message of the same ordering key.
     /// Changes nothing. Each outcome is [`Outcome::Done`] if not, [`Outcome::Retry`] if so, and [`Outcome::Invalid`] if the
