@@ -236,10 +236,11 @@ mod tests {
             ("max_outstanding_bytes", StreamingPullRequest { max_outstanding_bytes: -1, ..request() }),
             ("protocol_version", StreamingPullRequest { protocol_version: 1, ..request() }),
         ] {
-            assert!(matches!(later(request), Err(ConnectorError::Argument(text)) if text.starts_with(field)));
+            assert!(matches!(later(Ok(request)), [None, Some(Err(ConnectorError::Argument(text)))] if text.starts_with(field)));
         }
-        assert!(later(StreamingPullRequest { client_id: "c".into(), stream_ack_deadline_seconds: 60, ..request() }).is_ok());
-        assert!(later(request()).is_ok());
+        for request in [StreamingPullRequest { client_id: "c".into(), stream_ack_deadline_seconds: 60, ..request() }, request()] {
+            assert!(matches!(later(Ok(request)), [Some(Ok(_)), None]));
+        }
     }
 
     #[test]
