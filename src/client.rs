@@ -278,7 +278,7 @@ mod tests {
             assert_eq!(Target::plain(endpoint).url(), url);
         }
         for endpoint in ["ftp://h", "http://", "a b"] {
-            let error = Target::plain(endpoint).connections(1).err().unwrap_or_default();
+            let error = Target::plain(endpoint).configure().err().map(|error| error.to_string()).unwrap_or_default();
             assert!(error.contains(endpoint), "{endpoint}: {error}");
         }
     }

@@ -176,7 +176,7 @@ impl IntoBody for Value {
 /// The transcoder over the Publisher.
 pub struct Fixture {
     publisher: Shown,
-    rest: rest::Rest<Routes>,
+    pub rest: rest::Rest<Routes>,
 }
 
 impl Fixture {
@@ -187,12 +187,6 @@ impl Fixture {
 
     fn grpc(publisher: &Shown) -> Routes {
         Routes::new(PublisherServer::new(publisher.clone()).max_decoding_message_size(usize::MAX))
-    }
-
-    /// The service of a port, over a Publisher of its own.
-    #[allow(deprecated)]
-    pub fn one_port() -> rest::OnePort<Routes> {
-        rest::one_port(Self::grpc(&Shown::default())).unwrap()
     }
 
     pub async fn send(&self, verb: Method, uri: &str, body: impl IntoBody) -> Answer {

@@ -1,4 +1,4 @@
-//! One port for gRPC and REST, over real connections.
+//! REST over real connections.
 
 use std::net::SocketAddr;
 
@@ -17,13 +17,12 @@ use tokio::{
 };
 
 use super::fixture::Fixture;
-use crate::api::proto::pubsub::{GetTopicRequest, publisher_client::PublisherClient};
 
 /// Serves the port until the test's runtime ends.
 async fn serve() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let service = Fixture::one_port();
+    let service = Fixture::new().rest;
     tokio::spawn(async move {
         loop {
             let (stream, _) = listener.accept().await.unwrap();
@@ -48,14 +47,8 @@ async fn exchange(address: SocketAddr, request: &[u8]) -> String {
 }
 
 #[tokio::test]
-async fn one_port_speaks_grpc_and_rest_over_both_versions_of_http() {
+async fn rest_works_over_both_versions_of_http() {
     let address = serve().await;
-
-    let mut client = PublisherClient::connect(format!("http://{address}")).await.unwrap();
-    let topic = client.get_topic(GetTopicRequest { topic: "projects/p/topics/t".into() }).await.unwrap().into_inner();
-    assert_eq!(topic.name, "projects/p/topics/t");
-    let status = client.get_topic(GetTopicRequest { topic: "projects/p/topics/missing".into() }).await.unwrap_err();
-    assert_eq!(status.code(), tonic::Code::NotFound);
 
     let answer = exchange(address, b"GET /v1/projects/p/topics/t HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n").await;
     assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
