@@ -5,7 +5,9 @@ import json
 import os
 import re
 import shutil
+import tempfile
 import uuid
+from pathlib import Path
 
 import controller
 import yaml
@@ -27,8 +29,7 @@ class ArgoCD(Guide):
         define_custom_resources()
 
         # Argo CD's own files are here too, because the test's directory is committed.
-        self.served = self.repository / "served"
-        self.served.mkdir()
+        self.served = Path(self.enterContext(tempfile.TemporaryDirectory()))
         self.repository = self.served / "queues.git"
         run("git", "init", "--bare", self.repository)
         self.publish_charts()
