@@ -75,6 +75,8 @@ macro_rules! tests {
             late_acks_in_order_are_accepted,
             a_late_ack_in_order_is_ignored_if_its_message_must_follow_another,
             a_message_that_is_always_acknowledged_late_is_no_dead_letter,
+            an_ack_in_order_does_not_wait_for_a_returned_dead_letter,
+            an_ack_in_order_does_not_wait_after_its_deadline,
         );
     };
 }
@@ -1361,4 +1363,35 @@ pub async fn a_message_that_is_always_acknowledged_late_is_no_dead_letter(rigs: 
         ack_in_order(&rig, &queue, &leased, &[1]).await;
     }
     assert_eq!(rig.texts(&queue, 2).await, ["bad"]);
+}
+
+pub async fn an_ack_in_order_does_not_wait_for_a_returned_dead_letter(rigs: Rigs) {
+    let mut rig = rigs.start().await;
+    let queue = rig.queue(1, |c| (c.ordered, c.max_delivery_attempts) = (true, Some(2))).await;
+    rig.publish_keyed(&[("bad", "a"), ("good", "a")]).await;
+    rig.modify(&queue, &rig.pull(&queue, 2).await[..1], 0).await;
+    let leased = rig.pull(&queue, 2).await;
+    rig.modify(&queue, &leased[..1], 0).await;
+
+    let dead = rig.broker.dead_letters(&queue, 10, Duration::from_secs(10)).await.unwrap();
+    rig.broker.settle_dead_letters(&queue, &[dead[0].token], false).await.unwrap();
+    assert_eq!(ack_in_order(&rig, &queue, &leased, &[1]).await, [Outcome::Done]);
+    assert_eq!(rig.texts(&queue, 2).await, ["bad"]);
+}
+
+pub async fn an_ack_in_order_does_not_wait_after_its_deadline(rigs: Rigs) {
+    let mut rig = rigs.start().await;
+    let queue = rig.queue(1, |c| c.ordered = true).await;
+    rig.publish_keyed(&[("a1", "a"), ("a2", "a")]).await;
+    let leased = rig.pull(&queue, 2).await;
+
+    // An engine may not have noticed the expiry yet.
+    rig.modify(&queue, &leased[1..], 1010).await;
+    rig.pass(1020);
+    assert_eq!(ack_in_order(&rig, &queue, &leased, &[1]).await, [Outcome::Done]);
+
+    rig.modify(&queue, &leased[..1], 0).await;
+    assert_eq!(ack_in_order(&rig, &queue, &leased, &[1]).await, [Outcome::Done]);
+    rig.pass(100);
+    assert_eq!(rig.texts(&queue, 2).await, ["a1", "a2"]);
 }

@@ -3,10 +3,12 @@
 //! A message is removed only after the earlier ones of its key, so it is still there to follow one that is redelivered. An ack
 //! whose lease has ended must also be for a delivery that no earlier message has followed.
 
-use super::{Effects, Queue};
+use std::collections::VecDeque;
+
+use super::{Effects, Gap, Queue};
 use crate::broker::{
     LeaseToken, Outcome,
-    queue::{Removed, topic_log::TopicLog},
+    queue::{Lease, Removed, topic_log::TopicLog},
 };
 
 impl Queue {
@@ -21,8 +23,9 @@ impl Queue {
         fx: &mut Effects,
     ) -> Outcome {
         if self.config.ordered && !self.config.exactly_once {
-            match self.current(token) {
-                Some(slot) if self.follows_unacked(self.leases.get(slot).key, token.sequence) => return Outcome::Retry,
+            match self.current(token).map(|slot| self.leases.get(slot)) {
+                Some(lease) if lease.deadline_at_ms > now_ms && self.must_wait(lease) => return Outcome::Retry,
+                Some(lease) if lease.deadline_at_ms <= now_ms && self.ignores_overdue_ack(lease) => return Outcome::Done,
                 None if self.ignores_late_ack(topic, token) => return Outcome::Done,
                 _ => {}
             }
@@ -35,13 +38,32 @@ impl Queue {
         self.config.max_delivery_attempts.is_some_and(|max| failures.saturating_add(1) >= max)
     }
 
+    /// Without a gap, the key's line waits for this lease, so its ack must not wait for the line. A dead letter that could not be
+    /// forwarded returns there.
+    fn must_wait(&self, lease: &Lease) -> bool {
+        self.keys.keys.get(&lease.key).is_some_and(|state| match state.gap {
+            Gap::None => self.has_unacked_before(&state.out, lease.sequence),
+            Gap::One | Gap::Shared => self.follows_unacked(lease.key, lease.sequence),
+        })
+    }
+
+    /// The failure of an earlier message does not revoke a lease that is about to expire, so a waiting ack must not renew it.
+    fn ignores_overdue_ack(&self, lease: &Lease) -> bool {
+        let failures = self.retries.get(&lease.sequence).map_or(0, |retry| retry.counted) + 1;
+        !self.is_before_last_attempt(failures) && self.follows_unacked(lease.key, lease.sequence)
+    }
+
     /// Whether an earlier message of the key is unacknowledged.
     fn follows_unacked(&self, key: u64, sequence: u64) -> bool {
         let Some(state) = self.keys.keys.get(&key) else { return false };
-        let is_unacked = |earlier: &u64| self.is_unacked(*earlier) && !self.late_acks.contains(*earlier);
 
-        [&state.out, &state.line].into_iter().any(|list| list.iter().take_while(|other| **other < sequence).any(is_unacked))
+        [&state.out, &state.line].into_iter().any(|list| self.has_unacked_before(list, sequence))
             || state.overflow.as_ref().is_some_and(|overflow| overflow.start() < sequence)
+    }
+
+    fn has_unacked_before(&self, list: &VecDeque<u64>, sequence: u64) -> bool {
+        let is_unacked = |earlier: &u64| self.is_unacked(*earlier) && !self.late_acks.contains(*earlier);
+        list.iter().take_while(|other| **other < sequence).any(is_unacked)
     }
 
     fn ignores_late_ack(&self, topic: &TopicLog, token: LeaseToken) -> bool {
