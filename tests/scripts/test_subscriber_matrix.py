@@ -134,6 +134,14 @@ class Counting(unittest.TestCase):
         record.dead_letters.append(1)
         self.assertEqual((record.outcome().unfinished, record.outcome().dead_letters), (0, 1))
 
+    def test_lost_acks_excuse_only_the_jobs_that_had_just_finished(self):
+        record = record_of(3, "0 0 run 0 1", "0 0 run 1 1", "0 0 run 2 1", "5 0 done 0", "25 0 done 1")
+        record.lose_acks(20)
+        report(record, "90 0 run 1 2")
+        self.assertEqual(record.outcome().repeats, 0)
+        report(record, "90 0 run 0 2", "90 0 run 2 2")
+        self.assertEqual(record.outcome().repeats, 2)
+
     def test_a_purged_job_need_not_run(self):
         record = record_of(2, "9 0 run 1 1", "10 0 done 1")
         record.purge({0})

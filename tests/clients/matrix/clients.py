@@ -13,6 +13,8 @@ class Client:
     deadline: int = 60
     # The default number of streams, or None if there is always one.
     streams: int | None = None
+    # Whether it sends an ack again after reaching no node.
+    retries_acks: bool = True
 
 
 # Node.js 6 and Go 2 have no number. plain.py and go/worker/standins.go describe the clients that are not Google's libraries.
@@ -23,7 +25,7 @@ CLIENTS = {
     "go": Client(mib=20, streams=1),
     "go1": Client(mib=20, streams=10),
     "java": Client(mib=110, streams=1),
-    "rust": Client(mib=20),
+    "rust": Client(mib=20, retries_acks=False),
     "csharp": Client(mib=20, streams=4),
     "ruby": Client(mib=20, streams=2),
     "plain": Client(mib=55),

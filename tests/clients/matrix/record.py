@@ -71,6 +71,10 @@ class Record:
         self.interrupt(worker, now)
         self.running[worker].clear()
 
+    def lose_acks(self, since: float) -> None:
+        """Allows one more run of the jobs whose acks may have been sent since then."""
+        self.excused.update(job for _, job, at in self.ends if at > since - ACK_DELAY_SECONDS)
+
     def purge(self, jobs: set[int]) -> None:
         self.wanted -= jobs
 

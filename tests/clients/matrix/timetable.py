@@ -111,7 +111,7 @@ def follow_timetable(trials: list[Trial], deployments: Iterable[Deployment]) -> 
                 for_each(Deployment.restart_each_node, deployments)
 
             for trial in trials:
-                trial.note("the event is over")
+                trial.end_event()
 
 
 def for_each(action: Callable[[T], None], items: Iterable[T]) -> None:

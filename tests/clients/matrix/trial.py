@@ -11,6 +11,7 @@ from pathlib import Path
 
 from cell import Cell, Job
 from deployment import Deployment
+from clients import CLIENTS
 from record import Outcome, Record
 from worker import Worker
 
@@ -136,6 +137,12 @@ class Trial:
                 self.call("POST", f"subscriptions/{self.name}:seek", {"time": datetime.now(UTC).isoformat()})
                 with self.lock:
                     self.record.purge(self.published)
+
+    def end_event(self) -> None:
+        self.note("the event is over")
+        if self.cell.has_outage and not CLIENTS[self.cell.client].retries_acks:
+            with self.lock:
+                self.record.lose_acks(self.cell.event_at)
 
     def lose(self, worker: int) -> None:
         with self.lock:
