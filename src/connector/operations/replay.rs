@@ -166,6 +166,7 @@ impl Operations {
                 ));
             }
         }
+        let started_ms = self.broker.now_ms();
         let backlog = self.resources.backlog(name).await?.undelivered_messages as usize;
         let cutoff_ms = cutoff_ms.unwrap_or_else(|| self.broker.now_ms() + CLOCK_MARGIN_MS);
         let redrive = Redrive {
@@ -177,6 +178,7 @@ impl Operations {
             selector,
             limit,
             backlog,
+            started_ms,
             held: Vec::new(),
             errors: BTreeMap::new(),
             reached: BTreeSet::new(),
@@ -205,6 +207,7 @@ struct Redrive {
     limit: usize,
     /// The size of the backlog at the start.
     backlog: usize,
+    started_ms: u64,
     /// Selected message IDs that have not been found yet.
     unseen: BTreeSet<String>,
     held: Vec<LeaseToken>,
@@ -278,18 +281,26 @@ impl Redrive {
 
         let held: HashSet<u64> = self.held.iter().map(|token| token.sequence).collect();
         let schedule = operations.schedule(&entry.subscription.name).await?;
+        let mut new_keys = HashSet::new();
         let mut next = Some(0);
         while let Some(from) = next {
             let found = operations.search(&entry.subscription.name, &self.selector, from, MAX_FOUND).await?;
             next = found.next;
 
             for peeked in found.messages.iter().filter(|peeked| !held.contains(&peeked.place)) {
-                self.unseen.remove(&peeked.message_id);
+                let is_named = self.unseen.remove(&peeked.message_id);
+                // A message that has arrived since the scan is no failure, or a redrive of a busy subscription could never succeed.
+                let is_new = !is_named && peeked.failures == 0 && peeked.publish_time_ms + CLOCK_MARGIN_MS > self.started_ms;
                 let reason = match peeked.standing {
                     _ if peeked.publish_time_ms > self.result.cutoff_ms => continue,
                     _ if schedule.due_ms_of(peeked).is_some() => "the message is scheduled; try again after its delivery time",
                     Standing::Leased { .. } => "the message is in flight; try again after its ack deadline, or stop its consumer",
                     Standing::Delayed { .. } => "the message is in backoff; try again when that has ended",
+                    Standing::Waiting if is_new => {
+                        new_keys.insert(peeked.message.ordering_key_hash());
+                        continue;
+                    }
+                    Standing::InLine if new_keys.contains(&peeked.message.ordering_key_hash()) => continue,
                     Standing::InLine => "the message waits for an earlier one with its ordering key",
                     Standing::Dead => "the message is being forwarded to this subscription's dead-letter topic",
                     Standing::Waiting => "the message was not available during the redrive; try again",

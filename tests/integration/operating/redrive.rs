@@ -17,7 +17,8 @@ for_each_broker!(
     selected_messages_move_and_the_others_stay,
     a_redrive_moves_what_the_same_search_shows,
     messages_that_their_topic_would_discard_stay,
-    selected_messages_that_are_not_available_are_reported
+    selected_messages_that_are_not_available_are_reported,
+    messages_that_arrive_during_a_redrive_are_not_failures
 );
 for_one_backend!(messages_that_cannot_be_moved_stay);
 
@@ -202,6 +203,31 @@ async fn selected_messages_that_are_not_available_are_reported(backend: Backend)
         &["Moved: 0. Failed: 4.", "1 failed: the message is in flight", "in backoff", "ordering key"],
     );
     assert_eq!(site.backlog(&source).await, ["free"]);
+}
+
+async fn messages_that_arrive_during_a_redrive_are_not_failures(backend: Backend) {
+    let site = Site::start(backend).await;
+    let api = &site.api;
+    let (dead, letters) = api.pair_with(|s| s.enable_message_ordering = true).await;
+    let retry = api.create_topic("retry").await;
+    api.create_subscription("retried", &retry).await;
+
+    let publish = async {
+        for key in 0..u64::MAX {
+            api.publish(&dead, vec![message("new").key(&key.to_string()); 2]).await;
+        }
+    };
+    let redrive = async {
+        for _ in 0..3 {
+            api.publish(&dead, vec![message("old"); 50]).await;
+            let [moved, failed, _] = site.redrive(0, &letters, &["--all", "--to", &retry]).await;
+            assert!(moved >= 50 && failed == 0, "{moved} moved, {failed} failed");
+        }
+    };
+    tokio::select! {
+        () = publish => unreachable!(),
+        () = redrive => {}
+    }
 }
 
 async fn a_redrive_moves_what_the_same_search_shows(backend: Backend) {
