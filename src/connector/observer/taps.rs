@@ -81,7 +81,7 @@ impl Buffer {
 pub(in crate::connector) struct Taps {
     /// Spares publishers the lock while there are no taps.
     in_use: AtomicBool,
-    taps: RwLock<HashMap<u64, Tap>>,
+    taps: RwLock<HashMap<u64, Arc<Tap>>>,
 }
 
 impl Taps {
@@ -90,11 +90,13 @@ impl Taps {
         if !self.in_use.load(Relaxed) {
             return;
         }
-        let applies = |tap: &&Tap| {
+        let applies = |tap: &&Arc<Tap>| {
             tap.scope.topic == topic.incarnation
                 && recipient.is_none_or(|recipient| tap.scope.queue == Some(recipient.incarnation))
         };
-        for tap in self.taps.read().values().filter(applies) {
+        // A search under the lock would delay a poll, and the publishers of all topics would wait behind that.
+        let taps: Vec<Arc<Tap>> = self.taps.read().values().filter(applies).cloned().collect();
+        for tap in taps {
             for (message, id) in messages.iter().zip(&appended.message_ids) {
                 if tap.filter.as_ref().is_none_or(|filter| filter.matches(message)) && tap.selector.may_match(message) {
                     let mut buffer = tap.buffer.lock();
@@ -116,14 +118,15 @@ impl Taps {
             let filter = (!scope.filter.is_empty()).then(|| Filter::parse(&scope.filter)).transpose().ok()?;
             taps.insert(
                 request.id,
-                Tap { instance: rand::random(), scope, filter, selector, buffer: Mutex::new(Buffer::new(0)) },
+                Arc::new(Tap { instance: rand::random(), scope, filter, selector, buffer: Mutex::new(Buffer::new(0)) }),
             );
             self.in_use.store(true, Relaxed);
             crate::task::spawn(self.clone().expire(request.id));
         }
-        let tap = taps.get_mut(&request.id)?;
-        let matched = tap.buffer.get_mut().matched;
-        let messages = std::mem::replace(tap.buffer.get_mut(), Buffer::new(matched)).messages;
+        let tap = taps.get(&request.id)?;
+        let mut buffer = tap.buffer.lock();
+        let matched = buffer.matched;
+        let messages = std::mem::replace(&mut *buffer, Buffer::new(matched)).messages;
         Some(TapReply { instance: tap.instance, matched, messages })
     }
 
