@@ -18,13 +18,20 @@ pub(super) fn trim(text: &str) -> &str {
 #[derive(Debug, Clone, Default)]
 pub(super) struct SearchText {
     spellings: Vec<String>,
+    is_ascii: bool,
+    /// A shorter text has no spelling. Binary data consists of many such texts.
+    min_bytes: usize,
 }
 
 impl SearchText {
     pub fn new(text: &str) -> Self {
         // Folding drops whitespace at the ends, so a resolved `e\n` would find every `e`.
         let levels = escape_levels(trim(text)).filter(|level| !level.is_empty() && trim(level).len() == level.len());
-        Self { spellings: levels.map(|level| fold(&level)).collect() }
+        let spellings: Vec<_> = levels.map(|level| fold(&level, false)).collect();
+
+        // Folding makes at most three characters of two bytes.
+        let min_bytes = spellings.iter().map(|spelling| spelling.chars().count() * 2 / 3).min().unwrap_or(0);
+        Self { is_ascii: spellings.iter().all(|spelling| spelling.is_ascii()), min_bytes, spellings }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -33,7 +40,8 @@ impl SearchText {
 
     pub fn occurs_in(&self, text: &str) -> bool {
         let has_spelling = |folded: String| self.spellings.iter().any(|spelling| folded.contains(spelling.as_str()));
-        self.is_empty() || escape_levels(text).map(|level| fold(&level)).any(has_spelling)
+        self.is_empty()
+            || text.len() >= self.min_bytes && escape_levels(text).map(|level| fold(&level, self.is_ascii)).any(has_spelling)
     }
 }
 
@@ -44,7 +52,9 @@ fn escape_levels(text: &str) -> impl Iterator<Item = Cow<'_, str>> {
 }
 
 /// Removes case, and the whitespace next to JSON's punctuation. Other whitespace between words becomes one space.
-fn fold(text: &str) -> String {
+///
+/// A tail folds every published message, and looking up a case is slow. `for_ascii` skips the words in which that yields no ASCII.
+fn fold(text: &str, for_ascii: bool) -> String {
     const PUNCTUATION: [char; 6] = ['{', '}', '[', ']', ',', ':'];
 
     let mut folded = String::with_capacity(text.len());
@@ -53,7 +63,7 @@ fn fold(text: &str) -> String {
             folded.push(' ');
         }
 
-        if word.is_ascii() {
+        if word.is_ascii() || for_ascii && !word.contains(folds_to_ascii) {
             folded.push_str(word);
         } else {
             // Both directions, so that `ß` equals `SS`, and both forms of sigma are equal.
@@ -63,6 +73,11 @@ fn fold(text: &str) -> String {
 
     folded.make_ascii_uppercase();
     folded
+}
+
+/// Whether a character outside ASCII has an ASCII letter in another case, as `ß`, the Kelvin sign and ligatures do.
+fn folds_to_ascii(character: char) -> bool {
+    matches!(u32::from(character), 0xdf | 0x130 | 0x131 | 0x149 | 0x17f | 0x1f0 | 0x1e96..=0x1e9a | 0x1e9e | 0x212a | 0xfb00..=0xfb06)
 }
 
 /// Resolves JSON's escapes, and keeps any other backslash.
@@ -95,4 +110,18 @@ fn escape(text: &str) -> Option<(char, usize)> {
         _ => return None,
     };
     Some((character, 2))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_shortcuts_hold_for_every_character() {
+        for character in '\u{80}'..='\u{1ffff}' {
+            let folded = fold(&character.to_string(), false);
+            assert_eq!(folded.bytes().any(|byte| byte.is_ascii()), folds_to_ascii(character), "{character:?}");
+            assert!(folded.chars().count() * 2 <= character.len_utf8() * 3, "{character:?}");
+        }
+    }
 }

@@ -73,6 +73,6 @@ impl Selector {
         let text = &self.contains;
         text.occurs_in(message.ordering_key())
             || message.attributes().any(|(key, value)| text.occurs_in(key) || text.occurs_in(value))
-            || text.occurs_in(&String::from_utf8_lossy(message.data()))
+            || message.data().utf8_chunks().any(|chunk| text.occurs_in(chunk.valid()))
     }
 }

@@ -266,6 +266,9 @@ async fn a_redrive_moves_what_the_same_search_shows(backend: Backend) {
         assert_eq!(site.redrive(0, &letters, &[option[0], option[1], "--to", &retry]).await[0], 1, "{option:?}");
     }
 
+    api.publish(&dead, [message(b"\xff\x01Order-9\xfe")]).await;
+    assert_eq!(site.redrive(0, &letters, &["--contains", "order-9", "--to", &retry]).await[0], 1);
+
     let blank = site.run(&["redrive", &letters, "--contains", " ", "--to", &retry]).await;
     assert_mentions(&blank.stderr, &["only spaces"]);
     assert_eq!(site.backlog(&letters).await, others);
