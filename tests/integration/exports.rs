@@ -362,7 +362,7 @@ async fn the_console_shows_and_edits_exports(backend: Backend) {
     assert_eq!(submit(&edit, &[("filename_prefix", "a/"), ("file_format", "Avro")]).await.0, 200);
     let edited = config().await.unwrap();
     assert_eq!((edited.filename_prefix.as_str(), edited.max_bytes, edited.output_format.is_some()), ("a/", 2000, true));
-    for (field, value, cause) in [("table", "p.d.t", "has no dataset p.d"), ("max_duration", "11m", "max_duration")] {
+    for (field, value, cause) in [("table", "p.d.t", "has no dataset p.d"), ("max_duration", "11m", "between 1m and 10m")] {
         let (status, text) = submit(&edit, &[(field, value)]).await;
         assert!(status == 400 && text.contains(cause), "{field}: {status} {text}");
     }
