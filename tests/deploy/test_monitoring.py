@@ -157,9 +157,7 @@ class Monitoring(unittest.TestCase):
         for panel in panels:
             place = panel["gridPos"]
             cells = {
-                (x, y)
-                for x in range(place["x"], place["x"] + place["w"])
-                for y in range(place["y"], place["y"] + place["h"])
+                (x, y) for x in range(place["x"], place["x"] + place["w"]) for y in range(place["y"], place["y"] + place["h"])
             }
             self.assertLessEqual(place["x"] + place["w"], 24)
             self.assertFalse(cells & taken, panel["title"])
@@ -219,8 +217,22 @@ class Monitoring(unittest.TestCase):
 
         for rule in (rule for group in groups for rule in group["rules"]):
             # What remains has no name of a series, each of which is `up` or has an underscore.
-            rest = re.sub(r'\w+\{namespace="\w+",(job|cronjob)=".*?\}|\b(by|on) \(.*?\)|\w+\(', "", rule["expr"])
+            rest = re.sub(r'\w+\{(exported_)?namespace="\w+",(job|cronjob)=".*?\}|\b(by|on) \(.*?\)|\w+\(', "", rule["expr"])
             self.assertNotRegex(rest, r"_|\bup\b")
+
+    def test_the_backup_alerts_work_if_kube_state_metrics_is_scraped_without_honor_labels(self):
+        """The label `namespace` is then that of kube-state-metrics, where a release can run too."""
+        groups, inputs = [], {}
+        for namespace, succeeded_at in [("monitoring", 110), ("production", -72 * 3600), ("staging", 110)]:
+            groups += release_groups("landline", namespace, {})
+            labels = f'{{namespace="monitoring",exported_namespace="{namespace}",cronjob="landline-backup"}}'
+            inputs["kube_cronjob_status_last_schedule_time" + labels] = 100
+            inputs["kube_cronjob_status_last_successful_time" + labels] = succeeded_at
+
+        labels = '{{owner="production/landline",namespace="production",alertname="LandlineBackup{}"}}'
+        samples = [{"labels": labels.format(alert), "value": 1} for alert in ("JobFailed", "TooOld")]
+        firing = 'count by (owner, namespace, alertname) (ALERTS{alertstate="firing"})'
+        self.evaluate(groups, inputs, {"expr": firing, "eval_time": "10m", "exp_samples": samples})
 
     def test_with_another_scrape_configuration_a_release_sees_its_namespace_and_series_without_one(self):
         scraped = ['job="pods",namespace="production"', 'job="static"', 'job="pods",namespace="staging"']
@@ -285,7 +297,7 @@ class Monitoring(unittest.TestCase):
                     "input_series": [
                         {"series": f'landline_subscription_num_undelivered_messages{{{labels},instance="a"}}', "values": "7x30"},
                         {"series": f'landline_subscription_num_undelivered_messages{{{labels},instance="b"}}', "values": "7x30"},
-                        {"series": f'landline_subscription_oldest_unacked_message_age_seconds{{{labels}}}', "values": "0+60x30"},
+                        {"series": f"landline_subscription_oldest_unacked_message_age_seconds{{{labels}}}", "values": "0+60x30"},
                         {"series": f'landline_subscription_ack_messages_total{{{labels},instance="a"}}', "values": "0+60x30"},
                         {"series": f'landline_subscription_ack_messages_total{{{labels},instance="b"}}', "values": "0+120x30"},
                         {"series": f"landline_subscription_paused{{{labels}}}", "values": "0x30"},

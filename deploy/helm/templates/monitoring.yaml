@@ -37,11 +37,13 @@ spec:
   {{- if .Values.metrics.serviceMonitor.enabled }}
   {{- $nodes = printf "namespace=%q,job=\"%s-pods\"" .Release.Namespace (include "landline.fullname" .) }}
   {{- end }}
-  {{- $backups := printf "namespace=%q,cronjob=%q" .Release.Namespace (include "landline.backupName" .) }}
+  {{- /* Without honor_labels, the CronJob's namespace is in exported_namespace. */}}
+  {{- $backups := `(${1}{namespace=%[1]q,cronjob=%[2]q,exported_namespace=""} or label_replace(${1}{exported_namespace=%[1]q,cronjob=%[2]q}, "namespace", %[1]q, "", ""))` }}
+  {{- $backups = printf $backups .Release.Namespace (include "landline.backupName" .) }}
   {{- range $rules.groups }}
   {{- range .rules }}
   {{- $expr := regexReplaceAll `\b(up|landline_\w+|process_\w+)\b(?:\{(.*?)\})?` .expr (printf "${1}{%s,${2}}" $nodes) }}
-  {{- $expr = regexReplaceAll `\b(kube_cronjob_\w+)(?:\{.*?\})?` $expr (printf "${1}{%s}" $backups) }}
+  {{- $expr = regexReplaceAll `\b(kube_cronjob_\w+)(?:\{.*?\})?` $expr $backups }}
   {{- $_ := set . "expr" (replace ",}" "}" $expr) }}
   {{- end }}
   {{- end }}
