@@ -124,6 +124,16 @@ class Values(unittest.TestCase):
         self.assertEqual(render(BACKUP | {"backup": {"enabled": True, "s3": None}}), render(BACKUP))
         self.assertRaisesRegex(helm.HelmError, "postgres.port", render, postgres(port=None) | policy())
 
+    def test_a_null_does_not_become_a_zero_with_which_every_job_fails(self):
+        jobs = {"report": {"schedule": "0 3 * * *", "topic": "projects/shop/topics/reports", "data": "run"}}
+        used = BACKUP | {"restore": {"archive": "monday.backup"}, "scheduler": {"jobs": jobs}}
+        for section, key in [
+            ("backup", "keep"),
+            *((name, "activeDeadlineSeconds") for name in ("backup", "restore", "scheduler")),
+        ]:
+            values = used | {section: used[section] | {key: None}}
+            self.assertRaisesRegex(helm.HelmError, f"{section}.{key} is null", render, values)
+
     def test_the_readme_lists_every_value_with_its_default(self):
         def leaves(path, value):
             if isinstance(value, dict) and value and path not in rows:

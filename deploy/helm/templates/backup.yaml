@@ -29,7 +29,7 @@ spec:
       {{- include "landline.metadata" (dict "root" $) | nindent 6 }}
     spec:
       backoffLimit: 2
-      activeDeadlineSeconds: {{ int $backup.activeDeadlineSeconds }}
+      activeDeadlineSeconds: {{ int (required "backup.activeDeadlineSeconds is null; remove it, or set a number" $backup.activeDeadlineSeconds) }}
       template:
         metadata:
           {{- include "landline.jobMetadata" (list . "backup" (include "landline.archiveAnnotations" . | fromJson)) | nindent 10 }}
@@ -54,7 +54,7 @@ spec:
                 {{- range $backup.recipients }}
                 - --recipient={{ . }}
                 {{- end }}
-                - --keep={{ int $backup.keep }}
+                - --keep={{ int (required "backup.keep is null; remove it, or set a number" $backup.keep) }}
               resources: {{ $backup.resources | default .Values.resources | toJson }}
               volumeMounts:
                 {{- if $backup.s3 }}

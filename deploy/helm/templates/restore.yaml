@@ -32,7 +32,7 @@ metadata:
 spec:
   backoffLimit: 0
   {{- /* A pod would wait indefinitely for a claim that is missing, or attached to another machine. */}}
-  activeDeadlineSeconds: {{ int64 .Values.restore.activeDeadlineSeconds }}
+  activeDeadlineSeconds: {{ int64 (required "restore.activeDeadlineSeconds is null; remove it, or set a number" .Values.restore.activeDeadlineSeconds) }}
   template:
     metadata:
       {{- include "landline.jobMetadata" (list . "restore" (include "landline.archiveAnnotations" . | fromJson)) | nindent 6 }}

@@ -34,7 +34,7 @@ spec:
       {{- include "landline.metadata" (dict "root" $) | nindent 6 }}
     spec:
       backoffLimit: 3
-      activeDeadlineSeconds: {{ int $scheduler.activeDeadlineSeconds }}
+      activeDeadlineSeconds: {{ int (required "scheduler.activeDeadlineSeconds is null; remove it, or set a number" $scheduler.activeDeadlineSeconds) }}
       template:
         metadata:
           {{- include "landline.jobMetadata" (list $ "cron" $scheduler.podAnnotations) | nindent 10 }}
