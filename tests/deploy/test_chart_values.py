@@ -314,6 +314,23 @@ class Objects(unittest.TestCase):
                     [later] = {item["metadata"]["annotations"][wave] for item in objects}
                     self.assertEqual((job["metadata"].get("annotations", {}).get(wave), later), expected)
 
+    def test_the_restore_waits_for_no_claim_that_it_does_not_mount(self) -> None:
+        """With many storage classes, such a claim is pending until a node starts."""
+        wave = "argocd.argoproj.io/sync-wave"
+        given = {"data": {}, "archives": {}, "exports": {}, "kept": {"helm.sh/resource-policy": "keep"}, "own": {wave: "5"}}
+        claims = [
+            {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name, "annotations": annotations}}
+            for name, annotations in given.items()
+        ]
+
+        def waves(restore: dict) -> dict:
+            objects = render({"extraResources": claims, "persistence": {"existingClaim": "data"}, "restore": restore})
+            found = [item["metadata"] for item in objects if item["kind"] == "PersistentVolumeClaim"]
+            return {item["name"]: item["annotations"][wave] for item in found if wave in item["annotations"]}
+
+        self.assertEqual(waves({}), {"own": "5"})
+        self.assertEqual(waves({"archive": "a.backup", "existingClaim": "archives"}), {"exports": "1", "kept": "1", "own": "5"})
+
     def test_argo_cd_applies_large_objects_on_the_server_side(self) -> None:
         text = "x" * (300 << 10)
         job = {"schedule": "0 3 * * *", "topic": "projects/shop/topics/reports"}

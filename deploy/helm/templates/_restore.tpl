@@ -27,6 +27,18 @@ that it can mount: extraResources, and those of the Application's other sources.
 {{- toJson $annotations -}}
 {{- end -}}
 
+{{- /* Takes (list ROOT NAME). The same for a claim in extraResources. Unless the Job mounts it, it can be pending until a node starts. */ -}}
+{{- define "landline.claimWave" -}}
+{{- $root := first . -}}
+{{- $annotations := include "landline.restoreWave" $root | fromJson -}}
+{{- if $annotations -}}
+  {{- range (include (print $root.Template.BasePath "/restore.yaml") $root | fromYaml).spec.template.spec.volumes -}}
+    {{- if eq (dig "persistentVolumeClaim" "claimName" "" .) (last $ | toString) }}{{ $annotations = dict }}{{ end -}}
+  {{- end -}}
+{{- end -}}
+{{- toJson $annotations -}}
+{{- end -}}
+
 {{- define "landline.restoreWarnings" -}}
 {{- if include "landline.restorePending" . -}}
   {{- $claim := include "landline.claim" . -}}

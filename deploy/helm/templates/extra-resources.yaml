@@ -4,8 +4,17 @@
 ---
 {{- $object := fromYaml . }}
 {{- $annotations := ($object.metadata).annotations | default dict }}
+{{- $changed := dict }}
 {{- if and (hasPrefix "PersistentVolume" (toString $object.kind)) (eq (get $annotations "helm.sh/resource-policy") "keep") }}
-{{- $_ := set $object.metadata "annotations" (include "landline.keptVolume" $annotations | fromJson) }}
+{{- $changed = include "landline.keptVolume" $annotations | fromJson }}
+{{- end }}
+{{- if eq (toString $object.kind) "PersistentVolumeClaim" }}
+{{- with include "landline.claimWave" (list $ $object.metadata.name) | fromJson }}
+{{- $changed = merge $changed $annotations . }}
+{{- end }}
+{{- end }}
+{{- if $changed }}
+{{- $_ := set $object.metadata "annotations" $changed }}
 {{ toYaml $object }}
 {{- else }}
 {{ . }}
