@@ -54,9 +54,9 @@ struct Key {
     gap: Gap,
     #[serde(skip)]
     overflow: Option<Box<Overflow>>,
-    /// The sequence that was leased last; 0 if a checkpoint was loaded since.
+    /// The sequence that was leased last, unless a checkpoint was loaded since.
     #[serde(skip)]
-    last_leased: u64,
+    last_leased: Option<u64>,
 }
 
 impl Key {
@@ -199,7 +199,7 @@ impl Keys {
                 }
             }
             state.owner = session;
-            state.last_leased = sequence;
+            state.last_leased = Some(sequence);
             insert_sorted(&mut state.out, sequence);
         }
     }

@@ -81,7 +81,8 @@ impl Queue {
             Some(slot) => is_revoked || self.follows_unacked(self.leases.get(slot).key, sequence),
             None => {
                 let key = topic.key(sequence);
-                let is_overtaken = self.keys.keys.get(&key).is_some_and(|state| (1..sequence).contains(&state.last_leased));
+                let is_overtaken =
+                    self.keys.keys.get(&key).and_then(|state| state.last_leased).is_some_and(|last| last < sequence);
                 is_overtaken || self.follows_unacked(key, sequence)
             }
         }

@@ -51,9 +51,9 @@ local function read_key(text)
         stored = true, dirty = false }
     -- A further byte of 1 says that the key is blocked by a deferred message. `counted` is its part of the counters in defer.lua.
     if blocked > 0 and byte(text, at) == 1 then key.deferred, key.counted = true, line end
-    -- After that byte comes the sequence that was leased last, if it came from the line and others were left there.
+    -- After that byte comes 1 + the sequence that was leased last, if it came from the line and others were left there.
     local last = line > 0 and #text >= at + 8 and struct.unpack('<I8', text, at + 1)
-    if last and last > 0 then key.last_leased = last end
+    if last and last > 0 then key.last_leased = last - 1 end
     return key
 end
 
@@ -156,7 +156,7 @@ local function pack_key(key)
         text = text .. struct.pack('<' .. string.rep('I8I4', (last - at + 1) / 2), unpack(out, at, last))
     end
     if key.last_leased and key.line > 0 then
-        text = text .. struct.pack('<I1I8', key.deferred and 1 or 0, key.last_leased)
+        text = text .. struct.pack('<I1I8', key.deferred and 1 or 0, key.last_leased + 1)
     elseif key.deferred then
         text = text .. '\1'
     end
