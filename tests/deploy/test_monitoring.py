@@ -157,7 +157,9 @@ class Monitoring(unittest.TestCase):
         for panel in panels:
             place = panel["gridPos"]
             cells = {
-                (x, y) for x in range(place["x"], place["x"] + place["w"]) for y in range(place["y"], place["y"] + place["h"])
+                (x, y)
+                for x in range(place["x"], place["x"] + place["w"])
+                for y in range(place["y"], place["y"] + place["h"])
             }
             self.assertLessEqual(place["x"] + place["w"], 24)
             self.assertFalse(cells & taken, panel["title"])
@@ -297,7 +299,7 @@ class Monitoring(unittest.TestCase):
                     "input_series": [
                         {"series": f'landline_subscription_num_undelivered_messages{{{labels},instance="a"}}', "values": "7x30"},
                         {"series": f'landline_subscription_num_undelivered_messages{{{labels},instance="b"}}', "values": "7x30"},
-                        {"series": f"landline_subscription_oldest_unacked_message_age_seconds{{{labels}}}", "values": "0+60x30"},
+                        {"series": f'landline_subscription_oldest_unacked_message_age_seconds{{{labels}}}', "values": "0+60x30"},
                         {"series": f'landline_subscription_ack_messages_total{{{labels},instance="a"}}', "values": "0+60x30"},
                         {"series": f'landline_subscription_ack_messages_total{{{labels},instance="b"}}', "values": "0+120x30"},
                         {"series": f"landline_subscription_paused{{{labels}}}", "values": "0x30"},
