@@ -310,7 +310,8 @@ class Chart(unittest.TestCase):
 
     def test_rules_and_dashboard_are_shipped_as_they_are_except_for_selectors(self):
         def without_selectors(rules):
-            return re.sub(r"(?<=\w)\{.*?\}", "", json.dumps(rules, sort_keys=True))
+            text = re.sub(r"(?<=\w)\{.*?\}", "", json.dumps(rules, sort_keys=True))
+            return re.sub(r"\((kube_\w+) or label_replace\(\1, .*?\)\)", r"\1", text)
 
         objects = render(cases()["redis-full"])
         with open(os.path.join(CHART, "files", "rules.yaml"), encoding="utf-8") as file:
