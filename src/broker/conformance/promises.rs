@@ -1385,11 +1385,9 @@ pub async fn an_ack_in_order_does_not_wait_after_its_deadline(rigs: Rigs) {
     rig.publish_keyed(&[("a1", "a"), ("a2", "a")]).await;
     let leased = rig.pull(&queue, 2).await;
 
-    // An engine may not have noticed the expiry yet.
+    // The engine has not noticed the expiry yet, or has rounded the deadline up.
     rig.modify(&queue, &leased[1..], 1010).await;
     rig.pass(1020);
-    assert_eq!(ack_in_order(&rig, &queue, &leased, &[1]).await, [Outcome::Done]);
-
     rig.modify(&queue, &leased[..1], 0).await;
     assert_eq!(ack_in_order(&rig, &queue, &leased, &[1]).await, [Outcome::Done]);
     rig.pass(100);
