@@ -108,7 +108,8 @@ async fn requests_that_make_no_sense_end_the_stream() {
         let mut client = rig.open(&sub, |_| {}).await;
         client.send(request.clone()).await;
         let error = client.end().await.unwrap();
-        let known = matches!(error, Error::Argument(_) | Error::AckDeadline { .. } | Error::AckId(_));
+        let known =
+            matches!(error, Error::Argument(_) | Error::AckDeadline { .. } | Error::ShortExtension { .. } | Error::AckId(_));
         assert!(known, "{request:?} ended the stream with {error:?}");
     }
 }

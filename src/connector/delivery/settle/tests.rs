@@ -92,7 +92,11 @@ async fn deadlines_out_of_range_are_refused_and_the_floor_is_a_setting() {
     rig.publish(&["a"]).await;
     let ids = ids(&rig.pull(&sub, 10).await);
     for (seconds, text) in [
-        (9, "Invalid ack deadline given (ack_deadline=9). The ack deadline must be between 10 and 600 seconds."),
+        (
+            9,
+            "Invalid ack deadline given (ack_deadline=9). The ack deadline must be between 10 and 600 seconds. To allow shorter \
+             extensions, lower the server's setting MIN_ACK_EXTENSION_SECONDS.",
+        ),
         (601, "Invalid ack deadline given (ack_deadline=601). The ack deadline must be between 0 and 600 seconds."),
         (-1, "Invalid ack deadline given (ack_deadline=-1). The ack deadline must be between 0 and 600 seconds."),
     ] {
