@@ -129,6 +129,7 @@ class Values(unittest.TestCase):
         used = BACKUP | {"restore": {"archive": "monday.backup"}, "scheduler": {"jobs": jobs}}
         for section, key in [
             ("backup", "keep"),
+            ("backup", "schedule"),
             *((name, "activeDeadlineSeconds") for name in ("backup", "restore", "scheduler")),
         ]:
             values = used | {section: used[section] | {key: None}}

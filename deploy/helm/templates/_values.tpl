@@ -27,7 +27,7 @@ test: {}
 {{- /* `helm upgrade --reuse-values` replaces values.yaml with that of the installed chart. Test for the newest default that is not empty. */ -}}
 {{- define "landline.checkDefaults" -}}
 {{- if or (not .Values.stickyRouting) (and (.Values.backup).schedule (not .Values.backup.maxAgeHours)) -}}
-  {{- fail "the values lack this chart's defaults, such as stickyRouting or backup.maxAgeHours. To upgrade from an older chart, use --reset-then-reuse-values instead of --reuse-values." -}}
+  {{- fail "the values lack this chart's defaults, such as stickyRouting or backup.maxAgeHours. Remove a null for either. To upgrade from an older chart, use --reset-then-reuse-values instead of --reuse-values." -}}
 {{- end -}}
 {{- end -}}
 

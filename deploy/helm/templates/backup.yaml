@@ -19,7 +19,7 @@ metadata:
   name: {{ include "landline.backupName" . }}
   {{- include "landline.metadata" (dict "root" .) | nindent 2 }}
 spec:
-  schedule: {{ $backup.schedule | quote }}
+  schedule: {{ required "backup.schedule is null; remove it, or set a schedule" $backup.schedule | quote }}
   {{- with $backup.timeZone }}
   timeZone: {{ . | quote }}
   {{- end }}
