@@ -38,12 +38,18 @@ pub(crate) fn read(path: impl AsRef<Path>) -> io::Result<String> {
 
 /// Reads a file of structured data. In a `.json` file, comments and trailing commas become spaces, so that lines keep their numbers.
 pub(crate) fn read_data(path: &Path) -> io::Result<String> {
-    let mut text = read(path)?;
-    if path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("json")) {
-        json_strip_comments::strip(&mut text)
-            .map_err(|_| invalid("the file is not JSON: a / is outside quotes and comments".into()))?;
+    let text = read(path)?;
+    if !path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("json")) {
+        return Ok(text);
     }
-    Ok(text)
+
+    let mut stripped = text.clone();
+    json_strip_comments::strip(&mut stripped).map_err(|_| {
+        invalid("the file is not JSON, although its name ends in .json; a / is outside quotes and comments".into())
+    })?;
+    // The library also blanks the line ends within a comment.
+    text.match_indices('\n').for_each(|(at, end)| stripped.replace_range(at..=at, end));
+    Ok(stripped)
 }
 
 /// A marker that version control has left on this line.

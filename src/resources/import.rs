@@ -441,7 +441,8 @@ mod tests {
     fn a_file_that_is_no_list_of_resources_is_refused() {
         let folder = tempfile::tempdir().unwrap();
         for (content, why) in [
-            ("name: projects/p/subscriptions/s", "1:1: expected a resource"),
+            (r#"{"name": "projects/p/subscriptions/s"}"#, "1:1: expected a resource"),
+            ("name: projects/p/topics/t", "the file is not JSON"),
             ("[1]", "1:2: expected a resource"),
             ("[", "while parsing"),
             ("", "the file is empty"),
