@@ -7,7 +7,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from playwright.sync_api import Page, expect, sync_playwright
+from playwright.sync_api import Browser, Page, expect, sync_playwright
 from support import Node, Postgres, free_port, wait_until
 from test_console import BROWSER, PASSWORD, PICTURES, SECONDS, message
 
@@ -32,6 +32,7 @@ def picture(page: Page, name: str) -> None:
 
 
 class Pages(unittest.TestCase):
+    browser: Browser
     nodes: list[Node]
 
     @classmethod
