@@ -50,7 +50,7 @@ COSTS = [
     Cost(
         "limit-after-purge",
         "using/flow-control.md#seeks-and-purges",
-        lambda cell: cell.client in NODE_JS + GENERATED and cell.event == "purge",
+        lambda cell: cell.client in (*NODE_JS, *GENERATED, "ruby") and cell.event == "purge",
         limit_factor=lambda _: 2,
     ),
     Cost(
