@@ -20,6 +20,8 @@ async fn a_node_starts_and_every_way_to_free_memory_works() {
         let deleted = rig.queue(4, |_| {}).await;
         rig.publish(&["m"]).await;
         rig.snapshot(7, &acked).await;
+        // Before the next node starts: its first sweep could otherwise arrive with the earlier time, as if the clock were set back.
+        rig.pass(700_000);
         rig.broker.close().await;
         set_maxmemory(&server, 1);
         if !library_is_loaded {
@@ -41,7 +43,6 @@ async fn a_node_starts_and_every_way_to_free_memory_works() {
         assert!(matches!(rig.change(create(5)).await, Err(EngineError::Full(_))));
         assert_eq!(server.payloads().len(), 6);
 
-        rig.pass(700_000);
         assert_eq!(rig.ack(&acked, &rig.pull(&acked, 1).await).await, [Outcome::Done]);
         rig.broker.seek_filtered(&purged, SeekTarget::Time(rig.now_ms()), None).await.unwrap();
         rig.queue(shortened.incarnation, |config| config.retention_ms = 600_000).await;
