@@ -262,8 +262,10 @@ async fn security_files_may_be_saved_on_windows(backend: Backend) {
         ("ADMIN_PASSWORD_FILE", &password),
     ];
     let fixture = security.start(backend, &settings).await;
-    let token = KeyFile::read(&security.path("key.json")).sign(AUDIENCE);
-    assert_eq!(list(&fixture, &token).await, (Code::Ok, 200));
+    assert_eq!(list(&fixture, &security.key("viewer").1.sign(AUDIENCE)).await, (Code::Ok, 200));
+    let mut command = Command::new(binary());
+    command.args(["topics", "list", "--project", "p1", "--endpoint", &fixture.nodes[0].address.to_string(), "--key-file"]);
+    assert!(command.arg(security.path("key.json")).status().unwrap().success());
     let client = reqwest::Client::builder().tls_certs_only([reqwest::Certificate::from_pem(authority.pem().as_bytes()).unwrap()]);
     let page = client.build().unwrap().get(format!("https://{}/topics", fixture.admins[0])).bearer_auth("a long password");
     assert_eq!(page.send().await.unwrap().status(), 200);

@@ -17,6 +17,7 @@ async fn a_key_can_expire(backend: Backend) {
     let site = Site::start(backend, &[]).await;
     let keys = |line: &str| site.run(&format!("keys {line} --set AUTH_KEYS_FILE=keys.json"));
     let file = site.security.path("keys.json");
+    assert_eq!(keys("create --out lasting.json --email viewer@p1.example").0, 0);
     assert!(fs::read_to_string(&file).unwrap().contains("\"format\": 1"));
 
     assert_eq!(keys("create --out brief.json --email viewer@p1.example --expires-in 0s").0, 2);

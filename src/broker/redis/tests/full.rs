@@ -20,7 +20,7 @@ async fn a_node_starts_and_every_way_to_free_memory_works() {
         let deleted = rig.queue(4, |_| {}).await;
         rig.publish(&["m"]).await;
         rig.snapshot(7, &acked).await;
-        // Before the next node starts: its first sweep could otherwise arrive with the earlier time, as if the clock were set back.
+        // After a later step, the next node's first sweep could arrive with the earlier time, as if the clock were set back.
         rig.pass(700_000);
         rig.broker.close().await;
         set_maxmemory(&server, 1);
