@@ -60,12 +60,12 @@ async fn a_dead_redis_makes_the_server_unavailable_and_loses_nothing(backend: Ba
     eventually("the health service says NOT_SERVING", SOON, async || !serving(&fixture).await).await;
     assert_eq!(api.fails(publish_request(&topic, [message("lost")])).await, Code::Unavailable);
     assert_eq!(api.fails(crate::fixture::api::pull(&subscription, 1)).await, Code::Unavailable);
+    // Otherwise this stream could get the next message, which would then wait for the outage's grace.
+    drop(stream);
     fixture.redis.as_mut().unwrap().restart();
     eventually("the health service says SERVING", SOON, async || serving(&fixture).await).await;
     eventually("publishing works", SOON, async || api.call(publish_request(&topic, [message("m2")])).await.is_ok()).await;
-    // An open stream goes on, or was ended with UNAVAILABLE and its client opens the next.
     let mut next = api.stream(&subscription).await;
-    drop(stream);
     assert_eq!(next.message().await.text(), "m2");
 }
 
