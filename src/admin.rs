@@ -5,28 +5,12 @@ mod activity;
 mod api;
 mod audit;
 mod auth;
-mod backups;
-mod collect;
 mod console;
 mod diagnosis;
 mod drained;
-pub(crate) mod exposition;
-mod families;
-mod installation;
+mod http;
 mod limits;
-mod otlp;
-mod peer;
-mod pools;
-mod process;
-mod quotas;
-mod requests;
-mod response;
-mod routes;
-mod rows;
-mod server;
-mod slots;
-mod storage;
-mod survey;
+mod metrics;
 mod undo;
 
 use std::sync::{
@@ -34,26 +18,19 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
-use futures::future::BoxFuture;
 use opentelemetry_proto::tonic::metrics::v1::Metric;
 use parking_lot::{Mutex, RwLock};
 
+pub use self::auth::{Console, ConsoleOptions};
 #[cfg(test)]
-pub use self::families::markdown;
-pub use self::{
-    auth::{Console, ConsoleOptions},
-    requests::{Call, Requests},
-};
+pub use self::metrics::families::markdown;
 use crate::{
     auth::{Authenticator, Guard},
+    budget::Pools,
     connector::Connector,
-    model::budget::Pools,
-    telemetry::Counts,
+    telemetry::{Counts, Ready, requests::Requests},
     tls::Acceptor,
 };
-
-/// Asks whether the server serves, as its health service answers it.
-pub type Ready = Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
 /// The TLS configuration of each listener that has one.
 #[derive(Clone, Default)]
@@ -95,15 +72,15 @@ pub struct Admin {
     ready: Ready,
     requests: Arc<Requests>,
     console: Arc<Console>,
-    surveys: Arc<survey::Surveys>,
+    surveys: Arc<diagnosis::survey::Surveys>,
     /// Whether the node has an admin port, and so needs the monitor's samples.
     is_serving: Mutex<bool>,
     /// A node never changes this. The lock is for the public `watch_` methods.
     pub(crate) observed: RwLock<Observed>,
     /// Empty until the broker has been reached. The admin port serves in the meantime.
     backend: OnceLock<Backend>,
-    backups: Arc<backups::BackupCounts>,
-    trends: Mutex<installation::Trends>,
+    backups: Arc<metrics::backups::BackupCounts>,
+    trends: Mutex<diagnosis::installation::Trends>,
     undos: undo::RunningUndos,
     /// Scrapes go one by one: the second would only do the same work at the same time.
     turn: tokio::sync::Mutex<()>,
@@ -141,7 +118,7 @@ impl Admin {
     pub(crate) fn start_checks(self: &Arc<Self>, connector: &Connector) {
         let admin = Arc::downgrade(self);
         connector.operations.report_from(admin.clone());
-        crate::task::spawn(installation::sample(admin));
+        crate::util::task::spawn(diagnosis::installation::sample(admin));
     }
 
     fn connector(&self) -> Option<&Arc<Connector>> {
@@ -157,7 +134,7 @@ impl Admin {
     }
 
     pub(crate) async fn otlp_metrics(&self) -> Vec<Metric> {
-        let mut report = otlp::Report::default();
+        let mut report = metrics::otlp::Report::default();
         self.collect(&mut report).await;
         report.into_metrics()
     }

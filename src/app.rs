@@ -33,7 +33,7 @@ use self::{
     signals::Signals,
 };
 pub use crate::{auth::KeysError, settings::Wrong, tls::TlsError};
-use crate::{platform, settings::Config};
+use crate::{settings::Config, util::platform};
 
 /// Exit code when a second signal cuts the drain short.
 pub(crate) const EXIT_CUT_SHORT: i32 = 130;

@@ -42,7 +42,7 @@ use self::{
     error::CommandError,
     exit::{Conclusion, Exit},
 };
-use crate::stderr::note;
+use crate::util::stderr::note;
 
 /// Runs the `landline` command with the arguments of this process.
 pub fn run() -> ExitCode {

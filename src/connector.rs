@@ -20,7 +20,7 @@ use self::{
     delivery::Delivery, monitor::Monitor, observer::Observer, operations::Operations, peers::Peers, publish::Publisher,
     resources::Resources, secret::Keyring, supervisor::Supervisor, transforms::Transforms,
 };
-use crate::{audit::AuditLog, broker::Engine, model::budget::Pools, telemetry::Tracer};
+use crate::{audit::AuditLog, broker::Engine, budget::Pools, telemetry::Tracer};
 
 pub(crate) mod addressed;
 mod census;
@@ -28,12 +28,12 @@ pub(crate) mod cluster;
 mod config;
 pub(crate) mod data_id;
 pub(crate) mod delivery;
+pub(crate) mod diagnosis;
 pub mod draft;
 mod emulation;
 pub(crate) mod error;
 mod facade;
 mod memory;
-pub(crate) mod meters;
 pub(crate) mod monitor;
 pub(crate) mod observer;
 pub(crate) mod operations;
@@ -48,18 +48,16 @@ mod search_text;
 pub(crate) mod secret;
 pub(crate) mod selector;
 pub(crate) mod supervisor;
-pub(crate) mod traces;
-pub(crate) mod traffic;
 pub mod transforms;
 
 pub(crate) use self::config::ConnectorConfig;
 pub use self::config::{ConnectorConfig as Options, Scope};
 pub(crate) use delivery::outage::OutageDetector;
 pub(crate) use delivery::seek::SeekBy;
-pub use delivery::{pull, seek::SeekTo, session};
+pub use delivery::{pull, seek::SeekTo, stream as session};
 pub(crate) use error::ConnectorError;
 pub use error::{AckFailure, ConnectorError as Error, SchemaViolation};
-pub use operations::{peek, replay};
+pub use operations::{peek, redrive as replay};
 pub(crate) use resources::catalog::{self, SubscriptionEntry};
 pub(crate) use resources::subscriptions::export::{self, Described, Rejection};
 pub use resources::{
@@ -153,7 +151,7 @@ impl Connector {
     }
 
     /// What this node counts.
-    pub(crate) fn meters(&self) -> &meters::Meters {
+    pub(crate) fn meters(&self) -> &observer::meters::Meters {
         &self.observer.meters
     }
 

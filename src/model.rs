@@ -2,7 +2,6 @@
 
 pub mod access;
 pub(crate) mod addresses;
-pub(crate) mod budget;
 pub(crate) mod export;
 pub(crate) mod finality;
 pub(crate) mod incomplete;

@@ -29,7 +29,7 @@ pub(crate) use self::{
     tree::Config,
     value::{BrokerAddress, PreloadMode},
 };
-use crate::{telemetry, text_file};
+use crate::{telemetry, util::text_file};
 
 /// Settings whose names other programs commonly use for their own environment variables.
 const GENERIC_NAMES: [&str; 8] = ["AUTH", "BIND", "LOG", "LOG_FORMAT", "MAX_CONNECTIONS", "NODE_ID", "PORT", "WORKERS"];

@@ -5,8 +5,10 @@
 mod collector;
 pub(crate) mod context;
 pub(crate) mod environment;
+pub(crate) mod exposition;
 pub(crate) mod metrics;
 pub(crate) mod pipeline;
+pub(crate) mod requests;
 mod tracer;
 
 use std::{
@@ -117,3 +119,6 @@ pub fn now_nanos() -> u64 {
 fn scope() -> InstrumentationScope {
     InstrumentationScope::builder("landline").with_version(env!("CARGO_PKG_VERSION")).build()
 }
+
+/// Asks whether the server serves, as its health service answers it.
+pub type Ready = Box<dyn Fn() -> futures::future::BoxFuture<'static, bool> + Send + Sync>;

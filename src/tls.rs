@@ -48,7 +48,7 @@ fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     /// The largest file that is read although it is not valid text.
     const MAX_RAW_BYTES: u64 = 4 << 20;
     let is_small = || path.metadata().is_ok_and(|file| file.is_file() && file.len() <= MAX_RAW_BYTES);
-    let pem = match crate::text_file::read(path) {
+    let pem = match crate::util::text_file::read(path) {
         // Comments between PEM blocks may be in any 8-bit encoding.
         Err(error) if error.kind() == io::ErrorKind::InvalidData && is_small() => std::fs::read(path),
         text => text.map(|text| text.lines().flat_map(|line| [line.trim(), "\n"]).collect::<String>().into_bytes()),

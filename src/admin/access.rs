@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 use http::StatusCode;
 use tonic::Code;
 
-use super::{Admin, response::Failure};
+use super::{Admin, http::response::Failure};
 use crate::{
     audit::{AuditLog, Record, method, serving},
     auth::{ACT_AS, AccessError, AdmissionError, Caller, Cost, Guard, Requester, jwt},

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::{
     access::{Access, allows},
-    response::Failure,
+    http::response::Failure,
 };
 use crate::{
     audit::summary::{Summary, parse_time, time_of},

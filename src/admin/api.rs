@@ -30,10 +30,10 @@ use http::{HeaderValue, StatusCode, header};
 use serde_json::json;
 
 pub(crate) use self::access::{Authorized, Reader, Viewer};
-pub(crate) use super::response::Failure as ApiError;
+pub(crate) use super::http::response::Failure as ApiError;
 use super::{
     Admin,
-    routes::{
+    http::routes::{
         Needs::{Admins, Filtered, Messages, On},
         Routes,
     },

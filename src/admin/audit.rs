@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use http::StatusCode;
 use tonic::Code;
 
-use super::{Admin, access::Access, auth::operators::Operator, response::Failure};
+use super::{Admin, access::Access, auth::operators::Operator, http::response::Failure};
 use crate::audit::{Actor, AuditLog, Pending, Record, method};
 
 /// A method, and the admin port's name for the request.

@@ -15,8 +15,10 @@ use self::{
 use super::{
     Admin,
     access::Access,
-    peer::Peer,
-    response::{Answer, Failure},
+    http::{
+        peer::Peer,
+        response::{Answer, Failure},
+    },
 };
 use crate::auth::{Caller, Mode, is_token, sign_on::SignOn};
 

@@ -9,6 +9,7 @@ mod activity;
 mod assets;
 mod broker;
 mod changes;
+mod context;
 mod editor;
 mod exchange;
 mod flow;
@@ -39,7 +40,6 @@ mod tail;
 mod topics;
 mod typed;
 mod undo;
-mod visit;
 
 use std::sync::Arc;
 
@@ -51,12 +51,12 @@ use axum::{
 };
 
 use self::{
+    context::Visit,
     exchange::{Failure, MAX_FORM_BYTES},
-    visit::Visit,
 };
 use super::{
     Admin,
-    routes::{
+    http::routes::{
         Needs::{Admins, Filtered, InSomeProject, Messages, On},
         Routes,
     },

@@ -1,5 +1,10 @@
 //! The diagnosis of a subscription, as far as a caller may see it.
 
+pub(crate) mod installation;
+pub(crate) mod quotas;
+pub(crate) mod storage;
+pub(crate) mod survey;
+
 use std::{net::IpAddr, sync::Arc};
 
 use super::{Admin, access::Access, audit, auth::operators::Operator};
@@ -7,7 +12,7 @@ use crate::{
     audit::method,
     connector::{
         Connector, ConnectorError,
-        operations::diagnosis::{Diagnosis, Finding, Reveal, causes, status::State},
+        diagnosis::{Diagnosis, Finding, Reveal, causes, status::State},
     },
     model::{Subscription, SubscriptionName, TopicName, access::Permission, quota::Quota},
 };

@@ -7,11 +7,11 @@ use percent_encoding::percent_decode_str;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::{Admin, access::Access, slots::Slots};
+use super::{Admin, access::Access, http::slots::Slots};
 use crate::{
     connector::{Connector, ConnectorError, delivery::backlog::Backlog},
     model::{SubscriptionName, access::Permission},
-    retry::Backoff,
+    util::retry::Backoff,
 };
 
 /// How long is waited where the request does not say it, and the longest.
@@ -105,7 +105,7 @@ fn asked(query: &str) -> Result<(Vec<SubscriptionName>, Duration), String> {
 }
 
 fn duration(text: &str) -> Option<Duration> {
-    crate::text_file::scalar::duration(text).filter(|duration| *duration <= TIMEOUT.1)
+    crate::util::text_file::scalar::duration(text).filter(|duration| *duration <= TIMEOUT.1)
 }
 
 #[cfg(test)]

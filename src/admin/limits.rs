@@ -2,10 +2,10 @@
 
 use super::{Admin, access::Access};
 use crate::{
-    backup::partial::{AddedBytes, node, protocol::Needs},
     broker::Kind,
     connector::{Connector, ConnectorError},
     model::quota::Quota,
+    recovery::partial::{AddedBytes, node, protocol::Needs},
 };
 
 /// Returns a text for each limit that the additions would exceed.

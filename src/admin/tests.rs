@@ -8,16 +8,17 @@ use std::{
 use futures::FutureExt;
 use tokio::time::sleep;
 
-use super::{collect, exposition::Text};
+use super::metrics::collect;
 use crate::{
-    broker::{Engine, SeekTarget, counting::Counting},
+    broker::{Engine, SeekTarget, engine::counting::Counting},
     connector::{
         Connector, Options,
         monitor::{backlogs::BacklogQuota, quota::ByteLimits},
+        observer::traffic::Flow,
         rig::Rig,
-        traffic::Flow,
     },
     model::{EncodedMessage, SubscriptionName, TopicName},
+    telemetry::exposition::Text,
 };
 
 /// The subscriptions `sub0000` and so on, on the topic `topic`, and `warehouse` on `orders`.

@@ -15,16 +15,12 @@ use super::{
     Admin,
     access::Access,
     audit::{Action as AuditAction, finish},
+    http::response::Failure,
     limits::exceeded_limits,
-    response::Failure,
 };
 use crate::{
     audit::{Record, method},
     auth::Cost,
-    backup::undo::{
-        History, Plan, Step, parse_rename,
-        protocol::{List, Listed, Options, Outcome, State, format_id},
-    },
     broker::Kind,
     connector::{
         Connector, ConnectorError,
@@ -33,6 +29,10 @@ use crate::{
     model::{
         access::Permission as P,
         text::{clipped, count},
+    },
+    recovery::undo::{
+        History, Plan, Step, parse_rename,
+        protocol::{List, Listed, Options, Outcome, State, format_id},
     },
 };
 
@@ -323,7 +323,7 @@ impl Undoer<'_> {
         let connector = self.connector.clone();
         let registry = self.admin.undos.0.clone();
 
-        let task = crate::task::spawn(async move {
+        let task = crate::util::task::spawn(async move {
             let executed = plan.execute(connector).await.map_err(Failure::from);
             registry.lock().remove(&id);
 

@@ -10,8 +10,8 @@ use tonic::{Code, Status};
 
 use super::{proto::FILE_DESCRIPTOR_SET, status::with_details};
 use crate::{
+    budget::{Exhausted, RequestKind, Reservation},
     model::{
-        budget::{Exhausted, RequestKind, Reservation},
         limits::{MAX_ACK_REQUEST_BYTES, MAX_REQUEST_ELEMENTS},
         names::is_project_id,
     },
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
     use crate::{
         api::proto::pubsub::{AcknowledgeRequest, PublishRequest, Topic, UpdateTopicRequest},
-        model::budget::Pools,
+        budget::Pools,
     };
 
     #[tokio::test]

@@ -42,11 +42,9 @@ use super::{
     proto::FILE_DESCRIPTOR_SET,
 };
 use crate::{
+    budget::{CHUNK_BYTES, Chunks, Exhausted, RequestKind, Transfer},
     connector::pull::Receipt,
-    model::{
-        budget::{CHUNK_BYTES, Chunks, Exhausted, RequestKind, Transfer},
-        text::clipped,
-    },
+    model::text::clipped,
 };
 
 pub(super) use self::body::offload;

@@ -22,7 +22,7 @@ use crate::{
     broker::EngineError,
     connector::{AckFailure, ConnectorError, SchemaViolation},
     model::text::clipped,
-    retry::Throttle,
+    util::retry::Throttle,
 };
 
 /// The domain of every error this API reports.

@@ -18,7 +18,7 @@ use crate::{
         publish::PublishRequest,
     },
     model::{EncodedMessage, Subscription, SubscriptionName, TopicName},
-    retry::Backoff,
+    util::retry::Backoff,
 };
 
 const SPARE_SUBSCRIPTION_ID: &str = "landline-activity-recovery";
@@ -45,7 +45,7 @@ impl Auditing {
         }
 
         let (log, entries) = AuditLog::new(topic);
-        crate::task::spawn(log.clone().summarize_denials_periodically());
+        crate::util::task::spawn(log.clone().summarize_denials_periodically());
         Self { log, entries: Mutex::new(Some(entries)), ..Self::default() }
     }
 
@@ -59,7 +59,7 @@ impl Auditing {
         if let Err(error) = publisher.create_resources().await {
             tracing::warn!(%error, "cannot create AUDIT_TOPIC and its subscription yet");
         }
-        self.tasks.spawn(crate::task::boxed(publisher.run(entries, self.stop.clone())));
+        self.tasks.spawn(crate::util::task::boxed(publisher.run(entries, self.stop.clone())));
     }
 
     /// Publishes the remaining records. Call it after the last request and before the broker is closed.

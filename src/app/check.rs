@@ -13,12 +13,12 @@ use super::{
 use crate::{
     audit::AuditLog,
     auth::IssuerSpec,
-    broker::{Kind, pages::Pages},
+    broker::{Kind, engine::pages::Pages},
     connector::{Connector, ConnectorConfig, CustomRoles, NodeParts, export::AnyDestination, record},
     model::Topic,
-    resources::Caller,
     settings::{BrokerAddress, Config},
     tls::Acceptor,
+    tools::resource_file::Caller,
 };
 
 /// Reads every file that `serve` would, and reports the first error in the same words. Opens no port and no broker.

@@ -24,7 +24,8 @@ use tokio_util::sync::CancellationToken;
 use self::faults::{Faults, Rule};
 use super::{preload, start};
 use crate::{
-    api::grpc::Gate, connector::Connector, model::text::clipped, server::dispatch::Services, settings::Config, text_file::scalar,
+    api::grpc::Gate, connector::Connector, model::text::clipped, server::dispatch::Services, settings::Config,
+    util::text_file::scalar,
 };
 
 const MAX_BODY_BYTES: usize = 16 * 1024;
@@ -91,7 +92,7 @@ fn duration(field: &str, text: &str) -> Result<Duration, String> {
 
 async fn reset(State(emulator): State<Arc<Emulator>>) -> Result<&'static str, Failure> {
     // In its own task, so that a client that disconnects does not leave half of the resources behind.
-    let task = crate::task::spawn(async move {
+    let task = crate::util::task::spawn(async move {
         let _exclusive = emulator.exclusive.lock().await;
         emulator.faults.clear();
         emulator.connector.delete_everything().await.map_err(internal)?;

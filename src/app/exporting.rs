@@ -80,7 +80,13 @@ impl Exporting {
         if let Some((collector, every)) = self.metrics.clone().zip(self.options.metrics_interval()) {
             let resource =
                 Resource { attributes: ResourceAttributesWithSchema::from(&resource).attributes.0, ..Resource::default() };
-            self.tasks.spawn(crate::task::boxed(send_metrics(collector, resource, admin.clone(), every, self.stop.clone())));
+            self.tasks.spawn(crate::util::task::boxed(send_metrics(
+                collector,
+                resource,
+                admin.clone(),
+                every,
+                self.stop.clone(),
+            )));
         }
     }
 

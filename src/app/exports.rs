@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// Empty if `EXPORTS_FILE` is not set.
-pub struct Exports(Option<Arc<crate::exports::Exports>>);
+pub struct Exports(Option<Arc<crate::sinks::exports::Exports>>);
 
 fn unusable(why: &str) -> Error {
     Error::File(format!("{ENVIRONMENT_PREFIX}EXPORTS_FILE: {why}"))
@@ -18,7 +18,7 @@ fn unusable(why: &str) -> Error {
 impl Exports {
     pub fn load(config: &Config) -> Result<Self, Error> {
         let file = Some(config.exports_file.as_path()).filter(|file| !file.as_os_str().is_empty());
-        file.map(crate::exports::Exports::load).transpose().map(Self).map_err(|why| unusable(&why))
+        file.map(crate::sinks::exports::Exports::load).transpose().map(Self).map_err(|why| unusable(&why))
     }
 
     /// Reads the files that a node reads only when it connects to a dataset.

@@ -15,8 +15,8 @@ use crate::{
         Config,
         keys::{ENVIRONMENT_PREFIX, file_paths},
     },
-    text_file,
     tls::{Acceptor, ClientAuth, ServerFiles},
+    util::text_file,
 };
 
 /// The parts of a node that are built from files before the broker is opened.

@@ -9,10 +9,10 @@ use super::{
     signals::Signals,
 };
 use crate::{
-    admin::Requests,
-    bench::baseline,
     server::{dispatch::Dispatch, listen},
     settings::Config,
+    telemetry::requests::Requests,
+    tools::bench::baseline,
 };
 
 pub(crate) fn serve_until_signal(config: &Config) -> Result<(), Error> {

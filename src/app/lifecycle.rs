@@ -22,14 +22,15 @@ use super::{
     start::{self, Context, Core},
 };
 use crate::{
-    admin::{Admin, Observed, Requests, StartError},
-    model::budget::Pools,
+    admin::{Admin, Observed, StartError},
+    budget::Pools,
     server::{
         dispatch::{Dispatch, Services},
         health::Readiness,
         listen, reflection,
     },
     settings::Config,
+    telemetry::requests::Requests,
 };
 
 /// The name that `LOG` filters use for this module.
@@ -106,7 +107,7 @@ impl Front {
         let auditing = Auditing::start(config.audit_topic.clone(), config.connector.emulator);
         let files::Parts { tls, security, console, exporting } = files::open(&config, &auditing.log)?;
         for (_, acceptor) in tls.iter() {
-            crate::task::spawn(acceptor.clone().follow());
+            crate::util::task::spawn(acceptor.clone().follow());
         }
 
         let admin_listener = open_admin(&config)?;
@@ -139,10 +140,10 @@ impl Front {
         };
         let admin = Admin::observing(readiness.probe(), requests, console, observed);
         if let Some(listener) = admin_listener {
-            crate::task::spawn(admin.clone().serve(listener));
+            crate::util::task::spawn(admin.clone().serve(listener));
         }
         if let Some(listener) = console_listener {
-            crate::task::spawn(admin.clone().serve_console(listener));
+            crate::util::task::spawn(admin.clone().serve_console(listener));
         }
 
         let context =
@@ -222,7 +223,7 @@ impl Front {
         core.exports.start(&core.connector);
         rejected_chains::start_reporting(&core.connector, &self.context.tls);
         if !self.config.connector.emulator {
-            crate::task::spawn(durability::log_changes(Arc::downgrade(&core.broker)));
+            crate::util::task::spawn(durability::log_changes(Arc::downgrade(&core.broker)));
         }
 
         self.readiness.open(core.broker.clone());

@@ -23,9 +23,9 @@ use crate::{
     auth::Guard,
     broker::{self, Change, Effect, EngineError, Expect},
     connector::{Connector, record},
-    resources::{Caller, Document, Failure, Kind, Plan},
     server::dispatch,
     settings::{Config, PreloadMode},
+    tools::resource_file::{Caller, Document, Failure, Kind, Plan},
 };
 
 /// A system record with a random value. It disappears only with the rest of the broker's data.

@@ -9,8 +9,8 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     app::Error,
     connector::Connector,
-    push::{Issuer, Options, Pusher},
     settings::Config,
+    sinks::push::{Issuer, Options, Pusher},
 };
 
 /// Push delivery under way.
@@ -45,7 +45,7 @@ impl Pushing {
             stop.clone(),
         )
         .map_err(Error::Push)?;
-        Ok(Self { issuer, stop, task: crate::task::spawn(pusher.run()) })
+        Ok(Self { issuer, stop, task: crate::util::task::spawn(pusher.run()) })
     }
 
     /// Ends push delivery after the requests under way.

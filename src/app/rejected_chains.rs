@@ -63,7 +63,7 @@ pub(super) async fn check(broker: &dyn Engine, tls: &ListenerTls) -> Result<(), 
 pub(super) fn start_reporting(connector: &Arc<Connector>, tls: &ListenerTls) {
     if connector.engine().capabilities().multiple_nodes {
         for (listener, acceptor) in tls.iter() {
-            crate::task::spawn(report(connector.clone(), listener, acceptor.clone()));
+            crate::util::task::spawn(report(connector.clone(), listener, acceptor.clone()));
         }
     }
 }

@@ -13,8 +13,8 @@ use crate::{
     },
     connector::Connector,
     settings::Config,
-    text_file::reload_status::FileKind,
     tls::Watched,
+    util::text_file::reload_status::FileKind,
 };
 
 /// What there is before the broker is ready.
@@ -40,7 +40,7 @@ impl Security {
         }
         if options.mode() != Mode::Off && !options.keys_file.as_os_str().is_empty() {
             let watched = Watched::new([options.keys_file.clone()]);
-            crate::task::spawn(follow_keys(watched, options.keys_file.clone(), authenticator.clone()));
+            crate::util::task::spawn(follow_keys(watched, options.keys_file.clone(), authenticator.clone()));
         }
         Ok(Self { authenticator, options })
     }
@@ -64,7 +64,7 @@ impl Security {
         let guard = Guard::start(&self.options, self.authenticator.clone(), served_projects(&self.options)?, connector.clone());
         // Also without authentication, because `setIamPolicy` accepts only the custom roles that the file defines.
         if !self.options.policy_file.as_os_str().is_empty() {
-            crate::task::spawn(follow_policies(watched, self.options.clone(), guard.clone()));
+            crate::util::task::spawn(follow_policies(watched, self.options.clone(), guard.clone()));
         }
 
         guard.meter().ready().await;
@@ -97,7 +97,7 @@ pub fn console(config: &Config, sign_on: Option<SignOn>) -> Result<Arc<Console>,
         {
             tracing::warn!(%address, "the console password is sent in plaintext: set ADMIN_TLS_CERT_FILE or terminate TLS at a proxy");
         }
-        crate::task::spawn(follow_password(options.password_file, console.clone()));
+        crate::util::task::spawn(follow_password(options.password_file, console.clone()));
     }
     Ok(console)
 }

@@ -45,7 +45,7 @@ impl Serving {
         let mut accepting = JoinSet::new();
         for listener in listeners {
             let accept = listen::accept(listener, workers.clone(), config.api.max_connections, stop.clone());
-            accepting.spawn(crate::task::boxed(accept));
+            accepting.spawn(crate::util::task::boxed(accept));
         }
         Ok(Self { addresses, workers, accepting, stop, drain })
     }

@@ -16,11 +16,11 @@ use crate::{
     api::grpc::{self, Gate},
     audit::AuditLog,
     broker::{Engine, EngineError, factory},
+    budget::Pools,
     connector::{self, Connector, ConnectorConfig, CustomRoles, NodeParts, cluster::pulse::Pulse},
-    model::budget::Pools,
-    retry::Backoff,
     server::dispatch::Services,
     settings::Config,
+    util::retry::Backoff,
 };
 
 /// Delays between attempts to reach the broker.

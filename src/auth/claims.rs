@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{IssuerSpec, jwt};
-use crate::retry::Throttle;
+use crate::util::retry::Throttle;
 
 const MAX_NAME_CHARS: usize = 64;
 const OVERAGE: &str = "The provider left out the groups, because there are too many. \

@@ -11,8 +11,8 @@ use tokio::sync::broadcast::{Receiver, error::RecvError};
 
 use super::{
     AuthConfig, Authenticator, Caller, Mode, ProjectPolicies,
-    limits::{Exceeded, Meter},
     policy::{ACT_AS, Grants},
+    quotas::{Exceeded, Meter},
 };
 use crate::{
     audit::Record,
@@ -105,7 +105,7 @@ impl Guard {
             audited: Mutex::default(),
         });
         if guard.mode != Mode::Off {
-            crate::task::spawn(follow(Arc::downgrade(&guard), events));
+            crate::util::task::spawn(follow(Arc::downgrade(&guard), events));
         }
         guard
     }

@@ -20,7 +20,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 
 use super::jwt::{PublicKey, SigningKey};
-use crate::{platform, text_file};
+use crate::util::{platform, text_file};
 
 /// The format of a file in which some key expires. Earlier releases must reject it, because they would ignore the expiry.
 const FORMAT: u32 = 2;

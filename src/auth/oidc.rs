@@ -15,7 +15,11 @@ use tokio::{
 };
 
 use super::{AuthConfig, TokenError, jwt};
-use crate::{model::text::with_causes, retry::Backoff, text_file, tls};
+use crate::{
+    model::text::with_causes,
+    tls,
+    util::{retry::Backoff, text_file},
+};
 
 /// Time a provider has to answer; a caller waits for it.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -141,7 +145,7 @@ impl Issuers {
     /// fetch failed.
     pub async fn keys(&self, issuer: &str, key_id: Option<&str>) -> Result<Vec<DecodingKey>, TokenError> {
         let issuer = self.issuers.iter().find(|known| known.spec.issuer == issuer).ok_or(TokenError::Issuer)?;
-        issuer.renewal.call_once(|| drop(crate::task::spawn(Issuer::renew(Arc::downgrade(issuer)))));
+        issuer.renewal.call_once(|| drop(crate::util::task::spawn(Issuer::renew(Arc::downgrade(issuer)))));
 
         let cached = issuer.find(key_id);
         if !cached.is_empty() {
@@ -149,7 +153,7 @@ impl Issuers {
         }
         let schedule = issuer.schedule.clone().lock_owned().await;
         // In its own task, so that the fetch completes even if this caller's deadline is shorter.
-        let available = crate::task::spawn(issuer.clone().refresh(schedule)).await.unwrap_or(false);
+        let available = crate::util::task::spawn(issuer.clone().refresh(schedule)).await.unwrap_or(false);
         match issuer.find(key_id) {
             keys if !keys.is_empty() => Ok(keys),
             _ if available => Err(TokenError::UnknownKey),

@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer};
 
 use super::{
     Caller,
-    quotas::{self, Overrides},
+    quotas::overrides::{self, Overrides},
     roles::{MONITORING_VIEWER, Roles, SERVICE_ACCOUNT_USER},
 };
 use crate::{
@@ -19,7 +19,7 @@ use crate::{
         access::{Binding, PermissionSet},
         names::is_project_id,
     },
-    text_file::{
+    util::text_file::{
         self,
         yaml::{self, Node},
     },
@@ -312,7 +312,7 @@ fn check(written: &Written) -> Result<Compiled, Mistake> {
         }
         check_bindings("serviceAccounts", email, bindings, &roles)?;
     }
-    Ok(Compiled { roles, quotas: quotas::compile(&written.quotas)? })
+    Ok(Compiled { roles, quotas: overrides::compile(&written.quotas)? })
 }
 
 fn check_bindings(section: &str, scope: &str, bindings: &[WrittenBinding], roles: &Roles) -> Result<(), Mistake> {

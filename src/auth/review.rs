@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::{ACT_AS, Caller, Guard, caller::EVERYONE, policy::canonical, roles::MONITORING_VIEWER};
 use crate::{
-    broker::{Kind, pages::Pages},
+    broker::{Kind, engine::pages::Pages},
     connector::ConnectorError,
     model::access::{Binding, PERMISSIONS, Permission},
 };

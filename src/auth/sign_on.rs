@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     model::text::{clipped, with_causes},
-    text_file,
+    util::text_file,
 };
 
 /// Anyone can start a sign-in, so the result of discovery is reused for this long, even if it failed.

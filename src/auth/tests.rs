@@ -270,7 +270,7 @@ async fn each_project_has_its_own_limits() {
     let connector = Connector::open(Embedded::memory(), Default::default()).await.unwrap();
     let mut per_second = ProjectLimits::default();
     *per_second.of_mut(crate::model::quota::Quota::RequestsPerSecond) = 2;
-    let meter = limits::Meter::new(per_second, connector);
+    let meter = quotas::Meter::new(per_second, connector);
     for project in ["a", "b"] {
         for _ in 0..2 {
             assert!(meter.admit(project, Cost::Call).await.is_ok());

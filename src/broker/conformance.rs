@@ -34,10 +34,12 @@ use super::{
     Append, AppendOptions, Appended, Backoff, Change, ClientTag, DeadLetter, DeadlineChange, Demand, Effect, Engine, EngineError,
     Expect, Kind, LeaseMode, LeaseToken, Leased, Outcome, Peek, PeekRequest, Placement, QueueConfig, QueueRef, Session, Target,
     TopicConfig, TopicRef,
-    deduplication::{Deduplicated, Keys},
-    matches::{FilteredQueues, Matches, complement},
+    common::matches::{FilteredQueues, Matches, complement},
+    engine::{
+        deduplication::{Deduplicated, Keys},
+        room::Room,
+    },
     next_session_id,
-    room::Room,
 };
 use crate::{
     broker::Urgency,

@@ -61,17 +61,19 @@ use super::{
     AckOrder, Append, AppendOptions, Attached, Capabilities, Change, Cutoff, DeadLetter, DeadlineChange, Deferral, Demand,
     Engine, EngineError, Event, Filter, Kind, LeaseState, LeaseToken, Leased, Listing, Measure, Outcome, Peek, PeekRequest,
     Peeked, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction, Urgency,
-    controls::{Controls, DuplicateFilter},
-    deduplication::Deduplicated,
-    outages::{Knowledge, Outages},
+    common::outages::{Knowledge, Outages},
+    engine::{
+        controls::{Controls, DuplicateFilter},
+        deduplication::Deduplicated,
+        room::{DEAD_LETTER_BYTES, Fetched, Room},
+    },
     queue::{
         self, Effects, Need, Seen,
         bits::{self, BLOCK},
         topic_log,
     },
-    room::{DEAD_LETTER_BYTES, Fetched, Room},
 };
-use crate::model::{EncodedMessage, budget::Pools};
+use crate::{budget::Pools, model::EncodedMessage};
 
 /// Events a slow follower may fall behind by before it has to read everything again.
 const EVENT_BUFFER: usize = 1024;
@@ -535,7 +537,7 @@ impl Engine for Embedded {
         inspection::measures(&self.shared)
     }
 
-    fn bulk(&self) -> Option<&dyn super::bulk::Bulk> {
+    fn bulk(&self) -> Option<&dyn super::engine::bulk::Bulk> {
         Some(self)
     }
 

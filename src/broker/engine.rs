@@ -1,32 +1,50 @@
 //! The interface that the connector calls and every engine implements. It is private, so it may change in any release.
 
+pub(crate) mod bulk;
+pub(crate) mod capabilities;
+pub(crate) mod controls;
+#[cfg(test)]
+pub(crate) mod counting;
+pub(crate) mod cutoff;
+pub(crate) mod deduplication;
+pub(crate) mod error;
+pub(crate) mod holders;
+pub(crate) mod inspection;
+pub(crate) mod leasing;
+pub(crate) mod outbox;
+pub(crate) mod pages;
+pub(crate) mod publishing;
+pub(crate) mod records;
+pub(crate) mod redis_extras;
+pub(crate) mod room;
+pub(crate) mod session;
+pub(crate) mod streams;
+pub(crate) mod unread;
+pub(crate) mod verification;
+
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    bulk,
+use self::{
     capabilities::{Capabilities, Guarantee},
-    controls,
     cutoff::Cutoff,
     deduplication::Deduplicated,
     error::EngineError,
     holders::Holders,
     inspection::{Listing, Measure, Peek, PeekRequest, QueueStats, ScheduleStats},
     leasing::{DeadLetter, DeadlineChange, Deferral, Demand, Filter, LeaseToken, Leased, Outcome, SeekTarget, Urgency},
-    outages::Outages,
-    outbox,
     publishing::{Append, AppendOptions, Route},
     records::{Change, ChangeOptions, Event, Kind, QueueRef, Record, TopicRef},
     redis_extras::RedisExtras,
     room::{Fetched, Room},
-    seq_set::SeqSet,
     session::Session,
     unread::{LeaseState, UnreadAction},
 };
-use crate::model::{EncodedMessage, budget::Pools};
+use super::common::{outages::Outages, seq_set::SeqSet};
+use crate::{budget::Pools, model::EncodedMessage};
 
 /// Selects stored messages, each with its publish time.
 pub(crate) type Wanted<'a> = dyn Fn(&EncodedMessage, u64) -> bool + Send + Sync + 'a;

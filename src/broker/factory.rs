@@ -2,16 +2,19 @@
 
 use std::{path::Path, sync::Arc};
 
-pub(crate) use super::embedded::log::create_data_directory;
-pub(crate) use super::postgres::external as external_postgres;
 use super::{
-    Engine, EngineError, Guarantee, durability,
+    Engine, EngineError, Guarantee,
+    common::durability,
     embedded::{self, Embedded},
+    engine::verification::{Mode, Verification},
     postgres::{self, Postgres},
     redis,
-    verification::{Mode, Verification},
 };
-pub(crate) use super::{durability::Probed, url_file};
+pub(crate) use super::{
+    common::{durability::Probed, url_file},
+    embedded::log::create_data_directory,
+    postgres::external as external_postgres,
+};
 
 /// Schemes of Redis URLs: plain or TLS; one server, a cluster, or found through Sentinel.
 fn is_redis_scheme(scheme: &str) -> bool {

@@ -56,10 +56,12 @@ use super::{
     EngineError, Event, Expect, Filter, Guarantee, Kind, LeaseState, LeaseToken, Leased, Listing, Measure, Outcome, Peek,
     PeekRequest, Peeked, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction,
     Urgency,
-    deduplication::Deduplicated,
-    outages::Outages,
-    outbox::Outbox,
-    room::{Fetched, Room},
+    common::outages::Outages,
+    engine::{
+        deduplication::Deduplicated,
+        outbox::Outbox,
+        room::{Fetched, Room},
+    },
 };
 
 const MAX_THREADS: usize = 8;
@@ -443,7 +445,7 @@ impl Engine for Postgres {
         Some(self.node.clone())
     }
 
-    fn bulk(&self) -> Option<&dyn super::bulk::Bulk> {
+    fn bulk(&self) -> Option<&dyn super::engine::bulk::Bulk> {
         Some(self)
     }
 

@@ -12,6 +12,7 @@ mod backlog;
 mod credits;
 mod dead;
 mod deferring;
+mod delay;
 mod due;
 pub mod format1;
 mod history;
@@ -25,7 +26,6 @@ mod outages;
 mod packed;
 mod peek;
 mod prepare;
-mod schedule;
 mod seek;
 mod seq_map;
 mod settling;
@@ -49,9 +49,13 @@ use self::{
     seq_map::SeqMap,
     topic_log::TopicLog,
 };
-use crate::broker::{Demand, LeaseToken, QueueConfig, QueueStats, fair_share::FairShare, grace::Grace};
-pub(crate) use crate::broker::{SeqSet, bits};
+use crate::broker::{
+    Demand, LeaseToken, QueueConfig, QueueStats,
+    common::{fair_share::FairShare, grace::Grace},
+};
+pub(crate) use crate::broker::{SeqSet, common::bits};
 pub use deferring::{Deferred, StoredDeferred};
+pub use delay::Schedule;
 pub use history::lease_number_at;
 pub use holdings::Holdings;
 use leasing::Pick;
@@ -61,7 +65,6 @@ use packed::Packed;
 pub use packed::Packing;
 pub use peek::Seen;
 pub use prepare::Need;
-pub use schedule::Schedule;
 pub use seek::SnapshotState;
 pub use spill::Redelivery;
 pub use stored::{StoredPacked, StoredQueue};

@@ -55,12 +55,13 @@ use super::{
     Effect, Engine, EngineError, Event, Expect, Filter, Kind, LeaseState, LeaseToken, Leased, Listing, Measure, Outcome, Peek,
     PeekRequest, QueueRef, QueueStats, Record, Route, ScheduleStats, SeekTarget, SeqSet, Session, TopicRef, UnreadAction,
     Urgency,
-    deduplication::Deduplicated,
-    durability::Probed,
-    outages::Outages,
-    redis_extras::RedisExtras,
-    room::{Fetched, Room},
-    streams::{Direction, NativeStream},
+    common::{durability::Probed, outages::Outages},
+    engine::{
+        deduplication::Deduplicated,
+        redis_extras::RedisExtras,
+        room::{Fetched, Room},
+        streams::{Direction, NativeStream},
+    },
 };
 
 pub use durability::Durability;
@@ -182,7 +183,7 @@ impl Engine for Redis {
 
         // In a task of its own: a caller who goes away leaves no change half done.
         let node = self.node.clone();
-        let changed = crate::task::spawn(async move { node.catalog.change(change, options.placement).await }).await;
+        let changed = crate::util::task::spawn(async move { node.catalog.change(change, options.placement).await }).await;
         changed.map_err(|_| EngineError::Unavailable("the change was interrupted".into()))?
     }
 
@@ -364,7 +365,7 @@ impl Engine for Redis {
         self.node.executor.shards.measures().into_iter().chain([self.node.publishing.fullness.measure()]).collect()
     }
 
-    fn bulk(&self) -> Option<&dyn super::bulk::Bulk> {
+    fn bulk(&self) -> Option<&dyn super::engine::bulk::Bulk> {
         Some(self)
     }
 

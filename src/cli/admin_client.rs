@@ -16,14 +16,14 @@ use serde_json::Value;
 
 use super::{destination, variables::Variables};
 use crate::{
-    client::{Dialer, Target, TargetError},
     model::{
         addresses::{ADDRESSES_PATH, Addresses},
         text::with_causes,
     },
     settings::{Config, DEFAULT_ADMIN},
-    text_file,
     tls::{Client, TlsError, Trust},
+    tools::client::{Dialer, Target, TargetError},
+    util::text_file,
 };
 
 /// The time limit for the response headers, and for all of a JSON response.

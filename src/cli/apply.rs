@@ -13,9 +13,12 @@ use super::{
 };
 use crate::{
     app::check,
-    client::{Connection, TargetError},
-    resources::{
-        Action, Caller, Document, Failure, KEEPS_UNLISTED_POLICIES, Kind, Plan, Remote, Step, UnlistedPolicies, describe_replaced,
+    tools::{
+        client::{Connection, TargetError},
+        resource_file::{
+            Action, Caller, Document, Failure, KEEPS_UNLISTED_POLICIES, Kind, Plan, Remote, Step, UnlistedPolicies,
+            describe_replaced,
+        },
     },
 };
 

@@ -7,7 +7,7 @@ use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser};
 use super::{CommandError, command::Command};
 use crate::{
     settings::{self, Config, Effective, Wrong, keys::ENVIRONMENT_PREFIX},
-    text_file,
+    util::text_file,
 };
 
 /// A server for the Google Cloud Pub/Sub API that stores messages on local disk, Redis, Valkey or PostgreSQL.

@@ -38,10 +38,10 @@ use super::{
     variables,
 };
 use crate::{
-    backup::{self, Error, Restored, Summary, archive::Reader},
     broker::{Engine, EngineError},
-    platform,
+    recovery::{self, Error, Restored, Summary, archive::Reader},
     settings::{Config, Effective, keys::ENVIRONMENT_PREFIX, masked},
+    util::platform,
 };
 
 /// An online backup fails if the node sends nothing for this long.
@@ -220,7 +220,7 @@ fn write(options: &Backup, settings: &Config) -> Result<(), Error> {
     })?;
     let chunks = runtime.block_on(async {
         let chunks = match &opened {
-            Some(opened) => backup::export(opened.broker.clone()).boxed(),
+            Some(opened) => recovery::export(opened.broker.clone()).boxed(),
             None => download(&options.admin, settings).await?,
         };
         Ok::<_, Error>(if options.out.as_deref() == Some(Path::new("-")) { chunks } else { interruptible(chunks, interrupted)? })
@@ -326,7 +326,7 @@ fn interruptible(chunks: Chunks, interrupted: CancellationToken) -> io::Result<C
 
     for mut signal in signals {
         let interrupted = interrupted.clone();
-        crate::task::spawn(async move {
+        crate::util::task::spawn(async move {
             signal.recv().await;
             interrupted.cancel();
         });
@@ -354,10 +354,10 @@ fn read(options: &Restore, settings: &Config) -> Result<Restored, Error> {
     let restored = runtime()?.block_on(async {
         if options.dry_run {
             let now_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
-            return backup::rehearse(archive, now_ms, options.paused).await;
+            return recovery::rehearse(archive, now_ms, options.paused).await;
         }
         let broker = open(settings).await?;
-        let restored = backup::restore(archive, broker.as_ref(), options.paused).await;
+        let restored = recovery::restore(archive, broker.as_ref(), options.paused).await;
         broker.close().await;
         restored
     });

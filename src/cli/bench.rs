@@ -6,7 +6,7 @@ use clap::Args;
 use tokio::runtime::Builder;
 
 use super::{CommandError, terminal::OutputError};
-use crate::bench;
+use crate::tools::bench;
 
 /// Arguments of `landline bench`.
 #[derive(Debug, Clone, Args)]

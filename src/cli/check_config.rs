@@ -19,7 +19,7 @@ use crate::{
     app::{self, check},
     broker::{EngineError, factory::Probed},
     settings::{Config, Effective, keys::file_paths},
-    text_file,
+    util::text_file,
 };
 
 /// How long an external broker has to report its configuration.

@@ -63,7 +63,7 @@ pub(crate) enum Command {
     /// Convert a live project or gcloud output to a resource file for apply and PRELOAD_FILE, and report what will differ
     Import(Import),
     /// Continuously copy messages from subscriptions on one Pub/Sub endpoint to topics on another
-    Mirror(crate::mirror::Options),
+    Mirror(crate::tools::mirror::Options),
     /// Wait until a subscription has no unacknowledged messages (uses the admin endpoint)
     Wait(Wait),
     /// Delete all resources of a project, for example between tests
@@ -99,7 +99,7 @@ pub(crate) enum Command {
     /// Print a shell completion script
     Completions { shell: clap_complete::Shell },
     /// Move a subscription from the source of a running mirror to its destination, or back
-    Cutover(crate::mirror::cutover::Options),
+    Cutover(crate::tools::mirror::cutover::Options),
     /// Check a data directory or Redis for corrupt and leaked data; exits with 2 if there is any
     Verify(Verify),
     /// With --yes, make a corrupt data directory start again, or remove leaked keys from Redis

@@ -8,8 +8,8 @@ use tokio_util::sync::CancellationToken;
 use super::CommandError;
 use crate::{
     app::{EXIT_CUT_SHORT, signals::Signals},
-    mirror::cutover::{self, Options},
-    platform,
+    tools::mirror::cutover::{self, Options},
+    util::platform,
 };
 
 /// After a signal, the cutover leaves one side delivering. A second signal exits at once.
@@ -21,7 +21,7 @@ pub(super) fn run(options: &Options) -> Result<(), CommandError> {
         stop_on_hangup(stop.clone()).map_err(CommandError::System)?;
 
         let stopped = stop.clone();
-        crate::task::spawn(async move {
+        crate::util::task::spawn(async move {
             signals.next().await;
             stopped.cancel();
             signals.next().await;
@@ -38,7 +38,7 @@ fn stop_on_hangup(stop: CancellationToken) -> io::Result<()> {
     }
 
     let mut hangup = signal(SignalKind::hangup())?;
-    crate::task::spawn(async move {
+    crate::util::task::spawn(async move {
         hangup.recv().await;
         stop.cancel();
     });

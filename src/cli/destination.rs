@@ -10,8 +10,8 @@ use super::{
     variables::{self, Variables},
 };
 use crate::{
-    client::Target,
     settings::{self, Config, Wrong},
+    tools::client::Target,
 };
 
 /// The variable from which Google's client libraries take the server's address.

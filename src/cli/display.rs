@@ -138,7 +138,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::text_file::yaml::Node;
+    use crate::util::text_file::yaml::Node;
 
     fn render(format: &str, value: &Value, is_terminal: bool) -> String {
         Display::parse(&Flags { format: Some(format), ..Flags::default() }, "")

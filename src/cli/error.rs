@@ -20,11 +20,11 @@ use crate::{
     api::rest::SetupError,
     app,
     auth::KeysError,
-    backup,
     broker::EngineError,
-    mirror,
+    recovery,
     settings::{Wrong, masked},
     tls::TlsError,
+    tools::mirror,
 };
 
 /// A cause is plain text only where a node's response or a function outside `cli` gives nothing else.
@@ -61,7 +61,7 @@ pub(crate) enum CommandError {
     #[error("apply: {0}")]
     Apply(#[from] ApplyError),
     #[error("backup: {0}")]
-    Backup(#[source] backup::Error),
+    Backup(#[source] recovery::Error),
     #[error("bench: {0}")]
     Bench(String),
     #[error("check-config: {0}")]
@@ -90,7 +90,7 @@ pub(crate) enum CommandError {
     #[error("reset: {0}")]
     Reset(#[from] ResetError),
     #[error("restore {}: {source}", masked(&archive.to_string_lossy()))]
-    Restore { archive: PathBuf, source: backup::Error },
+    Restore { archive: PathBuf, source: recovery::Error },
     #[error("secrets: {0}")]
     Secrets(#[source] InitError),
     #[error("{address}: {source}")]

@@ -11,8 +11,8 @@ use tonic::Request;
 use super::terminal::printable;
 use crate::{
     api::proto::pubsub::{GetSubscriptionRequest, subscriber_client::SubscriberClient},
-    client::Connection,
     model::finality::FINALITY_HEADER,
+    tools::client::Connection,
 };
 
 /// The change itself reports a server that does not respond.

@@ -8,14 +8,16 @@ use serde_json::Value;
 use super::{CommandError, terminal::OutputError};
 use crate::{
     app::check,
-    client::{Target, TargetError},
-    resources::{
-        Caller, Document, Failure, Kind, Plan,
-        import::{
-            Lists, convert,
-            differences::{custom_roles, differences, hold_exports, hold_push},
-            endpoints::EndpointMap,
-            keep_destination_labels, live, parse_policy, parse_project, read_all, read_policy,
+    tools::{
+        client::{Target, TargetError},
+        resource_file::{
+            Caller, Document, Failure, Kind, Plan,
+            import::{
+                Lists, convert,
+                differences::{custom_roles, differences, hold_exports, hold_push},
+                endpoints::EndpointMap,
+                keep_destination_labels, live, parse_policy, parse_project, read_all, read_policy,
+            },
         },
     },
 };

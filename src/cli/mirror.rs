@@ -6,7 +6,7 @@ use tokio_util::sync::CancellationToken;
 use super::CommandError;
 use crate::{
     app::{EXIT_CUT_SHORT, signals::Signals},
-    mirror::{self, Options},
+    tools::mirror::{self, Options},
 };
 
 /// Copies until SIGTERM or SIGINT, then drains. A second signal ends at once.
@@ -19,7 +19,7 @@ pub(crate) fn run(options: &Options) -> Result<(), CommandError> {
         let mut signals = Signals::new().map_err(CommandError::System)?;
         let stop = CancellationToken::new();
         let stopped = stop.clone();
-        crate::task::spawn(async move {
+        crate::util::task::spawn(async move {
             let signal = signals.next().await;
             eprintln!("mirror: {signal}: settling what was copied");
             stopped.cancel();

@@ -17,7 +17,7 @@ use crate::{
             log::Damage,
             repair::{self, Report},
         },
-        verification::Mode,
+        engine::verification::Mode,
     },
     settings::Config,
 };

@@ -11,9 +11,9 @@ use super::{
     finality,
     terminal::OutputError,
 };
-use crate::{
+use crate::tools::{
     client::TargetError,
-    resources::{Caller, Document, Failure, Plan},
+    resource_file::{Caller, Document, Failure, Plan},
 };
 
 /// Arguments of `landline reset`.

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use clap::{ArgMatches, error::ErrorKind, parser::ValueSource};
 
 use super::destination::{from_environment, is_same_server};
-use crate::text_file;
+use crate::util::text_file;
 
 pub(super) const ENDPOINT: &str = "LANDLINE_ENDPOINT";
 pub(super) const ADMIN: &str = "LANDLINE_ADMIN";

@@ -14,7 +14,7 @@ use super::{
     },
     terminal::printable,
 };
-use crate::{settings::Config, stderr::note};
+use crate::{settings::Config, util::stderr::note};
 
 /// Time one request waits at most; proxies and clients give up on longer ones.
 const SLICE: Duration = Duration::from_secs(20);

@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 use super::{ConnectorError, record};
 use crate::{
-    broker::{Change, Effect, Engine, EngineError, Expect, Kind, pages::Pages},
+    broker::{Change, Effect, Engine, EngineError, Expect, Kind, engine::pages::Pages},
     model::TopicName,
 };
 

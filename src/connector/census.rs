@@ -13,11 +13,11 @@ use bytes::Bytes;
 use crate::{
     broker::{
         Engine, EngineError, Listing, Peek, PeekRequest, Peeked, QueueRef, ScheduleStats, Standing,
-        room::{Cost, Fetched, Room},
+        engine::room::{Cost, Fetched, Room},
     },
+    budget::{Account, Permit},
     connector::SubscriptionEntry,
-    model::budget::{Account, Permit},
-    rules::controls::{Due, Timetable},
+    rules::delay::{Due, Timetable},
 };
 
 const PAGE_MESSAGES: u64 = 1000;

@@ -8,8 +8,8 @@ use super::ConnectorError;
 use crate::{
     broker::Backoff,
     model::{EncodedMessage, limits::MIN_ACK_DEADLINE_SECONDS},
-    retry::Throttle,
     rules::lease::{self, DeadlineError},
+    util::retry::Throttle,
 };
 
 /// The warning about input that a server would reject.

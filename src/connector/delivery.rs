@@ -3,23 +3,23 @@
 pub mod ack_id;
 pub(crate) mod backlog;
 pub(crate) mod batch;
-pub(crate) mod channel;
 pub(crate) mod consumer;
 pub mod dead_letter;
 mod decided;
+mod delay;
 pub(super) mod outage;
 mod pace;
 pub(crate) mod profile;
 pub mod pull;
 mod read_ahead;
 pub(super) mod redis_stream;
-mod schedule;
 pub(crate) mod screen;
 pub(super) mod seek;
-pub mod session;
 pub(crate) mod settle;
 mod signer;
 pub(crate) mod sink;
+pub mod stream;
+pub(crate) mod subscription_state;
 mod traces;
 
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use self::{channel::Channels, dead_letter::Forwarder, outage::OutageDetector, session::Replacements};
+use self::{dead_letter::Forwarder, outage::OutageDetector, stream::Replacements, subscription_state::Channels};
 use super::{
     ConnectorConfig, observer::Observer, peers::Peers, publish::Publisher, resources::Resources, supervisor::Supervisor,
     transforms::Transforms,

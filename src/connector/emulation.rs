@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{Connector, ConnectorError};
 use crate::{
-    broker::{Kind, pages::Pages},
+    broker::{Kind, engine::pages::Pages},
     model::Name,
 };
 

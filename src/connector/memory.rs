@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::ConnectorError;
-use crate::model::budget::Reservation;
+use crate::budget::Reservation;
 
 /// Adds `bytes` to a reservation. Background work has none, because it holds a permit for its whole batch.
 pub(super) fn reserve(reservation: Option<&Arc<Reservation>>, owner: &str, bytes: usize) -> Result<(), ConnectorError> {

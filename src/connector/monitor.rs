@@ -32,7 +32,7 @@ use super::{
     ConnectorError, cluster::membership::Membership, delivery::Delivery, observer::Observer, peers::Peers, resources::Resources,
     supervisor::Supervisor,
 };
-use crate::{broker::Engine, supervision::supervise};
+use crate::{broker::Engine, util::supervision::supervise};
 
 /// The time that other nodes get to write their reports.
 const REPORT_DELAY: Duration = Duration::from_millis(500);

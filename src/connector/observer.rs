@@ -4,10 +4,13 @@ pub(crate) mod activity;
 pub(super) mod contention;
 pub(crate) mod counters;
 pub(super) mod filter_counts;
+pub(crate) mod meters;
 pub(crate) mod protected;
 pub(crate) mod quotas;
 pub(crate) mod storage;
 pub(super) mod taps;
+pub(crate) mod traces;
+pub(crate) mod traffic;
 pub(crate) mod uses;
 
 use std::{
@@ -26,19 +29,17 @@ use self::{
     activity::{Activities, Activity, ConsumerKind, Report},
     contention::Contention,
     filter_counts::FilterCounts,
+    meters::{Meters, Names},
     quotas::{QuotaCounts, QuotaReport},
     storage::Storage,
     taps::Taps,
+    traffic::Traffic,
     uses::Uses,
 };
-use super::{
-    ConnectorConfig,
-    meters::{Meters, Names},
-    traffic::Traffic,
-};
+use super::ConnectorConfig;
 use crate::{
     broker::{Engine, QueueRef},
-    model::budget::Pools,
+    budget::Pools,
 };
 
 pub(crate) struct Observer {

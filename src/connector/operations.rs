@@ -3,12 +3,11 @@
 pub(crate) mod backlog;
 pub(crate) mod counters;
 pub(crate) mod decode;
-pub(crate) mod diagnosis;
 pub(crate) mod finality;
 mod newest;
 pub mod peek;
+pub mod redrive;
 pub(crate) mod relocate;
-pub mod replay;
 pub(crate) mod tail;
 
 use std::sync::Arc;
@@ -17,13 +16,13 @@ use super::{ConnectorConfig, delivery::Delivery, observer::Observer, peers::Peer
 use crate::broker::Engine;
 
 pub(crate) struct Operations {
-    broker: Arc<dyn Engine>,
-    options: Arc<ConnectorConfig>,
-    resources: Arc<Resources>,
-    publisher: Arc<Publisher>,
-    delivery: Arc<Delivery>,
-    peers: Arc<Peers>,
-    observer: Arc<Observer>,
+    pub(super) broker: Arc<dyn Engine>,
+    pub(super) options: Arc<ConnectorConfig>,
+    pub(super) resources: Arc<Resources>,
+    pub(super) publisher: Arc<Publisher>,
+    pub(super) delivery: Arc<Delivery>,
+    pub(super) peers: Arc<Peers>,
+    pub(super) observer: Arc<Observer>,
 }
 
 impl Operations {

@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     broker::{Engine, EngineError, Event, Kind, QueueRef, Record},
-    retry::Backoff,
+    util::retry::Backoff,
 };
 
 /// Followed by a process's instance ID. The body is its node ID.
@@ -172,7 +172,7 @@ async fn serve(peers: Weak<Peers>, mut events: Receiver<Event>) {
                     maintain_at = Some(Instant::now());
                 } else if name.starts_with(QUERIES) {
                     maintain_at.get_or_insert(Instant::now() + ABANDONED);
-                    crate::task::spawn(peers.reply(name));
+                    crate::util::task::spawn(peers.reply(name));
                 }
             }
             Some(Ok(Event::Reset) | Err(RecvError::Lagged(_))) => maintain_at = Some(Instant::now()),
@@ -292,7 +292,7 @@ impl Peers {
             let ids: Vec<String> = others.iter().map(|node| String::from_utf8_lossy(&node.body).into()).collect();
             // A task, so that the records are deleted even if the caller is cancelled.
             let body = encode(&(self.caller, query));
-            let task = crate::task::spawn(exchange(self.broker.clone(), body, others, query.timeout(), on_timeout));
+            let task = crate::util::task::spawn(exchange(self.broker.clone(), body, others, query.timeout(), on_timeout));
             // A broker that rejects writes still leaves this node's reply.
             let received = task.await.ok().and_then(Result::ok).unwrap_or_else(|| vec![Bytes::new(); ids.len()]);
             bodies.extend(ids.into_iter().zip(received));

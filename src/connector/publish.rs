@@ -35,7 +35,8 @@ use super::{
 };
 use crate::{
     broker::{Append, AppendOptions, Engine, EngineError, QueueRef},
-    model::{EncodedMessage, SubscriptionName, budget::Reservation, labels::INCOMPLETE_LABEL, meter::add},
+    budget::Reservation,
+    model::{EncodedMessage, SubscriptionName, labels::INCOMPLETE_LABEL, meter::add},
 };
 
 pub(crate) struct Publisher {

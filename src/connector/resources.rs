@@ -44,7 +44,8 @@ use super::{
 use crate::{
     audit::AuditLog,
     broker::{Engine, Kind},
-    model::{SubscriptionName, TopicName, budget::Pools},
+    budget::Pools,
+    model::{SubscriptionName, TopicName},
     telemetry::Tracer,
 };
 

@@ -15,7 +15,7 @@ use super::{
     Connector, ConnectorConfig, Error, NodeParts,
     delivery::{
         pull::Delivered,
-        session::{Opening, StreamRequest, StreamResponse},
+        stream::{Opening, StreamRequest, StreamResponse},
     },
     record,
     resources::catalog::{queue_ref, topic_ref},

@@ -11,7 +11,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 pub(crate) use self::role::{Placement, Role};
 use super::cluster::membership::Membership;
-use crate::{broker::Engine, supervision::supervise};
+use crate::{broker::Engine, util::supervision::supervise};
 
 /// Dropping the supervisor aborts the tasks that it has spawned.
 pub(crate) struct Supervisor {
@@ -45,12 +45,12 @@ impl Supervisor {
 
     /// Spawns a task that a drain waits for.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.spawned.lock().push(self.tasks.spawn(crate::task::boxed(task)).abort_handle());
+        self.spawned.lock().push(self.tasks.spawn(crate::util::task::boxed(task)).abort_handle());
     }
 
     /// Spawns a task that continues after a drain.
     pub(super) fn spawn_past_drain(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.spawned.lock().push(crate::task::spawn(task).abort_handle());
+        self.spawned.lock().push(crate::util::task::spawn(task).abort_handle());
     }
 
     /// For tasks that end by themselves, and that the drain must wait for.

@@ -27,10 +27,7 @@ pub use self::{
     trial::{TrialOf, Tried},
 };
 use super::ConnectorConfig;
-use crate::{
-    broker::Engine,
-    model::{MessageTransform, budget::Pools},
-};
+use crate::{broker::Engine, budget::Pools, model::MessageTransform};
 
 /// The most messages that are leased at once for a subscription with transforms. Those that get no turn in time are released.
 pub(super) const MAX_LEASED: usize = 100;

@@ -20,10 +20,8 @@ use tonic::Status;
 
 use crate::{
     api::admission::{exhausted, resource_in, resource_named},
-    model::{
-        budget::{CHUNK_BYTES, Exhausted, Idle, Permit, Pools, RequestKind, Reservation, Revoked, UNCOUNTED_BYTES},
-        limits::MAX_REQUEST_BYTES,
-    },
+    budget::{CHUNK_BYTES, Exhausted, Idle, Permit, Pools, RequestKind, Reservation, Revoked, UNCOUNTED_BYTES},
+    model::limits::MAX_REQUEST_BYTES,
 };
 
 /// The only method whose requests are a stream.
@@ -276,7 +274,7 @@ impl<B: RequestBody> Drop for Counted<B> {
         let Some(mut rest) = self.inner.take().filter(|rest| self.lingers && !rest.is_end_stream()) else { return };
         let Ok(runtime) = Handle::try_current() else { return };
         let (client, start) = (self.client.clone(), Instant::now());
-        runtime.spawn(crate::task::boxed(async move {
+        runtime.spawn(crate::util::task::boxed(async move {
             let discard = async {
                 let mut bytes = 0;
                 while bytes < LINGER_BYTES

@@ -30,7 +30,7 @@ use super::{
     pings::{ProbeReplies, REPLY},
     turns::{self, Work},
 };
-use crate::model::budget::MemoryPool;
+use crate::budget::MemoryPool;
 
 /// Bytes read ahead, and bytes collected before a write goes out. Larger ones gained nothing when measured; half of it
 /// cost a third more processor time for deliveries of 1 KiB messages.

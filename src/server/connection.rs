@@ -38,11 +38,11 @@ use super::{
 use crate::{
     api::proxy::Proxy,
     auth::Peer,
+    budget::limit,
     connector::session::{HangUp, PING_INTERVAL},
-    model::budget::limit,
-    platform,
     settings::Config,
     tls::{Acceptor, PeerName, ReadAhead},
+    util::platform,
 };
 
 /// The name that `LOG` filters use for this module.

@@ -27,17 +27,14 @@ use self::{
     services::{Grpc, Shared},
 };
 use crate::{
-    admin::Requests,
     api::{
         admission::with_reservation,
         rest::{self, Rest, SetupError},
     },
     auth::{Authenticator, Peer},
+    budget::Pools,
     connector::OutageDetector,
-    model::{
-        addresses::{ADDRESSES_PATH, Addresses},
-        budget::Pools,
-    },
+    model::addresses::{ADDRESSES_PATH, Addresses},
     server::{
         body::{self, Client},
         connection::HEADER_LIST_BYTES,
@@ -45,6 +42,7 @@ use crate::{
         overload::PublishBody,
     },
     settings::Config,
+    telemetry::requests::Requests,
 };
 
 /// The eventual answer.
@@ -119,7 +117,7 @@ impl Dispatch {
     }
 
     /// From now on the documents of this issuer are served.
-    pub fn publish(&self, issuer: Arc<crate::push::Issuer>) {
+    pub fn publish(&self, issuer: Arc<crate::sinks::push::Issuer>) {
         let _ = self.grpc.shared.issuer.set(issuer);
     }
 
@@ -157,7 +155,9 @@ impl Dispatch {
         if request.version() != Version::HTTP_2 && header_bytes(request.headers()) > HEADER_LIST_BYTES as usize {
             return plain(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "The headers of the request are too large.\n");
         }
-        if crate::push::has_page(request.uri().path()) && [http::Method::GET, http::Method::HEAD].contains(request.method()) {
+        if crate::sinks::push::has_page(request.uri().path())
+            && [http::Method::GET, http::Method::HEAD].contains(request.method())
+        {
             return issuer::issuer_page(self.grpc.shared.issuer.get().cloned(), request.uri().path().to_owned());
         }
         let grpc = is_grpc(request.headers().get(header::CONTENT_TYPE));

@@ -57,7 +57,7 @@ impl Default for Readiness {
 impl Readiness {
     /// From now on the broker decides.
     pub fn open(&self, broker: Arc<dyn Engine>) {
-        crate::task::spawn(self.newer_records.clone().watch(Arc::downgrade(&broker)));
+        crate::util::task::spawn(self.newer_records.clone().watch(Arc::downgrade(&broker)));
         let _ = self.broker.set(broker);
     }
 
@@ -85,7 +85,7 @@ impl Readiness {
     }
 
     /// The same question for the admin address.
-    pub fn probe(&self) -> crate::admin::Ready {
+    pub fn probe(&self) -> crate::telemetry::Ready {
         let readiness = self.clone();
         Box::new(move || {
             let readiness = readiness.clone();

@@ -12,7 +12,7 @@ use super::{
     body::{DRAINING_LINGER, LINGER},
     coalesce::{Flusher, Protocol},
 };
-use crate::platform;
+use crate::util::platform;
 
 /// A TLS alert and a FIN, which follow the last response.
 const CLOSING_BYTES: usize = 32;

@@ -14,9 +14,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::workers::Workers;
 use crate::{
-    platform,
-    retry::Throttle,
     settings::{Bind, Config, DEFAULT_ADMIN},
+    util::{platform, retry::Throttle},
 };
 
 /// The name that `LOG` filters use for this module.

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     api::admission::exhausted,
-    model::budget::{Reservation, UNCOUNTED_BYTES},
+    budget::{Reservation, UNCOUNTED_BYTES},
 };
 
 /// The body of a publish.

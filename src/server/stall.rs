@@ -27,7 +27,7 @@ use super::{
     body::{PROGRESS_BYTES, STREAMING_PULL, kind_of},
     dispatch::Answer,
 };
-use crate::{connector::session::HangUp, model::budget::RequestKind, platform};
+use crate::{budget::RequestKind, connector::session::HangUp, util::platform};
 
 /// Longer than a library takes to send a receipt. With the wait for the last receipts after the close, it stays below five seconds.
 const MAX_STALL: Duration = Duration::from_millis(3500);

@@ -50,7 +50,7 @@ pub fn next(work: Work) -> oneshot::Receiver<()> {
 fn start() -> Queues {
     let (reads, waiting_reads) = unbounded_channel();
     let (publishes, waiting_publishes) = unbounded_channel();
-    crate::task::spawn(grant(waiting_reads, waiting_publishes));
+    crate::util::task::spawn(grant(waiting_reads, waiting_publishes));
     Queues { reads, publishes }
 }
 

@@ -135,7 +135,7 @@ async fn work(mut inbox: mpsc::UnboundedReceiver<(TcpStream, Load)>, server: Ser
     let serving = async {
         while let Some((stream, load)) = inbox.recv().await {
             let server = server.clone();
-            connections.spawn(crate::task::boxed(async move {
+            connections.spawn(crate::util::task::boxed(async move {
                 let age = server.start_age();
                 server.serve(stream, &age).await;
                 // Before `age`, or a retired connection would count again for a moment.

@@ -42,7 +42,7 @@ fn meant_for(name: &str, value: &str) -> Option<&'static str> {
     let (prefix, key) = ["BROKER_URL", "BROKER_URL_FILE"].into_iter().find_map(|key| Some((name.strip_suffix(key)?, key)))?;
     let is_ours = matches!(prefix, "" | "LANDLINE_") || prefix.starts_with("CONNECTOR") || prefix.ends_with("GCP_");
 
-    let value = crate::text_file::unquoted(value.trim());
+    let value = crate::util::text_file::unquoted(value.trim());
     let is_external = match key {
         "BROKER_URL" => BrokerAddress::parse(value).is_some_and(|address| address.engine().is_external()),
         _ => !value.is_empty(),

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::{BrokerAddress, Effective, Wrong, keys::ENVIRONMENT_PREFIX, value};
-use crate::{broker::factory::url_file, text_file};
+use crate::{broker::factory::url_file, util::text_file};
 
 impl Effective {
     /// Chooses between `BROKER_URL_FILE` and `BROKER_URL` by the precedence of their sources. If one source has both, the file

@@ -10,7 +10,7 @@ use super::{
     keys::{ENVIRONMENT_PREFIX, KEYS},
     masked, shown,
 };
-use crate::text_file::{
+use crate::util::text_file::{
     self,
     scalar::same_name,
     yaml::{Content, Node, Place},

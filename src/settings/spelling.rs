@@ -5,7 +5,7 @@ use std::path::Path;
 use bytesize::ByteSize;
 
 use super::source::Given;
-use crate::text_file::{scalar, unquoted};
+use crate::util::text_file::{scalar, unquoted};
 
 /// The readings of a value, to be tried in order. The first is the value as written, without surrounding white space.
 pub(super) fn readings(given: &Given, home: Option<&str>) -> Result<Vec<String>, &'static str> {

@@ -13,8 +13,9 @@ use super::{Bind, BrokerAddress, Durability, LogFormat, PreloadList, PreloadMode
 use crate::{
     auth::{AuthConfig, Mode, sign_on::SignOnSettings},
     broker::factory::{self, Location},
+    budget,
     connector::{ConnectorConfig, Scope},
-    model::{TopicName, budget},
+    model::TopicName,
     telemetry::TelemetryConfig,
     tls::{ClientAuth, ServerFiles},
 };

@@ -32,7 +32,7 @@ pub(super) fn integer<T: TryFrom<u64>>(text: &str, range: RangeInclusive<u64>) -
 pub(super) fn undo_window(text: &str) -> Option<Duration> {
     const MAX_SECONDS: u64 = 31 * 86_400;
 
-    let seconds = if matches!(text, "" | "off") { 0 } else { crate::text_file::scalar::seconds(text)? };
+    let seconds = if matches!(text, "" | "off") { 0 } else { crate::util::text_file::scalar::seconds(text)? };
     (seconds <= MAX_SECONDS).then(|| Duration::from_secs(seconds))
 }
 

@@ -22,9 +22,11 @@ use tower::BoxError;
 use super::{Counts, Protocol, Signal, environment::Target};
 use crate::{
     model::{meter::add, text::with_causes},
-    retry::Throttle,
-    text_file::{reload_status::FileKind, reloaded::Reloaded},
     tls,
+    util::{
+        retry::Throttle,
+        text_file::{reload_status::FileKind, reloaded::Reloaded},
+    },
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

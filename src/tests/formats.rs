@@ -30,12 +30,12 @@ use crate::{
             Clock, Durability, Embedded,
             log::{LogOptions, Volume},
         },
+        engine::verification::Mode,
         redis,
-        verification::Mode,
     },
     connector::{Connector, record, resources::catalog::queue_ref},
     model,
-    push::Issuer,
+    sinks::push::Issuer,
 };
 
 struct InProcess {

@@ -9,7 +9,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use crate::text_file::reload_status::{self, FileKind};
+use crate::util::text_file::reload_status::{self, FileKind};
 
 /// How often files are looked at. They are small, and their content is what is compared: a time stamp may stay the same,
 /// and a mounted secret changes by its folder's link.

@@ -12,7 +12,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use crate::retry::Throttle;
+use crate::util::retry::Throttle;
 
 /// Allows for a few round trips, and for CPU time when many clients connect at once.
 const TIMEOUT: Duration = Duration::from_secs(10);

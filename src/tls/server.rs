@@ -18,7 +18,7 @@ use super::{
     handshakes::Handshakes,
     private_key, provider, read, roots,
 };
-use crate::text_file::reload_status::FileKind;
+use crate::util::text_file::reload_status::FileKind;
 
 /// Protocols a client may choose by ALPN, ours first.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];

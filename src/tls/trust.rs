@@ -14,7 +14,7 @@ use super::{
     authorities::{Authorities, Presented, Verifier},
     certificates, provider, read, roots,
 };
-use crate::text_file::{reload_status::FileKind, reloaded::Reloaded};
+use crate::util::text_file::{reload_status::FileKind, reloaded::Reloaded};
 
 /// The certificates of a CA file at which a chain may end.
 #[derive(Clone, Copy, PartialEq)]

@@ -18,7 +18,7 @@ from test_chart import one, render
 FILES = ROOT / "deploy/balancers"
 # Five streams, as Node.js opens, on each connection that two nodes accept by default.
 STREAMS = 5 * 2 * 16384
-LIVENESS = "src/connector/delivery/session/liveness.rs"
+LIVENESS = "src/connector/delivery/stream/liveness.rs"
 CONNECTION = "src/server/connection.rs"
 
 

@@ -559,7 +559,7 @@ async fn spans_beyond_the_queue_are_counted_as_dropped(backend: Backend) {
 }
 
 async fn log_lines_name_their_stream_or_push_worker(backend: Backend) {
-    let fixture = Fixture::start_with(backend, &[("LOG", "warn,landline::connector::delivery::session=debug")]).await;
+    let fixture = Fixture::start_with(backend, &[("LOG", "warn,landline::connector::delivery::stream=debug")]).await;
     let (api, sink) = (fixture.api().await, Sink::start().await);
     sink.answer_all(503);
     let (topic, pulled) = api.pair().await;

@@ -9,14 +9,14 @@ use tonic::Code;
 
 use super::Authorized;
 use crate::{
-    admin::{Admin, backups::RunningBackup},
+    admin::{Admin, metrics::backups::RunningBackup},
     audit::method,
-    backup,
+    recovery,
 };
 
 pub(super) async fn download(State(admin): State<Arc<Admin>>, caller: Authorized) -> impl IntoResponse {
     caller.audit((method::BACKUP, "backup"), "*").finish(Code::Ok, "started");
-    let archive = backup::export(caller.connector.engine().clone()).then(|chunk| async move {
+    let archive = recovery::export(caller.connector.engine().clone()).then(|chunk| async move {
         if let Err(error) = &chunk {
             tracing::error!(%error, "a backup failed");
             // The error closes the connection. This lets the frame that explains it go out first.

@@ -14,16 +14,17 @@ use crate::{
     admin::{Admin, audit::finish, limits::exceeded_limits},
     audit::method,
     auth::Requirements,
-    backup::partial::{
-        node,
-        protocol::{self, Found, MAX_REQUEST_BYTES, Step},
-    },
+    budget::Tier,
     connector::{
         ConnectorError,
         publish::Recipient,
         resources::{archived::Archived, checkpoints::Claim},
     },
-    model::{EncodedMessage, access::AccessPolicy, budget::Tier, incomplete::BY_RESTORE},
+    model::{EncodedMessage, access::AccessPolicy, incomplete::BY_RESTORE},
+    recovery::partial::{
+        node,
+        protocol::{self, Found, MAX_REQUEST_BYTES, Step},
+    },
 };
 
 const ACTION: &str = "restore";
@@ -42,7 +43,7 @@ pub(super) async fn step(State(admin): State<Arc<Admin>>, caller: Authorized, bo
     let (step, messages) = protocol::decode(body)?;
 
     // A task, so that a batch gets its checkpoint and its audit record even if the client disconnects.
-    let task = crate::task::spawn(async move {
+    let task = crate::util::task::spawn(async move {
         let _permit = permit;
         run(&admin, &caller, step, &messages).await
     });

@@ -12,10 +12,14 @@ use tonic::Code;
 
 use super::{ApiError, Authorized, Reader, Viewer, message};
 use crate::{
-    admin::{Admin, audit::finish, diagnosis::diagnose, storage},
+    admin::{
+        Admin,
+        audit::finish,
+        diagnosis::{diagnose, storage},
+    },
     audit::method,
     connector::{
-        operations::diagnosis::Consumers,
+        diagnosis::Consumers,
         peek::MAX_FOUND,
         replay::{Destination, Redriven},
         selector::{Criteria, Selector},
@@ -120,7 +124,7 @@ pub(super) async fn redrive(
     }
     let selector = Selector::new(Criteria { contains, filter, ordering_key, message_ids: message_ids.unwrap_or_default() })?;
     // A task, so that the audit record has the outcome even if the client disconnects.
-    let task = crate::task::spawn(async move {
+    let task = crate::util::task::spawn(async move {
         let pending = caller.audit((method::REDRIVE, "redrive"), name.as_str());
         let redriver = caller.access.redriver(&caller.connector, &pending.record);
         let result = caller

@@ -11,8 +11,13 @@ use serde_json::{Value, json};
 
 use super::{ApiError, Viewer};
 use crate::{
-    admin::{Admin, access::Visible, auth::operators::Operator, installation::FULL_WAIT, storage},
-    connector::{Connector, monitor::inventory::TopicSummary, operations::diagnosis::topic},
+    admin::{
+        Admin,
+        access::Visible,
+        auth::operators::Operator,
+        diagnosis::{installation::FULL_WAIT, storage},
+    },
+    connector::{Connector, diagnosis::topic, monitor::inventory::TopicSummary},
     model::access::Permission,
 };
 

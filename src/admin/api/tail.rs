@@ -19,7 +19,7 @@ use super::{ApiError, Reader, Viewer, message};
 use crate::{
     admin::{
         Admin, auth,
-        slots::{Slot, Slots},
+        http::slots::{Slot, Slots},
     },
     audit::method,
     connector::{

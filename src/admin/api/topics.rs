@@ -12,9 +12,9 @@ use super::{ApiError, Viewer};
 use crate::{
     admin::{
         Admin,
-        storage::{self, timestamp},
+        diagnosis::storage::{self, timestamp},
     },
-    connector::{operations::diagnosis::topic, resources::leftovers::Forecast},
+    connector::{diagnosis::topic, resources::leftovers::Forecast},
     model::TopicName,
 };
 

@@ -11,7 +11,7 @@ use crate::{
         audit::{self, Action},
         undo::{self, Undoer},
     },
-    backup::undo::protocol::{List, Options, Outcome},
+    recovery::undo::protocol::{List, Options, Outcome},
 };
 
 pub(super) async fn list(Reader(viewer): Reader) -> Result<Json<List>, ApiError> {

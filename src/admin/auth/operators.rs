@@ -267,7 +267,7 @@ impl Operators {
 
 fn read(file: &Path) -> Result<Digest, String> {
     let wrong = |what: &str| format!("{}: {what}", file.display());
-    let content = crate::text_file::read(file).map_err(|error: io::Error| wrong(&error.to_string()))?;
+    let content = crate::util::text_file::read(file).map_err(|error: io::Error| wrong(&error.to_string()))?;
     let password = content.lines().filter(|line| !line.trim().is_empty()).collect::<Vec<_>>().join("\n");
     if !(MIN_PASSWORD_BYTES..=MAX_PASSWORD_BYTES).contains(&password.len()) {
         return Err(wrong(&format!("the password must be {MIN_PASSWORD_BYTES} to {MAX_PASSWORD_BYTES} bytes long")));

@@ -17,7 +17,7 @@ use crate::{
         Profile,
         sign_on::{Identity, SignOn, Tokens},
     },
-    broker::{Engine, EngineError, Kind, Record, pages::Pages},
+    broker::{Engine, EngineError, Kind, Record, engine::pages::Pages},
     connector::{ConnectorError, cluster::records, record},
 };
 

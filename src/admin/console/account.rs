@@ -4,8 +4,8 @@ use askama::Template;
 use http::StatusCode;
 
 use super::{
+    context::Visit,
     exchange::{Answer, Failure, Frame, render},
-    visit::Visit,
 };
 use crate::{admin::access::Access, auth::Grant};
 

@@ -8,11 +8,11 @@ use http::StatusCode;
 use serde::Deserialize;
 
 use super::{
+    context::{BROKER_TIMEOUT, Visit},
     exchange::{Answer, Failure, Frame, render},
     names::{self, Resource},
     once,
     problem::Problem,
-    visit::{BROKER_TIMEOUT, Visit},
 };
 use crate::{
     audit,

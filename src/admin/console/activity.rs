@@ -7,9 +7,9 @@ use axum::extract::Query;
 use http::StatusCode;
 
 use super::{
+    context::Visit,
     exchange::{Answer, Failure, Frame, render},
     format,
-    visit::Visit,
 };
 use crate::{admin::activity::ActivityQuery, audit::summary::Summary};
 

@@ -4,12 +4,12 @@ use axum::extract::Path;
 use http::StatusCode;
 
 use super::{
+    context::{ResourcePath, Visit},
     exchange::{Answer, Failure, TEXT, answer, see_other},
     gate, names,
     once::Completed,
     problem::Problem,
     undo,
-    visit::{ResourcePath, Visit},
 };
 use crate::{
     admin::audit::finish,

@@ -21,11 +21,11 @@ use self::form::{Field, Form, Role};
 use super::{
     actions::{self, Target, identify},
     changes::{try_change, undoable_change},
+    context::{ResourcePath, Visit},
     exchange::{Answer, Failure, Frame, render},
     names,
     problem::Problem,
     typed::ID_RULE,
-    visit::{ResourcePath, Visit},
 };
 use crate::{
     admin::{Admin, access::allows, audit::Action},

@@ -7,12 +7,12 @@ use axum::extract::{FromRequest, Request};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
-pub use crate::admin::response::{Answer, Failure, TEXT, answer};
+pub use crate::admin::http::response::{Answer, Failure, TEXT, answer};
 use crate::{
     admin::{
         access::{Access, allows},
         auth::{operators::Operator, sessions::Session},
-        peer::Peer,
+        http::peer::Peer,
     },
     auth::Caller,
     model::access::PermissionSet,

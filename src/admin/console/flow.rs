@@ -4,13 +4,13 @@ use std::cmp::Reverse;
 
 use askama::Template;
 
-use super::{format, names, subscription_table::Row, visit::Visit};
+use super::{context::Visit, format, names, subscription_table::Row};
 use crate::{
-    admin::{access::Visible, survey::Survey},
+    admin::{access::Visible, diagnosis::survey::Survey},
     connector::{
+        diagnosis::status::{State, Status},
         monitor::inventory::{Item, Resources},
-        operations::diagnosis::status::{State, Status},
-        traffic::Flow,
+        observer::traffic::Flow,
     },
     model::TopicName,
 };

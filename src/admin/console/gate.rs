@@ -17,7 +17,7 @@ use super::{
 use crate::admin::{
     Admin,
     auth::{Console, SIGN_IN, check_csrf, check_host, identify, operators::Operator, session},
-    peer::Peer,
+    http::peer::Peer,
 };
 
 /// The field of forms that must hold the session's token.

@@ -7,10 +7,10 @@ use axum::{Extension, extract::State, response::IntoResponse};
 use http::{Method, StatusCode};
 
 use super::{
+    context::Visit,
     exchange::{Answer, Ask, Failure, Frame, render, see_other},
     gate,
     names::segment,
-    visit::Visit,
 };
 use crate::admin::{
     Admin,
@@ -18,7 +18,7 @@ use crate::admin::{
         self,
         sessions::{Resumed, id_of},
     },
-    peer::Peer,
+    http::peer::Peer,
 };
 
 #[derive(Template)]

@@ -11,11 +11,11 @@ use http::StatusCode;
 use tonic::Code;
 
 use super::{
+    context::{ResourcePath, Visit},
     exchange::{Answer, Failure, Frame, render},
     format, json,
     names::{Resource, segment},
     redrive_form,
-    visit::{ResourcePath, Visit},
 };
 use crate::{
     audit::method,

@@ -18,10 +18,10 @@ use serde::{Deserialize, Serialize};
 use super::{
     actions::{self, Question, Target},
     changes::respond,
+    context::{ResourcePath, Visit},
     exchange::{Answer, Ask, Failure},
     gate::{self, Notice},
     problem::{Problem, Reason},
-    visit::{ResourcePath, Visit},
 };
 use crate::{
     admin::Admin,
@@ -104,7 +104,7 @@ pub async fn guard(State(admin): State<Arc<Admin>>, request: Request, next: Next
 
     // The second click of a double click closes the first connection, which must not interrupt the change.
     let visit = Visit::from_request(Request::from_parts(parts.clone(), Body::empty()), &admin).await?;
-    let submitted = crate::task::spawn(submit(visit, parts, next)).await;
+    let submitted = crate::util::task::spawn(submit(visit, parts, next)).await;
     submitted.map_err(|_| Failure::new(StatusCode::INTERNAL_SERVER_ERROR, "The change was interrupted."))
 }
 
@@ -127,7 +127,7 @@ async fn submit(visit: Visit, parts: Parts, next: Next) -> Answer {
         None => records::delete(broker.as_ref(), &name, version).await,
     }
 
-    crate::task::spawn(async move { sweep(broker.as_ref(), &name).await });
+    crate::util::task::spawn(async move { sweep(broker.as_ref(), &name).await });
     response
 }
 

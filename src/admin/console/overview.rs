@@ -10,31 +10,33 @@ use http::StatusCode;
 
 use super::{
     broker,
+    context::{BROKER_TIMEOUT, Visit},
     exchange::{Answer, Failure, Frame, render},
     format,
     subscription_table::{self, Row},
     table::Table,
-    visit::{BROKER_TIMEOUT, Visit},
 };
 use crate::{
     admin::{
-        process,
-        quotas::QuotaStatus,
-        storage::{self, ProjectStorage},
-        survey::Survey,
+        diagnosis::{
+            quotas::QuotaStatus,
+            storage::{self, ProjectStorage},
+            survey::Survey,
+        },
+        metrics::process,
     },
     broker::Guarantee,
     connector::{
-        monitor::{
-            history::{Backlog, TOTAL},
-            inventory::Item,
-        },
-        operations::diagnosis::{
+        diagnosis::{
             causes,
             installation::NodeFinding,
             status::{Node, State},
         },
-        traffic::Flow,
+        monitor::{
+            history::{Backlog, TOTAL},
+            inventory::Item,
+        },
+        observer::traffic::Flow,
     },
 };
 

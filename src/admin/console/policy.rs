@@ -10,9 +10,9 @@ use axum::{
 use http::StatusCode;
 
 use super::{
+    context::{ResourcePath, Visit},
     exchange::{Answer, Failure, Frame, render},
     names::Resource,
-    visit::{ResourcePath, Visit},
 };
 use crate::{admin::Admin, model::access::Binding};
 

@@ -5,10 +5,10 @@ use axum::extract::Path;
 use super::{
     actions::{self, Target},
     changes::try_change,
+    context::{ResourcePath, Visit},
     exchange::{Answer, Failure},
     problem::Problem,
     typed::parse_pairs,
-    visit::{ResourcePath, Visit},
 };
 use crate::{
     audit::method,

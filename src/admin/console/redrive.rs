@@ -8,12 +8,12 @@ use http::StatusCode;
 
 use super::{
     changes::{Done, audited, full, respond},
+    context::{ResourcePath, Visit},
     exchange::{Answer, Ask, Failure, Frame, render},
     format,
     messages::{self, Matches, MessageQuery},
     names::{self, Resource},
     redrive_form::Form,
-    visit::{ResourcePath, Visit},
 };
 use crate::{
     audit::method,

@@ -6,10 +6,10 @@ use http::StatusCode;
 
 use super::{
     actions::Actions,
+    context::{ResourcePath, Visit},
     exchange::{Answer, Failure, Frame, render},
     format,
     names::{self, Found, Resource, Search},
-    visit::{ResourcePath, Visit},
 };
 use crate::{
     broker::Kind,

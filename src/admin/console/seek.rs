@@ -5,12 +5,12 @@ use axum::extract::Path;
 use super::{
     actions::{self, Question, Target},
     changes::{Done, confirmed, try_change, undoable_change},
+    context::{ResourcePath, Visit},
     exchange::{Answer, Failure},
     format, once,
     problem::Problem,
     snapshots,
     typed::parse_name,
-    visit::{ResourcePath, Visit},
 };
 use crate::{
     audit::method,

@@ -6,9 +6,9 @@ use http::StatusCode;
 
 use super::{
     changes::change,
+    context::Visit,
     exchange::{Answer, Failure, Frame, render},
     format,
-    visit::Visit,
 };
 use crate::{
     admin::auth::{self, sessions::id_of},

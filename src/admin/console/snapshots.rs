@@ -7,10 +7,10 @@ use http::StatusCode;
 use super::{
     actions::{self, Target},
     changes::{confirmed, try_change},
+    context::{ResourcePath, Visit},
     exchange::{Answer, Failure, Frame, render},
     format,
     names::{self, Found, Search},
-    visit::{ResourcePath, Visit},
 };
 use crate::{
     audit::method,

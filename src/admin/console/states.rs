@@ -2,10 +2,10 @@
 
 use askama::Template;
 
-use super::{exchange::Failure, table, visit::Visit};
+use super::{context::Visit, exchange::Failure, table};
 use crate::{
-    admin::survey::Survey,
-    connector::{monitor::inventory::Item, operations::diagnosis::status::State},
+    admin::diagnosis::survey::Survey,
+    connector::{diagnosis::status::State, monitor::inventory::Item},
 };
 
 struct Choice {

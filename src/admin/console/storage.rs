@@ -6,12 +6,12 @@ use askama::Template;
 use http::StatusCode;
 
 use super::{
+    context::Visit,
     exchange::{Answer, Failure, Frame, render},
     format, names,
-    visit::Visit,
 };
 use crate::{
-    admin::storage::{self, ListedHolder, ProjectStorage},
+    admin::diagnosis::storage::{self, ListedHolder, ProjectStorage},
     connector::monitor::holders::HolderKind,
 };
 

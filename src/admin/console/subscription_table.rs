@@ -6,19 +6,19 @@ use askama::Template;
 use http::StatusCode;
 
 use super::{
+    context::Visit,
     exchange::{Answer, Failure, Frame, render},
     format,
     names::{self, Search},
     states::StateFilter,
     table::{Column, Key, Table},
-    visit::Visit,
 };
 use crate::{
-    admin::survey::Survey,
+    admin::diagnosis::survey::Survey,
     connector::{
+        diagnosis::status::{State, Status},
         monitor::inventory::Item,
-        operations::diagnosis::status::{State, Status},
-        traffic::Flow,
+        observer::traffic::Flow,
     },
 };
 

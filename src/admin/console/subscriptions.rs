@@ -8,19 +8,19 @@ use http::StatusCode;
 
 use super::{
     actions::Actions,
+    context::{ResourcePath, Visit},
     exchange::{Answer, Failure, Frame, render},
     flow::Diagram,
     format,
     names::{PAGE, Resource},
     subscription_table::Row,
-    visit::{ResourcePath, Visit},
 };
 use crate::{
     admin::diagnosis::diagnose,
     connector::{
+        diagnosis::{Diagnosis, Finding, status::Status},
         export::Stored,
         monitor::inventory::Item,
-        operations::diagnosis::{Diagnosis, Finding, status::Status},
     },
     model::{ExpirationPolicy, PushWrapper, Subscription, SubscriptionName, export::Export},
 };

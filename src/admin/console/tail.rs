@@ -5,10 +5,10 @@ use axum::extract::Path;
 use http::StatusCode;
 
 use super::{
+    context::{ResourcePath, Visit},
     exchange::{Answer, Failure, Frame, render},
     messages::MessageQuery,
     names::{Resource, segment},
-    visit::{ResourcePath, Visit},
 };
 use crate::model::{SubscriptionName, TopicName};
 

@@ -8,6 +8,7 @@ use http::StatusCode;
 
 use super::{
     actions::Actions,
+    context::{ResourcePath, Visit},
     exchange::{Answer, Failure, Frame, render},
     flow::Diagram,
     format,
@@ -15,15 +16,15 @@ use super::{
     states::StateFilter,
     subscription_table,
     table::{Column, Key, Table},
-    visit::{ResourcePath, Visit},
 };
 use crate::{
-    admin::survey::Survey,
+    admin::diagnosis::survey::Survey,
     connector::{
+        diagnosis::status::State,
         monitor::inventory::TopicSummary,
-        operations::{counters::Totals, diagnosis::status::State},
+        observer::traffic::Flow,
+        operations::counters::Totals,
         resources::{deduplication::Deduplication, topics::StoredTopic},
-        traffic::Flow,
     },
     model::{SubscriptionName, Topic, TopicName},
 };

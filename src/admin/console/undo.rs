@@ -5,18 +5,18 @@ use http::StatusCode;
 
 use super::{
     changes::{check_sure, respond},
+    context::Visit,
     exchange::{Answer, Failure, Frame, render},
     format,
     names::{Search, segment},
     table::{Column, Key, Table},
-    visit::Visit,
 };
 use crate::{
     admin::{
         audit::Action,
         undo::{self, Undoer},
     },
-    backup::undo::{
+    recovery::undo::{
         FrontEnd,
         protocol::{Listed, Options, Outcome, State},
     },

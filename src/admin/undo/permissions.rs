@@ -5,18 +5,18 @@
 use http::StatusCode;
 
 use crate::{
-    admin::{Admin, access::Access, response::Failure},
+    admin::{Admin, access::Access, http::response::Failure},
     auth::Requirements,
-    backup::{
-        partial::protocol::Found,
-        undo::{Plan, Step},
-    },
     broker::Kind,
     connector::{
         Connector, ConnectorError,
         resources::undo::{Action, UndoRecord},
     },
     model::access::Permission as P,
+    recovery::{
+        partial::protocol::Found,
+        undo::{Plan, Step},
+    },
 };
 
 /// The changes that the caller could make today, which it may see.

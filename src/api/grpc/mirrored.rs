@@ -13,7 +13,7 @@ use crate::{
         proto::pubsub::{PublishRequest, PublishResponse},
         status::{status_of, with_details},
     },
-    broker::{PeekRequest, room::Room},
+    broker::{PeekRequest, engine::room::Room},
     connector::{
         Connector, ConnectorError,
         publish::{self, Destination, copies::Mirrored},

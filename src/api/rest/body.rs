@@ -18,10 +18,8 @@ use tower::BoxError;
 
 use crate::{
     api::admission::current_reservation,
-    model::{
-        budget::{Pools, WorkerPool},
-        limits::MAX_REQUEST_BYTES,
-    },
+    budget::{Pools, WorkerPool},
+    model::limits::MAX_REQUEST_BYTES,
 };
 
 /// A body over the limit is read on up to this size, so that a client that has sent it all gets to see the answer instead of

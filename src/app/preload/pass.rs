@@ -18,9 +18,9 @@ use crate::{
     broker::EngineError,
     connector::{Connector, ConnectorError},
     model::{TopicName, incomplete::BY_APPLY},
-    resources::{Action, Document, IncompleteTopics, Kind, Plan, Step, describe_replaced},
-    retry::Backoff,
     settings::PreloadMode,
+    tools::resource_file::{Action, Document, IncompleteTopics, Kind, Plan, Step, describe_replaced},
+    util::retry::Backoff,
 };
 
 /// A topic can have thousands of subscriptions.

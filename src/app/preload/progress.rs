@@ -12,8 +12,8 @@ use crate::{
         cluster::records::{self, ABSENT},
         record,
     },
-    resources::{Document, History},
     settings::Config,
+    tools::resource_file::{Document, History},
 };
 
 /// Backups have it, so that a start after a restore applies the changes that the file has had since.

@@ -15,7 +15,7 @@ use x509_cert::{
 };
 
 use super::{IssuedKey, KeysError, pem};
-use crate::{auth::jwt, text_file};
+use crate::{auth::jwt, util::text_file};
 
 const EXPECTED: &str = "expected a PEM certificate or public key, a JSON Web Key Set, or a JSON object of certificates by key ID";
 const PRIVATE: &str = "the file contains a private key; import the service account's certificate or public key set instead";

@@ -5,7 +5,7 @@ use crate::{
     broker::{
         Append, Effect, EngineError, Expect, Kind, QueueRef, SeekTarget, Target, TopicConfig, TopicRef,
         conformance::{Shorthand, change, key_hash, text},
-        deduplication::{Deduplicated, Keys},
+        engine::deduplication::{Deduplicated, Keys},
     },
     model::EncodedMessage,
 };

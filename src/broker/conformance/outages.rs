@@ -2,8 +2,9 @@
 
 use super::*;
 use crate::broker::{
-    LeaseState, SeekTarget, UnreadAction, next_node_session_id,
-    outages::{GRACE_MS, Outage, Service},
+    LeaseState, SeekTarget, UnreadAction,
+    common::outages::{GRACE_MS, Outage, Service},
+    next_node_session_id,
 };
 
 macro_rules! tests {

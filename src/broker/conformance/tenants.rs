@@ -8,8 +8,8 @@ use super::{Rig, key_hash, text};
 use crate::{
     broker::{
         AppendOptions, Engine, QueueRef,
-        deduplication::Keys,
-        matches::{FilteredQueues, Matches},
+        common::matches::{FilteredQueues, Matches},
+        engine::deduplication::Keys,
     },
     model::EncodedMessage,
 };

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     broker::{
         EngineError, TopicRef,
-        bulk::{BATCH_BYTES, BATCH_MESSAGES, Batch, Bulk, Export, Holder, Import, Load, Scope, check_fit},
+        engine::bulk::{BATCH_BYTES, BATCH_MESSAGES, Batch, Bulk, Export, Holder, Import, Load, Scope, check_fit},
         queue::{
             Effects, Holdings, Need, SeqSet,
             bits::{BLOCK, block_of, offset_of},

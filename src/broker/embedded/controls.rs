@@ -8,7 +8,7 @@ use std::{
 use super::{Clock, Embedded, timer};
 use crate::broker::{
     Backoff, DeadlineChange, Engine, EngineError, LeaseToken, Outcome, QueueRef, Urgency,
-    controls::{Controls, DuplicateFilter},
+    engine::controls::{Controls, DuplicateFilter},
     queue::Need,
 };
 

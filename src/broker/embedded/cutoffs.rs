@@ -10,7 +10,7 @@ use super::{
 use crate::{
     broker::{
         Cutoff, EngineError, Filter, QueueRef,
-        cutoff::{Candidate, Extent},
+        engine::cutoff::{Candidate, Extent},
         queue::{
             Effects, Need, Queue, SeqSet,
             bits::{BLOCK, Bits},

@@ -9,8 +9,8 @@ use super::{
 };
 use crate::broker::{
     Deferral, Demand, EngineError, LeaseState, LeaseToken, Leased, QueueRef, Session, UnreadAction,
+    engine::room::Room,
     queue::{Budget, Deferred, Effects, Need, Picked, TRANSFER},
-    room::Room,
 };
 
 /// Messages that may be delivered once the log is written up to `position` and durable up to `first_lease`.

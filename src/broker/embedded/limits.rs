@@ -8,7 +8,7 @@ use crate::{
         EngineError,
         queue::{Packing, Queue},
     },
-    model::budget::{Pools, broker_state},
+    budget::{Pools, broker_state},
 };
 
 /// Delivery state may take one in this many bytes of the broker's memory. A checkpoint briefly needs two more copies of it. The

@@ -19,7 +19,7 @@ use super::{
     log::Volume,
     state::Reclaimed,
 };
-use crate::{broker::EngineError, supervision::supervise_thread};
+use crate::{broker::EngineError, util::supervision::supervise_thread};
 
 const PERIOD: Duration = Duration::from_secs(1);
 /// While disk space is short. Control records must not fill the reserved segments between two steps.

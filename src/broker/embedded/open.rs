@@ -21,7 +21,7 @@ use super::{
     state::State,
     timer::{self, Timer},
 };
-use crate::broker::{EngineError, Guarantee, outages::Outages};
+use crate::broker::{EngineError, Guarantee, common::outages::Outages};
 
 /// Below this volume size the reserve of default segments would be too large a share.
 const SMALL_VOLUME_BYTES: u64 = 2 << 30;

@@ -1,7 +1,7 @@
-//! Moves the deadlines that [an outage spares](crate::broker::outages), before anything can expire them.
+//! Moves the deadlines that [an outage spares](crate::broker::common::outages), before anything can expire them.
 
 use super::{Shared, log::AppendKind, op::Op, state::State};
-use crate::broker::{EngineError, outages::Service};
+use crate::broker::{EngineError, common::outages::Service};
 
 impl Shared {
     /// Call whenever the state's time has advanced. After an error, the remaining leases expire.

@@ -13,8 +13,8 @@ use super::{
 use crate::{
     broker::{
         Append, Appended, EngineError,
-        deduplication::{Deduplicated, Keys},
-        matches::{FEW_FILTERED_QUEUES, Matches, complement},
+        common::matches::{FEW_FILTERED_QUEUES, Matches, complement},
+        engine::deduplication::{Deduplicated, Keys},
     },
     model::{EncodedMessage, Seal},
 };

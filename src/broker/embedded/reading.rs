@@ -7,7 +7,7 @@ use super::{
     log::Location,
     op::{Op, Ranges},
 };
-use crate::broker::{EngineError, QueueRef, queue::Need, room::Room};
+use crate::broker::{EngineError, QueueRef, engine::room::Room, queue::Need};
 
 impl Shared {
     /// Pairs each item with its message. Leaves out messages that are corrupt, or were acknowledged and deleted meanwhile.

@@ -24,9 +24,8 @@ use super::{
 };
 use crate::broker::{
     Change, Effect, EngineError, Expect, Kind, QueueConfig, QueueRef, Record, SeekTarget, Session, TopicRef,
-    outages::Outage,
+    common::{outages::Outage, sessions::Sessions},
     queue::{Effects, Need, Queue, SeqSet, SnapshotState, topic_log::TopicLog},
-    sessions::Sessions,
 };
 
 /// Delay before the timer retries a queue whose index page could not be read.

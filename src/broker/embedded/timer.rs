@@ -12,7 +12,7 @@ use std::{
 use parking_lot::{Condvar, Mutex};
 
 use super::{Shared, controls::OffsetClock};
-use crate::{broker::Event, supervision::supervise_thread};
+use crate::{broker::Event, util::supervision::supervise_thread};
 
 /// The longest sleep; also how soon a clock that was set by hand is looked at.
 const LONGEST: Duration = Duration::from_secs(5);

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::broker::{
     EngineError, TopicRef,
-    bulk::{BATCH_MESSAGES, Batch, Bulk, Export, Holder, Import, Load, Members, Scope, check_fit},
+    engine::bulk::{BATCH_MESSAGES, Batch, Bulk, Export, Holder, Import, Load, Members, Scope, check_fit},
     queue::{Holdings, SeqSet},
 };
 

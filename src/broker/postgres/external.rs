@@ -10,7 +10,7 @@ use super::database::{Database, Pooled, connection::IDENTITY, durability::Durabi
 pub use super::database::{describe, stalls::mark};
 use crate::{
     broker::{EngineError, Findings},
-    retry::Throttle,
+    util::retry::Throttle,
 };
 
 /// The first with `pg_partition_tree` and generated columns.

@@ -32,10 +32,8 @@ use super::{
 use crate::{
     broker::{
         Append, EngineError, Event, Guarantee, Kind, Measure, MeasureValue,
-        batcher::Batcher,
-        deduplication::{Deduplicated, Keys},
-        matches::Matches,
-        outages::Outages,
+        common::{batcher::Batcher, matches::Matches, outages::Outages},
+        engine::deduplication::{Deduplicated, Keys},
     },
     model::meter::{Histogram, add},
 };
@@ -159,7 +157,7 @@ impl Node {
 
     /// Runs a task that closing waits for.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.spawn_on(crate::task::boxed(task), &self.runtime);
+        self.tasks.spawn_on(crate::util::task::boxed(task), &self.runtime);
     }
 
     pub fn emit(&self, event: Event) {

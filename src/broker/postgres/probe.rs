@@ -9,7 +9,7 @@ use super::{
     database::{Database, Server, connection::Connection, durability::Durability, url::Url},
     migrations,
 };
-use crate::broker::{EngineError, Guarantee, durability::Probed};
+use crate::broker::{EngineError, Guarantee, common::durability::Probed};
 
 /// Connects, and reports the effective durability or why a node would reject the server.
 pub(crate) async fn probe(url: &str, durability: Durability) -> Result<Probed, EngineError> {

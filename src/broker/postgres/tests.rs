@@ -38,12 +38,11 @@ use super::{
     queue::{journal, replica, spill},
     *,
 };
-use crate::broker::conformance::ports;
 use crate::{
     broker::{
         Appended, Effect, Target,
-        conformance::{self, START_MS, change, lease_request, retry, text},
-        deduplication::Keys,
+        conformance::{self, START_MS, change, lease_request, ports, retry, text},
+        engine::deduplication::Keys,
     },
     model::EncodedMessage,
 };

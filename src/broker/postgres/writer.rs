@@ -48,7 +48,7 @@ pub async fn run(node: Arc<Node>) {
     {
         let batch = node.writes.next().await;
         let node = node.clone();
-        crate::task::spawn(async move {
+        crate::util::task::spawn(async move {
             let mut statement = pin!(statement::execute(&node, batch, share));
             let is_slow = timeout(SLOW_BATCH, &mut statement).await.is_err();
             drop(slot);

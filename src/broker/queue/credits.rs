@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use super::{Effects, Queue};
-use crate::broker::sessions::Sessions;
+use crate::broker::common::sessions::Sessions;
 
 #[derive(Default, PartialEq)]
 struct Outstanding {

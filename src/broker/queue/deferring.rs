@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Effects, Pick, Place, Queue, Schedule, bits::BLOCK, topic_log::TopicLog};
-use crate::broker::{Cutoff, Deferral, LeaseToken, Listing, QueueStats, Reach, ScheduleStats, cutoff::Extent};
+use crate::broker::{Cutoff, Deferral, LeaseToken, Listing, QueueStats, Reach, ScheduleStats, engine::cutoff::Extent};
 
 /// A [`Deferral`] in a log or journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{Effects, Packed, Place, Queue, Retry, SeqSet, SnapshotState, topic_log::TopicLog};
 use crate::broker::{
     Backoff,
-    bulk::{Attempts, Batch, Holder},
+    engine::bulk::{Attempts, Batch, Holder},
 };
 
 /// Stored in the embedded broker's log.

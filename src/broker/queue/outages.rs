@@ -1,7 +1,7 @@
-//! Finds the leases that [an outage spares](crate::broker::outages).
+//! Finds the leases that [an outage spares](crate::broker::common::outages).
 
 use super::{Queue, leases::Lease};
-use crate::broker::{LeaseToken, outages::Service};
+use crate::broker::{LeaseToken, common::outages::Service};
 
 /// A lease that gets a later deadline instead of expiring. The engine records that like an extension.
 pub struct Spared {

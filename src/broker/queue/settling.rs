@@ -7,7 +7,7 @@ use super::{
     seq_map::SeqMap,
     topic_log::TopicLog,
 };
-use crate::broker::{Backoff, DeadlineChange, LeaseToken, Outcome, unread::mark_read};
+use crate::broker::{Backoff, DeadlineChange, LeaseToken, Outcome, engine::unread::mark_read};
 
 impl Queue {
     /// Removes one message permanently and adds it to `removed`. `now_ms` is only remembered.

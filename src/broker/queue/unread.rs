@@ -1,7 +1,7 @@
-//! Renews or releases the leases that [no client has extended](crate::broker::unread).
+//! Renews or releases the leases that [no client has extended](crate::broker::engine::unread).
 
 use super::{Effects, Queue, leases::Lease};
-use crate::broker::{LeaseState, LeaseToken, UnreadAction, unread::is_read};
+use crate::broker::{LeaseState, LeaseToken, UnreadAction, engine::unread::is_read};
 
 impl Lease {
     pub(super) fn is_read(&self) -> bool {

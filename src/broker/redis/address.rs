@@ -13,9 +13,9 @@ use redis::RedisConnectionInfo;
 use rustls::{ClientConfig, pki_types::ServerName};
 
 use crate::{
-    broker::url_file,
-    text_file::{reload_status::FileKind, reloaded::Reloaded},
+    broker::common::url_file,
     tls::{self, Trust},
+    util::text_file::{reload_status::FileKind, reloaded::Reloaded},
 };
 
 const DEFAULT_PORT: u16 = 6379;

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::broker::{
     EngineError, TopicRef,
-    bulk::{BATCH_BYTES, Bulk, Export, Import, Load, Scope, check_fit},
+    engine::bulk::{BATCH_BYTES, Bulk, Export, Import, Load, Scope, check_fit},
 };
 
 fn unexpected() -> EngineError {

@@ -27,7 +27,7 @@ mod verify;
 use redis::{Cmd, cmd};
 
 use super::{codec::Part, connection::Request, keys, library};
-use crate::broker::outages::Knowledge;
+use crate::broker::common::outages::Knowledge;
 
 pub use self::{
     arguments::Argument,

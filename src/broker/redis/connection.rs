@@ -48,7 +48,7 @@ use super::{
 use crate::{
     broker::{EngineError, Guarantee, Measure, MeasureValue},
     model::meter::{Histogram, add},
-    retry::Throttle,
+    util::retry::Throttle,
 };
 
 /// Something happened to a connection.
@@ -326,7 +326,7 @@ fn spawn_supervised<F>(name: &'static str, stop: CancellationToken, start: impl 
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    crate::task::spawn(async move { crate::supervision::supervise(name, &stop, start).await });
+    crate::util::task::spawn(async move { crate::util::supervision::supervise(name, &stop, start).await });
 }
 
 impl Drop for Shards {

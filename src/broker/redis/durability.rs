@@ -9,7 +9,7 @@ use super::{
     replicas::Replication,
 };
 use crate::broker::Guarantee;
-pub use crate::broker::durability::Durability;
+pub use crate::broker::common::durability::Durability;
 
 impl Durability {
     pub(super) fn minimum_replicas(self) -> u32 {

@@ -21,7 +21,7 @@ use super::{
     keys,
     slots::slot_of,
 };
-use crate::broker::{EngineError, outages::Outages};
+use crate::broker::{EngineError, common::outages::Outages};
 
 pub use self::{
     clock::Clock,

@@ -29,7 +29,7 @@
 //! | `T:du`, `T:di`, `Q:dp` | | publishes across slots: see `lua/unfinished.lua` |
 //! | `gcp.catalog.{landline}` | hash | record versions, a name of its own; `:b:kind` bodies, `:n:kind` names, `:i` changes under way, `:c` cleanups, `:q` topics and queues, `:e` what opened them, `:p` colocated queues, `:nodes` |
 
-use crate::broker::{QueueConfig, QueueRef, TopicRef, streams::Direction};
+use crate::broker::{QueueConfig, QueueRef, TopicRef, engine::streams::Direction};
 
 /// The key of the catalog, which has all records. Its other keys start with it.
 pub const CATALOG: &str = "gcp.catalog.{landline}";

@@ -18,7 +18,7 @@ use super::{
     queues::Queues,
     seeking::Seeking,
 };
-use crate::{broker::Event, retry::Backoff};
+use crate::{broker::Event, util::retry::Backoff};
 
 const REPAIR_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 
@@ -81,7 +81,7 @@ impl Maintenance {
 
         // Changes that the outage has interrupted are completed at once, before clients rely on the earlier state.
         let maintenance = self.clone();
-        crate::task::spawn(async move {
+        crate::util::task::spawn(async move {
             let _ = maintenance.catalog.check_id().await;
             maintenance.complete_interrupted(0).await;
         });

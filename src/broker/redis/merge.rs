@@ -9,7 +9,7 @@ use redis::{Cmd, Value, cmd};
 
 use crate::broker::{
     EngineError,
-    bulk::Holder,
+    engine::bulk::Holder,
     redis::{calls::Values, chunk::Entry, codec::foreign_data, executor::Executor},
 };
 

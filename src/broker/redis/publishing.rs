@@ -29,8 +29,8 @@ use super::{
 use crate::{
     broker::{
         Append, AppendOptions, Appended, EngineError, Target,
-        batcher::{Batcher, Turn},
-        deduplication::Deduplicated,
+        common::batcher::{Batcher, Turn},
+        engine::deduplication::Deduplicated,
     },
     model::EncodedMessage,
 };
@@ -80,7 +80,7 @@ impl Publishing {
         let (ticket, turn) =
             batcher.push_reserved(QueuedPublish { publish: (append, keys), accepted: matches.accepted }, reservation);
         if let Some(turn) = turn {
-            crate::task::spawn(self.clone().run_batches(topic, turn));
+            crate::util::task::spawn(self.clone().run_batches(topic, turn));
         }
 
         match ticket.await {

@@ -183,6 +183,6 @@ impl Queues {
 /// Starts a task from code that a destructor can run, possibly after the runtime has stopped.
 pub fn spawn_if_running(task: impl Future<Output = ()> + Send + 'static) {
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-        runtime.spawn(crate::task::boxed(task));
+        runtime.spawn(crate::util::task::boxed(task));
     }
 }

@@ -23,7 +23,7 @@ use super::{
     merge::Index,
     queues::{Queues, view::QueueView},
 };
-use crate::broker::{Cutoff, EngineError, Filter, QueueRef, SeekTarget, Urgency, bulk::Holder};
+use crate::broker::{Cutoff, EngineError, Filter, QueueRef, SeekTarget, Urgency, engine::bulk::Holder};
 
 pub struct Seeking {
     executor: Arc<Executor>,

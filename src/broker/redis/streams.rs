@@ -15,7 +15,7 @@ use super::{
 use crate::{
     broker::{
         EngineError,
-        streams::{Direction, Entry, Fields, Group, NativeStream, Status},
+        engine::streams::{Direction, Entry, Fields, Group, NativeStream, Status},
     },
     model::limits::MAX_REQUEST_BYTES,
 };

@@ -41,7 +41,7 @@ use crate::{
     broker::{
         Appended, Backoff, Effect, Expect, Placement, QueueConfig, Target, TopicConfig,
         conformance::{self, START_MS, account, change, expect, lease_request, ledger, retry, text},
-        deduplication::Keys,
+        engine::deduplication::Keys,
         next_session_id,
     },
     model::EncodedMessage,

@@ -16,7 +16,7 @@ use self::{owners::Owners, resource::Check};
 use super::{Options, node::Node};
 use crate::broker::{
     EngineError,
-    verification::{Mode, Problem, Verification},
+    engine::verification::{Mode, Problem, Verification},
 };
 
 pub(crate) async fn verify(url: &str, options: Options, mode: Mode) -> Result<Verification, EngineError> {

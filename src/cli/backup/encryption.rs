@@ -8,7 +8,7 @@ use std::{
 use age::{DecryptError, Decryptor, Encryptor, Identity, IdentityFile, Recipient, armor::ArmoredReader};
 
 use super::input::Stream;
-use crate::{backup::Error, text_file};
+use crate::{recovery::Error, util::text_file};
 
 /// How a binary file and an armored one begin.
 const MAGIC: [&[u8; MAGIC_BYTES]; 2] = [b"age-encryption.org/", b"-----BEGIN AGE ENCR"];

@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Restore, encryption::Identities, s3::Object};
 use crate::{
-    backup::{Error, archive::Reader},
-    text_file,
+    recovery::{Error, archive::Reader},
+    util::text_file,
 };
 
 pub(super) type Stream = Box<dyn Read + Send>;

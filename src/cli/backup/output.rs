@@ -10,7 +10,7 @@ use std::{
 
 use tempfile::TempPath;
 
-use crate::platform;
+use crate::util::platform;
 
 const PARTIAL_PREFIX: &str = ".landline-partial-";
 /// A partial file that has not grown for this long was left by a killed backup.

@@ -12,20 +12,20 @@ use serde::de::DeserializeOwned;
 use self::plan::Plan;
 use super::{Restore, input::Input, progress, runtime};
 use crate::{
-    backup::{
+    cli::admin_client::{AdminClient, AdminError},
+    connector::{
+        publish::Recipient,
+        resources::{archived::Archived, checkpoints::Claim},
+    },
+    recovery::{
         Error,
         partial::{
             Batches, Contents, Entry, SharedMessages,
             protocol::{self, Needs, Step},
         },
     },
-    cli::admin_client::{AdminClient, AdminError},
-    connector::{
-        publish::Recipient,
-        resources::{archived::Archived, checkpoints::Claim},
-    },
-    retry::Backoff,
     settings::Config,
+    util::retry::Backoff,
 };
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);

@@ -8,7 +8,7 @@ use std::{
 use clap::Args;
 use tokio_util::sync::CancellationToken;
 
-pub(super) use crate::exports::archives::{Location, Object, Upload};
+pub(super) use crate::sinks::exports::archives::{Location, Object, Upload};
 
 #[derive(Debug, Clone, Args)]
 pub(super) struct S3Options {

@@ -5,7 +5,7 @@ use std::fmt;
 use serde_json::{Map, Value};
 
 use super::{SyntaxError, scanner::Scanner, transform::Transform};
-use crate::text_file::scalar::same_name;
+use crate::util::text_file::scalar::same_name;
 
 /// Characters that end a name unless it is quoted.
 const RESERVED: &str = ":=!<>~()[].{},+*/%&|^#;?";

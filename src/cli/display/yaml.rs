@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::{
     cli::terminal::printable,
-    text_file::{NO_BREAK_SPACES, scalar},
+    util::text_file::{NO_BREAK_SPACES, scalar},
 };
 
 /// A document that is one of several begins with `---`.

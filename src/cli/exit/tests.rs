@@ -7,8 +7,8 @@ use crate::{
         pubsub::PubsubError,
         wait::WaitError,
     },
-    resources::Failure,
     settings,
+    tools::resource_file::Failure,
 };
 
 const REFERENCE: &str = include_str!("../../../docs/reference/cli.md");

@@ -22,8 +22,10 @@ use super::{
 };
 use crate::{
     settings::Config,
-    stderr::note,
-    text_file::{self, yaml::Node},
+    util::{
+        stderr::note,
+        text_file::{self, yaml::Node},
+    },
 };
 
 const API_VERSION: &str = "kustomize.config.k8s.io/v1beta1";

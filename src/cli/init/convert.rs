@@ -15,7 +15,7 @@ use super::{
     kustomization::{self, Kustomization},
     setup::{Platform, Setup},
 };
-use crate::text_file::yaml::Node;
+use crate::util::text_file::yaml::Node;
 
 pub(super) const COMMAND: &str = "landline init kubernetes --convert";
 pub(super) const ADVICE: &str = "Warning: here, `kubectl apply -k .` also needs and applies this copy of the secrets, even if they were \

@@ -10,7 +10,7 @@ use std::{
 use tempfile::NamedTempFile;
 
 use super::InitError;
-use crate::{platform, text_file};
+use crate::util::{platform, text_file};
 
 pub(super) struct NewFile {
     pub name: String,

@@ -14,7 +14,7 @@ use super::{
     setup::Setup,
     yaml,
 };
-use crate::text_file::{self, yaml::Node};
+use crate::util::text_file::{self, yaml::Node};
 
 pub(super) const NAME: &str = "kustomization.yaml";
 /// A client-side apply copies each object into an annotation, which holds only a quarter of what the object can. The conflicts are

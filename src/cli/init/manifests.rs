@@ -8,7 +8,10 @@ use std::{
 use serde_json::Value;
 
 use super::{InitError, arguments::Cluster, capacity, kubernetes, values};
-use crate::{settings::keys::ENVIRONMENT_PREFIX, stderr::note, text_file::yaml::Node};
+use crate::{
+    settings::keys::ENVIRONMENT_PREFIX,
+    util::{stderr::note, text_file::yaml::Node},
+};
 
 /// Stand-ins for the URL in a Secret. Nothing connects to them.
 const POSTGRES_URL: &str = "postgres://landline@localhost/landline";

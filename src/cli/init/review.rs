@@ -23,8 +23,8 @@ use crate::{
     app::{self, check},
     cli::{self, CommandError, arguments::Sources, terminal},
     settings::{self, BrokerAddress, Config, Wrong},
-    stderr::note,
-    text_file, tls,
+    tls,
+    util::{stderr::note, text_file},
 };
 
 /// The names under which the manual keeps files for `landline apply`.

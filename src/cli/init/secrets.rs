@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     cli::{CommandError, arguments::Sources, terminal},
-    stderr::note,
+    util::stderr::note,
 };
 
 impl Secret {

@@ -11,7 +11,7 @@ use super::{
     directory::NewFile,
     host, kubernetes,
 };
-use crate::text_file;
+use crate::util::text_file;
 
 pub(super) const RECORD: &str = "init.json";
 

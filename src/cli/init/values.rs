@@ -9,8 +9,8 @@ use serde_json::Value;
 
 use super::{InitError, manifests};
 use crate::{
-    resources::{self, Kind},
-    text_file::{
+    tools::resource_file::{self, Kind},
+    util::text_file::{
         self,
         yaml::{Content, Node},
     },
@@ -68,7 +68,7 @@ fn resolve_preload(root: &mut Node) {
 
     for (key, _, list) in lists {
         if let Some(kind) = Kind::ALL.into_iter().find(|kind| key.eq_ignore_ascii_case(kind.list())) {
-            resources::coerce(kind, list);
+            resource_file::coerce(kind, list);
         }
     }
 }

@@ -5,7 +5,7 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use serde_json::Value;
 
 use crate::{
-    broker::{Engine, EngineError, Kind, PeekRequest, Standing, room::Room},
+    broker::{Engine, EngineError, Kind, PeekRequest, Standing, engine::room::Room},
     cli::admin_client::{AdminClient, AdminEndpoint, escape},
     connector::{catalog::queue_ref, operations::backlog::Schedule, record},
     model::{EncodedMessage, Subscription},

@@ -13,7 +13,7 @@ use super::{
     AdminClient, AdminError, AdminOptions, Conclusion, DefaultProject, Operation, OperationError, escape, items, print,
     resource_path, text,
 };
-use crate::connector::operations::diagnosis::{causes, installation::NodeFinding, status::State};
+use crate::connector::diagnosis::{causes, installation::NodeFinding, status::State};
 
 const MAX_LISTED_CONSUMERS: usize = 20;
 /// How much longer the subscriptions are waited for, once the broker is known to be unavailable.

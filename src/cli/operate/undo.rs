@@ -6,8 +6,8 @@ use serde_json::json;
 
 use super::{AdminClient, AdminOptions, Conclusion, DefaultProject, Operation, OperationError, print, printable};
 use crate::{
-    backup::undo::protocol::{List, Listed, Options, Outcome, State},
     cli::display::Table,
+    recovery::undo::protocol::{List, Listed, Options, Outcome, State},
 };
 
 const PATH: &str = "/api/v1/undo";

@@ -10,9 +10,8 @@ use serde_json::Value;
 use crate::{
     api::rest::SetupError,
     cli::{display::SyntaxError, error::lines, finality::Declined, terminal::OutputError},
-    client::TargetError,
-    resources::Failure,
     settings::Wrong,
+    tools::{client::TargetError, resource_file::Failure},
 };
 
 #[derive(Debug, thiserror::Error)]

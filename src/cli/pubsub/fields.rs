@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     cli::global_flags::negation,
-    resources::{Kind, Resource},
+    tools::resource_file::{Kind, Resource},
 };
 
 /// How a flag's value is written.

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     cli::display::Format,
-    resources::{Kind, Resource},
+    tools::resource_file::{Kind, Resource},
 };
 
 pub(super) const VERBS: [Verb; 4] = [

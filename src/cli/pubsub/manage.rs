@@ -11,7 +11,7 @@ use super::{
 use crate::{
     cli::{display::Format, terminal},
     model::labels::PAUSED_LABEL,
-    resources::is_hold,
+    tools::resource_file::is_hold,
 };
 
 pub(super) const SNAPSHOTS_TABLE: &str =

@@ -23,8 +23,8 @@ use crate::{
     cli::display::Format,
     connector::resources::deduplication::Deduplication,
     model::limits::{MAX_PUBLISH_BYTES, MAX_PUBLISH_MESSAGES},
-    resources::Failure,
-    text_file,
+    tools::resource_file::Failure,
+    util::text_file,
 };
 
 /// The size of a request with several lines, and of the input buffer.

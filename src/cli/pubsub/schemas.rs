@@ -11,7 +11,7 @@ use super::{
     Collection, PubsubError, Verb, manage,
     session::{Session, option, resource},
 };
-use crate::{cli::display::Format, text_file};
+use crate::{cli::display::Format, util::text_file};
 
 pub(super) const LIST_TABLE: &str =
     "table(name.basename(),type,revisionId,revisionCreateTime:label=CREATE_TIME,definition:optional)";

@@ -18,10 +18,12 @@ use crate::{
         finality, global_flags,
         terminal::{self, printable},
     },
-    client::{Connection, Target},
     model::{labels::Holder, migration::PURGED_SCHEDULED_HEADER, names::is_project_id},
-    resources::{Caller, Failure, Remote},
     rules::misspelled_labels,
+    tools::{
+        client::{Connection, Target},
+        resource_file::{Caller, Failure, Remote},
+    },
 };
 
 /// The ID of the positional argument that names the resource.

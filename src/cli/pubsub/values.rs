@@ -3,7 +3,7 @@
 use bytesize::ByteSize;
 use serde_json::Value;
 
-use crate::text_file::scalar;
+use crate::util::text_file::scalar;
 
 /// `a,b`, or with another delimiter `^;^a;b`.
 pub(super) fn list(text: &str) -> Result<Vec<String>, String> {

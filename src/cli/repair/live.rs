@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 
 use crate::{
-    broker::verification::{Mode, Problem, Verification},
+    broker::engine::verification::{Mode, Problem, Verification},
     cli::{
         CommandError, Conclusion,
         error::UnsuitableBroker,

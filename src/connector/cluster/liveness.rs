@@ -11,7 +11,7 @@ use std::{
 use tokio::time::Instant;
 
 use super::records;
-use crate::broker::{Engine, EngineError, Record, older_nodes::VERSION_MARK};
+use crate::broker::{Engine, EngineError, Record, common::older_nodes::VERSION_MARK};
 
 /// How long a heartbeat is valid. Some renewals may be lost or late.
 pub(super) const LIFE_MS: u64 = 8000;

@@ -31,7 +31,7 @@ use super::{
     stranding::Stranding,
 };
 use crate::{
-    broker::{Engine, EngineError, Event, Kind, older_nodes},
+    broker::{Engine, EngineError, Event, Kind, common::older_nodes},
     rules::expiry::STRANDED_MS,
 };
 

@@ -1,4 +1,4 @@
-//! Finds the [outages](crate::broker::outages) of an installation, and tells the node's engine of them.
+//! Finds the [outages](crate::broker::common::outages) of an installation, and tells the node's engine of them.
 //!
 //! The serving nodes renew one shared record, the *pulse*, about once a second. A node that finds a gap in it adds an outage in
 //! the same write, so all nodes agree on it. A single node keeps its pulse in memory, and writes the record only to add an
@@ -23,10 +23,10 @@ use super::{
 use crate::{
     broker::{
         Engine, EngineError, Kind,
-        outages::{Outage, Service},
+        common::outages::{Outage, Service},
     },
     connector::{ConnectorError, record, supervisor::Supervisor},
-    supervision::supervise,
+    util::supervision::supervise,
 };
 
 const RECORD: &str = "pulse";

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
-use super::{Delivery, channel::Channel, read_ahead::MAX_DUE};
+use super::{Delivery, read_ahead::MAX_DUE, subscription_state::Channel};
 use crate::{
     broker::{EngineError, Listing, QueueStats},
     connector::{

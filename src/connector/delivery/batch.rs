@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use super::{
-    channel::Channel,
     decided::{Decided, Verdicts},
     profile::Profile,
+    subscription_state::Channel,
 };
 use crate::{
     broker::{Backoff, DeadLetter, DeadlineChange, Deferral, Leased},
-    model::budget::Permit,
+    budget::Permit,
 };
 
 /// What to do with a message.

@@ -14,20 +14,20 @@ use self::outcome::{Outcome, Round};
 use super::{
     Delivery,
     batch::{LeaseBatch, Verdict},
-    channel::Channel,
     profile::{BUFFERED_BYTES, ConsumerRole, Profile, Recipient},
     read_ahead::should_read_ahead,
+    subscription_state::Channel,
 };
 use crate::{
     broker::{
         Demand, EngineError, LeaseMode, Session,
-        grace::{self, Grace},
+        common::grace::{self, Grace},
+        engine::room::{Fetched, Room},
         next_node_session_id, next_session_id,
-        room::{Fetched, Room},
     },
+    budget::{Account, Permit, Tier},
     connector::{ConnectorError, SubscriptionEntry, transforms::MAX_LEASED},
-    model::budget::{Account, Permit, Tier},
-    retry::Backoff,
+    util::retry::Backoff,
 };
 
 /// How long a consumer waits for memory before it leases again regardless. Each time may cost a lease and a release.

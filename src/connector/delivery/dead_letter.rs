@@ -15,24 +15,23 @@ use super::{
 use crate::{
     broker::{
         self, EngineError, Kind, Leased, QueueStats, Record, TopicRef,
-        bulk::Load,
-        room::{Cost, Fetched, Room},
+        engine::{
+            bulk::Load,
+            room::{Cost, Fetched, Room},
+        },
     },
+    budget::{Account, Permit, Tier},
     connector::{
         ConnectorError, SubscriptionEntry,
         catalog::{queue_ref, topic_ref},
+        observer::traffic::Flow,
         publish::{Destination, PublishRequest},
         record,
         supervisor::{Placement, Role},
-        traffic::Flow,
     },
-    model::{
-        EncodedMessage, Subscription, SubscriptionName, TopicName,
-        budget::{Account, Permit, Tier},
-        meter::add,
-    },
-    retry::Backoff,
+    model::{EncodedMessage, Subscription, SubscriptionName, TopicName, meter::add},
     rules::dead_letter,
+    util::retry::Backoff,
 };
 
 /// Dead letters per publish. The broker also limits their bytes.

@@ -9,10 +9,10 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::OnceCell};
 
-use super::channel::Channel;
+use super::subscription_state::Channel;
 use crate::{
     broker::{DeadlineChange, Deferral, EngineError, LeaseToken, Outcome},
-    retry::Backoff,
+    util::retry::Backoff,
 };
 
 const RETRIES: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
@@ -121,7 +121,7 @@ impl Drop for Decided {
         {
             let pending = Arc::new(Pending { verdicts: std::mem::take(&mut self.verdicts), written: OnceCell::new() });
             self.channel.unwritten.0.lock().push(pending.clone());
-            self.channel.tasks.spawn_on(crate::task::boxed(pending.retry(self.channel.clone())), &runtime);
+            self.channel.tasks.spawn_on(crate::util::task::boxed(pending.retry(self.channel.clone())), &runtime);
         }
     }
 }

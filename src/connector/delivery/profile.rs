@@ -1,8 +1,8 @@
 //! The kinds of consumer.
 
 use crate::{
-    broker::room::Cost,
-    model::budget::{CHUNK_BYTES, RESPONSE_BYTES, Tier},
+    broker::engine::room::Cost,
+    budget::{CHUNK_BYTES, RESPONSE_BYTES, Tier},
 };
 
 /// About how much of a body that an endpoint does not read is buffered by hyper, TLS and the kernel together.

@@ -14,16 +14,16 @@ use tokio::time::Instant;
 use super::{
     Delivery,
     batch::LeaseBatch,
-    channel::Channel,
     consumer::{Consumer, Found, Wanted},
     profile::Profile,
+    subscription_state::Channel,
 };
 use crate::{
-    broker::{Kind, Leased, room::Cost},
+    broker::{Kind, Leased, engine::room::Cost},
+    budget::Permit,
     connector::{ConnectorConfig, ConnectorError, SubscriptionEntry},
     model::{
         SubscriptionName,
-        budget::Permit,
         limits::{MAX_PULL_BYTES, MAX_PULL_MESSAGES},
         meter::add,
     },

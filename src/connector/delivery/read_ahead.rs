@@ -7,12 +7,12 @@ use std::{sync::Arc, time::Duration};
 
 use super::{
     Delivery,
-    channel::Channel,
     consumer::{Consumer, Found, Wanted},
     profile::{ConsumerRole, Profile},
+    subscription_state::Channel,
 };
 use crate::{
-    broker::room::Cost,
+    broker::engine::room::Cost,
     connector::{ConnectorError, SubscriptionEntry},
 };
 

@@ -19,8 +19,8 @@ use crate::{
         limits::{MAX_PUBLISH_BYTES, MAX_PUBLISH_MESSAGES},
         recipients::Sources,
     },
-    retry::Backoff,
-    rules::controls::{Intent, Operation},
+    rules::delay::{Intent, Operation},
+    util::retry::Backoff,
 };
 
 /// With delayed delivery, a seek to a time that is at most this long ago is a purge. Clients purge by seeking to their own clock's time.

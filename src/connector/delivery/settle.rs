@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::{
     Delivery,
     ack_id::{AckId, AckIdError, is_of_later_version},
-    channel::Channel,
+    subscription_state::Channel,
     traces::end_settling,
 };
 use crate::{

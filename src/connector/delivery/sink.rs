@@ -28,14 +28,14 @@ pub(super) use self::{concurrent::Starts, rotation::Rotation};
 use super::{
     Delivery,
     batch::{LeaseBatch, Verdict},
-    channel::Channel,
     consumer::Wanted,
+    subscription_state::Channel,
 };
 use crate::{
     broker::{EngineError, Outcome},
     connector::{ConnectorConfig, ConnectorError, SubscriptionEntry},
     model::SubscriptionName,
-    retry::Backoff,
+    util::retry::Backoff,
 };
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));

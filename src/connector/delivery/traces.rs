@@ -7,7 +7,7 @@ use crate::{
     broker::Outcome,
     connector::{
         ConnectorError, SubscriptionEntry,
-        traces::{facts, kind},
+        observer::traces::{facts, kind},
     },
     model::SubscriptionName,
     telemetry::{Batch, Facts, Operation, Origin, now_nanos},

@@ -15,7 +15,7 @@ use crate::{
         ConnectorError,
         peers::{Query, Samples},
     },
-    retry::Backoff,
+    util::retry::Backoff,
 };
 
 /// A copy can have megabytes, and an overloaded node misses samples all the time.

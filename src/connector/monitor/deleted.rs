@@ -5,7 +5,7 @@ use std::{collections::HashSet, sync::Arc};
 use super::Monitor;
 use crate::{
     broker::Kind,
-    connector::{ConnectorError, meters::Names},
+    connector::{ConnectorError, observer::meters::Names},
     model::names::full_name,
 };
 

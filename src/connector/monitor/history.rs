@@ -7,7 +7,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use serde::{Deserialize, Serialize};
 
-use crate::connector::traffic::{Counts, Flow};
+use crate::connector::observer::traffic::{Counts, Flow};
 
 pub const INTERVAL_MS: u64 = 5000;
 /// Stands for all resources; no incarnation is 0.

@@ -15,7 +15,7 @@ use tokio::sync::broadcast::Receiver;
 
 use super::history::{Backlog, TOTAL};
 use crate::{
-    broker::{Engine, EngineError, Event, Kind, QueueRef, QueueStats, Record, pages::Pages},
+    broker::{Engine, EngineError, Event, Kind, QueueRef, QueueStats, Record, engine::pages::Pages},
     connector::{
         ConnectorError,
         catalog::{pending_events, queue_ref},

@@ -14,7 +14,7 @@ use super::{
     inventory::SubscriptionSummary,
 };
 use crate::{
-    connector::{ConnectorError, traffic::Flow},
+    connector::{ConnectorError, observer::traffic::Flow},
     model::TopicName,
 };
 

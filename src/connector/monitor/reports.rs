@@ -12,7 +12,7 @@ use crate::{
     connector::{
         catalog::pending_events,
         cluster::records::{self, ABSENT},
-        traffic::Counts,
+        observer::traffic::Counts,
     },
 };
 

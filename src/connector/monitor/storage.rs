@@ -17,7 +17,7 @@ use super::{
     quota::{ByteLimits, ByteQuota, Gauge, PERIOD},
 };
 use crate::{
-    broker::{Engine, Event, Holders, Kind, QueueHolder, pages::Pages},
+    broker::{Engine, Event, Holders, Kind, QueueHolder, engine::pages::Pages},
     connector::{
         ConnectorError,
         catalog::{pending_events, topic_ref},

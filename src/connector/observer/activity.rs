@@ -20,9 +20,9 @@ use super::{
 };
 use crate::{
     broker::{ClientTag, QueueRef, Session},
-    connector::meters::PushAnswer,
+    connector::observer::meters::PushAnswer,
     model::{meter::add, text::clipped},
-    rules::{flow_control::Limits, reader::Reader},
+    rules::{client_library::Reader, flow_control::Limits},
 };
 
 /// How long an observation counts as evidence: longer than the maximum retry backoff.

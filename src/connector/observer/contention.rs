@@ -3,7 +3,7 @@
 use bytesize::ByteSize;
 use serde::{Deserialize, Serialize};
 
-use crate::model::budget::{Pools, Usage};
+use crate::budget::{Pools, Usage};
 
 /// Holders, and waiters, that a finding names.
 const LISTED: usize = 5;

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::Observer;
-use crate::{broker::QueueRef, connector::meters::PushAnswer};
+use crate::{broker::QueueRef, connector::observer::meters::PushAnswer};
 
 /// By name. Nodes of different releases exchange them.
 pub(crate) type Counters = BTreeMap<String, u64>;

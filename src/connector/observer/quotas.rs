@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     model::{names::is_project_id, quota::Quota},
-    retry::Throttle,
+    util::retry::Throttle,
 };
 
 /// Without authentication, a client can name any number of projects. At this number, the less recently used half is forgotten.

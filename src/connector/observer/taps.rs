@@ -121,7 +121,7 @@ impl Taps {
                 Arc::new(Tap { instance: rand::random(), scope, filter, selector, buffer: Mutex::new(Buffer::new(0)) }),
             );
             self.in_use.store(true, Relaxed);
-            crate::task::spawn(self.clone().expire(request.id));
+            crate::util::task::spawn(self.clone().expire(request.id));
         }
         let tap = taps.get(&request.id)?;
         let mut buffer = tap.buffer.lock();

@@ -5,7 +5,10 @@ use crate::{
     broker::{EngineError, Standing},
     connector::{ConnectorError, SubscriptionEntry, delivery::backlog::Backlog},
     model::{EncodedMessage, Subscription, SubscriptionName},
-    rules::controls::{Controls, DueTime, MAX_DELAY_MS},
+    rules::{
+        controls::Controls,
+        delay::{DueTime, MAX_DELAY_MS},
+    },
 };
 
 /// Tells which messages of a subscription wait for their delivery time.

@@ -6,7 +6,7 @@ use super::Operations;
 use crate::{
     broker::{
         EngineError, PeekRequest, Standing,
-        room::{Cost, Fetched, Room},
+        engine::room::{Cost, Fetched, Room},
     },
     connector::{ConnectorError, selector::Selector},
     model::{EncodedMessage, SubscriptionName},
@@ -25,7 +25,7 @@ const OWNER: &str = "operators/peek";
 const COST: Cost = Cost { copies: 2, per_message: 512 };
 const MEMORY_WAIT: Duration = Duration::from_secs(1);
 
-pub(super) fn no_memory() -> ConnectorError {
+pub(in crate::connector) fn no_memory() -> ConnectorError {
     ConnectorError::Unavailable("the node has no memory to spare for reading these messages".into())
 }
 

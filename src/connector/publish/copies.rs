@@ -10,10 +10,10 @@ use super::{
     request::check_count,
 };
 use crate::{
+    budget::Reservation,
     connector::{ConnectorError, retry_budget::RetryBudget},
     model::{
         EncodedMessage, MessageError, SubscriptionName, TopicName,
-        budget::Reservation,
         labels::PAUSE_LABEL,
         limits::MAX_ATTRIBUTES,
         migration::{DEAD_LETTER_PREFIX, MARKER, Revision, SCHEMA_PREFIX},

@@ -8,7 +8,7 @@ use siphasher::sip128::SipHasher24;
 
 use super::request::{Duplicates, Messages, PublishRequest};
 use crate::{
-    broker::deduplication::{Keys, without},
+    broker::engine::deduplication::{Keys, without},
     connector::TopicEntry,
     model::{EncodedMessage, migration::is_tagged},
 };

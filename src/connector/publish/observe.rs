@@ -8,9 +8,13 @@ use super::{Destination, Publisher, deduplication::UniqueMessages, recipients::R
 use crate::{
     broker::{
         Appended,
-        deduplication::{Deduplicated, without},
+        engine::deduplication::{Deduplicated, without},
     },
-    connector::{ConnectorError, TopicEntry, observer::Observer, resources::route::Route, traces::kind, traffic::Flow},
+    connector::{
+        ConnectorError, TopicEntry,
+        observer::{Observer, traces::kind, traffic::Flow},
+        resources::route::Route,
+    },
     model::{EncodedMessage, meter::add, text::clipped},
     telemetry::{self, Facts, Operation, Origin},
 };

@@ -17,8 +17,8 @@ use super::{
 use crate::{
     broker::{
         Append, EngineError,
-        matches::Matches,
-        outbox::{Outbox, OutboxRow, Transfer},
+        common::matches::Matches,
+        engine::outbox::{Outbox, OutboxRow, Transfer},
     },
     connector::{ConnectorError, resources::resolved::ResolvedTopic},
     model::{EncodedMessage, TopicName, limits::MAX_PUBLISH_BYTES},

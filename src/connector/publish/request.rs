@@ -6,10 +6,10 @@ use bytes::Bytes;
 
 use super::Recipient;
 use crate::{
+    budget::Reservation,
     connector::ConnectorError,
     model::{
         EncodedMessage, SubscriptionName, TopicName,
-        budget::Reservation,
         limits::{MAX_PUBLISH_BYTES, MAX_PUBLISH_MESSAGES, MAX_REQUEST_BYTES},
     },
 };

@@ -11,7 +11,7 @@ use super::{Publisher, deduplication::UniqueMessages, recipients::RecipientQueue
 use crate::{
     broker::{
         Attached, EngineError, QueueRef, Target,
-        matches::{FEW_FILTERED_QUEUES, FilteredQueues, Matches, complement},
+        common::matches::{FEW_FILTERED_QUEUES, FilteredQueues, Matches, complement},
     },
     connector::{
         ConnectorError, SubscriptionEntry,

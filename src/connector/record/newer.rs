@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::{FORMAT, Format};
-use crate::broker::{Engine, EngineError, Kind, Record, pages::Pages};
+use crate::broker::{Engine, EngineError, Kind, Record, engine::pages::Pages};
 
 /// Notified when any code in this process fails to decode a newer record.
 pub(super) static SEEN: Notify = Notify::const_new();

@@ -29,7 +29,7 @@ use crate::{
     broker::{Change, ChangeOptions, Engine, EngineError, Event, Kind, QueueRef, Record, TopicRef},
     connector::{
         ConnectorError,
-        meters::{Meters, TopicMeter},
+        observer::meters::{Meters, TopicMeter},
         record,
         transforms::{Pipeline, pipeline},
     },
@@ -41,7 +41,8 @@ use crate::{
         recipients::{self, Sources},
     },
     rules::{
-        controls::{Controls, Intent, Timetable},
+        controls::Controls,
+        delay::{Intent, Timetable},
         filter::Filter,
     },
 };
@@ -443,7 +444,7 @@ impl Catalog {
             Kind::Policy | Kind::System => change,
         };
         let catalog = self.clone();
-        let task = crate::task::spawn(async move {
+        let task = crate::util::task::spawn(async move {
             let (kind, name) = (change.kind, change.name.clone());
             let is_kept = matches!(kind, Kind::Topic | Kind::Subscription) && change.body.is_some();
             let outcome = catalog.broker.change(change, options).await;

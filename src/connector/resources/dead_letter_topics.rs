@@ -5,7 +5,7 @@
 
 use super::Resources;
 use crate::{
-    broker::{Kind, pages::Pages},
+    broker::{Kind, engine::pages::Pages},
     connector::{ConnectorError, record},
     model::{MessageTransform, Subscription, SubscriptionName, Topic, TopicName},
     rules::dead_letter::describe_skipped_transforms,

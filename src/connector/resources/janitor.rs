@@ -17,7 +17,7 @@ use tokio::{
 use super::{Resources, catalog::queue_ref, subscriptions::export::Stored};
 use crate::{
     audit::{self, Actor, method},
-    broker::{EngineError, Kind, Record, pages::Pages},
+    broker::{EngineError, Kind, Record, engine::pages::Pages},
     connector::{ConnectorError, addressed, cluster::membership::Leadership, record},
     model::{ExpirationPolicy, Snapshot, Subscription, SubscriptionName},
     rules::controls::Controls,
@@ -346,7 +346,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        broker::counting::Counting,
+        broker::engine::counting::Counting,
         connector::{Connector, Options, cluster::liveness::Function, rig::Rig},
     };
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{Resources, catalog::TopicEntry, schemas::SchemaEntry};
-use crate::{broker::Kind, connector::ConnectorError, model::budget::Pools};
+use crate::{broker::Kind, budget::Pools, connector::ConnectorError};
 
 /// Either may be outdated: the cache can lag behind another node, and this node can change them while the publish runs.
 pub(in crate::connector) struct ResolvedTopic {

@@ -17,7 +17,7 @@ use tokio::sync::{Mutex, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
-    broker::{Engine, MAX_ROUTE_HOLD, QueueRef, TopicRef, matches::FilteredQueues},
+    broker::{Engine, MAX_ROUTE_HOLD, QueueRef, TopicRef, common::matches::FilteredQueues},
     connector::{ConnectorError, observer::filter_counts::FilterCounts},
     rules::filter::FilterIndex,
 };

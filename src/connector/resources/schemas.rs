@@ -9,10 +9,10 @@ use super::{
 };
 use crate::{
     broker::{Change, Effect, EngineError, Expect, Kind},
+    budget::Pools,
     connector::{ConnectorError, draft::DefinitionDraft, record, retry_budget::RetryBudget},
     model::{
         Definition, NameError, Schema, SchemaName, SchemaRevision, SchemaType,
-        budget::Pools,
         limits::{MAX_SCHEMA_BYTES, MAX_SCHEMA_REVISIONS},
         text::clipped,
     },

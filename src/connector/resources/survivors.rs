@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::Resources;
 use crate::{
-    broker::{Kind, pages::Pages},
+    broker::{Kind, engine::pages::Pages},
     connector::{ConnectorError, record},
     model::{Subscription, SubscriptionName, TopicName},
 };

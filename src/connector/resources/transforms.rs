@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use super::{Resources, listing::check_project};
 use crate::{
+    budget::Reservation,
     connector::{
         ConnectorError,
         draft::TransformDraft,
         transforms::{TrialOf, Tried, pipeline},
     },
-    model::{EncodedMessage, budget::Reservation},
+    model::EncodedMessage,
 };
 
 impl Resources {

@@ -28,7 +28,7 @@ pub(crate) use self::{
 use super::Resources;
 use crate::{
     audit::{self, Actor, method},
-    broker::{Kind, QueueStats, pages::Pages},
+    broker::{Kind, QueueStats, engine::pages::Pages},
     connector::{ConnectorError, record::deserialize},
     model::Subscription,
 };

@@ -8,7 +8,7 @@ use super::Supervisor;
 use crate::{
     broker::{Event, Kind},
     connector::ConnectorError,
-    retry::Backoff,
+    util::retry::Backoff,
 };
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));

@@ -15,10 +15,9 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    broker::{Engine, EngineError, Event, Kind, Record, pages::Pages},
+    broker::{Engine, EngineError, Event, Kind, Record, engine::pages::Pages},
     connector::cluster::{liveness::Function, membership::Membership},
-    retry::Throttle,
-    supervision::restart_after_panics,
+    util::{retry::Throttle, supervision::restart_after_panics},
 };
 
 const SCAN_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -205,7 +204,8 @@ impl<R: Role> RoleRunner<R> {
             return;
         }
         let stop = self.stop.child_token();
-        let task = self.tasks.spawn(crate::task::boxed(run_worker(self.role.clone(), owner.clone(), name.clone(), stop.clone())));
+        let task =
+            self.tasks.spawn(crate::util::task::boxed(run_worker(self.role.clone(), owner.clone(), name.clone(), stop.clone())));
         self.names.insert(task.id(), name.clone());
         self.workers.insert(name, Worker { stop, restart: false });
     }

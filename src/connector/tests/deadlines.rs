@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{
     connector::{
-        delivery::session::StreamRequest,
+        delivery::stream::StreamRequest,
         rig::{Rig, ids, texts},
     },
     model::SubscriptionName,

@@ -1,8 +1,8 @@
 use super::*;
 use crate::{
     broker::{Effect, Expect, Kind},
+    budget::{RequestKind, Reservation},
     connector::{ConnectorError, publish::PublishRequest},
-    model::budget::{RequestKind, Reservation},
 };
 
 fn with_attribute(data: &str, key: &str) -> Bytes {

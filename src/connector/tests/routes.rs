@@ -4,15 +4,13 @@ use futures::{FutureExt, future::join_all};
 
 use super::*;
 use crate::{
+    budget::{RequestKind, Reservation},
     connector::{
         catalog::queue_ref,
         publish::{PublishRequest, copies::Mirrored},
         resources::route::RouteCache,
     },
-    model::{
-        budget::{RequestKind, Reservation},
-        labels::PAUSE_LABEL,
-    },
+    model::labels::PAUSE_LABEL,
 };
 
 #[tokio::test]

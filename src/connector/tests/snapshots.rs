@@ -1,7 +1,6 @@
 use super::*;
 use crate::{
-    broker::Kind,
-    broker::counting::Counting,
+    broker::{Kind, engine::counting::Counting},
     connector::SeekTo,
     model::{SnapshotName, limits::MAX_SNAPSHOT_SECONDS},
 };

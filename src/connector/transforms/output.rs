@@ -6,8 +6,9 @@ use bytes::Bytes;
 
 use super::{Pipeline, Transforms, job::Outcome, pool::Busy};
 use crate::{
+    budget::Reservation,
     connector::{ConnectorError, memory::reserve},
-    model::{EncodedMessage, MessageError, budget::Reservation},
+    model::{EncodedMessage, MessageError},
     rules::transform::{MAX_OUTPUT_BYTES, TransformError},
 };
 

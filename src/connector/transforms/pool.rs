@@ -17,10 +17,7 @@ use super::{
     runaway::Turn,
     runner::{Runner, SLICE_BYTES, TimeLimits},
 };
-use crate::{
-    model::{MessageTransform, budget::Pools},
-    rules::transform::TransformError,
-};
+use crate::{budget::Pools, model::MessageTransform, rules::transform::TransformError};
 
 /// Messages of one job.
 const BATCH: usize = 256;

@@ -19,7 +19,7 @@ use super::{
     job::{Class, Job, Report, SMALL_WORKER_BYTES},
     runner::{Runner, TimeLimits},
 };
-use crate::platform::PrivateMemory;
+use crate::util::platform::PrivateMemory;
 
 /// The only argument of a worker process.
 const ARGUMENT: &str = "--landline-transform-worker";

@@ -10,11 +10,7 @@ use super::{
     job::{Input, Outcome},
     output::{count_output, failed},
 };
-use crate::{
-    connector::ConnectorError,
-    model::{EncodedMessage, budget::Reservation},
-    rules::transform::Metadata,
-};
+use crate::{budget::Reservation, connector::ConnectorError, model::EncodedMessage, rules::transform::Metadata};
 
 /// Longest time for the messages of one publish. Clients give up after 60 s.
 const PUBLISH_TIME: Duration = Duration::from_secs(30);

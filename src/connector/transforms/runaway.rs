@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::{job::Outcome, pool::Busy};
 use crate::{
-    model::budget::{Pools, Slot, WorkerAccount},
+    budget::{Pools, Slot, WorkerAccount},
     rules::transform::{MAX_TIME, TransformError},
 };
 
@@ -56,7 +56,7 @@ impl Turn {
         self.account.set_runaway(ran_away);
 
         if let Some(slot) = self.slot.filter(|_| ran_away) {
-            crate::task::spawn(async move {
+            crate::util::task::spawn(async move {
                 tokio::time::sleep(run_time.min(MAX_TIME)).await;
                 drop(slot);
             });

@@ -11,8 +11,9 @@ use super::{
     output::{busy, count_output, failed},
 };
 use crate::{
+    budget::Reservation,
     connector::{ConnectorError, draft::TransformDraft},
-    model::{EncodedMessage, SubscriptionName, TopicName, budget::Reservation},
+    model::{EncodedMessage, SubscriptionName, TopicName},
     rules::transform::Metadata,
 };
 

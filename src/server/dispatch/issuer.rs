@@ -8,7 +8,7 @@ use tonic::body::Body;
 use super::Answer;
 
 /// A document of the issuer of push tokens.
-pub(super) fn issuer_page(issuer: Option<Arc<crate::push::Issuer>>, path: String) -> Answer {
+pub(super) fn issuer_page(issuer: Option<Arc<crate::sinks::push::Issuer>>, path: String) -> Answer {
     Box::pin(async move {
         let page = match issuer {
             Some(issuer) => issuer.document(&path).await.map_err(|error| error.to_string()),

@@ -13,10 +13,12 @@ use tower::Service;
 
 use super::Answer;
 use crate::{
-    admin::{Call, Requests},
     api::rest::{self, SetupError},
     model::text::clipped,
-    telemetry,
+    telemetry::{
+        self,
+        requests::{Call, Requests},
+    },
 };
 
 /// A gRPC service with its type forgotten.
@@ -86,7 +88,7 @@ pub(super) struct Shared {
     /// Services that need the broker, once it is there.
     pub(super) late: OnceLock<Services>,
     /// The issuer of push tokens, whose documents everybody may read.
-    pub(super) issuer: OnceLock<Arc<crate::push::Issuer>>,
+    pub(super) issuer: OnceLock<Arc<crate::sinks::push::Issuer>>,
 }
 
 impl Service<Request<Body>> for Grpc {

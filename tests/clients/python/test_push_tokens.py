@@ -187,7 +187,7 @@ def test_private_networks_can_be_denied(start, authority, endpoint):
     settings = {
         "CONNECTORS_GCP_PUSH_CA_FILE": str(authority / "ca.pem"),
         "CONNECTORS_GCP_PUSH_INTERNAL_NETWORKS": "deny",
-        "CONNECTORS_GCP_LOG": "landline::push=debug",
+        "CONNECTORS_GCP_LOG": "landline::sinks::push=debug",
     }
     server, publisher, subscriber = start(settings)
     push_to(publisher, subscriber, endpoint.url)

@@ -14,8 +14,7 @@ use crate::{
     admin::auth::operators::digest_of,
     auth::sign_on::{SignOnError, Tokens},
     connector::ConnectorError,
-    retry::Backoff,
-    task,
+    util::{retry::Backoff, task},
 };
 
 /// Applies to a token that has already expired by this node's clock.

@@ -2,7 +2,7 @@
 
 use tonic::metadata::MetadataMap;
 
-use crate::{api::proto::pubsub::StreamingPullRequest, connector::session::EmptyResponse, rules::reader::Reader};
+use crate::{api::proto::pubsub::StreamingPullRequest, connector::session::EmptyResponse, rules::client_library::Reader};
 
 /// gRPC's C core accepts 8 KiB of metadata by default, in base64. Beyond that, its caller sees another error.
 const C_CORE_LIST_BYTES: usize = 5 << 10;

@@ -27,11 +27,11 @@ use tonic::{Status, body::Body};
 use super::StreamingPullStream;
 use crate::{
     api::proto::pubsub::{ReceivedMessage, StreamingPullResponse},
+    budget::{Chunks, Stalled, Transfer},
     connector::{
         pull::Receipt,
         session::{Handover, LatestResponse},
     },
-    model::budget::{Chunks, Stalled, Transfer},
 };
 
 /// Bytes of a response's last frame. Some HTTP/2 stacks take smaller frames for abuse.

@@ -19,7 +19,7 @@ use crate::{
     },
     connector::{
         monitor::minutes::{CURRENT_MS, MINUTE_MS, Quantity, Source},
-        traffic::Flow,
+        observer::traffic::Flow,
     },
     model::{access::Permission, text::clipped},
 };

@@ -16,7 +16,7 @@ use rustix::{
 };
 
 use super::permissions::{self, FILE_MODE};
-use crate::platform;
+use crate::util::platform;
 
 const LOCK: &str = "lock";
 /// How long to wait for a process that is shutting down and still holds the lock.

@@ -71,7 +71,7 @@ impl LogOptions {
             durability: Durability::None,
             segment_bytes: DEFAULT_SEGMENT_BYTES,
             max_bytes: None,
-            max_pending_bytes: crate::model::budget::broker_buffer(DEFAULT_MAX_PENDING_BYTES),
+            max_pending_bytes: crate::budget::broker_buffer(DEFAULT_MAX_PENDING_BYTES),
         }
     }
 }

@@ -69,7 +69,7 @@ fn hex(bytes: &[u8]) -> String {
 #[test]
 fn a_restore_record_has_the_bytes_of_format_2() {
     use crate::broker::{
-        bulk::{Attempts, Holder},
+        engine::bulk::{Attempts, Holder},
         queue::Holdings,
     };
     let mut holdings = Holdings::default();

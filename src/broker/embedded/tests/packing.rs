@@ -5,8 +5,8 @@ use std::ops::Range;
 use super::{paging::number, *};
 use crate::broker::{
     QueueConfig, Standing,
-    bulk::{Attempts, Bulk, Scope},
     conformance::Shorthand,
+    engine::bulk::{Attempts, Bulk, Scope},
     queue::Packing,
 };
 

@@ -95,7 +95,7 @@ pub async fn run(node: Arc<Node>) {
                 }
                 drop(slot);
             });
-            crate::task::spawn(pass.in_current_span());
+            crate::util::task::spawn(pass.in_current_span());
         }
     }
 }

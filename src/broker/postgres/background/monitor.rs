@@ -24,8 +24,7 @@ use crate::{
             sql,
         },
     },
-    retry::Backoff,
-    supervision::supervise,
+    util::{retry::Backoff, supervision::supervise},
 };
 
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -118,7 +117,7 @@ impl Monitor {
             let user = self.node.database.server.url.reloaded_user();
             if user.is_some() && user.as_deref() != self.connection.user() {
                 let node = self.node.clone();
-                self.login = Some(AbortOnDropHandle::new(crate::task::spawn(async move { Self::listen(&node).await })));
+                self.login = Some(AbortOnDropHandle::new(crate::util::task::spawn(async move { Self::listen(&node).await })));
             }
         }
 
@@ -130,7 +129,7 @@ impl Monitor {
             Ok(connection) => {
                 self.node.notifications.send_on(&connection);
                 let previous = std::mem::replace(&mut self.connection, connection);
-                crate::task::spawn(timeout(LOGIN_OVERLAP, watch_previous_user(previous)));
+                crate::util::task::spawn(timeout(LOGIN_OVERLAP, watch_previous_user(previous)));
                 tracing::info!(user = self.connection.user(), "logged in to PostgreSQL as a new user");
             }
             Err(error) => tracing::warn!(%error, "cannot log in as the new user; keeping the open connections"),

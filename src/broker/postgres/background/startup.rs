@@ -8,10 +8,11 @@ use tracing::{Instrument, info_span};
 use super::{compaction, maintenance, monitor::Monitor};
 use crate::{
     broker::{
-        EngineError, Kind, older_nodes,
+        EngineError, Kind,
+        common::older_nodes,
         postgres::{catalog, database::stalls, migrations, node::Node, writer},
     },
-    supervision::supervise,
+    util::supervision::supervise,
 };
 
 impl Node {
@@ -46,7 +47,7 @@ impl Node {
         let never = CancellationToken::new();
         self.spawn_loop("postgres_writer", &never, |node| writer::run(node).instrument(info_span!("postgres_writer")));
 
-        self.runtime.spawn(crate::task::boxed(monitor.run_supervised().instrument(info_span!("postgres_monitor"))));
+        self.runtime.spawn(crate::util::task::boxed(monitor.run_supervised().instrument(info_span!("postgres_monitor"))));
         self.spawn_loop("postgres_notifications", &self.stop, |node| {
             async move { node.notifications.run().await }.instrument(info_span!("postgres_notifications"))
         });
@@ -64,6 +65,6 @@ impl Node {
     {
         let node = self.clone();
         let stop = stop.clone();
-        self.runtime.spawn(crate::task::boxed(async move { supervise(name, &stop, || run(node.clone())).await }));
+        self.runtime.spawn(crate::util::task::boxed(async move { supervise(name, &stop, || run(node.clone())).await }));
     }
 }

@@ -25,10 +25,7 @@ use tokio_postgres::{
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{Permits, Server, describe, pooler, stalls, url::Host};
-use crate::{
-    broker::EngineError,
-    model::{budget::broker_buffer, meter::add},
-};
+use crate::{broker::EngineError, budget::broker_buffer, model::meter::add};
 
 /// Longer than the server's `lock_timeout`, whose error is more informative.
 pub const STATEMENT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -155,7 +152,7 @@ impl Connection {
             }
         };
         let drive = closed.clone().run_until_cancelled_owned(drive);
-        let driver = AbortOnDropHandle::new(crate::task::spawn(async { drive.await.unwrap_or_default() }));
+        let driver = AbortOnDropHandle::new(crate::util::task::spawn(async { drive.await.unwrap_or_default() }));
         let check = format!(
             "SELECT current_setting('server_version_num')::int / 10000, pg_backend_pid(), pg_is_in_recovery(), {IDENTITY}"
         );

@@ -8,7 +8,7 @@ use super::{
     standbys::{Role, Sender, StandbyNames},
     url::Url,
 };
-pub use crate::broker::durability::Durability;
+pub use crate::broker::common::durability::Durability;
 use crate::broker::{EngineError, Guarantee};
 
 /// Any role may run this. The columns that describe a sender's progress are null without `pg_read_all_stats`. Only a logical client

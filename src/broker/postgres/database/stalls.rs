@@ -13,7 +13,7 @@ use super::{
     commits,
     connection::{Connection, SLOW_REQUEST, STATEMENT_TIMEOUT},
 };
-use crate::{broker::EngineError, retry::Throttle};
+use crate::{broker::EngineError, util::retry::Throttle};
 
 static FAILURES: LazyLock<Throttle> = LazyLock::new(Throttle::default);
 

@@ -19,8 +19,8 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::url::{Host, Parameters, take};
 use crate::{
-    text_file,
     tls::authorities::{Authorities, RevocationList, Verifier, public_key},
+    util::text_file,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq)]

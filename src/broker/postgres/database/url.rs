@@ -12,7 +12,7 @@ use tokio_postgres::Config;
 pub use self::syntax::is_keyword_string;
 use self::{defaults::Environment, login::Login};
 use super::{describe, tls::TlsOptions};
-use crate::text_file::{self, reloaded::Reloaded};
+use crate::util::text_file::{self, reloaded::Reloaded};
 
 const DEFAULT_PORT: u16 = 5432;
 const DEFAULT_SCHEMA: &str = "landline";

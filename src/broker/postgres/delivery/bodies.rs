@@ -6,12 +6,12 @@ use bytes::Bytes;
 
 use crate::broker::{
     EngineError,
+    engine::room::Room,
     postgres::{
         database::Purpose,
         log::{Address, Selection, cache::fetch},
         node::Node,
     },
-    room::Room,
 };
 
 impl Node {

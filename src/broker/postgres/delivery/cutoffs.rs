@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::broker::{
     Cutoff, EngineError, QueueRef, SeqSet,
-    cutoff::Candidate,
+    engine::cutoff::Candidate,
     postgres::{
         database::Purpose,
         log::{

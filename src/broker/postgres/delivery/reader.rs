@@ -8,8 +8,7 @@ use bytes::Bytes;
 use crate::{
     broker::{
         EngineError, QueueRef,
-        bulk::BATCH_BYTES,
-        engine::Wanted,
+        engine::{Wanted, bulk::BATCH_BYTES},
         postgres::{
             database::{Purpose, closed, connection::Connection},
             encoding::decode,

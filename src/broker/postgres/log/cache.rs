@@ -15,7 +15,8 @@ use crate::{
         EngineError,
         postgres::{database::connection::Connection, sql},
     },
-    model::{Seal, budget::broker_buffer},
+    budget::broker_buffer,
+    model::Seal,
 };
 
 const CACHE_BYTES: usize = 32 << 20;

@@ -10,7 +10,7 @@ use std::{
 
 use crate::broker::{
     EngineError,
-    clock::StoreClock,
+    common::clock::StoreClock,
     postgres::{database::connection::Connection, sql},
 };
 

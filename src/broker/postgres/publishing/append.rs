@@ -14,9 +14,8 @@ pub use self::{import::Importer, once::write};
 use crate::{
     broker::{
         Appended, EngineError,
-        batcher::Turn,
-        deduplication::Deduplicated,
-        merging::Merger,
+        common::{batcher::Turn, merging::Merger},
+        engine::deduplication::Deduplicated,
         postgres::{
             database::{Purpose, connection::Connection},
             encoding::encode,
@@ -29,7 +28,8 @@ use crate::{
             sql::{self, Placement},
         },
     },
-    model::{budget::Reservation, meter::add},
+    budget::Reservation,
+    model::meter::add,
 };
 
 const BATCH_BYTES: usize = 8 << 20;

@@ -8,8 +8,10 @@ use super::append;
 use crate::{
     broker::{
         EngineError,
-        deduplication::Deduplicated,
-        outbox::{Outbox, OutboxRow, RowKey, Topics, Transfer},
+        engine::{
+            deduplication::Deduplicated,
+            outbox::{Outbox, OutboxRow, RowKey, Topics, Transfer},
+        },
         postgres::{
             database::{Purpose, closed},
             node::{Node, Publish},

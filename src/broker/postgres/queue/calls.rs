@@ -11,7 +11,7 @@ use super::journal::Revision;
 use crate::broker::{
     AckOrder, Change, DeadlineChange, Deferral, Demand, EngineError, Filter, LeaseState, LeaseToken, Listing, Outcome,
     PeekRequest, QueueStats, ScheduleStats, SeekTarget, Session, Standing, UnreadAction, Urgency,
-    cutoff::{Extent, Reach},
+    engine::cutoff::{Extent, Reach},
     postgres::log::{Selection, hints::Hint, verdicts::Rejected},
     queue::SeqSet,
 };

@@ -12,8 +12,8 @@ use super::{
 };
 use crate::broker::{
     EngineError, QueueConfig,
-    bulk::Attempts,
-    outages::Knowledge,
+    common::outages::Knowledge,
+    engine::bulk::Attempts,
     postgres::{
         encoding::{decode, encode, encode_format_2, encode_format_3, is_format_2, is_format_3},
         log::{END, Tally},
@@ -167,7 +167,7 @@ impl Replica {
         }
     }
 
-    /// Moves the deadlines that [an outage spares](crate::broker::outages), and returns whether there were any. The journal must
+    /// Moves the deadlines that [an outage spares](crate::broker::common::outages), and returns whether there were any. The journal must
     /// then be restarted, because a node that replays an entry first expires what is due by its time.
     pub fn spare_leases(&mut self, now_ms: u64, knowledge: Knowledge) -> Result<bool, EngineError> {
         let queue = &mut self.window.queue;

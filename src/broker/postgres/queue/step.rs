@@ -13,9 +13,9 @@ use super::{
 };
 use crate::broker::{
     Demand, EngineError, Outcome,
+    engine::room::DEAD_LETTER_BYTES,
     postgres::log::{Header, Log, Member, Selection, Tally, source::Source},
     queue::{Budget, SeqSet, lease_number_at},
-    room::DEAD_LETTER_BYTES,
 };
 
 /// Messages loaded for the lease calls of one step.

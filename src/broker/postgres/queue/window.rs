@@ -24,7 +24,7 @@ use crate::{
             topic_log::{Block, Entry, TopicLog},
         },
     },
-    model::budget::broker_state,
+    budget::broker_state,
 };
 
 /// Loading stops while this many messages wait in the window. With [spilling](super::spill), that takes as many blocked keys.

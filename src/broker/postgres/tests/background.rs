@@ -1,7 +1,7 @@
 //! What trimming and polling the outbox cost, and what they block.
 
 use super::{batches::topics, *};
-use crate::broker::outbox::Topics;
+use crate::broker::engine::outbox::Topics;
 
 /// How much a statement adds to a counter of the transaction's statistics.
 async fn cost(server: &Server, statement: &str, counter: &str) -> i64 {

@@ -163,7 +163,7 @@ async fn extending_an_acknowledged_message_writes_nothing() {
 #[ignore = "needs PostgreSQL; run tests/run"]
 async fn idle_connections_keep_only_their_share_of_large_buffers() {
     let rig = Rig::new().await;
-    let (database, share) = (&rig.broker.node.database, crate::model::budget::broker_buffer(usize::MAX));
+    let (database, share) = (&rig.broker.node.database, crate::budget::broker_buffer(usize::MAX));
     let mut connections = Vec::new();
     for _ in 0..4 {
         let connection = database.get().await.unwrap();

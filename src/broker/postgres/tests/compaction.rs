@@ -4,8 +4,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::broker::{
-    bulk::{Bulk, Scope},
     conformance::Shorthand,
+    engine::bulk::{Bulk, Scope},
     postgres::background::compaction::Pass,
 };
 

@@ -1,7 +1,7 @@
 //! Starting, connecting, and reporting what is wrong with the server.
 
 use super::{certificates::Authority, *};
-use crate::broker::durability::Probed;
+use crate::broker::common::durability::Probed;
 
 const SUPERUSER: &str = "host all postgres 127.0.0.1/32 trust\n";
 
@@ -243,7 +243,7 @@ async fn calls_wait_when_the_server_grants_only_two_connections() {
     let hold = async |_| node.database.get().await?.script("SELECT pg_sleep(0.02)").await;
     futures::future::try_join_all((0..20).map(hold)).await.unwrap();
     assert!(node.database.server.connections_are_scarce());
-    assert!(node.rows(crate::broker::outbox::Topics::Except(&[])).await.unwrap().is_some());
+    assert!(node.rows(crate::broker::engine::outbox::Topics::Except(&[])).await.unwrap().is_some());
 
     server.sql("ALTER ROLE landline CONNECTION LIMIT -1");
     let _first = node.database.get().await.unwrap();

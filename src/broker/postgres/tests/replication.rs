@@ -4,7 +4,7 @@ use super::*;
 use crate::broker::{
     TopicConfig, Urgency,
     conformance::{Shorthand, history, tokens},
-    outbox::Topics,
+    engine::outbox::Topics,
 };
 
 const WAITING: &str = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
@@ -155,7 +155,7 @@ async fn an_asynchronous_standby_is_reported_and_its_promotion_harms_no_later_me
     let mut rig = Rig::on(&cluster.url()).await;
     assert_mentions(&rig.broker.guarantee().unwrap().risks.concat(), "a failover can lose confirmed messages");
     let managed = crate::broker::postgres::probe(&format!("{}?failover=managed", cluster.url()), Durability::AsConfigured).await;
-    let Ok(crate::broker::durability::Probed::Suitable(guarantee)) = managed else { panic!("the server is rejected") };
+    let Ok(crate::broker::common::durability::Probed::Suitable(guarantee)) = managed else { panic!("the server is rejected") };
     assert_eq!((guarantee.replicas, guarantee.risks), (0, Vec::new()));
 
     let queue = rig.queue(1, |_| {}).await;

@@ -3,8 +3,8 @@
 use super::{pair::Rig, *};
 use crate::broker::{
     Standing,
-    bulk::{Bulk, Scope},
     conformance::Shorthand,
+    engine::bulk::{Bulk, Scope},
 };
 
 const THRESHOLD: u64 = 200;

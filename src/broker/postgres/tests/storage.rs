@@ -213,7 +213,7 @@ async fn the_outbox_floor_hides_no_row_of_an_open_transaction() {
     }
     slow.batch_execute("COMMIT").await.unwrap();
     rig.trim().await;
-    assert_eq!(rig.broker.node.rows(crate::broker::outbox::Topics::Except(&[])).await.unwrap().unwrap().len(), 1);
+    assert_eq!(rig.broker.node.rows(crate::broker::engine::outbox::Topics::Except(&[])).await.unwrap().unwrap().len(), 1);
     server.sql("DELETE FROM landline.outbox");
     eventually("the floor rises", async || number(&server, "SELECT id FROM landline.outbox_floor") == 10).await;
 }

@@ -12,14 +12,12 @@ use redis::{Value, cmd};
 use super::unexpected;
 use crate::broker::{
     EngineError, TopicRef,
-    bulk::{Attempts, BATCH_BYTES, BATCH_MESSAGES, Batch, Export, Holder, Members, Scope},
+    engine::bulk::{Attempts, BATCH_BYTES, BATCH_MESSAGES, Batch, Export, Holder, Members, Scope},
     redis::{
-        calls,
-        calls::EntryState,
+        calls::{self, EntryState},
         chunk::{Chunk, Entry},
         codec::{Reader, foreign_data},
-        keys,
-        keys::topic_key,
+        keys::{self, topic_key},
         merge::{Copies, Index, Merge, Publish},
         node::Node,
     },

@@ -7,13 +7,11 @@ use tokio::sync::OnceCell;
 
 use crate::broker::{
     EngineError, QueueRef,
-    bulk::{Attempts, Batch, Holder, Import, Scope},
+    engine::bulk::{Attempts, Batch, Holder, Import, Scope},
     redis::{
-        calls,
-        calls::{Call, ImportedAttempts, ImportedChunk, LeftOut, WithPayloads, set_payload},
+        calls::{self, Call, ImportedAttempts, ImportedChunk, LeftOut, WithPayloads, set_payload},
         codec::{Part, Set, encode_chunk},
-        keys,
-        keys::{CATALOG, topic_key},
+        keys::{self, CATALOG, topic_key},
         node::Node,
     },
 };

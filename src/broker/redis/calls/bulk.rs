@@ -6,7 +6,7 @@ use redis::Cmd;
 use super::{Argument, Progress, Response, Values, call, record};
 use crate::broker::{
     EngineError,
-    bulk::Attempts,
+    engine::bulk::Attempts,
     redis::codec::{Reader, Set},
 };
 

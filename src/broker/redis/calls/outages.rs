@@ -1,6 +1,6 @@
 //! What a call tells `lua/outages.lua`.
 
-use crate::broker::outages::Knowledge;
+use crate::broker::common::outages::Knowledge;
 
 /// Appends what the node knows to a call's header, and then the length of that.
 pub(super) fn append(header: &mut Vec<u8>, knowledge: &Knowledge) {

@@ -6,7 +6,7 @@ use redis::Cmd;
 use super::{Argument, Permit, Progress, Response, Updated, Values, call, record, response};
 use crate::broker::{
     EngineError,
-    matches::complement,
+    common::matches::complement,
     redis::{
         chunk::Entry,
         codec::{Part, Set},

@@ -5,7 +5,7 @@ use redis::Cmd;
 use super::{Argument, Response, Values, call, response};
 use crate::broker::{
     EngineError,
-    streams::{Entry, Fields},
+    engine::streams::{Entry, Fields},
 };
 
 call! {

@@ -14,10 +14,10 @@ use redis::{Value, cmd};
 
 use super::Catalog;
 use crate::broker::{
-    EngineError, Kind, older_nodes,
+    EngineError, Kind,
+    common::older_nodes,
     redis::{
-        keys,
-        keys::{BUILD_CHANNELS, node_channel},
+        keys::{self, BUILD_CHANNELS, node_channel},
         library,
     },
 };

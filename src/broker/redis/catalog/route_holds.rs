@@ -22,7 +22,7 @@ impl Catalog {
         self.executor.run(&topic, calls::HoldRoute { holder: &holder, duration_ms: MAX_ROUTE_HOLD.as_millis() as u64 }).await?;
 
         let executor = self.executor.clone();
-        crate::task::spawn(async move {
+        crate::util::task::spawn(async move {
             released.cancelled().await;
             let _ = executor.essential_write("HDEL", &keys::route_holds(&topic), &[&holder]).await;
         });

@@ -119,7 +119,7 @@ impl Shards {
         let has_company = state.latest.replace((now, queue)).is_some_and(|(at, other)| other != queue && now < at + window);
         if state.batch.is_none() && has_company {
             let flush = Arc::new(Notify::new());
-            crate::task::spawn(self.this.upgrade()?.send_batch(link.clone(), flush.clone(), window));
+            crate::util::task::spawn(self.this.upgrade()?.send_batch(link.clone(), flush.clone(), window));
             state.batch = Some(Batch { calls: Vec::new(), flush });
         }
 

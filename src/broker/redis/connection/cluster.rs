@@ -19,7 +19,7 @@ use crate::{
             slots::SlotMap,
         },
     },
-    retry::Backoff,
+    util::retry::Backoff,
 };
 
 /// Redirections followed at once: a slot moves at most once or twice while a call is under way.

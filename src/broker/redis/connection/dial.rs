@@ -224,7 +224,7 @@ async fn connect_with(
             Err(error) => return Err(DialError::new(is_rejection(&error), unavailable(server, error))),
         };
 
-        Ok(Connection { inner, driver: Arc::new(AbortOnDropHandle::new(crate::task::spawn(driver))) })
+        Ok(Connection { inner, driver: Arc::new(AbortOnDropHandle::new(crate::util::task::spawn(driver))) })
     };
     // Boxed, so that the handshake's state does not enlarge the future of every call that might reconnect.
     in_time(address, server, Box::pin(open)).await?

@@ -35,7 +35,7 @@ use crate::{
         },
     },
     model::meter::add,
-    retry::Backoff,
+    util::retry::Backoff,
 };
 
 /// How long a call waits for a broken connection to come back: a restart of a local server takes about this long.

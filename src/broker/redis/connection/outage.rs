@@ -31,7 +31,7 @@ impl Shards {
         let mut outage = link.outage.lock();
         if outage.began_at.is_none() {
             let watch = watch_for_recovery(self.this.clone(), link.clone(), key.into());
-            crate::task::spawn(link.closed.clone().run_until_cancelled_owned(watch));
+            crate::util::task::spawn(link.closed.clone().run_until_cancelled_owned(watch));
         }
 
         let first_sign = outage.disconnected_at.unwrap_or_else(Instant::now);

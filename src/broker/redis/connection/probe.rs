@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 use super::{Shards, dial, functions, sentinels::unknown_master};
 use crate::broker::{
     EngineError, Guarantee,
-    durability::Probed,
+    common::durability::Probed,
     redis::{
         address::{Address, Arrangement, Endpoint},
         durability::Durability,

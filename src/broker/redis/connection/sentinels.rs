@@ -29,7 +29,7 @@ use crate::{
             replicas::{Candidates, Poll},
         },
     },
-    retry::Backoff,
+    util::retry::Backoff,
 };
 
 const RESUBSCRIBE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(5));

@@ -8,7 +8,7 @@ use std::{
     time::Instant,
 };
 
-use crate::broker::clock::StoreClock;
+use crate::broker::common::clock::StoreClock;
 
 pub struct Clock {
     /// Replaces the servers' time in tests.

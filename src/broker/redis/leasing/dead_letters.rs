@@ -3,12 +3,11 @@
 use super::Leasing;
 use crate::broker::{
     DeadLetter, EngineError, LeaseToken, QueueRef, Urgency,
+    engine::room::{DEAD_LETTER_BYTES, Room},
     redis::{
-        calls,
-        calls::{GROUPS_PER_CALL, TakenLetters},
+        calls::{self, GROUPS_PER_CALL, TakenLetters},
         queues::delivery::report_missing_payload,
     },
-    room::{DEAD_LETTER_BYTES, Room},
 };
 
 impl Leasing {

@@ -9,6 +9,7 @@ use tokio_util::task::TaskTracker;
 use super::{Leasing, payload::unread};
 use crate::broker::{
     Demand, EngineError, LeaseMode, Session, Urgency,
+    engine::room::Room,
     redis::{
         calls::{HandedOff, Share},
         executor::PendingWait,
@@ -19,7 +20,6 @@ use crate::broker::{
             view::QueueView,
         },
     },
-    room::Room,
 };
 
 /// Messages that their stream has not claimed after one to two times this long are released.

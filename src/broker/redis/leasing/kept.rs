@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::model::budget::broker_buffer;
+use crate::budget::broker_buffer;
 
 /// Bytes that are kept: of 64 chunks of the size that is read whole.
 const MAX_BYTES: usize = 16 << 20;

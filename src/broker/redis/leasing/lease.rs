@@ -7,10 +7,10 @@ use std::sync::Arc;
 use super::{Leasing, payload::unread};
 use crate::broker::{
     Demand, EngineError, Leased, Urgency,
-    batcher::{Entry, Turn},
+    common::batcher::{Entry, Turn},
+    engine::room::{Fetched, Room},
     redis::{
-        calls,
-        calls::{CallError, InGrace, SessionDemand, Share},
+        calls::{self, CallError, InGrace, SessionDemand, Share},
         queues::{
             delivery::{LeaseResponse, QueuedLease, UnconfirmedLeases},
             handoff::Claim,
@@ -18,7 +18,6 @@ use crate::broker::{
             waking::Waking,
         },
     },
-    room::{Fetched, Room},
 };
 
 /// Limits a shared call to about 2 ms, even if each message has another ordering key.
@@ -78,7 +77,7 @@ impl Leasing {
 
         let (ticket, turn) = queue.leases.push(request);
         if let Some(turn) = turn {
-            crate::task::spawn(self.clone().run_batches(queue.clone(), turn));
+            crate::util::task::spawn(self.clone().run_batches(queue.clone(), turn));
         }
 
         let response = ticket.await;
@@ -100,7 +99,7 @@ impl Leasing {
                 }
                 // The next call need not wait for these payloads.
                 Ok((shares, operation)) => {
-                    drop(crate::task::spawn(self.clone().deliver(queue.clone(), batch, shares, operation)))
+                    drop(crate::util::task::spawn(self.clone().deliver(queue.clone(), batch, shares, operation)))
                 }
                 Err(failed) => self.fail(&queue, batch, failed, last_lease).await,
             }

@@ -43,7 +43,7 @@ impl Leasing {
     pub fn resynchronize(self: &Arc<Self>) {
         let queues = self.queues.in_use();
         let leasing = self.clone();
-        crate::task::spawn(async move {
+        crate::util::task::spawn(async move {
             for queue in queues {
                 leasing.withdraw(&queue);
                 for session in queue.suspects() {

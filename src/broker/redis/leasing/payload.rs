@@ -8,13 +8,13 @@ use redis::{Cmd, cmd};
 use super::kept::Kept;
 use crate::broker::{
     EngineError,
+    engine::room::Room,
     redis::{
         calls::Share,
         codec::{FLAG_GAPS, FLAG_GIVEN, FLAG_PICKED, Set, Stored, foreign_data},
         executor::Executor,
         queues::view::QueueView,
     },
-    room::Room,
 };
 
 /// The commands that read what is wanted of a chunk.

@@ -1,7 +1,7 @@
 //! Reads a queue's messages without leasing them.
 
 use super::Leasing;
-use crate::broker::{EngineError, Peek, PeekRequest, Peeked, Urgency, redis::calls, room::Room};
+use crate::broker::{EngineError, Peek, PeekRequest, Peeked, Urgency, engine::room::Room, redis::calls};
 
 impl Leasing {
     pub async fn peek(&self, request: PeekRequest, room: &mut Room) -> Result<Peek, EngineError> {

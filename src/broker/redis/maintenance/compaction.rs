@@ -24,7 +24,7 @@ use crate::{
         EngineError, QueueRef,
         redis::{calls, keys},
     },
-    retry::Backoff,
+    util::retry::Backoff,
 };
 
 /// A chunk is checked after one whole interval without an ack.

@@ -6,7 +6,7 @@ use std::{borrow::Cow, sync::Arc};
 use super::{Publishing, merged::MergedPublish};
 use crate::broker::{
     Appended, EngineError,
-    deduplication::{Deduplicated, Keys, without},
+    engine::deduplication::{Deduplicated, Keys, without},
     redis::{
         calls::{DeduplicationKeys, Duplicates},
         codec::foreign_data,

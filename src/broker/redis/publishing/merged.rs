@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 
 use crate::broker::{
     Append, Appended, EngineError, QueueRef, Target,
-    batcher::{Entry, Reply, Turn},
-    deduplication::{Deduplicated, Keys},
-    matches::complement,
-    merging::{Merger, Publish},
+    common::{
+        batcher::{Entry, Reply, Turn},
+        matches::complement,
+        merging::{Merger, Publish},
+    },
+    engine::deduplication::{Deduplicated, Keys},
 };
 
 /// Messages gathered into one chunk: the most one publish may bring, and few enough for a message that stays behind not to

@@ -93,7 +93,7 @@ impl Queues {
         let start = started.clone().drop_guard();
 
         let queues = self.clone();
-        let task = crate::task::spawn(async move {
+        let task = crate::util::task::spawn(async move {
             let result = tokio::select! {
                 result = queues.clean_up(&cleanup, started) => result,
                 never = queues.keep_renewed(&cleanup) => match never {},

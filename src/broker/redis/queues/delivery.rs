@@ -8,15 +8,14 @@ use super::{Queues, spawn_if_running, view::QueueView};
 use crate::{
     broker::{
         Demand, EngineError, LeaseToken, Leased, Session,
+        engine::room::Room,
         redis::{
-            calls,
-            calls::{GROUPS_PER_CALL, Share},
+            calls::{self, GROUPS_PER_CALL, Share},
             codec::{Stored, group},
             executor::PendingWait,
         },
-        room::Room,
     },
-    retry::Backoff,
+    util::retry::Backoff,
 };
 
 const RELEASE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::Queues;
 use crate::broker::{
     Cutoff, EngineError, QueueRef, Reach, SeqSet, Urgency,
-    cutoff::{Candidate, Custody},
+    engine::cutoff::{Candidate, Custody},
     redis::{calls, chunk::Entry},
 };
 

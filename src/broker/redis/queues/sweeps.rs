@@ -128,7 +128,7 @@ impl Queues {
 
     pub fn purge_later(self: &Arc<Self>, key: String) {
         let queues = self.clone();
-        crate::task::spawn(async move {
+        crate::util::task::spawn(async move {
             if let Err(error) = queues.purge(&key).await {
                 tracing::warn!(key, %error, "cannot remove expired or deleted data");
             }

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::broker::{
     EngineError, LeaseToken, QueueRef, Session, Urgency,
-    batcher::Batcher,
+    common::batcher::Batcher,
     redis::{
         chunk::PayloadKeys,
         executor::{Batching, Confirmed, Destination, Executor},

@@ -11,7 +11,7 @@ mod tests;
 
 use std::{collections::HashSet, sync::Arc};
 
-use crate::broker::{Session, sessions::Sessions};
+use crate::broker::{Session, common::sessions::Sessions};
 
 #[derive(Default)]
 pub struct Waking {

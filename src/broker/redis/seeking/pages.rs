@@ -7,10 +7,9 @@ use tokio::sync::SemaphorePermit;
 use super::Seeking;
 use crate::broker::{
     EngineError,
-    bulk::Holder,
+    engine::bulk::Holder,
     redis::{
-        calls,
-        calls::EntryState,
+        calls::{self, EntryState},
         chunk::Entry,
         keys,
         merge::{Index, Merge},

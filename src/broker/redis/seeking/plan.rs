@@ -7,7 +7,7 @@ use super::{
 };
 use crate::broker::{
     EngineError, Urgency,
-    bulk::Holder,
+    engine::bulk::Holder,
     redis::{calls, executor::Writer, merge::Index, queues::view::QueueView},
 };
 

@@ -7,8 +7,10 @@ use redis::Cmd;
 use super::{Seeking, pages::Page};
 use crate::broker::{
     Cutoff, EngineError, Filter,
-    bulk::Holder,
-    cutoff::{Candidate, Custody},
+    engine::{
+        bulk::Holder,
+        cutoff::{Candidate, Custody},
+    },
     redis::{
         calls::{EntryState, HeldIndex, PlanStep, ReferInPlan, SharedSource, set_payload},
         chunk::{Chunk, Entry},

@@ -16,8 +16,7 @@ use crate::{
     broker::{
         EngineError, QueueRef,
         redis::{
-            calls,
-            calls::{HeldIndex, SnapshotLock, WithPayloads, set_payload},
+            calls::{self, HeldIndex, SnapshotLock, WithPayloads, set_payload},
             chunk::Entry,
             executor::Writer,
             keys,
@@ -25,7 +24,7 @@ use crate::{
             queues::{cleanups::RENEWAL_INTERVAL, view::QueueView},
         },
     },
-    retry::Backoff,
+    util::retry::Backoff,
 };
 
 /// A run starts over if it loses its lock or copies, or if a seek changes the queue that it reads.

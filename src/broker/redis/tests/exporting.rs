@@ -1,7 +1,7 @@
 //! An export tells a payload that is lost from one that was released meanwhile.
 
 use super::{cleanups::Store, server::Server, *};
-use crate::broker::bulk::{Bulk, Scope};
+use crate::broker::engine::bulk::{Bulk, Scope};
 
 /// Returns the numbers of exported and of lost messages.
 async fn export(rig: &Rig, snapshots: Vec<u64>) -> (usize, u64) {

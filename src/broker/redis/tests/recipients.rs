@@ -4,8 +4,8 @@ use rand::{SeedableRng, rngs::StdRng};
 
 use super::{server::Server, *};
 use crate::broker::{
+    common::matches::{FilteredQueues, Matches},
     conformance::tenants::{Form, Tenants},
-    matches::{FilteredQueues, Matches},
 };
 
 #[tokio::test]

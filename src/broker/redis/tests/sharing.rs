@@ -11,7 +11,7 @@ use super::{
     verifying::assert_intact,
     *,
 };
-use crate::broker::bulk::Bulk;
+use crate::broker::engine::bulk::Bulk;
 
 /// The numbers of shared and of private payloads.
 fn stored(server: &Server) -> (usize, usize) {

@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 use tokio_util::sync::CancellationToken;
 
 use super::{server::Server, *};
-use crate::broker::{older_nodes, verification::Mode};
+use crate::broker::{common::older_nodes, engine::verification::Mode};
 
 fn libraries(server: &Server) -> HashSet<String> {
     let list: Vec<HashMap<String, redis::Value>> = server.command(0, &["FUNCTION", "LIST"]);

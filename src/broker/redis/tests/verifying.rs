@@ -2,8 +2,8 @@
 
 use super::{cleanups::Store, server::Server, *};
 use crate::broker::{
+    engine::verification::{Mode, Problem},
     redis::verify::{check_keys, check_store},
-    verification::{Mode, Problem},
 };
 
 const QUEUE: &str = "gcp.sub.{p/s1}:1";

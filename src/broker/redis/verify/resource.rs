@@ -8,14 +8,13 @@ use super::{
 };
 use crate::broker::{
     EngineError,
+    engine::verification::{Mode, Problem, Verification},
     redis::{
-        calls,
-        calls::Holdings,
+        calls::{self, Holdings},
         keys,
         node::Node,
         queues::cleanups::{Action, Cleanup},
     },
-    verification::{Mode, Problem, Verification},
 };
 
 const KEYS_PER_CALL: usize = 500;

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashSet};
 use super::{inventory::KeySet, resource::Check};
 use crate::broker::{
     EngineError,
-    verification::{Mode, Verification},
+    engine::verification::{Mode, Verification},
 };
 
 impl Check<'_> {

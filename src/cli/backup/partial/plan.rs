@@ -7,13 +7,6 @@ use std::{
 
 use super::Node;
 use crate::{
-    backup::{
-        Error,
-        partial::{
-            Contents, Entry, Remedies, Wanted,
-            protocol::{Existing, Found, Step, Survivor},
-        },
-    },
     broker::Kind,
     cli::backup::Restore,
     connector::resources::{
@@ -21,6 +14,13 @@ use crate::{
         checkpoints::{Checkpoint, Progress},
     },
     model::{TopicName, text::count},
+    recovery::{
+        Error,
+        partial::{
+            Contents, Entry, Remedies, Wanted,
+            protocol::{Existing, Found, Step, Survivor},
+        },
+    },
     rules::controls::Controls,
 };
 

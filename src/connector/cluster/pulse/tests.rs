@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use super::*;
 use crate::broker::{
+    common::outages::GRACE_MS,
     conformance::START_MS,
     embedded::{Clock, Embedded},
-    outages::GRACE_MS,
 };
 
 struct Site {

@@ -19,15 +19,13 @@ use self::{
 use super::{Consumer, Found, Wanted};
 use crate::{
     broker::embedded::Embedded,
+    budget::{Fault, MemoryPool, Pools, Tier},
     connector::{
         Connector, ConnectorConfig,
         delivery::profile::Recipient,
         draft::{SubscriptionDraft, TopicDraft},
     },
-    model::{
-        EncodedMessage, SubscriptionName,
-        budget::{Fault, MemoryPool, Pools, Tier},
-    },
+    model::{EncodedMessage, SubscriptionName},
 };
 
 const CAPACITY: usize = 8 << 20;

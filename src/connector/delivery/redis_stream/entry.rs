@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
-    broker::streams::{Entry, Fields},
+    broker::engine::streams::{Entry, Fields},
     connector::ConnectorError,
     model::{EncodedMessage, text::clipped},
 };

@@ -11,13 +11,14 @@ use super::{
     lock::{Halt, LockedStream},
 };
 use crate::{
-    broker::streams::{Direction, Entry, Fields},
+    broker::engine::streams::{Direction, Entry, Fields},
+    budget::Permit,
     connector::{
         ConnectorError,
         delivery::Delivery,
         publish::{PublishRequest, check_encoded_size, outbox::reason},
     },
-    model::{TopicName, budget::Permit, meter::add},
+    model::{TopicName, meter::add},
 };
 
 /// An entry is in memory as it was read, as a message, and as the broker writes it.

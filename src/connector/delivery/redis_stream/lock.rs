@@ -8,10 +8,10 @@ use std::{
 use parking_lot::Mutex;
 
 use crate::{
-    broker::streams::NativeStream,
-    connector::{ConnectorError, meters::RedisStreamMeter},
+    broker::engine::streams::NativeStream,
+    connector::{ConnectorError, observer::meters::RedisStreamMeter},
     model::meter::add,
-    retry::{Backoff, Throttle},
+    util::retry::{Backoff, Throttle},
 };
 
 /// How often a standby worker tries to take the lock.

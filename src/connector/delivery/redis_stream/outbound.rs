@@ -19,18 +19,20 @@ use super::{
 use crate::{
     broker::{
         Leased, PeekRequest, Peeked, Standing,
-        room::{Cost, Room},
-        streams::Direction,
+        engine::{
+            room::{Cost, Room},
+            streams::Direction,
+        },
     },
     connector::{
         ConnectorConfig, SubscriptionEntry,
         delivery::{
             Delivery,
             batch::{LeaseBatch, Verdict},
-            channel::Channel,
             consumer::Wanted,
             profile::Profile,
             sink::{Limits, SerialSink, Supply},
+            subscription_state::Channel,
         },
     },
     rules::flow_control::fitting,

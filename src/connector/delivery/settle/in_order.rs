@@ -64,7 +64,7 @@ impl InOrder {
 
         if !waiting.is_empty() {
             if was_empty {
-                self.tasks.spawn(crate::task::boxed(self.clone().repeat_waiting()));
+                self.tasks.spawn(crate::util::task::boxed(self.clone().repeat_waiting()));
             }
             self.acknowledged.notify_one();
         }

@@ -9,7 +9,7 @@ use tokio_util::task::TaskTracker;
 use super::urgency::{IdleConsumers, Pace, Purpose};
 use crate::broker::{
     DeadlineChange, Engine, EngineError, LeaseToken, Outcome, QueueRef, Urgency,
-    batcher::{Batcher, Turn},
+    common::batcher::{Batcher, Turn},
 };
 
 /// Items of one broker call: four of the clients' largest requests. More would only hold up the first of them.
@@ -144,7 +144,7 @@ impl<O: Operation> Lane<O> {
         if let Some(turn) = turn
             && let Ok(runtime) = Handle::try_current()
         {
-            self.tasks.spawn_on(crate::task::boxed(self.clone().run_batches(turn)), &runtime);
+            self.tasks.spawn_on(crate::util::task::boxed(self.clone().run_batches(turn)), &runtime);
         }
     }
 

@@ -75,7 +75,7 @@ impl Pace {
 mod tests {
     use super::*;
     use crate::{
-        broker::{Engine, conformance::lease_request, room::Room},
+        broker::{Engine, conformance::lease_request, engine::room::Room},
         connector::{
             delivery::{
                 consumer::{Consumer, Wanted},

@@ -31,10 +31,10 @@ use crate::{
         delivery::{
             Delivery,
             batch::{LeaseBatch, Verdict},
-            channel::Channel,
             consumer::{Consumer, Found, Wanted},
             pace::Pace,
             profile::{Profile, Recipient},
+            subscription_state::Channel,
         },
     },
 };
@@ -367,7 +367,7 @@ impl<S: Sink> Driver<S> {
             }
             consumer
         };
-        self.tasks.spawn(crate::task::boxed(delivery.in_current_span()));
+        self.tasks.spawn(crate::util::task::boxed(delivery.in_current_span()));
     }
 }
 

@@ -12,17 +12,17 @@ use super::{
     write_verdicts,
 };
 use crate::{
+    budget::Tier,
     connector::{
         ConnectorConfig, ConnectorError, SubscriptionEntry,
         delivery::{
             Delivery,
             batch::{LeaseBatch, Verdict},
-            channel::Channel,
             consumer::{Consumer, Found, Wanted},
             profile::{Profile, Recipient},
+            subscription_state::Channel,
         },
     },
-    model::budget::Tier,
 };
 
 /// Kept messages give way to a waiter only after this long, so that a busy node does not write a file for each.

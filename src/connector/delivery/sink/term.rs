@@ -17,7 +17,7 @@ use std::{
 
 use crate::{
     broker::{Backoff, DeadlineChange, EngineError, Outcome},
-    connector::delivery::{batch::LeaseBatch, channel::Channel},
+    connector::delivery::{batch::LeaseBatch, subscription_state::Channel},
 };
 
 /// Ends with the first lease of a batch.

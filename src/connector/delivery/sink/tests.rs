@@ -7,17 +7,15 @@ use std::{
 
 use super::{rotation::CONCURRENT_TURNS, *};
 use crate::{
-    broker::{embedded::Embedded, room::Cost},
+    broker::{embedded::Embedded, engine::room::Cost},
+    budget::{MemoryPool, Pools},
     connector::{
         Connector,
         delivery::profile::Profile,
         draft::{SubscriptionDraft, TopicDraft},
         rig::eventually,
     },
-    model::{
-        EncodedMessage,
-        budget::{MemoryPool, Pools},
-    },
+    model::EncodedMessage,
 };
 
 const WINDOW: usize = 100;

@@ -10,7 +10,7 @@ use std::{
 use super::{BulkRead, Inventory, Item};
 use crate::connector::{
     ConnectorError,
-    traffic::{Counts, Flow},
+    observer::traffic::{Counts, Flow},
 };
 
 /// Changed backlogs read from a shared broker per interval. The rest wait for the next one.

@@ -18,10 +18,10 @@ use tokio::{
 
 use super::TURN;
 use crate::{
-    broker::outbox::{Outbox, OutboxRow, Topics},
+    broker::engine::outbox::{Outbox, OutboxRow, Topics},
+    budget::{MemoryPool, Permit},
     connector::{ConnectorError, publish::Publisher},
-    model::budget::{MemoryPool, Permit},
-    retry::{Backoff, Throttle},
+    util::retry::{Backoff, Throttle},
 };
 
 /// Ordinary topics that take their turns at once.
@@ -111,7 +111,7 @@ pub(crate) async fn run(publisher: Weak<Publisher>, outbox: Arc<dyn Outbox>, poo
         while ordinary.len() < MAX_TOPICS
             && let Some(batch) = schedule.ready.pop_front()
         {
-            ordinary.spawn(crate::task::boxed(contain_panic(
+            ordinary.spawn(crate::util::task::boxed(contain_panic(
                 batch.topic.clone(),
                 take_turn(publisher.clone(), outbox.clone(), batch),
             )));
@@ -119,7 +119,7 @@ pub(crate) async fn run(publisher: Weak<Publisher>, outbox: Arc<dyn Outbox>, poo
         if slow.is_empty()
             && let Some(topic) = schedule.slow.pop_front()
         {
-            slow.spawn(crate::task::boxed(contain_panic(
+            slow.spawn(crate::util::task::boxed(contain_panic(
                 topic.clone(),
                 take_slow_turn(publisher.clone(), outbox.clone(), schedule.pool.clone(), topic),
             )));
@@ -203,8 +203,10 @@ mod tests {
     use crate::{
         broker::{
             EngineError,
-            deduplication::Deduplicated,
-            outbox::{RowKey, Transfer},
+            engine::{
+                deduplication::Deduplicated,
+                outbox::{RowKey, Transfer},
+            },
         },
         connector::rig::{Rig, eventually},
         model::{EncodedMessage, TopicName},

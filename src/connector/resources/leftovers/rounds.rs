@@ -24,7 +24,7 @@ use tokio::{
 use super::Labelled;
 use crate::{
     audit::{self, method},
-    broker::{EngineError, Event, Kind, Record, pages::Pages},
+    broker::{EngineError, Event, Kind, Record, engine::pages::Pages},
     connector::{
         ConnectorError, SubscriptionEntry,
         catalog::pending_events,

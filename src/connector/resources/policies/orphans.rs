@@ -2,7 +2,7 @@
 
 use super::{Resource, Stored};
 use crate::{
-    broker::{Change, Effect, EngineError, Expect, Kind, Record, pages::Pages},
+    broker::{Change, Effect, EngineError, Expect, Kind, Record, engine::pages::Pages},
     connector::{ConnectorError, record, resources::Resources},
 };
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{SchemaEntry, aside, compiling};
 use crate::{
-    broker::{Kind, pages::Pages},
+    broker::{Kind, engine::pages::Pages},
     connector::{
         ConnectorError,
         draft::SchemaDraft,

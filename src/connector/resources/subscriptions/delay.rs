@@ -18,7 +18,10 @@ use crate::{
         retry_budget::RetryBudget,
     },
     model::{SubscriptionName, Topic},
-    rules::controls::{Controls, Hold, Intent, MAX_DELAY_MS, Operation, ReplayHistory},
+    rules::{
+        controls::Controls,
+        delay::{Hold, Intent, MAX_DELAY_MS, Operation, ReplayHistory},
+    },
 };
 
 /// Longer than any message can wait and then be retained.

@@ -20,7 +20,10 @@ use crate::{
         labels::HELPER_LABEL,
         recipients::Sources,
     },
-    rules::controls::{Controls, DelayHistory, ReplayHistory, Timetable},
+    rules::{
+        controls::Controls,
+        delay::{DelayHistory, ReplayHistory, Timetable},
+    },
 };
 
 const BIGQUERY: &str = "bigquery_config";

@@ -6,7 +6,7 @@ use super::Stored;
 use crate::{
     broker::{Listing, QueueRef},
     connector::{ConnectorError, SubscriptionEntry, catalog::queue_ref, census::read_backlog, resources::Resources},
-    rules::controls::{Exemptions, Intent, Operation},
+    rules::delay::{Exemptions, Intent, Operation},
 };
 
 /// A request waits for the backlog to be read. Beyond this much, all later messages are exempt.

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 
 use super::Stored;
 use crate::{
-    broker::{Kind, Listing, pages::Pages},
+    broker::{Kind, Listing, engine::pages::Pages},
     connector::{ConnectorError, catalog::queue_ref, record, resources::Resources},
     model::{Subscription, Topic},
 };

@@ -5,7 +5,7 @@
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{Stored, delay::ENGINE_RETENTION_MS};
-use crate::rules::controls::{Controls, Delay};
+use crate::rules::{controls::Controls, delay::Delay};
 
 /// The subscription when it was guarded.
 #[derive(Debug, Clone, Deserialize)]

@@ -18,8 +18,10 @@ use super::{PREFIX, RecordedChange, usage::Usage};
 use crate::{
     broker::{
         EngineError, Event, Holders, Kind, Record, TopicRef,
-        bulk::{Bulk, Load},
-        pages::Pages,
+        engine::{
+            bulk::{Bulk, Load},
+            pages::Pages,
+        },
     },
     connector::{ConnectorError, cluster::membership::Leadership, resources::Resources},
 };

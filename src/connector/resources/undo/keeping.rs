@@ -12,7 +12,10 @@ use super::{
 };
 use crate::{
     audit,
-    broker::{ChangeOptions, Effect, EngineError, Expect, FAILOVER_TIME, Kind, Placement, QueueRef, bulk::Load, pages::Pages},
+    broker::{
+        ChangeOptions, Effect, EngineError, Expect, FAILOVER_TIME, Kind, Placement, QueueRef,
+        engine::{bulk::Load, pages::Pages},
+    },
     connector::{
         ConnectorError,
         resources::{

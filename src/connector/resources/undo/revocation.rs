@@ -2,7 +2,7 @@
 
 use super::{PREFIX, UndoRecord};
 use crate::{
-    broker::{ChangeOptions, Effect, EngineError, Expect, Kind, pages::Pages},
+    broker::{ChangeOptions, Effect, EngineError, Expect, Kind, engine::pages::Pages},
     connector::resources::Resources,
     model::access::AccessPolicy,
 };

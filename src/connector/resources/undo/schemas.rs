@@ -2,7 +2,7 @@
 
 use super::{PREFIX, UndoRecord, record::DeletedSchema};
 use crate::{
-    broker::{ChangeOptions, Effect, EngineError, Expect, Kind, pages::Pages},
+    broker::{ChangeOptions, Effect, EngineError, Expect, Kind, engine::pages::Pages},
     connector::{
         ConnectorError,
         resources::{Resources, archived::Archived},

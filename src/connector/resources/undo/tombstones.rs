@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use super::{PREFIX, RecordedChange, Stage, UndoRecord};
 use crate::{
-    broker::{ChangeOptions, Effect, EngineError, Expect, Kind, pages::Pages},
+    broker::{ChangeOptions, Effect, EngineError, Expect, Kind, engine::pages::Pages},
     connector::{ConnectorError, resources::Resources},
 };
 

@@ -9,7 +9,7 @@ use super::{Action, RecordedChange, has_message_before};
 use crate::{
     broker::{
         EngineError, Kind,
-        bulk::{Bulk, Holder, Scope},
+        engine::bulk::{Bulk, Holder, Scope},
     },
     connector::{
         ConnectorError,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use rand::Rng;
 
 use super::{oracle::Fact, world::World};
-use crate::broker::{conformance::key_hash, deduplication::Keys};
+use crate::broker::{conformance::key_hash, engine::deduplication::Keys};
 
 /// A message with a key.
 struct Attempt {

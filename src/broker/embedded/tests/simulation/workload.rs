@@ -26,7 +26,7 @@ use crate::{
         Append, Backoff, DeadlineChange, Deferral, Demand, Effect, Engine, EngineError, Expect, Filter, Kind, LeaseToken,
         Outcome, PeekRequest, QueueConfig, QueueRef, SeekTarget, Session, Target, TopicConfig, TopicRef, Urgency,
         conformance::{START_MS, Shorthand, change, lease_request, retry},
-        deduplication::Deduplicated,
+        engine::deduplication::Deduplicated,
     },
     model::EncodedMessage,
 };

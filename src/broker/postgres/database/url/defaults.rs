@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{Parameters, keywords, syntax};
-use crate::text_file;
+use crate::util::text_file;
 
 /// Looks up an environment variable.
 pub type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;

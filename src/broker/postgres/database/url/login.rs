@@ -4,8 +4,8 @@ use parking_lot::Mutex;
 
 use super::{DEFAULT_SCHEMA, Url, defaults, hosts, parameters};
 use crate::{
-    broker::url_file,
-    text_file::{reload_status::FileKind, reloaded::Reloaded},
+    broker::common::url_file,
+    util::text_file::{reload_status::FileKind, reloaded::Reloaded},
 };
 
 #[derive(Clone, Default)]

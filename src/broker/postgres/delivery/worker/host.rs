@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use crate::broker::{
     Event, QueueRef,
-    outages::Knowledge,
+    common::outages::Knowledge,
     postgres::{
         node::Node,
         queue::{calls::Presence, journal::Revision, spill::Limits},

@@ -24,6 +24,7 @@ use super::{
 };
 use crate::broker::{
     QueueRef,
+    common::sessions::Sessions,
     postgres::{
         log::hints::Hints,
         queue::{
@@ -31,7 +32,6 @@ use crate::broker::{
             replica::Replica,
         },
     },
-    sessions::Sessions,
 };
 
 /// The pause before work that no caller waits for is retried.

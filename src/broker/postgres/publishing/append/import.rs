@@ -8,8 +8,8 @@ use super::{Draft, drafts};
 use crate::{
     broker::{
         Append, EngineError, QueueConfig, Target,
-        bulk::{BATCH_MESSAGES, Batch, Holder, Import, Scope},
-        matches::Matches,
+        common::matches::Matches,
+        engine::bulk::{BATCH_MESSAGES, Batch, Holder, Import, Scope},
         postgres::{
             database::Purpose,
             encoding::encode,

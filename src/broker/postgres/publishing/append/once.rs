@@ -5,7 +5,7 @@ use std::time::Instant;
 use super::{Stored, Written, call, drafts};
 use crate::broker::{
     Appended, EngineError,
-    deduplication::Deduplicated,
+    engine::deduplication::Deduplicated,
     postgres::{
         database::connection::Connection,
         node::{Node, Publish},

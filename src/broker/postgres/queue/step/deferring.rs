@@ -3,7 +3,7 @@
 use super::Step;
 use crate::broker::{
     Deferral, EngineError, Listing, ScheduleStats, SeqSet,
-    cutoff::{Extent, Reach},
+    engine::cutoff::{Extent, Reach},
     postgres::{
         log::END,
         queue::{calls::Earlier, journal::Op},

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::Window;
-use crate::broker::{bulk::Attempts, queue::Need};
+use crate::broker::{engine::bulk::Attempts, queue::Need};
 
 impl Window {
     pub fn attempts(&self) -> BTreeMap<u64, Attempts> {

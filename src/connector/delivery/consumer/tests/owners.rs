@@ -14,7 +14,8 @@ use super::{
     properties::{MIN_DISPLACING_WAIT, Wait},
 };
 use crate::{
-    broker::room::Cost,
+    broker::engine::room::Cost,
+    budget::{CHUNK_BYTES, Chunks, Revoked, Tier, Transfer},
     connector::{
         ConnectorConfig, SubscriptionEntry,
         delivery::{
@@ -24,10 +25,7 @@ use crate::{
             sink::{Limits, SerialSink, Supply},
         },
     },
-    model::{
-        SubscriptionName,
-        budget::{CHUNK_BYTES, Chunks, Revoked, Tier, Transfer},
-    },
+    model::SubscriptionName,
 };
 
 const STREAM: Profile = Profile::delivering("streaming_pull", Cost { copies: 2, per_message: 512 });

@@ -9,7 +9,7 @@ use std::{collections::HashSet, time::Duration};
 use tokio::time::Instant;
 
 use super::{CAPACITY, LONGEST_READ};
-use crate::model::budget::Tier;
+use crate::budget::Tier;
 
 pub const SHORT_TURN: Duration = Duration::from_secs(3);
 /// An open file is kept for a second, and then written in two.

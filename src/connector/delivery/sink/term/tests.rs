@@ -6,7 +6,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::*;
 use crate::{
-    broker::{Engine, LeaseToken, room::Cost},
+    broker::{Engine, LeaseToken, engine::room::Cost},
     connector::{
         ConnectorConfig, SubscriptionEntry,
         delivery::{

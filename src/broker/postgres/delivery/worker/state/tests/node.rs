@@ -1,7 +1,7 @@
 //! A worker on the model, which advances by one request or one response at a time.
 
 use super::*;
-use crate::broker::outages::Knowledge;
+use crate::broker::common::outages::Knowledge;
 
 pub struct Environment {
     started: Instant,

@@ -1,0 +1,131 @@
+//! What a node can tell about itself without a request. The thresholds are those of the alert rules.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use crate::{
+    admin::{Admin, metrics::process},
+    broker::{Measure, MeasureValue},
+    connector::{
+        Connector,
+        diagnosis::{
+            causes::{self, Cause},
+            installation::{NodeChecks, NodeFinding},
+            status::State,
+        },
+    },
+    model::text::count,
+    util::text_file::reload_status,
+};
+
+const EXPIRY_NOTICE: Duration = Duration::from_secs(7 * 86_400);
+const OPEN_FILES_PERCENT: u64 = 80;
+const BACKUP_FAILURE_LASTS: Duration = Duration::from_secs(3600);
+
+impl NodeChecks for Admin {
+    fn findings(&self) -> Vec<NodeFinding> {
+        let mut findings = self.connector().map(|connector| of_broker(connector)).unwrap_or_default();
+        findings.extend(files());
+        findings.extend(certificates(self));
+        findings.extend(keys(self));
+        findings.extend(open_files());
+        findings.extend(backup(self));
+        findings.extend(super::trends::findings(self));
+        findings
+    }
+}
+
+/// `None` if there is no evidence.
+pub(super) fn finding(
+    cause: &Cause,
+    severity: State,
+    summary: &str,
+    evidence: impl IntoIterator<Item = String>,
+) -> Option<NodeFinding> {
+    let evidence: Vec<_> = evidence.into_iter().collect();
+    (!evidence.is_empty()).then(|| NodeFinding::new(cause, severity, summary, evidence))
+}
+
+pub(super) fn broker_full(evidence: String) -> NodeFinding {
+    let summary = "The broker is out of space, so publishes are rejected or soon will be.";
+    NodeFinding::new(causes::BROKER_FULL, State::Error, summary, vec![evidence]).affecting_clients()
+}
+
+/// The value of a counter or a gauge of the engine, unless it is 0.
+fn raised(measures: &[Measure], name: &str) -> Option<u64> {
+    let value = match measures.iter().find(|measure| measure.name == name)?.value {
+        MeasureValue::Counter(value) => value,
+        MeasureValue::Gauge(value) => value as u64,
+        MeasureValue::Histogram(_) => 0,
+    };
+    (value > 0).then_some(value)
+}
+
+fn of_broker(connector: &Connector) -> Vec<NodeFinding> {
+    let engine = connector.engine();
+    let measures = engine.measures();
+
+    let full =
+        raised(&measures, "short_of_space").map(|_| broker_full(format!("the {} broker is full", engine.capabilities().name)));
+    let corrupt = raised(&measures, "corrupt_records_total").map(|records| count(records, "corrupt record"));
+    let stale = raised(&measures, "stale_sentinels").map(|sentinels| count(sentinels, "unreachable Sentinel"));
+    // An emulator is not meant to keep anything.
+    let risks = if connector.config().emulator { Default::default() } else { connector.resources.durability_risks() };
+    let risk_severity = if connector.resources.has_durability_objection() { State::Error } else { State::Warning };
+
+    let findings = [
+        full,
+        finding(causes::CORRUPT_DATA, State::Error, "The broker has found corrupt data.", corrupt),
+        finding(causes::STALE_SENTINELS, State::Warning, "Unreachable Sentinels count towards the majority.", stale),
+        finding(causes::DURABILITY_AT_RISK, risk_severity, "A failure of a server can lose confirmed messages.", risks),
+    ];
+    findings.into_iter().flatten().collect()
+}
+
+fn files() -> impl Iterator<Item = NodeFinding> {
+    reload_status::failures().into_iter().map(|(kind, error)| {
+        let summary = format!("The {} file cannot be reloaded, so its last valid version is still in use.", kind.label());
+        NodeFinding::new(causes::FILE_NOT_RELOADED, State::Error, summary, vec![error]).affecting_clients()
+    })
+}
+
+fn date(time: SystemTime) -> impl std::fmt::Display {
+    humantime::format_rfc3339_seconds(time)
+}
+
+fn certificates(admin: &Admin) -> Vec<NodeFinding> {
+    let now = SystemTime::now();
+    let check = |listener: &str, expiry: SystemTime| {
+        let evidence = vec![format!("the chain of the {listener} port is valid until {}", date(expiry))];
+        if expiry < now {
+            let summary = "A certificate has expired, so clients cannot connect.";
+            return Some(NodeFinding::new(causes::CERTIFICATE_EXPIRED, State::Error, summary, evidence).affecting_clients());
+        }
+
+        let summary = "A certificate expires within a week.";
+        (expiry < now + EXPIRY_NOTICE).then(|| NodeFinding::new(causes::CERTIFICATE_EXPIRING, State::Warning, summary, evidence))
+    };
+
+    let tls = admin.observed.read().tls.clone();
+    tls.iter().filter_map(|(listener, acceptor)| check(listener, UNIX_EPOCH + acceptor.expiry()?)).collect()
+}
+
+fn keys(admin: &Admin) -> Option<NodeFinding> {
+    let soon = SystemTime::now() + EXPIRY_NOTICE;
+    let expiring = admin.authenticator()?.keys().into_iter().filter_map(|key| {
+        let expiry = UNIX_EPOCH.checked_add(Duration::from_secs(key.expires?)).filter(|expiry| *expiry < soon)?;
+        Some(format!("the key {} is valid until {}", key.id, date(expiry)))
+    });
+    finding(causes::KEY_EXPIRING, State::Warning, "A service account key expires within a week, or has expired.", expiring)
+}
+
+fn open_files() -> Option<NodeFinding> {
+    let own = process::read().filter(|own| own.open_files * 100 > own.max_files.saturating_mul(OPEN_FILES_PERCENT))?;
+    let evidence = [format!("{} of {} are in use", own.open_files, own.max_files)];
+    finding(causes::FILES_RUNNING_OUT, State::Warning, "A node is running out of file descriptors.", evidence)
+}
+
+fn backup(admin: &Admin) -> Option<NodeFinding> {
+    let age = admin.backups.failed_at.lock().map(|at| at.elapsed()).filter(|age| *age < BACKUP_FAILURE_LASTS)?;
+    let evidence = [format!("it ended early, {} ago", count(age.as_secs() / 60, "minute"))];
+    finding(causes::BACKUP_FAILED, State::Error, "The latest backup failed.", evidence)
+}

@@ -1,0 +1,131 @@
+//! The largest holders of each project's storage, as far as a caller may see them.
+
+use std::collections::HashSet;
+
+use serde::Serialize;
+
+use crate::{
+    admin::{Admin, access::Access},
+    audit,
+    broker::MeasureValue,
+    connector::{
+        Connector, ConnectorError,
+        diagnosis::status::State,
+        monitor::holders::{Holder, HolderKind, Holdings},
+    },
+    model::{access::Permission, quota::WARNING_PERCENT, text::format_time},
+    recovery::undo::protocol::format_id,
+};
+
+#[derive(Serialize)]
+pub(crate) struct ProjectStorage {
+    pub project: String,
+    pub holders: Vec<ListedHolder>,
+    /// Smaller holders.
+    pub omitted: usize,
+    pub unmeasured: usize,
+}
+
+#[derive(Serialize)]
+pub(crate) struct ListedHolder {
+    pub kind: HolderKind,
+    pub name: String,
+    pub topic: String,
+    pub bytes: u64,
+    pub shared_with: usize,
+    pub frees_bytes: u64,
+    /// These two are `None` unless it is a subscription.
+    pub in_use: Option<bool>,
+    pub last_use_time: Option<String>,
+    pub command: String,
+    /// What the command loses besides the messages of an application.
+    pub warning: Option<&'static str>,
+}
+
+/// `None` for 0, which stands for an unknown time.
+pub(crate) fn timestamp(ms: u64) -> Option<String> {
+    (ms > 0).then(|| format_time(ms))
+}
+
+impl From<Holder> for ListedHolder {
+    fn from(holder: Holder) -> Self {
+        let Holder { kind, name, bytes, shared_with, frees_bytes, last_use, .. } = holder;
+        let command = match kind {
+            HolderKind::Subscription => format!("landline subscriptions delete {name}"),
+            HolderKind::TopicRetention => format!("landline topics update {name} --clear-message-retention-duration"),
+            HolderKind::Snapshot => format!("landline snapshots delete {name}"),
+            HolderKind::Undo => format!("landline undo {name} --id {} --discard", format_id(holder.id)),
+        };
+
+        let is_audit_log = kind == HolderKind::Subscription && name.rsplit('/').next() == Some(audit::SUBSCRIPTION_ID);
+
+        Self {
+            kind,
+            name: name.to_string(),
+            topic: holder.topic.to_string(),
+            bytes,
+            shared_with,
+            frees_bytes,
+            in_use: last_use.map(|last| last.is_open),
+            last_use_time: last_use.and_then(|last| timestamp(last.used_ms)),
+            command,
+            warning: is_audit_log.then_some("That discards the audit log. Save it first with `landline audit --json`."),
+        }
+    }
+}
+
+pub(crate) async fn list(
+    connector: &Connector,
+    access: &Access,
+    is_selected: &(dyn Fn(&str) -> bool + Sync),
+) -> Result<Vec<ProjectStorage>, ConnectorError> {
+    let [subscriptions, topics, snapshots] =
+        ["subscriptions", "topics", "snapshots"].map(|collection| access.visible(collection));
+    let is_shown = |holder: &Holder| match holder.kind {
+        HolderKind::Subscription => true,
+        HolderKind::TopicRetention => topics.contains(holder.project()),
+        HolderKind::Snapshot => snapshots.contains(holder.project()),
+        HolderKind::Undo => access.held_under(holder.project(), None).contains(Permission::SubscriptionsDelete),
+    };
+
+    let is_listed = |project: &str| subscriptions.contains(project) && is_selected(project);
+    let projects = connector.monitor.largest_holders(&is_listed, &is_shown).await?;
+
+    let listed = |Holdings { project, largest, omitted, unmeasured }| ProjectStorage {
+        project,
+        holders: largest.into_iter().map(ListedHolder::from).collect(),
+        omitted,
+        unmeasured,
+    };
+    Ok(projects.into_iter().map(listed).collect())
+}
+
+/// The same, but only while a project is near a quota for bytes, or the broker near its capacity. It accompanies a diagnosis, which
+/// reports a failure of the broker by itself.
+pub(crate) async fn list_if_short(
+    admin: &Admin,
+    connector: &Connector,
+    access: &Access,
+    is_selected: &(dyn Fn(&str) -> bool + Sync),
+) -> Vec<ProjectStorage> {
+    let mut quotas = admin.quotas(&[], &access.visible("subscriptions"));
+    quotas.retain(|status| status.kind.is_storage() && status.quota == status.kind.name());
+    let short: HashSet<_> = quotas.into_iter().filter(|status| status.state != State::Ok).map(|status| status.project).collect();
+
+    let is_broker_short = is_broker_short(connector).await;
+    if !is_broker_short && !short.iter().any(|project| is_selected(project)) {
+        return Vec::new();
+    }
+
+    let is_listed = |project: &str| is_selected(project) && (is_broker_short || short.contains(project));
+    list(connector, access, &is_listed).await.unwrap_or_default()
+}
+
+async fn is_broker_short(connector: &Connector) -> bool {
+    let engine = connector.engine();
+    let is_full =
+        engine.measures().iter().any(|measure| measure.name == "short_of_space" && measure.value == MeasureValue::Gauge(1.0));
+    let Some(bulk) = engine.bulk().filter(|_| !is_full) else { return is_full };
+
+    bulk.used_percent().await.is_ok_and(|percent| percent >= WARNING_PERCENT)
+}

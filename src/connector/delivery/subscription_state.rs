@@ -1,0 +1,149 @@
+//! What this node keeps for every subscription it delivers from or settles for, shared by its streams and calls.
+
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
+
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use super::{
+    Delivery,
+    backlog::Censuses,
+    decided::Unwritten,
+    delay::LineLimit,
+    profile::{ConsumerRole, Profile},
+    settle::{
+        in_order::InOrder,
+        lane::{Acks, Changes, Lane},
+        urgency::IdleConsumers,
+    },
+    signer::Signer,
+    stream::{Returns, Vacancies},
+};
+use crate::{
+    broker::{Engine, EngineError, Outcome, QueueRef},
+    budget::Account,
+    connector::observer::{
+        activity::Activity,
+        meters::SubscriptionMeter,
+        traffic::{Flow, Traffic},
+        uses::Use,
+    },
+    util::retry::Throttle,
+};
+
+/// Channels kept before unused ones are dropped. One takes about 1 KB.
+const FEW_CHANNELS: usize = 1024;
+
+/// One incarnation of a subscription, as this node delivers it.
+pub(crate) struct Channel {
+    pub(super) broker: Arc<dyn Engine>,
+    pub(super) tasks: TaskTracker,
+    pub(super) draining: CancellationToken,
+    traffic: Arc<Traffic>,
+    /// The subscription's full name.
+    name: String,
+    pub queue: QueueRef,
+    /// The subscription's share of the memory for deliveries.
+    pub memory: Account,
+    /// For failures that recur with every message.
+    pub warnings: Throttle,
+    pub(super) dead_letter_warnings: Throttle,
+    pub(super) signer: Signer,
+    pub(super) acks: Arc<Lane<Acks>>,
+    pub(super) in_order: Arc<InOrder>,
+    pub(super) changes: Arc<Lane<Changes>>,
+    pub(super) idle: Arc<IdleConsumers>,
+    pub(super) unwritten: Unwritten,
+    pub(super) censuses: Censuses,
+    pub(super) line_limit: LineLimit,
+    pub(super) returns: Returns,
+    pub(super) vacancies: Vacancies,
+    pub meter: Arc<SubscriptionMeter>,
+    pub activity: Arc<Activity>,
+    pub(super) usage: Arc<Use>,
+}
+
+#[derive(Default)]
+pub(super) struct Channels {
+    /// By the queue's incarnation.
+    known: HashMap<u64, Arc<Channel>>,
+    purge_at: usize,
+}
+
+impl Delivery {
+    /// Frees the channels of deleted subscriptions, by incarnation, unless they are still in use.
+    pub(in crate::connector) fn forget_channels(&self, deleted: &HashSet<u64>) {
+        let known = &mut self.channels.lock().known;
+        known.retain(|incarnation, channel| !deleted.contains(incarnation) || Arc::strong_count(channel) > 1);
+        known.shrink_to(known.len() * 2);
+    }
+
+    /// What is kept for this queue.
+    pub fn channel(&self, queue: &QueueRef) -> Arc<Channel> {
+        let mut channels = self.channels.lock();
+        if let Some(channel) = channels.known.get(&queue.incarnation) {
+            return channel.clone();
+        }
+        if channels.known.len() >= channels.purge_at {
+            channels.known.retain(|_, channel| Arc::strong_count(channel) > 1 || channel.censuses.are_recent());
+            channels.purge_at = FEW_CHANNELS.max(channels.known.len() * 2);
+        }
+        let name = queue.subscription_name();
+        let idle = Arc::new(IdleConsumers::default());
+        let channel = Arc::new(Channel {
+            broker: self.broker.clone(),
+            tasks: self.tasks.clone(),
+            draining: self.draining.clone(),
+            unwritten: Unwritten::default(),
+            censuses: Censuses::default(),
+            line_limit: LineLimit::default(),
+            returns: Returns::default(),
+            vacancies: Vacancies::default(),
+            traffic: self.observer.traffic.clone(),
+            memory: self.resources.pools.deliveries.account(&name),
+            name,
+            warnings: Throttle::default(),
+            dead_letter_warnings: Throttle::default(),
+            queue: queue.clone(),
+            signer: Signer::new(self.resources.keyring.clone(), self.options.node_id.clone(), queue),
+            meter: self.observer.meters.subscriptions.get(&queue.channel),
+            activity: self.observer.activity(queue),
+            usage: self.observer.uses.of(queue.incarnation, self.broker.now_ms()),
+            acks: Lane::new(self.broker.clone(), queue.clone(), self.tasks.clone(), idle.clone()),
+            in_order: InOrder::new(self.broker.clone(), queue.clone(), self.tasks.clone(), self.draining.clone(), idle.clone()),
+            changes: Lane::new(self.broker.clone(), queue.clone(), self.tasks.clone(), idle.clone()),
+            idle,
+        });
+        channels.known.insert(queue.incarnation, channel.clone());
+        channel
+    }
+}
+
+impl Channel {
+    pub(super) fn count_sent(&self, profile: &Profile, messages: usize, bytes: usize) {
+        if let ConsumerRole::Deliver { label } = profile.role
+            && messages > 0
+        {
+            self.meter.sent_as(label, messages, bytes as u64);
+            self.traffic.add(self.queue.incarnation, Flow::Delivered, messages);
+        }
+    }
+
+    /// Counts the acks of a recipient, once the broker has them.
+    pub(super) fn count_acks(&self, outcomes: &[Outcome]) {
+        self.meter.settled(&self.meter.acknowledged, outcomes);
+        let done = outcomes.iter().filter(|outcome| **outcome == Outcome::Done).count();
+        if done > 0 {
+            self.traffic.add(self.queue.incarnation, Flow::Acknowledged, done);
+            self.activity.acked(self.broker.now_ms());
+        }
+    }
+
+    pub(super) fn log_failure<T>(&self, result: Result<T, EngineError>) {
+        if let Some(error) = result.err().filter(|error| *error != EngineError::Gone && self.warnings.is_due()) {
+            tracing::warn!(%error, subscription = self.name, "cannot ack, nack or extend messages; retrying");
+        }
+    }
+}

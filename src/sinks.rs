@@ -1,0 +1,4 @@
+//! Destinations that a node writes messages to.
+
+pub(crate) mod exports;
+pub(crate) mod push;

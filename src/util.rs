@@ -1,0 +1,8 @@
+//! Plumbing that knows nothing of Pub/Sub. Every layer may import it.
+
+pub(crate) mod platform;
+pub(crate) mod retry;
+pub(crate) mod stderr;
+pub(crate) mod supervision;
+pub(crate) mod task;
+pub(crate) mod text_file;
